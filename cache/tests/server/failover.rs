@@ -1,4 +1,4 @@
-//! Leases, elections, broken links and fences, one rule in each test.
+//! Leases, elections, broken links and key locks, one rule in each test.
 
 use triune_cache::server::{DurableResult, Effect, Input, Mode, TxnId};
 use triune_cache::txn::{Step, Txn};
@@ -151,7 +151,7 @@ fn an_unreachable_member_takes_no_element_and_its_subscribers_learn_of_the_gap()
 }
 
 #[test]
-fn a_fenced_key_waits_for_its_transaction_and_other_keys_do_not() {
+fn a_locked_key_waits_for_its_transaction_and_other_keys_do_not() {
     let mut cluster = Cluster::new();
     let [local, remote, scanner] = [0, 1, 0].map(|member| cluster.connect(member));
     cluster.step(0, Input::Prepare(TxnId(1), set_txn("a", "1")));
@@ -170,13 +170,13 @@ fn a_fenced_key_waits_for_its_transaction_and_other_keys_do_not() {
 }
 
 #[test]
-fn a_new_owner_keeps_the_fence_of_a_transaction_that_voted_under_its_predecessor() {
+fn a_new_owner_keeps_the_locks_of_a_transaction_that_voted_under_its_predecessor() {
     let mut cluster = Cluster::new();
     let client = cluster.connect(1);
     kill_owner(&mut cluster);
     let epoch = cluster.epoch + 1;
     cluster.step(1, Input::Leader(FIRST, Some(id(1)), epoch));
-    cluster.step(1, Input::Fence(epoch, TxnId(1), set_txn("a", "voted")));
+    cluster.step(1, Input::RestoreLocks(epoch, TxnId(1), set_txn("a", "voted")));
     cluster.elect(1);
     cluster.check(client, "GET b;SET a later GET", "$-1");
     cluster.step(1, Input::Conclude(TxnId(1), Some(true)));

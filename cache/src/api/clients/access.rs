@@ -38,7 +38,7 @@ impl Connection {
             return true;
         }
         let allows = |name: &[u8], is_pattern| login.user.rules.get().allows_subscription(name, is_pattern);
-        subscriptions.channels.iter().chain(&subscriptions.shards).all(|name| allows(name, false))
+        subscriptions.channels.iter().chain(&subscriptions.shard_channels).all(|name| allows(name, false))
             && subscriptions.patterns.iter().all(|name| allows(name, true))
     }
 

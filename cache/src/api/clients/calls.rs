@@ -36,7 +36,7 @@ impl Clients {
         let waited_ms = conn.pending.started_at.map_or(0, |at| self.router.time.now.since(at).as_millis());
         let call =
             self.start_call(conn, |call| Progress::AtOwner(Sent::new(call, action == Action::Write, Some(&batch))));
-        if self.router.shards[conn.pending.group].owner.is_none() {
+        if self.router.by_group[conn.pending.group].owner.is_none() {
             self.counters.forwarded += 1;
         }
 
@@ -46,7 +46,7 @@ impl Clients {
             batch,
             watch_epoch: conn.watch_epoch,
             waited_ms,
-            earlier_calls: conn.doubts.calls.clone(),
+            earlier_calls: conn.unknown_writes.calls.clone(),
             layout_version: self.router.layout.version,
             ..Job::default()
         };
@@ -133,7 +133,7 @@ impl Clients {
             }
             // Unless slots move, only a locked key makes a group turn a command away.
             if has_leader && conn.pending.misrouted_at.is_some() && self.router.layout.moving.is_none() {
-                return Err(HELD.into());
+                return Err(KEY_LOCKED.into());
             }
             return Err(if conn.client.mode == Mode::Cluster { CLUSTER_DOWN } else { LOADING }.into());
         }
@@ -161,7 +161,7 @@ impl Clients {
         conn.progress = state(call);
         conn.pending.routed_at = self.router.slot_updates;
         conn.pending.started_at.get_or_insert(self.router.time.now);
-        conn.pending.held_since.get_or_insert(self.router.time.now);
+        conn.pending.waiting_since.get_or_insert(self.router.time.now);
         call
     }
 
@@ -192,7 +192,7 @@ impl Clients {
         } else {
             let class = if matches!(ended, Progress::AtOwner(_)) { Class::Memory } else { Class::Durable };
             let class = conn.pending.script.take().map_or(class, |script| script.class);
-            conn.pending.epochs.insert(conn.pending.group, self.router.shards[conn.pending.group].epoch);
+            conn.pending.epochs.insert(conn.pending.group, self.router.by_group[conn.pending.group].epoch);
             conn.pending.replies.push((class, conn.pending.selected(class), reply));
         }
     }
@@ -205,7 +205,7 @@ impl Clients {
         }
         // A command that was blocked has not waited for a leader all that time.
         if conn.pending.is_blocking() && !conn.progress.waits_to_send() {
-            conn.pending.held_since = None;
+            conn.pending.waiting_since = None;
         }
         self.end_call(conn);
         conn.pending.pipeline.clear();
@@ -231,7 +231,7 @@ impl Clients {
                 if sent.writes {
                     conn.pending.in_doubt = true;
                     conn.pending.overdue = false;
-                    conn.doubts.add(sent.call, conn.pending.pipeline.len());
+                    conn.unknown_writes.add(sent.call, conn.pending.pipeline.len());
                 }
                 clients.retry_call(conn);
             }
@@ -273,7 +273,7 @@ impl Clients {
         if conn.tracker.is_some() {
             self.tracking.end_command(conn);
         }
-        conn.doubts.on_command_finished();
+        conn.unknown_writes.on_command_finished();
 
         while let Some(report) = conn.pending.reports.pop() {
             self.record_scripts(conn, report);
@@ -297,7 +297,7 @@ impl Clients {
     pub(crate) fn on_end_of_input(&mut self, id: ConnectionId) {
         self.with_connection(id, |clients, conn| {
             conn.input_ended = true;
-            let waited = clients.router.time.now.since(conn.active_at) >= IMPATIENT_HOLD;
+            let waited = clients.router.time.now.since(conn.active_at) >= IMPATIENT_WAIT;
             if waited && !conn.progress.is_ready() {
                 clients.close(conn, Flow::Finish);
             } else {
@@ -309,21 +309,21 @@ impl Clients {
     /// Ends a wait that has lasted too long: with an error if the command has not run, and else by closing the
     /// connection. It is called at every tick.
     pub(super) fn check_deadline(&mut self, conn: &mut Connection) {
-        let PendingCommand { held_since: Some(since), in_doubt, optional, .. } = conn.pending else { return };
+        let PendingCommand { waiting_since: Some(since), in_doubt, optional, .. } = conn.pending else { return };
         // One tick is added, because the next check would be too late.
         let waited = self.router.time.now.since(since).after(TICK);
         let silence = self.router.owner_silence(conn.pending.group).min(waited);
-        let limit = if optional { OPTIONAL_HOLD } else { hold_limit(conn) };
+        let limit = if optional { OPTIONAL_WAIT } else { wait_limit(conn) };
         let overdue = waited > limit;
 
         let refuse = match conn.progress {
             Progress::Ready => false,
             _ if optional => overdue,
-            Progress::AwaitsLeader(_) | Progress::AwaitsLink(_) if in_doubt && waited > DOUBT_HOLD => {
+            Progress::AwaitsLeader(_) | Progress::AwaitsLink(_) if in_doubt && waited > DOUBT_WAIT => {
                 return self.close_in_doubt(conn);
             }
             Progress::AwaitsLeader(_) | Progress::AwaitsLink(_) => overdue && !in_doubt,
-            Progress::AtOwner(sent) if silence > DOUBT_HOLD && sent.writes => return self.close_in_doubt(conn),
+            Progress::AtOwner(sent) if silence > DOUBT_WAIT && sent.writes => return self.close_in_doubt(conn),
             Progress::AtOwner(sent) if overdue && !in_doubt && !conn.pending.is_blocking() => {
                 // Only the owner knows whether the job has run. If it has not, the answer is `NotRun`.
                 if !conn.pending.overdue {
@@ -410,20 +410,20 @@ pub(super) fn accepted(reply: &Reply) -> Result<Reply, Stop> {
 /// How long a command may wait for a leader. Some libraries report a timeout but keep the connection open, and their
 /// command must not run after that: valkey-glide after 250 ms, redis-rs after 500 ms, and Redisson, which gives no
 /// name, after 3 s.
-fn hold_limit(conn: &Connection) -> Nanos {
+fn wait_limit(conn: &Connection) -> Nanos {
     match conn.library.as_str() {
-        "redis-rs" if conn.client.mode == Mode::Standalone => IMPATIENT_HOLD,
-        name if name.starts_with("Glide") => IMPATIENT_HOLD,
+        "redis-rs" if conn.client.mode == Mode::Standalone => IMPATIENT_WAIT,
+        name if name.starts_with("Glide") => IMPATIENT_WAIT,
         "" => Nanos::from_millis(2500),
         _ => Nanos::from_secs(4),
     }
 }
 
 /// The wait of a client whose library gives up early.
-const IMPATIENT_HOLD: Nanos = Nanos::from_millis(200);
+const IMPATIENT_WAIT: Nanos = Nanos::from_millis(200);
 /// The wait for a result that the command can do without.
-const OPTIONAL_HOLD: Nanos = Nanos::from_secs(1);
+const OPTIONAL_WAIT: Nanos = Nanos::from_secs(1);
 /// How long a write that may have run waits for a new owner before its connection is closed.
-const DOUBT_HOLD: Nanos = Nanos::from_secs(10);
-const HELD: &str = "TRYAGAIN A transaction across groups holds a key of this command";
+const DOUBT_WAIT: Nanos = Nanos::from_secs(10);
+const KEY_LOCKED: &str = "TRYAGAIN A transaction across groups holds a key of this command";
 const CLUSTER_DOWN: &str = "CLUSTERDOWN The cluster is down";

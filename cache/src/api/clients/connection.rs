@@ -9,7 +9,7 @@ use triune_transport::Nanos;
 
 use super::ANONYMOUS_BYTES_MAX;
 use super::login::Login;
-use super::progress::{Doubts, PendingCommand, Progress};
+use super::progress::{PendingCommand, Progress, UnknownWrites};
 use crate::memory::messages::{Client, ConnectionId, Flow, Kind, TrackerId};
 use crate::model::acl::DEFAULT_USER;
 use crate::store::txn::Watched;
@@ -39,7 +39,7 @@ pub(crate) struct Connection {
     pub(super) parser: Parser,
     pub(super) progress: Progress,
     pub(super) pending: PendingCommand,
-    pub(super) doubts: Doubts,
+    pub(super) unknown_writes: UnknownWrites,
     pub(super) output: Vec<u8>,
     /// The size of the buffer that the embedder is writing.
     pub(super) unsent_bytes: usize,
@@ -106,7 +106,7 @@ pub(crate) struct Multi {
 pub(crate) struct Subscriptions {
     pub(super) channels: BTreeSet<Bytes>,
     pub(super) patterns: BTreeSet<Bytes>,
-    pub(super) shards: BTreeSet<Bytes>,
+    pub(super) shard_channels: BTreeSet<Bytes>,
     /// An estimate of their memory on this member.
     pub(super) bytes: usize,
 }
@@ -127,7 +127,7 @@ impl Connection {
             parser: Parser::default(),
             progress: Progress::Ready,
             pending: PendingCommand::default(),
-            doubts: Doubts::default(),
+            unknown_writes: UnknownWrites::default(),
             output: Vec::new(),
             unsent_bytes: 0,
             counted_bytes: 0,
@@ -252,19 +252,19 @@ impl Connection {
 
 impl Subscriptions {
     pub(super) fn is_empty(&self) -> bool {
-        self.channels.is_empty() && self.patterns.is_empty() && self.shards.is_empty()
+        self.channels.is_empty() && self.patterns.is_empty() && self.shard_channels.is_empty()
     }
 
     pub(super) fn of(&mut self, kind: Kind) -> &mut BTreeSet<Bytes> {
         match kind {
             Kind::Channel => &mut self.channels,
             Kind::Pattern => &mut self.patterns,
-            Kind::Shard => &mut self.shards,
+            Kind::Shard => &mut self.shard_channels,
         }
     }
 
     /// The number that a confirmation reports.
     pub(super) fn count(&self, kind: Kind) -> usize {
-        if kind == Kind::Shard { self.shards.len() } else { self.channels.len() + self.patterns.len() }
+        if kind == Kind::Shard { self.shard_channels.len() } else { self.channels.len() + self.patterns.len() }
     }
 }

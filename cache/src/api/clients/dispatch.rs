@@ -80,7 +80,7 @@ impl Clients {
     #[inline]
     fn may_run_in_place(&self, conn: &Connection) -> bool {
         // Only a job tells the owner of earlier attempts, which must not take effect twice.
-        let repeats_writes = !conn.doubts.calls.is_empty();
+        let repeats_writes = !conn.unknown_writes.calls.is_empty();
         if self.router.owners().next().is_none() || self.users.is_outdated || repeats_writes {
             return false;
         }
@@ -115,7 +115,7 @@ impl Clients {
             && let Some(command) = batchable(conn, Class::Memory, &request).filter(|command| command.is_data())
             && let Ok(group) = locate(&self.router.layout.map, command, &request)
             && *chosen.get_or_insert(group) == group
-            && let Some(owner) = &mut self.router.shards[group].owner
+            && let Some(owner) = &mut self.router.by_group[group].owner
         {
             // In a pipeline, ask the processor to load the keys of the next commands while this one runs.
             if consumed >= prefetched && request.consumed < rest.len() {
@@ -151,7 +151,7 @@ impl Clients {
 
         let Some(group) = chosen.filter(|_| consumed > 0) else { return 0 };
         self.activity.statistics.share_time(lap(&mut self.router.time, clock));
-        if self.router.shards[group].owner.as_ref().is_some_and(|owner| owner.serves(&self.router.time)) {
+        if self.router.by_group[group].owner.as_ref().is_some_and(|owner| owner.serves(&self.router.time)) {
             return consumed;
         }
         // The lease ended meanwhile. Treat the commands like a job whose reply is not confirmed yet.
@@ -298,7 +298,7 @@ impl Clients {
     fn may_extend_pipeline(&self, conn: &Connection) -> bool {
         // On the cluster port, each command for another member's slots may need a `MOVED` of its own.
         let needs_no_redirect =
-            conn.client.mode == Mode::Standalone || self.router.shards[conn.pending.group].owner.is_some();
+            conn.client.mode == Mode::Standalone || self.router.by_group[conn.pending.group].owner.is_some();
         // `CLIENT REPLY` drops replies one by one.
         let wants_all_replies = conn.reply_mode == ReplyMode::On;
         !conn.pending.travels_alone && wants_all_replies && needs_no_redirect
@@ -315,7 +315,7 @@ impl Clients {
         let is_too_large = pipeline.commands.len() > BATCH_BYTES_MAX;
         // Only a leader shares writes: invariant 3 of `sharing`.
         let is_forwarded_write =
-            writes && self.router.shards[conn.pending.group].leader != Some(self.router.settings.node);
+            writes && self.router.by_group[conn.pending.group].leader != Some(self.router.settings.node);
 
         !(needs_own_request || may_crowd_out_replies || is_tracked || is_too_large || is_forwarded_write)
     }
@@ -362,7 +362,7 @@ impl Clients {
 
         // Members learn of a new owner at different times, and would send the client back and forth. And only this
         // member can find out whether its earlier attempt has run.
-        let must_forward = self.router.layout.is_changing_owner(slot) || !conn.doubts.calls.is_empty();
+        let must_forward = self.router.layout.is_changing_owner(slot) || !conn.unknown_writes.calls.is_empty();
         match self.router.remote_owner(conn.pending.group).filter(|_| !must_forward) {
             Some(Node { host, port, .. }) if writes || !conn.readonly => {
                 Err(format!("MOVED {slot} {host}:{port}").into())

@@ -80,7 +80,7 @@ impl Connection {
     /// Brings this connection's part of `total` up to date.
     #[inline]
     pub(super) fn recount(&mut self, total: &mut u64) {
-        let bytes = self.held_bytes() as u64;
+        let bytes = self.buffered_bytes() as u64;
         *total = *total - self.counted_bytes + bytes;
         self.counted_bytes = bytes;
     }
@@ -94,7 +94,7 @@ impl Connection {
 
     /// The memory of the connection's buffers: what is allocated, not what is filled. O(1).
     #[inline]
-    pub(super) fn held_bytes(&self) -> usize {
+    pub(super) fn buffered_bytes(&self) -> usize {
         let input = self.input_capacity + self.parser.held_bytes();
         let copy = if let Progress::AtOwner(sent) | Progress::InLog(sent) = self.progress { sent.bytes } else { 0 };
         let queued = self.multi.as_ref().map_or(0, |multi| multi.bytes + multi.commands.len() * QUEUED_COMMAND_BYTES);

@@ -215,16 +215,16 @@ impl Clients {
             ToClients::Scripts(notice) => self.on_script_notice(group, notice),
             ToClients::Publication(publication) => self.deliver(&publication),
             ToClients::Assignment(assignment) => self.on_assignment(assignment),
-            ToClients::Loan(loan) => self.copies.insert(loan, self.router.settings.drift_ppm),
+            ToClients::NearCopy(copy) => self.copies.insert(copy, self.router.settings.drift_ppm),
             ToClients::Recall(recall) => {
                 self.copies.remove(&recall.key);
                 self.router.send_to_owner(group, ToOwner::Returned(recall));
             }
             ToClients::Changes(changes) => self.tracking.on_changes(changes),
             ToClients::Synced(revision) => self.router.on_synced(group, revision),
-            ToClients::Survey(survey) => {
-                let answer = self.answer_survey(&survey);
-                self.router.send_to_owner(group, ToOwner::Answer(answer));
+            ToClients::ClientList(query) => {
+                let answer = self.answer_client_list(&query);
+                self.router.send_to_owner(group, ToOwner::ClientList(answer));
             }
         }
     }
@@ -294,7 +294,7 @@ impl Clients {
         let mut subscribers = BTreeMap::<_, BTreeSet<_>>::new();
         for (id, conn) in &self.connections {
             let conn = conn.as_deref().expect("no connection is borrowed between steps");
-            assert_eq!(conn.counted_bytes, conn.held_bytes() as u64, "the buffers of {id:?} are miscounted");
+            assert_eq!(conn.counted_bytes, conn.buffered_bytes() as u64, "the buffers of {id:?} are miscounted");
             bytes += conn.counted_bytes;
             if let Some(call) = conn.progress.call() {
                 calls.insert(call, *id);
@@ -302,8 +302,8 @@ impl Clients {
             if let Progress::AwaitsElement(_) = conn.progress {
                 assert!(self.durable_waiters.contains(*id), "{id:?} waits for an element, but is in no line");
             }
-            let Subscriptions { channels, patterns, shards, .. } = &conn.subscriptions;
-            for (kind, names) in [(Kind::Channel, channels), (Kind::Pattern, patterns), (Kind::Shard, shards)] {
+            let Subscriptions { channels, patterns, shard_channels, .. } = &conn.subscriptions;
+            for (kind, names) in [(Kind::Channel, channels), (Kind::Pattern, patterns), (Kind::Shard, shard_channels)] {
                 for name in names {
                     subscribers.entry((kind, name.clone())).or_default().insert(*id);
                 }

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use triune_transport::Nanos;
 
 use super::connection::Connection;
-use crate::memory::messages::{Loan, REQUEST_BYTES_MAX, ToOwner, lendable_key};
+use crate::memory::messages::{NearCopyRequest, REQUEST_BYTES_MAX, ToOwner, lendable_key};
 use crate::memory::router::Router;
 use crate::model::hash::Hasher;
 use crate::{Batch, Command, Protocol, encode_request};
@@ -58,7 +58,7 @@ impl Copies {
         let group = conn.pending.group;
         let now = router.time.now;
         // A tracking client has its own copy, and the owner must see its read. Lending counts as a use of the key.
-        let is_useful = router.shards[group].uplink.is_some() && conn.tracker.is_none() && !conn.no_touch;
+        let is_useful = router.by_group[group].uplink.is_some() && conn.tracker.is_none() && !conn.no_touch;
         if !is_useful || router.settings.copy_life == Nanos::ZERO {
             return false;
         }
@@ -85,15 +85,18 @@ impl Copies {
                 }
             }
             if router.reachable_leader(group).is_some() {
-                router.send_to_owner(group, ToOwner::Borrow(Loan { read, asked_at_ns: now.0, ..Loan::default() }));
+                router.send_to_owner(
+                    group,
+                    ToOwner::Borrow(NearCopyRequest { read, asked_at_ns: now.0, ..NearCopyRequest::default() }),
+                );
             }
         }
         is_answered
     }
 
     /// Keeps the copy that the owner has sent, if there is room.
-    pub(super) fn insert(&mut self, loan: Loan, drift_ppm: u32) {
-        let Loan { mut read, asked_at_ns, key, reply, life_ns } = loan;
+    pub(super) fn insert(&mut self, request: NearCopyRequest, drift_ppm: u32) {
+        let NearCopyRequest { mut read, asked_at_ns, key, reply, life_ns } = request;
         if self.bytes >= COPIES_BYTES_MAX {
             return;
         }
@@ -156,7 +159,10 @@ mod tests {
         let mut copies = Copies::default();
         for key in 0..=u8::MAX {
             let reply = vec![0; COPIES_BYTES_MAX / 4];
-            copies.insert(Loan { key: vec![key], reply, life_ns: 50_000_000, ..Loan::default() }, 100_000);
+            copies.insert(
+                NearCopyRequest { key: vec![key], reply, life_ns: 50_000_000, ..NearCopyRequest::default() },
+                100_000,
+            );
         }
         copies.tick(Nanos::from_millis(39));
         assert_eq!(copies.by_key.len(), 4);

@@ -70,7 +70,7 @@ pub(crate) struct PendingCommand {
     /// When the first call began.
     pub(super) started_at: Option<Nanos>,
     /// Like `started_at`, but restarted when a blocked command loses its owner.
-    pub(super) held_since: Option<Nanos>,
+    pub(super) waiting_since: Option<Nanos>,
     /// Whether the command has waited for too long, so that its next attempt is refused.
     pub(super) overdue: bool,
     /// Whether this write, or a part of it, may have run.
@@ -143,7 +143,7 @@ pub(crate) struct Attempts {
 
 /// Writes whose owner's term ended before they were answered. They run again unless their effects have survived.
 #[derive(Debug, Default)]
-pub(crate) struct Doubts {
+pub(crate) struct UnknownWrites {
     /// The calls that carried the writes. The next owner knows whether they have run.
     pub(super) calls: Vec<u64>,
     /// At most this many of the next commands were in those calls.
@@ -182,7 +182,7 @@ impl Progress {
     }
 }
 
-impl Doubts {
+impl UnknownWrites {
     /// A blocked command can outlive any number of owners, so only this many calls are kept.
     const CALLS_MAX: usize = 16;
 
@@ -248,7 +248,7 @@ impl PendingCommand {
         if !self.is_blocking() {
             self.started_at = None;
         }
-        self.held_since = None;
+        self.waiting_since = None;
     }
 
     pub(super) fn is_blocking(&self) -> bool {

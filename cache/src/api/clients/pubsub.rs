@@ -128,7 +128,7 @@ impl Clients {
         if self.router.time.now.since(self.contact_at) >= CLOSE_AFTER {
             self.close_subscribers();
         }
-        let first = &self.router.shards[FIRST];
+        let first = &self.router.by_group[FIRST];
         if self.subscribers.is_empty() || first.owner.as_ref().is_some_and(|owner| owner.serves(&self.router.time)) {
             self.contact_at = self.router.time.now;
         } else if let Some(uplink) = first.uplink.as_ref().filter(|uplink| uplink.connected) {

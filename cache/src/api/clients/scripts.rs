@@ -109,7 +109,7 @@ impl Clients {
 
         let bytes_max = if class == Class::Durable { self.router.durable_bytes_max(group) } else { 0 };
         // Durable scripts have receipts instead.
-        let earlier_calls = if class == Class::Memory { conn.doubts.calls.clone() } else { Vec::new() };
+        let earlier_calls = if class == Class::Memory { conn.unknown_writes.calls.clone() } else { Vec::new() };
         let batch = Batch { bytes_max, ..batch };
         let context = Some(Box::new(context));
         let job = Job {
@@ -122,7 +122,7 @@ impl Clients {
             layout_version: self.router.layout.version,
             ..Job::default()
         };
-        if self.router.shards[group].owner.is_none() {
+        if self.router.by_group[group].owner.is_none() {
             self.counters.forwarded += 1;
         }
         self.router.send_to_owner(group, ToOwner::Job(job));

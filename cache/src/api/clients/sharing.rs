@@ -29,9 +29,9 @@ use crate::{Batch, Command, End, Flags, Replies};
 #[derive(Debug, Default)]
 pub(super) struct Sharing {
     /// The batches that are not sent yet, oldest first.
-    waiting: Vec<Line>,
+    waiting: Vec<PendingBatch>,
     /// The batches in flight, by the number of their request. A part that is alone uses the number of its call.
-    sent: BTreeMap<u64, Line>,
+    sent: BTreeMap<u64, PendingBatch>,
 }
 
 /// One connection's pipeline.
@@ -54,7 +54,7 @@ pub(super) struct Kind {
 
 /// Parts of the same kind that travel in one request.
 #[derive(Debug)]
-struct Line {
+struct PendingBatch {
     kind: Kind,
     parts: Vec<Part>,
     /// The size of the commands of all parts.
@@ -80,29 +80,29 @@ impl Sharing {
     pub(super) fn push(&mut self, router: &mut Router, kind: Kind, part: Part) {
         let now = router.time.now;
         let bytes = part.commands.len();
-        if let Some(line) = self.waiting.iter_mut().rfind(|line| line.kind == kind) {
-            if line.bytes + bytes <= BATCH_BYTES_MAX {
-                line.bytes += bytes;
-                line.parts.push(part);
+        if let Some(pending) = self.waiting.iter_mut().rfind(|pending| pending.kind == kind) {
+            if pending.bytes + bytes <= BATCH_BYTES_MAX {
+                pending.bytes += bytes;
+                pending.parts.push(part);
                 return;
             }
             // A full batch gains nothing by waiting.
-            line.due = now;
+            pending.due = now;
         }
-        self.waiting.push(Line { kind, parts: vec![part], bytes, due: now.after(LINGER) });
+        self.waiting.push(PendingBatch { kind, parts: vec![part], bytes, due: now.after(LINGER) });
         router.needs_flush = true;
     }
 
     /// Sends each batch that has lingered long enough, or that has no request of its group and direction ahead of it.
     pub(super) fn send_due(&mut self, router: &mut Router) {
         let mut at = 0;
-        while let Some(Line { kind, due, .. }) = self.waiting.get(at) {
-            let is_ahead = |sent: &Line| (sent.kind.group, sent.kind.writes) == (kind.group, kind.writes);
+        while let Some(PendingBatch { kind, due, .. }) = self.waiting.get(at) {
+            let is_ahead = |sent: &PendingBatch| (sent.kind.group, sent.kind.writes) == (kind.group, kind.writes);
             if *due > router.time.now && self.sent.values().any(is_ahead) {
                 at += 1;
             } else {
-                let line = self.waiting.remove(at);
-                self.send(router, line);
+                let pending = self.waiting.remove(at);
+                self.send(router, pending);
             }
         }
     }
@@ -110,21 +110,21 @@ impl Sharing {
     /// Sends the group's waiting writes. Call it before a write that is not shared, so that the log has the writes in
     /// the order of their arrival.
     pub(super) fn send_writes(&mut self, router: &mut Router, group: GroupId) {
-        let lines = self.waiting.extract_if(.., |line| line.kind.writes && line.kind.group == group);
-        for line in lines.collect::<Vec<_>>() {
-            self.send(router, line);
+        let batches = self.waiting.extract_if(.., |pending| pending.kind.writes && pending.kind.group == group);
+        for pending in batches.collect::<Vec<_>>() {
+            self.send(router, pending);
         }
     }
 
     pub(super) fn next_deadline(&self) -> Nanos {
-        self.waiting.iter().map(|line| line.due).min().unwrap_or(Nanos::MAX)
+        self.waiting.iter().map(|pending| pending.due).min().unwrap_or(Nanos::MAX)
     }
 
     /// The calls that wait for this request: its parts if it is shared, and otherwise the call of the same number.
     pub(super) fn calls_in(&self, request: u64) -> impl Iterator<Item = u64> {
         let shared = self.sent.get(&request);
         let alone = if shared.is_none() { Some(request) } else { None };
-        shared.into_iter().flat_map(|line| &line.parts).map(|part| part.call).chain(alone)
+        shared.into_iter().flat_map(|pending| &pending.parts).map(|part| part.call).chain(alone)
     }
 
     pub(super) fn has_sent(&self, request: u64) -> bool {
@@ -134,9 +134,9 @@ impl Sharing {
     /// Forgets a call, unless it is on its way together with others.
     pub(super) fn cancel(&mut self, call: u64) {
         self.sent.remove(&call);
-        self.waiting.retain_mut(|line| {
-            line.parts.retain(|part| part.call != call);
-            !line.parts.is_empty()
+        self.waiting.retain_mut(|pending| {
+            pending.parts.retain(|part| part.call != call);
+            !pending.parts.is_empty()
         });
     }
 
@@ -150,7 +150,9 @@ impl Sharing {
         is_waiting: impl Fn(u64) -> bool,
     ) -> Vec<(u64, DurableResult)> {
         router.needs_flush |= !self.waiting.is_empty();
-        let Some(Line { kind, parts, .. }) = self.sent.remove(&request).filter(|line| line.parts.len() > 1) else {
+        let Some(PendingBatch { kind, parts, .. }) =
+            self.sent.remove(&request).filter(|pending| pending.parts.len() > 1)
+        else {
             return vec![(request, result)];
         };
 
@@ -173,15 +175,15 @@ impl Sharing {
         results
     }
 
-    fn send(&mut self, router: &mut Router, line: Line) {
-        let (number, commands) = match &*line.parts {
+    fn send(&mut self, router: &mut Router, pending: PendingBatch) {
+        let (number, commands) = match &*pending.parts {
             [part] => (part.call, part.commands.clone()),
             parts => {
                 (router.next_number(), parts.iter().map(|part| &*part.commands).collect::<Vec<_>>().concat().into())
             }
         };
-        router.effects.push(line.kind.request(number, commands, line.parts.len() > 1));
-        self.sent.insert(number, line);
+        router.effects.push(pending.kind.request(number, commands, pending.parts.len() > 1));
+        self.sent.insert(number, pending);
     }
 }
 

@@ -36,7 +36,7 @@ pub enum Input {
     Prepare(TxnId, Txn),
     /// Lock the memory-class keys of a transaction that has voted in an earlier term and has no outcome yet. This
     /// precedes `Begin` of the given term.
-    Fence(u64, TxnId, Txn),
+    RestoreLocks(u64, TxnId, Txn),
     /// Unlock the transaction's keys. If it was executed, the flag says whether its compares were true.
     Conclude(TxnId, Option<bool>),
     /// The result of the [`Effect::Durable`](crate::server::Effect::Durable) or

@@ -104,10 +104,10 @@ impl Server {
             | Input::Begin(group, _)
             | Input::Ownership(group, _)
             | Input::DurableReleased(group) => *group,
-            Input::Prepare(id, _) | Input::Fence(_, id, _) | Input::Conclude(id, _) => id.group(),
+            Input::Prepare(id, _) | Input::RestoreLocks(_, id, _) | Input::Conclude(id, _) => id.group(),
             _ => return true,
         };
-        self.clients.router.shards.has(group)
+        self.clients.router.by_group.has(group)
     }
 
     /// Passes an event to the object that it concerns.
@@ -116,7 +116,7 @@ impl Server {
         match input {
             Input::Leader(group, leader, epoch) => self.set_leader(group, leader, epoch),
             Input::Begin(group, epoch) => {
-                if epoch == router.shards[group].epoch {
+                if epoch == router.by_group[group].epoch {
                     router.with_owner(group, Owner::begin);
                 }
             }
@@ -133,12 +133,14 @@ impl Server {
                 }
             }
             Input::Prepare(id, txn) => router.with_owner(id.group(), |owner, time| owner.prepare(time, id, txn)),
-            Input::Fence(epoch, id, txn) => {
-                if epoch == router.shards[id.group()].epoch {
-                    router.with_owner(id.group(), |owner, _| owner.restore_fence(id, txn));
+            Input::RestoreLocks(epoch, id, txn) => {
+                if epoch == router.by_group[id.group()].epoch {
+                    router.with_owner(id.group(), |owner, _| owner.restore_locks(id, txn));
                 }
             }
-            Input::Conclude(id, held) => router.with_owner(id.group(), |owner, time| owner.conclude(time, id, held)),
+            Input::Conclude(id, succeeded) => {
+                router.with_owner(id.group(), |owner, time| owner.conclude(time, id, succeeded))
+            }
             Input::DurableReleased(group) => self.on_released(group),
             Input::Durable(call, result) => self.on_durable_result(call, result),
             Input::DurableReady(keys) => self.clients.on_durable_ready(keys),
@@ -317,7 +319,7 @@ impl Server {
     /// Runs this member's owners, and delivers their messages until they have no more.
     fn run_owners(&mut self, clock: &dyn Clock) {
         for group in self.clients.router.groups() {
-            while let Some(owner) = &mut self.clients.router.shards[group].owner {
+            while let Some(owner) = &mut self.clients.router.by_group[group].owner {
                 let messages = owner.run(clock, &mut self.clients.router.effects);
                 if messages.is_empty() {
                     break;

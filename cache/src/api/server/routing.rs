@@ -19,25 +19,25 @@ impl Server {
     /// Takes the group's current leader and term. If they are new, becomes the owner or opens a link to it.
     pub(super) fn set_leader(&mut self, group: GroupId, leader: Option<NodeId>, epoch: u64) {
         let me = self.clients.router.settings.node;
-        let shard = &mut self.clients.router.shards[group];
+        let state = &mut self.clients.router.by_group[group];
         // The owner whose term this member is in.
-        let followed = match shard.owner {
+        let followed = match state.owner {
             Some(_) => Some(me),
-            None => shard.uplink.as_ref().map(|uplink| uplink.node),
+            None => state.uplink.as_ref().map(|uplink| uplink.node),
         };
-        shard.leader = leader;
+        state.leader = leader;
 
         match leader {
             // A follower that loses contact keeps its link, because the same owner may come back with the replies.
-            None if shard.owner.is_none() => return,
+            None if state.owner.is_none() => return,
             None => self.end_term(group, "this member no longer leads"),
-            Some(_) if (leader, epoch) == (followed, shard.epoch) => {}
+            Some(_) if (leader, epoch) == (followed, state.epoch) => {}
             Some(node) => {
                 // A previous owner whose connection broke cannot offer its values, so the new one does not wait for it.
-                let lost = shard.uplink.as_ref().filter(|uplink| !uplink.connected).map(|uplink| uplink.node);
-                let is_cold = shard.epoch == 0;
+                let lost = state.uplink.as_ref().filter(|uplink| !uplink.connected).map(|uplink| uplink.node);
+                let is_cold = state.epoch == 0;
                 self.end_term(group, "a new term has begun");
-                self.clients.router.shards[group].epoch = epoch;
+                self.clients.router.by_group[group].epoch = epoch;
                 debug!(
                     node = me.0,
                     group = group.0,
@@ -61,7 +61,7 @@ impl Server {
     pub(super) fn set_ownership(&mut self, group: GroupId, ownership: Ownership) {
         let router = &mut self.clients.router;
         let layout = &ownership.layout;
-        let has_new_layout = router.shards[group].ownership.layout.version != layout.version;
+        let has_new_layout = router.by_group[group].ownership.layout.version != layout.version;
         // Each group's log has only the steps that concern it, and the replicas apply at different speeds.
         if layout.version > router.layout.version {
             debug!(
@@ -71,9 +71,9 @@ impl Server {
             router.layout.clone_from(layout);
         }
 
-        router.shards[group].ownership = ownership;
+        router.by_group[group].ownership = ownership;
         router.slot_updates += 1;
-        self.transfers.plan_move(&router.shards[FIRST].ownership);
+        self.transfers.plan_move(&router.by_group[FIRST].ownership);
         self.clients.retry_unsent_calls();
         if has_new_layout {
             self.clients.router.share_memory();
@@ -109,14 +109,14 @@ impl Server {
         }
 
         let group = GroupId(frame.group);
-        if !router.shards.has(group) || frame.epoch != router.shards[group].epoch {
+        if !router.by_group.has(group) || frame.epoch != router.by_group[group].epoch {
             return;
         }
 
         router.needs_flush = true;
         if let Some(message) = &frame.chunk {
             self.transfers.on_chunk(router, group, from, message);
-        } else if router.shards[group].owner.is_some() {
+        } else if router.by_group[group].owner.is_some() {
             self.on_frame_from_member(group, from, &frame);
         } else {
             self.on_frame_from_owner(group, from, &frame);
@@ -125,7 +125,7 @@ impl Server {
 
     pub(super) fn on_peer_down(&mut self, group: GroupId, node: NodeId) {
         let router = &mut self.clients.router;
-        if let Some(uplink) = router.shards[group].uplink.as_mut().filter(|uplink| uplink.node == node) {
+        if let Some(uplink) = router.by_group[group].uplink.as_mut().filter(|uplink| uplink.node == node) {
             uplink.connected = false;
         }
         self.transfers.on_successor_down(group, node);
@@ -138,7 +138,7 @@ impl Server {
     pub(super) fn on_durable_result(&mut self, call: u64, result: DurableResult) {
         let router = &self.clients.router;
         let commits =
-            |group: &GroupId| router.shards[*group].owner.as_ref().is_some_and(|owner| owner.commits_under(call));
+            |group: &GroupId| router.by_group[*group].owner.as_ref().is_some_and(|owner| owner.commits_under(call));
         if let Some(group) = router.groups().find(commits) {
             self.clients.router.with_owner(group, |owner, time| owner.end_commit(time, result));
         } else if self.clients.has_made(call) {
@@ -153,7 +153,7 @@ impl Server {
         let router = &mut self.clients.router;
         let group = round.group;
         let call = router.next_number();
-        let Some(owner) = router.shards[group].owner.as_mut().filter(|owner| owner.awaits(&round)) else { return };
+        let Some(owner) = router.by_group[group].owner.as_mut().filter(|owner| owner.awaits(&round)) else { return };
         let (notice, commit) = owner.end_round(&router.time, round, call);
         // The keyspace may have missed a `CONFIG SET`.
         router.configure_owners();
@@ -169,8 +169,8 @@ impl Server {
     /// Tells all members about scripts that have run for too long.
     pub(super) fn watch_rounds(&mut self) {
         for group in self.clients.router.groups() {
-            let Router { shards, time, .. } = &mut self.clients.router;
-            let notice = shards[group].owner.as_mut().and_then(|owner| owner.watch_round(time));
+            let Router { by_group, time, .. } = &mut self.clients.router;
+            let notice = by_group[group].owner.as_mut().and_then(|owner| owner.watch_round(time));
             self.announce_scripts(group, notice);
         }
     }
@@ -178,7 +178,8 @@ impl Server {
     fn announce_scripts(&mut self, group: GroupId, notice: Option<Notice>) {
         let Some(notice) = notice else { return };
         let router = &self.clients.router;
-        let links = router.shards[group].downlinks.iter().filter(|(_, link)| link.backlog_bytes() < BACKLOG_BYTES_MAX);
+        let links =
+            router.by_group[group].downlinks.iter().filter(|(_, link)| link.backlog_bytes() < BACKLOG_BYTES_MAX);
         for node in links.map(|(node, _)| *node).chain([router.settings.node]).collect::<Vec<_>>() {
             self.send_to_clients(group, node, ToClients::Scripts(notice.clone()));
         }
@@ -187,8 +188,9 @@ impl Server {
     fn become_owner(&mut self, group: GroupId, lost: Option<NodeId>, is_cold: bool) {
         let router = &mut self.clients.router;
         let others = router.members.iter().map(|member| member.node).filter(|node| *node != router.settings.node);
-        let owner = Owner::new(&router.settings, group, router.shards[group].epoch, router.time.now, others.collect());
-        router.shards[group].owner = Some(owner);
+        let owner =
+            Owner::new(&router.settings, group, router.by_group[group].epoch, router.time.now, others.collect());
+        router.by_group[group].owner = Some(owner);
         router.configure_owners();
         self.transfers.begin_succession(router, group, lost, is_cold);
         self.clients.register_with_owner(group);
@@ -198,7 +200,7 @@ impl Server {
     fn end_term(&mut self, group: GroupId, reason: &str) {
         // The values are retained first, while the owner and its links still show which replies may be lost.
         self.transfers.end_succession(&mut self.clients.router, group);
-        if let Some(owner) = self.clients.router.shards[group].owner.take() {
+        if let Some(owner) = self.clients.router.by_group[group].owner.take() {
             for (node, message) in owner.end(reason) {
                 self.send_to_clients(group, node, message);
             }
@@ -236,7 +238,7 @@ impl Server {
         let router = &mut self.clients.router;
         let was_full = router.is_uplink_full(group);
         let Some(uplink) =
-            router.shards[group].uplink.as_mut().filter(|up| (up.node, up.link.id) == (from, frame.link))
+            router.by_group[group].uplink.as_mut().filter(|up| (up.node, up.link.id) == (from, frame.link))
         else {
             return;
         };

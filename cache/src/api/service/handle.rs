@@ -165,7 +165,7 @@ impl CacheService {
 
     /// Enables transactions across stores, classes and groups. Call it before the ports are opened.
     ///
-    /// The service drops `commits` when it ends, so that may hold a clone of `self`.
+    /// The service drops `commits` when it ends, so that may keep a clone of `self`.
     pub fn set_commits(&self, commits: Arc<dyn Commits>) {
         self.send(Message::Commits(commits));
     }

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::ensure;
 use triune_storage::{Disk, DiskError, DiskFile, OpenMode, layout};
 
 use crate::api::server::Server;

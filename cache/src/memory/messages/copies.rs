@@ -10,7 +10,7 @@ use crate::{Batch, Command};
 
 /// A member's request for a near copy. The owner fills in the copy and sends it back.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Loan {
+pub(crate) struct NearCopyRequest {
     /// The read whose reply is wanted: one command.
     #[prost(message, required, tag = "1")]
     pub(crate) read: Batch,

@@ -12,7 +12,9 @@ mod wire;
 
 use triune_transport::{GroupId, Nanos};
 
-pub(crate) use self::copies::{Changes, Loan, REQUEST_BYTES_MAX, Recall, TrackerId, VALUE_BYTES_MAX, lendable_key};
+pub(crate) use self::copies::{
+    Changes, NearCopyRequest, REQUEST_BYTES_MAX, Recall, TrackerId, VALUE_BYTES_MAX, lendable_key,
+};
 pub use self::embedder::{
     Client, Clock, CommitRequest, ConnectionId, Counters, Departure, DurableRequest, DurableResult, Flow, Lease,
     Member, MemoryUsage, Mode, Reading, UserRequest, UserResult,
@@ -23,8 +25,8 @@ pub(crate) use self::settings::{CLIENT_BYTES_MIN, RESERVED_PART, reply_bytes_max
 pub use self::settings::{Capacities, ProcessUsage, Settings, Tuning};
 pub use self::source::{Load, SourceEvent, SourceValue};
 pub(crate) use self::wire::{
-    Action, Answer, Assignment, ChunkMessage, Envelope, Job, Receipt, Reply, Status, Survey, ToClients, ToOwner, Usage,
-    for_each_command,
+    Action, Assignment, ChunkMessage, ClientListAnswer, ClientListQuery, Envelope, Job, Receipt, Reply, Status,
+    ToClients, ToOwner, Usage, for_each_command,
 };
 pub use crate::store::txn::TxnId;
 

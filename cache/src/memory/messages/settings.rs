@@ -44,7 +44,7 @@ pub struct Settings {
     pub bindings: Bindings,
     /// How many keys this member remembers for tracking clients. 0 leaves only the limit in bytes.
     pub tracking_table_max_keys: u64,
-    /// The most that these tables may hold.
+    /// The limits of the tables that all clients share.
     pub capacities: Capacities,
     /// After a script has run this long, other commands get `BUSY`. 0 means never.
     pub busy_reply_threshold_ms: u64,

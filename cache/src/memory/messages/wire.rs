@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use prost::{Enumeration, Message, Oneof};
 
-use super::copies::{Changes, Loan, Recall};
+use super::copies::{Changes, NearCopyRequest, Recall};
 use super::pubsub::{Interest, Publication};
 use super::scripts::{Context, Notice, Report};
 use crate::model::partition::Chunk;
@@ -37,7 +37,7 @@ pub(crate) enum ToOwner {
     Assignment(Assignment),
     /// Asks for a near copy.
     #[prost(message, tag = "30")]
-    Borrow(Loan),
+    Borrow(NearCopyRequest),
     /// Confirms that the near copies of a recalled key are dropped.
     #[prost(message, tag = "31")]
     Returned(Recall),
@@ -48,7 +48,7 @@ pub(crate) enum ToOwner {
     #[prost(uint64, tag = "33")]
     Sync(u64),
     #[prost(message, tag = "34")]
-    Answer(Answer),
+    ClientList(ClientListAnswer),
 }
 
 /// A message from an owner to a member.
@@ -61,7 +61,7 @@ pub(crate) enum ToClients {
     #[prost(message, tag = "21")]
     Assignment(Assignment),
     #[prost(message, tag = "35")]
-    Loan(Loan),
+    NearCopy(NearCopyRequest),
     #[prost(message, tag = "36")]
     Recall(Recall),
     #[prost(message, tag = "37")]
@@ -70,7 +70,7 @@ pub(crate) enum ToClients {
     #[prost(uint64, tag = "38")]
     Synced(u64),
     #[prost(message, tag = "39")]
-    Survey(Survey),
+    ClientList(ClientListQuery),
     #[prost(message, tag = "40")]
     Scripts(Notice),
 }
@@ -115,22 +115,22 @@ pub(crate) enum Action {
     Usage = 3,
     /// Confirm that all earlier messages have arrived.
     Barrier = 4,
-    /// Pass the command on to all other members as a [`Survey`], and join their answers.
-    Survey = 5,
+    /// Pass the command on to all other members as a [`ClientListQuery`], and join their answers.
+    ClientList = 5,
 }
 
 /// Asks a member to run `CLIENT LIST` or `CLIENT KILL` on its own connections.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Survey {
+pub(crate) struct ClientListQuery {
     #[prost(uint64, tag = "1")]
     pub(crate) number: u64,
     #[prost(bytes = "bytes", tag = "2")]
     pub(crate) request: Bytes,
 }
 
-/// A member's part of the result of a [`Survey`].
+/// A member's part of the result of a [`ClientListQuery`].
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Answer {
+pub(crate) struct ClientListAnswer {
     #[prost(uint64, tag = "1")]
     pub(crate) number: u64,
     /// One line for each connection that was listed or closed.
@@ -170,7 +170,7 @@ pub(crate) enum Status {
     NotRun = 1,
     /// Nothing ran, because a watched key has changed.
     WatchFailed = 2,
-    /// Nothing ran, and `bytes` holds the text of an error.
+    /// Nothing ran, and `bytes` has the text of an error.
     Refused = 3,
     /// Nothing ran. The client's member must send the job again, with the sources of its scripts.
     NeedsSources = 40,
@@ -249,7 +249,7 @@ pub(crate) struct Usage {
 impl ToClients {
     /// Whether any number of such messages can wait in a link. Replies are bounded by one call for each connection.
     pub(crate) fn can_pile_up(&self) -> bool {
-        matches!(self, Self::Publication(_) | Self::Changes(_) | Self::Loan(_) | Self::Survey(_))
+        matches!(self, Self::Publication(_) | Self::Changes(_) | Self::NearCopy(_) | Self::ClientList(_))
     }
 }
 

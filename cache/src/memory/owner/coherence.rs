@@ -11,8 +11,8 @@ use triune_transport::{Nanos, NodeId};
 use super::directory::Directory;
 use super::{Owner, database};
 use crate::memory::messages::{
-    Changes, Loan, Reading, Recall, Settings, ToClients, TrackerId, VALUE_BYTES_MAX, for_each_command, lendable_key,
-    publications,
+    Changes, NearCopyRequest, Reading, Recall, Settings, ToClients, TrackerId, VALUE_BYTES_MAX, for_each_command,
+    lendable_key, publications,
 };
 use crate::store::txn::Txn;
 use crate::{Batch, Call, Class, Command, Protocol, Writer, parse_int};
@@ -23,7 +23,7 @@ pub(super) struct Coherence {
     pub(super) directory: Directory,
     copy_life: Nanos,
     /// Requests for near copies. They are served after the queue, so that a write that waited for a recall goes first.
-    pub(super) borrows: Vec<(NodeId, Loan)>,
+    pub(super) borrows: Vec<(NodeId, NearCopyRequest)>,
     /// The members that have tracking clients.
     pub(super) followers: BTreeSet<NodeId>,
     /// The changes that are not yet sent to the followers.
@@ -156,23 +156,23 @@ impl Owner {
 
     pub(super) fn on_returned(&mut self, node: NodeId, recall: Recall) {
         self.coherence.directory.on_returned(node, recall);
-        self.retry_held();
+        self.retry_deferred();
     }
 
     /// Answers the requests for near copies. One that cannot be served now is dropped: the member asks again if the key
     /// stays hot.
     pub(super) fn serve_borrows(&mut self, time: &Reading) {
         self.keyspace.set_day_offset(time.unix_ms, time.day_offset_ms);
-        for (node, loan) in mem::take(&mut self.coherence.borrows) {
+        for (node, request) in mem::take(&mut self.coherence.borrows) {
             if self.serves(time)
                 && self.coherence.directory.may_lend()
                 && self.scripts.lent.is_none()
-                && loan.read.classes() == self.keyspace.classes
+                && request.read.classes() == self.keyspace.classes
             {
-                for_each_command(&loan.read, |command, args| {
-                    let db = database(loan.read.db.into());
+                for_each_command(&request.read, |command, args| {
+                    let db = database(request.read.db.into());
                     let call = Call { command, args, db, now_ms: time.unix_ms, in_multi: false };
-                    self.lend(time, node, call, &loan);
+                    self.lend(time, node, call, &request);
                     ControlFlow::Break(())
                 });
             }
@@ -181,9 +181,9 @@ impl Owner {
     }
 
     /// Runs the read and sends its reply as a near copy, unless the key is locked, expired or too large.
-    fn lend(&mut self, time: &Reading, node: NodeId, call: Call<'_>, request: &Loan) {
+    fn lend(&mut self, time: &Reading, node: NodeId, call: Call<'_>, request: &NearCopyRequest) {
         let Some(key) = lendable_key(call.command, call.args) else { return };
-        if self.must_hold(call.command, call.args) {
+        if self.must_defer(call.command, call.args) {
             return;
         }
         let entry = self.keyspace.stored(call.db, key);
@@ -205,6 +205,6 @@ impl Owner {
         copy.key = key.to_vec();
         copy.life_ns = copy_life.0.min(ttl_ms.saturating_mul(1_000_000));
         directory.lend(key, node, time.now.after(*copy_life));
-        directory.outbox.push((node, ToClients::Loan(copy)));
+        directory.outbox.push((node, ToClients::NearCopy(copy)));
     }
 }

@@ -13,7 +13,7 @@ use crate::memory::messages::{Recall, ToClients};
 #[derive(Debug, Default)]
 pub(crate) struct Directory {
     /// For each lent key, the members that have a copy, and when the latest copy ends.
-    loans: BTreeMap<Bytes, (BTreeSet<NodeId>, Nanos)>,
+    lent: BTreeMap<Bytes, (BTreeSet<NodeId>, Nanos)>,
     /// The keys that are being recalled, by the end of their copies.
     recalls: BTreeSet<(Nanos, Bytes)>,
     /// Whether a key has changed before its recall was answered.
@@ -29,7 +29,7 @@ impl Directory {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.loans.is_empty()
+        self.lent.is_empty()
     }
 
     /// Whether every copy equals the owner's value.
@@ -40,19 +40,19 @@ impl Directory {
     /// Whether a further copy may be lent. None is during a recall: a write to several keys would otherwise never find
     /// them all returned.
     pub(super) fn may_lend(&self) -> bool {
-        self.recalls.is_empty() && self.loans.len() < KEYS_MAX
+        self.recalls.is_empty() && self.lent.len() < KEYS_MAX
     }
 
     pub(super) fn lend(&mut self, key: &[u8], node: NodeId, until: Nanos) {
         assert!(self.recalls.is_empty(), "a recalled copy is not extended");
-        let (holders, latest) = self.loans.entry(Bytes::copy_from_slice(key)).or_default();
+        let (holders, latest) = self.lent.entry(Bytes::copy_from_slice(key)).or_default();
         holders.insert(node);
         *latest = until;
     }
 
     /// Starts a recall, unless one is under way. Returns whether the key may still have a copy.
     pub(super) fn recall(&mut self, key: &[u8], now: Nanos) -> bool {
-        let Some((key, (holders, until))) = self.loans.get_key_value(key).filter(|(_, (_, until))| now < *until) else {
+        let Some((key, (holders, until))) = self.lent.get_key_value(key).filter(|(_, (_, until))| now < *until) else {
             return false;
         };
         let is_new = self.recalls.insert((*until, key.clone()));
@@ -69,7 +69,7 @@ impl Directory {
         match key {
             Some(key) => self.has_stale_copy |= self.recall(key, Nanos::ZERO),
             None => {
-                for key in self.loans.keys().cloned().collect::<Vec<_>>() {
+                for key in self.lent.keys().cloned().collect::<Vec<_>>() {
                     self.invalidate(Some(&key));
                 }
             }
@@ -78,10 +78,10 @@ impl Directory {
 
     /// Records that `node` has dropped its copies of a key. An answer to an earlier recall is ignored.
     pub(super) fn on_returned(&mut self, node: NodeId, Recall { key, until_ns }: Recall) {
-        let Some((holders, _)) = self.loans.get_mut(&key).filter(|(_, until)| until.0 == until_ns) else { return };
+        let Some((holders, _)) = self.lent.get_mut(&key).filter(|(_, until)| until.0 == until_ns) else { return };
         holders.remove(&node);
         if holders.is_empty() {
-            self.loans.remove(&key);
+            self.lent.remove(&key);
             self.recalls.remove(&(Nanos(until_ns), key));
             self.has_stale_copy &= !self.recalls.is_empty();
         }
@@ -91,7 +91,7 @@ impl Directory {
         if self.inherited_until.is_some_and(|until| until <= now) {
             self.inherited_until = None;
         }
-        self.loans.retain(|_, (_, until)| now < *until);
+        self.lent.retain(|_, (_, until)| now < *until);
         self.recalls.retain(|(until, _)| now < *until);
         self.has_stale_copy &= self.next_deadline() < Nanos::MAX;
     }
@@ -103,7 +103,7 @@ impl Directory {
 
     pub(super) fn check_invariants(&self) {
         for (until, key) in &self.recalls {
-            assert!(self.loans.get(key).is_some_and(|(_, end)| end == until), "a recall belongs to no copy");
+            assert!(self.lent.get(key).is_some_and(|(_, end)| end == until), "a recall belongs to no copy");
         }
         assert!(self.is_coherent() || self.next_deadline() < Nanos::MAX, "the owner waits for a copy that never ends");
     }

@@ -11,20 +11,20 @@ impl Owner {
     pub(crate) fn check_invariants(&self, group: GroupId, epoch: u64) {
         assert_eq!((self.group, self.epoch), (group, epoch), "an owner has outlived its term");
         self.keyspace.check_invariants();
-        self.fences.check_invariants();
+        self.key_locks.check_invariants();
         self.waiters.check_invariants();
         self.scripts.check_invariants();
         self.coherence.directory.check_invariants();
 
         assert!(self.blocked.keys().copied().eq(self.waiters.all()), "the blocked jobs differ from the lines");
         let mut callers: BTreeSet<_> = self.blocked.keys().copied().collect();
-        for (_, task) in self.queue.iter().chain(&self.held) {
+        for (_, task) in self.queue.iter().chain(&self.deferred) {
             if let Task::Job(node, job) = task {
                 assert!(callers.insert((*node, job.call)), "a job waits twice, and could run twice");
             }
         }
         // A script can touch any key.
-        assert!(self.scripts.lent.is_none() || self.fences.is_empty(), "a round has locked keys");
+        assert!(self.scripts.lent.is_none() || self.key_locks.is_empty(), "a round has locked keys");
         if !self.begun || self.transfer.stage == Stage::Starting {
             // The owner can have key locks, for the transactions that have voted under an earlier one.
             let is_unused = self.blocked.is_empty() && self.scripts.lent.is_none();

@@ -61,7 +61,7 @@ impl Owner {
         let was_full = self.backlogs.is_full(node);
         self.backlogs.0.insert(node, bytes);
         if was_full && bytes <= LINK_BYTES_MAX {
-            self.retry_held();
+            self.retry_deferred();
         }
     }
 
@@ -70,7 +70,7 @@ impl Owner {
         let was_congested = self.congested;
         self.congested = congested;
         if was_congested && !congested {
-            self.retry_held();
+            self.retry_deferred();
         }
     }
 }

@@ -11,22 +11,22 @@
 //! exists. The server calls [`Owner::run`] after every event.
 //!
 //! 1. A command runs only under the lease, after the leader has applied all entries of earlier terms.
-//! 2. Its reply leaves only if the lease still holds afterwards. Leases do not overlap, so no later owner can have
+//! 2. Its reply leaves only if the lease is still valid afterwards. Leases do not overlap, so no later owner can have
 //!    acknowledged a newer value.
 //! 3. No command reads or writes a key that a transaction has locked.
 //! 4. Transactions lock in order of arrival, all keys at once, so they cannot deadlock.
 
+mod client_lists;
 mod coherence;
 mod directory;
 mod effect;
-mod fences;
 mod interests;
 mod invariants;
+mod key_locks;
 mod memory;
 mod read_through;
 mod rounds;
 mod scripts;
-mod surveys;
 mod transactions;
 mod transfer;
 
@@ -38,15 +38,15 @@ use bytes::Bytes;
 use tracing::debug;
 use triune_transport::{GroupId, Nanos, NodeId};
 
+use self::client_lists::ClientListQueries;
 use self::coherence::Coherence;
 pub use self::effect::Effect;
-use self::fences::Fences;
 use self::interests::Interests;
+use self::key_locks::KeyLocks;
 use self::memory::Backlogs;
 use self::read_through::ReadThrough;
 pub use self::rounds::{Question, Round, ScriptHost};
 use self::scripts::Scripts;
-use self::surveys::Surveys;
 pub(crate) use self::transfer::{RetainedValues, Stage, Unanswered};
 use self::transfer::{TransferState, set_up};
 use crate::memory::messages::{
@@ -80,17 +80,17 @@ pub(crate) struct Owner {
     /// The tasks to try next, each with the time of its arrival.
     queue: VecDeque<(Nanos, Task)>,
     /// Tasks that could not run at the last attempt. They are older than those in `queue`.
-    held: VecDeque<(Nanos, Task)>,
+    deferred: VecDeque<(Nanos, Task)>,
     /// Whether one of the deferred tasks must not be overtaken by a transaction.
     txns_wait: bool,
-    fences: Fences,
+    key_locks: KeyLocks,
     coherence: Coherence,
     read_through: ReadThrough,
     /// The jobs that wait for an element, each with the time of its arrival. `waiters` has them by key.
     blocked: BTreeMap<Caller, (Nanos, Job)>,
     waiters: Waiters<Caller>,
     scripts: Scripts,
-    surveys: Surveys,
+    client_lists: ClientListQueries,
 
     interests: Interests,
     /// Members that have not registered their subscriptions in this term. `PUBLISH` waits briefly for them.
@@ -127,7 +127,7 @@ enum Attempt {
         timeout_ms: u64,
     },
     /// The job cannot run yet.
-    Held,
+    Deferred,
 }
 
 impl Owner {
@@ -147,15 +147,15 @@ impl Owner {
             had_lease_at: now,
             expiry_due: false,
             queue: VecDeque::new(),
-            held: VecDeque::new(),
+            deferred: VecDeque::new(),
             txns_wait: false,
-            fences: Fences::default(),
+            key_locks: KeyLocks::default(),
             coherence: Coherence::new(settings, now),
             read_through: ReadThrough::default(),
             blocked: BTreeMap::new(),
             waiters: Waiters::default(),
             scripts: Scripts::new(settings, group, epoch),
-            surveys: Surveys::default(),
+            client_lists: ClientListQueries::default(),
             interests: Interests::default(),
             absent: others,
             elected_at: now,
@@ -177,7 +177,7 @@ impl Owner {
         );
         self.begun = true;
         self.had_lease_at = time.now;
-        self.retry_held();
+        self.retry_deferred();
     }
 
     /// Ends the term. Returns the last messages, which tell the members what has not run.
@@ -215,7 +215,7 @@ impl Owner {
         self.keyspace.set_day_offset(time.unix_ms, time.day_offset_ms);
         if !self.serves(time)
             || self.scripts.lent.is_some()
-            || self.fences.blocks_command(call.command, call.args)
+            || self.key_locks.blocks_command(call.command, call.args)
             || self.awaits_keys(time, call.db, call.command, call.args)
             || !self.keyspace.holds_command(call.command, call.args, 0)
         {
@@ -244,22 +244,22 @@ impl Owner {
                 Action::Barrier => {
                     let was_absent = self.absent.remove(&from);
                     if was_absent {
-                        self.retry_held();
+                        self.retry_deferred();
                     }
-                    self.add_to_surveys(from);
+                    self.add_to_client_lists(from);
                     self.reply_now((from, job.call), Reply::default());
                 }
-                Action::Survey => self.begin_survey(time.now, (from, job.call), job.batch.commands),
+                Action::ClientList => self.begin_client_list(time.now, (from, job.call), job.batch.commands),
                 _ => self.queue.push_back((time.now, Task::Job(from, job))),
             },
             ToOwner::Cancel(call) => self.cancel((from, call)..=(from, call)),
             ToOwner::Interest(interest) => self.interests.set(from, &interest),
             ToOwner::Assignment(_) => unreachable!("the server handles it"),
-            ToOwner::Borrow(loan) => self.coherence.borrows.push((from, loan)),
+            ToOwner::Borrow(request) => self.coherence.borrows.push((from, request)),
             ToOwner::Returned(recall) => self.on_returned(from, recall),
             ToOwner::Follow(follows) => self.set_follower(from, follows),
             ToOwner::Sync(revision) => self.read_through.on_sync(from, revision),
-            ToOwner::Answer(answer) => self.on_answer(time.now, from, &answer),
+            ToOwner::ClientList(answer) => self.on_client_list_answer(time.now, from, &answer),
         }
     }
 
@@ -277,11 +277,11 @@ impl Owner {
             }
             _ => true,
         };
-        self.held.retain(&mut is_kept);
+        self.deferred.retain(&mut is_kept);
         self.queue.retain(is_kept);
         // Transactions may have waited behind one of these jobs.
         if self.txns_wait && !cancelled.is_empty() {
-            self.retry_held();
+            self.retry_deferred();
         }
         for caller in cancelled {
             self.unblock(caller);
@@ -295,7 +295,7 @@ impl Owner {
         self.interests.remove_member(node);
         self.set_follower(node, false);
         self.forget_scripts(node);
-        self.remove_from_surveys(node);
+        self.remove_from_client_lists(node);
         self.unconfirmed.retain(|(to, _)| *to != node);
         self.outbox.retain(|(to, _)| *to != node);
     }
@@ -316,11 +316,11 @@ impl Owner {
             }
         }
 
-        self.end_surveys(time.now);
+        self.end_client_lists(time.now);
         self.remove_outdated(time);
         self.expire_copies(time);
         self.serve_fill_waiters(time);
-        self.retry_held();
+        self.retry_deferred();
     }
 
     pub(crate) fn next_deadline(&self) -> Nanos {
@@ -348,7 +348,7 @@ impl Owner {
             while let Some((arrived, task)) = self.queue.pop_front() {
                 if let Some(task) = self.start(&time, arrived, task, effects) {
                     self.txns_wait |= self.must_not_be_overtaken(&time, arrived, &task);
-                    self.held.push_back((arrived, task));
+                    self.deferred.push_back((arrived, task));
                 }
             }
             self.begin_round(&time, effects);
@@ -425,7 +425,7 @@ impl Owner {
             return Some(txn);
         }
         txn.memory = Some(self.keyspace.evaluate(&txn, self.group, self.epoch, time.unix_ms));
-        self.fences.insert(id, txn.clone());
+        self.key_locks.insert(id, txn.clone());
         effects.push(Effect::Prepared(id, txn));
         None
     }
@@ -450,7 +450,7 @@ impl Owner {
                 self.blocked.insert(caller, (arrived, job));
                 self.keyspace.track_ready(true);
             }
-            Attempt::Held => return Some(job),
+            Attempt::Deferred => return Some(job),
         }
         self.drain_changes(None);
         self.serve_waiters(time);
@@ -461,8 +461,8 @@ impl Owner {
     fn attempt(&mut self, time: &Reading, job: &Job) -> Attempt {
         let batch = &job.batch;
         for watch in &batch.watches {
-            if self.fences.blocks_key(&watch.key) || self.awaits_load(database(watch.db.into()), &watch.key) {
-                return Attempt::Held;
+            if self.key_locks.blocks_key(&watch.key) || self.awaits_load(database(watch.db.into()), &watch.key) {
+                return Attempt::Deferred;
             }
         }
         if job.action() == Action::Versions {
@@ -475,16 +475,16 @@ impl Owner {
             let mut grows = false;
             let stopped = for_each_command(batch, |command, args| {
                 grows |= command.flags.contains(Flags::DENYOOM);
-                if self.must_hold(command, args) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+                if self.must_defer(command, args) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             });
             if stopped.is_some() {
-                return Attempt::Held;
+                return Attempt::Deferred;
             }
             if grows && !self.keyspace.make_room() {
                 return Attempt::Done(Reply::refused(Error::OOM));
             }
             if self.batch_awaits_keys(time, batch) {
-                return Attempt::Held;
+                return Attempt::Deferred;
             }
             if job.watch_epoch.is_some_and(|epoch| epoch != self.epoch)
                 || batch.watches.iter().any(|watch| self.version(time, watch) != watch.version)
@@ -511,10 +511,10 @@ impl Owner {
                     self.serve_waiters(time);
                 }
                 if bytes.len() >= OUTPUT_PAUSE_BYTES
-                    || self.must_hold(command, args)
+                    || self.must_defer(command, args)
                     || self.awaits_keys(time, db, command, args)
                 {
-                    return ControlFlow::Break(Attempt::Held);
+                    return ControlFlow::Break(Attempt::Deferred);
                 }
             }
 
@@ -576,11 +576,11 @@ impl Owner {
     }
 
     /// Whether a command must wait: for a key lock, or `PUBLISH` for subscribers that could not get the message now.
-    fn must_hold(&self, command: &Command, args: &[&[u8]]) -> bool {
+    fn must_defer(&self, command: &Command, args: &[&[u8]]) -> bool {
         match command.name {
             "select" => false,
             _ if command.group() == "pubsub" => self.congested || !self.absent.is_empty(),
-            _ => self.fences.blocks_command(command, args),
+            _ => self.key_locks.blocks_command(command, args),
         }
     }
 
@@ -605,11 +605,11 @@ impl Owner {
         {
             // A read takes nothing away, so one element can cause any number of replies.
             let must_wait = job.action() == Action::Read && self.backlogs.is_full(caller.0);
-            let attempt = if must_wait { Attempt::Held } else { self.run_batch(time, &job.batch) };
+            let attempt = if must_wait { Attempt::Deferred } else { self.run_batch(time, &job.batch) };
             match attempt {
                 Attempt::Blocked { .. } => return,
                 Attempt::Done(reply) => self.reply(caller, reply),
-                Attempt::Held => self.queue.push_back((arrived, Task::Job(caller.0, job))),
+                Attempt::Deferred => self.queue.push_back((arrived, Task::Job(caller.0, job))),
             }
             self.unblock(caller);
         }
@@ -630,7 +630,7 @@ impl Owner {
 
     /// Whether work waits for the lease. A frozen owner also blocks the slots that move in or out, so it always counts.
     fn needs_lease(&self) -> bool {
-        !self.held.is_empty() || self.transfer.stage == Stage::Frozen
+        !self.deferred.is_empty() || self.transfer.stage == Stage::Frozen
     }
 
     /// Asks for a new term if work waits for a lease that this leader has given up.
@@ -657,11 +657,11 @@ impl Owner {
     }
 
     /// Puts the deferred tasks back at the front of the queue.
-    fn retry_held(&mut self) {
+    fn retry_deferred(&mut self) {
         self.txns_wait = false;
-        if !self.held.is_empty() {
-            self.held.append(&mut self.queue);
-            mem::swap(&mut self.held, &mut self.queue);
+        if !self.deferred.is_empty() {
+            self.deferred.append(&mut self.queue);
+            mem::swap(&mut self.deferred, &mut self.queue);
         }
     }
 

@@ -137,7 +137,7 @@ impl Owner {
     }
 
     fn on_loaded(&mut self, time: &Reading, load: &Load, result: Option<&SourceValue>) {
-        self.retry_held();
+        self.retry_deferred();
         let (Some(race), Some(result)) = (self.read_through.loads.remove(&load.key), result) else { return };
         self.read_through.revision = self.read_through.revision.max(result.revision);
         let newest = match &race {

@@ -98,7 +98,7 @@ impl Scripts {
         self.lent.is_some() || self.gathered.first().is_some_and(|task| class_of(&task.job) == Class::Memory)
     }
 
-    /// Whether a held job waits for a round, and not for a fence.
+    /// Whether a deferred job waits for a round, and not for a key lock.
     pub(super) fn delays(&self, job: &Job) -> bool {
         job.context.is_some() && (self.running.is_some() || class_of(job) == Class::Durable)
     }
@@ -124,7 +124,7 @@ impl Scripts {
 }
 
 impl Owner {
-    /// Adds the job to the next round, or returns it if it has to be held.
+    /// Adds the job to the next round, or returns it if it has to be deferred.
     pub(super) fn gather(&mut self, time: &Reading, arrived: Nanos, node: NodeId, job: Job) -> Option<Job> {
         if let Some(reply) = self.interrupt(time, &job) {
             self.reply_now((node, job.call), reply);
@@ -133,7 +133,7 @@ impl Owner {
         let (Scripts { gathered, running, committing, conflicts, .. }, class) = (&self.scripts, class_of(&job));
         let is_free = match class {
             // A script can touch any key.
-            Class::Memory => self.fences.is_empty(),
+            Class::Memory => self.key_locks.is_empty(),
             Class::Durable => committing.is_none() && (gathered.is_empty() || *conflicts < CONFLICTS_MAX / 2),
         };
         // The changes of a round are reported under one tracker.
@@ -233,14 +233,14 @@ impl Owner {
         self.scripts.engine = Some(engine);
         // See `forget_scripts`.
         tasks.iter_mut().zip(&watched.callers).for_each(|(task, caller)| task.job.call = caller.1);
-        self.retry_held();
+        self.retry_deferred();
         match store {
             Store::Memory(keyspace) => {
                 self.take_keyspace_back(time, *keyspace, tasks.first().and_then(|task| task.job.batch.tracker));
                 self.finish_tasks(tasks);
             }
             Store::Durable(mut workspace) => match &workspace.failure {
-                Some(Failure::Moved) => self.hold_tasks(tasks),
+                Some(Failure::Moved) => self.defer_tasks(tasks),
                 Some(Failure::Unavailable(error)) => self.fail_tasks(tasks, &Reply::refused(error)),
                 _ => {
                     let hold_ms =
@@ -267,13 +267,13 @@ impl Owner {
     pub(crate) fn end_commit(&mut self, time: &Reading, result: DurableResult) {
         let Some((_, Store::Durable(mut workspace), mut tasks)) = self.scripts.committing.take() else { return };
         let conflicts = mem::take(&mut self.scripts.conflicts) + 1;
-        self.retry_held();
+        self.retry_deferred();
         match result {
             DurableResult::Replies(replies) if replies.end == End::Complete && workspace.failure.is_none() => {
                 workspace.shelve(&replies.bytes);
                 self.finish_tasks(tasks);
             }
-            DurableResult::Replies(replies) if replies.end == End::Moved => self.hold_tasks(tasks),
+            DurableResult::Replies(replies) if replies.end == End::Moved => self.defer_tasks(tasks),
             DurableResult::Replies(_) if conflicts == CONFLICTS_MAX => {
                 self.fail_tasks(tasks, &Reply::refused(CONTENDED))
             }
@@ -311,7 +311,7 @@ impl Owner {
         let &(node, call) = round.callers.get(script.job)?;
         round.is_busy = true;
         // Their members will answer `BUSY`.
-        self.retry_held();
+        self.retry_deferred();
         for (arrived, task) in mem::take(&mut self.queue) {
             match task {
                 super::Task::Job(node, job) => self.reply_now((node, job.call), Reply::with_status(Status::NotRun)),
@@ -417,9 +417,9 @@ impl Owner {
     }
 
     /// They are tried again at the next tick at the latest.
-    fn hold_tasks(&mut self, tasks: Vec<Task>) {
+    fn defer_tasks(&mut self, tasks: Vec<Task>) {
         let wanted = tasks.into_iter().filter(|task| task.job.call != 0);
-        self.held.extend(wanted.map(|task| (task.arrived, super::Task::Job(task.node, task.job))));
+        self.deferred.extend(wanted.map(|task| (task.arrived, super::Task::Job(task.node, task.job))));
     }
 
     fn fail_tasks(&mut self, tasks: Vec<Task>, reply: &Reply) {
@@ -446,7 +446,7 @@ const ROUND_JOBS_MAX: usize = 256;
 const CONFLICTS_MAX: u32 = 10;
 const HOLD_MS_MIN: u64 = 100;
 const COPIES_KEPT: Nanos = Nanos::from_secs(30);
-/// Earlier than Redis' threshold, so that `SCRIPT KILL` is not held beyond its own limit.
+/// Earlier than Redis' threshold, so that `SCRIPT KILL` does not wait beyond its own limit.
 const KILLABLE_AFTER: Nanos = Nanos::from_secs(1);
 /// The commit must follow within [`Speculation::AGE_MS_MAX`](crate::Speculation::AGE_MS_MAX).
 const DURABLE_TIME_MAX: Nanos = Nanos::from_secs(30);

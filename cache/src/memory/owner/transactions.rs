@@ -17,16 +17,16 @@ impl Owner {
     }
 
     /// Unlocks a transaction's keys. If it was executed, runs the branch that its compares have selected.
-    pub(crate) fn conclude(&mut self, time: &Reading, id: TxnId, held: Option<bool>) {
-        self.retry_held();
-        match (self.fences.remove(id), held) {
-            (Some(txn), Some(held)) => {
+    pub(crate) fn conclude(&mut self, time: &Reading, id: TxnId, succeeded: Option<bool>) {
+        self.retry_deferred();
+        match (self.key_locks.remove(id), succeeded) {
+            (Some(txn), Some(succeeded)) => {
                 self.drain_changes(None);
-                self.keyspace.commit(&txn, held, time.unix_ms);
+                self.keyspace.commit(&txn, succeeded, time.unix_ms);
                 self.drain_changes(txn.tracker);
                 self.serve_fill_waiters(time);
                 if self.transfer.stage == Stage::Starting {
-                    self.transfer.early_commits.push((txn, held, time.unix_ms));
+                    self.transfer.early_commits.push((txn, succeeded, time.unix_ms));
                 }
             }
             (Some(_), None) => {}
@@ -36,12 +36,12 @@ impl Owner {
 
     /// Locks the keys of a transaction that has voted under an earlier owner. That one has not passed their values
     /// on, so they have none until the transaction commits.
-    pub(crate) fn restore_fence(&mut self, id: TxnId, txn: Txn) {
-        self.fences.insert(id, txn);
+    pub(crate) fn restore_locks(&mut self, id: TxnId, txn: Txn) {
+        self.key_locks.insert(id, txn);
     }
 
     /// Whether the transaction would have to wait for others. A handover waits for all key locks, so it counts too.
     pub(super) fn must_queue(&self, txn: &Txn) -> bool {
-        self.txns_wait || self.fences.blocks_txn(txn) || self.transfer.stage == Stage::Frozen
+        self.txns_wait || self.key_locks.blocks_txn(txn) || self.transfer.stage == Stage::Frozen
     }
 }

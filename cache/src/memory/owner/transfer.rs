@@ -81,8 +81,8 @@ impl Owner {
         (self.begun && self.scripts.lent.is_none()).then_some(&mut self.keyspace)
     }
 
-    pub(crate) fn has_fences(&self) -> bool {
-        !self.fences.is_empty()
+    pub(crate) fn has_key_locks(&self) -> bool {
+        !self.key_locks.is_empty()
     }
 
     /// Adopts a new layout from this group's log.
@@ -119,7 +119,7 @@ impl Owner {
             self.drain_changes(None);
             self.release_waiters();
         }
-        self.retry_held();
+        self.retry_deferred();
     }
 
     /// Ends [`Stage::Starting`], with the values of the previous owner if they are `retained`.
@@ -140,14 +140,14 @@ impl Owner {
             self.keyspace.reset_stats();
             set_up(&mut self.keyspace, settings, self.group, self.epoch);
             // These transactions have written to the keyspace that was just replaced, and nothing has run since.
-            for (txn, held, now_ms) in &early_commits {
-                self.keyspace.commit(txn, *held, *now_ms);
+            for (txn, succeeded, now_ms) in &early_commits {
+                self.keyspace.commit(txn, *succeeded, *now_ms);
             }
             self.update_reporting();
             self.follow(&self.transfer.layout.clone());
         }
         self.transfer.stage = Stage::Serving;
-        self.retry_held();
+        self.retry_deferred();
     }
 
     /// Stops serving for the rest of the term, so that the last changes can go to the successor.
@@ -171,7 +171,7 @@ impl Owner {
         let owner_number = self.transfer.owner_number.filter(|_| self.transfer.stage != Stage::Starting)?;
         let mut keyspace = std::mem::replace(self.values()?, Keyspace::new(0));
         // The transactions that have locked these keys may still commit, so the values may become outdated.
-        for key in self.fences.keys() {
+        for key in self.key_locks.keys() {
             keyspace.remove_everywhere(key);
         }
         keyspace.track_ready(false);
@@ -183,8 +183,8 @@ impl Owner {
         self.values()?;
         let TransferState { layout, has_received, stage, .. } = &mut self.transfer;
         // Such a transaction was evaluated before its slot left. It must fail before the slot returns.
-        let has_old_fence = self.fences.keys().any(|key| !self.keyspace.holds_key(key));
-        if !layout.is_at(move_number, Phase::Importing) || *stage != Stage::Serving || has_old_fence {
+        let has_old_lock = self.key_locks.keys().any(|key| !self.keyspace.holds_key(key));
+        if !layout.is_at(move_number, Phase::Importing) || *stage != Stage::Serving || has_old_lock {
             return None;
         }
         if *has_received {
@@ -204,7 +204,7 @@ impl Owner {
             );
             *has_received = true;
             self.keyspace.acquire(layout.next().map.slots_of(self.group));
-            self.retry_held();
+            self.retry_deferred();
         }
         self.drain_changes(None);
         Some(result)
@@ -233,7 +233,7 @@ impl Owner {
             return None;
         } else if layout.phase() == Phase::Importing && !has_received && job.layout_version > layout.version {
             // The job's member knows already that the slots are coming here.
-            return Some(Attempt::Held);
+            return Some(Attempt::Deferred);
         } else {
             Status::Moved
         };

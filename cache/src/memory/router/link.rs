@@ -135,7 +135,7 @@ impl Link {
         self.outgoing.len().saturating_sub(self.publication_bytes)
     }
 
-    pub(crate) fn held_bytes(&self) -> u64 {
+    pub(crate) fn buffered_bytes(&self) -> u64 {
         (self.outgoing.len() + self.incoming.len()) as u64
     }
 

@@ -3,7 +3,7 @@
 use triune_transport::GroupId;
 
 use super::link::Link;
-use super::{Router, Shard};
+use super::{GroupState, Router};
 use crate::memory::owner::Owner;
 
 impl Router {
@@ -11,7 +11,7 @@ impl Router {
     pub(crate) fn share_memory(&mut self) {
         for group in self.groups() {
             let incoming = self.layout.moving.filter(|span| span.group() == group);
-            self.shards[group].weight = match incoming {
+            self.by_group[group].weight = match incoming {
                 // The target of a move needs room for the slots before it has them.
                 Some(span) => self.layout.map.with(span).weight(group),
                 None => self.layout.map.weight(group),
@@ -23,8 +23,8 @@ impl Router {
     /// Gives each owner on this member the current settings and its share of the memory.
     pub(crate) fn configure_owners(&mut self) {
         for group in self.groups() {
-            let bytes_max = self.memory_share(group, |shard| shard.owner.is_some());
-            if let Some(owner) = &mut self.shards[group].owner {
+            let bytes_max = self.memory_share(group, |state| state.owner.is_some());
+            if let Some(owner) = &mut self.by_group[group].owner {
                 owner.configure(&self.settings, bytes_max);
             }
         }
@@ -36,13 +36,13 @@ impl Router {
     }
 
     pub(crate) fn measure_links(&mut self) {
-        self.link_bytes = self.groups().flat_map(|group| self.shards[group].links()).map(Link::held_bytes).sum();
+        self.link_bytes = self.groups().flat_map(|group| self.by_group[group].links()).map(Link::buffered_bytes).sum();
     }
 
     /// Does one slice of defragmentation at the first owner that needs it. Returns whether there was one.
     pub(crate) fn defragment(&mut self) -> bool {
         for group in self.groups() {
-            let Some(values) = self.shards[group].owner.as_mut().and_then(Owner::values) else { continue };
+            let Some(values) = self.by_group[group].owner.as_mut().and_then(Owner::values) else { continue };
             if values.defragment() {
                 return true;
             }
@@ -56,7 +56,7 @@ impl Router {
         let left = limit - (client_bytes + self.link_bytes).min(limit / EVICTED_PART);
         let mut has_room = self.settings.policy.evicts();
         for group in self.groups() {
-            let share = self.memory_share(group, |shard| shard.owner.is_some());
+            let share = self.memory_share(group, |state| state.owner.is_some());
             let bytes_max = (u128::from(share) * u128::from(left) / u128::from(limit)) as u64;
             self.with_owner(group, |owner, time| has_room &= owner.evict_to(time, bytes_max));
         }
@@ -64,10 +64,10 @@ impl Router {
     }
 
     /// The group's part of `maxmemory`, if it is divided among the groups that `shares`.
-    fn memory_share(&self, group: GroupId, shares: fn(&Shard) -> bool) -> u64 {
-        let weight = self.shards[group].weight;
-        let others = self.groups().filter(|other| *other != group).map(|other| &self.shards[other]);
-        let others: u64 = others.filter(|shard| shares(shard)).map(|shard| shard.weight).sum();
+    fn memory_share(&self, group: GroupId, shares: fn(&GroupState) -> bool) -> u64 {
+        let weight = self.by_group[group].weight;
+        let others = self.groups().filter(|other| *other != group).map(|other| &self.by_group[other]);
+        let others: u64 = others.filter(|state| shares(state)).map(|state| state.weight).sum();
         if weight == 0 || others == 0 {
             self.settings.maxmemory
         } else {

@@ -47,7 +47,7 @@ pub(crate) struct Router {
     /// Whether the user table may be outdated. No leader counts as reachable then, so commands wait instead of being
     /// refused.
     pub(crate) awaits_users: bool,
-    pub(crate) shards: PerGroup<Shard>,
+    pub(crate) by_group: PerGroup<GroupState>,
     /// The newest layout of slots in any group's log on this member. A group refuses keys that it does not have.
     pub(crate) layout: Layout,
     /// A count that rises whenever this member learns something about slots.
@@ -58,9 +58,9 @@ pub(crate) struct Router {
     sync_revision: u64,
 }
 
-/// What a member keeps for each group that can hold slots.
+/// What a member keeps for each group that can have slots.
 #[derive(Debug, Default)]
-pub(crate) struct Shard {
+pub(crate) struct GroupState {
     pub(crate) leader: Option<NodeId>,
     /// The last term that had a known leader.
     pub(crate) epoch: u64,
@@ -88,14 +88,14 @@ pub(crate) struct Uplink {
     pub(crate) connected: bool,
 }
 
-/// One value for each group that can hold slots.
+/// One value for each group that can have slots.
 #[derive(Debug)]
 pub(crate) struct PerGroup<T>(Vec<T>);
 
 impl Router {
     pub(crate) fn new(settings: Settings, time: Reading) -> Self {
         Self {
-            shards: PerGroup::new(settings.groups),
+            by_group: PerGroup::new(settings.groups),
             settings,
             time,
             effects: Vec::new(),
@@ -125,12 +125,12 @@ impl Router {
     /// The owners on this member.
     #[inline]
     pub(crate) fn owners(&self) -> impl Iterator<Item = &Owner> {
-        self.shards.0.iter().filter_map(|shard| shard.owner.as_ref())
+        self.by_group.0.iter().filter_map(|state| state.owner.as_ref())
     }
 
-    /// The groups that can hold slots.
+    /// The groups that can have slots.
     pub(crate) fn groups(&self) -> impl Iterator<Item = GroupId> + use<> {
-        (0..self.shards.0.len() as u32).map(GroupId)
+        (0..self.by_group.0.len() as u32).map(GroupId)
     }
 
     pub(crate) fn group_of(&self, key: &[u8]) -> GroupId {
@@ -138,7 +138,7 @@ impl Router {
     }
 
     pub(crate) fn with_owner(&mut self, group: GroupId, work: impl FnOnce(&mut Owner, &Reading)) {
-        if let Some(owner) = &mut self.shards[group].owner {
+        if let Some(owner) = &mut self.by_group[group].owner {
             work(owner, &self.time);
         }
     }
@@ -161,7 +161,7 @@ impl Router {
 
     /// Whether group 0 has had no owner yet. The first one chooses the classes, so no command can be routed before it.
     pub(crate) fn awaits_first_owner(&self) -> bool {
-        self.settings.keeps_values && self.shards[FIRST].ownership.owner_number == 0
+        self.settings.keeps_values && self.by_group[FIRST].ownership.owner_number == 0
     }
 
     /// Asks all owners to confirm that their bound keys are as new as this revision of the read-through source.
@@ -175,15 +175,15 @@ impl Router {
     }
 
     pub(crate) fn request_sync(&mut self, group: GroupId) {
-        if self.shards[group].synced_revision < self.sync_revision {
+        if self.by_group[group].synced_revision < self.sync_revision {
             self.send_to_owner(group, ToOwner::Sync(self.sync_revision));
         }
     }
 
     /// Records an owner's confirmation, and reports the revision that all owners have confirmed.
     pub(crate) fn on_synced(&mut self, group: GroupId, revision: u64) {
-        self.shards[group].synced_revision = revision.max(self.shards[group].synced_revision);
-        let by_all = self.groups().map(|group| self.shards[group].synced_revision).min();
+        self.by_group[group].synced_revision = revision.max(self.by_group[group].synced_revision);
+        let by_all = self.groups().map(|group| self.by_group[group].synced_revision).min();
         if let Some(revision) = by_all {
             self.effects.push(Effect::Synced(revision));
         }
@@ -191,7 +191,8 @@ impl Router {
 
     pub(crate) fn check_invariants(&self) {
         for group in self.groups() {
-            let Shard { leader, epoch, uplink, owner, downlinks, closed_links, ownership, .. } = &self.shards[group];
+            let GroupState { leader, epoch, uplink, owner, downlinks, closed_links, ownership, .. } =
+                &self.by_group[group];
             assert!(ownership.layout.version <= self.layout.version, "commands are routed by an outdated layout");
             let Some(owner) = owner else {
                 assert!(downlinks.is_empty() && closed_links.is_empty(), "a link has outlived its owner");
@@ -208,7 +209,7 @@ impl Router {
     }
 }
 
-impl Shard {
+impl GroupState {
     fn links(&self) -> impl Iterator<Item = &Link> {
         self.uplink.iter().map(|uplink| &uplink.link).chain(self.downlinks.values())
     }

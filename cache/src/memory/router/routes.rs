@@ -7,32 +7,34 @@ use tracing::debug;
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::link::{Frame, Link};
-use super::{Router, Shard, Uplink};
+use super::{GroupState, Router, Uplink};
 use crate::memory::messages::{Envelope, LINK_BYTES_MAX, SUSPECT_AFTER, ToClients, ToOwner};
 use crate::memory::owner::Effect;
 
 impl Router {
     /// The leader, if it is worth sending it a command. A command that waits here instead has a definite outcome.
     pub(crate) fn reachable_leader(&self, group: GroupId) -> Option<NodeId> {
-        let Shard { leader, uplink, .. } = &self.shards[group];
+        let GroupState { leader, uplink, .. } = &self.by_group[group];
         let is_connected = uplink.as_ref().is_none_or(|uplink| uplink.connected);
         if is_connected && !self.awaits_users { *leader } else { None }
     }
 
     pub(crate) fn is_uplink_full(&self, group: GroupId) -> bool {
-        self.shards[group].uplink.as_ref().is_some_and(|uplink| uplink.link.call_bytes() > LINK_BYTES_MAX)
+        self.by_group[group].uplink.as_ref().is_some_and(|uplink| uplink.link.call_bytes() > LINK_BYTES_MAX)
     }
 
     /// How long an owner on another member has sent nothing. While calls wait, it is probed at every tick.
     pub(crate) fn owner_silence(&self, group: GroupId) -> Nanos {
-        self.shards[group].uplink.as_ref().map_or(Nanos::ZERO, |uplink| self.time.now.since(uplink.link.heard_at))
+        self.by_group[group].uplink.as_ref().map_or(Nanos::ZERO, |uplink| self.time.now.since(uplink.link.heard_at))
     }
 
     /// Whether this member would have heard of the group's recent changes.
     pub(crate) fn has_contact(&self, group: GroupId) -> bool {
-        match &self.shards[group] {
-            Shard { owner: Some(owner), .. } => owner.has_lease(&self.time),
-            Shard { uplink: Some(Uplink { connected: true, .. }), .. } => self.owner_silence(group) < SUSPECT_AFTER,
+        match &self.by_group[group] {
+            GroupState { owner: Some(owner), .. } => owner.has_lease(&self.time),
+            GroupState { uplink: Some(Uplink { connected: true, .. }), .. } => {
+                self.owner_silence(group) < SUSPECT_AFTER
+            }
             _ => false,
         }
     }
@@ -40,9 +42,9 @@ impl Router {
     /// Sends a message to the group's owner, here or elsewhere. Without an owner it is dropped.
     pub(crate) fn send_to_owner(&mut self, group: GroupId, message: ToOwner) {
         self.needs_flush = true;
-        if let Some(owner) = &mut self.shards[group].owner {
+        if let Some(owner) = &mut self.by_group[group].owner {
             owner.receive(&self.time, self.settings.node, message);
-        } else if let Some(uplink) = &mut self.shards[group].uplink {
+        } else if let Some(uplink) = &mut self.by_group[group].uplink {
             uplink.link.send(&Envelope { to_owner: Some(message), to_clients: None });
         }
     }
@@ -50,7 +52,7 @@ impl Router {
     /// Sends a message of the group's local owner to another member.
     pub(crate) fn send_to_member(&mut self, group: GroupId, node: NodeId, message: ToClients) {
         self.needs_flush = true;
-        let Some(link) = self.shards[group].downlinks.get_mut(&node) else { return };
+        let Some(link) = self.by_group[group].downlinks.get_mut(&node) else { return };
         if message.can_pile_up() && link.publication_bytes > BACKLOG_BYTES_MAX {
             self.close_downlink(group, node, "too many messages wait for it");
         } else {
@@ -66,15 +68,15 @@ impl Router {
         from: NodeId,
         frame: &Frame,
     ) -> Option<(Vec<Envelope>, bool)> {
-        if self.shards[group].closed_links.contains(&(from, frame.link)) {
+        if self.by_group[group].closed_links.contains(&(from, frame.link)) {
             self.effects.push(Effect::Send(from, frame.refusal().encode_to_vec().into()));
             return None;
         }
-        if self.shards[group].downlinks.get(&from).is_some_and(|link| link.id != frame.link) {
+        if self.by_group[group].downlinks.get(&from).is_some_and(|link| link.id != frame.link) {
             self.close_downlink(group, from, "it has opened another");
         }
 
-        let downlinks = &mut self.shards[group].downlinks;
+        let downlinks = &mut self.by_group[group].downlinks;
         let now = self.time.now;
         let is_new = !downlinks.contains_key(&from);
         let link = downlinks.entry(from).or_insert_with(|| Link::new(group, frame.epoch, frame.link, now));
@@ -83,23 +85,23 @@ impl Router {
 
     pub(crate) fn open_uplink(&mut self, group: GroupId, node: NodeId) {
         let id = self.settings.seed.wrapping_add(self.next_number());
-        let link = Link::new(group, self.shards[group].epoch, id, self.time.now);
-        self.shards[group].uplink = Some(Uplink { node, link, connected: false });
+        let link = Link::new(group, self.by_group[group].epoch, id, self.time.now);
+        self.by_group[group].uplink = Some(Uplink { node, link, connected: false });
     }
 
     /// Sends what is left in the links of a term that has ended, and drops them.
     pub(crate) fn drop_links(&mut self, group: GroupId) {
-        self.shards[group].uplink = None;
+        self.by_group[group].uplink = None;
         self.flush_links(group);
-        self.shards[group].downlinks.clear();
-        self.shards[group].closed_links.clear();
+        self.by_group[group].downlinks.clear();
+        self.by_group[group].closed_links.clear();
     }
 
     /// Does the periodic work on a group's links: resends, probes, and closing those of dead members. `is_listening` is
     /// true while clients wait for anything from an owner.
     pub(crate) fn tick_links(&mut self, group: GroupId, is_listening: bool) {
         self.needs_flush = true;
-        if let Some(Uplink { link, connected, .. }) = &mut self.shards[group].uplink {
+        if let Some(Uplink { link, connected, .. }) = &mut self.by_group[group].uplink {
             link.tick();
             // The owner may have closed an idle link, and then cannot pass a `CLIENT KILL` on.
             if !*connected || is_listening || self.time.now.since(link.heard_at) >= IDLE_PROBE_AFTER {
@@ -107,7 +109,7 @@ impl Router {
             }
         }
 
-        let Shard { owner: Some(owner), downlinks, .. } = &mut self.shards[group] else { return };
+        let GroupState { owner: Some(owner), downlinks, .. } = &mut self.by_group[group] else { return };
         let mut dead = Vec::new();
         for (node, link) in downlinks {
             link.tick();
@@ -128,7 +130,7 @@ impl Router {
 
     /// Turns what the group's links have to send into effects.
     pub(crate) fn flush_links(&mut self, group: GroupId) {
-        let Shard { uplink, downlinks, .. } = &mut self.shards[group];
+        let GroupState { uplink, downlinks, .. } = &mut self.by_group[group];
         let uplink = uplink.iter_mut().map(|uplink| (&uplink.node, &mut uplink.link));
         for (node, link) in uplink.chain(downlinks) {
             while let Some(frame) = link.next_frame() {
@@ -141,9 +143,9 @@ impl Router {
     /// dead member must not stop a publisher.
     pub(crate) fn pace_owner(&mut self, group: GroupId) {
         let mut living =
-            self.shards[group].downlinks.values().filter(|link| self.time.now.since(link.heard_at) < SUSPECT_AFTER);
+            self.by_group[group].downlinks.values().filter(|link| self.time.now.since(link.heard_at) < SUSPECT_AFTER);
         let congested = living.any(|link| link.publication_bytes > CONGESTION_BYTES);
-        let Shard { owner: Some(owner), downlinks, .. } = &mut self.shards[group] else { return };
+        let GroupState { owner: Some(owner), downlinks, .. } = &mut self.by_group[group] else { return };
         owner.set_congested(congested);
         for (node, link) in downlinks {
             owner.set_backlog(*node, link.call_bytes());
@@ -152,7 +154,7 @@ impl Router {
 
     /// Records the replies that the members have not confirmed. Call it before values leave the owner.
     pub(crate) fn note_unanswered(&mut self, group: GroupId) {
-        let Shard { owner: Some(owner), downlinks, .. } = &mut self.shards[group] else { return };
+        let GroupState { owner: Some(owner), downlinks, .. } = &mut self.by_group[group] else { return };
         let sent = downlinks.iter().flat_map(|(node, link)| link.unconfirmed_calls().map(|call| (*node, call)));
         owner.note_unanswered(&self.time, sent);
     }
@@ -166,8 +168,8 @@ impl Router {
             "the cache owner closes a member's link"
         );
         self.note_unanswered(group);
-        if let Some(link) = self.shards[group].downlinks.remove(&node) {
-            self.shards[group].closed_links.insert((node, link.id));
+        if let Some(link) = self.by_group[group].downlinks.remove(&node) {
+            self.by_group[group].closed_links.insert((node, link.id));
             self.with_owner(group, |owner, _| owner.forget(node));
         }
     }

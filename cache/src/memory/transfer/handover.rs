@@ -46,7 +46,7 @@ impl Handover {
 impl Transfers {
     /// What a member that is stopping still has to wait for.
     pub(crate) fn departure(&self, router: &Router) -> Departure {
-        let has_owner = |group| router.shards[group].owner.is_some();
+        let has_owner = |group| router.by_group[group].owner.is_some();
         let has_failed = |group| matches!(self.successions[group].handed_over, Some((_, false)));
         // The successor may need this member's vote to commit its claim. It then refuses the retained values.
         let is_needed = |group| match self.successions[group].handed_over {
@@ -78,7 +78,8 @@ impl Transfers {
 
     /// Starts to copy the values of term `epoch`. Without an owner in that term there are none, and it is done at once.
     pub(crate) fn begin_handover(&mut self, router: &mut Router, group: GroupId, epoch: u64, candidates: Vec<NodeId>) {
-        if router.shards.has(group) && router.shards[group].epoch == epoch && router.shards[group].owner.is_some() {
+        if router.by_group.has(group) && router.by_group[group].epoch == epoch && router.by_group[group].owner.is_some()
+        {
             debug!(
                 node = router.settings.node.0,
                 group = group.0,
@@ -106,7 +107,7 @@ impl Transfers {
                 candidate,
                 "giving up on a successor, because it has refused the values or is silent"
             );
-            if let Some(values) = router.shards[group].owner.as_mut().and_then(Owner::values) {
+            if let Some(values) = router.by_group[group].owner.as_mut().and_then(Owner::values) {
                 values.end_export();
             }
         }
@@ -136,12 +137,12 @@ impl Transfers {
             "the handover of the cache has ended"
         );
         self.successions[group].handed_over = Some((now, successor.is_some()));
-        router.effects.push(Effect::HandedOver(group, router.shards[group].epoch, successor));
+        router.effects.push(Effect::HandedOver(group, router.by_group[group].epoch, successor));
     }
 
     /// Whether values are on their way to or from this owner.
     fn must_wait(&self, router: &Router, group: GroupId, waited: Nanos) -> bool {
-        let Some(owner) = &router.shards[group].owner else { return false };
+        let Some(owner) = &router.by_group[group].owner else { return false };
         let transfer = &owner.transfer;
         let succession = &self.successions[group];
         let is_importing = transfer.layout.phase() == Phase::Importing
@@ -164,21 +165,21 @@ impl Transfers {
         if sender.as_ref().is_some_and(has_caught_up) {
             router.with_owner(group, |owner, time| owner.freeze(time));
         }
-        let Some(owner) = &router.shards[group].owner else { return Copying::NoValues };
+        let Some(owner) = &router.by_group[group].owner else { return Copying::NoValues };
         let is_frozen = owner.transfer.stage == Stage::Frozen;
         if is_frozen {
             router.note_unanswered(group);
         }
 
-        let to = Address { node, group, epoch: router.shards[group].epoch };
+        let to = Address { node, group, epoch: router.by_group[group].epoch };
         let stream = new_stream(router);
-        let Some(owner) = &mut router.shards[group].owner else { return Copying::NoValues };
+        let Some(owner) = &mut router.by_group[group].owner else { return Copying::NoValues };
         let owner_number = match owner.transfer.owner_number {
             Some(owner_number) if owner.transfer.stage != Stage::Starting => owner_number,
             _ => return Copying::NoValues,
         };
         // A transaction that has locked keys may still change them, so the last chunk waits for it.
-        let ending = (is_frozen && !owner.has_fences()).then(|| owner.transfer.unanswered.clone());
+        let ending = (is_frozen && !owner.has_key_locks()).then(|| owner.transfer.unanswered.clone());
         let Some(values) = owner.values() else {
             return if self.is_stopping && owner.has_busy_script() { Copying::BusyScript } else { Copying::GoesOn };
         };

@@ -15,7 +15,7 @@ use self::retained::{Arrival, Start};
 use self::stream::{Address, Sender};
 use crate::memory::messages::{ChunkMessage, DurableResult, Receipt};
 use crate::memory::owner::{RetainedValues, Stage};
-use crate::memory::router::{PerGroup, Router, Shard};
+use crate::memory::router::{GroupState, PerGroup, Router};
 use crate::model::partition::{Layout, Ownership, StepResult};
 
 /// The values that are on their way to or from this member's owners.
@@ -79,7 +79,7 @@ impl Transfers {
     /// Takes the next step of every transfer. The server calls it after each event.
     pub(crate) fn advance(&mut self, router: &mut Router) {
         for group in router.groups() {
-            let Shard { owner, ownership, .. } = &mut router.shards[group];
+            let GroupState { owner, ownership, .. } = &mut router.by_group[group];
             if let Some(owner) = owner
                 && owner.transfer.layout.version < ownership.layout.version
                 && owner.values().is_some()
@@ -95,7 +95,7 @@ impl Transfers {
         }
 
         if let Some((from, message)) = self.postponed.take()
-            && from.epoch == router.shards[from.group].epoch
+            && from.epoch == router.by_group[from.group].epoch
         {
             self.on_chunk(router, from.group, from.node, &message);
         }
@@ -136,8 +136,8 @@ impl Transfers {
     pub(crate) fn check_invariants(&self, router: &Router) {
         for group in router.groups() {
             let Succession { start, handover, retained, .. } = &self.successions[group];
-            let shard = &router.shards[group];
-            let stage = shard.owner.as_ref().map(|owner| owner.transfer.stage);
+            let state = &router.by_group[group];
+            let stage = state.owner.as_ref().map(|owner| owner.transfer.stage);
             assert_eq!(start.is_some(), stage == Some(Stage::Starting), "an owner starts outside its succession");
             assert!(handover.is_none() || stage.is_some(), "a handover has outlived its owner");
             let has_served = router.settings.keeps_values && stage.is_some_and(|stage| stage != Stage::Starting);

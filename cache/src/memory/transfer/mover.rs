@@ -131,9 +131,9 @@ impl Transfers {
         let layout = &router.layout;
         let moving = layout.moving;
         let group = if layout.moving.is_some() { layout.source() } else { FIRST };
-        let id = MoveId { number: layout.move_number(), group, epoch: router.shards[group].epoch };
+        let id = MoveId { number: layout.move_number(), group, epoch: router.by_group[group].epoch };
         let is_serving =
-            router.shards[group].owner.as_ref().is_some_and(|owner| owner.transfer.stage == Stage::Serving);
+            router.by_group[group].owner.as_ref().is_some_and(|owner| owner.transfer.stage == Stage::Serving);
         let is_needed = is_serving && (moving.is_some() || self.plan.is_some());
 
         if let Some(old) = self.mover.take_if(|mover| mover.id != id || !is_needed) {
@@ -185,7 +185,7 @@ impl Transfers {
         move_number: u64,
         message: &ChunkMessage,
     ) -> Option<StepResult> {
-        let owner = router.shards[group].owner.as_mut()?;
+        let owner = router.by_group[group].owner.as_mut()?;
         let succession = &mut self.successions[group];
         if owner.transfer.layout.move_number() > move_number
             || owner.transfer.layout.is_at(move_number, Phase::Acquired)
@@ -265,13 +265,13 @@ impl Transfers {
         let MoveId { number: move_number, group: source, .. } = mover.id;
         let Some(to) = leader_address(router, span.group()) else { return };
         let stream = new_stream(router);
-        let Some(owner) = &router.shards[source].owner else { return };
+        let Some(owner) = &router.by_group[source].owner else { return };
         let is_released = owner.transfer.layout.is_at(move_number, Phase::Released);
         if is_released && mover.sender.as_ref().is_some_and(|sender| sender.state == State::Confirmed) {
             router.note_unanswered(source);
         }
 
-        let Some(owner) = &mut router.shards[source].owner else { return };
+        let Some(owner) = &mut router.by_group[source].owner else { return };
         // A keyspace has one outgoing stream, and a handover is using it.
         if self.successions[source].handover.as_ref().is_some_and(|handover| handover.sender.is_some()) {
             mover.sender = None;

@@ -18,7 +18,7 @@ use super::stream::{Address, Sender, State, leader_address, new_stream};
 use super::{STALL_TIMEOUT, Succession, Transfers};
 use crate::memory::messages::{ChunkMessage, DurableRequest, FIRST, TICK};
 use crate::memory::owner::{Effect, Owner, RetainedValues, Stage, Unanswered};
-use crate::memory::router::{Frame, Router, Shard};
+use crate::memory::router::{Frame, GroupState, Router};
 use crate::model::partition::{Claim, Reclassify, Step, StepResult};
 use crate::{Class, Classes, Keyspace};
 
@@ -85,7 +85,7 @@ impl Transfers {
     /// Takes a record of [`Self::save`]. Returns false if it is invalid.
     pub(crate) fn load(&mut self, router: &Router, record: Bytes) -> bool {
         let Ok(Frame { group, chunk: Some(message), .. }) = Frame::decode(record) else { return false };
-        router.shards.has(GroupId(group))
+        router.by_group.has(GroupId(group))
             && self.store_chunk(router, GroupId(group), router.settings.node, &message) == StepResult::Done
     }
 
@@ -98,7 +98,7 @@ impl Transfers {
         lost: Option<NodeId>,
         is_cold: bool,
     ) {
-        let Some(owner) = &mut router.shards[group].owner else { return };
+        let Some(owner) = &mut router.by_group[group].owner else { return };
         let succession = &mut self.successions[group];
 
         if router.settings.keeps_values {
@@ -116,7 +116,7 @@ impl Transfers {
     /// Retains the values of an owner whose term ends, and drops all transfers of that term.
     pub(crate) fn end_succession(&mut self, router: &mut Router, group: GroupId) {
         router.note_unanswered(group);
-        let owner = &mut router.shards[group].owner;
+        let owner = &mut router.by_group[group].owner;
         let succession = &mut self.successions[group];
         if let Some(retained) = owner.as_mut().and_then(Owner::retain_values) {
             succession.retained = Some(retained);
@@ -132,7 +132,7 @@ impl Transfers {
 
     /// Takes the next step of a starting owner: its claim, the wait for values, the classes, and the start of service.
     pub(super) fn advance_start(&mut self, router: &mut Router, group: GroupId) {
-        let Shard { owner: Some(owner), downlinks, epoch, .. } = &mut router.shards[group] else { return };
+        let GroupState { owner: Some(owner), downlinks, epoch, .. } = &mut router.by_group[group] else { return };
         let succession = &mut self.successions[group];
         let Some(start) = &mut succession.start else { return };
         let now = router.time.now;
@@ -186,7 +186,7 @@ impl Transfers {
         report_kept_classes(router, group);
         let succession = &mut self.successions[group];
         succession.start = None;
-        if let Some(owner) = &mut router.shards[group].owner {
+        if let Some(owner) = &mut router.by_group[group].owner {
             owner.inherit(&router.settings, succession.retained.take());
         }
         router.share_memory();
@@ -205,7 +205,7 @@ impl Transfers {
     /// log checks the durable ones, and this checks the others.
     fn wanted_change(&self, router: &Router, group: GroupId, owner_number: u64) -> Option<Reclassify> {
         let Succession { start, retained, .. } = &self.successions[group];
-        let layout = &router.shards[group].ownership.layout;
+        let layout = &router.by_group[group].ownership.layout;
         let is_due = start.as_ref()?.task == Task::Reclassify && group == FIRST;
         let has_keys = |db| retained.as_ref().is_some_and(|retained| retained.keyspace.has_keys(db));
         let classes = layout.classes().changed_to(router.settings.classes?, has_keys);
@@ -277,7 +277,7 @@ impl Transfers {
         from: NodeId,
         message: &ChunkMessage,
     ) -> Option<StepResult> {
-        let Shard { owner, leader, .. } = &router.shards[group];
+        let GroupState { owner, leader, .. } = &router.by_group[group];
         let Succession { start, arrival, retained, .. } = &self.successions[group];
         let is_offer = owner.is_some();
         let is_new = arrival.as_ref().is_none_or(|arrival| arrival.stream != message.chunk.stream);
@@ -309,7 +309,7 @@ impl Transfers {
 
     /// Takes the result of a starting owner's step, or of a successor's catching up.
     pub(super) fn on_succession_result(&mut self, router: &mut Router, group: GroupId, call: u64, result: &StepResult) {
-        let owner = &mut router.shards[group].owner;
+        let owner = &mut router.by_group[group].owner;
         let succession = &mut self.successions[group];
         if let (Some(start), Some(owner)) = (&mut succession.start, owner)
             && start.call == Some(call)
@@ -333,7 +333,7 @@ impl Transfers {
     /// Adds a chunk to the arriving values. The first chunk of a stream replaces any other arrival.
     fn store_chunk(&mut self, router: &Router, group: GroupId, from: NodeId, message: &ChunkMessage) -> StepResult {
         let succession = &mut self.successions[group];
-        let epoch = &router.shards[group].epoch;
+        let epoch = &router.by_group[group].epoch;
         let stream = message.chunk.stream;
         let arrival = match &mut succession.arrival {
             Some(arrival) if arrival.stream == stream => arrival,
@@ -382,7 +382,7 @@ fn has_memory_class(router: &Router, group: GroupId) -> bool {
 
 /// Warns if the classes still differ from the settings, and says what to do.
 fn report_kept_classes(router: &mut Router, group: GroupId) {
-    let layout = &router.shards[group].ownership.layout;
+    let layout = &router.by_group[group].ownership.layout;
     if let Some(wanted) = router.settings.classes.filter(|wanted| group == FIRST && *wanted != layout.classes()) {
         let remedy = if layout.is_all_in_first_group() {
             "only an empty database can change its class; empty the others"

@@ -137,7 +137,7 @@ impl Transfers {
         let next = match result {
             None if message.move_number.is_some() => {
                 self.postponed =
-                    Some((Address { node: from, group, epoch: router.shards[group].epoch }, message.clone()));
+                    Some((Address { node: from, group, epoch: router.by_group[group].epoch }, message.clone()));
                 return;
             }
             None => return,
@@ -160,7 +160,7 @@ impl Transfers {
 
 /// The group's leader in its current term.
 pub(super) fn leader_address(router: &Router, group: GroupId) -> Option<Address> {
-    Some(Address { node: router.shards[group].leader?, group, epoch: router.shards[group].epoch })
+    Some(Address { node: router.by_group[group].leader?, group, epoch: router.by_group[group].epoch })
 }
 
 /// A number that no other stream in the cluster has.

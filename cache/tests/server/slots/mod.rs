@@ -218,7 +218,7 @@ fn a_transaction_that_commits_while_the_owner_starts_keeps_its_write() {
     world.hand_over(1);
     world.until(|world| world.groups[1].leader == Some(2));
     let id = TxnId::new(GroupId(1), 1);
-    world.input(2, Input::Fence(world.groups[1].epoch, id, set_txn("c", "voted")));
+    world.input(2, Input::RestoreLocks(world.groups[1].epoch, id, set_txn("c", "voted")));
     world.input(2, Input::Conclude(id, Some(true)));
     assert_eq!(world.call(conn, "GET c"), "$5 voted");
     assert_eq!(world.memory_losses(), 0, "the owner must have inherited the values");

@@ -128,7 +128,7 @@ impl Clients {
             flags = if flags.is_empty() { "N" } else { &flags },
             sub = subscriptions.channels.len(),
             psub = subscriptions.patterns.len(),
-            ssub = subscriptions.shards.len(),
+            ssub = subscriptions.shard_channels.len(),
             multi = conn.multi.as_ref().map_or(-1, |multi| multi.commands.len().cast_signed()),
             total = size_of::<Connection>() as u64 + conn.counted_bytes,
             omem = conn.output.len(),

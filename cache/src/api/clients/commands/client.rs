@@ -7,7 +7,7 @@ use super::{SYNTAX, keyword};
 use crate::api::clients::Clients;
 use crate::api::clients::connection::Connection;
 use crate::api::clients::progress::Stop;
-use crate::memory::messages::{Action, Answer, ConnectionId, Flow, Mode, Survey};
+use crate::memory::messages::{Action, ClientListAnswer, ClientListQuery, ConnectionId, Flow, Mode};
 use crate::model::error::printable;
 use crate::{Batch, Parser, encode_request, parse_int};
 
@@ -86,7 +86,10 @@ impl Clients {
     }
 
     /// Runs the `CLIENT LIST` or `CLIENT KILL` of another member's client.
-    pub(crate) fn answer_survey(&mut self, Survey { number, request }: &Survey) -> Answer {
+    pub(crate) fn answer_client_list(
+        &mut self,
+        ClientListQuery { number, request }: &ClientListQuery,
+    ) -> ClientListAnswer {
         let mut lines = String::new();
         if let Ok(Some(args)) = Parser::default().parse(request)
             && let [subcommand, operands @ ..] = &*args
@@ -99,7 +102,7 @@ impl Clients {
                 self.kill_clients(&ids);
             }
         }
-        Answer { number: *number, lines: lines.into() }
+        ClientListAnswer { number: *number, lines: lines.into() }
     }
 
     /// Runs `CLIENT LIST` or `CLIENT KILL` for a client of this member.
@@ -144,7 +147,7 @@ impl Clients {
         let mut request = Vec::new();
         encode_request(&[&[subcommand.as_bytes()], operands].concat(), &mut request);
         conn.pending.optional = true;
-        match self.ask_owner(conn, Action::Survey, Batch { commands: request.into(), ..Batch::default() }) {
+        match self.ask_owner(conn, Action::ClientList, Batch { commands: request.into(), ..Batch::default() }) {
             Ok(reply) => Ok(reply.bytes),
             Err(Stop::Wait) => Err(Stop::Wait),
             Err(Stop::Error(_)) => Ok(Bytes::new()),

@@ -74,7 +74,7 @@ fn masters(router: &Router) -> Vec<Master<'_>> {
 
 /// The epoch that clients see. It rises with every election and every move.
 fn cluster_epoch(router: &Router) -> u64 {
-    router.groups().map(|group| router.shards[group].epoch).fold(router.layout.generation(), u64::saturating_add)
+    router.groups().map(|group| router.by_group[group].epoch).fold(router.layout.generation(), u64::saturating_add)
 }
 
 /// The text of `CLUSTER INFO`. The state stays `ok` during an election, because ioredis does not connect otherwise.

@@ -236,7 +236,7 @@ impl Clients {
                 ("connected_slaves", &0),
                 ("master_repl_offset", &0),
                 ("triune_owner", &u8::from(self.router.owners().next().is_some())),
-                ("triune_term", &self.router.shards[FIRST].epoch),
+                ("triune_term", &self.router.by_group[FIRST].epoch),
             ]),
             "Cluster" => lines(&[("cluster_enabled", &u8::from(cluster))]),
             _ => (0..DATABASES.into()).filter_map(|db| self.database_line(db)).collect(),

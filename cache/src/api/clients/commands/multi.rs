@@ -178,7 +178,7 @@ impl Clients {
         conn.pending.group = plan.group().unwrap_or(FIRST);
         if !has_run && has_void_watch(&self.router.layout.map, conn) {
             // If an earlier attempt may have run, the null reply would wrongly say that nothing did.
-            if conn.doubts.calls.is_empty() {
+            if conn.unknown_writes.calls.is_empty() {
                 conn.reply().null_array()
             } else {
                 self.close_in_doubt(conn)
@@ -209,7 +209,7 @@ impl Clients {
         let (mut plan, commands) = Plan::for_commit(map, conn, multi);
         if !conn.pending.has_run() {
             // An owner may have run the transaction as a batch before its slots moved. The embedder would run it again.
-            if !conn.doubts.calls.is_empty() {
+            if !conn.unknown_writes.calls.is_empty() {
                 self.close_in_doubt(conn);
                 return Ok(());
             }

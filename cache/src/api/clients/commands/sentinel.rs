@@ -57,7 +57,7 @@ pub(super) fn role(router: &Router, mode: Mode, out: &mut Writer<'_>) -> Result<
 
 fn write_master(router: &Router, master: &Node<'_>, out: &mut Writer<'_>) {
     let others = (router.nodes(Mode::Standalone).count() - 1).to_string();
-    let epoch = router.shards[FIRST].epoch.to_string();
+    let epoch = router.by_group[FIRST].epoch.to_string();
     let counts = [("num-slaves", &*others), ("num-other-sentinels", &others), ("config-epoch", &epoch)];
     write_instance(SENTINEL_SERVICE, master, "master", &counts, out);
 }

@@ -127,10 +127,10 @@ fn validate(
 /// Sends an assignment over all of this member's links.
 fn spread(router: &mut Router, assignment: &Assignment) {
     for group in router.groups() {
-        if router.shards[group].uplink.is_some() {
+        if router.by_group[group].uplink.is_some() {
             router.send_to_owner(group, ToOwner::Assignment(assignment.clone()));
         }
-        for node in router.shards[group].downlinks.keys().copied().collect::<Vec<_>>() {
+        for node in router.by_group[group].downlinks.keys().copied().collect::<Vec<_>>() {
             router.send_to_member(group, node, ToClients::Assignment(assignment.clone()));
         }
     }

@@ -12,14 +12,14 @@ use crate::store::txn::Txn;
 use crate::{Class, Command};
 
 #[derive(Debug, Default)]
-pub(crate) struct Fences {
+pub(crate) struct KeyLocks {
     /// The transactions that have locks.
     txns: BTreeMap<TxnId, Txn>,
     /// Their keys. A lock covers the name in every database, because `MOVE` and `COPY` reach into a second one.
     keys: BTreeSet<Bytes>,
 }
 
-impl Fences {
+impl KeyLocks {
     pub(super) fn insert(&mut self, id: TxnId, txn: Txn) {
         assert!(!self.blocks_txn(&txn), "a key has at most one lock");
         self.keys.extend(txn.keys(Class::Memory).map(|(_, key)| key.clone()));

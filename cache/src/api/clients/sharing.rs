@@ -25,7 +25,7 @@ use crate::memory::router::Router;
 use crate::model::error::LOADING;
 use crate::{Batch, Command, End, Flags, Replies};
 
-/// The durable requests of this member that wait for company or for their result.
+/// The durable requests of this member that are being gathered or are in flight.
 #[derive(Debug, Default)]
 pub(super) struct Sharing {
     /// The batches that are not sent yet, oldest first.

@@ -26,11 +26,12 @@ use triune_transport::Nanos;
 
 pub use self::input::Input;
 use crate::api::clients::Clients;
+pub(crate) use crate::memory::messages::Departure;
 use crate::memory::messages::TICK;
 pub use crate::memory::messages::{
-    Capacities, Client, Clock, CommitRequest, ConnectionId, Counters, Departure, DurableRequest, DurableResult, Flow,
-    Lease, Load, Member, MemoryUsage, Mode, ProcessUsage, Reading, Settings, SourceEvent, SourceValue, Tuning, TxnId,
-    UserRequest, UserResult,
+    Capacities, Client, Clock, CommitRequest, ConnectionId, Counters, DurableRequest, DurableResult, Flow, Lease, Load,
+    Member, MemoryUsage, Mode, ProcessUsage, Reading, Settings, SourceEvent, SourceValue, Tuning, TxnId, UserRequest,
+    UserResult,
 };
 use crate::memory::owner::Owner;
 pub use crate::memory::owner::{Effect, Question, Round, ScriptHost};
@@ -80,11 +81,6 @@ impl Server {
     /// Reports that the embedder has written and freed the buffer from [`take_output`](Self::take_output).
     pub fn output_sent(&mut self, id: ConnectionId) {
         self.clients.output_sent(id);
-    }
-
-    /// Whether the client has logged in, or needs no login.
-    pub fn has_login(&self, id: ConnectionId) -> bool {
-        self.clients.has_login(id)
     }
 
     /// Handles one event.
@@ -202,16 +198,6 @@ impl Server {
         Counters { memory_losses: self.transfers.memory_losses, ..self.clients.counters() }
     }
 
-    /// Takes the number of clients that the embedder has turned away since the start, for `INFO`.
-    pub fn set_rejected_connections(&mut self, total: u64) {
-        self.clients.rejected_connections = total;
-    }
-
-    /// Returns how much of [`Settings::capacities`] is in use.
-    pub fn capacities_used(&self) -> Capacities {
-        self.clients.capacities_used()
-    }
-
     /// Returns the figures of the memory class in the groups that this member leads, if any.
     pub fn stats(&self) -> Option<Stats> {
         self.clients.router.owners().map(Owner::stats).reduce(Stats::plus)
@@ -234,11 +220,6 @@ impl Server {
     /// rounds of scripts, when the embedder has no chance to.
     pub fn defragment(&mut self) -> bool {
         self.clients.router.defragment()
-    }
-
-    /// Tells a member that is stopping what it still has to wait for.
-    pub fn departure(&self) -> Departure {
-        self.transfers.departure(&self.clients.router)
     }
 
     /// Starts no further scripts, and kills those that are slow and have not written. Returns whether
@@ -339,5 +320,29 @@ impl Server {
         if self.clients.router.needs_flush {
             self.clients.router.measure_links();
         }
+    }
+}
+
+/// What only the service needs.
+#[cfg_attr(not(feature = "server"), allow(dead_code, reason = "the service is left out"))]
+impl Server {
+    /// Whether the client has logged in, or needs no login.
+    pub(crate) fn has_login(&self, id: ConnectionId) -> bool {
+        self.clients.has_login(id)
+    }
+
+    /// Takes the number of clients that the embedder has turned away since the start, for `INFO`.
+    pub(crate) fn set_rejected_connections(&mut self, total: u64) {
+        self.clients.rejected_connections = total;
+    }
+
+    /// Returns how much of [`Settings::capacities`] is in use.
+    pub(crate) fn capacities_used(&self) -> Capacities {
+        self.clients.capacities_used()
+    }
+
+    /// Tells a member that is stopping what it still has to wait for.
+    pub(crate) fn departure(&self) -> Departure {
+        self.transfers.departure(&self.clients.router)
     }
 }

@@ -108,7 +108,7 @@ pub struct Member {
 
 /// The state of the handovers of a member that is stopping.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Departure {
+pub(crate) enum Departure {
     /// No handover is in progress.
     #[default]
     Idle,

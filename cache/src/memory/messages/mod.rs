@@ -15,9 +15,10 @@ use triune_transport::{GroupId, Nanos};
 pub(crate) use self::copies::{
     Changes, NearCopyRequest, REQUEST_BYTES_MAX, Recall, TrackerId, VALUE_BYTES_MAX, lendable_key,
 };
+pub(crate) use self::embedder::Departure;
 pub use self::embedder::{
-    Client, Clock, CommitRequest, ConnectionId, Counters, Departure, DurableRequest, DurableResult, Flow, Lease,
-    Member, MemoryUsage, Mode, Reading, UserRequest, UserResult,
+    Client, Clock, CommitRequest, ConnectionId, Counters, DurableRequest, DurableResult, Flow, Lease, Member,
+    MemoryUsage, Mode, Reading, UserRequest, UserResult,
 };
 pub(crate) use self::pubsub::{Interest, Kind, Publication, Topic, matching, publications};
 pub(crate) use self::scripts::{Context, Denied, Notice, Report, Tally, named_scripts};

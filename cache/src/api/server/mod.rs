@@ -10,7 +10,7 @@
 //! |---|---|---|
 //! | `Clients` | `api/clients/` | connections, logins, subscriptions, and the commands that wait |
 //! | `Router` | `memory/router/` | leaders, slots and links |
-//! | `Owner` | `memory/owner/` | one group's values of the memory class, key locks and rounds of scripts, for one term |
+//! | `Owner` | `memory/owner/` | one group's values, key locks and rounds of scripts, for one term |
 //! | `Transfers` | `memory/transfer/` | values on their way from one owner to another |
 //!
 //! A *group* is one replicated log, and its leader is the *owner* of the group's part of the memory class.

@@ -15,7 +15,7 @@ use crate::{Class, Command};
 pub(crate) struct KeyLocks {
     /// The transactions that have locks.
     txns: BTreeMap<TxnId, Txn>,
-    /// Their keys. A lock covers the name in every database, because `MOVE` and `COPY` reach into a second one.
+    /// The locked keys. A lock covers the name in every database, because `MOVE` and `COPY` reach into a second one.
     keys: BTreeSet<Bytes>,
 }
 

@@ -270,15 +270,14 @@ impl Owner {
     /// Hands back the callers' jobs that are queued, deferred or blocked, with [`Status::NotRun`].
     fn cancel(&mut self, callers: impl RangeBounds<Caller> + Clone) {
         let mut cancelled: Vec<Caller> = self.blocked.range(callers.clone()).map(|(caller, _)| *caller).collect();
-        let mut is_kept = |(_, task): &(Nanos, Task)| match task {
-            Task::Job(node, job) if callers.contains(&(*node, job.call)) => {
-                cancelled.push((*node, job.call));
-                false
-            }
-            _ => true,
+        let cancelled_caller = |(_, task): &(Nanos, Task)| match task {
+            Task::Job(node, job) if callers.contains(&(*node, job.call)) => Some((*node, job.call)),
+            _ => None,
         };
-        self.deferred.retain(&mut is_kept);
-        self.queue.retain(is_kept);
+        cancelled.extend(self.deferred.iter().chain(&self.queue).filter_map(cancelled_caller));
+        self.deferred.retain(|entry| cancelled_caller(entry).is_none());
+        self.queue.retain(|entry| cancelled_caller(entry).is_none());
+
         // Transactions may have waited behind one of these jobs.
         if self.txns_wait && !cancelled.is_empty() {
             self.retry_deferred();

@@ -106,15 +106,15 @@ impl Owner {
     /// Confirms revisions and sends loads.
     pub(super) fn run_read_through(&mut self, effects: &mut Vec<Effect>) {
         let ReadThrough { syncs, revision, .. } = &mut self.read_through;
-        syncs.retain(|node, (wanted, told)| {
-            // Earlier writers at that member may wait for less.
-            let is_newer = *told < *revision;
-            *told = *revision;
-            if is_newer {
+        for (node, (_, told)) in syncs.iter_mut() {
+            // Earlier writers at that member may wait for less than its latest request.
+            if *told < *revision {
                 self.unconfirmed.push((*node, ToClients::Synced(*revision)));
             }
-            *revision < *wanted
-        });
+            *told = *revision;
+        }
+        syncs.retain(|_, (wanted, _)| *revision < *wanted);
+
         // The revision may have no event: the write may have changed nothing, or it precedes this term.
         if !syncs.is_empty() {
             self.read_through.start_load(None);

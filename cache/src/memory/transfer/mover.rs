@@ -68,11 +68,11 @@ struct NextStep {
 /// What a step achieves.
 #[derive(Clone, Copy, Debug)]
 enum Pending {
-    /// It writes the layout with this version.
+    /// Writes the layout with this version.
     Layout(u64),
-    /// It exports or imports a durable chunk.
+    /// Exports or imports a durable chunk.
     Copy,
-    /// It deletes durable keys at the source.
+    /// Deletes durable keys at the source.
     Sweep,
 }
 

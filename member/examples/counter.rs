@@ -15,7 +15,7 @@ use prost::bytes::Bytes;
 use triune_member::host::LocalCluster;
 use triune_member::storage::{Index, OrderedStore, StoreBatch, Table};
 use triune_member::store::{
-    Body, CommandError, Context, Deferrable, Engine, LeaderState, Operation, Origin, Outcome, Payload, Setup,
+    Body, Branch, CommandError, Context, Deferrable, Engine, LeaderState, Operation, Origin, Outcome, Payload, Setup,
     StateError, Step, Ticket, Weight,
 };
 
@@ -69,9 +69,9 @@ impl Engine for Counter {
     }
 
     // Every member runs this, in the order of the log. It must not read a clock or draw a random number.
-    fn execute(&mut self, _: &mut Context<Self>, _: &Origin, Add(amount): Add, held: bool) -> Outcome<u64> {
-        // `held` is false if a compare of another store in the same entry has failed.
-        self.0 = self.0.saturating_add(if held { amount } else { 0 });
+    fn execute(&mut self, _: &mut Context<Self>, _: &Origin, Add(amount): Add, branch: Branch) -> Outcome<u64> {
+        // The branch is `Failure` if a compare of another store in the same entry has failed.
+        self.0 = self.0.saturating_add(if branch.is_success() { amount } else { 0 });
         Ok(Step::Done(self.0))
     }
 

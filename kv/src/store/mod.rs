@@ -26,7 +26,8 @@ use triune_member::api::{Call, FIRST_GROUP, Refusal, Status};
 use triune_member::format::mark::applied_mark;
 use triune_member::limits::LimitValues;
 use triune_member::store::{
-    self as member, Context, Deferrable, Engine, Failure, Notice, Origin, Outcome, Rng, Setup, StateError, Step, Ticket,
+    self as member, Branch, Context, Deferrable, Engine, Failure, Notice, Origin, Outcome, Rng, Setup, StateError,
+    Step, Ticket,
 };
 use triune_member::users::Account;
 use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, Table};
@@ -213,15 +214,18 @@ impl Engine for KvStore {
         Ok(self.store.compares_hold(&op.as_txn()?.compares)?)
     }
 
-    fn check(&self, _: &Origin, op: &Op, held: bool) -> Result<(), Failure> {
+    fn check(&self, _: &Origin, op: &Op, branch: Branch) -> Result<(), Failure> {
         let txn = op.as_txn()?;
-        Ok(self.store.check_branch(if held { &txn.success } else { &txn.failure })?)
+        Ok(self.store.check_branch(if branch.is_success() { &txn.success } else { &txn.failure })?)
     }
 
-    fn execute(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op, held: bool) -> Outcome<KvReply> {
+    fn execute(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op, branch: Branch) -> Outcome<KvReply> {
         let (Op::Txn(txn) | Op::Sequence(txn)) = op else { unreachable!("`check` accepts only transactions") };
         self.watches.on_write(cx.now);
-        self.write_slice(cx, SlicedWrite::Txn(mvcc::TxnWrite::decided(&self.store, origin.index, txn, held)))
+        self.write_slice(
+            cx,
+            SlicedWrite::Txn(mvcc::TxnWrite::decided(&self.store, origin.index, txn, branch.is_success())),
+        )
     }
 
     fn resume(&mut self, cx: &mut Context<Self>) -> Outcome<KvReply> {

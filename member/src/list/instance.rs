@@ -16,8 +16,8 @@ use crate::ids::{CommandId, Ticket};
 use crate::limits::LimitValues;
 use crate::status::Status;
 use crate::store::{
-    Context, Deferrable, Effect, Engine, Event, Failure, Input, LeaderReply, LeaderState, Notice, Op, Origin, Outcome,
-    Query, Question, Reply, Setup, Step, id_of,
+    Branch, Context, Deferrable, Effect, Engine, Event, Failure, Input, LeaderReply, LeaderState, Notice, Op, Origin,
+    Outcome, Query, Question, Reply, Setup, Step, id_of,
 };
 
 /// Collects the effects of all stores until the group executes them.
@@ -46,7 +46,7 @@ impl Outbox {
             Effect::Prepared(id, op) => Effect::Prepared(id, op.into()),
             Effect::Flush { urgent } => Effect::Flush { urgent },
             Effect::Chain(result) => Effect::Chain(result),
-            Effect::Publish(news) => Effect::Publish(news),
+            Effect::Publish(gossip) => Effect::Publish(gossip),
             Effect::Offload(job) => Effect::Offload(job.map(Input::new::<E>)),
         }));
     }
@@ -81,8 +81,8 @@ pub(super) trait Instance: Any + fmt::Debug + Send {
     fn may_read(&self, account: &Account, query: &Query) -> bool;
     fn apply(&mut self, outbox: &mut Outbox, origin: &Origin, op: Op) -> Outcome<Reply>;
     fn compares_hold(&self, origin: &Origin, op: &Op) -> Result<bool, Failure>;
-    fn check(&self, origin: &Origin, op: &Op, held: bool) -> Result<(), Failure>;
-    fn execute(&mut self, outbox: &mut Outbox, origin: &Origin, op: Op, held: bool) -> Outcome<Reply>;
+    fn check(&self, origin: &Origin, op: &Op, branch: Branch) -> Result<(), Failure>;
+    fn execute(&mut self, outbox: &mut Outbox, origin: &Origin, op: Op, branch: Branch) -> Outcome<Reply>;
     fn resume(&mut self, outbox: &mut Outbox) -> Outcome<Reply>;
     fn awaits_input(&self) -> bool;
     fn read(&mut self, outbox: &mut Outbox, ticket: Ticket, query: Query) -> Deferrable<Reply>;
@@ -100,7 +100,7 @@ pub(super) trait Instance: Any + fmt::Debug + Send {
     fn revision(&self) -> i64;
     fn quota_bytes(&self) -> u64;
     fn stored_bytes(&self) -> u64;
-    fn hear(&mut self, group: GroupId, news: Bytes);
+    fn on_gossip(&mut self, group: GroupId, gossip: Bytes);
     fn is_removing_rows(&self) -> bool;
 
     fn begin(&mut self, outbox: &mut Outbox, epoch: Epoch);
@@ -133,12 +133,12 @@ impl<E: LeaderState> Instance for E {
         Engine::compares_hold(self, origin, op.get().expect(WRONG_TYPE))
     }
 
-    fn check(&self, origin: &Origin, op: &Op, held: bool) -> Result<(), Failure> {
-        Engine::check(self, origin, op.get().expect(WRONG_TYPE), held)
+    fn check(&self, origin: &Origin, op: &Op, branch: Branch) -> Result<(), Failure> {
+        Engine::check(self, origin, op.get().expect(WRONG_TYPE), branch)
     }
 
-    fn execute(&mut self, outbox: &mut Outbox, origin: &Origin, op: Op, held: bool) -> Outcome<Reply> {
-        outbox.run(|cx| Engine::execute(self, cx, origin, op.take().expect(WRONG_TYPE), held)).map(lift::<E>)
+    fn execute(&mut self, outbox: &mut Outbox, origin: &Origin, op: Op, branch: Branch) -> Outcome<Reply> {
+        outbox.run(|cx| Engine::execute(self, cx, origin, op.take().expect(WRONG_TYPE), branch)).map(lift::<E>)
     }
 
     fn resume(&mut self, outbox: &mut Outbox) -> Outcome<Reply> {
@@ -208,9 +208,9 @@ impl<E: LeaderState> Instance for E {
         Engine::stored_bytes(self)
     }
 
-    fn hear(&mut self, group: GroupId, news: Bytes) {
+    fn on_gossip(&mut self, group: GroupId, gossip: Bytes) {
         if E::IN_DATA_GROUPS {
-            Engine::hear(self, group, news);
+            Engine::on_gossip(self, group, gossip);
         }
     }
 

@@ -14,8 +14,8 @@ use crate::ids::{CommandId, Ticket};
 use crate::limits::LimitValues;
 use crate::status::Status;
 use crate::store::{
-    Context, Deferrable, Engine, Failure, Input, LeaderReply, Notice, Op, Origin, Outcome, Query, Question, Reply,
-    Setup, id_of,
+    Branch, Context, Deferrable, Engine, Failure, Input, LeaderReply, Notice, Op, Origin, Outcome, Query, Question,
+    Reply, Setup, id_of,
 };
 use crate::users::UserStore;
 
@@ -77,20 +77,21 @@ impl Stores {
         self.find_mut(op.store())?.apply(outbox, origin, op)
     }
 
-    /// Evaluates all compares, then checks the selected branch in every store. Returns whether the compares hold.
-    pub(crate) fn decide(&self, origin: &Origin, ops: &[Op]) -> Result<bool, Failure> {
-        let mut held = true;
+    /// Evaluates all compares, then checks the branch that they select in every store.
+    pub(crate) fn decide(&self, origin: &Origin, ops: &[Op]) -> Result<Branch, Failure> {
+        let mut all_hold = true;
         for op in ops {
-            held &= self.find(op.store())?.compares_hold(origin, op)?;
+            all_hold &= self.find(op.store())?.compares_hold(origin, op)?;
         }
+        let branch = Branch::of(all_hold);
         for op in ops {
-            self.find(op.store())?.check(origin, op, held)?;
+            self.find(op.store())?.check(origin, op, branch)?;
         }
-        Ok(held)
+        Ok(branch)
     }
 
-    pub(crate) fn execute(&mut self, outbox: &mut Outbox, origin: &Origin, op: Op, held: bool) -> Outcome<Reply> {
-        self.find_mut(op.store())?.execute(outbox, origin, op, held)
+    pub(crate) fn execute(&mut self, outbox: &mut Outbox, origin: &Origin, op: Op, branch: Branch) -> Outcome<Reply> {
+        self.find_mut(op.store())?.execute(outbox, origin, op, branch)
     }
 
     pub(crate) fn resume(&mut self, outbox: &mut Outbox, store: u32) -> Outcome<Reply> {
@@ -159,8 +160,8 @@ impl Stores {
         self.all().map(Instance::stored_bytes).sum()
     }
 
-    pub(crate) fn hear(&mut self, group: GroupId, news: &Bytes) {
-        self.all_mut().for_each(|store| store.hear(group, news.clone()));
+    pub(crate) fn on_gossip(&mut self, group: GroupId, gossip: &Bytes) {
+        self.all_mut().for_each(|store| store.on_gossip(group, gossip.clone()));
     }
 
     pub(crate) fn is_removing_rows(&self) -> bool {

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use triune_storage::{Index, MemStore, OrderedStore, Position, StoreBatch};
 use triune_transport::Nanos;
 
-use super::engine::{Context, Deferrable, Effect, Engine, Failure, Operation, Origin, Outcome, Setup, Step};
+use super::engine::{Branch, Context, Deferrable, Effect, Engine, Failure, Operation, Origin, Outcome, Setup, Step};
 use crate::format::command::{Body, Command, Envelope, take_field};
 use crate::format::mark::{MARK_TABLE, Mark};
 use crate::ids::{CommandId, RequestId, Ticket};
@@ -105,9 +105,9 @@ impl<E: Engine<Settings: Default>> Replica<E> {
         let mut outcome = match others_hold {
             None => self.store.apply(&mut cx, origin, op),
             Some(others_hold) => {
-                let held = self.store.compares_hold(origin, &op)? && others_hold;
-                self.store.check(origin, &op, held)?;
-                self.store.execute(&mut cx, origin, op, held)
+                let branch = Branch::of(self.store.compares_hold(origin, &op)? && others_hold);
+                self.store.check(origin, &op, branch)?;
+                self.store.execute(&mut cx, origin, op, branch)
             }
         };
         while matches!(outcome, Ok(Step::Paused)) {

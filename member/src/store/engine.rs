@@ -119,20 +119,26 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
 
     /// Applies an operation that is alone in its entry.
     fn apply(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Self::Op) -> Outcome<Self::Answer> {
-        let held = self.compares_hold(origin, &op)?;
-        self.check(origin, &op, held)?;
-        self.execute(cx, origin, op, held)
+        let branch = Branch::of(self.compares_hold(origin, &op)?);
+        self.check(origin, &op, branch)?;
+        self.execute(cx, origin, op, branch)
     }
     /// Evaluates the operation's compares. An entry takes its success branch if they hold in all its stores.
     fn compares_hold(&self, origin: &Origin, op: &Self::Op) -> Result<bool, Failure> {
         Ok(true)
     }
-    /// Refuses the branch selected by `held` if it cannot run. No store of the entry changes then.
-    fn check(&self, origin: &Origin, op: &Self::Op, held: bool) -> Result<(), Failure> {
+    /// Refuses the operation if its `branch` cannot run. No store of the entry changes then.
+    fn check(&self, origin: &Origin, op: &Self::Op, branch: Branch) -> Result<(), Failure> {
         Ok(())
     }
     /// Runs a checked branch. In an entry with several operations the answer must not be [`Step::Deferred`].
-    fn execute(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Self::Op, held: bool) -> Outcome<Self::Answer>;
+    fn execute(
+        &mut self,
+        cx: &mut Context<Self>,
+        origin: &Origin,
+        op: Self::Op,
+        branch: Branch,
+    ) -> Outcome<Self::Answer>;
     /// Continues after [`Step::Paused`], once per turn. In between, only the result of [`Context::offload`] reaches
     /// any store.
     fn resume(&mut self, cx: &mut Context<Self>) -> Outcome<Self::Answer> {
@@ -183,7 +189,7 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
         0
     }
     /// Takes what the leader of a data group has [published](Context::publish). Only the store of group 0 gets it.
-    fn hear(&mut self, group: GroupId, news: Bytes) {}
+    fn on_gossip(&mut self, group: GroupId, gossip: Bytes) {}
     /// Whether later flushes will remove rows that are already dead. A defragmentation waits for them.
     fn is_removing_rows(&self) -> bool {
         false
@@ -281,6 +287,27 @@ pub trait Operation: Message {
     /// Whether the leader must pass it to [`LeaderState::prepare`] first.
     fn needs_prepare(&self) -> bool {
         false
+    }
+}
+
+/// Which of an operation's two lists of steps runs. All operations of an entry take the same branch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Branch {
+    /// The compares of all stores in the entry hold.
+    Success,
+    /// A compare has failed, possibly in another store. An operation without a failure branch must change nothing.
+    Failure,
+}
+
+impl Branch {
+    /// Returns the branch that follows from the compares.
+    pub const fn of(compares_hold: bool) -> Self {
+        if compares_hold { Self::Success } else { Self::Failure }
+    }
+
+    /// Whether all compares hold.
+    pub const fn is_success(self) -> bool {
+        matches!(self, Self::Success)
     }
 }
 
@@ -490,10 +517,10 @@ impl<E: LeaderState> Context<E> {
         self.effects.push(Effect::Propose(op));
     }
 
-    /// Sends `news` to [`Engine::hear`] on every other member, if this one leads a data group. They get the last news of
-    /// a term soon, and may miss earlier ones. Keep it small, and publish again in [`LeaderState::begin`].
-    pub fn publish(&mut self, news: Bytes) {
-        self.effects.push(Effect::Publish(news));
+    /// Sends `gossip` to [`Engine::on_gossip`] on every other member, if this one leads a data group. They get the last
+    /// gossip of a term soon, and may miss earlier ones. Keep it small, and publish again in [`LeaderState::begin`].
+    pub fn publish(&mut self, gossip: Bytes) {
+        self.effects.push(Effect::Publish(gossip));
     }
 
     /// Completes a deferred [`LeaderState::prepare`].

@@ -13,8 +13,8 @@ mod engine;
 mod messages;
 
 pub use self::engine::{
-    Context, Deferrable, Effect, Engine, Failure, Groups, Job, LeaderReply, LeaderState, Notice, Operation, Origin,
-    Outcome, Setup, Space, Step, Weight,
+    Branch, Context, Deferrable, Effect, Engine, Failure, Groups, Job, LeaderReply, LeaderState, Notice, Operation,
+    Origin, Outcome, Setup, Space, Step, Weight,
 };
 pub use self::messages::{Event, Input, LeaderRequest, Op, Ops, Query, Reply};
 pub(crate) use self::messages::{Question, id_of};

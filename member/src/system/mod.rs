@@ -26,7 +26,9 @@ use crate::format::mark::MARK_TABLE;
 use crate::ids::Ticket;
 use crate::rng::mix;
 use crate::status::{AlarmKind, Status};
-use crate::store::{Context, Deferrable, Engine, Failure, LeaderState, Notice, Origin, Outcome, Rng, Setup, Step};
+use crate::store::{
+    Branch, Context, Deferrable, Engine, Failure, LeaderState, Notice, Origin, Outcome, Rng, Setup, Step,
+};
 use crate::version::ClusterVersion;
 pub use op::Op;
 use op::{ConfigContext, MemberChange};
@@ -167,11 +169,11 @@ impl Engine for SystemStore {
         Ok(Step::Done(MembershipReply::MemberList(self.members())))
     }
 
-    fn check(&self, _: &Origin, _: &Op, _: bool) -> Result<(), Failure> {
+    fn check(&self, _: &Origin, _: &Op, _: Branch) -> Result<(), Failure> {
         Err(Refusal::Invalid("the system tables cannot commit together with other stores".into()).into())
     }
 
-    fn execute(&mut self, _: &mut Context<Self>, _: &Origin, _: Op, _: bool) -> Outcome<MembershipReply> {
+    fn execute(&mut self, _: &mut Context<Self>, _: &Origin, _: Op, _: Branch) -> Outcome<MembershipReply> {
         unreachable!("`check` refuses every operation")
     }
 

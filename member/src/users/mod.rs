@@ -26,7 +26,7 @@ use crate::ids::Ticket;
 use crate::limits::{self, LimitValues};
 use crate::status::Status;
 use crate::store::{
-    Context, Deferrable, Engine, Failure, LeaderState, Operation, Origin, Outcome, Setup, Step, Weight,
+    Branch, Context, Deferrable, Engine, Failure, LeaderState, Operation, Origin, Outcome, Setup, Step, Weight,
 };
 
 /// A read.
@@ -112,11 +112,11 @@ impl Engine for UserStore {
         Ok(Step::Done(UserReply::Done))
     }
 
-    fn check(&self, _: &Origin, _: &Op, _: bool) -> Result<(), Failure> {
+    fn check(&self, _: &Origin, _: &Op, _: Branch) -> Result<(), Failure> {
         Err(Refusal::Invalid("a change of users or roles cannot be part of a transaction".into()).into())
     }
 
-    fn execute(&mut self, _: &mut Context<Self>, _: &Origin, _: Op, _: bool) -> Outcome<UserReply> {
+    fn execute(&mut self, _: &mut Context<Self>, _: &Origin, _: Op, _: Branch) -> Outcome<UserReply> {
         unreachable!("`check` accepts nothing")
     }
 

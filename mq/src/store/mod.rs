@@ -30,7 +30,7 @@ use bytes::Bytes;
 use triune_member::api::{AuthError, Refusal, Status};
 use triune_member::limits::{Limit, LimitValues};
 use triune_member::store::{
-    Context, Deferrable, Engine, Failure, Groups, Notice, Origin, Outcome, Rng, Setup, StateError, Step, Ticket,
+    Branch, Context, Deferrable, Engine, Failure, Groups, Notice, Origin, Outcome, Rng, Setup, StateError, Step, Ticket,
 };
 use triune_member::users::Account;
 use triune_storage::{Disk, Index, OrderedStore, StateFile, StoreBatch, StoreError, Table, layout};
@@ -210,17 +210,20 @@ impl Engine for MqStore {
         })
     }
 
-    fn check(&self, origin: &Origin, op: &Op, held: bool) -> Result<(), Failure> {
+    fn check(&self, origin: &Origin, op: &Op, branch: Branch) -> Result<(), Failure> {
         if matches!(op, Op::Fenced(fenced) if self.queue.is_overtaken(&fenced.0)) {
             return Err(Refusal::Late.into());
         }
         let op = op.unfenced();
         self.check_shard(origin, op)?;
         let Op::Txn(txn) = op else { return Ok(()) };
-        Ok(self.queue.check_txn(&self.groups.coordinator, txn, held, origin.stamp_ms).map_err(refusal)?)
+        Ok(self
+            .queue
+            .check_txn(&self.groups.coordinator, txn, branch.is_success(), origin.stamp_ms)
+            .map_err(refusal)?)
     }
 
-    fn execute(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op, held: bool) -> Outcome<QueueReply> {
+    fn execute(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op, branch: Branch) -> Outcome<QueueReply> {
         let (queue, Origin { stamp_ms, seed, .. }) = (&mut self.queue, *origin);
         let (awaits_delivery, changed_topics) = (op.awaits_delivery(), op.changed_topics());
         if matches!(op, Op::AlterTopics(_) | Op::DeleteTopics(_)) {
@@ -234,7 +237,7 @@ impl Engine for MqStore {
                     self.transactions.coordinator.mark_branches(queue, op, &fence.marked);
                 }
                 self.report_marks(cx);
-                return self.execute(cx, origin, op, held);
+                return self.execute(cx, origin, op, branch);
             }
             Op::Spread(count) => self.spread(count, seed),
             Op::Grow(data_count) => {
@@ -304,9 +307,13 @@ impl Engine for MqStore {
             }
             Op::Tier(op) => QueueReply::Tiered(tier::apply(queue, &op, stamp_ms, seed)),
             Op::InitProducer => QueueReply::Producer(queue.init_producer()),
-            Op::Txn(txn) => {
-                QueueReply::Txn(queue.execute_txn(&mut self.groups.coordinator, &txn, held, stamp_ms, seed))
-            }
+            Op::Txn(txn) => QueueReply::Txn(queue.execute_txn(
+                &mut self.groups.coordinator,
+                &txn,
+                branch.is_success(),
+                stamp_ms,
+                seed,
+            )),
         };
         Ok(match changed_topics {
             Some(names) => self.after_topic_change(cx.now, origin, &names, answer),
@@ -473,7 +480,7 @@ impl Engine for MqStore {
         self.queue.stats().stored_bytes
     }
 
-    fn hear(&mut self, group: GroupId, news: Bytes) {
+    fn on_gossip(&mut self, group: GroupId, news: Bytes) {
         self.relay.heard.extend(prost::Message::decode(news).map(|received| (group, received)));
     }
 

@@ -11,8 +11,8 @@ use bytes::Bytes;
 use prost::Message;
 use triune_member::api::{CommandId, Refusal};
 use triune_member::store::{
-    Body, CommandError, Context, Deferrable, Engine, Failure, LeaderReply, LeaderState, Operation, Origin, Outcome,
-    Payload, Setup, StateError, Step, Ticket, Weight,
+    Body, Branch, CommandError, Context, Deferrable, Engine, Failure, LeaderReply, LeaderState, Operation, Origin,
+    Outcome, Payload, Setup, StateError, Step, Ticket, Weight,
 };
 use triune_storage::{Index, OrderedStore, StoreBatch, Table};
 
@@ -108,15 +108,15 @@ impl Engine for Counter {
         Ok(op.expect.is_none_or(|value| value == self.value))
     }
 
-    fn check(&self, _: &Origin, op: &Op, held: bool) -> Result<(), Failure> {
-        if held && self.value.checked_add_signed(op.amount).is_none() {
+    fn check(&self, _: &Origin, op: &Op, branch: Branch) -> Result<(), Failure> {
+        if branch.is_success() && self.value.checked_add_signed(op.amount).is_none() {
             return Err(Refusal::Invalid("the counter is out of range".into()).into());
         }
         Ok(())
     }
 
-    fn execute(&mut self, _: &mut Context<Self>, _: &Origin, op: Op, held: bool) -> Outcome<Total> {
-        if held {
+    fn execute(&mut self, _: &mut Context<Self>, _: &Origin, op: Op, branch: Branch) -> Outcome<Total> {
+        if branch.is_success() {
             (self.value, self.changed) = (self.value.wrapping_add_signed(op.amount), true);
         }
         Ok(Step::Done(Total(self.value)))

@@ -147,8 +147,8 @@ impl Engine for Cursors {
         Ok(txn.guards.iter().all(|guard| self.value(&guard.name, origin.stamp_ms) <= guard.at_most))
     }
 
-    fn check(&self, origin: &Origin, txn: &CursorTxn, held: bool) -> Result<(), Failure> {
-        let steps = txn.branch(held);
+    fn check(&self, origin: &Origin, txn: &CursorTxn, branch: Branch) -> Result<(), Failure> {
+        let steps = txn.branch(branch.is_success());
         let creates = |step: &&CursorStep| step.value > Some(0) && !self.cursors.contains_key(&*step.name);
         let added: u64 = steps.iter().filter(creates).map(|step| cost(&step.name)).sum();
         // Only an executed operation removes expired cursors. Not counting those would leave the store full for good.
@@ -159,8 +159,8 @@ impl Engine for Cursors {
         Ok(())
     }
 
-    fn execute(&mut self, _: &mut Context<Self>, origin: &Origin, txn: CursorTxn, held: bool) -> Outcome<Vec<u64>> {
-        let steps = txn.branch(held);
+    fn execute(&mut self, _: &mut Context<Self>, origin: &Origin, txn: CursorTxn, branch: Branch) -> Outcome<Vec<u64>> {
+        let steps = txn.branch(branch.is_success());
         let now_ms = origin.stamp_ms;
         for name in Vec::from_iter(self.removable(steps, now_ms).cloned()) {
             self.remove(&name);

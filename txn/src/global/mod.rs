@@ -67,6 +67,7 @@ use std::any::{Any, TypeId};
 use std::fmt;
 
 use triune_member::api::{Header, Refusal, Reply};
+pub use triune_member::store::Branch;
 use triune_member::store::Op;
 use triune_member::users::Principal;
 use triune_transport::Nanos;
@@ -93,22 +94,6 @@ pub trait Participant: Any + fmt::Debug + Default + Send {
     fn into_op(self) -> Op;
     /// Returns `None` if `reply` does not answer that operation.
     fn results(reply: Reply) -> Option<Self::Results>;
-}
-
-/// One of the two lists of steps.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Branch {
-    /// The steps that run if all compares are true.
-    Success,
-    /// The steps that run if a compare is false.
-    Failure,
-}
-
-impl Branch {
-    /// Returns the branch that follows from the compares.
-    pub const fn of(compares_hold: bool) -> Self {
-        if compares_hold { Self::Success } else { Self::Failure }
-    }
 }
 
 /// Compares and steps for any number of stores.

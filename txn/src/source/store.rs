@@ -385,19 +385,21 @@ impl Engine for SourceStore {
         })
     }
 
-    fn check(&self, _: &Origin, op: &Op, held: bool) -> Result<(), Failure> {
-        if held && self.sources.len() >= SOURCES_MAX && !self.sources.contains_key(&op.name) {
+    fn check(&self, _: &Origin, op: &Op, branch: Branch) -> Result<(), Failure> {
+        if branch.is_success() && self.sources.len() >= SOURCES_MAX && !self.sources.contains_key(&op.name) {
             let text = format!("a cluster has at most {SOURCES_MAX} sources; delete one with `triune source forget`");
             return Err(Refusal::Exhausted(text.into()).into());
         }
         Ok(())
     }
 
-    fn execute(&mut self, _: &mut Context<Self>, _: &Origin, op: Op, held: bool) -> Outcome<Answer> {
-        if held && let Some(change) = op.change {
+    fn execute(&mut self, _: &mut Context<Self>, _: &Origin, op: Op, branch: Branch) -> Outcome<Answer> {
+        if branch.is_success()
+            && let Some(change) = op.change
+        {
             self.change(op.name, change);
         }
-        Ok(Step::Done(Answer::Changed(held)))
+        Ok(Step::Done(Answer::Changed(branch.is_success())))
     }
 
     fn read(&mut self, _: &mut Context<Self>, _: Ticket, query: Query) -> Deferrable<Answer> {

@@ -26,7 +26,7 @@ use std::{cmp, mem};
 use triune_member::api::{AuthError, FIRST_GROUP, Refusal, Status};
 use triune_member::limits::LimitValues;
 use triune_member::store::{
-    Context, Deferrable, Engine, Failure, Groups, Notice, Origin, Outcome, Setup, StateError, Step, Ticket,
+    Branch, Context, Deferrable, Engine, Failure, Groups, Notice, Origin, Outcome, Setup, StateError, Step, Ticket,
 };
 use triune_member::users::Account;
 use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, Table};
@@ -181,14 +181,15 @@ impl Engine for CacheStore {
         Ok(self.durable.compares_hold(txn, origin.stamp_ms))
     }
 
-    fn check(&self, origin: &Origin, op: &Op, held: bool) -> Result<(), Failure> {
+    fn check(&self, origin: &Origin, op: &Op, branch: Branch) -> Result<(), Failure> {
         if let Op::Txn(txn) = op {
-            self.check_txn(txn, held, origin.stamp_ms)?;
+            self.check_txn(txn, branch.is_success(), origin.stamp_ms)?;
         }
         Ok(())
     }
 
-    fn execute(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op, held: bool) -> Outcome<CacheReply> {
+    fn execute(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op, branch: Branch) -> Outcome<CacheReply> {
+        let held = branch.is_success();
         // Only a transaction has a failure branch.
         if !held && !matches!(op, Op::Txn(_)) {
             return Ok(Step::Done(CacheReply::Done));

@@ -14,7 +14,7 @@ use crate::host::snapshot_sender::IDLE_MAX;
 use crate::host::state_files::open_rows;
 use crate::list::StoreList;
 use crate::store::{
-    Body, CommandError, Context, Deferrable, Engine, LeaderState, Operation, Origin, Outcome, Payload, Setup,
+    Body, Branch, CommandError, Context, Deferrable, Engine, LeaderState, Operation, Origin, Outcome, Payload, Setup,
     StateError, Step, Ticket, Weight,
 };
 
@@ -67,7 +67,7 @@ impl Engine for Chunks {
 
     fn install(&mut self, _: &mut Context<Self>, (): ()) {}
 
-    fn execute(&mut self, _: &mut Context<Self>, _: &Origin, _: Self, _: bool) -> Outcome<()> {
+    fn execute(&mut self, _: &mut Context<Self>, _: &Origin, _: Self, _: Branch) -> Outcome<()> {
         Ok(Step::Done(()))
     }
 

@@ -180,13 +180,13 @@ impl<V: Voter> Engine for Decisions<V> {
         Ok(!matches!(op, DecisionOp::Decide(decide) if !decide.compares_hold))
     }
 
-    fn check(&self, origin: &Origin, op: &DecisionOp, held: bool) -> Result<(), Failure> {
+    fn check(&self, origin: &Origin, op: &DecisionOp, branch: Branch) -> Result<(), Failure> {
         let DecisionOp::Decide(decide) = op else { return Ok(()) };
-        Ok(self.log.check(decide, Branch::of(held), origin.stamp_ms)?)
+        Ok(self.log.check(decide, branch, origin.stamp_ms)?)
     }
 
-    fn execute(&mut self, _: &mut Context<Self>, origin: &Origin, op: DecisionOp, held: bool) -> Outcome<bool> {
-        Ok(Step::Done(self.log.execute(op, held, origin.stamp_ms)))
+    fn execute(&mut self, _: &mut Context<Self>, origin: &Origin, op: DecisionOp, branch: Branch) -> Outcome<bool> {
+        Ok(Step::Done(self.log.execute(op, branch.is_success(), origin.stamp_ms)))
     }
 
     fn read(&mut self, _: &mut Context<Self>, _: Ticket, query: Infallible) -> Deferrable<bool> {

@@ -25,7 +25,7 @@ use crate::api::{AlarmKind, FIRST_GROUP, Fatal, Refusal, Reply};
 use crate::format::command::{CommandError, ControlOp, Envelope, OpenSession, principal};
 use crate::ids::Ticket;
 use crate::machine::queues::{ToGroup, ToLane, ToReplica, ToState, Turn};
-use crate::store::{Failure, Notice, Op, Ops, Origin, Outcome, Space, Step, Weight};
+use crate::store::{Branch, Failure, Notice, Op, Ops, Origin, Outcome, Space, Step, Weight};
 use crate::system::SystemStore;
 use crate::system::op::ConfigContext;
 use crate::version::ClusterVersion;
@@ -43,7 +43,7 @@ pub(super) struct RunningEntry {
 /// The progress of an entry with several operations.
 #[derive(Debug)]
 struct Commit {
-    held: bool,
+    branch: Branch,
     rest: std::vec::IntoIter<Op>,
     replies: Vec<Reply>,
 }
@@ -177,11 +177,11 @@ impl Group {
                 self.stores.apply(&mut self.outbox, &entry.origin, op)
             }
             Ops::All(ops) => {
-                let held = self.stores.decide(&entry.origin, &ops)?;
+                let branch = self.stores.decide(&entry.origin, &ops)?;
                 let (replies, mut rest) = (Vec::with_capacity(ops.len()), ops.into_iter());
                 let first = rest.next().expect("a decoded entry has an operation");
-                (entry.store, entry.commit) = (first.store(), Some(Commit { held, rest, replies }));
-                self.stores.execute(&mut self.outbox, &entry.origin, first, held)
+                (entry.store, entry.commit) = (first.store(), Some(Commit { branch, rest, replies }));
+                self.stores.execute(&mut self.outbox, &entry.origin, first, branch)
             }
         }
     }
@@ -203,13 +203,16 @@ impl Group {
                 (Ok(Step::Done(reply)), None) => break Some(Ok(reply)),
                 (Ok(Step::Deferred), None) => break None,
                 (Err(Failure::Refused(refusal)), None) => break Some(Err(refusal)),
-                (Ok(Step::Done(reply)), Some(Commit { held, rest, replies })) => {
+                (Ok(Step::Done(reply)), Some(Commit { branch, rest, replies })) => {
                     replies.push(reply);
                     let Some(op) = rest.next() else {
-                        break Some(Ok(Reply::Commit { succeeded: *held, replies: std::mem::take(replies) }));
+                        break Some(Ok(Reply::Commit {
+                            succeeded: branch.is_success(),
+                            replies: std::mem::take(replies),
+                        }));
                     };
                     entry.store = op.store();
-                    outcome = self.stores.execute(&mut self.outbox, &entry.origin, op, *held);
+                    outcome = self.stores.execute(&mut self.outbox, &entry.origin, op, *branch);
                 }
                 (outcome, Some(_)) => unreachable!("store {} checked a branch, then gave {outcome:?}", entry.store),
             }

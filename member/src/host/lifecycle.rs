@@ -1,9 +1,9 @@
 //! One run of a member, from binding its peer port to a graceful shutdown or a fatal error.
 //!
 //! ```text
-//! peer port ─ formation ─ log, state files ─ residents ─ Member ─ driver ─ tasks ─ serving
+//! peer port ─ formation ─ log, state files ─ services ─ Member ─ driver ─ tasks ─ serving
 //!                                                                                     │ stop
-//! unlock ─ transport ─ store thread ─ driver and log ─ residents ─ ports ─ leadership transferred ─ not ready
+//! unlock ─ transport ─ store thread ─ driver and log ─ services ─ ports ─ leadership transferred ─ not ready
 //! ```
 //!
 //! 1. When [`run`] returns, all tasks and threads of the member have ended and its directory is unlocked.
@@ -41,7 +41,7 @@ use crate::users::{self, UserStore};
 
 /// How long a shutdown waits for leadership transfers and running requests.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same while a resident copies its data to another member.
+/// The same while a hosted service copies its data to another member.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(300);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long the ports may take to close after that.
@@ -89,7 +89,7 @@ pub(super) async fn run(mut host: Host, network: &dyn Network, stop: watch::Rece
 /// Opens the peer port. Its readers push straight into the driver and the stores' services.
 async fn bind(host: &mut Host, network: &dyn Network, driver: &Driver<Member>) -> anyhow::Result<Arc<dyn Transport>> {
     let mut services = Services::new(Arc::new(driver.event_sink()));
-    host.services.drain(..).for_each(|(id, service)| services.register(id, service));
+    host.routes.drain(..).for_each(|(id, service)| services.register(id, service));
     let binding = Binding {
         node: host.node(),
         cluster: ClusterId(host.identity.cluster),
@@ -125,7 +125,7 @@ struct Lifecycle {
 
 impl Lifecycle {
     async fn start(&mut self, driver: Driver<Member>, ready: OnReady) -> Result<(), End> {
-        let Host { settings, stores, disk, identity, bridge, residents, .. } = &mut self.host;
+        let Host { settings, stores, disk, identity, bridge, services, .. } = &mut self.host;
         data_dir::record_stores(&**disk, identity, stores)?;
         let (responder, mut announcements) = Responder::new(identity, Arc::clone(bridge));
         self.tasks.spawn(Arc::clone(&responder).serve(Arc::clone(&self.transport)));
@@ -150,8 +150,8 @@ impl Lifecycle {
         // The member replaced a lost disk and restarted before it received the member table.
         let unknown = stored.members.is_empty() && formed.members.is_empty() && formed.identity.listed.is_empty();
         let formed = if unknown { bootstrap.join(formed.identity).await? } else { formed };
-        for resident in residents {
-            resident.load(Arc::clone(disk)).await;
+        for service in services {
+            service.load(Arc::clone(disk)).await;
         }
         self.serve(driver, &responder, formed, stored)
     }
@@ -217,9 +217,9 @@ impl Lifecycle {
     async fn run(mut self) -> End {
         let Some(driver) = self.driver.clone() else { return End::Stopped };
         let mut fatal = self.signals.fatal.subscribe();
-        let mut failures: FuturesUnordered<_> = self.host.residents.iter().map(|it| it.failure()).collect();
+        let mut failures: FuturesUnordered<_> = self.host.services.iter().map(|it| it.failure()).collect();
         let failure = tokio::select! {
-            // A resident that has failed cannot save its data, so the shutdown must not count as graceful.
+            // A hosted service that has failed cannot save its data, so the shutdown must not count as graceful.
             biased;
             Some(reason) = failures.next() => Some(reason),
             _ = self.stop.wait_for(|stop| *stop) => None,
@@ -261,7 +261,7 @@ impl Lifecycle {
         tracing::info!("shutting down: transferring leadership and finishing requests");
         self.host.bridge.begin_closing();
         self.host.closing.send_replace(true);
-        self.host.residents.iter().for_each(|resident| resident.begin_stop());
+        self.host.services.iter().for_each(|service| service.begin_stop());
         if driver.request_wait(Request::Drain).await.is_err() {
             return;
         }
@@ -269,8 +269,8 @@ impl Lifecycle {
         while driver.exit().is_none() {
             let is_drained = *self.signals.drained.borrow();
             let mut departure = Departure::Idle;
-            for resident in &self.host.residents {
-                departure = departure.max(resident.departure().await);
+            for service in &self.host.services {
+                departure = departure.max(service.departure().await);
             }
             let limit = match departure {
                 Departure::Stranded => return tracing::info!("no other member takes over; keeping the leadership"),
@@ -303,8 +303,8 @@ impl Lifecycle {
             let closed = async { while self.host.servers.join_next().await.is_some() {} };
             let _late = timeout(CLOSE_TIMEOUT, closed).await;
         }
-        for resident in &mut self.host.residents {
-            resident.close(graceful.then(|| Arc::clone(&self.host.disk))).await;
+        for service in &mut self.host.services {
+            service.close(graceful.then(|| Arc::clone(&self.host.disk))).await;
         }
         let exit = match &self.driver {
             Some(driver) => {

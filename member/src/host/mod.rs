@@ -47,5 +47,5 @@ pub use self::names::member_name;
 pub use self::relay::Relay;
 pub use self::running::Running;
 pub use self::settings::{ConsensusSettings, Settings, StorageSettings};
-pub use self::setup::{Departure, Host, Resident};
+pub use self::setup::{Departure, Host, HostedService};
 pub use self::state_files::StateFiles;

@@ -10,7 +10,7 @@
 //! 2. After an interruption, the directory either still belongs to the old cluster, or does not start until the command
 //!    is run again. A damaged log is rejected before the identity changes.
 //! 3. A dry run takes the same steps on a disk that keeps its writes in memory.
-//! 4. The logs of data groups are only checked. The member becomes their [heir](crate::placement) when it starts.
+//! 4. The logs of data groups are only checked. The member becomes their [survivor](crate::placement) when it starts.
 
 use std::collections::BTreeMap;
 use std::fmt;

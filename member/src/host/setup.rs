@@ -49,8 +49,8 @@ pub struct Host {
     pub(super) servers: JoinSet<()>,
     /// The lock only lets a reference to the host cross threads.
     pub(super) tasks: Mutex<Vec<BoxFuture<'static, ()>>>,
-    pub(super) services: Vec<(ServiceId, Arc<dyn Service>)>,
-    pub(super) residents: Vec<Box<dyn Resident>>,
+    pub(super) routes: Vec<(ServiceId, Arc<dyn Service>)>,
+    pub(super) services: Vec<Box<dyn HostedService>>,
 }
 
 impl Host {
@@ -87,8 +87,8 @@ impl Host {
             closing: watch::Sender::new(false),
             servers: JoinSet::new(),
             tasks: Mutex::default(),
+            routes: Vec::new(),
             services: Vec::new(),
-            residents: Vec::new(),
         })
     }
 
@@ -118,12 +118,12 @@ impl Host {
 
     /// Passes the frames that other members send under `id` to `service`, without the log.
     pub fn route(&mut self, id: ServiceId, service: Arc<dyn Service>) {
-        self.services.push((id, service));
+        self.routes.push((id, service));
     }
 
-    /// Makes the member's start and shutdown wait for `resident`.
-    pub fn add_resident(&mut self, resident: Box<dyn Resident>) {
-        self.residents.push(resident);
+    /// Makes the member's start and shutdown wait for `service`.
+    pub fn add_service(&mut self, service: Box<dyn HostedService>) {
+        self.services.push(service);
     }
 
     /// Becomes `true` when the ports must stop accepting connections and finish their requests.
@@ -175,8 +175,8 @@ impl Host {
 
     /// Gives up before the start. When it returns, the ports are closed and the directory is unlocked.
     pub async fn abandon(mut self) {
-        for resident in &mut self.residents {
-            resident.close(None).await;
+        for service in &mut self.services {
+            service.close(None).await;
         }
         self.bridge.close();
         self.servers.shutdown().await;
@@ -191,7 +191,7 @@ impl fmt::Debug for Host {
 
 /// A part of the process that holds data outside the log, and so takes part in the member's start and shutdown.
 #[async_trait]
-pub trait Resident: Send + Sync {
+pub trait HostedService: Send + Sync {
     /// Reads what [`Self::close`] has saved. The member starts after this.
     async fn load(&mut self, disk: Arc<dyn Disk>);
 
@@ -208,7 +208,7 @@ pub trait Resident: Send + Sync {
     async fn close(&mut self, disk: Option<Arc<dyn Disk>>);
 }
 
-/// How far a [`Resident`] is in handing its data to another member.
+/// How far a [`HostedService`] is in handing its data to another member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Departure {
     /// It has nothing more to hand over.

@@ -50,16 +50,16 @@ pub(crate) enum Forward {
     /// Sent when a link opens. It stops a binary that is too old even if that could not read a snapshot.
     Version(ClusterVersion),
     /// From the leader of a data group, to every member.
-    News(News),
+    LeaderGossip(LeaderGossip),
     /// From every member of a cluster with data groups, each second.
-    Vitals(Vitals),
+    MemberGossip(MemberGossip),
     /// For the leader to propose under its own session. See `Groups::offer`.
     Offer(Command),
 }
 
-/// What the members without a replica of a data group need to know of it. See `edge/news.rs`.
+/// What the members without a replica of a data group need to know of it. See `edge/gossip.rs`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub(crate) struct News {
+pub(crate) struct LeaderGossip {
     #[prost(uint64, tag = "1")]
     pub(crate) epoch: u64,
     /// Counts the frames of one leader.
@@ -83,7 +83,7 @@ pub(crate) struct News {
 
 /// Whether a member can take groups and leaderships.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub(crate) struct Vitals {
+pub(crate) struct MemberGossip {
     /// The free disk space above `DiskLevel::Low`.
     #[prost(uint64, tag = "1")]
     pub(crate) spare_bytes: u64,
@@ -164,13 +164,13 @@ pub(crate) fn encode(group: GroupId, message: &Forward) -> Bytes {
                 buf.put_i64_le(time.day_offset_ms);
             }
         }
-        Forward::News(news) => {
-            header(&mut buf, NEWS, group);
-            put_bytes(&mut buf, &news.encode_to_vec().into());
+        Forward::LeaderGossip(gossip) => {
+            header(&mut buf, LEADER_GOSSIP, group);
+            put_bytes(&mut buf, &gossip.encode_to_vec().into());
         }
-        Forward::Vitals(vitals) => {
-            header(&mut buf, VITALS, group);
-            put_bytes(&mut buf, &vitals.encode_to_vec().into());
+        Forward::MemberGossip(gossip) => {
+            header(&mut buf, MEMBER_GOSSIP, group);
+            put_bytes(&mut buf, &gossip.encode_to_vec().into());
         }
         Forward::Offer(command) => {
             header(&mut buf, OFFER, group);
@@ -211,8 +211,8 @@ pub(crate) fn decode(mut frame: Bytes, stores: &StoreList) -> Option<(GroupId, F
             let wall_ms = frame.try_get_u64_le().ok()?;
             Forward::Time(Report { wall_ms, time: if frame.is_empty() { None } else { Some(take_time(&mut frame)?) } })
         }
-        NEWS => Forward::News(News::decode(take_bytes(&mut frame)?).ok()?),
-        VITALS => Forward::Vitals(Vitals::decode(take_bytes(&mut frame)?).ok()?),
+        LEADER_GOSSIP => Forward::LeaderGossip(LeaderGossip::decode(take_bytes(&mut frame)?).ok()?),
+        MEMBER_GOSSIP => Forward::MemberGossip(MemberGossip::decode(take_bytes(&mut frame)?).ok()?),
         OFFER => Forward::Offer(take_command(&mut frame, stores)?),
         REPLACED => Forward::Replaced,
         REMOVED => Forward::Removed,
@@ -272,8 +272,8 @@ const RESPONSE: u16 = 10;
 const DISK: u16 = 14;
 const TIME: u16 = 16;
 const VERSION: u16 = 17;
-const NEWS: u16 = 18;
-const VITALS: u16 = 19;
+const LEADER_GOSSIP: u16 = 18;
+const MEMBER_GOSSIP: u16 = 19;
 const OFFER: u16 = 20;
 
 #[cfg(test)]
@@ -307,8 +307,8 @@ mod tests {
             Forward::Version(ClusterVersion::NEWEST),
             Forward::Time(Report { wall_ms: 1, time: None }),
             Forward::Time(Report { wall_ms: 1, time: Some(Time { log_ms: 5, day_offset_ms: -3 }) }),
-            Forward::News(News { epoch: 3, published: "news".into(), ..News::default() }),
-            Forward::Vitals(Vitals { spare_bytes: 7, is_stopping: true }),
+            Forward::LeaderGossip(LeaderGossip { epoch: 3, published: "gossip".into(), ..LeaderGossip::default() }),
+            Forward::MemberGossip(MemberGossip { spare_bytes: 7, is_stopping: true }),
             Forward::Offer(command.clone()),
             Forward::Propose(vec![command.clone(), Command { sections: vec![], ..command }]),
             Forward::Rejected(vec![(id, Rejection::NotLeader), (id, Rejection::Busy)]),

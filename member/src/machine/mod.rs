@@ -436,10 +436,10 @@ fn route_frame(turn: &mut Turn<'_>, state: &mut State, link: (NodeId, LinkSessio
         Forward::Question { req, question } => turn.push_lane(group, ToLane::Question { from, req, question }),
         Forward::Response { req, response } => turn.push_lane(group, ToLane::Response { req, response }),
         Forward::Time(report) => turn.queues.order.push_back(ToOrder::Clock(ToClock::Report(from, report))),
-        Forward::News(news) => turn.queues.edge.push_back(ToEdge::News(group, from, news)),
-        Forward::Vitals(vitals) => {
-            turn.queues.order.push_back(ToOrder::PeerStopping(from, vitals.is_stopping));
-            turn.queues.edge.push_back(ToEdge::Vitals(from, vitals));
+        Forward::LeaderGossip(gossip) => turn.queues.edge.push_back(ToEdge::LeaderGossip(group, from, gossip)),
+        Forward::MemberGossip(gossip) => {
+            turn.queues.order.push_back(ToOrder::PeerStopping(from, gossip.is_stopping));
+            turn.queues.edge.push_back(ToEdge::MemberGossip(from, gossip));
         }
         Forward::Offer(command) => {
             if state.require(command.envelope.version) {

@@ -19,7 +19,7 @@ use triune_storage::{DiskSpace, Epoch, IoSeq};
 use triune_transport::{Channel, GroupId, LinkSession, Nanos, NodeId};
 
 use super::data_log::Owner;
-use super::forward::{self, Forward, News, Rejection, Vitals};
+use super::forward::{self, Forward, LeaderGossip, MemberGossip, Rejection};
 use crate::accounts::Principal;
 use crate::api::{
     Call, DiskLevel, Flush, GroupStatus, Header, Output, Refusal, Reply, RequestId, Room, Status, StoreFile,
@@ -212,7 +212,7 @@ pub(super) enum ToState {
     Closed(GroupId, Owner),
     Deleted(GroupId),
     /// What the leader of a data group has published.
-    News(GroupId, Bytes),
+    LeaderGossip(GroupId, Bytes),
     Defragment(RequestId),
     GroupList(RequestId, Vec<GroupStatus>),
     Status(RequestId, Box<Status>),
@@ -268,10 +268,10 @@ pub(super) enum ToEdge {
     Room(Room),
     /// The data groups whose quorum is short of space.
     ShortGroups(BTreeMap<GroupId, DiskLevel>),
-    /// See `Vitals::spare_bytes`.
+    /// See `MemberGossip::spare_bytes`.
     SpareBytes(u64),
-    Vitals(NodeId, Vitals),
-    News(GroupId, NodeId, News),
+    MemberGossip(NodeId, MemberGossip),
+    LeaderGossip(GroupId, NodeId, LeaderGossip),
     Report(GroupId, Fact),
     /// The group has confirmed the target of its row at this version.
     Placed(GroupId, u64),
@@ -286,7 +286,7 @@ pub(super) enum ToEdge {
     Drain,
 }
 
-/// A part of the news of a data group that has a replica here.
+/// A part of the gossip of a data group that has a replica here.
 #[derive(Debug)]
 pub(super) enum Fact {
     Replica(NodeId),

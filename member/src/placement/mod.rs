@@ -18,7 +18,7 @@
 //!    replica never returns without its promises. This is CockroachDB's `ReplicaID`.
 //! 3. A member opens and erases replicas by the table that is durable on its disk, so a restart never takes it back.
 //! 4. A member is removed only when no row names it.
-//! 5. A *forced recovery* leaves one disk in the row of a data group, under a new ID. This *heir* takes over whatever
+//! 5. A *forced recovery* leaves one disk in the row of a data group, under a new ID. This *survivor* takes over whatever
 //!    replica it has, and makes itself the only voter. No earlier ID is in any later row, so no other replica counts again.
 
 pub(crate) mod op;
@@ -99,13 +99,13 @@ impl Row {
     }
 
     /// The row after a forced recovery at `index` of group 0's log.
-    pub(crate) fn left_to(&self, heir: u64, index: u64) -> Self {
-        let (since, founders) = ([(heir, index)].into(), self.founders.clone());
-        Self { version: index, recovered_at: index, since, founders, ..Self::founded_by(vec![heir]) }
+    pub(crate) fn left_to(&self, survivor: u64, index: u64) -> Self {
+        let (since, founders) = ([(survivor, index)].into(), self.founders.clone());
+        Self { version: index, recovered_at: index, since, founders, ..Self::founded_by(vec![survivor]) }
     }
 
     /// Whether this disk's replica has got its ID from a forced recovery.
-    pub(crate) fn is_heir(&self, disk: NodeId) -> bool {
+    pub(crate) fn is_survivor(&self, disk: NodeId) -> bool {
         self.recovered_at != 0 && self.since.get(&disk.0) == Some(&self.recovered_at)
     }
 

@@ -39,11 +39,11 @@ impl System {
             Change::Recover(Target { group, version, disks }) => {
                 let group = GroupId(group);
                 let row = self.placement.rows.get(&group).filter(|row| is_data_group(group) && row.version == version);
-                let heir = disks.first().filter(|disk| self.by_disk(NodeId(**disk)).is_some());
-                let Some((row, heir)) = row.zip(heir) else {
+                let survivor = disks.first().filter(|disk| self.by_disk(NodeId(**disk)).is_some());
+                let Some((row, survivor)) = row.zip(survivor) else {
                     return Err(Refusal::Invalid("the group has changed meanwhile; try again".into()));
                 };
-                rows.push((group, row.left_to(*heir, index)));
+                rows.push((group, row.left_to(*survivor, index)));
                 self.recovered = Some((Index(index), group));
             }
             Change::Pace(pace) => {

@@ -30,7 +30,7 @@ use triune_listener::login::random;
 use triune_listener::{HostPort, Listeners, Protocol};
 use triune_member::Bridge;
 use triune_member::clock::boot_time;
-use triune_member::host::{Departure, Host, Resident};
+use triune_member::host::{Departure, Host, HostedService};
 use triune_storage::Disk;
 use triune_transport::Nanos;
 
@@ -97,7 +97,7 @@ pub fn add_store(
     };
     let thread = thread::Builder::new().name("cache".into()).spawn(run).context("cannot start the cache's thread")?;
 
-    host.add_resident(Box::new(Thread { cache: cache.clone(), thread: Some(thread) }));
+    host.add_service(Box::new(Thread { cache: cache.clone(), thread: Some(thread) }));
     host.route(SERVICE, Arc::new(cache.clone()));
     host.bridge().observe(Arc::new(cache.clone()));
     listeners.collectors().add(Arc::new(cache.clone()));
@@ -180,7 +180,7 @@ struct Thread {
 }
 
 #[async_trait]
-impl Resident for Thread {
+impl HostedService for Thread {
     async fn load(&mut self, disk: Arc<dyn Disk>) {
         self.cache.load(disk).await;
     }

@@ -76,7 +76,7 @@ impl Edge {
     pub(super) fn begin_drain(&mut self, turn: &mut Turn<'_>) {
         self.duties.phase = Phase::Draining;
         // The peers must not hand back what they are about to get.
-        self.bulletin.repeat_at = None;
+        self.gossip.repeat_at = None;
         turn.queues.state.push_back(ToState::Drain);
         turn.queues.order.push_back(ToOrder::Drain);
     }

@@ -32,7 +32,7 @@ pub(super) struct Lane {
     pub(super) role: RoleState,
     /// Whether writes and reads may use the local replica.
     pub(super) is_hosted: bool,
-    /// According to the news of a data group.
+    /// According to the gossip of a data group.
     heard_leader: Option<NodeId>,
     /// Accompanies the replies that the lane makes itself.
     pub(super) header: Header,

@@ -11,8 +11,8 @@
 
 mod calls;
 mod duties;
+mod gossip;
 mod lane;
-mod news;
 mod overview;
 mod placing;
 mod reads;
@@ -40,8 +40,8 @@ use crate::system::Intent;
 use crate::system::op::{FormCluster, MemberUpdate};
 use crate::version::ClusterVersion;
 use duties::Duties;
+use gossip::GossipTable;
 use lane::Lane;
-use news::Bulletin;
 use steps::Steps;
 use timing::{PEER_WAIT_MAX, TICK};
 use window::{Pending, Waiter};
@@ -80,7 +80,7 @@ pub(super) struct Edge {
     started_at: Option<Nanos>,
     /// The data groups whose quorum is short of space.
     short_groups: BTreeMap<GroupId, DiskLevel>,
-    bulletin: Bulletin,
+    gossip: GossipTable,
     table_changed: bool,
     /// A data group gets its lane on first use.
     lanes: BTreeMap<GroupId, Lane>,
@@ -118,7 +118,7 @@ impl Edge {
             down_since: BTreeMap::new(),
             started_at: None,
             short_groups: BTreeMap::new(),
-            bulletin: Bulletin::default(),
+            gossip: GossipTable::default(),
             table_changed: false,
             lanes: (0..config.form.groups).map(GroupId).map(|group| (group, config.new_lane(group))).collect(),
             busy: BTreeSet::from([FIRST_GROUP]),
@@ -150,13 +150,13 @@ impl Edge {
                 self.state = progress;
             }
             ToEdge::ShortGroups(levels) => self.short_groups = levels,
-            ToEdge::SpareBytes(bytes) => self.bulletin.set_spare_bytes(self.config.node, bytes),
-            ToEdge::Vitals(peer, vitals) => self.bulletin.set_spare_bytes(peer, vitals.spare_bytes),
-            ToEdge::Report(group, fact) => self.bulletin.on_fact(group, fact),
-            ToEdge::News(group, from, news) => {
+            ToEdge::SpareBytes(bytes) => self.gossip.set_spare_bytes(self.config.node, bytes),
+            ToEdge::MemberGossip(peer, gossip) => self.gossip.set_spare_bytes(peer, gossip.spare_bytes),
+            ToEdge::Report(group, fact) => self.gossip.on_fact(group, fact),
+            ToEdge::LeaderGossip(group, from, gossip) => {
                 let row = self.state.placement.rows.get(&group);
-                let is_disowned = row.is_some_and(|row| row.disowns(from, NodeId(news.replica)));
-                if !is_disowned && self.bulletin.on_news(turn, group, from, news) {
+                let is_disowned = row.is_some_and(|row| row.disowns(from, NodeId(gossip.replica)));
+                if !is_disowned && self.gossip.on_gossip(turn, group, from, gossip) {
                     self.set_heard_leader(turn, group, Some(from));
                 }
             }
@@ -206,11 +206,11 @@ impl Edge {
 
     /// Whether something has arrived since the turn ended that can leave at once.
     pub(super) fn wants_turn(&self) -> bool {
-        self.bulletin.is_urgent || self.busy_lanes().any(Lane::wants_turn)
+        self.gossip.is_urgent || self.busy_lanes().any(Lane::wants_turn)
     }
 
     pub(super) fn next_deadline(&self) -> Option<Nanos> {
-        let repeat_at = self.state.placement.is_used().then(|| self.bulletin.repeat_at.unwrap_or(Nanos::ZERO));
+        let repeat_at = self.state.placement.is_used().then(|| self.gossip.repeat_at.unwrap_or(Nanos::ZERO));
         [self.tick_at, self.duties.next_deadline(), repeat_at].into_iter().flatten().min()
     }
 

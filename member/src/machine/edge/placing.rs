@@ -1,14 +1,14 @@
-//! The edge's part in placement: it sends the news, and at the leader of group 0 proposes the planner's moves.
+//! The edge's part in placement: it sends the gossip, and at the leader of group 0 proposes the planner's moves.
 
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::Edge;
-use super::news::{NEWS_LIFE, REPEAT_EVERY};
+use super::gossip::{GOSSIP_LIFE, REPEAT_EVERY};
 use super::overview::Overview;
 use super::timing::WAIT_MAX;
 use super::window::{Duty, Pending, Waiter};
 use crate::api::{DiskLevel, FIRST_GROUP, Output};
-use crate::machine::forward::{Forward, Vitals};
+use crate::machine::forward::{Forward, MemberGossip};
 use crate::machine::queues::Turn;
 use crate::placement::op::{Change, Target};
 use crate::placement::planner::{Group, Host, HostState};
@@ -19,16 +19,16 @@ use crate::system::{MemberRecord, Op};
 impl Edge {
     /// Runs at the end of each turn, and does nothing in a cluster without data groups.
     pub(super) fn follow_placement(&mut self, turn: &mut Turn<'_>) {
-        let is_due = self.state.placement.is_used() && self.bulletin.repeat_at.is_none_or(|at| at <= turn.now);
-        if is_due || self.bulletin.is_urgent {
-            self.send_news(turn, is_due);
+        let is_due = self.state.placement.is_used() && self.gossip.repeat_at.is_none_or(|at| at <= turn.now);
+        if is_due || self.gossip.is_urgent {
+            self.send_gossip(turn, is_due);
         }
         if is_due {
-            self.bulletin.repeat_at = Some(turn.now.after(REPEAT_EVERY));
+            self.gossip.repeat_at = Some(turn.now.after(REPEAT_EVERY));
             let now = turn.now;
-            self.forget_leaders(turn, |_, heard_at| now >= heard_at.after(NEWS_LIFE));
+            self.forget_leaders(turn, |_, heard_at| now >= heard_at.after(GOSSIP_LIFE));
             let leads = |group| self.lanes.get(&group).is_some_and(|lane| lane.role.leads());
-            self.bulletin.take_short(leads).into_iter().for_each(|groups| turn.output(Output::ShortOfSpace(groups)));
+            self.gossip.take_short(leads).into_iter().for_each(|groups| turn.output(Output::ShortOfSpace(groups)));
         }
         // The table changes when a move ends, and the next one should begin at once.
         if (std::mem::take(&mut self.table_changed) || is_due) && self.state.established {
@@ -40,7 +40,7 @@ impl Edge {
     }
 
     pub(super) fn forget_leaders(&mut self, turn: &mut Turn<'_>, is_gone: impl Fn(NodeId, Nanos) -> bool) {
-        self.bulletin.forget(is_gone).into_iter().for_each(|group| self.set_heard_leader(turn, group, None));
+        self.gossip.forget(is_gone).into_iter().for_each(|group| self.set_heard_leader(turn, group, None));
     }
 
     pub(super) fn set_heard_leader(&mut self, turn: &mut Turn<'_>, group: GroupId, leader: Option<NodeId>) {
@@ -70,7 +70,7 @@ impl Edge {
             target: row.target().collect(),
             incoming: row.incoming().collect(),
             is_moving: row.is_moving(),
-            bytes: self.bulletin.of(*id, self.leads(*id)).map_or(0, |news| news.stored_bytes),
+            bytes: self.gossip.of(*id, self.leads(*id)).map_or(0, |gossip| gossip.stored_bytes),
         };
         let (members, table) = (&self.state.members[..], &*self.state.placement);
         Overview {
@@ -92,14 +92,14 @@ impl Edge {
             |group| GroupPlacement { group, leader: leader_of(group), voters: voters.clone(), ..<_>::default() };
         let placed = |(planned_as, row): (&Group, &Row)| {
             let (group, leader) = (planned_as.id, leader_of(planned_as.id));
-            let news = self.bulletin.of(group, self.leads(group)).filter(|_| is_data_group(group));
+            let gossip = self.gossip.of(group, self.leads(group)).filter(|_| is_data_group(group));
             GroupPlacement {
                 group,
                 leader,
                 voters: if row.is_moving() { row.voters().collect() } else { row.target().collect() },
                 target: row.is_moving().then(|| row.target().collect()),
-                bytes: news.map(|news| news.stored_bytes),
-                transferred: news.and_then(|news| news.transferred).filter(|_| leader.is_some()),
+                bytes: gossip.map(|gossip| gossip.stored_bytes),
+                transferred: gossip.and_then(|gossip| gossip.transferred).filter(|_| leader.is_some()),
                 wait: overview.wait_of(planned_as, leader.is_some(), &planned),
             }
         };
@@ -114,19 +114,20 @@ impl Edge {
     /// A member that has refused a copy has none, even if a smaller one would fit.
     fn spare_bytes(&self, disk: NodeId) -> u64 {
         let is_full = disk == self.config.node && self.room.own >= DiskLevel::Full;
-        if is_full { 0 } else { self.bulletin.spare_bytes(disk) }
+        if is_full { 0 } else { self.gossip.spare_bytes(disk) }
     }
 
     fn leads(&self, group: GroupId) -> bool {
         self.lanes.get(&group).is_some_and(|lane| lane.role.leads())
     }
 
-    fn send_news(&mut self, turn: &mut Turn<'_>, all: bool) {
+    fn send_gossip(&mut self, turn: &mut Turn<'_>, all: bool) {
         let led = self.lanes.range(FIRST_DATA_GROUP..).filter(|(_, lane)| lane.role.leads());
         let led = led.map(|(group, lane)| (*group, lane.role.epoch.0, self.lacks_spare(*group))).collect();
-        let mut frames = self.bulletin.take(led, all);
-        let vitals = Vitals { spare_bytes: self.spare_bytes(self.config.node), is_stopping: self.duties.is_stopping() };
-        frames.extend(all.then_some((FIRST_GROUP, Forward::Vitals(vitals))));
+        let mut frames = self.gossip.take(led, all);
+        let gossip =
+            MemberGossip { spare_bytes: self.spare_bytes(self.config.node), is_stopping: self.duties.is_stopping() };
+        frames.extend(all.then_some((FIRST_GROUP, Forward::MemberGossip(gossip))));
         for (group, frame) in &frames {
             self.links.keys().for_each(|peer| turn.send(*peer, *group, frame));
         }

@@ -1,4 +1,4 @@
-//! Chooses the heir of a data group that has lost its majority. See [`crate::placement`].
+//! Chooses the survivor of a data group that has lost its majority. See [`crate::placement`].
 
 use triune_transport::{GroupId, Nanos, NodeId};
 
@@ -34,17 +34,19 @@ impl Edge {
         }
         // In a move, the old replica may have left the group already, or the new one may still be empty.
         let replicas = Vec::from_iter(row.voters().chain(row.incoming()).filter(runs));
-        let heir = match from.or_else(|| row.voters().find(runs)) {
-            Some(heir) if !replicas.contains(&heir) => return Err(refusal("that member has no running replica of it")),
+        let survivor = match from.or_else(|| row.voters().find(runs)) {
+            Some(survivor) if !replicas.contains(&survivor) => {
+                return Err(refusal("that member has no running replica of it"));
+            }
             Some(_) if from.is_none() && replicas.len() > 1 => {
                 return Err(refusal("it was moving, and several replicas are left. Choose one with --from"));
             }
-            Some(heir) => heir,
+            Some(survivor) => survivor,
             None if allow_empty => {
                 let hosts = self.overview(now).hosts.into_iter().filter(|host| host.state == HostState::Up);
                 let load = |disk: &NodeId| self.state.placement.data_rows().filter(|(_, it)| it.names(*disk)).count();
-                let heir = row.incoming().find(runs).or_else(|| hosts.map(|host| host.disk).min_by_key(load));
-                heir.ok_or_else(|| refusal("no member can take it"))?
+                let survivor = row.incoming().find(runs).or_else(|| hosts.map(|host| host.disk).min_by_key(load));
+                survivor.ok_or_else(|| refusal("no member can take it"))?
             }
             None => {
                 return Err(refusal(
@@ -52,7 +54,7 @@ impl Edge {
                 ));
             }
         };
-        Ok(Change::Recover(Target { group: group.0, version: row.version, disks: vec![heir.0] }))
+        Ok(Change::Recover(Target { group: group.0, version: row.version, disks: vec![survivor.0] }))
     }
 }
 

@@ -1,6 +1,6 @@
 //! The leader of group 0 changes its configuration, one step at a time, until it matches the member table.
 //!
-//! A step that changes a voter waits until a *survey* confirms that every other group has made the same change:
+//! A step that changes a voter waits until a *poll* confirms that every other group has made the same change:
 //!
 //! ```text
 //! the local replicas show the change ──▶ probe each group's log, twice ──▶ all answers show the change ──▶ the step
@@ -13,7 +13,7 @@
 //!    committed, a quorum of the new voters has the change on disk and no longer needs the disk that it left out.
 //! 4. A promotion or removal that needs unreachable members is withdrawn, so that its client gets an error.
 //!
-//! A cluster with a [placement table](crate::placement) needs no survey, because each group confirms its own moves.
+//! A cluster with a [placement table](crate::placement) needs no poll, because each group confirms its own moves.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,13 +39,13 @@ pub(super) struct Steps {
     next: usize,
     /// When the replica first refused a step that a client waits for.
     refused_since: BTreeMap<(u64, Intent), Nanos>,
-    survey: Option<Survey>,
+    poll: Option<ConfigPoll>,
 }
 
 /// The configurations of the other groups, asked for through their logs.
 #[derive(Debug)]
-struct Survey {
-    /// The member table and group 0's configuration when the survey began.
+struct ConfigPoll {
+    /// The member table and group 0's configuration when the poll began.
     members: Arc<Vec<MemberRecord>>,
     config: Arc<Configuration>,
     /// The sequence numbers of the unanswered probes.
@@ -56,11 +56,11 @@ struct Survey {
 }
 
 impl Steps {
-    /// A probe of the survey went through its group's log.
+    /// A probe of the poll went through its group's log.
     pub(super) fn on_probed(&mut self, group: GroupId, seq: u64, config: &Configuration) {
-        if let Some(survey) = self.survey.as_mut().filter(|survey| survey.open.get(&group) == Some(&seq)) {
-            survey.open.remove(&group);
-            survey.found.push(config.clone());
+        if let Some(poll) = self.poll.as_mut().filter(|poll| poll.open.get(&group) == Some(&seq)) {
+            poll.open.remove(&group);
+            poll.found.push(config.clone());
         }
     }
 
@@ -82,7 +82,7 @@ impl Edge {
     /// Discards the progress after a change of leader or term.
     pub(super) fn forget_steps(&mut self) {
         self.steps.refused_since.clear();
-        self.end_survey();
+        self.end_poll();
     }
 
     /// Moves the configuration a step towards what the member table asks for. Retried at every tick; the replica
@@ -106,7 +106,7 @@ impl Edge {
         let withdraws = self.first().is_pending(Duty::Withdraw);
         steps.retain(|step| !(withdraws && step.intent.is_some()));
         if !is_placed {
-            self.keep_surveyed(turn, &mut steps, waiting.is_empty());
+            self.keep_confirmed(turn, &mut steps, waiting.is_empty());
         }
         if steps.is_empty() {
             return;
@@ -125,10 +125,10 @@ impl Edge {
     }
 
     /// Drops the steps that the other groups have not confirmed. `is_all` tells whether no further step waits for them.
-    fn keep_surveyed(&mut self, turn: &mut Turn<'_>, steps: &mut Vec<Step>, is_all: bool) {
+    fn keep_confirmed(&mut self, turn: &mut Turn<'_>, steps: &mut Vec<Step>, is_all: bool) {
         let changes_voters = steps.iter().any(Step::changes_voters);
-        let surveyed = changes_voters && self.survey();
-        if is_all && surveyed == changes_voters {
+        let is_polled = changes_voters && self.poll();
+        if is_all && is_polled == changes_voters {
             self.steps.behind_since = None;
         } else {
             // This member may be cut off from a group, so let another member take over.
@@ -139,14 +139,14 @@ impl Edge {
                 return self.resign(turn);
             }
         }
-        steps.retain(|step| surveyed || !step.changes_voters());
-        if let Some(survey) = self.steps.survey.as_ref().filter(|_| surveyed) {
+        steps.retain(|step| is_polled || !step.changes_voters());
+        if let Some(poll) = self.steps.poll.as_ref().filter(|_| is_polled) {
             let count = steps.len();
-            steps.retain(|step| step.is_done_in(survey.found.iter()));
+            steps.retain(|step| step.is_done_in(poll.found.iter()));
             if steps.len() < count {
-                // The survey came too early for some step. Repeat it even if other steps remain: the replica may keep
+                // The poll came too early for some step. Repeat it even if other steps remain: the replica may keep
                 // refusing those.
-                self.end_survey();
+                self.end_poll();
             }
         }
     }
@@ -188,25 +188,25 @@ impl Edge {
         }
     }
 
-    /// Starts or continues the survey. Returns whether every other group has answered twice.
-    fn survey(&mut self) -> bool {
+    /// Starts or continues the poll. Returns whether every other group has answered twice.
+    fn poll(&mut self) -> bool {
         self.repeat_lost_probes();
-        let is_current = |survey: &Survey| {
-            Arc::ptr_eq(&survey.members, &self.state.members) && Arc::ptr_eq(&survey.config, &self.state.config)
+        let is_current = |poll: &ConfigPoll| {
+            Arc::ptr_eq(&poll.members, &self.state.members) && Arc::ptr_eq(&poll.config, &self.state.config)
         };
-        let (is_second, found) = match &mut self.steps.survey {
-            Some(survey) if !is_current(survey) => (false, Vec::new()),
-            Some(survey) if !survey.open.is_empty() => return false,
-            Some(survey) if survey.is_second => return true,
-            Some(survey) => (true, std::mem::take(&mut survey.found)),
+        let (is_second, found) = match &mut self.steps.poll {
+            Some(poll) if !is_current(poll) => (false, Vec::new()),
+            Some(poll) if !poll.open.is_empty() => return false,
+            Some(poll) if poll.is_second => return true,
+            Some(poll) => (true, std::mem::take(&mut poll.found)),
             None => (false, Vec::new()),
         };
-        self.end_survey();
+        self.end_poll();
         let open: BTreeMap<_, _> =
             (1..self.config.form.groups).map(GroupId).map(|group| (group, self.probe(group))).collect();
         let (members, config) = (Arc::clone(&self.state.members), Arc::clone(&self.state.config));
         let done = open.is_empty();
-        self.steps.survey = Some(Survey { members, config, open, found, is_second: is_second || done });
+        self.steps.poll = Some(ConfigPoll { members, config, open, found, is_second: is_second || done });
         done
     }
 
@@ -217,17 +217,17 @@ impl Edge {
 
     /// A probe that reaches this member inside a snapshot has no answer.
     fn repeat_lost_probes(&mut self) {
-        let Some(mut survey) = self.steps.survey.take() else { return };
-        for (group, seq) in &mut survey.open {
+        let Some(mut poll) = self.steps.poll.take() else { return };
+        for (group, seq) in &mut poll.open {
             if self.lane(*group).window.get_mut(*seq).is_none() {
                 *seq = self.probe(*group);
             }
         }
-        self.steps.survey = Some(survey);
+        self.steps.poll = Some(poll);
     }
 
-    fn end_survey(&mut self) {
-        for (group, seq) in self.steps.survey.take().into_iter().flat_map(|survey| survey.open) {
+    fn end_poll(&mut self) {
+        for (group, seq) in self.steps.poll.take().into_iter().flat_map(|poll| poll.open) {
             self.lane(group).window.take(seq);
         }
     }
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_step_does_not_block_one_that_the_survey_missed() {
+    fn a_refused_step_does_not_block_one_that_the_poll_missed() {
         let mut edge = leader(&[4, 5]);
         assert_eq!([(); 3].map(|()| tick(&mut edge, &[1, 2, 3, 4])), [None, None, Some(5)]);
         assert!((0..10).any(|_| tick(&mut edge, &[1, 2, 3]) == Some(4)));

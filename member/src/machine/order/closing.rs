@@ -1,4 +1,4 @@
-//! Ends the replica of a data group, and erases its log or hands it to the heir of a forced recovery.
+//! Ends the replica of a data group, and erases its log or hands it to the survivor of a forced recovery.
 //!
 //! The state machine gets its answer when the log is durable, so the next replica starts as it would after a crash.
 
@@ -32,11 +32,11 @@ impl Order {
         &mut self,
         turn: &mut Turn<'_>,
         group: GroupId,
-        heir: NodeId,
+        survivor: NodeId,
         applied: Option<SnapshotMark>,
     ) {
         let (protocol, log) = (self.factory.protocols.of(group), self.factory.data_logs.entry(group).or_default());
-        let force = |from| protocol.force_sole_voter(group, from, heir, Bytes::new()).map(|forced| forced.batch);
+        let force = |from| protocol.force_sole_voter(group, from, survivor, Bytes::new()).map(|forced| forced.batch);
         let from = Recovered { applied: applied.clone(), ..log.recovered() };
         let rows_alone = Recovered { applied, last_seq: from.last_seq, ..Recovered::default() };
         let batch = force(from).or_else(|error| {
@@ -50,7 +50,7 @@ impl Order {
         };
         let entries = batch.entries.first().map_or(0, |entry| entry.position.index.0 - 1);
         tracing::warn!(%group, entries, "forced recovery: this member becomes the only voter of the group");
-        log.write(heir, &mut batch);
+        log.write(survivor, &mut batch);
         turn.out.push(MachineEffect::Persist(batch));
     }
 

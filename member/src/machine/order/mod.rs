@@ -435,11 +435,11 @@ impl Order {
     fn publish_lease(&mut self, turn: &mut Turn<'_>, group: GroupId) {
         let Some(Slot { replica, lease, .. }) = self.slots.get_mut(&group) else { return };
         let until = replica.lease();
-        let is_news = match (*lease, until) {
+        let has_changed = match (*lease, until) {
             (Some(old), Some(new)) => new < old || new.since(old).0 >= self.factory.config.heartbeat.0 / 2,
             (old, new) => old != new,
         };
-        if is_news {
+        if has_changed {
             *lease = until;
             turn.output(Output::Lease { group, epoch: replica.view().epoch.0, until });
         }

@@ -5,7 +5,7 @@
 //!   ▲                                                          │ the row no longer names this replica
 //!   └────── rows deleted ── erasing: first the log ◀───────────┘
 //! ```
-//! The heir of a forced recovery takes a detour: it closes the old replica, reads the rows, forces the log, and then
+//! The survivor of a forced recovery takes a detour: it closes the old replica, reads the rows, forces the log, and then
 //! opens the group as after a start.
 //!
 //! 1. Only a durable table counts. After a crash, an older one could revive a replica that was erased, or erase a new one.
@@ -95,14 +95,14 @@ impl Hosting {
         };
         let mut actions = Vec::new();
         for (group, row) in table.data_rows() {
-            let (open, is_heir) = (|opening| (Phase::Opening(opening), Action::Open), row.is_heir(disk));
+            let (open, is_survivor) = (|opening| (Phase::Opening(opening), Action::Open), row.is_survivor(disk));
             let (phase, action) = match (self.phases.get(&group).copied(), row.replica_id(disk)) {
                 (Some(Phase::Opening(_) | Phase::Closing), _) | (None, None) => continue,
                 (Some(Phase::Open(id)), wanted) if wanted == Some(id) => continue,
-                (Some(Phase::Open(_)), _) if is_heir => (Phase::Closing, Action::Close),
+                (Some(Phase::Open(_)), _) if is_survivor => (Phase::Closing, Action::Close),
                 (Some(Phase::Open(_) | Phase::Found(Owner::Erased)), _) => (Phase::Closing, Action::Erase),
                 (Some(Phase::Found(Owner::Replica(owner))), Some(id)) if owner == id => open(Opening::Start(id)),
-                (_, Some(id)) if is_heir => open(Opening::Force(id)),
+                (_, Some(id)) if is_survivor => open(Opening::Force(id)),
                 (None | Some(Phase::Found(Owner::Nobody)), Some(id)) => open(Opening::Start(id)),
                 (Some(Phase::Found(_)), _) => (Phase::Closing, Action::Erase),
             };

@@ -120,7 +120,9 @@ impl State {
             ToState::Erased(id) => turn.output(Output::DeleteGroup(id)),
             ToState::Closed(id, owner) => self.found_log(id, owner),
             ToState::Deleted(id) => self.hosting.on_deleted(id),
-            ToState::News(id, news) => self.run(turn, FIRST_GROUP, |first, _| first.stores.on_gossip(id, &news)),
+            ToState::LeaderGossip(id, gossip) => {
+                self.run(turn, FIRST_GROUP, |first, _| first.stores.on_gossip(id, &gossip))
+            }
             ToState::Defragment(id) => self.on_defragment(turn, id),
             ToState::GroupList(id, groups) => self.on_group_list(turn, id, groups),
             ToState::Status(id, status) => self.on_status(turn, id, status),

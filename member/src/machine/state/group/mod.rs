@@ -224,8 +224,8 @@ impl Group {
                 Effect::Prepared(id, op) => self.on_prepared(turn, id, op),
                 Effect::Flush { urgent } => self.rows.request(if urgent { Urgency::Soon } else { Urgency::Early }),
                 Effect::Offload(job) => turn.output(Output::Offload { group: self.id, job }),
-                Effect::Publish(news) if self.established && self.moving.replica.is_some() => {
-                    turn.queues.edge.push_back(ToEdge::Report(self.id, Fact::Published(news)));
+                Effect::Publish(gossip) if self.established && self.moving.replica.is_some() => {
+                    turn.queues.edge.push_back(ToEdge::Report(self.id, Fact::Published(gossip)));
                 }
                 Effect::Publish(_) => {}
                 Effect::Chain(result) => self.mark.extend_chain(result),

@@ -2,22 +2,22 @@
 //!
 //! | frame | from | says | sent |
 //! |---|---|---|---|
-//! | news | a data group's leader | that it leads, the size, a lack of space, the copy in progress, what its store published | each second, and when the store publishes |
-//! | vitals | every member | its spare disk space, and whether it is shutting down | each second |
+//! | gossip | a data group's leader | that it leads, the size, a lack of space, the copy in progress, what its store published | each second, and when the store publishes |
+//! | gossip | every member | its spare disk space, and whether it is shutting down | each second |
 //!
-//! The highest term wins, and news that is not repeated expires. An outdated leader costs a client one hop.
+//! The highest term wins, and gossip that is not repeated expires. An outdated leader costs a client one hop.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use crate::machine::forward::{Forward, News};
+use crate::machine::forward::{Forward, LeaderGossip};
 use crate::machine::queues::{Fact, ToState, Turn};
 
 #[derive(Debug, Default)]
-pub(super) struct Bulletin {
+pub(super) struct GossipTable {
     /// What this member says about its own replicas when it leads them, and whether that cannot wait.
-    own: BTreeMap<GroupId, (News, bool)>,
+    own: BTreeMap<GroupId, (LeaderGossip, bool)>,
     heard: BTreeMap<GroupId, Heard>,
     /// By disk, including this one. A disk that was never measured has no limit.
     spare_bytes: BTreeMap<NodeId, u64>,
@@ -31,36 +31,43 @@ pub(super) struct Bulletin {
 struct Heard {
     /// `None` once it has fallen silent.
     leader: Option<NodeId>,
-    news: News,
+    gossip: LeaderGossip,
     at: Nanos,
 }
 
-impl Bulletin {
+impl GossipTable {
     pub(super) fn on_fact(&mut self, group: GroupId, fact: Fact) {
-        let (news, is_urgent) = self.own.entry(group).or_default();
+        let (gossip, is_urgent) = self.own.entry(group).or_default();
         match fact {
-            Fact::Replica(replica) => news.replica = replica.0,
-            Fact::StoredBytes(bytes) => news.stored_bytes = bytes,
-            Fact::Transferred(transferred) => news.transferred = transferred,
-            Fact::Published(published) => (news.published, *is_urgent, self.is_urgent) = (published, true, true),
+            Fact::Replica(replica) => gossip.replica = replica.0,
+            Fact::StoredBytes(bytes) => gossip.stored_bytes = bytes,
+            Fact::Transferred(transferred) => gossip.transferred = transferred,
+            Fact::Published(published) => (gossip.published, *is_urgent, self.is_urgent) = (published, true, true),
         }
     }
 
     /// Returns whether the group has another leader now.
-    pub(super) fn on_news(&mut self, turn: &mut Turn<'_>, group: GroupId, from: NodeId, news: News) -> bool {
+    pub(super) fn on_gossip(
+        &mut self,
+        turn: &mut Turn<'_>,
+        group: GroupId,
+        from: NodeId,
+        gossip: LeaderGossip,
+    ) -> bool {
         let last = self.heard.get(&group);
-        if last.is_some_and(|last| last.leader.is_some() && (last.news.epoch, last.news.seq) >= (news.epoch, news.seq))
-        {
+        if last.is_some_and(|last| {
+            last.leader.is_some() && (last.gossip.epoch, last.gossip.seq) >= (gossip.epoch, gossip.seq)
+        }) {
             return false;
         }
-        if !news.published.is_empty() && last.is_none_or(|last| last.news.published != news.published) {
-            turn.queues.state.push_back(ToState::News(group, news.published.clone()));
+        if !gossip.published.is_empty() && last.is_none_or(|last| last.gossip.published != gossip.published) {
+            turn.queues.state.push_back(ToState::LeaderGossip(group, gossip.published.clone()));
         }
-        let last = self.heard.insert(group, Heard { leader: Some(from), news, at: turn.now });
+        let last = self.heard.insert(group, Heard { leader: Some(from), gossip, at: turn.now });
         last.is_none_or(|last| last.leader != Some(from))
     }
 
-    /// Forgets the leaders that `is_gone` selects by their disk and the time of their last news. Returns their groups.
+    /// Forgets the leaders that `is_gone` selects by their disk and the time of their last gossip. Returns their groups.
     pub(super) fn forget(&mut self, is_gone: impl Fn(NodeId, Nanos) -> bool) -> Vec<GroupId> {
         let gone = |(group, heard): (&GroupId, &mut Heard)| {
             heard.leader.take_if(|it| is_gone(*it, heard.at)).and(Some(*group))
@@ -73,17 +80,17 @@ impl Bulletin {
     pub(super) fn take(&mut self, led: Vec<(GroupId, u64, bool)>, all: bool) -> Vec<(GroupId, Forward)> {
         self.is_urgent = false;
         let frame = |(group, epoch, is_short)| {
-            let (news, is_urgent) = self.own.get_mut(&group)?;
-            (news.epoch, news.seq, news.is_short) = (epoch, news.seq + 1, is_short);
-            (std::mem::take(is_urgent) || all).then(|| (group, Forward::News(news.clone())))
+            let (gossip, is_urgent) = self.own.get_mut(&group)?;
+            (gossip.epoch, gossip.seq, gossip.is_short) = (epoch, gossip.seq + 1, is_short);
+            (std::mem::take(is_urgent) || all).then(|| (group, Forward::LeaderGossip(gossip.clone())))
         };
         led.into_iter().filter_map(frame).collect()
     }
 
-    /// The newest news of a group. `leads` tells whether this member makes them.
-    pub(super) fn of(&self, group: GroupId, leads: bool) -> Option<&News> {
-        let own = || self.own.get(&group).map(|(news, _)| news);
-        self.heard.get(&group).filter(|_| !leads).map(|heard| &heard.news).or_else(own)
+    /// The newest gossip of a group. `leads` tells whether this member makes them.
+    pub(super) fn of(&self, group: GroupId, leads: bool) -> Option<&LeaderGossip> {
+        let own = || self.own.get(&group).map(|(gossip, _)| gossip);
+        self.heard.get(&group).filter(|_| !leads).map(|heard| &heard.gossip).or_else(own)
     }
 
     pub(super) fn set_spare_bytes(&mut self, disk: NodeId, bytes: u64) {
@@ -97,7 +104,8 @@ impl Bulletin {
     /// Returns the groups that are short of space, if they have changed.
     pub(super) fn take_short(&mut self, leads: impl Fn(GroupId) -> bool) -> Option<BTreeSet<GroupId>> {
         let known = self.heard.keys().chain(self.own.keys()).copied();
-        let short = known.filter(|group| self.of(*group, leads(*group)).is_some_and(|news| news.is_short)).collect();
+        let short =
+            known.filter(|group| self.of(*group, leads(*group)).is_some_and(|gossip| gossip.is_short)).collect();
         (self.short != short).then(|| {
             self.short = short;
             self.short.clone()
@@ -106,4 +114,4 @@ impl Bulletin {
 }
 
 pub(super) const REPEAT_EVERY: Nanos = Nanos::from_secs(1);
-pub(super) const NEWS_LIFE: Nanos = Nanos::from_millis(3_500);
+pub(super) const GOSSIP_LIFE: Nanos = Nanos::from_millis(3_500);

@@ -27,6 +27,24 @@ pub enum StateError {
         "the data has cluster version {found}, but this binary understands only up to {known}; upgrade this member"
     )]
     Newer { found: u32, known: u32 },
+    /// Start the build that wrote the state.
+    #[error(transparent)]
+    Older(#[from] OlderFormat),
+}
+
+/// A data directory or a backup has a format from before [`ClusterVersion::OLDEST`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the data was written by an earlier build of Triune, in a format that this build cannot read; it was not changed. \
+    Use that build to export the data and import it into a new cluster, or start with an empty data directory"
+)]
+pub struct OlderFormat;
+
+impl OlderFormat {
+    /// Fails if this binary no longer reads data of this `format`, which is a cluster version.
+    pub(crate) fn check(format: u32) -> Result<(), Self> {
+        if format < ClusterVersion::OLDEST.0.into() { Err(Self) } else { Ok(()) }
+    }
 }
 
 impl StateError {

@@ -39,10 +39,10 @@ pub struct Announcement {
     /// Its cluster, if formed: the hash of the L it was formed from.
     #[prost(uint64, tag = "6")]
     pub cluster: u64,
-    /// The sender's `--protocol`. Older versions leave it empty, which means Raft.
+    /// The sender's `--protocol`.
     #[prost(string, tag = "7")]
     pub protocols: String,
-    /// The sender's `--groups`, or 0 if unknown.
+    /// The sender's `--groups`.
     #[prost(uint32, tag = "8")]
     pub groups: u32,
     /// The ids of the sender's stores. Empty if unknown.
@@ -58,21 +58,6 @@ impl Announcement {
     pub fn has_other_stores(&self, identity: &Identity) -> bool {
         !self.stores.is_empty() && !identity.stores.is_empty() && self.stores != identity.stores
     }
-
-    /// The sender's `--protocol`, with the default for older versions.
-    pub fn protocols(&self) -> &str {
-        or_raft(&self.protocols)
-    }
-}
-
-/// The `--protocol` that this directory was created with.
-pub fn protocols(identity: &Identity) -> &str {
-    or_raft(&identity.protocols)
-}
-
-/// Versions that had only Raft stored an empty string.
-fn or_raft(protocols: &str) -> &str {
-    if protocols.is_empty() { "raft" } else { protocols }
 }
 
 /// Why formation cannot continue. The member exits, and the message tells the operator what to do.
@@ -162,13 +147,13 @@ impl Formation {
         if remote.has_other_stores(&self.identity) {
             return Err(FormationError::StoresDiffer { peer: remote.name });
         }
-        if remote.protocols() != protocols(&self.identity) {
-            let (theirs, mine) = (remote.protocols().to_owned(), protocols(&self.identity).to_owned());
-            return Err(FormationError::ProtocolsDiffer { peer: remote.name, theirs, mine });
+        if remote.protocols != self.identity.protocols {
+            let mine = self.identity.protocols.clone();
+            return Err(FormationError::ProtocolsDiffer { peer: remote.name, theirs: remote.protocols, mine });
         }
-        let (theirs, mine) = (remote.groups, self.identity.groups);
-        if theirs != mine && theirs != 0 && mine != 0 {
-            return Err(FormationError::GroupsDiffer { peer: remote.name, theirs, mine });
+        if remote.groups != self.identity.groups {
+            let mine = self.identity.groups;
+            return Err(FormationError::GroupsDiffer { peer: remote.name, theirs: remote.groups, mine });
         }
         if remote.formed {
             return self.receive_formed(&remote);
@@ -393,7 +378,7 @@ mod tests {
     const NAMES: [&str; 3] = ["m0", "m1", "m2"];
 
     fn blank(name: &str, disk: u64) -> Identity {
-        Identity { initial_cluster: 7, ..Identity::blank(name, disk) }
+        Identity { initial_cluster: 7, protocols: "raft".to_owned(), ..Identity::blank(name, disk) }
     }
 
     fn formation(identity: Identity) -> Formation {
@@ -508,7 +493,7 @@ mod tests {
     #[test]
     fn a_member_with_another_list_or_name_is_rejected() {
         let mut members = three();
-        let other = formation(Identity { initial_cluster: 8, ..Identity::blank("m1", 12) }).announcement();
+        let other = formation(Identity { initial_cluster: 8, ..blank("m1", 12) }).announcement();
         assert_eq!(members[0].receive(other), Err(FormationError::ListsDiffer { peer: "m1".to_owned() }));
         let twin = formation(blank("m0", 50)).announcement();
         assert_eq!(members[0].receive(twin), Err(FormationError::SameName { name: "m0".to_owned(), disk: 50 }));
@@ -527,8 +512,7 @@ mod tests {
         let listed = ["m0", "m1"].iter().zip(11..).map(|(name, disk)| ListedMember { name: (*name).to_owned(), disk });
         let formed = Identity { listed: listed.collect(), formed: true, cluster: 5, ..zab(blank("m1", 12)) };
         assert_eq!(mine.receive(announcement(&formed)), differs);
-        let raft = Identity { protocols: "raft".to_owned(), ..blank("m2", 13) };
-        assert_eq!(mine.receive(formation(raft).announcement()), Ok(()), "an empty protocol means Raft");
+        assert_eq!(mine.receive(formation(blank("m2", 13)).announcement()), Ok(()));
     }
 
     #[test]

@@ -2,12 +2,9 @@
 
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
-use triune_storage::{OrderedStore, StoreBatch};
 use triune_transport::{GroupId, NodeId};
 
-use crate::error::StateError;
 use crate::format::command::{Command, ControlOp, Envelope, Probe};
-use crate::format::mark::Mark;
 use crate::ids::CommandId;
 use crate::list::StoreList;
 use crate::machine::forward::{self, Forward, Rejection};
@@ -29,6 +26,13 @@ pub fn config_context(context: Bytes) -> bool {
     ConfigContext::decode(context).is_ok()
 }
 
+/// Returns a valid envelope, to put in front of the operations of a command.
+pub fn envelope() -> Vec<u8> {
+    let mut buf = BytesMut::new();
+    Envelope::default().put(&mut buf);
+    buf.to_vec()
+}
+
 /// Returns the context of the configuration entry that a forced recovery logs.
 pub fn forced_context(name: &str) -> Bytes {
     crate::machine::forced_context(name, NodeId(1))
@@ -44,14 +48,4 @@ pub fn probe_frame(group: GroupId, table_index_min: u64) -> Bytes {
 /// Returns the frame by which a member that does not lead `group` rejects the opening of a session.
 pub fn rejection_frame(group: GroupId) -> Bytes {
     forward::encode(group, &Forward::Rejected(vec![(CommandId::default(), Rejection::NotLeader)]))
-}
-
-/// Rewrites a group's mark as a release with only one clock would have left it, that clock being `ahead_ms` fast.
-///
-/// # Errors
-/// If the store fails.
-pub fn use_one_clock(rows: &dyn OrderedStore, ahead_ms: u64) -> Result<(), StateError> {
-    let mark = Mark::read(&*rows.view()?)?.unwrap_or_default();
-    let mark = Mark { stamp_ms: mark.stamp_ms + ahead_ms, day_offset_ms: None, ..mark };
-    Ok(rows.commit(StoreBatch { ops: vec![mark.row()] })?)
 }

@@ -23,7 +23,7 @@ pub struct Header {
 /// A condition that restricts the whole cluster until an operator clears it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum AlarmKind {
-    /// Raised by an operator, or by an older version. Writes that add data are refused in all stores.
+    /// Raised by an operator. Writes that add data are refused in all stores.
     NoSpace,
     /// The quota is reached, and only writes that count against it are refused. Clients see it as NOSPACE.
     Quota,

@@ -7,7 +7,7 @@
 //!    understands the new one. A new cluster starts with the newest version of its first leader.
 //! 2. Nothing that a version adds is logged, stored or sent to a peer before the cluster has that version.
 //! 3. A binary understands every version from [`ClusterVersion::OLDEST`] to its newest. It stops at the first command,
-//!    state or peer with a higher one, and leaves its data as it is.
+//!    state or peer with a higher one. It refuses a data directory or backup with a lower one. The data stays as it is.
 
 use std::fmt;
 
@@ -16,18 +16,12 @@ use std::fmt;
 pub struct ClusterVersion(pub u8);
 
 impl ClusterVersion {
-    /// The formats of release 0.1.0. The numbers below it were formats of the state, which a member converts at its start.
-    pub const OLDEST: Self = Self(9);
-    /// Commands carry the cluster version, and members send it to a peer that connects.
-    pub const STAMPS: Self = Self(10);
+    /// The lowest version that this binary understands. Development builds with other formats used the numbers below.
+    pub const OLDEST: Self = Self(13);
     /// The cluster can have a name.
-    pub const CLUSTER_NAME: Self = Self(11);
-    /// The cluster can have data groups, and with them a placement table.
-    pub const PLACEMENT: Self = Self(12);
-    /// Topics can keep their records in a bucket.
-    pub const TIERED_STORAGE: Self = Self(12);
+    pub const CLUSTER_NAME: Self = Self(14);
     /// The highest version that this binary understands.
-    pub const NEWEST: Self = Self::TIERED_STORAGE;
+    pub const NEWEST: Self = Self::CLUSTER_NAME;
 }
 
 impl Default for ClusterVersion {

@@ -68,6 +68,10 @@ pub struct Identity {
     /// The ids of the member's stores, sorted. Empty until they are recorded.
     #[prost(uint32, repeated, tag = "15")]
     pub stores: Vec<u32>,
+    /// The oldest cluster version of the build that created the directory. A build that no longer reads it refuses the
+    /// directory before it opens any other file.
+    #[prost(uint32, tag = "16")]
+    pub format: u32,
 }
 
 /// The ids that a directory gets when it is forced into a new single-member cluster.
@@ -144,6 +148,7 @@ impl Identity {
             protocols: self.protocols.clone(),
             groups: self.groups,
             stores: self.stores.clone(),
+            format: self.format,
             ..Self::blank(&self.name, disk)
         }
     }

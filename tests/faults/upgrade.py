@@ -6,9 +6,9 @@ raises the cluster version. `scripts/upgrade` runs it.
 1. No call fails. Each member has an etcd client and a Redis client, which never repeat a call. As behind a load
    balancer, they pause while their own member restarts. The Kafka producer is librdkafka, and never pauses for that.
 2. After each restart, both builds have the same digests in all groups. In the end, every write exists exactly once.
-3. `triune group add` is refused until the version is raised, and that needs all members. Then the load goes on in a
-   topic on the data groups.
-4. From then on, the earlier build refuses the data, the cluster and a backup.
+3. `triune cluster-name` is refused until the version is raised, and that needs all members. Then the load goes on in a
+   topic on new data groups.
+4. From then on, the earlier build refuses the data and the cluster.
 """
 
 import base64
@@ -119,9 +119,9 @@ class Upgrade:
         assert self.status()["behind"] == ["m1", "m2"], self.status()
         self.refused("m1 understands only", "upgrade", "finish")
         for member in 1, 2:
-            self.refused("needs cluster version", "group", "add")
+            self.refused("needs cluster version", "cluster-name", "shop")
             self.restart(member, LATER)
-        self.refused("needs cluster version", "group", "add")
+        self.refused("needs cluster version", "cluster-name", "shop")
         for member in 2, 1:
             self.restart(member, EARLIER)
         self.refused("m2 understands only", "upgrade", "finish")
@@ -131,7 +131,7 @@ class Upgrade:
 
         assert self.status()["cluster_version"] == before, self.status()
         print(self.command("upgrade", "finish").stdout)
-        self.command("backup", self.cluster.directory / "backup")
+        self.command("cluster-name", "shop")
         print(self.command("group", "add", str(DATA_GROUPS)).stdout)
         self.create_topic(NEW_TOPIC)
         for client in self.clients:
@@ -198,9 +198,7 @@ class Upgrade:
         assert len({tuple(group["digest"] for group in page) for page in pages}) == 1, pages
 
     def check_the_earlier_build_is_refused(self):
-        cluster, backup = self.cluster, self.cluster.directory / "backup"
-        restore = subprocess.run([EARLIER, "restore", backup, f"--data-dir={backup}.dir"], capture_output=True, text=True)
-        assert restore.returncode == 1 and TOO_OLD in restore.stderr, restore
+        cluster = self.cluster
         for has_data in True, False:
             with self.stopped(2):
                 if not has_data:

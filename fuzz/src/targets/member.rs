@@ -9,7 +9,6 @@ use triune_consensus::session::{Seq, SessionTable, SessionTag};
 use triune_kv::mvcc::{DeleteRangeOp, LeaseGrantOp, PutOp, Store, StoreLimits};
 use triune_kv::store as kv;
 use triune_member::format::mark::{MARK_TABLE, SESSION_TABLE};
-use triune_member::format::shared;
 use triune_member::format::snapshot::{self, ReadError};
 use triune_member::formation::{self, Formation, Members, Request, RequestFrame, Response, ResponseFrame};
 use triune_member::system::MemberRecord;
@@ -37,7 +36,7 @@ pub(super) fn message(input: &[u8]) -> bool {
             let (head, sections) = (parts.next().unwrap_or_default(), parts.collect());
             Cap::REPEATED.check(len, || fuzz::command(stores, head, sections))
         }
-        (_, body) => group_row(body),
+        _ => false,
     }
 }
 
@@ -48,26 +47,18 @@ fn question(body: Bytes) -> bool {
     formation.receive(announcement).map(|()| formation.step()).is_ok()
 }
 
-/// In format 1, a group other than 0 had one row.
-fn group_row(row: Bytes) -> bool {
-    let len = row.len();
-    let store = store_of(StoreBatch { ops: vec![(shared::FORMAT_1_TABLE, "group/\0\0\0\x01".into(), Some(row))] });
-    Cap::RECOVERY.check(len, || shared::upgrade(&store)).is_ok()
-}
-
 pub(super) fn message_seeds() -> Vec<Vec<u8>> {
-    let command = |op, body: &[u8]| with_selector(1, [vec![0; 48], field(op, body)].concat());
+    let command = |op, body: &[u8]| with_selector(1, [fuzz::envelope(), field(op, body)].concat());
     let request = Some(Request::Formation(formation::announcement(&Identity::blank("b", 2))));
     let response = Some(Response::Members(Members { members: vec![record()], cluster: 1 }));
     let mut seeds = vec![
-        with_selector(0, [&[1, 0, 1][..], &[0; 53], &[3, 0, 0, 0, 0x82, 2], &[0; 5]].concat()), // An empty put.
+        with_selector(0, [&[1, 0, 1][..], &[0; 5], &fuzz::envelope(), &[3, 0, 0, 0, 0x82, 2], &[0; 5]].concat()), // An empty put.
         command(17, &field(1, record().encode_to_vec())),
         command(34, &txn()),
         with_selector(2, fuzz::forced_context(PAYLOAD)),
         with_selector(3, RequestFrame { request }.encode_to_vec()),
         with_selector(4, ResponseFrame { response }.encode_to_vec()),
         with_selector(4, field(2, field(1, "").repeat(1025))), // The largest repeated element.
-        with_selector(5, [field(4, [1; 8]), field(11, weighted().quorums.encode())].concat()),
     ];
     seeds.extend((0..16).filter_map(|kind| zero_filled(&[0, 1, 0, kind], message)));
     seeds.extend((16..128).map(|op| command(op, &[])).filter(|seed| message(seed)));
@@ -78,7 +69,7 @@ pub(super) fn message_seeds() -> Vec<Vec<u8>> {
 /// Tries each operation of the queue with an empty section, and with a batch for partition 0 of the topic `t`.
 fn queue_commands() -> impl Iterator<Item = Vec<u8>> {
     (96..128).flat_map(|op| {
-        let head = |body: &[u8]| [vec![0; 48], field(op, body)].concat();
+        let head = |body: &[u8]| [fuzz::envelope(), field(op, body)].concat();
         let produce = head(&field(1, [field(1, "t"), field(2, [0])].concat()));
         let batch = Batch::build(&[Record::default()], None).bytes().to_vec();
         let entries = [vec![head(&[]), vec![]], vec![produce.clone(), batch.clone()], vec![produce, vec![], batch]];
@@ -108,7 +99,15 @@ pub(super) fn snapshot_seeds() -> Vec<Vec<u8>> {
     let mut rows = kv_rows();
     add_queue_rows(&mut rows);
     let system = [
-        ("mark", [field(4, [1; 8]), field(10, weighted().quorums.encode())].concat()),
+        (
+            "mark",
+            [
+                vec![8, triune_member::ClusterVersion::OLDEST.0],
+                field(4, [1; 8]),
+                field(10, weighted().quorums.encode()),
+            ]
+            .concat(),
+        ),
         ("member/\0\0\0\x01", record().encode_to_vec()),
         ("alarm/\0\0\0\0\0\0\0\x01\x01", vec![]),
         ("gone/\0\0\0\0\0\0\0\x01", field(2, [1; 8])),

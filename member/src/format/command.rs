@@ -4,8 +4,8 @@
 //! 0    2     4       8         16    24            32         40     48           56
 //! │ver │flags│ group │ session │ seq │ acked below │ stamp ms │ seed │ day offset │ head …        little-endian
 //! ```
-//! The sender fills in everything up to the stamp, and the leader the rest. The first byte of `ver` is the layout;
-//! layout 1 has no day offset. The second is the cluster version, or 0 for the oldest.
+//! The sender fills in everything up to the stamp, and the leader the rest. `ver` is the cluster version.
+//!
 //! The head is a list of protobuf fields.
 //! Each field numbered 16 or higher is an operation, and its number selects the store. Field 15, if present, comes
 //! first and names the principal whose rights the operations need. Field 14 is empty. It precedes an operation that is
@@ -53,44 +53,42 @@ pub(crate) struct Envelope {
     pub(crate) acked_below: u64,
     /// The log time at which the leader proposed the command.
     pub(crate) stamp_ms: u64,
-    /// The time of day minus `stamp_ms`. `None` until the command is stamped, and in entries of layout 1.
-    pub(crate) day_offset_ms: Option<i64>,
+    /// The time of day minus `stamp_ms`.
+    pub(crate) day_offset_ms: i64,
     /// The only source of randomness for the command's operations.
     pub(crate) seed: u64,
 }
 
 impl Envelope {
+    /// Appends the envelope to `buf`.
     pub(crate) fn put(&self, buf: &mut BytesMut) {
-        buf.put_u8(if self.day_offset_ms.is_some() { LAYOUT } else { 1 });
-        // Release 0.1.0 reads both bytes as one number, and stops unless this one is 0.
-        buf.put_u8(if self.version < ClusterVersion::STAMPS { 0 } else { self.version.0 });
+        buf.put_u16_le(self.version.0.into());
         buf.put_u16_le(self.needs_prepare.into());
         buf.put_u32_le(self.group.0);
         for word in [self.id.session, self.id.seq, self.acked_below, self.stamp_ms, self.seed] {
             buf.put_u64_le(word);
         }
-        self.day_offset_ms.into_iter().for_each(|offset_ms| buf.put_i64_le(offset_ms));
+        buf.put_i64_le(self.day_offset_ms);
     }
 
-    /// Removes the envelope from the front of `bytes`.
+    /// Removes the envelope from the front of `bytes`. The caller decides whether its version is too new.
     pub(crate) fn take(bytes: &mut Bytes) -> Result<Self, CommandError> {
-        let [layout, version] = bytes.try_get_u16_le().or(Err(CommandError::Malformed))?.to_le_bytes();
-        if layout > LAYOUT {
-            return Err(CommandError::Unknown { op: 0 });
-        }
-        let has_offset = layout == LAYOUT;
-        if bytes.len() + size_of::<u16>() < if has_offset { ENVELOPE_BYTES } else { LAYOUT_1_BYTES } {
+        if bytes.len() < ENVELOPE_BYTES {
             return Err(CommandError::Malformed);
         }
+        let version = match u8::try_from(bytes.get_u16_le()).map(ClusterVersion) {
+            Ok(version) if version >= ClusterVersion::OLDEST => version,
+            _ => return Err(CommandError::Malformed),
+        };
         Ok(Self {
-            version: ClusterVersion(version).max(ClusterVersion::OLDEST),
+            version,
             needs_prepare: bytes.get_u16_le() & 1 == 1,
             group: GroupId(bytes.get_u32_le()),
             id: CommandId { session: bytes.get_u64_le(), seq: bytes.get_u64_le() },
             acked_below: bytes.get_u64_le(),
             stamp_ms: bytes.get_u64_le(),
             seed: bytes.get_u64_le(),
-            day_offset_ms: has_offset.then(|| bytes.get_i64_le()),
+            day_offset_ms: bytes.get_i64_le(),
         })
     }
 }
@@ -159,7 +157,7 @@ pub fn take_field(head: &mut Bytes) -> Result<(u32, Bytes), CommandError> {
 pub enum CommandError {
     #[error("malformed command")]
     Malformed,
-    /// A newer version wrote it. `op` is 0 if the envelope itself is newer.
+    /// A newer version wrote it, or this member lacks the store.
     #[error("unknown operation {op}")]
     Unknown { op: u32 },
 }
@@ -220,17 +218,15 @@ pub(crate) struct ConfigSettled {
     pub(crate) config_index: u64,
 }
 
-/// Shows its sender that the group commits, and in which configuration. Fields 1 and 2 are retired.
+/// Shows its sender that the group commits, and in which configuration.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(crate) struct Probe {
     /// From this entry on, a leader changes the group's configuration only if it has applied group 0 up to this index.
-    #[prost(fixed64, tag = "3")]
+    #[prost(fixed64, tag = "1")]
     pub(crate) table_index_min: u64,
 }
 
 pub(crate) const ENVELOPE_BYTES: usize = 56;
-const LAYOUT_1_BYTES: usize = 48;
-const LAYOUT: u8 = 2;
 pub(crate) const LONE_COMMIT: u32 = 14;
 pub(crate) const PRINCIPAL: u32 = 15;
 const OP_NUMBER_MIN: u32 = 16;
@@ -245,38 +241,34 @@ mod tests {
 
     #[test]
     fn an_envelope_round_trips_and_leaves_the_head() {
-        let id = CommandId { session: 5, seq: 7 };
-        for (day_offset_ms, len) in [(Some(-17), ENVELOPE_BYTES), (None, LAYOUT_1_BYTES)] {
-            let (group, version, mut buf) = (GroupId(3), ClusterVersion::NEWEST, BytesMut::new());
-            let envelope = Envelope {
-                needs_prepare: true,
-                version,
-                group,
-                id,
-                acked_below: 6,
-                stamp_ms: 11,
-                day_offset_ms,
-                seed: 13,
-            };
-            envelope.put(&mut buf);
-            assert_eq!(buf.len(), len);
-            buf.extend_from_slice(b"head");
-            let mut bytes = buf.freeze();
-            assert_eq!(Envelope::take(&mut bytes), Ok(envelope));
-            assert_eq!(&bytes[..], b"head");
-        }
+        let envelope = Envelope {
+            needs_prepare: true,
+            version: ClusterVersion::NEWEST,
+            group: GroupId(3),
+            id: CommandId { session: 5, seq: 7 },
+            acked_below: 6,
+            stamp_ms: 11,
+            day_offset_ms: -17,
+            seed: 13,
+        };
+        let mut buf = BytesMut::new();
+        envelope.put(&mut buf);
+        assert_eq!(buf.len(), ENVELOPE_BYTES);
+        buf.extend_from_slice(b"head");
+        let mut bytes = buf.freeze();
+        assert_eq!(Envelope::take(&mut bytes), Ok(envelope));
+        assert_eq!(&bytes[..], b"head");
     }
 
     #[test]
-    fn a_truncated_or_newer_envelope_is_rejected() {
+    fn a_truncated_or_older_envelope_is_rejected() {
         let mut buf = BytesMut::new();
-        Envelope { day_offset_ms: Some(0), ..Envelope::default() }.put(&mut buf);
-        assert_eq!(buf[..2], [2, 0], "release 0.1.0 reads the commands of the oldest cluster version");
+        Envelope::default().put(&mut buf);
         for len in 0..ENVELOPE_BYTES {
             assert_eq!(Envelope::take(&mut Bytes::copy_from_slice(&buf[..len])), Err(CommandError::Malformed));
         }
-        buf[0] = 3;
-        assert_eq!(Envelope::take(&mut buf.freeze()), Err(CommandError::Unknown { op: 0 }));
+        buf[0] = ClusterVersion::OLDEST.0 - 1;
+        assert_eq!(Envelope::take(&mut buf.freeze()), Err(CommandError::Malformed));
     }
 
     #[test]

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message;
 use triune_consensus::{Configuration, Quorums, SnapshotMark};
-use triune_storage::{Index, OrderedStore, Position, StoreBatch, StoreView, Table};
+use triune_storage::{Index, Position, StoreView, Table};
 use triune_transport::NodeId;
 
-use crate::error::StateError;
+use crate::error::{OlderFormat, StateError};
 use crate::limits::LoggedLimits;
 use crate::rng::mix;
 use crate::time::Time;
@@ -28,14 +28,13 @@ pub fn applied_mark(view: &dyn StoreView) -> Result<Option<SnapshotMark>, StateE
     Ok(Mark::read(view)?.as_ref().map(Mark::snapshot_mark))
 }
 
-/// Makes older versions refuse `file`. Call it before converting any rows, which they would take for missing.
-pub(crate) fn raise_format(file: &dyn OrderedStore) -> Result<(), StateError> {
-    let Some(row) = file.get(MARK_TABLE, MARK_KEY)? else { return Ok(()) };
-    let row = MarkRow::decode(row).map_err(|_| corrupt())?;
-    let is_older = row.format < ClusterVersion::OLDEST.0.into();
-    let mark = Mark::try_from(row)?;
-    if is_older {
-        file.commit(StoreBatch { ops: vec![mark.row()] })?;
+/// Fails if this row of a snapshot is a mark with an older format. Other faults are found when the rows are loaded.
+pub(super) fn check_format(table: Table, key: &[u8], row: &[u8]) -> Result<(), OlderFormat> {
+    if table == MARK_TABLE
+        && key == MARK_KEY
+        && let Ok(mark) = MarkRow::decode(row)
+    {
+        OlderFormat::check(mark.format)?;
     }
     Ok(())
 }
@@ -54,7 +53,7 @@ pub(crate) struct Mark {
     pub(crate) limits: LoggedLimits,
     /// The highest stamp applied.
     pub(crate) stamp_ms: u64,
-    /// That of the last command, if it had one. See `Envelope::day_offset_ms`.
+    /// The time of day minus log time, according to the last command. `None` until a command is applied.
     pub(crate) day_offset_ms: Option<i64>,
     /// A hash chain over the results that no store's digest covers.
     pub(crate) chain: u64,
@@ -63,14 +62,6 @@ pub(crate) struct Mark {
 impl Mark {
     pub(crate) fn read(view: &dyn StoreView) -> Result<Option<Self>, StateError> {
         view.get(MARK_TABLE, MARK_KEY)?.map(|row| MarkRow::decode(row).map_err(|_| corrupt())?.try_into()).transpose()
-    }
-
-    /// Reads the single row in which format 1 kept a group other than 0. Its digest is dropped.
-    pub(crate) fn from_format_1(row: &[u8]) -> Result<Self, StateError> {
-        let Format1Row { epoch, index, voters, outgoing, learners, config_index, stamp_ms, quorums, table_index_min } =
-            Format1Row::decode(row).map_err(|_| corrupt())?;
-        let config = MarkRow { voters, outgoing, learners, config_index, quorums, ..MarkRow::default() };
-        MarkRow { epoch, index, stamp_ms, table_index_min, ..config }.try_into()
     }
 
     pub(crate) fn row(&self) -> (Table, Bytes, Option<Bytes>) {
@@ -117,11 +108,12 @@ impl TryFrom<MarkRow> for Mark {
     type Error = StateError;
 
     fn try_from(row: MarkRow) -> Result<Self, StateError> {
+        OlderFormat::check(row.format)?;
         let known = u8::try_from(row.format).ok().map(ClusterVersion).filter(|it| *it <= ClusterVersion::NEWEST);
         let version = known.ok_or(StateError::Newer { found: row.format, known: ClusterVersion::NEWEST.0.into() })?;
         let set = |ids: Vec<u64>| ids.into_iter().map(NodeId).collect();
         Ok(Self {
-            version: version.max(ClusterVersion::OLDEST),
+            version,
             position: Position::new(row.epoch, row.index),
             config: Arc::new(Configuration {
                 voters: set(row.voters),
@@ -142,10 +134,7 @@ impl TryFrom<MarkRow> for Mark {
 
 #[derive(Clone, PartialEq, Eq, Message)]
 struct MarkRow {
-    /// 2 added removed and unstarted members. 3 added sessions and stores in every group. 4 added users.
-    /// 5 spread the queue and the cache over the groups. 6 added replicated limits. 7 keeps some tables as sorted runs.
-    /// 8 keeps chunks in files of the log, which an older version would shorten. 9 added the topic settings that
-    /// an older version would ignore. From 9 on, this is the [`ClusterVersion`].
+    /// The [`ClusterVersion`].
     #[prost(uint32, tag = "1")]
     format: u32,
     #[prost(fixed64, tag = "2")]
@@ -176,28 +165,6 @@ struct MarkRow {
     day_offset_ms: Option<i64>,
 }
 
-#[derive(Clone, PartialEq, Eq, Message)]
-struct Format1Row {
-    #[prost(fixed64, tag = "2")]
-    epoch: u64,
-    #[prost(fixed64, tag = "3")]
-    index: u64,
-    #[prost(fixed64, repeated, tag = "4")]
-    voters: Vec<u64>,
-    #[prost(fixed64, repeated, tag = "5")]
-    outgoing: Vec<u64>,
-    #[prost(fixed64, repeated, tag = "6")]
-    learners: Vec<u64>,
-    #[prost(fixed64, tag = "7")]
-    config_index: u64,
-    #[prost(fixed64, tag = "8")]
-    stamp_ms: u64,
-    #[prost(bytes = "bytes", tag = "11")]
-    quorums: Bytes,
-    #[prost(fixed64, tag = "12")]
-    table_index_min: u64,
-}
-
 fn corrupt() -> StateError {
     StateError::Corrupt { key: MARK_KEY.to_vec() }
 }
@@ -206,7 +173,7 @@ pub(crate) const MARK_KEY: &[u8] = b"mark";
 
 #[cfg(test)]
 mod tests {
-    use triune_storage::MemStore;
+    use triune_storage::{MemStore, OrderedStore, StoreBatch};
 
     use super::*;
 
@@ -237,16 +204,10 @@ mod tests {
     }
 
     #[test]
-    fn only_an_older_format_is_raised() {
-        for (format, expected) in [(8, 9), (9, 9), (FORMAT, FORMAT), (FORMAT + 1, FORMAT + 1)] {
-            let (store, row) = (MemStore::new(), MarkRow { format, index: 9, ..MarkRow::default() });
-            store
-                .commit(StoreBatch { ops: vec![(MARK_TABLE, MARK_KEY.into(), Some(row.encode_to_vec().into()))] })
-                .unwrap();
-            assert_eq!(raise_format(&store).is_ok(), format <= FORMAT);
-            let row = MarkRow::decode(store.get(MARK_TABLE, MARK_KEY).unwrap().unwrap()).unwrap();
-            assert_eq!((row.format, row.index), (expected, 9));
-        }
+    fn a_mark_of_an_older_format_is_refused() {
+        let older = MarkRow { format: u32::from(ClusterVersion::OLDEST.0) - 1, ..MarkRow::default() }.encode_to_vec();
+        assert_eq!(check_format(MARK_TABLE, MARK_KEY, &older), Err(OlderFormat));
+        assert_eq!(read(Some(older.into())), Err(OlderFormat.into()));
     }
 
     #[test]

@@ -15,9 +15,6 @@ use bytes::Bytes;
 use triune_storage::{KeyRange, OrderedStore, StoreBatch, StoreError, StoreView, Table};
 use triune_transport::GroupId;
 
-use super::mark::Mark;
-use crate::error::StateError;
-
 /// One generation of one group's rows, presented as a store of its own.
 #[derive(Clone, Debug)]
 pub struct GroupRows {
@@ -108,28 +105,6 @@ pub fn commit(file: &dyn OrderedStore, batches: &[(GroupId, StoreBatch)]) -> Res
     file.commit(StoreBatch { ops })
 }
 
-/// Converts a file of format 1, which had one row for each group. Call it after opening the file.
-///
-/// # Errors
-/// If a row is damaged, or the file cannot be read or written. The file is unchanged then.
-pub fn upgrade(file: &dyn OrderedStore) -> Result<(), StateError> {
-    let mut found = Vec::new();
-    file.view()?.scan(FORMAT_1_TABLE, (Unbounded, Unbounded), false, &mut |key, row| {
-        found.push((key.to_vec(), Mark::from_format_1(row)));
-        true
-    })?;
-    let mut ops = Vec::new();
-    for (key, mark) in found {
-        let Some(group) = key.strip_prefix(b"group/").and_then(be_u32) else { return Err(StateError::Corrupt { key }) };
-        ops.extend(Prefix { group, generation: 0 }.rows(&StoreBatch { ops: vec![mark?.row()] }));
-        ops.push((FORMAT_1_TABLE, key.into(), None));
-    }
-    if !ops.is_empty() {
-        file.commit(StoreBatch { ops })?;
-    }
-    Ok(())
-}
-
 #[derive(Clone, Copy, Debug)]
 struct Prefix {
     group: u32,
@@ -183,16 +158,13 @@ fn be_u32(bytes: &[u8]) -> Option<u32> {
     bytes.try_into().ok().map(u32::from_be_bytes)
 }
 
-/// The only table of format 1: `group/` and the group's number as a big-endian u32, then its whole state.
-pub const FORMAT_1_TABLE: Table = Table(6);
-const GENERATION_TABLE: Table = Table(7);
+pub(crate) const GENERATION_TABLE: Table = Table(7);
 const PREFIX_BYTES: usize = 8;
 const CLEAR_ROWS_MAX: usize = 10_000;
 
 #[cfg(test)]
 mod tests {
-    use triune_storage::{Index, MemStore, Position};
-    use triune_transport::NodeId;
+    use triune_storage::MemStore;
 
     use super::*;
     use crate::format::mark::SESSION_TABLE;
@@ -225,21 +197,5 @@ mod tests {
         assert_eq!(keys(&open(1)), ["imported", "later"]);
         assert_eq!(keys(&open(2)), ["other"]);
         assert_eq!(keys(&*file).len(), 3);
-    }
-
-    #[test]
-    fn a_file_of_format_1_keeps_position_voters_and_fence() {
-        let fixed64 = |key: &[u8], value: u64| [key, &value.to_le_bytes()].concat();
-        let row = [vec![8, 1], fixed64(&[0x11], 2), fixed64(&[0x19], 9), fixed64(&[0x22, 8], 7), fixed64(&[0x61], 5)];
-        let file: Arc<dyn OrderedStore> = Arc::new(MemStore::new());
-        let key = Bytes::from("group/\0\0\0\x03");
-        file.commit(StoreBatch { ops: vec![(FORMAT_1_TABLE, key.clone(), Some(row.concat().into()))] }).unwrap();
-        upgrade(&*file).unwrap();
-        let mark = Mark::read(&*GroupRows::open(&file, GroupId(3), BTreeSet::new()).unwrap().view().unwrap())
-            .unwrap()
-            .unwrap();
-        assert_eq!((mark.position, mark.table_index_min), (Position::new(2, 9), Index(5)));
-        assert_eq!(mark.config.voters, [NodeId(7)].into());
-        assert_eq!(file.get(FORMAT_1_TABLE, &key), Ok(None));
     }
 }

@@ -18,8 +18,8 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use triune_consensus::{SnapshotMark, SnapshotMeta};
 use triune_storage::{StateView, StoreBatch, StoreError, StoreView, Table};
 
-use super::mark::applied_mark;
-use crate::error::StateError;
+use super::mark::{applied_mark, check_format};
+use crate::error::{OlderFormat, StateError};
 
 /// A longer key or value means that the snapshot is corrupt: no request can create one.
 pub const ROW_BYTES_MAX: usize = crate::sizes::MESSAGE_BYTES_MAX;
@@ -61,6 +61,9 @@ pub enum ReadError {
     /// The checksum does not match.
     #[error("the checksum does not match")]
     Checksum,
+    /// The snapshot is from an earlier build.
+    #[error(transparent)]
+    Older(#[from] OlderFormat),
 }
 
 /// Writes these `tables` of `view` to `sink` in pieces. Returns the snapshot's mark, length and checksum.
@@ -259,6 +262,8 @@ impl Reader {
             let mut row = self.take(ROW_HEADER_BYTES + key + value);
             row.advance(ROW_HEADER_BYTES);
             let key = row.split_to(key);
+            // The mark precedes the tables of most stores, whose older rows would fail with a less helpful error.
+            check_format(Table(first), &key, &row)?;
             batch.ops.push((Table(first), key, Some(row)));
             self.rows += 1;
         }
@@ -404,6 +409,15 @@ mod tests {
         let longer = [&bytes[..], b"x"].concat();
         assert_eq!(read(&longer, 64), Err(ReadError::End));
         assert_eq!(read(&longer, longer.len()), Err(ReadError::End));
+    }
+
+    #[test]
+    fn a_snapshot_of_an_older_format_is_refused_at_its_mark() {
+        let older = Mark { version: crate::ClusterVersion(12), ..Mark::default() };
+        let store = MemStore::new();
+        store.commit(StoreBatch { ops: vec![older.row()] }).unwrap();
+        let piece = Cursor::default().next_piece(&*store.view().unwrap(), &tables()).unwrap();
+        assert_eq!(read(&piece, 64), Err(OlderFormat.into()));
     }
 
     #[test]

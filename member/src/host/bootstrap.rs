@@ -20,8 +20,7 @@ use super::settings::Settings;
 use super::{data_dir, restore};
 use crate::api::{Call, Refusal};
 use crate::formation::{
-    Announcement, Formation, Join, Members, Replace, Request, RequestFrame, Response, ResponseFrame, Step,
-    announcement, protocols,
+    Announcement, Formation, Join, Members, Replace, Request, RequestFrame, Response, ResponseFrame, Step, announcement,
 };
 use crate::handle::Bridge;
 use crate::system::{self, MemberRecord};
@@ -378,8 +377,8 @@ impl Bootstrap<'_> {
         if remote.has_other_stores(identity) {
             return JoinOutcome::Denied("the cluster has other stores than this member".into());
         }
-        if remote.protocols() != protocols(identity) {
-            return JoinOutcome::Denied(format!("the cluster uses {0}; start with --protocol {0}", remote.protocols()));
+        if remote.protocols != identity.protocols {
+            return JoinOutcome::Denied(format!("the cluster uses {0}; start with --protocol {0}", remote.protocols));
         }
         let (name, disk, peer_addr) = (identity.name.clone(), identity.disk, self.settings.peer_addr.clone());
         let request = if identity.formed {

@@ -23,12 +23,13 @@ use super::end::End;
 use super::restore;
 use super::settings::Settings;
 use super::state_files::StateFiles;
-use crate::error::StateError;
+use crate::error::{OlderFormat, StateError};
 use crate::format::mark::applied_mark;
-use crate::formation::{list_hash, protocols};
+use crate::formation::list_hash;
 use crate::ids::FIRST_GROUP;
 use crate::list::StoreList;
 use crate::system::{MemberRecord, member_table};
+use crate::version::ClusterVersion;
 
 /// What a formed member's directory holds.
 pub(super) struct Stored {
@@ -96,7 +97,10 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
     let backup = restore::pending(disk)?.map(|backup| (String::new(), backup));
     let initial_cluster = list_hash(&[&settings.initial_cluster, backup.as_slice()].concat());
     let mut identity = match Identity::load(disk) {
-        Ok(Some(identity)) => identity,
+        Ok(Some(identity)) => {
+            OlderFormat::check(identity.format).map_err(|error| refuse_older(settings, error))?;
+            identity
+        }
         Ok(None) => blank(disk, settings, backup.is_some()).map_err(End::Refused)?,
         Err(error @ IdentityError::Damaged) if !settings.is_alone() => {
             return Err(End::Damaged(error.to_string()));
@@ -122,7 +126,7 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
             "the recovery of {dir} was interrupted; run `triune recover --force-new-cluster --data-dir {dir}` again"
         )));
     }
-    let (stored, configured) = (protocols(&identity).to_owned(), settings.consensus.protocols.to_string());
+    let (stored, configured) = (identity.protocols.clone(), settings.consensus.protocols.to_string());
     if stored != configured && (identity.formed || !identity.listed.is_empty()) {
         return Err(End::refused(format!(
             "data directory {dir} holds logs replicated by {stored}, which {configured} cannot read; start {name} with \
@@ -155,9 +159,13 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
     Ok(identity)
 }
 
+fn refuse_older(settings: &Settings, error: OlderFormat) -> End {
+    End::Refused(anyhow::Error::new(error).context(format!("data directory {}", settings.data_dir.display())))
+}
+
 /// Saves the stores of a new member, and refuses others later. A snapshot would otherwise leave out a store's rows.
 pub(super) fn record_stores(disk: &dyn Disk, identity: &mut Identity, stores: &StoreList) -> Result<(), End> {
-    if !is_new(identity) && !identity.stores.is_empty() {
+    if !is_new(identity) {
         return check_stores(identity, stores).map_err(End::Refused);
     }
     identity.stores = stores.ids();
@@ -169,7 +177,7 @@ pub(super) fn check_stores(identity: &Identity, stores: &StoreList) -> anyhow::R
     let (recorded, own) = (&identity.stores, stores.ids());
     let difference = if own.iter().all(|id| recorded.contains(id)) { "more" } else { "fewer or other" };
     anyhow::ensure!(
-        recorded.is_empty() || *recorded == own,
+        *recorded == own,
         "the data directory was first started with {difference} stores than this program has. The stores of a cluster \
          cannot change; use a program with the original ones, or an empty directory"
     );
@@ -177,7 +185,7 @@ pub(super) fn check_stores(identity: &Identity, stores: &StoreList) -> anyhow::R
 }
 
 /// Whether the member has neither formed nor joined a cluster yet.
-pub(super) const fn is_new(identity: &Identity) -> bool {
+const fn is_new(identity: &Identity) -> bool {
     !identity.formed && identity.listed.is_empty()
 }
 
@@ -203,6 +211,7 @@ fn blank(disk: &dyn Disk, settings: &Settings, is_restored: bool) -> anyhow::Res
         protocols: settings.consensus.protocols.to_string(),
         groups: settings.groups,
         replaces,
+        format: ClusterVersion::OLDEST.0.into(),
         ..Identity::blank(&settings.name, random_id()?)
     };
     identity.save(disk)?;
@@ -449,6 +458,42 @@ mod tests {
         }
     }
 
+    #[tokio::test]
+    async fn a_directory_of_an_earlier_build_is_refused_and_left_unchanged() {
+        fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+            let mut files = BTreeMap::new();
+            for entry in std::fs::read_dir(dir).unwrap() {
+                let path = entry.unwrap().path();
+                if path.is_dir() {
+                    files.extend(contents(&path));
+                } else {
+                    files.insert(path.clone(), std::fs::read(path).unwrap());
+                }
+            }
+            files
+        }
+
+        for is_restored in [false, true] {
+            let dir = Dir::new("older");
+            let config = dir.config("m0", "m0=127.0.0.1:7001");
+            let disk = open_disk(&config).unwrap();
+            let Ok(current) = identity(&*disk, &config) else { panic!("blank") };
+            assert!(open(&disk, &current, &config).is_ok());
+            if is_restored {
+                disk.remove(layout::IDENTITY).unwrap();
+                std::fs::write(dir.0.join("restored"), "a backup\n").unwrap();
+            } else {
+                Identity { format: 0, formed: true, ..current }.save(&*disk).unwrap();
+            }
+            drop(disk);
+
+            let before = contents(&dir.0);
+            let message = refusal(crate::host::Host::open(config).await.unwrap_err());
+            assert!(message.contains("earlier build") && message.contains("empty data directory"), "{message}");
+            assert!(contents(&dir.0) == before, "the directory was changed");
+        }
+    }
+
     #[test]
     fn the_initial_cluster_may_change_until_the_disk_list_is_saved() {
         let dir = Dir::new("list");
@@ -475,12 +520,10 @@ mod tests {
         assert_eq!(blank.protocols, "raft");
         let zab = Identity { protocols: "zab".to_owned(), ..blank.clone() };
         zab.save(&*disk).unwrap();
-        assert_eq!(identity(&*disk, &config).ok(), Some(blank.clone()), "formation has not begun");
+        assert_eq!(identity(&*disk, &config).ok(), Some(blank), "formation has not begun");
         Identity { formed: true, ..zab }.save(&*disk).unwrap();
         let message = refusal(identity(&*disk, &config).unwrap_err());
         assert!(message.contains("replicated by zab") && message.contains("--protocol zab"), "{message}");
-        Identity { formed: true, protocols: String::new(), ..blank }.save(&*disk).unwrap();
-        assert!(identity(&*disk, &config).is_ok(), "a directory older than the choice is Raft's");
     }
 
     #[test]

@@ -73,7 +73,7 @@ pub(super) fn member_config(
         client_urls: host.client_urls.clone(),
         addrs: host.client_addrs.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        version_max: ClusterVersion::NEWEST,
+        version_max: version_max(),
         wall_ms: wall_ms(),
         stores: host.stores.clone(),
         limits,
@@ -81,4 +81,13 @@ pub(super) fn member_config(
         first: FirstGroup { replica, recovered: Recovered { formed: voters, ..logs.first }, store },
         others: OtherGroups { streams: logs.others, stores: rows.collect() },
     }
+}
+
+/// The newest cluster version that this member announces and accepts.
+fn version_max() -> ClusterVersion {
+    // `scripts/upgrade` needs a binary that lacks the newest version, even if no earlier release exists.
+    if cfg!(debug_assertions) && std::env::var_os("TRIUNE_TEST_OLDEST_VERSION").is_some() {
+        return ClusterVersion::OLDEST;
+    }
+    ClusterVersion::NEWEST
 }

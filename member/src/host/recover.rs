@@ -27,8 +27,8 @@ use triune_transport::{ClusterId, GroupId, NodeId};
 use super::data_dir;
 use super::state_files::StateFiles;
 use crate::api::FIRST_GROUP;
+use crate::error::OlderFormat;
 use crate::format::mark::applied_mark;
-use crate::formation::protocols;
 use crate::list::StoreList;
 use crate::machine::data_log::{DataLog, Owner};
 use crate::machine::forced_context;
@@ -76,6 +76,7 @@ fn force(disk: &Arc<dyn Disk>, stores: &StoreList, options: &Recover, new_ids: F
     let Some(identity) = Identity::load(&**disk)? else {
         bail!("it holds no member, so there is nothing to recover");
     };
+    OlderFormat::check(identity.format)?;
     if let Some(name) = name
         && name != identity.name
     {
@@ -155,7 +156,7 @@ fn force_log(
     if found.is_doubtful() {
         bail!("the log has lost whole writes: {DAMAGED}");
     }
-    let protocols = protocols(identity);
+    let protocols = &identity.protocols;
     let protocols: Protocols = protocols.parse().map_err(|why| anyhow::anyhow!("protocols {protocols:?}: {why}"))?;
     let voters = (!identity.listed.is_empty())
         .then(|| Configuration::of(identity.listed.iter().map(|member| NodeId(member.disk))));
@@ -300,7 +301,7 @@ mod tests {
         let listed =
             [("m1", 1), ("m2", 2), ("m3", 3)].map(|(name, disk)| ListedMember { name: name.to_owned(), disk }).to_vec();
         let protocols = P::NAME.to_owned();
-        let identity = Identity { cluster: 5, formed: true, listed, protocols, ..Identity::blank("m1", 1) };
+        let identity = Identity { cluster: 5, formed: true, listed, protocols, ..blank_identity(1) };
         identity.save(&disk).unwrap();
         let config = WalConfig { segment_bytes: 64 << 10, salt: 1, ..WalConfig::default() };
         let (mut wal, _) = Wal::open(Arc::new(disk.clone()), layout::WAL, config).unwrap();
@@ -330,6 +331,11 @@ mod tests {
     }
 
     const ENTRIES: u64 = 40;
+
+    fn blank_identity(disk: u64) -> Identity {
+        let format = crate::ClusterVersion::OLDEST.0.into();
+        Identity { format, stores: StoreList::default().ids(), ..Identity::blank("m1", disk) }
+    }
 
     fn dyn_disk(disk: &MemDisk) -> Arc<dyn Disk> {
         Arc::new(disk.clone())
@@ -450,7 +456,7 @@ mod tests {
     fn an_unformed_or_foreign_directory_is_rejected() {
         let blank = MemDisk::new();
         assert!(force(&dyn_disk(&blank), None, IDS, false).unwrap_err().to_string().contains("holds no member"));
-        Identity::blank("m1", 4).save(&blank).unwrap();
+        blank_identity(4).save(&blank).unwrap();
         let message = force(&dyn_disk(&blank), None, IDS, false).unwrap_err().to_string();
         assert!(message.contains("m1 never joined"), "{message}");
         let message = force(&dyn_disk(&survivor()), Some("m2"), IDS, false).unwrap_err().to_string();

@@ -9,7 +9,8 @@
 //! 1. Members form a cluster only if their files `restored` are equal, so they all begin with the same rows.
 //! 2. A restored directory never joins an existing cluster, whose log belongs to other rows.
 //! 3. The file is removed after the log exists and before the first vote. From then on a missing log is damage.
-//! 4. A second line in the file says that the directory has only one founder's data groups. It differs between members.
+//! 4. The file's first line gives the format of the rows, and the second names the backup.
+//! 5. A third line says that the directory has only one founder's data groups. It differs between members.
 //!    Without it, the directory has all of them until the cluster has formed.
 
 use std::collections::BTreeMap;
@@ -25,11 +26,12 @@ use super::end::End;
 use super::settings::Settings;
 use super::state_files::StateFiles;
 use crate::api::FIRST_GROUP;
-use crate::error::StateError;
+use crate::error::{OlderFormat, StateError};
 use crate::format::mark::applied_mark;
 use crate::format::restore;
 use crate::list::StoreList;
 use crate::system::founding::{self, Share};
+use crate::version::ClusterVersion;
 
 /// Creates the state files of `groups` groups in `dir`, and lets `fill` import and [detach](restore::detach) their rows.
 ///
@@ -63,7 +65,7 @@ pub fn restore(
         let text = fill(&mut StateFiles::open(&disk, stores, groups)?)?;
         [layout::GROUPS, ""].into_iter().try_for_each(|dir| disk.sync_dir(dir))?;
         let share = share.map(|share| format!("{share}\n")).unwrap_or_default();
-        marker.write_at(0, format!("{text}\n{share}").as_bytes())?;
+        marker.write_at(0, format!("{FORMAT_LABEL}{}\n{text}\n{share}", ClusterVersion::OLDEST).as_bytes())?;
         Ok(marker.sync()?)
     };
     attempt().inspect_err(|_| _ = remove_rows(&*disk))
@@ -71,19 +73,23 @@ pub fn restore(
 
 /// Names the backup, if the directory was restored and has not run yet.
 pub(super) fn pending(disk: &dyn Disk) -> Result<Option<String>, End> {
-    match read_marker(disk).map_err(|error| End::Poisoned(error.to_string()))? {
-        Some(text) if text.is_empty() => {
-            Err(End::refused("the restore of this data directory did not finish; run `triune restore` again".into()))
-        }
-        text => Ok(text.and_then(|text| text.split_inclusive('\n').next().map(str::to_owned))),
-    }
+    let Some(text) = read_marker(disk).map_err(|error| End::Poisoned(error.to_string()))? else { return Ok(None) };
+    let mut lines = text.split_inclusive('\n');
+    let Some(first) = lines.next() else {
+        return Err(End::refused(
+            "the restore of this data directory did not finish; run `triune restore` again".into(),
+        ));
+    };
+    let format = first.strip_prefix(FORMAT_LABEL).and_then(|number| number.trim().parse().ok());
+    OlderFormat::check(format.unwrap_or(0)).map_err(|error| End::Refused(error.into()))?;
+    Ok(Some(lines.next().unwrap_or_default().to_owned()))
 }
 
 /// Refuses a directory that has another founder's data groups.
 pub(super) fn check_share(disk: &dyn Disk, settings: &Settings) -> Result<(), End> {
     let text = read_marker(disk).map_err(|error| End::Poisoned(error.to_string()))?.unwrap_or_default();
     let own = Share::of(&settings.name, settings.initial_cluster.iter().map(|(name, _)| name.as_str()));
-    match text.lines().nth(1) {
+    match text.lines().nth(2) {
         Some(share) if own.is_none_or(|own| own.to_string() != share) => Err(End::refused(format!(
             "this data directory has the data groups of {share}; start it with the --name and --initial-cluster that \
              `triune restore` was given, or empty it and restore it again"
@@ -140,5 +146,6 @@ fn remove_rows(disk: &dyn Disk) -> Result<(), DiskError> {
 }
 
 const MARKER: &str = "restored";
+const FORMAT_LABEL: &str = "format ";
 /// What [`layout::retire`] calls the directories it makes.
 pub(super) const RETIRED: &str = "retired-";

@@ -164,13 +164,13 @@ impl Host {
         restore::pending(&*self.disk)
     }
 
-    /// Whether the directory holds data without saying of which stores: it was restored, or is from before that was
-    /// recorded. The member then takes the stores that were added for the right ones.
+    /// Whether the directory holds data without saying of which stores, as it does after a restore. The member then takes
+    /// the stores that were added for the right ones.
     ///
     /// # Errors
     /// If the disk fails.
     pub fn has_unknown_stores(&self) -> Result<bool, End> {
-        Ok(self.restored_from()?.is_some() || (!data_dir::is_new(&self.identity) && self.identity.stores.is_empty()))
+        Ok(self.restored_from()?.is_some())
     }
 
     /// Gives up before the start. When it returns, the ports are closed and the directory is unlocked.

@@ -11,7 +11,6 @@ use super::group_stores::{GroupStore, GroupStores, commit_together};
 use crate::api::{FIRST_GROUP, Flush, StoreFile};
 use crate::error::StateError;
 use crate::format::transfer::StorePair;
-use crate::format::{mark, shared};
 use crate::list::StoreList;
 
 /// The open state files of a member, and the disk they are on.
@@ -43,9 +42,7 @@ impl StateFiles {
     /// If the disk fails, or a file is damaged.
     pub fn open(disk: &Arc<dyn Disk>, stores: &StoreList, groups: u32) -> Result<Self, StateError> {
         disk.create_dir_all(&layout::group_dir(FIRST_GROUP.0)).map_err(StoreError::from)?;
-        let first_file = open_file(disk, &layout::group_state(FIRST_GROUP.0))?;
-        mark::raise_format(&*first_file)?;
-        let first_rows = rows_of(first_file, stores)?;
+        let first_rows = open_rows(disk, stores, &layout::group_state(FIRST_GROUP.0))?;
         let first = stores.open_file(FIRST_GROUP, first_rows.clone(), disk)?;
         let mut files =
             Self { disk: Arc::clone(disk), stores: stores.clone(), first, first_rows, shared: None, shared_rows: None };
@@ -90,7 +87,6 @@ impl StateFiles {
 
     fn open_shared(&mut self, groups: u32) -> Result<(), StateError> {
         let rows = open_rows(&self.disk, &self.stores, layout::SHARED_STATE)?;
-        shared::upgrade(&rows)?;
         self.shared = Some(GroupStores::open(&self.disk, &self.stores, rows.clone(), groups)?);
         self.shared_rows = Some(rows);
         Ok(())
@@ -183,14 +179,7 @@ impl StateFiles {
 }
 
 pub(super) fn open_rows(disk: &Arc<dyn Disk>, stores: &StoreList, path: &str) -> Result<Arc<Rows>, StoreError> {
-    rows_of(open_file(disk, path)?, stores)
-}
-
-fn open_file(disk: &Arc<dyn Disk>, path: &str) -> Result<Arc<RedbStore>, StoreError> {
-    RedbStore::open(&**disk, path, RedbConfig { cache_bytes: CACHE_BYTES }).map(Arc::new)
-}
-
-fn rows_of(file: Arc<RedbStore>, stores: &StoreList) -> Result<Arc<Rows>, StoreError> {
+    let file = Arc::new(RedbStore::open(&**disk, path, RedbConfig { cache_bytes: CACHE_BYTES })?);
     Ok(Arc::new(LsmStore::open(file, stores.scattered_tables(), LsmConfig::default())?))
 }
 

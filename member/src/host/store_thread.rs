@@ -112,8 +112,6 @@ impl StoreThread {
     ) -> anyhow::Result<Self> {
         metrics.store_bytes.store(files.first_rows.inner().bytes()?, Ordering::Relaxed);
         files.remove_successor_file()?;
-        // Earlier versions received snapshots there.
-        files.disk.remove_dir_all(&format!("{}/snap", layout::group_dir(FIRST_GROUP.0)))?;
         let (jobs, inbox) = channel();
         let waiting = Arc::new(AtomicUsize::new(0));
         let abandon = Arc::new(AtomicBool::new(false));

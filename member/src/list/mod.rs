@@ -24,6 +24,7 @@ use crate::accounts::Principal;
 use crate::error::Refusal;
 use crate::format::command::{CommandError, Payload, is_lone_commit, principal, take_field};
 use crate::format::mark::{MARK_TABLE, SESSION_TABLE};
+use crate::format::shared::GENERATION_TABLE;
 use crate::rng::Rng;
 use crate::store::{LeaderState, Op, Ops, Query, Question, Reply};
 use crate::system::SystemStore;
@@ -200,8 +201,8 @@ fn are_of_distinct_stores(ops: &[Op]) -> bool {
     ops.iter().enumerate().all(|(at, op)| ops.iter().take(at).all(|earlier| earlier.store() != op.store()))
 }
 
-/// The storage engine's own marks, the sessions, and the two tables of `format::shared`.
-const MEMBER_TABLES: [u8; 4] = [0, 5, 6, 7];
+/// The storage engine's own marks, the sessions, and the generations of the shared file.
+const MEMBER_TABLES: [u8; 3] = [0, SESSION_TABLE.0, GENERATION_TABLE.0];
 /// The other numbers of `ControlOp` lie in the range of the system tables.
 const MEMBER_NUMBERS: [u32; 1] = [16];
 

@@ -261,7 +261,6 @@ fn take_bytes(frame: &mut Bytes) -> Option<Bytes> {
     (len <= frame.len()).then(|| frame.split_to(len))
 }
 
-// Kinds 2 to 4 are retired.
 const PROPOSE: u16 = 1;
 const REPLACED: u16 = 5;
 const REMOVED: u16 = 6;

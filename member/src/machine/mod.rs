@@ -127,11 +127,17 @@ impl Member {
             .follow_members(&mut Turn { now, queues: &mut queues, out: &mut Vec::new() })
             .map_err(MemberError::Settings)?;
 
-        let MemberConfig { formed, version, peer_addr, client_urls, mut addrs, wall_ms, .. } = config;
-        addrs.set_version_max(version_max);
+        let MemberConfig { formed, version, peer_addr, client_urls, addrs, wall_ms, .. } = config;
         let members = first_records(cluster, &formed);
         let form = FormCluster { members, groups, protocols: protocols.to_string() };
-        let announce = MemberUpdate { disk: node.0, version, peer_addr, client_urls, addrs: Some(Box::new(addrs)) };
+        let announce = MemberUpdate {
+            disk: node.0,
+            version,
+            peer_addr,
+            client_urls,
+            addrs: Some(Box::new(addrs)),
+            version_max: version_max.0.into(),
+        };
         let free_bytes_min = limits.free_bytes_min;
         let leased_groups = stores.leased_groups();
         let edge = Edge::new(EdgeConfig {

@@ -378,11 +378,6 @@ pub enum Notice {
     /// The group's version has risen, or the store was loaded. Equal on all members, so results and rows may depend on
     /// it. A group other than 0 learns of a new version with its next command.
     ClusterVersion(ClusterVersion),
-    /// Log time has jumped this many ms without time passing. Deadlines must move with it. Equal on all members.
-    TimeJump(u64),
-    /// Whether the next entries were written with version 1 of the envelope, before limits were replicated.
-    /// It is sent only on a change. Start with `false`, and keep the value across `install`.
-    FirstVersion(bool),
     /// This member was made a cluster of its own, so its groups may lack different entries. Equal on all members.
     ForcedRecovery {
         /// As in [`Origin`].

@@ -18,7 +18,7 @@ pub use self::engine::{
 };
 pub use self::messages::{Event, Input, LeaderRequest, Op, Ops, Query, Reply};
 pub(crate) use self::messages::{Question, id_of};
-pub use crate::error::StateError;
+pub use crate::error::{OlderFormat, StateError};
 pub use crate::format::command::{Body, CommandError, Payload, take_field};
 pub use crate::ids::Ticket;
 pub use crate::rng::Rng;

@@ -75,7 +75,6 @@ impl Operation for Op {
     fn since(&self) -> ClusterVersion {
         match self {
             Self::SetName(_) => ClusterVersion::CLUSTER_NAME,
-            Self::Placement(_) => ClusterVersion::PLACEMENT,
             _ => ClusterVersion::OLDEST,
         }
     }
@@ -92,10 +91,10 @@ impl From<Change> for Op {
 pub struct FormCluster {
     #[prost(message, repeated, tag = "1")]
     pub(crate) members: Vec<MemberRecord>,
-    /// The number of groups. Older versions wrote 0, which means 1.
+    /// The number of global groups.
     #[prost(uint32, tag = "2")]
     pub(crate) groups: u32,
-    /// The value of `--protocol`. Older versions wrote an empty string, which means Raft.
+    /// The value of `--protocol`.
     #[prost(string, tag = "3")]
     pub(crate) protocols: String,
 }
@@ -113,6 +112,8 @@ pub struct MemberUpdate {
     pub(crate) client_urls: Vec<String>,
     #[prost(message, optional, boxed, tag = "5")]
     pub(crate) addrs: Option<Box<ClientAddrs>>,
+    #[prost(uint32, tag = "6")]
+    pub(crate) version_max: u32,
 }
 
 /// Requests that a new disk replace a member's lost one.

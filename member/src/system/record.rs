@@ -61,6 +61,9 @@ pub struct MemberRecord {
     /// `None` until the member has started and announced them.
     #[prost(message, optional, boxed, tag = "16")]
     pub addrs: Option<Box<ClientAddrs>>,
+    /// The newest cluster version that the member has announced, or 0. See [`Self::version_max`].
+    #[prost(uint32, tag = "17")]
+    pub(crate) version_max: u32,
 }
 
 /// What a member advertises to clients, such as the `host:port` of each open port.
@@ -82,15 +85,7 @@ impl ClientAddrs {
     pub fn set(&mut self, number: u32, text: String) {
         self.0.insert(number, text);
     }
-
-    pub(crate) fn set_version_max(&mut self, version: ClusterVersion) {
-        self.set(VERSION_MAX, version.to_string());
-    }
 }
-
-/// The member's newest cluster version is one of these texts, because release 0.1.0 stores texts that it does not know.
-/// It would drop a new field of the record, and the members' tables would then differ.
-const VERSION_MAX: u32 = 999;
 
 /// Each text is a field of its own.
 impl prost::Message for ClientAddrs {
@@ -145,8 +140,8 @@ impl MemberRecord {
 
     /// The newest cluster version that the member's binary understood at its last start.
     pub fn version_max(&self) -> ClusterVersion {
-        let announced = self.addrs.as_ref().and_then(|addrs| addrs.get(VERSION_MAX)?.parse().ok());
-        announced.map_or(ClusterVersion::OLDEST, ClusterVersion)
+        let announced = ClusterVersion(u8::try_from(self.version_max).unwrap_or(u8::MAX));
+        announced.max(ClusterVersion::OLDEST)
     }
 
     /// The IDs and addresses of the member's current and incoming disks. An unstarted member has none.

@@ -50,7 +50,7 @@ struct GroupsRow {
 /// | row | value |
 /// |---|---|
 /// | `member/` ordinal u32 be | [`MemberRecord`] |
-/// | `groups` | `GroupsRow`; absent: one group, replicated by Raft |
+/// | `groups` | `GroupsRow`; absent until the cluster has formed |
 /// | `alarm/` member id u64 be, kind u8 | empty |
 /// | `name` | the cluster's name in UTF-8; absent if it has none |
 /// | `pace` | [`Pace`]; absent: the default |
@@ -95,9 +95,6 @@ impl System {
         })?;
         if let Some((ordinal, _)) = system.members.last_key_value() {
             system.ordinal_max = system.ordinal_max.max(*ordinal);
-        }
-        if system.groups == 0 && !system.members.is_empty() {
-            (system.groups, system.protocols) = (1, FIRST_PROTOCOL.to_owned());
         }
         match bad {
             Some(key) => Err(StateError::Corrupt { key }),
@@ -178,12 +175,10 @@ impl System {
 
     /// Records the number of groups and their protocols.
     pub(crate) fn form_groups(&mut self, count: u32, protocols: String) {
-        self.groups = count.max(1);
-        self.protocols = if protocols.is_empty() { FIRST_PROTOCOL.to_owned() } else { protocols };
-        if self.groups > 1 || self.protocols != FIRST_PROTOCOL {
-            let row = GroupsRow { count: self.groups, protocol: self.protocols.clone() };
-            self.dirty.insert(Bytes::from_static(GROUPS_KEY), Some(row.encode_to_vec().into()));
-        }
+        let row = GroupsRow { count, protocol: protocols.clone() };
+        self.dirty.insert(Bytes::from_static(GROUPS_KEY), Some(row.encode_to_vec().into()));
+        self.groups = count;
+        self.protocols = protocols;
     }
 
     pub(super) fn set_name(&mut self, name: String) {
@@ -199,6 +194,7 @@ impl System {
         next.peer_addr.clone_from(&update.peer_addr);
         next.client_urls.clone_from(&update.client_urls);
         next.addrs.clone_from(&update.addrs);
+        next.version_max = update.version_max;
         let changed = next != *record;
         if changed {
             self.put_member(next);
@@ -360,7 +356,5 @@ pub(super) const PACE_KEY: &[u8] = b"pace";
 pub(super) const PLACEMENT_PREFIX: &[u8] = b"place/";
 const GONE_PREFIX: &[u8] = b"gone/";
 const GROUPS_KEY: &[u8] = b"groups";
-/// The protocol of clusters that were created before `--protocol` existed.
-const FIRST_PROTOCOL: &str = "raft";
 const MEMBER_PREFIX: &[u8] = b"member/";
 const ALARM_PREFIX: &[u8] = b"alarm/";

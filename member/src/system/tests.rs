@@ -436,7 +436,11 @@ fn the_system_tables_conform() {
         let (name, peer_addr) = (format!("m{n}"), format!("m{n}:2380"));
         match rng.draw() % 5 {
             4 => Op::SetName(if flag { name } else { String::new() }),
-            0 => Op::FormCluster(FormCluster { members: first_records(ClusterId(9), &formed()), ..Default::default() }),
+            0 => Op::FormCluster(FormCluster {
+                members: first_records(ClusterId(9), &formed()),
+                groups: 1,
+                protocols: "raft".into(),
+            }),
             1 => Op::MemberAdd(MemberAdd { peer_addr, name, learner: flag }),
             2 => Op::MemberBind(MemberBind { name, disk: 100 + n, peer_addr }),
             _ => Op::Alarm(AlarmOp { clear: flag, member: n, alarm: 1 }),

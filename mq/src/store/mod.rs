@@ -398,7 +398,6 @@ impl Engine for MqStore {
             Notice::Stopping => self.wake_polls(cx, Nanos::MAX),
             Notice::Stalled(span) => self.groups.stalled(cx.now, span),
             Notice::DayOffset(time) => self.queue.set_day_offset(time.day_offset_ms),
-            Notice::FirstVersion(is_first) => self.use_legacy_limits(is_first),
             Notice::ForcedRecovery { stamp_ms } => self.on_forced_recovery(stamp_ms),
             Notice::GroupRecovered { group, stamp_ms } => self.on_group_recovered(group.0, stamp_ms),
             _ => {}
@@ -496,13 +495,6 @@ impl Engine for MqStore {
 }
 
 impl MqStore {
-    /// Chooses the rules for the next entry. See [`SharedLimits::is_legacy`].
-    fn use_legacy_limits(&mut self, is_legacy: bool) {
-        if std::mem::replace(&mut self.shared_limits.is_legacy, is_legacy) != is_legacy {
-            self.shared_limits.apply(&mut self.queue, &mut self.groups.coordinator, &mut self.transactions.coordinator);
-        }
-    }
-
     fn report_marks(&mut self, cx: &mut Context<Self>) {
         if std::mem::replace(&mut self.marks_reported, self.queue.marks()) != self.marks_reported {
             cx.emit(Event::Marked(self.marks_reported));

@@ -8,14 +8,13 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use prost::Message;
-use triune_member::ClusterVersion;
 use triune_member::store::{Body, CommandError, Operation, Payload, Space, Weight, take_field};
 
 use super::txn_format::LoggedTxn;
 use crate::transaction::{self, Sender};
 use crate::{
     Append, Batch, BrokerChange, Cleanup, DeleteRecords, Delivery, Fence, NewTopic, Positions, QuotaChange, Release,
-    SettingEdit, Step, TopicChange, Txn, group, share, tier,
+    Step, TopicChange, Txn, group, share, tier,
 };
 
 /// A change to the queue.
@@ -264,16 +263,6 @@ impl Operation for Op {
             Self::Produce(_) | Self::ProduceAs(..) | Self::CreateTopics(_) => Weight::Growing,
             Self::DeleteTopics(_) | Self::InitProducer | Self::Group(_) | Self::Transaction(_) => Weight::Neutral,
         }
-    }
-
-    fn since(&self) -> ClusterVersion {
-        let is_tiered = match self.unfenced() {
-            Self::Grow(_) => return ClusterVersion::PLACEMENT,
-            Self::CreateTopics(topics) => topics.iter().any(|topic| topic.settings.is_tiered()),
-            Self::AlterTopics(changes) => changes.iter().flat_map(|it| &it.edits).any(SettingEdit::enables_tiering),
-            op => matches!(op, Self::Tier(_)),
-        };
-        if is_tiered { ClusterVersion::TIERED_STORAGE } else { ClusterVersion::OLDEST }
     }
 
     fn space(&self) -> Space {

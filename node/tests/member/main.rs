@@ -29,7 +29,6 @@ mod slices;
 mod sources_sql;
 mod space;
 mod stores;
-mod time;
 #[path = "../sim_member/typed.rs"]
 mod typed;
 mod versions;

@@ -8,7 +8,6 @@ use triune_member::api::{Call, Fatal, Refusal};
 use triune_member::store::{CommandError, Engine, Operation};
 use triune_member::system::{self, SystemStore};
 use triune_member::{ClusterVersion, MemberError, MemberLimits};
-use triune_mq::{NewTopic, Setting, Settings, TopicChange, store as mq, tier};
 use triune_transport::{Channel, NodeId};
 
 use super::kit::{Cluster, get, put, value_of};
@@ -17,7 +16,6 @@ use crate::typed::Reply;
 
 const OLD: ClusterVersion = ClusterVersion::OLDEST;
 const NEW: ClusterVersion = ClusterVersion::NEWEST;
-const TIERED: ClusterVersion = ClusterVersion::TIERED_STORAGE;
 const TOO_OLD: Fatal = Fatal::TooOld { mine: OLD, cluster: NEW };
 
 #[test]
@@ -51,11 +49,11 @@ fn a_member_that_is_old_or_unreachable_prevents_raising() {
     let mut c = old_cluster("raft", 10_000);
     (0..2).for_each(|n| restart(&mut c, n, NEW));
     for asked in [0, 2] {
-        assert!(refusal(c.call(asked, Call::RaiseVersion)).contains(": m3 understands only version 9;"));
+        assert!(refusal(c.call(asked, Call::RaiseVersion)).contains(": m3 understands only version 13;"));
     }
     restart(&mut c, 2, NEW);
     restart(&mut c, 1, OLD);
-    assert!(refusal(c.call(0, Call::RaiseVersion)).contains(": m2 understands only version 9;"));
+    assert!(refusal(c.call(0, Call::RaiseVersion)).contains(": m2 understands only version 13;"));
     restart(&mut c, 1, NEW);
     c.stop(1);
     assert!(refusal(c.call(0, Call::RaiseVersion)).contains(": m2 is unreachable"));
@@ -66,39 +64,20 @@ fn a_member_that_is_old_or_unreachable_prevents_raising() {
 fn a_new_operation_stays_out_of_the_log_until_the_version_is_raised() {
     let set_name = |name: &str| Call::write(system::Op::SetName(name.into()));
     let mut c = old_cluster("raft", 10_000);
-    for (version_max, before) in [(ClusterVersion::STAMPS, OLD), (NEW, ClusterVersion::STAMPS)] {
-        (0..3).for_each(|n| restart(&mut c, n, version_max));
-        c.run_for(secs(5));
-        let entries = c.log_len();
-        assert!(refusal(c.call(0, set_name("shop"))).contains(&format!("version 11, but the cluster has {before};")));
-        c.run_for(secs(1));
-        assert_eq!(c.log_len(), entries);
-        c.call(0, Call::RaiseVersion).unwrap();
-    }
+    (0..3).for_each(|n| restart(&mut c, n, NEW));
+    c.run_for(secs(5));
+    let entries = c.log_len();
+    assert!(refusal(c.call(0, set_name("shop"))).contains("version 14, but the cluster has 13;"));
+    c.run_for(secs(1));
+    assert_eq!(c.log_len(), entries);
+
+    c.call(0, Call::RaiseVersion).unwrap();
     assert!(refusal(c.call(0, set_name("a\"b"))).contains("letters"));
     c.call(0, set_name("shop")).unwrap();
     c.run_for(secs(2));
     restart(&mut c, 1, NEW);
     let Ok(Reply::Status(status)) = c.call(1, Call::Status) else { panic!("no status") };
     assert_eq!((status.cluster_name.as_str(), status.cluster_version), ("shop", NEW));
-}
-
-#[test]
-fn no_topic_is_tiered_until_the_version_is_raised() {
-    let mut c = old_cluster("raft", 10_000);
-    (0..3).for_each(|n| restart(&mut c, n, NEW));
-    let edits = vec![Setting::RemoteStorageEnable.set("true").unwrap()];
-    let ops = [
-        mq::Op::CreateTopics(vec![NewTopic { settings: Settings::default().with(&edits), ..NewTopic::new("t", 1) }]),
-        mq::Op::AlterTopics(vec![TopicChange { name: "t".into(), partitions: None, edits }]),
-        mq::Op::Tier(tier::Op::Expire(())),
-    ];
-    for op in ops.clone() {
-        assert!(refusal(c.call(0, Call::write(op))).contains("version 12, but the cluster has 9;"));
-    }
-    c.call(0, Call::RaiseVersion).unwrap();
-    ops.into_iter().for_each(|op| _ = c.call(0, Call::write(op)).unwrap());
-    c.check_digests();
 }
 
 #[test]
@@ -136,15 +115,10 @@ fn an_old_binary_that_joins_stops_at_a_peer_an_entry_or_a_snapshot() {
 #[test]
 fn every_new_operation_and_table_has_a_cluster_version() {
     const OLDEST_OPERATIONS: [RangeInclusive<u32>; 8] =
-        [17..=25, 32..=38, 48..=49, 64..=73, 96..=106, 108..=118, 130..=130, 134..=136];
-    const OLDEST_TABLES: [RangeInclusive<u8>; 4] = [1..=5, 8..=32, 40..=40, 41..=43];
-    const LATER_OPERATIONS: &[(u32, ClusterVersion)] = &[
-        (28, ClusterVersion::PLACEMENT),
-        (119, ClusterVersion::PLACEMENT),
-        (31, ClusterVersion::CLUSTER_NAME),
-        (126, TIERED),
-    ];
-    const LATER_TABLES: &[(u8, ClusterVersion)] = &[(38, TIERED), (39, TIERED)];
+        [17..=28, 32..=38, 48..=49, 64..=73, 96..=119, 126..=126, 130..=130, 134..=136];
+    const OLDEST_TABLES: [RangeInclusive<u8>; 3] = [1..=5, 8..=32, 38..=43];
+    const LATER_OPERATIONS: &[(u32, ClusterVersion)] = &[(31, ClusterVersion::CLUSTER_NAME)];
+    const LATER_TABLES: &[(u8, ClusterVersion)] = &[];
 
     let stores = [
         operations::<SystemStore>,
@@ -168,7 +142,7 @@ fn every_new_operation_and_table_has_a_cluster_version() {
 
 #[test]
 fn the_formats_with_numbers_of_their_own_are_those_of_the_oldest_version() {
-    assert_eq!(triune_transport::tcp::codec::PROTOCOL_VERSION, 6, "members of two releases could not connect");
+    assert_eq!(triune_transport::tcp::codec::PROTOCOL_VERSION, 7, "members of two releases could not connect");
     assert_eq!(triune_cache::Batch::REVISION, 5, "log a new revision only from a new cluster version on");
 }
 

@@ -19,8 +19,8 @@ use prost::Message;
 use triune_member::api::{Refusal, Reply, Status};
 use triune_member::limits::LimitValues;
 use triune_member::store::{
-    Body, CommandError, Context, Deferrable, Engine, Failure, LeaderState, Notice, Op, Operation, Origin, Outcome,
-    Payload, Rng, Setup, StateError, Step, Ticket, Weight,
+    Body, CommandError, Context, Deferrable, Engine, Failure, LeaderState, Op, Operation, Origin, Outcome, Payload,
+    Rng, Setup, StateError, Step, Ticket, Weight,
 };
 use triune_member::users::{Access, Account, Resource};
 use triune_storage::{Index, OrderedStore, StoreBatch, Table};
@@ -72,8 +72,6 @@ pub struct Cursors {
     cursors: BTreeMap<Arc<str>, Cursor>,
     /// The cursors that expire, earliest first.
     deadlines: BTreeSet<(u64, Arc<str>)>,
-    /// The sum of all jumps of log time. Deadlines are stored without it, so a jump moves none of them.
-    jumped_ms: u64,
     /// The sum of [`cost`] over all cursors.
     bytes: u64,
     bytes_max: u64,
@@ -82,7 +80,7 @@ pub struct Cursors {
     changed: BTreeSet<Arc<str>>,
 }
 
-/// A row of [`TABLE`], under the cursor's name. The row with the empty name has `Cursors::jumped_ms` as its value.
+/// A row of [`TABLE`], under the cursor's name.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 struct Cursor {
     #[prost(uint64, tag = "1")]
@@ -109,7 +107,6 @@ impl Engine for Cursors {
         let mut damaged = None;
         rows.view()?.scan(TABLE, (Unbounded, Unbounded), false, &mut |key, row| {
             match (str::from_utf8(key), Cursor::decode(row)) {
-                (Ok(""), Ok(row)) => cursors.jumped_ms = row.value,
                 (Ok(name), Ok(cursor)) => cursors.insert(name.into(), cursor),
                 _ => damaged = Some(StateError::Invalid(format!("cursor \"{}\" is damaged", key.escape_ascii()))),
             }
@@ -172,29 +169,15 @@ impl Engine for Cursors {
         Ok(Some(vec![self.value(&name, now_ms)]))
     }
 
-    fn notice(&mut self, _: &mut Context<Self>, notice: Notice) {
-        // Without deadlines nothing needs to move, and an unused store stays without rows.
-        if let Notice::TimeJump(by_ms) = notice
-            && !self.deadlines.is_empty()
-        {
-            self.jumped_ms += by_ms;
-            self.changed.insert("".into());
-        }
-    }
-
     fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
         for name in mem::take(&mut self.changed) {
-            let row = if name.is_empty() {
-                Some(Cursor { value: self.jumped_ms, deadline_ms: None })
-            } else {
-                self.cursors.get(&name).copied()
-            };
+            let row = self.cursors.get(&name).copied();
             batch.ops.push((TABLE, Bytes::copy_from_slice(name.as_bytes()), row.map(|row| row.encode_to_vec().into())));
         }
     }
 
     fn digest(&self) -> u64 {
-        self.digest ^ self.jumped_ms
+        self.digest
     }
 
     fn check_invariants(&self) {
@@ -225,7 +208,7 @@ impl From<NoResponse> for Vec<u64> {
 
 impl Cursors {
     fn value(&self, name: &str, now_ms: u64) -> u64 {
-        let is_live = |cursor: &&Cursor| cursor.deadline_ms.is_none_or(|at_ms| at_ms > self.own_time(now_ms));
+        let is_live = |cursor: &&Cursor| cursor.deadline_ms.is_none_or(|at_ms| at_ms > now_ms);
         self.cursors.get(name).filter(is_live).map_or(0, |cursor| cursor.value)
     }
 
@@ -236,7 +219,7 @@ impl Cursors {
             self.remove(&step.name);
             if value > 0 {
                 let name: Arc<str> = step.name.as_str().into();
-                let deadline_ms = step.ttl_ms.map(|ttl_ms| self.own_time(now_ms).saturating_add(ttl_ms));
+                let deadline_ms = step.ttl_ms.map(|ttl_ms| now_ms.saturating_add(ttl_ms));
                 self.changed.insert(Arc::clone(&name));
                 self.insert(name, Cursor { value, deadline_ms });
             }
@@ -265,14 +248,8 @@ impl Cursors {
 
     /// The expired cursors that an operation removes: more than it can add, so that they do not pile up.
     fn removable(&self, steps: &[CursorStep], now_ms: u64) -> impl Iterator<Item = &Arc<str>> {
-        let now_ms = self.own_time(now_ms);
         let expired = self.deadlines.iter().take_while(move |(at_ms, _)| *at_ms <= now_ms);
         expired.map(|(_, name)| name).take(2 * steps.len() + 16)
-    }
-
-    /// Converts log time to the clock of the deadlines, which leaves out the jumps.
-    const fn own_time(&self, log_ms: u64) -> u64 {
-        log_ms.saturating_sub(self.jumped_ms)
     }
 }
 
@@ -371,11 +348,9 @@ mod tests {
     }
 
     #[test]
-    fn an_idempotency_key_passes_once_until_it_expires_and_a_jump_of_log_time_does_not_count() {
+    fn an_idempotency_key_passes_once_until_it_expires() {
         let cursors = &mut Cursors { bytes_max: u64::MAX, ..Cursors::default() };
         assert_eq!([0, 99, 100].map(|at_ms| apply(cursors, at_ms, once("a", 100))), [true, false, true].map(Some));
-        cursors.notice(&mut Context::new(Nanos::ZERO), Notice::TimeJump(5_000));
-        assert_eq!([5_199, 5_200].map(|at_ms| apply(cursors, at_ms, once("a", 100))), [false, true].map(Some));
     }
 
     #[test]

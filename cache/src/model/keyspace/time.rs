@@ -87,16 +87,4 @@ impl Keyspace {
     pub(crate) fn is_expired(&self, entry: &Entry, now_ms: u64) -> bool {
         self.expiry(entry).is_some_and(|expiry| expiry < now_ms)
     }
-
-    /// Moves the deadlines that follow elapsed time. O(keys with a deadline).
-    pub(crate) fn postpone_deadlines(&mut self, by_ms: u64) {
-        let slots: Vec<_> = self.ledger.deadlines.within(0..!ABSOLUTE).collect();
-        // The latest first, so that no key moves twice. A slot can hold several keys.
-        for (deadline, db, hash) in slots.into_iter().rev().filter(|_| by_ms > 0) {
-            let later = deadline.saturating_add(by_ms).min(!ABSOLUTE);
-            while let Some(place) = self.databases[db].find(hash, |entry| entry.deadline() == Some(deadline)) {
-                self.view(db, 0, super::Access::Write).modify(place, |entry| entry.set_deadline(Some(later)));
-            }
-        }
-    }
 }

@@ -136,13 +136,6 @@ impl Durable {
         self.keyspace.set_day_offset(now_ms, offset_ms);
     }
 
-    /// Makes up for a jump of the stamps, which only data from before [`Self::set_day_offset`] can meet.
-    pub fn postpone_deadlines(&mut self, by_ms: u64) {
-        if let Some(now_ms) = self.clock_ms {
-            self.advance(Stamp { now_ms, seed: 0 }).postpone_deadlines(by_ms);
-        }
-    }
-
     /// Estimates [`Self::expire`] in the unit of [`Budget`].
     pub fn expiry_cost(&self, now_ms: u64, keys_max: usize) -> u64 {
         let fields = if self.keyspace.has_expired_fields(now_ms) { keys_max as u64 } else { 0 };

@@ -304,7 +304,6 @@ impl Engine for CacheStore {
                 self.durable.set_day_offset(time.log_ms, time.day_offset_ms);
                 self.durable.take_changes(None).into_iter().for_each(|keys| cx.emit(Event::Changed(keys)));
             }
-            Notice::TimeJump(by_ms) => self.durable.postpone_deadlines(by_ms),
             _ => {}
         }
     }

@@ -106,8 +106,9 @@ impl Edge {
         let own = &self.config.announce;
         let record = self.state.members.iter().find(|record| record.disk == own.disk);
         let Some(record) = record.filter(|_| !self.duties.announced) else { return false };
-        self.duties.announced = (&record.version, &record.peer_addr, &record.client_urls, &record.addrs)
-            == (&own.version, &own.peer_addr, &own.client_urls, &own.addrs);
+        self.duties.announced =
+            (&record.version, &record.peer_addr, &record.client_urls, &record.addrs, record.version_max)
+                == (&own.version, &own.peer_addr, &own.client_urls, &own.addrs, own.version_max);
         !self.duties.announced
     }
 

@@ -171,9 +171,7 @@ impl Edge {
             ToEdge::Yield(to) => self.request_admin(turn, AdminWait::Resign, AdminOp::Transfer { to: Some(to) }),
             ToEdge::Link { peer, up: true } => {
                 self.links.insert(peer, turn.now);
-                if self.state.version >= ClusterVersion::STAMPS {
-                    turn.send(peer, FIRST_GROUP, &Forward::Version(self.state.version));
-                }
+                turn.send(peer, FIRST_GROUP, &Forward::Version(self.state.version));
             }
             ToEdge::Link { peer, up: false } => {
                 self.links.remove(&peer);

@@ -85,7 +85,7 @@ impl Order {
         if self.arena.capacity() < ENVELOPE_BYTES + command.head.len() {
             self.arena.reserve(ARENA_BYTES.max(ENVELOPE_BYTES + command.head.len()));
         }
-        let (stamp_ms, day_offset_ms, seed) = (proposals.last_stamp_ms, Some(time.day_offset_ms), self.rng.draw());
+        let (stamp_ms, day_offset_ms, seed) = (proposals.last_stamp_ms, time.day_offset_ms, self.rng.draw());
         Envelope { needs_prepare: false, stamp_ms, day_offset_ms, seed, ..command.envelope }.put(&mut self.arena);
         self.arena.extend_from_slice(&command.head);
         proposals.batch_bytes += command.bytes();

@@ -110,7 +110,7 @@ impl Group {
         if self.id == FIRST_GROUP {
             self.stores.with(&mut self.outbox, |system, cx| SystemStore::configure(system, cx, config, &about, index));
         }
-        self.chain(CHAIN_CONFIG);
+        self.mark.extend_chain(CHAIN_CONFIG);
         Ok(())
     }
 
@@ -123,17 +123,13 @@ impl Group {
         let control = ControlOp::decode(&head).map_err(|error| self.unreadable(error))?;
         let (id, index) = (envelope.id, position.index);
         self.advance_time(&envelope);
-        let is_first_version = envelope.day_offset_ms.is_none();
-        if std::mem::replace(&mut self.is_first_version, is_first_version) != is_first_version {
-            self.notice(Notice::FirstVersion(is_first_version));
-        }
         let tag =
             SessionTag { session: SessionId(id.session), seq: Seq(id.seq), acked_below: Seq(envelope.acked_below) };
         // Only the group's own operations, which are idempotent, can do without a session.
         let is_fresh =
             if id.session == 0 { control.is_some() } else { self.sessions.check(index, tag) == Verdict::Fresh };
         if !is_fresh {
-            self.chain(CHAIN_SKIPPED);
+            self.mark.extend_chain(CHAIN_SKIPPED);
             self.conclude(id, false);
             return Ok(());
         }
@@ -170,7 +166,7 @@ impl Group {
         if let Some(principal) = &principal {
             self.stores.authorize_ops(principal, ops.as_slice())?;
         }
-        self.check_alarms(&ops).inspect_err(|_| self.chain(CHAIN_ALARMED))?;
+        self.check_alarms(&ops).inspect_err(|_| self.mark.extend_chain(CHAIN_ALARMED))?;
         match ops {
             Ops::One(op) => {
                 entry.store = op.store();
@@ -236,19 +232,19 @@ impl Group {
             ControlOp::SetLimits(limits) => {
                 self.stores.set_limits(&limits.values());
                 self.mark.limits = limits;
-                self.chain(CHAIN_SKIPPED);
+                self.mark.extend_chain(CHAIN_SKIPPED);
             }
             ControlOp::OpenSession(open) => self.open_session(turn, index, open),
             ControlOp::ConfigSettled(op) => {
                 self.mark.settled_index = self.mark.settled_index.max(Index(op.config_index));
-                self.chain(CHAIN_SETTLED);
+                self.mark.extend_chain(CHAIN_SETTLED);
             }
             ControlOp::Probe(probe) => {
                 if Index(probe.table_index_min) > self.mark.table_index_min {
                     self.mark.table_index_min = Index(probe.table_index_min);
                     turn.push_replica(self.id, ToReplica::TableIndexMin(self.mark.table_index_min));
                 }
-                self.chain(CHAIN_SKIPPED);
+                self.mark.extend_chain(CHAIN_SKIPPED);
             }
         }
         Reply::Probe { index: index.0, config: Arc::clone(&self.mark.config) }
@@ -256,7 +252,7 @@ impl Group {
 
     fn open_session(&mut self, turn: &mut Turn<'_>, index: Index, open: OpenSession) {
         let opened = self.sessions.open(index, open.node, open.boot);
-        self.chain(CHAIN_SESSION.wrapping_add(opened.session.0));
+        self.mark.extend_chain(CHAIN_SESSION.wrapping_add(opened.session.0));
         if self.own_session.take_if(|own| opened.closed.contains(own)).is_some() {
             self.cancel_commands();
             turn.push_lane(self.id, ToLane::Session(None));
@@ -279,14 +275,6 @@ impl Group {
             return Err(Refusal::NoSpace);
         }
         Ok(())
-    }
-
-    /// In the other groups the chain starts with the first session. Format 1 had neither, and members convert their
-    /// rows at different indexes.
-    fn chain(&mut self, result: u64) {
-        if self.id == FIRST_GROUP || !self.sessions.is_empty() {
-            self.mark.extend_chain(result);
-        }
     }
 
     fn unreadable(&self, error: CommandError) -> Fatal {

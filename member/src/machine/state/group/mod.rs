@@ -69,8 +69,6 @@ pub(crate) struct Group {
     pub(super) established: bool,
     /// The day offset and `established`, as the order machine knows them.
     time_reported: (i64, bool),
-    /// As the stores know it. See `Notice::FirstVersion`.
-    is_first_version: bool,
     paused: Option<RunningEntry>,
     /// Reads that wait until their index is applied.
     reads: BTreeMap<Index, Vec<Read>>,
@@ -101,7 +99,6 @@ impl Group {
             role: RoleState::default(),
             established: false,
             time_reported: (0, false),
-            is_first_version: false,
             paused: None,
             reads: BTreeMap::new(),
             deferred: BTreeSet::new(),

@@ -7,20 +7,12 @@ use crate::machine::queues::{ToClock, ToOrder, Turn};
 use crate::store::Notice;
 
 impl Group {
-    /// Begins to apply a command.
+    /// Takes over the time of a command that is about to be applied.
     pub(super) fn advance_time(&mut self, envelope: &Envelope) {
-        let (before_ms, was_unset) = (self.mark.stamp_ms, self.mark.day_offset_ms.is_none());
-        self.mark.stamp_ms = before_ms.max(envelope.stamp_ms);
-        let Some(offset_ms) = envelope.day_offset_ms.filter(|new| self.mark.day_offset_ms != Some(*new)) else {
-            return;
-        };
-        self.mark.day_offset_ms = Some(offset_ms);
-        self.pass_day_offset();
-        // Until now, this group's stamps were the time of day. If another group's were ahead, log time goes on from
-        // there, and this group's keys must not expire by that jump.
-        let jump_ms = self.mark.stamp_ms.saturating_sub(before_ms.max(self.mark.time().day_ms()));
-        if was_unset && jump_ms >= JUMP_MS_MIN {
-            self.notice(Notice::TimeJump(jump_ms));
+        self.mark.stamp_ms = self.mark.stamp_ms.max(envelope.stamp_ms);
+        if self.mark.day_offset_ms != Some(envelope.day_offset_ms) {
+            self.mark.day_offset_ms = Some(envelope.day_offset_ms);
+            self.pass_day_offset();
         }
     }
 
@@ -38,5 +30,3 @@ impl Group {
         }
     }
 }
-
-const JUMP_MS_MIN: u64 = 1_000;

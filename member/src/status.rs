@@ -130,6 +130,9 @@ pub struct Status {
     pub caught_up: bool,
     /// In a new cluster this is true before the member table gives the leader an id.
     pub has_leader: bool,
+    /// The member table here has this member's addresses and, in a new cluster, those of the other founders that run.
+    /// It stays true until the member stops.
+    pub is_announced: bool,
     /// Decides which operations and messages may be used. It never decreases.
     pub cluster_version: ClusterVersion,
     /// Empty until an operator sets it.

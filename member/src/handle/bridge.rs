@@ -257,7 +257,8 @@ impl Bridge {
         }
     }
 
-    /// Why this member should get no clients yet, or no more. `None` when it is ready.
+    /// Returns why this member should get no clients yet, or no more. `None` means that it is ready: it has a leader,
+    /// has caught up, and its member table is [complete](Status::is_announced).
     pub async fn not_ready(&self) -> Option<&'static str> {
         let Some((_, status)) = self.status().await else { return Some("the member does not answer") };
         let has_caught_up = status.leader != 0 && status.caught_up && self.lagging_group().is_none();
@@ -265,8 +266,12 @@ impl Bridge {
             Some("no leader")
         } else if !has_caught_up || !self.observers.read().iter().all(|observer| observer.is_ready()) {
             Some("catching up")
+        } else if self.is_closing.load(Ordering::Acquire) {
+            Some("shutting down")
+        } else if !status.is_announced {
+            Some("waiting for the members' addresses")
         } else {
-            self.is_closing.load(Ordering::Acquire).then_some("shutting down")
+            None
         }
     }
 

@@ -149,7 +149,7 @@ impl Responder {
 
     /// Notes that `name` has the new disk `disk`. If the voters that remain are no majority, returns what to do.
     fn note_loss(&self, name: &str, disk: u64) -> Option<String> {
-        let voters = Vec::from_iter(self.members.lock().iter().filter(|member| !member.learner).cloned());
+        let voters = self.voters();
         let old = voters.iter().find(|voter| voter.name == name && voter.disk != disk)?.disk;
         let mut losses = self.losses.lock();
         losses.disks.retain(|_, at| at.elapsed() < LOSS_EVIDENCE);
@@ -170,6 +170,16 @@ impl Responder {
             tracing::error!("{advice}");
         }
         Some(advice)
+    }
+
+    /// The voters of the member table. Before the first table, these are the founders.
+    fn voters(&self) -> Vec<ListedMember> {
+        let members = self.members.lock().clone();
+        if members.is_empty() {
+            return self.announcement.lock().listed.clone();
+        }
+        let voters = members.into_iter().filter(|member| !member.learner);
+        voters.map(|member| ListedMember { name: member.name, disk: member.disk }).collect()
     }
 
     async fn answer_join(&self, request: Join) -> Response {
@@ -493,6 +503,15 @@ mod tests {
         assert!(responder.note_loss("m3", 30).unwrap().contains("m2 and m3"));
         tokio::time::advance(LOSS_EVIDENCE).await;
         assert_eq!(responder.note_loss("m3", 30), None);
+    }
+
+    #[tokio::test]
+    async fn a_lost_majority_is_named_before_the_first_member_table() {
+        let listed = [1, 2, 3].map(|disk| ListedMember { name: format!("m{disk}"), disk }).to_vec();
+        let identity = Identity { listed, formed: true, ..Identity::blank("m1", 1) };
+        let (responder, _announcements) = Responder::new(&identity, Arc::default());
+        assert_eq!(responder.note_loss("m2", 20), None);
+        assert!(responder.note_loss("m3", 30).unwrap().contains("of 3 voters, m2 and m3"));
     }
 
     #[tokio::test]

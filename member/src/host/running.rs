@@ -55,7 +55,7 @@ pub struct Running {
 }
 
 impl Running {
-    /// Waits until the member has a leader and has caught up. A new cluster needs all its founders to be started.
+    /// Waits until the member is [ready](Bridge::not_ready). A new cluster needs all its founders to be started.
     ///
     /// # Errors
     /// Why the member has ended before that.

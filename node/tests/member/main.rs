@@ -20,6 +20,7 @@ mod leaving;
 mod limits;
 mod membership;
 mod placement;
+mod readiness;
 mod recovered;
 mod restored;
 mod rights;

@@ -72,7 +72,10 @@ impl Edge {
                 self.enqueue(FIRST_GROUP, pending)?;
             }
             Call::MoveLeader(member) => self.move_leader(turn, caller.id, member)?,
-            Call::Status => turn.queues.order.push_back(ToOrder::Status(caller.id, Box::new(self.status()))),
+            Call::Status => {
+                let status = Status { is_announced: self.review_readiness(now), ..self.status() };
+                turn.queues.order.push_back(ToOrder::Status(caller.id, Box::new(status)));
+            }
             Call::Groups => turn.queues.order.push_back(ToOrder::GroupList(caller.id)),
             Call::Placement => {
                 turn.reply(caller.id, self.state.header, Ok(Reply::Placement(self.placement_status(now).into())));

@@ -20,7 +20,7 @@ use crate::system::{self, MemberRecord, alarm_number};
 pub(super) struct Duties {
     pub(super) needs_alarm: bool,
     /// The member table has matched this member's own description at least once since its start.
-    announced: bool,
+    pub(super) is_announced: bool,
     phase: Phase,
     leaderless_at: Option<Nanos>,
     farewell_at: Option<Nanos>,
@@ -105,11 +105,11 @@ impl Edge {
     fn needs_announcing(&mut self) -> bool {
         let own = &self.config.announce;
         let record = self.state.members.iter().find(|record| record.disk == own.disk);
-        let Some(record) = record.filter(|_| !self.duties.announced) else { return false };
-        self.duties.announced =
+        let Some(record) = record.filter(|_| !self.duties.is_announced) else { return false };
+        self.duties.is_announced =
             (&record.version, &record.peer_addr, &record.client_urls, &record.addrs, record.version_max)
                 == (&own.version, &own.peer_addr, &own.client_urls, &own.addrs, own.version_max);
-        !self.duties.announced
+        !self.duties.is_announced
     }
 
     /// The order machine hands over the other groups.

@@ -15,6 +15,7 @@ mod gossip;
 mod lane;
 mod overview;
 mod placing;
+mod readiness;
 mod reads;
 mod recovery;
 mod steps;
@@ -92,6 +93,8 @@ pub(super) struct Edge {
     admin: BTreeMap<AdminId, AdminWait>,
     steps: Steps,
     duties: Duties,
+    /// Whether the member table has been complete at some time since the start. See `readiness.rs`.
+    was_ready: bool,
     tick_at: Option<Nanos>,
     leader_changes: u64,
     proposals: u64,
@@ -127,6 +130,7 @@ impl Edge {
             admin: BTreeMap::new(),
             steps: Steps::default(),
             duties: Duties::default(),
+            was_ready: false,
             tick_at: None,
             leader_changes: 0,
             proposals: 0,

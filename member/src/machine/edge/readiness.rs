@@ -1,0 +1,40 @@
+//! Decides when the member table is complete enough for this member to take clients. `Bridge::not_ready` asks.
+//!
+//! After each start, a member *announces* its addresses by writing them into the member table (`duties.rs`). Clients
+//! learn the whole cluster from one member's table, so a member waits for three things:
+//!
+//! 1. the first member table;
+//! 2. its own announcement;
+//! 3. if it is a founder, the first announcement of each other founder. This wait is bounded, because a founder that
+//!    is dead or cut off from the leader must not keep the others from serving.
+//!
+//! The answer never returns to "no": a founder that starts late does not take the others out of service.
+
+use triune_transport::Nanos;
+
+use super::Edge;
+use crate::system::MemberRecord;
+
+impl Edge {
+    /// Returns `Status::is_announced`.
+    pub(super) fn review_readiness(&mut self, now: Nanos) -> bool {
+        if !self.was_ready && self.duties.is_announced {
+            let running_for = now.since(self.started_at.unwrap_or(now));
+            self.was_ready = !self.state.members.iter().any(|record| self.awaits_founder(record, running_for));
+        }
+        self.was_ready
+    }
+
+    fn awaits_founder(&self, record: &MemberRecord, running_for: Nanos) -> bool {
+        let has_announced = record.addrs.is_some();
+        // A member that joined later knows no founders.
+        let is_founder = self.config.form.members.iter().any(|founder| founder.disk == record.disk);
+        let wait_max = if self.is_reachable(record.node()) { CONNECTED_WAIT_MAX } else { UNCONNECTED_WAIT_MAX };
+        is_founder && !has_announced && running_for < wait_max
+    }
+}
+
+/// The wait for a founder without a link. All founders ran at the formation, but one may still be opening its files.
+const UNCONNECTED_WAIT_MAX: Nanos = Nanos::from_secs(5);
+/// The wait for a founder that is connected to this member, and perhaps not to the leader.
+const CONNECTED_WAIT_MAX: Nanos = Nanos::from_secs(30);

@@ -1,7 +1,7 @@
-//! A store of your own: a counter that survives its leader.
+//! The smallest store that implements `Engine` itself: a counter that survives its leader. `map.rs` is the short way.
 //!
 //! ```text
-//! cargo run -p triune-member --example own-store
+//! cargo run -p triune-member --example own-engine
 //! ```
 
 #![allow(clippy::print_stdout, reason = "an example")]

@@ -11,7 +11,7 @@
 //! ```
 //! | to | read |
 //! |---|---|
-//! | write a store | [`store`], and `examples/counter.rs` |
+//! | write a store | [`store::PlainStore`] and `examples/map.rs`; for more, [`store`] |
 //! | run a member | [`host`] |
 //! | call it | [`Handle`] for one store, [`Bridge`] and [`api`] for everything |
 //! | know which member has which group | [`placement`] |
@@ -52,7 +52,8 @@ pub use triune_storage as storage;
 pub use triune_transport as transport;
 
 pub use handle::{
-    Bridge, CallError, ClientStream, Gauges, Handle, Observer, Port, PortError, Presence, Topology, View, clock,
+    Bridge, CallError, ClientStream, Gauges, Handle, Observer, PlainHandle, Port, PortError, Presence, Topology, View,
+    clock,
 };
 pub use list::{StoreList, StoredState};
 pub use machine::{FirstGroup, Member, MemberConfig, MemberError, MemberLimits, OtherGroups, Part};

@@ -13,4 +13,4 @@ pub use self::files::View;
 pub(crate) use self::files::{FileJob, FileJobs};
 pub use self::gauges::Gauges;
 pub use self::presence::{ClientStream, Presence};
-pub use self::typed::Handle;
+pub use self::typed::{Handle, PlainHandle};

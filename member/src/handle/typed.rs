@@ -1,4 +1,4 @@
-//! Calls to one store, in its own types.
+//! Calls to one store, in its own types. They go through the [`Bridge`], and are repeated while that is safe.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use triune_transport::GroupId;
 use super::Bridge;
 use crate::accounts::Principal;
 use crate::api::{Call, FIRST_GROUP, Refusal};
-use crate::store::LeaderState;
+use crate::store::{LeaderState, Plain, PlainAnswer, PlainOp, PlainStore};
 
 /// Calls the store `E` in one group, through any member. A clone is cheap.
 ///
@@ -74,8 +74,12 @@ impl<E: LeaderState> Handle<E> {
     }
 
     async fn call(&self, call: Call) -> Result<E::Answer, Refusal> {
-        let (call, deadline) = (call.in_group(self.group), Instant::now() + PATIENCE);
-        let call = self.principal.clone().into_iter().fold(call, Call::by);
+        let mut call = call.in_group(self.group);
+        if let Some(principal) = &self.principal {
+            call = call.by(principal.clone());
+        }
+
+        let deadline = Instant::now() + PATIENCE;
         loop {
             match self.bridge.ask(call.clone()).await {
                 Ok(reply) => return Ok(reply.answer().expect("a store answers with its own type")),
@@ -98,6 +102,46 @@ impl<E> Clone for Handle<E> {
     }
 }
 
-/// Longer than an election.
+/// Calls the plain store `S`, through any member. A clone is cheap. Retries and errors are those of [`Handle`].
+#[derive(Debug)]
+pub struct PlainHandle<S> {
+    engine: Handle<Plain<S>>,
+}
+
+impl<S: PlainStore> PlainHandle<S> {
+    pub(crate) const fn new(engine: Handle<Plain<S>>) -> Self {
+        Self { engine }
+    }
+
+    /// Applies `op` at most once, and returns when a quorum has it on disk and this member has applied it.
+    pub async fn write(&self, op: S::Op) -> Result<S::Answer, Refusal> {
+        self.engine.write(PlainOp(op)).await.map(unwrap_answer)
+    }
+
+    /// Reads a state that has every write that was acknowledged before, at any member.
+    pub async fn read(&self, query: S::Query) -> Result<S::Answer, Refusal> {
+        self.engine.read(query).await.map(unwrap_answer)
+    }
+
+    /// Reads this member's state, which may be old. It needs no leader.
+    pub async fn read_local(&self, query: S::Query) -> Result<S::Answer, Refusal> {
+        self.engine.read_local(query).await.map(unwrap_answer)
+    }
+}
+
+impl<S> Clone for PlainHandle<S> {
+    fn clone(&self) -> Self {
+        Self { engine: self.engine.clone() }
+    }
+}
+
+fn unwrap_answer<A>(answer: PlainAnswer<A>) -> A {
+    match answer {
+        PlainAnswer::Done(answer) => answer,
+        PlainAnswer::Skipped => unreachable!("only a write that shares its entry with compares is skipped"),
+    }
+}
+
+/// How long a call without effect is repeated. It is longer than an election.
 const PATIENCE: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(10);

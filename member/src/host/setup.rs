@@ -16,10 +16,10 @@ use super::metrics::Metrics;
 use super::port::MemberPort;
 use super::settings::Settings;
 use super::{data_dir, restore};
-use crate::handle::{Bridge, Handle};
+use crate::handle::{Bridge, Handle, PlainHandle};
 use crate::list::StoreList;
 use crate::machine::MemberLimits;
-use crate::store::LeaderState;
+use crate::store::{LeaderState, Plain, PlainStore};
 use crate::system::ClientAddrs;
 
 /// A member that is about to start. Add its stores and ports, then call [`Host::start`] or [`Host::run`].
@@ -99,6 +99,14 @@ impl Host {
     pub fn add_store<E: LeaderState>(&mut self, settings: E::Settings) -> Handle<E> {
         self.stores = self.stores.clone().with::<E>(settings);
         Handle::new(Arc::clone(&self.bridge))
+    }
+
+    /// Adds the plain store `S`, and returns the way to call it. All members of a cluster must add the same stores.
+    ///
+    /// # Panics
+    /// If another store has its [`PlainStore::ID`].
+    pub fn add_plain_store<S: PlainStore>(&mut self) -> PlainHandle<S> {
+        PlainHandle::new(self.add_store::<Plain<S>>(()))
     }
 
     /// Returns the data directory, for example to measure its free space. It stays locked until all clones are dropped.

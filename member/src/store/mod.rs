@@ -5,12 +5,14 @@
 //! read ── admit_query ─▶ read index? ─▶ this member: read ─▶ answer
 //! ask ──▶ leader: read index ─▶ request ─▶ response
 //! ```
-//! A store is three implementations: [`Operation`] for what it logs, [`Engine`] for its replicated state, and
-//! [`LeaderState`] for what only the leader holds. Most methods have defaults. `examples/counter.rs` is a whole store.
+//! The short way to a store is [`PlainStore`], as in `examples/map.rs`. Any other store is three implementations:
+//! [`Operation`] for what it logs, [`Engine`] for its replicated state, and [`LeaderState`] for what only the leader
+//! holds. Most methods have defaults. `examples/counter.rs` is such a store.
 
 pub mod conformance;
 mod engine;
 mod messages;
+mod plain;
 
 pub use self::engine::{
     Branch, Context, Deferrable, Effect, Engine, Failure, Groups, Job, LeaderReply, LeaderState, Notice, Operation,
@@ -18,6 +20,7 @@ pub use self::engine::{
 };
 pub use self::messages::{Event, Input, LeaderRequest, Op, Ops, Query, Reply};
 pub(crate) use self::messages::{Question, id_of};
+pub use self::plain::{Plain, PlainAnswer, PlainOp, PlainStore, Rows};
 pub use crate::error::{OlderFormat, StateError};
 pub use crate::format::command::{Body, CommandError, Payload, take_field};
 pub use crate::ids::Ticket;

@@ -65,7 +65,10 @@ impl Check {
             },
             Self::LinearizableRead => {
                 read(bridge, false).await?;
-                bridge.lagging_group().map_or(Ok(()), |group| Err(format!("catching up in group {}", group.0)))
+                if let Some(group) = bridge.lagging_group() {
+                    return Err(format!("catching up in group {}", group.0));
+                }
+                fail_if(!status(bridge).await?.is_announced, "waiting for the members' addresses")
             }
             Self::NonLearner => {
                 let is_learner = status(bridge).await?.role == Role::Learner;

@@ -25,6 +25,7 @@ mod error;
 pub mod format;
 pub mod formation;
 #[doc(hidden)]
+#[path = "testing.rs"]
 pub mod fuzz;
 mod handle;
 pub mod host;

@@ -9,7 +9,7 @@ use std::fmt;
 use triune_storage::{OrderedStore, StoreBatch};
 use triune_transport::{GroupId, NodeId};
 
-use super::placing::placement_row;
+use super::placement::placement_row;
 use super::tables::System;
 use crate::error::StateError;
 use crate::placement::{DATA_VOTERS, FIRST_DATA_GROUP, Placement, Row, is_data_group};

@@ -3,7 +3,7 @@
 pub mod founding;
 mod membership;
 pub mod op;
-mod placing;
+mod placement;
 pub(crate) mod reconcile;
 mod record;
 #[cfg(test)]

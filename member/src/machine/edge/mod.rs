@@ -11,13 +11,10 @@
 
 mod calls;
 mod duties;
-mod gossip;
 mod lane;
-mod overview;
-mod placing;
+mod placement;
 mod readiness;
 mod reads;
-mod recovery;
 mod steps;
 mod timing;
 mod window;
@@ -41,8 +38,8 @@ use crate::system::Intent;
 use crate::system::op::{FormCluster, MemberUpdate};
 use crate::version::ClusterVersion;
 use duties::Duties;
-use gossip::GossipTable;
 use lane::Lane;
+use placement::GossipTable;
 use steps::Steps;
 use timing::{PEER_WAIT_MAX, TICK};
 use window::{Pending, Waiter};

@@ -3,11 +3,8 @@
 //! This file steps the replicas and routes their effects. `propose.rs` feeds them commands, and `placement.rs` moves
 //! leaders and voters. A replica costs time only when it has an input or reaches its deadline.
 
-mod aliases;
 mod clock;
-mod closing;
 mod handover;
-mod pacing;
 mod placement;
 mod propose;
 mod retention;
@@ -32,11 +29,9 @@ use crate::ids::{CommandId, is_data_group};
 use crate::placement::Transferred;
 use crate::replica::Replica;
 use crate::rng::{Rng, mix};
-use aliases::Aliases;
 pub(super) use clock::Clocks;
-use pacing::Pacing;
 pub(super) use placement::Factory;
-use placement::Placement;
+use placement::{Aliases, Pacing, Placement};
 use propose::Proposals;
 use retention::Retention;
 use space::Space;

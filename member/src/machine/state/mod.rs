@@ -9,8 +9,8 @@
 mod coordination;
 mod flusher;
 mod group;
-mod hosting;
 mod maintenance;
+mod placement;
 mod roster;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,8 +30,8 @@ use crate::version::ClusterVersion;
 use flusher::Flusher;
 pub(super) use group::Local;
 use group::{Group, Urgency};
-use hosting::{Action, Hosting, Opening};
 use maintenance::Maintenance;
+use placement::{Action, Hosting, Opening};
 use roster::Roster;
 
 #[derive(Debug)]

@@ -5,7 +5,7 @@
 
 mod apply;
 mod leader;
-mod moving;
+mod placement;
 mod reads;
 mod rows;
 mod time;
@@ -28,7 +28,7 @@ use crate::store::{Effect, Notice, Setup};
 use crate::version::ClusterVersion;
 use apply::RunningEntry;
 use leader::Preparation;
-use moving::Moving;
+use placement::Moving;
 use rows::Rows;
 pub(super) use rows::Urgency;
 

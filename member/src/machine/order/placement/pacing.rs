@@ -8,7 +8,7 @@ use triune_consensus::SnapshotOp;
 use triune_transport::{GroupId, Nanos};
 
 #[derive(Debug, Default)]
-pub(super) struct Pacing(BTreeMap<GroupId, Copying>);
+pub(crate) struct Pacing(BTreeMap<GroupId, Copying>);
 
 #[derive(Debug, Default)]
 struct Copying {
@@ -19,20 +19,20 @@ struct Copying {
 }
 
 impl Pacing {
-    pub(super) fn hold(&mut self, group: GroupId, read: SnapshotOp) {
+    pub(crate) fn hold(&mut self, group: GroupId, read: SnapshotOp) {
         self.0.entry(group).or_default().held.push(read);
     }
 
-    pub(super) fn forget(&mut self, group: GroupId) {
+    pub(crate) fn forget(&mut self, group: GroupId) {
         self.0.remove(&group);
     }
 
-    pub(super) fn next_deadline(&self) -> Option<Nanos> {
+    pub(crate) fn next_deadline(&self) -> Option<Nanos> {
         self.0.values().filter(|copy| !copy.held.is_empty()).map(|copy| copy.paid_at).min()
     }
 
     /// Passes on the reads that are due.
-    pub(super) fn release(&mut self, now: Nanos, bytes_per_s: u64, mut read: impl FnMut(GroupId, SnapshotOp)) {
+    pub(crate) fn release(&mut self, now: Nanos, bytes_per_s: u64, mut read: impl FnMut(GroupId, SnapshotOp)) {
         for (group, copy) in self.0.iter_mut().filter(|(_, copy)| copy.paid_at <= now) {
             for op in copy.held.drain(..) {
                 if let SnapshotOp::Read { len_max, .. } = op {

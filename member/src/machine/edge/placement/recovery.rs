@@ -2,15 +2,15 @@
 
 use triune_transport::{GroupId, Nanos, NodeId};
 
+use super::super::lane::Lane;
 use super::Edge;
-use super::lane::Lane;
 use crate::error::Refusal;
 use crate::placement::is_data_group;
 use crate::placement::op::{Change, Target};
 use crate::placement::planner::HostState;
 
 impl Edge {
-    pub(super) fn plan_recovery(
+    pub(crate) fn plan_recovery(
         &self,
         now: Nanos,
         group: GroupId,

@@ -11,6 +11,10 @@
 //!
 //! A review runs only after a change and while work remains, so an idle cluster has no timer here.
 
+mod aliases;
+mod closing;
+mod pacing;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -20,7 +24,9 @@ use triune_consensus::{
 };
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use super::{Aliases, Order, Slot};
+pub(super) use self::aliases::Aliases;
+pub(super) use self::pacing::Pacing;
+use super::{Order, Slot};
 use crate::error::Fatal;
 use crate::ids::is_data_group;
 use crate::machine::data_log::DataLog;
@@ -46,26 +52,26 @@ pub(crate) struct Factory {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Placement {
-    pub(super) review_at: Option<Nanos>,
+pub(crate) struct Placement {
+    pub(crate) review_at: Option<Nanos>,
     /// The configuration that the groups without a row should have, according to group 0 at `table_index`.
     target: Arc<Configuration>,
-    pub(super) table: Arc<placement::Placement>,
-    pub(super) table_index: Index,
+    pub(crate) table: Arc<placement::Placement>,
+    pub(crate) table_index: Index,
     /// Each group has at most one request in flight.
-    pub(super) in_flight: BTreeMap<GroupId, AdminId>,
+    pub(crate) in_flight: BTreeMap<GroupId, AdminId>,
     last_admin: u64,
-    pub(super) draining: bool,
+    pub(crate) draining: bool,
     /// The peers that are shutting down, and so take no leadership.
     stopping: BTreeSet<NodeId>,
 }
 
 impl Placement {
-    pub(super) fn review_soon(&mut self, now: Nanos) {
+    pub(crate) fn review_soon(&mut self, now: Nanos) {
         self.review_at.get_or_insert(now.after(if self.draining { DRAIN_EVERY } else { REVIEW_EVERY }));
     }
 
-    pub(super) fn set_target(
+    pub(crate) fn set_target(
         &mut self,
         now: Nanos,
         table_index: Index,
@@ -79,7 +85,7 @@ impl Placement {
     }
 
     /// The configuration that a group should have.
-    pub(super) fn goal_of(&self, group: GroupId) -> Arc<Configuration> {
+    pub(crate) fn goal_of(&self, group: GroupId) -> Arc<Configuration> {
         let Some(row) = self.table.rows.get(&group) else { return Arc::clone(&self.target) };
         let mut goal = Configuration::of(row.goal());
         if !is_data_group(group) {
@@ -88,7 +94,7 @@ impl Placement {
         Arc::new(goal)
     }
 
-    pub(super) fn set_stopping(&mut self, peer: NodeId, is_stopping: bool) {
+    pub(crate) fn set_stopping(&mut self, peer: NodeId, is_stopping: bool) {
         if is_stopping {
             self.stopping.insert(peer);
         } else {
@@ -96,12 +102,12 @@ impl Placement {
         }
     }
 
-    pub(super) const fn begin_drain(&mut self, now: Nanos) {
+    pub(crate) const fn begin_drain(&mut self, now: Nanos) {
         (self.draining, self.review_at) = (true, Some(now));
     }
 
     /// A request has ended. If it failed, the next review repeats it.
-    pub(super) fn on_done(&mut self, now: Nanos, group: GroupId, id: AdminId) {
+    pub(crate) fn on_done(&mut self, now: Nanos, group: GroupId, id: AdminId) {
         if self.in_flight.get(&group) == Some(&id) {
             self.in_flight.remove(&group);
         }
@@ -112,7 +118,7 @@ impl Placement {
 
 impl Order {
     /// Starts a replica that votes under the ID `node`.
-    pub(super) fn open_group(
+    pub(crate) fn open_group(
         &mut self,
         turn: &mut Turn<'_>,
         group: GroupId,
@@ -149,7 +155,7 @@ impl Order {
         }
     }
 
-    pub(super) fn review_placement(&mut self, turn: &mut Turn<'_>) {
+    pub(crate) fn review_placement(&mut self, turn: &mut Turn<'_>) {
         if self.placement.review_at.take_if(|at| *at <= turn.now).is_none() {
             return;
         }
@@ -205,7 +211,7 @@ impl Order {
         self.slots.iter().skip(1)
     }
 
-    pub(super) fn request(&mut self, turn: &mut Turn<'_>, group: GroupId, op: AdminOp) {
+    pub(crate) fn request(&mut self, turn: &mut Turn<'_>, group: GroupId, op: AdminOp) {
         if self.placement.in_flight.contains_key(&group) {
             return;
         }
@@ -216,7 +222,7 @@ impl Order {
     }
 
     /// Whether a review would request `change` now.
-    pub(super) fn is_due(&self, group: GroupId, change: &ConfigChange) -> bool {
+    pub(crate) fn is_due(&self, group: GroupId, change: &ConfigChange) -> bool {
         let slot = self.slots.get(&group).filter(|slot| self.may_change(slot));
         let goal = self.placement.goal_of(group);
         slot.and_then(|slot| step_towards(&slot.replica.view().config, &goal)).as_ref() == Some(change)

@@ -22,7 +22,7 @@ use crate::machine::data_log::Owner;
 use crate::placement::Placement;
 
 #[derive(Debug, Default)]
-pub(super) struct Hosting {
+pub(crate) struct Hosting {
     durable: Option<Arc<Placement>>,
     /// Later tables, each with the index of group 0 at which it appeared.
     applied: VecDeque<(Index, Arc<Placement>)>,
@@ -43,34 +43,34 @@ enum Phase {
 
 /// Why the rows of a group are read. Each has the ID of the replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Opening {
+pub(crate) enum Opening {
     Start(NodeId),
     Force(NodeId),
 }
 
 /// What the state machine must do for a group.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Action {
+pub(crate) enum Action {
     Open,
     Close,
     Erase,
 }
 
 impl Hosting {
-    pub(super) fn found_log(&mut self, group: GroupId, owner: Owner) {
+    pub(crate) fn found_log(&mut self, group: GroupId, owner: Owner) {
         self.phases.insert(group, Phase::Found(owner));
         self.needs_review = true;
     }
 
     /// Returns whether the table is new, and so needs a flush.
-    pub(super) fn on_table(&mut self, index: Index, table: &Arc<Placement>) -> bool {
+    pub(crate) fn on_table(&mut self, index: Index, table: &Arc<Placement>) -> bool {
         let last = self.applied.back().map(|(_, last)| last).or(self.durable.as_ref());
         let is_new = table.is_used() && last.is_none_or(|last| !Arc::ptr_eq(last, table));
         self.applied.extend(is_new.then(|| (index, Arc::clone(table))));
         is_new
     }
 
-    pub(super) fn on_opened(&mut self, group: GroupId) -> Option<Opening> {
+    pub(crate) fn on_opened(&mut self, group: GroupId) -> Option<Opening> {
         let Some(&Phase::Opening(opening)) = self.phases.get(&group) else { return None };
         self.phases
             .insert(group, if let Opening::Start(replica) = opening { Phase::Open(replica) } else { Phase::Closing });
@@ -78,13 +78,13 @@ impl Hosting {
         Some(opening)
     }
 
-    pub(super) fn on_deleted(&mut self, group: GroupId) {
+    pub(crate) fn on_deleted(&mut self, group: GroupId) {
         self.phases.remove(&group);
         self.needs_review = true;
     }
 
     /// Returns what is due on `disk`, whose rows of group 0 are durable up to `flushed`.
-    pub(super) fn review(&mut self, disk: NodeId, flushed: Index) -> Vec<(GroupId, Action)> {
+    pub(crate) fn review(&mut self, disk: NodeId, flushed: Index) -> Vec<(GroupId, Action)> {
         #[cfg(feature = "mutants")]
         let flushed = if crate::Mutant::EraseBeforeDurable.is_planted() { Index(u64::MAX) } else { flushed };
         while let Some((_, table)) = self.applied.pop_front_if(|(index, _)| *index <= flushed) {

@@ -13,20 +13,20 @@ use crate::placement::{DATA_GROUPS_MAX, DATA_VOTERS, FIRST_DATA_GROUP, Placement
 use crate::system::op::MemberChange;
 use crate::system::{Intent, MemberRecord, VOTERS_MAX};
 
-pub(super) struct Overview<'a> {
-    pub(super) members: &'a [MemberRecord],
-    pub(super) table: &'a Placement,
+pub(crate) struct Overview<'a> {
+    pub(crate) members: &'a [MemberRecord],
+    pub(crate) table: &'a Placement,
     /// The members that have started.
-    pub(super) hosts: Vec<Host>,
-    pub(super) global: Vec<Group>,
-    pub(super) data: Vec<Group>,
+    pub(crate) hosts: Vec<Host>,
+    pub(crate) global: Vec<Group>,
+    pub(crate) data: Vec<Group>,
     /// The leader of group 0.
-    pub(super) leader: Option<NodeId>,
+    pub(crate) leader: Option<NodeId>,
 }
 
 impl Overview<'_> {
     /// Returns the moves that may begin now, if there are any.
-    pub(super) fn next_moves(&self) -> Option<Change> {
+    pub(crate) fn next_moves(&self) -> Option<Change> {
         let plans = self.plans();
         let targets: Vec<_> =
             plans.iter().flat_map(|plan| plan.next_changes(INCOMING_MAX)).map(|it| self.target(it)).collect();
@@ -34,12 +34,12 @@ impl Overview<'_> {
     }
 
     /// Returns the groups that are to move, or to get another preferred leader.
-    pub(super) fn planned(&self) -> BTreeSet<GroupId> {
+    pub(crate) fn planned(&self) -> BTreeSet<GroupId> {
         self.plans().iter().flat_map(Plan::changes).map(|(group, _)| group).collect()
     }
 
     /// Group 0 gets its voters by the same rules, but one promotion or demotion at a time.
-    pub(super) fn next_vote(&self) -> Option<MemberChange> {
+    pub(crate) fn next_vote(&self) -> Option<MemberChange> {
         if self.members.iter().any(|record| record.is_changing() && !record.is_leaving()) {
             return None;
         }
@@ -65,7 +65,7 @@ impl Overview<'_> {
     }
 
     /// Returns the change after which the cluster has `total` data groups.
-    pub(super) fn add_groups(&self, total: u32) -> Result<Change, Refusal> {
+    pub(crate) fn add_groups(&self, total: u32) -> Result<Change, Refusal> {
         if total > DATA_GROUPS_MAX {
             return Err(Refusal::Invalid(format!("a cluster has at most {DATA_GROUPS_MAX} data groups").into()));
         }
@@ -85,7 +85,7 @@ impl Overview<'_> {
     }
 
     /// Returns an operator's own move.
-    pub(super) fn move_group(&self, group: GroupId, disks: &[NodeId]) -> Result<Change, Refusal> {
+    pub(crate) fn move_group(&self, group: GroupId, disks: &[NodeId]) -> Result<Change, Refusal> {
         let is_up = |disk: &&NodeId| self.hosts.iter().any(|host| host.disk == **disk && host.state == HostState::Up);
         let text = match self.table.rows.get(&group).map(|row| row.target().count()) {
             Some(count) if disks.len() == count && BTreeSet::from_iter(disks.iter().filter(is_up)).len() == count => {
@@ -102,7 +102,7 @@ impl Overview<'_> {
     }
 
     /// Refuses the removal of a member whose data groups have nowhere to go. Members that are down count as returning.
-    pub(super) fn check_removal(&self, record: &MemberRecord) -> Result<(), Refusal> {
+    pub(crate) fn check_removal(&self, record: &MemberRecord) -> Result<(), Refusal> {
         let state_of = |host: &Host| match host.state {
             _ if host.disk == record.node() => HostState::Leaving,
             HostState::Leaving => HostState::Leaving,
@@ -130,7 +130,7 @@ impl Overview<'_> {
     }
 
     /// Explains why a group that must move does not. `planned` is from [`Self::planned`].
-    pub(super) fn wait_of(&self, group: &Group, has_leader: bool, planned: &BTreeSet<GroupId>) -> Option<Wait> {
+    pub(crate) fn wait_of(&self, group: &Group, has_leader: bool, planned: &BTreeSet<GroupId>) -> Option<Wait> {
         let host = |disk: &NodeId| self.hosts.iter().find(|host| host.disk == *disk);
         let is_down =
             |disk: &&NodeId| host(disk).is_some_and(|it| matches!(it.state, HostState::Down | HostState::Lost));

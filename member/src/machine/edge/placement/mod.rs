@@ -1,10 +1,15 @@
 //! The edge's part in placement: it sends the gossip, and at the leader of group 0 proposes the planner's moves.
 
+mod gossip;
+mod overview;
+mod recovery;
+
 use triune_transport::{GroupId, Nanos, NodeId};
 
+pub(super) use self::gossip::GossipTable;
+use self::gossip::{GOSSIP_LIFE, REPEAT_EVERY};
+use self::overview::Overview;
 use super::Edge;
-use super::gossip::{GOSSIP_LIFE, REPEAT_EVERY};
-use super::overview::Overview;
 use super::timing::WAIT_MAX;
 use super::window::{Duty, Pending, Waiter};
 use crate::api::{DiskLevel, FIRST_GROUP, Output};
@@ -18,7 +23,7 @@ use crate::system::{MemberRecord, Op};
 
 impl Edge {
     /// Runs at the end of each turn, and does nothing in a cluster without data groups.
-    pub(super) fn follow_placement(&mut self, turn: &mut Turn<'_>) {
+    pub(crate) fn follow_placement(&mut self, turn: &mut Turn<'_>) {
         let is_due = self.state.placement.is_used() && self.gossip.repeat_at.is_none_or(|at| at <= turn.now);
         if is_due || self.gossip.is_urgent {
             self.send_gossip(turn, is_due);
@@ -39,21 +44,21 @@ impl Edge {
         }
     }
 
-    pub(super) fn forget_leaders(&mut self, turn: &mut Turn<'_>, is_gone: impl Fn(NodeId, Nanos) -> bool) {
+    pub(crate) fn forget_leaders(&mut self, turn: &mut Turn<'_>, is_gone: impl Fn(NodeId, Nanos) -> bool) {
         self.gossip.forget(is_gone).into_iter().for_each(|group| self.set_heard_leader(turn, group, None));
     }
 
-    pub(super) fn set_heard_leader(&mut self, turn: &mut Turn<'_>, group: GroupId, leader: Option<NodeId>) {
+    pub(crate) fn set_heard_leader(&mut self, turn: &mut Turn<'_>, group: GroupId, leader: Option<NodeId>) {
         self.lane(group).set_heard_leader(leader);
         turn.output(Output::Leader { group, leader });
     }
 
-    pub(super) fn report_placed(&mut self, now: Nanos, group: GroupId, version: u64) {
+    pub(crate) fn report_placed(&mut self, now: Nanos, group: GroupId, version: u64) {
         let op = Op::from(Change::Placed(Target { group: group.0, version, disks: Vec::new() }));
         self.lane(FIRST_GROUP).push(Pending::of(Waiter::Nobody, Ops::One(op.into()), None, now.after(WAIT_MAX)));
     }
 
-    pub(super) fn overview(&self, now: Nanos) -> Overview<'_> {
+    pub(crate) fn overview(&self, now: Nanos) -> Overview<'_> {
         let host = |record: &MemberRecord| {
             let disk = record.node();
             let state = match self.down_since.get(&disk).or(self.started_at.as_ref()) {
@@ -83,7 +88,7 @@ impl Edge {
         }
     }
 
-    pub(super) fn placement_status(&self, now: Nanos) -> PlacementStatus {
+    pub(crate) fn placement_status(&self, now: Nanos) -> PlacementStatus {
         let (overview, table) = (self.overview(now), &self.state.placement);
         let (planned, leader_of) = (overview.planned(), |group| self.lanes.get(&group).and_then(|lane| lane.leader()));
         let without_row = (0..self.config.form.groups).map(GroupId).filter(|group| !table.rows.contains_key(group));

@@ -15,7 +15,7 @@ use crate::machine::forward::{Forward, LeaderGossip};
 use crate::machine::queues::{Fact, ToState, Turn};
 
 #[derive(Debug, Default)]
-pub(super) struct GossipTable {
+pub(crate) struct GossipTable {
     /// What this member says about its own replicas when it leads them, and whether that cannot wait.
     own: BTreeMap<GroupId, (LeaderGossip, bool)>,
     heard: BTreeMap<GroupId, Heard>,
@@ -23,8 +23,8 @@ pub(super) struct GossipTable {
     spare_bytes: BTreeMap<NodeId, u64>,
     /// As last told to the host.
     short: BTreeSet<GroupId>,
-    pub(super) repeat_at: Option<Nanos>,
-    pub(super) is_urgent: bool,
+    pub(crate) repeat_at: Option<Nanos>,
+    pub(crate) is_urgent: bool,
 }
 
 #[derive(Debug)]
@@ -36,7 +36,7 @@ struct Heard {
 }
 
 impl GossipTable {
-    pub(super) fn on_fact(&mut self, group: GroupId, fact: Fact) {
+    pub(crate) fn on_fact(&mut self, group: GroupId, fact: Fact) {
         let (gossip, is_urgent) = self.own.entry(group).or_default();
         match fact {
             Fact::Replica(replica) => gossip.replica = replica.0,
@@ -47,7 +47,7 @@ impl GossipTable {
     }
 
     /// Returns whether the group has another leader now.
-    pub(super) fn on_gossip(
+    pub(crate) fn on_gossip(
         &mut self,
         turn: &mut Turn<'_>,
         group: GroupId,
@@ -68,7 +68,7 @@ impl GossipTable {
     }
 
     /// Forgets the leaders that `is_gone` selects by their disk and the time of their last gossip. Returns their groups.
-    pub(super) fn forget(&mut self, is_gone: impl Fn(NodeId, Nanos) -> bool) -> Vec<GroupId> {
+    pub(crate) fn forget(&mut self, is_gone: impl Fn(NodeId, Nanos) -> bool) -> Vec<GroupId> {
         let gone = |(group, heard): (&GroupId, &mut Heard)| {
             heard.leader.take_if(|it| is_gone(*it, heard.at)).and(Some(*group))
         };
@@ -77,7 +77,7 @@ impl GossipTable {
 
     /// Returns the frames for the groups in `led`, each with its term and whether it is short of space. Unless `all`
     /// are due, only the urgent ones.
-    pub(super) fn take(&mut self, led: Vec<(GroupId, u64, bool)>, all: bool) -> Vec<(GroupId, Forward)> {
+    pub(crate) fn take(&mut self, led: Vec<(GroupId, u64, bool)>, all: bool) -> Vec<(GroupId, Forward)> {
         self.is_urgent = false;
         let frame = |(group, epoch, is_short)| {
             let (gossip, is_urgent) = self.own.get_mut(&group)?;
@@ -88,21 +88,21 @@ impl GossipTable {
     }
 
     /// The newest gossip of a group. `leads` tells whether this member makes them.
-    pub(super) fn of(&self, group: GroupId, leads: bool) -> Option<&LeaderGossip> {
+    pub(crate) fn of(&self, group: GroupId, leads: bool) -> Option<&LeaderGossip> {
         let own = || self.own.get(&group).map(|(gossip, _)| gossip);
         self.heard.get(&group).filter(|_| !leads).map(|heard| &heard.gossip).or_else(own)
     }
 
-    pub(super) fn set_spare_bytes(&mut self, disk: NodeId, bytes: u64) {
+    pub(crate) fn set_spare_bytes(&mut self, disk: NodeId, bytes: u64) {
         self.spare_bytes.insert(disk, bytes);
     }
 
-    pub(super) fn spare_bytes(&self, disk: NodeId) -> u64 {
+    pub(crate) fn spare_bytes(&self, disk: NodeId) -> u64 {
         self.spare_bytes.get(&disk).copied().unwrap_or(u64::MAX)
     }
 
     /// Returns the groups that are short of space, if they have changed.
-    pub(super) fn take_short(&mut self, leads: impl Fn(GroupId) -> bool) -> Option<BTreeSet<GroupId>> {
+    pub(crate) fn take_short(&mut self, leads: impl Fn(GroupId) -> bool) -> Option<BTreeSet<GroupId>> {
         let known = self.heard.keys().chain(self.own.keys()).copied();
         let short =
             known.filter(|group| self.of(*group, leads(*group)).is_some_and(|gossip| gossip.is_short)).collect();
@@ -113,5 +113,5 @@ impl GossipTable {
     }
 }
 
-pub(super) const REPEAT_EVERY: Nanos = Nanos::from_secs(1);
-pub(super) const GOSSIP_LIFE: Nanos = Nanos::from_millis(3_500);
+pub(crate) const REPEAT_EVERY: Nanos = Nanos::from_secs(1);
+pub(crate) const GOSSIP_LIFE: Nanos = Nanos::from_millis(3_500);

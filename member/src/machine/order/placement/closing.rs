@@ -13,12 +13,12 @@ use crate::machine::data_log::Owner;
 use crate::machine::queues::{ToState, Turn};
 
 impl Order {
-    pub(super) fn erase_group(&mut self, turn: &mut Turn<'_>, group: GroupId) {
+    pub(crate) fn erase_group(&mut self, turn: &mut Turn<'_>, group: GroupId) {
         self.stop_replica(turn, group);
         turn.out.push(MachineEffect::Persist(self.factory.data_logs.entry(group).or_default().erase(group)));
     }
 
-    pub(super) fn close_group(&mut self, turn: &mut Turn<'_>, group: GroupId) {
+    pub(crate) fn close_group(&mut self, turn: &mut Turn<'_>, group: GroupId) {
         let Some(slot) = self.stop_replica(turn, group) else { return };
         let log = self.factory.data_logs.entry(group).or_default();
         log.release(slot.replica.view().base);
@@ -28,7 +28,7 @@ impl Order {
     }
 
     /// All entries stay, also those that are not known to be committed.
-    pub(super) fn force_group(
+    pub(crate) fn force_group(
         &mut self,
         turn: &mut Turn<'_>,
         group: GroupId,
@@ -55,7 +55,7 @@ impl Order {
     }
 
     /// A write of a group without a replica is durable.
-    pub(super) fn on_closed_write(&self, turn: &mut Turn<'_>, group: GroupId, seq: IoSeq) {
+    pub(crate) fn on_closed_write(&self, turn: &mut Turn<'_>, group: GroupId, seq: IoSeq) {
         if let Some(log) = self.factory.data_logs.get(&group).filter(|log| log.recovered().last_seq == seq) {
             turn.queues.state.push_back(match log.owner() {
                 Owner::Erased => ToState::Erased(group),

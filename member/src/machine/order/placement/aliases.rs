@@ -12,40 +12,40 @@ use crate::placement::Row;
 
 /// The default is that of a global group, whose replicas vote under their disk IDs.
 #[derive(Debug, Default)]
-pub(super) struct Aliases {
+pub(crate) struct Aliases {
     own: Option<NodeId>,
     /// By replica. It includes those that have left since this one started.
     disks: BTreeMap<NodeId, NodeId>,
 }
 
 impl Aliases {
-    pub(super) fn new(own: NodeId, disk: NodeId) -> Self {
+    pub(crate) fn new(own: NodeId, disk: NodeId) -> Self {
         Self { own: Some(own), disks: [(own, disk)].into() }
     }
 
     /// The ID of the replica, in a data group.
-    pub(super) const fn own(&self) -> Option<NodeId> {
+    pub(crate) const fn own(&self) -> Option<NodeId> {
         self.own
     }
 
-    pub(super) fn learn(&mut self, row: &Row) {
+    pub(crate) fn learn(&mut self, row: &Row) {
         if self.own.is_some() {
             self.disks.extend(row.replicas());
         }
     }
 
     /// `None` while this member's table is behind, and the replica has not written to it.
-    pub(super) fn disk_of(&self, replica: NodeId) -> Option<NodeId> {
+    pub(crate) fn disk_of(&self, replica: NodeId) -> Option<NodeId> {
         if self.own.is_some() { self.disks.get(&replica).copied() } else { Some(replica) }
     }
 
-    pub(super) fn replicas_on(&self, disk: NodeId) -> Vec<NodeId> {
+    pub(crate) fn replicas_on(&self, disk: NodeId) -> Vec<NodeId> {
         let known = self.disks.iter().filter(|(_, on)| **on == disk).map(|(replica, _)| *replica);
         known.chain(self.own.is_none().then_some(disk)).collect()
     }
 
     /// Completes a frame for the replica `to`, and returns the disk to send it to.
-    pub(super) fn address(&self, to: NodeId, frame: &mut FrameParts) -> Option<NodeId> {
+    pub(crate) fn address(&self, to: NodeId, frame: &mut FrameParts) -> Option<NodeId> {
         if let Some(own) = self.own {
             frame.push([own.0.to_le_bytes(), to.0.to_le_bytes()].concat().into());
         }
@@ -53,7 +53,7 @@ impl Aliases {
     }
 
     /// Reverses [`Self::address`] for a frame from `disk`. Returns its sender, if it is meant for this replica.
-    pub(super) fn accept(&mut self, disk: NodeId, frame: &mut Bytes) -> Option<NodeId> {
+    pub(crate) fn accept(&mut self, disk: NodeId, frame: &mut Bytes) -> Option<NodeId> {
         let Some(own) = self.own else { return Some(disk) };
         let mut trailer = frame.split_off(frame.len().checked_sub(TRAILER_BYTES)?);
         let (from, to) = (NodeId(trailer.get_u64_le()), NodeId(trailer.get_u64_le()));

@@ -269,9 +269,9 @@ pub struct Flush {
 pub enum StoreFile {
     /// Group 0's own file.
     First,
-    /// The file of all other groups. See [`crate::format::shared`].
+    /// The file of all other groups. One sync flushes any number of them.
     Shared,
 }
 
 /// Calls that may wait for one defragmentation. Further ones get [`Refusal::Busy`].
-pub const DEFRAGMENT_CALLS_MAX: usize = 64;
+pub(crate) const DEFRAGMENT_CALLS_MAX: usize = 64;

@@ -55,7 +55,7 @@ pub struct Announcement {
 
 impl Announcement {
     /// Whether the sender is known to have other stores than this member.
-    pub fn has_other_stores(&self, identity: &Identity) -> bool {
+    pub(crate) fn has_other_stores(&self, identity: &Identity) -> bool {
         !self.stores.is_empty() && !identity.stores.is_empty() && self.stores != identity.stores
     }
 }
@@ -259,13 +259,13 @@ fn formed(identity: &Identity) -> Identity {
 }
 
 /// The cluster's id: a hash of L. Never 0.
-pub fn cluster_id(listed: &[ListedMember]) -> u64 {
+pub(crate) fn cluster_id(listed: &[ListedMember]) -> u64 {
     let members = listed.iter().flat_map(|m| [m.name.as_bytes().to_vec(), m.disk.to_le_bytes().to_vec()]);
     stable_hash(members).max(1)
 }
 
 /// The hash of an `--initial-cluster`: sorted (name, address) pairs.
-pub fn list_hash(list: &[(String, String)]) -> u64 {
+pub(crate) fn list_hash(list: &[(String, String)]) -> u64 {
     let mut list = list.to_vec();
     list.sort();
     stable_hash(list.into_iter().flat_map(|(name, addr)| [name.into_bytes(), addr.into_bytes()]))

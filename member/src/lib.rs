@@ -15,7 +15,7 @@
 //! | run a member | [`host`] |
 //! | call it | [`Handle`] for one store, [`Bridge`] and [`api`] for everything |
 //! | know which member has which group | [`placement`] |
-//! | simulate it | [`Member`], which has no thread, socket, file or clock |
+//! | simulate it | the module `testing`, behind the feature of that name |
 //!
 //! It serves no clients: `triune-listener` has the ports, and each store's crate its protocol.
 
@@ -23,15 +23,14 @@ mod accounts;
 pub mod api;
 mod error;
 pub mod format;
-pub mod formation;
-#[doc(hidden)]
-#[path = "testing.rs"]
-pub mod fuzz;
+#[cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "`testing` exports it"))]
+mod formation;
 mod handle;
 pub mod host;
 mod ids;
 pub mod limits;
 mod list;
+#[cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "`testing` exports it"))]
 mod machine;
 #[cfg(feature = "mutants")]
 mod mutants;
@@ -44,6 +43,8 @@ pub mod sizes;
 mod status;
 pub mod store;
 pub mod system;
+#[cfg(feature = "testing")]
+pub mod testing;
 mod time;
 pub mod users;
 mod value;
@@ -57,11 +58,9 @@ pub use handle::{
     clock,
 };
 pub use list::{StoreList, StoredState};
-pub use machine::{FirstGroup, Member, MemberConfig, MemberError, MemberLimits, OtherGroups, Part};
 #[cfg(feature = "mutants")]
 pub use mutants::Mutant;
 pub use protocols::{ProtocolKind, Protocols};
-pub use replica::Replica;
 pub use version::ClusterVersion;
 
 #[cfg(doctest)]

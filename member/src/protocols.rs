@@ -49,7 +49,7 @@ impl ProtocolKind {
     ///
     /// # Errors
     /// As [`triune_consensus::Protocol::recover`].
-    pub fn recover(self, config: Config, now: Nanos, from: Recovered) -> Result<Box<dyn Replica>, RecoverError> {
+    pub(crate) fn recover(self, config: Config, now: Nanos, from: Recovered) -> Result<Box<dyn Replica>, RecoverError> {
         Ok(match self {
             Self::Raft => Box::new(Seat::<Raft>::recover(config, now, from)?),
             Self::Paxos => Box::new(Seat::<Paxos>::recover(config, now, from)?),

@@ -7,7 +7,7 @@ use triune_consensus::{Effect, Index, Input, Protocol, Seat, View, WireError};
 use triune_transport::{FrameParts, LinkSession, Nanos, NodeId};
 
 /// The methods of [`Seat`] that a member uses, without the protocol's type.
-pub trait Replica: Send {
+pub(crate) trait Replica: Send {
     /// As [`Seat::step`]; messages come through [`Replica::receive`] alone.
     fn step(&mut self, now: Nanos, input: Input<Infallible>, out: &mut Vec<Effect<FrameParts>>);
 

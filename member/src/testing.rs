@@ -1,13 +1,23 @@
-//! Gives fuzz targets and tests access to the member's private formats. This is not a stable API.
+//! What simulators, fuzz targets and the tests of other crates need. This is not a stable API.
+//!
+//! [`Member`] is the pure core that the host runs. It has no thread, socket, file or clock, so a simulator can run it
+//! instead. The other items are the private formats that such a simulator reads and writes in the host's place.
 
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 use triune_transport::{GroupId, NodeId};
 
 use crate::format::command::{Command, ControlOp, Envelope, Probe};
+pub use crate::format::shared::{GroupRows, commit as commit_shared};
+pub use crate::format::transfer::{Incoming, Outgoing, ReceiveError, Received, StorePair};
+pub use crate::formation::{
+    Announcement, Formation, FormationError, Join, Members, Replace, Request, RequestFrame, Response, ResponseFrame,
+    Step, announcement,
+};
 use crate::ids::CommandId;
 use crate::list::StoreList;
 use crate::machine::forward::{self, Forward, Rejection};
+pub use crate::machine::{FirstGroup, Member, MemberConfig, MemberError, MemberLimits, OtherGroups, Part};
 use crate::system::op::ConfigContext;
 
 /// Returns whether a frame of the forward channel decodes.

@@ -13,22 +13,22 @@ pub struct Value(Box<dyn Erased>);
 
 impl Value {
     /// Moves `message` to the heap.
-    pub fn new(message: impl Message) -> Self {
+    pub(crate) fn new(message: impl Message) -> Self {
         Self(Box::new(message))
     }
 
     /// Returns `None` if the value has another type.
-    pub fn get<T: Message>(&self) -> Option<&T> {
+    pub(crate) fn get<T: Message>(&self) -> Option<&T> {
         (&*self.0 as &dyn Any).downcast_ref()
     }
 
     /// Like [`Self::get`].
-    pub fn get_mut<T: Message>(&mut self) -> Option<&mut T> {
+    pub(crate) fn get_mut<T: Message>(&mut self) -> Option<&mut T> {
         (&mut *self.0 as &mut dyn Any).downcast_mut()
     }
 
     /// Like [`Self::get`].
-    pub fn take<T: Message>(self) -> Option<T> {
+    pub(crate) fn take<T: Message>(self) -> Option<T> {
         (self.0 as Box<dyn Any>).downcast().ok().map(|boxed| *boxed)
     }
 }

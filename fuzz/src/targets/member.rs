@@ -8,11 +8,11 @@ use prost::Message as _;
 use triune_consensus::session::{Seq, SessionTable, SessionTag};
 use triune_kv::mvcc::{DeleteRangeOp, LeaseGrantOp, PutOp, Store, StoreLimits};
 use triune_kv::store as kv;
+use triune_member::StoredState;
 use triune_member::format::mark::{MARK_TABLE, SESSION_TABLE};
 use triune_member::format::snapshot::{self, ReadError};
-use triune_member::formation::{self, Formation, Members, Request, RequestFrame, Response, ResponseFrame};
 use triune_member::system::MemberRecord;
-use triune_member::{StoredState, fuzz};
+use triune_member::testing::{self, Formation, Members, Request, RequestFrame, Response, ResponseFrame};
 use triune_mq::{Append, Batch, NewTopic, Queue, Record, Sequence};
 use triune_node::stores::list;
 use triune_storage::{Identity, Index, MemStore, OrderedStore as _, StoreBatch};
@@ -26,15 +26,15 @@ use super::{PAYLOAD, crc_of, join, seal, select, split, with_selector, zero_fill
 pub(super) fn message(input: &[u8]) -> bool {
     let (len, stores) = (input.len(), &list());
     match select(input) {
-        (0, body) => Cap::BINARY.check(len, || fuzz::forward(stores, body)),
-        (1, body) => Cap::REPEATED.check(len, || fuzz::command(stores, body, Vec::new())),
-        (2, body) => Cap::BINARY.check(len, || fuzz::config_context(body)),
+        (0, body) => Cap::BINARY.check(len, || testing::forward(stores, body)),
+        (1, body) => Cap::REPEATED.check(len, || testing::command(stores, body, Vec::new())),
+        (2, body) => Cap::BINARY.check(len, || testing::config_context(body)),
         (3, body) => Cap::REPEATED.check(len, || question(body)),
         (4, body) => Cap::REPEATED.check(len, || ResponseFrame::decode(body).is_ok()),
         (6, body) => {
             let mut parts = split(&body).into_iter();
             let (head, sections) = (parts.next().unwrap_or_default(), parts.collect());
-            Cap::REPEATED.check(len, || fuzz::command(stores, head, sections))
+            Cap::REPEATED.check(len, || testing::command(stores, head, sections))
         }
         _ => false,
     }
@@ -48,14 +48,14 @@ fn question(body: Bytes) -> bool {
 }
 
 pub(super) fn message_seeds() -> Vec<Vec<u8>> {
-    let command = |op, body: &[u8]| with_selector(1, [fuzz::envelope(), field(op, body)].concat());
-    let request = Some(Request::Formation(formation::announcement(&Identity::blank("b", 2))));
+    let command = |op, body: &[u8]| with_selector(1, [testing::envelope(), field(op, body)].concat());
+    let request = Some(Request::Formation(testing::announcement(&Identity::blank("b", 2))));
     let response = Some(Response::Members(Members { members: vec![record()], cluster: 1 }));
     let mut seeds = vec![
-        with_selector(0, [&[1, 0, 1][..], &[0; 5], &fuzz::envelope(), &[3, 0, 0, 0, 0x82, 2], &[0; 5]].concat()), // An empty put.
+        with_selector(0, [&[1, 0, 1][..], &[0; 5], &testing::envelope(), &[3, 0, 0, 0, 0x82, 2], &[0; 5]].concat()), // An empty put.
         command(17, &field(1, record().encode_to_vec())),
         command(34, &txn()),
-        with_selector(2, fuzz::forced_context(PAYLOAD)),
+        with_selector(2, testing::forced_context(PAYLOAD)),
         with_selector(3, RequestFrame { request }.encode_to_vec()),
         with_selector(4, ResponseFrame { response }.encode_to_vec()),
         with_selector(4, field(2, field(1, "").repeat(1025))), // The largest repeated element.
@@ -69,7 +69,7 @@ pub(super) fn message_seeds() -> Vec<Vec<u8>> {
 /// Tries each operation of the queue with an empty section, and with a batch for partition 0 of the topic `t`.
 fn queue_commands() -> impl Iterator<Item = Vec<u8>> {
     (96..128).flat_map(|op| {
-        let head = |body: &[u8]| [fuzz::envelope(), field(op, body)].concat();
+        let head = |body: &[u8]| [testing::envelope(), field(op, body)].concat();
         let produce = head(&field(1, [field(1, "t"), field(2, [0])].concat()));
         let batch = Batch::build(&[Record::default()], None).bytes().to_vec();
         let entries = [vec![head(&[]), vec![]], vec![produce.clone(), batch.clone()], vec![produce, vec![], batch]];

@@ -3,6 +3,8 @@
 pub(crate) mod command;
 pub mod mark;
 pub mod restore;
-pub mod shared;
+#[cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "`testing` exports it"))]
+pub(crate) mod shared;
 pub mod snapshot;
-pub mod transfer;
+#[cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "`testing` exports it"))]
+pub(crate) mod transfer;

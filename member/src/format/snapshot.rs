@@ -305,7 +305,7 @@ impl Reader {
 ///
 /// # Errors
 /// When the mark row cannot be read.
-pub fn is_whole(view: &dyn StoreView, mark: &SnapshotMark) -> Result<bool, StateError> {
+pub(crate) fn is_whole(view: &dyn StoreView, mark: &SnapshotMark) -> Result<bool, StateError> {
     Ok(applied_mark(view)?.as_ref() == Some(mark))
 }
 

@@ -172,7 +172,7 @@ impl Default for Bridge {
 
 impl Bridge {
     /// A bridge to no member yet: calls are refused with [`Refusal::Stopped`] until [`Bridge::connect`].
-    pub fn new(limits: LimitValues) -> Self {
+    pub(crate) fn new(limits: LimitValues) -> Self {
         Self {
             clock: Arc::default(),
             port: OnceLock::new(),

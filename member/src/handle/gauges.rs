@@ -18,7 +18,7 @@ type Measure = Box<dyn Fn() -> u64 + Send>;
 
 impl Gauges {
     /// Starts without a measure.
-    pub fn new(values: LimitValues) -> Self {
+    pub(crate) fn new(values: LimitValues) -> Self {
         Self { values, measures: Mutex::default() }
     }
 

@@ -1,4 +1,4 @@
-//! Runs a [`Member`](crate::Member) on threads, files, a network and a clock. It makes no protocol decisions.
+//! Runs the member's pure core on threads, files, a network and a clock. It makes no protocol decisions.
 //!
 //! ```text
 //! Host::open ─ add stores, serve ports ─ Host::start ─ form or join ─ ready ─ Running::stop ─ leadership transferred

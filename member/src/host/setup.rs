@@ -30,11 +30,11 @@ pub struct Host {
     pub client_urls: Vec<String>,
     /// Its other addresses for clients.
     pub client_addrs: ClientAddrs,
-    /// See [`MemberLimits::request_bytes_max`].
+    /// The largest write, not counting its payload sections. Default 1.5 MiB, as in etcd.
     pub request_bytes_max: usize,
-    /// See [`MemberLimits::quota_bytes`].
+    /// The size of the data under `Space::Quota` at which the NOSPACE alarm is raised. Default 2 GiB, as in etcd.
     pub quota_bytes: u64,
-    /// See [`MemberLimits::free_bytes_min`].
+    /// The disk space that `Space::Spare` leaves to other writes, up to a quarter of the disk. Default 4 GiB.
     pub free_bytes_min: u64,
     pub(super) settings: Settings,
     pub(super) stores: StoreList,

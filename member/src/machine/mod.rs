@@ -208,6 +208,12 @@ impl Member {
         self.stop_if_fatal(now, out);
     }
 
+    /// The users and roles that this member has applied.
+    pub fn accounts(&self) -> Arc<Accounts> {
+        let users = self.state.first().stores.get::<UserStore>();
+        users.map(|users| Arc::clone(&users.accounts)).unwrap_or_default()
+    }
+
     /// Runs all machines until none can take another message.
     fn run(&mut self, now: Nanos, out: &mut Effects) {
         while self.fatal.is_none() && self.can_run() {
@@ -256,6 +262,7 @@ impl Member {
 }
 
 /// For tests and the simulator's checks. Unless they say otherwise, these concern group 0.
+#[cfg_attr(not(feature = "testing"), allow(dead_code, reason = "`testing` exports it"))]
 impl Member {
     /// Checks the waiting calls, the groups and, between entries, all their stores. It visits everything in memory.
     ///
@@ -287,11 +294,6 @@ impl Member {
     /// Returns one of the stores.
     pub fn store<E: Engine>(&self) -> Option<&E> {
         self.state.first().stores.get()
-    }
-
-    /// The users and roles at [`Self::position`].
-    pub fn accounts(&self) -> Arc<Accounts> {
-        self.store::<UserStore>().map(|users| Arc::clone(&users.accounts)).unwrap_or_default()
     }
 
     /// Returns the member table, by ordinal.

@@ -22,7 +22,7 @@
 //!    replica it has, and makes itself the only voter. No earlier ID is in any later row, so no other replica counts again.
 
 pub(crate) mod op;
-pub mod planner;
+pub(crate) mod planner;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -125,7 +125,7 @@ impl Row {
     }
 
     /// Lists the disks of the target that have no confirmed replica yet.
-    pub fn incoming(&self) -> impl Iterator<Item = NodeId> {
+    pub(crate) fn incoming(&self) -> impl Iterator<Item = NodeId> {
         self.target().filter(|disk| !self.voters.contains(&disk.0))
     }
 
@@ -140,7 +140,7 @@ impl Row {
     }
 
     /// Returns the ID under which this disk's replica votes.
-    pub fn replica_id(&self, disk: NodeId) -> Option<NodeId> {
+    pub(crate) fn replica_id(&self, disk: NodeId) -> Option<NodeId> {
         let since = *self.since.get(&disk.0)?;
         #[cfg(feature = "mutants")]
         let since = if crate::Mutant::ReplicaIdReused.is_planted() { 0 } else { since };

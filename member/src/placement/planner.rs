@@ -17,20 +17,20 @@ use triune_transport::{GroupId, NodeId};
 
 /// A member, as the planner sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Host {
+pub(crate) struct Host {
     /// Its disk ID.
-    pub disk: NodeId,
+    pub(crate) disk: NodeId,
     /// Members without one count as zones of their own.
-    pub zone: Option<String>,
+    pub(crate) zone: Option<String>,
     /// What it can do now.
-    pub state: HostState,
+    pub(crate) state: HostState,
     /// The disk space that groups may take.
-    pub spare_bytes: u64,
+    pub(crate) spare_bytes: u64,
 }
 
 /// What a member can do for the planner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum HostState {
+pub(crate) enum HostState {
     /// It takes groups, and gives them away.
     Up,
     /// It does neither, but may return at any moment.
@@ -43,22 +43,22 @@ pub enum HostState {
 
 /// A group, as the planner sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Group {
+pub(crate) struct Group {
     /// Its number.
-    pub id: GroupId,
+    pub(crate) id: GroupId,
     /// Its voters, after the move if it is moving. A new group has none. A disk of no [`Host`] counts as leaving.
-    pub target: Vec<NodeId>,
+    pub(crate) target: Vec<NodeId>,
     /// Those of `target` that have no replica yet.
-    pub incoming: Vec<NodeId>,
+    pub(crate) incoming: Vec<NodeId>,
     /// Whether it has yet to confirm `target`.
-    pub is_moving: bool,
+    pub(crate) is_moving: bool,
     /// The size of one replica.
-    pub bytes: u64,
+    pub(crate) bytes: u64,
 }
 
 /// A placement that is being improved.
 #[derive(Debug)]
-pub struct Plan<'a> {
+pub(crate) struct Plan<'a> {
     /// Without those that are leaving. They are named by their positions here.
     hosts: Vec<Load<'a>>,
     position_of: BTreeMap<NodeId, usize>,
@@ -80,7 +80,7 @@ struct Load<'a> {
 
 impl<'a> Plan<'a> {
     /// Takes step 1. Each group gets `voters` voters, or all members if there are fewer.
-    pub fn new(hosts: &'a [Host], groups: &'a [Group], voters: usize) -> Self {
+    pub(crate) fn new(hosts: &'a [Host], groups: &'a [Group], voters: usize) -> Self {
         let (mut zones, staying) = (BTreeMap::new(), hosts.iter().filter(|host| host.state != HostState::Leaving));
         let load = |(at, host): (usize, &'a Host)| {
             let zone = host.zone.as_ref().map_or(at, |zone| *zones.entry(zone).or_insert(at));
@@ -105,7 +105,7 @@ impl<'a> Plan<'a> {
 
     /// Takes steps 2 to 4. `busy` leads one more group, which is not among these.
     #[must_use]
-    pub fn balanced(mut self, busy: Option<NodeId>) -> Self {
+    pub(crate) fn balanced(mut self, busy: Option<NodeId>) -> Self {
         for group in 0..self.before.len() {
             while self.separate_zones(group) {}
         }
@@ -125,12 +125,12 @@ impl<'a> Plan<'a> {
     }
 
     /// Lists the groups whose targets differ, the most urgent first.
-    pub fn changes(&self) -> impl Iterator<Item = (GroupId, &[NodeId])> {
+    pub(crate) fn changes(&self) -> impl Iterator<Item = (GroupId, &[NodeId])> {
         self.differing().map(|group| (self.before[group].id, &self.targets[group][..]))
     }
 
     /// Like [`Self::changes`], without the moves that would give a member more than `incoming_max` at once.
-    pub fn next_changes(&self, incoming_max: usize) -> Vec<(GroupId, &[NodeId])> {
+    pub(crate) fn next_changes(&self, incoming_max: usize) -> Vec<(GroupId, &[NodeId])> {
         let mut busy: Vec<_> = self.before.iter().flat_map(|group| &group.incoming).copied().collect();
         let mut may_begin = |group: &usize| {
             let is_free = |disk| busy.iter().filter(|other| **other == disk).count() < incoming_max;
@@ -285,7 +285,7 @@ impl<'a> Plan<'a> {
 }
 
 /// Counts the zones of these disks.
-pub fn count_zones(hosts: &[Host], disks: &[NodeId]) -> usize {
+pub(crate) fn count_zones(hosts: &[Host], disks: &[NodeId]) -> usize {
     let hosts = hosts.iter().filter(|host| disks.contains(&host.disk));
     hosts.map(|host| host.zone.as_ref().ok_or(host.disk)).collect::<BTreeSet<_>>().len()
 }

@@ -31,7 +31,7 @@ impl Op {
     }
 
     /// Like [`Self::get`].
-    pub fn get_mut<O: Operation>(&mut self) -> Option<&mut O> {
+    pub(crate) fn get_mut<O: Operation>(&mut self) -> Option<&mut O> {
         (&mut *self.0 as &mut dyn Any).downcast_mut()
     }
 

@@ -34,8 +34,8 @@ pub use op::Op;
 use op::{ConfigContext, MemberChange};
 pub use record::{ClientAddrs, FormedMember, MemberRecord};
 pub(crate) use record::{Intent, first_records};
-pub(crate) use tables::alarm_number;
-pub use tables::{GONE_MAX, LEARNERS_MAX, System, VOTERS_MAX, group_count, member_table};
+pub use tables::System;
+pub(crate) use tables::{VOTERS_MAX, alarm_number, member_table};
 
 /// A read of the system tables.
 #[derive(Clone, Debug, PartialEq, Eq)]

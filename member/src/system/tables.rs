@@ -22,16 +22,8 @@ use crate::status::AlarmKind;
 ///
 /// # Errors
 /// When a row cannot be read.
-pub fn member_table(view: &dyn StoreView) -> Result<Vec<MemberRecord>, StateError> {
+pub(crate) fn member_table(view: &dyn StoreView) -> Result<Vec<MemberRecord>, StateError> {
     Ok(System::read(view)?.members.into_values().collect())
-}
-
-/// The number of groups recorded in this store, or 0 if the store is empty.
-///
-/// # Errors
-/// When a row cannot be read.
-pub fn group_count(view: &dyn StoreView) -> Result<u32, StateError> {
-    Ok(System::read(view)?.groups)
 }
 
 /// The settings of the groups, fixed at formation.
@@ -342,12 +334,12 @@ fn gone_key(index: u64) -> Bytes {
 }
 
 /// The maximum number of voters, including learners that wait for automatic promotion.
-pub const VOTERS_MAX: usize = 5;
+pub(crate) const VOTERS_MAX: usize = 5;
 /// The maximum number of learners in addition to the voters, in a cluster without data groups. etcd's default is 1.
-pub const LEARNERS_MAX: usize = 27;
+pub(crate) const LEARNERS_MAX: usize = 27;
 /// How many removed members are remembered. If one of them reconnects, it is instructed to stop. Older ones are
 /// ignored.
-pub const GONE_MAX: usize = 256;
+pub(crate) const GONE_MAX: usize = 256;
 /// The number of replaced disks remembered per member.
 pub(super) const FORMER_DISKS_MAX: usize = 16;
 const ORDINAL_KEY: &[u8] = b"ordinal";

@@ -5,7 +5,7 @@ use triune_storage::{MemStore, OrderedStore};
 use triune_transport::{ClusterId, NodeId};
 
 use super::op::*;
-use super::tables::member_key;
+use super::tables::{GONE_MAX, LEARNERS_MAX, member_key};
 use super::*;
 
 fn formed() -> Vec<FormedMember> {

@@ -2,8 +2,8 @@
 
 use triune_kv::mvcc::CompactOp;
 use triune_kv::store as kv;
-use triune_member::MemberLimits;
 use triune_member::api::{Call, Refusal};
+use triune_member::testing::MemberLimits;
 use triune_transport::{Channel, Nanos};
 
 use super::kit::{Cluster, put};

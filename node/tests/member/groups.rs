@@ -1,7 +1,7 @@
 //! Members with several groups.
 
 use triune_member::api::*;
-use triune_member::{MemberError, MemberLimits};
+use triune_member::testing::{MemberError, MemberLimits};
 use triune_transport::{Channel, Nanos, NodeId};
 
 use super::kit::*;

@@ -13,9 +13,8 @@ use triune_kv::store::{self as kv, StreamId, WatchRequest};
 use triune_member::api::{Call, Fatal, Flush, Header, Output, Refusal, Request, RequestId, StoreFile};
 use triune_member::format::mark::applied_mark;
 use triune_member::system::{ClientAddrs, FormedMember};
-use triune_member::{
-    ClusterVersion, FirstGroup, Member, MemberConfig, MemberError, MemberLimits, OtherGroups, Protocols, StoreList,
-};
+use triune_member::testing::{FirstGroup, Member, MemberConfig, MemberError, MemberLimits, OtherGroups};
+use triune_member::{ClusterVersion, Protocols, StoreList};
 use triune_storage::{Run, StreamBatch};
 use triune_transport::{Channel, ClusterId, GroupId, LinkSession, Nanos, NodeId};
 

@@ -2,7 +2,7 @@
 
 use triune_consensus::MachineInput;
 use triune_member::api::{Call, Fatal, Refusal, Request};
-use triune_member::{MemberLimits, fuzz};
+use triune_member::testing::{self, MemberLimits};
 use triune_transport::{Channel, GroupId, LinkSession, Nanos, NodeId};
 
 use super::kit::{Cluster, put};
@@ -76,7 +76,7 @@ fn a_leader_with_an_outdated_member_table_does_not_change_its_group() {
     for restarts in [false, true] {
         let mut c = ready(3, "raft");
         // The probe of a leader of group 0 that is 50 entries ahead.
-        let frame = fuzz::probe_frame(GroupId(1), c.log_len() + 50);
+        let frame = testing::probe_frame(GroupId(1), c.log_len() + 50);
         let leader = c.nodes.iter().position(|node| c.other_leaders(0) == [Some(node.id)]).unwrap();
         let from = c.nodes[(leader + 1) % 3].id;
         c.step(leader, MachineInput::Frame { from, session: LinkSession(1), channel: Channel::Forward, frame });
@@ -105,7 +105,7 @@ fn a_change_that_has_waited_for_a_handover_is_dropped_if_it_is_outdated() {
     c.ask(0, Call::MemberRemove { member: member_id(&c, 0, leader) });
     c.run_until(|c| c.held_handovers.as_ref().is_some_and(|held| !held.is_empty()));
     // Meanwhile the leader of group 0 has moved on, and has fenced off the table that asked for the change.
-    let (frame, from) = (fuzz::probe_frame(GroupId(1), c.log_len() + 50), c.nodes[(leader + 1) % 3].id);
+    let (frame, from) = (testing::probe_frame(GroupId(1), c.log_len() + 50), c.nodes[(leader + 1) % 3].id);
     c.step(leader, MachineInput::Frame { from, session: LinkSession(1), channel: Channel::Forward, frame });
     c.run_for(Nanos::from_millis(200));
     let failed = c.held_handovers.take().unwrap().remove(0);

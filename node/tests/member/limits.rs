@@ -1,8 +1,8 @@
 //! Limits that all clients share.
 
-use triune_member::MemberLimits;
 use triune_member::api::*;
 use triune_member::limits::Level;
+use triune_member::testing::MemberLimits;
 use triune_member::users::Op;
 use triune_transport::{Channel, Nanos};
 

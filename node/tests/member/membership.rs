@@ -3,7 +3,8 @@
 use triune_consensus::MachineInput;
 use triune_kv::store as kv;
 use triune_member::api::*;
-use triune_member::{MemberLimits, system};
+use triune_member::system;
+use triune_member::testing::MemberLimits;
 use triune_transport::{Channel, LinkSession, Nanos, NodeId};
 
 use super::kit::*;

@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 
 use triune_consensus::MachineInput;
+use triune_member::ProtocolKind;
 use triune_member::api::{self, Call, Refusal, Request};
 use triune_member::placement::{FIRST_DATA_GROUP, Pace, PlacementStatus, Wait};
-use triune_member::{MemberLimits, ProtocolKind};
+use triune_member::testing::MemberLimits;
 use triune_mq::store::{Op, Query, QueueReply, remote_arrival};
 use triune_mq::transaction::{self, Action, Producer};
 use triune_mq::wire::TopicPartitions;

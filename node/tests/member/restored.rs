@@ -1,9 +1,10 @@
 //! A new cluster that begins with the rows of another one.
 
 use triune_consensus::Configuration;
+use triune_member::ClusterVersion;
 use triune_member::api::{AlarmAction, AlarmKind, Call, Fatal};
 use triune_member::format::{restore, snapshot};
-use triune_member::{ClusterVersion, MemberError, MemberLimits};
+use triune_member::testing::{MemberError, MemberLimits};
 use triune_storage::StoreBatch;
 use triune_transport::{Nanos, NodeId};
 

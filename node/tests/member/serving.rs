@@ -4,7 +4,8 @@ use triune_consensus::MachineInput;
 use triune_kv::mvcc;
 use triune_kv::store::{self as kv, KvError, StreamId, WatchRequest};
 use triune_member::api::*;
-use triune_member::{MemberLimits, fuzz, system};
+use triune_member::system;
+use triune_member::testing::{self, MemberLimits};
 use triune_transport::{Channel, GroupId, LinkSession, Nanos, NodeId};
 
 use super::kit::*;
@@ -371,7 +372,7 @@ fn a_refused_opening_is_asked_again_a_tick_later() {
     let (from, to) = (c.nodes[leader].id, c.nodes[follower].id);
     c.cut.insert((to, from));
     c.run_until(|c| c.member(follower).view().is_some_and(|view| view.leader == Some(from)));
-    let frame = fuzz::rejection_frame(GroupId(0));
+    let frame = testing::rejection_frame(GroupId(0));
     let before = c.sent(follower, Channel::Forward);
     for _ in 0..100 {
         let (session, channel, frame) = (LinkSession(1), Channel::Forward, frame.clone());

@@ -1,8 +1,8 @@
 //! Full disks and quotas: who refuses what, and how it ends.
 
 use triune_consensus::{MachineInput, Role};
-use triune_member::MemberLimits;
 use triune_member::api::*;
+use triune_member::testing::MemberLimits;
 use triune_mq::store::Op;
 use triune_mq::{Append, Batch, NewTopic, Record};
 use triune_storage::DiskSpace;

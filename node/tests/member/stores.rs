@@ -2,9 +2,9 @@
 
 use triune_kv::mvcc;
 use triune_kv::store::{self as kv, KvError};
-use triune_member::MemberLimits;
 use triune_member::api::*;
 use triune_member::store::Ops;
+use triune_member::testing::MemberLimits;
 use triune_transport::{Channel, GroupId, Nanos};
 
 use super::kit::*;

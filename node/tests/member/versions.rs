@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
+use triune_member::ClusterVersion;
 use triune_member::api::{Call, Fatal, Refusal};
 use triune_member::store::{CommandError, Engine, Operation};
 use triune_member::system::{self, SystemStore};
-use triune_member::{ClusterVersion, MemberError, MemberLimits};
+use triune_member::testing::{MemberError, MemberLimits};
 use triune_transport::{Channel, NodeId};
 
 use super::kit::{Cluster, get, put, value_of};

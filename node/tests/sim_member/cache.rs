@@ -17,9 +17,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use triune_cache::store::{CacheReply, Op, Query};
 use triune_cache::{Batch, End, Replies, Speculation, Watch};
 use triune_consensus::Role;
-use triune_member::Member;
 use triune_member::api::{Call, Refusal, RequestId, Time};
 use triune_member::store::Ops;
+use triune_member::testing::Member;
 use triune_sim::{Counters, Rng};
 use triune_transport::GroupId;
 

@@ -6,8 +6,7 @@ use std::sync::Arc;
 
 use triune_consensus::{Position, SnapshotEvent, SnapshotMeta, SnapshotOp};
 use triune_member::api::{FIRST_GROUP, Flush, Request};
-use triune_member::format::shared::GroupRows;
-use triune_member::format::transfer::{Incoming, Outgoing, ReceiveError, StorePair};
+use triune_member::testing::{GroupRows, Incoming, Outgoing, ReceiveError, StorePair};
 use triune_member::{StoreList, StoredState};
 use triune_mq::SegmentStore;
 use triune_storage::{

@@ -8,10 +8,11 @@ use std::sync::Arc;
 
 use triune_consensus::{Config, Configuration, MachineInput, Position, ReadMode, Recovered, SnapshotOp};
 use triune_kv::store::StreamId;
+use triune_member::Protocols;
 use triune_member::api::{ClusterClock, Flush, Request, Time};
 use triune_member::format::mark::applied_mark;
 use triune_member::system::FormedMember;
-use triune_member::{FirstGroup, Member, MemberConfig, MemberLimits, OtherGroups, Protocols};
+use triune_member::testing::{FirstGroup, Member, MemberConfig, MemberLimits, OtherGroups};
 use triune_sim::{Clock, Rng, SimDisk};
 use triune_storage::{OrderedStore as _, StreamBatch, StreamId as Stream, Wal, WalConfig};
 use triune_transport::{ClusterId, GroupId, Nanos, NodeId};

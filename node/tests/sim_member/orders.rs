@@ -14,9 +14,9 @@ use triune_cache::store as cache;
 use triune_cache::txn::{Step, Txn};
 use triune_consensus::{Machine as _, MachineEffect, MachineInput};
 use triune_kv::{mvcc, store as kv};
-use triune_member::Member;
 use triune_member::api::{Call, FIRST_GROUP, Output, Refusal, Request, RequestId};
 use triune_member::store::Query;
+use triune_member::testing::Member;
 use triune_mq::{
     CommitOffset, Decided, Fetch, FetchPartition, Plan as _, Publish, QueueError, group, store as mq, wire,
 };

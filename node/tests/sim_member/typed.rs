@@ -6,7 +6,8 @@ use triune_cache::store::{self as cache, CacheStore};
 use triune_kv::store::{self as kv, KvStore};
 use triune_member::api::{self, Call, GroupStatus, Status};
 use triune_member::store::{Engine, Query};
-use triune_member::{Member, StoreList, system, users};
+use triune_member::testing::Member;
+use triune_member::{StoreList, system, users};
 use triune_mq::store::{self as mq, MqStore};
 
 /// [`api::Reply`], with a variant for each store.

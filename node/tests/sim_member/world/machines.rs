@@ -1,8 +1,8 @@
 //! Gives a member its inputs, runs its machines in random order, and compares its state with the others' after each turn.
 
 use triune_consensus::{Machine, MachineInput};
-use triune_member::Part;
 use triune_member::api::Request;
+use triune_member::testing::Part;
 use triune_transport::{Nanos, NodeId};
 
 use super::{Ev, World};

@@ -7,9 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use triune_consensus::MachineInput;
-use triune_member::Member;
 use triune_member::api::{self, Call, Refusal, Request, RequestId};
 use triune_member::placement::{Pace, is_data_group};
+use triune_member::testing::Member;
 use triune_storage::{Position, StreamBatch};
 use triune_transport::{GroupId, Nanos, NodeId};
 

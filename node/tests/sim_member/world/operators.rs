@@ -1,9 +1,9 @@
 //! Runs the operators' tasks against the members. `crate::operator` draws the tasks and judges their answers.
 
 use triune_consensus::{MachineInput, Role};
-use triune_member::Member;
 use triune_member::api::{Refusal, Request, RequestId};
 use triune_member::system::MemberRecord;
+use triune_member::testing::Member;
 use triune_transport::{Nanos, NodeId};
 
 use super::{Ev, LOOK_EVERY, World};

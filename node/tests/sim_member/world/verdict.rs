@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use triune_consensus::MachineInput;
-use triune_member::Member;
 use triune_member::api::Request;
 use triune_member::system::MemberRecord;
+use triune_member::testing::Member;
 use triune_sim::Fault;
 use triune_sim::checker::order::{self, MemberOrder};
 use triune_sim::checker::wgl::{Limits, check_by_key};

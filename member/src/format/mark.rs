@@ -93,6 +93,11 @@ impl Mark {
         SnapshotMark { position: self.position, config: (*self.config).clone(), config_index: self.config_index }
     }
 
+    /// Like [`Self::snapshot_mark`], but `None` if no entry has been applied.
+    pub(crate) fn applied(&self) -> Option<SnapshotMark> {
+        (self.position.index > Index::ZERO).then(|| self.snapshot_mark())
+    }
+
     /// Records a result of the entry that is being applied, which is the one after `position`.
     pub(crate) const fn extend_chain(&mut self, result: u64) {
         self.chain = mix(mix(self.chain.wrapping_add(self.position.index.0 + 1)).wrapping_add(result));

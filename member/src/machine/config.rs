@@ -1,4 +1,6 @@
-//! What a member is started with: its identity, the contents of its disk, and its limits.
+//! What the pure core of a member is started with: its identity, the contents of its disk, and its limits.
+//!
+//! The host fills this in from its settings and its data directory (`host/member_config.rs`). A simulator does the same.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,9 +40,9 @@ pub struct MemberConfig {
     pub wall_ms: u64,
     /// The stores, with their local settings.
     pub stores: StoreList,
-    /// These may differ between members.
+    /// Bounds on requests, memory and disk space. They may differ between members.
     pub limits: MemberLimits,
-    /// Must match the cluster's, or the member stops.
+    /// The replication protocol of each group. The member stops if the cluster has others.
     pub protocols: Protocols,
     /// Group 0's log and rows.
     pub first: FirstGroup,
@@ -51,7 +53,7 @@ pub struct MemberConfig {
 /// What the disk holds of group 0.
 #[derive(Debug)]
 pub struct FirstGroup {
-    /// The settings of its replica. Those of the other replicas are derived from them.
+    /// The settings of group 0's replica. The other replicas derive theirs from these.
     pub replica: Config,
     /// The log and the hard state. `applied` must be the [`crate::format::mark::applied_mark`] of `store`.
     pub recovered: Recovered,
@@ -62,7 +64,7 @@ pub struct FirstGroup {
 /// What the disk holds of the groups other than 0.
 #[derive(Debug)]
 pub struct OtherGroups {
-    /// Their logs and hard states. The member fills in `applied` and `formed`.
+    /// The log and the hard state of each group. The member fills in `applied` and `formed`.
     pub streams: BTreeMap<GroupId, Recovered>,
     /// The rows of the global groups, from 1 on. The number must match the cluster's, or the member stops. It asks for
     /// the rows of its data groups later.

@@ -8,7 +8,7 @@ use triune_consensus::{Position, Recovered};
 use triune_storage::{Run, StreamBatch, StreamId};
 use triune_transport::{GroupId, NodeId};
 
-/// Whose log it is.
+/// The replica that a data group's log on this disk belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Owner {
     /// No replica has written a hard state.
@@ -18,7 +18,8 @@ pub(crate) enum Owner {
     Erased,
 }
 
-/// Describes what a start would find once all writes are durable. A replica can so be rebuilt while the member runs.
+/// What a start would find in a data group's log once all writes are durable. It has the positions of the entries, not
+/// their contents. The order machine keeps it up to date, so that it can rebuild a replica while the member runs.
 #[derive(Debug, Default)]
 pub(crate) struct DataLog(Recovered);
 
@@ -37,22 +38,31 @@ impl DataLog {
         }
     }
 
-    /// Returns it as the protocol has written it.
+    /// Returns the log as the protocol has written it, without the replica's ID.
     pub(crate) fn recovered(&self) -> Recovered {
         Recovered { state: self.split_state().map(|(state, _)| state), ..self.0.clone() }
     }
 
-    /// Completes a write of `replica`, and takes note of it.
+    /// Appends the ID of `replica` to the hard state in `batch`, if it has one, and records the write.
     pub(super) fn write(&mut self, replica: NodeId, batch: &mut StreamBatch) {
-        self.0.state.take_if(|state| *state == TOMBSTONE);
-        batch.state = batch.state.take().map(|state| [&state[..], &replica.0.to_le_bytes()].concat().into());
+        if self.0.state.as_deref() == Some(TOMBSTONE) {
+            self.0.state = None;
+        }
+        if let Some(state) = &mut batch.state {
+            *state = [&state[..], &replica.0.to_le_bytes()].concat().into();
+        }
         self.follow(batch);
     }
 
-    /// Returns the write that empties it. The numbers of its writes go on.
+    /// Returns the write that empties the log. Its sequence number follows those of the erased replica.
     pub(super) fn erase(&mut self, group: GroupId) -> StreamBatch {
-        let (stream, seq, state) = (StreamId(group.0), self.0.last_seq.next(), Some(Bytes::from_static(TOMBSTONE)));
-        let batch = StreamBatch { stream, seq, reset: Some(Position::ZERO), state, ..StreamBatch::default() };
+        let batch = StreamBatch {
+            stream: StreamId(group.0),
+            seq: self.0.last_seq.next(),
+            reset: Some(Position::ZERO),
+            state: Some(Bytes::from_static(TOMBSTONE)),
+            ..StreamBatch::default()
+        };
         self.follow(&batch);
         batch
     }
@@ -64,19 +74,26 @@ impl DataLog {
             log.base = base;
             log.holes.retain(|(_, last)| *last > base.index);
             log.runs.retain(|run| run.last > base.index);
-            log.runs.iter_mut().for_each(|run| run.first = run.first.max(base.index.next()));
+            for run in &mut log.runs {
+                run.first = run.first.max(base.index.next());
+            }
         }
     }
 
+    /// Changes the description as `batch` changes the log.
     fn follow(&mut self, batch: &StreamBatch) {
         let log = &mut self.0;
         if let Some(base) = batch.reset {
-            (log.base, log.runs, log.holes) = (base, Vec::new(), Vec::new());
+            log.base = base;
+            log.runs = Vec::new();
+            log.holes = Vec::new();
         }
         if let Some(from) = batch.truncate_from {
             log.holes.retain(|(first, _)| *first < from);
             log.runs.retain(|run| run.first < from);
-            log.runs.iter_mut().for_each(|run| run.last = run.last.min(from.prev()));
+            for run in &mut log.runs {
+                run.last = run.last.min(from.prev());
+            }
         }
         for Position { epoch, index } in batch.entries.iter().map(|entry| entry.position) {
             match log.runs.last_mut() {
@@ -84,9 +101,13 @@ impl DataLog {
                 _ => log.runs.push(Run { epoch, first: index, last: index }),
             }
         }
-        (log.state, log.last_seq) = (batch.state.clone().or(log.state.take()), batch.seq);
+        if batch.state.is_some() {
+            log.state.clone_from(&batch.state);
+        }
+        log.last_seq = batch.seq;
     }
 
+    /// Splits the hard state into the protocol's part and the replica's ID. `None` if it is absent or the tombstone.
     fn split_state(&self) -> Option<(Bytes, NodeId)> {
         let mut state = self.0.state.clone()?;
         let mut replica = state.split_off(state.len().checked_sub(size_of::<u64>())?);
@@ -94,5 +115,5 @@ impl DataLog {
     }
 }
 
-/// Shorter than any hard state with its ID.
+/// The hard state of an erased log. It is shorter than any hard state that ends with an ID.
 const TOMBSTONE: &[u8] = &[0];

@@ -22,20 +22,17 @@ use crate::store::Question;
 use crate::time::{Report, Time};
 use crate::version::ClusterVersion;
 
+/// A message from one member to another. The frame's header names the group that it concerns.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Forward {
+    /// Commands for the group's leader to log.
     Propose(Vec<Command>),
     /// These copies of the receiver's commands were not logged.
     Rejected(Vec<(CommandId, Rejection)>),
-    Question {
-        req: u64,
-        question: Question,
-    },
-    /// `None` means that the question must be repeated, possibly to another leader.
-    Response {
-        req: u64,
-        response: Option<Bytes>,
-    },
+    /// A question that only the leader can answer. The sender chooses `req`, and the response repeats it.
+    Question { req: u64, question: Question },
+    /// The leader's response. `None` means that the question must be repeated, possibly to another leader.
+    Response { req: u64, response: Option<Bytes> },
     /// A committed entry has replaced the receiver's disk.
     Replaced,
     /// A committed entry has removed the receiver from the cluster.
@@ -45,21 +42,22 @@ pub(crate) enum Forward {
     Leaderless,
     /// The sender's disk space. It is repeated while it is short.
     Disk(DiskLevel),
-    /// See `order/clock.rs`.
+    /// The sender's clocks, each second. See `order/clock.rs`.
     Time(Report),
-    /// Sent when a link opens. It stops a binary that is too old even if that could not read a snapshot.
+    /// The cluster version, sent when a link opens. It stops a binary that is too old even to read a snapshot.
     Version(ClusterVersion),
     /// From the leader of a data group, to every member.
     LeaderGossip(LeaderGossip),
     /// From every member of a cluster with data groups, each second.
     MemberGossip(MemberGossip),
-    /// For the leader to propose under its own session. See `Groups::offer`.
+    /// A command for the leader to propose under its own session. See `Groups::offer`.
     Offer(Command),
 }
 
-/// What the members without a replica of a data group need to know of it. See `edge/gossip.rs`.
+/// What the members without a replica of a data group need to know of it. See `edge/placement/gossip.rs`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(crate) struct LeaderGossip {
+    /// The term in which the sender leads.
     #[prost(uint64, tag = "1")]
     pub(crate) epoch: u64,
     /// Counts the frames of one leader.
@@ -68,12 +66,13 @@ pub(crate) struct LeaderGossip {
     /// See `Engine::stored_bytes`.
     #[prost(uint64, tag = "3")]
     pub(crate) stored_bytes: u64,
+    /// The progress of the snapshot that the leader is sending, if any.
     #[prost(message, optional, tag = "4")]
     pub(crate) transferred: Option<Transferred>,
     /// See `Context::publish`.
     #[prost(bytes = "bytes", tag = "5")]
     pub(crate) published: Bytes,
-    /// Whether it refuses the writes that need `Space::Spare`.
+    /// Whether the leader refuses the writes that need `Space::Spare`.
     #[prost(bool, tag = "6")]
     pub(crate) is_short: bool,
     /// The ID of the sender's replica.
@@ -87,14 +86,17 @@ pub(crate) struct MemberGossip {
     /// The free disk space above `DiskLevel::Low`.
     #[prost(uint64, tag = "1")]
     pub(crate) spare_bytes: u64,
+    /// Whether the member is shutting down.
     #[prost(bool, tag = "2")]
     pub(crate) is_stopping: bool,
 }
 
+/// Why a leader has not logged a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rejection {
     /// The receiver does not lead, is not ready to, or is handing over.
     NotLeader,
+    /// The receiver has too many commands in progress.
     Busy,
 }
 
@@ -127,7 +129,9 @@ pub(crate) fn put_command(buf: &mut BytesMut, command: &Command) {
     command.envelope.put(buf);
     put_bytes(buf, &command.head);
     buf.put_u32_le(u32::try_from(command.sections.len()).unwrap_or(u32::MAX));
-    command.sections.iter().for_each(|section| put_bytes(buf, section));
+    for section in &command.sections {
+        put_bytes(buf, section);
+    }
 }
 
 pub(crate) fn encode(group: GroupId, message: &Forward) -> Bytes {
@@ -135,7 +139,9 @@ pub(crate) fn encode(group: GroupId, message: &Forward) -> Bytes {
     match message {
         Forward::Propose(commands) => {
             header(&mut buf, PROPOSE, group);
-            commands.iter().for_each(|command| put_command(&mut buf, command));
+            for command in commands {
+                put_command(&mut buf, command);
+            }
         }
         Forward::Rejected(commands) => {
             header(&mut buf, REJECTED, group);
@@ -154,7 +160,9 @@ pub(crate) fn encode(group: GroupId, message: &Forward) -> Bytes {
         Forward::Response { req, response } => {
             header(&mut buf, RESPONSE, group);
             buf.put_u64_le(*req);
-            response.iter().for_each(|response| put_bytes(&mut buf, response));
+            if let Some(response) = response {
+                put_bytes(&mut buf, response);
+            }
         }
         Forward::Time(Report { wall_ms, time }) => {
             header(&mut buf, TIME, group);
@@ -191,16 +199,19 @@ pub(crate) fn encode(group: GroupId, message: &Forward) -> Bytes {
     buf.freeze()
 }
 
+/// Returns `None` if the frame is malformed, or has a command that these `stores` cannot apply.
 pub(crate) fn decode(mut frame: Bytes, stores: &StoreList) -> Option<(GroupId, Forward)> {
     if frame.len() < FRAME_HEADER_BYTES || frame.get_u16_le() != FRAME_VERSION {
         return None;
     }
-    let (kind, group) = (frame.get_u16_le(), GroupId(frame.get_u32_le()));
+    let kind = frame.get_u16_le();
+    let group = GroupId(frame.get_u32_le());
     let message = match kind {
         PROPOSE => Forward::Propose(take_all(frame, |frame| take_command(frame, stores))?),
         REJECTED => Forward::Rejected(take_all(frame, take_rejection)?),
         QUESTION => {
-            let (req, store) = (frame.try_get_u64_le().ok()?, frame.try_get_u32_le().ok()?);
+            let req = frame.try_get_u64_le().ok()?;
+            let store = frame.try_get_u32_le().ok()?;
             Forward::Question { req, question: Question { store, body: take_bytes(&mut frame)? } }
         }
         RESPONSE => {
@@ -224,8 +235,13 @@ pub(crate) fn decode(mut frame: Bytes, stores: &StoreList) -> Option<(GroupId, F
     Some((group, message))
 }
 
+/// Decodes items with `take` until the frame ends.
 fn take_all<T>(mut frame: Bytes, take: impl Fn(&mut Bytes) -> Option<T>) -> Option<Vec<T>> {
-    std::iter::from_fn(|| frame.has_remaining().then(|| take(&mut frame))).collect()
+    let mut items = Vec::new();
+    while frame.has_remaining() {
+        items.push(take(&mut frame)?);
+    }
+    Some(items)
 }
 
 fn take_rejection(frame: &mut Bytes) -> Option<(CommandId, Rejection)> {
@@ -258,9 +274,13 @@ fn put_bytes(buf: &mut BytesMut, bytes: &Bytes) {
 
 fn take_bytes(frame: &mut Bytes) -> Option<Bytes> {
     let len = frame.try_get_u32_le().ok()? as usize;
-    (len <= frame.len()).then(|| frame.split_to(len))
+    if len > frame.len() {
+        return None;
+    }
+    Some(frame.split_to(len))
 }
 
+// The kinds of frames.
 const PROPOSE: u16 = 1;
 const REPLACED: u16 = 5;
 const REMOVED: u16 = 6;

@@ -11,9 +11,11 @@
 //!               entries    │ with stores  │    answers
 //!                          └──────────────┘
 //! ```
-//! The three machines meet only in `queues.rs`. Stores plug into a group through [`crate::store`].
+//! The *edge* keeps the clients' calls, the *order* machine runs consensus, and the *state* machine applies entries. They
+//! meet only in the inboxes of `queues.rs`. This file builds them, and routes each input to the right inbox.
 //!
-//! The host runs a [`Member`] like any [`Machine`], and executes each [`Output`] as its documentation says.
+//! The host runs a [`Member`] like any [`Machine`], and executes each [`Output`] as its documentation says. A *turn* is
+//! any number of calls of `step`, followed by one of `idle`, in which the machines send what they have gathered.
 
 mod config;
 pub(crate) mod data_log;
@@ -29,9 +31,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message as _;
 use triune_consensus::{
-    Configuration, Machine, MachineEffect, MachineInput, Position, RecoverError, SnapshotEvent, View,
+    Config, Configuration, Machine, MachineEffect, MachineInput, Position, RecoverError, SnapshotEvent, View,
 };
-use triune_storage::OrderedStore;
 use triune_transport::{Channel, GroupId, Lane, LinkSession, Nanos, NodeId};
 
 use crate::api::{Call, FIRST_GROUP, Fatal, Output, Refusal, Reply, Request};
@@ -98,12 +99,13 @@ impl Member {
     /// # Errors
     /// See [`MemberError`]. The member must not start.
     pub fn recover(config: MemberConfig, now: Nanos) -> Result<Self, MemberError> {
-        let stores = (0..).map(GroupId).zip([&config.first.store].into_iter().chain(&config.others.stores));
-        let stored: Vec<_> = stores.map(|(group, rows)| read_state(&config, group, rows)).collect::<Result<_, _>>()?;
+        let stored = read_global_groups(&config)?;
         let groups = stored.len() as u32;
         let stamp_ms = stored.iter().map(|group| group.mark.stamp_ms).max().unwrap_or(0);
-        let MemberConfig { cluster, node, boot, version_max, stores, limits, protocols, first, others, .. } = config;
-        let (election_min, election_max) = (first.replica.election_min, first.replica.election_max);
+        let edge = Edge::new(edge_config(&config, groups));
+        let MemberConfig {
+            cluster, node, boot, version_max, wall_ms, stores, limits, protocols, first, others, ..
+        } = config;
 
         let local = Local {
             cluster_id: cluster.0,
@@ -115,49 +117,32 @@ impl Member {
             limits: Arc::new(limits.shared.replicated().clone()),
             stores: stores.clone(),
         };
-        stored.iter().try_for_each(|group| local.require(group.mark.version)).map_err(MemberError::Settings)?;
+        for group in &stored {
+            local.require(group.mark.version).map_err(MemberError::Settings)?;
+        }
+        let Config { election_min, election_max, .. } = first.replica;
         let setup = Setup { group: FIRST_GROUP, groups, now, election_min, election_max };
         let mut state = State::new(stored, local, &limits, &setup, protocols.to_string());
-        let mut streams = others.streams;
-        let data_logs = streams.extract_if(.., |group, _| is_data_group(*group));
-        let data_logs: BTreeMap<_, _> = data_logs.map(|(group, log)| (group, DataLog::from(log))).collect();
-        data_logs.iter().for_each(|(group, log)| state.found_log(*group, log.owner()));
-        let mut queues = Queues::default();
-        state
-            .follow_members(&mut Turn { now, queues: &mut queues, out: &mut Vec::new() })
-            .map_err(MemberError::Settings)?;
 
-        let MemberConfig { formed, version, peer_addr, client_urls, addrs, wall_ms, .. } = config;
-        let members = first_records(cluster, &formed);
-        let form = FormCluster { members, groups, protocols: protocols.to_string() };
-        let announce = MemberUpdate {
-            disk: node.0,
-            version,
-            peer_addr,
-            client_urls,
-            addrs: Some(Box::new(addrs)),
-            version_max: version_max.0.into(),
-        };
-        let free_bytes_min = limits.free_bytes_min;
-        let leased_groups = stores.leased_groups();
-        let edge = Edge::new(EdgeConfig {
-            node,
-            boot,
-            version_max,
-            form,
-            announce,
-            stores,
-            limits,
-            election_min,
-            election_max,
-        });
+        // The placement table decides later which data groups are opened, and which are erased.
+        let mut streams = others.streams;
+        let mut data_logs = BTreeMap::new();
+        for (group, log) in streams.extract_if(.., |group, _| is_data_group(*group)) {
+            let log = DataLog::from(log);
+            state.found_log(group, log.owner());
+            data_logs.insert(group, log);
+        }
+
+        let mut queues = Queues::default();
+        let mut turn = Turn { now, queues: &mut queues, out: &mut Vec::new() };
+        state.follow_members(&mut turn).map_err(MemberError::Settings)?;
 
         let formed = first.recovered.formed.clone();
         let replica = protocols.of(FIRST_GROUP).recover(first.replica.clone(), now, first.recovered);
         let replica = replica.map_err(|source| MemberError::Replica { group: FIRST_GROUP, source })?;
         let factory = Factory {
-            leased_groups,
-            free_bytes_min,
+            leased_groups: stores.leased_groups(),
+            free_bytes_min: limits.free_bytes_min,
             groups,
             protocols,
             config: first.replica,
@@ -184,16 +169,28 @@ impl Member {
 
     /// Lets one machine handle the next message in its inbox. Returns whether it did.
     pub fn run_part(&mut self, part: Part, now: Nanos, out: &mut Vec<MachineEffect<Output>>) -> bool {
+        if self.fatal.is_some() {
+            return false;
+        }
         let turn = &mut Turn { now, queues: &mut self.queues, out };
-        let handled = match part {
-            _ if self.fatal.is_some() => None,
-            Part::Order => turn.queues.order.pop_front().map(|message| self.order.step(turn, message)),
-            Part::State if self.state.is_mid_entry() => None,
-            Part::State => turn.queues.state.pop_front().map(|message| self.state.step(turn, message)),
-            Part::Edge => turn.queues.edge.pop_front().map(|message| self.edge.step(turn, message)),
-        };
+        match part {
+            Part::Order => {
+                let Some(message) = turn.queues.order.pop_front() else { return false };
+                self.order.step(turn, message);
+            }
+            // No message may see a half-applied entry. `State::idle` finishes it.
+            Part::State if self.state.is_mid_entry() => return false,
+            Part::State => {
+                let Some(message) = turn.queues.state.pop_front() else { return false };
+                self.state.step(turn, message);
+            }
+            Part::Edge => {
+                let Some(message) = turn.queues.edge.pop_front() else { return false };
+                self.edge.step(turn, message);
+            }
+        }
         self.stop_if_fatal(now, out);
-        handled.is_some()
+        true
     }
 
     /// Lets one machine end its turn.
@@ -225,18 +222,21 @@ impl Member {
 
     fn can_run(&self) -> bool {
         let Queues { order, state, edge } = &self.queues;
-        !(order.is_empty() && edge.is_empty() && (state.is_empty() || self.state.is_mid_entry()))
+        let state_can_run = !state.is_empty() && !self.state.is_mid_entry();
+        !order.is_empty() || !edge.is_empty() || state_can_run
     }
 
     fn wants_turn(&self) -> bool {
         self.edge.wants_turn() || self.order.wants_turn()
     }
 
+    /// Stops the member if one of its machines has failed, and tells the host once.
     fn stop_if_fatal(&mut self, now: Nanos, out: &mut Effects) {
-        let (None, Some(fatal)) = (&self.fatal, self.state.fatal.as_ref().or(self.order.fatal.as_ref())) else {
+        if self.fatal.is_some() {
             return;
-        };
-        let fatal = self.fatal.insert(fatal.clone()).clone();
+        }
+        let Some(fatal) = self.state.fatal.as_ref().or(self.order.fatal.as_ref()).cloned() else { return };
+        self.fatal = Some(fatal.clone());
         if let Fatal::Removed | Fatal::Replaced = fatal {
             self.answer_all(now, out);
         }
@@ -257,7 +257,9 @@ impl Member {
                 turn.reply(id, self.state.first().header(), Err(Refusal::Stopped));
             }
         }
-        std::mem::take(&mut turn.queues.state).into_iter().for_each(|message| self.state.refuse(turn, message));
+        for message in std::mem::take(&mut turn.queues.state) {
+            self.state.refuse(turn, message);
+        }
     }
 }
 
@@ -348,6 +350,8 @@ impl Machine for Member {
     }
 
     fn idle(&mut self, now: Nanos, out: &mut Effects) {
+        // Ending one machine's turn can give another something to send, so a second round saves a whole turn.
+        // Whatever is left after it makes `next_deadline` ask for the next turn at once.
         for _ in 0..2 {
             for part in Part::ALL {
                 self.idle_part(part, now, out);
@@ -378,15 +382,45 @@ pub(crate) fn forced_context(name: &str, from: NodeId) -> Bytes {
         .into()
 }
 
-fn read_state(config: &MemberConfig, group: GroupId, rows: &Arc<dyn OrderedStore>) -> Result<StoredState, MemberError> {
-    let mut stored = StoredState::read(&config.stores, group, Arc::clone(rows))
-        .map_err(|source| MemberError::State { group, source })?;
-    if stored.mark.position == Position::ZERO {
-        stored.mark.config = Arc::new(config.first.recovered.formed.clone().unwrap_or_default());
+/// Reads the state of every global group, in the order of their numbers.
+fn read_global_groups(config: &MemberConfig) -> Result<Vec<StoredState>, MemberError> {
+    let files = [&config.first.store].into_iter().chain(&config.others.stores);
+    let mut groups = Vec::new();
+    for (group, rows) in (0..).map(GroupId).zip(files) {
+        let stored = StoredState::read(&config.stores, group, Arc::clone(rows));
+        let mut stored = stored.map_err(|source| MemberError::State { group, source })?;
+        // No log entry records the founding configuration.
+        if stored.mark.position == Position::ZERO {
+            stored.mark.config = Arc::new(config.first.recovered.formed.clone().unwrap_or_default());
+        }
+        groups.push(stored);
     }
-    Ok(stored)
+    Ok(groups)
 }
 
+fn edge_config(config: &MemberConfig, groups: u32) -> EdgeConfig {
+    let members = first_records(config.cluster, &config.formed);
+    EdgeConfig {
+        node: config.node,
+        boot: config.boot,
+        version_max: config.version_max,
+        form: FormCluster { members, groups, protocols: config.protocols.to_string() },
+        announce: MemberUpdate {
+            disk: config.node.0,
+            version: config.version.clone(),
+            peer_addr: config.peer_addr.clone(),
+            client_urls: config.client_urls.clone(),
+            addrs: Some(Box::new(config.addrs.clone())),
+            version_max: config.version_max.0.into(),
+        },
+        stores: config.stores.clone(),
+        limits: config.limits.clone(),
+        election_min: config.first.replica.election_min,
+        election_max: config.first.replica.election_max,
+    }
+}
+
+/// Puts an input of the driver into the inbox of each machine that needs it.
 fn route(turn: &mut Turn<'_>, state: &mut State, input: MachineInput<Request>) {
     match input {
         MachineInput::Request(request) => route_request(turn, state, request),
@@ -415,6 +449,7 @@ fn route(turn: &mut Turn<'_>, state: &mut State, input: MachineInput<Request>) {
     }
 }
 
+/// Passes a peer's frame to its replica, or decodes it as a [`Forward`] message and routes that.
 fn route_frame(turn: &mut Turn<'_>, state: &mut State, link: (NodeId, LinkSession), channel: Channel, frame: Bytes) {
     let (from, session) = link;
     // Every frame of a departed disk is answered, because an answer may be lost.
@@ -427,19 +462,19 @@ fn route_frame(turn: &mut Turn<'_>, state: &mut State, link: (NodeId, LinkSessio
     if channel != Channel::Forward || forward::kind_of(&frame) == 0 {
         return turn.queues.order.push_back(ToOrder::Frame { from, session, frame });
     }
-    let Some((group, message)) = forward::decode(frame, state.list())
-        .filter(|(group, _)| state.groups.contains_key(group) || is_data_group(*group))
-    else {
+    let is_known = |group: GroupId| state.groups.contains_key(&group) || is_data_group(group);
+    let Some((group, message)) = forward::decode(frame, state.list()).filter(|(group, _)| is_known(*group)) else {
         return tracing::warn!(peer = %from, "dropped a frame that cannot be decoded; check that all members run the same version");
     };
     match message {
         Forward::Propose(commands) => {
             // A leader that is too old would drop the fields that it does not know when it prepares a command.
-            if commands.iter().all(|command| state.require(command.envelope.version)) {
+            let version = commands.iter().map(|command| command.envelope.version).max().unwrap_or_default();
+            if state.stop_unless_understood(version) {
                 turn.push_replica(group, ToReplica::Propose { from: Some(from), commands });
             }
         }
-        Forward::Version(version) => _ = state.require(version),
+        Forward::Version(version) => _ = state.stop_unless_understood(version),
         Forward::Rejected(commands) => turn.push_lane(group, ToLane::Rejected(commands)),
         Forward::Question { req, question } => turn.push_lane(group, ToLane::Question { from, req, question }),
         Forward::Response { req, response } => turn.push_lane(group, ToLane::Response { req, response }),
@@ -450,10 +485,11 @@ fn route_frame(turn: &mut Turn<'_>, state: &mut State, link: (NodeId, LinkSessio
             turn.queues.edge.push_back(ToEdge::MemberGossip(from, gossip));
         }
         Forward::Offer(command) => {
-            if state.require(command.envelope.version) {
+            if state.stop_unless_understood(command.envelope.version) {
                 turn.push_lane(group, ToLane::Offered(command));
             }
         }
+        // Its only purpose is to get the farewell above.
         Forward::Leaderless => {}
         Forward::Disk(level) => turn.queues.order.push_back(ToOrder::PeerDisk(from, level)),
         // Any peer can be believed: a disk id never returns.
@@ -462,10 +498,13 @@ fn route_frame(turn: &mut Turn<'_>, state: &mut State, link: (NodeId, LinkSessio
     }
 }
 
+/// Puts a request of this member's own process into the right inbox.
 fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
     match request {
+        // The state machine's inbox waits for a long entry, so this call cannot go through it.
         Request::Call { id, call: Call::IsApplying, .. } => {
-            turn.reply(id, state.first().header(), state.is_mid_entry().then_some(Reply::Health).ok_or(Refusal::Busy))
+            let result = if state.is_mid_entry() { Ok(Reply::Health) } else { Err(Refusal::Busy) };
+            turn.reply(id, state.first().header(), result);
         }
         Request::Call { id, within, needs_leader, call } => match state.authorize_for_others(call) {
             Ok(call) => turn.queues.edge.push_back(ToEdge::Call { id, within, needs_leader, call }),
@@ -474,6 +513,7 @@ fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
         Request::Cancel(id) => turn.queues.edge.push_back(ToEdge::Cancel(id)),
         Request::Resend(resend) => turn.push_lane(resend.group, ToLane::Resend(resend)),
         Request::Store { group, input } => turn.push_group(group, ToGroup::Input(input)),
+        // A paused entry may wait for this result, so it bypasses the inbox.
         Request::Resume { group, input } => state.step_group(turn, group, ToGroup::Input(input)),
         Request::Flush => turn.queues.state.push_back(ToState::Flush),
         Request::Flushed(file) => turn.queues.state.push_back(ToState::Flushed(file)),
@@ -486,7 +526,7 @@ fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
         Request::Snapshot { group, event, state: stored } => {
             match (&event, stored) {
                 (SnapshotEvent::Installed(mark), Some(state)) => {
-                    // The replica must know the fence before it can lead with this state.
+                    // The replica must know which member table it needs before it can lead with this state.
                     turn.push_replica(group, ToReplica::TableIndexMin(state.mark.table_index_min));
                     turn.push_group(group, ToGroup::Installed { mark: mark.clone(), state });
                 }

@@ -1,7 +1,10 @@
 //! The messages between a member's three machines. The machines share nothing else.
 //!
-//! Each machine has one FIFO inbox. In production all three are emptied after every input. The simulator leaves
-//! messages in them and picks the machine that runs next.
+//! Each machine has one FIFO inbox, with its own message type: [`ToEdge`], [`ToOrder`] and [`ToState`]. A message about
+//! one group is wrapped in these: [`ToLane`], [`ToReplica`] and [`ToGroup`].
+//!
+//! In production all three inboxes are emptied after every input. The simulator leaves messages in them and picks the
+//! machine that runs next.
 //!
 //! 1. `order → state` carries entries, snapshots and role changes in the order in which the replica produced them.
 //! 2. `state → edge` carries a command's answer before the progress report that includes the command.
@@ -33,8 +36,10 @@ use crate::system::MemberRecord;
 use crate::time::{Report, Time};
 use crate::version::ClusterVersion;
 
+/// What the driver must do for the member: writes, frames and outputs.
 pub(super) type Effects = Vec<MachineEffect<Output>>;
 
+/// The inboxes of the three machines.
 #[derive(Debug, Default)]
 pub(super) struct Queues {
     pub(super) order: VecDeque<ToOrder>,
@@ -76,14 +81,17 @@ impl Turn<'_> {
     }
 }
 
+/// A message for the order machine.
 #[derive(Debug)]
 pub(super) enum ToOrder {
     Replica(GroupId, ToReplica),
+    /// A peer's frame for one of the replicas, or its shared heartbeat.
     Frame {
         from: NodeId,
         session: LinkSession,
         frame: Bytes,
     },
+    /// The link to a peer has opened or closed.
     Link {
         peer: NodeId,
         session: LinkSession,
@@ -91,12 +99,14 @@ pub(super) enum ToOrder {
     },
     Timeout,
     DiskSpace(DiskSpace),
+    /// Whether the disk lacks the room for a snapshot that this member needs.
     SnapshotRefused(bool),
     /// Whether the log or a store file has found the disk full.
     DiskFull(bool),
+    /// A peer has reported how short of disk space it is.
     PeerDisk(NodeId, DiskLevel),
     Clock(ToClock),
-    /// These groups exist besides group 0. Each has its mark, unless it is blank.
+    /// Start the replicas of the global groups other than 0. Each has its mark, unless it is blank.
     Groups(Vec<(GroupId, Option<SnapshotMark>)>),
     /// What the other groups should look like, according to group 0 at `index`. `config` is for those without a row.
     Placement {
@@ -112,7 +122,7 @@ pub(super) enum ToOrder {
     },
     /// Stop the replica of a data group if it runs, empty its log, and answer with `ToState::Erased`.
     Erase(GroupId),
-    /// Stop it, keep its log, and answer with `ToState::Closed`.
+    /// Stop the replica of a data group, keep its log, and answer with `ToState::Closed`.
     Close(GroupId),
     /// Make `replica` the only voter in the log of a data group that is not running, and answer with `ToState::Closed`.
     Force {
@@ -122,36 +132,36 @@ pub(super) enum ToOrder {
     },
     /// Whether this peer is shutting down.
     PeerStopping(NodeId, bool),
+    /// The member is shutting down, so hand over all leaderships.
     Drain,
-    /// Both are filled in here and passed on to the state machine.
+    /// List the replicas for this call, and pass the list on to the state machine.
     GroupList(RequestId),
+    /// Add the replicas' figures to the status, and pass it on to the state machine.
     Status(RequestId, Box<Status>),
 }
 
+/// An input for the cluster's clocks, which the order machine keeps.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ToClock {
     /// See `Request::WallClock`.
-    Wall {
-        ms: u64,
-        at: Nanos,
-    },
+    Wall { ms: u64, at: Nanos },
+    /// A peer's clocks.
     Report(NodeId, Report),
     /// The time of the last applied command. `is_end` if this member leads and has applied its whole log.
-    Logged {
-        group: GroupId,
-        time: Time,
-        is_end: bool,
-    },
+    Logged { group: GroupId, time: Time, is_end: bool },
 }
 
 /// For the order machine, about one group. `from` is `None` for this member's own commands.
 #[derive(Debug)]
 pub(super) enum ToReplica {
+    /// The replica's writes up to this one are durable.
     Persisted(IoSeq),
+    /// The entries that the replica has asked the log for, or `None` if they cannot be read.
     Fetched {
         req: FetchId,
         entries: Option<Vec<Entry>>,
     },
+    /// Log these commands if this member leads, and reject them otherwise.
     Propose {
         from: Option<NodeId>,
         commands: Vec<Command>,
@@ -168,11 +178,14 @@ pub(super) enum ToReplica {
         id: CommandId,
         why: Rejection,
     },
+    /// Get a read index, and answer with `ToLane::ReadReady`.
     Read(ReadId),
+    /// Change the configuration, or transfer the leadership.
     Admin {
         id: AdminId,
         op: AdminOp,
     },
+    /// The state machine has applied the log up to here. `stamp_ms` is the log time there.
     Applied {
         upto: Index,
         stamp_ms: u64,
@@ -189,27 +202,34 @@ pub(super) enum ToReplica {
     Snapshot(SnapshotEvent),
     /// See `Probe::table_index_min`.
     TableIndexMin(Index),
-    /// For groups other than 0.
+    /// Transfer the leadership to any voter. Group 0 does that through `ToEdge::Resign`.
     Resign,
+    /// See `Request::HandedOver`.
     HandedOver {
         epoch: u64,
         to: Option<NodeId>,
     },
 }
 
+/// A message for the state machine.
 #[derive(Debug)]
 pub(super) enum ToState {
     Group(GroupId, ToGroup),
+    /// Somebody waits for the next flush.
     Flush,
     Flushed(StoreFile),
     FlushRefused(Flush),
+    /// The log has found the disk full, or can write again.
     LogSpace {
         full: bool,
     },
+    /// The host has read the rows of a data group.
     Opened(GroupId, Box<StoredState>),
+    /// The emptied log of a data group is durable, so its rows may be deleted.
     Erased(GroupId),
     /// The log of a data group is durable, and has no running replica.
     Closed(GroupId, Owner),
+    /// The host has deleted the rows of a data group.
     Deleted(GroupId),
     /// What the leader of a data group has published.
     LeaderGossip(GroupId, Bytes),
@@ -225,9 +245,11 @@ pub(super) enum ToState {
 /// For the state machine, about one group.
 #[derive(Debug)]
 pub(super) enum ToGroup {
+    /// The role of the local replica has changed.
     Role(RoleState),
+    /// Committed entries, in order.
     Apply(Vec<Entry>),
-    /// Answer these once `index` is applied.
+    /// Answer `reads` once `index` is applied.
     Read {
         index: Index,
         reads: Vec<Read>,
@@ -235,13 +257,16 @@ pub(super) enum ToGroup {
     Input(Input),
     /// Nobody waits for the deferred answer of the command with this sequence number.
     Abandon(u64),
+    /// Let the stores prepare the command, and answer with `ToReplica::Prepared` or `ToReplica::Reject`.
     Prepare {
         from: Option<NodeId>,
         command: Command,
     },
     /// The replica rejected this prepared command.
     Dropped(CommandId),
+    /// The replica needs the host to take, read, write or install a snapshot.
     SnapshotOp(SnapshotOp),
+    /// The host has replaced the group's rows with a snapshot, and has read them.
     Installed {
         mark: SnapshotMark,
         state: Box<StoredState>,
@@ -249,6 +274,7 @@ pub(super) enum ToGroup {
     SnapshotFailed,
 }
 
+/// A message for the edge machine.
 #[derive(Debug)]
 pub(super) enum ToEdge {
     Lane(GroupId, ToLane),
@@ -265,15 +291,18 @@ pub(super) enum ToEdge {
         id: AdminId,
         outcome: Result<(), AdminError>,
     },
+    /// The disk space of this member or of its quorum has changed.
     Room(Room),
     /// The data groups whose quorum is short of space.
     ShortGroups(BTreeMap<GroupId, DiskLevel>),
-    /// See `MemberGossip::spare_bytes`.
+    /// This member's `MemberGossip::spare_bytes`.
     SpareBytes(u64),
     MemberGossip(NodeId, MemberGossip),
+    /// Gossip about a data group, from the member that claims to lead it.
     LeaderGossip(GroupId, NodeId, LeaderGossip),
+    /// Something to gossip about a data group, whenever this member leads it.
     Report(GroupId, Fact),
-    /// The group has confirmed the target of its row at this version.
+    /// The group has confirmed the target of its placement row at this version.
     Placed(GroupId, u64),
     /// Transfer the leadership of group 0 to this member.
     Yield(NodeId),
@@ -282,6 +311,7 @@ pub(super) enum ToEdge {
         up: bool,
     },
     Timeout,
+    /// Transfer the leadership of group 0 to any voter.
     Resign,
     Drain,
 }
@@ -301,7 +331,7 @@ pub(super) enum ToLane {
     Role(RoleState),
     /// Whether the local replica of this data group is one of its voters.
     Hosted(bool),
-    /// For the group's leader, wherever it is.
+    /// A store's operation for the group's leader, wherever that is.
     Offer(Op),
     /// A peer's offer.
     Offered(Command),
@@ -312,8 +342,11 @@ pub(super) enum ToLane {
         session: Option<SessionId>,
         sessions: Box<SessionTable>,
     },
+    /// The leader has not logged these copies of this member's commands.
     Rejected(Vec<(CommandId, Rejection)>),
+    /// The commands whose clients still wait.
     Resend(crate::api::Resend),
+    /// A command of this member was applied, with this result.
     Answered {
         id: CommandId,
         header: Header,
@@ -328,6 +361,7 @@ pub(super) enum ToLane {
         epoch: Epoch,
         op: Op,
     },
+    /// Answers `ToReplica::Read`.
     ReadReady {
         id: ReadId,
         outcome: Result<Index, ReadError>,
@@ -347,6 +381,7 @@ pub(super) enum ToLane {
     Retry(Read),
 }
 
+/// The role of a local replica, and the leader that it knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub(super) struct RoleState {
     pub(super) role: Role,
@@ -366,6 +401,7 @@ impl RoleState {
     }
 }
 
+/// A read on its way from the edge to the state machine.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Read {
     pub(super) ticket: Ticket,
@@ -375,8 +411,11 @@ pub(super) struct Read {
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum ReadKind {
+    /// A store's query, with the user whose rights it needs.
     Query(Query, Option<Principal>),
+    /// A question to the leader.
     Question(Question),
+    /// A read of nothing. Its answer shows that the read index is applied.
     Health,
     Digest,
 }
@@ -389,11 +428,13 @@ pub(super) struct Progress {
     pub(super) index: Index,
     /// The bytes that count against the quota.
     pub(super) bytes: u64,
+    /// Whether a store has used up its `Space::Spare`.
     pub(super) spare_is_used: bool,
+    /// Whether the alarm `NoSpace` is active. The next two fields say the same of `Quota` and `Corrupt`.
     pub(super) no_space: bool,
     pub(super) quota_alarm: bool,
     pub(super) corrupt: bool,
-    /// The same `Arc` for as long as the table does not change.
+    /// The member table. It is the same `Arc` for as long as the table does not change.
     pub(super) members: Arc<Vec<MemberRecord>>,
     /// The disks of removed members, with their peer addresses.
     pub(super) gone: Arc<BTreeMap<NodeId, String>>,

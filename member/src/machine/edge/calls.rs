@@ -1,4 +1,8 @@
 //! Admits an API's call and turns it into a command, a read or an administrative request.
+//!
+//! [`Edge::on_call`] is the entry point. A call that it refuses has reached no log, so its error is definite. An
+//! admitted write or linearizable read goes to its group's lane, which answers it later. Calls about members, groups and
+//! alarms first become ordinary writes and reads of the system tables.
 
 use triune_consensus::{AdminOp, Configuration, Index};
 use triune_transport::{GroupId, Nanos, NodeId};
@@ -6,7 +10,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use super::lane::Lane;
 use super::timing::WAIT_MAX;
 use super::window::{Pending, Waiter};
-use super::{AdminWait, Edge};
+use super::{AdminWait, Edge, EdgeConfig};
 use crate::accounts::Principal;
 use crate::api::{AlarmAction, Call, DiskLevel, FIRST_GROUP, Refusal, Reply, RequestId, Status};
 use crate::format::command::{ControlOp, Probe};
@@ -30,20 +34,23 @@ pub(super) struct Caller {
 }
 
 impl Edge {
+    /// Starts a call. On an error, the caller must send the reply.
     pub(super) fn on_call(&mut self, turn: &mut Turn<'_>, caller: Caller, call: Call) -> Result<(), Refusal> {
         let (principal, call) = match call {
             Call::By { principal, call } => (Some(principal), *call),
             call => (None, call),
         };
-        self.check_serving(caller, &call)?;
         let now = turn.now;
+        self.check_serving(caller, &call)?;
         self.check_stable_quorum(now, &call)?;
         self.check_multiplexed_room(&call)?;
         match self.to_store_call(now, call)? {
             Call::Write { group, ops } => {
+                // `admit` consumes the operations, and its errors take precedence over a lack of space.
                 let space = self.check_space(group, &ops);
                 let command = self.admit(now, caller, ops, principal.as_ref())?;
-                space.and_then(|()| self.enqueue(group, command))?;
+                space?;
+                self.enqueue(group, command)?;
             }
             Call::Read { group, query, linearizable } => {
                 self.config.stores.admit_query(&query, self.state.corrupt)?;
@@ -61,15 +68,12 @@ impl Edge {
             Call::Digest => {
                 self.read(turn, FIRST_GROUP, self.new_read(now, caller, WAIT_MAX, ReadKind::Digest), false)?
             }
-            Call::Probe { group } => {
-                let (probe, deadline) = (ControlOp::Probe(Probe::default()), self.deadline(now, caller, WAIT_MAX));
-                self.enqueue(GroupId(group), Pending::new(Waiter::Call(caller.id), probe.encode(), deadline))?;
-            }
+            Call::Probe { group } => self.enqueue(GroupId(group), self.new_probe(now, caller))?,
             Call::RaiseVersion => {
-                let (probe, deadline) = (ControlOp::Probe(Probe::default()), self.deadline(now, caller, WAIT_MAX));
-                let mut pending = Pending::new(Waiter::Call(caller.id), probe.encode(), deadline);
-                pending.command.envelope.version = self.next_version()?;
-                self.enqueue(FIRST_GROUP, pending)?;
+                // A group takes over the highest version of any command, so an empty one is enough.
+                let mut probe = self.new_probe(now, caller);
+                probe.command.envelope.version = self.next_version()?;
+                self.enqueue(FIRST_GROUP, probe)?;
             }
             Call::MoveLeader(member) => self.move_leader(turn, caller.id, member)?,
             Call::Status => {
@@ -87,25 +91,32 @@ impl Edge {
         Ok(())
     }
 
+    /// Fails if this member cannot serve the call's group now.
     fn check_serving(&self, caller: Caller, call: &Call) -> Result<(), Refusal> {
-        let (group, survives_drain) = match call {
-            Call::Read { group, query, .. } => (group.0, query.is_continuation()),
-            Call::Write { group: GroupId(group), .. }
-            | Call::Ask { group: GroupId(group), .. }
-            | Call::CatchUp(GroupId(group))
-            | Call::Probe { group } => (*group, false),
-            call => (0, matches!(call, Call::Status)),
+        let survives_shutdown = match call {
+            Call::Read { query, .. } => query.is_continuation(),
+            call => matches!(call, Call::Status),
         };
-        // This member's table may not have a new data group yet.
-        let is_remote = is_data_group(GroupId(group)) && matches!(call, Call::Ask { .. });
-        let lane = self.lanes.get(&GroupId(group));
-        match lane.filter(|lane| lane.is_hosted || is_remote) {
-            _ if self.duties.is_stopping() && !survives_drain => Err(Refusal::Stopped),
-            None if !is_data_group(GroupId(group)) => {
-                Err(Refusal::NoSuchGroup { group, count: self.config.form.groups })
+        if self.duties.is_stopping() && !survives_shutdown {
+            return Err(Refusal::Stopped);
+        }
+
+        let group = match call {
+            Call::Read { group, .. } | Call::Write { group, .. } | Call::Ask { group, .. } | Call::CatchUp(group) => {
+                *group
             }
-            None if !is_remote => Err(Refusal::NotHosted(GroupId(group))),
-            lane if caller.needs_leader && lane.and_then(Lane::leader).is_none() => Err(Refusal::NoLeader),
+            Call::Probe { group } => GroupId(*group),
+            _ => FIRST_GROUP,
+        };
+        // A question needs no local replica, and this member's table may not have a new data group yet.
+        let is_remote = is_data_group(group) && matches!(call, Call::Ask { .. });
+        let lane = self.lanes.get(&group).filter(|lane| lane.is_hosted || is_remote);
+        match lane {
+            None if !is_data_group(group) => {
+                Err(Refusal::NoSuchGroup { group: group.0, count: self.config.form.groups })
+            }
+            None if !is_remote => Err(Refusal::NotHosted(group)),
+            _ if caller.needs_leader && lane.and_then(Lane::leader).is_none() => Err(Refusal::NoLeader),
             _ => Ok(()),
         }
     }
@@ -130,12 +141,14 @@ impl Edge {
     /// The newest version of any member, if all of them understand it. A member that was added but has not started
     /// does not count: if it turns out to be too old, it stops when it joins.
     fn next_version(&self) -> Result<ClusterVersion, Refusal> {
-        let (node, own) = (self.config.node, self.config.version_max);
+        let node = self.config.node;
+        let own = self.config.version_max;
         let started = || self.state.members.iter().filter(|record| record.is_started());
         let version_of = |record: &MemberRecord| if record.node() == node { own } else { record.version_max() };
         let next = started().map(version_of).max().ok_or(Refusal::Unhealthy)?.max(own);
         let obstacle = |record: &MemberRecord| {
-            let (name, version) = (&record.name, version_of(record));
+            let name = &record.name;
+            let version = version_of(record);
             if version < next {
                 return Some(format!("{name} understands only version {version}"));
             }
@@ -143,8 +156,9 @@ impl Edge {
             let is_unknown = !self.is_reachable(record.node()) || record.joining_disk != 0;
             is_unknown.then(|| format!("{name} is unreachable or replaces its disk"))
         };
-        let obstacles: Vec<_> = started().filter(|_| next > self.state.version).filter_map(obstacle).collect();
-        if obstacles.is_empty() {
+        let obstacles: Vec<_> = started().filter_map(obstacle).collect();
+        let is_raised_already = next <= self.state.version;
+        if is_raised_already || obstacles.is_empty() {
             return Ok(next);
         }
         let obstacles = obstacles.join(", ");
@@ -205,6 +219,7 @@ impl Edge {
         }))
     }
 
+    /// Returns the disks that the member `name` has now. Fails if a process still runs on one that `new` would replace.
     fn disks_to_replace(&self, name: &str, new: NodeId) -> Result<Vec<u64>, Refusal> {
         let record = self.state.members.iter().find(|record| record.name == name);
         let mut disks = record.filter(|record| record.node() != new).into_iter().flat_map(MemberRecord::peers);
@@ -214,13 +229,14 @@ impl Edge {
         Ok(record.map(MemberRecord::standing_disks).unwrap_or_default())
     }
 
-    /// This raises no alarm: the other stores and groups continue, and retention may make room.
+    /// Refuses a write for lack of disk space. This raises no alarm: other stores continue, and retention may make room.
     fn check_space(&self, group: GroupId, ops: &Ops) -> Result<(), Refusal> {
         let lacks_spare = self.lacks_spare(group) && ops.needs(Space::Spare);
         let is_full = self.quorum_level(group) >= DiskLevel::Full && ops.weight() == Weight::Growing;
         if lacks_spare || is_full { Err(Refusal::NoSpace) } else { Ok(()) }
     }
 
+    /// Whether the group refuses the writes that need `Space::Spare`.
     pub(super) fn lacks_spare(&self, group: GroupId) -> bool {
         self.state.spare_is_used || self.quorum_level(group) >= DiskLevel::Low
     }
@@ -229,8 +245,9 @@ impl Edge {
         if is_data_group(group) { self.short_groups.get(&group).copied().unwrap_or_default() } else { self.room.quorum }
     }
 
+    /// Checks a write against its stores, the cluster version, the size limits and the alarms, and encodes it.
     fn admit(&mut self, now: Nanos, caller: Caller, mut ops: Ops, by: Option<&Principal>) -> Result<Pending, Refusal> {
-        let (limits, stores) = (&self.config.limits, &self.config.stores);
+        let EdgeConfig { limits, stores, .. } = &self.config;
         stores.admit(&mut ops, &mut self.rng)?;
         let version = self.state.version;
         if let Some(since) = ops.as_slice().iter().map(Op::since).find(|since| *since > version) {
@@ -238,31 +255,39 @@ impl Edge {
             let text = format!("this request needs cluster version {since}, but the cluster has {version}; {advice}");
             return Err(Refusal::Invalid(text.into()));
         }
+
         let wait_max = stores.wait_max(ops.as_slice().iter().map(Op::store));
         let bytes_min = stores.write_bytes_min(ops.as_slice().iter().map(Op::store));
-        let (weight, deadline) = (ops.weight(), self.deadline(now, caller, wait_max));
+        let weight = ops.weight();
         let has_quota = ops.needs(Space::Quota);
-        let pending = Pending::of(Waiter::Call(caller.id), ops, by, deadline);
+        let pending = Pending::of(Waiter::Call(caller.id), ops, by, self.deadline(now, caller, wait_max));
+
         let head_bytes = pending.command.head.len();
         check_size(head_bytes, limits.request_bytes_max)?;
         if !pending.command.sections.is_empty() {
+            // One write may take half of the room for waiting writes, or more if its store needs that.
             let bytes_max = bytes_min.clamp(limits.waiting_bytes_max / 2, limits.waiting_bytes_max);
             check_size(pending.command.bytes(), bytes_max.min(REQUEST_BYTES_CEILING))?;
         }
+
         if weight > Weight::Essential && self.state.corrupt {
             return Err(Refusal::Corrupt);
         }
         if weight == Weight::Growing && self.state.no_space {
             return Err(Refusal::NoSpace);
         }
-        if has_quota && (self.state.quota_alarm || self.state.bytes + head_bytes as u64 > limits.quota_bytes) {
-            self.duties.needs_alarm |= !self.state.quota_alarm;
+        if has_quota && self.state.quota_alarm {
+            return Err(Refusal::NoSpace);
+        }
+        if has_quota && self.state.bytes + head_bytes as u64 > limits.quota_bytes {
+            self.duties.needs_alarm = true;
             return Err(Refusal::NoSpace);
         }
         Ok(pending)
     }
 
-    /// Most connections have one call at a time, but a single multiplexed one could fill the member.
+    /// Keeps a fifth of the room for waiting calls from the stores with `Engine::IS_MULTIPLEXED`. Most connections have
+    /// one call at a time, but a single multiplexed one could fill the member.
     fn check_multiplexed_room(&self, call: &Call) -> Result<(), Refusal> {
         let stores = &self.config.stores;
         let is_multiplexed = match call {
@@ -275,18 +300,27 @@ impl Edge {
         if is_multiplexed && self.waiting() >= max - max / 5 { Err(Refusal::Busy) } else { Ok(()) }
     }
 
+    /// Passes a command to its lane, unless too much waits already.
     fn enqueue(&mut self, group: GroupId, pending: Pending) -> Result<(), Refusal> {
         self.check_room()?;
-        let free = self.config.limits.waiting_bytes_max.checked_sub(self.waiting_bytes() + pending.command.bytes());
-        let own = self.busy_lanes().map(|lane| lane.window.bytes_of(pending.store)).sum::<usize>();
-        if free.is_none_or(|free| own / SHARE > free) || self.lane(group).window.span() > SPAN_MAX {
+        let needed_bytes = self.waiting_bytes() + pending.command.bytes();
+        let free_bytes = self.config.limits.waiting_bytes_max.checked_sub(needed_bytes).ok_or(Refusal::Busy)?;
+        // The store that takes most is refused first, so that room remains for the others.
+        let store_bytes: usize = self.busy_lanes().map(|lane| lane.window.bytes_of(pending.store)).sum();
+        if store_bytes / SHARE > free_bytes {
             return Err(Refusal::Busy);
         }
+
+        let lane = self.lane(group);
+        if lane.window.span() > SPAN_MAX {
+            return Err(Refusal::Busy);
+        }
+        lane.push(pending);
         self.proposals += 1;
-        self.lane(group).push(pending);
         Ok(())
     }
 
+    /// Starts a read. A linearizable one first gets a read index in its lane, and any other goes straight to the state.
     fn read(&mut self, turn: &mut Turn<'_>, group: GroupId, read: Read, linearizable: bool) -> Result<(), Refusal> {
         if linearizable {
             self.check_room()?;
@@ -297,6 +331,7 @@ impl Edge {
         Ok(())
     }
 
+    /// Starts a question to the group's leader.
     fn ask(&mut self, now: Nanos, caller: Caller, group: GroupId, request: LeaderRequest) -> Result<(), Refusal> {
         self.check_room()?;
         let LeaderRequest { question, wait_max } = request;
@@ -330,8 +365,10 @@ impl Edge {
         self.busy_lanes().map(|lane| lane.window.bytes()).sum()
     }
 
+    /// The edge's part of the status. The order and state machines add theirs.
     fn status(&self) -> Status {
-        let (mut usage, limits) = (Usage::default(), &self.config.limits);
+        let mut usage = Usage::default();
+        let limits = &self.config.limits;
         usage.record(limits::WAITING_REQUESTS.setting, self.waiting() as u64, limits.waiting_max as u64);
         usage.record(limits::WAITING_BYTES.setting, self.waiting_bytes() as u64, limits.waiting_bytes_max as u64);
         Status {
@@ -348,6 +385,11 @@ impl Edge {
         Read { ticket: Ticket::Call(caller.id), kind, deadline: self.deadline(now, caller, wait_max) }
     }
 
+    fn new_probe(&self, now: Nanos, caller: Caller) -> Pending {
+        let probe = ControlOp::Probe(Probe::default());
+        Pending::new(Waiter::Call(caller.id), probe.encode(), self.deadline(now, caller, WAIT_MAX))
+    }
+
     fn deadline(&self, now: Nanos, caller: Caller, wait_max: Nanos) -> Nanos {
         now.after(caller.within.unwrap_or(Nanos::MAX).min(self.time_limit(wait_max)))
     }
@@ -359,8 +401,9 @@ const fn check_size(bytes: usize, bytes_max: usize) -> Result<(), Refusal> {
 
 /// Accepts exactly one `host:port`.
 fn checked_addr(addr: String) -> Result<String, Refusal> {
-    let port = addr.rsplit_once(':').filter(|(host, _)| !host.is_empty()).and_then(|(_, port)| port.parse().ok());
-    if port.is_none_or(|port: u16| port == 0) || addr.contains(['/', ' ', ',']) {
+    let (host, port) = addr.rsplit_once(':').ok_or(Refusal::BadPeerUrl)?;
+    let has_port = port.parse::<u16>().is_ok_and(|port| port != 0);
+    if host.is_empty() || !has_port || addr.contains(['/', ' ', ',']) {
         return Err(Refusal::BadPeerUrl);
     }
     Ok(addr)

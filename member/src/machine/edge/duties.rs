@@ -16,16 +16,21 @@ use crate::store::Ops;
 use crate::system::op::AlarmOp;
 use crate::system::{self, MemberRecord, alarm_number};
 
+/// What the edge remembers for its duties.
 #[derive(Debug, Default)]
 pub(super) struct Duties {
+    /// A write was refused because of the quota, and the alarm has yet to be proposed.
     pub(super) needs_alarm: bool,
     /// The member table has matched this member's own description at least once since its start.
     pub(super) is_announced: bool,
     phase: Phase,
+    /// When the peers are next told that this member has no leader.
     leaderless_at: Option<Nanos>,
+    /// When the removed members that are still connected are next told of their removal.
     farewell_at: Option<Nanos>,
 }
 
+/// How far the shutdown is. While it is *draining*, the member hands over its leaderships.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Phase {
     #[default]
@@ -49,16 +54,18 @@ impl Duties {
 }
 
 impl Edge {
+    /// Runs at the end of each turn.
     pub(super) fn do_duties(&mut self, turn: &mut Turn<'_>) {
         let now = turn.now;
-        if self.state.established && self.state.members.is_empty() && !self.config.form.members.is_empty() {
+        let is_founder = !self.config.form.members.is_empty();
+        if self.state.established && self.state.members.is_empty() && is_founder {
             self.propose_system(now, Duty::Form, system::Op::FormCluster(self.config.form.clone()));
         }
-        if self.first().session.is_some() && !self.first().is_pending(Duty::Announce) && self.needs_announcing() {
-            self.propose_system(now, Duty::Announce, system::Op::MemberUpdate(self.config.announce.clone()));
-        }
+        self.announce(now);
+
         let member = self.state.header.member_id;
-        if member != 0 && !self.first().is_pending(Duty::Alarm) && std::mem::take(&mut self.duties.needs_alarm) {
+        if self.duties.needs_alarm && member != 0 && !self.first().is_pending(Duty::Alarm) {
+            self.duties.needs_alarm = false;
             let op = AlarmOp { clear: false, member, alarm: alarm_number(AlarmKind::Quota) };
             self.propose_system(now, Duty::Alarm, system::Op::Alarm(op));
         }
@@ -75,7 +82,7 @@ impl Edge {
 
     pub(super) fn begin_drain(&mut self, turn: &mut Turn<'_>) {
         self.duties.phase = Phase::Draining;
-        // The peers must not hand back what they are about to get.
+        // Gossip at once that this member is stopping, so that the peers do not hand its leaderships back.
         self.gossip.repeat_at = None;
         turn.queues.state.push_back(ToState::Drain);
         turn.queues.order.push_back(ToOrder::Drain);
@@ -85,36 +92,51 @@ impl Edge {
         self.propose_duty(now, duty, Ops::One(op.into()).encode(None));
     }
 
-    /// Does nothing while an earlier command for the same duty is pending.
+    /// Proposes a command to group 0, unless an earlier one for the same duty is pending.
     fn propose_duty(&mut self, now: Nanos, duty: Duty, body: Body) {
         let deadline = now.after(self.time_limit(WAIT_MAX));
         let version_max = self.config.version_max;
         let lane = self.lane(FIRST_GROUP);
-        let only_in = matches!(duty, Duty::Form | Duty::Settle | Duty::Withdraw | Duty::Move | Duty::Vote)
-            .then_some(lane.role.epoch);
-        if !lane.is_pending(duty) && (only_in.is_none() || lane.role.leads()) {
-            let mut pending = Pending { only_in, ..Pending::new(Waiter::Duty(duty), body, deadline) };
-            if duty == Duty::Form {
-                pending.command.envelope.version = version_max;
-            }
-            lane.push(pending);
+        if lane.is_pending(duty) || (duty.is_for_leader() && !lane.role.leads()) {
+            return;
+        }
+
+        let mut pending = Pending::new(Waiter::Duty(duty), body, deadline);
+        if duty.is_for_leader() {
+            pending.only_in = Some(lane.role.epoch);
+        }
+        if duty == Duty::Form {
+            // A new cluster starts with the newest version of its first leader.
+            pending.command.envelope.version = version_max;
+        }
+        lane.push(pending);
+    }
+
+    /// Writes this member's version and addresses into the member table, unless it has them.
+    ///
+    /// After the first match the table is left alone, so an address changed by an operator holds until the next start.
+    fn announce(&mut self, now: Nanos) {
+        // Without a session of this run, the local table may still be the one from before the start.
+        let is_table_current = self.first().session.is_some();
+        if self.duties.is_announced || !is_table_current || self.first().is_pending(Duty::Announce) {
+            return;
+        }
+        let own = &self.config.announce;
+        let Some(record) = self.state.members.iter().find(|record| record.disk == own.disk) else { return };
+        self.duties.is_announced = record.version == own.version
+            && record.version_max == own.version_max
+            && record.peer_addr == own.peer_addr
+            && record.client_urls == own.client_urls
+            && record.addrs == own.addrs;
+        if !self.duties.is_announced {
+            self.propose_system(now, Duty::Announce, system::Op::MemberUpdate(self.config.announce.clone()));
         }
     }
 
-    /// After the first match the table is left alone, so an address changed by an operator holds until the next start.
-    fn needs_announcing(&mut self) -> bool {
-        let own = &self.config.announce;
-        let record = self.state.members.iter().find(|record| record.disk == own.disk);
-        let Some(record) = record.filter(|_| !self.duties.is_announced) else { return false };
-        self.duties.is_announced =
-            (&record.version, &record.peer_addr, &record.client_urls, &record.addrs, record.version_max)
-                == (&own.version, &own.peer_addr, &own.client_urls, &own.addrs, own.version_max);
-        !self.duties.is_announced
-    }
-
-    /// The order machine hands over the other groups.
+    /// Hands over group 0, and reports when no leadership is left. The order machine hands over the other groups.
     fn drain(&mut self, turn: &mut Turn<'_>) {
-        if self.state.config.voters.len() <= 1 || !self.lanes.values().any(|lane| lane.role.leads()) {
+        let has_successor = self.state.config.voters.len() > 1;
+        if !has_successor || !self.lanes.values().any(|lane| lane.role.leads()) {
             self.duties.phase = Phase::Drained;
             turn.output(Output::Drained);
         } else if self.first().role.leads() && self.admin.is_empty() {
@@ -122,7 +144,7 @@ impl Edge {
         }
     }
 
-    /// A member without a leader may have been removed. Any frame makes its peers tell it so.
+    /// Sends the peers a frame while this member has no leader. If it was removed, they answer any frame with that.
     fn report_no_leader(&mut self, turn: &mut Turn<'_>) {
         let disks = self.state.members.iter().flat_map(MemberRecord::peers).map(|(node, _)| node);
         let mut peers = disks.filter(|node| *node != self.config.node).peekable();
@@ -131,15 +153,20 @@ impl Edge {
             return;
         }
         let next = turn.now.after(self.config.election_max).after(self.config.election_max);
-        if turn.now >= *self.duties.leaderless_at.get_or_insert(next) {
+        let due = *self.duties.leaderless_at.get_or_insert(next);
+        if turn.now >= due {
             self.duties.leaderless_at = Some(next);
-            peers.for_each(|peer| turn.send(peer, FIRST_GROUP, &Forward::Leaderless));
+            for peer in peers {
+                turn.send(peer, FIRST_GROUP, &Forward::Leaderless);
+            }
         }
     }
 
-    /// A member that was removed before it received the member table sends no frames. It only keeps a link open.
+    /// Tells the removed members that are still connected of their removal. One that was removed before it received the
+    /// member table sends no frame that could be answered. It only keeps a link open.
     fn notify_removed(&mut self, turn: &mut Turn<'_>) {
         let mut linked = self.links.keys().filter_map(|node| self.state.gone.get_key_value(node)).peekable();
+        // Until the configuration is settled, the remaining voters may still need the removed one.
         if !self.state.settled || linked.peek().is_none() {
             self.duties.farewell_at = None;
         } else if self.duties.farewell_at.is_none_or(|at| turn.now >= at) {

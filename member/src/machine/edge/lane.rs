@@ -1,5 +1,8 @@
 //! One group as the edge sees it: its leader, this member's session there, and the commands and reads in flight.
 //!
+//! A *session* is the replicated identity of one run of this member. Its commands have sequence numbers, by which the
+//! group discards duplicates. The edge pushes commands and reads here, and [`Lane::end_turn`] sends them together.
+//!
 //! 1. A command is sent again only under its own sequence number, so it is executed at most once.
 //! 2. A definite refusal is given only for a command that is in no log. Otherwise the client gets the result of the
 //!    apply, or an error that leaves the outcome open.
@@ -28,36 +31,46 @@ use crate::version::ClusterVersion;
 #[derive(Debug)]
 pub(super) struct Lane {
     group: GroupId,
-    /// That of the local replica.
+    /// The role of this member's replica of the group.
     pub(super) role: RoleState,
     /// Whether writes and reads may use the local replica.
     pub(super) is_hosted: bool,
-    /// According to the gossip of a data group.
+    /// The leader of a data group, according to gossip.
     heard_leader: Option<NodeId>,
-    /// Accompanies the replies that the lane makes itself.
+    /// The header for the replies that the lane makes itself.
     pub(super) header: Header,
-    /// As group 0 has it on this member. Every new command carries it.
+    /// The cluster version, as this member has applied it. Every new command carries it.
     pub(super) version: ClusterVersion,
+    /// The command that opens this run's session.
     identity: OpenSession,
+    /// The open session. No command is sent without one.
     pub(super) session: Option<SessionId>,
-    /// The session is not requested again before this.
+    /// The earliest time for the next request to open the session.
     open_at: Nanos,
     pub(super) window: Window,
-    /// The call and the deadline of each applied command whose answer is deferred. In the window, one slow answer would
-    /// hold back the acknowledgement of all later commands.
-    deferred: BTreeMap<u64, (RequestId, Nanos)>,
+    /// The applied commands whose answers are deferred, by sequence number. In the window, one slow answer would hold
+    /// back the acknowledgement of all later commands.
+    deferred: BTreeMap<u64, WaitingCall>,
     /// The commands to send at the end of this turn.
     unsent: Vec<u64>,
     /// The leader or the session has changed, so the whole window must be sent.
     resend_all: bool,
-    /// Since then, commands have been waiting for a session or a leader.
+    /// When commands began to wait for a session or a leader.
     blocked_at: Option<Nanos>,
     /// The duties that have a command in the window.
     duties: BTreeSet<Duty>,
-    /// Clients' commands that were given up.
+    /// The number of clients' commands that were given up.
     pub(super) failed: u64,
     pub(super) reads: Reads,
+    /// The frame that is being filled for the leader. It is kept for its allocation.
     buf: BytesMut,
+}
+
+/// A client that waits for a command.
+#[derive(Clone, Copy, Debug)]
+struct WaitingCall {
+    id: RequestId,
+    deadline: Nanos,
 }
 
 impl Lane {
@@ -87,7 +100,7 @@ impl Lane {
     /// Queues a command and returns its sequence number.
     pub(super) fn push(&mut self, mut pending: Pending) -> u64 {
         pending.command.envelope.version = pending.command.envelope.version.max(self.version);
-        pending.wanted_in = self.role.leader.map(|_| self.role.epoch);
+        pending.wanted_in = self.role.leader.is_some().then_some(self.role.epoch);
         if let Waiter::Duty(duty) = pending.waiter {
             self.duties.insert(duty);
         }
@@ -96,9 +109,11 @@ impl Lane {
         seq
     }
 
-    /// The replica of a member that has left the group may never learn of later leaders.
+    /// The group's leader, as far as this member knows.
     pub(super) fn leader(&self) -> Option<NodeId> {
-        self.role.leader.filter(|_| self.is_hosted || self.role.leads()).or(self.heard_leader)
+        // The replica of a member that has left the group may never learn of later leaders.
+        let trusts_replica = self.is_hosted || self.role.leads();
+        if trusts_replica { self.role.leader.or(self.heard_leader) } else { self.heard_leader }
     }
 
     pub(super) fn set_heard_leader(&mut self, leader: Option<NodeId>) {
@@ -106,14 +121,17 @@ impl Lane {
         self.reads.on_new_leader();
     }
 
-    /// The lane outlives the replica: a later one uses the same session, so the sequence numbers must go on.
+    /// Begins or ceases to serve a data group. The lane outlives the replica: a later one uses the same session, so the
+    /// sequence numbers must go on.
     pub(super) fn set_hosted(&mut self, turn: &mut Turn<'_>, is_hosted: bool) {
-        if std::mem::replace(&mut self.is_hosted, is_hosted) != is_hosted {
+        if self.is_hosted != is_hosted {
+            self.is_hosted = is_hosted;
             turn.output(Output::Hosting { group: self.group, is_hosted });
         }
         if !is_hosted {
             let refusal = Refusal::NotHosted(self.group);
-            self.abandon(turn, |_, _| true, Some(&Refusal::Unknown));
+            self.abandon(turn, |_| true, Some(&Refusal::Unknown));
+            // A command that was sent may be in the log. Only the others get a definite error.
             self.give_up(turn, |pending| pending.tries > 0, &Refusal::Unknown);
             self.give_up(turn, |_| true, &refusal);
             let local = self.reads.remove(|read| !matches!(read.kind, ReadKind::Question(_)));
@@ -164,29 +182,31 @@ impl Lane {
     pub(super) fn expire(&mut self, turn: &mut Turn<'_>, until: Nanos) {
         self.give_up(turn, |pending| pending.deadline <= until && pending.tries > 0, &Refusal::TimedOut);
         self.give_up(turn, |pending| pending.deadline <= until, &Refusal::NeverProposed);
-        self.abandon(turn, |_, deadline| deadline <= until, Some(&Refusal::TimedOut));
+        self.abandon(turn, |call| call.deadline <= until, Some(&Refusal::TimedOut));
         let expired = self.reads.remove(|read| read.deadline <= until);
         self.refuse_reads(turn, expired, &Refusal::TimedOut);
     }
 
+    /// Drops the calls whose clients have gone, without a reply.
     pub(super) fn cancel(&mut self, turn: &mut Turn<'_>, tickets: &BTreeSet<Ticket>) {
         let is_cancelled = |p: &Pending| matches!(p.waiter, Waiter::Call(id) if tickets.contains(&Ticket::Call(id)));
         for seq in self.window.find(is_cancelled) {
             self.take(seq);
         }
-        self.abandon(turn, |id, _| tickets.contains(&Ticket::Call(id)), None);
+        self.abandon(turn, |call| tickets.contains(&Ticket::Call(call.id)), None);
         self.reads.remove(|read| tickets.contains(&read.ticket));
     }
 
     /// Answers everything, because the member has left its cluster.
     pub(super) fn stop(&mut self, turn: &mut Turn<'_>) {
-        self.abandon(turn, |_, _| true, Some(&Refusal::Ended));
+        self.abandon(turn, |_| true, Some(&Refusal::Ended));
         self.give_up(turn, |pending| pending.tries > 0, &Refusal::Ended);
         self.give_up(turn, |_| true, &Refusal::Stopped);
         let all = self.reads.remove(|_| true);
         self.refuse_reads(turn, all, &Refusal::Stopped);
     }
 
+    /// Passes the result of an applied command to its client.
     pub(super) fn on_answer(
         &mut self,
         turn: &mut Turn<'_>,
@@ -197,32 +217,44 @@ impl Lane {
         if !self.is_own(id) {
             return;
         }
-        if let Some((call, _)) = self.take(id.seq).or_else(|| self.deferred.remove(&id.seq)) {
-            turn.reply(call, header, result);
+        if let Some(call) = self.take(id.seq) {
+            turn.reply(call.id, header, result);
+        } else if let Some(call) = self.deferred.remove(&id.seq) {
+            turn.reply(call.id, header, result);
         }
     }
 
+    /// Moves an applied command out of the window, to wait for its answer. If no client waits, the store is told so.
     pub(super) fn on_deferred(&mut self, turn: &mut Turn<'_>, id: CommandId) {
-        match self.is_own(id).then(|| self.take(id.seq)).flatten() {
-            Some(call) => _ = self.deferred.insert(id.seq, call),
-            None => turn.push_group(self.group, ToGroup::Abandon(id.seq)),
+        if self.is_own(id)
+            && let Some(call) = self.take(id.seq)
+        {
+            self.deferred.insert(id.seq, call);
+        } else {
+            turn.push_group(self.group, ToGroup::Abandon(id.seq));
         }
     }
 
+    /// Like [`Self::on_deferred`], for a long read. It has no deadline from now on.
     pub(super) fn on_reading(&mut self, turn: &mut Turn<'_>, id: CommandId) {
-        let is_own = self.is_own(id);
         self.on_deferred(turn, id);
-        if let Some((_, deadline)) = self.deferred.get_mut(&id.seq).filter(|_| is_own) {
-            *deadline = Nanos::MAX;
+        if self.is_own(id)
+            && let Some(call) = self.deferred.get_mut(&id.seq)
+        {
+            call.deadline = Nanos::MAX;
         }
     }
 
+    /// Handles a copy of a command that the leader has not logged. Session 0 is the request to open a session.
     pub(super) fn on_rejected(&mut self, turn: &mut Turn<'_>, id: CommandId, why: Rejection) {
         if id.session == 0 {
             // Not at once: the member that rejected the opening may remain the leader known here for a while.
             self.open_at = turn.now.after(TICK);
         }
-        let Some(pending) = self.is_own(id).then(|| self.window.get_mut(id.seq)).flatten() else { return };
+        if !self.is_own(id) {
+            return;
+        }
+        let Some(pending) = self.window.get_mut(id.seq) else { return };
         // If the only copy was rejected, the command is in no log.
         if why == Rejection::Busy && pending.tries == 1 && matches!(pending.waiter, Waiter::Call(_)) {
             self.fail(turn, id.seq, Refusal::Busy);
@@ -231,24 +263,28 @@ impl Lane {
         }
     }
 
+    /// Queues the commands whose clients the API has found still waiting.
     pub(super) fn on_resend(&mut self, resend: &Resend) {
         for (_, seq) in &resend.calls {
             // The API may have been asked twice.
             if let Some(pending) = self.window.get_mut(*seq).filter(|pending| pending.rejected) {
-                (pending.wanted_in, pending.rejected) = (Some(resend.epoch), false);
+                pending.wanted_in = Some(resend.epoch);
+                pending.rejected = false;
                 self.unsent.push(*seq);
             }
         }
     }
 
+    /// Follows a change of the leader: what this member decided in an earlier term is void, and the rest is sent again.
     pub(super) fn on_role(&mut self, turn: &mut Turn<'_>, role: RoleState) {
         let before = std::mem::replace(&mut self.role, role);
-        if (before.role, before.leader, before.epoch) == (role.role, role.leader, role.epoch) {
+        if before.role == role.role && before.leader == role.leader && before.epoch == role.epoch {
             return;
         }
         self.give_up(turn, |pending| pending.only_in.is_some_and(|epoch| !role.leads_in(epoch)), &Refusal::Unknown);
         if role.leader.is_some() {
-            (self.resend_all, self.open_at) = (true, Nanos::ZERO);
+            self.resend_all = true;
+            self.open_at = Nanos::ZERO;
             self.reads.on_new_leader();
         }
     }
@@ -256,18 +292,21 @@ impl Lane {
     pub(super) fn on_session(&mut self, turn: &mut Turn<'_>, session: Option<SessionId>) {
         if self.session != session {
             // These took effect in the old session. The others did not, or the local apply would have answered them.
-            self.abandon(turn, |_, _| true, Some(&Refusal::Unknown));
-            (self.session, self.resend_all, self.open_at) = (session, true, Nanos::ZERO);
+            self.abandon(turn, |_| true, Some(&Refusal::Unknown));
+            self.session = session;
+            self.resend_all = true;
+            self.open_at = Nanos::ZERO;
         }
     }
 
-    /// The results of the commands inside a snapshot are lost.
+    /// Gives up the commands that an installed snapshot may include, because their results are lost.
     pub(super) fn on_installed(&mut self, turn: &mut Turn<'_>, session: Option<SessionId>, mut sessions: SessionTable) {
-        self.abandon(turn, |_, _| true, Some(&Refusal::Unknown));
+        self.abandon(turn, |_| true, Some(&Refusal::Unknown));
         let same_session = session.filter(|_| self.session == session);
         for seq in self.window.find(|pending| pending.tries > 0) {
             let tag = same_session.map(|session| SessionTag { session, seq: Seq(seq), acked_below: Seq(0) });
-            if tag.is_none_or(|tag| sessions.check(Index(u64::MAX), tag) != Verdict::Fresh) {
+            let is_unapplied = tag.is_some_and(|tag| sessions.check(Index(u64::MAX), tag) == Verdict::Fresh);
+            if !is_unapplied {
                 self.fail(turn, seq, Refusal::Unknown);
             }
         }
@@ -283,11 +322,11 @@ impl Lane {
         self.session.is_none() && self.role.leader.is_some() && (self.group == FIRST_GROUP || self.window.len() > 0)
     }
 
-    /// Removes a command from the window. Returns its call and deadline, if a client waits for it.
-    fn take(&mut self, seq: u64) -> Option<(RequestId, Nanos)> {
+    /// Removes a command from the window. Returns its call, if a client waits for it.
+    fn take(&mut self, seq: u64) -> Option<WaitingCall> {
         let Pending { waiter, deadline, .. } = self.window.take(seq)?;
         match waiter {
-            Waiter::Call(id) => return Some((id, deadline)),
+            Waiter::Call(id) => return Some(WaitingCall { id, deadline }),
             Waiter::Duty(duty) => _ = self.duties.remove(&duty),
             Waiter::Nobody => {}
         }
@@ -295,8 +334,8 @@ impl Lane {
     }
 
     /// Stops waiting for the selected deferred answers, and gives their clients the refusal, if there is one.
-    fn abandon(&mut self, turn: &mut Turn<'_>, which: impl Fn(RequestId, Nanos) -> bool, refusal: Option<&Refusal>) {
-        for (seq, (id, _)) in self.deferred.extract_if(.., |_, (id, deadline)| which(*id, *deadline)) {
+    fn abandon(&mut self, turn: &mut Turn<'_>, which: impl Fn(WaitingCall) -> bool, refusal: Option<&Refusal>) {
+        for (seq, WaitingCall { id, .. }) in self.deferred.extract_if(.., |_, call| which(*call)) {
             turn.push_group(self.group, ToGroup::Abandon(seq));
             if let Some(refusal) = refusal {
                 turn.reply(id, self.header, Err(refusal.clone()));
@@ -305,14 +344,17 @@ impl Lane {
     }
 
     fn fail(&mut self, turn: &mut Turn<'_>, seq: u64, refusal: Refusal) {
-        if let Some((id, _)) = self.take(seq) {
+        if let Some(WaitingCall { id, .. }) = self.take(seq) {
             self.failed += 1;
             turn.reply(id, self.header, Err(refusal));
         }
     }
 
+    /// Removes the selected commands from the window, and gives their clients the refusal.
     fn give_up(&mut self, turn: &mut Turn<'_>, which: impl Fn(&Pending) -> bool, refusal: &Refusal) {
-        self.window.find(which).into_iter().for_each(|seq| self.fail(turn, seq, refusal.clone()));
+        for seq in self.window.find(which) {
+            self.fail(turn, seq, refusal.clone());
+        }
     }
 
     fn refuse_reads(&self, turn: &mut Turn<'_>, tickets: Vec<Ticket>, refusal: &Refusal) {
@@ -323,35 +365,45 @@ impl Lane {
         }
     }
 
+    /// Sends the commands that are due. Those that need their client's confirmation go to the API instead (rule 4).
     fn send_commands(&mut self, turn: &mut Turn<'_>) {
         let (Some(session), Some(_)) = (self.session, self.role.leader) else {
             if !self.unsent.is_empty() {
-                (self.resend_all, self.blocked_at) = (true, self.blocked_at.or(Some(turn.now)));
+                self.unsent.clear();
+                self.resend_all = true;
+                self.blocked_at.get_or_insert(turn.now);
             }
-            return self.unsent.clear();
+            return;
         };
         // A session that opens promptly must not cost the write of a client that sends and closes, like `nc`.
         let has_waited = self.blocked_at.take().is_some_and(|at| turn.now >= at.after(RESEND_FIRST));
         if std::mem::take(&mut self.resend_all) {
             self.unsent = self.window.find(|_| true);
         }
-        let (group, acked_below) = (self.group, self.window.acked_below());
+        let group = self.group;
+        let acked_below = self.window.acked_below();
         let mut commands = Vec::with_capacity(self.unsent.len());
-        let mut held = Resend { group, epoch: self.role.epoch, calls: Vec::new() };
+        let mut to_confirm = Resend { group, epoch: self.role.epoch, calls: Vec::new() };
         // A tick and the API's answer can name the same command.
         self.unsent.sort_unstable();
         self.unsent.dedup();
         for seq in self.unsent.drain(..) {
             let Some(pending) = self.window.get_mut(seq) else { continue };
-            if let Waiter::Call(id) = pending.waiter
-                && (pending.wanted_in.take() != Some(held.epoch) || has_waited)
-            {
-                pending.rejected = true;
-                // After a pause, the tick that ends the call may still be to come.
-                held.calls.extend((turn.now < pending.deadline).then_some((id, seq)));
-                continue;
+            if let Waiter::Call(id) = pending.waiter {
+                // A confirmation is good for one copy.
+                let confirmed_in = pending.wanted_in.take();
+                if confirmed_in != Some(to_confirm.epoch) || has_waited {
+                    pending.rejected = true;
+                    // After a pause, the tick that ends the call may still be to come.
+                    if turn.now < pending.deadline {
+                        to_confirm.calls.push((id, seq));
+                    }
+                    continue;
+                }
             }
-            (pending.sent_at, pending.tries, pending.rejected) = (turn.now, pending.tries + 1, false);
+            pending.sent_at = turn.now;
+            pending.tries += 1;
+            pending.rejected = false;
             let id = CommandId { session: session.0, seq };
             pending.command.envelope = Envelope { group, id, acked_below, ..pending.command.envelope };
             commands.push(pending.command.clone());
@@ -359,8 +411,8 @@ impl Lane {
         if !commands.is_empty() {
             self.forward(turn, commands);
         }
-        if !held.calls.is_empty() {
-            turn.output(Output::Resend(held));
+        if !to_confirm.calls.is_empty() {
+            turn.output(Output::Resend(to_confirm));
         }
     }
 
@@ -383,7 +435,8 @@ impl Lane {
     }
 }
 
-/// A large command gets more time: the leader appends every copy to its log, which delays all other writes.
+/// When an unanswered command is sent again. A large one gets more time: the leader appends every copy to its log,
+/// which delays all other writes.
 fn resend_at(pending: &Pending) -> Nanos {
     let first = RESEND_FIRST.0 * (1 + pending.command.bytes() / RESEND_STEP_BYTES) as u64;
     pending.sent_at.after(Nanos(first << pending.tries.saturating_sub(1).min(3)))

@@ -6,8 +6,11 @@
 //!         ├─ linearizable read or question ─▶ read index or leader ─▶ state machine        reads.rs
 //!         └─ write ─▶ the group's leader ─▶ log ─▶ answered by the local apply             lane.rs
 //! ```
-//! The edge also makes the member's own commands (`duties.rs`), changes group 0's configuration (`steps.rs`), and plans
-//! the moves of groups (`placing.rs`).
+//! Each group has a *lane*, which holds its calls in flight. This file routes the edge's messages to the lanes, and runs
+//! the *tick*, a timer that finds expired calls and lost messages while anything waits.
+//!
+//! The edge also makes the member's own commands (`duties.rs`), changes group 0's configuration (`steps.rs`), plans the
+//! moves of groups (`placement/`), and decides when the member table is complete (`readiness.rs`).
 
 mod calls;
 mod duties;
@@ -44,12 +47,13 @@ use steps::Steps;
 use timing::{PEER_WAIT_MAX, TICK};
 use window::{Pending, Waiter};
 
+/// The part of `MemberConfig` that the edge needs.
 #[derive(Debug, Default)]
 pub(super) struct EdgeConfig {
     pub(super) node: NodeId,
     pub(super) boot: u64,
     pub(super) version_max: ClusterVersion,
-    /// What the first leader logs. It has no members on a disk that joined later.
+    /// The command that writes the first member table. It has no members on a disk that joined later.
     pub(super) form: FormCluster,
     /// This member's own entry in the member table.
     pub(super) announce: MemberUpdate,
@@ -69,30 +73,37 @@ impl EdgeConfig {
 pub(super) struct Edge {
     config: EdgeConfig,
     rng: Rng,
+    /// The state machine's last report about group 0.
     state: Progress,
+    /// How full the disks of this member and of group 0's quorum are.
     room: Room,
     /// The peers that are connected, and since when.
     links: BTreeMap<NodeId, Nanos>,
-    /// When the links of the others ended. A peer that never connected counts from the start.
+    /// When each peer's last link ended. A peer that never connected counts as down since `started_at`.
     down_since: BTreeMap<NodeId, Nanos>,
+    /// The end of the first turn.
     started_at: Option<Nanos>,
     /// The data groups whose quorum is short of space.
     short_groups: BTreeMap<GroupId, DiskLevel>,
     gossip: GossipTable,
+    /// Whether the planner must run again at the end of this turn.
     table_changed: bool,
-    /// A data group gets its lane on first use.
+    /// The lane of each group. A data group gets its lane on first use.
     lanes: BTreeMap<GroupId, Lane>,
     /// The lanes in which something may wait. The others are never visited.
     busy: BTreeSet<GroupId>,
     /// Calls cancelled in this turn. A client that disconnects may cancel thousands, so they are dropped in one pass.
     cancelled: BTreeSet<Ticket>,
     last_admin: u64,
+    /// The administrative requests that group 0's replica has not answered.
     admin: BTreeMap<AdminId, AdminWait>,
     steps: Steps,
     duties: Duties,
     /// Whether the member table has been complete at some time since the start. See `readiness.rs`.
     was_ready: bool,
+    /// When the next tick is due. `None` while nothing waits.
     tick_at: Option<Nanos>,
+    /// A counter for `Status`, as is `proposals`.
     leader_changes: u64,
     proposals: u64,
 }
@@ -146,25 +157,21 @@ impl Edge {
             ToEdge::Lane(group, message) => self.step_lane(turn, group, message),
             ToEdge::Cancel(id) => _ = self.cancelled.insert(Ticket::Call(id)),
             ToEdge::Progress(progress) => {
-                self.table_changed |=
-                    progress.placement.is_used() && !Arc::ptr_eq(&progress.members, &self.state.members);
+                // The state machine rebuilds the member table whenever any system table changes, also the placement.
+                let is_rebuilt = !Arc::ptr_eq(&progress.members, &self.state.members);
+                self.table_changed |= is_rebuilt && progress.placement.is_used();
                 self.state = progress;
             }
             ToEdge::ShortGroups(levels) => self.short_groups = levels,
             ToEdge::SpareBytes(bytes) => self.gossip.set_spare_bytes(self.config.node, bytes),
             ToEdge::MemberGossip(peer, gossip) => self.gossip.set_spare_bytes(peer, gossip.spare_bytes),
             ToEdge::Report(group, fact) => self.gossip.on_fact(group, fact),
-            ToEdge::LeaderGossip(group, from, gossip) => {
-                let row = self.state.placement.rows.get(&group);
-                let is_disowned = row.is_some_and(|row| row.disowns(from, NodeId(gossip.replica)));
-                if !is_disowned && self.gossip.on_gossip(turn, group, from, gossip) {
-                    self.set_heard_leader(turn, group, Some(from));
-                }
-            }
+            ToEdge::LeaderGossip(group, from, gossip) => self.on_leader_gossip(turn, group, from, gossip),
             ToEdge::Placed(group, version) => self.report_placed(turn.now, group, version),
             ToEdge::AdminDone { id, outcome } => self.on_admin(turn, id, &outcome),
             ToEdge::Room(room) => {
                 self.room = room;
+                // This member applies nothing until it has space, so its clients should go to another one now.
                 if room.drops_behind() {
                     self.each_busy_lane(|lane| lane.expire(turn, Nanos::MAX));
                 }
@@ -196,11 +203,17 @@ impl Edge {
         self.do_duties(turn);
         self.follow_placement(turn);
         self.each_busy_lane(|lane| lane.end_turn(turn));
+
+        let changes_configuration = || self.state.established && !self.missing_steps().is_empty();
         let needs_ticks = self.busy_lanes().any(Lane::needs_ticks)
             || !self.admin.is_empty()
             || self.duties.is_draining()
-            || (self.state.established && !self.missing_steps().is_empty());
-        self.tick_at = needs_ticks.then(|| self.tick_at.unwrap_or(turn.now.after(TICK)));
+            || changes_configuration();
+        if needs_ticks {
+            self.tick_at.get_or_insert(turn.now.after(TICK));
+        } else {
+            self.tick_at = None;
+        }
     }
 
     /// Whether something has arrived since the turn ended that can leave at once.
@@ -243,7 +256,8 @@ impl Edge {
             ToLane::Installed { session, sessions } => lane.on_installed(turn, session, *sessions),
             ToLane::ReadReady { id, outcome } => lane.reads.on_read_index(turn, id, outcome),
             ToLane::Response { req, response } => {
-                let (stores, lane) = (self.config.stores.clone(), self.lane(group));
+                let stores = self.config.stores.clone();
+                let lane = self.lane(group);
                 lane.reads.on_response(turn, &stores, lane.header, req, response);
             }
             ToLane::Retry(read) => lane.reads.push_remote(read),
@@ -252,39 +266,46 @@ impl Edge {
             ToLane::Propose { epoch, op } if lane.role.leads_in(epoch) => {
                 let deadline = turn.now.after(self.time_limit(self.config.stores.wait_max([op.store()])));
                 let ops = Ops::One(op);
-                self.lane(group)
-                    .push(Pending { only_in: Some(epoch), ..Pending::of(Waiter::Nobody, ops, None, deadline) });
+                let pending = Pending::of(Waiter::Nobody, ops, None, deadline);
+                self.lane(group).push(Pending { only_in: Some(epoch), ..pending });
             }
+            // The term in which the store decided this is over.
             ToLane::Propose { .. } => {}
             ToLane::Offer(op) => {
                 let Pending { command, .. } = Pending::of(Waiter::Nobody, Ops::One(op), None, Nanos::MAX);
-                match lane.leader().filter(|_| !lane.role.leads()) {
-                    Some(leader) => turn.send(leader, group, &Forward::Offer(command)),
-                    None => self.on_offer(turn.now, group, command),
+                match lane.leader() {
+                    Some(leader) if !lane.role.leads() => turn.send(leader, group, &Forward::Offer(command)),
+                    _ => self.on_offer(turn.now, group, command),
                 }
             }
             ToLane::Offered(command) => self.on_offer(turn.now, group, command),
         }
     }
 
+    /// Proposes an offered command if this member leads. Otherwise it is dropped, as `Groups::offer` allows.
     fn on_offer(&mut self, now: Nanos, group: GroupId, command: Command) {
-        let (role, has_room) = (self.lane(group).role, self.check_room().is_ok());
+        let role = self.lane(group).role;
+        let has_room = self.check_room().is_ok();
         if role.leads() && has_room {
             let pending = Pending::of_command(Waiter::Nobody, command, now.after(PEER_WAIT_MAX));
             self.lane(group).push(Pending { only_in: Some(role.epoch), ..pending });
         }
     }
 
+    /// Takes a peer's question to the leader. An empty response makes the peer ask again.
     fn on_question(&mut self, turn: &mut Turn<'_>, group: GroupId, (node, req): (NodeId, u64), question: Question) {
         if !self.lane(group).role.leads() || self.check_room().is_err() {
             return turn.send(node, group, &Forward::Response { req, response: None });
         }
-        let (ticket, deadline) = (Ticket::Peer { node, req }, turn.now.after(PEER_WAIT_MAX));
+        let ticket = Ticket::Peer { node, req };
+        let deadline = turn.now.after(PEER_WAIT_MAX);
         self.lane(group).reads.push(Read { ticket, kind: ReadKind::Question(question), deadline });
     }
 
     fn on_first_role(&mut self, role: RoleState) {
-        self.leader_changes += u64::from(role.leader.is_some() && role.leader != self.first().role.leader);
+        if role.leader.is_some() && role.leader != self.first().role.leader {
+            self.leader_changes += 1;
+        }
         if !role.leads() {
             // The outcome of this member's changes is unknown. The next leader starts from what it finds.
             self.admin.retain(|_, wait| matches!(wait, AdminWait::Move { .. }));
@@ -292,6 +313,7 @@ impl Edge {
         }
     }
 
+    /// Runs the tick, if it is due.
     fn on_timeout(&mut self, turn: &mut Turn<'_>) {
         if self.tick_at.take_if(|at| *at <= turn.now).is_none() {
             return;
@@ -299,10 +321,13 @@ impl Edge {
         self.each_busy_lane(|lane| lane.tick(turn));
         let is_late = |wait: &AdminWait| matches!(wait, AdminWait::Move { deadline, .. } if *deadline <= turn.now);
         let late: Vec<_> = self.admin.iter().filter(|(_, wait)| is_late(wait)).map(|(id, _)| *id).collect();
-        late.into_iter().for_each(|id| self.on_admin(turn, id, &Err(AdminError::TimedOut)));
+        for id in late {
+            self.on_admin(turn, id, &Err(AdminError::TimedOut));
+        }
         self.reconcile(turn);
     }
 
+    /// Sends `op` to group 0's replica. `wait` says what to do with the outcome.
     fn request_admin(&mut self, turn: &mut Turn<'_>, wait: AdminWait, op: AdminOp) {
         self.last_admin += 1;
         self.admin.insert(AdminId(self.last_admin), wait);
@@ -330,6 +355,7 @@ impl Edge {
         }
     }
 
+    /// The lane of group 0.
     fn first(&self) -> &Lane {
         self.lanes.get(&FIRST_GROUP).expect("group 0 exists")
     }
@@ -338,7 +364,8 @@ impl Edge {
     fn lane(&mut self, group: GroupId) -> &mut Lane {
         self.busy.insert(group);
         let lane = self.lanes.entry(group).or_insert_with(|| self.config.new_lane(group));
-        (lane.header, lane.version) = (self.state.header, self.state.version);
+        lane.header = self.state.header;
+        lane.version = self.state.version;
         lane
     }
 
@@ -346,6 +373,7 @@ impl Edge {
         self.busy.iter().filter_map(|group| self.lanes.get(group))
     }
 
+    /// Runs `work` on the busy lanes, and unmarks those in which nothing waits afterwards.
     fn each_busy_lane(&mut self, mut work: impl FnMut(&mut Lane)) {
         self.busy.retain(|group| {
             let lane = self.lanes.get_mut(group).expect("only existing lanes are busy");
@@ -365,10 +393,12 @@ impl Edge {
         }
     }
 
+    /// The number of commands and reads that wait in all lanes.
     fn waiting(&self) -> usize {
         self.busy_lanes().map(Lane::waiting).sum()
     }
 
+    /// Fails if the member takes no further call that would have to wait.
     fn check_room(&self) -> Result<(), Refusal> {
         // Waiting would only delay the client's move to another member.
         if self.room.drops_behind() {
@@ -377,6 +407,7 @@ impl Edge {
         if self.waiting() < self.config.limits.waiting_max { Ok(()) } else { Err(Refusal::Busy) }
     }
 
+    /// How long a call may wait: its own `wait_max`, and the time for an election.
     fn time_limit(&self, wait_max: Nanos) -> Nanos {
         wait_max.after(self.config.election_min).after(self.config.election_min)
     }

@@ -5,6 +5,8 @@
 //!                                      ▲────────── next tick ── failed ◀────────┘
 //! question at a follower ─▶ remote ─ frame, repeated ─▶ the leader's batch
 //! ```
+//! A *read index* is the leader's commit index, confirmed by a quorum after the read arrived. A state that has applied
+//! it includes every write that was acknowledged before. The reads of one turn share one such request.
 
 use std::collections::BTreeMap;
 
@@ -20,16 +22,20 @@ use crate::machine::forward::Forward;
 use crate::machine::queues::{Read, ReadKind, RoleState, ToGroup, ToReplica, Turn};
 use crate::rng::mix;
 
+/// The reads of one lane. Each is in exactly one of `batch`, `confirming`, `failed` and `remote`.
 #[derive(Debug, Default)]
 pub(super) struct Reads {
     group: GroupId,
+    /// The reads that have arrived in this turn.
     batch: Vec<Read>,
+    /// The batches that wait for their read index.
     confirming: BTreeMap<ReadId, Vec<Read>>,
     /// The number of reads in `confirming`.
     confirming_len: usize,
+    /// The reads that got no read index. They join the batch at the next tick.
     failed: Vec<Read>,
     last_read: u64,
-    /// Each question with the time at which it is sent next.
+    /// The questions for a leader on another member, by request number, each with the time at which it is sent next.
     remote: BTreeMap<u64, (Read, Nanos)>,
     last_question: u64,
 }
@@ -58,6 +64,7 @@ impl Reads {
         self.remote.insert(self.last_question, (read, Nanos::ZERO));
     }
 
+    /// Asks for the read index of this turn's batch, and sends the questions that are due.
     pub(super) fn end_turn(&mut self, turn: &mut Turn<'_>, role: RoleState) {
         if !self.batch.is_empty() {
             self.last_read += 1;
@@ -65,12 +72,19 @@ impl Reads {
             self.confirming.insert(ReadId(self.last_read), std::mem::take(&mut self.batch));
             turn.push_replica(self.group, ToReplica::Read(ReadId(self.last_read)));
         }
-        let Some(leader) = role.leader.filter(|_| !self.remote.is_empty()) else { return };
+
+        let Some(leader) = role.leader else { return };
         if role.leads() {
-            return self.failed.extend(std::mem::take(&mut self.remote).into_values().map(|(read, _)| read));
+            // This member has become the leader, so it answers these questions itself.
+            while let Some((_, (read, _))) = self.remote.pop_first() {
+                self.failed.push(read);
+            }
+            return;
         }
         for (req, (read, send_at)) in &mut self.remote {
-            if let (ReadKind::Question(question), true) = (&read.kind, *send_at <= turn.now) {
+            if let ReadKind::Question(question) = &read.kind
+                && *send_at <= turn.now
+            {
                 *send_at = turn.now.after(RESEND_FIRST);
                 turn.send(leader, self.group, &Forward::Question { req: *req, question: question.clone() });
             }
@@ -86,6 +100,7 @@ impl Reads {
         }
     }
 
+    /// Passes the leader's response to the client. Without a `response`, the question is repeated.
     pub(super) fn on_response(
         &mut self,
         turn: &mut Turn<'_>,
@@ -96,18 +111,21 @@ impl Reads {
     ) {
         let Some(response) = response else {
             // Not at once: this member may not learn of the new leader for a while.
-            self.remote.entry(req).and_modify(|(_, send_at)| *send_at = turn.now.after(TICK));
+            if let Some((_, send_at)) = self.remote.get_mut(&req) {
+                *send_at = turn.now.after(TICK);
+            }
             return;
         };
-        if let Some((Read { ticket: Ticket::Call(id), kind: ReadKind::Question(question), .. }, _)) =
-            self.remote.remove(&req)
-        {
+        let Some((read, _)) = self.remote.remove(&req) else { return };
+        if let Read { ticket: Ticket::Call(id), kind: ReadKind::Question(question), .. } = read {
             turn.reply(id, header, stores.reply(&question, response));
         }
     }
 
     pub(super) fn on_new_leader(&mut self) {
-        self.remote.values_mut().for_each(|(_, send_at)| *send_at = Nanos::ZERO);
+        for (_, send_at) in self.remote.values_mut() {
+            *send_at = Nanos::ZERO;
+        }
     }
 
     pub(super) fn retry_failed(&mut self) {

@@ -1,6 +1,8 @@
 //! The leader of group 0 changes its configuration, one step at a time, until it matches the member table.
 //!
-//! A step that changes a voter waits until a *poll* confirms that every other group has made the same change:
+//! `system/reconcile.rs` computes the steps, and the edge's tick calls [`Edge::reconcile`] to request one. A step that
+//! changes a voter waits until a *poll* confirms that every other group has made the same change. The poll sends each
+//! group a *probe*, a command without effect:
 //!
 //! ```text
 //! the local replicas show the change ──▶ probe each group's log, twice ──▶ all answers show the change ──▶ the step
@@ -35,9 +37,9 @@ use crate::system::{Intent, MemberRecord, Op};
 pub(super) struct Steps {
     /// When group 0's next step began to wait for another group.
     behind_since: Option<Nanos>,
-    /// Which of the steps to ask for next.
+    /// Selects the step to request next. It advances with each refusal.
     next: usize,
-    /// When the replica first refused a step that a client waits for.
+    /// When a step that a client waits for was first refused, by member ID and kind of change.
     refused_since: BTreeMap<(u64, Intent), Nanos>,
     poll: Option<ConfigPoll>,
 }
@@ -52,11 +54,12 @@ struct ConfigPoll {
     open: BTreeMap<GroupId, u64>,
     /// The answers of both passes.
     found: Vec<Configuration>,
+    /// Whether the open probes are those of the second pass.
     is_second: bool,
 }
 
 impl Steps {
-    /// A probe of the poll went through its group's log.
+    /// Records the configuration in which a probe was applied, if the poll waits for that probe.
     pub(super) fn on_probed(&mut self, group: GroupId, seq: u64, config: &Configuration) {
         if let Some(poll) = self.poll.as_mut().filter(|poll| poll.open.get(&group) == Some(&seq)) {
             poll.open.remove(&group);
@@ -64,7 +67,7 @@ impl Steps {
         }
     }
 
-    /// The replica refused a step that was asked for at `at`.
+    /// Notes that the replica has refused a step that was requested at `at`.
     pub(super) fn on_refused(&mut self, intent: Option<(u64, Intent)>, error: &AdminError, at: Nanos) {
         self.next = self.next.wrapping_add(1);
         if let (Some(intent), AdminError::LearnerLags | AdminError::NoQuorum) = (intent, error) {
@@ -96,6 +99,7 @@ impl Edge {
         if self.duties.is_stopping() || !self.admin.is_empty() {
             return;
         }
+
         let is_placed = self.state.placement.is_used();
         let seems_done =
             |step: &Step| if is_placed { !self.awaits_drain(step) } else { step.is_done_in(self.state.others.iter()) };
@@ -103,8 +107,9 @@ impl Edge {
         // A drain may take hours, and its client does not wait for it.
         self.withdraw_refused(now, &steps, if is_placed { &[] } else { &waiting });
         // A request that is being withdrawn must not take effect afterwards.
-        let withdraws = self.first().is_pending(Duty::Withdraw);
-        steps.retain(|step| !(withdraws && step.intent.is_some()));
+        if self.first().is_pending(Duty::Withdraw) {
+            steps.retain(|step| step.intent.is_none());
+        }
         if !is_placed {
             self.keep_confirmed(turn, &mut steps, waiting.is_empty());
         }
@@ -119,16 +124,16 @@ impl Edge {
 
     /// Whether the step removes a member that a group may still need.
     fn awaits_drain(&self, step: &Step) -> bool {
-        let leaving =
-            self.state.members.iter().filter(|it| step.context.removes && it.member_id == step.context.member);
-        leaving.flat_map(MemberRecord::peers).any(|(disk, _)| self.state.placement.names(disk))
+        let member = self.state.members.iter().filter(|record| record.member_id == step.context.member);
+        step.context.removes && member.flat_map(MemberRecord::peers).any(|(disk, _)| self.state.placement.names(disk))
     }
 
     /// Drops the steps that the other groups have not confirmed. `is_all` tells whether no further step waits for them.
     fn keep_confirmed(&mut self, turn: &mut Turn<'_>, steps: &mut Vec<Step>, is_all: bool) {
         let changes_voters = steps.iter().any(Step::changes_voters);
-        let is_polled = changes_voters && self.poll();
-        if is_all && is_polled == changes_voters {
+        let is_polled = if changes_voters { self.poll() } else { false };
+        let awaits_poll = changes_voters && !is_polled;
+        if is_all && !awaits_poll {
             self.steps.behind_since = None;
         } else {
             // This member may be cut off from a group, so let another member take over.
@@ -139,8 +144,10 @@ impl Edge {
                 return self.resign(turn);
             }
         }
-        steps.retain(|step| is_polled || !step.changes_voters());
-        if let Some(poll) = self.steps.poll.as_ref().filter(|_| is_polled) {
+
+        if !is_polled {
+            steps.retain(|step| !step.changes_voters());
+        } else if let Some(poll) = &self.steps.poll {
             let count = steps.len();
             steps.retain(|step| step.is_done_in(poll.found.iter()));
             if steps.len() < count {
@@ -168,7 +175,9 @@ impl Edge {
             (now >= since.after(patience)).then_some(MemberChange { member, intent: intent.into() })
         };
         let given_up = self.steps.refused_since.iter().find_map(|(intent, since)| given_up(*intent, *since));
-        if let Some(op) = given_up.filter(|_| !self.first().is_pending(Duty::Withdraw)) {
+        if let Some(op) = given_up
+            && !self.first().is_pending(Duty::Withdraw)
+        {
             self.steps.refused_since.remove(&(op.member, op.intent()));
             self.propose_system(now, Duty::Withdraw, Op::MemberWithdraw(op));
         }
@@ -181,8 +190,9 @@ impl Edge {
             ConfigChange::Promote(node) => !is_reachable(node),
             ConfigChange::Remove(node) => {
                 let mut rest = Configuration::clone(&self.state.config);
-                rest.voters.remove(&node)
-                    && !(rest.is_commit_quorum(is_reachable) && rest.is_election_quorum(is_reachable))
+                let was_voter = rest.voters.remove(&node);
+                let has_quorums = rest.is_commit_quorum(is_reachable) && rest.is_election_quorum(is_reachable);
+                was_voter && !has_quorums
             }
             _ => false,
         }
@@ -202,20 +212,25 @@ impl Edge {
             None => (false, Vec::new()),
         };
         self.end_poll();
-        let open: BTreeMap<_, _> =
-            (1..self.config.form.groups).map(GroupId).map(|group| (group, self.probe(group))).collect();
-        let (members, config) = (Arc::clone(&self.state.members), Arc::clone(&self.state.config));
+        let mut open = BTreeMap::new();
+        for group in (1..self.config.form.groups).map(GroupId) {
+            open.insert(group, self.probe(group));
+        }
+        let members = Arc::clone(&self.state.members);
+        let config = Arc::clone(&self.state.config);
+        // In a cluster of one group there is nobody to ask.
         let done = open.is_empty();
         self.steps.poll = Some(ConfigPoll { members, config, open, found, is_second: is_second || done });
         done
     }
 
+    /// Queues a probe for the group, and returns its sequence number.
     fn probe(&mut self, group: GroupId) -> u64 {
         let probe = ControlOp::Probe(Probe { table_index_min: self.state.index.0 });
         self.lane(group).push(Pending::new(Waiter::Nobody, probe.encode(), Nanos::MAX))
     }
 
-    /// A probe that reaches this member inside a snapshot has no answer.
+    /// Replaces the probes that were given up. One that reaches this member inside a snapshot has no answer.
     fn repeat_lost_probes(&mut self) {
         let Some(mut poll) = self.steps.poll.take() else { return };
         for (group, seq) in &mut poll.open {
@@ -227,7 +242,8 @@ impl Edge {
     }
 
     fn end_poll(&mut self) {
-        for (group, seq) in self.steps.poll.take().into_iter().flat_map(|poll| poll.open) {
+        let Some(poll) = self.steps.poll.take() else { return };
+        for (group, seq) in poll.open {
             self.lane(group).window.take(seq);
         }
     }

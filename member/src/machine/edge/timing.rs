@@ -1,8 +1,8 @@
-//! The edge's intervals.
+//! The intervals and time limits that the files of the edge machine share.
 
 use triune_transport::Nanos;
 
-/// How often deadlines and lost messages are looked for, while anything waits.
+/// How often the edge looks for expired calls and lost messages, while anything waits.
 pub(super) const TICK: Nanos = Nanos::from_millis(50);
 /// An unanswered message is repeated after this. For a command, the interval then doubles up to three times.
 pub(super) const RESEND_FIRST: Nanos = Nanos::from_millis(500);

@@ -21,17 +21,19 @@ use crate::store::{Op, Ops};
 /// A command without an answer.
 #[derive(Debug)]
 pub(super) struct Pending {
+    /// Who gets the result.
     pub(super) waiter: Waiter,
     pub(super) command: Command,
-    /// The store of its first operation, or 0.
+    /// The store of the command's first operation, or 0 for an operation on the group itself.
     pub(super) store: u32,
     pub(super) deadline: Nanos,
+    /// When the last copy was sent.
     pub(super) sent_at: Nanos,
     /// The number of copies sent.
     pub(super) tries: u32,
     /// The last copy was rejected, or held back. Another is due at the next tick.
     pub(super) rejected: bool,
-    /// Its client is known to wait, so one copy may go to the leader of this epoch.
+    /// The client is known to wait, so one copy may go to the leader of this epoch.
     pub(super) wanted_in: Option<Epoch>,
     /// The command is valid only while this member leads in this epoch.
     pub(super) only_in: Option<Epoch>,
@@ -56,6 +58,7 @@ impl Pending {
         }
     }
 
+    /// Encodes the operations of stores.
     pub(super) fn of(waiter: Waiter, ops: Ops, principal: Option<&Principal>, deadline: Nanos) -> Self {
         let needs_prepare = ops.as_slice().iter().any(Op::needs_prepare);
         let store = ops.as_slice().first().map_or(0, Op::store);
@@ -65,6 +68,7 @@ impl Pending {
     }
 }
 
+/// Who waits for a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Waiter {
     Call(RequestId),
@@ -75,21 +79,37 @@ pub(super) enum Waiter {
 /// A kind of command that a member proposes by itself, one at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Duty {
+    /// Write the first member table.
     Form,
+    /// Write this member's addresses into the member table.
     Announce,
+    /// Raise the quota's alarm.
     Alarm,
+    /// Cancel a promotion or removal that is not possible.
     Withdraw,
+    /// Record that a quorum has the configuration on disk.
     Settle,
+    /// Begin the planner's moves.
     Move,
+    /// Promote or demote a member of group 0, as the planner wants.
     Vote,
 }
 
+impl Duty {
+    /// Whether only the leader decides this. The command is then void in any later term.
+    pub(super) const fn is_for_leader(self) -> bool {
+        !matches!(self, Self::Announce | Self::Alarm)
+    }
+}
+
+/// The unanswered commands of one lane.
 #[derive(Debug)]
 pub(super) struct Window {
-    /// The number of the first slot.
+    /// The sequence number of the first slot.
     base: u64,
-    /// Invariant: the first slot is not blank.
+    /// One slot for each sequence number from `base` on. The first is never blank.
     slots: VecDeque<Option<Pending>>,
+    /// The number of slots that are not blank.
     live: usize,
     bytes_by_store: BTreeMap<u32, usize>,
 }
@@ -123,13 +143,13 @@ impl Window {
         self.slot(seq)?.as_mut()
     }
 
-    /// The numbers for which `which` holds, ascending.
+    /// Returns the sequence numbers of the commands that `which` selects, in ascending order.
     pub(super) fn find(&self, mut which: impl FnMut(&Pending) -> bool) -> Vec<u64> {
         let slots = (self.base..).zip(&self.slots);
         slots.filter(|(_, slot)| slot.as_ref().is_some_and(&mut which)).map(|(seq, _)| seq).collect()
     }
 
-    /// Every smaller number was answered or abandoned.
+    /// Returns the sequence number below which every command was answered or abandoned.
     pub(super) const fn acked_below(&self) -> u64 {
         self.base
     }

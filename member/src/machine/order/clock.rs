@@ -22,13 +22,16 @@ use triune_transport::{Nanos, NodeId};
 
 use crate::time::{ClusterClock, Report, Time};
 
-/// An *origin* is what a clock showed, in ms, when this member's monotonic clock showed 0.
+/// The two clocks, and the reports that they are set by. A clock is kept as its *origin*: what it showed, in ms, when
+/// this member's monotonic clock showed 0. So it runs without being updated.
 #[derive(Debug)]
 pub(crate) struct Clocks {
     node: NodeId,
     /// The origins of the system clocks of this member and of its connected peers.
     walls: BTreeMap<NodeId, i64>,
+    /// The voters of group 0. Only their system clocks count.
     voters: BTreeSet<NodeId>,
+    /// The cluster's clocks, or `None` while they are unset.
     running: Option<Origins>,
     /// The highest stamp in any group.
     stamp_ms: u64,
@@ -42,8 +45,9 @@ struct Origins {
     day: i64,
 }
 
-/// A majority of the voters is at or after `earliest`, and a majority at or before `latest`. If all of three or five have
-/// reported, both are the median. If two of three disagree, the range reaches from one to the other.
+/// The times of day that a majority supports, as origins. A majority of the voters is at or after `earliest`, and a
+/// majority at or before `latest`. If all of three or five have reported, both are the median. If two of three disagree,
+/// the range reaches from one to the other.
 struct DayRange {
     earliest: i64,
     latest: i64,
@@ -75,6 +79,7 @@ impl Clocks {
         self.walls.insert(self.node, origin(wall_ms, at));
     }
 
+    /// Takes a peer's report. It starts the clocks here if they are unset and the peer's run.
     pub(super) fn on_report(&mut self, now: Nanos, from: NodeId, report: Report) {
         if let Some(time) = report.time {
             let log = origin(time.log_ms, now) - ROUNDING_MS;
@@ -101,11 +106,15 @@ impl Clocks {
         self.log_end = Some(time);
     }
 
-    /// Draws the conclusions from the calls above.
+    /// Starts or adjusts the clocks. Call it after each of the inputs above.
     pub(super) fn review(&mut self, now: Nanos, voters: BTreeSet<NodeId>) {
         self.voters = voters;
-        self.running = self.running.or_else(|| self.start(now));
-        let (own, range) = (self.own_wall(), self.day_range());
+        if self.running.is_none() {
+            self.running = self.start(now);
+        }
+
+        let own = self.own_wall();
+        let range = self.day_range();
         let Some(origins) = &mut self.running else { return };
         origins.log = origins.log.max(origin(self.stamp_ms, now) - ROUNDING_MS);
         let Some(range) = range else { return };
@@ -117,7 +126,8 @@ impl Clocks {
 
     /// Starts after the whole cluster was down. The time of day is the only witness of how long that took.
     fn start(&self, now: Nanos) -> Option<Origins> {
-        let (end, range) = (self.log_end?, self.day_range()?);
+        let end = self.log_end?;
+        let range = self.day_range()?;
         // If the voters disagree, it is better that keys expire late than early. A clock behind the log is wrong.
         let logged = origin(end.day_ms(), now);
         let plausible = self.votes().filter(|wall| *wall >= logged - SKEW_MS_MAX).min();
@@ -126,6 +136,7 @@ impl Clocks {
         Some(Origins { log: log.min(Time::MS_MAX), day })
     }
 
+    /// Returns `None` until a majority of the voters has reported.
     fn day_range(&self) -> Option<DayRange> {
         let mut votes: Vec<_> = self.votes().collect();
         votes.sort_unstable();
@@ -133,6 +144,7 @@ impl Clocks {
         Some(DayRange { latest: *votes.get(others)?, earliest: *votes.iter().nth_back(others)? })
     }
 
+    /// The origins of the system clocks of the voters that have reported.
     fn votes(&self) -> impl Iterator<Item = i64> {
         self.voters.iter().filter_map(|voter| self.walls.get(voter)).copied()
     }
@@ -156,6 +168,7 @@ fn origin(shown_ms: u64, at: Nanos) -> i64 {
 
 /// System clocks that differ by no more than this agree.
 pub(super) const SKEW_MS_MAX: i64 = 1_000;
+/// The system clock in a report is ignored if the report's log time lags by more than this.
 const DELAY_MS_MAX: i64 = 500;
 /// Both clocks of a reading are rounded down. Without this margin, members would push each other's log time ahead.
 const ROUNDING_MS: i64 = 1;

@@ -1,5 +1,11 @@
-//! Delays a planned change of leader until the data that it holds outside the log is copied to the successor.
+//! Delays a planned change of leader until the data that it keeps outside the log is copied to the successor.
 //!
+//! This concerns the *leased* groups (`Engine::LEASED_GROUPS`), such as those with the cache's memory class. Every
+//! administrative request passes through [`Order::admin`]. If it would end this member's leadership of such a group:
+//!
+//! ```text
+//! request ─▶ Output::HandOver ─ the store's process copies ─▶ Request::HandedOver ─▶ transfer to that member
+//! ```
 //! A leader that is to remove itself transfers its leadership instead. The successor then makes the change.
 
 use triune_consensus::{AdminError, AdminId, AdminOp, ConfigChange, Input};
@@ -10,6 +16,7 @@ use crate::api::{FIRST_GROUP, Output};
 use crate::machine::queues::{ToEdge, Turn};
 
 impl Order {
+    /// Passes a request to the group's replica, at once or after a handover.
     pub(super) fn admin(&mut self, turn: &mut Turn<'_>, group: GroupId, id: AdminId, op: AdminOp) {
         let candidates = self.successors(group, &op).unwrap_or_default();
         let Some(slot) = self.slots.get_mut(&group) else { return };
@@ -28,29 +35,35 @@ impl Order {
         }
     }
 
+    /// Ends the handover of term `epoch`. `to` is the member that has taken the data, if any has.
     pub(super) fn on_handed_over(&mut self, turn: &mut Turn<'_>, group: GroupId, epoch: u64, to: Option<NodeId>) {
-        let slot = self.slots.get_mut(&group).filter(|slot| slot.role.epoch.0 == epoch);
-        let Some((id, op)) = slot.and_then(|slot| slot.handover.take()) else { return };
-        match (to, op) {
-            (Some(_), _) => self.input(turn, group, Input::Admin { id, op: AdminOp::Transfer { to } }),
-            (None, AdminOp::Transfer { .. }) => {
+        let Some(slot) = self.slots.get_mut(&group).filter(|slot| slot.role.epoch.0 == epoch) else { return };
+        let Some((id, op)) = slot.handover.take() else { return };
+        if to.is_some() {
+            return self.input(turn, group, Input::Admin { id, op: AdminOp::Transfer { to } });
+        }
+        match op {
+            AdminOp::Transfer { .. } => {
                 tracing::debug!(%group, "keeping the leadership, because no member has accepted the handover");
                 self.on_admin_done(turn, group, id, Err(AdminError::TimedOut));
             }
             // The handover may have taken seconds. A member that the old change makes a voter can be gone by now.
-            (None, AdminOp::Change { change, .. }) if group != FIRST_GROUP && !self.is_due(group, &change) => {
+            AdminOp::Change { change, .. } if group != FIRST_GROUP && !self.is_due(group, &change) => {
                 self.on_admin_done(turn, group, id, Err(AdminError::TimedOut));
             }
-            (None, op) => self.input(turn, group, Input::Admin { id, op }),
+            op => self.input(turn, group, Input::Admin { id, op }),
         }
     }
 
+    /// Fails the request that waits for a handover, because the term is over.
     pub(super) fn abandon_handover(&mut self, turn: &mut Turn<'_>, group: GroupId) {
-        if let Some((id, _)) = self.slots.get_mut(&group).and_then(|slot| slot.handover.take()) {
+        let Some(slot) = self.slots.get_mut(&group) else { return };
+        if let Some((id, _)) = slot.handover.take() {
             self.on_admin_done(turn, group, id, Err(AdminError::NotLeader { leader: None }));
         }
     }
 
+    /// Returns the outcome of a request to its sender: the edge for group 0, and `placement` for the others.
     pub(super) fn on_admin_done(
         &mut self,
         turn: &mut Turn<'_>,
@@ -78,13 +91,15 @@ impl Order {
             }
             _ => return None,
         };
+        // During a shutdown, any fit member is better than none.
         let may_choose = wanted.is_none() || self.placement.draining;
         let goal = self.placement.goal_of(group);
         let is_fit =
             |node: &NodeId| self.links.contains_key(node) && goal.voters.contains(node) && self.space.may_lead(*node);
         let mut voters: Vec<_> = slot.replica.view().config.voters.iter().copied().collect();
-        voters.retain(|node| *node != self.node && (Some(*node) == wanted || may_choose && is_fit(node)));
-        // A member that cannot win an election must not be chosen every time.
+        voters.retain(|node| *node != self.node && (Some(*node) == wanted || (may_choose && is_fit(node))));
+        // The wanted member comes first. The others follow at random, so that one that cannot win an election is not
+        // chosen every time.
         voters.sort_by_cached_key(|node| (Some(*node) != wanted, self.rng.draw()));
         Some(voters)
     }

@@ -1,7 +1,16 @@
 //! The order machine: one consensus replica for each group. It decides the order of commands and never sees the state.
 //!
-//! This file steps the replicas and routes their effects. `propose.rs` feeds them commands, and `placement.rs` moves
-//! leaders and voters. A replica costs time only when it has an input or reaches its deadline.
+//! This file passes inputs to the replicas, and routes their effects to the driver and to the other two machines. A
+//! replica costs time only when it has an input or reaches its deadline. An idle one *sleeps*: it has no timer, and one
+//! heartbeat between each pair of members stands in for those of all sleeping groups.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `propose` | stamps commands and proposes them in batches |
+//! | `placement` | starts and ends replicas, and moves the leaders and voters of the groups other than 0 |
+//! | `handover` | delays a change of leader until its data outside the log is copied |
+//! | `clock`, `timekeeping` | the cluster's time |
+//! | `retention`, `space` | how much log is kept, and what follows from full disks |
 
 mod clock;
 mod handover;
@@ -45,6 +54,7 @@ pub(super) struct Order {
     gathered: BTreeSet<GroupId>,
     /// This turn's rejections, by sender and group.
     rejected: BTreeMap<(Option<NodeId>, GroupId), Rejections>,
+    /// The connected peers.
     links: BTreeMap<NodeId, LinkSession>,
     /// One heartbeat for each peer, on behalf of all sleeping groups.
     beat: HeartbeatBatcher,
@@ -55,10 +65,12 @@ pub(super) struct Order {
     retention: Retention,
     space: Space,
     clocks: Clocks,
-    /// The log says that this machine's clock disagrees with the majority.
+    /// Whether the last log message said that this machine's clock disagrees with the majority.
     disagrees: bool,
     rng: Rng,
+    /// The block from which the heads of proposed entries are cut.
     arena: BytesMut,
+    /// The buffer for a replica's effects. It is empty between steps.
     effects: Vec<Effect<FrameParts>>,
     /// Why the member must stop: a replica cannot be rebuilt, or its disk has lost confirmed entries.
     pub(super) fatal: Option<Fatal>,
@@ -72,7 +84,7 @@ type Rejections = Vec<(CommandId, Rejection)>;
 struct Slot {
     replica: Box<dyn Replica>,
     aliases: Aliases,
-    /// It names the leader by its disk.
+    /// The replica's role. The leader is named by its disk, also in a data group.
     role: RoleState,
     proposals: Proposals,
     /// The end of the lease, as last published.
@@ -81,20 +93,21 @@ struct Slot {
     handover: Option<(AdminId, AdminOp)>,
     /// See `Probe::table_index_min`.
     table_index_min: Index,
-    /// The last write to the log, and the last that is durable.
+    /// The replica's last write to the log.
     written: IoSeq,
+    /// The replica's last write that is durable.
     synced: IoSeq,
-    /// The commit index at the last review that found another member preferred.
+    /// The commit index at the last review that found another member preferred. That member must reach it to lead.
     reviewed_commit: Option<Index>,
-    /// The leadership is not offered to a preferred member again before this.
+    /// The earliest time at which the leadership is offered to a preferred member again.
     transfer_at: Nanos,
     /// The size of the last snapshot that was taken to be sent.
     snapshot_bytes: u64,
-    /// That of the last applied command.
+    /// The offset of the time of day in the last applied command.
     day_offset_ms: i64,
-    /// As recorded in `Order::deadlines`.
+    /// The replica's deadline, as recorded in `Order::deadlines`.
     deadline: Option<Nanos>,
-    /// As reported to `Order::beat`.
+    /// Whether `Order::beat` counts the replica as asleep.
     asleep: bool,
 }
 
@@ -134,13 +147,16 @@ impl Order {
             ToOrder::Timeout => self.on_timeout(turn),
             ToOrder::SnapshotRefused(refused) => self.space.set_snapshot_refused(turn.now, refused),
             ToOrder::DiskSpace(space) => {
-                turn.queues.edge.push_back(ToEdge::SpareBytes(self.space.on_measured(turn.now, space)));
+                let spare_bytes = self.space.on_measured(turn.now, space);
+                turn.queues.edge.push_back(ToEdge::SpareBytes(spare_bytes));
             }
             ToOrder::DiskFull(is_full) => self.space.set_full(turn.now, is_full),
             ToOrder::PeerDisk(peer, level) => self.space.on_report(turn.now, peer, level),
             ToOrder::Clock(message) => self.step_clocks(turn, message),
             ToOrder::Groups(marks) => {
-                marks.into_iter().for_each(|(group, mark)| self.open_group(turn, group, self.node, mark));
+                for (group, mark) in marks {
+                    self.open_group(turn, group, self.node, mark);
+                }
             }
             ToOrder::Open { group, replica, applied } => self.open_group(turn, group, replica, applied),
             ToOrder::Erase(group) => self.erase_group(turn, group),
@@ -148,7 +164,9 @@ impl Order {
             ToOrder::Force { group, replica, applied } => self.force_group(turn, group, replica, applied),
             ToOrder::Placement { index, config, table } => {
                 for (group, row) in table.data_rows() {
-                    self.slots.entry(group).and_modify(|slot| slot.aliases.learn(row));
+                    if let Some(slot) = self.slots.get_mut(&group) {
+                        slot.aliases.learn(row);
+                    }
                 }
                 self.placement.set_target(turn.now, index, config, table);
             }
@@ -173,8 +191,8 @@ impl Order {
         self.review_space(turn);
         self.review_placement(turn);
         self.send_rejections(turn);
-        let (now, rate) = (turn.now, self.placement.table.pace.bytes_per_s());
-        self.pacing.release(now, rate, |group, op| turn.push_group(group, ToGroup::SnapshotOp(op)));
+        let bytes_per_s = self.placement.table.pace.bytes_per_s();
+        self.pacing.release(turn.now, bytes_per_s, |group, op| turn.push_group(group, ToGroup::SnapshotOp(op)));
     }
 
     /// Whether something has arrived since the turn ended that can leave at once.
@@ -196,6 +214,7 @@ impl Order {
         self.beat.sleeping()
     }
 
+    /// Adds a replica that has just been recovered. `written` is the last write in its log.
     fn insert(&mut self, group: GroupId, replica: Box<dyn Replica>, aliases: Aliases, written: IoSeq) {
         let view = replica.view();
         self.retention.on_durable(group, view.applied);
@@ -216,12 +235,14 @@ impl Order {
             deadline: None,
             asleep: false,
         };
-        assert!(self.slots.insert(group, slot).is_none(), "a group has one replica here");
+        let previous = self.slots.insert(group, slot);
+        assert!(previous.is_none(), "a group has one replica here");
         self.update_deadline(group);
     }
 
     fn step_replica(&mut self, turn: &mut Turn<'_>, group: GroupId, message: ToReplica) {
         let Some(slot) = self.slots.get_mut(&group) else {
+            // Of the messages for a replica that has ended, only its last write still matters.
             if let ToReplica::Persisted(seq) = message {
                 self.on_closed_write(turn, group, seq);
             }
@@ -229,7 +250,9 @@ impl Order {
         };
         match message {
             ToReplica::Propose { from, commands } => {
-                commands.into_iter().for_each(|c| self.propose(turn, from, c, None))
+                for command in commands {
+                    self.propose(turn, from, command, None);
+                }
             }
             ToReplica::Prepared { from, command, epoch } => self.propose(turn, from, command, Some(epoch)),
             ToReplica::Reject { from, id, why } => self.reject(group, from, id, why),
@@ -276,6 +299,7 @@ impl Order {
         }
     }
 
+    /// Steps the group's replica, if it runs, and executes its effects.
     fn input(&mut self, turn: &mut Turn<'_>, group: GroupId, input: Plain) {
         let Some(slot) = self.slots.get_mut(&group) else { return };
         slot.replica.step(turn.now, input, &mut self.effects);
@@ -285,7 +309,9 @@ impl Order {
     /// Passes an input about a member to the replica, under each name that it may know the member by.
     fn input_about(&mut self, turn: &mut Turn<'_>, group: GroupId, disk: NodeId, input: impl Fn(NodeId) -> Plain) {
         let replicas = self.slots.get(&group).map(|slot| slot.aliases.replicas_on(disk)).unwrap_or_default();
-        replicas.into_iter().for_each(|replica| self.input(turn, group, input(replica)));
+        for replica in replicas {
+            self.input(turn, group, input(replica));
+        }
     }
 
     fn on_frame(&mut self, turn: &mut Turn<'_>, from: NodeId, session: LinkSession, mut frame: Bytes) {
@@ -316,9 +342,9 @@ impl Order {
             self.clocks.on_link_down(peer);
         }
         let groups: Vec<_> = self.slots.keys().copied().collect();
-        groups
-            .into_iter()
-            .for_each(|group| self.input_about(turn, group, peer, |peer| Input::Link { peer, session, up }));
+        for group in groups {
+            self.input_about(turn, group, peer, |peer| Input::Link { peer, session, up });
+        }
         self.placement.set_stopping(peer, false);
         if self.slots.len() > 1 {
             self.placement.review_soon(turn.now);
@@ -328,12 +354,15 @@ impl Order {
     fn on_timeout(&mut self, turn: &mut Turn<'_>) {
         let due: Vec<_> =
             self.deadlines.iter().take_while(|(at, _)| *at <= turn.now).map(|(_, group)| *group).collect();
-        due.into_iter().for_each(|group| self.input(turn, group, Input::Timeout));
+        for group in due {
+            self.input(turn, group, Input::Timeout);
+        }
         if self.beat.next_deadline().is_some_and(|at| at <= turn.now) {
             self.step_beat(turn, HeartbeatBatcher::tick);
         }
     }
 
+    /// Steps the shared heartbeat, and executes its effects: frames to send, and replicas to wake.
     fn step_beat(
         &mut self,
         turn: &mut Turn<'_>,
@@ -360,7 +389,7 @@ impl Order {
         }
     }
 
-    /// The replica releases an effect only when the writes that it depends on are durable, so each can run now.
+    /// Executes what a replica's step has asked for. It releases an effect only when the writes before it are durable.
     fn execute_effects(&mut self, turn: &mut Turn<'_>, group: GroupId) {
         self.update_deadline(group);
         if group.0 < self.factory.leased_groups {
@@ -370,15 +399,17 @@ impl Order {
         for effect in effects.drain(..) {
             match effect {
                 Effect::Persist(mut batch) => {
-                    self.slots.entry(group).and_modify(|slot| slot.written = batch.seq);
-                    if let Some(replica) = self.slots.get(&group).and_then(|slot| slot.aliases.own()) {
-                        self.factory.data_logs.entry(group).or_default().write(replica, &mut batch);
+                    if let Some(slot) = self.slots.get_mut(&group) {
+                        slot.written = batch.seq;
+                        if let Some(replica) = slot.aliases.own() {
+                            self.factory.data_logs.entry(group).or_default().write(replica, &mut batch);
+                        }
                     }
                     turn.out.push(MachineEffect::Persist(batch));
                 }
                 Effect::Send { to, channel, mut msg, after: _ } => {
-                    let slot = self.slots.get(&group);
-                    let Some(to) = slot.and_then(|slot| slot.aliases.address(to, &mut msg)) else { continue };
+                    let Some(slot) = self.slots.get(&group) else { continue };
+                    let Some(to) = slot.aliases.address(to, &mut msg) else { continue };
                     self.beat.sent(turn.now, to);
                     turn.out.push(MachineEffect::Send { to, channel, frame: msg });
                 }
@@ -409,12 +440,13 @@ impl Order {
         }
     }
 
+    /// Passes a snapshot operation on to the state machine. The reads of a data group's snapshot are paced first.
     fn on_snapshot_op(&mut self, turn: &mut Turn<'_>, group: GroupId, op: SnapshotOp) {
         match op {
             SnapshotOp::Read { .. } => {
                 self.retention.on_catch_up(group);
                 if is_data_group(group) {
-                    return self.pacing.hold(group, op);
+                    return self.pacing.delay(group, op);
                 }
             }
             SnapshotOp::Drop { .. } if is_data_group(group) => {
@@ -425,8 +457,8 @@ impl Order {
         turn.push_group(group, ToGroup::SnapshotOp(op));
     }
 
-    /// Runs before the step's frames are sent: a leadership transfer ends the lease at once. Small extensions are
-    /// left out, because every round of reads causes one.
+    /// Tells the host of a change of the lease. This must precede the step's frames, because a leadership transfer ends
+    /// the lease at once. Small extensions are left out, because every round of reads causes one.
     fn publish_lease(&mut self, turn: &mut Turn<'_>, group: GroupId) {
         let Some(Slot { replica, lease, .. }) = self.slots.get_mut(&group) else { return };
         let until = replica.lease();
@@ -444,7 +476,8 @@ impl Order {
         let Some(slot) = self.slots.get_mut(&group) else { return };
         let leader = leader.and_then(|replica| slot.aliases.disk_of(replica));
         let state = RoleState { role, leader, epoch, last: slot.replica.view().last.index };
-        if !state.leads_in(std::mem::replace(&mut slot.role, state).epoch) {
+        let before = std::mem::replace(&mut slot.role, state);
+        if !state.leads_in(before.epoch) {
             self.reject_batch(group);
             self.abandon_handover(turn, group);
         }
@@ -456,6 +489,7 @@ impl Order {
         turn.output(Output::Role { group, role, leader, epoch: epoch.0 });
     }
 
+    /// Takes over the replica's next deadline, and notes if it has woken up.
     fn update_deadline(&mut self, group: GroupId) {
         let Some(slot) = self.slots.get_mut(&group) else { return };
         if slot.asleep && !slot.replica.is_asleep() {
@@ -467,15 +501,18 @@ impl Order {
             if let Some(before) = std::mem::replace(&mut slot.deadline, deadline) {
                 self.deadlines.remove(&(before, group));
             }
-            self.deadlines.extend(deadline.map(|at| (at, group)));
+            if let Some(at) = deadline {
+                self.deadlines.insert((at, group));
+            }
         }
     }
 
     /// If the replica has fallen asleep, lets the shared heartbeat watch its leader or its followers.
     fn follow_sleep(&mut self, turn: &mut Turn<'_>, group: GroupId) {
-        let Some(slot) = self.slots.get_mut(&group).filter(|slot| !slot.asleep && slot.replica.is_asleep()) else {
+        let Some(slot) = self.slots.get_mut(&group) else { return };
+        if slot.asleep || !slot.replica.is_asleep() {
             return;
-        };
+        }
         slot.asleep = true;
         let watched = match slot.role.leader {
             Some(leader) if leader != self.node => Monitored::Leader(leader),
@@ -487,9 +524,11 @@ impl Order {
         self.step_beat(turn, |beat, now, effects| beat.asleep(now, group, watched, effects));
     }
 
+    /// Adds the order machine's figures to the status.
     fn report(&self, status: &mut Status) {
         if let Some((_, first)) = self.views().next() {
-            (status.role, status.commit) = (first.role, first.commit.0);
+            status.role = first.role;
+            status.commit = first.commit.0;
         }
         let count = |which: fn(&RoleState) -> bool| self.slots.values().filter(|slot| which(&slot.role)).count() as u64;
         status.room = self.space.room;

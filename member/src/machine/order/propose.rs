@@ -21,17 +21,19 @@ use crate::machine::queues::{ToGroup, ToLane, Turn};
 /// What one group has gathered in this turn, and who sent the proposals that its replica has not resolved.
 #[derive(Debug, Default)]
 pub(super) struct Proposals {
+    /// The highest log time that this member has stamped or applied in the group.
     pub(super) last_stamp_ms: u64,
     batch: Vec<Proposal>,
     batch_bytes: usize,
     pub(super) reads: Vec<ReadId>,
-    /// The proposal with id `resolved + 1` comes first.
+    /// The sender of each proposal from ID `resolved + 1` on. `None` for one that is resolved out of order.
     senders: VecDeque<Option<Sender>>,
     resolved: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Sender {
+    /// The peer, or `None` for this member's own edge.
     from: Option<NodeId>,
     id: CommandId,
     /// The term in which the stores prepared the command, if they did.
@@ -70,23 +72,31 @@ impl Order {
         let Envelope { group, id, needs_prepare, .. } = command.envelope;
         let Some(slot) = self.slots.get_mut(&group) else { return };
         let leads = slot.role.leads_in(prepared_in.unwrap_or(slot.role.epoch));
-        let Some(time) = self.clocks.get().filter(|_| leads).map(|clock| clock.at(turn.now)) else {
-            return self.reject(group, from, id, Rejection::NotLeader);
+        let time = match self.clocks.get() {
+            Some(clock) if leads => clock.at(turn.now),
+            _ => return self.reject(group, from, id, Rejection::NotLeader),
         };
         if needs_prepare && prepared_in.is_none() {
             return turn.push_group(group, ToGroup::Prepare { from, command });
         }
-        // The fence applies to everything behind it in the log, even before it is committed.
+        // A probe's `table_index_min` binds everything behind it in the log, even before it is committed.
         if let Ok(Some(ControlOp::Probe(probe))) = ControlOp::decode(&command.head) {
             slot.table_index_min = slot.table_index_min.max(Index(probe.table_index_min));
         }
+
         let proposals = &mut slot.proposals;
         proposals.last_stamp_ms = time.log_ms.max(proposals.last_stamp_ms);
         if self.arena.capacity() < ENVELOPE_BYTES + command.head.len() {
             self.arena.reserve(ARENA_BYTES.max(ENVELOPE_BYTES + command.head.len()));
         }
-        let (stamp_ms, day_offset_ms, seed) = (proposals.last_stamp_ms, time.day_offset_ms, self.rng.draw());
-        Envelope { needs_prepare: false, stamp_ms, day_offset_ms, seed, ..command.envelope }.put(&mut self.arena);
+        let stamped = Envelope {
+            needs_prepare: false,
+            stamp_ms: proposals.last_stamp_ms,
+            day_offset_ms: time.day_offset_ms,
+            seed: self.rng.draw(),
+            ..command.envelope
+        };
+        stamped.put(&mut self.arena);
         self.arena.extend_from_slice(&command.head);
         proposals.batch_bytes += command.bytes();
         let id = proposals.add_sender(Sender { from, id, prepared_in });
@@ -101,7 +111,8 @@ impl Order {
     pub(super) fn submit(&mut self, turn: &mut Turn<'_>, group: GroupId) {
         let Some(proposals) = self.slots.get_mut(&group).map(|slot| &mut slot.proposals) else { return };
         proposals.batch_bytes = 0;
-        let (batch, reads) = (std::mem::take(&mut proposals.batch), std::mem::take(&mut proposals.reads));
+        let batch = std::mem::take(&mut proposals.batch);
+        let reads = std::mem::take(&mut proposals.reads);
         if !batch.is_empty() {
             self.input(turn, group, Input::Propose(batch));
         }
@@ -114,10 +125,18 @@ impl Order {
     pub(super) fn reject_batch(&mut self, group: GroupId) {
         let Some(proposals) = self.slots.get_mut(&group).map(|slot| &mut slot.proposals) else { return };
         let batch = std::mem::take(&mut proposals.batch);
-        let senders: Vec<_> = batch.iter().filter_map(|proposal| proposals.take_sender(proposal.id)).collect();
-        senders.into_iter().for_each(|sender| self.reject(group, sender.from, sender.id, Rejection::NotLeader));
+        let mut senders = Vec::new();
+        for proposal in &batch {
+            if let Some(sender) = proposals.take_sender(proposal.id) {
+                senders.push(sender);
+            }
+        }
+        for sender in senders {
+            self.reject(group, sender.from, sender.id, Rejection::NotLeader);
+        }
     }
 
+    /// Takes the replica's verdict on a proposal. Only a rejection is passed on: the sender learns of success by applying.
     pub(super) fn on_resolved(
         &mut self,
         turn: &mut Turn<'_>,
@@ -126,13 +145,16 @@ impl Order {
         outcome: &ProposeOutcome,
     ) {
         let Some(slot) = self.slots.get_mut(&group) else { return };
-        let (Some(sender), ProposeOutcome::Rejected(error)) = (slot.proposals.take_sender(id), outcome) else { return };
+        let Some(sender) = slot.proposals.take_sender(id) else { return };
+        let ProposeOutcome::Rejected(error) = outcome else { return };
+        // The stores wait for the end of a prepared command, unless its term is over.
         if sender.prepared_in.is_some_and(|epoch| slot.role.leads_in(epoch)) {
             turn.push_group(group, ToGroup::Dropped(sender.id));
         }
         self.reject(group, sender.from, sender.id, Rejection::of(error));
     }
 
+    /// Notes a rejection. Those of one turn leave together.
     pub(super) fn reject(&mut self, group: GroupId, from: Option<NodeId>, id: CommandId, why: Rejection) {
         self.rejected.entry((from, group)).or_default().push((id, why));
     }

@@ -3,6 +3,8 @@
 //! Each replica bounds its own entries. But all groups share the log's segments, which are freed in order, so one old
 //! entry of an idle group would hold everything that the busy groups write after it. Entries therefore also age with the
 //! bytes that all groups together apply. They may become four times as old while a follower catches up.
+//!
+//! Age is counted in *steps*. One step passes whenever an eighth of the log's size limit has been applied.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +13,9 @@ use triune_transport::GroupId;
 
 #[derive(Debug)]
 pub(super) struct Retention {
+    /// The applied bytes that make one step.
     step_bytes: u64,
-    /// Since the last step.
+    /// The bytes that all groups have applied since the last step.
     applied_bytes: u64,
     groups: BTreeMap<GroupId, History>,
 }
@@ -20,9 +23,9 @@ pub(super) struct Retention {
 #[derive(Debug, Default)]
 struct History {
     /// How far the group's state is durable now, and how far it was at each earlier step.
-    durable: [Index; HELD_STEPS],
+    durable: [Index; CATCH_UP_STEPS],
     /// For this many more steps, a follower counts as catching up.
-    held_steps: usize,
+    catch_up_steps: usize,
 }
 
 impl Retention {
@@ -31,6 +34,7 @@ impl Retention {
         Self { step_bytes: keep_bytes / STEPS as u64, applied_bytes: 0, groups: BTreeMap::new() }
     }
 
+    /// The group's state is durable up to `upto`, so only followers need the entries before.
     pub(super) fn on_durable(&mut self, group: GroupId, upto: Index) {
         self.groups.entry(group).or_default().durable[0] = upto;
     }
@@ -45,26 +49,28 @@ impl Retention {
 
     /// The replica has read a part of a snapshot, or entries that are no longer in memory.
     pub(super) fn on_catch_up(&mut self, group: GroupId) {
-        self.groups.entry(group).or_default().held_steps = STEPS;
+        self.groups.entry(group).or_default().catch_up_steps = STEPS;
     }
 
-    /// Calls `release` for the groups whose entries have become too old.
+    /// Counts applied entries. At each step, calls `release` with the index up to which each group's entries are too old.
     pub(super) fn on_applied(&mut self, entries: &[Entry], mut release: impl FnMut(GroupId, Index)) {
         self.applied_bytes += entries.iter().map(|entry| entry.payload_bytes() as u64).sum::<u64>();
         if self.applied_bytes < self.step_bytes {
             return;
         }
         self.applied_bytes = 0;
-        for (group, History { durable, held_steps }) in &mut self.groups {
-            release(*group, if *held_steps > 0 { durable[HELD_STEPS - 1] } else { durable[STEPS - 1] });
-            *held_steps = held_steps.saturating_sub(1);
-            durable.copy_within(..HELD_STEPS - 1, 1);
+        for (group, History { durable, catch_up_steps }) in &mut self.groups {
+            release(*group, if *catch_up_steps > 0 { durable[CATCH_UP_STEPS - 1] } else { durable[STEPS - 1] });
+            *catch_up_steps = catch_up_steps.saturating_sub(1);
+            durable.copy_within(..CATCH_UP_STEPS - 1, 1);
         }
     }
 }
 
+/// The age at which entries are released.
 const STEPS: usize = 8;
-const HELD_STEPS: usize = 4 * STEPS;
+/// The same while a follower catches up.
+const CATCH_UP_STEPS: usize = 4 * STEPS;
 /// For a replica that bounds only the number of its entries.
 const KEEP_BYTES_DEFAULT: u64 = 512 << 20;
 
@@ -74,7 +80,7 @@ mod tests {
 
     #[test]
     fn a_follower_that_keeps_catching_up_holds_the_log_only_so_long() {
-        for (is_catching_up, age_steps) in [(false, STEPS), (true, HELD_STEPS)] {
+        for (is_catching_up, age_steps) in [(false, STEPS), (true, CATCH_UP_STEPS)] {
             let (mut retention, mut released) = (Retention::new(STEPS as u64), Index::ZERO);
             for step in 1..=100 {
                 retention.on_durable(GroupId(1), Index(step));

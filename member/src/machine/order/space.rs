@@ -1,5 +1,8 @@
 //! Decides what follows from full disks. Nothing here is replicated, because a full member cannot write its log.
 //!
+//! Each member has a [`DiskLevel`], from `Ample` over `Low`, `Tight` and `Full` to `Stuck`. From the levels of a group's
+//! voters follows the level of its quorum, by which the edge refuses writes.
+//!
 //! A member that is short of space keeps telling its peers, so the condition ends by itself.
 //!
 //! 1. Writes are refused only if the connected voters that have room are not a quorum. A data group is judged by its
@@ -21,11 +24,12 @@ use crate::ids::FIRST_DATA_GROUP;
 use crate::machine::forward::Forward;
 use crate::machine::queues::{ToEdge, Turn};
 
+/// What the order machine knows about the disks of all members.
 #[derive(Debug, Default)]
 pub(super) struct Space {
     /// See `MemberLimits::free_bytes_min`.
     free_bytes_min: u64,
-    /// According to the last measurement.
+    /// The level according to the last measurement of the free space.
     measured: DiskLevel,
     /// The log or a store file has found the disk full.
     is_full: bool,
@@ -35,13 +39,14 @@ pub(super) struct Space {
     pub(super) waiting_since: Option<Nanos>,
     /// The peers that are short of space, each with the time at which its report expires.
     peers: BTreeMap<NodeId, (DiskLevel, Nanos)>,
-    /// As last sent to the edge.
+    /// The levels of this member and of group 0's quorum, as last sent to the edge.
     pub(super) room: Room,
+    /// The data groups whose quorum is short of space, as last sent to the edge.
     short_groups: BTreeMap<GroupId, DiskLevel>,
-    /// As last sent to the host.
+    /// The members that are stuck, as last sent to the host.
     stuck: Vec<NodeId>,
     pub(super) review_at: Option<Nanos>,
-    /// A transfer holds back proposals, so one that fails is not repeated before this.
+    /// The earliest time for the next leadership transfer. A transfer delays proposals, so a failed one waits.
     transfer_at: Nanos,
 }
 
@@ -50,7 +55,7 @@ impl Space {
         Self { free_bytes_min, ..Self::default() }
     }
 
-    /// Returns the bytes that can be written before the disk is low.
+    /// Takes a measurement of the disk. Returns the bytes that can be written before it is low.
     pub(super) fn on_measured(&mut self, now: Nanos, DiskSpace { total, free }: DiskSpace) -> u64 {
         let low = self.free_bytes_min.min(total / 4);
         // The margin keeps the level from changing with every segment of the log.
@@ -62,20 +67,24 @@ impl Space {
         } else {
             DiskLevel::Ample
         };
-        if std::mem::replace(&mut self.measured, level) != level {
+        if self.measured != level {
+            self.measured = level;
             self.review_at = Some(now);
         }
         free.saturating_sub(low)
     }
 
     pub(super) const fn set_full(&mut self, now: Nanos, is_full: bool) {
-        (self.is_full, self.review_at) = (is_full, Some(now));
+        self.is_full = is_full;
+        self.review_at = Some(now);
     }
 
     pub(super) const fn set_snapshot_refused(&mut self, now: Nanos, refused: bool) {
-        (self.snapshot_refused, self.review_at) = (refused, Some(now));
+        self.snapshot_refused = refused;
+        self.review_at = Some(now);
     }
 
+    /// Whether the frames of the peers' replicas are dropped. See rules 3 and 4.
     pub(super) fn ignores_replicas(&self) -> bool {
         self.room.drops_behind() && (self.waiting_since.is_some() || !self.snapshot_refused)
     }
@@ -84,10 +93,11 @@ impl Space {
         if self.level_of(peer) != level {
             self.review_at = Some(now);
         }
-        match level {
-            DiskLevel::Ample => self.peers.remove(&peer),
-            _ => self.peers.insert(peer, (level, now.after(REPORT_LIFE))),
-        };
+        if level == DiskLevel::Ample {
+            self.peers.remove(&peer);
+        } else {
+            self.peers.insert(peer, (level, now.after(REPORT_LIFE)));
+        }
     }
 
     pub(super) fn may_lead(&self, peer: NodeId) -> bool {
@@ -108,26 +118,21 @@ impl Order {
         self.space.peers.retain(|_, (_, until)| *until > turn.now);
         let own = self.own_level(turn.now);
         let room = Room { own, quorum: self.slots.get(&FIRST_GROUP).map_or(own, |slot| self.quorum_level(slot, own)) };
-        let levels = self.slots.range(FIRST_DATA_GROUP..).map(|(group, slot)| (*group, self.quorum_level(slot, own)));
-        let short_groups: BTreeMap<_, _> = levels.filter(|(_, level)| *level > DiskLevel::Ample).collect();
-        if short_groups != self.space.short_groups {
-            self.space.short_groups.clone_from(&short_groups);
-            turn.queues.edge.push_back(ToEdge::ShortGroups(short_groups));
-        }
+        self.publish_short_groups(turn, own);
         let before = std::mem::replace(&mut self.space.room, room);
         if before != room {
             log_change(before, room);
             turn.queues.edge.push_back(ToEdge::Room(room));
         }
-        let levels = self.space.peers.iter().map(|(peer, (level, _))| (*peer, *level)).chain([(self.node, own)]);
-        let stuck: Vec<_> = levels.filter(|(_, level)| *level == DiskLevel::Stuck).map(|(node, _)| node).collect();
-        if stuck != self.space.stuck {
-            self.space.stuck.clone_from(&stuck);
-            turn.output(Output::Stuck(stuck));
-        }
+        self.publish_stuck(turn, own);
+        // The peers also get one report when the shortage has ended.
         if own.max(before.own) > DiskLevel::Ample {
-            self.links.keys().for_each(|peer| turn.send(*peer, FIRST_GROUP, &Forward::Disk(own)));
+            for peer in self.links.keys() {
+                turn.send(*peer, FIRST_GROUP, &Forward::Disk(own));
+            }
         }
+
+        // If the quorum is full too, another leader would be no better.
         let is_full = own == DiskLevel::Full || self.space.snapshot_refused;
         if is_full && room.quorum < DiskLevel::Full && turn.now >= self.space.transfer_at {
             self.give_up_leaderships(turn);
@@ -137,6 +142,25 @@ impl Order {
         }
     }
 
+    fn publish_short_groups(&mut self, turn: &mut Turn<'_>, own: DiskLevel) {
+        let levels = self.slots.range(FIRST_DATA_GROUP..).map(|(group, slot)| (*group, self.quorum_level(slot, own)));
+        let short_groups: BTreeMap<_, _> = levels.filter(|(_, level)| *level > DiskLevel::Ample).collect();
+        if short_groups != self.space.short_groups {
+            self.space.short_groups.clone_from(&short_groups);
+            turn.queues.edge.push_back(ToEdge::ShortGroups(short_groups));
+        }
+    }
+
+    fn publish_stuck(&mut self, turn: &mut Turn<'_>, own: DiskLevel) {
+        let levels = self.space.peers.iter().map(|(peer, (level, _))| (*peer, *level)).chain([(self.node, own)]);
+        let stuck: Vec<_> = levels.filter(|(_, level)| *level == DiskLevel::Stuck).map(|(node, _)| node).collect();
+        if stuck != self.space.stuck {
+            self.space.stuck.clone_from(&stuck);
+            turn.output(Output::Stuck(stuck));
+        }
+    }
+
+    /// Returns this member's level, and notes since when its log has been waiting.
     fn own_level(&mut self, now: Nanos) -> DiskLevel {
         let space = &mut self.space;
         let is_waiting = space.is_full && self.slots.values().any(|slot| slot.synced < slot.written);
@@ -149,10 +173,13 @@ impl Order {
         }
     }
 
+    /// Returns the level by which a group refuses writes: `Ample`, `Low` or `Full`.
+    ///
     /// Disks of equal size fill up at almost the same time. So once one is full, those that are tight no longer count.
     /// Otherwise the first would use up its log's reserve, and could not apply the deletions that free its disk.
     fn quorum_level(&self, slot: &Slot, own: DiskLevel) -> DiskLevel {
-        let (config, disk) = (slot.replica.view().config, |replica| slot.aliases.disk_of(replica).unwrap_or(replica));
+        let config = slot.replica.view().config;
+        let disk = |replica| slot.aliases.disk_of(replica).unwrap_or(replica);
         let level_of = |replica| if disk(replica) == self.node { own } else { self.space.level_of(disk(replica)) };
         let is_up = |replica| disk(replica) == self.node || self.links.contains_key(&disk(replica));
         let has_quorum_below = |level| config.is_commit_quorum(|node| is_up(node) && level_of(node) < level);
@@ -203,9 +230,9 @@ fn log_change(before: Room, now: Room) {
 }
 
 const REVIEW_EVERY: Nanos = Nanos::from_millis(250);
-/// This matters only if the report that ends a shortage is lost, or the peer stops.
+/// How long a peer's report counts. This matters only if the report that ends a shortage is lost, or the peer stops.
 const REPORT_LIFE: Nanos = Nanos::from_secs(3);
-/// Enough time for a flush to free a segment, and for a transfer of the leadership.
+/// How long a full log may wait before it is stuck. That is enough for a flush to free a segment, and for a transfer.
 const STUCK_AFTER: Nanos = Nanos::from_secs(1);
-/// More than the changes that can wait for a flush.
+/// The most free space that counts as tight. It is more than the changes that can wait for a flush.
 const TIGHT_BYTES_MAX: u64 = 256 << 20;

@@ -1,6 +1,9 @@
-//! Connects the clocks to the peers, the logs and the APIs.
+//! Connects the cluster's clocks (`clock.rs`) to the peers, the logs and the APIs.
+//!
+//! After each input, the order machine tells its host and its peers what has changed. If the time of day has stepped, a
+//! leader also logs an empty command, because the stores take the time from the log.
 
-use triune_transport::{GroupId, NodeId};
+use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::Order;
 use super::clock::SKEW_MS_MAX;
@@ -12,11 +15,52 @@ use crate::machine::queues::{ToClock, Turn};
 impl Order {
     pub(super) fn step_clocks(&mut self, turn: &mut Turn<'_>, message: ToClock) {
         let before = self.clocks.get();
+        self.update_clocks(turn.now, message);
+        let after = self.clocks.get();
+        if let Some(clock) = after
+            && after != before
+        {
+            turn.output(Output::Clock(clock));
+        }
+
+        // The host sends the system clock once a second.
+        let is_tick = matches!(message, ToClock::Wall { .. });
+        let has_started = before.is_some() != after.is_some();
+        // A new leader must not wait for the next second if it has missed all reports. Its own report asks for theirs.
+        let needs_time = after.is_none() && matches!(message, ToClock::Logged { is_end: true, .. });
+        if is_tick || has_started || needs_time {
+            for peer in self.links.keys() {
+                self.send_time(turn, *peer);
+            }
+        } else if let ToClock::Report(from, report) = message
+            && report.time.is_none()
+            && after.is_some()
+        {
+            self.send_time(turn, from);
+        }
+        if is_tick {
+            self.log_skew();
+        }
+
+        let Some(after) = after else { return };
+        let has_stepped = |offset_ms: i64| after.day_offset_ms.abs_diff(offset_ms) > LAG_MS_MAX;
+        if is_tick || before.is_none_or(|clock| has_stepped(clock.day_offset_ms)) {
+            let outdated = self.slots.iter().filter(|(_, slot)| slot.role.leads() && has_stepped(slot.day_offset_ms));
+            let outdated: Vec<_> = outdated.map(|(group, _)| *group).collect();
+            for group in outdated {
+                self.log_time(turn, group);
+            }
+        }
+    }
+
+    fn update_clocks(&mut self, now: Nanos, message: ToClock) {
         match message {
             ToClock::Wall { ms, at } => self.clocks.on_wall(at, ms),
-            ToClock::Report(from, report) => self.clocks.on_report(turn.now, from, report),
+            ToClock::Report(from, report) => self.clocks.on_report(now, from, report),
             ToClock::Logged { group, time, is_end } => {
-                self.slots.entry(group).and_modify(|slot| slot.day_offset_ms = time.day_offset_ms);
+                if let Some(slot) = self.slots.get_mut(&group) {
+                    slot.day_offset_ms = time.day_offset_ms;
+                }
                 self.clocks.on_stamp(time.log_ms);
                 if is_end && group == FIRST_GROUP {
                     self.clocks.on_log_end(time);
@@ -24,40 +68,15 @@ impl Order {
             }
         }
         let voters = self.views().next().map(|(_, view)| view.config.voters.clone());
-        self.clocks.review(turn.now, voters.unwrap_or_default());
-        let after = self.clocks.get();
-        if let Some(clock) = after.filter(|_| after != before) {
-            turn.output(Output::Clock(clock));
-        }
-
-        let is_tick = matches!(message, ToClock::Wall { .. });
-        // A new leader must not wait for the next second if it has missed all reports.
-        let needs_time = after.is_none() && matches!(message, ToClock::Logged { is_end: true, .. });
-        if is_tick || needs_time || before.is_some() != after.is_some() {
-            self.links.keys().for_each(|peer| self.send_time(turn, *peer));
-        } else if let (ToClock::Report(from, report), Some(_)) = (message, after)
-            && report.time.is_none()
-        {
-            self.send_time(turn, from);
-        }
-        if is_tick {
-            self.log_skew();
-        }
-        let has_stepped =
-            |offset_ms: i64| after.is_some_and(|clock| clock.day_offset_ms.abs_diff(offset_ms) > LAG_MS_MAX);
-        if is_tick || before.is_none_or(|clock| has_stepped(clock.day_offset_ms)) {
-            let outdated = self.slots.iter().filter(|(_, slot)| slot.role.leads() && has_stepped(slot.day_offset_ms));
-            for group in outdated.map(|(group, _)| *group).collect::<Vec<_>>() {
-                self.log_time(turn, group);
-            }
-        }
+        self.clocks.review(now, voters.unwrap_or_default());
     }
 
     pub(super) fn send_time(&self, turn: &mut Turn<'_>, peer: NodeId) {
         turn.send(peer, FIRST_GROUP, &Forward::Time(self.clocks.report(turn.now)));
     }
 
-    /// Reads and the next start take the time of day from the log, so even an idle group must learn of a step.
+    /// Logs an empty command, for its stamp. Reads and the next start take the time of day from the log, so even an idle
+    /// group must learn of a step.
     fn log_time(&mut self, turn: &mut Turn<'_>, group: GroupId) {
         let probe = ControlOp::Probe(Probe::default()).encode();
         self.propose(turn, None, Command::new(Envelope { group, ..Envelope::default() }, probe), None);
@@ -66,7 +85,8 @@ impl Order {
     fn log_skew(&mut self) {
         let ahead_ms = self.clocks.skew_ms();
         let disagrees = ahead_ms.abs() > SKEW_MS_MAX;
-        match (std::mem::replace(&mut self.disagrees, disagrees), disagrees) {
+        let disagreed = std::mem::replace(&mut self.disagrees, disagrees);
+        match (disagreed, disagrees) {
             (false, true) => tracing::warn!(
                 ahead_ms,
                 "this machine's clock disagrees with the majority, whose time of day is used; check time synchronization"

@@ -1,4 +1,7 @@
-//! Lets each store work on its replicas in all groups at once. A member has every global group, and some data groups.
+//! Lets each store work on its replicas in all groups of this member at once, through `Engine::coordinate`.
+//!
+//! The queue uses this for the messages between its groups, for example. [`Coordination`] is the state machine as a
+//! store sees it then. This file also tells the edge when a store has used up its spare space over all groups.
 
 use triune_transport::{GroupId, Nanos};
 
@@ -24,12 +27,14 @@ impl State {
         self.spare_was_used
     }
 
+    /// Asks `Engine::is_full`, which expects the data groups first.
     fn is_spare_used(&self) -> bool {
         let groups = self.groups.range(FIRST_DATA_GROUP..).chain(self.groups.range(..FIRST_DATA_GROUP));
         self.list().is_any_full(&groups.map(|(_, group)| &group.stores))
     }
 }
 
+/// The state machine during one call of `Engine::coordinate`.
 struct Coordination<'a, 'b> {
     state: &'a mut State,
     turn: &'a mut Turn<'b>,
@@ -62,10 +67,14 @@ impl AllGroups for Coordination<'_, '_> {
     }
 
     fn propose(&mut self, group: GroupId, op: Op) {
+        if !self.leads(group) {
+            return;
+        }
+        let own = self.state.group(group);
         // The command will carry the version of group 0.
-        if self.leads(group) && op.since() <= self.state.first().mark.version.max(self.state.group(group).mark.version)
-        {
-            self.turn.push_lane(group, ToLane::Propose { epoch: self.state.group(group).role.epoch, op });
+        let version = self.state.first().mark.version.max(own.mark.version);
+        if op.since() <= version {
+            self.turn.push_lane(group, ToLane::Propose { epoch: own.role.epoch, op });
         }
     }
 

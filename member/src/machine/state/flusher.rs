@@ -1,4 +1,10 @@
-//! Decides when the groups of one store file are flushed. All that changed go out together, with one sync.
+//! Decides when the groups of one state file are flushed. All that have changed go out together, with one sync.
+//!
+//! ```text
+//! idle ─ a group requests it ─▶ planned ─ due ─▶ in flight ─┬─ durable ────▶ idle
+//!                                  ▲────── after a pause ───┴─ disk full
+//! ```
+//! A file has at most one flush in flight. The next one can be planned meanwhile.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,18 +13,23 @@ use triune_transport::{GroupId, Nanos};
 use super::group::{Group, Urgency};
 use crate::api::{Flush, StoreFile};
 
+/// The schedule of one state file.
 #[derive(Debug)]
 pub(super) struct Flusher {
     file: StoreFile,
     /// The longest that a change waits. Until it is flushed, the log holds it.
     every: Nanos,
+    /// The file is flushed at once when `bytes` reaches this.
     bytes_max: usize,
+    /// The groups for the next flush.
     dirty: BTreeSet<GroupId>,
     /// Log bytes applied since the last flush.
     bytes: usize,
+    /// When the next flush is due, if one is planned.
     due: Option<Nanos>,
+    /// The groups of the flush in flight.
     in_flight: Vec<GroupId>,
-    /// Set from a refused flush until the next durable one.
+    /// The earliest time for the next attempt. It is set from a refused flush until the next durable one.
     retry_at: Option<Nanos>,
 }
 
@@ -57,23 +68,35 @@ impl Flusher {
     }
 
     pub(super) fn next_deadline(&self) -> Option<Nanos> {
-        self.due.filter(|_| self.in_flight.is_empty()).map(|due| due.max(self.retry_at.unwrap_or(due)))
+        if !self.in_flight.is_empty() {
+            return None;
+        }
+        Some(self.due?.max(self.retry_at.unwrap_or(Nanos::ZERO)))
     }
 
     /// Returns a flush if one is due.
     pub(super) fn poll(&mut self, now: Nanos, groups: &mut BTreeMap<GroupId, Group>) -> Option<Flush> {
-        self.next_deadline().filter(|due| *due <= now)?;
-        (self.due, self.bytes) = (None, 0);
+        if self.next_deadline()? > now {
+            return None;
+        }
+        self.due = None;
+        self.bytes = 0;
+
         let mut flush = Flush { file: self.file, batches: Vec::new(), large_entries: Vec::new() };
         for id in std::mem::take(&mut self.dirty) {
             let Some(group) = groups.get_mut(&id) else { continue };
-            flush.batches.extend(group.take_rows().map(|rows| (id, rows)));
+            if let Some(rows) = group.take_rows() {
+                flush.batches.push((id, rows));
+            }
             flush.large_entries.extend(group.rows.large_entries.drain(..).map(|entry| (id, entry)));
         }
+        if flush.batches.is_empty() {
+            // The groups whose flush was refused may have been erased since.
+            self.retry_at = None;
+            return None;
+        }
         self.in_flight = flush.batches.iter().map(|(id, _)| *id).collect();
-        // The groups whose flush was refused may have been erased since.
-        self.retry_at.take_if(|_| flush.batches.is_empty());
-        (!flush.batches.is_empty()).then_some(flush)
+        Some(flush)
     }
 
     /// Ends the flush in flight and returns its groups.
@@ -92,6 +115,7 @@ impl Flusher {
     }
 }
 
-/// By default 128 MiB. That is above the point where the queue slows its producers, so a leader rarely gets here.
+/// The changes that may wait behind a flush, in multiples of `bytes_max`: by default 128 MiB. The queue slows its
+/// producers before that, so a leader rarely gets here.
 const WAITING_FLUSHES_MAX: usize = 8;
 const FULL_DISK_PAUSE: Nanos = Nanos::from_millis(500);

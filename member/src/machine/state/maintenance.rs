@@ -11,15 +11,17 @@ use crate::api::{
 };
 use crate::machine::queues::Turn;
 
-/// Local to this member: none of it is replicated or stored.
+/// What maintenance remembers. None of it is replicated or stored.
 #[derive(Debug, Default)]
 pub(super) struct Maintenance {
     /// Defragment calls that wait for a compaction. They stay when cancelled: as in etcd, the work is still done.
     defragments: Vec<RequestId>,
+    /// The alarms that this member has written to its log as active.
     alarms_logged: BTreeSet<(u64, AlarmKind)>,
 }
 
 impl State {
+    /// Completes a status with the figures of the state, and answers the call.
     pub(super) fn on_status(&self, turn: &mut Turn<'_>, id: RequestId, mut status: Box<Status>) {
         let first = self.first();
         status.leader = first.role.leader.map_or(0, |leader| self.member_id(leader));
@@ -27,20 +29,25 @@ impl State {
         status.applied = first.mark.position.index.0;
         status.caught_up = status.has_leader && status.applied >= status.commit;
         status.digest = first.digest();
-        self.groups.values().for_each(|group| group.stores.report(&mut status));
+        for group in self.groups.values() {
+            group.stores.report(&mut status);
+        }
         turn.reply(id, first.header(), Ok(Reply::Status(status)));
     }
 
+    /// Completes the replicas' list in the same way.
     pub(super) fn on_group_list(&self, turn: &mut Turn<'_>, id: RequestId, mut groups: Vec<GroupStatus>) {
         groups.retain(|status| self.groups.contains_key(&GroupId(status.group)));
         for status in &mut groups {
             let group = self.group(GroupId(status.group));
             status.leader = self.member_id(NodeId(status.leader_disk));
-            (status.applied, status.digest) = (group.mark.position.index.0, group.digest());
+            status.applied = group.mark.position.index.0;
+            status.digest = group.digest();
         }
         turn.reply(id, self.first().header(), Ok(Reply::Groups(groups)));
     }
 
+    /// Queues a call for a defragmentation. [`Self::maintain`] passes it to the host.
     pub(super) fn on_defragment(&mut self, turn: &mut Turn<'_>, id: RequestId) {
         if self.maintenance.defragments.len() >= DEFRAGMENT_CALLS_MAX {
             return turn.reply(id, self.first().header(), Err(Refusal::Busy));
@@ -56,11 +63,12 @@ impl State {
     pub(super) fn maintain(&mut self, turn: &mut Turn<'_>) {
         // `compact` returns before its rows are removed, and a defragmentation right after it must not copy them. On a
         // full disk the removal may never finish; the host then answers that there is no room.
-        if !self.maintenance.defragments.is_empty()
-            && (!self.first().stores.is_removing_rows() || self.first_file.is_disk_full())
-        {
+        let must_wait = || self.first().stores.is_removing_rows() && !self.first_file.is_disk_full();
+        if !self.maintenance.defragments.is_empty() && !must_wait() {
             let header = self.first().header();
-            self.maintenance.defragments.drain(..).for_each(|id| turn.output(Output::Defragment { id, header }));
+            for id in self.maintenance.defragments.drain(..) {
+                turn.output(Output::Defragment { id, header });
+            }
         }
         if self.maintenance.alarms_logged != self.system().tables.alarms {
             self.log_alarms();
@@ -71,11 +79,13 @@ impl State {
         self.system().tables.by_disk(node).map_or(0, |record| record.member_id)
     }
 
-    /// Compares states rather than logging commands, because alarms also arrive with a snapshot or a restart.
+    /// Logs the alarms that were raised or cleared. It compares states, because alarms also arrive with a snapshot.
     fn log_alarms(&mut self) {
-        let (logged, active) = (&self.maintenance.alarms_logged, &self.system().tables.alarms);
+        let logged = &self.maintenance.alarms_logged;
+        let active = &self.system().tables.alarms;
         for (member, kind) in active.difference(logged) {
-            let (member, alarm) = (format!("{member:x}"), kind.name());
+            let member = format!("{member:x}");
+            let alarm = kind.name();
             tracing::error!(member, alarm, "alarm raised: remove its cause, then run `etcdctl alarm disarm`");
         }
         for (member, kind) in logged.difference(active) {

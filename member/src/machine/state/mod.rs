@@ -1,6 +1,9 @@
 //! The state machine: applies each group's log, answers reads, and hands out flushes. It never decides what is logged.
 //!
-//! This file routes messages to groups and keeps their timers. A group without messages or timers costs nothing.
+//! This file routes messages to the groups (`group/`) and keeps their timers. A group without messages or timers costs
+//! nothing. A *flush* writes the changed rows to a state file (`flusher.rs`), after which the log before it can go.
+//!
+//! A large entry can be *paused* and applied over several turns. Until it is done, no other message leaves the inbox.
 //!
 //! The log and the store files share one disk, and each can block the other: rows that cannot be written hold back the
 //! log, and a log kept for followers takes the room that the rows need. So when either finds the disk full, the log
@@ -14,14 +17,12 @@ mod placement;
 mod roster;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
-use triune_consensus::Index;
 use triune_transport::{GroupId, Nanos};
 
 use super::config::MemberLimits;
 use super::data_log::Owner;
-use super::queues::{Fact, ToEdge, ToGroup, ToLane, ToOrder, ToReplica, ToState, Turn};
+use super::queues::{ToGroup, ToOrder, ToReplica, ToState, Turn};
 use crate::api::{Call, FIRST_GROUP, Fatal, Flush, Output, Refusal, StoreFile};
 use crate::list::{StoreList, StoredState};
 use crate::store::{Notice, Setup};
@@ -31,7 +32,7 @@ use flusher::Flusher;
 pub(super) use group::Local;
 use group::{Group, Urgency};
 use maintenance::Maintenance;
-use placement::{Action, Hosting, Opening};
+use placement::Hosting;
 use roster::Roster;
 
 #[derive(Debug)]
@@ -39,7 +40,7 @@ pub(super) struct State {
     /// The global groups, and the data groups that are open here. A message may name one that has been erased since.
     pub(super) groups: BTreeMap<GroupId, Group>,
     hosting: Hosting,
-    /// That of group 0 at the start.
+    /// The setup of group 0 at the start. That of a data group is derived from it.
     setup: Setup,
     /// The groups other than 0 that had a message in this turn. Group 0 takes part in every turn.
     touched: BTreeSet<GroupId>,
@@ -51,16 +52,19 @@ pub(super) struct State {
     stalled_since: Option<Nanos>,
     /// The inbox is read after the turn in which a large entry ends, and that needs another turn.
     needs_turn: bool,
+    /// The flushes of group 0.
     first_file: Flusher,
+    /// The flushes of all other groups.
     shared_file: Flusher,
+    /// The log has found the disk full.
     log_full: bool,
     /// The log or a store file has found the disk full.
     disk_full: bool,
     roster: Roster,
-    /// As the edge knows it.
+    /// Whether a store has used up its spare space, as the edge knows it.
     spare_was_used: bool,
     maintenance: Maintenance,
-    /// This member's setting, which must match the cluster's.
+    /// This member's `--protocol`, which must match the cluster's.
     protocols: String,
     /// Why the member must stop.
     pub(super) fatal: Option<Fatal>,
@@ -106,9 +110,10 @@ impl State {
         }
         match message {
             ToState::Group(id, message) => self.step_group(turn, id, message),
-            ToState::Flush => [&mut self.first_file, &mut self.shared_file]
-                .iter_mut()
-                .for_each(|it| it.hasten(turn.now, Urgency::Soon)),
+            ToState::Flush => {
+                self.first_file.hasten(turn.now, Urgency::Soon);
+                self.shared_file.hasten(turn.now, Urgency::Soon);
+            }
             ToState::Flushed(file) => self.on_flushed(turn, file),
             ToState::FlushRefused(flush) => self.on_flush_refused(turn, flush),
             ToState::LogSpace { full } => {
@@ -126,10 +131,16 @@ impl State {
             ToState::Defragment(id) => self.on_defragment(turn, id),
             ToState::GroupList(id, groups) => self.on_group_list(turn, id, groups),
             ToState::Status(id, status) => self.on_status(turn, id, status),
-            ToState::Cancel(tickets) => self.groups.values_mut().for_each(|group| group.cancel(&tickets)),
+            ToState::Cancel(tickets) => {
+                for group in self.groups.values_mut() {
+                    group.cancel(&tickets);
+                }
+            }
             ToState::Timeout => {
                 let due: Vec<_> = self.deadlines.iter().filter(|(_, at)| **at <= turn.now).map(|(id, _)| *id).collect();
-                [FIRST_GROUP].into_iter().chain(due).for_each(|id| self.run(turn, id, Group::on_timeout));
+                for id in [FIRST_GROUP].into_iter().chain(due) {
+                    self.run(turn, id, Group::on_timeout);
+                }
             }
             ToState::Drain => self.run_all(turn, |group, _| group.notice(Notice::Stopping)),
         }
@@ -138,13 +149,16 @@ impl State {
     /// Ends a turn: a slice of each kind of long work, and the flushes that are due.
     pub(super) fn idle(&mut self, turn: &mut Turn<'_>) {
         self.needs_turn = self.is_mid_entry();
-        if let Some(id) = self.paused.filter(|_| self.fatal.is_none()) {
+        if let Some(id) = self.paused
+            && self.fatal.is_none()
+        {
             self.advance(turn, id, Group::resume);
             self.report_applied(turn, id);
         }
         if self.fatal.is_some() || self.is_mid_entry() {
             return;
         }
+
         self.review_hosting(turn);
         if self.groups.len() > 1 || self.system().tables.placement.is_used() {
             self.coordinate(turn);
@@ -154,7 +168,9 @@ impl State {
                 return self.fail(fatal);
             }
         }
+        // `run` has marked the groups again.
         self.touched.clear();
+
         for flusher in [&mut self.first_file, &mut self.shared_file] {
             // Only a flush lets the log give up its space.
             if self.disk_full {
@@ -170,8 +186,11 @@ impl State {
     }
 
     pub(super) fn next_deadline(&self) -> Option<Nanos> {
-        let own = [self.first_file.next_deadline(), self.shared_file.next_deadline()];
-        own.into_iter().flatten().chain(self.next_group_deadline()).min().filter(|_| !self.awaits_input())
+        if self.awaits_input() {
+            return None;
+        }
+        let deadlines = [self.first_file.next_deadline(), self.shared_file.next_deadline(), self.next_group_deadline()];
+        deadlines.into_iter().flatten().min()
     }
 
     /// Whether the next turn should follow at once.
@@ -183,13 +202,16 @@ impl State {
         self.paused.is_some()
     }
 
+    /// Stops the member. The first reason counts.
     pub(super) fn fail(&mut self, fatal: Fatal) {
         self.fatal.get_or_insert(fatal);
     }
 
-    /// Returns whether this binary understands a version that the cluster has. If not, the member stops.
-    pub(super) fn require(&mut self, version: ClusterVersion) -> bool {
-        self.first().local.require(version).map_err(|fatal| self.fail(fatal)).is_ok()
+    /// Stops the member if this binary is too old for a version that the cluster has. Returns whether it goes on.
+    pub(super) fn stop_unless_understood(&mut self, version: ClusterVersion) -> bool {
+        let Err(fatal) = self.first().local.require(version) else { return true };
+        self.fail(fatal);
+        false
     }
 
     /// Ends all streams and refuses all reads, because the member has left its cluster.
@@ -201,7 +223,9 @@ impl State {
     pub(super) fn refuse(&mut self, turn: &mut Turn<'_>, message: ToState) {
         match message {
             ToState::Group(_, ToGroup::Read { reads, .. }) => {
-                reads.iter().for_each(|read| self.first().answer(turn, read.ticket, Err(Refusal::Stopped)));
+                for read in reads {
+                    self.first().answer(turn, read.ticket, Err(Refusal::Stopped));
+                }
             }
             // A stopped store ends new streams by itself.
             ToState::Group(id, input @ ToGroup::Input(_)) => self.step_group(turn, id, input),
@@ -212,7 +236,8 @@ impl State {
         }
     }
 
-    /// The other groups have no users. Their calls are checked when they arrive, and continue without a principal.
+    /// Checks the rights of a call to a group other than 0, and returns it without its principal. Those groups have no
+    /// users, so they cannot check at apply. Any other call is returned as it is.
     pub(super) fn authorize_for_others(&self, call: Call) -> Result<Call, Refusal> {
         let Call::By { principal, call } = call else { return Ok(call) };
         let stores = &self.first().stores;
@@ -224,6 +249,7 @@ impl State {
         Ok(*call)
     }
 
+    /// Group 0.
     pub(super) fn first(&self) -> &Group {
         self.group(FIRST_GROUP)
     }
@@ -245,59 +271,6 @@ impl State {
         self.groups.get(&id).expect("the group is open")
     }
 
-    fn review_hosting(&mut self, turn: &mut Turn<'_>) {
-        for (id, action) in self.hosting.review(self.first().local.node, self.first().rows.durable) {
-            match action {
-                Action::Open => turn.output(Output::OpenGroup(id)),
-                Action::Close => self.close(turn, id, ToOrder::Close(id)),
-                Action::Erase => {
-                    if self.groups.contains_key(&id) {
-                        tracing::info!(group = %id, "erasing a replica that has moved to another member");
-                    }
-                    self.close(turn, id, ToOrder::Erase(id));
-                }
-            }
-        }
-    }
-
-    fn on_opened(&mut self, turn: &mut Turn<'_>, id: GroupId, mut stored: StoredState) {
-        let table = Arc::clone(&self.system().tables.placement);
-        let (Some(opening), Some(row)) = (self.hosting.on_opened(id), table.rows.get(&id)) else { return };
-        if !self.require(stored.mark.version) {
-            return;
-        }
-        let applied = (stored.mark.position.index > Index::ZERO).then(|| stored.mark.snapshot_mark());
-        let replica = match opening {
-            Opening::Start(replica) => replica,
-            Opening::Force(replica) => {
-                return turn.queues.order.push_back(ToOrder::Force { group: id, replica, applied });
-            }
-        };
-        turn.queues.edge.push_back(ToEdge::Report(id, Fact::Replica(replica)));
-        if applied.is_none() {
-            stored.mark.config = Arc::new(row.founding_configuration());
-        }
-        turn.queues.order.push_back(ToOrder::Open { group: id, replica, applied });
-        turn.push_replica(id, ToReplica::TableIndexMin(stored.mark.table_index_min));
-        let setup = Setup { group: id, now: turn.now, ..self.setup };
-        let mut group = Group::new(stored, self.first().local.clone(), &setup);
-        group.moving.replica = Some(replica);
-        group.report_size(turn);
-        self.groups.insert(id, group);
-        self.run(turn, id, |group, turn| group.set_row(turn, Some(row)));
-    }
-
-    fn close(&mut self, turn: &mut Turn<'_>, id: GroupId, next: ToOrder) {
-        if let Some(mut group) = self.groups.remove(&id) {
-            group.run(turn, |group, turn| group.stop(turn, &Refusal::NotHosted(id)));
-            self.touched.remove(&id);
-            self.deadlines.remove(&id);
-            turn.push_lane(id, ToLane::Hosted(false));
-            turn.push_lane(id, ToLane::Session(None));
-        }
-        turn.queues.order.push_back(next);
-    }
-
     /// Whether another thread works on the paused entry. Nothing is due until it has finished.
     fn awaits_input(&self) -> bool {
         self.paused.is_some_and(|id| self.group(id).stores.awaits_input())
@@ -310,20 +283,29 @@ impl State {
         self.deadlines.values().copied().chain(self.first().next_deadline()).min()
     }
 
+    /// Passes a message to a group. If the group has left this member, reads are refused and the rest is dropped.
     pub(super) fn step_group(&mut self, turn: &mut Turn<'_>, id: GroupId, message: ToGroup) {
-        match message {
-            ToGroup::Read { reads, .. } if !self.groups.contains_key(&id) => {
-                reads.iter().for_each(|read| self.first().answer(turn, read.ticket, Err(Refusal::NotHosted(id))));
+        if !self.groups.contains_key(&id) {
+            if let ToGroup::Read { reads, .. } = message {
+                for read in reads {
+                    self.first().answer(turn, read.ticket, Err(Refusal::NotHosted(id)));
+                }
             }
-            _ if !self.groups.contains_key(&id) => {}
+            return;
+        }
+        match message {
             ToGroup::Apply(_) => {
                 self.advance(turn, id, |group, turn| group.step(turn, message));
                 self.report_applied(turn, id);
             }
             ToGroup::Role(_) | ToGroup::Installed { .. } => {
-                self.advance(turn, id, |group, turn| group.step(turn, message))
+                self.advance(turn, id, |group, turn| group.step(turn, message));
             }
-            _ => self.run(turn, id, |group, turn| group.step(turn, message)).unwrap_or_else(|fatal| self.fail(fatal)),
+            _ => {
+                if let Err(fatal) = self.run(turn, id, |group, turn| group.step(turn, message)) {
+                    self.fail(fatal);
+                }
+            }
         }
     }
 
@@ -345,7 +327,10 @@ impl State {
     }
 
     fn run_all(&mut self, turn: &mut Turn<'_>, work: impl Fn(&mut Group, &mut Turn<'_>)) {
-        Vec::from_iter(self.groups.keys().copied()).into_iter().for_each(|id| self.run(turn, id, &work));
+        let ids: Vec<_> = self.groups.keys().copied().collect();
+        for id in ids {
+            self.run(turn, id, &work);
+        }
     }
 
     /// Runs work that can change a group's position or role, and reports the change to the edge.
@@ -367,7 +352,9 @@ impl State {
         if self.is_mid_entry() {
             self.stalled_since.get_or_insert(turn.now);
         } else if id == FIRST_GROUP {
-            self.follow_members(turn).unwrap_or_else(|fatal| self.fail(fatal));
+            if let Err(fatal) = self.follow_members(turn) {
+                self.fail(fatal);
+            }
             self.report_progress(turn);
         }
         if id != FIRST_GROUP && self.group(id).mark.config_index != config_index {
@@ -376,21 +363,25 @@ impl State {
         }
     }
 
+    /// Tells the replica how far its log is applied.
+    ///
     /// This must follow the placement that results from the same entries. See `Order::may_change`.
     ///
     /// The replica hands out a bounded amount beyond the last report. Withholding it stops a group from applying faster
     /// than this member's disk can write, which a quorum of faster members would otherwise cause.
     fn report_applied(&self, turn: &mut Turn<'_>, id: GroupId) {
-        let withheld = if id == FIRST_GROUP { &self.first_file } else { &self.shared_file }.is_overloaded();
-        if !self.is_mid_entry() && !withheld {
+        let flusher = if id == FIRST_GROUP { &self.first_file } else { &self.shared_file };
+        if !self.is_mid_entry() && !flusher.is_overloaded() {
             let mark = &self.group(id).mark;
             turn.push_replica(id, ToReplica::Applied { upto: mark.position.index, stamp_ms: mark.stamp_ms });
         }
     }
 
+    /// Tells the stores how long large entries have blocked the inbox, so that they do not hold it against clients.
     fn end_stall(&mut self, turn: &mut Turn<'_>) {
-        let stalled = self.stalled_since.take().map(|since| turn.now.since(since));
-        if let Some(time) = stalled.filter(|time| *time >= STALL_MIN) {
+        let Some(since) = self.stalled_since.take() else { return };
+        let time = turn.now.since(since);
+        if time >= STALL_MIN {
             self.run_all(turn, |group, _| group.notice(Notice::Stalled(time)));
         }
     }
@@ -409,12 +400,16 @@ impl State {
         }
     }
 
+    /// Ends the file's flush, and returns those of its groups that are still open.
     fn finish_flush(&mut self, turn: &mut Turn<'_>, file: StoreFile, durable: bool) -> Vec<GroupId> {
         let was_overloaded = self.flusher(file).is_overloaded();
         let mut groups = self.flusher(file).finish(turn.now, durable);
         groups.retain(|id| self.groups.contains_key(id));
+        // The reports were withheld meanwhile.
         if was_overloaded {
-            self.groups.values().for_each(|group| self.report_applied(turn, group.id));
+            for group in self.groups.values() {
+                self.report_applied(turn, group.id);
+            }
         }
         groups
     }
@@ -423,7 +418,9 @@ impl State {
         let groups = self.finish_flush(turn, file, true);
         self.follow_space(turn, false);
         let disk_full = self.disk_full;
-        groups.into_iter().for_each(|id| self.run(turn, id, |group, turn| group.on_flushed(turn, disk_full)));
+        for id in groups {
+            self.run(turn, id, |group, turn| group.on_flushed(turn, disk_full));
+        }
     }
 
     fn on_flush_refused(&mut self, turn: &mut Turn<'_>, flush: Flush) {
@@ -434,16 +431,20 @@ impl State {
         self.follow_space(turn, true);
     }
 
+    /// Reports whether the disk is full. After a refused write, the log also gives up what it keeps for followers.
     fn follow_space(&mut self, turn: &mut Turn<'_>, write_refused: bool) {
         let full = self.log_full || self.first_file.is_disk_full() || self.shared_file.is_disk_full();
-        if std::mem::replace(&mut self.disk_full, full) != full {
+        if self.disk_full != full {
+            self.disk_full = full;
             turn.queues.order.push_back(ToOrder::DiskFull(full));
         }
         if write_refused {
-            self.groups.values().for_each(|group| group.release_log(turn, true));
+            for group in self.groups.values() {
+                group.release_log(turn, true);
+            }
         }
     }
 }
 
-/// A shorter stall endangers no lease: clients renew with two thirds of the time left.
+/// The shortest stall that the stores hear of. A shorter one endangers no lease: clients renew with two thirds left.
 const STALL_MIN: Nanos = Nanos::from_millis(500);

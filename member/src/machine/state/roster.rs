@@ -1,4 +1,7 @@
-//! What follows from group 0's member table: this member's own place, the other groups' placement, and departed disks.
+//! Draws the consequences when the system tables of group 0 change.
+//!
+//! The *roster* is a copy of those tables that is cheap to share. From it, the state machine learns this member's own ID
+//! or its removal, tells the order machine which voters the other groups should have, and reports to the edge and the host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,12 +21,13 @@ use crate::system::reconcile::goal_of_groups;
 /// A view of the system tables that is cheap to share. It is rebuilt when they change.
 #[derive(Debug, Default)]
 pub(super) struct Roster {
-    /// The system store's version and the settled index that it was built from.
+    /// The system store's version and the settled index from which the roster was built.
     built_from: Option<(u64, Index)>,
     /// The host has not received `members` yet.
     unpublished: bool,
+    /// Whether the replicas of the global groups other than 0 have been started.
     groups_open: bool,
-    /// As the host has received it.
+    /// The placement table, as the host has received it.
     placement: Arc<Placement>,
     members: Arc<Vec<MemberRecord>>,
     /// Disks that were replaced.
@@ -37,33 +41,45 @@ pub(super) struct Roster {
 impl State {
     /// Returns the message for a disk that has lost its place, and its address if the transport has forgotten it.
     pub(crate) fn farewell(&self, node: NodeId) -> Option<(Forward, Option<&String>)> {
-        let gone = self.roster.gone.get(&node).map(|addr| (Forward::Removed, Some(addr)));
-        let replaced = || self.roster.former.contains(&node).then_some((Forward::Replaced, None));
-        gone.or_else(replaced).filter(|_| self.first().mark.is_settled())
+        if !self.first().mark.is_settled() {
+            // A voter that has not seen the change may still need this disk's vote.
+            None
+        } else if let Some(addr) = self.roster.gone.get(&node) {
+            Some((Forward::Removed, Some(addr)))
+        } else {
+            self.roster.former.contains(&node).then_some((Forward::Replaced, None))
+        }
     }
 
-    /// Call this at startup and whenever group 0 has advanced.
+    /// Follows a change of the system tables, if there was one. Call it at the start and whenever group 0 has advanced.
     pub(crate) fn follow_members(&mut self, turn: &mut Turn<'_>) -> Result<(), Fatal> {
         let version = (self.system().version, self.first().mark.settled_index);
-        if self.roster.built_from.replace(version) == Some(version) {
+        if self.roster.built_from == Some(version) {
             return Ok(());
         }
+        self.roster.built_from = Some(version);
         self.rebuild_roster();
         let tables = &self.system().tables;
         if tables.groups == 0 {
+            // The first member table has not arrived.
             return Ok(());
         }
-        let (node, config, table) =
-            (self.first().local.node, Arc::clone(&tables.config), Arc::clone(&tables.placement));
+        let node = self.first().local.node;
+        let config = Arc::clone(&tables.config);
+        let table = Arc::clone(&tables.placement);
         let index = self.first().mark.position.index;
         if let Some(member_id) = tables.by_disk(node).map(|record| record.member_id) {
-            self.groups.values_mut().for_each(|group| group.local.member_id = member_id);
+            for group in self.groups.values_mut() {
+                group.local.member_id = member_id;
+            }
+            // Data groups are opened and erased only by a durable table.
             if self.hosting.on_table(index, &table) {
                 self.run(turn, FIRST_GROUP, |first, _| first.rows.request(Urgency::Soon));
             }
         } else if let Some((message, _)) = self.farewell(node) {
             self.fail(if message == Forward::Removed { Fatal::Removed } else { Fatal::Replaced });
         }
+
         if table.is_used() {
             self.run_all(turn, |group, turn| group.set_row(turn, table.rows.get(&group.id)));
         }
@@ -71,14 +87,20 @@ impl State {
         turn.queues.order.push_back(ToOrder::Placement { index, config: goal, table });
         // A disk that joined later learns the founding configuration only from the first member table.
         self.groups.get_mut(&FIRST_GROUP).expect("group 0 exists").mark.config = config;
-        if std::mem::replace(&mut self.roster.groups_open, true) { Ok(()) } else { self.open_groups(turn) }
+        if !self.roster.groups_open {
+            self.roster.groups_open = true;
+            self.open_groups(turn)?;
+        }
+        Ok(())
     }
 
+    /// Collects the configurations that the groups other than 0 have applied here.
     pub(super) fn gather_configs(&mut self) {
         let distinct: BTreeSet<_> = self.groups.values().skip(1).map(|group| &*group.mark.config).collect();
         self.roster.others = Arc::new(distinct.into_iter().cloned().collect());
     }
 
+    /// Sends the changed tables to the edge and the host. Runs at the end of each turn.
     pub(super) fn publish_members(&mut self, turn: &mut Turn<'_>) {
         if std::mem::take(&mut self.roster.unpublished) {
             self.report_progress(turn);
@@ -92,9 +114,11 @@ impl State {
         }
     }
 
+    /// Sends the edge what it needs to know of group 0.
     pub(super) fn report_progress(&mut self, turn: &mut Turn<'_>) {
         let spare_is_used = self.publish_spare();
-        let (first, tables) = (self.first(), &self.system().tables);
+        let first = self.first();
+        let tables = &self.system().tables;
         turn.queues.edge.push_back(ToEdge::Progress(Progress {
             version: first.mark.version,
             header: first.header(),
@@ -121,7 +145,8 @@ impl State {
         let gone = gone.flat_map(|row| row.disks.iter().map(|disk| (NodeId(*disk), row.peer_addr.clone())));
         self.roster.gone = Arc::new(gone.collect());
         self.roster.former = members.iter().flat_map(|record| &record.former_disks).copied().map(NodeId).collect();
-        (self.roster.members, self.roster.unpublished) = (Arc::new(members), true);
+        self.roster.members = Arc::new(members);
+        self.roster.unpublished = true;
     }
 
     /// Starts the replicas of the other groups, now that the table confirms this member's settings for them.
@@ -133,11 +158,11 @@ impl State {
         if self.protocols != tables.protocols {
             return Err(Fatal::Protocols { mine: self.protocols.clone(), cluster: tables.protocols.clone() });
         }
-        let marks = self.groups.values().skip(1).map(|group| (group.id, &group.mark));
-        let applied =
-            marks.clone().map(|(id, mark)| (id, (mark.position.index > Index::ZERO).then(|| mark.snapshot_mark())));
-        turn.queues.order.push_back(ToOrder::Groups(applied.collect()));
-        marks.for_each(|(id, mark)| turn.push_replica(id, ToReplica::TableIndexMin(mark.table_index_min)));
+        let others = || self.groups.values().skip(1);
+        turn.queues.order.push_back(ToOrder::Groups(others().map(|group| (group.id, group.mark.applied())).collect()));
+        for group in others() {
+            turn.push_replica(group.id, ToReplica::TableIndexMin(group.mark.table_index_min));
+        }
         self.gather_configs();
         Ok(())
     }

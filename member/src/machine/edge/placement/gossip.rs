@@ -2,8 +2,8 @@
 //!
 //! | frame | from | says | sent |
 //! |---|---|---|---|
-//! | gossip | a data group's leader | that it leads, the size, a lack of space, the copy in progress, what its store published | each second, and when the store publishes |
-//! | gossip | every member | its spare disk space, and whether it is shutting down | each second |
+//! | [`LeaderGossip`] | a data group's leader | that it leads, the size, a lack of space, the copy in progress, what its store published | each second, and when the store publishes |
+//! | `MemberGossip` | every member | its spare disk space, and whether it is shutting down | each second |
 //!
 //! The highest term wins, and gossip that is not repeated expires. An outdated leader costs a client one hop.
 
@@ -14,39 +14,61 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use crate::machine::forward::{Forward, LeaderGossip};
 use crate::machine::queues::{Fact, ToState, Turn};
 
+/// The latest gossip that this member has heard, and what it has to tell.
 #[derive(Debug, Default)]
 pub(crate) struct GossipTable {
-    /// What this member says about its own replicas when it leads them, and whether that cannot wait.
-    own: BTreeMap<GroupId, (LeaderGossip, bool)>,
+    /// What this member says about its own replicas when it leads them.
+    own: BTreeMap<GroupId, Own>,
+    /// What the leaders on other members have said.
     heard: BTreeMap<GroupId, Heard>,
-    /// By disk, including this one. A disk that was never measured has no limit.
+    /// The spare space of each disk, including this member's. A disk that was never measured has no limit.
     spare_bytes: BTreeMap<NodeId, u64>,
-    /// As last told to the host.
+    /// The groups that are short of space, as the host knows them.
     short: BTreeSet<GroupId>,
+    /// When all gossip is sent next. `None` means at once.
     pub(crate) repeat_at: Option<Nanos>,
+    /// Whether a store has published something that must be sent in this turn.
     pub(crate) is_urgent: bool,
 }
 
 #[derive(Debug)]
 struct Heard {
-    /// `None` once it has fallen silent.
+    /// The sender, or `None` once it has fallen silent.
     leader: Option<NodeId>,
     gossip: LeaderGossip,
     at: Nanos,
 }
 
+#[derive(Debug, Default)]
+struct Own {
+    gossip: LeaderGossip,
+    is_urgent: bool,
+}
+
+/// A data group that this member leads.
+pub(super) struct LedGroup {
+    pub(super) group: GroupId,
+    pub(super) epoch: u64,
+    /// See `LeaderGossip::is_short`.
+    pub(super) is_short: bool,
+}
+
 impl GossipTable {
     pub(crate) fn on_fact(&mut self, group: GroupId, fact: Fact) {
-        let (gossip, is_urgent) = self.own.entry(group).or_default();
+        let own = self.own.entry(group).or_default();
         match fact {
-            Fact::Replica(replica) => gossip.replica = replica.0,
-            Fact::StoredBytes(bytes) => gossip.stored_bytes = bytes,
-            Fact::Transferred(transferred) => gossip.transferred = transferred,
-            Fact::Published(published) => (gossip.published, *is_urgent, self.is_urgent) = (published, true, true),
+            Fact::Replica(replica) => own.gossip.replica = replica.0,
+            Fact::StoredBytes(bytes) => own.gossip.stored_bytes = bytes,
+            Fact::Transferred(transferred) => own.gossip.transferred = transferred,
+            Fact::Published(published) => {
+                own.gossip.published = published;
+                own.is_urgent = true;
+                self.is_urgent = true;
+            }
         }
     }
 
-    /// Returns whether the group has another leader now.
+    /// Records a leader's gossip, unless newer gossip is known. Returns whether the group has another leader now.
     pub(crate) fn on_gossip(
         &mut self,
         turn: &mut Turn<'_>,
@@ -69,28 +91,39 @@ impl GossipTable {
 
     /// Forgets the leaders that `is_gone` selects by their disk and the time of their last gossip. Returns their groups.
     pub(crate) fn forget(&mut self, is_gone: impl Fn(NodeId, Nanos) -> bool) -> Vec<GroupId> {
-        let gone = |(group, heard): (&GroupId, &mut Heard)| {
-            heard.leader.take_if(|it| is_gone(*it, heard.at)).and(Some(*group))
-        };
-        self.heard.iter_mut().filter_map(gone).collect()
+        let mut groups = Vec::new();
+        for (group, heard) in &mut self.heard {
+            if heard.leader.is_some_and(|leader| is_gone(leader, heard.at)) {
+                heard.leader = None;
+                groups.push(*group);
+            }
+        }
+        groups
     }
 
-    /// Returns the frames for the groups in `led`, each with its term and whether it is short of space. Unless `all`
-    /// are due, only the urgent ones.
-    pub(crate) fn take(&mut self, led: Vec<(GroupId, u64, bool)>, all: bool) -> Vec<(GroupId, Forward)> {
+    /// Returns the frames for the groups in `led`: for `all` of them, or only for the urgent ones.
+    pub(super) fn take_frames(&mut self, led: Vec<LedGroup>, all: bool) -> Vec<(GroupId, Forward)> {
         self.is_urgent = false;
-        let frame = |(group, epoch, is_short)| {
-            let (gossip, is_urgent) = self.own.get_mut(&group)?;
-            (gossip.epoch, gossip.seq, gossip.is_short) = (epoch, gossip.seq + 1, is_short);
-            (std::mem::take(is_urgent) || all).then(|| (group, Forward::LeaderGossip(gossip.clone())))
-        };
-        led.into_iter().filter_map(frame).collect()
+        let mut frames = Vec::new();
+        for LedGroup { group, epoch, is_short } in led {
+            let Some(own) = self.own.get_mut(&group) else { continue };
+            own.gossip.epoch = epoch;
+            own.gossip.seq += 1;
+            own.gossip.is_short = is_short;
+            if all || own.is_urgent {
+                own.is_urgent = false;
+                frames.push((group, Forward::LeaderGossip(own.gossip.clone())));
+            }
+        }
+        frames
     }
 
-    /// The newest gossip of a group. `leads` tells whether this member makes them.
+    /// The newest gossip about a group. `leads` tells whether this member leads it.
     pub(crate) fn of(&self, group: GroupId, leads: bool) -> Option<&LeaderGossip> {
-        let own = || self.own.get(&group).map(|(gossip, _)| gossip);
-        self.heard.get(&group).filter(|_| !leads).map(|heard| &heard.gossip).or_else(own)
+        match self.heard.get(&group) {
+            Some(heard) if !leads => Some(&heard.gossip),
+            _ => self.own.get(&group).map(|own| &own.gossip),
+        }
     }
 
     pub(crate) fn set_spare_bytes(&mut self, disk: NodeId, bytes: u64) {
@@ -106,12 +139,14 @@ impl GossipTable {
         let known = self.heard.keys().chain(self.own.keys()).copied();
         let short =
             known.filter(|group| self.of(*group, leads(*group)).is_some_and(|gossip| gossip.is_short)).collect();
-        (self.short != short).then(|| {
-            self.short = short;
-            self.short.clone()
-        })
+        if self.short == short {
+            return None;
+        }
+        self.short = short;
+        Some(self.short.clone())
     }
 }
 
 pub(crate) const REPEAT_EVERY: Nanos = Nanos::from_secs(1);
+/// A leader is forgotten if its gossip is not repeated within this time.
 pub(crate) const GOSSIP_LIFE: Nanos = Nanos::from_millis(3_500);

@@ -1,4 +1,8 @@
-//! The edge's part in placement: it sends the gossip, and at the leader of group 0 proposes the planner's moves.
+//! The edge's part in [placement](crate::placement), in a cluster with data groups.
+//!
+//! Every member sends and receives `gossip` about the data groups and its own disk. From that and the replicated tables
+//! it can build an `overview` of the cluster. The leader of group 0 passes it to the planner each second and after each
+//! change of the tables, and proposes the resulting moves. `recovery` plans an operator's forced recovery.
 
 mod gossip;
 mod overview;
@@ -7,13 +11,13 @@ mod recovery;
 use triune_transport::{GroupId, Nanos, NodeId};
 
 pub(super) use self::gossip::GossipTable;
-use self::gossip::{GOSSIP_LIFE, REPEAT_EVERY};
+use self::gossip::{GOSSIP_LIFE, LedGroup, REPEAT_EVERY};
 use self::overview::Overview;
 use super::Edge;
 use super::timing::WAIT_MAX;
 use super::window::{Duty, Pending, Waiter};
 use crate::api::{DiskLevel, FIRST_GROUP, Output};
-use crate::machine::forward::{Forward, MemberGossip};
+use crate::machine::forward::{Forward, LeaderGossip, MemberGossip};
 use crate::machine::queues::Turn;
 use crate::placement::op::{Change, Target};
 use crate::placement::planner::{Group, Host, HostState};
@@ -24,40 +28,70 @@ use crate::system::{MemberRecord, Op};
 impl Edge {
     /// Runs at the end of each turn, and does nothing in a cluster without data groups.
     pub(crate) fn follow_placement(&mut self, turn: &mut Turn<'_>) {
-        let is_due = self.state.placement.is_used() && self.gossip.repeat_at.is_none_or(|at| at <= turn.now);
+        let now = turn.now;
+        let is_due = self.state.placement.is_used() && self.gossip.repeat_at.is_none_or(|at| at <= now);
         if is_due || self.gossip.is_urgent {
             self.send_gossip(turn, is_due);
         }
         if is_due {
-            self.gossip.repeat_at = Some(turn.now.after(REPEAT_EVERY));
-            let now = turn.now;
+            self.gossip.repeat_at = Some(now.after(REPEAT_EVERY));
             self.forget_leaders(turn, |_, heard_at| now >= heard_at.after(GOSSIP_LIFE));
             let leads = |group| self.lanes.get(&group).is_some_and(|lane| lane.role.leads());
-            self.gossip.take_short(leads).into_iter().for_each(|groups| turn.output(Output::ShortOfSpace(groups)));
+            if let Some(groups) = self.gossip.take_short(leads) {
+                turn.output(Output::ShortOfSpace(groups));
+            }
         }
+
         // The table changes when a move ends, and the next one should begin at once.
-        if (std::mem::take(&mut self.table_changed) || is_due) && self.state.established {
-            let overview = self.overview(turn.now);
-            let (moves, vote) = (overview.next_moves(), overview.next_vote());
-            moves.into_iter().for_each(|change| self.propose_system(turn.now, Duty::Move, change.into()));
-            vote.into_iter().for_each(|change| self.propose_system(turn.now, Duty::Vote, Op::MemberChange(change)));
+        let table_changed = std::mem::take(&mut self.table_changed);
+        if (table_changed || is_due) && self.state.established {
+            self.propose_plan(now);
         }
     }
 
-    pub(crate) fn forget_leaders(&mut self, turn: &mut Turn<'_>, is_gone: impl Fn(NodeId, Nanos) -> bool) {
-        self.gossip.forget(is_gone).into_iter().for_each(|group| self.set_heard_leader(turn, group, None));
+    fn propose_plan(&mut self, now: Nanos) {
+        let overview = self.overview(now);
+        let moves = overview.next_moves();
+        let vote = overview.next_vote();
+        if let Some(change) = moves {
+            self.propose_system(now, Duty::Move, change.into());
+        }
+        if let Some(change) = vote {
+            self.propose_system(now, Duty::Vote, Op::MemberChange(change));
+        }
     }
 
-    pub(crate) fn set_heard_leader(&mut self, turn: &mut Turn<'_>, group: GroupId, leader: Option<NodeId>) {
+    pub(crate) fn on_leader_gossip(&mut self, turn: &mut Turn<'_>, group: GroupId, from: NodeId, gossip: LeaderGossip) {
+        // Replicas from before a forced recovery can still elect a leader among themselves.
+        let row = self.state.placement.rows.get(&group);
+        if row.is_some_and(|row| row.disowns(from, NodeId(gossip.replica))) {
+            return;
+        }
+        let is_new_leader = self.gossip.on_gossip(turn, group, from, gossip);
+        if is_new_leader {
+            self.set_heard_leader(turn, group, Some(from));
+        }
+    }
+
+    /// Forgets the leaders of data groups that `is_gone` selects by their disk and the time of their last gossip.
+    pub(crate) fn forget_leaders(&mut self, turn: &mut Turn<'_>, is_gone: impl Fn(NodeId, Nanos) -> bool) {
+        for group in self.gossip.forget(is_gone) {
+            self.set_heard_leader(turn, group, None);
+        }
+    }
+
+    fn set_heard_leader(&mut self, turn: &mut Turn<'_>, group: GroupId, leader: Option<NodeId>) {
         self.lane(group).set_heard_leader(leader);
         turn.output(Output::Leader { group, leader });
     }
 
+    /// Tells group 0 that `group` has ended the move of this version. Its leader repeats that until the row changes.
     pub(crate) fn report_placed(&mut self, now: Nanos, group: GroupId, version: u64) {
         let op = Op::from(Change::Placed(Target { group: group.0, version, disks: Vec::new() }));
         self.lane(FIRST_GROUP).push(Pending::of(Waiter::Nobody, Ops::One(op.into()), None, now.after(WAIT_MAX)));
     }
 
+    /// Describes the members and the groups for the planner.
     pub(crate) fn overview(&self, now: Nanos) -> Overview<'_> {
         let host = |record: &MemberRecord| {
             let disk = record.node();
@@ -77,7 +111,8 @@ impl Edge {
             is_moving: row.is_moving(),
             bytes: self.gossip.of(*id, self.leads(*id)).map_or(0, |gossip| gossip.stored_bytes),
         };
-        let (members, table) = (&self.state.members[..], &*self.state.placement);
+        let members = &self.state.members[..];
+        let table = &*self.state.placement;
         Overview {
             members,
             table,
@@ -88,15 +123,20 @@ impl Edge {
         }
     }
 
+    /// Answers `Call::Placement`.
     pub(crate) fn placement_status(&self, now: Nanos) -> PlacementStatus {
-        let (overview, table) = (self.overview(now), &self.state.placement);
-        let (planned, leader_of) = (overview.planned(), |group| self.lanes.get(&group).and_then(|lane| lane.leader()));
+        let overview = self.overview(now);
+        let table = &self.state.placement;
+        let planned = overview.planned();
+        let leader_of = |group| self.lanes.get(&group).and_then(|lane| lane.leader());
         let without_row = (0..self.config.form.groups).map(GroupId).filter(|group| !table.rows.contains_key(group));
         let voters = Vec::from_iter(self.state.config.voters.iter().copied());
         let plain =
             |group| GroupPlacement { group, leader: leader_of(group), voters: voters.clone(), ..<_>::default() };
+
         let placed = |(planned_as, row): (&Group, &Row)| {
-            let (group, leader) = (planned_as.id, leader_of(planned_as.id));
+            let group = planned_as.id;
+            let leader = leader_of(planned_as.id);
             let gossip = self.gossip.of(group, self.leads(group)).filter(|_| is_data_group(group));
             GroupPlacement {
                 group,
@@ -110,13 +150,14 @@ impl Edge {
         };
         let rows = overview.global.iter().chain(&overview.data).zip(table.rows.values());
         let groups: Vec<_> = without_row.map(plain).chain(rows.map(placed)).collect();
+
         let is_voting = self.state.members.iter().any(MemberRecord::is_changing)
             || (table.is_used() && overview.next_vote().is_some());
         let is_balanced = !is_voting && groups.iter().all(|group| group.target.is_none() && group.wait.is_none());
         PlacementStatus { groups, pace: table.pace, is_balanced }
     }
 
-    /// A member that has refused a copy has none, even if a smaller one would fit.
+    /// The space that groups may take on a disk. This member has none while it is full, or has refused a copy.
     fn spare_bytes(&self, disk: NodeId) -> u64 {
         let is_full = disk == self.config.node && self.room.own >= DiskLevel::Full;
         if is_full { 0 } else { self.gossip.spare_bytes(disk) }
@@ -126,18 +167,25 @@ impl Edge {
         self.lanes.get(&group).is_some_and(|lane| lane.role.leads())
     }
 
+    /// Sends gossip to all connected peers: `all` of it, or only what cannot wait for the next second.
     fn send_gossip(&mut self, turn: &mut Turn<'_>, all: bool) {
         let led = self.lanes.range(FIRST_DATA_GROUP..).filter(|(_, lane)| lane.role.leads());
-        let led = led.map(|(group, lane)| (*group, lane.role.epoch.0, self.lacks_spare(*group))).collect();
-        let mut frames = self.gossip.take(led, all);
-        let gossip =
-            MemberGossip { spare_bytes: self.spare_bytes(self.config.node), is_stopping: self.duties.is_stopping() };
-        frames.extend(all.then_some((FIRST_GROUP, Forward::MemberGossip(gossip))));
+        let led = led
+            .map(|(&group, lane)| LedGroup { group, epoch: lane.role.epoch.0, is_short: self.lacks_spare(group) })
+            .collect();
+        let mut frames = self.gossip.take_frames(led, all);
+        if all {
+            let spare_bytes = self.spare_bytes(self.config.node);
+            let gossip = MemberGossip { spare_bytes, is_stopping: self.duties.is_stopping() };
+            frames.push((FIRST_GROUP, Forward::MemberGossip(gossip)));
+        }
         for (group, frame) in &frames {
-            self.links.keys().for_each(|peer| turn.send(*peer, *group, frame));
+            for peer in self.links.keys() {
+                turn.send(*peer, *group, frame);
+            }
         }
     }
 }
 
-/// Longer than a restart takes. The groups on their way to a member that is down for longer go elsewhere.
+/// A member that is down for this long counts as lost: the groups on their way to it go elsewhere. A restart is quicker.
 const LOST_AFTER: Nanos = Nanos::from_secs(30);

@@ -1,5 +1,7 @@
-//! The cluster as the planner sees it. Group 0's leader derives the next moves from it, and any member its answers
-//! about them.
+//! The cluster as the planner sees it. The edge builds an [`Overview`] whenever it needs one, and keeps none.
+//!
+//! Group 0's leader derives the next moves from it. Any member uses it to check an operator's request, and to explain
+//! why a group waits. A *host* is a member that has started, and a *target* is the list of disks that are to vote.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +20,9 @@ pub(crate) struct Overview<'a> {
     pub(crate) table: &'a Placement,
     /// The members that have started.
     pub(crate) hosts: Vec<Host>,
+    /// The global groups other than 0.
     pub(crate) global: Vec<Group>,
+    /// The data groups.
     pub(crate) data: Vec<Group>,
     /// The leader of group 0.
     pub(crate) leader: Option<NodeId>,
@@ -38,7 +42,8 @@ impl Overview<'_> {
         self.plans().iter().flat_map(Plan::changes).map(|(group, _)| group).collect()
     }
 
-    /// Group 0 gets its voters by the same rules, but one promotion or demotion at a time.
+    /// Returns the next promotion or demotion in group 0. It gets its voters by the same rules as the other groups, but
+    /// one change at a time.
     pub(crate) fn next_vote(&self) -> Option<MemberChange> {
         if self.members.iter().any(|record| record.is_changing() && !record.is_leaving()) {
             return None;
@@ -46,22 +51,22 @@ impl Overview<'_> {
         // A voter that is leaving keeps its vote until it is drained.
         let voters = self.members.iter().filter(|record| record.is_to_vote());
         let is_full = voters.clone().count() >= VOTERS_MAX;
-        let target = voters.filter(|record| record.is_started() && !record.is_leaving()).map(MemberRecord::node);
-        let first = [Group { target: target.collect(), ..Group::default() }];
-        let plan = Plan::new(&self.hosts, &first, VOTERS_MAX);
-        let plan = if self.table.pace.is_paused { plan } else { plan.balanced(None) };
-        let (([Group { target: old, .. }], (_, new)), mut records) =
-            ((&first, plan.changes().next()?), self.members.iter());
-        // Four voters tolerate one failure, so a demotion must not meet one.
-        let is_safe = || self.hosts.iter().all(|host| host.state == HostState::Up || !old.contains(&host.disk));
-        let (record, intent) = match is_full {
-            false => (records.find(|it| new.contains(&it.node()) && !old.contains(&it.node()))?, Intent::Promote),
-            true if old.len() == VOTERS_MAX && is_safe() => {
-                (records.find(|it| old.contains(&it.node()) && !new.contains(&it.node()))?, Intent::Demote)
-            }
-            true => return None,
+        let staying = voters.filter(|record| record.is_started() && !record.is_leaving());
+        let old: Vec<_> = staying.map(MemberRecord::node).collect();
+
+        let first = [Group { target: old.clone(), ..Group::default() }];
+        let plan = self.plan(&first, VOTERS_MAX, None);
+        let (_, new) = plan.changes().next()?;
+        let change = |from: &[NodeId], except: &[NodeId], intent: Intent| {
+            let record = self.members.iter().find(|it| from.contains(&it.node()) && !except.contains(&it.node()))?;
+            Some(MemberChange { member: record.member_id, intent: intent.into() })
         };
-        Some(MemberChange { member: record.member_id, intent: intent.into() })
+        if !is_full {
+            return change(new, &old, Intent::Promote);
+        }
+        // Four voters tolerate one failure, so a demotion must not meet one.
+        let are_all_up = self.hosts.iter().all(|host| host.state == HostState::Up || !old.contains(&host.disk));
+        if old.len() == VOTERS_MAX && are_all_up { change(&old, new, Intent::Demote) } else { None }
     }
 
     /// Returns the change after which the cluster has `total` data groups.
@@ -69,8 +74,9 @@ impl Overview<'_> {
         if total > DATA_GROUPS_MAX {
             return Err(Refusal::Invalid(format!("a cluster has at most {DATA_GROUPS_MAX} data groups").into()));
         }
-        let (first, up) = (self.table.data_groups(), self.hosts.iter().filter(|host| host.state == HostState::Up));
-        if first < total && up.count() < self.hosts.len().clamp(1, DATA_VOTERS) {
+        let first = self.table.data_groups();
+        let running = self.hosts.iter().filter(|host| host.state == HostState::Up).count();
+        if first < total && running < self.hosts.len().clamp(1, DATA_VOTERS) {
             return Err(Refusal::Invalid("too few members run to hold a new group; start them first".into()));
         }
         // The groups that exist count as load, but stay where they are.
@@ -84,11 +90,12 @@ impl Overview<'_> {
         Ok(Change::Add(Targets(targets)))
     }
 
-    /// Returns an operator's own move.
+    /// Checks an operator's request to move `group` to these disks, and returns the change that begins it.
     pub(crate) fn move_group(&self, group: GroupId, disks: &[NodeId]) -> Result<Change, Refusal> {
         let is_up = |disk: &&NodeId| self.hosts.iter().any(|host| host.disk == **disk && host.state == HostState::Up);
+        let distinct_running = BTreeSet::from_iter(disks.iter().filter(is_up)).len();
         let text = match self.table.rows.get(&group).map(|row| row.target().count()) {
-            Some(count) if disks.len() == count && BTreeSet::from_iter(disks.iter().filter(is_up)).len() == count => {
+            Some(count) if disks.len() == count && distinct_running == count => {
                 return Ok(Change::Move(Targets(vec![self.target((group, disks))])));
             }
             Some(count) => format!("group {group} needs {count} different members that run and are not being removed"),
@@ -113,7 +120,8 @@ impl Overview<'_> {
         let plan = Plan::new(&hosts, &self.data, DATA_VOTERS);
         for group in self.data.iter().filter(|group| group.target.contains(&record.node()) && !record.is_leaving()) {
             let after = plan.changes().find(|(id, _)| *id == group.id).map_or(&group.target[..], |(_, disks)| disks);
-            let (name, id) = (&record.name, group.id);
+            let name = &record.name;
+            let id = group.id;
             let obstacle = if staying < group.target.len() {
                 format!("group {id} needs {} members; add one first", group.target.len())
             } else if after.contains(&record.node()) {
@@ -136,25 +144,33 @@ impl Overview<'_> {
             |disk: &&NodeId| host(disk).is_some_and(|it| matches!(it.state, HostState::Down | HostState::Lost));
         let must_go = group.target.iter().any(|disk| host(disk).is_none_or(|host| host.state == HostState::Leaving));
         let is_full = group.bytes > 0 && group.incoming.iter().filter_map(host).any(|host| host.spare_bytes == 0);
-        match group.is_moving {
-            true if !has_leader => Some(Wait::Leader),
-            true if is_full => Some(Wait::Room),
-            true => group.incoming.iter().find(is_down).copied().map(Wait::Unreachable),
-            false if planned.contains(&group.id) => Some(Wait::Turn),
-            false => must_go.then_some(Wait::Room),
+        if !group.is_moving {
+            return if planned.contains(&group.id) { Some(Wait::Turn) } else { must_go.then_some(Wait::Room) };
+        }
+        if !has_leader {
+            Some(Wait::Leader)
+        } else if is_full {
+            Some(Wait::Room)
+        } else {
+            group.incoming.iter().find(is_down).copied().map(Wait::Unreachable)
         }
     }
 
+    /// Ties a new target to the row's version, so that it has no effect if the row changes before it is logged.
     fn target(&self, (group, disks): (GroupId, &[NodeId])) -> Target {
         let version = self.table.rows.get(&group).map_or(0, |row| row.version);
         Target { group: group.0, version, disks: disks.iter().map(|disk| disk.0).collect() }
     }
 
+    /// Plans the global groups and the data groups, each kind by itself.
     fn plans(&self) -> [Plan<'_>; 2] {
-        [(&self.global, VOTERS_MAX, self.leader), (&self.data, DATA_VOTERS, None)].map(|(groups, voters, busy)| {
-            let plan = Plan::new(&self.hosts, groups, voters);
-            if self.table.pace.is_paused { plan } else { plan.balanced(busy) }
-        })
+        [self.plan(&self.global, VOTERS_MAX, self.leader), self.plan(&self.data, DATA_VOTERS, None)]
+    }
+
+    /// While an operator has paused the planner, it makes only the necessary moves. See [`Plan::balanced`] for `busy`.
+    fn plan<'a>(&'a self, groups: &'a [Group], voters: usize, busy: Option<NodeId>) -> Plan<'a> {
+        let plan = Plan::new(&self.hosts, groups, voters);
+        if self.table.pace.is_paused { plan } else { plan.balanced(busy) }
     }
 }
 

@@ -1,4 +1,7 @@
-//! Chooses the survivor of a data group that has lost its majority. See [`crate::placement`].
+//! Plans the forced recovery of a data group that has lost its majority for good: `triune group recover`.
+//!
+//! The *survivor* is the one disk on which the group continues, with whatever entries it has. That can lose committed
+//! writes, so the request is refused while the group may still recover by itself. See [`crate::placement`].
 
 use triune_transport::{GroupId, Nanos, NodeId};
 
@@ -10,6 +13,7 @@ use crate::placement::op::{Change, Target};
 use crate::placement::planner::HostState;
 
 impl Edge {
+    /// Returns the change that leaves `group` to its survivor. `Call::RecoverGroup` describes the parameters.
     pub(crate) fn plan_recovery(
         &self,
         now: Nanos,
@@ -20,6 +24,7 @@ impl Edge {
         let refusal = |text: &str| Refusal::Invalid(format!("cannot recover group {group}: {text}").into());
         let row = self.state.placement.rows.get(&group).filter(|_| is_data_group(group));
         let row = row.ok_or_else(|| refusal("it is not a data group; see `triune group list`"))?;
+
         let runs = |disk: &NodeId| self.is_reachable(*disk);
         let has_majority = |disks: Vec<NodeId>| 2 * disks.iter().filter(|disk| runs(disk)).count() > disks.len();
         if has_majority(row.voters().collect()) && has_majority(row.target().collect()) {
@@ -32,6 +37,7 @@ impl Edge {
         if self.lanes.get(&group).and_then(Lane::leader).is_some() || row.voters().any(is_recent) {
             return Err(refusal("it has a leader, or its voters have only just stopped; try again in a few seconds"));
         }
+
         // In a move, the old replica may have left the group already, or the new one may still be empty.
         let replicas = Vec::from_iter(row.voters().chain(row.incoming()).filter(runs));
         let survivor = match from.or_else(|| row.voters().find(runs)) {
@@ -58,5 +64,6 @@ impl Edge {
     }
 }
 
-/// A member that has just started, or has lost a link for a moment, must not take running voters for lost.
+/// How long voters must be unreachable to count as lost. A member that has just started, or has lost a link for a
+/// moment, must not take running voters for lost.
 const SILENCE_MIN: Nanos = Nanos::from_secs(5);

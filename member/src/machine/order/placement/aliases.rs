@@ -1,6 +1,7 @@
 //! Translates between the IDs of a data group's replicas and the disks that they are on. See [`crate::placement`].
 //!
-//! A link belongs to a disk, so each frame ends with the IDs of its sender and its receiver, as little-endian `u64`s.
+//! A data group can leave a member and return to it, so its replicas vote under IDs of their own. A link belongs to a
+//! disk, so each frame ends with the IDs of its sender and its receiver, as little-endian `u64`s.
 //! A frame for an earlier replica on this disk is dropped.
 
 use std::collections::BTreeMap;
@@ -10,11 +11,12 @@ use triune_transport::{FrameParts, NodeId};
 
 use crate::placement::Row;
 
-/// The default is that of a global group, whose replicas vote under their disk IDs.
+/// The replica IDs of one group. The default is for a global group, whose replicas vote under their disk IDs.
 #[derive(Debug, Default)]
 pub(crate) struct Aliases {
+    /// The ID of this member's replica. `None` in a global group.
     own: Option<NodeId>,
-    /// By replica. It includes those that have left since this one started.
+    /// The disk of each replica, including those that have left since this one started.
     disks: BTreeMap<NodeId, NodeId>,
 }
 
@@ -28,20 +30,24 @@ impl Aliases {
         self.own
     }
 
+    /// Adds the replicas that the group's placement row names.
     pub(crate) fn learn(&mut self, row: &Row) {
         if self.own.is_some() {
             self.disks.extend(row.replicas());
         }
     }
 
-    /// `None` while this member's table is behind, and the replica has not written to it.
+    /// Returns `None` if this member's table does not have the replica yet, and no frame has come from it.
     pub(crate) fn disk_of(&self, replica: NodeId) -> Option<NodeId> {
         if self.own.is_some() { self.disks.get(&replica).copied() } else { Some(replica) }
     }
 
+    /// Lists every ID under which the group knows a replica on `disk`.
     pub(crate) fn replicas_on(&self, disk: NodeId) -> Vec<NodeId> {
-        let known = self.disks.iter().filter(|(_, on)| **on == disk).map(|(replica, _)| *replica);
-        known.chain(self.own.is_none().then_some(disk)).collect()
+        if self.own.is_none() {
+            return vec![disk];
+        }
+        self.disks.iter().filter(|(_, on)| **on == disk).map(|(replica, _)| *replica).collect()
     }
 
     /// Completes a frame for the replica `to`, and returns the disk to send it to.
@@ -56,8 +62,14 @@ impl Aliases {
     pub(crate) fn accept(&mut self, disk: NodeId, frame: &mut Bytes) -> Option<NodeId> {
         let Some(own) = self.own else { return Some(disk) };
         let mut trailer = frame.split_off(frame.len().checked_sub(TRAILER_BYTES)?);
-        let (from, to) = (NodeId(trailer.get_u64_le()), NodeId(trailer.get_u64_le()));
-        (to == own && *self.disks.entry(from).or_insert(disk) == disk).then_some(from)
+        let from = NodeId(trailer.get_u64_le());
+        let to = NodeId(trailer.get_u64_le());
+        if to != own {
+            return None;
+        }
+        // The sender may be newer than this member's table.
+        let known_disk = *self.disks.entry(from).or_insert(disk);
+        (known_disk == disk).then_some(from)
     }
 }
 

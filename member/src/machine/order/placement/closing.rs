@@ -1,4 +1,10 @@
-//! Ends the replica of a data group, and erases its log or hands it to the survivor of a forced recovery.
+//! Ends the replica of a data group on this member. `state/placement/hosting.rs` decides when, and in which way:
+//!
+//! | request | the log | answer |
+//! |---|---|---|
+//! | erase | is emptied, because the group has moved away | `ToState::Erased` |
+//! | close | stays | `ToState::Closed` |
+//! | force | stays, and gets a configuration whose only voter is the survivor of a forced recovery | `ToState::Closed` |
 //!
 //! The state machine gets its answer when the log is durable, so the next replica starts as it would after a crash.
 
@@ -15,19 +21,21 @@ use crate::machine::queues::{ToState, Turn};
 impl Order {
     pub(crate) fn erase_group(&mut self, turn: &mut Turn<'_>, group: GroupId) {
         self.stop_replica(turn, group);
-        turn.out.push(MachineEffect::Persist(self.factory.data_logs.entry(group).or_default().erase(group)));
+        let batch = self.factory.data_logs.entry(group).or_default().erase(group);
+        turn.out.push(MachineEffect::Persist(batch));
     }
 
     pub(crate) fn close_group(&mut self, turn: &mut Turn<'_>, group: GroupId) {
         let Some(slot) = self.stop_replica(turn, group) else { return };
         let log = self.factory.data_logs.entry(group).or_default();
         log.release(slot.replica.view().base);
+        // Otherwise `on_closed_write` answers.
         if slot.synced == slot.written {
             turn.queues.state.push_back(ToState::Closed(group, log.owner()));
         }
     }
 
-    /// All entries stay, also those that are not known to be committed.
+    /// Makes `survivor` the only voter in the group's log. All entries stay, also those not known to be committed.
     pub(crate) fn force_group(
         &mut self,
         turn: &mut Turn<'_>,
@@ -35,15 +43,17 @@ impl Order {
         survivor: NodeId,
         applied: Option<SnapshotMark>,
     ) {
-        let (protocol, log) = (self.factory.protocols.of(group), self.factory.data_logs.entry(group).or_default());
+        let protocol = self.factory.protocols.of(group);
+        let log = self.factory.data_logs.entry(group).or_default();
         let force = |from| protocol.force_sole_voter(group, from, survivor, Bytes::new()).map(|forced| forced.batch);
         let from = Recovered { applied: applied.clone(), ..log.recovered() };
         let rows_alone = Recovered { applied, last_seq: from.last_seq, ..Recovered::default() };
-        let batch = force(from).or_else(|error| {
+        let mut batch = force(from);
+        if let Err(error) = &batch {
             tracing::error!(%group, %error, "the log is unusable; the group continues from its last flush");
             let reset = |batch: StreamBatch| StreamBatch { reset: batch.reset.or(Some(Position::ZERO)), ..batch };
-            force(rows_alone).map(|batch| batch.map(reset))
-        });
+            batch = force(rows_alone).map(|batch| batch.map(reset));
+        }
         let Ok(Some(mut batch)) = batch else {
             self.fatal.get_or_insert(Fatal::Corrupt(group));
             return;
@@ -54,7 +64,7 @@ impl Order {
         turn.out.push(MachineEffect::Persist(batch));
     }
 
-    /// A write of a group without a replica is durable.
+    /// Handles a durable write of a group without a replica. If it was the last, the state machine gets its answer.
     pub(crate) fn on_closed_write(&self, turn: &mut Turn<'_>, group: GroupId, seq: IoSeq) {
         if let Some(log) = self.factory.data_logs.get(&group).filter(|log| log.recovered().last_seq == seq) {
             turn.queues.state.push_back(match log.owner() {
@@ -64,6 +74,7 @@ impl Order {
         }
     }
 
+    /// Removes the group's replica, after telling the other machines that it has no leader.
     fn stop_replica(&mut self, turn: &mut Turn<'_>, group: GroupId) -> Option<Slot> {
         self.on_role(turn, group, RoleChange { role: Role::Follower, leader: None, epoch: Epoch::ZERO });
         self.deadlines.retain(|(_, other)| *other != group);

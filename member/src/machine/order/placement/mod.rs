@@ -5,11 +5,14 @@
 //!   they change in group 0.
 //! - **Spread.** A leader hands over to the first fit member of its row. Without rows, a member that leads two more groups
 //!   than another hands some over. Group 0 counts, but is not moved. At shutdown a member hands over all.
-//! - **Fence.** Before group 0 removes a disk, its leader writes its applied index into every other group's log. A
-//!   leader that has applied less of group 0 does not change the configuration, so an outdated member table cannot make
+//! - **Outdated tables.** Before group 0 removes a disk, its leader writes its applied index into every other group's log,
+//! as `table_index_min`. A leader that has applied less of group 0 does not change the configuration, so an outdated member table cannot make
 //!   that disk a voter again.
 //!
-//! A review runs only after a change and while work remains, so an idle cluster has no timer here.
+//! A *review* compares each group that this member leads with its goal, and requests the next step. It runs only after a
+//! change and while work remains, so an idle cluster has no timer here.
+//!
+//! A data group needs more: `aliases` for the IDs of its replicas, `pacing` for its copies, and `closing` for its end.
 
 mod aliases;
 mod closing;
@@ -36,9 +39,10 @@ use crate::protocols::Protocols;
 
 /// What the replicas of the other groups are made from.
 pub(crate) struct Factory {
-    /// The global groups, including group 0.
+    /// The number of global groups, including group 0.
     pub(crate) groups: u32,
     pub(crate) protocols: Protocols,
+    /// The groups below this number have a leader with data outside the log. See `Engine::LEASED_GROUPS`.
     pub(crate) leased_groups: u32,
     /// See `MemberLimits::free_bytes_min`.
     pub(crate) free_bytes_min: u64,
@@ -46,21 +50,25 @@ pub(crate) struct Factory {
     pub(crate) config: Config,
     /// The logs of the global groups that have no running replica yet.
     pub(crate) streams: BTreeMap<GroupId, Recovered>,
+    /// The logs of the data groups on this disk, whether their replicas run or not.
     pub(crate) data_logs: BTreeMap<GroupId, DataLog>,
     /// The founding configuration. `None` on a disk that joined later.
     pub(crate) formed: Option<Configuration>,
 }
 
+/// The goals of the groups, and the progress towards them.
 #[derive(Debug, Default)]
 pub(crate) struct Placement {
     pub(crate) review_at: Option<Nanos>,
     /// The configuration that the groups without a row should have, according to group 0 at `table_index`.
     target: Arc<Configuration>,
     pub(crate) table: Arc<placement::Placement>,
+    /// How far this member has applied group 0.
     pub(crate) table_index: Index,
-    /// Each group has at most one request in flight.
+    /// The administrative request in flight for each group. There is at most one.
     pub(crate) in_flight: BTreeMap<GroupId, AdminId>,
     last_admin: u64,
+    /// Whether this member is shutting down.
     pub(crate) draining: bool,
     /// The peers that are shutting down, and so take no leadership.
     stopping: BTreeSet<NodeId>,
@@ -80,7 +88,9 @@ impl Placement {
     ) {
         self.table_index = table_index;
         if target != self.target || table != self.table {
-            (self.target, self.table, self.review_at) = (target, table, Some(now));
+            self.target = target;
+            self.table = table;
+            self.review_at = Some(now);
         }
     }
 
@@ -88,6 +98,7 @@ impl Placement {
     pub(crate) fn goal_of(&self, group: GroupId) -> Arc<Configuration> {
         let Some(row) = self.table.rows.get(&group) else { return Arc::clone(&self.target) };
         let mut goal = Configuration::of(row.goal());
+        // Every member has a replica of a global group.
         if !is_data_group(group) {
             goal.learners = &self.target.members() - &goal.voters;
         }
@@ -103,7 +114,8 @@ impl Placement {
     }
 
     pub(crate) const fn begin_drain(&mut self, now: Nanos) {
-        (self.draining, self.review_at) = (true, Some(now));
+        self.draining = true;
+        self.review_at = Some(now);
     }
 
     /// A request has ended. If it failed, the next review repeats it.
@@ -128,10 +140,15 @@ impl Order {
         let Factory { groups, protocols, config, streams, data_logs, formed, .. } = &mut self.factory;
         let log = streams.remove(&group).or_else(|| data_logs.get(&group).map(DataLog::recovered));
         let mut recovered = Recovered { applied, formed: formed.clone(), ..log.unwrap_or_default() };
+        let written = recovered.last_seq;
         let cache_bytes_max = (config.cache_bytes_max / *groups as usize).max(CACHE_BYTES_MIN);
         let mut config = Config { group, node, cache_bytes_max, sleep_after: SLEEP_AFTER, ..config.clone() };
-        let (mut aliases, written) = (Aliases::default(), recovered.last_seq);
-        if let Some(row) = self.placement.table.rows.get(&group).filter(|_| is_data_group(group)) {
+
+        let mut aliases = Aliases::default();
+        if is_data_group(group)
+            && let Some(row) = self.placement.table.rows.get(&group)
+        {
+            // A replica that came later learns its configuration from the leader.
             recovered.formed = Some(row.founding_configuration()).filter(|founders| founders.contains(node));
             let hosted = self.placement.table.data_rows().filter(|(_, row)| row.names(self.node)).count();
             config.cache_bytes_max = cache_bytes_max.min(DATA_CACHE_BYTES / hosted.max(8));
@@ -142,6 +159,7 @@ impl Order {
             aliases = Aliases::new(node, self.node);
             aliases.learn(row);
         }
+
         match protocols.of(group).recover(config, turn.now, recovered) {
             Ok(replica) => self.insert(group, replica, aliases, written),
             Err(error) => {
@@ -150,11 +168,13 @@ impl Order {
                 self.fatal.get_or_insert(if is_faulty { Fatal::Faulty(group) } else { Fatal::Corrupt(group) });
             }
         }
+        // The replica has missed the opening of these links.
         for (peer, session) in self.links.clone() {
             self.input_about(turn, group, peer, |peer| Input::Link { peer, session, up: true });
         }
     }
 
+    /// Runs a review, if one is due.
     pub(crate) fn review_placement(&mut self, turn: &mut Turn<'_>) {
         if self.placement.review_at.take_if(|at| *at <= turn.now).is_none() {
             return;
@@ -165,8 +185,12 @@ impl Order {
             let Some(slot) = self.slots.get(group) else { continue };
             let change = step_towards(&slot.replica.view().config, &self.placement.goal_of(*group));
             let may_change = self.may_change(slot);
-            unfinished |= self.seek_preferred(turn, *group, change.is_some()) || change.is_some();
-            let Some(change) = change.filter(|_| may_change) else { continue };
+            let prefers_another = self.seek_preferred(turn, *group, change.is_some());
+            unfinished |= prefers_another || change.is_some();
+            let Some(change) = change else { continue };
+            if !may_change {
+                continue;
+            }
             if is_data_group(*group) && matches!(change, ConfigChange::AddLearner(_)) {
                 // A snapshot is paced, and leaves out what retention has removed. The log from its start does neither.
                 self.input(turn, *group, Input::Squeeze { upto: self.retention.durable(*group) });
@@ -182,35 +206,49 @@ impl Order {
         }
     }
 
-    /// Hands a group that has a row to the first member that is fit to lead it. Returns whether that may not be this one.
+    /// Hands a group that has a row to the first member of its target that is fit to lead. `is_changing` tells whether
+    /// its configuration has yet to change. Returns whether the row prefers another member than this one.
     fn seek_preferred(&mut self, turn: &mut Turn<'_>, group: GroupId, is_changing: bool) -> bool {
         let Placement { table, draining, stopping, in_flight, .. } = &self.placement;
-        let (Some(row), Some(slot)) = (table.rows.get(&group), self.slots.get_mut(&group)) else { return false };
+        let Some(row) = table.rows.get(&group) else { return false };
+        let Some(slot) = self.slots.get_mut(&group) else { return false };
         let View { commit, config, .. } = slot.replica.view();
+        let prefers_another = row.target().next() != Some(self.node);
+
+        // A leader that stays gives way only to the members before it in the target. At a shutdown, any voter will do.
         let must_go = *draining || row.target().all(|disk| disk != self.node);
-        let is_able =
+        let preferred = row.target().take_while(|disk| must_go || *disk != self.node);
+        let fallback = config.voters.iter().filter(|_| *draining).filter_map(|replica| slot.aliases.disk_of(*replica));
+        let is_available =
             |disk: &NodeId| self.links.contains_key(disk) && !stopping.contains(disk) && self.space.may_lead(*disk);
-        let before = row.target().take_while(|disk| must_go || *disk != self.node);
-        let any = config.voters.iter().filter(|_| *draining).filter_map(|replica| slot.aliases.disk_of(*replica));
-        let able: Vec<_> = before.chain(any).filter(is_able).filter_map(|disk| row.replica_id(disk)).collect();
-        // A transfer stops the group until its target has caught up, and it would restart the copy of a move.
-        let needed = std::mem::replace(&mut slot.reviewed_commit, (!able.is_empty()).then_some(commit));
-        let is_fit = |replica: &NodeId| {
-            config.voters.contains(replica) && slot.replica.matched(*replica) >= needed.or(Some(commit))
-        };
+        let candidates: Vec<_> =
+            preferred.chain(fallback).filter(is_available).filter_map(|disk| row.replica_id(disk)).collect();
+
+        // A transfer stops the group until its target has caught up. Under load no follower has the latest commit, so
+        // it is enough to have that of the previous review.
+        let needed = slot.reviewed_commit.unwrap_or(commit);
+        slot.reviewed_commit = (!candidates.is_empty()).then_some(commit);
+        let is_fit =
+            |replica: &NodeId| config.voters.contains(replica) && slot.replica.matched(*replica) >= Some(needed);
+        let successor = candidates.into_iter().find(is_fit);
+
+        // A transfer would restart the copy of a move, so a leader that stays finishes the move first.
         let is_time = *draining || (turn.now >= slot.transfer_at && (must_go || !is_changing));
-        let is_wanted = row.target().next() != Some(self.node);
-        if let Some(to) = able.into_iter().find(is_fit).filter(|_| is_time && !in_flight.contains_key(&group)) {
+        if let Some(to) = successor
+            && is_time
+            && !in_flight.contains_key(&group)
+        {
             slot.transfer_at = turn.now.after(Nanos(TRANSFER_PAUSE * self.factory.config.election_max.0));
             self.request(turn, group, AdminOp::Transfer { to: Some(to) });
         }
-        is_wanted
+        prefers_another
     }
 
     fn other_slots(&self) -> impl Iterator<Item = (&GroupId, &Slot)> {
         self.slots.iter().skip(1)
     }
 
+    /// Sends an administrative request to the replica of a group other than 0, unless it has one in flight.
     pub(crate) fn request(&mut self, turn: &mut Turn<'_>, group: GroupId, op: AdminOp) {
         if self.placement.in_flight.contains_key(&group) {
             return;
@@ -228,8 +266,8 @@ impl Order {
         slot.and_then(|slot| step_towards(&slot.replica.view().config, &goal)).as_ref() == Some(change)
     }
 
-    /// Whether this member has passed the group's fence. Entries of earlier leaders can raise the fence, so they must be
-    /// applied first.
+    /// Whether this member has applied group 0 up to the group's `table_index_min`. Entries of earlier leaders can raise
+    /// that, so they must be applied first.
     fn may_change(&self, slot: &Slot) -> bool {
         slot.replica.view().applied >= slot.role.last && self.placement.table_index >= slot.table_index_min
     }
@@ -244,10 +282,13 @@ impl Order {
         let peers = target.voters.iter().copied().filter(|node| *node != self.node && self.links.contains_key(node));
         let mut loads: Vec<_> =
             peers.filter(|node| self.space.may_lead(*node)).map(|node| (load(node), node)).collect();
+
         let mut moves = Vec::new();
         for group in led.iter().rev().filter(|group| !in_flight.contains_key(group)).take(MOVES_MAX) {
             let Some((least, node)) = loads.iter_mut().min() else { break };
-            if !draining && load(self.node) < *least + moves.len() + 2 {
+            // With a difference of one, a transfer would only swap the two loads.
+            let is_balanced = load(self.node) < *least + moves.len() + 2;
+            if is_balanced && !draining {
                 break;
             }
             moves.push((*group, *node));
@@ -288,7 +329,7 @@ const MOVES_MAX: usize = 16;
 const SLEEP_AFTER: u32 = 10;
 /// Entries of one group kept in memory, however many groups share the budget.
 const CACHE_BYTES_MIN: usize = 64 << 10;
-/// For the data groups of a member together.
+/// The entries kept in memory for all data groups of a member together.
 const DATA_CACHE_BYTES: usize = 64 << 20;
 /// Election timeouts between two transfers to a preferred leader. One that fails stops the group for one timeout.
 const TRANSFER_PAUSE: u64 = 5;

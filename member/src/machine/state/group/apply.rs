@@ -1,4 +1,4 @@
-//! Applies entries. The result depends only on the entry and the state before it.
+//! Applies a group's committed entries to its stores. The result depends only on the entry and the state before it.
 //!
 //! ```text
 //! entry ─┬─ barrier
@@ -7,6 +7,8 @@
 //!                              └─ rights ─ alarms ─┬─ one operation ──▶ apply
 //!                                                  └─ several ─▶ all compare ─▶ all check ─▶ all execute
 //! ```
+//! Results that no store's digest covers go into the mark's *chain*, so that members that disagree have different digests.
+//!
 //! 1. A `(session, seq)` is executed at most once, in every group.
 //! 2. Every entry advances the mark by one, whatever its result.
 //! 3. An unknown operation or cluster version stops the member.
@@ -37,6 +39,7 @@ pub(super) struct RunningEntry {
     origin: Origin,
     /// The store that is executing.
     store: u32,
+    /// Set if the entry is an [`Ops::All`].
     commit: Option<Commit>,
 }
 
@@ -44,15 +47,18 @@ pub(super) struct RunningEntry {
 #[derive(Debug)]
 struct Commit {
     branch: Branch,
+    /// The operations that have not begun.
     rest: std::vec::IntoIter<Op>,
     replies: Vec<Reply>,
 }
 
 impl Group {
+    /// Applies entries until they end, or one pauses. The rest then returns to the front of the inbox.
     pub(super) fn apply_entries(&mut self, turn: &mut Turn<'_>, entries: Vec<Entry>) -> Result<(), Fatal> {
         let mut entries = entries.into_iter();
         while let Some(entry) = entries.next() {
             let position = entry.position;
+            // A snapshot may have brought it already.
             if position.index <= self.mark.position.index {
                 continue;
             }
@@ -73,7 +79,8 @@ impl Group {
     /// Applies the next slice of the paused entry.
     pub(in super::super) fn resume(&mut self, turn: &mut Turn<'_>) -> Result<(), Fatal> {
         let entry = self.paused.take().expect("only a paused group is resumed");
-        let (position, outcome) = (entry.position, self.stores.resume(&mut self.outbox, entry.store));
+        let position = entry.position;
+        let outcome = self.stores.resume(&mut self.outbox, entry.store);
         self.proceed(turn, entry, outcome)?;
         if self.is_mid_entry() {
             return Ok(());
@@ -82,6 +89,7 @@ impl Group {
         self.answer_ready_reads(turn)
     }
 
+    /// Ends an entry.
     fn advance(&mut self, turn: &mut Turn<'_>, position: Position) {
         self.execute_effects(turn);
         self.mark.position = position;
@@ -102,7 +110,8 @@ impl Group {
     fn apply_config(&mut self, head: Bytes) -> Result<(), CommandError> {
         let ConfigEntry { config, context } = ConfigEntry::decode(head).map_err(|_| CommandError::Malformed)?;
         let index = self.mark.position.index.next();
-        (self.mark.config, self.mark.config_index) = (Arc::new(config.clone()), index);
+        self.mark.config = Arc::new(config.clone());
+        self.mark.config_index = index;
         let about = ConfigContext::decode(context)?;
         if about.forced_from != 0 {
             self.notice(Notice::ForcedRecovery { stamp_ms: self.mark.stamp_ms });
@@ -121,8 +130,10 @@ impl Group {
             self.raise_version(envelope.version)?;
         }
         let control = ControlOp::decode(&head).map_err(|error| self.unreadable(error))?;
-        let (id, index) = (envelope.id, position.index);
+        let id = envelope.id;
+        let index = position.index;
         self.advance_time(&envelope);
+
         let tag =
             SessionTag { session: SessionId(id.session), seq: Seq(id.seq), acked_below: Seq(envelope.acked_below) };
         // Only the group's own operations, which are idempotent, can do without a session.
@@ -133,6 +144,7 @@ impl Group {
             self.conclude(id, false);
             return Ok(());
         }
+
         let ticket = (self.own_session == Some(tag.session)).then_some(Ticket::Command(id.seq));
         let origin = Origin { index, stamp_ms: self.mark.stamp_ms, seed: envelope.seed, command: id, ticket };
         let mut entry = RunningEntry { position, origin, store: 0, commit: None };
@@ -144,6 +156,7 @@ impl Group {
                 self.begin(&mut entry, principal, ops)
             }
         };
+        // If this entry has recovered a data group by force, the other stores must learn that at the same index.
         let recovered = self.stores.get::<SystemStore>().and_then(|system| system.tables.recovered);
         if let Some((_, group)) = recovered.filter(|(at, _)| *at == index) {
             self.notice(Notice::GroupRecovered { group, stamp_ms: self.mark.stamp_ms });
@@ -166,7 +179,10 @@ impl Group {
         if let Some(principal) = &principal {
             self.stores.authorize_ops(principal, ops.as_slice())?;
         }
-        self.check_alarms(&ops).inspect_err(|_| self.mark.extend_chain(CHAIN_ALARMED))?;
+        if let Err(refusal) = self.check_alarms(&ops) {
+            self.mark.extend_chain(CHAIN_ALARMED);
+            return Err(refusal.into());
+        }
         match ops {
             Ops::One(op) => {
                 entry.store = op.store();
@@ -174,9 +190,11 @@ impl Group {
             }
             Ops::All(ops) => {
                 let branch = self.stores.decide(&entry.origin, &ops)?;
-                let (replies, mut rest) = (Vec::with_capacity(ops.len()), ops.into_iter());
+                let replies = Vec::with_capacity(ops.len());
+                let mut rest = ops.into_iter();
                 let first = rest.next().expect("a decoded entry has an operation");
-                (entry.store, entry.commit) = (first.store(), Some(Commit { branch, rest, replies }));
+                entry.store = first.store();
+                entry.commit = Some(Commit { branch, rest, replies });
                 self.stores.execute(&mut self.outbox, &entry.origin, first, branch)
             }
         }
@@ -189,6 +207,7 @@ impl Group {
         mut entry: RunningEntry,
         mut outcome: Outcome<Reply>,
     ) -> Result<(), Fatal> {
+        // `None` means that the store answers later.
         let result = loop {
             match (outcome, &mut entry.commit) {
                 (Err(Failure::Store(error)), _) => return Err(Fatal::of_store(&error, self.id)),
@@ -213,8 +232,10 @@ impl Group {
                 (outcome, Some(_)) => unreachable!("store {} checked a branch, then gave {outcome:?}", entry.store),
             }
         };
+
         let Origin { command, ticket, .. } = entry.origin;
-        self.conclude(command, !matches!(result, Some(Err(_))));
+        let is_refused = matches!(result, Some(Err(_)));
+        self.conclude(command, !is_refused);
         match (ticket, result) {
             (Some(ticket), Some(result)) => self.answer(turn, ticket, result),
             (Some(ticket), None) => {
@@ -222,11 +243,13 @@ impl Group {
                 let is_read = self.local.stores.defers_only_reads(entry.store);
                 turn.push_lane(self.id, if is_read { ToLane::Reading(command) } else { ToLane::Deferred(command) });
             }
+            // The client waits at another member.
             (None, _) => {}
         }
         Ok(())
     }
 
+    /// Applies an operation on the group itself.
     fn apply_control(&mut self, turn: &mut Turn<'_>, index: Index, op: ControlOp) -> Reply {
         match op {
             ControlOp::SetLimits(limits) => {
@@ -253,30 +276,34 @@ impl Group {
     fn open_session(&mut self, turn: &mut Turn<'_>, index: Index, open: OpenSession) {
         let opened = self.sessions.open(index, open.node, open.boot);
         self.mark.extend_chain(CHAIN_SESSION.wrapping_add(opened.session.0));
-        if self.own_session.take_if(|own| opened.closed.contains(own)).is_some() {
+        // A late command from an earlier run of this member can close the current session.
+        if self.own_session.is_some_and(|own| opened.closed.contains(&own)) {
+            self.own_session = None;
             self.cancel_commands();
             turn.push_lane(self.id, ToLane::Session(None));
         }
-        if (open.node, open.boot) == (self.local.node.0, self.local.boot) {
+        if open.node == self.local.node.0 && open.boot == self.local.boot {
             self.own_session = Some(opened.session);
             turn.push_lane(self.id, ToLane::Session(self.own_session));
         }
     }
 
-    /// Alarms are state of group 0. For the other groups, only the edge enforces them.
+    /// Refuses what an active alarm forbids. Alarms are state of group 0, so in other groups only the edge enforces them.
     fn check_alarms(&self, ops: &Ops) -> Result<(), Refusal> {
         let is_active = |kind| self.stores.get::<SystemStore>().is_some_and(|system| system.tables.is_alarmed(kind));
         if is_active(AlarmKind::Corrupt) && ops.weight() > Weight::Essential {
             return Err(Refusal::Corrupt);
         }
-        if (is_active(AlarmKind::NoSpace) && ops.weight() == Weight::Growing)
-            || (is_active(AlarmKind::Quota) && ops.needs(Space::Quota))
-        {
+        if is_active(AlarmKind::NoSpace) && ops.weight() == Weight::Growing {
+            return Err(Refusal::NoSpace);
+        }
+        if is_active(AlarmKind::Quota) && ops.needs(Space::Quota) {
             return Err(Refusal::NoSpace);
         }
         Ok(())
     }
 
+    /// The reason to stop at the entry that is being applied.
     fn unreadable(&self, error: CommandError) -> Fatal {
         let op = if let CommandError::Unknown { op } = error { op } else { 0 };
         Fatal::UnknownOperation { group: self.id, index: self.mark.position.index.next().0, op }

@@ -1,5 +1,8 @@
 //! The leader's term as the stores see it, and the preparation of commands before they are proposed.
 //!
+//! To *prepare* an operation, its store may replace it with one that includes what only the leader knows. See
+//! `LeaderState::prepare`.
+//!
 //! ```text
 //! follower ─ elected ─▶ catching up ─ its whole log applied ─▶ established ─ new role or epoch ─▶ follower
 //!                                                    `begin`                 `end`
@@ -22,6 +25,7 @@ use crate::store::{Notice, Op, Ops};
 /// A command between `prepare` and `conclude`.
 #[derive(Debug)]
 pub(super) struct Preparation {
+    /// The peer that sent the command, or `None` for this member.
     from: Option<NodeId>,
     envelope: Envelope,
     principal: Option<Principal>,
@@ -35,6 +39,7 @@ pub(super) struct Preparation {
 
 impl Group {
     pub(super) fn on_role(&mut self, turn: &mut Turn<'_>, role: RoleState) {
+        // The same term goes on.
         if self.role.leads() && role.leads_in(self.role.epoch) {
             return;
         }
@@ -44,6 +49,7 @@ impl Group {
         self.try_establish();
     }
 
+    /// Begins the stores' term, if this member leads and has applied all that its log had at the election.
     pub(super) fn try_establish(&mut self) {
         if !self.established && self.role.leads() && self.mark.position.index >= self.role.last {
             self.established = true;
@@ -52,7 +58,7 @@ impl Group {
         }
     }
 
-    /// The command has no session, so nothing repeats it if the replica is busy. The timer does.
+    /// Logs this member's limits if the group has others. The command has no session, so a timer repeats it.
     pub(super) fn propose_limits(&mut self, turn: &mut Turn<'_>) {
         let limits = (*self.local.limits).clone();
         if self.established && self.mark.limits != limits {
@@ -67,16 +73,18 @@ impl Group {
         turn.push_replica(self.id, ToReplica::Prepared { from: None, command, epoch: self.role.epoch });
     }
 
+    /// Ends the stores' term, if it has begun.
     pub(super) fn end_term(&mut self, turn: &mut Turn<'_>) {
         if !std::mem::take(&mut self.established) {
             return;
         }
-        // Their senders repeat them when they learn of the next leader.
+        // The senders repeat these commands when they learn of the next leader.
         self.preparations.clear();
         self.stores.end(&mut self.outbox);
         self.execute_effects(turn);
     }
 
+    /// Passes each operation that needs it to its store, and proposes the command when all are ready.
     pub(super) fn prepare(&mut self, turn: &mut Turn<'_>, from: Option<NodeId>, command: Command) {
         let Command { envelope, head, sections } = command;
         let id = envelope.id;
@@ -87,23 +95,40 @@ impl Group {
             let why = if self.established { Rejection::Busy } else { Rejection::NotLeader };
             return turn.push_replica(self.id, ToReplica::Reject { from, id, why });
         }
-        let (principal, is_commit, ops) = match (principal(&head), self.local.stores.decode(head, sections)) {
-            (Ok(principal), Ok(ops)) => (principal, matches!(ops, Ops::All(_)), ops.into_vec()),
-            (Err(error), _) | (_, Err(error)) => {
-                return tracing::warn!(?from, %error, "dropped a command that cannot be decoded");
-            }
+
+        let decoded = principal(&head).and_then(|principal| Ok((principal, self.local.stores.decode(head, sections)?)));
+        let (principal, ops) = match decoded {
+            Ok(decoded) => decoded,
+            Err(error) => return tracing::warn!(?from, %error, "dropped a command that cannot be decoded"),
         };
+        let is_commit = matches!(ops, Ops::All(_));
+        let ops = ops.into_vec();
+
         // A preparation delays other clients. Without the rights, the command is logged as it is and refused at apply.
         let is_allowed = principal.as_ref().is_none_or(|principal| self.stores.authorize_ops(principal, &ops).is_ok());
-        let needs_prepare = |op: &Op| is_allowed && op.needs_prepare();
-        let preparers = ops.iter().filter(|op| needs_prepare(op)).map(Op::store).collect();
-        let mut prepare =
-            |op: Op| if needs_prepare(&op) { self.stores.prepare(&mut self.outbox, id, op) } else { Some(op) };
-        let ops = ops.into_iter().map(|op| (op.store(), prepare(op))).collect();
-        self.preparations.insert(id, Preparation { from, envelope, principal, is_commit, ops, preparers });
+        let mut preparation = Preparation {
+            from,
+            envelope,
+            principal,
+            is_commit,
+            ops: Vec::with_capacity(ops.len()),
+            preparers: Vec::new(),
+        };
+        for op in ops {
+            let store = op.store();
+            if is_allowed && op.needs_prepare() {
+                preparation.preparers.push(store);
+                let prepared = self.stores.prepare(&mut self.outbox, id, op);
+                preparation.ops.push((store, prepared));
+            } else {
+                preparation.ops.push((store, Some(op)));
+            }
+        }
+        self.preparations.insert(id, preparation);
         self.propose_if_ready(turn, id);
     }
 
+    /// Takes an operation that its store has prepared in the background.
     pub(super) fn on_prepared(&mut self, turn: &mut Turn<'_>, id: CommandId, op: Op) {
         let Some(preparation) = self.preparations.get_mut(&id) else { return };
         if let Some((_, slot @ None)) = preparation.ops.iter_mut().find(|(store, _)| *store == op.store()) {
@@ -112,6 +137,7 @@ impl Group {
         }
     }
 
+    /// Tells the stores that prepared the command whether it was executed. Does nothing for any other command.
     pub(super) fn conclude(&mut self, id: CommandId, executed: bool) {
         let Some(preparation) = self.preparations.remove(&id) else { return };
         for store in preparation.preparers {

@@ -1,7 +1,16 @@
-//! The state of one group: its mark, its sessions and its stores. Every group is the same type.
+//! The state of one group on this member: its stores, its sessions and its *mark*, which says how far the log is applied.
 //!
-//! `apply` handles entries, `reads` what waits for an answer, `leader` the term of office, `rows` the way to disk,
-//! and `moving` the way to other members.
+//! Every group has this type. The state machine calls it through [`Group::run`]. The stores do nothing themselves: they
+//! leave their effects in an outbox, which the group executes afterwards.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `apply` | committed entries |
+//! | `reads` | reads, questions, and the way of every answer |
+//! | `leader` | the leader's term, and the preparation of commands |
+//! | `rows` | flushes and snapshots |
+//! | `placement` | the group's part in a move to other members |
+//! | `time` | log time and the time of day |
 
 mod apply;
 mod leader;
@@ -36,13 +45,13 @@ pub(super) use rows::Urgency;
 #[derive(Clone, Debug)]
 pub(crate) struct Local {
     pub(crate) cluster_id: u64,
-    /// 0 until the member table lists this disk.
+    /// This member's etcd ID, or 0 until the member table lists this disk.
     pub(crate) member_id: u64,
     pub(crate) node: NodeId,
     pub(crate) boot: u64,
     pub(crate) version_max: ClusterVersion,
     pub(crate) waiting_max: usize,
-    /// What it logs as a leader.
+    /// The replicated limits that this member logs as a leader.
     pub(crate) limits: Arc<LoggedLimits>,
     pub(crate) stores: StoreList,
 }
@@ -54,6 +63,7 @@ impl Local {
     }
 }
 
+/// One group's replicated state, and what this member keeps beside it.
 #[derive(Debug)]
 pub(crate) struct Group {
     pub(crate) id: GroupId,
@@ -63,12 +73,14 @@ pub(crate) struct Group {
 
     // The rest is local to this member.
     pub(super) local: Local,
+    /// The session of this run of the member, once the group has opened it.
     own_session: Option<SessionId>,
     pub(super) role: RoleState,
     /// This member leads, and has applied everything that its log held when it was elected.
     pub(super) established: bool,
-    /// The day offset and `established`, as the order machine knows them.
+    /// The offset of the time of day, and `established`, as the order machine knows them.
     time_reported: (i64, bool),
+    /// The entry that is half applied.
     paused: Option<RunningEntry>,
     /// Reads that wait until their index is applied.
     reads: BTreeMap<Index, Vec<Read>>,
@@ -76,7 +88,7 @@ pub(crate) struct Group {
     deferred: BTreeSet<Ticket>,
     /// When expired reads are looked for next.
     sweep_at: Option<Nanos>,
-    /// When the leader proposes its limits next, if the group has others.
+    /// When the leader proposes its limits next, if the group has other values.
     limits_at: Option<Nanos>,
     preparations: BTreeMap<CommandId, Preparation>,
     pub(super) rows: Rows,
@@ -141,10 +153,11 @@ impl Group {
         if self.established {
             self.stores.tick(&mut self.outbox);
         }
-        if self.limits_at.take_if(|at| *at <= turn.now).is_some() {
+        if self.limits_at.is_some_and(|at| at <= turn.now) {
+            self.limits_at = None;
             self.propose_limits(turn);
         }
-        if self.sweep_at.take_if(|at| *at <= turn.now).is_some() {
+        if self.sweep_at.is_some_and(|at| at <= turn.now) {
             self.expire_reads(turn);
         }
         self.follow_move(turn);
@@ -171,7 +184,7 @@ impl Group {
         self.notice(Notice::Stopping);
     }
 
-    /// [`Nanos::ZERO`] means that work is left over.
+    /// When the group needs its next turn. [`Nanos::ZERO`] means that work is left over.
     pub(super) fn next_deadline(&self) -> Option<Nanos> {
         let own = [self.sweep_at, self.limits_at, self.moving.next_deadline()];
         own.into_iter().flatten().chain(self.stores.next_deadline(self.established)).min()
@@ -191,7 +204,7 @@ impl Group {
         }
     }
 
-    /// Equal on all members at equal index.
+    /// A hash of the group's state. It is equal on all members at equal index.
     pub(crate) fn digest(&self) -> u64 {
         mix(self.stores.digest() ^ mix(self.mark.chain))
     }
@@ -201,6 +214,7 @@ impl Group {
         Header { cluster_id, member_id, revision: self.stores.revision(), raft_term: self.role.epoch.0 }
     }
 
+    /// Does what the stores have asked for since the last call.
     fn execute_effects(&mut self, turn: &mut Turn<'_>) {
         if self.outbox.effects.is_empty() {
             return;
@@ -208,6 +222,7 @@ impl Group {
         let mut effects = std::mem::take(&mut self.outbox.effects);
         for effect in effects.drain(..) {
             match effect {
+                // The client may have left since.
                 Effect::Answer(ticket, result) => {
                     if self.deferred.remove(&ticket) {
                         self.answer(turn, ticket, result);
@@ -217,6 +232,7 @@ impl Group {
                 Effect::Propose(op) if self.established && op.since() <= self.mark.version => {
                     turn.push_lane(self.id, ToLane::Propose { epoch: self.role.epoch, op });
                 }
+                // The store's term is over, or the cluster's version is too low.
                 Effect::Propose(_) => {}
                 Effect::Prepared(id, op) => self.on_prepared(turn, id, op),
                 Effect::Flush { urgent } => self.rows.request(if urgent { Urgency::Soon } else { Urgency::Early }),
@@ -224,6 +240,7 @@ impl Group {
                 Effect::Publish(gossip) if self.established && self.moving.replica.is_some() => {
                     turn.queues.edge.push_back(ToEdge::Report(self.id, Fact::Published(gossip)));
                 }
+                // Only the leader of a data group gossips.
                 Effect::Publish(_) => {}
                 Effect::Chain(result) => self.mark.extend_chain(result),
             }

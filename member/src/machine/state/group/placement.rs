@@ -1,7 +1,10 @@
 //! What a group's state contributes to a move: its leader confirms the end, and a replica knows whether it serves.
 //!
-//! The order machine changes the configuration. Each step here follows from the applied state, so a new leader simply
-//! goes on, and a lost command is repeated by the timer.
+//! ```text
+//! the row is moving ─▶ require its table ─ the order machine changes the voters ─▶ settle ─▶ report to group 0
+//! ```
+//! Each step follows from the applied state, so a new leader simply goes on, and a timer repeats a lost command. See
+//! [`crate::placement`].
 
 use std::collections::BTreeSet;
 
@@ -14,10 +17,12 @@ use crate::ids::is_data_group;
 use crate::machine::queues::{Fact, ToEdge, ToLane, Turn};
 use crate::placement::Row;
 
+/// What a group remembers of its placement.
 #[derive(Debug, Default)]
 pub(crate) struct Moving {
     /// The ID of the replica, in a data group.
     pub(crate) replica: Option<NodeId>,
+    /// Whether the replica is a voter of its data group, as the edge knows it.
     is_serving: bool,
     /// The version and the voters of the move in progress.
     goal: Option<(u64, BTreeSet<NodeId>)>,
@@ -27,9 +32,11 @@ pub(crate) struct Moving {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
-    /// No later leader may act on a table from before this version.
-    Fence(u64),
+    /// Log this `table_index_min`, so that no later leader acts on a table from before the move.
+    RequireTable(u64),
+    /// Log that the configuration at this index is applied. Once that commits, a quorum has it on disk.
     Settle(Index),
+    /// Tell group 0 that the move with this version has ended.
     Report(u64),
 }
 
@@ -40,15 +47,17 @@ impl Moving {
 }
 
 impl Group {
+    /// Takes the group's row of a new placement table.
     pub(in super::super) fn set_row(&mut self, turn: &mut Turn<'_>, row: Option<&Row>) {
         self.moving.goal = row.filter(|row| row.is_moving()).map(|row| (row.version, row.goal()));
         self.follow_move(turn);
     }
 
-    /// Call it whenever the position or the role has changed.
+    /// Takes the next step of a move, if one is due. Call it whenever the position or the role has changed.
     pub(in super::super) fn follow_move(&mut self, turn: &mut Turn<'_>) {
         let is_serving = self.moving.replica.is_some_and(|replica| self.mark.config.is_voter(replica));
-        if std::mem::replace(&mut self.moving.is_serving, is_serving) != is_serving {
+        if self.moving.is_serving != is_serving {
+            self.moving.is_serving = is_serving;
             turn.push_lane(self.id, ToLane::Hosted(is_serving));
         }
         let Some(step) = self.next_step() else {
@@ -60,7 +69,9 @@ impl Group {
         }
         self.moving.taken = Some((step, turn.now.after(REPEAT_AFTER)));
         match step {
-            Step::Fence(table_index_min) => self.propose_control(turn, ControlOp::Probe(Probe { table_index_min })),
+            Step::RequireTable(table_index_min) => {
+                self.propose_control(turn, ControlOp::Probe(Probe { table_index_min }))
+            }
             Step::Settle(Index(config_index)) => {
                 self.propose_control(turn, ControlOp::ConfigSettled(ConfigSettled { config_index }));
             }
@@ -75,12 +86,17 @@ impl Group {
     }
 
     fn next_step(&self) -> Option<Step> {
-        let ((version, voters), config) = (self.moving.goal.as_ref().filter(|_| self.established)?, &self.mark.config);
+        if !self.established {
+            return None;
+        }
+        let (version, voters) = self.moving.goal.as_ref()?;
+        let config = &self.mark.config;
         // In a global group, everybody else stays a learner.
-        let has_strays = is_data_group(self.id) && !config.learners.is_empty();
+        let has_old_learners = is_data_group(self.id) && !config.learners.is_empty();
         if self.mark.table_index_min < Index(*version) {
-            Some(Step::Fence(*version))
-        } else if config.voters != *voters || config.is_joint() || has_strays {
+            Some(Step::RequireTable(*version))
+        } else if config.voters != *voters || config.is_joint() || has_old_learners {
+            // The order machine has not finished.
             None
         } else if self.mark.is_settled() {
             Some(Step::Report(*version))

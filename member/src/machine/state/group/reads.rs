@@ -16,6 +16,7 @@ use crate::machine::queues::{Read, ReadKind, ToLane, Turn};
 use crate::store::{Failure, LeaderReply};
 
 impl Group {
+    /// Answers `reads` if `index` is applied. Otherwise they wait for it, as far as there is room.
     pub(super) fn on_reads(&mut self, turn: &mut Turn<'_>, index: Index, mut reads: Vec<Read>) -> Result<(), Fatal> {
         if index <= self.mark.position.index {
             return reads.into_iter().try_for_each(|read| self.read(turn, read));
@@ -36,6 +37,7 @@ impl Group {
         Ok(())
     }
 
+    /// Sends a result to its receiver. That of a command goes through its lane, which knows the call.
     pub(in super::super) fn answer(&self, turn: &mut Turn<'_>, ticket: Ticket, result: Result<Reply, Refusal>) {
         match (ticket, self.own_session) {
             (Ticket::Call(id), _) => turn.reply(id, self.header(), result),
@@ -43,7 +45,7 @@ impl Group {
                 let id = CommandId { session: session.0, seq };
                 turn.push_lane(self.id, ToLane::Answered { id, header: self.header(), result });
             }
-            // A peer repeats its question by itself.
+            // Without a session, the lane no longer waits for this answer. A peer repeats its question by itself.
             (Ticket::Command(_), None) | (Ticket::Peer { .. }, _) => {}
         }
     }
@@ -59,27 +61,42 @@ impl Group {
         }
     }
 
+    /// Forgets these reads and deferred answers, because their clients have gone.
     pub(in super::super) fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
-        self.reads.values_mut().for_each(|reads| reads.retain(|read| !tickets.contains(&read.ticket)));
-        if !self.deferred.is_empty() && tickets.iter().filter(|ticket| self.deferred.remove(ticket)).count() > 0 {
+        for reads in self.reads.values_mut() {
+            reads.retain(|read| !tickets.contains(&read.ticket));
+        }
+        let owed = self.deferred.len();
+        if owed == 0 {
+            return;
+        }
+        for ticket in tickets {
+            self.deferred.remove(ticket);
+        }
+        if self.deferred.len() < owed {
             self.stores.cancel(tickets);
         }
     }
 
     /// Drops the deferred answers of commands, which the edge has given up.
     pub(super) fn cancel_commands(&mut self) {
-        self.cancel(&self.deferred.iter().copied().filter(|ticket| matches!(ticket, Ticket::Command(_))).collect());
+        let commands = self.deferred.iter().copied().filter(|ticket| matches!(ticket, Ticket::Command(_))).collect();
+        self.cancel(&commands);
     }
 
     pub(super) fn expire_reads(&mut self, turn: &mut Turn<'_>) {
-        let expired = self.reads.values_mut().flat_map(|reads| reads.extract_if(.., |read| read.deadline <= turn.now));
-        for ticket in expired.map(|read| read.ticket).collect::<Vec<_>>() {
-            self.answer(turn, ticket, Err(Refusal::TimedOut));
+        let mut expired = Vec::new();
+        for reads in self.reads.values_mut() {
+            expired.extend(reads.extract_if(.., |read| read.deadline <= turn.now));
+        }
+        for read in expired {
+            self.answer(turn, read.ticket, Err(Refusal::TimedOut));
         }
         self.reads.retain(|_, reads| !reads.is_empty());
         self.sweep_at = (!self.reads.is_empty()).then(|| turn.now.after(SWEEP_EVERY));
     }
 
+    /// Passes a read whose index is applied to its store.
     fn read(&mut self, turn: &mut Turn<'_>, read: Read) -> Result<(), Fatal> {
         let ticket = read.ticket;
         if let ReadKind::Query(query, Some(principal)) = &read.kind
@@ -107,4 +124,5 @@ impl Group {
     }
 }
 
+/// How often expired reads are looked for, while any wait.
 const SWEEP_EVERY: Nanos = Nanos::from_millis(100);

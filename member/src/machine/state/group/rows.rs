@@ -16,28 +16,37 @@ use crate::list::StoredState;
 use crate::machine::queues::{ToLane, ToReplica, Turn};
 use crate::store::Notice;
 
+/// How far a group's rows are on their way to disk.
 #[derive(Debug, Default)]
 pub(crate) struct Rows {
-    /// The file's `Flusher` takes these two after every step of the group.
+    /// The request for a flush. The file's `Flusher` takes it after every step of the group.
     pub(crate) requested: Option<Urgency>,
+    /// The bytes of the entries applied since then.
     pub(crate) applied_bytes: usize,
-    /// For the next flush, whose chunks may be in them.
+    /// The entries with large sections since the last flush. The flush can link to those in the log instead of copying.
     pub(crate) large_entries: Vec<Entry>,
+    /// The index of the last durable flush.
     pub(crate) durable: Index,
+    /// The index of the flush in flight.
     in_flight: Option<Index>,
+    /// The rows of a flush that found the disk full.
     refused: Option<StoreBatch>,
     /// The replica waits for a snapshot at or above this index.
     snapshot_wanted: Option<Index>,
+    /// Whether the host is replacing the rows with a snapshot.
     installing: bool,
 }
 
+/// How long a requested flush may wait. See `Flusher::hasten`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Urgency {
     /// Only the log would get shorter.
     Idle,
     /// A store waits for its rows, or the disk is short of space.
     Early,
+    /// Somebody waits for the flush itself.
     Soon,
+    /// A snapshot or a retry needs the flush, or too many changes have gathered.
     Now,
 }
 
@@ -60,12 +69,13 @@ impl Rows {
     }
 
     pub(crate) fn request(&mut self, urgency: Urgency) {
-        self.requested = self.requested.max(Some(if self.snapshot_wanted.is_some() { Urgency::Now } else { urgency }));
+        let urgency = if self.snapshot_wanted.is_some() { Urgency::Now } else { urgency };
+        self.requested = self.requested.max(Some(urgency));
     }
 }
 
 impl Group {
-    /// Returns `None` if the group must not be flushed now. It requests another flush when that changes.
+    /// Returns the changed rows, or `None` if the group must not be flushed now. It then requests another flush later.
     pub(in super::super) fn take_rows(&mut self) -> Option<StoreBatch> {
         let index = self.mark.position.index;
         if self.rows.installing || index == Index::ZERO {
@@ -75,7 +85,8 @@ impl Group {
         self.stores.take_rows(index, &mut batch);
         batch.ops.push(self.mark.row());
         batch.ops.extend(self.sessions.take_changes().into_iter().map(|(key, row)| (SESSION_TABLE, key, row)));
-        assert!(self.rows.in_flight.replace(index).is_none(), "one flush is in flight at a time");
+        assert!(self.rows.in_flight.is_none(), "one flush is in flight at a time");
+        self.rows.in_flight = Some(index);
         Some(match self.rows.refused.take() {
             Some(refused) => refused.followed_by(batch),
             None => batch,
@@ -99,10 +110,12 @@ impl Group {
         }
     }
 
+    /// Lets the replica drop the entries that are in durable rows.
     pub(in super::super) fn release_log(&self, turn: &mut Turn<'_>, disk_full: bool) {
         turn.push_replica(self.id, ToReplica::Compact { upto: self.rows.durable, disk_full });
     }
 
+    /// Passes the replica's request to the host. A snapshot is taken from the state file, so that may need a flush first.
     pub(super) fn on_snapshot_op(&mut self, turn: &mut Turn<'_>, op: SnapshotOp) {
         if let SnapshotOp::Take { at_least } = op {
             self.rows.snapshot_wanted = Some(at_least);
@@ -118,6 +131,7 @@ impl Group {
         }
     }
 
+    /// Replaces the state with that of a snapshot, which the host has stored and read.
     pub(super) fn install(
         &mut self,
         turn: &mut Turn<'_>,
@@ -131,7 +145,9 @@ impl Group {
         assert!(mark.position.index >= self.mark.position.index, "a snapshot never moves the state back");
         self.end_term(turn);
         self.cancel_commands();
-        (self.mark, self.sessions) = (stored.mark, stored.sessions);
+
+        self.mark = stored.mark;
+        self.sessions = stored.sessions;
         self.rows = Rows::durable_at(mark.position.index);
         // The file may wait to retry a refused flush of the old state. Only a durable flush shows that there is room.
         self.rows.request(Urgency::Early);
@@ -139,6 +155,7 @@ impl Group {
         self.pass_day_offset();
         self.notice(Notice::ClusterVersion(self.mark.version));
         self.stores.set_limits(&self.mark.limits.values());
+
         let own = self.sessions.of_member(self.local.node.0).filter(|(_, boot)| *boot == self.local.boot);
         self.own_session = own.map(|(session, _)| session);
         let sessions = Box::new(self.sessions.clone());

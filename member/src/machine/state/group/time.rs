@@ -1,5 +1,7 @@
-//! The time of a group's log. Each operation gets the log time in its `Origin`. The offset of the time of day changes
-//! seldom, so the stores keep it.
+//! Passes the time in a group's log to its stores, and to the order machine, which keeps the cluster's clocks.
+//!
+//! Each command is stamped with *log time*, which measures elapsed time, and with the offset from that to the time of day.
+//! An operation gets the log time in its `Origin`. The offset changes seldom, so the stores get a notice and keep it.
 
 use super::Group;
 use crate::format::command::Envelope;
@@ -16,17 +18,21 @@ impl Group {
         }
     }
 
-    /// Call it whenever the offset has changed or the stores were loaded.
+    /// Tells the stores the offset. Call it whenever that has changed, or the stores were loaded.
     pub(super) fn pass_day_offset(&mut self) {
         if self.mark.day_offset_ms.is_some() {
             self.notice(Notice::DayOffset(self.mark.time()));
         }
     }
 
+    /// Tells the order machine if the offset has changed, or if this member has become the established leader.
     pub(in super::super) fn report_time(&mut self, turn: &mut Turn<'_>) {
-        let (time, is_end) = (self.mark.time(), self.established);
-        if std::mem::replace(&mut self.time_reported, (time.day_offset_ms, is_end)) != self.time_reported {
-            turn.queues.order.push_back(ToOrder::Clock(ToClock::Logged { group: self.id, time, is_end }));
+        let time = self.mark.time();
+        let current = (time.day_offset_ms, self.established);
+        if self.time_reported != current {
+            self.time_reported = current;
+            let logged = ToClock::Logged { group: self.id, time, is_end: self.established };
+            turn.queues.order.push_back(ToOrder::Clock(logged));
         }
     }
 }

@@ -21,10 +21,12 @@ use triune_transport::{GroupId, NodeId};
 use crate::machine::data_log::Owner;
 use crate::placement::Placement;
 
+/// The phase of each data group on this disk, and the placement tables that decide the next one.
 #[derive(Debug, Default)]
 pub(crate) struct Hosting {
+    /// The newest table that is in the state file.
     durable: Option<Arc<Placement>>,
-    /// Later tables, each with the index of group 0 at which it appeared.
+    /// The tables that are not durable yet, each with the index of group 0 at which it appeared.
     applied: VecDeque<(Index, Arc<Placement>)>,
     phases: BTreeMap<GroupId, Phase>,
     needs_review: bool,
@@ -32,12 +34,13 @@ pub(crate) struct Hosting {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// Its log is on disk, and no replica runs.
+    /// The group's log is on disk, and no replica runs.
     Found(Owner),
-    /// With the ID of the replica.
+    /// The replica with this ID runs.
     Open(NodeId),
+    /// The host is reading the group's rows.
     Opening(Opening),
-    /// Waits for its log to be closed, forced or erased.
+    /// The order machine is closing, forcing or erasing the group's log.
     Closing,
 }
 
@@ -51,8 +54,11 @@ pub(crate) enum Opening {
 /// What the state machine must do for a group.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Action {
+    /// Read its rows.
     Open,
+    /// Stop its replica, and keep its log and rows.
     Close,
+    /// Stop its replica, and delete its log and rows.
     Erase,
 }
 
@@ -62,18 +68,24 @@ impl Hosting {
         self.needs_review = true;
     }
 
-    /// Returns whether the table is new, and so needs a flush.
+    /// Takes the table that group 0 has at `index`. Returns whether it is new, and so needs a flush.
     pub(crate) fn on_table(&mut self, index: Index, table: &Arc<Placement>) -> bool {
         let last = self.applied.back().map(|(_, last)| last).or(self.durable.as_ref());
         let is_new = table.is_used() && last.is_none_or(|last| !Arc::ptr_eq(last, table));
-        self.applied.extend(is_new.then(|| (index, Arc::clone(table))));
+        if is_new {
+            self.applied.push_back((index, Arc::clone(table)));
+        }
         is_new
     }
 
+    /// Notes that the group's rows were read, and returns why they were.
     pub(crate) fn on_opened(&mut self, group: GroupId) -> Option<Opening> {
         let Some(&Phase::Opening(opening)) = self.phases.get(&group) else { return None };
-        self.phases
-            .insert(group, if let Opening::Start(replica) = opening { Phase::Open(replica) } else { Phase::Closing });
+        let next = match opening {
+            Opening::Start(replica) => Phase::Open(replica),
+            Opening::Force(_) => Phase::Closing,
+        };
+        self.phases.insert(group, next);
         self.needs_review = true;
         Some(opening)
     }
@@ -88,14 +100,19 @@ impl Hosting {
         #[cfg(feature = "mutants")]
         let flushed = if crate::Mutant::EraseBeforeDurable.is_planted() { Index(u64::MAX) } else { flushed };
         while let Some((_, table)) = self.applied.pop_front_if(|(index, _)| *index <= flushed) {
-            (self.durable, self.needs_review) = (Some(table), true);
+            self.durable = Some(table);
+            self.needs_review = true;
         }
-        let Some(table) = self.durable.as_ref().filter(|_| std::mem::take(&mut self.needs_review)) else {
+        let Some(table) = &self.durable else { return Vec::new() };
+        if !std::mem::take(&mut self.needs_review) {
             return Vec::new();
-        };
+        }
+
         let mut actions = Vec::new();
         for (group, row) in table.data_rows() {
-            let (open, is_survivor) = (|opening| (Phase::Opening(opening), Action::Open), row.is_survivor(disk));
+            let open = |opening| (Phase::Opening(opening), Action::Open);
+            let is_survivor = row.is_survivor(disk);
+            // The second value is the ID of the replica that the table wants on this disk.
             let (phase, action) = match (self.phases.get(&group).copied(), row.replica_id(disk)) {
                 (Some(Phase::Opening(_) | Phase::Closing), _) | (None, None) => continue,
                 (Some(Phase::Open(id)), wanted) if wanted == Some(id) => continue,
@@ -104,6 +121,7 @@ impl Hosting {
                 (Some(Phase::Found(Owner::Replica(owner))), Some(id)) if owner == id => open(Opening::Start(id)),
                 (_, Some(id)) if is_survivor => open(Opening::Force(id)),
                 (None | Some(Phase::Found(Owner::Nobody)), Some(id)) => open(Opening::Start(id)),
+                // The log is not wanted, or belongs to an earlier replica on this disk.
                 (Some(Phase::Found(_)), _) => (Phase::Closing, Action::Erase),
             };
             self.phases.insert(group, phase);

@@ -1,5 +1,86 @@
-//! The state machine's part in placement.
+//! Opens and closes the data groups on this member, as `hosting` decides from the [placement table](crate::placement).
+//!
+//! Both take several steps, because the host has the rows and the order machine has the log:
+//!
+//! ```text
+//! open:   Output::OpenGroup ─▶ the host reads the rows ─▶ `on_opened` ─▶ the order machine starts the replica
+//! erase:  `close` ─▶ the order machine empties the log ─▶ Output::DeleteGroup ─▶ the host deletes the rows
+//! ```
+//! A group's own part in a move is in `group/placement.rs`.
 
 mod hosting;
 
-pub(super) use self::hosting::{Action, Hosting, Opening};
+use std::sync::Arc;
+
+use triune_transport::GroupId;
+
+pub(super) use self::hosting::Hosting;
+use self::hosting::{Action, Opening};
+use super::State;
+use super::group::Group;
+use crate::api::{Output, Refusal};
+use crate::list::StoredState;
+use crate::machine::queues::{Fact, ToEdge, ToLane, ToOrder, ToReplica, Turn};
+use crate::store::Setup;
+
+impl State {
+    /// Begins to open and close the groups that the durable table has moved. Runs at the end of each turn.
+    pub(super) fn review_hosting(&mut self, turn: &mut Turn<'_>) {
+        for (id, action) in self.hosting.review(self.first().local.node, self.first().rows.durable) {
+            match action {
+                Action::Open => turn.output(Output::OpenGroup(id)),
+                Action::Close => self.close(turn, id, ToOrder::Close(id)),
+                Action::Erase => {
+                    if self.groups.contains_key(&id) {
+                        tracing::info!(group = %id, "erasing a replica that has moved to another member");
+                    }
+                    self.close(turn, id, ToOrder::Erase(id));
+                }
+            }
+        }
+    }
+
+    /// Starts a data group from the rows that the host has read.
+    pub(super) fn on_opened(&mut self, turn: &mut Turn<'_>, id: GroupId, mut stored: StoredState) {
+        let Some(opening) = self.hosting.on_opened(id) else { return };
+        let table = Arc::clone(&self.system().tables.placement);
+        let Some(row) = table.rows.get(&id) else { return };
+        if !self.stop_unless_understood(stored.mark.version) {
+            return;
+        }
+        let applied = stored.mark.applied();
+        let replica = match opening {
+            Opening::Start(replica) => replica,
+            // The rows were read only for their mark. The group is opened again when its log is forced.
+            Opening::Force(replica) => {
+                return turn.queues.order.push_back(ToOrder::Force { group: id, replica, applied });
+            }
+        };
+
+        turn.queues.edge.push_back(ToEdge::Report(id, Fact::Replica(replica)));
+        if applied.is_none() {
+            stored.mark.config = Arc::new(row.founding_configuration());
+        }
+        turn.queues.order.push_back(ToOrder::Open { group: id, replica, applied });
+        turn.push_replica(id, ToReplica::TableIndexMin(stored.mark.table_index_min));
+
+        let setup = Setup { group: id, now: turn.now, ..self.setup };
+        let mut group = Group::new(stored, self.first().local.clone(), &setup);
+        group.moving.replica = Some(replica);
+        group.report_size(turn);
+        self.groups.insert(id, group);
+        self.run(turn, id, |group, turn| group.set_row(turn, Some(row)));
+    }
+
+    /// Drops the group's state if it is open, and sends `next` to the order machine, which has its log.
+    fn close(&mut self, turn: &mut Turn<'_>, id: GroupId, next: ToOrder) {
+        if let Some(mut group) = self.groups.remove(&id) {
+            group.run(turn, |group, turn| group.stop(turn, &Refusal::NotHosted(id)));
+            self.touched.remove(&id);
+            self.deadlines.remove(&id);
+            turn.push_lane(id, ToLane::Hosted(false));
+            turn.push_lane(id, ToLane::Session(None));
+        }
+        turn.queues.order.push_back(next);
+    }
+}

@@ -1,5 +1,8 @@
 //! Connects the process's tasks to the member: gives each call an ID and wakes the task when its reply arrives.
 //!
+//! The APIs are asynchronous tasks, and the member is a state machine without channels. A call goes in through the
+//! [`Port`], and the host passes every output to [`Bridge::deliver`]. A *waiter* is the future of one call.
+//!
 //! 1. Each call is answered once, or its waiter learns that the member ended.
 //! 2. Dropping a waiter removes it from the table and cancels its call.
 //! 3. A write is sent again only while its client is still there.
@@ -21,7 +24,7 @@ use super::catch_up::CatchUp;
 use super::clock::SharedClock;
 use super::files::{FileJob, FileJobs, View};
 use super::gauges::Gauges;
-use super::presence::Presence;
+use super::presence::{Client, Presence};
 use crate::api::{Call, Header, Output, Refusal, Reply, Request, RequestId, Resend, Status};
 use crate::limits::LimitValues;
 use crate::placement::{Placement, is_data_group};
@@ -31,7 +34,7 @@ use crate::system::MemberRecord;
 ///
 /// It runs inside the member's turn, so it must not block.
 pub trait Observer: Send + Sync + 'static {
-    /// Returns the output unless it is meant for this observer alone. Replies never come here.
+    /// Sees an output, and returns it unless it is meant for this observer alone. Replies never come here.
     fn observe(&self, output: Output) -> Option<Output>;
 
     /// The member is not ready as long as this is false.
@@ -66,7 +69,7 @@ pub trait Port: Send + Sync + 'static {
 /// Why the member did not take a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PortError {
-    /// Its input queue is full. Try again later.
+    /// The member's input queue is full. Try again later.
     #[error("too many requests")]
     Busy,
     /// The member is still forming or joining its cluster. Try again later.
@@ -107,17 +110,17 @@ pub struct Topology {
     pub leader: Option<NodeId>,
     /// The epoch of this member's replica of group 0.
     pub epoch: u64,
-    /// See [`Output::Stuck`].
+    /// The members that drop behind because their disks are full. Send no clients to them.
     pub stuck: Vec<NodeId>,
     /// The leaders that this member's other replicas know. See [`Topology::leader_of`].
     pub other_leaders: HashMap<GroupId, Option<NodeId>>,
     /// The placement table.
     pub placement: Arc<Placement>,
-    /// See [`Output::ShortOfSpace`].
+    /// The data groups whose leaders refuse the writes that need spare space.
     pub short: BTreeSet<GroupId>,
     /// The data groups that this member serves.
     pub hosted: BTreeSet<GroupId>,
-    /// See [`Output::Leader`].
+    /// The leaders of data groups according to gossip. See [`Topology::leader_of`].
     pub heard_leaders: HashMap<GroupId, Option<NodeId>>,
 }
 
@@ -125,7 +128,8 @@ impl Topology {
     /// Returns the leader of any group, if one is known.
     pub fn leader_of(&self, group: GroupId) -> Option<NodeId> {
         let own = if group.0 == 0 { self.leader } else { self.other_leaders.get(&group).copied().flatten() };
-        own.filter(|_| self.hosts(group)).or_else(|| self.heard_leaders.get(&group).copied().flatten())
+        // The replica of a group that has moved away may never learn of later leaders.
+        if own.is_some() && self.hosts(group) { own } else { self.heard_leaders.get(&group).copied().flatten() }
     }
 
     /// Whether this member takes the group's writes and reads. Any member takes questions for its leader.
@@ -148,12 +152,15 @@ pub struct Bridge {
     files: OnceLock<FileJobs>,
     /// Weak, because the transport's services may hold the bridge.
     transport: OnceLock<Weak<dyn Transport>>,
+    /// The ID of the next call.
     next: AtomicU64,
     pub(super) catch_up: CatchUp,
     is_closing: AtomicBool,
     gauges: Gauges,
+    /// When each kind of background work last failed.
     failures: Mutex<BTreeMap<&'static str, Instant>>,
     topology: watch::Sender<Topology>,
+    /// The calls without an answer, by ID, each with its client.
     calls: Mutex<HashMap<u64, (oneshot::Sender<CallResult>, Presence)>>,
     observers: RwLock<Vec<Arc<dyn Observer>>>,
 }
@@ -171,7 +178,7 @@ impl Default for Bridge {
 }
 
 impl Bridge {
-    /// A bridge to no member yet: calls are refused with [`Refusal::Stopped`] until [`Bridge::connect`].
+    /// Makes a bridge to no member yet. Calls are refused with [`Refusal::Stopped`] until [`Bridge::connect`].
     pub(crate) fn new(limits: LimitValues) -> Self {
         Self {
             clock: Arc::default(),
@@ -238,7 +245,9 @@ impl Bridge {
     pub fn view(&self, groups: Vec<GroupId>) -> oneshot::Receiver<Result<View, StoreError>> {
         let _only_later_if_lost = self.request(Request::Flush);
         let (sender, receiver) = oneshot::channel();
-        self.files.get().inspect(|jobs| jobs(FileJob::View(groups, sender)));
+        if let Some(queue) = self.files.get() {
+            queue(FileJob::View(groups, sender));
+        }
         receiver
     }
 
@@ -246,10 +255,12 @@ impl Bridge {
     ///
     /// It is dropped instead if the member is not running, or if the disk is far behind.
     pub fn with_files(&self, work: impl FnOnce(&BTreeMap<GroupId, &dyn StateFile>) + Send + 'static) {
-        self.files.get().inspect(|jobs| jobs(FileJob::Run(Box::new(work))));
+        if let Some(queue) = self.files.get() {
+            queue(FileJob::Run(Box::new(work)));
+        }
     }
 
-    /// Returns `None` if the member does not answer within two seconds.
+    /// Asks the member for its status. Returns `None` if it does not answer within two seconds.
     pub async fn status(&self) -> Option<(Header, Box<Status>)> {
         match tokio::time::timeout(STATUS_TIMEOUT, self.call(Call::Status, Some(STATUS_TIMEOUT.into()), false)).await {
             Ok(Ok((header, Reply::Status(status)))) => Some((header, status)),
@@ -308,7 +319,8 @@ impl Bridge {
         }
     }
 
-    /// Asks the member and waits for its answer.
+    /// Asks the member and waits for its answer. `within` shortens the member's own time limit. With `needs_leader`, the
+    /// call is refused at once while there is no leader.
     ///
     /// # Errors
     /// The member's refusal; [`Refusal::Unknown`] if it ended before it answered.
@@ -342,13 +354,13 @@ impl Bridge {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let (answer, waiter) = oneshot::channel();
         self.calls.lock().insert(id, (answer, Presence::current()));
-        let place = WaiterGuard { bridge: self, id };
+        let guard = WaiterGuard { bridge: self, id };
         let queued = self.request(Request::Call { id: RequestId(id), within, needs_leader, call });
         async move {
             queued?;
             let answer = waiter.await;
             // The sender was removed from the table, so there is nothing to cancel.
-            std::mem::forget(place);
+            std::mem::forget(guard);
             let (header, result) = answer.map_err(|_| Refusal::Unknown)?;
             result.map(|reply| (header, reply)).map_err(|refusal| CallError { header, refusal })
         }
@@ -364,7 +376,12 @@ impl Bridge {
             }
             Output::Resend(resend) => self.confirm(resend),
             Output::Clock(clock) => self.clock.set(clock),
-            other => return self.observers.read().iter().try_fold(other, |output, observer| observer.observe(output)),
+            mut other => {
+                for observer in self.observers.read().iter() {
+                    other = observer.observe(other)?;
+                }
+                return Some(other);
+            }
         }
         None
     }
@@ -372,19 +389,22 @@ impl Bridge {
     /// The member ended: every waiter learns that its outcome is unknown.
     pub fn close(&self) {
         self.calls.lock().clear();
-        std::mem::take(&mut *self.observers.write()).iter().for_each(|observer| observer.closed());
+        let mut observers = self.observers.write();
+        for observer in &std::mem::take(&mut *observers) {
+            observer.closed();
+        }
     }
 
     /// Lets the member send the writes whose clients still wait. The others end with an unknown outcome.
     fn confirm(&self, mut resend: Resend) {
         resend.retain(|id| {
             let presence = self.calls.lock().get(&id.0).map(|(_, presence)| presence.clone());
-            let waits = presence.map_or(Some(false), |presence| presence.waits());
-            if waits == Some(false) {
+            let client = presence.map_or(Client::Gone, |presence| presence.client());
+            if client == Client::Gone {
                 self.calls.lock().remove(&id.0);
                 let _asked_again_if_lost = self.request(Request::Cancel(id));
             }
-            waits == Some(true)
+            client == Client::Waits
         });
         let _asked_again_if_lost = self.request(Request::Resend(resend));
     }

@@ -18,7 +18,7 @@ use super::{Bridge, Topology};
 use crate::api::Call;
 use crate::ids::is_data_group;
 
-/// Logins and health checks test group 0 themselves.
+/// The groups in which the member may be behind. Group 0 is not among them: logins and health checks test it themselves.
 #[derive(Debug)]
 pub(crate) struct CatchUp {
     /// The lowest global group that is not known to have caught up, or `u32::MAX`.
@@ -41,7 +41,8 @@ impl Bridge {
             sleep(RETRY_INTERVAL).await;
         }
         let CatchUp { next, behind } = &self.catch_up;
-        behind.send_replace(self.topology().borrow().placement.data_rows().map(|(group, _)| group).collect());
+        let data_groups = self.topology().borrow().placement.data_rows().map(|(group, _)| group).collect();
+        behind.send_replace(data_groups);
         for group in (1..groups).map(GroupId) {
             next.store(group.0, Ordering::Relaxed);
             while !self.has_caught_up(group).await {
@@ -49,6 +50,7 @@ impl Bridge {
             }
         }
         next.store(u32::MAX, Ordering::Relaxed);
+
         let follow = async |group| {
             while !self.has_caught_up(group).await {
                 sleep(RETRY_INTERVAL).await;
@@ -59,19 +61,21 @@ impl Bridge {
         join_all(placed.into_iter().map(follow)).await;
     }
 
-    /// A member that has replaced its disk waits until the group has a voter in place of the lost one.
+    /// Checks one group. A member that has replaced its disk waits until the group has a voter in place of the lost one.
     async fn has_caught_up(&self, group: GroupId) -> bool {
-        let (needs_repair, needs_read) = {
+        let has_replica = {
             let topology = self.topology();
             let Topology { node, members, placement, .. } = &*topology.borrow();
-            let own = members.iter().filter(|record| record.peers().any(|(disk, _)| disk == *node));
-            let mut lost =
-                own.flat_map(|record| record.former_disks.iter().chain([&record.disk])).map(|it| NodeId(*it));
             let row = placement.rows.get(&group);
-            let votes = row.is_some_and(|row| row.voters().any(|disk| disk == *node));
-            (row.is_some_and(|row| lost.any(|disk| disk != *node && row.names(disk))), votes || !is_data_group(group))
+            let own = members.iter().filter(|record| record.peers().any(|(disk, _)| disk == *node));
+            let disks = own.flat_map(|record| record.former_disks.iter().chain([&record.disk])).map(|it| NodeId(*it));
+            let mut lost = disks.filter(|disk| disk != node);
+            if row.is_some_and(|row| lost.any(|disk| row.names(disk))) {
+                return false;
+            }
+            !is_data_group(group) || row.is_some_and(|row| row.voters().any(|disk| disk == *node))
         };
-        !needs_repair && (!needs_read || self.ask(Call::CatchUp(group)).await.is_ok())
+        !has_replica || self.ask(Call::CatchUp(group)).await.is_ok()
     }
 
     /// Returns the first group that may be behind.

@@ -17,7 +17,7 @@ impl SharedClock {
         *self.0.lock() = Some(clock);
     }
 
-    /// Returns `None` until the member knows the cluster's time. Nothing that is logged may rest on a guess.
+    /// Returns the cluster's time, or `None` until the member knows it. Nothing that is logged may rest on a guess.
     pub fn known(&self) -> Option<Time> {
         self.0.lock().map(|clock| clock.at(boot_time()))
     }
@@ -31,7 +31,8 @@ impl SharedClock {
 /// The member's monotonic clock. It advances while the machine is suspended, so that leases expire during a suspend.
 pub fn boot_time() -> Nanos {
     let now = clock_gettime(ClockId::Boottime);
-    let (seconds, nanos) = (u64::try_from(now.tv_sec).unwrap_or(0), u64::try_from(now.tv_nsec).unwrap_or(0));
+    let seconds = u64::try_from(now.tv_sec).unwrap_or(0);
+    let nanos = u64::try_from(now.tv_nsec).unwrap_or(0);
     Nanos::from_secs(seconds).after(Nanos(nanos))
 }
 

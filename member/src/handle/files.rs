@@ -10,15 +10,15 @@ use triune_transport::GroupId;
 
 /// Each group's state after exactly one log entry, as of the last flush.
 pub struct View {
-    /// In the order in which they were asked for.
+    /// The view of each group, in the order in which they were asked for.
     pub groups: Vec<Box<dyn StateView>>,
-    /// While a view exists, the store cannot reuse space on this disk.
+    /// The disk of the state files. While a view exists, they cannot reuse space on it.
     pub disk: Arc<dyn Disk>,
     /// While this exists, a data group that moves away keeps its files here.
     pub pin: Arc<()>,
 }
 
-/// Dropped without an answer if the member stops.
+/// A job from the bridge for the store thread. It is dropped without an answer if the member stops.
 pub(crate) enum FileJob {
     /// Hand out the rows of these groups.
     View(Vec<GroupId>, oneshot::Sender<Result<View, StoreError>>),

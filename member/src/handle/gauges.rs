@@ -1,4 +1,7 @@
 //! The APIs' view of the limits: this member's values, and how much of each the APIs use.
+//!
+//! Some limits, such as the number of connections, are enforced outside the member. The API that enforces one registers
+//! a function that measures its use. The metrics and the warnings call all of them through [`Gauges::report`].
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,6 +14,7 @@ use crate::limits::{Limit, LimitValues, Usage};
 #[derive(Default)]
 pub struct Gauges {
     values: LimitValues,
+    /// The maximum and the measuring function of each limit, by the name of its setting.
     measures: Mutex<BTreeMap<&'static str, (u64, Measure)>>,
 }
 
@@ -32,14 +36,16 @@ impl Gauges {
         self.measure_other(limit.setting, self.values.get(limit), used);
     }
 
-    /// The same for a limit that is not in the table.
+    /// Like [`Self::measure`], for a limit that is not declared with `limits!`.
     pub fn measure_other(&self, name: &'static str, max: u64, used: impl Fn() -> u64 + Send + 'static) {
         self.measures.lock().insert(name, (max, Box::new(used)));
     }
 
-    /// Takes all measures.
+    /// Measures the use of every registered limit, and records it in `usage`.
     pub fn report(&self, usage: &mut Usage) {
-        self.measures.lock().iter().for_each(|(name, (max, used))| usage.record(name, used(), *max));
+        for (name, (max, used)) in self.measures.lock().iter() {
+            usage.record(name, used(), *max);
+        }
     }
 }
 

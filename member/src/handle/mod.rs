@@ -1,4 +1,7 @@
 //! How the tasks of a process call its member, and what they learn from it.
+//!
+//! The [`Bridge`] carries every call, and a [`Handle`] gives it the types of one store. The other modules are parts of
+//! the bridge: the cluster's time, the use of limits, the presence of clients, and the access to the state files.
 
 mod bridge;
 mod catch_up;

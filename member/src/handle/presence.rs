@@ -21,9 +21,19 @@ pub struct ClientStream(Arc<Mutex<Stream>>);
 /// A view of a [`ClientStream`] that does not keep it open. The default is that of work without a client.
 #[derive(Clone, Debug, Default)]
 pub struct Presence {
+    /// The connections of all clients that share the call.
     streams: Option<Arc<[Weak<Mutex<Stream>>]>>,
     /// The protocol can cancel a call without closing the connection.
     cancels_in_band: bool,
+}
+
+/// What the socket says about the client of a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Client {
+    Waits,
+    Gone,
+    /// Unread bytes may cancel the call. The member asks again later.
+    Undecided,
 }
 
 tokio::task_local! {
@@ -74,11 +84,12 @@ impl Presence {
         self.unread() == Unread::End
     }
 
-    /// Whether the client waits for its calls. Returns `None` while unread bytes may cancel them.
-    pub(crate) fn waits(&self) -> Option<bool> {
+    /// Tells whether the client still waits for its calls.
+    pub(crate) fn client(&self) -> Client {
         match self.unread() {
-            Unread::Bytes if self.cancels_in_band => None,
-            unread => Some(unread != Unread::End),
+            Unread::End => Client::Gone,
+            Unread::Bytes if self.cancels_in_band => Client::Undecided,
+            _ => Client::Waits,
         }
     }
 }

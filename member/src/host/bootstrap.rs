@@ -1,6 +1,13 @@
 //! Forms a cluster, joins one, or rejoins after a disk loss, and answers other members that do so.
 //!
-//! `formation` has the rules. This module sends the messages and saves the identity.
+//! It runs before the member itself does. [`Bootstrap`] is the side that asks, and [`Responder`] the side that answers
+//! for as long as the process runs. Their requests go to a peer's address, outside the links of any cluster.
+//!
+//! | this member | asks for | and gets |
+//! |---|---|---|
+//! | is in `--initial-cluster`, and no cluster exists | announcements | a cluster ID, by the rules of `formation` |
+//! | was added to a cluster | `Join` | the member table |
+//! | is known to its cluster under a lost disk | `Replace` | the member table |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -36,12 +43,14 @@ const ANNOUNCEMENTS_MAX: usize = 64;
 /// Answers the bootstrap requests of other members.
 #[derive(Debug)]
 pub(super) struct Responder {
+    /// This member's saved identity.
     announcement: Mutex<Announcement>,
     /// The current member table; empty until it is known.
     members: Mutex<Vec<MemberRecord>>,
+    /// Passes the announcements of other founders to [`Bootstrap::form`].
     received: mpsc::Sender<Announcement>,
     bridge: Arc<Bridge>,
-    /// A removed member knows neither the current members nor whether its cluster still exists.
+    /// Whether this member was removed. It then knows neither the current members nor whether its cluster exists.
     is_removed: bool,
     losses: Mutex<Losses>,
 }
@@ -51,6 +60,7 @@ pub(super) struct Responder {
 struct Losses {
     /// The lost disks, each with the time of the last request to replace it.
     disks: BTreeMap<u64, Instant>,
+    /// When a lost majority was last logged.
     logged: Option<Instant>,
 }
 
@@ -82,6 +92,7 @@ impl Responder {
     pub(super) async fn serve(self: Arc<Self>, transport: Arc<dyn Transport>) {
         let mut answers = JoinSet::new();
         while let Some(pending) = transport.recv_exchange().await {
+            // Forget the answers that are finished.
             while answers.try_join_next().is_some() {}
             let responder = Arc::clone(&self);
             answers.spawn(async move {
@@ -105,6 +116,7 @@ impl Responder {
         }
     }
 
+    /// Returns this member's announcement. Once it has formed, that lists the current members instead of the founders.
     fn answer_formation(&self, remote: Announcement) -> Response {
         let mut announcement = self.announcement.lock().clone();
         if announcement.formed {
@@ -126,12 +138,15 @@ impl Responder {
         Response::Formation(announcement)
     }
 
+    /// The ID of this member's cluster, or `None` until it belongs to one.
+    fn cluster(&self) -> Option<u64> {
+        let announcement = self.announcement.lock();
+        announcement.formed.then_some(announcement.cluster)
+    }
+
     async fn answer_replace(&self, request: Replace) -> Response {
-        let (formed, cluster) = {
-            let announcement = self.announcement.lock();
-            (announcement.formed, announcement.cluster)
-        };
-        if !formed || cluster != request.cluster {
+        let cluster = request.cluster;
+        if self.cluster() != Some(cluster) {
             return Response::Retry(format!("this member does not belong to cluster {:x}", request.cluster));
         }
         let Replace { name, disk, peer_addr, .. } = request;
@@ -183,13 +198,9 @@ impl Responder {
     }
 
     async fn answer_join(&self, request: Join) -> Response {
-        let (formed, cluster) = {
-            let announcement = self.announcement.lock();
-            (announcement.formed, announcement.cluster)
-        };
-        if !formed {
+        let Some(cluster) = self.cluster() else {
             return Response::Retry("this member has not joined a cluster yet".to_owned());
-        }
+        };
         let call = Call::Join { name: request.name, disk: NodeId(request.disk), peer_addr: request.peer_addr };
         match self.bridge.call(call, Some(REQUEST_TIMEOUT.into()), false).await.map(|(_, reply)| reply.answer()) {
             Ok(Some(system::MembershipReply::MemberList(members))) => Response::Members(Members { members, cluster }),
@@ -242,6 +253,7 @@ impl Bootstrap<'_> {
         let others = self.peers(&identity).into_iter().map(|(label, _)| label).filter(|label| !is_founder(label));
         let others: BTreeSet<String> = others.collect();
         let mut silent = others.clone();
+
         let mut pending = JoinSet::<(String, anyhow::Result<Response>)>::new();
         let mut errors = BTreeMap::new();
         let mut in_flight = BTreeSet::new();
@@ -251,6 +263,7 @@ impl Bootstrap<'_> {
         let mut stop = self.stop.clone();
         loop {
             let step = match formation.step() {
+                // Saving the list rules out joining, so every address that may have a cluster must answer first.
                 Step::Save(next) if !next.formed && !silent.is_empty() => {
                     Step::Wait { missing: silent.iter().cloned().collect() }
                 }
@@ -289,10 +302,11 @@ impl Bootstrap<'_> {
                 Some(answer) = pending.join_next(), if !pending.is_empty() => {
                     let Ok((name, response)) = answer else { continue };
                     in_flight.remove(&name);
-                    match &response {
-                        Ok(_) => errors.remove(&name),
-                        Err(error) => errors.insert(name.clone(), format!("{error:#}")),
-                    };
+                    if let Err(error) = &response {
+                        errors.insert(name.clone(), format!("{error:#}"));
+                    } else {
+                        errors.remove(&name);
+                    }
                     let Ok(Response::Formation(remote)) = response else { continue };
                     if remote.formed || !others.contains(&name) {
                         formation.receive(remote).map_err(|error| End::Refused(error.into()))?;
@@ -316,7 +330,8 @@ impl Bootstrap<'_> {
     /// Returns how a member ends whose directory records its removal. Its data stays in place unless the cluster waits
     /// for a member at its address, so that a forgotten process cannot take the place of a newer member with its name.
     pub(super) async fn after_removal(&self, identity: &Identity) -> End {
-        let (name, dir) = (&identity.name, self.settings.data_dir.display());
+        let name = &identity.name;
+        let dir = self.settings.data_dir.display();
         let is_taken = |member: &ListedMember| member.disk != 0 && member.name == *name;
         for (_, addr) in self.peers(identity) {
             let answer = send(&addr, &**self.transport, frame(Request::Formation(announcement(identity)))).await;
@@ -376,6 +391,7 @@ impl Bootstrap<'_> {
         }
     }
 
+    /// Asks the member at `addr` for its announcement, and then for a place in its cluster.
     async fn ask_to_join(&self, identity: &Identity, addr: &str) -> JoinOutcome {
         let remote = match send(addr, &**self.transport, frame(Request::Formation(announcement(identity)))).await {
             Ok(Response::Formation(remote)) if remote.formed => remote,
@@ -390,11 +406,16 @@ impl Bootstrap<'_> {
         if remote.protocols != identity.protocols {
             return JoinOutcome::Denied(format!("the cluster uses {0}; start with --protocol {0}", remote.protocols));
         }
-        let (name, disk, peer_addr) = (identity.name.clone(), identity.disk, self.settings.peer_addr.clone());
+
+        let name = identity.name.clone();
+        let disk = identity.disk;
+        let peer_addr = self.settings.peer_addr.clone();
+        // An added member has disk 0 until it joins.
+        let has_other_disk = |member: &ListedMember| member.name == name && member.disk != 0 && member.disk != disk;
         let request = if identity.formed {
             // It was accepted before a restart, and stays in that cluster.
             Request::Replace(Replace { name, disk, peer_addr, cluster: identity.cluster })
-        } else if remote.listed.iter().any(|member| member.name == name && ![0, disk].contains(&member.disk)) {
+        } else if remote.listed.iter().any(has_other_disk) {
             // The cluster knows this member under another disk ID, so the member has lost its data.
             Request::Replace(Replace { name, disk, peer_addr, cluster: remote.cluster })
         } else {

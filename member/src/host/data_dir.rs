@@ -1,7 +1,11 @@
-//! Opens a member's data directory: the lock, the identity, the log and the store, in this order.
+//! Opens a member's data directory: the lock, the identity, the log and the state files, in this order.
+//!
+//! The *identity* is a small file with the member's name, its disk ID and its cluster. `Host::open` calls [`lock`] and
+//! [`identity`]. [`open`] follows when the member belongs to a cluster.
 //!
 //! 1. Nothing is read or written before the lock is held; the lock is held while any part of the directory is open.
 //! 2. A directory whose data was moved aside (retired) never forms a cluster. Its member can only rejoin one.
+//! 3. A directory with an older format is refused by its identity, before anything is written.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -66,8 +70,10 @@ pub async fn lock(dir: &Path, stop: &watch::Receiver<bool>) -> Result<FileDisk, 
             Err(LockError::InUse { .. }) if Instant::now() < deadline => {}
             result => return result.map_err(|error| End::Refused(lock_failed(dir, error))),
         }
-        if !std::mem::replace(&mut logged, true) {
-            let (dir, seconds_max) = (dir.display(), LOCK_WAIT.as_secs());
+        if !logged {
+            logged = true;
+            let dir = dir.display();
+            let seconds_max = LOCK_WAIT.as_secs();
             tracing::warn!(%dir, seconds_max, "the data directory is in use by another process; waiting for its lock");
         }
         sleep(LOCK_RETRY).await;
@@ -96,6 +102,7 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
     // Members with different hashes do not form a cluster. No member has an empty name.
     let backup = restore::pending(disk)?.map(|backup| (String::new(), backup));
     let initial_cluster = list_hash(&[&settings.initial_cluster, backup.as_slice()].concat());
+
     let mut identity = match Identity::load(disk) {
         Ok(Some(identity)) => {
             OlderFormat::check(identity.format).map_err(|error| refuse_older(settings, error))?;
@@ -114,7 +121,9 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
         }
         Err(error) => return Err(End::Refused(error.into())),
     };
-    let (name, dir) = (&settings.name, settings.data_dir.display());
+
+    let name = &settings.name;
+    let dir = settings.data_dir.display();
     if identity.name != *name {
         let owner = &identity.name;
         return Err(End::refused(format!(
@@ -126,8 +135,9 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
             "the recovery of {dir} was interrupted; run `triune recover --force-new-cluster --data-dir {dir}` again"
         )));
     }
-    let (stored, configured) = (identity.protocols.clone(), settings.consensus.protocols.to_string());
-    if stored != configured && (identity.formed || !identity.listed.is_empty()) {
+    let stored = identity.protocols.clone();
+    let configured = settings.consensus.protocols.to_string();
+    if stored != configured && !is_new(&identity) {
         return Err(End::refused(format!(
             "data directory {dir} holds logs replicated by {stored}, which {configured} cannot read; start {name} with \
              --protocol {stored}"
@@ -136,6 +146,8 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
     if identity.formed {
         return Ok(identity);
     }
+
+    // Until the list of founders is saved, the operator may still correct the settings.
     if !settings.is_founder() && !identity.listed.is_empty() {
         return Err(End::refused(format!(
             "data directory {dir} is already forming a cluster; start it with its --initial-cluster, or use an empty \
@@ -174,7 +186,8 @@ pub(super) fn record_stores(disk: &dyn Disk, identity: &mut Identity, stores: &S
 
 /// Fails if the directory has recorded other stores than these.
 pub(super) fn check_stores(identity: &Identity, stores: &StoreList) -> anyhow::Result<()> {
-    let (recorded, own) = (&identity.stores, stores.ids());
+    let recorded = &identity.stores;
+    let own = stores.ids();
     let difference = if own.iter().all(|id| recorded.contains(id)) { "more" } else { "fewer or other" };
     anyhow::ensure!(
         *recorded == own,
@@ -253,20 +266,32 @@ pub(super) struct LogShare {
 /// Limits the log on a small disk, where it would otherwise leave too little room for the state.
 pub(super) fn log_share(disk: &dyn Disk, settings: &Settings) -> LogShare {
     let spares_within = |bytes: u64| (bytes / settings.storage.segment_bytes).max(2) as usize;
-    let (keep_bytes, spares) = (settings.consensus.log_bytes_max, spares_within(SPARE_BYTES_MAX));
     let lent_within = |bytes: u64| bytes.min(LENT_SEGMENT_BYTES).max(settings.storage.segment_bytes);
+    let keep_bytes = settings.consensus.log_bytes_max;
     let Ok(Some(space)) = disk.space() else {
-        return LogShare { keep_bytes, spares, lent_segment_bytes: lent_within(u64::MAX) };
+        return LogShare {
+            keep_bytes,
+            spares: spares_within(SPARE_BYTES_MAX),
+            lent_segment_bytes: lent_within(u64::MAX),
+        };
     };
-    let is_small = space.total / DISK_SEGMENTS_MIN < settings.storage.segment_bytes;
-    let spares = if is_small { 0 } else { spares.min(spares_within(space.total / DISK_SEGMENTS_MIN)) };
-    let lent_segment_bytes = if is_small { 0 } else { lent_within((space.total / DISK_SEGMENTS_MIN) >> 20 << 20) };
-    LogShare { keep_bytes: keep_bytes.min(space.total / 8), spares, lent_segment_bytes }
+
+    let keep_bytes = keep_bytes.min(space.total / 8);
+    let share_bytes = space.total / DISK_SEGMENTS_MIN;
+    if share_bytes < settings.storage.segment_bytes {
+        return LogShare { keep_bytes, spares: 0, lent_segment_bytes: 0 };
+    }
+    let whole_mebibytes = share_bytes >> 20 << 20;
+    LogShare {
+        keep_bytes,
+        spares: spares_within(share_bytes.min(SPARE_BYTES_MAX)),
+        lent_segment_bytes: lent_within(whole_mebibytes),
+    }
 }
 
-/// One flush can free this much. Overwriting a freed segment is much cheaper than allocating and syncing a new one.
+/// The freed log that is kept for reuse: what one flush can free. Overwriting a segment is cheaper than making one.
 const SPARE_BYTES_MAX: u64 = 128 << 20;
-/// Such a file stays as long as its records. With smaller ones, a large disk would have too many.
+/// The size of a segment with large records. It stays as long as they do, so a large disk would have too many small ones.
 const LENT_SEGMENT_BYTES: u64 = 64 << 20;
 /// A disk with room for fewer segments keeps no spares.
 const DISK_SEGMENTS_MIN: u64 = 64;
@@ -281,7 +306,7 @@ fn has_lost_its_log(disk: &dyn Disk) -> Result<bool, DiskError> {
     Ok(has_state && !Wal::exists(disk, layout::WAL)?)
 }
 
-/// Opens log and store of a formed member.
+/// Opens the log and the state files of a member that belongs to a cluster.
 pub(super) fn open(
     disk: &Arc<dyn Disk>,
     identity: &Identity,
@@ -294,6 +319,7 @@ pub(super) fn open(
     if is_gone && !is_restored && !settings.storage.disk.nosync {
         return Err(End::Damaged(format!("the log is missing from {}/", layout::WAL)));
     }
+
     let share = log_share(&**disk, settings);
     let wal_config = WalConfig {
         segment_bytes: settings.storage.segment_bytes,
@@ -306,12 +332,14 @@ pub(super) fn open(
         OpenError::Disk(error @ DiskError::Io { .. }) => End::Poisoned(error.to_string()),
         error => End::Refused(error.into()),
     })?;
+
     let blank = RecoveredStream::default();
     let stream = found.streams.get(&StreamId(FIRST_GROUP.0)).unwrap_or(&blank);
     let streams = found.streams.iter().filter(|(id, _)| id.0 != FIRST_GROUP.0);
     let streams = streams.map(|(id, stream)| (GroupId(id.0), Recovered::from_log(stream))).collect();
     let verdicts = found.verdicts;
-    let (entries, batches) = (verdicts.entries_faulty, verdicts.batches_faulty);
+    let entries = verdicts.entries_faulty;
+    let batches = verdicts.batches_faulty;
     if found.is_doubtful() {
         return Err(End::Damaged(format!(
             "the log cannot be repaired: {batches} batches and {entries} entries are damaged"
@@ -321,6 +349,7 @@ pub(super) fn open(
         tracing::warn!(entries, batches, "the log is damaged; fetching the missing entries from the leader");
     }
     tracing::info!(clean = found.clean, boot = found.boot, last = ?stream.last, torn = verdicts.batches_torn, "log opened");
+
     let open_files = || StateFiles::open(disk, stores, settings.groups).map_err(state_failed);
     if is_restored {
         restore::finish(&**disk, open_files()?, identity).map_err(state_failed)?;
@@ -331,6 +360,7 @@ pub(super) fn open(
     Ok(Stored { wal, logs, files, members })
 }
 
+/// Tells damage, after which the data is moved aside, from errors that leave it in place.
 pub(super) fn state_failed(error: StateError) -> End {
     match error {
         StateError::Store(error) => store_failed(error),
@@ -339,6 +369,7 @@ pub(super) fn state_failed(error: StateError) -> End {
     }
 }
 
+/// Returns group 0's applied position and its member table, if it has applied anything.
 pub(super) fn read_state(store: &dyn OrderedStore) -> Result<(Option<SnapshotMark>, Vec<MemberRecord>), End> {
     let view = store.view().map_err(store_failed)?;
     let mark = applied_mark(&*view).map_err(state_failed)?;
@@ -346,7 +377,7 @@ pub(super) fn read_state(store: &dyn OrderedStore) -> Result<(Option<SnapshotMar
     Ok((mark, members))
 }
 
-/// An unreadable store cannot be rebuilt locally, because the log before its applied index has been dropped.
+/// Counts an unreadable state file as damage. It cannot be rebuilt here, because the log before it has been dropped.
 fn store_failed(error: StoreError) -> End {
     match error {
         StoreError::Corrupt { .. } | StoreError::Engine(_) => End::Damaged(error.to_string()),
@@ -361,7 +392,7 @@ pub(super) fn random_id() -> anyhow::Result<u64> {
     Ok(u64::from_le_bytes(bytes.expose()).max(1))
 }
 
-/// A restart may overlap the previous process, which needs up to 12 s for a graceful shutdown.
+/// How long the lock is awaited. A restart may overlap the previous process, which needs up to 12 s to shut down.
 const LOCK_WAIT: Duration = Duration::from_secs(15);
 const LOCK_RETRY: Duration = Duration::from_millis(50);
 

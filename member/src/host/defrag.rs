@@ -1,6 +1,7 @@
 //! Defragmentation requests on the store thread: runs one at a time, a step between two jobs, and answers the callers.
 //!
-//! A request that arrives during a run joins it. A run continues when its callers stop waiting.
+//! A defragmentation copies the rows of group 0's state file into a new file, which returns its free pages to the file
+//! system. A request that arrives during a run joins it. A run continues when its callers stop waiting.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -43,6 +44,7 @@ impl Defragmenter {
         self.run.is_some()
     }
 
+    /// Adds a caller to the current or the next run.
     pub(super) fn request(&mut self, caller: Caller) {
         if self.callers.len() >= DEFRAGMENT_CALLS_MAX {
             return caller.answer(Err(Refusal::Busy));
@@ -65,6 +67,7 @@ impl Defragmenter {
     pub(super) fn step(&mut self, durations: &Histogram) {
         let Some(run) = &mut self.run else { return };
         match run.work.step() {
+            // More steps remain.
             Ok(true) => {}
             Ok(false) => {
                 let took = run.began.elapsed();
@@ -86,10 +89,13 @@ impl Defragmenter {
 
     fn end(&mut self, result: &Result<Reply, Refusal>) {
         self.run = None;
-        self.callers.drain(..).for_each(|caller| caller.answer(result.clone()));
+        for caller in self.callers.drain(..) {
+            caller.answer(result.clone());
+        }
     }
 }
 
+/// The error, in words for the operator.
 fn describe(error: &StoreError) -> String {
     match error {
         StoreError::Disk(DiskError::NoSpace { .. }) => {

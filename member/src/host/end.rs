@@ -35,7 +35,7 @@ impl End {
         Self::Refused(anyhow::Error::msg(message))
     }
 
-    /// The only member of a cluster must keep its damaged data, because there is no other copy.
+    /// Turns damage into a refusal if the member is `alone`. It must keep its data, because there is no other copy.
     pub(super) fn fatal_if_alone(self, alone: bool) -> Self {
         match self {
             Self::Damaged(reason) if alone => Self::refused(format!(
@@ -67,20 +67,19 @@ impl fmt::Display for End {
 
 /// Classifies a failure to recover the member from its log and store.
 pub(super) fn member_failed(error: &MemberError, alone: bool) -> End {
-    let other = |source: &RecoverError| matches!(source, RecoverError::OtherProtocol { .. });
+    let reason = with_causes(error);
     match error {
-        MemberError::Settings(_) => return End::refused(with_causes(error)),
+        MemberError::Settings(_) => End::refused(reason),
         // Group 0 may be flushed later than the others, so its own rows need not show the new cluster version yet.
-        MemberError::State { source: StateError::Newer { .. }, .. } => return End::refused(with_causes(error)),
+        MemberError::State { source: StateError::Newer { .. } | StateError::Older(_), .. } => End::refused(reason),
         // The log of another protocol is intact and must not be moved aside.
-        MemberError::Replica { source, .. } if other(source) => return End::refused(with_causes(error)),
-        MemberError::Replica { source: RecoverError::Faulty { .. }, .. } => return unrepairable(&with_causes(error)),
-        _ => {}
+        MemberError::Replica { source: RecoverError::OtherProtocol { .. }, .. } => End::refused(reason),
+        MemberError::Replica { source: RecoverError::Faulty { .. }, .. } => unrepairable(&reason),
+        _ => End::Damaged(reason).fatal_if_alone(alone),
     }
-    End::Damaged(with_causes(error)).fatal_if_alone(alone)
 }
 
-/// The log is damaged, and the other members cannot form a quorum that would repair or replace it.
+/// The end of a member whose log is damaged, while the others have no quorum that would repair or replace it.
 pub(super) fn unrepairable(reason: &str) -> End {
     End::refused(format!(
         "{reason}. The other members cannot elect a leader to repair it, so the data was left in place. Stop a member \

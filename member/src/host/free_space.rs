@@ -1,4 +1,6 @@
-//! Measures the free space of the data directory's file system for the member.
+//! A task that tells the member how much space its disk has, and whether a snapshot has found too little.
+//!
+//! The member's core cannot look at the disk itself. It decides from these reports which writes to refuse.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,11 +15,13 @@ use crate::handle::Port as _;
 
 /// Reports every change until it is dropped.
 pub(super) async fn run(disk: Arc<dyn Disk>, port: MemberPort, metrics: Arc<Metrics>) {
-    let (mut reported, mut was_refused) = (None, false);
+    let mut reported = None;
+    let mut was_refused = false;
     loop {
         let disk = Arc::clone(&disk);
         if let Ok(Ok(Some(space))) = tokio::task::spawn_blocking(move || disk.space()).await {
             metrics.disk_free_bytes.store(space.free, Ordering::Relaxed);
+            // A report that a busy member refuses is repeated in the next round.
             if reported != Some(space) && port.request(Request::DiskSpace(space)).is_ok() {
                 reported = Some(space);
             }
@@ -30,5 +34,5 @@ pub(super) async fn run(disk: Arc<dyn Disk>, port: MemberPort, metrics: Arc<Metr
     }
 }
 
-/// As often as the stores are flushed.
+/// The time between two measurements. A member that is short of space flushes as often.
 const INTERVAL: Duration = Duration::from_millis(100);

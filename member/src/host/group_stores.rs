@@ -1,4 +1,7 @@
-//! The stores of the groups other than 0. Their rows share one file, and each has its own chunks.
+//! The state files of the groups other than 0, for `state_files.rs`. Their rows share one file (`format/shared.rs`).
+//!
+//! A store can keep large values, its *chunks*, in files of its own beside the rows. Each group has its own chunks. A
+//! *successor* is a blank copy of a group's state file, which a snapshot fills and which then replaces the old one.
 //!
 //! A flush is atomic for each group. If the disk refuses a part of it, the member sends all of it again, which changes
 //! nothing in the groups that had room.
@@ -20,6 +23,7 @@ pub(super) struct GroupStore {
     rows: GroupRows,
 }
 
+/// The shared file, and the groups that are open in it.
 #[derive(Debug)]
 pub(super) struct GroupStores {
     file: Arc<dyn OrderedStore>,
@@ -45,6 +49,7 @@ impl GroupStores {
     pub(super) fn add(&mut self, disk: &Arc<dyn Disk>, stores: &StoreList, group: GroupId) -> Result<(), StoreError> {
         if let Entry::Vacant(entry) = self.by_group.entry(group) {
             let rows = GroupRows::open(&self.file, group, stores.all_tables())?;
+            // Only for its effect: it clears the generation that is not in use.
             if let Err(error) = rows.next_generation() {
                 tracing::warn!(%group, %error, "cannot remove the rows of an unfinished snapshot");
             }
@@ -73,6 +78,7 @@ impl GroupStores {
         self.by_group.iter().map(|(group, store)| (*group, &store.file))
     }
 
+    /// Commits a flush of several groups.
     pub(super) fn commit(
         &self,
         batches: &[(GroupId, StoreBatch)],
@@ -91,7 +97,8 @@ impl GroupStores {
     /// Replaces the group's rows and files atomically. If that fails, `next` is abandoned.
     pub(super) fn replace(&mut self, group: GroupId, next: GroupStore) -> Result<(), StoreError> {
         if let Err(error) = next.rows.activate() {
-            return self.abandon(group, &next).and(Err(error));
+            self.abandon(group, &next)?;
+            return Err(error);
         }
         self.get(group).file.poison();
         if let Err(error) = next.file.clean_up() {
@@ -114,25 +121,33 @@ impl GroupStores {
     }
 }
 
-/// Stores each group's chunks, and then the rows of all with one call of `commit_rows`, unless the disk is full.
+/// Stores each group's chunks, and then the rows of all with one call of `commit_rows`. If the disk is
+/// full, it commits the groups one by one instead.
 pub(super) fn commit_together<'a>(
     batches: &[(GroupId, StoreBatch)],
     in_log: &mut FindInLog<'_>,
     file_of: impl Fn(GroupId) -> &'a dyn StateFile,
     commit_rows: impl FnOnce(Vec<(GroupId, StoreBatch)>) -> Result<(), StoreError>,
 ) -> Result<(), StoreError> {
-    let (mut rows, mut finishes) = (Vec::new(), Vec::new());
-    let staged = batches.iter().try_for_each(|(group, batch)| {
-        let staged = file_of(*group).stage(batch.clone(), in_log)?;
-        rows.push((*group, staged.rows));
-        finishes.push(staged.finish);
-        Ok(())
-    });
-    let together = staged.and_then(|()| commit_rows(rows));
-    finishes.into_iter().for_each(|finish| finish(&together));
+    let mut finishes = Vec::new();
+    let stage_and_commit = || {
+        let mut rows = Vec::new();
+        for (group, batch) in batches {
+            let staged = file_of(*group).stage(batch.clone(), in_log)?;
+            rows.push((*group, staged.rows));
+            finishes.push(staged.finish);
+        }
+        commit_rows(rows)
+    };
+    let together = stage_and_commit();
+    // Each staged file must learn the outcome, also if a later one has failed.
+    for finish in finishes {
+        finish(&together);
+    }
     if !together.as_ref().is_err_and(StoreError::is_full) {
         return together;
     }
+
     let mut outcome = Ok(());
     for (group, batch) in batches {
         match file_of(*group).commit(batch.clone()) {

@@ -6,6 +6,9 @@
 //! unlock ─ transport ─ store thread ─ driver and log ─ services ─ ports ─ leadership transferred ─ not ready
 //! ```
 //!
+//! The first line is the start, and the second, from right to left, the shutdown. The *driver* steps the member's core
+//! and writes its log. The *services* are the parts of the process that keep data outside the log.
+//!
 //! 1. When [`run`] returns, all tasks and threads of the member have ended and its directory is unlocked.
 //! 2. Nothing is written after the log, the store or the state machine has failed.
 
@@ -41,10 +44,10 @@ use crate::users::{self, UserStore};
 
 /// How long a shutdown waits for leadership transfers and running requests.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same while a hosted service copies its data to another member.
+/// How long a shutdown waits while a hosted service copies its data to another member.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(300);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// How long the ports may take to close after that.
+/// How long the ports may take to close at the end of a shutdown.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a removed member keeps answering clients with an error.
 const LEAVE_DELAY: Duration = Duration::from_secs(2);
@@ -56,6 +59,7 @@ const READY_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) type OnReady = Box<dyn FnOnce(ClusterId) + Send>;
 
+/// Runs a member until it ends. See [`Host::run`].
 pub(super) async fn run(mut host: Host, network: &dyn Network, stop: watch::Receiver<bool>, ready: OnReady) -> End {
     let metrics = Arc::clone(&host.metrics);
     let driver = Driver::<Member>::new(DriverConfig {
@@ -89,7 +93,9 @@ pub(super) async fn run(mut host: Host, network: &dyn Network, stop: watch::Rece
 /// Opens the peer port. Its readers push straight into the driver and the stores' services.
 async fn bind(host: &mut Host, network: &dyn Network, driver: &Driver<Member>) -> anyhow::Result<Arc<dyn Transport>> {
     let mut services = Services::new(Arc::new(driver.event_sink()));
-    host.routes.drain(..).for_each(|(id, service)| services.register(id, service));
+    for (id, service) in host.routes.drain(..) {
+        services.register(id, service);
+    }
     let binding = Binding {
         node: host.node(),
         cluster: ClusterId(host.identity.cluster),
@@ -124,6 +130,7 @@ struct Lifecycle {
 }
 
 impl Lifecycle {
+    /// Forms or joins the cluster if that is still needed, opens the data directory, and starts the member.
     async fn start(&mut self, driver: Driver<Member>, ready: OnReady) -> Result<(), End> {
         let Host { settings, stores, disk, identity, bridge, services, .. } = &mut self.host;
         data_dir::record_stores(&**disk, identity, stores)?;
@@ -131,7 +138,9 @@ impl Lifecycle {
         self.tasks.spawn(Arc::clone(&responder).serve(Arc::clone(&self.transport)));
         self.tasks.spawn(watch_ready(Arc::clone(bridge), Arc::clone(&self.transport), ready));
 
-        let (transport, stop, identity) = (&self.transport, self.stop.clone(), identity.clone());
+        let transport = &self.transport;
+        let stop = self.stop.clone();
+        let identity = identity.clone();
         let bootstrap = Bootstrap { settings, transport, disk, responder: &responder, stop };
         let formed = if identity.removed {
             return Err(bootstrap.after_removal(&identity).await);
@@ -143,13 +152,20 @@ impl Lifecycle {
             bootstrap.join(identity).await?
         };
         self.alone = formed.identity.listed.len() == 1 && settings.is_alone();
-        let all = (Arc::clone(disk), formed.identity.clone(), settings.clone(), stores.clone());
-        let opened = tokio::task::spawn_blocking(move || data_dir::open(&all.0, &all.1, &all.2, &all.3)).await;
+
+        let open = {
+            let disk = Arc::clone(disk);
+            let identity = formed.identity.clone();
+            let settings = settings.clone();
+            let stores = stores.clone();
+            move || data_dir::open(&disk, &identity, &settings, &stores)
+        };
+        let opened = tokio::task::spawn_blocking(open).await;
         let stored = opened.map_err(|panic| End::Panicked(panic.to_string()))?;
         let stored = stored.map_err(|end| end.fatal_if_alone(self.alone))?;
         // The member replaced a lost disk and restarted before it received the member table.
-        let unknown = stored.members.is_empty() && formed.members.is_empty() && formed.identity.listed.is_empty();
-        let formed = if unknown { bootstrap.join(formed.identity).await? } else { formed };
+        let knows_no_peer = stored.members.is_empty() && formed.members.is_empty() && formed.identity.listed.is_empty();
+        let formed = if knows_no_peer { bootstrap.join(formed.identity).await? } else { formed };
         for service in services {
             service.load(Arc::clone(disk)).await;
         }
@@ -175,9 +191,12 @@ impl Lifecycle {
 
         let boot = data_dir::random_id().map_err(End::Refused)?;
         let config = member_config(&self.host, &identity, boot, stored.logs, &stored.files);
-        let (cluster_id, node) = (identity.cluster, NodeId(identity.disk));
-        bridge.update_topology(|topology| (topology.cluster_id, topology.node) = (cluster_id, node));
+        bridge.update_topology(|topology| {
+            topology.cluster_id = identity.cluster;
+            topology.node = NodeId(identity.disk);
+        });
         let member = Member::recover(config, boot_time()).map_err(|error| member_failed(&error, self.alone))?;
+        // The APIs need the users before the first change, and even if no quorum is ever reached.
         let event = Event::new::<UserStore>(users::Event::Accounts(member.accounts()));
         bridge.deliver(Output::Store { group: FIRST_GROUP, header: Header::default(), event });
 
@@ -205,11 +224,15 @@ impl Lifecycle {
         let driver = driver.map_err(|error| End::Refused(error.into()))?;
         port.set(driver.clone());
         self.driver = Some(driver);
+
         self.tasks.spawn(send_wall_clock(port.clone(), peers));
         self.tasks.spawn(free_space::run(Arc::clone(disk), port.clone(), Arc::clone(metrics)));
-        let (bridge, groups) = (Arc::clone(bridge), settings.groups);
+        let bridge = Arc::clone(bridge);
+        let groups = settings.groups;
         self.tasks.spawn(async move { bridge.follow_catch_up(groups).await });
-        self.host.tasks.get_mut().drain(..).for_each(|task| _ = self.tasks.spawn(task));
+        for task in self.host.tasks.get_mut().drain(..) {
+            self.tasks.spawn(task);
+        }
         Ok(())
     }
 
@@ -231,6 +254,7 @@ impl Lifecycle {
             self.end(false).await;
             return End::Panicked(reason);
         }
+
         let ended = fatal.borrow().clone();
         let removed = ended == Some(Fatal::Removed) && driver.exit().is_none();
         if removed {
@@ -241,7 +265,9 @@ impl Lifecycle {
         } else if ended.is_none() && driver.exit().is_none() {
             self.drain(&driver).await;
         }
-        let exit = self.end(removed || ended.is_none() && driver.exit().is_none()).await;
+        // The driver may have failed during the drain.
+        let graceful = removed || (ended.is_none() && driver.exit().is_none());
+        let exit = self.end(graceful).await;
         let fatal = fatal.borrow().clone();
         match (fatal, exit) {
             (Some(Fatal::Removed), _) => End::Removed,
@@ -261,7 +287,9 @@ impl Lifecycle {
         tracing::info!("shutting down: transferring leadership and finishing requests");
         self.host.bridge.begin_closing();
         self.host.closing.send_replace(true);
-        self.host.services.iter().for_each(|service| service.begin_stop());
+        for service in &self.host.services {
+            service.begin_stop();
+        }
         if driver.request_wait(Request::Drain).await.is_err() {
             return;
         }
@@ -306,17 +334,16 @@ impl Lifecycle {
         for service in &mut self.host.services {
             service.close(graceful.then(|| Arc::clone(&self.host.disk))).await;
         }
-        let exit = match &self.driver {
-            Some(driver) => {
-                if graceful {
-                    driver.stop()
-                } else {
-                    driver.abort()
-                }
-                Some(driver.exited().await)
+
+        let mut exit = None;
+        if let Some(driver) = &self.driver {
+            if graceful {
+                driver.stop();
+            } else {
+                driver.abort();
             }
-            None => None,
-        };
+            exit = Some(driver.exited().await);
+        }
         if let Some(mut store) = self.store.take() {
             let stopping = tokio::task::spawn_blocking(move || store.stop(graceful));
             let _panicked = stopping.await;
@@ -344,6 +371,7 @@ async fn send_wall_clock(port: MemberPort, peers: Arc<Peers>) {
 async fn watch_ready(bridge: Arc<Bridge>, transport: Arc<dyn Transport>, ready: OnReady) {
     let mut ticks = interval(READY_POLL_INTERVAL);
     let mut log = interval(READY_LOG_INTERVAL);
+    // The first tick is due at once.
     log.tick().await;
     loop {
         tokio::select! {

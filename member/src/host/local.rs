@@ -27,14 +27,18 @@ impl<T> LocalCluster<T> {
     /// If `add` or a member fails.
     pub async fn start(mut add: impl AsyncFnMut(&mut Host) -> anyhow::Result<T>) -> Result<Self, End> {
         let dir = TempDir(std::env::temp_dir().join(format!("triune-{:016x}", random_id().map_err(End::Refused)?)));
-        let (network, names) = (MemNetwork::default(), ["a", "b", "c"].map(|name| (name, name)));
-        let (mut running, mut added) = (Vec::new(), Vec::new());
+        let network = MemNetwork::default();
+        // On this network, a member's name is also its address.
+        let names = ["a", "b", "c"].map(|name| (name, name));
+        let mut running = Vec::new();
+        let mut added = Vec::new();
         for (name, _) in names {
             let mut host = Host::open(Settings::new(name, dir.0.join(name), &names)).await?;
             added.push(add(&mut host).await.map_err(End::Refused)?);
             running.push(host.start(network.clone()));
         }
-        Ok(Self { members: Running::all_ready(running).await?.into_iter().zip(added).collect(), dir })
+        let ready = Running::all_ready(running).await?;
+        Ok(Self { members: ready.into_iter().zip(added).collect(), dir })
     }
 
     /// Returns the place of group 0's leader in [`Self::members`], if one of them knows that it leads.

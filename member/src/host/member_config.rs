@@ -16,6 +16,7 @@ use crate::sizes::{REQUEST_BYTES_CEILING, backlog_bytes_max};
 use crate::system::FormedMember;
 use crate::version::ClusterVersion;
 
+/// Lists the founders from the saved identity, with their addresses from the settings. Empty if this disk joined later.
 pub(super) fn formed_members(identity: &Identity, settings: &Settings) -> Vec<FormedMember> {
     let addrs = &settings.initial_cluster;
     let listed = identity.listed.iter().map(|member| FormedMember {
@@ -26,6 +27,7 @@ pub(super) fn formed_members(identity: &Identity, settings: &Settings) -> Vec<Fo
     listed.collect()
 }
 
+/// Gathers everything that `Member::recover` needs. `boot` is a random number that names this run.
 pub(super) fn member_config(
     host: &Host,
     identity: &Identity,
@@ -33,7 +35,8 @@ pub(super) fn member_config(
     logs: Logs,
     files: &StateFiles,
 ) -> MemberConfig {
-    let (settings, node) = (&host.settings, NodeId(identity.disk));
+    let settings = &host.settings;
+    let node = NodeId(identity.disk);
     let consensus = &settings.consensus;
     let defaults = Config::new(FIRST_GROUP, node, boot);
     let replica = Config {
@@ -50,6 +53,7 @@ pub(super) fn member_config(
         uncommitted_bytes_max: backlog_bytes_max(defaults.uncommitted_bytes_max, REQUEST_BYTES_CEILING),
         ..defaults
     };
+
     let formed = formed_members(identity, settings);
     let voters = (!formed.is_empty()).then(|| Configuration::of(formed.iter().map(|member| member.disk)));
     let limits = MemberLimits {
@@ -62,6 +66,7 @@ pub(super) fn member_config(
         shared: settings.limits.clone(),
         ..MemberLimits::default()
     };
+
     let mut rows = files.iter().map(|file| file.clone() as _);
     let store = rows.next().expect("group 0 has a file");
     MemberConfig {

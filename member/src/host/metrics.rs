@@ -10,7 +10,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 pub struct Metrics {
     /// The time to append to the log and sync it.
     pub wal_sync: Histogram,
-    /// The same, for readers in this process.
+    /// The syncs of the log as totals, which this process can read without a scrape.
     pub wal_sync_timer: Timer,
     /// The time to commit a flush.
     pub store_commit: Histogram,
@@ -20,12 +20,13 @@ pub struct Metrics {
     pub defragmentation: Histogram,
     /// The size of group 0's store file.
     pub store_bytes: AtomicU64,
-    /// Of the data directory's file system.
+    /// The free space of the data directory's file system.
     pub disk_free_bytes: AtomicU64,
     /// The length of the snapshot that is arriving, or 0.
     pub incoming_snapshot_bytes: AtomicU64,
-    /// How much of that snapshot is here.
+    /// How much of the arriving snapshot is here.
     pub incoming_snapshot_offset: AtomicU64,
+    /// Whether a snapshot has lately found too little space. The store thread sets it, and `free_space` reports it.
     pub(super) snapshot_lacks_space: AtomicBool,
 }
 
@@ -71,7 +72,7 @@ impl Timer {
         self.micros.fetch_add(count.saturating_mul(each.as_micros() as u64), Ordering::Relaxed);
     }
 
-    /// A concurrent [`Self::add`] may show in only one of the two fields.
+    /// Reads the timer. A concurrent [`Self::add`] may show in only one of the two fields.
     pub fn totals(&self) -> Totals {
         Totals { count: self.count.load(Ordering::Relaxed), micros: self.micros.load(Ordering::Relaxed) }
     }

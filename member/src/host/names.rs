@@ -16,15 +16,19 @@ pub fn member_name(disk: NodeId) -> Option<String> {
     NAMES.read().get(&disk).cloned()
 }
 
+/// Records the name of a disk. A member that has not started has no disk, and perhaps no name.
 pub(super) fn learn(disk: NodeId, name: &str, suffix: &str) {
     if disk.0 != 0 && !name.is_empty() {
         NAMES.write().insert(disk, format!("{}{suffix}", name.escape_debug()));
     }
 }
 
+/// Records the names of the current, incoming and former disks in a member table.
 pub(super) fn learn_all(members: &[MemberRecord]) {
     for member in members {
-        member.former_disks.iter().for_each(|disk| learn(NodeId(*disk), &member.name, "(old)"));
+        for disk in &member.former_disks {
+            learn(NodeId(*disk), &member.name, "(old)");
+        }
         learn(NodeId(member.joining_disk), &member.name, "(new)");
         learn(member.node(), &member.name, "");
     }

@@ -1,4 +1,7 @@
-//! Routes the member's outputs to the callers, the observers, the store thread and the transport.
+//! Executes the outputs of the member's core. The driver calls [`Outputs`] for each, in order.
+//!
+//! An output first goes to the bridge, which takes replies for their callers and shows the rest to the observers. What
+//! is left becomes a job for the store thread, a change of the [`Topology`] or of the peers, or a signal to `lifecycle`.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -25,7 +28,7 @@ pub(super) struct Signals {
     pub(super) drained: watch::Sender<bool>,
 }
 
-/// Runs inside the member's turn, so it must not block.
+/// The receivers of the outputs. It runs inside the member's turn, so it must not block.
 pub(super) struct Outputs {
     pub(super) bridge: Arc<Bridge>,
     pub(super) jobs: Jobs,
@@ -42,38 +45,47 @@ impl OutputSink<Output> for Outputs {
             // Rows count from when they are applied, up to one flush before the file grows for them.
             status.db_bytes_in_use = status.db_bytes_in_use.min(status.db_bytes);
         }
-        match self.bridge.deliver(output) {
-            // An event that nobody observes is dropped. Without a resident, a lease is of no use either.
-            None | Some(Output::Store { .. } | Output::Lease { .. }) => {}
-            // Nothing needs to be copied, or its resident would have taken this.
-            Some(Output::HandOver { group, epoch, candidates }) => {
-                let (bridge, to) = (Arc::clone(&self.bridge), candidates.first().copied());
+        let Some(output) = self.bridge.deliver(output) else { return };
+        match output {
+            // An event that nobody observes is dropped. Without a hosted service, a lease is of no use either.
+            Output::Store { .. } | Output::Lease { .. } => {}
+            // No hosted service has taken this, so nothing needs to be copied.
+            Output::HandOver { group, epoch, candidates } => {
+                let bridge = Arc::clone(&self.bridge);
+                let to = candidates.first().copied();
                 tokio::spawn(async move { bridge.tell(|| Request::HandedOver { group, epoch, to }).await });
             }
-            Some(Output::Offload { group, job }) => offload(self.port.clone(), group, job),
-            Some(Output::Flush(flush)) => self.jobs.push(Job::Flush(flush)),
-            Some(Output::Snapshot { group, op }) => self.jobs.push(Job::Snapshot { group, op }),
-            Some(Output::OpenGroup(group)) => self.jobs.push(Job::Open(group)),
-            Some(Output::DeleteGroup(group)) => self.jobs.push(Job::Delete(group)),
-            Some(Output::Placement(table)) => self.bridge.update_topology(|topology| topology.placement = table),
-            Some(Output::Leader { group, leader }) => {
+            Output::Offload { group, job } => offload(self.port.clone(), group, job),
+            Output::Flush(flush) => self.jobs.push(Job::Flush(flush)),
+            Output::Snapshot { group, op } => self.jobs.push(Job::Snapshot { group, op }),
+            Output::OpenGroup(group) => self.jobs.push(Job::Open(group)),
+            Output::DeleteGroup(group) => self.jobs.push(Job::Delete(group)),
+            Output::Placement(table) => self.bridge.update_topology(|topology| topology.placement = table),
+            Output::Leader { group, leader } => {
                 self.bridge.update_topology(|topology| _ = topology.heard_leaders.insert(group, leader));
             }
-            Some(Output::Hosting { group, is_hosted }) => {
+            Output::Hosting { group, is_hosted } => {
                 tracing::info!(%group, is_hosted, "this member's part in a data group has changed");
                 self.bridge.update_topology(|Topology { hosted, .. }| {
-                    _ = if is_hosted { hosted.insert(group) } else { hosted.remove(&group) };
+                    if is_hosted {
+                        hosted.insert(group);
+                    } else {
+                        hosted.remove(&group);
+                    }
                 });
             }
-            Some(Output::Role { group, role, leader, epoch }) if group != FIRST_GROUP => {
+            Output::Role { group, role, leader, epoch } if group != FIRST_GROUP => {
                 tracing::debug!(%group, ?role, leader = leader.map(tracing::field::display), epoch, "role changed");
                 self.bridge.update_topology(|topology| _ = topology.other_leaders.insert(group, leader));
             }
-            Some(Output::Role { group, role, leader, epoch }) => {
+            Output::Role { group, role, leader, epoch } => {
                 tracing::info!(%group, ?role, leader = leader.map(tracing::field::display), epoch, "role changed");
-                self.bridge.update_topology(|topology| (topology.leader, topology.epoch) = (leader, epoch));
+                self.bridge.update_topology(|topology| {
+                    topology.leader = leader;
+                    topology.epoch = epoch;
+                });
             }
-            Some(Output::Members(members)) => {
+            Output::Members(members) => {
                 let described = describe(&members);
                 if described != describe(&self.bridge.topology().borrow().members) {
                     tracing::info!(members = described, "member table updated");
@@ -81,30 +93,32 @@ impl OutputSink<Output> for Outputs {
                 self.peers.set_members(&members);
                 self.bridge.update_topology(|topology| topology.members = members);
             }
-            Some(Output::Defragment { id, header }) => {
+            Output::Defragment { id, header } => {
                 self.jobs.push(Job::Defragment(Caller { bridge: Arc::clone(&self.bridge), id, header }));
             }
-            Some(Output::ShortOfSpace(groups)) => self.bridge.update_topology(|topology| topology.short = groups),
-            Some(Output::Stuck(nodes)) => self.bridge.update_topology(|topology| topology.stuck = nodes),
-            Some(Output::Farewell { node, addr }) => self.peers.keep_removed(node, &addr),
-            Some(Output::Fatal(fatal)) => {
+            Output::ShortOfSpace(groups) => self.bridge.update_topology(|topology| topology.short = groups),
+            Output::Stuck(nodes) => self.bridge.update_topology(|topology| topology.stuck = nodes),
+            Output::Farewell { node, addr } => self.peers.keep_removed(node, &addr),
+            Output::Fatal(fatal) => {
                 self.signals.fatal.send_replace(Some(fatal));
             }
-            Some(Output::Drained) => {
+            Output::Drained => {
                 self.signals.drained.send_replace(true);
             }
-            Some(other) => tracing::error!(?other, "unhandled output of the member"),
+            other => tracing::error!(?other, "unhandled output of the member"),
         }
     }
 }
 
-/// Nothing waits for the thread at a shutdown. An unfinished entry is applied again after the restart.
+/// Runs a store's long job on a thread of its own. Nothing waits for it at a shutdown: an unfinished entry is applied
+/// again after the restart.
 fn offload(port: MemberPort, group: GroupId, job: store::Job<Input>) {
     let run = move || {
-        let _stopped = port.request_wait(match catch_unwind(AssertUnwindSafe(|| job.run())) {
+        let request = match catch_unwind(AssertUnwindSafe(|| job.run())) {
             Ok(input) => Request::Resume { group, input },
             Err(_) => Request::StoreFailed { group, corrupt: false },
-        });
+        };
+        let _stopped = port.request_wait(request);
     };
     std::thread::Builder::new().name("job".into()).spawn(run).expect("the member can start a thread");
 }

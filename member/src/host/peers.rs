@@ -1,4 +1,6 @@
-//! Keeps the transport's addresses in step with the member table.
+//! Tells the transport which members to connect to: first the founders, and then those of each new member table.
+//!
+//! A member that leaves the table stays connected for a few seconds, so that it can learn of its removal.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,6 +15,7 @@ use super::names;
 use super::settings::Settings;
 use crate::system::{FormedMember, MemberRecord};
 
+/// The peers of one member. It also passes the member table on to the bootstrap's responder, and to `names`.
 pub(super) struct Peers {
     transport: Arc<dyn Transport>,
     responder: Arc<Responder>,
@@ -73,6 +76,7 @@ impl Peers {
             self.transport.set_peer(node, addr);
             set.current.push(node);
         }
+
         let PeerSet { current, leaving } = &mut *set;
         leaving.retain(|(node, _)| !current.contains(node));
         let until = Instant::now() + REMOVED_GRACE;
@@ -82,13 +86,10 @@ impl Peers {
     /// Disconnects removed members whose deadline has passed.
     pub(super) fn expire(&self) {
         let now = Instant::now();
-        self.set.lock().leaving.retain(|(node, until)| {
-            let stays = now < *until;
-            if !stays {
-                self.transport.remove_peer(*node);
-            }
-            stays
-        });
+        let mut set = self.set.lock();
+        for (node, _) in set.leaving.extract_if(.., |(_, until)| *until <= now) {
+            self.transport.remove_peer(node);
+        }
     }
 }
 

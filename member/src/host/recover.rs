@@ -72,19 +72,20 @@ pub fn recover(options: &Recover, stores: &StoreList) -> anyhow::Result<Report> 
 
 /// Performs the recovery with `new_ids`, or with the IDs of an interrupted earlier attempt.
 fn force(disk: &Arc<dyn Disk>, stores: &StoreList, options: &Recover, new_ids: Forcing) -> anyhow::Result<Report> {
-    let (name, dry_run) = (options.name.as_deref(), options.dry_run);
+    let dry_run = options.dry_run;
     let Some(identity) = Identity::load(&**disk)? else {
         bail!("it holds no member, so there is nothing to recover");
     };
     OlderFormat::check(identity.format)?;
-    if let Some(name) = name
-        && name != identity.name
+    if let Some(name) = &options.name
+        && *name != identity.name
     {
         bail!("it belongs to member {}, not {name}: check --name and --data-dir", identity.name);
     }
     if !identity.formed {
         bail!("member {} never joined a cluster, so there is nothing to recover", identity.name);
     }
+
     let forcing = identity.forcing.unwrap_or(new_ids);
     let begun = identity.forcing.is_some();
     let begin = |found: &Found| {
@@ -117,20 +118,22 @@ struct Found {
     members: Vec<MemberRecord>,
 }
 
+/// What the directory has of one data group.
 #[derive(Debug)]
 struct DataGroup {
     id: GroupId,
-    /// Those that the directory has.
+    /// The number of its log entries in the directory.
     entries: u64,
-    /// Whether the member was one of its voters.
+    /// Whether the member was one of the group's voters.
     is_complete: bool,
-    /// Their names.
+    /// The names of the group's voters.
     voters: Vec<String>,
 }
 
 impl fmt::Display for DataGroup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self { id, entries, .. }, voters) = (self, self.voters.join(", "));
+        let Self { id, entries, .. } = self;
+        let voters = self.voters.join(", ");
         match (self.is_complete, entries) {
             (true, _) => write!(f, "group {id}: all {entries} entries stay"),
             (false, 0) => write!(f, "group {id}: its partitions become EMPTY; its records are on {voters}"),
@@ -156,6 +159,7 @@ fn force_log(
     if found.is_doubtful() {
         bail!("the log has lost whole writes: {DAMAGED}");
     }
+
     let protocols = &identity.protocols;
     let protocols: Protocols = protocols.parse().map_err(|why| anyhow::anyhow!("protocols {protocols:?}: {why}"))?;
     let voters = (!identity.listed.is_empty())
@@ -168,7 +172,9 @@ fn force_log(
     let (_, members) = data_dir::read_state(&**files.get(FIRST_GROUP))?;
     let mut marks = BTreeMap::new();
     for (group, file) in (0..).map(GroupId).zip(files.iter()) {
-        marks.extend(applied_mark(&*file.view()?)?.map(|mark| (group, mark)));
+        if let Some(mark) = applied_mark(&*file.view()?)? {
+            marks.insert(group, mark);
+        }
     }
     streams.entry(StreamId(FIRST_GROUP.0)).or_insert_with(RecoveredStream::default);
     let force = |group, from| {
@@ -186,18 +192,23 @@ fn force_log(
             Recovered { applied: marks.remove(&group), formed: voters.clone(), ..Recovered::from_log(recovered) };
         groups.push((group, force(group, from)?));
     }
-    let (table, mut data) = (System::read(&*files.get(FIRST_GROUP).view()?)?.placement, Vec::new());
+
+    let table = System::read(&*files.get(FIRST_GROUP).view()?)?.placement;
+    let mut data = Vec::new();
     for (id, row) in table.data_rows() {
         let log = DataLog::from(data_logs.get(&StreamId(id.0)).map(Recovered::from_log).unwrap_or_default());
-        let (is_here, mut entries) = (row.names(NodeId(identity.disk)) && log.owner() != Owner::Erased, 0);
+        let is_here = row.names(NodeId(identity.disk)) && log.owner() != Owner::Erased;
+        let mut entries = 0;
         if is_here {
             let applied = applied_mark(&*files.add(id).context(UNREADABLE)?.view()?)?;
+            // The result is not written. It shows that the log can be forced, and where it ends.
             entries = force(id, Recovered { applied, ..log.recovered() })?.at.index.0 - 1;
         }
         let voters = members.iter().filter(|member| row.voters().any(|disk| disk == member.node()));
         let is_complete = is_here && row.voters().any(|disk| disk.0 == identity.disk);
         data.push(DataGroup { id, entries, is_complete, voters: voters.map(|member| member.name.clone()).collect() });
     }
+
     let found = Found { groups, data, members };
     begin(&found)?;
     let batches: Vec<_> = found.groups.iter().filter_map(|(_, forced)| forced.batch.clone()).collect();
@@ -216,6 +227,7 @@ pub struct Report {
     identity: Identity,
     forcing: Forcing,
     found: Found,
+    /// Whether an interrupted attempt was completed.
     begun: bool,
     dry_run: bool,
 }
@@ -247,7 +259,9 @@ impl fmt::Display for Report {
                 forced.at.index.0 - 1,
             )?;
         }
-        data.iter().try_for_each(|group| writeln!(f, "{group}"))?;
+        for group in data {
+            writeln!(f, "{group}")?;
+        }
         // An unstarted member has neither a name nor a directory.
         let others = members.iter().map(|member| member.name.as_str());
         let gone: Vec<_> = others.filter(|other| other != name && !other.is_empty()).collect();

@@ -27,11 +27,13 @@ pub struct Relay {
     next_id: AtomicU64,
     /// The requests of this member that have no response yet.
     open: Mutex<BTreeMap<u64, oneshot::Sender<Bytes>>>,
+    /// The requests of other members, on their way to [`Self::serve`].
     inbox: mpsc::Sender<(NodeId, Frame)>,
     /// The other end of `inbox`, until [`Self::serve`] takes it.
     requests: Mutex<Option<mpsc::Receiver<(NodeId, Frame)>>>,
 }
 
+/// A request, or the response with the same `id`.
 #[derive(Clone, PartialEq, Message)]
 struct Frame {
     #[prost(fixed64, tag = "1")]
@@ -48,7 +50,8 @@ impl Relay {
         // A response to an earlier run of this member must not answer a new request.
         let first_id = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64;
         let (inbox, requests) = mpsc::channel(REQUESTS_MAX);
-        let (bridge, requests) = (Arc::clone(host.bridge()), Mutex::new(Some(requests)));
+        let bridge = Arc::clone(host.bridge());
+        let requests = Mutex::new(Some(requests));
         let relay =
             Arc::new(Self { service, bridge, next_id: first_id.into(), open: Mutex::default(), inbox, requests });
         host.route(service, relay.clone());
@@ -65,9 +68,12 @@ impl Relay {
 
     /// Like [`Self::ask`], for a large response. It repeats the request only after `pause`.
     pub async fn ask_patiently(&self, to: NodeId, body: Bytes, mut pause: Duration) -> Bytes {
-        let (id, (sender, mut response)) = (self.next_id.fetch_add(1, Ordering::Relaxed), oneshot::channel());
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let (sender, mut response) = oneshot::channel();
         self.open.lock().insert(id, sender);
-        let (_open, request) = (Open(self, id), Frame { id, is_response: false, body });
+        let _open = OpenRequest { relay: self, id };
+
+        let request = Frame { id, is_response: false, body };
         loop {
             self.send(to, &request);
             if let Ok(body) = timeout(pause, &mut response).await {
@@ -85,7 +91,8 @@ impl Relay {
     where
         F: Future<Output = Bytes> + Send + 'static,
     {
-        let (mut inbox, mut running) = (self.requests.lock().take().expect("a relay has one server"), JoinSet::new());
+        let mut inbox = self.requests.lock().take().expect("a relay has one server");
+        let mut running = JoinSet::new();
         loop {
             tokio::select! {
                 Some((from, Frame { id, body, .. })) = inbox.recv(), if running.len() < REQUESTS_MAX => {
@@ -117,21 +124,26 @@ impl Service for Relay {
                     let _gave_up = sender.send(body);
                 }
             }
-            Ok(request) => drop(self.inbox.try_send((from, request))),
+            Ok(request) => {
+                let _repeated_if_full = self.inbox.try_send((from, request));
+            }
             Err(error) => tracing::warn!(peer = %from, service = self.service.number, %error, "cannot decode a frame"),
         }
     }
 }
 
 /// Forgets a request when its caller gives up.
-struct Open<'a>(&'a Relay, u64);
+struct OpenRequest<'a> {
+    relay: &'a Relay,
+    id: u64,
+}
 
-impl Drop for Open<'_> {
+impl Drop for OpenRequest<'_> {
     fn drop(&mut self) {
-        self.0.open.lock().remove(&self.1);
+        self.relay.open.lock().remove(&self.id);
     }
 }
 
-/// So many are served at once, and as many wait. Further ones are dropped, and their senders repeat them.
+/// How many requests are served at once. As many may wait. Further ones are dropped, and their senders repeat them.
 const REQUESTS_MAX: usize = 16_384;
 const RESEND_MIN: Duration = Duration::from_millis(250);

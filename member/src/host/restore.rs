@@ -59,16 +59,23 @@ pub fn restore(
         "the directory already holds data; move its contents away, or choose another --data-dir"
     );
     remove_rows(&*disk)?;
+
     let attempt = || -> anyhow::Result<()> {
         let marker = disk.open(MARKER, OpenMode::Create)?;
         disk.sync_dir("")?;
         let text = fill(&mut StateFiles::open(&disk, stores, groups)?)?;
-        [layout::GROUPS, ""].into_iter().try_for_each(|dir| disk.sync_dir(dir))?;
+        disk.sync_dir(layout::GROUPS)?;
+        disk.sync_dir("")?;
         let share = share.map(|share| format!("{share}\n")).unwrap_or_default();
         marker.write_at(0, format!("{FORMAT_LABEL}{}\n{text}\n{share}", ClusterVersion::OLDEST).as_bytes())?;
         Ok(marker.sync()?)
     };
-    attempt().inspect_err(|_| _ = remove_rows(&*disk))
+    let result = attempt();
+    if result.is_err() {
+        // The caller needs the error of the attempt, not this one.
+        let _ = remove_rows(&*disk);
+    }
+    result
 }
 
 /// Names the backup, if the directory was restored and has not run yet.
@@ -98,11 +105,11 @@ pub(super) fn check_share(disk: &dyn Disk, settings: &Settings) -> Result<(), En
     }
 }
 
-/// Call this before asking an existing cluster for a place.
+/// Fails if the directory was restored and has not run yet. Call it before asking an existing cluster for a place.
 pub(super) fn forbid_joining(disk: &dyn Disk) -> Result<(), End> {
     let message = "this data directory was restored from a backup, so it can only form a new cluster. Stop the old \
                    cluster and use --initial-cluster, or empty the directory to join the running cluster";
-    pending(disk)?.map_or(Ok(()), |_| Err(End::refused(message.into())))
+    if pending(disk)?.is_some() { Err(End::refused(message.into())) } else { Ok(()) }
 }
 
 /// Makes the restored rows the state of the cluster that has just formed. It closes the files, because a member
@@ -111,21 +118,26 @@ pub(super) fn finish(disk: &dyn Disk, mut files: StateFiles, identity: &Identity
     assert!(!identity.listed.is_empty(), "a restored directory never joins");
     let by_name: BTreeMap<_, _> = identity.listed.iter().map(|member| (&member.name, NodeId(member.disk))).collect();
     let founders = Vec::from_iter(by_name.into_values());
-    let (voters, groups) = (Configuration::of(founders.iter().copied()), files.iter().count() as u32);
+    let voters = Configuration::of(founders.iter().copied());
+    let groups = files.iter().count() as u32;
     for store in files.iter() {
         // The groups that the backup does not have begin empty.
         if applied_mark(&*store.view()?)?.is_some() {
             restore::attach(&**store, voters.clone())?;
         }
     }
-    for (group, row) in founding::place(&**files.get(FIRST_GROUP), &founders, groups)?.data_rows() {
+
+    let table = founding::place(&**files.get(FIRST_GROUP), &founders, groups)?;
+    for (group, row) in table.data_rows() {
         if row.names(NodeId(identity.disk)) {
             restore::attach(&**files.add(group)?, row.founding_configuration())?;
         } else {
             files.remove(group)?;
         }
     }
-    disk.remove(MARKER).and_then(|()| disk.sync_dir("")).map_err(StoreError::from)?;
+
+    disk.remove(MARKER).map_err(StoreError::from)?;
+    disk.sync_dir("").map_err(StoreError::from)?;
     tracing::info!("starting a new cluster from a restored backup");
     Ok(())
 }
@@ -140,9 +152,10 @@ fn read_marker(disk: &dyn Disk) -> Result<Option<String>, DiskError> {
     Ok(Some(String::from_utf8_lossy(&text).into()))
 }
 
-/// The marker stays, so that the directory cannot start as an empty cluster.
+/// Removes the imported data. The marker stays, so that the directory cannot start as an empty cluster.
 fn remove_rows(disk: &dyn Disk) -> Result<(), DiskError> {
-    [layout::GROUPS, layout::MQ].into_iter().try_for_each(|dir| disk.remove_dir_all(dir))
+    disk.remove_dir_all(layout::GROUPS)?;
+    disk.remove_dir_all(layout::MQ)
 }
 
 const MARKER: &str = "restored";

@@ -1,4 +1,6 @@
-//! Starts a member, and stops it again.
+//! Starts a [`Host`] that has its stores, either in the caller's task or in the background as a [`Running`] member.
+//!
+//! `lifecycle.rs` does the work.
 
 use std::sync::Arc;
 
@@ -15,8 +17,9 @@ use crate::handle::Bridge;
 impl Host {
     /// Runs the member in a task of its own. It forms or joins its cluster there.
     pub fn start(self, network: impl Network + 'static) -> Running {
-        let (bridge, (stop, stopped), (ready, is_ready)) =
-            (Arc::clone(self.bridge()), watch::channel(false), watch::channel(false));
+        let bridge = Arc::clone(self.bridge());
+        let (stop, stopped) = watch::channel(false);
+        let (ready, is_ready) = watch::channel(false);
         let task = tokio::spawn(async move { self.run(&network, stopped, move |_| _ = ready.send(true)).await });
         Running { bridge, stop, is_ready, task }
     }
@@ -33,7 +36,7 @@ impl Host {
         self.run_boxed(network, stop, Box::new(ready)).await
     }
 
-    /// A future is compiled in the crate that polls it. Behind a pointer, the member is compiled here, and only once.
+    /// Boxes the run. A future is compiled in the crate that polls it; behind a pointer, it is compiled here, and once.
     fn run_boxed(
         self,
         network: &dyn Network,

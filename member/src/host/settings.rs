@@ -12,9 +12,9 @@ use crate::settings::{Invalid, Parsed, boolean, local, number, positive, shared,
 /// The settings of one member. Start with [`Settings::new`], and change fields as needed.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Unique in the cluster. A data directory keeps the name that it was first started with.
+    /// The member's name, unique in the cluster. A data directory keeps the name that it was first started with.
     pub name: String,
-    /// It is created if necessary, and locked while the member runs.
+    /// The directory for the member's data. It is created if necessary, and locked while the member runs.
     pub data_dir: PathBuf,
     /// The `host:port` at which the other members reach this one.
     pub peer_addr: String,
@@ -29,7 +29,7 @@ pub struct Settings {
     pub groups: u32,
     /// How the logs are replicated.
     pub consensus: ConsensusSettings,
-    /// How they are written.
+    /// How the logs are written.
     pub storage: StorageSettings,
     /// The limits that all clients share, of the member and of its stores.
     pub limits: LimitValues,
@@ -134,7 +134,7 @@ fn read_mode(text: &str) -> Parsed<ReadMode> {
     }
 }
 
-/// Two clocks can drift in opposite directions, so at 50% a lease would have no duration left.
+/// Parses a drift of at most 40%. Two clocks can drift in opposite directions, so at 50% no lease would be left.
 fn drift(text: &str) -> Parsed<u32> {
     text.parse().ok().filter(|ppm| *ppm <= 400_000).ok_or("an integer from 0 to 400000")
 }

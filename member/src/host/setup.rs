@@ -28,7 +28,7 @@ use crate::system::ClientAddrs;
 pub struct Host {
     /// The URLs that the member table lists for this member.
     pub client_urls: Vec<String>,
-    /// Its other addresses for clients.
+    /// The member's addresses for the clients of other protocols.
     pub client_addrs: ClientAddrs,
     /// The largest write, not counting its payload sections. Default 1.5 MiB, as in etcd.
     pub request_bytes_max: usize,
@@ -38,7 +38,7 @@ pub struct Host {
     pub free_bytes_min: u64,
     pub(super) settings: Settings,
     pub(super) stores: StoreList,
-    /// It holds the lock of the data directory.
+    /// The data directory. It stays locked while this exists.
     pub(super) disk: Arc<dyn Disk>,
     pub(super) identity: Identity,
     pub(super) bridge: Arc<Bridge>,
@@ -46,9 +46,11 @@ pub struct Host {
     pub(super) metrics: Arc<Metrics>,
     /// Sending `true` closes the client ports.
     pub(super) closing: watch::Sender<bool>,
+    /// The servers of the client ports.
     pub(super) servers: JoinSet<()>,
-    /// The lock only lets a reference to the host cross threads.
+    /// The tasks to spawn when the member runs. The lock only lets a reference to the host cross threads.
     pub(super) tasks: Mutex<Vec<BoxFuture<'static, ()>>>,
+    /// The receivers of the frames that bypass the log.
     pub(super) routes: Vec<(ServiceId, Arc<dyn Service>)>,
     pub(super) services: Vec<Box<dyn HostedService>>,
 }
@@ -159,7 +161,7 @@ impl Host {
         NodeId(self.identity.disk)
     }
 
-    /// Returns the figures of its disk.
+    /// Returns the figures of the member's disk.
     pub const fn metrics(&self) -> &Arc<Metrics> {
         &self.metrics
     }
@@ -203,26 +205,26 @@ pub trait HostedService: Send + Sync {
     /// Reads what [`Self::close`] has saved. The member starts after this.
     async fn load(&mut self, disk: Arc<dyn Disk>);
 
-    /// Completes if it has failed, with the reason. The member then stops as after a panic.
+    /// Completes with the reason if the service has failed. The member then stops as after a panic.
     async fn failure(&self) -> String;
 
     /// A graceful shutdown has begun.
     fn begin_stop(&self);
 
-    /// Asked every few milliseconds during that shutdown.
+    /// Returns how far the service is in handing over. It is asked every few milliseconds during a graceful shutdown.
     async fn departure(&self) -> Departure;
 
-    /// Ends all its work. It gets the disk only if the shutdown is graceful, and must not keep it.
+    /// Ends all work of the service. It gets the disk only if the shutdown is graceful, and must not keep it.
     async fn close(&mut self, disk: Option<Arc<dyn Disk>>);
 }
 
 /// How far a [`HostedService`] is in handing its data to another member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Departure {
-    /// It has nothing more to hand over.
+    /// Nothing is left to hand over.
     #[default]
     Idle,
-    /// It is copying. The shutdown waits up to five minutes.
+    /// A copy is in progress. The shutdown waits up to five minutes.
     Busy,
     /// No member takes the data, so the member stops without transferring its leadership.
     Stranded,

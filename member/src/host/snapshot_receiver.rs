@@ -1,4 +1,7 @@
-//! Receives snapshots, on the store thread. Each goes into a successor of its group's store as it arrives.
+//! Receives snapshots from leaders, on the store thread. `format/transfer` has their format.
+//!
+//! The replica passes on each piece with `write`, and asks for `install` after the last. The pieces go into a
+//! *successor*: a blank state file beside the group's own.
 //!
 //! 1. The group's store changes only in the install, which replaces it atomically.
 //! 2. A snapshot that fails, is dropped or is followed by another gives its disk space back at once.
@@ -17,6 +20,7 @@ use super::state_files::{StateFiles, Successor};
 use crate::format::transfer::{Incoming, ReceiveError, Received};
 use crate::ids::is_data_group;
 
+/// The snapshots that are arriving, at most one for each group.
 #[derive(Default)]
 pub(super) struct SnapshotReceiver {
     by_group: BTreeMap<GroupId, Transfer>,
@@ -29,12 +33,13 @@ pub(super) struct SnapshotReceiver {
 struct Transfer {
     incoming: Incoming,
     successor: Successor,
+    /// When the last piece arrived.
     written_at: Instant,
     is_known_to_fit: bool,
 }
 
 impl SnapshotReceiver {
-    /// Returns `None` during a pause.
+    /// Stores a piece, and returns the event for the replica. Returns `None` during a pause.
     pub(super) fn write(
         &mut self,
         files: &StateFiles,
@@ -58,7 +63,9 @@ impl SnapshotReceiver {
         if matches!(error, ReceiveError::Store(StoreError::Disk(DiskError::NoSpace { .. }))) {
             self.paused.insert(group, (position, Instant::now() + PAUSE));
             // A member that cannot take one data group still serves the others.
-            self.refused_at.extend((!is_data_group(group)).then(|| (group, Instant::now())));
+            if !is_data_group(group) {
+                self.refused_at.insert(group, Instant::now());
+            }
             return None;
         }
         Some(SnapshotEvent::Failed { position })
@@ -75,7 +82,8 @@ impl SnapshotReceiver {
         ended.map(|(group, (position, _))| (group, SnapshotEvent::Failed { position })).collect()
     }
 
-    /// Fails if the old store is damaged, because another attempt would keep the same files.
+    /// Replaces the group's state with the snapshot that has arrived. It fails only if the old state file is damaged,
+    /// because another attempt would keep the same files. Any other error becomes an event, and the transfer starts again.
     pub(super) fn install(
         &mut self,
         files: &mut StateFiles,
@@ -105,16 +113,21 @@ impl SnapshotReceiver {
 
     pub(super) fn discard_stalled(&mut self, files: &StateFiles, now: Instant) {
         let stalled = self.by_group.extract_if(.., |_, transfer| now.duration_since(transfer.written_at) >= STALL_MAX);
-        stalled.for_each(|(_, transfer)| files.abandon(transfer.successor));
+        for (_, transfer) in stalled {
+            files.abandon(transfer.successor);
+        }
     }
 
-    /// Returns whether there were any.
+    /// Gives up all arriving snapshots, and returns whether there were any.
     pub(super) fn discard_all(&mut self, files: &StateFiles) -> bool {
         let had_any = !self.by_group.is_empty();
-        std::mem::take(&mut self.by_group).into_values().for_each(|transfer| files.abandon(transfer.successor));
+        for transfer in std::mem::take(&mut self.by_group).into_values() {
+            files.abandon(transfer.successor);
+        }
         had_any
     }
 
+    /// Passes a piece to its transfer, which begins at offset 0. Returns the next offset that is needed.
     fn push(
         &mut self,
         files: &StateFiles,
@@ -149,8 +162,12 @@ impl SnapshotReceiver {
     ) -> Result<Received, ReceiveError> {
         let Transfer { incoming, successor, .. } = self.by_group.remove(&group).ok_or(ReceiveError::Gap)?;
         let is_offered = incoming.meta() == meta;
-        match if is_offered { incoming.finish(files.pair(&successor)) } else { Err(ReceiveError::Gap) } {
-            Ok(received) => Ok(files.replace(successor).map(|()| received)?),
+        let finished = if is_offered { incoming.finish(files.pair(&successor)) } else { Err(ReceiveError::Gap) };
+        match finished {
+            Ok(received) => {
+                files.replace(successor)?;
+                Ok(received)
+            }
             Err(error) => {
                 files.abandon(successor);
                 Err(error)
@@ -180,6 +197,7 @@ fn check_space(files: &StateFiles, group: GroupId, missing_bytes: u64) -> Result
 
 /// How much of a snapshot is committed at once.
 pub(super) const COMMIT_BYTES: u64 = 4 << 20;
-/// Longer than a sender keeps a snapshot that nobody reads.
+/// A transfer without a piece for this long is given up. A sender keeps an unread snapshot for a shorter time.
 pub(super) const STALL_MAX: Duration = Duration::from_secs(60);
+/// How long the failure of a snapshot that does not fit is kept from the leader.
 pub(super) const PAUSE: Duration = Duration::from_secs(10);

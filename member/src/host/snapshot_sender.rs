@@ -17,11 +17,10 @@ use super::metrics::Metrics;
 use crate::api::Request;
 use crate::format::transfer::Outgoing;
 
+/// Work for the snapshot thread, about one group.
 pub(super) enum Job {
-    Take {
-        view: Result<Box<dyn StateView>, StoreError>,
-        at_least: Index,
-    },
+    /// Make a snapshot of this view, which must include the entry `at_least`.
+    Take { view: Result<Box<dyn StateView>, StoreError>, at_least: Index },
     /// A read or a drop.
     Use(SnapshotOp),
     /// The group is being deleted.
@@ -29,7 +28,7 @@ pub(super) enum Job {
 }
 
 pub(super) struct SnapshotSender {
-    /// Each with the time of its last use.
+    /// The snapshots that can be read, each with the time of its last use.
     open: BTreeMap<(GroupId, Position), (Outgoing, Instant)>,
     tables: BTreeSet<Table>,
     metrics: Arc<Metrics>,
@@ -44,14 +43,17 @@ impl SnapshotSender {
     pub(super) fn run(mut self, jobs: &Receiver<(GroupId, Job)>, answer: impl Fn(Request) -> bool) {
         loop {
             // After a slow job, a snapshot may seem idle only because its next read is waiting.
-            let job = jobs.try_recv().or_else(|_| {
-                self.close_idle(Instant::now());
-                jobs.recv_timeout(IDLE_MAX / 2)
-            });
+            let job = match jobs.try_recv() {
+                Ok(job) => Ok(job),
+                Err(_) => {
+                    self.close_idle(Instant::now());
+                    jobs.recv_timeout(IDLE_MAX / 2)
+                }
+            };
             match job {
                 Ok((group, job)) => {
-                    let event = self.execute(group, job);
-                    if event.is_some_and(|event| !answer(Request::Snapshot { group, event, state: None })) {
+                    let Some(event) = self.execute(group, job) else { continue };
+                    if !answer(Request::Snapshot { group, event, state: None }) {
                         return;
                     }
                 }
@@ -61,22 +63,31 @@ impl SnapshotSender {
         }
     }
 
+    /// Does a job, and returns the event for the replica, if there is one.
     pub(super) fn execute(&mut self, group: GroupId, job: Job) -> Option<SnapshotEvent> {
         match job {
             Job::Take { view, at_least } => {
                 let taken = self.take(group, view, at_least);
-                let taken = taken.inspect_err(|error| tracing::warn!(%group, %error, "cannot take a snapshot"));
+                if let Err(error) = &taken {
+                    tracing::warn!(%group, %error, "cannot take a snapshot");
+                }
                 Some(SnapshotEvent::Taken(taken.ok()))
             }
             Job::Use(SnapshotOp::Read { req, position, offset, len_max }) => {
-                let data = self.open.get_mut(&(group, position)).and_then(|(stream, used_at)| {
-                    let read = stream.read(offset, len_max);
+                let mut data = None;
+                if let Some((stream, used_at)) = self.open.get_mut(&(group, position)) {
+                    match stream.read(offset, len_max) {
+                        Ok(piece) => data = Some(piece),
+                        Err(error) => tracing::warn!(%group, %error, "cannot read a snapshot"),
+                    }
                     *used_at = Instant::now();
-                    read.inspect_err(|error| tracing::warn!(%group, %error, "cannot read a snapshot")).ok()
-                });
+                }
                 Some(SnapshotEvent::Chunk { req, offset, data })
             }
-            Job::Use(SnapshotOp::Drop { position }) => self.open.remove(&(group, position)).and(None),
+            Job::Use(SnapshotOp::Drop { position }) => {
+                self.open.remove(&(group, position));
+                None
+            }
             Job::Use(_) => None,
             Job::Close => {
                 self.open.retain(|(other, _), _| *other != group);
@@ -105,4 +116,5 @@ impl SnapshotSender {
     }
 }
 
+/// A snapshot that nobody has read for this long is closed.
 pub(super) const IDLE_MAX: Duration = Duration::from_secs(20);

@@ -1,4 +1,7 @@
 //! The state files of all groups, as the store thread uses them, and their replacement by a snapshot.
+//!
+//! Group 0 has a file of its own, and all other groups share one (`group_stores.rs`). A snapshot is imported into a
+//! blank *successor*. For group 0 that is a second file, which is then renamed over the first.
 
 use std::sync::Arc;
 
@@ -18,10 +21,11 @@ use crate::list::StoreList;
 pub struct StateFiles {
     pub(super) disk: Arc<dyn Disk>,
     pub(super) stores: StoreList,
-    /// The state file of group 0, and the store file that has its rows.
+    /// The state file of group 0, as its stores see it.
     first: Arc<dyn StateFile>,
+    /// The store file beneath `first`.
     pub(super) first_rows: Arc<Rows>,
-    /// A cluster of one group has no such file.
+    /// The other groups. `None` in a cluster of one group.
     shared: Option<GroupStores>,
     shared_rows: Option<Arc<Rows>>,
 }
@@ -76,7 +80,7 @@ impl StateFiles {
         self.by_group().map(|(_, file)| file)
     }
 
-    /// The same, each with its group.
+    /// Lists the open files with their groups, in the order of the groups.
     pub fn by_group(&self) -> impl Iterator<Item = (GroupId, &Arc<dyn StateFile>)> {
         [(FIRST_GROUP, &self.first)].into_iter().chain(self.shared.iter().flat_map(GroupStores::iter))
     }
@@ -96,12 +100,22 @@ impl StateFiles {
         if group == FIRST_GROUP { &self.first } else { &self.shared().get(group).file }
     }
 
-    /// Takes one step in the first file or group that has unused space, and returns whether there was one.
+    /// Takes one step to free unused space, in the first file or group that has some. Returns whether there was one.
     pub(super) fn reclaim(&self) -> Result<bool, StoreError> {
-        let merged = [&self.first_rows].into_iter().chain(&self.shared_rows).any(|rows| rows.merge_step());
-        self.iter().try_fold(merged, |stepped, file| Ok(stepped || file.reclaim()?))
+        for rows in [&self.first_rows].into_iter().chain(&self.shared_rows) {
+            if rows.merge_step() {
+                return Ok(true);
+            }
+        }
+        for file in self.iter() {
+            if file.reclaim()? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
+    /// Makes a flush durable. `in_log` finds the large values that the log already has, so they are not written again.
     pub(super) fn commit(&self, flush: &Flush, in_log: &mut FindInLog<'_>) -> Result<(), StoreError> {
         match flush.file {
             StoreFile::First => {
@@ -119,13 +133,11 @@ impl StateFiles {
             return Ok(Successor::Shared(group, self.shared().successor(group)?));
         }
         self.remove_successor_file()?;
-        Ok(Successor::First(self.first.successor(open_rows(
-            &self.disk,
-            &self.stores,
-            &layout::group_successor(group.0),
-        )?)?))
+        let rows = open_rows(&self.disk, &self.stores, &layout::group_successor(group.0))?;
+        Ok(Successor::First(self.first.successor(rows)?))
     }
 
+    /// Returns a successor together with the file that it is to replace.
     pub(super) fn pair<'a>(&'a self, successor: &'a Successor) -> StorePair<'a> {
         match successor {
             Successor::First(successor) => StorePair { old: &*self.first, successor: &**successor },
@@ -183,5 +195,5 @@ pub(super) fn open_rows(disk: &Arc<dyn Disk>, stores: &StoreList, path: &str) ->
     Ok(Arc::new(LsmStore::open(file, stores.scattered_tables(), LsmConfig::default())?))
 }
 
-/// For the inner pages of the trees. The operating system caches the others, and the stores keep what is hot.
+/// The cache of a store file, for the inner pages of its trees. The operating system caches the others.
 const CACHE_BYTES: usize = 16 << 20;

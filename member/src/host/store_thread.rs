@@ -7,7 +7,7 @@
 //! groups/<id>/state              the store
 //! groups/<id>/state.new          a snapshot that is being received; renamed over `state` when whole
 //! groups/<id>/state.defrag       the copy that a defragmentation makes; renamed over `state` when complete
-//! groups/shared                  the store of the groups beside 0
+//! groups/shared                  the store of the groups other than 0
 //! ```
 //! Between jobs it also returns unused space to the disk.
 //!
@@ -38,49 +38,54 @@ use crate::list::StoredState;
 
 /// Jobs that may wait before snapshot chunks are dropped; a sender's window is far smaller.
 const JOBS_MAX: usize = 4_096;
-/// The same for the stores' own work. It is lower, so that it cannot displace snapshot chunks.
+/// Jobs that may wait before the stores' own work is dropped. It is lower, so that this work cannot displace chunks.
 const WORK_JOBS_MAX: usize = 256;
 /// How long a flush waits for this member's log to sync its large records. After that it writes them itself.
 const LOG_WAIT_MAX: Duration = Duration::from_millis(500);
 /// How often stalled and paused snapshots are looked at.
 const TICK: Duration = Duration::from_millis(200);
 
+/// Work for the store thread.
 #[derive(Debug)]
 pub(super) enum Job {
     Flush(Flush),
-    /// Do something with snapshots.
+    /// Take, read, write, install or drop a snapshot.
     Snapshot {
         group: GroupId,
         op: SnapshotOp,
     },
-    /// Open or delete a data group.
+    /// Open a data group's rows, and read them.
     Open(GroupId),
+    /// Delete a data group's rows.
     Delete(GroupId),
     /// Defragment the store of group 0.
     Defragment(Caller),
     Files(FileJob),
 }
 
-/// The thread, and the way to it.
+/// Owns the store thread and the snapshot thread.
 #[derive(Debug)]
 pub(super) struct StoreThread {
+    /// `None` after [`Self::stop`].
     jobs: Option<Arc<Jobs>>,
+    /// Makes the store thread end without doing the jobs that wait.
     abandon: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
 }
 
-/// The way to the thread. It ends when the last of them is dropped.
+/// The queues of both threads. The threads end when the last clone is dropped.
 #[derive(Clone, Debug)]
 pub(super) struct Jobs {
     jobs: Sender<Job>,
+    /// The queue of the snapshot thread.
     sender: Sender<(GroupId, snapshot_sender::Job)>,
+    /// The number of jobs in the store thread's queue.
     waiting: Arc<AtomicUsize>,
 }
 
 impl Jobs {
-    /// Queues a job; never waits. When the disk stands still and too many wait, chunks of snapshots and the
-    /// stores' own work are dropped: they are asked for again, like a lost message. A flush, an install, a snapshot to take are
-    /// asked for once at a time and never dropped.
+    /// Queues a job without blocking. If too many wait, it drops chunks of snapshots and the stores' own work, which are
+    /// repeated like a lost message. The member asks for any other job once at a time, so that is never dropped.
     pub(super) fn push(&self, job: Job) {
         if let Job::Snapshot { group, op: op @ SnapshotOp::Read { .. } } = job {
             let _ended = self.sender.send((group, snapshot_sender::Job::Use(op)));
@@ -89,8 +94,8 @@ impl Jobs {
         if matches!(job, Job::Files(FileJob::Run(_))) && self.waiting.load(Ordering::Relaxed) >= WORK_JOBS_MAX {
             return tracing::debug!("store thread is behind, a store's own work is dropped");
         }
-        let again = matches!(&job, Job::Snapshot { op: SnapshotOp::Write { .. }, .. });
-        if again && self.waiting.load(Ordering::Relaxed) >= JOBS_MAX {
+        let is_chunk = matches!(&job, Job::Snapshot { op: SnapshotOp::Write { .. }, .. });
+        if is_chunk && self.waiting.load(Ordering::Relaxed) >= JOBS_MAX {
             return tracing::warn!("store thread is behind, a snapshot chunk is dropped");
         }
         self.waiting.fetch_add(1, Ordering::Relaxed);
@@ -116,8 +121,8 @@ impl StoreThread {
         let waiting = Arc::new(AtomicUsize::new(0));
         let abandon = Arc::new(AtomicBool::new(false));
         let (sender, sender_inbox) = channel();
-        let (snapshots, answers) =
-            (SnapshotSender::new(files.stores.state_tables(), Arc::clone(&metrics)), Arc::clone(&port));
+        let snapshots = SnapshotSender::new(files.stores.state_tables(), Arc::clone(&metrics));
+        let answers = Arc::clone(&port);
         let send = move || snapshots.run(&sender_inbox, |answer| answers.request_wait(answer).is_ok());
         let worker = Worker {
             files,
@@ -140,7 +145,7 @@ impl StoreThread {
         Ok(Self { jobs: Some(Arc::new(Jobs { jobs, sender, waiting })), abandon, threads })
     }
 
-    /// The way to it.
+    /// Returns the queue for jobs.
     ///
     /// # Panics
     /// After [`StoreThread::stop`].
@@ -148,17 +153,21 @@ impl StoreThread {
         self.jobs.as_deref().cloned().expect("it was not stopped")
     }
 
-    /// Unlike [`Jobs`], the result does not keep the thread running.
+    /// Returns a queue for the bridge. Unlike [`Jobs`], it does not keep the threads running.
     pub(super) fn file_jobs(&self) -> FileJobs {
         let jobs = self.jobs.as_ref().map(Arc::downgrade).unwrap_or_default();
-        Box::new(move |job| _ = jobs.upgrade().inspect(|jobs| jobs.push(Job::Files(job))))
+        Box::new(move |job| {
+            if let Some(jobs) = jobs.upgrade() {
+                jobs.push(Job::Files(job));
+            }
+        })
     }
 
-    /// Lets it finish what was asked, or (not in good `order`) only what it is at, and waits for it. All other ways to
-    /// it must be dropped before.
-    pub(super) fn stop(&mut self, order: bool) {
+    /// Waits for both threads to end. If `graceful`, the store thread first does all jobs that wait, and otherwise only the
+    /// current one. Drop every [`Jobs`] before.
+    pub(super) fn stop(&mut self, graceful: bool) {
         self.jobs = None;
-        self.abandon.store(!order, Ordering::Release);
+        self.abandon.store(!graceful, Ordering::Release);
         for thread in self.threads.drain(..) {
             if thread.join().is_err() {
                 tracing::error!("the store thread panicked");
@@ -167,7 +176,7 @@ impl StoreThread {
     }
 }
 
-/// A panic in `work` stops the member.
+/// Starts a thread whose panic stops the member.
 fn spawn_thread(
     name: String,
     port: Arc<dyn Port>,
@@ -180,6 +189,7 @@ fn spawn_thread(
     })
 }
 
+/// The state of the store thread.
 struct Worker {
     files: StateFiles,
     log: WalReader,
@@ -201,15 +211,13 @@ struct Worker {
 
 impl Worker {
     fn run(mut self, jobs: &Receiver<Job>) {
-        let (mut tick_at, mut reclaiming) = (Instant::now(), false);
+        let mut tick_at = Instant::now();
+        let mut reclaiming = false;
         loop {
             // The steps of background work alternate with the jobs.
             let is_busy = reclaiming || self.defragmenter.is_running();
-            let job = jobs.recv_timeout(if is_busy {
-                Duration::ZERO
-            } else {
-                tick_at.saturating_duration_since(Instant::now())
-            });
+            let wait = if is_busy { Duration::ZERO } else { tick_at.saturating_duration_since(Instant::now()) };
+            let job = jobs.recv_timeout(wait);
             if self.abandon.load(Ordering::Acquire) {
                 return;
             }
@@ -230,10 +238,13 @@ impl Worker {
                 tick_at = Instant::now() + TICK;
             }
             // A failed commit also poisons the store, so the next flush stops the member.
-            let reclaimed = self.files.reclaim();
-            reclaiming = reclaimed
-                .inspect_err(|error| tracing::warn!(%error, "cannot return unused space to the disk"))
-                == Ok(true);
+            reclaiming = match self.files.reclaim() {
+                Ok(has_stepped) => has_stepped,
+                Err(error) => {
+                    tracing::warn!(%error, "cannot return unused space to the disk");
+                    false
+                }
+            };
             // The copy is to have no dead rows, so the merges go first.
             if !reclaiming {
                 self.defragmenter.begin(self.files.first_rows.inner(), &self.files.disk);
@@ -252,10 +263,13 @@ impl Worker {
             self.answer(Request::Snapshot { group, event, state: None });
         }
         for job in std::mem::take(&mut self.postponed) {
-            self.execute(job).into_iter().for_each(|answer| self.answer(answer));
+            if let Some(answer) = self.execute(job) {
+                self.answer(answer);
+            }
         }
     }
 
+    /// Does a job, and returns the answer for the member, if there is one yet.
     fn execute(&mut self, job: Job) -> Option<Request> {
         match job {
             Job::Flush(flush) => Some(match self.commit(&flush) {
@@ -269,9 +283,7 @@ impl Worker {
                 let state = rows.and_then(|rows| StoredState::read(&self.files.stores, group, rows));
                 self.conclude(group, job, state.map(|state| Request::GroupOpened { group, state: Box::new(state) }))
             }
-            Job::Delete(group)
-                if self.viewed.iter().any(|(groups, pin)| pin.strong_count() > 0 && groups.contains(&group)) =>
-            {
+            Job::Delete(group) if self.is_viewed(group) => {
                 self.postponed.push(job);
                 None
             }
@@ -281,15 +293,10 @@ impl Worker {
                 let removed = self.files.remove(group);
                 self.conclude(group, job, removed.map(|()| Request::GroupDeleted(group)))
             }
+            // Dropping the sender tells the caller that a group is not here.
             Job::Files(FileJob::View(wanted, _)) if !wanted.iter().all(|group| self.files.has(*group)) => None,
             Job::Files(FileJob::View(wanted, sender)) => {
-                let views = || wanted.iter().map(|group| self.files.get(*group).pinned_view()).collect();
-                let mut errors = wanted.iter().filter_map(|it| self.flush_errors.get(usize::from(it.0 > 0))?.clone());
-                let groups = errors.next().map_or_else(views, Err);
-                let (disk, pin) = (Arc::clone(&self.files.disk), Arc::new(()));
-                self.viewed.retain(|(_, pin)| pin.strong_count() > 0);
-                self.viewed.push((wanted, Arc::downgrade(&pin)));
-                let _cancelled = sender.send(groups.map(|groups| View { groups, disk, pin }));
+                let _cancelled = sender.send(self.view(wanted));
                 None
             }
             Job::Files(FileJob::Run(work)) => {
@@ -304,6 +311,26 @@ impl Worker {
         }
     }
 
+    /// Opens a view of these groups. Until it is dropped, none of them is deleted.
+    fn view(&mut self, wanted: Vec<GroupId>) -> Result<View, StoreError> {
+        let [first_error, shared_error] = &self.flush_errors;
+        let error_of = |group: &GroupId| if *group == FIRST_GROUP { first_error } else { shared_error };
+        if let Some(error) = wanted.iter().find_map(|group| error_of(group).as_ref()) {
+            return Err(error.clone());
+        }
+
+        let groups = wanted.iter().map(|group| self.files.get(*group).pinned_view()).collect::<Result<_, _>>()?;
+        let pin = Arc::new(());
+        self.viewed.retain(|(_, pin)| pin.strong_count() > 0);
+        self.viewed.push((wanted, Arc::downgrade(&pin)));
+        Ok(View { groups, disk: Arc::clone(&self.files.disk), pin })
+    }
+
+    fn is_viewed(&self, group: GroupId) -> bool {
+        self.viewed.iter().any(|(groups, pin)| pin.strong_count() > 0 && groups.contains(&group))
+    }
+
+    /// Ends the opening or deletion of a data group. If the disk was full, the job is repeated at the next tick.
     fn conclude(&mut self, group: GroupId, job: Job, result: Result<Request, StateError>) -> Option<Request> {
         match result {
             Ok(answer) => Some(answer),
@@ -313,40 +340,51 @@ impl Worker {
             }
             Err(error) => {
                 tracing::error!(%group, %error, "cannot open or delete a data group");
-                let is_intact =
-                    matches!(&error, StateError::Store(error) if !matches!(error, StoreError::Corrupt { .. }));
-                Some(Request::StoreFailed { group, corrupt: !is_intact && !matches!(error, StateError::Newer { .. }) })
+                let corrupt = match &error {
+                    StateError::Store(error) => matches!(error, StoreError::Corrupt { .. }),
+                    StateError::Newer { .. } => false,
+                    _ => true,
+                };
+                Some(Request::StoreFailed { group, corrupt })
             }
         }
     }
 
+    /// Commits a flush. If the disk is full, it tries once more after freeing what can be freed.
     fn commit(&mut self, flush: &Flush) -> Result<(), StoreError> {
-        let (began, [first, shared]) = (Instant::now(), &mut self.flush_errors);
+        let began = Instant::now();
+        let [first, shared] = &mut self.flush_errors;
         let last_error = if flush.file == StoreFile::First { first } else { shared };
+
+        // A follower can apply an entry before its own log has synced it.
         let entries = flush.large_entries.iter().map(|(group, entry)| (StreamId(group.0), entry));
         let mut sections = LoggedSections::new(&self.log, entries);
         while sections.is_log_behind() && began.elapsed() < LOG_WAIT_MAX {
             std::thread::sleep(Duration::from_millis(2));
         }
+
         let in_log: &mut FindInLog<'_> = &mut |chunks| sections.find(chunks);
-        let result = match self.files.commit(flush, in_log) {
-            // A refused flush can stop writes, so the copy gives up its space first.
-            Err(error) if error.is_full() && self.defragmenter.is_running() => {
+        let mut result = self.files.commit(flush, in_log);
+        if result.as_ref().is_err_and(StoreError::is_full) {
+            // A refused flush can stop writes, so a defragmentation or the arriving snapshots give up their space.
+            let has_freed = if self.defragmenter.is_running() {
                 self.defragmenter.fail("the disk has no room for both the copy and new writes");
-                self.files.commit(flush, in_log)
+                true
+            } else {
+                self.receiver.discard_all(&self.files)
+            };
+            // The first failure has ended all views, which frees the pages and files that a backup or a snapshot kept.
+            if has_freed || last_error.is_none() {
+                result = self.files.commit(flush, in_log);
             }
-            // So do the snapshots that are arriving.
-            Err(error) if error.is_full() && self.receiver.discard_all(&self.files) => self.files.commit(flush, in_log),
-            // The failure has ended all views, which frees the pages and files that a backup or a snapshot kept.
-            Err(error) if error.is_full() && last_error.is_none() => self.files.commit(flush, in_log),
-            result => result,
-        };
+        }
         *last_error = result.clone().err();
         result?;
         self.metrics.store_commit.observe(began.elapsed().as_secs_f64());
         Ok(())
     }
 
+    /// Writes or installs a snapshot here. Taking and dropping one goes on to the snapshot thread.
     fn snapshot(&mut self, group: GroupId, op: SnapshotOp) -> Option<Request> {
         let job = match op {
             SnapshotOp::Write { meta, offset, data } => {
@@ -400,7 +438,7 @@ impl Worker {
         }
     }
 
-    /// Answers must arrive: a full inbox is waited for, an ended member is not.
+    /// Sends an answer to the member. It must arrive, so this waits while the member's inbox is full.
     fn answer(&self, answer: Request) {
         if self.port.request_wait(answer).is_err() {
             tracing::debug!("the member ended before an answer of the store thread");

@@ -80,7 +80,7 @@ pub enum Call {
     By { principal: Principal, call: Box<Self> },
     /// Raises, clears or lists alarms. Member 0 selects all members, and `None` all kinds.
     Alarm { action: AlarmAction, member: u64, alarm: Option<AlarmKind> },
-    /// Answered locally, even during a shutdown.
+    /// Returns this member's [`Status`]. It is answered locally, even during a shutdown.
     Status,
     /// Returns the digest of group 0 on this member.
     Digest,
@@ -90,9 +90,9 @@ pub enum Call {
     MemberList { linearizable: bool },
     /// A linearizable read of nothing. It succeeds if the cluster serves.
     Health,
-    /// The same in any group. It succeeds once this replica has applied all that was committed before.
+    /// Like `Health`, in any group. It succeeds once this replica has applied all that was committed before.
     CatchUp(GroupId),
-    /// Answered at once. It succeeds if a long entry is being applied, which other calls must wait for.
+    /// Succeeds at once if a long entry is being applied, which other calls must wait for, and fails otherwise.
     IsApplying,
     /// Returns the free space in group 0's store file to the file system. See [`Output::Defragment`].
     Defragment,
@@ -195,14 +195,14 @@ pub enum Output {
     Store { group: GroupId, header: Header, event: Event },
     /// Run this on another thread, then send its result as [`Request::Resume`].
     Offload { group: GroupId, job: Job<Input> },
-    /// Commit this on another thread, then send [`Request::Flushed`] or [`Request::FlushRefused`].
+    /// Commit these rows on another thread, then send [`Request::Flushed`] or [`Request::FlushRefused`].
     Flush(Flush),
     /// Execute this after all earlier flushes, then send [`Request::Snapshot`].
     Snapshot { group: GroupId, op: SnapshotOp },
     /// Open the rows of this data group, or create them, after all earlier outputs for the state files. Then send
     /// [`Request::GroupOpened`].
     OpenGroup(GroupId),
-    /// Remove its rows atomically, whether they are open or not, in the same order. Then send [`Request::GroupDeleted`].
+    /// Remove this data group's rows atomically, in order with the other outputs. Then send [`Request::GroupDeleted`].
     DeleteGroup(GroupId),
     /// The placement table has changed.
     Placement(Arc<Placement>),

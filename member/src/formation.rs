@@ -1,6 +1,8 @@
 //! Formation: how n members with empty directories become one cluster without a coordinator, and how a member with
 //! an empty directory discovers that its cluster already exists. The host saves identities and carries the messages.
 //!
+//! An *announcement* is what a member has saved about itself. `L` is the list of all members' names and disk IDs.
+//!
 //! ```text
 //! gathering ── has (name, disk) of all n ────────────► saves L = sorted (name, disk) ──► listed
 //! listed    ── all n announce L ─────────────────────► saves "formed" ──► formed: may vote
@@ -140,9 +142,10 @@ impl Formation {
     /// If the two members cannot belong to one cluster.
     pub fn receive(&mut self, remote: Announcement) -> Result<(), FormationError> {
         if remote.name == self.identity.name {
-            let same = remote.disk == self.identity.disk;
-            let (name, disk) = (remote.name, remote.disk);
-            return if same { Ok(()) } else { Err(FormationError::SameName { name, disk }) };
+            if remote.disk == self.identity.disk {
+                return Ok(());
+            }
+            return Err(FormationError::SameName { name: remote.name, disk: remote.disk });
         }
         if remote.has_other_stores(&self.identity) {
             return Err(FormationError::StoresDiffer { peer: remote.name });
@@ -161,14 +164,14 @@ impl Formation {
         if remote.initial_cluster != self.identity.initial_cluster {
             return Err(FormationError::ListsDiffer { peer: remote.name });
         }
-        // It has the same list but is not in it, so it waits to join.
+        // The sender has the same `--initial-cluster` but is not in it, so it waits to join.
         if !self.names.contains(&remote.name) {
             return Ok(());
         }
         if !self.identity.listed.is_empty() {
-            let ours = self.identity.listed.iter().any(|m| m.name == remote.name && m.disk == remote.disk);
-            let theirs = remote.listed.is_empty() || remote.listed == self.identity.listed;
-            if !ours || !theirs {
+            let is_listed = self.identity.listed.iter().any(|it| it.name == remote.name && it.disk == remote.disk);
+            let agrees = remote.listed.is_empty() || remote.listed == self.identity.listed;
+            if !is_listed || !agrees {
                 return Err(FormationError::DisksDiffer { peer: remote.name });
             }
         }
@@ -200,24 +203,24 @@ impl Formation {
         if self.found {
             return Step::Join;
         }
-        let listing = self.identity.listed.is_empty();
+        let is_gathering = self.identity.listed.is_empty();
         let lacks = |name: &&String| match self.received.get(*name) {
             _ if **name == self.identity.name => false,
-            Some(remote) => !listing && remote.listed != self.identity.listed,
+            Some(remote) => !is_gathering && remote.listed != self.identity.listed,
             None => true,
         };
         let missing: Vec<String> = self.names.iter().filter(lacks).cloned().collect();
         if !missing.is_empty() {
             return Step::Wait { missing };
         }
-        if listing {
+        if is_gathering {
             Step::Save(Identity { listed: self.list(), ..self.identity.clone() })
         } else {
             Step::Save(formed(&self.identity))
         }
     }
 
-    /// The identity of the last [`Step::Save`] is durable.
+    /// Notes that the identity of the last [`Step::Save`] is durable.
     pub fn saved(&mut self, identity: Identity) {
         assert_eq!(identity.disk, self.identity.disk, "a disk id never changes");
         if !self.identity.listed.is_empty() {

@@ -1,4 +1,6 @@
-//! The names under which calls and commands are tracked.
+//! The numbers of the groups, and the names under which the member tracks calls and commands.
+//!
+//! A *call* is one request of an API to its own member. A *command* is one log entry, which any member may send.
 
 use triune_transport::{GroupId, NodeId};
 

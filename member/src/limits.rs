@@ -54,9 +54,9 @@ limits! {
 pub struct Limit {
     /// Names a replicated limit in the log. No two limits of a member may have the same; those from 1,000 on are free.
     pub number: Option<u32>,
-    /// Its name in a configuration file and in metrics. A name that contains `bytes` takes a size.
+    /// The limit's name in a configuration file and in metrics. A name that contains `bytes` takes a size.
     pub setting: &'static str,
-    /// Its name on a command line, without dashes in front.
+    /// The limit's name on a command line, without dashes in front.
     pub flag: &'static str,
     /// A count, or a size in bytes.
     pub default: u64,
@@ -67,7 +67,7 @@ pub struct Limit {
 }
 
 impl Limit {
-    /// Returns it as a setting.
+    /// Returns the limit as a setting.
     pub const fn key(&self) -> Key {
         Key { help: self.help, ..shared(self.setting, self.flag, self.default_text) }
     }
@@ -104,10 +104,16 @@ impl LimitValues {
     pub fn set(&mut self, limit: Limit, value: u64) {
         match limit.number {
             // A default is never logged, so members that differ only in how they spell it agree.
-            Some(number) if value == limit.default => self.replicated.values.remove(&number),
-            Some(number) => self.replicated.values.insert(number, value),
-            None => self.local.insert(limit.setting, value),
-        };
+            Some(number) if value == limit.default => {
+                self.replicated.values.remove(&number);
+            }
+            Some(number) => {
+                self.replicated.values.insert(number, value);
+            }
+            None => {
+                self.local.insert(limit.setting, value);
+            }
+        }
     }
 
     pub(crate) const fn replicated(&self) -> &LoggedLimits {
@@ -136,7 +142,7 @@ pub struct Usage(BTreeMap<&'static str, Level>);
 /// The use of one limit, in its own unit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Level {
-    /// May exceed `max`, for example after the limit was lowered.
+    /// The amount in use. It may exceed `max`, for example after the limit was lowered.
     pub used: u64,
     /// The limit in effect.
     pub max: u64,
@@ -153,6 +159,7 @@ impl Usage {
     /// Records the use of a limit. If each group has its own, the fullest group counts.
     pub fn record(&mut self, setting: &'static str, used: u64, max: u64) {
         let level = self.0.entry(setting).or_insert(Level { used, max });
+        // This compares the two fractions without dividing.
         if u128::from(used) * u128::from(level.max) > u128::from(level.used) * u128::from(max) {
             *level = Level { used, max };
         }

@@ -1,4 +1,8 @@
-//! A replica of any protocol behind one object-safe trait.
+//! A consensus replica of any protocol, behind one object-safe trait.
+//!
+//! Each group can use another protocol, and the order machine keeps all its replicas in one map. A [`Seat`] is a replica
+//! together with the queue that delays its effects until their writes are durable. It encodes and decodes the protocol's
+//! messages itself, so no message type appears here.
 
 use std::convert::Infallible;
 
@@ -45,7 +49,7 @@ where
     P::Msg: Send,
 {
     fn step(&mut self, now: Nanos, input: Input<Infallible>, out: &mut Vec<Effect<FrameParts>>) {
-        Self::step(self, now, lift(input), out);
+        Self::step(self, now, with_message_type(input), out);
     }
 
     fn receive(
@@ -81,7 +85,7 @@ where
 }
 
 /// Converts an input that holds no message to a protocol's input type.
-fn lift<M>(input: Input<Infallible>) -> Input<M> {
+fn with_message_type<M>(input: Input<Infallible>) -> Input<M> {
     match input {
         Input::Message { msg, .. } => match msg {},
         Input::Timeout => Input::Timeout,

@@ -108,9 +108,9 @@ pub struct Invalid {
 pub struct Key {
     /// `section.name`, as in a configuration file.
     pub path: &'static str,
-    /// Its name on a command line, without dashes in front.
+    /// The setting's name on a command line, without dashes in front.
     pub flag: &'static str,
-    /// As a person would write it. Empty if there is none, or if the program computes it.
+    /// The default, as a person would write it. Empty if there is none, or if the program computes it.
     pub default: &'static str,
     /// One sentence, without a full stop.
     pub help: &'static str,
@@ -118,7 +118,7 @@ pub struct Key {
     pub value_name: &'static str,
     /// All members should have the same value, so a new member copies it from its cluster.
     pub is_shared: bool,
-    /// It says where one member is, or names its files. Members in one process cannot take it from one flag.
+    /// The setting says where one member is, or names its files. Members in one process cannot take it from one flag.
     pub is_per_member: bool,
 }
 
@@ -173,7 +173,7 @@ pub enum Text {
 }
 
 impl Text {
-    /// Returns it as the flag of `key` would take it. `None` for a table, unless that flag takes `NAME=VALUE` pairs.
+    /// Returns the value as the flag of `key` would take it. `None` for a table, unless the flag takes `NAME=VALUE` pairs.
     pub fn for_key(self, key: &Key) -> Option<String> {
         Some(match self {
             Self::String(text) => text,

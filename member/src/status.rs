@@ -49,7 +49,7 @@ pub enum DiskLevel {
     Ample = 0,
     /// What is free is kept for the writes that need more than [spare space](crate::store::Space::Spare).
     Low = 1,
-    /// It will be full within moments if writes continue.
+    /// The disk will be full within moments if writes continue.
     Tight = 2,
     /// The log uses its reserve, or a flush did not fit.
     Full = 3,
@@ -66,7 +66,7 @@ impl DiskLevel {
 pub struct Room {
     /// This member's level.
     pub own: DiskLevel,
-    /// `Low` refuses the writes that use spare space, and `Full` all writes that add data.
+    /// The level of group 0's quorum. `Low` refuses the writes that use spare space, and `Full` all that add data.
     pub quorum: DiskLevel,
 }
 
@@ -101,7 +101,7 @@ pub struct GroupStatus {
     pub voters: usize,
     /// The group is idle and sends no heartbeats of its own.
     pub asleep: bool,
-    /// Equal on all members at equal `applied`.
+    /// A hash of the group's state. It is equal on all members at equal `applied`.
     #[serde(serialize_with = "hexadecimal")]
     pub digest: u64,
 }
@@ -110,7 +110,7 @@ fn lowercase<S: Serializer>(role: &Role, out: S) -> Result<S::Ok, S::Error> {
     out.serialize_str(&format!("{role:?}").to_lowercase())
 }
 
-/// Readers of JSON lose the last bits of a large number.
+/// Writes an id as text, because readers of JSON lose the last bits of a large number.
 fn hexadecimal<S: Serializer>(number: &u64, out: S) -> Result<S::Ok, S::Error> {
     out.collect_str(&format_args!("{number:016x}"))
 }
@@ -128,14 +128,14 @@ pub struct Status {
     pub applied: u64,
     /// A leader is known, and `applied` has reached `commit`.
     pub caught_up: bool,
-    /// In a new cluster this is true before the member table gives the leader an id.
+    /// Whether a leader is known. In a new cluster this is true before the member table gives the leader an id.
     pub has_leader: bool,
     /// The member table here has this member's addresses and, in a new cluster, those of the other founders that run.
     /// It stays true until the member stops.
     pub is_announced: bool,
-    /// Decides which operations and messages may be used. It never decreases.
+    /// The cluster version, which decides the operations and messages that may be used. It never decreases.
     pub cluster_version: ClusterVersion,
-    /// Empty until an operator sets it.
+    /// The cluster's name. It is empty until an operator sets it.
     pub cluster_name: String,
     /// The size of the store file. The host fills it in.
     pub db_bytes: u64,
@@ -147,7 +147,7 @@ pub struct Status {
     pub usage: Usage,
     /// What the stores say about themselves, over all groups.
     pub reports: Reports,
-    /// Equal on all members at equal `applied`.
+    /// A hash of group 0's state. It is equal on all members at equal `applied`.
     pub digest: u64,
     /// The active alarms, each with the id of the member that raised it.
     pub alarms: Vec<(u64, AlarmKind)>,
@@ -155,7 +155,7 @@ pub struct Status {
     pub room: Room,
     /// Calls that wait here for a leader, a quorum or an apply.
     pub pending: u64,
-    /// Counted since this member started.
+    /// How often group 0 has got a new leader since this member started.
     pub leader_changes: u64,
     /// Writes accepted here, and how many of them failed.
     pub proposals: (u64, u64),
@@ -165,7 +165,7 @@ pub struct Status {
     pub groups_led: u64,
     /// Groups whose leader is not known here.
     pub groups_leaderless: u64,
-    /// See [`GroupStatus::asleep`].
+    /// Groups that are idle, and send no heartbeats of their own.
     pub groups_asleep: u64,
     /// How far this machine's clock is ahead of the time of day that a majority has.
     pub clock_skew_ms: i64,

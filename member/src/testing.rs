@@ -50,7 +50,8 @@ pub fn forced_context(name: &str) -> Bytes {
 
 /// Returns the frame by which a leader of group 0 tells `group` which member table it needs.
 pub fn probe_frame(group: GroupId, table_index_min: u64) -> Bytes {
-    let (envelope, mut frame) = (Envelope { group, ..Envelope::default() }, BytesMut::new());
+    let envelope = Envelope { group, ..Envelope::default() };
+    let mut frame = BytesMut::new();
     forward::put_command(&mut frame, &Command::new(envelope, ControlOp::Probe(Probe { table_index_min }).encode()));
     frame.freeze()
 }

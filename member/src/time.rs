@@ -1,4 +1,7 @@
-//! Log time and the time of day, as values. `order/clock.rs` explains how the members agree on them.
+//! Log time and the time of day, as values. `machine/order/clock.rs` explains how the members agree on them.
+//!
+//! *Log time* measures elapsed time, and never steps. Deadlines use it. The *time of day* is what a majority of the
+//! members' system clocks shows.
 
 use triune_transport::Nanos;
 
@@ -39,8 +42,8 @@ impl ClusterClock {
 /// What a member tells its peers about its clocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Report {
-    /// Its system clock.
+    /// The sender's system clock, in ms since 1970.
     pub(crate) wall_ms: u64,
-    /// `None` while it does not know the cluster's time.
+    /// The cluster's time at the sender, or `None` while it does not know that.
     pub(crate) time: Option<Time>,
 }

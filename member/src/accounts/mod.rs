@@ -1,4 +1,7 @@
-//! Users, roles and what they allow. `users` replicates this table and exports these types.
+//! Users, roles and what they allow, as plain data. The module `users` replicates this table, and exports these types.
+//!
+//! `records` has what is stored and logged, `table` the rules for changing it, `rights` the check of a permission, and
+//! `rows` the layout on disk. It is apart from `users` so that `store` can name an [`Account`] without a circular import.
 
 mod records;
 pub(crate) mod rights;

@@ -14,10 +14,10 @@ pub struct User {
     /// From 1 to 1,024 bytes.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Any of them is accepted. A user without one can log in only with a client certificate.
+    /// The user's passwords, of which any is accepted. Without one, a user needs a client certificate to log in.
     #[prost(message, repeated, tag = "2")]
     pub passwords: Vec<Password>,
-    /// Sorted. Each role exists, except that [`ROOT`] need not.
+    /// The names of the user's roles, sorted. Each role exists, except that [`ROOT`] need not.
     #[prost(string, repeated, tag = "3")]
     pub roles: Vec<String>,
     /// A disabled user cannot log in and has no rights.
@@ -38,7 +38,7 @@ pub struct User {
 #[derive(Clone, PartialEq, Eq, Message)]
 #[prost(skip_debug)]
 pub struct Password {
-    /// In the modular crypt format, or empty.
+    /// The bcrypt hash in the modular crypt format, or empty.
     #[prost(string, tag = "1")]
     pub bcrypt: String,
     /// For SCRAM-SHA-256.
@@ -107,7 +107,7 @@ impl Permission {
 /// A logged-in user. The default value is an anonymous client.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Principal {
-    /// Empty if anonymous.
+    /// The user's name, or empty for an anonymous client.
     #[prost(bytes = "bytes", tag = "1")]
     pub name: Bytes,
     /// The table's revision when the password was checked. 0 for a client certificate, which no change makes void.
@@ -134,13 +134,13 @@ pub enum Op {
     /// Replaces the user if its [`User::revision`] is still this one, or creates it if that is 0.
     #[prost(message, tag = "3")]
     PutUser(Box<User>),
-    /// Also ends the user's logins.
+    /// Deletes a user, and ends its logins.
     #[prost(string, tag = "4")]
     DeleteUser(String),
     /// Creates a role without permissions.
     #[prost(string, tag = "5")]
     AddRole(String),
-    /// Also takes the role from its users.
+    /// Deletes a role, and takes it from its users.
     #[prost(string, tag = "6")]
     DeleteRole(String),
     /// Adds these permissions to the role. Each replaces any for the same range.
@@ -157,7 +157,7 @@ pub enum Op {
 /// A token that a port has issued for a login. The log holds only its digest.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Token {
-    /// SHA-256.
+    /// The SHA-256 of the token.
     #[prost(bytes, tag = "1")]
     pub digest: Vec<u8>,
     /// The login that the token stands for.

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use super::records::{Permission, Role};
 use crate::error::{AuthError, Refusal};
 
-/// Neither kind of access implies the other.
+/// What a user wants to do. Neither kind of access implies the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the names say it")]
 pub enum Access {
@@ -39,7 +39,7 @@ pub struct Names {
     namespace: Vec<u8>,
     /// The rest of the permission's key.
     pub name: Vec<u8>,
-    /// Whether all names that begin with it are granted too.
+    /// Whether all names that begin with `name` are granted too.
     pub is_prefix: bool,
 }
 
@@ -51,9 +51,10 @@ pub(crate) struct Rights {
     write: Grants,
 }
 
+/// What one role grants for one kind of access.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Grants {
-    /// Sorted and disjoint.
+    /// The ranges of keys, sorted and disjoint, each as its first key and its end.
     ranges: Vec<(Vec<u8>, End<Vec<u8>>)>,
     names: Vec<Names>,
 }
@@ -100,6 +101,7 @@ impl Grants {
         self.names.iter().filter(move |names| names.namespace == namespace.as_bytes())
     }
 
+    /// Adds a range that begins at or after all earlier ones. It is merged with the last if they touch.
     fn add_range(&mut self, Permission { key, range_end, .. }: &Permission) {
         let end = match range_end[..] {
             [] => End::Before([&key[..], &[0]].concat()),
@@ -133,6 +135,7 @@ pub(crate) fn cover<'a>(grants: impl Iterator<Item = &'a Grants> + Clone, key: &
     let wanted = if range_end == [0] { End::Unbounded } else { End::Before(range_end) };
     // No key is empty, so a watch from the empty key starts here.
     let mut from = key.max(&[0]);
+    // Each round jumps to the furthest end of a range that contains `from`.
     loop {
         match grants.clone().filter_map(|grants| grants.reach(from)).max() {
             Some(End::Before(next)) if End::Before(next) < wanted => from = next,
@@ -165,6 +168,7 @@ impl Names {
         let (Some(namespace), Some(name)) = (parts.next(), parts.next()) else {
             return Err(Refusal::Invalid("expected <namespace>/<name> after .triune/".into()));
         };
+        // A prefix is the range up to the key whose last byte is one higher.
         let successor = key.split_last().and_then(|(last, rest)| Some([rest, &[last.checked_add(1)?]].concat()));
         let is_prefix = !range_end.is_empty();
         if is_prefix && successor.as_ref() != Some(range_end) {

@@ -1,4 +1,10 @@
-//! The table on disk: one row `s` with the switch and the revision, and a row `u<name>` or `r<name>` for each record.
+//! The users and roles as rows of group 0's state file.
+//!
+//! | key | value |
+//! |---|---|
+//! | `s` | the *switch*: whether authentication is on, and the table's revision and seed |
+//! | `u<name>` | a [`User`] |
+//! | `r<name>` | a [`Role`] |
 
 use std::ops::Bound::Unbounded;
 
@@ -29,7 +35,10 @@ impl Accounts {
     /// # Errors
     /// The store failed, or a row is damaged.
     pub fn read(view: &dyn StoreView) -> Result<Self, StateError> {
-        let (mut switch, mut users, mut roles) = (Switch::default(), Vec::new(), Vec::new());
+        let mut switch = Switch::default();
+        let mut users = Vec::new();
+        let mut roles = Vec::new();
+        // Returns whether the key is known.
         let mut add = |key: &[u8], row: &[u8]| -> Result<bool, DecodeError> {
             match key {
                 b"s" => switch = Switch::decode(row)?,
@@ -41,7 +50,9 @@ impl Accounts {
         };
         let mut damaged = None;
         view.scan(TABLE, (Unbounded, Unbounded), false, &mut |key, row| {
-            damaged = (add(key, row) != Ok(true)).then(|| key.to_vec());
+            if add(key, row) != Ok(true) {
+                damaged = Some(key.to_vec());
+            }
             damaged.is_none()
         })?;
         match damaged {
@@ -57,6 +68,7 @@ impl Accounts {
         batch.ops.extend(users.chain(roles).chain([RowKey::Switch]).map(|key| self.row(&key)));
     }
 
+    /// Returns the current row for `key`. It has no value if the record was deleted.
     pub(crate) fn row(&self, key: &RowKey) -> (Table, Bytes, Option<Bytes>) {
         let (key, row) = match key {
             RowKey::Switch => (

@@ -1,5 +1,7 @@
 //! The table of users and roles, and the rules for changing it.
 //!
+//! An [`Accounts`] is immutable. A change makes a new one, so the APIs can check rights on their copy without a lock.
+//!
 //! 1. While authentication is enabled, the user [`ROOT`] exists, is not disabled and has the role [`ROOT`].
 //! 2. Every change raises the revision, so a login can be compared with the changes after it.
 
@@ -31,7 +33,7 @@ pub struct Account {
     pub user: User,
     is_root: bool,
     rights: Vec<Arc<Rights>>,
-    /// Built on first use, because a change of a role rebuilds the accounts of all its users.
+    /// The stores' own forms of the rights. They are built on first use, because a change of a role rebuilds its accounts.
     derived: Derived,
 }
 
@@ -44,6 +46,7 @@ type DerivedValue = Box<dyn Any + Send + Sync>;
 /// The rows that an operation has changed.
 pub(crate) type Changes = Vec<RowKey>;
 
+/// Names a row. The switch has the settings of the whole table.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum RowKey {
     Switch,
@@ -122,7 +125,9 @@ impl Accounts {
     pub fn new(enabled: bool, revision: u64, users: Vec<User>, roles: Vec<Role>) -> Self {
         let roles = roles.into_iter().map(|role| (role.name.as_str().into(), Arc::new(Rights::new(role)))).collect();
         let mut accounts = Self { enabled, revision, seed: 0, users: BTreeMap::new(), roles };
-        users.into_iter().for_each(|user| accounts.insert(user));
+        for user in users {
+            accounts.insert(user);
+        }
         accounts
     }
 
@@ -230,22 +235,27 @@ impl Accounts {
     }
 
     fn bootstrap(&mut self, password: Password) -> Result<Changes, Refusal> {
-        require(!std::mem::replace(&mut self.enabled, true), AuthError::Conflict)?;
+        require(!self.enabled, AuthError::Conflict)?;
+        self.enabled = true;
         let revision = self.user(ROOT).map_or(0, |root| root.user.revision);
-        let (passwords, roles) = (vec![password], vec![ROOT.into()]);
+        let passwords = vec![password];
+        let roles = vec![ROOT.into()];
         self.put_user(User { name: ROOT.into(), passwords, roles, revision, ..User::default() })
     }
 
     fn put_user(&mut self, mut user: User) -> Result<Changes, Refusal> {
         require(!user.name.is_empty(), AuthError::UserEmpty)?;
         let old = self.user(&user.name).map(|old| &old.user);
-        require(old.map(|old| old.revision) == Some(user.revision).filter(|r| *r > 0), AuthError::Conflict)?;
+        // Revision 0 says that the user must not exist yet.
+        let expected_revision = (user.revision > 0).then_some(user.revision);
+        require(old.map(|old| old.revision) == expected_revision, AuthError::Conflict)?;
         require(user.roles.iter().all(|role| role == ROOT || self.role(role).is_some()), AuthError::RoleNotFound)?;
         let loses_last_password = user.passwords.is_empty() && old.is_some_and(|old| !old.passwords.is_empty());
         require(!(self.enabled && user.name == ROOT && loses_last_password), AuthError::InvalidChange)?;
         at_most("bytes in a name", user.name.len(), NAME_BYTES_MAX)?;
         at_most("passwords of a user", user.passwords.len(), PASSWORDS_MAX)?;
         at_most("bytes in a user's record", user.encoded_len(), USER_BYTES_MAX)?;
+
         let keeps_logins = |old: &&User| !user.disabled && old.passwords.iter().all(|p| user.passwords.contains(p));
         user.logins_since = old.filter(keeps_logins).map_or(self.revision, |old| old.logins_since);
         user.revision = self.revision;
@@ -261,14 +271,15 @@ impl Accounts {
         Ok(vec![RowKey::User(name)])
     }
 
-    /// The number of users other than root, who can always be added, and of roles.
+    /// The number of users and the number of roles. Root is not counted, because it can always be added.
     pub(crate) fn counts(&self) -> [usize; 2] {
         [self.users.len() - usize::from(self.user(ROOT).is_some()), self.roles.len()]
     }
 
     /// Refuses this table if it has more users or roles than `before` and than the limit.
     pub(crate) fn check_growth(&self, before: &Self, records_max: usize) -> Result<(), Refusal> {
-        let ([users, roles], [old_users, old_roles]) = (self.counts(), before.counts());
+        let [users, roles] = self.counts();
+        let [old_users, old_roles] = before.counts();
         at_most("users", users, records_max.max(old_users))?;
         at_most("roles", roles, records_max.max(old_roles))
     }
@@ -317,10 +328,14 @@ impl Accounts {
     fn put_role(&mut self, role: Role) -> Changes {
         let name = role.name.clone();
         self.roles.insert(name.as_str().into(), Arc::new(Rights::new(role)));
-        self.holders(&name).into_iter().for_each(|user| self.insert(user));
+        // An account holds the rights of its roles, so it must be built again.
+        for user in self.holders(&name) {
+            self.insert(user);
+        }
         vec![RowKey::Role(name)]
     }
 
+    /// Copies the users that have the role.
     fn holders(&self, role: &str) -> Vec<User> {
         self.users().filter(|account| account.has_role(role)).map(|account| account.user.clone()).collect()
     }

@@ -27,7 +27,9 @@ use crate::version::ClusterVersion;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Command {
     pub(crate) envelope: Envelope,
+    /// The encoded operations.
     pub(crate) head: Bytes,
+    /// Their large values, which are never copied into the head.
     pub(crate) sections: Vec<Bytes>,
 }
 
@@ -41,6 +43,7 @@ impl Command {
     }
 }
 
+/// The fixed fields in front of every command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub(crate) struct Envelope {
     /// Flag bit 0: the leader's stores must prepare the command. Never set in the log.
@@ -119,15 +122,21 @@ impl Body {
 /// Decodes the principal of a head. A command without one comes from the member itself, or was checked by its API.
 pub(crate) fn principal<P: Message + Default>(head: &Bytes) -> Result<Option<P>, CommandError> {
     let mut rest = &head[..];
-    let is_present = decode_key(&mut rest)?.0 == PRINCIPAL;
-    Ok(is_present.then(|| P::decode_length_delimited(head.slice_ref(rest))).transpose()?)
+    let (number, _) = decode_key(&mut rest)?;
+    if number != PRINCIPAL {
+        return Ok(None);
+    }
+    Ok(Some(P::decode_length_delimited(head.slice_ref(rest))?))
 }
 
 /// Whether field 14 precedes the first operation of a head.
 pub(crate) fn is_lone_commit(mut head: &[u8]) -> bool {
     while let Ok((number @ ..OP_NUMBER_MIN, wire_type)) = decode_key(&mut head) {
-        if number == LONE_COMMIT || skip_field(wire_type, number, &mut head, DecodeContext::default()).is_err() {
-            return number == LONE_COMMIT;
+        if number == LONE_COMMIT {
+            return true;
+        }
+        if skip_field(wire_type, number, &mut head, DecodeContext::default()).is_err() {
+            return false;
         }
     }
     false
@@ -171,6 +180,7 @@ impl From<prost::DecodeError> for CommandError {
 /// An operation on the group itself. It is always alone in its entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ControlOp {
+    /// Replaces the group's replicated limits.
     SetLimits(LoggedLimits),
     OpenSession(OpenSession),
     ConfigSettled(ConfigSettled),
@@ -218,7 +228,7 @@ pub(crate) struct ConfigSettled {
     pub(crate) config_index: u64,
 }
 
-/// Shows its sender that the group commits, and in which configuration.
+/// A command without effect on the stores. It shows its sender that the group commits, and in which configuration.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(crate) struct Probe {
     /// From this entry on, a leader changes the group's configuration only if it has applied group 0 up to this index.
@@ -226,7 +236,10 @@ pub(crate) struct Probe {
     pub(crate) table_index_min: u64,
 }
 
+/// The size of an encoded [`Envelope`].
 pub(crate) const ENVELOPE_BYTES: usize = 56;
+
+// The numbers of the fields of a head.
 pub(crate) const LONE_COMMIT: u32 = 14;
 pub(crate) const PRINCIPAL: u32 = 15;
 const OP_NUMBER_MIN: u32 = 16;

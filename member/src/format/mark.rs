@@ -1,4 +1,7 @@
-//! A group's mark: the last applied entry, and the replicated facts that belong to no store. Every flush includes it.
+//! A group's *mark*: the row that says up to which log entry its other rows are complete.
+//!
+//! It also holds the replicated facts that belong to no store, such as the configuration and the time. Every flush and
+//! every snapshot includes it. After a start, the member applies the log from the mark on.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -39,17 +42,21 @@ pub(super) fn check_format(table: Table, key: &[u8], row: &[u8]) -> Result<(), O
     Ok(())
 }
 
+/// A group's mark in memory. [`MarkRow`] is its encoding.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Mark {
     /// The highest cluster version of any command applied. It is stored as the format of the rows.
     pub(crate) version: ClusterVersion,
+    /// The last applied entry.
     pub(crate) position: Position,
+    /// The last applied configuration, and the index of its entry.
     pub(crate) config: Arc<Configuration>,
     pub(crate) config_index: Index,
     /// The index of the newest configuration that a quorum of its voters is known to have on disk.
     pub(crate) settled_index: Index,
     /// See `Probe::table_index_min`.
     pub(crate) table_index_min: Index,
+    /// The replicated limits.
     pub(crate) limits: LoggedLimits,
     /// The highest stamp applied.
     pub(crate) stamp_ms: u64,
@@ -60,8 +67,11 @@ pub(crate) struct Mark {
 }
 
 impl Mark {
+    /// Returns `None` if the rows are blank.
     pub(crate) fn read(view: &dyn StoreView) -> Result<Option<Self>, StateError> {
-        view.get(MARK_TABLE, MARK_KEY)?.map(|row| MarkRow::decode(row).map_err(|_| corrupt())?.try_into()).transpose()
+        let Some(row) = view.get(MARK_TABLE, MARK_KEY)? else { return Ok(None) };
+        let row = MarkRow::decode(row).map_err(|_| corrupt())?;
+        Ok(Some(row.try_into()?))
     }
 
     pub(crate) fn row(&self) -> (Table, Bytes, Option<Bytes>) {
@@ -103,7 +113,8 @@ impl Mark {
         self.chain = mix(mix(self.chain.wrapping_add(self.position.index.0 + 1)).wrapping_add(result));
     }
 
-    /// Until this is true, members may fall back to the previous configuration and need a disk that this one left out.
+    /// Whether a quorum has the configuration on disk. Until then, members may fall back to the previous one, and need a
+    /// disk that this one left out.
     pub(crate) fn is_settled(&self) -> bool {
         self.settled_index >= self.config_index
     }

@@ -37,7 +37,10 @@ pub(crate) fn attach(store: &dyn OrderedStore, voters: Configuration) -> Result<
 /// If the rows cannot be read, or their index is unknown or 0.
 pub fn detach(view: &dyn StoreView, index: Option<u64>) -> Result<StoreBatch, StateError> {
     let Mark { version, position, stamp_ms, day_offset_ms, .. } = Mark::read(view)?.unwrap_or_default();
-    let index = Some(index.unwrap_or(position.index.0)).filter(|index| *index > 0).ok_or_else(missing_mark)?;
+    let index = index.unwrap_or(position.index.0);
+    if index == 0 {
+        return Err(missing_mark());
+    }
     let mut batch = StoreBatch::default();
     for table in [MARK_TABLE, SESSION_TABLE] {
         view.scan_keys(table, (Unbounded, Unbounded), &mut |key| {

@@ -4,8 +4,8 @@
 //! a group's row:   its table │ group u32 │ generation u32 │ its key       big-endian
 //! table 7:         group u32 → current generation u32; absent: 0
 //! ```
-//! A snapshot is imported under the next generation, and one row then makes it the group's state. Functions that
-//! commit are for the host's store thread, never for the member's turn.
+//! A group's rows exist in up to two *generations*. A snapshot is imported under the one that is not in use, and one row then
+//! makes it the group's state. Functions that commit are for the host's store thread, never for the member's turn.
 
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -49,6 +49,7 @@ impl GroupRows {
     /// # Errors
     /// If the switch cannot be written. The previous generation then remains the state.
     pub fn activate(&self) -> Result<(), StoreError> {
+        // The prefix is the group and then the generation, which are also the key and the value of the switch.
         let row = self.prefix.key(&[]);
         self.file.commit(StoreBatch { ops: vec![(GENERATION_TABLE, row.slice(..4), Some(row.slice(4..)))] })?;
         if let Err(error) = self.next_generation() {
@@ -64,15 +65,11 @@ impl GroupRows {
             let mut last: Option<Bytes> = None;
             loop {
                 let mut ops = Vec::new();
-                self.view()?.scan(
-                    table,
-                    (last.as_deref().map_or(Unbounded, Excluded), Unbounded),
-                    false,
-                    &mut |key, _| {
-                        ops.push((table, Bytes::copy_from_slice(key), None));
-                        ops.len() < CLEAR_ROWS_MAX
-                    },
-                )?;
+                let from = last.as_deref().map_or(Unbounded, Excluded);
+                self.view()?.scan(table, (from, Unbounded), false, &mut |key, _| {
+                    ops.push((table, Bytes::copy_from_slice(key), None));
+                    ops.len() < CLEAR_ROWS_MAX
+                })?;
                 let Some((_, key, _)) = ops.last() else { break };
                 last = Some(key.clone());
                 self.commit(StoreBatch { ops })?;
@@ -97,7 +94,8 @@ impl OrderedStore for GroupRows {
 /// # Errors
 /// If the file cannot be read or written. Nothing is committed then.
 pub fn commit(file: &dyn OrderedStore, batches: &[(GroupId, StoreBatch)]) -> Result<(), StoreError> {
-    let (view, mut ops) = (file.view()?, Vec::new());
+    let view = file.view()?;
+    let mut ops = Vec::new();
     for (group, batch) in batches {
         ops.extend(Prefix::current(&*view, *group)?.rows(batch));
     }
@@ -105,6 +103,7 @@ pub fn commit(file: &dyn OrderedStore, batches: &[(GroupId, StoreBatch)]) -> Res
     file.commit(StoreBatch { ops })
 }
 
+/// What precedes each key of one generation of one group.
 #[derive(Clone, Copy, Debug)]
 struct Prefix {
     group: u32,
@@ -129,6 +128,7 @@ impl Prefix {
     }
 }
 
+/// A view of the shared file that shows only the rows with one prefix, without it.
 struct GroupView {
     file: Box<dyn StoreView>,
     prefix: Prefix,
@@ -160,6 +160,7 @@ fn be_u32(bytes: &[u8]) -> Option<u32> {
 
 pub(crate) const GENERATION_TABLE: Table = Table(7);
 const PREFIX_BYTES: usize = 8;
+/// The rows that one commit removes.
 const CLEAR_ROWS_MAX: usize = 10_000;
 
 #[cfg(test)]

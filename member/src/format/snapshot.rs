@@ -152,6 +152,7 @@ impl Stream {
         }
     }
 
+    /// Returns the known cursor that is closest before `offset`, or the one at the start.
     fn cursor_before(&self, offset: u64) -> Cursor {
         let restarts = self.restarts.range(..=offset / RESTART_BYTES).rev().take(2).map(|(_, cursor)| cursor);
         let known = restarts.chain(self.recent.iter().map(|(_, cursor)| cursor));
@@ -165,6 +166,7 @@ struct Cursor {
     offset: u64,
     crc: u32,
     rows: u64,
+    /// The row after which the next piece continues. `None` before the first piece and after the last row.
     last_row: Option<(Table, Vec<u8>)>,
     ended: bool,
 }
@@ -184,7 +186,7 @@ impl Cursor {
         Ok(piece.into())
     }
 
-    /// Leaves `last_row` empty if the rows end before the piece is full.
+    /// Appends rows until the piece is full. If the rows end before that, `last_row` is left empty.
     fn put_rows(
         &mut self,
         view: &dyn StoreView,
@@ -218,6 +220,7 @@ pub struct Reader {
     tables: BTreeSet<Table>,
     /// The bytes of an incomplete row.
     buf: BytesMut,
+    /// Whether the magic number has been read.
     begun: bool,
     ended: bool,
     crc: u32,
@@ -251,17 +254,21 @@ impl Reader {
             if first == END {
                 return self.end();
             }
+
             let Some(mut lens) = self.buf.get(1..ROW_HEADER_BYTES) else { return Ok(()) };
-            let (key, value) = (lens.get_u32_le() as usize, lens.get_u32_le() as usize);
-            if !self.tables.contains(&Table(first)) || key > ROW_BYTES_MAX || value > ROW_BYTES_MAX {
+            let key_len = lens.get_u32_le() as usize;
+            let value_len = lens.get_u32_le() as usize;
+            if !self.tables.contains(&Table(first)) || key_len > ROW_BYTES_MAX || value_len > ROW_BYTES_MAX {
                 return Err(ReadError::Row);
             }
-            if self.buf.len() < ROW_HEADER_BYTES + key + value {
+            let row_len = ROW_HEADER_BYTES + key_len + value_len;
+            if self.buf.len() < row_len {
                 return Ok(());
             }
-            let mut row = self.take(ROW_HEADER_BYTES + key + value);
+
+            let mut row = self.take(row_len);
             row.advance(ROW_HEADER_BYTES);
-            let key = row.split_to(key);
+            let key = row.split_to(key_len);
             // The mark precedes the tables of most stores, whose older rows would fail with a less helpful error.
             check_format(Table(first), &key, &row)?;
             batch.ops.push((Table(first), key, Some(row)));
@@ -278,6 +285,7 @@ impl Reader {
         if self.ended && self.buf.is_empty() { Ok(()) } else { Err(ReadError::End) }
     }
 
+    /// Checks the number of rows and the checksum, once they have arrived.
     fn end(&mut self) -> Result<(), ReadError> {
         if self.buf.len() < END_BYTES {
             return Ok(());
@@ -294,6 +302,7 @@ impl Reader {
         if self.buf.is_empty() { Ok(()) } else { Err(ReadError::End) }
     }
 
+    /// Removes bytes from the buffer, and adds them to the checksum.
     fn take(&mut self, len: usize) -> Bytes {
         let taken = self.buf.split_to(len).freeze();
         self.crc = crc32c::crc32c_append(self.crc, &taken);
@@ -310,7 +319,7 @@ pub(crate) fn is_whole(view: &dyn StoreView, mark: &SnapshotMark) -> Result<bool
 }
 
 const MAGIC: &[u8] = b"TRIUNES1";
-/// No table has this number: storage keeps it for its own marks.
+/// The table number that marks the end. No table has it: storage keeps it for its own marks.
 const END: u8 = 0;
 const ROW_HEADER_BYTES: usize = 9;
 const END_BYTES: usize = 13;

@@ -23,7 +23,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use triune_consensus::{SnapshotEvent, SnapshotMeta, SnapshotOp};
-use triune_storage::{FindInLog, LoggedSections, StoreError, StreamId, WalReader, layout};
+use triune_storage::{FindInLog, LoggedSections, StoreError, StreamId, WalReader};
 use triune_transport::GroupId;
 
 use super::defrag::{Caller, Defragmenter};

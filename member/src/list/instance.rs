@@ -1,4 +1,8 @@
-//! One store in one group, behind a pointer. `Engine` and `LeaderState` document the calls.
+//! One store in one group, without its type.
+//!
+//! A group keeps stores of different types in one list, so it calls them through the object-safe trait [`Instance`].
+//! Each method unwraps the store's own message, calls the method of `Engine` or `LeaderState` with the same name, and
+//! wraps the answer again. What the store asks for meanwhile goes into the group's [`Outbox`].
 
 use std::any::Any;
 use std::collections::BTreeSet;
@@ -38,6 +42,7 @@ impl Outbox {
         result
     }
 
+    /// Moves a store's effects into the outbox, without their types.
     fn take<E: Engine>(&mut self, cx: Context<E>) {
         self.effects.extend(cx.effects.into_iter().map(|effect| match effect {
             Effect::Answer(ticket, result) => Effect::Answer(ticket, result.map(Reply::of)),
@@ -54,10 +59,13 @@ impl Outbox {
 
 /// What one store has read from disk.
 pub(super) trait Loaded: fmt::Debug + Send {
+    /// Builds the store, and returns it with its id.
     fn start(self: Box<Self>, setup: &Setup) -> (u32, Box<dyn Instance>);
+    /// Replaces the state of `into`, which is the same store, after a snapshot.
     fn install(self: Box<Self>, into: &mut dyn Instance, outbox: &mut Outbox);
 }
 
+/// The [`Loaded`] of the store `E`.
 #[derive(Debug)]
 pub(super) struct Rows<E: Engine> {
     pub(super) stored: E::Stored,
@@ -75,6 +83,7 @@ impl<E: LeaderState> Loaded for Rows<E> {
     }
 }
 
+/// Any store. `Engine` and `LeaderState` document the methods.
 pub(super) trait Instance: Any + fmt::Debug + Send {
     fn set_limits(&mut self, limits: &LimitValues);
     fn may_apply(&self, account: &Account, op: &Op) -> Result<(), Refusal>;
@@ -106,7 +115,7 @@ pub(super) trait Instance: Any + fmt::Debug + Send {
     fn begin(&mut self, outbox: &mut Outbox, epoch: Epoch);
     fn end(&mut self, outbox: &mut Outbox);
     fn request(&mut self, outbox: &mut Outbox, question: &Question) -> LeaderReply<Bytes>;
-    /// Does nothing before `next_tick`.
+    /// Calls `LeaderState::tick` if it is due.
     fn tick(&mut self, outbox: &mut Outbox);
     fn prepare(&mut self, outbox: &mut Outbox, id: CommandId, op: Op) -> Option<Op>;
     fn conclude(&mut self, outbox: &mut Outbox, id: CommandId, executed: bool);
@@ -126,7 +135,7 @@ impl<E: LeaderState> Instance for E {
     }
 
     fn apply(&mut self, outbox: &mut Outbox, origin: &Origin, op: Op) -> Outcome<Reply> {
-        outbox.run(|cx| Engine::apply(self, cx, origin, op.take().expect(WRONG_TYPE))).map(lift::<E>)
+        outbox.run(|cx| Engine::apply(self, cx, origin, op.take().expect(WRONG_TYPE))).map(wrap_answer::<E>)
     }
 
     fn compares_hold(&self, origin: &Origin, op: &Op) -> Result<bool, Failure> {
@@ -138,11 +147,11 @@ impl<E: LeaderState> Instance for E {
     }
 
     fn execute(&mut self, outbox: &mut Outbox, origin: &Origin, op: Op, branch: Branch) -> Outcome<Reply> {
-        outbox.run(|cx| Engine::execute(self, cx, origin, op.take().expect(WRONG_TYPE), branch)).map(lift::<E>)
+        outbox.run(|cx| Engine::execute(self, cx, origin, op.take().expect(WRONG_TYPE), branch)).map(wrap_answer::<E>)
     }
 
     fn resume(&mut self, outbox: &mut Outbox) -> Outcome<Reply> {
-        outbox.run(|cx| Engine::resume(self, cx)).map(lift::<E>)
+        outbox.run(|cx| Engine::resume(self, cx)).map(wrap_answer::<E>)
     }
 
     fn awaits_input(&self) -> bool {
@@ -173,7 +182,9 @@ impl<E: LeaderState> Instance for E {
     }
 
     fn next_deadline(&self, leads: bool) -> Option<Nanos> {
-        self.next_turn().into_iter().chain(if leads { self.next_tick() } else { None }).min()
+        let turn = self.next_turn();
+        let tick = if leads { self.next_tick() } else { None };
+        turn.into_iter().chain(tick).min()
     }
 
     fn take_rows(&mut self, upto: Index, batch: &mut StoreBatch) {
@@ -250,7 +261,7 @@ impl<E: LeaderState> Instance for E {
     }
 }
 
-fn lift<E: Engine>(step: Step<E::Answer>) -> Step<Reply> {
+fn wrap_answer<E: Engine>(step: Step<E::Answer>) -> Step<Reply> {
     match step {
         Step::Done(answer) => Step::Done(Reply::of(answer)),
         Step::Deferred => Step::Deferred,

@@ -1,4 +1,7 @@
-//! Passes each call of a group to the store it concerns, or to all stores.
+//! The stores of one group, as the group calls them.
+//!
+//! A call with a message, such as `apply` or `read`, goes to the store that the message names. Any other goes to all
+//! stores in the order of their ids. The methods have the names of those in `Engine` and `LeaderState`, which document them.
 
 use std::any::Any;
 use std::collections::BTreeSet;
@@ -47,22 +50,35 @@ impl Stores {
     }
 
     pub(crate) fn install(&mut self, outbox: &mut Outbox, loaded: LoadedStores) {
-        self.all_mut().zip(loaded.0).for_each(|(store, loaded)| loaded.install(store, outbox));
+        for (store, loaded) in self.all_mut().zip(loaded.0) {
+            loaded.install(store, outbox);
+        }
     }
 
     pub(crate) fn set_limits(&mut self, limits: &LimitValues) {
-        self.all_mut().for_each(|store| store.set_limits(limits));
+        for store in self.all_mut() {
+            store.set_limits(limits);
+        }
     }
 
-    /// A write is checked when it is applied, so a revocation also stops the requests that are already on their way.
+    /// Checks a user's rights to a write. That happens at apply, so a revocation also stops the writes on their way.
     pub(crate) fn authorize_ops(&self, principal: &Principal, ops: &[Op]) -> Result<(), Refusal> {
-        let mut named = Ok(());
-        let allowed = self.authorize(principal, |account| {
-            let store = |op: &Op| self.find(op.store()).or(Err(AuthError::PermissionDenied));
-            named = ops.iter().try_for_each(|op| store(op)?.may_apply(account, op));
-            named.is_ok()
+        let mut verdict = Ok(());
+        let authorized = self.authorize(principal, |account| {
+            verdict = self.may_apply_all(account, ops);
+            verdict.is_ok()
         });
-        named.and(allowed)
+        // A store's own refusal names the resource, so it goes first.
+        verdict?;
+        authorized
+    }
+
+    fn may_apply_all(&self, account: &Account, ops: &[Op]) -> Result<(), Refusal> {
+        for op in ops {
+            let store = self.find(op.store()).or(Err(AuthError::PermissionDenied))?;
+            store.may_apply(account, op)?;
+        }
+        Ok(())
     }
 
     pub(crate) fn authorize_query(&self, principal: &Principal, query: &Query) -> Result<(), Refusal> {
@@ -103,7 +119,9 @@ impl Stores {
     }
 
     pub(crate) fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
-        self.all_mut().for_each(|store| store.cancel(tickets));
+        for store in self.all_mut() {
+            store.cancel(tickets);
+        }
     }
 
     pub(crate) fn input(&mut self, outbox: &mut Outbox, input: Input) {
@@ -113,7 +131,9 @@ impl Stores {
     }
 
     pub(crate) fn notice(&mut self, outbox: &mut Outbox, notice: Notice) {
-        self.all_mut().for_each(|store| store.notice(outbox, notice));
+        for store in self.all_mut() {
+            store.notice(outbox, notice);
+        }
     }
 
     pub(crate) fn turn(&mut self, outbox: &mut Outbox) -> Result<(), StoreError> {
@@ -129,11 +149,15 @@ impl Stores {
     }
 
     pub(crate) fn take_rows(&mut self, upto: Index, batch: &mut StoreBatch) {
-        self.all_mut().for_each(|store| store.take_rows(upto, batch));
+        for store in self.all_mut() {
+            store.take_rows(upto, batch);
+        }
     }
 
     pub(crate) fn rows_done(&mut self, outbox: &mut Outbox, durable: bool) {
-        self.all_mut().for_each(|store| store.rows_done(outbox, durable));
+        for store in self.all_mut() {
+            store.rows_done(outbox, durable);
+        }
     }
 
     pub(crate) fn digest(&self) -> u64 {
@@ -145,9 +169,12 @@ impl Stores {
     }
 
     pub(crate) fn report(&self, status: &mut Status) {
-        self.all().for_each(|store| store.report(status));
+        for store in self.all() {
+            store.report(status);
+        }
     }
 
+    /// The revision of the one store that has one, or 0.
     pub(crate) fn revision(&self) -> i64 {
         self.all().map(Instance::revision).find(|revision| *revision != 0).unwrap_or(0)
     }
@@ -161,7 +188,9 @@ impl Stores {
     }
 
     pub(crate) fn on_gossip(&mut self, group: GroupId, gossip: &Bytes) {
-        self.all_mut().for_each(|store| store.on_gossip(group, gossip.clone()));
+        for store in self.all_mut() {
+            store.on_gossip(group, gossip.clone());
+        }
     }
 
     pub(crate) fn is_removing_rows(&self) -> bool {
@@ -169,11 +198,15 @@ impl Stores {
     }
 
     pub(crate) fn begin(&mut self, outbox: &mut Outbox, epoch: Epoch) {
-        self.all_mut().for_each(|store| store.begin(outbox, epoch));
+        for store in self.all_mut() {
+            store.begin(outbox, epoch);
+        }
     }
 
     pub(crate) fn end(&mut self, outbox: &mut Outbox) {
-        self.all_mut().for_each(|store| store.end(outbox));
+        for store in self.all_mut() {
+            store.end(outbox);
+        }
     }
 
     pub(crate) fn request(&mut self, outbox: &mut Outbox, question: &Question) -> LeaderReply<Bytes> {
@@ -181,13 +214,15 @@ impl Stores {
     }
 
     pub(crate) fn tick(&mut self, outbox: &mut Outbox) {
-        self.all_mut().for_each(|store| store.tick(outbox));
+        for store in self.all_mut() {
+            store.tick(outbox);
+        }
     }
 
     pub(crate) fn prepare(&mut self, outbox: &mut Outbox, id: CommandId, op: Op) -> Option<Op> {
         match self.find_mut(op.store()) {
             Ok(store) => store.prepare(outbox, id, op),
-            // It is refused when it is applied.
+            // The operation is refused when it is applied.
             Err(_) => Some(op),
         }
     }
@@ -198,6 +233,7 @@ impl Stores {
         }
     }
 
+    /// Checks a principal against the user table, which only group 0 has.
     fn authorize(&self, principal: &Principal, allowed: impl FnOnce(&Account) -> bool) -> Result<(), Refusal> {
         Ok(self.get::<UserStore>().ok_or(AuthError::PermissionDenied)?.accounts.authorize(principal, allowed)?)
     }

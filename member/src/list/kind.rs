@@ -1,4 +1,7 @@
-//! A store's type together with its settings: everything that needs no instance, or all of them.
+//! A store's type together with its settings: everything that needs no instance of the store, or all of them.
+//!
+//! `StoreList` keeps one [`Kind`] for each store. Through it, the member reads the constants of an `Engine` and calls its
+//! functions without `self`, such as `load` and `admit`, without knowing the type.
 
 use std::any::type_name;
 use std::fmt;
@@ -56,6 +59,7 @@ pub(super) trait Kind: fmt::Debug + Send + Sync {
     fn coordinate(&self, groups: &mut dyn AllGroups);
 }
 
+/// The [`Kind`] of the store `E`.
 #[derive(Debug)]
 pub(super) struct Typed<E: LeaderState> {
     facts: Facts,
@@ -127,7 +131,7 @@ impl<E: LeaderState> Kind for Typed<E> {
     }
 }
 
-/// The caller may also have used a store that only shares its numbers with one of the member's.
+/// The refusal for a store that the member lacks, even if one of its stores has the same numbers.
 pub(super) fn no_such_store() -> Refusal {
     Refusal::Invalid("this member does not have the store".into())
 }
@@ -146,6 +150,7 @@ pub(crate) trait AllGroups {
     fn update(&mut self, group: GroupId, change: &mut dyn FnMut(&mut Stores, &mut Outbox));
 }
 
+/// Gives the store `E` its typed view of [`AllGroups`].
 struct GroupsOf<'a, E>(&'a mut dyn AllGroups, PhantomData<E>);
 
 impl<E: LeaderState> Groups<E> for GroupsOf<'_, E> {
@@ -182,7 +187,12 @@ impl<E: LeaderState> Groups<E> for GroupsOf<'_, E> {
     }
 
     fn update(&mut self, group: GroupId, change: impl FnOnce(&mut E, &mut Context<E>)) {
+        // `AllGroups` is object-safe, so it cannot take an `FnOnce`.
         let mut change = Some(change);
-        self.0.update(group, &mut |stores, outbox| _ = change.take().map(|change| stores.with(outbox, change)));
+        self.0.update(group, &mut |stores, outbox| {
+            if let Some(change) = change.take() {
+                stores.with(outbox, change);
+            }
+        });
     }
 }

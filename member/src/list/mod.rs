@@ -1,7 +1,7 @@
 //! The stores of a member: which ones it has, and the calls that reach them without naming their types.
 //!
 //! [`StoreList`] holds what is the same in every group: each store's type and settings. `Stores` holds one group's
-//! instances. Both keep the stores in the order of their operation numbers.
+//! instances. Both keep the stores in the order of their operation numbers. A store's *id* is the first of those numbers.
 
 mod instance;
 mod instances;
@@ -52,13 +52,17 @@ impl StoreList {
         let mut kinds = self.0.to_vec();
         kinds.push(Arc::new(Typed::<E>::new(settings)));
         kinds.sort_by_key(|kind| kind.facts().id);
-        let (mut tables, mut numbers) = (BTreeSet::from(MEMBER_TABLES), BTreeSet::from(MEMBER_NUMBERS));
+        let mut tables = BTreeSet::from(MEMBER_TABLES);
+        let mut numbers = BTreeSet::from(MEMBER_NUMBERS);
+
         for Facts { name, tables: own, file_tables, numbers: range, .. } in kinds.iter().map(|kind| kind.facts()) {
             for table in own.iter().chain(*file_tables) {
-                assert!(tables.insert(table.0), "table {} of {name} is taken", table.0);
+                let is_free = tables.insert(table.0);
+                assert!(is_free, "table {} of {name} is taken", table.0);
             }
             for number in range.clone() {
-                assert!(number >= 16 && numbers.insert(number), "operation number {number} of {name} is taken");
+                let is_free = numbers.insert(number);
+                assert!(number >= 16 && is_free, "operation number {number} of {name} is taken");
             }
         }
         Self(kinds.into())
@@ -86,8 +90,12 @@ impl StoreList {
         rows: Arc<dyn OrderedStore>,
         disk: &Arc<dyn Disk>,
     ) -> Result<Arc<dyn StateFile>, StoreError> {
-        let own = self.0.iter().find_map(|kind| kind.open_file(group, &rows, disk).transpose());
-        own.unwrap_or_else(|| Ok(Arc::new(PlainFile::new(rows))))
+        for kind in self.0.iter() {
+            if let Some(file) = kind.open_file(group, &rows, disk)? {
+                return Ok(file);
+            }
+        }
+        Ok(Arc::new(PlainFile::new(rows)))
     }
 
     /// Lists the first operation number of each store that is fixed when a cluster forms.
@@ -95,6 +103,7 @@ impl StoreList {
         self.facts().filter(|facts| !facts.can_be_added).map(|facts| facts.id).collect()
     }
 
+    /// Fails unless the member has the store with this id.
     pub(crate) fn require(&self, store: u32) -> Result<(), Refusal> {
         self.kind(store).map(drop)
     }
@@ -116,10 +125,12 @@ impl StoreList {
         stores.into_iter().flat_map(|store| self.kind(store)).map(|it| it.facts().wait_max).fold(Nanos::MAX, Nanos::min)
     }
 
+    /// The smallest `Engine::WRITE_BYTES_MIN` of these stores.
     pub(crate) fn write_bytes_min(&self, stores: impl IntoIterator<Item = u32>) -> usize {
         stores.into_iter().flat_map(|store| self.kind(store)).map(|it| it.facts().write_bytes_min).min().unwrap_or(0)
     }
 
+    /// Lets each store validate and complete its operation. See `Engine::admit`.
     pub(crate) fn admit(&self, ops: &mut Ops, rng: &mut Rng) -> Result<(), Refusal> {
         let mut admit = |op: &mut Op| self.kind(op.store())?.admit(op, rng);
         match ops {
@@ -144,8 +155,10 @@ impl StoreList {
         }
     }
 
+    /// Decodes the operations of a log entry. `format/command.rs` describes the head and the sections.
     pub(crate) fn decode(&self, mut head: Bytes, sections: Vec<Bytes>) -> Result<Ops, CommandError> {
-        let (is_commit, mut payload) = (is_lone_commit(&head), sections.into_iter());
+        let is_commit = is_lone_commit(&head);
+        let mut payload = sections.into_iter();
         let first = self.take_op(&mut head, &mut payload)?;
         if head.is_empty() && !is_commit {
             return Ok(Ops::One(first));
@@ -175,7 +188,9 @@ impl StoreList {
     }
 
     pub(crate) fn coordinate(&self, groups: &mut dyn AllGroups) {
-        self.0.iter().for_each(|kind| kind.coordinate(groups));
+        for kind in self.0.iter() {
+            kind.coordinate(groups);
+        }
     }
 
     fn take_op(&self, head: &mut Bytes, payload: &mut Payload) -> Result<Op, CommandError> {
@@ -201,9 +216,9 @@ fn are_of_distinct_stores(ops: &[Op]) -> bool {
     ops.iter().enumerate().all(|(at, op)| ops.iter().take(at).all(|earlier| earlier.store() != op.store()))
 }
 
-/// The storage engine's own marks, the sessions, and the generations of the shared file.
+/// The tables that no store may use: the storage engine's own, the sessions, and the generations of the shared file.
 const MEMBER_TABLES: [u8; 3] = [0, SESSION_TABLE.0, GENERATION_TABLE.0];
-/// The other numbers of `ControlOp` lie in the range of the system tables.
+/// The operation that opens a session. The other numbers of `ControlOp` lie in the range of the system tables.
 const MEMBER_NUMBERS: [u32; 1] = [16];
 
 #[cfg(test)]

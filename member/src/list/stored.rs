@@ -1,4 +1,6 @@
 //! A group's state as it is read from disk, at startup or after a snapshot.
+//!
+//! Reading is slow, so the host does it on its own thread, and passes the result to the member.
 
 use std::ops::Bound::Unbounded;
 use std::sync::Arc;
@@ -35,9 +37,10 @@ impl StoredState {
             true
         })?;
         let sessions = SessionTable::from_rows(sessions)?;
-        let kinds = list.0.iter().filter(|kind| match is_data_group(group) {
-            true => kind.facts().in_data_groups,
-            false => kind.facts().in_every_group || group == FIRST_GROUP,
+
+        let kinds = list.0.iter().filter(|kind| {
+            let facts = kind.facts();
+            if is_data_group(group) { facts.in_data_groups } else { facts.in_every_group || group == FIRST_GROUP }
         });
         let stores = LoadedStores(kinds.map(|kind| kind.load(&rows)).collect::<Result<_, _>>()?);
         Ok(Self { mark, sessions, stores })

@@ -9,11 +9,12 @@
 //!
 //! ```text
 //! group 0's leader:    plan ─▶ new target ─────────────────────────────────────▶ placed
-//! the group's leader:             └▶ fence ─ learner ─ copy ─ swap voters ─ settle ┘ │
+//! the group's leader:             └▶ probe ─ learner ─ copy ─ swap voters ─ settle ┘ │
 //! the old member:                                                                    └▶ erases its replica
 //! ```
-//! 1. A disk stays in a row until the group has confirmed a configuration without it. The *fence* keeps a leader with an
-//!    older table from reverting that, and once it is *settled* a quorum of the new voters has it on disk.
+//! 1. A disk stays in a row until the group has confirmed a configuration without it. The *probe* logs which table a leader
+//!    needs, so that one with an older table cannot revert the move. Once the configuration is *settled*, a quorum of the
+//!    new voters has it on disk.
 //! 2. A replica of a data group votes under an ID of its own, which is new whenever its disk enters the row. So an erased
 //!    replica never returns without its promises. This is CockroachDB's `ReplicaID`.
 //! 3. A member opens and erases replicas by the table that is durable on its disk, so a restart never takes it back.
@@ -39,9 +40,9 @@ use crate::rng::mix;
 /// The placement table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Placement {
-    /// Every group but 0, or none.
+    /// A row for every group but 0. It is empty in a cluster without data groups.
     pub rows: BTreeMap<GroupId, Row>,
-    /// As an operator has set it.
+    /// How fast groups move, as an operator has set it.
     pub pace: Pace,
 }
 
@@ -73,10 +74,13 @@ pub struct Row {
     /// The index in group 0's log at which the last move began.
     #[prost(uint64, tag = "1")]
     pub(crate) version: u64,
+    /// The disks that voted when the last move ended.
     #[prost(fixed64, repeated, tag = "2")]
     voters: Vec<u64>,
+    /// The disks that are to vote, with the preferred leader first.
     #[prost(fixed64, repeated, tag = "3")]
     target: Vec<u64>,
+    /// Whether the group has yet to confirm `target`.
     #[prost(bool, tag = "4")]
     is_moving: bool,
     /// The disks that must keep their replicas, each with the `version` at which it came. That is 0 for a founder, and
@@ -100,7 +104,8 @@ impl Row {
 
     /// The row after a forced recovery at `index` of group 0's log.
     pub(crate) fn left_to(&self, survivor: u64, index: u64) -> Self {
-        let (since, founders) = ([(survivor, index)].into(), self.founders.clone());
+        let since = [(survivor, index)].into();
+        let founders = self.founders.clone();
         Self { version: index, recovered_at: index, since, founders, ..Self::founded_by(vec![survivor]) }
     }
 
@@ -147,7 +152,7 @@ impl Row {
         Some(if since == 0 { disk } else { NodeId(mix(disk.0 ^ mix(since)).max(1)) })
     }
 
-    /// Lists each replica's ID with its disk.
+    /// Lists each replica's ID, followed by its disk.
     pub(crate) fn replicas(&self) -> impl Iterator<Item = (NodeId, NodeId)> {
         self.since.keys().filter_map(|disk| Some((self.replica_id(NodeId(*disk))?, NodeId(*disk))))
     }
@@ -164,7 +169,8 @@ impl Row {
     /// Begins a move at `index` of group 0's log, unless only the order of the target changes.
     pub(crate) fn retarget(&mut self, group: GroupId, target: Vec<u64>, index: u64) {
         if BTreeSet::from_iter(&target) != BTreeSet::from_iter(&self.target) {
-            (self.version, self.is_moving) = (index, true);
+            self.version = index;
+            self.is_moving = true;
             for disk in &target {
                 self.since.entry(*disk).or_insert(if is_data_group(group) { index } else { 0 });
             }
@@ -177,9 +183,11 @@ impl Row {
         Self { version: index, is_moving: true, ..self }
     }
 
+    /// Notes that the group has confirmed its target. The disks outside it may then erase their replicas.
     pub(crate) fn end_move(&mut self) {
         self.since.retain(|disk, _| self.target.contains(disk));
-        (self.voters, self.is_moving) = (self.target.clone(), false);
+        self.voters = self.target.clone();
+        self.is_moving = false;
     }
 }
 
@@ -195,7 +203,7 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// Below this rate, a leader would take the pause between two pieces of a copy for a stall.
+    /// The lowest rate. Below it, a leader would take the pause between two pieces of a copy for a stall.
     pub const BYTES_PER_S_MIN: u64 = 1 << 20;
 }
 

@@ -1,4 +1,6 @@
-//! The logged changes of the placement table. A leader plans them, so the planner is no part of the log's format.
+//! The logged changes of the placement table. `system/placement.rs` applies them.
+//!
+//! They carry the planner's result, not its input. So the planner can change without changing the log's format.
 
 use prost::{Message, Oneof};
 
@@ -11,17 +13,19 @@ pub struct PlacementOp {
     pub(crate) change: Option<Change>,
 }
 
+/// The kinds of change.
 #[derive(Clone, PartialEq, Eq, Oneof)]
 pub(crate) enum Change {
     /// Creates data groups. Those that exist stay as they are.
     #[prost(message, tag = "1")]
     Add(Targets),
-    /// Each takes effect only if its row still has the version that the planner saw.
+    /// Begins moves. Each takes effect only if its row still has the version that the planner saw.
     #[prost(message, tag = "2")]
     Move(Targets),
-    /// The group has confirmed the target of this version.
+    /// Ends a move, because the group has confirmed the target of this version.
     #[prost(message, tag = "3")]
     Placed(Target),
+    /// Sets how fast groups move.
     #[prost(message, tag = "4")]
     Pace(Pace),
     /// Leaves a data group to its one disk, if the row still has this version.
@@ -32,10 +36,12 @@ pub(crate) enum Change {
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct Targets(#[prost(message, repeated, tag = "1")] pub(crate) Vec<Target>);
 
+/// The disks on which one group is to vote.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct Target {
     #[prost(uint32, tag = "1")]
     pub(crate) group: u32,
+    /// The version of the group's row on which the change was planned.
     #[prost(uint64, tag = "2")]
     pub(crate) version: u64,
     #[prost(fixed64, repeated, tag = "3")]

@@ -18,11 +18,11 @@ use triune_transport::{GroupId, NodeId};
 /// A member, as the planner sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Host {
-    /// Its disk ID.
+    /// The member's disk ID.
     pub(crate) disk: NodeId,
-    /// Members without one count as zones of their own.
+    /// The member's zone. Members without one count as zones of their own.
     pub(crate) zone: Option<String>,
-    /// What it can do now.
+    /// Whether the member can take groups now.
     pub(crate) state: HostState,
     /// The disk space that groups may take.
     pub(crate) spare_bytes: u64,
@@ -31,26 +31,25 @@ pub(crate) struct Host {
 /// What a member can do for the planner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HostState {
-    /// It takes groups, and gives them away.
+    /// The member takes groups, and gives them away.
     Up,
-    /// It does neither, but may return at any moment.
+    /// The member neither takes nor gives groups, but may return at any moment.
     Down,
-    /// It has been down for so long that the groups on their way to it should go elsewhere.
+    /// The member has been down for so long that the groups on their way to it should go elsewhere.
     Lost,
-    /// It is being removed.
+    /// The member is being removed.
     Leaving,
 }
 
 /// A group, as the planner sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Group {
-    /// Its number.
     pub(crate) id: GroupId,
-    /// Its voters, after the move if it is moving. A new group has none. A disk of no [`Host`] counts as leaving.
+    /// The voters, after the move if there is one. A new group has none. A disk of no [`Host`] counts as leaving.
     pub(crate) target: Vec<NodeId>,
-    /// Those of `target` that have no replica yet.
+    /// The disks in `target` that have no replica yet.
     pub(crate) incoming: Vec<NodeId>,
-    /// Whether it has yet to confirm `target`.
+    /// Whether the group has yet to confirm `target`.
     pub(crate) is_moving: bool,
     /// The size of one replica.
     pub(crate) bytes: u64,
@@ -59,16 +58,18 @@ pub(crate) struct Group {
 /// A placement that is being improved.
 #[derive(Debug)]
 pub(crate) struct Plan<'a> {
-    /// Without those that are leaving. They are named by their positions here.
+    /// The members that are not leaving. A `host: usize` in this file is a position in this list.
     hosts: Vec<Load<'a>>,
     position_of: BTreeMap<NodeId, usize>,
+    /// The groups as they are. A `group: usize` in this file is a position in this list.
     before: &'a [Group],
-    /// The new target of each of `before`.
+    /// The new target of each group.
     targets: Vec<Vec<NodeId>>,
     /// The groups that have changed, the most urgent first.
     changed: Vec<usize>,
 }
 
+/// A member, with the groups that the plan gives it.
 #[derive(Debug)]
 struct Load<'a> {
     host: &'a Host,
@@ -78,28 +79,42 @@ struct Load<'a> {
     spare_bytes: u64,
 }
 
+/// One group's preferred leadership passes from one host to another.
+#[derive(Clone, Copy, Debug)]
+struct Shift {
+    group: usize,
+    from: usize,
+    to: usize,
+}
+
 impl<'a> Plan<'a> {
     /// Takes step 1. Each group gets `voters` voters, or all members if there are fewer.
     pub(crate) fn new(hosts: &'a [Host], groups: &'a [Group], voters: usize) -> Self {
-        let (mut zones, staying) = (BTreeMap::new(), hosts.iter().filter(|host| host.state != HostState::Leaving));
-        let load = |(at, host): (usize, &'a Host)| {
-            let zone = host.zone.as_ref().map_or(at, |zone| *zones.entry(zone).or_insert(at));
-            Load { host, zone, groups: BTreeSet::new(), spare_bytes: host.spare_bytes }
-        };
-        let hosts: Vec<_> = staying.enumerate().map(load).collect();
-        let position_of = hosts.iter().enumerate().map(|(at, load)| (load.host.disk, at)).collect();
+        let mut zones = BTreeMap::new();
+        let mut loads = Vec::new();
+        for (at, host) in hosts.iter().filter(|host| host.state != HostState::Leaving).enumerate() {
+            let zone = match &host.zone {
+                Some(zone) => *zones.entry(zone).or_insert(at),
+                None => at,
+            };
+            loads.push(Load { host, zone, groups: BTreeSet::new(), spare_bytes: host.spare_bytes });
+        }
+        let position_of = loads.iter().enumerate().map(|(at, load)| (load.host.disk, at)).collect();
         let targets = groups.iter().map(|group| group.target.clone()).collect();
-        let mut plan = Self { hosts, position_of, before: groups, targets, changed: Vec::new() };
+        let mut plan = Self { hosts: loads, position_of, before: groups, targets, changed: Vec::new() };
         for (group, Group { incoming, bytes, .. }) in groups.iter().enumerate() {
             for host in plan.members_of(group) {
                 let load = &mut plan.hosts[host];
                 load.groups.insert(group);
+                // The copy will need this space, but has not taken it yet.
                 if incoming.contains(&load.host.disk) {
                     load.spare_bytes = load.spare_bytes.saturating_sub(*bytes);
                 }
             }
         }
-        (0..groups.len()).for_each(|group| plan.repair(group, voters.min(plan.hosts.len())));
+        for group in 0..groups.len() {
+            plan.repair(group, voters.min(plan.hosts.len()));
+        }
         plan
     }
 
@@ -116,9 +131,10 @@ impl<'a> Plan<'a> {
                 donors.remove(&donor);
             }
         }
-        if (0..self.before.len()).all(|group| !self.before[group].is_moving && self.added(group).next().is_none())
-            || self.before.iter().all(|group| group.target.is_empty())
-        {
+
+        let stays = |group: usize| !self.before[group].is_moving && self.added(group).next().is_none();
+        let are_all_new = self.before.iter().all(|group| group.target.is_empty());
+        if (0..self.before.len()).all(stays) || are_all_new {
             self.spread_leaders(busy);
         }
         self
@@ -132,26 +148,34 @@ impl<'a> Plan<'a> {
     /// Like [`Self::changes`], without the moves that would give a member more than `incoming_max` at once.
     pub(crate) fn next_changes(&self, incoming_max: usize) -> Vec<(GroupId, &[NodeId])> {
         let mut busy: Vec<_> = self.before.iter().flat_map(|group| &group.incoming).copied().collect();
-        let mut may_begin = |group: &usize| {
+        let mut begun = Vec::new();
+        for group in self.differing() {
             let is_free = |disk| busy.iter().filter(|other| **other == disk).count() < incoming_max;
-            self.added(*group).all(is_free).then(|| busy.extend(self.added(*group))).is_some()
-        };
-        let begun = self.differing().filter(|group| may_begin(group));
-        begun.map(|group| (self.before[group].id, &self.targets[group][..])).collect()
+            if self.added(group).all(is_free) {
+                busy.extend(self.added(group));
+                begun.push((self.before[group].id, &self.targets[group][..]));
+            }
+        }
+        begun
     }
 
     fn differing(&self) -> impl Iterator<Item = usize> {
         self.changed.iter().copied().filter(|group| self.targets[*group] != self.before[*group].target)
     }
 
+    /// Takes step 1 for one group, which should have this many `voters`.
     fn repair(&mut self, group: usize, voters: usize) {
         let before = &self.before[group];
         for disk in &before.target {
             let host = self.position_of.get(disk).map(|host| self.hosts[*host].host);
-            let is_stuck = |host: &Host| host.state == HostState::Lost || (host.spare_bytes == 0 && before.bytes > 0);
-            if host.is_none() && self.targets[group].len() > voters && voters > 0 {
+            let is_leaving = host.is_none();
+            let cannot_receive =
+                |host: &Host| host.state == HostState::Lost || (host.spare_bytes == 0 && before.bytes > 0);
+            let is_stuck = before.incoming.contains(disk) && host.is_some_and(cannot_receive);
+            let is_surplus = self.targets[group].len() > voters && voters > 0;
+            if is_leaving && is_surplus {
                 self.set(group, Some(*disk), None);
-            } else if host.is_none_or(|host| before.incoming.contains(disk) && is_stuck(host))
+            } else if (is_leaving || is_stuck)
                 && let Some(new) = self.best_host(group, Some(*disk))
             {
                 self.set(group, Some(*disk), Some(new));
@@ -164,15 +188,24 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Returns whether it has moved a voter.
+    /// Moves one voter of the group to a zone that has fewer of them. Returns whether it could.
     fn separate_zones(&mut self, group: usize) -> bool {
         let movable = self.members_of(group).into_iter().filter(|host| self.is_up(*host));
         let crowding = |host: usize| self.crowding(group, host, Some(self.hosts[host].host.disk));
-        let worst = movable.max_by_key(|host| (crowding(*host), self.hosts[*host].groups.len()));
-        let Some(old) = worst.filter(|host| crowding(*host) > 0 && !self.before[group].is_moving) else { return false };
+        let Some(old) = movable.max_by_key(|host| (crowding(*host), self.hosts[*host].groups.len())) else {
+            return false;
+        };
+        if crowding(old) == 0 || self.before[group].is_moving {
+            return false;
+        }
+
         let disk = Some(self.hosts[old].host.disk);
-        let better = self.best_host(group, disk).filter(|new| self.crowding(group, *new, disk) < crowding(old));
-        better.map(|new| self.set(group, disk, Some(new))).is_some()
+        let Some(new) = self.best_host(group, disk) else { return false };
+        if self.crowding(group, new, disk) >= crowding(old) {
+            return false;
+        }
+        self.set(group, disk, Some(new));
+        true
     }
 
     /// Gives one of the donor's groups to a host that has at least two fewer. Returns whether there was one.
@@ -190,45 +223,63 @@ impl<'a> Plan<'a> {
                 && self.crowding(group, taker, disk) <= self.crowding(group, donor, disk)
         };
         let found = takers.into_iter().find_map(|taker| Some((*groups.iter().find(|it| fits(**it, taker))?, taker)));
-        found.map(|(group, taker)| self.set(group, disk, Some(taker))).is_some()
+        let Some((group, taker)) = found else { return false };
+        self.set(group, disk, Some(taker));
+        true
     }
 
-    /// Shifts leaderships along chains of groups, from a host that has many to one that has at least two fewer.
+    /// Takes step 4: shifts leaderships from a host that has many to one that has at least two fewer.
+    ///
+    /// The two may have no group in common. A leadership then passes along a chain: each host in between takes one
+    /// group and gives another, so its own count stays.
     fn spread_leaders(&mut self, busy: Option<NodeId>) {
         let mut led: Vec<Vec<usize>> = vec![Vec::new(); self.hosts.len()];
         for (group, target) in self.targets.iter().enumerate() {
-            target.first().and_then(|disk| self.position_of.get(disk)).inspect(|host| led[**host].push(group));
+            if let Some(host) = target.first().and_then(|disk| self.position_of.get(disk)) {
+                led[*host].push(group);
+            }
         }
         let extra = busy.and_then(|disk| self.position_of.get(&disk).copied());
         let count = |led: &[Vec<usize>], host: usize| led[host].len() + usize::from(extra == Some(host));
+
         let mut donors: BTreeSet<_> = (0..self.hosts.len()).collect();
         while let Some(&donor) = donors.iter().max_by_key(|host| count(&led, **host)) {
-            // Each host that is reached, with the host and the group from which it would take over.
-            let (mut came_from, mut queue) = (BTreeMap::from([(donor, None)]), VecDeque::from([donor]));
-            let mut taker = None;
-            while let Some(host) = queue.pop_front().filter(|_| taker.is_none()) {
-                for (group, next) in
-                    led[host].iter().flat_map(|it| self.members_of(*it).into_iter().map(|to| (*it, to)))
-                {
-                    came_from.entry(next).or_insert_with(|| {
-                        queue.push_back(next);
-                        taker = taker.or((count(&led, next) + 2 <= count(&led, donor)).then_some(next));
-                        Some((host, group))
-                    });
-                }
-            }
-            if taker.is_none() {
+            let chain = self.find_chain(&led, donor, |host| count(&led, host) + 2 <= count(&led, donor));
+            if chain.is_empty() {
                 donors.remove(&donor);
             }
-            while let Some((to, (from, group))) = taker.and_then(|to| Some((to, came_from[&to]?))) {
+            for Shift { group, from, to } in chain {
                 led[from].retain(|other| *other != group);
                 led[to].push(group);
                 let leader = self.hosts[to].host.disk;
                 self.targets[group].sort_by_key(|disk| *disk != leader);
                 self.touch(group);
-                taker = Some(from);
             }
         }
+    }
+
+    /// Searches breadth first for the shortest chain from `donor` to a host that `is_taker` accepts. `led` has the groups
+    /// that each host leads. Returns the chain from its end, or nothing if there is none.
+    fn find_chain(&self, led: &[Vec<usize>], donor: usize, is_taker: impl Fn(usize) -> bool) -> Vec<Shift> {
+        // Each host that was reached, with the shift that reached it.
+        let mut reached: BTreeMap<usize, Shift> = BTreeMap::new();
+        let mut queue = VecDeque::from([donor]);
+        while let Some(from) = queue.pop_front() {
+            for &group in &led[from] {
+                for to in self.members_of(group) {
+                    if to == donor || reached.contains_key(&to) {
+                        continue;
+                    }
+                    let shift = Shift { group, from, to };
+                    if is_taker(to) {
+                        return std::iter::successors(Some(shift), |shift| reached.get(&shift.from).copied()).collect();
+                    }
+                    reached.insert(to, shift);
+                    queue.push_back(to);
+                }
+            }
+        }
+        Vec::new()
     }
 
     /// The best host to join the group in place of `old`: from the emptiest zone, and then with the fewest groups.
@@ -253,10 +304,12 @@ impl<'a> Plan<'a> {
         others.filter(|other| self.hosts[**other].zone == self.hosts[host].zone).count()
     }
 
+    /// The hosts in the group's planned target.
     fn members_of(&self, group: usize) -> Vec<usize> {
         self.targets[group].iter().filter_map(|disk| self.position_of.get(disk).copied()).collect()
     }
 
+    /// The disks that the plan adds to the group.
     fn added(&self, group: usize) -> impl Iterator<Item = NodeId> {
         self.targets[group].iter().copied().filter(move |disk| !self.before[group].target.contains(disk))
     }
@@ -264,8 +317,10 @@ impl<'a> Plan<'a> {
     /// Puts `new` in the place of `old`, so that it also inherits a preferred leadership.
     fn set(&mut self, group: usize, old: Option<NodeId>, new: Option<usize>) {
         let target = &mut self.targets[group];
-        let place =
-            target.iter().position(|disk| Some(*disk) == old).map_or(target.len()..target.len(), |at| at..at + 1);
+        let place = match target.iter().position(|disk| Some(*disk) == old) {
+            Some(at) => at..at + 1,
+            None => target.len()..target.len(),
+        };
         target.splice(place, new.map(|new| self.hosts[new].host.disk));
         if let Some(old) = old.and_then(|disk| self.position_of.get(&disk)) {
             self.hosts[*old].groups.remove(&group);
@@ -277,6 +332,7 @@ impl<'a> Plan<'a> {
         self.touch(group);
     }
 
+    /// Notes that the group has changed. The earlier steps touch first, which orders the changes by urgency.
     fn touch(&mut self, group: usize) {
         if !self.changed.contains(&group) {
             self.changed.push(group);

@@ -1,4 +1,4 @@
-//! What a member reports about the places of the groups.
+//! The answer to `Call::Placement`: where each group is, and how far its move has come. `triune group list` shows it.
 
 use triune_transport::{GroupId, NodeId};
 
@@ -7,9 +7,9 @@ use super::Pace;
 /// All groups of the cluster, as one member sees them. It is at most a second old unless that member is cut off.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PlacementStatus {
-    /// In the order of their numbers.
+    /// All groups, in the order of their numbers.
     pub groups: Vec<GroupPlacement>,
-    /// That of the table.
+    /// How fast groups move, as an operator has set it.
     pub pace: Pace,
     /// Whether the planner wants no further move or change of a preferred leader, and none is in progress.
     pub is_balanced: bool,
@@ -18,17 +18,17 @@ pub struct PlacementStatus {
 /// Where one group is. Members appear as their disk IDs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupPlacement {
-    /// See [`is_data_group`](super::is_data_group).
+    /// The group's number. [`is_data_group`](super::is_data_group) tells its kind.
     pub group: GroupId,
-    /// `None` if this member knows of none.
+    /// The leader, or `None` if this member knows of none.
     pub leader: Option<NodeId>,
-    /// As of the end of the last move.
+    /// The voters at the end of the last move.
     pub voters: Vec<NodeId>,
     /// The voters after the move that is in progress.
     pub target: Option<Vec<NodeId>>,
     /// The size of one replica of a data group, if its leader has reported it.
     pub bytes: Option<u64>,
-    /// Set while its leader sends a snapshot.
+    /// The progress of the snapshot that the leader is sending, if any.
     pub transferred: Option<Transferred>,
     /// Why a necessary move has not begun or cannot go on.
     pub wait: Option<Wait>,
@@ -37,7 +37,7 @@ pub struct GroupPlacement {
 /// How far the copy of a data group is.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Transferred {
-    /// Sent so far, or skipped because the receiver has them.
+    /// The bytes sent so far, or skipped because the receiver has them.
     #[prost(uint64, tag = "1")]
     pub bytes: u64,
     /// The size of the snapshot.
@@ -45,10 +45,10 @@ pub struct Transferred {
     pub total_bytes: u64,
 }
 
-/// What holds up a move.
+/// Why a move does not advance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wait {
-    /// Its new member takes other groups first.
+    /// The group's new member takes other groups first.
     Turn,
     /// The group has no leader. Start its voters.
     Leader,

@@ -20,7 +20,8 @@ use crate::format::mark::{MARK_TABLE, Mark};
 use crate::ids::{CommandId, RequestId, Ticket};
 use crate::rng::Rng;
 
-/// `draw` makes a random operation. Together, `queries` should show all the data that those operations can change.
+/// Tests the store `E`. `draw` makes a random operation. Together, `queries` should show all the data that those
+/// operations can change.
 ///
 /// # Panics
 /// If the store breaks a rule. The message names the seed and the entry.
@@ -63,7 +64,9 @@ where
             assert_eq!(subject.apply(&origin, decoded, others_hold), outcome, "{at}: the replicas answer differently");
             let after = observe(&mut reference);
             assert!(outcome.is_ok() || after == before, "{at}: a refused operation changed data");
-            changes += u64::from(after != before);
+            if after != before {
+                changes += 1;
+            }
 
             match rng.draw() % 12 {
                 0 | 1 => subject.flush(index, true),
@@ -79,9 +82,11 @@ where
     assert!(changes >= SEEDS, "the queries do not show what the operations change");
 }
 
+/// One store with its rows, driven as a group would drive it.
 struct Replica<E: Engine> {
     store: E,
     rows: Arc<dyn OrderedStore>,
+    /// The rows of the flushes that found the disk full.
     refused: StoreBatch,
     now: Nanos,
 }
@@ -119,7 +124,8 @@ impl<E: Engine<Settings: Default>> Replica<E> {
     }
 
     fn read(&mut self, query: E::Query) -> Deferrable<E::Answer> {
-        let (mut cx, ticket) = (Context::new(self.now), Ticket::Call(RequestId(1)));
+        let mut cx = Context::new(self.now);
+        let ticket = Ticket::Call(RequestId(1));
         if let Some(answer) = self.store.read(&mut cx, ticket, query)? {
             return Ok(Some(answer));
         }
@@ -165,7 +171,8 @@ impl<E: Engine<Settings: Default>> Replica<E> {
     }
 
     fn install(&mut self, snapshot: StoreBatch) {
-        (self.rows, self.refused) = (Arc::new(MemStore::new()), StoreBatch::default());
+        self.rows = Arc::new(MemStore::new());
+        self.refused = StoreBatch::default();
         self.rows.commit(snapshot).unwrap();
         self.store.install(&mut Context::new(self.now), E::load(&self.rows).unwrap());
     }

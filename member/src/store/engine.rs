@@ -50,10 +50,10 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
 
     /// The tables that hold this store's rows. No two stores share one. Tables from 200 on are free for your own.
     const TABLES: &'static [Table];
-    /// Those of [`Self::TABLES`] whose writes are scattered over their keys, and which are seldom read after `load`.
+    /// The [`Self::TABLES`] whose writes are scattered over their keys, and which are seldom read after `load`.
     /// The member keeps them in an [`LsmStore`](triune_storage::LsmStore). A table can join this list, but never leave it.
     const SCATTERED_TABLES: &'static [Table] = &[];
-    /// If false, only group 0 has this store.
+    /// Whether every global group has this store. If false, only group 0 has it.
     const IN_EVERY_GROUP: bool = true;
     /// Whether the [data groups](crate::placement) have this store. At most one store of a member is in them.
     const IN_DATA_GROUPS: bool = false;
@@ -62,15 +62,15 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     const CAN_BE_ADDED: bool = false;
     /// The longest that a call waits, in addition to two election timeouts. A read that has begun has no limit.
     const WAIT_MAX: Nanos = Nanos::from_secs(5);
-    /// A write of this size is accepted even if it exceeds half of [`WAITING_BYTES`](crate::limits::WAITING_BYTES), as
-    /// long as it fits the whole. Set it if the store accepts data that it must later write again with some more.
+    /// The size of a write that is accepted even if it exceeds half of [`WAITING_BYTES`](crate::limits::WAITING_BYTES),
+    /// as long as it fits the whole. Set it if the store accepts data that it must later write again with some more.
     const WRITE_BYTES_MIN: usize = 0;
-    /// Whether one connection can make any number of calls at once. They then get only a part of the member's room.
+    /// Whether one connection can make any number of calls at once. Such calls get only a part of the member's room.
     const IS_MULTIPLEXED: bool = false;
     /// Whether an operation that is [`Step::Deferred`] has changed nothing, and is in fact a long read.
     const DEFERS_ONLY_READS: bool = false;
-    /// In this many groups, the leader holds data of this store outside the log. Its process then gets `Output::Lease`,
-    /// and `Output::HandOver` before a planned change of leader.
+    /// The number of groups, from 0 on, whose leader keeps data of this store outside the log. The leader's process then
+    /// gets `Output::Lease`, and `Output::HandOver` before a planned change of leader.
     const LEASED_GROUPS: u32 = 0;
     /// The tables that [`Self::open_file`] needs for itself. They are no part of the state.
     const FILE_TABLES: &'static [Table] = &[];
@@ -112,7 +112,7 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     fn may_apply(&self, account: &Account, op: &Self::Op) -> Result<(), Refusal> {
         Err(AuthError::PermissionDenied.into())
     }
-    /// Whether such a user may make a read. It is asked when the read is answered, and not for a continuation.
+    /// Whether a user without the role `root` may make a read. It is asked at the answer, and not for a continuation.
     fn may_read(&self, account: &Account, query: &Self::Query) -> bool {
         false
     }
@@ -151,7 +151,7 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
 
     /// Answers a query, or returns `None` and answers later with [`Context::answer`].
     fn read(&mut self, cx: &mut Context<Self>, ticket: Ticket, query: Self::Query) -> Deferrable<Self::Answer>;
-    /// Nobody waits for these answers any more. Some of the tickets may belong to other stores.
+    /// Drops the deferred answers for which nobody waits any more. Some of the tickets may belong to other stores.
     fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {}
     /// Takes a message from this member's process, or the result of [`Context::offload`].
     fn input(&mut self, cx: &mut Context<Self>, input: Self::Input) {}
@@ -168,9 +168,9 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
 
     /// Appends the rows that changed since the last call. The group has applied all entries up to `upto`.
     fn take_rows(&mut self, upto: Index, batch: &mut StoreBatch);
-    /// Follows each `take_rows`. If not `durable`, the disk was full and the group retries these rows with the next.
+    /// Ends the flush that `take_rows` began. If not `durable`, the disk was full, and the group retries these rows.
     fn rows_done(&mut self, cx: &mut Context<Self>, durable: bool) {}
-    /// Equal on all members at equal index, and 0 as long as the store is unused.
+    /// A hash of the state. It must be equal on all members at equal index, and 0 as long as the store is unused.
     fn digest(&self) -> u64;
     /// Panics if the state contradicts itself. A simulator calls it between entries, and it may visit everything.
     fn check_invariants(&self) {}
@@ -213,7 +213,7 @@ pub trait Groups<E: Engine> {
     fn data_groups(&self) -> u32;
     /// Lists the data groups that have a replica here. It may be far behind.
     fn hosted_data_groups(&self) -> impl Iterator<Item = GroupId>;
-    /// Returns `None` if the member has no such group, or the group does not have the store.
+    /// Returns the store in a group, or `None` if the member has no such group, or the group does not have the store.
     fn get(&self, group: GroupId) -> Option<&E> {
         self.other(group)
     }
@@ -237,7 +237,7 @@ pub trait LeaderState: Engine {
     /// The leader's answer. A store without questions uses any type that fits here, and `()` as its `Request`.
     type Response: prost::Message + Default + Into<Self::Answer>;
 
-    /// This member leads and has applied everything that earlier leaders committed.
+    /// Begins a term: this member leads, and has applied everything that earlier leaders committed.
     fn begin(&mut self, cx: &mut Context<Self>, epoch: Epoch) {}
     /// The term is over. Prepared commands get no `conclude`.
     /// They may still be applied, but only before the next `begin` on any member.
@@ -314,22 +314,22 @@ impl Branch {
 /// Decides which alarms refuse an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Weight {
-    /// No alarm refuses it: the cluster needs it to recover.
+    /// No alarm refuses the operation, because the cluster needs it to recover.
     Essential,
-    /// CORRUPT refuses it.
+    /// CORRUPT refuses the operation.
     Neutral,
-    /// It adds data, so NOSPACE refuses it too.
+    /// The operation adds data, so NOSPACE refuses it too.
     Growing,
 }
 
 /// The space that an operation needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Space {
-    /// Only its [`Weight`] matters.
+    /// Only the operation's [`Weight`] matters.
     Any,
-    /// It counts against the member's quota. Reaching that raises an alarm, which an operator must clear.
+    /// The operation counts against the member's quota. Reaching that raises an alarm, which an operator must clear.
     Quota,
-    /// It leaves room on the disk for others. It is refused while disks are low, or while [`Engine::is_full`].
+    /// The operation leaves room on the disk for others. It is refused while disks are low, or while [`Engine::is_full`].
     Spare,
 }
 
@@ -344,20 +344,20 @@ pub struct Setup {
     pub now: Nanos,
     /// The shortest election timeout.
     pub election_min: Nanos,
-    /// The longest one.
+    /// The longest election timeout.
     pub election_max: Nanos,
 }
 
 /// The entry that holds an operation. Everything but `ticket` is equal on all members.
 #[derive(Clone, Copy, Debug)]
 pub struct Origin {
-    /// Its place in the group's log.
+    /// The entry's place in the group's log.
     pub index: Index,
     /// Log time, which measures elapsed time. It never decreases.
     pub stamp_ms: u64,
     /// A random number drawn by the leader.
     pub seed: u64,
-    /// The same for every copy of the command. Only the first is applied.
+    /// The command's name, which is the same for every copy. Only the first copy is applied.
     pub command: CommandId,
     /// Set at the one member whose client waits. The others drop the answer.
     pub ticket: Option<Ticket>,
@@ -400,11 +400,11 @@ pub type Deferrable<A> = Result<Option<A>, Failure>;
 /// How far an operation got.
 #[derive(Debug, PartialEq)]
 pub enum Step<A> {
-    /// It is applied, and this is its answer.
+    /// The operation is applied, and this is its answer.
     Done(A),
-    /// It is applied. If `Origin::ticket` is set, the answer follows through [`Context::answer`].
+    /// The operation is applied. If `Origin::ticket` is set, the answer follows through [`Context::answer`].
     Deferred,
-    /// It is half applied: see [`Engine::resume`].
+    /// The operation is half applied: see [`Engine::resume`].
     Paused,
 }
 
@@ -422,7 +422,7 @@ pub enum Failure {
 /// What the leader does with a question.
 #[derive(Debug, PartialEq)]
 pub enum LeaderReply<R> {
-    /// It answers.
+    /// The leader sends this response.
     Now(R),
     /// The request is sent again shortly.
     Retry,

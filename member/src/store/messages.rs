@@ -1,4 +1,7 @@
 //! The messages of any store, as the member carries them. Each knows its store, and hides the store's own type.
+//!
+//! The member knows no store, so each message is a box around a value of the store's type. It is made from that value
+//! with `new` or `from`, and `get` or `take` gives the value back to a caller that names the right type.
 
 use std::any::Any;
 use std::fmt;
@@ -16,7 +19,7 @@ use crate::status::{GroupStatus, Status};
 use crate::value::{Message, Value};
 use crate::version::ClusterVersion;
 
-/// Identifies a store in frames and messages.
+/// Returns the id of a store in frames and messages: its first operation number.
 pub(crate) const fn id_of<E: Engine>() -> u32 {
     *E::Op::NUMBERS.start()
 }
@@ -62,7 +65,7 @@ impl<O: Operation> From<O> for Op {
 /// The operations of one log entry.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Ops {
-    /// The usual case.
+    /// One operation, which its store applies by itself.
     One(Op),
     /// One or more operations, each of a different store. If the compares of all hold, all run their success branch;
     /// otherwise all run their failure branch. If any store refuses its branch, none changes.
@@ -85,6 +88,7 @@ impl Ops {
         }
     }
 
+    /// The weight of the operation that most alarms refuse.
     pub(crate) fn weight(&self) -> Weight {
         self.as_slice().iter().map(|op| op.0.weight()).fold(Weight::Essential, Weight::max)
     }
@@ -95,13 +99,20 @@ impl Ops {
 
     pub(crate) fn encode(self, principal: Option<&Principal>) -> Body {
         let mut body = Body::default();
-        principal.inspect(|principal| body.put_field(PRINCIPAL, *principal));
+        if let Some(principal) = principal {
+            body.put_field(PRINCIPAL, principal);
+        }
+        // Without this field, a single operation would be decoded as `Ops::One`, and answered differently.
         if matches!(&self, Self::All(ops) if ops.len() == 1) {
             body.put_field(LONE_COMMIT, &());
         }
         match self {
             Self::One(op) => op.0.encode(&mut body),
-            Self::All(ops) => ops.into_iter().for_each(|op| op.0.encode(&mut body)),
+            Self::All(ops) => {
+                for op in ops {
+                    op.0.encode(&mut body);
+                }
+            }
         }
         body
     }
@@ -160,7 +171,7 @@ pub(crate) struct Question {
 
 impl Question {
     pub(crate) fn decode<E: LeaderState>(&self) -> Option<E::Request> {
-        (self.store == id_of::<E>()).then(|| E::Request::decode(self.body.clone()).ok())?
+        if self.store == id_of::<E>() { E::Request::decode(self.body.clone()).ok() } else { None }
     }
 }
 
@@ -247,6 +258,7 @@ impl Reply {
     }
 }
 
+/// What an [`Input`] and an [`Event`] have in common.
 #[derive(Debug)]
 struct OneWay {
     store: u32,
@@ -255,11 +267,11 @@ struct OneWay {
 
 impl OneWay {
     fn get<T: Any>(&self, store: u32) -> Option<&T> {
-        (self.store == store).then(|| (&*self.value as &dyn Any).downcast_ref())?
+        if self.store == store { (&*self.value as &dyn Any).downcast_ref() } else { None }
     }
 
     fn take<T: Any>(self, store: u32) -> Option<T> {
-        (self.store == store).then(|| (self.value as Box<dyn Any>).downcast().ok().map(|boxed| *boxed))?
+        if self.store == store { (self.value as Box<dyn Any>).downcast().ok().map(|boxed| *boxed) } else { None }
     }
 }
 

@@ -17,7 +17,7 @@ use crate::placement::{DATA_VOTERS, FIRST_DATA_GROUP, Placement, Row, is_data_gr
 /// One founder's part of a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Share {
-    /// Its place among the founders in the order of their names, from 0.
+    /// The founder's place in the order of the names, from 0.
     position: usize,
     founders: usize,
 }
@@ -31,8 +31,12 @@ impl Share {
 
     /// Whether this founder needs the rows of the group.
     pub fn has(self, group: GroupId) -> bool {
-        let first = group.0.wrapping_sub(FIRST_DATA_GROUP.0) as usize * DATA_VOTERS;
-        !is_data_group(group) || (first..first + DATA_VOTERS).any(|turn| turn % self.founders == self.position)
+        if !is_data_group(group) {
+            return true;
+        }
+        // The replicas of all data groups are dealt out to the founders in turn.
+        let first = (group.0 - FIRST_DATA_GROUP.0) as usize * DATA_VOTERS;
+        (first..first + DATA_VOTERS).any(|turn| turn % self.founders == self.position)
     }
 }
 
@@ -56,7 +60,8 @@ pub fn reserve(first: &dyn OrderedStore, data_groups: impl Iterator<Item = Group
 /// # Errors
 /// If the store fails, or a row is damaged.
 pub fn place(first: &dyn OrderedStore, founders: &[NodeId], groups: u32) -> Result<Placement, StateError> {
-    let (reserved, mut table) = (System::read(&*first.view()?)?.placement, Placement::default());
+    let reserved = System::read(&*first.view()?)?.placement;
+    let mut table = Placement::default();
     if reserved.is_used() {
         for group in (1..groups).map(GroupId).chain(reserved.data_rows().map(|(group, _)| group)) {
             let shares = (0..).map(|position| Share { position, founders: founders.len() });

@@ -1,4 +1,11 @@
-//! The rules for adding, replacing, promoting and removing members.
+//! The rules for adding, replacing, promoting and removing members. They run when an entry of group 0 is applied.
+//!
+//! ```text
+//! add ─▶ unstarted ─ bind ─▶ learner ─ promotion ─▶ voter ─ removal ─▶ gone
+//!                               a lost disk: join ─▶ the new disk is a learner beside it ─▶ it replaces the old one
+//! ```
+//! A member keeps its name and its ID, but votes under the ID of its *disk*. Most operations here only record a request in
+//! the member table. The leader then changes the configuration (`reconcile.rs`), and [`System::configured`] completes them.
 
 use std::sync::Arc;
 
@@ -26,16 +33,16 @@ impl System {
         if self.members.is_empty() {
             return Err(Refusal::Unhealthy);
         }
-        let record = self.members.values().find(|r| r.name == join.name).ok_or(Refusal::MemberNotFound)?;
-        let is_of = |r: &MemberRecord| r.standing_disks().contains(&join.disk);
-        let taken = self.members.values().any(|r| r.name != join.name && is_of(r));
+        let record = self.members.values().find(|it| it.name == join.name).ok_or(Refusal::MemberNotFound)?;
+        let has_disk = |member: &MemberRecord| member.current_disks().contains(&join.disk);
+        let is_repeated = has_disk(record);
+        let is_taken = self.members.values().any(|it| it.name != join.name && has_disk(it));
         // A late duplicate: a replaced disk is never accepted again.
-        let former = self.members.values().any(|r| r.former_disks.contains(&join.disk));
-        if taken || former || join.disk == 0 {
+        if is_taken || self.is_former(join.disk) || join.disk == 0 {
             return Err(Refusal::MemberNotFound);
         }
         // The incoming disk already votes. Its replacement must finish, or the table would lose a voter.
-        if !is_of(record) && self.config.is_voter(NodeId(record.joining_disk)) {
+        if !is_repeated && self.config.is_voter(NodeId(record.joining_disk)) {
             return Err(Refusal::StillHere { name: join.name.clone() });
         }
         if self.is_gone(join.disk) {
@@ -45,9 +52,10 @@ impl System {
         if !record.is_started() {
             return Err(Refusal::NotAdded);
         }
-        if !is_of(record) && record.standing_disks() != join.over {
+        if !is_repeated && record.current_disks() != join.over {
             return Err(Refusal::Overtaken { name: join.name.clone() });
         }
+
         let mut next = record.clone();
         if next.disk == join.disk {
             next.peer_addr.clone_from(&join.peer_addr);
@@ -61,6 +69,11 @@ impl System {
         Ok(())
     }
 
+    /// Whether this disk was replaced by another.
+    fn is_former(&self, disk: u64) -> bool {
+        self.members.values().any(|member| member.former_disks.contains(&disk))
+    }
+
     /// Adds a member that has not started. Its id comes from the command's seed, its number is the next one.
     ///
     /// Refused until the first member table is written, because only an empty table can be initialised.
@@ -68,13 +81,13 @@ impl System {
         if self.members.is_empty() {
             return Err(Refusal::Unhealthy);
         }
-        let taken = |addr: &str| addr == add.peer_addr;
-        if self.members.values().any(|r| taken(&r.peer_addr) || r.peers().any(|(_, addr)| taken(addr))) {
+        if self.members.values().any(|member| member.uses_addr(&add.peer_addr)) {
             return Err(Refusal::PeerUrlExists);
         }
-        if !add.name.is_empty() && self.members.values().any(|r| r.name == add.name) {
+        if !add.name.is_empty() && self.members.values().any(|member| member.name == add.name) {
             return Err(Refusal::MemberExists);
         }
+
         if self.placement.is_used() {
             if add.learner {
                 let text = "a cluster with data groups chooses its voters itself; do not add the member as a learner";
@@ -84,12 +97,13 @@ impl System {
                 return Err(Refusal::Invalid(format!("a cluster has at most {MEMBERS_MAX} members").into()));
             }
         } else if add.learner {
-            if self.members.values().filter(|r| !r.is_to_vote()).count() >= LEARNERS_MAX {
+            if self.members.values().filter(|member| !member.is_to_vote()).count() >= LEARNERS_MAX {
                 return Err(Refusal::TooManyLearners { max: LEARNERS_MAX });
             }
         } else {
             self.has_room_for_voter()?;
         }
+
         // Skip 0, which means "no member" in etcd's API, and the IDs of current and remembered members.
         let is_taken = |id: u64| id == 0 || self.by_id(id).is_ok() || self.gone.values().any(|row| row.member == id);
         let mut member_id = mix(seed);
@@ -110,13 +124,13 @@ impl System {
     }
 
     fn has_room_for_voter(&self) -> Result<(), Refusal> {
-        let voters = self.members.values().filter(|r| r.is_to_vote()).count();
+        let voters = self.members.values().filter(|member| member.is_to_vote()).count();
         if voters >= VOTERS_MAX { Err(Refusal::TooManyVoters { max: VOTERS_MAX }) } else { Ok(()) }
     }
 
     /// Binds an added member to the name and disk of its process. A repeated request only updates the address.
     pub(crate) fn bind(&mut self, bind: &MemberBind) -> Result<(), Refusal> {
-        if self.is_gone(bind.disk) || self.members.values().any(|r| r.former_disks.contains(&bind.disk)) {
+        if self.is_gone(bind.disk) || self.is_former(bind.disk) {
             return Err(Refusal::DiskIsGone);
         }
         if let Some(record) = self.by_disk(NodeId(bind.disk)) {
@@ -127,22 +141,25 @@ impl System {
             self.put_member(record);
             return Ok(());
         }
-        let waits = |r: &&MemberRecord| !r.is_started() && (r.name.is_empty() || r.name == bind.name);
+
+        let waits =
+            |member: &&MemberRecord| !member.is_started() && (member.name.is_empty() || member.name == bind.name);
         let mut waiting = self.members.values().filter(waits);
-        let by_addr = waiting.clone().find(|r| r.peer_addr == bind.peer_addr);
-        let found = by_addr.or_else(|| waiting.find(|r| r.name == bind.name));
-        let taken = |r: &MemberRecord| r.is_started() && r.name == bind.name;
-        let Some(record) = found.filter(|_| bind.disk != 0 && !bind.name.is_empty()) else {
-            let exists = self.members.values().any(taken);
+        let by_addr = waiting.clone().find(|member| member.peer_addr == bind.peer_addr);
+        let found = by_addr.or_else(|| waiting.find(|member| member.name == bind.name));
+        let is_valid = bind.disk != 0 && !bind.name.is_empty();
+        let Some(record) = found.filter(|_| is_valid) else {
+            let exists = self.members.values().any(|member| member.is_started() && member.name == bind.name);
             return Err(if exists { Refusal::MemberExists } else { Refusal::NotAdded });
         };
-        let other = |r: &MemberRecord| r.ordinal != record.ordinal;
-        if self.members.values().any(|r| other(r) && r.name == bind.name) {
+        let other = |member: &MemberRecord| member.ordinal != record.ordinal;
+        if self.members.values().any(|member| other(member) && member.name == bind.name) {
             return Err(Refusal::MemberExists);
         }
-        if self.members.values().any(|r| other(r) && r.peers().any(|(_, addr)| addr == bind.peer_addr)) {
+        if self.members.values().any(|member| other(member) && member.peers().any(|(_, addr)| addr == bind.peer_addr)) {
             return Err(Refusal::PeerUrlExists);
         }
+
         let mut next = record.clone();
         next.name.clone_from(&bind.name);
         next.disk = bind.disk;
@@ -170,23 +187,29 @@ impl System {
                 }
             }
             Intent::Remove => {
-                let there = record.peers().any(|(node, _)| self.config.contains(node) || self.placement.names(node));
-                if !there {
+                let is_needed =
+                    record.peers().any(|(node, _)| self.config.contains(node) || self.placement.names(node));
+                if !is_needed {
                     self.drop_member(record.ordinal, index);
                     return Ok(true);
                 }
-                let leaves =
-                    |r: &MemberRecord| r.learner || r.intent() == Intent::Remove || r.ordinal == record.ordinal;
+                // The last voter must stay.
+                let leaves = |member: &MemberRecord| {
+                    member.learner || member.intent() == Intent::Remove || member.ordinal == record.ordinal
+                };
                 if !record.learner && self.members.values().all(leaves) {
                     return Err(Refusal::NotEnoughStarted);
                 }
                 // The member that the client called checks more, but it may not know of a concurrent removal.
-                let stays = |r: &&MemberRecord| r.is_started() && !r.is_leaving() && r.ordinal != record.ordinal;
+                let stays = |member: &&MemberRecord| {
+                    member.is_started() && !member.is_leaving() && member.ordinal != record.ordinal
+                };
                 let staying = self.members.values().filter(stays).count();
                 if !record.is_leaving() && self.placement.data_rows().any(|(_, row)| row.target().count() > staying) {
                     return Err(Refusal::Invalid("too few members would remain for the data groups".into()));
                 }
             }
+            // Only the planner asks for this. If the table has changed since, it plans again.
             Intent::Demote if !record.learner && !record.is_changing() && self.placement.is_used() => {}
             Intent::Demote | Intent::None => return Ok(true),
         }
@@ -208,9 +231,7 @@ impl System {
     /// Changes a member's peer address. At its next start, the member overwrites it with its own setting.
     pub(crate) fn set_address(&mut self, op: &MemberAddress) -> Result<(), Refusal> {
         let record = self.by_id(op.member)?.clone();
-        let other = |r: &&MemberRecord| r.ordinal != record.ordinal;
-        let taken = |r: &MemberRecord| r.peer_addr == op.peer_addr || r.peers().any(|(_, addr)| addr == op.peer_addr);
-        if self.members.values().filter(other).any(taken) {
+        if self.members.values().any(|member| member.ordinal != record.ordinal && member.uses_addr(&op.peer_addr)) {
             return Err(Refusal::PeerUrlExists);
         }
         self.put_member(MemberRecord { peer_addr: op.peer_addr.clone(), ..record });
@@ -226,8 +247,9 @@ impl System {
         if about.forced_from != 0 {
             self.forced(&config, about, index);
         }
-        let member = self.by_id(about.member).ok().filter(|_| about.member != 0).cloned();
-        if let Some(mut record) = member {
+        if about.member != 0
+            && let Ok(mut record) = self.by_id(about.member).cloned()
+        {
             // The incoming disk now votes, or the disk that it replaces has been removed.
             let takes_over = config.is_voter(NodeId(about.disk))
                 || (config.contains(NodeId(about.disk)) && !config.contains(record.node()));
@@ -240,25 +262,40 @@ impl System {
                 self.put_member(record);
             }
         }
+        self.complete_replacements(&config);
+        self.follow_votes(&config);
+        self.config = Arc::new(config);
+    }
+
+    /// Makes each incoming disk its member's own, if `config` has it in place of the old one.
+    fn complete_replacements(&mut self, config: &Configuration) {
         let arrived: Vec<MemberRecord> = self
             .members
             .values()
-            .filter(|r| r.joining_disk != 0 && config.contains(NodeId(r.joining_disk)) && !config.contains(r.node()))
+            .filter(|member| {
+                member.joining_disk != 0
+                    && config.contains(NodeId(member.joining_disk))
+                    && !config.contains(member.node())
+            })
             .cloned()
             .collect();
         for mut record in arrived {
-            record.former_disks.push(std::mem::replace(&mut record.disk, std::mem::take(&mut record.joining_disk)));
+            record.former_disks.push(record.disk);
             if record.former_disks.len() > FORMER_DISKS_MAX {
                 record.former_disks.remove(0);
             }
+            record.disk = record.joining_disk;
             record.peer_addr = std::mem::take(&mut record.joining_addr);
             record.joining_disk = std::mem::take(&mut record.next_disk);
             record.joining_addr = std::mem::take(&mut record.next_addr);
             self.put_member(record);
         }
-        // A member that is not in the configuration yet counts as a learner.
+    }
+
+    /// Records who votes in `config`, and ends the requests that this fulfils. A member outside it counts as a learner.
+    fn follow_votes(&mut self, config: &Configuration) {
         let moved: Vec<MemberRecord> =
-            self.members.values().filter(|r| r.learner == config.is_voter(r.node())).cloned().collect();
+            self.members.values().filter(|member| member.learner == config.is_voter(member.node())).cloned().collect();
         for mut record in moved {
             record.learner = !record.learner;
             if !record.learner {
@@ -271,6 +308,5 @@ impl System {
             }
             self.put_member(record);
         }
-        self.config = Arc::new(config);
     }
 }

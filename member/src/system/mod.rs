@@ -1,4 +1,8 @@
-//! The system tables as a store of group 0: the members, the alarms, the groups and the cluster's name.
+//! The system tables as a store of group 0: the members, the alarms, the placement of the groups and the cluster's name.
+//!
+//! The edge turns administrative calls into the operations of `op`. This file applies them to the tables ([`System`]), and
+//! answers reads. A promotion or removal is only *requested* here. The leader then changes the consensus configuration
+//! (`reconcile`), and the client is answered when that is applied.
 
 pub mod founding;
 mod membership;
@@ -111,6 +115,7 @@ impl Engine for SystemStore {
         }
     }
 
+    /// Admits every read, because an operator needs the members and the alarms while CORRUPT is active.
     fn admit_query(_: &Query, (): &(), _corrupt: bool) -> Result<(), Refusal> {
         Ok(())
     }
@@ -120,19 +125,16 @@ impl Engine for SystemStore {
     }
 
     fn apply(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op) -> Outcome<MembershipReply> {
-        let (kind, result) = match op {
-            Op::MemberJoin(op) => (CHAIN_JOIN, self.tables.join(&op)),
-            Op::MemberAddress(op) => (CHAIN_ADDRESS, self.tables.set_address(&op)),
-            Op::MemberBind(op) => (CHAIN_BIND, self.tables.bind(&op)),
+        let reply = match op {
+            Op::MemberJoin(op) => self.change_members(cx, CHAIN_JOIN, |tables| tables.join(&op))?,
+            Op::MemberAddress(op) => self.change_members(cx, CHAIN_ADDRESS, |tables| tables.set_address(&op))?,
+            Op::MemberBind(op) => self.change_members(cx, CHAIN_BIND, |tables| tables.bind(&op))?,
             Op::MemberChange(op) => return self.request_change(cx, origin, op),
-            Op::MemberWithdraw(op) => return Ok(Step::Done(self.withdraw_change(cx, op))),
+            Op::MemberWithdraw(op) => self.withdraw_change(cx, op),
             Op::MemberAdd(op) => {
                 let added = self.tables.add(&op, origin.seed);
                 self.record(cx, CHAIN_ADD, added.as_ref().map_or(0, |record| record.member_id));
-                return Ok(Step::Done(MembershipReply::MemberAdd {
-                    member: Box::new(added?),
-                    members: self.members(),
-                }));
+                MembershipReply::MemberAdd { member: Box::new(added?), members: self.members() }
             }
             Op::FormCluster(op) => {
                 let formed = self.tables.form(op.members);
@@ -140,33 +142,34 @@ impl Engine for SystemStore {
                     self.tables.form_groups(op.groups, op.protocols);
                 }
                 self.record(cx, CHAIN_FORM, formed.into());
-                return Ok(Step::Done(MembershipReply::Done));
+                MembershipReply::Done
             }
             Op::MemberUpdate(op) => {
                 let changed = self.tables.update(&op);
                 self.record(cx, CHAIN_UPDATE, changed.into());
-                return Ok(Step::Done(MembershipReply::Done));
+                MembershipReply::Done
             }
             Op::SetName(name) => {
                 cx.chain(name.bytes().fold(CHAIN_NAME, |hash, byte| mix(hash ^ u64::from(byte))));
                 self.tables.set_name(name);
-                return Ok(Step::Done(MembershipReply::Done));
+                MembershipReply::Done
             }
             Op::Placement(op) => {
-                let changed = op.change.map_or(Ok(0), |change| self.tables.place(change, origin.index));
+                let changed = match op.change {
+                    Some(change) => self.tables.place(change, origin.index),
+                    None => Ok(0),
+                };
                 self.record(cx, CHAIN_PLACE, *changed.as_ref().unwrap_or(&0));
                 changed?;
-                return Ok(Step::Done(MembershipReply::Done));
+                MembershipReply::Done
             }
             Op::Alarm(op) => {
                 let alarms = self.tables.alarm(op);
                 cx.chain(CHAIN_ALARM + alarms.len() as u64);
-                return Ok(Step::Done(MembershipReply::Alarms(alarms)));
+                MembershipReply::Alarms(alarms)
             }
         };
-        self.record(cx, kind, result.is_ok().into());
-        result?;
-        Ok(Step::Done(MembershipReply::MemberList(self.members())))
+        Ok(Step::Done(reply))
     }
 
     fn check(&self, _: &Origin, _: &Op, _: Branch) -> Result<(), Failure> {
@@ -204,7 +207,7 @@ impl Engine for SystemStore {
         self.tables.take_rows(batch);
     }
 
-    /// The results go into the group's chain instead.
+    /// Always 0, because the results go into the group's chain instead.
     fn digest(&self) -> u64 {
         0
     }
@@ -246,6 +249,19 @@ impl SystemStore {
         self.tables.members.values().cloned().collect()
     }
 
+    /// Runs a change of the member table, records whether it was accepted, and returns the new table.
+    fn change_members(
+        &mut self,
+        cx: &mut Context<Self>,
+        kind: u64,
+        change: impl FnOnce(&mut System) -> Result<(), Refusal>,
+    ) -> Result<MembershipReply, Refusal> {
+        let result = change(&mut self.tables);
+        self.record(cx, kind, result.is_ok().into());
+        result?;
+        Ok(MembershipReply::MemberList(self.members()))
+    }
+
     fn request_change(
         &mut self,
         cx: &mut Context<Self>,
@@ -255,7 +271,9 @@ impl SystemStore {
         let result = self.tables.request_change(op, origin.index);
         self.record(cx, CHAIN_CHANGE, result.is_ok().into());
         result?;
-        self.changes.extend(origin.ticket.map(|ticket| (ticket, op)));
+        if let Some(ticket) = origin.ticket {
+            self.changes.push((ticket, op));
+        }
         self.answer_changes(cx);
         Ok(Step::Deferred)
     }
@@ -263,9 +281,11 @@ impl SystemStore {
     fn withdraw_change(&mut self, cx: &mut Context<Self>, op: MemberChange) -> MembershipReply {
         let withdrawn = self.tables.withdraw(op);
         self.record(cx, CHAIN_WITHDRAW, withdrawn.into());
-        let refusal = if op.intent() == Intent::Promote { Refusal::LearnerNotReady } else { Refusal::Unhealthy };
-        for (ticket, _) in self.changes.extract_if(.., |(_, change)| withdrawn && *change == op) {
-            cx.answer(ticket, Err(refusal.clone()));
+        if withdrawn {
+            let refusal = if op.intent() == Intent::Promote { Refusal::LearnerNotReady } else { Refusal::Unhealthy };
+            for (ticket, _) in self.changes.extract_if(.., |(_, change)| *change == op) {
+                cx.answer(ticket, Err(refusal.clone()));
+            }
         }
         MembershipReply::Done
     }
@@ -274,7 +294,9 @@ impl SystemStore {
     fn answer_changes(&mut self, cx: &mut Context<Self>) {
         for (ticket, change) in std::mem::take(&mut self.changes) {
             match (change.intent(), self.tables.by_id(change.member)) {
+                // The member was removed meanwhile.
                 (Intent::Promote, Err(refusal)) => cx.answer(ticket, Err(refusal)),
+                // Not yet.
                 (Intent::Promote, Ok(MemberRecord { learner: true, .. })) | (Intent::Remove, Ok(_)) => {
                     self.changes.push((ticket, change));
                 }
@@ -285,7 +307,9 @@ impl SystemStore {
 
     /// Records the result of an operation on the member table. 0 means that nothing changed.
     fn record(&mut self, cx: &mut Context<Self>, kind: u64, result: u64) {
-        self.version += u64::from(result != 0);
+        if result != 0 {
+            self.version += 1;
+        }
         cx.chain(kind.wrapping_add(result));
     }
 }

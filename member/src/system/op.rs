@@ -112,6 +112,7 @@ pub struct MemberUpdate {
     pub(crate) client_urls: Vec<String>,
     #[prost(message, optional, boxed, tag = "5")]
     pub(crate) addrs: Option<Box<ClientAddrs>>,
+    /// See [`MemberRecord::version_max`].
     #[prost(uint32, tag = "6")]
     pub(crate) version_max: u32,
 }
@@ -176,7 +177,7 @@ pub struct MemberBind {
 /// together even if the table changed after the entry was proposed.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct ConfigContext {
-    /// 0 if the entry removes a disk that the table does not list.
+    /// The member's ID, or 0 if the entry removes a disk that the table does not list.
     #[prost(fixed64, tag = "1")]
     pub(crate) member: u64,
     /// The disk that is added or promoted, or 0.

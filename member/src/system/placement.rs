@@ -1,4 +1,7 @@
-//! The rules for changing the placement table.
+//! Applies the logged changes of the [placement table](crate::placement), which is one of the system tables.
+//!
+//! A change was planned on a table that may be outdated when it is applied. So each names the version of the row that it
+//! saw, and is checked against the current members again.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,7 +18,7 @@ use crate::placement::op::{Change, Target, Targets};
 use crate::placement::{FIRST_DATA_GROUP, Row, is_data_group};
 
 impl System {
-    /// Returns how many rows have changed.
+    /// Applies a change at `index` of group 0's log. Returns how many rows have changed.
     pub(super) fn place(&mut self, change: Change, Index(index): Index) -> Result<u64, Refusal> {
         let mut rows = Vec::new();
         match change {
@@ -52,7 +55,12 @@ impl System {
                 return Ok(1);
             }
         }
-        Ok(rows.into_iter().map(|(group, row)| self.put_row(group, row)).count() as u64)
+
+        let count = rows.len() as u64;
+        for (group, row) in rows {
+            self.put_row(group, row);
+        }
+        Ok(count)
     }
 
     pub(super) fn put_row(&mut self, group: GroupId, row: Row) {
@@ -61,7 +69,7 @@ impl System {
         Arc::make_mut(&mut self.placement).rows.insert(group, row);
     }
 
-    /// The first data groups also give the global groups their rows.
+    /// Makes the rows of new data groups. With the first of them, the global groups get their rows too.
     fn new_rows(&self, targets: Vec<Target>, index: u64) -> Result<Vec<(GroupId, Row)>, Refusal> {
         let first = FIRST_DATA_GROUP.0 + self.placement.data_groups();
         let mut rows = Vec::new();
@@ -82,7 +90,8 @@ impl System {
         Ok(rows)
     }
 
-    /// The planner may not have known of a removal. No group may go to such a member, or it would never be drained.
+    /// Whether the group of `row` may vote on these disks. The planner may not have known of a removal. No group may go to
+    /// a member that is leaving, or it would never be drained.
     fn is_valid_target(&self, disks: &[u64], row: &Row) -> bool {
         let may_host = |disk| self.by_disk(disk).is_some_and(|record| !record.is_leaving());
         (1..=VOTERS_MAX).contains(&disks.len())

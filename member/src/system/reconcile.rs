@@ -32,7 +32,7 @@ use super::record::{Intent, MemberRecord};
 pub(crate) struct Step {
     pub(crate) change: ConfigChange,
     pub(crate) context: ConfigContext,
-    /// Set if a client waits for this step and must get an error when it is not possible.
+    /// The member and the kind of change, if a client waits for this step and must get an error when it is not possible.
     pub(crate) intent: Option<(u64, Intent)>,
 }
 
@@ -49,8 +49,11 @@ pub(crate) fn steps_of_system(members: &[MemberRecord], config: &Configuration) 
             let context = ConfigContext { member: record.member_id, removes: true, ..ConfigContext::default() };
             let intent = Some((record.member_id, Intent::Remove));
             // Only an entry that removes a disk can remove the member, and a demotion may just have done that.
-            let again = || step(record, node, &record.peer_addr, ConfigChange::AddLearner(node));
-            steps.push(disk.map_or_else(again, |disk| Step { change: ConfigChange::Remove(disk), context, intent }));
+            // The disk is then added again, to be removed in the next step.
+            steps.push(match disk {
+                Some(disk) => Step { change: ConfigChange::Remove(disk), context, intent },
+                None => step(record, node, &record.peer_addr, ConfigChange::AddLearner(node)),
+            });
             continue;
         }
         if record.intent() == Intent::Demote && config.voters.contains(&node) {
@@ -64,7 +67,9 @@ pub(crate) fn steps_of_system(members: &[MemberRecord], config: &Configuration) 
             let intent = by_hand.then_some((record.member_id, Intent::Promote));
             steps.push(Step { intent, ..step(record, node, &record.peer_addr, ConfigChange::Promote(node)) });
         }
-        steps.extend(replacement(record, config));
+        if let Some(step) = replacement(record, config) {
+            steps.push(step);
+        }
     }
     steps.extend(unlisted_disks(members, config));
     steps
@@ -74,15 +79,21 @@ pub(crate) fn steps_of_system(members: &[MemberRecord], config: &Configuration) 
 pub(crate) fn goal_of_groups(members: &[MemberRecord], config: &Configuration) -> Configuration {
     let mut goal = config.left();
     for record in members {
-        let (node, joining) = (record.node(), NodeId(record.joining_disk));
+        let node = record.node();
+        let joining = NodeId(record.joining_disk);
         if record.intent() == Intent::Remove {
-            record.peers().for_each(|(disk, _)| demote(&mut goal, disk));
+            for (disk, _) in record.peers() {
+                demote(&mut goal, disk);
+            }
             continue;
         }
-        if (record.promote || record.intent() == Intent::Promote) && goal.learners.remove(&node) {
+        let is_to_promote = record.promote || record.intent() == Intent::Promote;
+        if is_to_promote && goal.learners.contains(&node) {
+            goal.learners.remove(&node);
             goal.voters.insert(node);
         }
-        if goal.voters.contains(&node) && goal.learners.remove(&joining) {
+        if goal.voters.contains(&node) && goal.learners.contains(&joining) {
+            goal.learners.remove(&joining);
             demote(&mut goal, node);
             goal.voters.insert(joining);
         }
@@ -95,7 +106,7 @@ pub(crate) fn goal_of_groups(members: &[MemberRecord], config: &Configuration) -
     if members.is_empty() || goal.voters.is_empty() { config.clone() } else { goal }
 }
 
-/// A voter becomes a learner.
+/// Makes `node` a learner, if it is a voter.
 fn demote(config: &mut Configuration, node: NodeId) {
     if config.voters.remove(&node) {
         config.learners.insert(node);
@@ -103,7 +114,7 @@ fn demote(config: &mut Configuration, node: NodeId) {
 }
 
 impl Step {
-    /// Whether it waits for the other groups.
+    /// Whether the step may change the voters. Such a step waits for the other groups.
     pub(crate) const fn changes_voters(&self) -> bool {
         !matches!(self.change, ConfigChange::AddLearner(_))
     }
@@ -133,7 +144,8 @@ fn step(record: &MemberRecord, disk: NodeId, addr: &str, change: ConfigChange) -
 
 /// The next step in replacing a member's disk.
 fn replacement(record: &MemberRecord, config: &Configuration) -> Option<Step> {
-    let (old, new) = (record.node(), NodeId(record.joining_disk));
+    let old = record.node();
+    let new = NodeId(record.joining_disk);
     if new.0 == 0 || config.voters.contains(&new) {
         return None;
     }
@@ -150,7 +162,7 @@ fn replacement(record: &MemberRecord, config: &Configuration) -> Option<Step> {
     Some(step(record, new, &record.joining_addr, change))
 }
 
-/// The disks in the configuration that the table does not list.
+/// The steps that remove the disks that are in the configuration, but not in the table.
 fn unlisted_disks(members: &[MemberRecord], config: &Configuration) -> impl Iterator<Item = Step> {
     let known = |node: &NodeId| members.iter().any(|record| record.peers().any(|(disk, _)| disk == *node));
     let unlisted_disks: Vec<NodeId> = config.members().into_iter().filter(|node| !known(node)).collect();

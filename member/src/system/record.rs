@@ -1,4 +1,7 @@
-//! The rows of the member table.
+//! The rows of the member table, which group 0 replicates: one [`MemberRecord`] for each member.
+//!
+//! A member has three identities. Its *name* is for operators, and its *member ID* for etcd's clients. Both stay for its
+//! whole life. Its *disk ID* names its data directory, and is what votes. It changes when the member loses its data.
 
 use std::collections::BTreeMap;
 
@@ -22,10 +25,10 @@ pub struct MemberRecord {
     /// The ID under which the member votes, or 0 if it has not started.
     #[prost(uint64, tag = "3")]
     pub disk: u64,
-    /// Its etcd member id; kept when the disk is replaced.
+    /// The member's ID for etcd's clients. It stays when the disk is replaced.
     #[prost(uint64, tag = "4")]
     pub member_id: u64,
-    /// The version of the binary it runs.
+    /// The release of the member's binary.
     #[prost(string, tag = "5")]
     pub version: String,
     /// The `host:port` that other members connect to.
@@ -55,10 +58,10 @@ pub struct MemberRecord {
     /// A second replacement that waits for the first to complete, or 0.
     #[prost(fixed64, tag = "14")]
     pub(crate) next_disk: u64,
-    /// Where peers reach that disk's process.
+    /// Where peers reach the process of `next_disk`.
     #[prost(string, tag = "15")]
     pub(crate) next_addr: String,
-    /// `None` until the member has started and announced them.
+    /// The member's other addresses for clients. `None` until it has started and announced them.
     #[prost(message, optional, boxed, tag = "16")]
     pub addrs: Option<Box<ClientAddrs>>,
     /// The newest cluster version that the member has announced, or 0. See [`Self::version_max`].
@@ -81,7 +84,7 @@ impl ClientAddrs {
         self.0.get(&number).map(String::as_str)
     }
 
-    /// `number` must be a valid field number of Protocol Buffers.
+    /// Sets a text. `number` must be a valid field number of Protocol Buffers.
     pub fn set(&mut self, number: u32, text: String) {
         self.0.insert(number, text);
     }
@@ -90,7 +93,9 @@ impl ClientAddrs {
 /// Each text is a field of its own.
 impl prost::Message for ClientAddrs {
     fn encode_raw(&self, buf: &mut impl BufMut) {
-        self.0.iter().for_each(|(number, text)| string::encode(*number, text, buf));
+        for (number, text) in &self.0 {
+            string::encode(*number, text, buf);
+        }
     }
 
     fn merge_field(
@@ -128,7 +133,7 @@ impl MemberRecord {
         self.intent() == Intent::Remove
     }
 
-    /// Members of one zone may fail together, so each group's voters are spread over the zones.
+    /// The member's zone, if it has one. Members of one zone may fail together, so a group's voters are in different zones.
     pub fn zone(&self) -> Option<&str> {
         self.addrs.as_ref()?.get(ClientAddrs::ZONE).filter(|zone| !zone.is_empty())
     }
@@ -151,9 +156,14 @@ impl MemberRecord {
         disks.into_iter().filter(|(disk, _)| *disk != 0).map(|(disk, addr)| (NodeId(disk), addr.as_str()))
     }
 
-    /// The disks that [`Self::peers`] names, in that order.
-    pub(crate) fn standing_disks(&self) -> Vec<u64> {
+    /// The current and the incoming disks, in the order of [`Self::peers`].
+    pub(crate) fn current_disks(&self) -> Vec<u64> {
         self.peers().map(|(node, _)| node.0).collect()
+    }
+
+    /// Whether the member, or one of its incoming disks, has this peer address.
+    pub(super) fn uses_addr(&self, addr: &str) -> bool {
+        self.peer_addr == addr || self.peers().any(|(_, own)| own == addr)
     }
 
     /// Whether the member is a voter or will become one.
@@ -176,7 +186,7 @@ pub(crate) struct GoneRow {
     pub(crate) disks: Vec<u64>,
     #[prost(string, tag = "3")]
     pub(crate) peer_addr: String,
-    /// 0 if only disks were removed.
+    /// The member's ordinal, or 0 if only disks were removed.
     #[prost(uint32, tag = "4")]
     pub(crate) ordinal: u32,
 }

@@ -71,7 +71,7 @@ impl World {
     }
 
     fn request(&self, name: &str, disk: u64) -> MemberJoin {
-        let over = self.record(name).standing_disks();
+        let over = self.record(name).current_disks();
         MemberJoin { name: name.to_owned(), disk, peer_addr: format!("{name}-{disk}:2380"), over }
     }
 
@@ -180,7 +180,7 @@ impl World {
         assert_eq!(*self.applied.config, Configuration::of(disks));
         for (name, (disk, taken)) in &self.running {
             assert!(*taken, "{name}'s disk {disk} was never accepted");
-            assert_eq!(self.record(name).standing_disks(), [*disk], "{name}");
+            assert_eq!(self.record(name).current_disks(), [*disk], "{name}");
         }
     }
 }

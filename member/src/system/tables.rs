@@ -1,4 +1,7 @@
-//! The system tables in memory, and their rows. `membership.rs` has the rules for changing the members.
+//! The system tables in memory, and their rows in group 0's state file. [`System`] lists the rows.
+//!
+//! Every change here also notes its row for the next flush. The rules for changing the members are in `membership.rs`,
+//! and those for the placement table in `placement.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -55,22 +58,25 @@ struct GroupsRow {
 pub struct System {
     /// A copy of group 0's configuration. It is stored in the group's mark.
     pub(crate) config: Arc<Configuration>,
+    /// The member table, by ordinal.
     pub(crate) members: BTreeMap<u32, MemberRecord>,
+    /// The active alarms, each with the ID of the member that raised it.
     pub(crate) alarms: BTreeSet<(u64, AlarmKind)>,
     /// The members removed last, by the index of their removal.
     pub(crate) gone: BTreeMap<u64, GoneRow>,
     /// The greatest ordinal ever given.
     pub(super) ordinal_max: u32,
-    /// 0 before formation.
+    /// The number of global groups, or 0 before formation.
     pub(crate) groups: u32,
     /// The value of `--protocol`; empty before formation.
     pub(crate) protocols: String,
-    /// Empty until an operator sets it.
+    /// The cluster's name. It is empty until an operator sets it.
     pub(super) name: String,
-    /// The same `Arc` for as long as the table does not change.
+    /// The placement table. It is the same `Arc` for as long as the table does not change.
     pub(crate) placement: Arc<Placement>,
     /// The last entry that has recovered a data group. It is not stored, and matters only while that entry is applied.
     pub(crate) recovered: Option<(Index, GroupId)>,
+    /// The rows that have changed since the last flush. `None` deletes one.
     pub(super) dirty: BTreeMap<Bytes, Option<Bytes>>,
 }
 
@@ -78,60 +84,50 @@ impl System {
     /// Reads the tables. A blank store gives blank tables.
     pub(crate) fn read(view: &dyn StoreView) -> Result<Self, StateError> {
         let mut system = Self { config: Mark::read(view)?.unwrap_or_default().config, ..Self::default() };
-        let mut bad = None;
+        let mut damaged = None;
         view.scan(MARK_TABLE, (Bound::Unbounded, Bound::Unbounded), false, &mut |key, value| {
-            if key != MARK_KEY && !system.take_row(key, value) {
-                bad = Some(key.to_vec());
+            if key != MARK_KEY {
+                damaged = system.load_row(key, value).err();
             }
-            bad.is_none()
+            damaged.is_none()
         })?;
+        if let Some(error) = damaged {
+            return Err(error);
+        }
         if let Some((ordinal, _)) = system.members.last_key_value() {
             system.ordinal_max = system.ordinal_max.max(*ordinal);
         }
-        match bad {
-            Some(key) => Err(StateError::Corrupt { key }),
-            None => Ok(system),
-        }
+        Ok(system)
     }
 
-    fn take_row(&mut self, key: &[u8], value: &[u8]) -> bool {
-        if let Some(ordinal) = key.strip_prefix(MEMBER_PREFIX).and_then(|k| <[u8; 4]>::try_from(k).ok()) {
-            let Ok(record) = MemberRecord::decode(value) else { return false };
-            return self.members.insert(u32::from_be_bytes(ordinal), record).is_none();
+    fn load_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), StateError> {
+        let corrupt = || StateError::Corrupt { key: key.to_vec() };
+        if let Some(ordinal) = suffix(key, MEMBER_PREFIX) {
+            self.members.insert(u32::from_be_bytes(ordinal), MemberRecord::decode(value).map_err(|_| corrupt())?);
+        } else if let Some([member @ .., kind]) = suffix::<9>(key, ALARM_PREFIX) {
+            self.alarms.insert((u64::from_be_bytes(member), alarm_of(kind.into()).ok_or_else(corrupt)?));
+        } else if let Some(index) = suffix(key, GONE_PREFIX) {
+            self.gone.insert(u64::from_be_bytes(index), GoneRow::decode(value).map_err(|_| corrupt())?);
+        } else if let Some(group) = suffix(key, PLACEMENT_PREFIX) {
+            let row = Row::decode(value).map_err(|_| corrupt())?;
+            Arc::make_mut(&mut self.placement).rows.insert(GroupId(u32::from_be_bytes(group)), row);
+        } else if key == PACE_KEY {
+            Arc::make_mut(&mut self.placement).pace = Pace::decode(value).map_err(|_| corrupt())?;
+        } else if key == ORDINAL_KEY {
+            self.ordinal_max = u32::from_be_bytes(value.try_into().map_err(|_| corrupt())?);
+        } else if key == NAME_KEY {
+            str::from_utf8(value).map_err(|_| corrupt())?.clone_into(&mut self.name);
+        } else if key == GROUPS_KEY {
+            let row = GroupsRow::decode(value).map_err(|_| corrupt())?;
+            if row.count == 0 || row.protocol.is_empty() {
+                return Err(corrupt());
+            }
+            self.groups = row.count;
+            self.protocols = row.protocol;
+        } else {
+            return Err(corrupt());
         }
-        if let Some((id, [kind])) = key.strip_prefix(ALARM_PREFIX).and_then(<[u8]>::split_first_chunk::<8>) {
-            let Some(kind) = alarm_of(u32::from(*kind)) else { return false };
-            return self.alarms.insert((u64::from_be_bytes(*id), kind));
-        }
-        if let Some(index) = key.strip_prefix(GONE_PREFIX).and_then(|k| <[u8; 8]>::try_from(k).ok()) {
-            let Ok(row) = GoneRow::decode(value) else { return false };
-            return self.gone.insert(u64::from_be_bytes(index), row).is_none();
-        }
-        if let Some(group) = key.strip_prefix(PLACEMENT_PREFIX).and_then(|k| <[u8; 4]>::try_from(k).ok()) {
-            let Ok(row) = Row::decode(value) else { return false };
-            return Arc::make_mut(&mut self.placement).rows.insert(GroupId(u32::from_be_bytes(group)), row).is_none();
-        }
-        if key == PACE_KEY {
-            return Pace::decode(value).map(|pace| Arc::make_mut(&mut self.placement).pace = pace).is_ok();
-        }
-        if key == ORDINAL_KEY
-            && let Ok(ordinal) = <[u8; 4]>::try_from(value)
-        {
-            self.ordinal_max = u32::from_be_bytes(ordinal);
-            return true;
-        }
-        if key == NAME_KEY
-            && let Ok(name) = str::from_utf8(value)
-        {
-            name.clone_into(&mut self.name);
-            return true;
-        }
-        if key == GROUPS_KEY {
-            let Ok(row) = GroupsRow::decode(value) else { return false };
-            (self.groups, self.protocols) = (row.count, row.protocol);
-            return self.groups > 0 && !self.protocols.is_empty();
-        }
-        false
+        Ok(())
     }
 
     pub(super) fn take_rows(&mut self, batch: &mut StoreBatch) {
@@ -209,6 +205,7 @@ impl System {
                 ..MemberRecord::default()
             },
         };
+
         let mut others = std::mem::take(&mut self.members);
         if let Some(own) = others.remove(&record.ordinal) {
             self.members.insert(own.ordinal, own);
@@ -225,6 +222,7 @@ impl System {
             self.alarms.remove(&(member, kind));
             self.dirty.insert(alarm_key(member, kind), None);
         }
+
         record.former_disks = record.all_disks().filter(|disk| *disk != node.0).collect();
         record.former_disks.dedup();
         let spare = record.former_disks.len().saturating_sub(FORMER_DISKS_MAX);
@@ -233,6 +231,7 @@ impl System {
         let disk = node.0;
         let known = MemberRecord { name, ordinal, disk, member_id, version, peer_addr, client_urls, ..<_>::default() };
         self.put_member(MemberRecord { former_disks, ..known });
+
         // The command has forced the logs of the global groups. The member does that for the data groups.
         for (group, row) in self.placement.rows.clone() {
             let row = if is_data_group(group) { row.left_to(disk, index.0) } else { Row::founded_by(vec![disk]) };
@@ -271,7 +270,7 @@ impl System {
         self.alarms.iter().any(|(_, k)| *k == kind)
     }
 
-    /// Five are enough to replace all voters.
+    /// The ordinals of the last five removed members, newest first. Five are enough to replace all voters.
     pub(super) fn removed_ordinals(&self) -> Vec<u32> {
         self.gone.values().rev().map(|row| row.ordinal).filter(|ordinal| *ordinal != 0).take(5).collect()
     }
@@ -318,6 +317,11 @@ const fn alarm_of(number: u32) -> Option<AlarmKind> {
         16 => Some(AlarmKind::Quota),
         _ => None,
     }
+}
+
+/// Returns the rest of `key`, if that consists of `prefix` and exactly `N` more bytes.
+fn suffix<const N: usize>(key: &[u8], prefix: &[u8]) -> Option<[u8; N]> {
+    key.strip_prefix(prefix)?.try_into().ok()
 }
 
 pub(super) fn member_key(ordinal: u32) -> Bytes {

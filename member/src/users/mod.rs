@@ -1,4 +1,4 @@
-//! The users and roles of all ports. The table exists only in group 0.
+//! The store that replicates the users and roles of all ports. It exists only in group 0.
 //!
 //! It never sees a password: the APIs hash and verify those. Each change is published as an immutable [`Accounts`]
 //! before any later answer leaves the member, so an API can check rights without a call.
@@ -58,6 +58,7 @@ pub enum Event {
 #[derive(Debug)]
 pub struct UserStore {
     pub(crate) accounts: Arc<Accounts>,
+    /// The rows for the next flush.
     changed: BTreeSet<RowKey>,
     records_max: usize,
 }
@@ -93,7 +94,7 @@ impl Engine for UserStore {
         }
     }
 
-    /// An operator must be able to log in while an alarm is active, in order to clear it.
+    /// Admits every read: an operator must be able to log in while an alarm is active, in order to clear it.
     fn admit_query(_: &Query, (): &(), _corrupt: bool) -> Result<(), Refusal> {
         Ok(())
     }
@@ -156,6 +157,7 @@ impl From<()> for UserReply {
     }
 }
 
+/// An operation in the log. Prost needs a message around a `oneof`.
 #[derive(Message)]
 struct Encoded {
     #[prost(oneof = "Op", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]

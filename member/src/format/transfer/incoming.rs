@@ -22,13 +22,14 @@ pub struct Incoming {
     phase: Phase,
     /// The bytes of an incomplete header or frame.
     partial: BytesMut,
-    /// `None` if the state file has no chunks.
+    /// Decides which chunks of the old state file can stay. `None` if it has no chunks.
     kept: Option<Box<dyn KeptChunks>>,
     reader: Reader,
     /// Where the frames lie that are still needed, in order.
     missing: VecDeque<Range<u64>>,
-    /// The sum of the checksums of those frames.
+    /// The sum of the checksums of the missing frames. It returns to 0 if the frames that arrive are the listed ones.
     missing_sum: u32,
+    /// The rows and chunks that have arrived since the last commit.
     batch: StoreBatch,
     received_bytes: u64,
     /// What `received_bytes` was at the last commit.
@@ -50,9 +51,9 @@ enum Phase {
 /// A group's store, and its [successor](StateFile::successor), which was blank when the snapshot began.
 #[derive(Clone, Copy, Debug)]
 pub struct StorePair<'a> {
-    /// It is only read, and may take commits between the calls.
+    /// The group's store. It is only read, and may take commits between the calls.
     pub old: &'a dyn StateFile,
-    /// It gets the snapshot's rows and chunks.
+    /// The store that gets the snapshot's rows and chunks.
     pub successor: &'a dyn StateFile,
 }
 
@@ -106,7 +107,7 @@ impl Incoming {
         }
     }
 
-    /// Returns the offer that it was created for.
+    /// Returns the sender's description of the snapshot.
     pub const fn meta(&self) -> &SnapshotMeta {
         &self.meta
     }
@@ -160,7 +161,10 @@ impl Incoming {
         if !snapshot::is_whole(&*stores.successor.view()?, &self.meta.mark)? {
             return Err(ReceiveError::Mark);
         }
-        let kept_bytes = self.kept.map_or(Ok(0), |kept| kept.hand_over(stores.old, stores.successor))?;
+        let kept_bytes = match self.kept {
+            Some(kept) => kept.hand_over(stores.old, stores.successor)?,
+            None => 0,
+        };
         Ok(Received { received_bytes: self.received_bytes, kept_bytes })
     }
 
@@ -184,24 +188,32 @@ impl Incoming {
         Ok(())
     }
 
+    /// Takes a part of the rows. Each row of a chunk is either kept, or its frame is added to the missing ones.
     fn take_rows(&mut self, old: &dyn StateFile, part: &[u8]) -> Result<(), ReceiveError> {
         let Phase::Rows { end, next_frame } = &mut self.phase else { return Ok(()) };
-        let (mut rows, chunk_table) = (StoreBatch::default(), self.kept.as_ref().map(|kept| kept.table()));
+        let mut rows = StoreBatch::default();
+        let chunk_table = self.kept.as_ref().map(|kept| kept.table());
         self.reader.push(part, &mut rows)?;
         let listed = rows.ops.extract_if(.., |(table, ..)| Some(*table) == chunk_table);
         let chunks: Option<Vec<_>> = listed.map(|(_, key, row)| Some((key, decode(row?)?))).collect();
         let chunks = chunks.ok_or(ReadError::Row)?;
-        let verdicts = self.kept.as_mut().map(|kept| kept.keep(old, &chunks)).transpose()?.unwrap_or_default();
+        let verdicts = match &mut self.kept {
+            Some(kept) => kept.keep(old, &chunks)?,
+            None => Vec::new(),
+        };
         for ((key, chunk), is_kept) in chunks.into_iter().zip(verdicts) {
             let frame = *next_frame..next_frame.checked_add(frame_len(&key, chunk.len)).ok_or(ReadError::End)?;
             *next_frame = frame.end;
             if !is_kept {
                 self.missing_sum = self.missing_sum.wrapping_add(crc32c::crc32c_append(chunk.crc, &key));
-                let before = self.missing.pop_back_if(|before| before.end == frame.start);
-                self.missing.push_back(before.map_or(frame.start, |before| before.start)..frame.end);
+                match self.missing.back_mut() {
+                    Some(before) if before.end == frame.start => before.end = frame.end,
+                    _ => self.missing.push_back(frame),
+                }
             }
         }
         self.batch.ops.append(&mut rows.ops);
+
         if self.upto == *end {
             self.reader.finish()?;
             if *next_frame != self.meta.bytes {
@@ -213,17 +225,21 @@ impl Incoming {
         Ok(())
     }
 
+    /// Takes a part of the missing frames, and adds each complete chunk to the batch.
     fn take_frames(&mut self, part: &[u8]) -> Result<(), ReadError> {
         self.partial.extend_from_slice(part);
         while let Some(mut header) = self.partial.get(..FRAME_HEADER_BYTES) {
-            let (key_len, len, crc) = (header.get_u32_le() as usize, header.get_u32_le() as usize, header.get_u32_le());
+            let key_len = header.get_u32_le() as usize;
+            let len = header.get_u32_le() as usize;
+            let crc = header.get_u32_le();
             if key_len > ROW_BYTES_MAX || len > ROW_BYTES_MAX {
                 return Err(ReadError::Row);
             } else if self.partial.len() < FRAME_HEADER_BYTES + key_len + len {
                 break;
             }
             self.partial.advance(FRAME_HEADER_BYTES);
-            let (key, chunk) = (self.partial.split_to(key_len).freeze(), self.partial.split_to(len).freeze());
+            let key = self.partial.split_to(key_len).freeze();
+            let chunk = self.partial.split_to(len).freeze();
             if frame_crc(&key, &chunk) != crc {
                 return Err(ReadError::Checksum);
             }
@@ -235,7 +251,8 @@ impl Incoming {
             }
             self.batch.ops.push((kept.table(), key, Some(chunk)));
         }
-        if self.missing.pop_front_if(|range| range.end == self.upto).is_some() {
+        if self.missing.front().is_some_and(|range| range.end == self.upto) {
+            self.missing.pop_front();
             if !self.partial.is_empty() {
                 return Err(ReadError::End);
             }
@@ -244,6 +261,7 @@ impl Incoming {
         Ok(())
     }
 
+    /// Jumps to the next missing frame, or to the end.
     fn skip_kept(&mut self) {
         self.upto = self.missing.front().map_or(self.meta.bytes, |range| range.start);
     }

@@ -1,5 +1,8 @@
 //! A snapshot on its way to a lagging member, which skips the chunks that it already has.
 //!
+//! A *chunk* is a large value that a state file keeps outside its rows, such as a run of the queue's records. A *series*
+//! is the chunks whose keys differ only in their last eight bytes. [`Outgoing`] is the sender, and [`Incoming`] the receiver.
+//!
 //! ```text
 //! │ "TRIUNER1" │ rows len u64 │ rows │ frame … │ frame … │ …        a section for the rows, then one for each series of chunks
 //!

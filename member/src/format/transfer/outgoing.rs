@@ -1,4 +1,6 @@
 //! The sender's side: a stream that can be read at any offset, like a file, but is encoded from a view on demand.
+//!
+//! The parent module describes the format: first a section with the rows, then sections of frames with the chunks.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -16,6 +18,7 @@ use crate::format::snapshot::{self, Stream, WriteError};
 pub struct Outgoing {
     listing: Listing,
     meta: SnapshotMeta,
+    /// The encoder of the section with the rows.
     rows: Stream,
     /// The offset of the first frame.
     rows_end: u64,
@@ -39,7 +42,8 @@ impl Outgoing {
     /// # Errors
     /// When the store fails, or there is no state yet.
     pub fn new(view: Box<dyn StateView>, tables: BTreeSet<Table>) -> Result<Self, WriteError<Infallible>> {
-        let (listing, mut crc) = (Listing(view), 0);
+        let listing = Listing(view);
+        let mut crc = 0;
         // The rows end with their checksum, and they include that of each chunk. So it tells the streams of two members
         // apart, which end their chunks differently.
         let rows = snapshot::write(&listing, &tables, |piece| {
@@ -47,9 +51,13 @@ impl Outgoing {
             Ok::<_, Infallible>(())
         })?;
         let rows_end = HEADER_BYTES as u64 + rows.bytes;
-        let (mut meta, mut index, mut count) = (SnapshotMeta { bytes: rows_end, crc, ..rows }, Vec::new(), 0_u64);
+        let mut meta = SnapshotMeta { bytes: rows_end, crc, ..rows };
+        let mut index = Vec::new();
+        let mut count = 0_u64;
         let mut visit = |key: &[u8], chunk: ChunkSummary| {
-            index.extend(count.is_multiple_of(INDEX_STRIDE).then(|| (meta.bytes, key.to_vec())));
+            if count.is_multiple_of(INDEX_STRIDE) {
+                index.push((meta.bytes, key.to_vec()));
+            }
             count += 1;
             meta.bytes += frame_len(key, chunk.len);
             true
@@ -68,14 +76,15 @@ impl Outgoing {
     /// # Errors
     /// When the store fails, or a chunk is damaged.
     pub fn read(&mut self, offset: u64, len_max: usize) -> Result<Bytes, StoreError> {
-        let (mut data, mut ends_section) = (Vec::new(), offset >= self.meta.bytes);
+        let mut data = Vec::new();
+        let mut ends_section = offset >= self.meta.bytes;
         while data.len() < len_max && !ends_section {
-            let (at, wanted) = (offset + data.len() as u64, len_max - data.len());
-            let part;
-            (part, ends_section) =
+            let at = offset + data.len() as u64;
+            let wanted = len_max - data.len();
+            let (part, is_last) =
                 if at < self.rows_end { self.read_rows(at, wanted)? } else { self.read_frames(at, wanted)? };
             data.put_slice(&part.slice(..part.len().min(wanted)));
-            ends_section |= part.is_empty();
+            ends_section = is_last || part.is_empty();
         }
         Ok(data.into())
     }
@@ -93,7 +102,7 @@ impl Outgoing {
         Ok((part, ends_section))
     }
 
-    /// As [`Self::read_rows`].
+    /// Like [`Self::read_rows`], for an offset among the frames.
     fn read_frames(&mut self, at: u64, wanted: usize) -> Result<(Bytes, bool), StoreError> {
         let Frames { offset, bytes, .. } = &self.recent;
         if !(*offset..offset + bytes.len() as u64).contains(&at) {
@@ -107,7 +116,10 @@ impl Outgoing {
     fn encode_frames(&self, at: u64, wanted: usize) -> Result<Frames, StoreError> {
         let nearest = self.index.partition_point(|(offset, _)| *offset <= at).saturating_sub(1);
         let (mut next, from) = self.index.get(nearest).cloned().unwrap_or_default();
-        let (mut frames, mut keys) = (Frames { offset: at, ends_section: true, ..Frames::default() }, Vec::new());
+        let mut frames = Frames { offset: at, ends_section: true, ..Frames::default() };
+
+        // The summaries give the first and the last key to encode, without reading a chunk.
+        let mut keys = Vec::new();
         self.listing.0.scan_summaries(Included(&from), &mut |key, chunk| {
             if keys.first().is_some_and(|first: &Vec<u8>| section(first) != section(key)) {
                 return false;
@@ -128,9 +140,12 @@ impl Outgoing {
         let (Some(first), Some(last), Some(table)) = (keys.first(), keys.last(), self.listing.0.chunk_table()) else {
             return Ok(frames);
         };
+
         let mut bytes = Vec::with_capacity((next - frames.offset) as usize);
         self.listing.0.scan(table, (Included(first), Included(last)), false, &mut |key, chunk| {
-            [key.len() as u32, chunk.len() as u32, frame_crc(key, chunk)].into_iter().for_each(|n| bytes.put_u32_le(n));
+            bytes.put_u32_le(key.len() as u32);
+            bytes.put_u32_le(chunk.len() as u32);
+            bytes.put_u32_le(frame_crc(key, chunk));
             bytes.put_slice(key);
             bytes.put_slice(chunk);
             true

@@ -226,7 +226,7 @@ impl Edge {
         if disks.any(|(disk, _)| disk != new && self.is_reachable(disk)) {
             return Err(Refusal::StillHere { name: name.to_owned() });
         }
-        Ok(record.map(MemberRecord::standing_disks).unwrap_or_default())
+        Ok(record.map(MemberRecord::current_disks).unwrap_or_default())
     }
 
     /// Refuses a write for lack of disk space. This raises no alarm: other stores continue, and retention may make room.

@@ -77,9 +77,10 @@ impl GossipTable {
         gossip: LeaderGossip,
     ) -> bool {
         let last = self.heard.get(&group);
-        if last.is_some_and(|last| {
-            last.leader.is_some() && (last.gossip.epoch, last.gossip.seq) >= (gossip.epoch, gossip.seq)
-        }) {
+        // A leader that has fallen silent outranks nobody: after a forced recovery, the new term may be lower.
+        let is_outdated =
+            |last: &Heard| last.leader.is_some() && (last.gossip.epoch, last.gossip.seq) >= (gossip.epoch, gossip.seq);
+        if last.is_some_and(is_outdated) {
             return false;
         }
         if !gossip.published.is_empty() && last.is_none_or(|last| last.gossip.published != gossip.published) {

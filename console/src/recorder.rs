@@ -103,10 +103,10 @@ impl Recorder {
         let calls = join3(
             self.bridge.ask(Call::Placement),
             self.bridge.ask(Call::MemberList { linearizable: false }),
-            self.bridge.ask(Call::read::<MqStore>(Query::Shard, false)),
+            self.bridge.ask(Call::read::<MqStore>(Query::Layout, false)),
         );
         let (status, members, queue) = tokio::time::timeout(GROUPS_TIMEOUT, calls).await.or(Err(Refusal::TimedOut))?;
-        let (Reply::Placement(status), Some(MembershipReply::MemberList(mut members)), Some(QueueReply::Shard(queue))) =
+        let (Reply::Placement(status), Some(MembershipReply::MemberList(mut members)), Some(QueueReply::Layout(queue))) =
             (status?, members?.answer(), queue?.answer())
         else {
             unreachable!("each call has one kind of reply")

@@ -1,4 +1,4 @@
-//! What a shard learns of a transaction that another shard coordinates.
+//! What a group learns of a transaction that another group coordinates.
 
 use std::collections::BTreeSet;
 
@@ -23,9 +23,9 @@ impl Producer {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Participant {
     Partition(String, i32),
-    Group(String),
-    /// Another shard that has a branch of the transaction.
-    Shard(u32),
+    ConsumerGroup(String),
+    /// Another group that has a branch of the transaction.
+    Group(u32),
 }
 
 impl Participant {
@@ -37,12 +37,12 @@ impl Participant {
     }
 }
 
-/// A group is stored like a partition with the number -1, and a shard like one without a topic.
+/// A group is stored like a partition with the number -1, and a group like one without a topic.
 impl Wire for Participant {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         Ok(match (reader.read::<String>()?, reader.read::<i32>()?) {
-            (id, -1) => Self::Group(id),
-            (topic, index) if topic.is_empty() => Self::Shard(index.cast_unsigned()),
+            (id, -1) => Self::ConsumerGroup(id),
+            (topic, index) if topic.is_empty() => Self::Group(index.cast_unsigned()),
             (topic, index) => Self::Partition(topic, index),
         })
     }
@@ -50,8 +50,8 @@ impl Wire for Participant {
     fn encode(&self, writer: &mut Writer) {
         let (name, index) = match self {
             Self::Partition(topic, index) => (topic, *index),
-            Self::Group(id) => (id, -1),
-            Self::Shard(shard) => (&String::new(), shard.cast_signed()),
+            Self::ConsumerGroup(id) => (id, -1),
+            Self::Group(group) => (&String::new(), group.cast_signed()),
         };
         name.encode(writer);
         index.encode(writer);

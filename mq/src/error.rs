@@ -36,10 +36,10 @@ pub enum QueueError {
     UnknownTopicOrPartition,
     /// Look up the topic's [`Placement`](crate::Placement) again.
     #[error("the partition is in another group")]
-    OtherShard,
+    OtherGroup,
     /// Choose a lower number.
     #[error("triune.group must be below the number of groups, or name an existing data group")]
-    NoSuchShard,
+    NoSuchGroup,
     /// Create another topic.
     #[error("triune.group cannot be changed after the topic is created")]
     PlacementFixed,
@@ -143,15 +143,17 @@ pub enum TxnError {
     #[error("cannot publish to topic \"{topic:.249}\": it does not exist, and --mq-auto-create-topics is off")]
     NoTopic { topic: String },
     /// Do not retry.
-    #[error("cannot commit an offset of consumer group \"{group:.249}\" for topic \"{topic:.249}\": {error}")]
-    Commit { group: String, topic: String, error: QueueError },
+    #[error("cannot commit an offset of consumer group \"{consumer_group:.249}\" for topic \"{topic:.249}\": {error}")]
+    Commit { consumer_group: String, topic: String, error: QueueError },
     /// Do not retry.
     #[error("cannot commit an offset: the name of a consumer group has 1 to 1024 bytes")]
-    InvalidGroup,
+    InvalidConsumerGroup,
     /// Retry when there is room.
-    #[error("there is no room for another offset of consumer group \"{group:.249}\"; raise --mq-offsets-bytes-max")]
-    TooManyOffsets { group: String },
-    /// Retry when the other shards have caught up.
+    #[error(
+        "there is no room for another offset of consumer group \"{consumer_group:.249}\"; raise --mq-offsets-bytes-max"
+    )]
+    TooManyOffsets { consumer_group: String },
+    /// Retry when the other groups have caught up.
     #[error("too many records wait for their groups; retry, and check that every group has a leader")]
     OutboxFull,
     /// Retry shortly.

@@ -2,7 +2,7 @@
 //!
 //! [`Queue`] is a deterministic state machine of topics, partitions and idempotent producers. It holds records as
 //! Kafka's [`Batch`]es, byte for byte, and persists itself as rows of an ordered store. [`SegmentStore`] wraps that
-//! store and moves the records into append-only files. [`group`] coordinates consumer groups, [`share`] share groups
+//! store and moves the records into append-only files. [`consumer_group`] coordinates consumer groups, [`share`] share groups
 //! and [`transaction`] Kafka transactions. [`wire`] is the codec of the Kafka protocol.
 //!
 //! **For a replicated server, start at `api`** (feature `server`). The README starts a cluster. `store` and `tasks`
@@ -57,10 +57,10 @@ mod branch;
 mod bucket;
 #[cfg(feature = "replicated")]
 pub mod config;
+pub mod consumer_group;
 mod error;
 #[cfg(feature = "folder")]
 mod folder;
-pub mod group;
 mod limits;
 mod names;
 mod partitioner;
@@ -87,14 +87,16 @@ pub use bucket::{Block, Bucket};
 pub use error::{BatchError, QueueError, SettingError, TxnError};
 #[cfg(feature = "folder")]
 pub use folder::{Folder, FolderError};
-pub use limits::{Ledger, SharedLimits, family};
+pub use limits::{SharedLimits, UsageByFamily, family};
 pub use names::check_topic_name;
 pub use partitioner::partition_for_key;
 pub use pattern::Pattern;
 pub use queue::cleanup::{Cleaner, Cleanup, DeleteRecords};
 pub use queue::delay::{Due, Release, Scheduler};
-pub use queue::fence::Fence;
 pub use queue::fetch::{FETCH_BYTES_MAX, Fetch, FetchPartition, FetchPlan, Fetched, Prefetch};
+pub use queue::groups::GroupLayout;
+pub use queue::groups::message::Delivery;
+pub use queue::groups::outbox::Positions;
 pub use queue::isolation::Aborted;
 pub use queue::offsets::{FoundOffset, OffsetQuery, OffsetTarget, OffsetsPlan};
 pub use queue::order::{OrderPlan, OrderQuery, Run};
@@ -102,20 +104,18 @@ pub use queue::placement::Placement;
 pub use queue::plan::Plan;
 pub use queue::polls::Polls;
 pub use queue::quotas::{Entity, QuotaChange, QuotaKey, Quotas};
-pub use queue::shard::Shard;
-pub use queue::shard::message::Delivery;
-pub use queue::shard::outbox::Positions;
+pub use queue::request_stamp::RequestStamp;
 pub use queue::share;
 pub use queue::tier;
 pub use queue::topics::{NewTopic, TopicChange, TopicDescription};
 pub use queue::txn::{CommitOffset, Decided, Publish, Published, Step, Txn};
 pub use queue::{Append, Appended, Queue, QueueStats};
 pub use segments::SegmentStore;
-pub use segments::repair::{AnySegmentStore, RepairMessage, RepairStats, Repairer, ShardStores};
+pub use segments::repair::{AnySegmentStore, GroupStores, RepairMessage, RepairStats, Repairer};
 pub use segments::view::PinnedView;
 pub use settings::{Admission, BrokerChange, BrokerSettings, Setting, SettingEdit, Settings, TopicDefaults};
 pub use sizes::{
-    BATCH_BYTES_DEFAULT, BATCH_BYTES_MAX, DATA_SHARDS_MAX, FIRST_DATA_SHARD, INFLATED_BYTES_MAX, SHARDS_MAX,
+    BATCH_BYTES_DEFAULT, BATCH_BYTES_MAX, DATA_GROUPS_MAX, FIRST_DATA_GROUP, GLOBAL_GROUPS_MAX, INFLATED_BYTES_MAX,
     TOPIC_PARTITIONS_MAX,
 };
 #[cfg(feature = "server")]

@@ -25,7 +25,7 @@ pub struct SharedLimits {
     pub partitions: usize,
     /// Of all delay topics.
     pub delay_partitions: usize,
-    /// Topics times shards.
+    /// Topics times groups.
     pub topic_copies: usize,
     /// Client quotas.
     pub quotas: usize,
@@ -57,19 +57,19 @@ impl Default for SharedLimits {
 
 impl SharedLimits {
     /// Returns whether topics with such a name may add `more` under the limit `max`.
-    pub(crate) fn admit_topics(&self, ledger: &Ledger, name: &str, more: usize, max: usize) -> bool {
-        if self.is_legacy { ledger.total + more <= max } else { ledger.has_room(family(name), more, max) }
+    pub(crate) fn admit_topics(&self, usage: &UsageByFamily, name: &str, more: usize, max: usize) -> bool {
+        if self.is_legacy { usage.total + more <= max } else { usage.has_room(family(name), more, max) }
     }
 }
 
 /// How much of one limit each taker holds.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Ledger {
+pub struct UsageByFamily {
     by_taker: BTreeMap<u64, usize>,
     total: usize,
 }
 
-impl Ledger {
+impl UsageByFamily {
     /// Returns the sum over all takers.
     pub const fn total(&self) -> usize {
         self.total
@@ -126,20 +126,20 @@ mod tests {
 
     #[test]
     fn each_greedy_taker_leaves_room_for_the_next() {
-        let mut ledger = Ledger::default();
+        let mut usage = UsageByFamily::default();
         let taken = [1, 2, 3].map(|taker| {
             (0..)
                 .take_while(|_| {
-                    ledger.has_room(taker, 1, 9_000) && {
-                        ledger.resize(taker, 0, 1);
+                    usage.has_room(taker, 1, 9_000) && {
+                        usage.resize(taker, 0, 1);
                         true
                     }
                 })
                 .count()
         });
         assert_eq!(taken, [8_182, 744, 68]);
-        assert!(ledger.has_room(4, 6, 9_000) && !ledger.has_room(4, 7, 9_000) && !ledger.has_room(4, 1, 10));
-        assert!(Ledger::default().has_room(1, 1_000, 1_000), "a first request may take all");
+        assert!(usage.has_room(4, 6, 9_000) && !usage.has_room(4, 7, 9_000) && !usage.has_room(4, 1, 10));
+        assert!(UsageByFamily::default().has_room(1, 1_000, 1_000), "a first request may take all");
     }
 
     #[test]

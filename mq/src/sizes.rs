@@ -1,4 +1,4 @@
-//! The fixed bounds of batches, topics and shards.
+//! The fixed bounds of batches, topics and groups.
 
 /// The default of Kafka's `max.message.bytes`, which adds an offset and a length to 1 MiB.
 pub const BATCH_BYTES_DEFAULT: usize = (1 << 20) + 12;
@@ -12,11 +12,11 @@ pub const INFLATED_BYTES_MAX: usize = BATCH_BYTES_MAX;
 /// The most partitions that one topic can have.
 pub const TOPIC_PARTITIONS_MAX: i32 = 10_000;
 
-/// Every shard has a copy of the topic table, so more would cost memory and spread the work no further.
-pub const SHARDS_MAX: u32 = 64;
+/// Every group has a copy of the topic table, so more would cost memory and spread the work no further.
+pub const GLOBAL_GROUPS_MAX: u32 = 64;
 
-/// The number of the first data shard. Those hold only partitions, and can be added later. See [`Shard`](crate::Shard).
-pub const FIRST_DATA_SHARD: u32 = 2_000;
+/// The number of the first data group. Those hold only partitions, and can be added later. See [`GroupLayout`](crate::GroupLayout).
+pub const FIRST_DATA_GROUP: u32 = 2_000;
 
-/// The most data shards.
-pub const DATA_SHARDS_MAX: u32 = 256;
+/// The most data groups.
+pub const DATA_GROUPS_MAX: u32 = 256;

@@ -27,7 +27,7 @@ pub fn load<C: Default>(
 }
 
 /// The empty key → counters and the digest. `b` → the [`BrokerSettings`](crate::BrokerSettings).
-/// `m` and a subject (8 bytes) → its last mark; see [`Fence`](crate::Fence).
+/// `m` and a subject (8 bytes) → its last mark; see [`RequestStamp`](crate::RequestStamp).
 pub const TOTALS: Table = Table(16);
 /// Topic → name, partitions and settings. The value is empty while a deleted topic still has records.
 pub const TOPICS: Table = Table(17);
@@ -48,16 +48,16 @@ pub const RECORDS: Table = Table(21);
 pub const CLEANUPS: Table = Table(22);
 /// The files of a [`SegmentStore`](crate::SegmentStore). It describes one disk and must stay out of snapshots.
 pub const SEGMENTS: Table = Table(23);
-/// The rows of the [`Coordinator`](crate::group::Coordinator): consumer groups, their members and committed offsets.
-pub const GROUPS: Table = Table(24);
+/// The rows of the [`Coordinator`](crate::consumer_group::Coordinator): consumer groups, their members and committed offsets.
+pub const CONSUMER_GROUPS: Table = Table(24);
 /// Transactional id → its producer and transaction: the rows of the [`Coordinator`](crate::transaction::Coordinator).
-/// The byte 0xff and an id → the local participants of a transaction that another shard coordinates.
+/// The byte 0xff and an id → the local participants of a transaction that another group coordinates.
 pub const TRANSACTIONS: Table = Table(25);
 /// Partition and producer id → the first offset of the producer's open transaction.
 pub const OPEN_TRANSACTIONS: Table = Table(26);
 /// Partition and offset of a marker → the [`Aborted`](crate::Aborted) transaction that it ends.
 pub const ABORTED_TRANSACTIONS: Table = Table(27);
-/// Stream (4 bytes) → its counters, and stream and position (8 bytes) → a message to another [`Shard`](crate::Shard).
+/// Stream (4 bytes) → its counters, and stream and position (8 bytes) → a message to another [`GroupLayout`](crate::GroupLayout).
 pub const OUTBOX: Table = Table(28);
 /// The rows of [share groups](crate::share): members, settings, and the progress in each partition.
 pub const SHARES: Table = Table(29);

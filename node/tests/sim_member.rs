@@ -114,11 +114,11 @@ fn any_seed_keeps_every_promise() {
     }
 }
 
-/// Proves that the world reaches the requests that only the fence stops.
+/// Proves that the world reaches the requests that only the stamp stops.
 #[test]
 #[ignore = "seconds: .ci/long has it, optimised"]
-fn a_seed_fails_without_the_fence_against_late_kafka_requests() {
-    let failure = (1..200).find_map(|seed| world::run(seed, 6_000, Workload::Unfenced).err()).expect("a failure");
+fn a_seed_fails_without_the_stamp_against_late_kafka_requests() {
+    let failure = (1..200).find_map(|seed| world::run(seed, 6_000, Workload::Unstamped).err()).expect("a failure");
     assert!(failure.starts_with("Kafka transaction"), "{failure}");
 }
 

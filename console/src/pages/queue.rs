@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use maud::{Markup, html};
 use triune_mq::api::{InspectError, Inspector};
-use triune_mq::group::{GroupLag, LagReport};
+use triune_mq::consumer_group::{ConsumerGroupLag, LagReport};
 use triune_mq::{QueueError, Record, Setting, TopicDescription};
 
 use super::visit::{Failure, Page, Visit, link};
@@ -176,7 +176,7 @@ fn inspector(visit: &Visit) -> Result<&Inspector, Failure> {
     visit.require_current_users().map(|()| &*visit.site.queue)
 }
 
-fn lag(group: &GroupLag) -> i128 {
+fn lag(group: &ConsumerGroupLag) -> i128 {
     group.topics.iter().flat_map(|(_, partitions)| partitions).map(|at| i128::from(at.lag)).sum()
 }
 

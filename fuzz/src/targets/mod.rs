@@ -51,7 +51,7 @@ pub(crate) const TARGETS: &[Target] = &[
     Target { name: "kafka-response", run: kafka::response, seeds: kafka::response_seeds },
     Target { name: "kafka-txn", run: kafka::transactions, seeds: kafka::transaction_seeds },
     Target { name: "kafka-share", run: share::operations, seeds: share::seeds },
-    Target { name: "kafka-shard", run: kafka::delivery, seeds: kafka::delivery_seeds },
+    Target { name: "kafka-delivery", run: kafka::delivery, seeds: kafka::delivery_seeds },
     Target { name: "queue-repair", run: repair::message, seeds: repair::seeds },
     Target { name: "sasl", run: sasl::tokens, seeds: sasl::seeds },
     Target { name: "resp", run: resp::stream, seeds: resp::stream_seeds },

@@ -11,7 +11,7 @@ use triune_member::api::{Call, Output};
 
 use super::produce::DECODERS;
 use super::topics::distinct;
-use super::{HOLD_MAX, KafkaApi};
+use super::{KafkaApi, LEADER_WAIT_MAX};
 use crate::batch::Rejected;
 use crate::store::{Event, MqStore, Query, QueueReply};
 use crate::tasks::reads::blocking;
@@ -100,7 +100,7 @@ impl KafkaApi {
     async fn settings_of(&self, topics: &[String], linearizable: bool) -> Option<ByName> {
         let generation = self.topic_settings.0.lock().generation;
         let query = Query::Topics(Some(topics.to_vec()));
-        let answer = self.call(Call::read::<MqStore>(query, linearizable), HOLD_MAX).await;
+        let answer = self.call(Call::read::<MqStore>(query, linearizable), LEADER_WAIT_MAX).await;
         let Ok(QueueReply::Topics(topics)) = answer else { return None };
         let found: ByName = topics.into_iter().flatten().map(|topic| (topic.name, topic.settings)).collect();
         let mut known = self.topic_settings.0.lock();

@@ -3,7 +3,7 @@
 use triune_member::api::Refusal;
 use triune_transport::GroupId;
 
-use super::HOLD_MAX;
+use super::LEADER_WAIT_MAX;
 use super::errors::{Kind, Results, all_refused, merge};
 use super::transactions::{TransactionApi, transaction_answer};
 use crate::store::routing::{Join, JoinStep, NOT_JOINED};
@@ -22,7 +22,7 @@ impl TransactionApi<'_> {
         if let Err(refusal) = self.kafka.check_data_group(group) {
             return all_refused(appends.len(), &refusal, Kind::Produce);
         }
-        let Some(mut join) = Join::of_appends(self.kafka.shard(), group, sender, &appends) else {
+        let Some(mut join) = Join::of_appends(self.kafka.layout(), group, sender, &appends) else {
             return self.kafka.append(group, None, appends).await;
         };
         match self.join(&mut join).await {
@@ -49,7 +49,7 @@ impl TransactionApi<'_> {
     }
 
     pub(super) async fn write_transaction(self, op: Op) -> TransactionReply {
-        let Some(mut join) = Join::of_op(self.kafka.shard(), &op) else { return self.log(op).await };
+        let Some(mut join) = Join::of_op(self.kafka.layout(), &op) else { return self.log(op).await };
         match self.join(&mut join).await {
             JoinStep::Joined => match self.log(op).await {
                 TransactionReply::Failed(NOT_JOINED) => TransactionReply::Failed(self.explain(join).await),
@@ -63,14 +63,14 @@ impl TransactionApi<'_> {
     async fn join(self, join: &mut Join) -> JoinStep {
         let mut step = join.start();
         while let JoinStep::Ask(group, call) = step {
-            step = join.answered(self.kafka.call_in(group, call, HOLD_MAX).await);
+            step = join.answered(self.kafka.call_in(group, call, LEADER_WAIT_MAX).await);
         }
         step
     }
 
     async fn explain(self, join: Join) -> ErrorCode {
         let (group, call) = join.explain();
-        failure_of(self.kafka.call_in(group, call, HOLD_MAX).await)
+        failure_of(self.kafka.call_in(group, call, LEADER_WAIT_MAX).await)
     }
 
     async fn log(self, op: Op) -> TransactionReply {

@@ -16,7 +16,7 @@ use super::errors::Rejection;
 use super::frames::Closed;
 use super::replicas::Replicas;
 use super::rights::{Need, Rights};
-use super::{HOLD_MAX, KafkaApi};
+use super::{KafkaApi, LEADER_WAIT_MAX};
 use crate::store::{MqStore, Query};
 use crate::wire::{
     ApiVersionsRequest, ErrorCode, FindCoordinatorRequest, FindCoordinatorResponse, FoundCoordinator,
@@ -55,9 +55,9 @@ impl KafkaApi {
     /// The port opens before the member runs and knows the users. Requests that arrive in between are held here.
     pub(super) async fn wait_for_cluster(&self) -> Result<(), Closed> {
         let has_joined = |topology: &Topology| topology.members.iter().any(|member| member.node() == topology.node);
-        timeout(HOLD_MAX, self.logins.ready()).await.or(Err(Closed::NoCluster))?;
-        timeout(HOLD_MAX, self.learn_shards()).await.or(Err(Closed::NoCluster))?;
-        match timeout(HOLD_MAX, self.bridge.topology().wait_for(has_joined)).await {
+        timeout(LEADER_WAIT_MAX, self.logins.ready()).await.or(Err(Closed::NoCluster))?;
+        timeout(LEADER_WAIT_MAX, self.learn_layout()).await.or(Err(Closed::NoCluster))?;
+        match timeout(LEADER_WAIT_MAX, self.bridge.topology().wait_for(has_joined)).await {
             Ok(Ok(_)) => Ok(()),
             _ => Err(Closed::NoCluster),
         }
@@ -225,7 +225,7 @@ impl KafkaApi {
             first_groups.entry(self.known_leader(group)).or_insert(group);
         }
         let probes = first_groups.into_iter().map(|(leader, group)| async move {
-            let (leader, probe) = (leader?, Call::read::<MqStore>(Query::Shard, true));
+            let (leader, probe) = (leader?, Call::read::<MqStore>(Query::Layout, true));
             Some((leader, self.call_in(group, probe, LEADER_ANSWERS_WITHIN).await.is_ok()))
         });
         join_all(probes).await.into_iter().flatten().collect()

@@ -87,11 +87,11 @@ impl AdminApi<'_> {
     ) -> AlterConfigsResponse {
         let changes = request.resources.iter().map(|resource| self.topic_change(rights, resource, replaces)).collect();
         let topics = self.alter_topics(changes, request.validate_only).await;
-        let (groups, mut responses) = (self.kafka.share_api(), Vec::new());
+        let (share_api, mut responses) = (self.kafka.share_api(), Vec::new());
         for (resource, topic) in request.resources.into_iter().zip(topics) {
             let result = match resource.resource_type {
-                RESOURCE_GROUP => match groups.check_group_configs(rights, &resource, replaces) {
-                    Ok(configure) if !request.validate_only => groups.configure_group(configure).await,
+                RESOURCE_GROUP => match share_api.check_group_configs(rights, &resource, replaces) {
+                    Ok(configure) if !request.validate_only => share_api.configure_group(configure).await,
                     checked => checked.map(drop),
                 },
                 RESOURCE_BROKER => match self.broker_change(rights, &resource, replaces) {

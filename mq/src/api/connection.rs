@@ -22,7 +22,7 @@ use super::rights::Rights;
 use super::session::Session;
 use super::throttle::{Bucket, Turn, WAIT_MAX};
 use super::topic_ids::unnamed;
-use super::{KafkaApi, fence};
+use super::{KafkaApi, request_stamp};
 use crate::store::limits;
 use crate::wire::{
     ApiKey, ApiVersion, ApiVersionsResponse, DecodeError, ErrorCode, Feature, FetchRequest, FetchResponse,
@@ -107,7 +107,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
             biased;
             _ = self.stop.wait_for(|stop| *stop) => return Err(Closed::Stopping),
             frame = next => frame?,
-            never = fence::follow_terms(self.kafka) => match never {},
+            never = request_stamp::follow_terms(self.kafka) => match never {},
         };
         if !self.place.has_logged_in() && self.session.rights().is_some() {
             self.place.log_in();
@@ -115,7 +115,9 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         // Requests that precede a bad one are still answered.
         let outcome = self.handle(frame).await;
         self.turn = None;
-        fence::update(|connection| connection.before_response(fence::now(self.kafka), || self.frames.is_quiet()));
+        request_stamp::update(|connection| {
+            connection.before_response(request_stamp::now(self.kafka), || self.frames.is_quiet())
+        });
         let sent = self.frames.write(&self.output.writer, self.output.room.take()).await?;
         self.kafka.metrics.sent_bytes.inc_by(sent as u64);
         self.output.writer.clear();
@@ -328,7 +330,7 @@ async fn dispatch<'a>(
             let response = kafka.transaction_api().add_partitions_to_txn(rights, request, version).await;
             let mut results = response.topics.iter().flat_map(|topic| &topic.partitions);
             let has_failed = results.any(|result| result.error_code != ErrorCode::NONE);
-            session.failed_to_add = has_failed.then(|| fence::now(kafka));
+            session.failed_to_add = has_failed.then(|| request_stamp::now(kafka));
             out.response(header, &response)
         }
         Request::AddOffsetsToTxn(request) => {
@@ -344,7 +346,7 @@ async fn dispatch<'a>(
             let may_cancel = failure.is_some() || session.is_librdkafka;
             if let Some(moment) = failure {
                 // The producer may have committed elsewhere since. It then repeats this request, as a plain abort.
-                fence::update(|connection| connection.rewind(moment));
+                request_stamp::update(|connection| connection.rewind(moment));
             }
             out.response(header, &kafka.transaction_api().end_txn(rights, request, version, may_cancel).await)
         }
@@ -365,22 +367,29 @@ async fn dispatch<'a>(
         Request::FetchOrder(request) => out.response(header, &kafka.fetch_order(rights, request).await),
         Request::ListOffsets(request) => out.response(header, &kafka.list_offsets(rights, request).await),
         Request::JoinGroup(request) => {
-            out.response(header, &kafka.group_api().join_group(rights, request, header, session.address).await)
+            out.response(header, &kafka.consumer_group_api().join_group(rights, request, header, session.address).await)
         }
-        Request::ConsumerGroupHeartbeat(request) => {
-            out.response(header, &kafka.group_api().consumer_heartbeat(rights, request, header, session.address).await)
-        }
+        Request::ConsumerGroupHeartbeat(request) => out.response(
+            header,
+            &kafka.consumer_group_api().consumer_heartbeat(rights, request, header, session.address).await,
+        ),
         Request::ConsumerGroupDescribe(request) => {
-            out.response(header, &kafka.group_api().describe_consumers(rights, request).await)
+            out.response(header, &kafka.consumer_group_api().describe_consumers(rights, request).await)
         }
-        Request::SyncGroup(request) => out.response(header, &kafka.group_api().sync_group(rights, request).await),
-        Request::Heartbeat(request) => out.response(header, &kafka.group_api().heartbeat(rights, request).await),
+        Request::SyncGroup(request) => {
+            out.response(header, &kafka.consumer_group_api().sync_group(rights, request).await)
+        }
+        Request::Heartbeat(request) => {
+            out.response(header, &kafka.consumer_group_api().heartbeat(rights, request).await)
+        }
         Request::LeaveGroup(request) => {
-            out.response(header, &kafka.group_api().leave_group(rights, request, version).await)
+            out.response(header, &kafka.consumer_group_api().leave_group(rights, request, version).await)
         }
-        Request::OffsetCommit(request) => out.response(header, &kafka.group_api().offset_commit(rights, request).await),
+        Request::OffsetCommit(request) => {
+            out.response(header, &kafka.consumer_group_api().offset_commit(rights, request).await)
+        }
         Request::OffsetFetch(request) => {
-            let mut response = kafka.group_api().offset_fetch(rights, request, version).await;
+            let mut response = kafka.consumer_group_api().offset_fetch(rights, request, version).await;
             // After NOT_COORDINATOR, librdkafka never starts to read these partitions. After this code it asks again,
             // and follows the coordinator when a heartbeat fails or the connection ends.
             for code in response.groups.iter_mut().map(|it| &mut it.error_code).chain([&mut response.error_code]) {
@@ -390,10 +399,14 @@ async fn dispatch<'a>(
             }
             out.response(header, &response)
         }
-        Request::OffsetDelete(request) => out.response(header, &kafka.group_api().offset_delete(rights, request).await),
-        Request::ListGroups(request) => out.response(header, &kafka.group_api().list_groups(rights, request).await),
+        Request::OffsetDelete(request) => {
+            out.response(header, &kafka.consumer_group_api().offset_delete(rights, request).await)
+        }
+        Request::ListGroups(request) => {
+            out.response(header, &kafka.consumer_group_api().list_groups(rights, request).await)
+        }
         Request::DescribeGroups(request) => {
-            out.response(header, &kafka.group_api().describe_groups(rights, request, version).await)
+            out.response(header, &kafka.consumer_group_api().describe_groups(rights, request, version).await)
         }
         Request::DescribeClientQuotas(request) => out.response(header, &kafka.describe_quotas(rights, request).await),
         Request::AlterClientQuotas(request) => out.response(header, &kafka.alter_quotas(rights, request).await),
@@ -421,7 +434,9 @@ async fn dispatch<'a>(
         Request::DeleteAcls(request) => {
             out.response(header, &kafka.admin_api().delete_acls(rights, &session.principal, request).await)
         }
-        Request::DeleteGroups(request) => out.response(header, &kafka.group_api().delete_groups(rights, request).await),
+        Request::DeleteGroups(request) => {
+            out.response(header, &kafka.consumer_group_api().delete_groups(rights, request).await)
+        }
         Request::ShareGroupHeartbeat(request) => {
             out.response(header, &kafka.share_api().share_heartbeat(rights, request, header, session.address).await)
         }
@@ -583,7 +598,7 @@ mod tests {
         let (requests, (_running, stop)) = (writer.to_bytes().repeat(5), watch::channel(false));
         let (mut sender, stream) = tokio::io::duplex(64 << 10);
         let mut connection = Connection::new(&kafka, stream, &client, stop);
-        let serving = fence::scope(&kafka, connection.serve_next(FRAME_BYTES_MAX));
+        let serving = request_stamp::scope(&kafka, connection.serve_next(FRAME_BYTES_MAX));
         tokio::select! {
             biased;
             sent = timeout(WAIT_MAX, sender.write_all(&requests)) => sent.expect("they are read").unwrap(),

@@ -12,7 +12,7 @@ use super::configs::AdminApi;
 use super::frames::Closed;
 use super::rights::{Need, Rights};
 use super::topics::describe;
-use super::{HOLD_MAX, unexpected};
+use super::{LEADER_WAIT_MAX, unexpected};
 use crate::TopicDescription;
 use crate::store::{MqStore, Query, QueueReply};
 use crate::wire::{
@@ -246,17 +246,17 @@ impl AdminApi<'_> {
     /// Returns the sizes of each topic's partitions, for those that have a replica here.
     async fn sizes(self, topics: &[TopicDescription]) -> Result<Vec<BTreeMap<i32, u64>>, Closed> {
         let (mut all, names) = (vec![BTreeMap::new(); topics.len()], topics.iter().map(|topic| topic.name.clone()));
-        let groups: BTreeSet<_> = topics.iter().flat_map(TopicDescription::shards).map(GroupId).collect();
+        let groups: BTreeSet<_> = topics.iter().flat_map(TopicDescription::groups).map(GroupId).collect();
         for group in groups.into_iter().filter(|group| self.kafka.hosts(*group)) {
             let call = Call::read::<MqStore>(Query::Sizes(names.clone().collect()), false);
-            let found = match self.kafka.call_in(group, call, HOLD_MAX).await {
+            let found = match self.kafka.call_in(group, call, LEADER_WAIT_MAX).await {
                 Ok(QueueReply::Sizes(found)) => found,
                 Ok(other) => unexpected(&other),
                 Err(Refusal::NotHosted(_)) => continue,
                 Err(refusal) => return Err(Closed::Refused(refusal)),
             };
             for ((known, topic), sizes) in all.iter_mut().zip(topics).zip(found) {
-                known.extend((0..).zip(sizes).filter(|(index, _)| topic.placement.shard_of(*index) == group.0));
+                known.extend((0..).zip(sizes).filter(|(index, _)| topic.placement.group_of(*index) == group.0));
             }
         }
         Ok(all)

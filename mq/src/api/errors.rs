@@ -23,7 +23,7 @@ pub(super) enum Kind {
     Metadata,
     Admin,
     /// All requests to a coordinator are safe to repeat.
-    Group,
+    ConsumerGroup,
     ProducerId,
 }
 
@@ -40,7 +40,7 @@ pub(super) const fn code_of(refusal: &Refusal, kind: Kind) -> ErrorCode {
         (Kind::Metadata, _) => ErrorCode::LEADER_NOT_AVAILABLE,
         (Kind::Produce, TooLarge { .. }) => ErrorCode::MESSAGE_TOO_LARGE,
         (_, TooLarge { .. } | Invalid(_)) => ErrorCode::INVALID_REQUEST,
-        (Kind::Group, _) => ErrorCode::NOT_COORDINATOR,
+        (Kind::ConsumerGroup, _) => ErrorCode::NOT_COORDINATOR,
         (_, NoSpace | Corrupt) => ErrorCode::KAFKA_STORAGE_ERROR,
         // Consumers pass a timeout on to the application, but handle this code themselves.
         (Kind::Read, _) => ErrorCode::NOT_LEADER_OR_FOLLOWER,
@@ -97,8 +97,8 @@ impl From<QueueError> for Rejection {
     fn from(error: QueueError) -> Self {
         let code = match error {
             QueueError::UnknownTopicOrPartition => ErrorCode::UNKNOWN_TOPIC_OR_PARTITION,
-            QueueError::OtherShard => ErrorCode::NOT_LEADER_OR_FOLLOWER,
-            QueueError::NoSuchShard | QueueError::PlacementFixed => ErrorCode::INVALID_CONFIG,
+            QueueError::OtherGroup => ErrorCode::NOT_LEADER_OR_FOLLOWER,
+            QueueError::NoSuchGroup | QueueError::PlacementFixed => ErrorCode::INVALID_CONFIG,
             QueueError::NoDelayTarget | QueueError::DelayTargetFixed | QueueError::DelayWithCleanup => {
                 ErrorCode::INVALID_CONFIG
             }

@@ -19,7 +19,7 @@ use triune_transport::{GroupId, Nanos};
 use super::errors::{Kind, Rejection, Results, all_refused, each, lookup_name, merge};
 use super::rights::{Need, Rights};
 use super::routing::{Part, in_request_order};
-use super::{HOLD_MAX, KafkaApi, unexpected};
+use super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
 use crate::store::{MqStore, Query, QueueReply, limits};
 use crate::tasks::reads::{finish, finish_fetch};
 use crate::wire::{
@@ -148,12 +148,12 @@ impl KafkaApi {
             queries.extend_from_within(..);
             queries.iter_mut().skip(count).for_each(|query| query.target = OffsetTarget::LastStable);
         }
-        let mut found = match self.call_in(group, Call::read::<MqStore>(Query::Offsets(queries), true), HOLD_MAX).await
-        {
-            Ok(QueueReply::Offsets(plan)) => each(finish(plan).await),
-            Ok(other) => unexpected(&other),
-            Err(refusal) => all_refused(count, &refusal, Kind::Read),
-        };
+        let mut found =
+            match self.call_in(group, Call::read::<MqStore>(Query::Offsets(queries), true), LEADER_WAIT_MAX).await {
+                Ok(QueueReply::Offsets(plan)) => each(finish(plan).await),
+                Ok(other) => unexpected(&other),
+                Err(refusal) => all_refused(count, &refusal, Kind::Read),
+            };
         for (end, found) in found.split_off(count).into_iter().zip(&mut found) {
             if let (Ok(end), Ok(found)) = (end, found)
                 && found.offset >= end.offset
@@ -279,7 +279,7 @@ impl KafkaApi {
     }
 
     pub(super) async fn plan(&self, group: GroupId, fetch: Fetch) -> Result<QueueReply, Refusal> {
-        self.call_in(group, Call::read::<MqStore>(Query::Fetch(fetch), false), HOLD_MAX).await
+        self.call_in(group, Call::read::<MqStore>(Query::Fetch(fetch), false), LEADER_WAIT_MAX).await
     }
 
     /// Grows `room` for a response of this size. Returns false if the budget is used up.
@@ -311,10 +311,10 @@ impl KafkaApi {
         let mut doubts = results.iter().map(may_be_lag);
         fetch.partitions.retain(|_| doubts.next() == Some(true));
         let partitions = std::mem::take(&mut fetch.partitions);
-        let hold = if results.iter().any(Result::is_ok) { CONFIRM_WAIT_MAX } else { HOLD_MAX };
+        let wait_max = if results.iter().any(Result::is_ok) { CONFIRM_WAIT_MAX } else { LEADER_WAIT_MAX };
         let confirm = |group, partitions: Vec<_>| {
             let (count, query) = (partitions.len(), Query::Fetch(Fetch { partitions, ..fetch.clone() }));
-            async move { finished(count, self.call_in(group, Call::read::<MqStore>(query, true), hold).await).await }
+            async move { finished(count, self.call_in(group, Call::read::<MqStore>(query, true), wait_max).await).await }
         };
         let mut confirmed = self.scatter(partitions, |it| (&it.topic, it.partition), confirm).await;
         if has_records(results) || self.is_spread() {

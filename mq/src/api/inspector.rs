@@ -12,7 +12,7 @@ use triune_transport::{Channel, ServiceId};
 
 use super::monitor::{Monitor, RECORD_BYTES_MAX, Response};
 use super::rights::{Need, Rights};
-use crate::group::LagReport;
+use crate::consumer_group::LagReport;
 use crate::store::{Query, QueueReply};
 use crate::tasks::reads::blocking;
 use crate::{Batch, BatchError, CommittedFilter, QueueError, Record, TopicDescription};
@@ -71,8 +71,11 @@ impl Inspector {
         let filter = move || {
             let (mut report, is_visible) = ((*all).clone(), |topic: &str| rights.topic(Need::Describe, topic).is_ok());
             report.topics.retain(|(topic, _)| is_visible(topic));
-            report.groups.retain(|group| rights.group(Need::Describe, &group.id).is_ok());
-            report.groups.iter_mut().for_each(|group| group.topics.retain(|(topic, _)| is_visible(topic)));
+            report.groups.retain(|consumer_group| rights.group(Need::Describe, &consumer_group.id).is_ok());
+            report
+                .groups
+                .iter_mut()
+                .for_each(|consumer_group| consumer_group.topics.retain(|(topic, _)| is_visible(topic)));
             report
         };
         Ok(blocking(&THREADS, filter).await)
@@ -94,7 +97,7 @@ impl Inspector {
         };
         let topic = topics.pop().ok_or(InspectError::Unavailable)??;
         let mut offsets = vec![0..0; topic.partitions as usize];
-        for answer in join_all(topic.shards().map(|shard| self.monitor.ranges(shard, Some(name.into())))).await {
+        for answer in join_all(topic.groups().map(|group| self.monitor.ranges(group, Some(name.into())))).await {
             answer.ok_or(InspectError::NoReplica)?.iter().for_each(|found| found.copy_to(&mut offsets));
         }
         Ok((topic, offsets))
@@ -112,7 +115,7 @@ impl Inspector {
         offsets: Range<i64>,
     ) -> Result<(Vec<Record>, i64), InspectError> {
         rights(visitor).topic(Need::Read, &topic.name).or(Err(InspectError::Denied))?;
-        let read = self.monitor.records(topic.placement.shard_of(partition), &topic.name, partition, offsets.start);
+        let read = self.monitor.records(topic.placement.group_of(partition), &topic.name, partition, offsets.start);
         match read.await.ok_or(InspectError::NoReplica)? {
             Response { failure: Some(reason), .. } => Err(InspectError::Unreadable(reason)),
             fetched => Ok(blocking(&THREADS, move || decode(fetched, offsets)).await?),

@@ -19,12 +19,11 @@ mod broker_configs;
 mod brokers;
 mod configs;
 mod connection;
+mod consumer_groups;
 mod describe;
 mod errors;
-mod fence;
 mod fetch;
 mod frames;
-mod groups;
 mod inspector;
 mod metrics;
 mod monitor;
@@ -35,6 +34,7 @@ mod produce;
 mod queue_metrics;
 mod quotas;
 mod replicas;
+mod request_stamp;
 mod rights;
 mod routing;
 pub mod sasl;
@@ -68,18 +68,18 @@ use triune_transport::GroupId;
 use self::admission::TopicSettings;
 use self::configs::AdminApi;
 use self::connection::Connection;
-use self::fence::SharedProgress;
-use self::groups::GroupApi;
+use self::consumer_groups::ConsumerGroupApi;
 pub use self::inspector::{InspectError, Inspector};
 use self::metrics::KafkaMetrics;
 use self::monitor::Monitor;
 use self::queue_metrics::QueueMetrics;
+use self::request_stamp::SharedProgress;
 use self::share::ShareApi;
 use self::throttle::Throttle;
 use self::transactions::TransactionApi;
 use crate::config::Settings;
 use crate::store::{MqStore, Op, Query, QueueReply, limits};
-use crate::{Shard, tasks};
+use crate::{GroupLayout, tasks};
 
 /// Adds the queue to `host`, and serves it on `addr`. Clients are sent to the same address.
 ///
@@ -154,8 +154,8 @@ pub(crate) struct KafkaApi {
     throttle: Throttle,
     share_sessions: share::Sessions,
     /// Its `data_count` is out of date. The placement table has the data groups.
-    shard: OnceLock<Shard>,
-    /// Some global group has been without a known leader for [`HOLD_MAX`].
+    layout: OnceLock<GroupLayout>,
+    /// Some global group has been without a known leader for [`LEADER_WAIT_MAX`].
     cut_off: AtomicBool,
     /// The data groups without a known leader, and since when.
     leaderless: Mutex<BTreeMap<GroupId, Instant>>,
@@ -184,7 +184,7 @@ impl KafkaApi {
             fetch_responses: budget(limits::FETCH_RESPONSE_BYTES),
             throttle: Throttle::new(bridge.gauges().max(limits::QUOTA_CLIENTS)),
             share_sessions: share::Sessions::new(bridge.gauges().max(limits::SHARE_SESSION_BYTES)),
-            shard: OnceLock::new(),
+            layout: OnceLock::new(),
             cut_off: AtomicBool::new(false),
             leaderless: Mutex::default(),
             removed: Mutex::default(),
@@ -197,8 +197,8 @@ impl KafkaApi {
         ShareApi { kafka: self }
     }
 
-    const fn group_api(&self) -> GroupApi<'_> {
-        GroupApi { kafka: self }
+    const fn consumer_group_api(&self) -> ConsumerGroupApi<'_> {
+        ConsumerGroupApi { kafka: self }
     }
 
     const fn transaction_api(&self) -> TransactionApi<'_> {
@@ -215,7 +215,7 @@ impl KafkaApi {
         S: AsyncRead + AsyncWrite + Unpin,
     {
         self.metrics.connections.inc();
-        let reason = fence::scope(&self, Connection::new(&self, stream, &client, stop).run()).await;
+        let reason = request_stamp::scope(&self, Connection::new(&self, stream, &client, stop).run()).await;
         self.metrics.connections.dec();
         if reason.is_bad_request() {
             self.metrics.bad_requests.inc();
@@ -248,13 +248,14 @@ impl KafkaApi {
     /// Tracks whether this member is cut off.
     async fn watch_leader(&self) {
         let mut topology = self.bridge.topology();
-        self.learn_shards().await;
+        self.learn_layout().await;
         let is_led = |topology: &Topology| self.global_groups().all(|group| topology.leader_of(group).is_some());
         let is_stuck = |topology: &Topology| topology.stuck.contains(&topology.node);
         let serves = |topology: &Topology| is_led(topology) && !is_stuck(topology);
         while topology.wait_for(|topology| !serves(topology)).await.is_ok() {
             // An election is worth waiting for, but a full disk is not.
-            let _expired = timeout(HOLD_MAX, topology.wait_for(|now| serves(now) || is_stuck(now))).await.map(drop);
+            let _expired =
+                timeout(LEADER_WAIT_MAX, topology.wait_for(|now| serves(now) || is_stuck(now))).await.map(drop);
             self.cut_off.store(!serves(&topology.borrow()), Ordering::Relaxed);
             let _closed = topology.wait_for(serves).await.map(drop);
             self.cut_off.store(false, Ordering::Relaxed);
@@ -266,30 +267,37 @@ impl KafkaApi {
     }
 
     async fn write(&self, op: Op) -> Result<QueueReply, Refusal> {
-        self.call(Call::write(op), HOLD_MAX).await
+        self.call(Call::write(op), LEADER_WAIT_MAX).await
     }
 
     /// Sees every write that was acknowledged before.
     async fn read(&self, query: Query) -> Result<QueueReply, Refusal> {
-        self.call(Call::read::<MqStore>(query, true), HOLD_MAX).await
+        self.call(Call::read::<MqStore>(query, true), LEADER_WAIT_MAX).await
     }
 
     /// Needs no leader and may see old state. It waits as long as the query asks for.
     async fn read_local(&self, query: Query) -> Result<QueueReply, Refusal> {
-        self.call(Call::read::<MqStore>(query, false), HOLD_MAX).await
+        self.call(Call::read::<MqStore>(query, false), LEADER_WAIT_MAX).await
     }
 
-    /// Waits up to `hold` for a leader. A busy member is asked again: Kafka slows clients down instead of failing them.
-    async fn call_in(&self, group: GroupId, call: Call, hold: Duration) -> Result<QueueReply, Refusal> {
+    /// Waits up to `wait_max` for a leader. A busy member is asked again: Kafka slows clients down instead of failing them.
+    async fn call_in(&self, group: GroupId, call: Call, wait_max: Duration) -> Result<QueueReply, Refusal> {
         if !is_local(&call) && self.is_leaderless(group) {
             return Err(Refusal::NoLeader);
         }
-        call_patiently(&self.bridge, group, fence::add(self, group, call), hold).await.inspect_err(fence::after_failure)
+        call_patiently(&self.bridge, group, request_stamp::add(self, group, call), wait_max)
+            .await
+            .inspect_err(request_stamp::after_failure)
     }
 }
 
-async fn call_patiently(bridge: &Bridge, group: GroupId, call: Call, hold: Duration) -> Result<QueueReply, Refusal> {
-    let deadline = Instant::now() + hold;
+async fn call_patiently(
+    bridge: &Bridge,
+    group: GroupId,
+    call: Call,
+    wait_max: Duration,
+) -> Result<QueueReply, Refusal> {
+    let deadline = Instant::now() + wait_max;
     let is_local = is_local(&call);
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
@@ -316,5 +324,5 @@ fn unexpected(answer: &dyn std::fmt::Debug) -> ! {
 }
 
 /// Longer than an election, and shorter than the request timeout of common clients.
-const HOLD_MAX: Duration = Duration::from_secs(10);
+const LEADER_WAIT_MAX: Duration = Duration::from_secs(10);
 const BUSY_PAUSE: Duration = Duration::from_millis(10);

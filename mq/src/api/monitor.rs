@@ -15,10 +15,10 @@ use triune_member::api::Call;
 use triune_member::host::{Host, Relay};
 use triune_transport::{GroupId, NodeId, ServiceId};
 
-use crate::group::LagReport;
+use crate::consumer_group::LagReport;
 use crate::store::{MqStore, Query, QueueReply, TopicRanges};
 use crate::tasks::reads::finish;
-use crate::{FIRST_DATA_SHARD, Fetch, FetchPartition};
+use crate::{FIRST_DATA_GROUP, Fetch, FetchPartition};
 
 #[derive(Debug)]
 pub(super) struct Monitor {
@@ -77,13 +77,13 @@ impl Monitor {
 
     /// Returns the input of [`LagReport::merge`]. It lacks the topics of a data group whose replicas are all down.
     pub(super) async fn lag(&self) -> Option<Vec<LagReport>> {
-        let QueueReply::Shard(Some(shard)) = self.ask_first(Query::Shard).await? else { return None };
+        let QueueReply::Layout(Some(layout)) = self.ask_first(Query::Layout).await? else { return None };
         let mut reports = Vec::new();
-        for group in 0..shard.count {
+        for group in 0..layout.count {
             let QueueReply::Lag(report) = ask(&self.bridge, group, Query::Lag).await? else { return None };
             reports.push(*report);
         }
-        let groups = FIRST_DATA_SHARD..FIRST_DATA_SHARD + shard.data_count;
+        let groups = FIRST_DATA_GROUP..FIRST_DATA_GROUP + layout.data_count;
         let answers = join_all(groups.clone().map(|group| self.ranges(group, None))).await;
         let silent: BTreeSet<_> = groups.zip(&answers).filter(|(_, it)| it.is_none()).map(|(group, _)| group).collect();
         let mut topics: BTreeMap<_, _> = reports.first_mut()?.topics.iter_mut().map(|it| (&it.0, &mut it.1)).collect();
@@ -92,7 +92,7 @@ impl Monitor {
         }
         if !silent.is_empty() {
             let QueueReply::Topics(topics) = self.ask_first(Query::Topics(None)).await? else { return None };
-            let unknown = topics.into_iter().flatten().filter(|it| it.shards().any(|shard| silent.contains(&shard)));
+            let unknown = topics.into_iter().flatten().filter(|it| it.groups().any(|group| silent.contains(&group)));
             let unknown: BTreeSet<_> = unknown.map(|topic| topic.name).collect();
             for report in &mut reports {
                 report.topics.retain(|(name, _)| !unknown.contains(name));

@@ -5,7 +5,7 @@ use triune_member::api::Call;
 
 use super::errors::{Kind, Rejection};
 use super::rights::{Need, Rights};
-use super::{HOLD_MAX, KafkaApi, unexpected};
+use super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
 use crate::store::{MqStore, Query, QueueReply};
 use crate::tasks::reads::blocking;
 use crate::wire::{ErrorCode, FetchOrderPartition, FetchOrderRequest, FetchOrderResponse, FetchOrderRun};
@@ -34,7 +34,8 @@ impl KafkaApi {
             return Err(Rejection::new(ErrorCode::INVALID_REQUEST, SEVERAL_GROUPS));
         }
         // A replica that lags would take the consumer's offsets for out of range.
-        let answer = self.call_in(part.group, Call::read::<MqStore>(Query::Order(part.items), true), HOLD_MAX).await;
+        let answer =
+            self.call_in(part.group, Call::read::<MqStore>(Query::Order(part.items), true), LEADER_WAIT_MAX).await;
         let plan = match answer.map_err(|refusal| Rejection::refused(&refusal, Kind::Read))? {
             QueueReply::Order(plan) => plan?,
             other => unexpected(&other),

@@ -7,7 +7,7 @@ use triune_transport::GroupId;
 
 use super::errors::{Kind, Rejection, Results, all_refused, each, lookup_name, merge, topics_of};
 use super::rights::{Need, Rights};
-use super::{HOLD_MAX, KafkaApi, unexpected};
+use super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
 use crate::store::{Op, Query, QueueReply};
 use crate::wire::{
     CreatePartitionsRequest, CreatePartitionsResponse, CreatePartitionsTopicResult, DeleteRecordsPartitionResult,
@@ -127,7 +127,7 @@ impl KafkaApi {
 
     async fn log_deletions(&self, group: GroupId, deletions: Vec<DeleteRecords>) -> Results<i64> {
         let count = deletions.len();
-        match self.call_in(group, Call::write(Op::DeleteRecords(deletions)), HOLD_MAX).await {
+        match self.call_in(group, Call::write(Op::DeleteRecords(deletions)), LEADER_WAIT_MAX).await {
             Ok(QueueReply::StartOffsets(offsets)) => each(offsets),
             Ok(other) => unexpected(&other),
             // Clients send this request to the partition's leader, and retry the same errors as for Produce.

@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::groups::{GroupApi, group_answer};
+use super::consumer_groups::{ConsumerGroupApi, consumer_group_answer};
 use super::rights::{Need, Rights};
-use crate::group::{GroupReply, Matches, Query};
+use crate::consumer_group::{ConsumerGroupReply, Matches, Query};
 use crate::tasks::reads::blocking;
 use crate::wire::{ConsumerGroupHeartbeatRequest, ErrorCode};
 use crate::{Pattern, store as mq};
 
-impl GroupApi<'_> {
+impl ConsumerGroupApi<'_> {
     /// Checks the rights for a heartbeat. Returns what its pattern matches, or nothing if the coordinator knows that.
     pub(super) async fn subscription(
         self,
@@ -27,7 +27,8 @@ impl GroupApi<'_> {
             return self.match_topics(rights, pattern).await;
         }
         let query = Query::Matches(request.group_id.clone(), request.member_id.clone());
-        let GroupReply::Matches(known) = group_answer(self.kafka.read_local(mq::Query::Group(query.into())).await)
+        let ConsumerGroupReply::Matches(known) =
+            consumer_group_answer(self.kafka.read_local(mq::Query::ConsumerGroup(query.into())).await)
         else {
             return Err(ErrorCode::NOT_COORDINATOR);
         };

@@ -13,7 +13,7 @@ use super::errors::{Kind, Rejection, Results, all_refused, code_of, merge, witho
 use super::frames::Closed;
 use super::rights::{Need, Rights};
 use super::topic_ids::unnamed;
-use super::{HOLD_MAX, KafkaApi, unexpected};
+use super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
 use crate::store::{Op, QueueReply};
 use crate::tasks::reads::blocking;
 use crate::transaction::Sender;
@@ -159,7 +159,7 @@ impl KafkaApi {
                 Some(sender) => Op::ProduceAs(sender.into(), entry),
                 None => Op::Produce(entry),
             };
-            match self.call_in(group, Call::write(op), HOLD_MAX).await {
+            match self.call_in(group, Call::write(op), LEADER_WAIT_MAX).await {
                 Ok(QueueReply::Produce(appended)) => results.extend(appended.into_iter().map(|result| Ok(result?))),
                 Ok(other) => unexpected(&other),
                 Err(refusal) => {

@@ -9,7 +9,7 @@ use triune_member::api::{Header, Role, Status};
 use triune_transport::{Channel, ServiceId};
 
 use super::monitor::Monitor;
-use crate::group::{LagReport, PartitionLag};
+use crate::consumer_group::{LagReport, PartitionLag};
 use crate::tasks::{BucketStats, Tasks};
 use crate::{QueueStats, RepairStats};
 
@@ -83,15 +83,15 @@ fn export_lag(page: &mut Page, report: &LagReport) {
     page.family("kafka_topic_partitions", "Partitions of a topic", partitions);
     page.family("kafka_topic_partition_oldest_offset", "The first offset of a partition", oldest);
     page.family("kafka_topic_partition_current_offset", "The next offset of a partition", newest);
-    export_groups(page, report);
+    export_consumer_groups(page, report);
 }
 
-fn export_groups(page: &mut Page, report: &LagReport) {
+fn export_consumer_groups(page: &mut Page, report: &LagReport) {
     let [mut members, mut offsets, mut offset_sums, mut lags, mut lag_sums] = [const { Vec::new() }; 5];
-    for group in &report.groups {
-        let id = ("consumergroup", &group.id);
-        members.push(series(&[id], group.members as i64));
-        for (topic, partitions) in &group.topics {
+    for consumer_group in &report.groups {
+        let id = ("consumergroup", &consumer_group.id);
+        members.push(series(&[id], consumer_group.members as i64));
+        for (topic, partitions) in &consumer_group.topics {
             for PartitionLag { partition, committed, lag } in partitions {
                 let labels = [id, ("partition", &partition.to_string()), ("topic", topic)];
                 offsets.push(series(&labels, *committed));

@@ -16,10 +16,10 @@ use triune_member::api::{Call, FIRST_GROUP, Refusal};
 use triune_transport::GroupId;
 
 use super::errors::Results;
-use super::{BUSY_PAUSE, HOLD_MAX, KafkaApi, unexpected};
+use super::{BUSY_PAUSE, KafkaApi, LEADER_WAIT_MAX, unexpected};
 use crate::store::routing::group_of;
 use crate::store::{MqStore, Query, QueueReply};
-use crate::{Shard, group, transaction};
+use crate::{GroupLayout, consumer_group, transaction};
 
 /// The items of a request that belong to one group.
 pub(super) struct Part<T> {
@@ -34,10 +34,10 @@ type PartitionOf<T> = fn(&T) -> (&str, i32);
 
 impl KafkaApi {
     /// A new cluster spreads the queue just after it has formed. No request is served before that.
-    pub(super) async fn learn_shards(&self) {
-        while self.shard.get().is_none() {
-            match self.call_in(FIRST_GROUP, Call::read::<MqStore>(Query::Shard, false), HOLD_MAX).await {
-                Ok(QueueReply::Shard(Some(shard))) => _ = self.shard.set(shard),
+    pub(super) async fn learn_layout(&self) {
+        while self.layout.get().is_none() {
+            match self.call_in(FIRST_GROUP, Call::read::<MqStore>(Query::Layout, false), LEADER_WAIT_MAX).await {
+                Ok(QueueReply::Layout(Some(layout))) => _ = self.layout.set(layout),
                 _ => sleep(BUSY_PAUSE).await,
             }
         }
@@ -45,25 +45,25 @@ impl KafkaApi {
 
     /// Lists the groups that have coordinators. Every member has them.
     pub(super) fn global_groups(&self) -> impl Iterator<Item = GroupId> + use<> {
-        (0..self.shard().count).map(GroupId)
+        (0..self.layout().count).map(GroupId)
     }
 
     pub(super) fn is_spread(&self) -> bool {
-        self.shard().count > 1 || self.bridge.topology().borrow().placement.is_used()
+        self.layout().count > 1 || self.bridge.topology().borrow().placement.is_used()
     }
 
     pub(super) fn group_of_name(&self, name: &str) -> GroupId {
-        GroupId(self.shard().of_name(name))
+        GroupId(self.layout().of_name(name))
     }
 
     /// Like `call_in`, for any call that is not about partitions.
-    pub(super) async fn call(&self, call: Call, hold: Duration) -> Result<QueueReply, Refusal> {
-        self.call_in(group_of(self.shard(), &call), call, hold).await
+    pub(super) async fn call(&self, call: Call, wait_max: Duration) -> Result<QueueReply, Refusal> {
+        self.call_in(group_of(self.layout(), &call), call, wait_max).await
     }
 
     /// Makes one linearizable read in each global group, and combines the lists that they return.
     pub(super) async fn read_all(&self, query: impl Fn(GroupId) -> Query) -> Result<QueueReply, Refusal> {
-        let read = |group| self.call_in(group, Call::read::<MqStore>(query(group), true), HOLD_MAX);
+        let read = |group| self.call_in(group, Call::read::<MqStore>(query(group), true), LEADER_WAIT_MAX);
         let mut answers = join_all(self.global_groups().map(read)).await.into_iter();
         let first = answers.next().expect("group 0 exists")?;
         answers.try_fold(first, |all, next| Ok(combine(all, next?)))
@@ -97,7 +97,7 @@ impl KafkaApi {
         let mut parts = Vec::<Part<T>>::new();
         for (place, item) in items.into_iter().enumerate() {
             let (topic, partition) = partition_of(&item);
-            let group = GroupId(placements.get(topic).map_or(0, |placement| placement.shard_of(partition)));
+            let group = GroupId(placements.get(topic).map_or(0, |placement| placement.group_of(partition)));
             match parts.iter_mut().find(|part| part.group == group) {
                 Some(part) => {
                     part.places.push(place);
@@ -109,8 +109,8 @@ impl KafkaApi {
         parts
     }
 
-    pub(super) fn shard(&self) -> Shard {
-        self.shard.get().copied().unwrap_or_default()
+    pub(super) fn layout(&self) -> GroupLayout {
+        self.layout.get().copied().unwrap_or_default()
     }
 }
 
@@ -128,8 +128,10 @@ fn combine(mut all: QueueReply, next: QueueReply) -> QueueReply {
     match (&mut all, next) {
         (QueueReply::Transaction(Listed(all)), QueueReply::Transaction(Listed(next))) => all.extend(next),
         (QueueReply::Transaction(Described(all)), QueueReply::Transaction(Described(next))) => all.extend(next),
-        (QueueReply::Group(all), QueueReply::Group(next)) => match (&mut **all, *next) {
-            (group::GroupReply::Listed(all), group::GroupReply::Listed(next)) => all.extend(next),
+        (QueueReply::ConsumerGroup(all), QueueReply::ConsumerGroup(next)) => match (&mut **all, *next) {
+            (consumer_group::ConsumerGroupReply::Listed(all), consumer_group::ConsumerGroupReply::Listed(next)) => {
+                all.extend(next)
+            }
             other => unexpected(&other),
         },
         other => unexpected(&other),

@@ -32,7 +32,7 @@ pub(super) struct Session<'a> {
     /// librdkafka before 2.10 takes two brokers with one address for one. It also keeps brokers that have disappeared.
     pub(super) merges_brokers: bool,
     /// When its last AddPartitionsToTxn failed, if no EndTxn has followed.
-    pub(super) failed_to_add: Option<crate::store::fencing::Progress>,
+    pub(super) failed_to_add: Option<crate::store::stamping::Progress>,
     /// It has sent a TxnOffsetCommit.
     pub(super) has_sent_offsets: bool,
     logins: &'a Logins,

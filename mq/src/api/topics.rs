@@ -111,7 +111,7 @@ impl KafkaApi {
                 name,
                 topic_id: u128::from_be_bytes(topic.id),
                 num_partitions: topic.partitions,
-                replication_factor: self.replication_factor(GroupId(topic.placement.shard_of(0))),
+                replication_factor: self.replication_factor(GroupId(topic.placement.group_of(0))),
                 configs: Some(
                     rights
                         .topic(Need::DescribeConfigs, &topic.name)
@@ -224,7 +224,7 @@ pub(super) fn distinct(names: impl IntoIterator<Item = String>) -> Vec<String> {
 pub(super) fn describe(topic: &TopicDescription, brokers: &Brokers) -> MetadataResponseTopic {
     let partitions = (0..topic.partitions).map(|partition_index| {
         let Replicas { leader, mut running, offline } =
-            brokers.replicas_of(GroupId(topic.placement.shard_of(partition_index)));
+            brokers.replicas_of(GroupId(topic.placement.group_of(partition_index)));
         // Tools take the first replica for the preferred leader.
         running.sort_by_key(|id| Some(*id) != leader);
         MetadataResponsePartition {

@@ -10,7 +10,7 @@ use super::patterns::select;
 use super::rights::{Need, Rights};
 use super::topic_ids::unnamed;
 use super::topics::distinct;
-use super::{HOLD_MAX, KafkaApi, unexpected};
+use super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
 use crate::check_topic_name;
 use crate::store::routing::by_topic;
 use crate::store::{self as mq, MqStore};
@@ -78,7 +78,7 @@ impl TransactionApi<'_> {
             request.transactional_id,
             request.producer_id,
             request.producer_epoch,
-            Action::AddGroup(request.group_id),
+            Action::AddConsumerGroup(request.group_id),
         );
         let (error_code, _) = self.code_and_producer(&self.change_transaction(rights, op).await, version >= 2);
         AddOffsetsToTxnResponse { throttle_time_ms: 0, error_code }
@@ -95,7 +95,7 @@ impl TransactionApi<'_> {
         let ids =
             self.kafka.name_topics(unnamed(request.topics.iter_mut().map(|it| (it.topic_id, &mut it.name)))).await;
         let mut commit = to_commit(request.clone());
-        let denied = self.kafka.group_api().take_denied(rights, &mut commit);
+        let denied = self.kafka.consumer_group_api().take_denied(rights, &mut commit);
         let action = Action::CommitOffsets(commit.clone());
         let op = op(request.transactional_id, request.producer_id, request.producer_epoch, action);
         let answer = if redirects {
@@ -234,7 +234,7 @@ impl TransactionApi<'_> {
     /// The partitions must be distinct.
     async fn read_producers(self, group: GroupId, partitions: Vec<(String, i32)>) -> Results<PartitionProducers> {
         let query = mq::Query::Producers(by_topic(&partitions, |it| (&it.0, it.1)));
-        match self.kafka.call_in(group, Call::read::<MqStore>(query, true), HOLD_MAX).await {
+        match self.kafka.call_in(group, Call::read::<MqStore>(query, true), LEADER_WAIT_MAX).await {
             Ok(mq::QueueReply::Producers(topics)) => topics.into_iter().flat_map(|it| it.partitions).map(Ok).collect(),
             Ok(other) => unexpected(&other),
             Err(refusal) => all_refused(partitions.len(), &refusal, Kind::Read),
@@ -243,7 +243,7 @@ impl TransactionApi<'_> {
 
     async fn change_transaction(self, rights: &Rights, op: Op) -> TransactionReply {
         let group = match &op.action {
-            Action::AddGroup(group_id) | Action::CommitOffsets(OffsetCommitRequest { group_id, .. }) => {
+            Action::AddConsumerGroup(group_id) | Action::CommitOffsets(OffsetCommitRequest { group_id, .. }) => {
                 rights.group(Need::Read, group_id)
             }
             _ => Ok(()),
@@ -295,7 +295,7 @@ pub(super) fn transaction_answer(answer: Result<mq::QueueReply, Refusal>) -> Tra
         Ok(other) => unexpected(&other),
         // Only adding partitions needs space. With a coordinator's error, the producer would retry without a hint.
         Err(Refusal::NoSpace) => TransactionReply::Failed(ErrorCode::KAFKA_STORAGE_ERROR),
-        Err(refusal) => TransactionReply::Failed(code_of(&refusal, Kind::Group)),
+        Err(refusal) => TransactionReply::Failed(code_of(&refusal, Kind::ConsumerGroup)),
     }
 }
 

@@ -21,7 +21,7 @@ use triune_storage::{
     Disk, DiskError, FileDisk, LockError, OrderedStore, RedbConfig, RedbStore, StoreBatch, StoreError,
 };
 
-use crate::group::{self, Coordinator, Entry, GroupReply, Op, Query};
+use crate::consumer_group::{self, ConsumerGroupReply, Coordinator, Entry, Op, Query};
 use crate::wire::{
     ErrorCode, OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetFetchRequest,
     OffsetFetchRequestTopic,
@@ -86,7 +86,7 @@ pub enum FolderError {
 #[derive(Debug)]
 struct State {
     queue: Queue,
-    groups: Coordinator,
+    consumer_groups: Coordinator,
     scheduler: Scheduler,
 }
 
@@ -133,7 +133,7 @@ impl Folder {
     pub fn delete_topic(&mut self, topic: &str) -> Result<(), FolderError> {
         self.change(|state, _| {
             state.queue.delete_topic(topic)?;
-            state.groups.topic_deleted(topic);
+            state.consumer_groups.topic_deleted(topic);
             Ok(())
         })?;
         self.sweep()
@@ -194,20 +194,28 @@ impl Folder {
     ///
     /// # Errors
     /// If the partition does not exist, the group's name is invalid, or the disk fails.
-    pub fn commit(&mut self, group: &str, topic: &str, partition: i32, offset: i64) -> Result<(), FolderError> {
+    pub fn commit(
+        &mut self,
+        consumer_group: &str,
+        topic: &str,
+        partition: i32,
+        offset: i64,
+    ) -> Result<(), FolderError> {
         self.offsets(topic, partition)?;
         let partition =
             OffsetCommitRequestPartition { partition_index: partition, committed_offset: offset, ..Default::default() };
         let topics = vec![OffsetCommitRequestTopic { topic_id: 0, name: topic.into(), partitions: vec![partition] }];
-        let op = Op::Commit(OffsetCommitRequest { group_id: group.into(), topics, ..Default::default() });
-        self.change(|State { queue, groups, .. }, _| {
+        let op = Op::Commit(OffsetCommitRequest { group_id: consumer_group.into(), topics, ..Default::default() });
+        self.change(|State { queue, consumer_groups, .. }, _| {
             let topic = &|name: &str| {
-                queue.topic(name).map(|it| group::Topic { id: u128::from_be_bytes(it.id), partitions: it.partitions })
+                queue
+                    .topic(name)
+                    .map(|it| consumer_group::Topic { id: u128::from_be_bytes(it.id), partitions: it.partitions })
             };
             // The coordinator's time stands still, so that offsets do not expire.
-            let code = match groups.apply(Entry { stamp_ms: 0, unique: 0, topic }, &op) {
-                GroupReply::Committed(mut topics) => topics.remove(0).partitions.remove(0).error_code,
-                GroupReply::Code(code) => code,
+            let code = match consumer_groups.apply(Entry { stamp_ms: 0, unique: 0, topic }, &op) {
+                ConsumerGroupReply::Committed(mut topics) => topics.remove(0).partitions.remove(0).error_code,
+                ConsumerGroupReply::Code(code) => code,
                 other => unreachable!("a commit is not answered with {other:?}"),
             };
             code.into_result().map_err(FolderError::Offset)
@@ -215,14 +223,16 @@ impl Folder {
     }
 
     /// Returns what [`Folder::commit`] stored last. Retention may have removed that record since.
-    pub fn committed(&self, group: &str, topic: &str, partition: i32) -> Option<i64> {
+    pub fn committed(&self, consumer_group: &str, topic: &str, partition: i32) -> Option<i64> {
         let topics = vec![OffsetFetchRequestTopic {
             name: topic.into(),
             partition_indexes: vec![partition],
             ..Default::default()
         }];
-        let request = OffsetFetchRequest { group_id: group.into(), topics: Some(topics), ..Default::default() };
-        let GroupReply::Offsets(topics) = self.state.as_ref()?.groups.read(Query::Offsets(request)) else {
+        let request =
+            OffsetFetchRequest { group_id: consumer_group.into(), topics: Some(topics), ..Default::default() };
+        let ConsumerGroupReply::Offsets(topics) = self.state.as_ref()?.consumer_groups.read(Query::Offsets(request))
+        else {
             return None;
         };
         Some(topics.first()?.partitions.first()?.committed_offset).filter(|offset| *offset >= 0)
@@ -297,8 +307,8 @@ impl Folder {
 
 impl State {
     fn load(store: &Arc<SegmentStore<RedbStore>>) -> Result<Self, StoreError> {
-        let groups = tables::load(&**store, tables::GROUPS, Coordinator::load_row)?;
-        Ok(Self { queue: Queue::load(store.clone())?, groups, scheduler: Scheduler::default() })
+        let consumer_groups = tables::load(&**store, tables::CONSUMER_GROUPS, Coordinator::load_row)?;
+        Ok(Self { queue: Queue::load(store.clone())?, consumer_groups, scheduler: Scheduler::default() })
     }
 
     fn save(&mut self, store: &dyn OrderedStore, sweeps: bool) -> Result<(), StoreError> {
@@ -307,7 +317,7 @@ impl State {
         if sweeps {
             self.queue.sweep(&mut rows)?;
         }
-        rows.ops.extend(self.groups.take_rows().map(|(key, row)| (tables::GROUPS, key, row)));
+        rows.ops.extend(self.consumer_groups.take_rows().map(|(key, row)| (tables::CONSUMER_GROUPS, key, row)));
         if !rows.ops.is_empty() {
             store.commit(rows)?;
         }

@@ -63,7 +63,7 @@ impl AbortedRanges {
 }
 
 impl Queue {
-    /// Ends the producer's transaction in a partition, if this shard holds it. A marker takes one offset.
+    /// Ends the producer's transaction in a partition, if this group holds it. A marker takes one offset.
     pub(crate) fn write_marker(&mut self, topic: &str, partition: i32, marker: Marker, now_ms: u64) {
         let Ok(id) = self.topics.partition(topic, partition) else { return };
         let offset = self.push(id, Batch::of_marker(marker, self.day_ms(now_ms).cast_signed()).view()).base_offset;
@@ -100,12 +100,12 @@ impl Queue {
         described.collect()
     }
 
-    /// It may be held by any shard.
+    /// It may be held by any group.
     pub(crate) fn has_partition(&self, topic: &str, partition: i32) -> bool {
-        self.shard_of(topic, partition).is_some()
+        self.group_of(topic, partition).is_some()
     }
 
-    pub(crate) fn check_held(&self, topic: &str, partition: i32) -> Result<(), crate::QueueError> {
+    pub(crate) fn check_local(&self, topic: &str, partition: i32) -> Result<(), crate::QueueError> {
         self.topics.partition(topic, partition).map(drop)
     }
 

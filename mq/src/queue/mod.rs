@@ -11,8 +11,8 @@
 
 pub(crate) mod cleanup;
 pub(crate) mod delay;
-pub(crate) mod fence;
 pub(crate) mod fetch;
+pub(crate) mod groups;
 pub(crate) mod isolation;
 pub(crate) mod offsets;
 pub(crate) mod order;
@@ -23,8 +23,8 @@ pub(crate) mod plan;
 pub(crate) mod polls;
 mod producers;
 pub(crate) mod quotas;
+pub(crate) mod request_stamp;
 mod rows;
-pub(crate) mod shard;
 pub mod share;
 mod sweep;
 pub mod tier;
@@ -38,16 +38,16 @@ use bytes::Bytes;
 use prost::Message;
 use triune_storage::{OrderedStore, StoreBatch, StoreError};
 
-use self::fence::Marks;
+use self::groups::GroupLayout;
+use self::groups::outbox::Outbox;
+use self::groups::subtransaction::Arrivals;
 use self::isolation::Isolation;
 use self::partitions::Partitions;
 use self::plan::Store;
 use self::producers::Producers;
 use self::quotas::{QuotaChange, QuotaKey, Quotas};
+use self::request_stamp::Marks;
 use self::rows::PartitionId;
-use self::shard::Shard;
-use self::shard::outbox::Outbox;
-use self::shard::subtransaction::Arrivals;
 use self::share::Shares;
 use self::sweep::{SWEEP_ROWS, Sweep};
 use self::tier::Manifest;
@@ -144,11 +144,11 @@ struct Totals {
     #[prost(int64, tag = "6")]
     undeleted_from: i64,
     #[prost(message, optional, tag = "20")]
-    shard: Option<Shard>,
+    layout: Option<GroupLayout>,
     #[prost(uint64, tag = "21")]
-    hold_id: u64,
+    freeze_id: u64,
     #[prost(uint64, tag = "22")]
-    held_until_ms: u64,
+    frozen_until_ms: u64,
     /// When a topic beyond its share last got a new producer state.
     #[prost(uint64, tag = "40")]
     paced_ms: u64,
@@ -274,7 +274,7 @@ impl Queue {
             .extend(changed.map(|key| (tables::QUOTAS, rows::encode(&key), self.quotas.0.get(&key).map(rows::encode))));
     }
 
-    /// Only shard 0 has them.
+    /// Only group 0 has them.
     pub const fn broker_settings(&self) -> &BrokerSettings {
         &self.broker_settings
     }
@@ -359,8 +359,8 @@ impl Queue {
         self.manifest.delete_topic(topic.number);
         self.shares.delete_topic(name);
         let dropped = self.producers.delete_topic(topic.number);
-        // Any producer may have had state in another shard.
-        let dropped = if self.totals.shard.is_some() { Some(i64::MAX) } else { dropped };
+        // Any producer may have had state in another group.
+        let dropped = if self.totals.layout.is_some() { Some(i64::MAX) } else { dropped };
         self.totals.undeleted_from = self.totals.undeleted_from.max(self.id_above(dropped));
         self.chain([topic.number]);
         self.announce(name);
@@ -376,15 +376,15 @@ impl Queue {
         let totals = Totals::decode(view.get(tables::TOTALS, &[])?.unwrap_or_default());
         let mut totals = totals.map_err(|_| rows::corrupt(tables::TOTALS))?;
         totals.skip_producer_ids();
-        totals.held_until_ms = 0;
+        totals.frozen_until_ms = 0;
         batch.ops.push((tables::TOTALS, Bytes::new(), Some(rows::encode(&totals))));
         Ok(())
     }
 
     /// Issues a new id for an idempotent producer, which starts at epoch 0.
     pub fn init_producer(&mut self) -> i64 {
-        // Each shard issues the ids with its own remainder.
-        let (Shard { index, count, .. }, next) = (self.shard(), self.totals.next_producer_id);
+        // Each group issues the ids with its own remainder.
+        let (GroupLayout { index, count, .. }, next) = (self.layout(), self.totals.next_producer_id);
         let id = next + (i64::from(index) - next).rem_euclid(count.into());
         self.totals.next_producer_id = id + 1;
         self.chain([id.cast_unsigned()]);
@@ -433,8 +433,8 @@ impl Queue {
         if let Some(sequence) = batch.sequence() {
             let remembered_from = self.totals.remembered_from.max(topic.remembered_from);
             let is_paced = self.admit_producer(id, sequence, now_ms)?;
-            // A shard does not know how many ids the others have issued.
-            let issued_below = if self.totals.shard.is_some() { i64::MAX / 2 } else { self.totals.next_producer_id };
+            // A group does not know how many ids the others have issued.
+            let issued_below = if self.totals.layout.is_some() { i64::MAX / 2 } else { self.totals.next_producer_id };
             let remembered = (remembered_from..issued_below).contains(&sequence.producer_id);
             let span = producers::Span::new(sequence, batch.last_offset_delta(), end_offset, append_time_ms);
             if let Some(first) = self.producers.check(id, sequence, span, remembered)? {
@@ -452,8 +452,8 @@ impl Queue {
                 self.totals.paced_ms = now_ms;
             }
             // An id from another cluster must never be issued here: its new owner's batches would pass for duplicates.
-            // Shards avoid such ids by their random start, so they follow only the nearby ids of the other shards.
-            let reach = if self.totals.shard.is_some() { shard::PRODUCER_IDS_APART_MAX } else { i64::MAX };
+            // Groups avoid such ids by their random start, so they follow only the nearby ids of the other groups.
+            let reach = if self.totals.layout.is_some() { groups::PRODUCER_IDS_APART_MAX } else { i64::MAX };
             let next = self.totals.next_producer_id;
             if (next..next.saturating_add(reach).min(i64::MAX / 2)).contains(&sequence.producer_id) {
                 self.totals.next_producer_id = sequence.producer_id + 1;

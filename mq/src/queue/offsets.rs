@@ -100,7 +100,7 @@ impl Queue {
         Some(partition.start_offset()..partition.end_offset())
     }
 
-    /// Returns the local size in bytes of each partition of a topic. Those of other shards are empty.
+    /// Returns the local size in bytes of each partition of a topic. Those of other groups are empty.
     pub fn sizes(&self, topic: &str) -> Vec<u64> {
         let Some(topic) = self.topics.get(topic) else { return Vec::new() };
         (0..topic.partitions)

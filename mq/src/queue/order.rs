@@ -1,6 +1,6 @@
-//! The total order of all records in one shard.
+//! The total order of all records in one group.
 //!
-//! A record's *position* is the number of records that the shard had appended before it. A *run* is a series of records
+//! A record's *position* is the number of records that the group had appended before it. A *run* is a series of records
 //! with consecutive positions in one partition. The difference between position and offset, its *shift*, is constant
 //! within a run, so a partition stores one *mark* of a few bytes for each run:
 //!
@@ -79,7 +79,7 @@ impl Queue {
     /// Finds the order in which the next records of these partitions were appended. A repeated partition is ignored.
     ///
     /// # Errors
-    /// If a partition is not in this shard, or an offset is outside its partition.
+    /// If a partition is not in this group, or an offset is outside its partition.
     pub fn total_order(&self, queries: &[OrderQuery]) -> Result<OrderPlan, QueueError> {
         let (mut parts, mut seen) = (Vec::new(), BTreeSet::new());
         for (query, OrderQuery { topic, partition, offset }) in queries.iter().enumerate() {

@@ -1,11 +1,11 @@
-//! Which shard holds which partition of a topic.
+//! Which group holds which partition of a topic.
 
-/// The shards of a topic's partitions, including those that are added later. The default is shard 0 for all.
+/// The groups of a topic's partitions, including those that are added later. The default is group 0 for all.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Placement {
     #[prost(uint32, tag = "1")]
     pub(super) first: u32,
-    /// The partitions go round this many shards. With 0, all are in `first`.
+    /// The partitions go round this many groups. With 0, all are in `first`.
     #[prost(uint32, tag = "2")]
     pub(super) cycle: u32,
     /// Added to each number of the cycle.
@@ -14,8 +14,8 @@ pub struct Placement {
 }
 
 impl Placement {
-    /// Names an existing shard even for a partition that does not exist.
-    pub fn shard_of(self, partition: i32) -> u32 {
+    /// Names an existing group even for a partition that does not exist.
+    pub fn group_of(self, partition: i32) -> u32 {
         self.base + self.first.wrapping_add(partition.cast_unsigned()).checked_rem(self.cycle).unwrap_or(self.first)
     }
 }

@@ -21,7 +21,7 @@ use triune_storage::{StoreBatch, StoreError, StoreView};
 
 use super::rows::{self, PartitionId};
 use crate::wire::{ErrorCode, ProducerState};
-use crate::{Ledger, QueueError, Sequence, tables};
+use crate::{QueueError, Sequence, UsageByFamily, tables};
 
 /// A partition and a producer id.
 type Key = (PartitionId, i64);
@@ -31,7 +31,7 @@ pub(super) struct Producers {
     by_key: BTreeMap<Key, Producer>,
     by_age: BTreeSet<(u64, Key)>,
     /// By the topic's number.
-    counts: Ledger,
+    counts: UsageByFamily,
     /// The refused first batch of pairs that have no state.
     awaited: BTreeMap<Key, Producer>,
     awaited_by_age: BTreeSet<(u64, Key)>,

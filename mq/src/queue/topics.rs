@@ -12,7 +12,7 @@ use super::rows::{self, PartitionId};
 use crate::batch::BatchView;
 use crate::names::check_topic_name;
 use crate::sizes::TOPIC_PARTITIONS_MAX;
-use crate::{Ledger, Placement, QueueError, Setting, SettingEdit, Settings, SharedLimits, family, tables};
+use crate::{Placement, QueueError, Setting, SettingEdit, Settings, SharedLimits, UsageByFamily, family, tables};
 
 /// A topic to create.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -65,10 +65,10 @@ pub struct TopicDescription {
 }
 
 impl TopicDescription {
-    /// Lists the shards that hold its partitions, each once.
-    pub fn shards(&self) -> impl Iterator<Item = u32> + use<> {
+    /// Lists the groups that hold its partitions, each once.
+    pub fn groups(&self) -> impl Iterator<Item = u32> + use<> {
         let placement = self.placement;
-        (0..self.partitions).take(placement.cycle.max(1) as usize).map(move |index| placement.shard_of(index))
+        (0..self.partitions).take(placement.cycle.max(1) as usize).map(move |index| placement.group_of(index))
     }
 }
 
@@ -104,7 +104,7 @@ pub(crate) struct Topic {
     pub(super) version: u64,
     #[prost(message, required, tag = "20")]
     pub(super) placement: Placement,
-    /// The shard that has this copy of the row.
+    /// The group that has this copy of the row.
     #[prost(uint32, tag = "21")]
     pub(super) copy_in: u32,
 }
@@ -130,8 +130,8 @@ impl Topic {
     pub(super) fn partition(&self, index: i32) -> Result<PartitionId, QueueError> {
         if !(0..self.partitions).contains(&index) {
             Err(QueueError::UnknownTopicOrPartition)
-        } else if self.placement.shard_of(index) != self.copy_in {
-            Err(QueueError::OtherShard)
+        } else if self.placement.group_of(index) != self.copy_in {
+            Err(QueueError::OtherGroup)
         } else {
             Ok(PartitionId { topic: self.number, index })
         }
@@ -158,9 +158,9 @@ pub(super) struct Topics {
     delay_names: BTreeSet<String>,
     pub(super) limits: SharedLimits,
     /// These three count by the family of the name.
-    partitions: Ledger,
-    pub(super) delay_partitions: Ledger,
-    pub(super) count: Ledger,
+    partitions: UsageByFamily,
+    pub(super) delay_partitions: UsageByFamily,
+    pub(super) count: UsageByFamily,
     /// Deleted topics whose records may still be in the store.
     deleted: BTreeSet<u64>,
     changed_rows: BTreeMap<u64, Bytes>,

@@ -5,7 +5,7 @@
 //! mq/000001-…7.log    a               a            000001-…7.ranges lists where these are
 //! mq/000002-…8.log                b       b
 //! ```
-//! The file system frees the file with its last name. That may be another topic's, or another shard's. So before a link
+//! The file system frees the file with its last name. That may be another topic's, or another group's. So before a link
 //! is removed, its ranges become holes.
 //!
 //! 1. Nothing is written through a link, and it is never shortened.

@@ -230,8 +230,8 @@ impl Settings {
         Self { delay_target: target.into(), ..self }
     }
 
-    pub(crate) fn pinned(mut self, shard: i64) -> Self {
-        self.overrides.insert(Setting::Group as u32, shard);
+    pub(crate) fn pinned(mut self, group: i64) -> Self {
+        self.overrides.insert(Setting::Group as u32, group);
         self
     }
 

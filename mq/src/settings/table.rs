@@ -1,6 +1,6 @@
 //! The table of topic settings: their names, notation and defaults.
 
-use crate::sizes::{BATCH_BYTES_DEFAULT, BATCH_BYTES_MAX, DATA_SHARDS_MAX, FIRST_DATA_SHARD};
+use crate::sizes::{BATCH_BYTES_DEFAULT, BATCH_BYTES_MAX, DATA_GROUPS_MAX, FIRST_DATA_GROUP};
 use crate::{SettingError, check_topic_name};
 
 /// Declares [`Setting`]. A row is `Variant = number, "name", "name for a broker", kind, default;`.
@@ -118,8 +118,8 @@ table! {
     /// The topic to which a [`Scheduler`](crate::Scheduler) moves each record when it is due, or empty. It is fixed when
     /// the topic is created.
     DelayTarget = 41, "triune.delay.target", "", Topic, 0;
-    /// The [`Shard`](crate::Shard) of all partitions. -1 spreads them. It is fixed when the topic is created.
-    Group = 40, "triune.group", "", Int(-1, (FIRST_DATA_SHARD + DATA_SHARDS_MAX) as i32 - 1), -1;
+    /// The [`GroupLayout`](crate::GroupLayout) of all partitions. -1 spreads them. It is fixed when the topic is created.
+    Group = 40, "triune.group", "", Int(-1, (FIRST_DATA_GROUP + DATA_GROUPS_MAX) as i32 - 1), -1;
     UncleanLeaderElection = 37, "unclean.leader.election.enable", "unclean.leader.election.enable", Boolean, 0;
 }
 

@@ -12,7 +12,7 @@ use triune_transport::GroupId;
 
 use super::remote::Question;
 use super::{MqStore, Query, QueueReply};
-use crate::{DATA_SHARDS_MAX, Decided, Published, Step, Txn, partition_for_key};
+use crate::{DATA_GROUPS_MAX, Decided, Published, Step, Txn, partition_for_key};
 
 /// Checks that the other groups can take the records and new offsets of both branches.
 ///
@@ -30,13 +30,13 @@ pub async fn check_room(bridge: &Bridge, txn: &Txn) -> Result<(), Refusal> {
         return Ok(());
     }
     // Until the queue is spread, group 0 has all offsets and checks them itself.
-    let reply = bridge.ask(Call::read::<MqStore>(Query::Shard, false)).await?;
-    let Some(QueueReply::Shard(Some(shard))) = reply.answer() else { return Ok(()) };
-    let mut by_shard = BTreeMap::<_, Vec<_>>::new();
+    let reply = bridge.ask(Call::read::<MqStore>(Query::Layout, false)).await?;
+    let Some(QueueReply::Layout(Some(layout))) = reply.answer() else { return Ok(()) };
+    let mut by_group = BTreeMap::<_, Vec<_>>::new();
     for offset in offsets {
-        by_shard.entry(shard.of_name(&offset.group)).or_default().push(offset.clone());
+        by_group.entry(layout.of_name(&offset.consumer_group)).or_default().push(offset.clone());
     }
-    for (index, offsets) in by_shard.split_off(&1) {
+    for (index, offsets) in by_group.split_off(&1) {
         bridge.ask(Call::read::<MqStore>(Query::Room(offsets), false).in_group(GroupId(index))).await?;
     }
     Ok(())
@@ -59,8 +59,8 @@ async fn check_data_groups(bridge: &Bridge, txn: &Txn) -> Result<(), Refusal> {
     for (record, topic) in records.into_iter().zip(topics).filter_map(|(record, topic)| Some((record, topic.ok()?))) {
         let by_key = || record.key.as_ref().map(|key| partition_for_key(key, topic.partitions));
         let partitions = record.partition.or_else(by_key).map_or(0..=topic.partitions - 1, |one| one..=one);
-        let partitions = partitions.filter(|index| *index >= 0).take(DATA_SHARDS_MAX as usize);
-        groups.extend(partitions.map(|index| GroupId(topic.placement.shard_of(index))));
+        let partitions = partitions.filter(|index| *index >= 0).take(DATA_GROUPS_MAX as usize);
+        groups.extend(partitions.map(|index| GroupId(topic.placement.group_of(index))));
     }
     let led = topology.wait_for(|topology| groups.iter().all(|group| is_led(topology, *group)));
     let led = timeout(Duration::from_nanos(MqStore::WAIT_MAX.0), led).await.or(Err(Refusal::NoLeader))?;
@@ -77,8 +77,8 @@ async fn check_data_groups(bridge: &Bridge, txn: &Txn) -> Result<(), Refusal> {
 /// # Cancel safety
 /// Dropping the future ends only the wait.
 pub async fn delivered(bridge: &Bridge, mut decided: Decided) -> Result<Vec<Published>, Refusal> {
-    while let Some((shard, position)) = decided.awaited() {
-        let reply = timeout(Duration::from_nanos(MqStore::WAIT_MAX.0), arrival(bridge, shard, position)).await;
+    while let Some((group, position)) = decided.awaited() {
+        let reply = timeout(Duration::from_nanos(MqStore::WAIT_MAX.0), arrival(bridge, group, position)).await;
         // The read's own refusal could suggest that nothing has changed.
         match reply.or(Err(Refusal::TimedOut))?.ok().and_then(|reply| reply.answer()) {
             Some(QueueReply::Arrival(offsets)) => decided.arrived(&offsets),
@@ -88,17 +88,17 @@ pub async fn delivered(bridge: &Bridge, mut decided: Decided) -> Result<Vec<Publ
     Ok(decided.records)
 }
 
-/// Returns the two calls that replace [`Query::Arrival`] on a member that does not host the shard. Make them in turn.
-pub fn remote_arrival(shard: u32, position: u64) -> [Call; 2] {
-    let ask = Call::ask::<MqStore>(&Question::Arrival(position).into()).in_group(GroupId(shard));
-    [Call::read::<MqStore>(Query::Receipt { shard, position }, false), ask]
+/// Returns the two calls that replace [`Query::Arrival`] on a member that does not host the group. Make them in turn.
+pub fn remote_arrival(group: u32, position: u64) -> [Call; 2] {
+    let ask = Call::ask::<MqStore>(&Question::Arrival(position).into()).in_group(GroupId(group));
+    [Call::read::<MqStore>(Query::Receipt { group, position }, false), ask]
 }
 
-async fn arrival(bridge: &Bridge, shard: u32, position: u64) -> Result<Reply, Refusal> {
+async fn arrival(bridge: &Bridge, group: u32, position: u64) -> Result<Reply, Refusal> {
     // The local replica is enough: it applies only what is committed.
-    match bridge.ask(Call::read::<MqStore>(Query::Arrival(position), false).in_group(GroupId(shard))).await {
+    match bridge.ask(Call::read::<MqStore>(Query::Arrival(position), false).in_group(GroupId(group))).await {
         Err(Refusal::NotHosted(_)) => {
-            let [receipt, offsets] = remote_arrival(shard, position);
+            let [receipt, offsets] = remote_arrival(group, position);
             bridge.ask(receipt).await?;
             bridge.ask(offsets).await
         }

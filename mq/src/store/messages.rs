@@ -8,16 +8,16 @@ use triune_member::api::Time;
 use super::{ShareQuery, TopicRanges};
 use crate::wire::{TopicPartitions, TopicProducers};
 use crate::{
-    Appended, BrokerSettings, Bucket, Cleaner, CommitOffset, Decided, Due, Fetch, FetchPlan, NewTopic, OffsetQuery,
-    OffsetsPlan, OrderPlan, OrderQuery, QueueError, Quotas, Shard, TopicChange, TopicDefaults, TopicDescription, group,
-    share, tier, transaction,
+    Appended, BrokerSettings, Bucket, Cleaner, CommitOffset, Decided, Due, Fetch, FetchPlan, GroupLayout, NewTopic,
+    OffsetQuery, OffsetsPlan, OrderPlan, OrderQuery, QueueError, Quotas, TopicChange, TopicDefaults, TopicDescription,
+    consumer_group, share, tier, transaction,
 };
 
 /// A read. Unless it is linearizable, a lagging member may report an existing topic or offset as unknown.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Query {
     /// Asks how the queue is spread over the groups.
-    Shard,
+    Layout,
     /// Describes the named topics, or all.
     Topics(Option<Vec<String>>),
     /// Describes the topics with these ids.
@@ -62,7 +62,7 @@ pub enum Query {
     /// Finds the ends of partitions, or offsets by time.
     Offsets(Vec<OffsetQuery>),
     /// Reads consumer groups or their offsets, or waits for a rebalance.
-    Group(Box<group::Query>),
+    ConsumerGroup(Box<consumer_group::Query>),
     /// Reads share groups, or the records for their consumers.
     Share(Box<ShareQuery>),
     /// Describes or lists Kafka transactions.
@@ -73,10 +73,10 @@ pub enum Query {
     Arrival(u64),
     /// Waits until the other groups have applied all that this one has sent so far, without a time limit.
     Flush,
-    /// The same for one message, for a member that has no replica of the shard to ask for its arrival.
+    /// The same for one message, for a member that has no replica of the group to ask for its arrival.
     Receipt {
         /// As in [`Decided::awaited`].
-        shard: u32,
+        group: u32,
         /// The same.
         position: u64,
     },
@@ -87,10 +87,10 @@ pub enum Query {
 /// The result of an operation or a query.
 #[derive(Clone, Debug, PartialEq)]
 pub enum QueueReply {
-    /// `None` until this group knows of the others. Afterwards only its number of data shards changes.
-    Shard(Option<Shard>),
+    /// `None` until this group knows of the others. Afterwards only its number of data groups changes.
+    Layout(Option<GroupLayout>),
     /// Whether the hold began, or had lasted until it was ended.
-    Held(bool),
+    Frozen(bool),
     /// Each batch succeeds or fails on its own.
     Produce(Vec<Result<Appended, QueueError>>),
     /// The topics that were described, validated, created, changed or deleted.
@@ -112,7 +112,7 @@ pub enum QueueReply {
     /// The API finishes the plan.
     Order(Result<OrderPlan, QueueError>),
     /// As this member sees it.
-    Lag(Box<group::LagReport>),
+    Lag(Box<consumer_group::LagReport>),
     /// For each topic, the bytes of each partition.
     Sizes(Vec<Vec<u64>>),
     /// Only the topics with a partition in this group.
@@ -136,7 +136,7 @@ pub enum QueueReply {
     /// The API finishes this plan too.
     Offsets(OffsetsPlan),
     /// Also the answer to a heartbeat.
-    Group(Box<group::GroupReply>),
+    ConsumerGroup(Box<consumer_group::ConsumerGroupReply>),
     /// For an operation on a share group, or [`ShareQuery::State`].
     Share(Box<share::ShareReply>),
     /// For [`ShareQuery::Outlook`].
@@ -181,10 +181,10 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// Divides the memory. One busy shard keeps enough to fill a flush; the flusher bounds what waits in all of them.
-    pub(super) fn shared_by(mut self, shards: usize) -> Self {
-        self.unwritten_bytes_max /= shards.min(4);
-        self.recent_bytes_max /= shards;
+    /// Divides the memory. One busy group keeps enough to fill a flush; the flusher bounds what waits in all of them.
+    pub(super) fn shared_by(mut self, groups: usize) -> Self {
+        self.unwritten_bytes_max /= groups.min(4);
+        self.recent_bytes_max /= groups;
         self
     }
 

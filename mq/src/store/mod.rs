@@ -6,9 +6,9 @@
 //! 2. While too many records wait for a flush, answers to producers are held back. An API has one produce operation
 //!    per connection in flight, so this stops the producers and nobody else.
 
+mod consumer_groups;
+mod cross_group;
 mod delivered;
-pub mod fencing;
-mod groups;
 pub mod limits;
 mod messages;
 mod op;
@@ -17,8 +17,8 @@ mod relay;
 mod remote;
 pub(crate) mod rights;
 pub mod routing;
-mod shards;
 mod shares;
+pub mod stamping;
 mod subjects;
 mod transactions;
 mod txn_format;
@@ -36,9 +36,10 @@ use triune_member::users::Account;
 use triune_storage::{Disk, Index, OrderedStore, StateFile, StoreBatch, StoreError, Table, layout};
 use triune_transport::{GroupId, Nanos};
 
+use self::consumer_groups::ConsumerGroups;
+pub use self::consumer_groups::{Request, Response};
+use self::cross_group::CrossGroup;
 pub use self::delivered::{check_room, delivered, remote_arrival};
-use self::groups::ConsumerGroups;
-pub use self::groups::{Request, Response};
 pub use self::messages::{Event, Input, Limits, Query, QueueReply};
 pub use self::op::Op;
 use self::relay::Relay;
@@ -46,10 +47,9 @@ use self::relay::Relay;
 pub(crate) use self::remote::Question;
 pub use self::remote::TopicRanges;
 use self::rights::{Need, Target};
-use self::shards::Shards;
 pub use self::shares::ShareQuery;
 use self::transactions::Transactions;
-use crate::group::Coordinator;
+use crate::consumer_group::Coordinator;
 use crate::transaction::{self, Participants};
 use crate::{
     Polls, Positions, Queue, QueueError, QueueStats, SegmentStore, SharedLimits, TopicDescription, TxnError, tables,
@@ -60,9 +60,9 @@ use crate::{
 #[derive(Debug)]
 pub struct MqStore {
     queue: Queue,
-    groups: ConsumerGroups,
+    consumer_groups: ConsumerGroups,
     transactions: Transactions,
-    shards: Shards,
+    cross_group: CrossGroup,
     /// Used only in group 0.
     relay: Relay,
     limits: Limits,
@@ -95,7 +95,7 @@ impl Engine for MqStore {
         tables::TIMES,
         tables::RECORDS,
         tables::CLEANUPS,
-        tables::GROUPS,
+        tables::CONSUMER_GROUPS,
         tables::TRANSACTIONS,
         tables::OPEN_TRANSACTIONS,
         tables::ABORTED_TRANSACTIONS,
@@ -127,22 +127,26 @@ impl Engine for MqStore {
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<Self::Stored, StateError> {
         Ok((
             Queue::load(Arc::clone(rows))?,
-            groups::load(&**rows, tables::GROUPS, Coordinator::load_row)?,
-            groups::load(&**rows, tables::TRANSACTIONS, transaction::Coordinator::load_row)?,
+            consumer_groups::load(&**rows, tables::CONSUMER_GROUPS, Coordinator::load_row)?,
+            consumer_groups::load(&**rows, tables::TRANSACTIONS, transaction::Coordinator::load_row)?,
         ))
     }
 
     fn new((mut queue, coordinator, transactions): Self::Stored, limits: &Limits, setup: &Setup) -> Self {
         queue.set_bucket(limits.bucket.clone());
-        let shards = Shards::new(setup);
-        let groups = ConsumerGroups::new(coordinator);
+        let cross_group = CrossGroup::new(setup);
+        let consumer_groups = ConsumerGroups::new(coordinator);
         Self {
             queue,
-            groups,
+            consumer_groups,
             transactions: Transactions { coordinator: transactions, timers: None },
-            limits: limits.clone().shared_by(if shards.is_data { DATA_GROUPS_EXPECTED } else { shards.count as usize }),
+            limits: limits.clone().shared_by(if cross_group.is_data {
+                DATA_GROUPS_EXPECTED
+            } else {
+                cross_group.count as usize
+            }),
             shared_limits: SharedLimits::default(),
-            shards,
+            cross_group,
             relay: Relay::default(),
             polls: Polls::default(),
             throttled: BTreeMap::new(),
@@ -156,7 +160,7 @@ impl Engine for MqStore {
         self.queue = queue;
         self.queue.set_bucket(self.limits.bucket.clone());
         cx.emit(Event::TopicsChanged);
-        self.groups.install(cx, coordinator);
+        self.consumer_groups.install(cx, coordinator);
         self.transactions.install(cx.now, transactions);
         self.wake_polls(cx, Nanos::MAX);
         self.answer_arrivals(cx);
@@ -165,12 +169,16 @@ impl Engine for MqStore {
 
     fn set_limits(&mut self, limits: &LimitValues) {
         rows_of(&mut self.shared_limits).into_iter().for_each(|(limit, max)| *max = limits.len(limit));
-        self.shared_limits.apply(&mut self.queue, &mut self.groups.coordinator, &mut self.transactions.coordinator);
+        self.shared_limits.apply(
+            &mut self.queue,
+            &mut self.consumer_groups.coordinator,
+            &mut self.transactions.coordinator,
+        );
     }
 
     fn admit_query(query: &Query, _: &Limits, corrupt: bool) -> Result<(), Refusal> {
         // A member becomes ready with this query, which returns no records.
-        if corrupt && !matches!(query, Query::Shard) { Err(Refusal::Corrupt) } else { Ok(()) }
+        if corrupt && !matches!(query, Query::Layout) { Err(Refusal::Corrupt) } else { Ok(()) }
     }
 
     /// A committed transaction still gets its answer during a shutdown.
@@ -179,15 +187,15 @@ impl Engine for MqStore {
     }
 
     fn admit(op: &mut Op, limits: &Limits, _: &mut Rng) -> Result<(), Refusal> {
-        let op = if let Op::Fenced(fenced) = op { &mut fenced.1 } else { op };
+        let op = if let Op::Stamped(stamped) = op { &mut stamped.1 } else { op };
         match op {
             Op::CreateTopics(topics) => limits.fill_in_defaults(topics),
             Op::DeleteTopics(names) if names.len() > DELETIONS_MAX => {
                 return Err(Refusal::Invalid(format!("one request can delete at most {DELETIONS_MAX} topics").into()));
             }
-            Op::Group(op) => groups::admit(&op.to_bytes())?,
-            Op::Share(op) => groups::admit(&op.to_bytes())?,
-            Op::Transaction(op) => groups::admit(&op.to_bytes())?,
+            Op::ConsumerGroup(op) => consumer_groups::admit(&op.to_bytes())?,
+            Op::Share(op) => consumer_groups::admit(&op.to_bytes())?,
+            Op::Transaction(op) => consumer_groups::admit(&op.to_bytes())?,
             Op::Txn(txn) => {
                 txn.requires_topics = !limits.auto_create_topics;
                 txn.partitions_default = limits.partitions_default;
@@ -204,22 +212,22 @@ impl Engine for MqStore {
         txn.all_steps().try_for_each(|step| match step {
             crate::Step::Publish(step) => rights::require(account, Need::Write, Target::Topic, &step.topic),
             crate::Step::Commit(step) => {
-                rights::require(account, Need::Read, Target::Group, &step.group)?;
+                rights::require(account, Need::Read, Target::Group, &step.consumer_group)?;
                 rights::require(account, Need::Read, Target::Topic, &step.topic)
             }
         })
     }
 
     fn check(&self, origin: &Origin, op: &Op, branch: Branch) -> Result<(), Failure> {
-        if matches!(op, Op::Fenced(fenced) if self.queue.is_overtaken(&fenced.0)) {
+        if matches!(op, Op::Stamped(stamped) if self.queue.is_overtaken(&stamped.0)) {
             return Err(Refusal::Late.into());
         }
-        let op = op.unfenced();
-        self.check_shard(origin, op)?;
+        let op = op.unstamped();
+        self.check_in_group(origin, op)?;
         let Op::Txn(txn) = op else { return Ok(()) };
         Ok(self
             .queue
-            .check_txn(&self.groups.coordinator, txn, branch.is_success(), origin.stamp_ms)
+            .check_txn(&self.consumer_groups.coordinator, txn, branch.is_success(), origin.stamp_ms)
             .map_err(refusal)?)
     }
 
@@ -230,11 +238,11 @@ impl Engine for MqStore {
             cx.emit(Event::TopicsChanged);
         }
         let answer = match op {
-            Op::Fenced(fenced) => {
-                let (fence, op) = *fenced;
-                queue.mark(&fence.marked, fence.connection);
+            Op::Stamped(stamped) => {
+                let (stamp, op) = *stamped;
+                queue.mark(&stamp.marked, stamp.connection);
                 if let Op::Transaction(op) = &op {
-                    self.transactions.coordinator.mark_branches(queue, op, &fence.marked);
+                    self.transactions.coordinator.mark_branches(queue, op, &stamp.marked);
                 }
                 self.report_marks(cx);
                 return self.execute(cx, origin, op, branch);
@@ -242,7 +250,7 @@ impl Engine for MqStore {
             Op::Spread(count) => self.spread(count, seed),
             Op::Grow(data_count) => {
                 queue.grow_to(data_count, seed);
-                QueueReply::Shard(self.shard())
+                QueueReply::Layout(self.layout())
             }
             Op::Deliver(delivery) => {
                 let answer = self.deliver(&delivery, stamp_ms);
@@ -250,7 +258,7 @@ impl Engine for MqStore {
                 answer
             }
             Op::Trim(receipts) => self.trim(&receipts),
-            Op::Hold { id, ms } => QueueReply::Held(queue.hold(id, ms, stamp_ms)),
+            Op::Freeze { id, ms } => QueueReply::Frozen(queue.freeze(id, ms, stamp_ms)),
             Op::Produce(appends) => {
                 let answer = QueueReply::Produce(appends.iter().map(|append| queue.append(append, stamp_ms)).collect());
                 return Ok(self.throttle(cx, origin, answer));
@@ -264,12 +272,13 @@ impl Engine for MqStore {
                 QueueReply::Topics(deleted)
             }
             Op::Share(op) => return Ok(self.apply_share(cx, origin, &op)),
-            Op::Group(op)
-                if queue.has_share_group(op.group_id()) && !self.groups.coordinator.has_group(op.group_id()) =>
+            Op::ConsumerGroup(op)
+                if queue.has_share_group(op.group_id())
+                    && !self.consumer_groups.coordinator.has_consumer_group(op.group_id()) =>
             {
                 return Ok(self.apply_to_share_group(origin, &op));
             }
-            Op::Group(op) => self.groups.apply(cx, origin, &op, queue),
+            Op::ConsumerGroup(op) => self.consumer_groups.apply(cx, origin, &op, queue),
             Op::AlterTopics(changes) => {
                 QueueReply::Topics(changes.iter().map(|change| queue.alter_topic(change)).collect())
             }
@@ -285,13 +294,13 @@ impl Engine for MqStore {
                 return Ok(self.throttle(cx, origin, QueueReply::Released));
             }
             Op::ProduceAs(sender, appends) => {
-                let all = Participants { queue, groups: &mut self.groups.coordinator, stamp_ms };
+                let all = Participants { queue, consumer_groups: &mut self.consumer_groups.coordinator, stamp_ms };
                 let answer = self.transactions.produce(cx.now, all, &sender, &appends);
                 return Ok(self.throttle(cx, origin, answer));
             }
             Op::Transaction(op) => {
                 let before = queue.sent();
-                let all = Participants { queue, groups: &mut self.groups.coordinator, stamp_ms };
+                let all = Participants { queue, consumer_groups: &mut self.consumer_groups.coordinator, stamp_ms };
                 let answer = self.transactions.apply(cx.now, all, &op);
                 if awaits_delivery && origin.ticket.is_some() {
                     // A group without a leader must hold up only the transactions that use it.
@@ -308,7 +317,7 @@ impl Engine for MqStore {
             Op::Tier(op) => QueueReply::Tiered(tier::apply(queue, &op, stamp_ms, seed)),
             Op::InitProducer => QueueReply::Producer(queue.init_producer()),
             Op::Txn(txn) => QueueReply::Txn(queue.execute_txn(
-                &mut self.groups.coordinator,
+                &mut self.consumer_groups.coordinator,
                 &txn,
                 branch.is_success(),
                 stamp_ms,
@@ -324,7 +333,7 @@ impl Engine for MqStore {
     fn read(&mut self, cx: &mut Context<Self>, ticket: Ticket, query: Query) -> Deferrable<QueueReply> {
         let queue = &mut self.queue;
         Ok(Some(match query {
-            Query::Shard => QueueReply::Shard(self.shard()),
+            Query::Layout => QueueReply::Layout(self.layout()),
             Query::Topics(None) => QueueReply::Topics(queue.topics().map(Ok).collect()),
             Query::Topics(Some(names)) => {
                 let found = names.iter().map(|name| queue.topic(name).ok_or(QueueError::UnknownTopicOrPartition));
@@ -352,7 +361,7 @@ impl Engine for MqStore {
             Query::Tier { now_ms, delete_delay_ms } => QueueReply::TierWork(tier::work(queue, now_ms, delete_delay_ms)),
             Query::Order(queries) => QueueReply::Order(queue.total_order(&queries)),
             Query::Lag => QueueReply::Lag(
-                self.groups
+                self.consumer_groups
                     .coordinator
                     .lag(
                         queue.topics().map(|it| (it.name, it.partitions)),
@@ -363,20 +372,22 @@ impl Engine for MqStore {
             ),
             Query::Fetch(fetch) => return Ok(self.polls.fetch(queue, cx.now, ticket, fetch).map(QueueReply::Fetch)),
             Query::Flush => return Ok(self.await_receipts(ticket, self.queue.sent())),
-            Query::Receipt { shard, position } => {
-                return Ok(self.await_receipts(ticket, Positions::after(shard, position)));
+            Query::Receipt { group, position } => {
+                return Ok(self.await_receipts(ticket, Positions::after(group, position)));
             }
             Query::Room(offsets) => {
                 match offsets
                     .into_iter()
-                    .find(|it| !self.groups.coordinator.has_room(&it.group, &it.topic, it.partition))
+                    .find(|it| !self.consumer_groups.coordinator.has_room(&it.consumer_group, &it.topic, it.partition))
                 {
-                    Some(offset) => return Err(refusal(TxnError::TooManyOffsets { group: offset.group }).into()),
+                    Some(offset) => {
+                        return Err(refusal(TxnError::TooManyOffsets { consumer_group: offset.consumer_group }).into());
+                    }
                     None => QueueReply::HasRoom,
                 }
             }
             Query::Arrival(position) => return Ok(self.await_arrival(ticket, position)),
-            Query::Group(query) => return Ok(self.groups.read(ticket, *query)),
+            Query::ConsumerGroup(query) => return Ok(self.consumer_groups.read(ticket, *query)),
             Query::Share(query) => query.read(queue),
             Query::Transaction(query) => QueueReply::Transaction(self.transactions.coordinator.read(query)),
             Query::Producers(topics) => QueueReply::Producers(queue.describe_producers(topics)),
@@ -385,8 +396,8 @@ impl Engine for MqStore {
     }
 
     fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
-        self.groups.cancel(tickets);
-        self.shards.cancel(tickets);
+        self.consumer_groups.cancel(tickets);
+        self.cross_group.cancel(tickets);
         for ticket in tickets {
             self.polls.cancel(*ticket);
             self.throttled.remove(ticket);
@@ -396,7 +407,7 @@ impl Engine for MqStore {
     fn notice(&mut self, cx: &mut Context<Self>, notice: Notice) {
         match notice {
             Notice::Stopping => self.wake_polls(cx, Nanos::MAX),
-            Notice::Stalled(span) => self.groups.stalled(cx.now, span),
+            Notice::Stalled(span) => self.consumer_groups.stalled(cx.now, span),
             Notice::DayOffset(time) => self.queue.set_day_offset(time.day_offset_ms),
             Notice::ForcedRecovery { stamp_ms } => self.on_forced_recovery(stamp_ms),
             Notice::GroupRecovered { group, stamp_ms } => self.on_group_recovered(group.0, stamp_ms),
@@ -421,22 +432,23 @@ impl Engine for MqStore {
             .into_iter()
             .chain(self.release_at)
             .chain(unreported)
-            .chain(self.shards.next_deadline())
+            .chain(self.cross_group.next_deadline())
             .chain(self.relay.next_deadline())
             .min()
     }
 
     fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
         self.queue.take_rows(batch);
-        self.groups.take_rows(batch);
+        self.consumer_groups.take_rows(batch);
         self.transactions.take_rows(batch);
         self.sweep_error = self.queue.sweep(batch).err();
     }
 
     fn rows_done(&mut self, cx: &mut Context<Self>, durable: bool) {
         if durable {
-            self.queue
-                .rows_done(self.limits.recent_bytes_max / self.shards.hosted.div_ceil(DATA_GROUPS_EXPECTED).max(1));
+            self.queue.rows_done(
+                self.limits.recent_bytes_max / self.cross_group.hosted.div_ceil(DATA_GROUPS_EXPECTED).max(1),
+            );
         }
         // On a full disk the NOSPACE alarm stops the producers. They must still learn what was stored.
         if !durable || !self.is_backlogged() {
@@ -450,7 +462,7 @@ impl Engine for MqStore {
     fn digest(&self) -> u64 {
         self.queue
             .digest()
-            .wrapping_add(self.groups.coordinator.digest())
+            .wrapping_add(self.consumer_groups.coordinator.digest())
             .wrapping_add(self.transactions.coordinator.digest())
     }
 
@@ -460,7 +472,7 @@ impl Engine for MqStore {
 
     fn report(&self, status: &mut Status) {
         let (all, own) = (status.reports.entry::<QueueStats>(), self.queue.stats());
-        if self.shards.is_first {
+        if self.cross_group.is_first {
             (all.topics, all.partitions) = (own.topics, own.partitions);
         }
         all.producers += own.producers;
@@ -469,7 +481,8 @@ impl Engine for MqStore {
         all.tiered_bytes += own.tiered_bytes;
         all.objects += own.objects;
         all.unwritten_bytes += own.unwritten_bytes;
-        let mut used = SharedLimits::used(&self.queue, &self.groups.coordinator, &self.transactions.coordinator);
+        let mut used =
+            SharedLimits::used(&self.queue, &self.consumer_groups.coordinator, &self.transactions.coordinator);
         for ((limit, used), (_, max)) in rows_of(&mut used).into_iter().zip(rows_of(&mut { self.shared_limits })) {
             status.usage.record(limit.setting, *used as u64, *max as u64);
         }
@@ -484,9 +497,9 @@ impl Engine for MqStore {
     }
 
     fn is_full<'a>(groups: impl Iterator<Item = &'a Self>) -> bool {
-        let mut shards = groups.take_while(|store| store.shards.is_shard).peekable();
-        let quota_bytes = shards.peek().map_or(u64::MAX, |first| first.limits.quota_bytes);
-        shards.map(|shard| shard.queue.stats().stored_bytes).sum::<u64>() >= quota_bytes
+        let mut stores = groups.take_while(|store| store.cross_group.has_queue).peekable();
+        let quota_bytes = stores.peek().map_or(u64::MAX, |first| first.limits.quota_bytes);
+        stores.map(|store| store.queue.stats().stored_bytes).sum::<u64>() >= quota_bytes
     }
 
     fn coordinate(groups: &mut impl Groups<Self>) {
@@ -502,7 +515,7 @@ impl MqStore {
     }
 
     fn topic_deleted(&mut self, topic: &TopicDescription) {
-        self.groups.coordinator.topic_deleted(&topic.name);
+        self.consumer_groups.coordinator.topic_deleted(&topic.name);
     }
 
     fn throttle(&mut self, cx: &mut Context<Self>, origin: &Origin, answer: QueueReply) -> Step<QueueReply> {

@@ -13,23 +13,23 @@ use triune_member::store::{Body, CommandError, Operation, Payload, Space, Weight
 use super::txn_format::LoggedTxn;
 use crate::transaction::{self, Sender};
 use crate::{
-    Append, Batch, BrokerChange, Cleanup, DeleteRecords, Delivery, Fence, NewTopic, Positions, QuotaChange, Release,
-    Step, TopicChange, Txn, group, share, tier,
+    Append, Batch, BrokerChange, Cleanup, DeleteRecords, Delivery, NewTopic, Positions, QuotaChange, Release,
+    RequestStamp, Step, TopicChange, Txn, consumer_group, share, tier,
 };
 
 /// A change to the queue.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Op {
-    /// Makes this many groups the shards of the queue. The leader of group 0 proposes it once.
+    /// Makes this many groups the groups of the queue. The leader of group 0 proposes it once.
     Spread(u32),
-    /// Makes this many data groups shards of the queue. The leader of group 0 proposes it when the cluster has them.
+    /// Makes this many data groups groups of the queue. The leader of group 0 proposes it when the cluster has them.
     Grow(u32),
     /// Applies messages from another group.
     Deliver(Delivery),
     /// Forgets the messages that other groups have applied.
     Trim(Positions),
     /// Pauses everything in this group but appends, so that the views of a backup fit together.
-    Hold {
+    Freeze {
         /// A random number that identifies the backup.
         id: u64,
         /// The longest pause. 0 ends it.
@@ -60,20 +60,20 @@ pub enum Op {
     /// The only operation that may share an entry with other stores. The member fills in the defaults for new topics.
     Txn(Txn),
     /// Changes a consumer group. It is accepted on a full disk, so that consumers continue.
-    Group(Box<group::Op>),
+    ConsumerGroup(Box<consumer_group::Op>),
     /// Changes a share group. It is accepted on a full disk, unless it can append dead letters.
     Share(Box<share::Op>),
     /// Like `Produce`, from a producer with a transactional id.
     ProduceAs(Box<Sender>, Vec<Append>),
     /// Changes a Kafka transaction. It can end on a full disk, because an open transaction holds consumers back.
     Transaction(Box<transaction::Op>),
-    /// A client's request with its [`Op::fence`]. It fails with `Refusal::Late` if it may come too late.
-    Fenced(Box<(Fence, Self)>),
+    /// A client's request with its [`Op::stamp`]. It fails with `Refusal::Late` if it may come too late.
+    Stamped(Box<(RequestStamp, Self)>),
 }
 
-/// A fence, and the head of the operation behind it.
+/// A stamp, and the head of the operation behind it.
 #[derive(Message)]
-struct Fenced(#[prost(message, required, tag = "1")] Fence, #[prost(bytes = "bytes", tag = "2")] Bytes);
+struct Stamped(#[prost(message, required, tag = "1")] RequestStamp, #[prost(bytes = "bytes", tag = "2")] Bytes);
 
 #[derive(Message)]
 struct Destinations(#[prost(message, repeated, tag = "1")] Vec<Destination>);
@@ -109,12 +109,12 @@ struct Cleanups(#[prost(message, repeated, tag = "1")] Vec<Cleanup>);
 struct Releases(#[prost(message, repeated, tag = "1")] Vec<Release>);
 
 #[derive(Message)]
-struct Hold(#[prost(uint64, tag = "1")] u64, #[prost(uint64, tag = "2")] u64);
+struct Freeze(#[prost(uint64, tag = "1")] u64, #[prost(uint64, tag = "2")] u64);
 
 impl Op {
-    /// Returns the operation itself, without its fence.
-    pub(crate) fn unfenced(&self) -> &Self {
-        if let Self::Fenced(fenced) = self { &fenced.1 } else { self }
+    /// Returns the operation itself, without its stamp.
+    pub(crate) fn unstamped(&self) -> &Self {
+        if let Self::Stamped(stamped) = self { &stamped.1 } else { self }
     }
 
     /// Whether it changes a Kafka transaction, and its client expects to find the effect in other groups.
@@ -134,11 +134,11 @@ impl Op {
 
     /// Whether the queue's quota applies to it.
     pub(crate) fn appends_records(&self) -> bool {
-        match self.unfenced() {
+        match self.unstamped() {
             Self::Share(op) => op.may_append(),
             // Each added partition gets a marker, which cannot be refused later.
             Self::Transaction(op) => matches!(op.action, transaction::Action::AddPartitions(_)),
-            Self::Txn(txn) => txn.is_first_shard_only || txn.all_steps().any(|step| matches!(step, Step::Publish(_))),
+            Self::Txn(txn) => txn.is_first_group_only || txn.all_steps().any(|step| matches!(step, Step::Publish(_))),
             op => matches!(op, Self::Produce(_) | Self::ProduceAs(..)),
         }
     }
@@ -149,10 +149,10 @@ impl Operation for Op {
 
     fn encode(self, body: &mut Body) {
         match self {
-            Self::Fenced(fenced) => {
-                let (fence, op) = *fenced;
+            Self::Stamped(stamped) => {
+                let (stamp, op) = *stamped;
                 let head = body.nested(|body| op.encode(body));
-                body.put_field(FENCED, &Fenced(fence, head));
+                body.put_field(STAMPED, &Stamped(stamp, head));
             }
             Self::Spread(count) => body.put_field(SPREAD, &count),
             Self::Grow(count) => body.put_field(GROW, &count),
@@ -161,7 +161,7 @@ impl Operation for Op {
                 body.sections.push(delivery.to_bytes());
             }
             Self::Trim(receipts) => body.put_field(TRIM, &receipts),
-            Self::Hold { id, ms } => body.put_field(HOLD, &Hold(id, ms)),
+            Self::Freeze { id, ms } => body.put_field(FREEZE, &Freeze(id, ms)),
             Self::Produce(appends) => encode_produce(PRODUCE, &appends, body),
             Self::ProduceAs(sender, appends) => {
                 body.sections.push(sender.encode_to_vec().into());
@@ -191,14 +191,14 @@ impl Operation for Op {
             Self::AlterBrokers(change) => body.put_field(ALTER_BROKERS, &change),
             Self::InitProducer => body.put_field(INIT_PRODUCER, &()),
             Self::Txn(txn) => {
-                body.put_field(if txn.is_first_shard_only { FIRST_SHARD_TXN } else { TXN }, &LoggedTxn::new(txn))
+                body.put_field(if txn.is_first_group_only { FIRST_GROUP_TXN } else { TXN }, &LoggedTxn::new(txn))
             }
             Self::Share(op) => {
                 body.put_field(SHARE, &());
                 body.sections.push(op.to_bytes());
             }
-            Self::Group(op) => {
-                body.put_field(GROUP, &());
+            Self::ConsumerGroup(op) => {
+                body.put_field(CONSUMER_GROUP, &());
                 body.sections.push(op.to_bytes());
             }
         }
@@ -206,11 +206,11 @@ impl Operation for Op {
 
     fn decode(number: u32, field: Bytes, payload: &mut Payload) -> Result<Self, CommandError> {
         Ok(match number {
-            FENCED => {
-                let Fenced(fence, mut head) = Fenced::decode(field)?;
+            STAMPED => {
+                let Stamped(stamp, mut head) = Stamped::decode(field)?;
                 match take_field(&mut head)? {
-                    (FENCED, _) => return Err(CommandError::Malformed),
-                    (number, field) => Self::Fenced((fence, Self::decode(number, field, payload)?).into()),
+                    (STAMPED, _) => return Err(CommandError::Malformed),
+                    (number, field) => Self::Stamped((stamp, Self::decode(number, field, payload)?).into()),
                 }
             }
             GROW => Self::Grow(u32::decode(field)?),
@@ -220,7 +220,7 @@ impl Operation for Op {
                 Self::Deliver(delivery.ok_or(CommandError::Malformed)?)
             }
             TRIM => Self::Trim(Positions::decode(field)?),
-            HOLD => Hold::decode(field).map(|Hold(id, ms)| Self::Hold { id, ms })?,
+            FREEZE => Freeze::decode(field).map(|Freeze(id, ms)| Self::Freeze { id, ms })?,
             PRODUCE => Self::Produce(decode_produce(field, payload)?),
             PRODUCE_AS => {
                 let sender = Sender::decode(payload.next().ok_or(CommandError::Malformed)?)?;
@@ -240,10 +240,12 @@ impl Operation for Op {
             ALTER_QUOTAS => Self::AlterQuotas(QuotaChanges::decode(field)?.0),
             ALTER_BROKERS => Self::AlterBrokers(BrokerChange::decode(field)?),
             INIT_PRODUCER => Self::InitProducer,
-            TXN | FIRST_SHARD_TXN => Self::Txn(LoggedTxn::decode(field)?.into_txn(number == FIRST_SHARD_TXN)),
-            GROUP => {
-                payload.next().and_then(|op| group::Op::from_bytes(op).ok()).ok_or(CommandError::Malformed)?.into()
-            }
+            TXN | FIRST_GROUP_TXN => Self::Txn(LoggedTxn::decode(field)?.into_txn(number == FIRST_GROUP_TXN)),
+            CONSUMER_GROUP => payload
+                .next()
+                .and_then(|op| consumer_group::Op::from_bytes(op).ok())
+                .ok_or(CommandError::Malformed)?
+                .into(),
             SHARE => {
                 payload.next().and_then(|op| share::Op::from_bytes(op).ok()).ok_or(CommandError::Malformed)?.into()
             }
@@ -253,15 +255,19 @@ impl Operation for Op {
 
     fn weight(&self) -> Weight {
         match self {
-            Self::Fenced(fenced) => fenced.1.weight(),
-            Self::Spread(_) | Self::Grow(_) | Self::Deliver(_) | Self::Trim(_) | Self::Hold { .. } => Weight::Essential,
+            Self::Stamped(stamped) => stamped.1.weight(),
+            Self::Spread(_) | Self::Grow(_) | Self::Deliver(_) | Self::Trim(_) | Self::Freeze { .. } => {
+                Weight::Essential
+            }
             Self::Clean(cleanups) if cleanups.iter().any(Cleanup::writes_records) => Weight::Growing,
             Self::Release(_) => Weight::Growing,
             Self::Transaction(_) | Self::Share(_) | Self::Txn(_) if self.appends_records() => Weight::Growing,
             Self::Share(_) | Self::Txn(_) | Self::AlterBrokers(_) | Self::Tier(_) => Weight::Neutral,
             Self::Clean(_) | Self::AlterTopics(_) | Self::DeleteRecords(_) | Self::AlterQuotas(_) => Weight::Neutral,
             Self::Produce(_) | Self::ProduceAs(..) | Self::CreateTopics(_) => Weight::Growing,
-            Self::DeleteTopics(_) | Self::InitProducer | Self::Group(_) | Self::Transaction(_) => Weight::Neutral,
+            Self::DeleteTopics(_) | Self::InitProducer | Self::ConsumerGroup(_) | Self::Transaction(_) => {
+                Weight::Neutral
+            }
         }
     }
 
@@ -304,7 +310,7 @@ const PRODUCE: u32 = 96;
 const CREATE_TOPICS: u32 = 97;
 const DELETE_TOPICS: u32 = 98;
 const INIT_PRODUCER: u32 = 99;
-const FIRST_SHARD_TXN: u32 = 100;
+const FIRST_GROUP_TXN: u32 = 100;
 const ALTER_TOPICS: u32 = 101;
 const DELETE_RECORDS: u32 = 102;
 const CLEAN: u32 = 103;
@@ -314,12 +320,12 @@ const TXN: u32 = 106;
 const SPREAD: u32 = 108;
 const DELIVER: u32 = 109;
 const TRIM: u32 = 110;
-const HOLD: u32 = 111;
-const GROUP: u32 = 112;
+const FREEZE: u32 = 111;
+const CONSUMER_GROUP: u32 = 112;
 const TRANSACTION: u32 = 113;
 const PRODUCE_AS: u32 = 114;
 const SHARE: u32 = 115;
-const FENCED: u32 = 116;
+const STAMPED: u32 = 116;
 /// Only in old logs, where it means the same as `DELIVER`.
 const DELIVER_WHOLE: u32 = 117;
 const ALTER_BROKERS: u32 = 118;

@@ -1,4 +1,4 @@
-//! Carries the queue's messages between groups. See [`Shard`](crate::Shard).
+//! Carries the queue's messages between groups. See [`GroupLayout`](crate::GroupLayout).
 //!
 //! ```text
 //! group A applies an entry ─▶ A's outbox ─▶ B's leader proposes Deliver ─▶ B applies the messages
@@ -17,10 +17,10 @@ use triune_member::store::Groups;
 use triune_transport::{GroupId, Nanos};
 
 use super::{MqStore, Op};
-use crate::queue::shard::outbox::TOPICS;
-use crate::{DATA_SHARDS_MAX, FIRST_DATA_SHARD, Positions, SHARDS_MAX};
+use crate::queue::groups::outbox::TOPICS;
+use crate::{GLOBAL_GROUPS_MAX, Positions};
 
-const _: () = assert!(FIRST_DATA_GROUP.0 == FIRST_DATA_SHARD && DATA_GROUPS_MAX == DATA_SHARDS_MAX);
+const _: () = assert!(FIRST_DATA_GROUP.0 == crate::FIRST_DATA_GROUP && DATA_GROUPS_MAX == crate::DATA_GROUPS_MAX);
 
 #[derive(Debug, Default)]
 pub(super) struct Relay {
@@ -40,11 +40,11 @@ impl Relay {
 /// Proposes what this member can for each outbox, and answers the clients whose messages have arrived.
 pub(super) fn run(groups: &mut impl Groups<MqStore>) {
     let Some(first) = groups.get(FIRST_GROUP) else { return };
-    let (now, count, data_count) = (groups.now(), groups.count().min(SHARDS_MAX), groups.data_groups());
+    let (now, count, data_count) = (groups.now(), groups.count().min(GLOBAL_GROUPS_MAX), groups.data_groups());
     // A local replica of a data group may be far behind, but a leader's is never.
-    let received = |shard: u32, stream| {
-        let heard = first.relay.heard.get(&GroupId(shard)).filter(|_| !groups.leads(GroupId(shard)));
-        let own = groups.get(GroupId(shard)).map_or(0, |store| store.queue.received(stream));
+    let received = |group: u32, stream| {
+        let heard = first.relay.heard.get(&GroupId(group)).filter(|_| !groups.leads(GroupId(group)));
+        let own = groups.get(GroupId(group)).map_or(0, |store| store.queue.received(stream));
         own.max(heard.map_or(0, |heard| heard.get(stream)))
     };
     let (mut proposals, mut awaited, mut sent) = (Vec::new(), Vec::new(), BTreeMap::new());
@@ -59,17 +59,17 @@ pub(super) fn run(groups: &mut impl Groups<MqStore>) {
         }
     };
     if groups.leads(FIRST_GROUP) {
-        if count > 1 && first.shard().is_none() {
+        if count > 1 && first.layout().is_none() {
             propose(FIRST_GROUP, FIRST_GROUP, &|| Some(Op::Spread(count)));
         } else if first.queue.can_grow_to(data_count) {
             propose(FIRST_GROUP, FIRST_GROUP, &|| Some(Op::Grow(data_count)));
         }
     }
     let hosted = Vec::from_iter(groups.hosted_data_groups());
-    let shards = (0..count).map(GroupId).chain(hosted.iter().copied()).filter_map(|id| Some((id, groups.get(id)?)));
-    for (from, store) in shards.filter(|(_, store)| store.queue.has_messages() || store.awaits_receipts()) {
+    let stores = (0..count).map(GroupId).chain(hosted.iter().copied()).filter_map(|id| Some((id, groups.get(id)?)));
+    for (from, store) in stores.filter(|(_, store)| store.queue.has_messages() || store.awaits_receipts()) {
         let sender = &store.queue;
-        for to in sender.shard().others().map(GroupId).filter(|to| sender.has_messages_for(to.0)) {
+        for to in sender.layout().others().map(GroupId).filter(|to| sender.has_messages_for(to.0)) {
             if groups.leads(if is_data_group(from) { from } else { to }) {
                 propose(from, to, &|| sender.delivery_for(to.0, |stream| received(to.0, stream)).map(Op::Deliver));
             }
@@ -78,7 +78,7 @@ pub(super) fn run(groups: &mut impl Groups<MqStore>) {
         if groups.leads(from) {
             propose(from, from, &|| sender.can_trim(&receipts).then(|| Op::Trim(receipts.clone())));
         }
-        let topics = BTreeMap::from_iter(store.concerned_shards().map(|shard| (shard, received(shard, TOPICS))));
+        let topics = BTreeMap::from_iter(store.concerned_groups().map(|group| (group, received(group, TOPICS))));
         awaited.extend(store.awaits_receipts().then_some((from, receipts, topics)));
     }
     if !sent.is_empty() || first.relay.next_deadline().is_some_and(|again_at| again_at <= now) {
@@ -88,8 +88,8 @@ pub(super) fn run(groups: &mut impl Groups<MqStore>) {
         });
     }
     for &group in &hosted {
-        if groups.get(group).is_some_and(|store| store.shards.hosted != hosted.len()) {
-            groups.update(group, |store, _| store.shards.hosted = hosted.len());
+        if groups.get(group).is_some_and(|store| store.cross_group.hosted != hosted.len()) {
+            groups.update(group, |store, _| store.cross_group.hosted = hosted.len());
         }
     }
     for (group, op) in proposals {

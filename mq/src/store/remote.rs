@@ -63,13 +63,13 @@ impl TopicRanges {
 
 impl MqStore {
     pub(super) fn ranges(&self, topic: Option<&str>) -> Vec<TopicRanges> {
-        let own = self.queue.shard().index;
+        let own = self.queue.layout().index;
         let ranges_of = |TopicDescription { name, partitions, placement, .. }| {
             let range = |index| {
                 self.queue.offsets(&name, index).map(|it| PartitionRange { index, start: it.start, end: it.end })
             };
             let partitions: Vec<_> =
-                (0..partitions).filter(|it| placement.shard_of(*it) == own).filter_map(range).collect();
+                (0..partitions).filter(|it| placement.group_of(*it) == own).filter_map(range).collect();
             (!partitions.is_empty()).then_some(TopicRanges { name, partitions })
         };
         if let Some(name) = topic {

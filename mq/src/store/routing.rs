@@ -17,14 +17,14 @@ use triune_transport::GroupId;
 use super::{MqStore, Op, Query, QueueReply};
 use crate::transaction::{self, Action, Producer, Sender};
 use crate::wire::{ErrorCode, TopicPartitions};
-use crate::{Append, Shard};
+use crate::{Append, GroupLayout};
 
 /// How a group refuses a write that has not joined its transaction.
 pub const NOT_JOINED: ErrorCode = ErrorCode::INVALID_TXN_STATE;
 
 /// Returns the group for a call that is not about partitions.
-pub fn group_of(shard: Shard, call: &Call) -> GroupId {
-    name_of(call).map_or(FIRST_GROUP, |name| GroupId(shard.of_name(name)))
+pub fn group_of(layout: GroupLayout, call: &Call) -> GroupId {
+    name_of(call).map_or(FIRST_GROUP, |name| GroupId(layout.of_name(name)))
 }
 
 /// Makes one group a branch of a transaction, before a write to it.
@@ -53,23 +53,24 @@ pub enum JoinStep {
 
 impl Join {
     /// For batches that all belong to `branch`. `None` if none of them is transactional.
-    pub fn of_appends(shard: Shard, branch: GroupId, sender: &Sender, appends: &[Append]) -> Option<Self> {
+    pub fn of_appends(layout: GroupLayout, branch: GroupId, sender: &Sender, appends: &[Append]) -> Option<Self> {
         let producer = appends.iter().find_map(|append| Producer::of(&append.batch))?;
         let action = Action::AddPartitions(by_topic(appends, |it| (&it.topic, it.partition)));
         let transactional_id = sender.transactional_id.clone();
-        Some(Self::new(shard, branch, transaction::Op { transactional_id, producer, v2: sender.v2, action }))
+        Some(Self::new(layout, branch, transaction::Op { transactional_id, producer, v2: sender.v2, action }))
     }
 
     /// `None` if `op` goes to its coordinator's group, as all but offsets do.
-    pub fn of_op(shard: Shard, op: &transaction::Op) -> Option<Self> {
-        let (transactional_id, action) = (op.transactional_id.clone(), Action::AddGroup(op.routing_name().into()));
-        let branch = GroupId(shard.of_name(op.routing_name()));
-        Some(Self::new(shard, branch, transaction::Op { transactional_id, action, ..*op }))
+    pub fn of_op(layout: GroupLayout, op: &transaction::Op) -> Option<Self> {
+        let (transactional_id, action) =
+            (op.transactional_id.clone(), Action::AddConsumerGroup(op.routing_name().into()));
+        let branch = GroupId(layout.of_name(op.routing_name()));
+        Some(Self::new(layout, branch, transaction::Op { transactional_id, action, ..*op }))
             .filter(|join| join.branch != join.coordinator)
     }
 
-    fn new(shard: Shard, branch: GroupId, op: transaction::Op) -> Self {
-        Self { branch, coordinator: GroupId(shard.of_name(&op.transactional_id)), op, is_logged: false }
+    fn new(layout: GroupLayout, branch: GroupId, op: transaction::Op) -> Self {
+        Self { branch, coordinator: GroupId(layout.of_name(&op.transactional_id)), op, is_logged: false }
     }
 
     /// Returns the first step.
@@ -121,12 +122,12 @@ pub(crate) fn by_topic<T>(items: &[T], partition_of: fn(&T) -> (&str, i32)) -> V
 fn name_of(call: &Call) -> Option<&str> {
     match call {
         Call::Write { ops: Ops::One(op), .. } => match op.get()? {
-            Op::Group(op) => Some(op.group_id()),
+            Op::ConsumerGroup(op) => Some(op.group_id()),
             Op::Transaction(op) => Some(op.routing_name()),
             _ => None,
         },
         Call::Read { query, .. } => match query.get::<MqStore>()? {
-            Query::Group(query) => query.group_id(),
+            Query::ConsumerGroup(query) => query.group_id(),
             Query::Transaction(transaction::Query::Check(id, _)) => Some(id),
             _ => None,
         },

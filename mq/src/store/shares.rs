@@ -7,7 +7,7 @@ use triune_member::store::{Context, Origin, Step};
 use super::{MqStore, Op, QueueReply};
 use crate::share::{self, Partition, Poll};
 use crate::wire::ErrorCode;
-use crate::{Queue, group};
+use crate::{Queue, consumer_group};
 
 /// A read about share groups.
 #[derive(Clone, Debug, PartialEq)]
@@ -33,7 +33,8 @@ impl ShareQuery {
 impl MqStore {
     pub(super) fn apply_share(&mut self, cx: &mut Context<Self>, origin: &Origin, op: &share::Op) -> Step<QueueReply> {
         let may_create = matches!(op, share::Op::Heartbeat(_) | share::Op::Reset(_));
-        let is_taken = self.groups.coordinator.has_group(op.group_id()) && !self.queue.has_share_group(op.group_id());
+        let is_taken = self.consumer_groups.coordinator.has_consumer_group(op.group_id())
+            && !self.queue.has_share_group(op.group_id());
         let answer = if may_create && is_taken {
             share::ShareReply::Code(ErrorCode::GROUP_ID_NOT_FOUND)
         } else {
@@ -48,19 +49,21 @@ impl MqStore {
     }
 
     /// Answers an operation on a consumer group whose id belongs to a share group. The codes are Kafka's.
-    pub(super) fn apply_to_share_group(&mut self, origin: &Origin, op: &group::Op) -> Step<QueueReply> {
+    pub(super) fn apply_to_share_group(&mut self, origin: &Origin, op: &consumer_group::Op) -> Step<QueueReply> {
         let code = match op {
-            group::Op::Join(_) => ErrorCode::INCONSISTENT_GROUP_PROTOCOL,
-            group::Op::Sync(_) | group::Op::Leave(_) => ErrorCode::UNKNOWN_MEMBER_ID,
-            group::Op::Delete(id) => match self.queue.apply_share(&share::Op::Delete(id.clone()), origin.stamp_ms) {
-                share::ShareReply::Code(code) => {
-                    return self.after_delivery(origin, group::GroupReply::Code(code).into());
+            consumer_group::Op::Join(_) => ErrorCode::INCONSISTENT_GROUP_PROTOCOL,
+            consumer_group::Op::Sync(_) | consumer_group::Op::Leave(_) => ErrorCode::UNKNOWN_MEMBER_ID,
+            consumer_group::Op::Delete(id) => {
+                match self.queue.apply_share(&share::Op::Delete(id.clone()), origin.stamp_ms) {
+                    share::ShareReply::Code(code) => {
+                        return self.after_delivery(origin, consumer_group::ConsumerGroupReply::Code(code).into());
+                    }
+                    other => unreachable!("a deletion has no other result than a code: {other:?}"),
                 }
-                other => unreachable!("a deletion has no other result than a code: {other:?}"),
-            },
+            }
             _ => ErrorCode::GROUP_ID_NOT_FOUND,
         };
-        Step::Done(group::GroupReply::Code(code).into())
+        Step::Done(consumer_group::ConsumerGroupReply::Code(code).into())
     }
 }
 

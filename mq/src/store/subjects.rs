@@ -1,4 +1,4 @@
-//! Says which requests of Kafka clients must not overtake each other. [`crate::Fence`] explains the method.
+//! Says which requests of Kafka clients must not overtake each other. [`crate::RequestStamp`] explains the method.
 //!
 //! Some requests need no subject, because the protocol fences them: the batches of an idempotent producer by their
 //! sequence numbers, version 2 of transactions by its epochs, SyncGroup by the generation, and the acknowledgements of
@@ -11,7 +11,7 @@ use ring::digest::{Context, SHA256};
 use super::Op;
 use crate::transaction::{self, Action, Producer};
 use crate::wire::OffsetCommitRequest;
-use crate::{Fence, group, share};
+use crate::{RequestStamp, consumer_group, share};
 
 /// The kinds of subjects. Their order is part of the hashes.
 #[derive(Clone, Copy, Hash)]
@@ -41,50 +41,50 @@ enum Kind {
 }
 
 impl Op {
-    /// Returns the fence for a client's request, if it needs one. The caller fills in `seen` and `connection`.
-    pub fn fence(&self) -> Option<Fence> {
-        let mut fence = Fence::default();
+    /// Returns the stamp for a client's request, if it needs one. The caller fills in `seen` and `connection`.
+    pub fn stamp(&self) -> Option<RequestStamp> {
+        let mut stamp = RequestStamp::default();
         match self {
-            Self::Transaction(op) => of_transaction(&mut fence, op),
+            Self::Transaction(op) => of_transaction(&mut stamp, op),
             Self::ProduceAs(sender, appends) if !sender.v2 => {
                 let producer = appends.iter().find_map(|append| Producer::of(&append.batch))?;
-                fence.checked.push(subject(Kind::Abort, (&sender.transactional_id, producer.id, producer.epoch)));
+                stamp.checked.push(subject(Kind::Abort, (&sender.transactional_id, producer.id, producer.epoch)));
             }
-            Self::Group(op) => of_group(&mut fence, op),
+            Self::ConsumerGroup(op) => of_consumer_group(&mut stamp, op),
             Self::Share(op) => match &**op {
                 share::Op::Heartbeat(it) => {
-                    order(&mut fence, Kind::Member, (&it.request.group_id, &it.request.member_id))
+                    order(&mut stamp, Kind::Member, (&it.request.group_id, &it.request.member_id))
                 }
-                share::Op::Configure(it) => order(&mut fence, Kind::ShareSettings, &it.group_id),
-                share::Op::Reset(_) | share::Op::Delete(_) => order(&mut fence, Kind::Offsets, op.group_id()),
+                share::Op::Configure(it) => order(&mut stamp, Kind::ShareSettings, &it.group_id),
+                share::Op::Reset(_) | share::Op::Delete(_) => order(&mut stamp, Kind::Offsets, op.group_id()),
                 share::Op::Start(_) | share::Op::Acquire(_) | share::Op::Settle(_) => {}
             },
             // Many clients may create a topic at once, and must all learn that it exists.
             Self::CreateTopics(topics) => {
-                fence.checked.extend(topics.iter().map(|topic| subject(Kind::Deletion, &topic.name)));
-                fence.marked.extend(topics.iter().map(|topic| subject(Kind::Topic, &topic.name)));
+                stamp.checked.extend(topics.iter().map(|topic| subject(Kind::Deletion, &topic.name)));
+                stamp.marked.extend(topics.iter().map(|topic| subject(Kind::Topic, &topic.name)));
             }
             Self::DeleteTopics(names) => {
-                names.iter().for_each(|name| order(&mut fence, Kind::Topic, name));
-                fence.marked.extend(names.iter().map(|name| subject(Kind::Deletion, name)));
+                names.iter().for_each(|name| order(&mut stamp, Kind::Topic, name));
+                stamp.marked.extend(names.iter().map(|name| subject(Kind::Deletion, name)));
             }
             Self::AlterTopics(changes) => {
-                changes.iter().for_each(|change| order(&mut fence, Kind::TopicSettings, &change.name));
-                fence.checked.extend(changes.iter().map(|change| subject(Kind::Deletion, &change.name)));
+                changes.iter().for_each(|change| order(&mut stamp, Kind::TopicSettings, &change.name));
+                stamp.checked.extend(changes.iter().map(|change| subject(Kind::Deletion, &change.name)));
             }
             Self::DeleteRecords(deletions) => {
                 let to_the_end = deletions.iter().filter(|it| it.below.is_none());
-                to_the_end.for_each(|it| order(&mut fence, Kind::Records, (&it.topic, it.partition)));
+                to_the_end.for_each(|it| order(&mut stamp, Kind::Records, (&it.topic, it.partition)));
             }
             // No topic has this name.
-            Self::AlterBrokers(_) => order(&mut fence, Kind::TopicSettings, ""),
+            Self::AlterBrokers(_) => order(&mut stamp, Kind::TopicSettings, ""),
             Self::AlterQuotas(changes) => {
-                changes.iter().for_each(|it| order(&mut fence, Kind::Quota, prost::Message::encode_to_vec(&it.key)));
+                changes.iter().for_each(|it| order(&mut stamp, Kind::Quota, prost::Message::encode_to_vec(&it.key)));
             }
             _ => {}
         }
-        fence.marked.truncate(MARKED_MAX);
-        (fence != Fence::default()).then_some(fence)
+        stamp.marked.truncate(MARKED_MAX);
+        (stamp != RequestStamp::default()).then_some(stamp)
     }
 
     /// Whether a client sends all requests about these subjects through one connection at a time. Such a request has
@@ -95,57 +95,59 @@ impl Op {
 }
 
 /// With the epoch in the subjects, a fenced producer cannot delay its successor, and learns that it is fenced.
-fn of_transaction(fence: &mut Fence, op: &transaction::Op) {
+fn of_transaction(stamp: &mut RequestStamp, op: &transaction::Op) {
     let producer = (&op.transactional_id, op.producer.id, op.producer.epoch);
     match &op.action {
-        Action::Init { .. } => order(fence, Kind::Holder, &op.transactional_id),
+        Action::Init { .. } => order(stamp, Kind::Holder, &op.transactional_id),
         Action::CommitOffsets(request) => {
-            order(fence, Kind::PendingOffsets, (producer, &request.group_id));
-            fence.checked.extend((!op.v2).then(|| subject(Kind::Abort, producer)));
+            order(stamp, Kind::PendingOffsets, (producer, &request.group_id));
+            stamp.checked.extend((!op.v2).then(|| subject(Kind::Abort, producer)));
         }
         _ if op.v2 => {}
         _ => {
-            order(fence, Kind::Transaction, producer);
+            order(stamp, Kind::Transaction, producer);
             // Before a commit, the client has waited for all its batches and offsets.
-            fence.marked.extend(op.aborts().then(|| subject(Kind::Abort, producer)));
+            stamp.marked.extend(op.aborts().then(|| subject(Kind::Abort, producer)));
         }
     }
 }
 
-fn of_group(fence: &mut Fence, op: &group::Op) {
+fn of_consumer_group(stamp: &mut RequestStamp, op: &consumer_group::Op) {
     let id = op.group_id();
     let mut member = |member_id: &str, instance_id: Option<&str>| {
         let names = [(Kind::Member, member_id), (Kind::Instance, instance_id.unwrap_or_default())];
-        names.into_iter().filter(|(_, name)| !name.is_empty()).for_each(|(kind, name)| order(fence, kind, (id, name)));
+        names.into_iter().filter(|(_, name)| !name.is_empty()).for_each(|(kind, name)| order(stamp, kind, (id, name)));
     };
     match op {
-        group::Op::Join(it) => member(&it.request.member_id, it.request.group_instance_id.as_deref()),
-        group::Op::Heartbeat(it) => member(&it.request.member_id, it.request.instance_id.as_deref()),
-        group::Op::Leave(it) => it.members.iter().for_each(|it| member(&it.member_id, it.group_instance_id.as_deref())),
-        group::Op::Commit(request) => of_commit(fence, request),
-        group::Op::Delete(_) | group::Op::DeleteOffsets(_) => order(fence, Kind::Offsets, id),
+        consumer_group::Op::Join(it) => member(&it.request.member_id, it.request.group_instance_id.as_deref()),
+        consumer_group::Op::Heartbeat(it) => member(&it.request.member_id, it.request.instance_id.as_deref()),
+        consumer_group::Op::Leave(it) => {
+            it.members.iter().for_each(|it| member(&it.member_id, it.group_instance_id.as_deref()))
+        }
+        consumer_group::Op::Commit(request) => of_commit(stamp, request),
+        consumer_group::Op::Delete(_) | consumer_group::Op::DeleteOffsets(_) => order(stamp, Kind::Offsets, id),
         _ => {}
     }
 }
 
-fn of_commit(fence: &mut Fence, OffsetCommitRequest { group_id, member_id, topics, .. }: &OffsetCommitRequest) {
+fn of_commit(stamp: &mut RequestStamp, OffsetCommitRequest { group_id, member_id, topics, .. }: &OffsetCommitRequest) {
     if !member_id.is_empty() {
         // Not the subject of its heartbeats, which some clients send through another connection.
-        return order(fence, Kind::Offset, (group_id, member_id));
+        return order(stamp, Kind::Offset, (group_id, member_id));
     }
-    fence.marked.push(subject(Kind::Offsets, group_id));
+    stamp.marked.push(subject(Kind::Offsets, group_id));
     for topic in topics {
         // A name is hashed once, however many partitions follow it.
         let name = subject(Kind::Offset, (group_id, &topic.name));
-        topic.partitions.iter().for_each(|it| order(fence, Kind::Offset, (name, it.partition_index)));
+        topic.partitions.iter().for_each(|it| order(stamp, Kind::Offset, (name, it.partition_index)));
     }
 }
 
 /// Keeps all requests about this subject in order.
-fn order(fence: &mut Fence, kind: Kind, name: impl Hash) {
+fn order(stamp: &mut RequestStamp, kind: Kind, name: impl Hash) {
     let subject = subject(kind, name);
-    fence.checked.push(subject);
-    fence.marked.push(subject);
+    stamp.checked.push(subject);
+    stamp.marked.push(subject);
 }
 
 /// The hash is cryptographic, so that no client can choose a name that delays another client.

@@ -7,7 +7,7 @@ use triune_storage::MemStore;
 use super::*;
 use crate::{
     Append, Batch, CommitOffset, DeleteRecords, Fetch, FetchPartition, NewTopic, OffsetQuery, OffsetTarget, Plan,
-    Publish, Record, Sequence, Setting, Settings, TopicChange, Txn, group, share, transaction, wire,
+    Publish, Record, Sequence, Setting, Settings, TopicChange, Txn, consumer_group, share, transaction, wire,
 };
 
 fn below(rng: &mut Rng, bound: u64) -> i32 {
@@ -31,8 +31,9 @@ fn draw_branch(rng: &mut Rng) -> Vec<crate::Step> {
     let steps = (0..below(rng, 4)).map(|_| {
         let topic = draw_topic(rng);
         if below(rng, 4) == 0 {
-            let group = ["offsets", "members", "consumers"][below(rng, 3) as usize].into();
-            return CommitOffset { group, topic, partition: below(rng, 2), offset: below(rng, 9).into() }.into();
+            let consumer_group = ["offsets", "members", "consumers"][below(rng, 3) as usize].into();
+            return CommitOffset { consumer_group, topic, partition: below(rng, 2), offset: below(rng, 9).into() }
+                .into();
         }
         let mut bytes = || [None, Some("".into()), Some(rng.draw().to_string().into())][below(rng, 3) as usize].clone();
         let (key, value, header) = (bytes(), bytes(), bytes());
@@ -43,7 +44,7 @@ fn draw_branch(rng: &mut Rng) -> Vec<crate::Step> {
 }
 
 /// Members join a group for each protocol, and offsets are committed for a third.
-fn draw_group_op(rng: &mut Rng) -> group::Op {
+fn draw_consumer_group_op(rng: &mut Rng) -> consumer_group::Op {
     if below(rng, 3) == 0 {
         let request = wire::ConsumerGroupHeartbeatRequest {
             group_id: "consumers".into(),
@@ -54,7 +55,7 @@ fn draw_group_op(rng: &mut Rng) -> group::Op {
             topic_partitions: Some(vec![]),
             ..Default::default()
         };
-        return group::Op::Heartbeat(group::Heartbeat { request, ..Default::default() });
+        return consumer_group::Op::Heartbeat(consumer_group::Heartbeat { request, ..Default::default() });
     }
     if below(rng, 3) == 0 {
         let request = wire::JoinGroupRequest {
@@ -64,13 +65,13 @@ fn draw_group_op(rng: &mut Rng) -> group::Op {
             protocols: vec![Default::default()],
             ..Default::default()
         };
-        return group::Op::Join(group::Join { request, ..Default::default() });
+        return consumer_group::Op::Join(consumer_group::Join { request, ..Default::default() });
     }
     let (partition_index, committed_offset) = (below(rng, 3), below(rng, 99).into());
     let partition = wire::OffsetCommitRequestPartition { partition_index, committed_offset, ..Default::default() };
     let topics =
         vec![wire::OffsetCommitRequestTopic { topic_id: 0, name: draw_topic(rng), partitions: vec![partition] }];
-    group::Op::Commit(wire::OffsetCommitRequest { group_id: "offsets".into(), topics, ..Default::default() })
+    consumer_group::Op::Commit(wire::OffsetCommitRequest { group_id: "offsets".into(), topics, ..Default::default() })
 }
 
 fn draw_transaction_op(rng: &mut Rng) -> Op {
@@ -132,7 +133,7 @@ fn draw(rng: &mut Rng) -> Op {
         1 => Op::InitProducer,
         2..6 => Op::CreateTopics(vec![NewTopic::new(&draw_topic(rng), below(rng, 5) - 1)]),
         6..10 => Op::Txn(Txn { success: draw_branch(rng), failure: draw_branch(rng), ..Txn::default() }),
-        10..13 => draw_group_op(rng).into(),
+        10..13 => draw_consumer_group_op(rng).into(),
         19 if below(rng, 2) == 0 => {
             let edits = vec![Setting::MaxMessageBytes.set(&below(rng, 30_000).to_string()).unwrap()];
             Op::AlterTopics(vec![TopicChange { name: draw_topic(rng), partitions: Some(below(rng, 5)), edits }])
@@ -164,10 +165,15 @@ fn the_queue_conforms() {
     for (topic, partition, offset) in [("a", 0, 0), ("a", 0, 5), ("a", 1, 0), ("b", 0, 0)] {
         queries.push(fetch(topic, partition, offset, Nanos::ZERO));
     }
-    let offsets = group::Query::Offsets(wire::OffsetFetchRequest { group_id: "offsets".into(), ..Default::default() });
+    let offsets =
+        consumer_group::Query::Offsets(wire::OffsetFetchRequest { group_id: "offsets".into(), ..Default::default() });
     queries.extend(
-        [offsets, group::Query::DescribeConsumers("consumers".into()), group::Query::Describe("members".into())]
-            .map(|query| Query::Group(query.into())),
+        [
+            offsets,
+            consumer_group::Query::DescribeConsumers("consumers".into()),
+            consumer_group::Query::Describe("members".into()),
+        ]
+        .map(|query| Query::ConsumerGroup(query.into())),
     );
     conformance::run_with::<MqStore, _>(draw, &queries, |answer| match answer {
         QueueReply::Fetch(plan) => (plan.finish(), vec![], None),
@@ -189,7 +195,7 @@ fn share_groups_conform() {
             return Op::CreateTopics(topics);
         }
         match below(rng, 20) {
-            0 => group::Op::Delete("shared".into()).into(),
+            0 => consumer_group::Op::Delete("shared".into()).into(),
             1..4 => Op::Produce(vec![Append { topic: "a".into(), partition: 0, ..draw_append(rng) }]),
             _ => draw_share_op(rng, topic_id).into(),
         }

@@ -38,7 +38,7 @@ struct LoggedStep {
     #[prost(message, repeated, tag = "6")]
     headers: Vec<Header>,
     #[prost(string, optional, tag = "7")]
-    group: Option<String>,
+    consumer_group: Option<String>,
     #[prost(int64, tag = "8")]
     offset: i64,
 }
@@ -54,12 +54,12 @@ impl LoggedTxn {
         Self { success, failure, partitions_default, retention_ms, requires_topics, timestamp_after_max_ms }
     }
 
-    /// The number of the operation tells whether it `is_first_shard_only`.
-    pub(super) fn into_txn(self, is_first_shard_only: bool) -> Txn {
+    /// The number of the operation tells whether it `is_first_group_only`.
+    pub(super) fn into_txn(self, is_first_group_only: bool) -> Txn {
         let Self { success, failure, partitions_default, retention_ms, requires_topics, timestamp_after_max_ms } = self;
         let [success, failure] = [success, failure].map(|steps| steps.into_iter().map(LoggedStep::into_step).collect());
         let topic_defaults = TopicDefaults { retention_ms, timestamp_after_max_ms };
-        Txn { success, failure, requires_topics, partitions_default, topic_defaults, is_first_shard_only }
+        Txn { success, failure, requires_topics, partitions_default, topic_defaults, is_first_group_only }
     }
 }
 
@@ -75,16 +75,22 @@ impl LoggedStep {
                 headers: headers.into_iter().map(|(name, value)| Header(name, value)).collect(),
                 ..Self::default()
             },
-            Step::Commit(CommitOffset { group, topic, partition, offset }) => {
-                Self { topic, partition: Some(partition), group: Some(group), offset, ..Self::default() }
-            }
+            Step::Commit(CommitOffset { consumer_group, topic, partition, offset }) => Self {
+                topic,
+                partition: Some(partition),
+                consumer_group: Some(consumer_group),
+                offset,
+                ..Self::default()
+            },
         }
     }
 
     fn into_step(self) -> Step {
-        let Self { topic, partition, key, value, is_tombstone, headers, group, offset } = self;
-        match group {
-            Some(group) => CommitOffset { group, topic, partition: partition.unwrap_or(0), offset }.into(),
+        let Self { topic, partition, key, value, is_tombstone, headers, consumer_group, offset } = self;
+        match consumer_group {
+            Some(consumer_group) => {
+                CommitOffset { consumer_group, topic, partition: partition.unwrap_or(0), offset }.into()
+            }
             None => {
                 let headers = headers.into_iter().map(|Header(name, value)| (name, value)).collect();
                 Publish { topic, partition, key, value: (!is_tombstone).then_some(value), headers }.into()
@@ -104,7 +110,7 @@ mod tests {
     fn an_old_entry_without_a_value_is_no_tombstone() {
         let field = Bytes::from_static(b"\x0a\x03\x0a\x01t\x18\x01");
         let success = vec![Publish::new("t", "").into()];
-        let expected = Txn { success, partitions_default: 1, is_first_shard_only: true, ..Txn::default() };
+        let expected = Txn { success, partitions_default: 1, is_first_group_only: true, ..Txn::default() };
         assert_eq!(Op::decode(100, field, &mut Vec::new().into_iter()).unwrap(), Op::Txn(expected));
     }
 }

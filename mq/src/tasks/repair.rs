@@ -14,7 +14,7 @@ use triune_member::host::Host;
 use triune_member::placement::is_data_group;
 use triune_transport::{Channel, GroupId, NodeId, Service, ServiceId};
 
-use crate::{AnySegmentStore, RepairMessage, RepairStats, Repairer, SHARDS_MAX, SegmentStore, ShardStores};
+use crate::{AnySegmentStore, GLOBAL_GROUPS_MAX, GroupStores, RepairMessage, RepairStats, Repairer, SegmentStore};
 
 /// The repair of one member's damaged records. A clone shares it.
 #[derive(Clone, Debug)]
@@ -44,8 +44,8 @@ impl Repair {
         loop {
             // Waiting for each tick keeps them from piling up behind a slow disk.
             let (done, is_done) = oneshot::channel::<()>();
-            self.with_shards(move |this, shards| {
-                this.tick(started, shards);
+            self.with_stores(move |this, stores| {
+                this.tick(started, stores);
                 drop(done);
             });
             let _dropped = is_done.await;
@@ -53,19 +53,19 @@ impl Repair {
         }
     }
 
-    fn tick(&self, started: Instant, shards: &ShardStores<'_>) {
+    fn tick(&self, started: Instant, stores: &GroupStores<'_>) {
         let Some(bridge) = self.bridge.upgrade() else { return };
         let Some(transport) = bridge.transport() else { return };
         let table = Arc::clone(&bridge.topology().borrow().placement);
-        let peers = |shard| {
-            let row = table.rows.get(&GroupId(shard)).filter(|_| is_data_group(GroupId(shard)));
+        let peers = |group| {
+            let row = table.rows.get(&GroupId(group)).filter(|_| is_data_group(GroupId(group)));
             let connected = transport.peers().into_iter().filter(|it| it.connected).map(|it| it.peer);
             connected.filter(|peer| row.is_none_or(|row| row.names(*peer))).collect()
         };
         let (mut repairer, now) = (self.repairer.lock(), started.elapsed().into());
-        repairer.tick(now, shards, peers).iter().for_each(|(peer, request)| self.send(*peer, request));
+        repairer.tick(now, stores, peers).iter().for_each(|(peer, request)| self.send(*peer, request));
         *self.stats.lock() = repairer.stats();
-        shards.values().for_each(|shard| shard.free_idle_buffer(now));
+        stores.values().for_each(|store| store.free_idle_buffer(now));
     }
 
     fn send(&self, peer: NodeId, message: &RepairMessage) {
@@ -75,24 +75,24 @@ impl Repair {
         }
     }
 
-    fn with_shards(&self, work: impl FnOnce(&Self, &ShardStores<'_>) + Send + 'static) {
+    fn with_stores(&self, work: impl FnOnce(&Self, &GroupStores<'_>) + Send + 'static) {
         let (this, Some(bridge)) = (self.clone(), self.bridge.upgrade()) else { return };
         bridge.with_files(move |files| {
-            let shards = files.iter().filter(|(group, _)| group.0 < SHARDS_MAX || is_data_group(**group));
-            let shards =
-                shards.filter_map(|(group, file)| Some((group.0, SegmentStore::of(*file)? as &AnySegmentStore)));
-            work(&this, &shards.collect());
+            let stores = files.iter().filter(|(group, _)| group.0 < GLOBAL_GROUPS_MAX || is_data_group(**group));
+            let stores =
+                stores.filter_map(|(group, file)| Some((group.0, SegmentStore::of(*file)? as &AnySegmentStore)));
+            work(&this, &stores.collect());
         });
     }
 }
 
 impl Service for Repair {
     fn receive(&self, peer: NodeId, body: Bytes) {
-        self.with_shards(move |this, shards| {
+        self.with_stores(move |this, stores| {
             let Ok(message) = RepairMessage::decode(body) else {
                 return tracing::warn!(%peer, "dropped a repair message that cannot be decoded");
             };
-            this.repairer.lock().receive(shards, message).inspect(|answer| this.send(peer, answer));
+            this.repairer.lock().receive(stores, message).inspect(|answer| this.send(peer, answer));
         });
     }
 }

@@ -11,11 +11,11 @@ use triune_member::api::{Call, Refusal, Reply};
 use triune_transport::GroupId;
 
 use crate::store::{MqStore, Op, Query, QueueReply};
-use crate::{DATA_SHARDS_MAX, Release, SHARDS_MAX, Scheduler, Shard};
+use crate::{DATA_GROUPS_MAX, GLOBAL_GROUPS_MAX, GroupLayout, Release, Scheduler};
 
 /// Runs until it is dropped.
 pub(super) async fn run(bridge: Arc<Bridge>) {
-    let possible = Shard { count: SHARDS_MAX, data_count: DATA_SHARDS_MAX, ..Shard::default() };
+    let possible = GroupLayout { count: GLOBAL_GROUPS_MAX, data_count: DATA_GROUPS_MAX, ..GroupLayout::default() };
     join_all(possible.all().map(|group| follow_leadership(&bridge, GroupId(group)))).await;
 }
 

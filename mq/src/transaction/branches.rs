@@ -1,6 +1,6 @@
-//! The parts of transactions that other shards coordinate.
+//! The parts of transactions that other groups coordinate.
 //!
-//! A branch exists from the coordinator's first join to its marker, and only then does this shard accept batches and
+//! A branch exists from the coordinator's first join to its marker, and only then does this group accept batches and
 //! offsets for it. Both arrive in one ordered stream, so a marker follows everything that was accepted. The
 //! coordinators' limits also bound the branches.
 
@@ -34,7 +34,7 @@ impl Branches {
     }
 
     pub(crate) fn abort_all(&mut self, all: &mut Participants<'_>, coordinator: u32) {
-        let selected = self.by_id.iter().filter(|(id, _)| all.queue.shard().of_name(id) == coordinator);
+        let selected = self.by_id.iter().filter(|(id, _)| all.queue.layout().of_name(id) == coordinator);
         for (id, producer) in selected.map(|(id, branch)| (id.clone(), branch.producer)).collect::<Vec<_>>() {
             self.end(all, id, Marker { producer_id: producer.id, epoch: producer.epoch, commit: false });
         }

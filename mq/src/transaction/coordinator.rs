@@ -9,12 +9,12 @@ use super::op::{Action, Op, Query, Sender, TransactionReply};
 use super::participants::Participants;
 use super::state::{Scope, Transaction};
 use crate::branch::{Branch, Participant, Producer};
-use crate::queue::shard::message::Message;
+use crate::queue::groups::message::Message;
 use crate::wire::{
     DecodeError, DescribedTransaction, ErrorCode, ListedTransaction, OffsetCommitRequest, TopicPartitions, from_stored,
     to_stored,
 };
-use crate::{Append, Appended, Ledger, Queue, QueueError, SharedLimits, family, group};
+use crate::{Append, Appended, Queue, QueueError, SharedLimits, UsageByFamily, consumer_group, family};
 
 /// Holds the transactions. Replicas that apply the same operations in the same order are equal.
 #[derive(Debug, Default, PartialEq)]
@@ -25,8 +25,8 @@ pub struct Coordinator {
     idle: BTreeSet<(u64, String)>,
     pub(crate) limits: SharedLimits,
     /// These two count by the family of the id.
-    pub(crate) ids: Ledger,
-    pub(crate) participants: Ledger,
+    pub(crate) ids: UsageByFamily,
+    pub(crate) participants: UsageByFamily,
     digest: u64,
     dirty: BTreeSet<String>,
 }
@@ -48,7 +48,7 @@ impl Coordinator {
         append: &Append,
     ) -> Result<Appended, QueueError> {
         let Some(producer) = Producer::of(&append.batch) else { return all.queue.append(append, all.stamp_ms) };
-        all.queue.check_held(&append.topic, append.partition)?;
+        all.queue.check_local(&append.topic, append.partition)?;
         let (id, partition) =
             (&sender.transactional_id, Participant::Partition(append.topic.clone(), append.partition));
         let admitted = if all.coordinates(id) {
@@ -67,13 +67,13 @@ impl Coordinator {
         all.queue.append_admitted(append, all.stamp_ms)
     }
 
-    /// Before an abort, repeats its [marks](crate::Fence) in the other shards of the transaction. A batch or an offset
+    /// Before an abort, repeats its [marks](crate::RequestStamp) in the other groups of the transaction. A batch or an offset
     /// that is still on its way there could otherwise enter the next transaction.
     pub fn mark_branches(&self, queue: &mut Queue, op: &Op, subjects: &[u64]) {
         let aborted = self.by_id.get(&op.transactional_id).filter(|it| op.aborts() && it.producer == op.producer);
-        for participant in aborted.into_iter().flat_map(|it| it.participants.range(Participant::Shard(0)..)) {
-            if let Participant::Shard(shard) = participant {
-                queue.send(*shard, &Message::Mark(subjects.to_vec()));
+        for participant in aborted.into_iter().flat_map(|it| it.participants.range(Participant::Group(0)..)) {
+            if let Participant::Group(group) = participant {
+                queue.send(*group, &Message::Mark(subjects.to_vec()));
             }
         }
     }
@@ -87,7 +87,7 @@ impl Coordinator {
             Query::Joined(op) => {
                 let wanted = match op.action {
                     Action::AddPartitions(topics) => Participant::partitions(&topics),
-                    Action::AddGroup(id) => vec![Participant::Group(id)],
+                    Action::AddConsumerGroup(id) => vec![Participant::ConsumerGroup(id)],
                     _ => Vec::new(),
                 };
                 let joined = self.branches.check(&op.transactional_id, op.producer, &wanted);
@@ -148,7 +148,7 @@ impl Coordinator {
         }
     }
 
-    /// Other shards may have batches of epochs that this one has lost. Issuing such an epoch again would make new
+    /// Other groups may have batches of epochs that this one has lost. Issuing such an epoch again would make new
     /// batches pass for duplicates. No transaction may be ongoing.
     pub(crate) fn replace_producers(&mut self, all: &mut Participants<'_>) {
         for id in self.by_id.keys().cloned().collect::<Vec<_>>() {
@@ -173,9 +173,9 @@ impl Coordinator {
                 self.change(id, stamp_ms, |transaction| transaction.init(scope, sender, *timeout_ms))
             }
             Action::AddPartitions(topics) => self.add_partitions(all, op, topics),
-            Action::AddGroup(group_id) => {
-                group::check_id(group_id)?;
-                self.add(all, op, vec![Participant::Group(group_id.clone())])
+            Action::AddConsumerGroup(group_id) => {
+                consumer_group::check_id(group_id)?;
+                self.add(all, op, vec![Participant::ConsumerGroup(group_id.clone())])
                     .map(|()| TransactionReply::Producer(sender))
             }
             Action::CommitOffsets(request) => self.commit_offsets(all, op, request),
@@ -242,32 +242,37 @@ impl Coordinator {
         op: &Op,
         request: &OffsetCommitRequest,
     ) -> Result<TransactionReply, ErrorCode> {
-        group::check_id(&request.group_id)?;
-        let (id, group) = (&op.transactional_id, vec![Participant::Group(request.group_id.clone())]);
+        consumer_group::check_id(&request.group_id)?;
+        let (id, consumer_group) = (&op.transactional_id, vec![Participant::ConsumerGroup(request.group_id.clone())]);
         if all.coordinates(id) {
             self.check(id, op.producer)?;
-            self.include(id, group, op.v2, all.stamp_ms)?;
+            self.include(id, consumer_group, op.v2, all.stamp_ms)?;
         } else {
-            self.branches.check(id, op.producer, &group)?;
+            self.branches.check(id, op.producer, &consumer_group)?;
         }
         let exists = |topic: &str, index| all.queue.has_partition(topic, index);
-        Ok(TransactionReply::Partitions(all.groups.commit_pending(all.stamp_ms, request, op.producer.id, &exists)))
+        Ok(TransactionReply::Partitions(all.consumer_groups.commit_pending(
+            all.stamp_ms,
+            request,
+            op.producer.id,
+            &exists,
+        )))
     }
 
-    /// Other shards get a join even for known participants: a topic may have been created again in other shards.
+    /// Other groups get a join even for known participants: a topic may have been created again in other groups.
     fn add(&mut self, all: &mut Participants<'_>, op: &Op, mut wanted: Vec<Participant>) -> Result<(), ErrorCode> {
         let (id, producer) = (&op.transactional_id, op.producer);
         self.check(id, producer)?;
         let mut joins = BTreeMap::<_, BTreeSet<_>>::new();
         for participant in &wanted {
-            if let Some(shard) = all.other_shard(participant) {
-                joins.entry(shard).or_default().insert(participant.clone());
+            if let Some(group) = all.other_group(participant) {
+                joins.entry(group).or_default().insert(participant.clone());
             }
         }
-        wanted.extend(joins.keys().copied().map(Participant::Shard));
+        wanted.extend(joins.keys().copied().map(Participant::Group));
         self.include(id, wanted, true, all.stamp_ms)?;
-        for (shard, participants) in joins {
-            all.queue.send(shard, &Message::Join(id.clone(), Branch { producer, participants }));
+        for (group, participants) in joins {
+            all.queue.send(group, &Message::Join(id.clone(), Branch { producer, participants }));
         }
         Ok(())
     }

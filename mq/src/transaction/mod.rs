@@ -12,16 +12,16 @@
 //! 3. The [`Coordinator`] decides. The [`Participants`] learn the decision only through markers.
 //! 4. With [`Op::v2`], each transaction has its own epoch, so a delayed request cannot enter the next one (KIP-890).
 //!
-//! The entry that decides also writes the markers of its own [shard](crate::Shard), and puts those for other shards into
+//! The entry that decides also writes the markers of its own [group](crate::GroupLayout), and puts those for other groups into
 //! the outbox. The next transaction queues behind them, so Kafka's states PrepareCommit and PrepareAbort are not needed.
 //!
 //! These are not the transactions across stores ([`Txn`](crate::Txn)), which take one entry and need no markers.
 
 mod branches;
 mod coordinator;
+mod cross_group;
 mod op;
 mod participants;
-mod shards;
 mod state;
 #[cfg(test)]
 mod tests;

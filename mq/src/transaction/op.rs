@@ -31,7 +31,7 @@ pub enum Action {
     /// Adds all partitions or none. Answered with [`TransactionReply::Partitions`].
     AddPartitions(Vec<TopicPartitions>),
     /// Allows [`Action::CommitOffsets`] for this consumer group.
-    AddGroup(String),
+    AddConsumerGroup(String),
     /// Stores offsets that take effect if the transaction commits. Answered with [`TransactionReply::Partitions`].
     CommitOffsets(OffsetCommitRequest),
     /// Decides the transaction. It is safe to repeat.
@@ -69,7 +69,7 @@ pub enum Query {
     List(i64),
     /// Asks the coordinator whether this is the id's current producer.
     Check(String, Producer),
-    /// Asks a shard other than the coordinator's whether all that this operation adds has joined there.
+    /// Asks a group other than the coordinator's whether all that this operation adds has joined there.
     Joined(Box<Op>),
 }
 
@@ -89,7 +89,7 @@ pub enum TransactionReply {
 }
 
 impl Op {
-    /// Returns the name whose [shard](crate::Shard::of_name) must apply the operation.
+    /// Returns the name whose [group](crate::GroupLayout::of_name) must apply the operation.
     pub fn routing_name(&self) -> &str {
         if let Action::CommitOffsets(request) = &self.action { &request.group_id } else { &self.transactional_id }
     }
@@ -119,7 +119,7 @@ impl Wire for Action {
             // Earlier releases refused a longer timeout, and their entries must keep their results.
             1 => Self::Init { timeout_ms: Some(reader.read()?).filter(|ms| *ms <= OLD_TIMEOUT_MS_MAX).unwrap_or(0) },
             2 => Self::AddPartitions(reader.read()?),
-            3 => Self::AddGroup(reader.read()?),
+            3 => Self::AddConsumerGroup(reader.read()?),
             4 => Self::CommitOffsets(reader.read()?),
             5 => Self::End { commit: reader.read()? },
             6 => Self::Expire { number: reader.read()? },
@@ -135,7 +135,7 @@ impl Wire for Action {
                 writer.variant(if *timeout_ms <= OLD_TIMEOUT_MS_MAX { 1 } else { 8 }, timeout_ms)
             }
             Self::AddPartitions(topics) => writer.variant(2, topics),
-            Self::AddGroup(id) => writer.variant(3, id),
+            Self::AddConsumerGroup(id) => writer.variant(3, id),
             Self::CommitOffsets(request) => writer.variant(4, request),
             Self::End { commit } => writer.variant(5, commit),
             Self::Expire { number } => writer.variant(6, number),

@@ -10,7 +10,7 @@ use std::ops::Range;
 use bytes::Buf as _;
 use triune_member::format::snapshot::{self, WriteError};
 use triune_member::placement::{DATA_GROUPS_MAX, FIRST_DATA_GROUP};
-use triune_mq::SHARDS_MAX;
+use triune_mq::GLOBAL_GROUPS_MAX;
 use triune_storage::{OrderedStore, StateView, StoreBatch, StoreView};
 use triune_transport::{ClusterId, GroupId};
 
@@ -32,7 +32,7 @@ pub struct Header {
     pub index: u64,
     /// The key-value store's revision at that entry.
     pub revision: i64,
-    /// The global groups, from 1 to [`SHARDS_MAX`]. Further ones hold no data.
+    /// The global groups, from 1 to [`GLOBAL_GROUPS_MAX`]. Further ones hold no data.
     pub groups: u32,
     /// At most [`DATA_GROUPS_MAX`].
     pub data_groups: u32,
@@ -82,8 +82,8 @@ impl Header {
         let [file_bytes, cluster, index, revision] = [(); 4].map(|()| fields.get_u64_le());
         let (groups, data_groups) = match (version, fields.get_u32_le(), fields.get_u32_le()) {
             (b'1', ..) => (1, 0),
-            (b'2', groups @ 2..=SHARDS_MAX, 0) => (groups, 0),
-            (b'3', groups @ 1..=SHARDS_MAX, data_groups @ 1..=DATA_GROUPS_MAX) => (groups, data_groups),
+            (b'2', groups @ 2..=GLOBAL_GROUPS_MAX, 0) => (groups, 0),
+            (b'3', groups @ 1..=GLOBAL_GROUPS_MAX, data_groups @ 1..=DATA_GROUPS_MAX) => (groups, data_groups),
             _ => return Err(Error::Unsupported("the file has an unknown format version; use a newer release".into())),
         };
         Ok(Self {

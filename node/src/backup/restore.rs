@@ -9,7 +9,7 @@ use triune_member::format::restore;
 use triune_member::host::{self, End};
 use triune_member::store::StateError;
 use triune_member::system::founding::{self, Share};
-use triune_mq::{Queue, SHARDS_MAX};
+use triune_mq::{GLOBAL_GROUPS_MAX, Queue};
 use triune_storage::OrderedStore;
 use triune_transport::GroupId;
 
@@ -73,7 +73,7 @@ pub fn detach(group: GroupId, rows: &dyn OrderedStore, revision_bump: i64) -> Re
 /// Partitions never move, so a backup of several groups needs as many again. `backup` is the line that [`run`] wrote.
 pub(crate) fn check_groups(backup: &str, configured: u32) -> Result<(), End> {
     match backup.rsplit_once(GROUPS_LABEL).and_then(|(_, groups)| groups.trim().parse::<u32>().ok()) {
-        Some(groups) if (groups > 1 || backup.contains(DATA_LABEL)) && groups != configured.min(SHARDS_MAX) => {
+        Some(groups) if (groups > 1 || backup.contains(DATA_LABEL)) && groups != configured.min(GLOBAL_GROUPS_MAX) => {
             Err(End::refused(format!(
                 "this data directory was restored from a backup with {groups} groups; start it with --groups {groups}"
             )))

@@ -170,7 +170,7 @@ impl OffsetKey {
     fn parse(path: &[u8]) -> Option<Self> {
         let mut parts = str::from_utf8(path).ok()?.rsplitn(3, '/');
         let (partition, topic, group) = (decimal(parts.next()?)?, parts.next()?.into(), parts.next()?.into());
-        Some(Self(CommitOffset { group, topic, partition, offset: 0 }))
+        Some(Self(CommitOffset { consumer_group: group, topic, partition, offset: 0 }))
     }
 
     pub(super) fn commit(self, op: &PutOp) -> Result<mq::Step, Refusal> {

@@ -151,7 +151,7 @@ fn produce(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
 fn commit_offset(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
     let (group, topic) = (args.text("consumer group")?, args.text("topic")?);
     let (partition, offset) = (args.number("partition")?, args.number("offset")?);
-    let commit = CommitOffset { group, topic, partition, offset };
+    let commit = CommitOffset { consumer_group: group, topic, partition, offset };
     to.push::<triune_mq::Txn>(Branch::Success, triune_mq::Step::Commit(commit));
     Ok(Reply::Ok)
 }

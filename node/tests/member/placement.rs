@@ -147,8 +147,8 @@ fn a_member_without_a_replica_refuses_writes_but_learns_the_offsets_of_its_trans
     let publish = Publish { topic: "t".into(), ..Publish::default() };
     let answer = c.call(other, Call::write(Op::Txn(Txn { success: vec![publish.into()], ..Txn::default() })));
     let Ok(Reply::Mq(QueueReply::Txn(decided))) = answer else { panic!("{answer:?}") };
-    let (shard, position) = decided.awaited().unwrap();
-    let answers = remote_arrival(shard, position).map(|call| c.call(other, call));
+    let (group, position) = decided.awaited().unwrap();
+    let answers = remote_arrival(group, position).map(|call| c.call(other, call));
     assert_eq!(answers[1], Ok(Reply::Mq(QueueReply::Arrival(vec![Some(1)]))));
 }
 

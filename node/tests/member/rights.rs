@@ -52,7 +52,7 @@ fn a_transaction_needs_the_rights_in_each_store_and_each_branch() {
         failure: vec![mvcc::Request::Txn(nested).into()],
     };
     let entry = Txn::new(vec![], vec![Step::set(8, "set".into(), "v".into(), None)], vec![Step::get(8, "got".into())]);
-    let offset = CommitOffset { group: "billing".into(), topic: "input".into(), partition: 0, offset: 1 };
+    let offset = CommitOffset { consumer_group: "billing".into(), topic: "input".into(), partition: 0, offset: 1 };
     let event = triune_mq::Txn {
         success: vec![Publish::new("t", "v").into()],
         failure: vec![offset.into()],

@@ -21,7 +21,9 @@ use triune_sim::{Counters, Rng};
 use triune_transport::GroupId;
 
 use crate::clocks::Clocks;
-use crate::pipeline::{Pipeline, Place, SOURCE_PARTITIONS, Shards, answer_in, fetch, group_of, number_in, records_in};
+use crate::pipeline::{
+    Pipeline, Place, RowsByGroup, SOURCE_PARTITIONS, answer_in, fetch, group_of, number_in, records_in,
+};
 use crate::typed::{Reply, read_call};
 
 /// What many seeds together must have seen.
@@ -158,7 +160,7 @@ impl DelayClients {
     }
 
     /// Checks the members' stores after their last flush.
-    pub fn judge(&self, members: &[Shards], counters: &mut Counters) -> Result<(), String> {
+    pub fn judge(&self, members: &[RowsByGroup], counters: &mut Counters) -> Result<(), String> {
         if !self.pipeline.is_ready() {
             return Ok(());
         }

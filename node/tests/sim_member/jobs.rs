@@ -13,7 +13,7 @@ use triune_mq::Record;
 use triune_mq::share::{Rules, Verdict};
 use triune_sim::Counters;
 
-use crate::pipeline::{Pipeline, Place, Shards, group_of, number_in};
+use crate::pipeline::{Pipeline, Place, RowsByGroup, group_of, number_in};
 
 #[derive(Default)]
 pub struct Jobs(BTreeMap<Place, Job>);
@@ -49,7 +49,7 @@ impl Jobs {
         &self,
         pipeline: &Pipeline,
         rules: &Rules,
-        members: &[Shards],
+        members: &[RowsByGroup],
         counters: &mut Counters,
     ) -> Result<(), String> {
         let (unseen, mut dead) = (Job::default(), BTreeSet::new());

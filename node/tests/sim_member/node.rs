@@ -18,7 +18,7 @@ use triune_storage::{OrderedStore as _, StreamBatch, StreamId as Stream, Wal, Wa
 use triune_transport::{ClusterId, GroupId, Nanos, NodeId};
 
 use crate::files::Files;
-use crate::pipeline::Shards;
+use crate::pipeline::RowsByGroup;
 use crate::typed::{StoreLimits, WithKv as _};
 
 pub const GROUP: GroupId = GroupId(0);
@@ -297,7 +297,7 @@ impl Node {
     }
 
     /// The stores of all its groups.
-    pub fn stores(&self) -> Shards {
+    pub fn stores(&self) -> RowsByGroup {
         let groups = (0..self.groups).map(GroupId).chain(self.files.data_groups());
         groups.map(|group| (group.0, self.files.store(group).0 as _)).collect()
     }

@@ -18,7 +18,7 @@ use triune_member::api::{Call, FIRST_GROUP, Output, Refusal, Request, RequestId}
 use triune_member::store::Query;
 use triune_member::testing::Member;
 use triune_mq::{
-    CommitOffset, Decided, Fetch, FetchPartition, Plan as _, Publish, QueueError, group, store as mq, wire,
+    CommitOffset, Decided, Fetch, FetchPartition, Plan as _, Publish, QueueError, consumer_group, store as mq, wire,
 };
 use triune_sim::checker::order::{Act, Compare, Op, Relation, Target};
 use triune_sim::{Counters, Rng};
@@ -107,10 +107,10 @@ impl Orders {
     /// Returns the next call of `triune_mq::store::delivered`. Any member can answer it.
     pub fn ask_arrival(&mut self, id: RequestId) -> Option<Call> {
         let (order, decided, remote) = self.undelivered.pop()?;
-        let (shard, position) = decided.awaited()?;
+        let (group, position) = decided.awaited()?;
         self.open.insert(id, (order, decided, remote));
-        let local = || Call::read::<mq::MqStore>(mq::Query::Arrival(position), false).in_group(GroupId(shard));
-        Some(remote.map_or_else(local, |step| mq::remote_arrival(shard, position)[step].clone()))
+        let local = || Call::read::<mq::MqStore>(mq::Query::Arrival(position), false).in_group(GroupId(group));
+        Some(remote.map_or_else(local, |step| mq::remote_arrival(group, position)[step].clone()))
     }
 
     pub fn waits_for(&self, id: RequestId) -> bool {
@@ -125,8 +125,8 @@ impl Orders {
         if let Ok(Reply::Mq(mq::QueueReply::Arrival(offsets))) = result {
             counters.add(crate::world::OF_MOVES[6], remote.is_some().into());
             counters.hit(SOMETIMES[0]);
-            let shard = decided.awaited().filter(|_| !offsets.is_empty());
-            self.groups.extend(shard.map(|(shard, _)| (topic(order), GroupId(shard))));
+            let awaited = decided.awaited().filter(|_| !offsets.is_empty());
+            self.groups.extend(awaited.map(|(group, _)| (topic(order), GroupId(group))));
             decided.arrived(&offsets);
         }
         self.await_rest(order, decided, now);
@@ -179,7 +179,7 @@ impl Orders {
 fn all_events(read: &mut impl FnMut(GroupId, Query) -> Reply, order: u64) -> Vec<Bytes> {
     let topics = read(FIRST_GROUP, mq::Query::Topics(Some(vec![topic(order)])).erase());
     let Reply::Mq(mq::QueueReply::Topics(topics)) = topics else { panic!("unexpected {topics:?}") };
-    let (group, mut values) = (topics[0].as_ref().map_or(0, |topic| topic.placement.shard_of(0)), Vec::new());
+    let (group, mut values) = (topics[0].as_ref().map_or(0, |topic| topic.placement.group_of(0)), Vec::new());
     while let Some((mut more, _)) = fetched(read(GroupId(group), fetch(order, values.len())))
         && !more.is_empty()
     {
@@ -190,13 +190,15 @@ fn all_events(read: &mut impl FnMut(GroupId, Query) -> Reply, order: u64) -> Vec
 
 /// Reads the offset of an order's consumer group.
 fn committed_offset(read: &mut impl FnMut(GroupId, Query) -> Reply, order: u64) -> Option<i64> {
-    let shard = read(FIRST_GROUP, mq::Query::Shard.erase());
-    let Reply::Mq(mq::QueueReply::Shard(Some(shard))) = shard else { panic!("unexpected {shard:?}") };
+    let layout = read(FIRST_GROUP, mq::Query::Layout.erase());
+    let Reply::Mq(mq::QueueReply::Layout(Some(layout))) = layout else { panic!("unexpected {layout:?}") };
     let request = wire::OffsetFetchRequest { group_id: topic(order), topics: None, ..Default::default() };
-    let reply =
-        read(GroupId(shard.of_name(&topic(order))), mq::Query::Group(group::Query::Offsets(request).into()).erase());
-    let Reply::Mq(mq::QueueReply::Group(reply)) = reply else { panic!("unexpected {reply:?}") };
-    let group::GroupReply::Offsets(topics) = *reply else { panic!("unexpected {reply:?}") };
+    let reply = read(
+        GroupId(layout.of_name(&topic(order))),
+        mq::Query::ConsumerGroup(consumer_group::Query::Offsets(request).into()).erase(),
+    );
+    let Reply::Mq(mq::QueueReply::ConsumerGroup(reply)) = reply else { panic!("unexpected {reply:?}") };
+    let consumer_group::ConsumerGroupReply::Offsets(topics) = *reply else { panic!("unexpected {reply:?}") };
     Some(topics.first()?.partitions[0].committed_offset)
 }
 
@@ -217,7 +219,7 @@ fn place(order: u64) -> Call {
     let entry = Txn::new(Vec::new(), vec![Step::set(DB, key(order), key(order), None)], Vec::new());
     let mut event =
         triune_mq::Txn { success: vec![Publish::new(&topic(order), key(order)).into()], ..Default::default() };
-    let offset = CommitOffset { group: topic(order), topic: topic(order), partition: 0, offset: order as i64 };
+    let offset = CommitOffset { consumer_group: topic(order), topic: topic(order), partition: 0, offset: order as i64 };
     event.success.extend(commits_offset(order).then(|| offset.into()));
     Call::commit(vec![kv::Op::Txn(row).into(), cache::Op::Txn(entry).into(), mq::Op::Txn(event).into()])
 }

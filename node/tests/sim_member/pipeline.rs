@@ -22,7 +22,7 @@ pub const SOURCE_PARTITIONS: i32 = 2;
 pub type Place = (i32, i64);
 
 /// One store for each group.
-pub type Shards = BTreeMap<u32, Arc<dyn OrderedStore>>;
+pub type RowsByGroup = BTreeMap<u32, Arc<dyn OrderedStore>>;
 
 pub struct Pipeline {
     /// The unanswered call and its member.
@@ -123,12 +123,12 @@ impl Pipeline {
     }
 
     /// Reads the sink from the members' stores, which must agree.
-    pub fn read_sink(&self, members: &[Shards]) -> Result<BTreeMap<Place, Record>, String> {
+    pub fn read_sink(&self, members: &[RowsByGroup]) -> Result<BTreeMap<Place, Record>, String> {
         let sink = self.sink();
-        agreed(members, |shards| {
+        agreed(members, |group_rows| {
             let mut records = BTreeMap::new();
             for partition in 0..sink.partitions {
-                let fetched = load(shards, sink, partition).fetch(&fetch(sink, (partition, 0))).finish().remove(0);
+                let fetched = load(group_rows, sink, partition).fetch(&fetch(sink, (partition, 0))).finish().remove(0);
                 records.extend(records_in(&fetched.unwrap()).map(|record| ((partition, record.offset), record)));
             }
             records
@@ -137,7 +137,7 @@ impl Pipeline {
 }
 
 pub fn group_of(topic: &TopicDescription, partition: i32) -> GroupId {
-    GroupId(topic.placement.shard_of(partition))
+    GroupId(topic.placement.group_of(partition))
 }
 
 /// Returns `None` after a refusal that faults can cause. The call may have taken effect then.
@@ -150,15 +150,15 @@ pub fn answer_in(result: Result<Reply, Refusal>) -> Result<Option<QueueReply>, S
 }
 
 /// Returns what `read` finds on every member.
-pub fn agreed<T: PartialEq>(members: &[Shards], read: impl FnMut(&Shards) -> T) -> Result<T, String> {
+pub fn agreed<T: PartialEq>(members: &[RowsByGroup], read: impl FnMut(&RowsByGroup) -> T) -> Result<T, String> {
     let mut all: Vec<_> = members.iter().map(read).collect();
     all.dedup();
     all.pop().filter(|_| all.is_empty()).ok_or_else(|| "the members differ".into())
 }
 
 /// Loads the queue that holds this partition.
-pub fn load(shards: &Shards, topic: &TopicDescription, partition: i32) -> Queue {
-    Queue::load(shards[&group_of(topic, partition).0].clone()).unwrap()
+pub fn load(group_rows: &RowsByGroup, topic: &TopicDescription, partition: i32) -> Queue {
+    Queue::load(group_rows[&group_of(topic, partition).0].clone()).unwrap()
 }
 
 /// Asks for all records from this place on, without waiting.

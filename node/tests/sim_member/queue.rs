@@ -12,8 +12,8 @@ use bytes::Bytes;
 use triune_member::api::{Call, Refusal, RequestId};
 use triune_mq::store::{Op, Query, QueueReply};
 use triune_mq::{
-    Append, Batch, BrokerChange, Compression, Entity, Fetch, FetchPartition, Fetched, NewTopic, Placement, Plan,
-    Publish, Queue, QueueError, QuotaChange, QuotaKey, Record, Sequence, Setting, Shard, Txn,
+    Append, Batch, BrokerChange, Compression, Entity, Fetch, FetchPartition, Fetched, GroupLayout, NewTopic, Placement,
+    Plan, Publish, Queue, QueueError, QuotaChange, QuotaKey, Record, Sequence, Setting, Txn,
 };
 use triune_sim::{Counters, Rng};
 use triune_storage::OrderedStore;
@@ -39,7 +39,7 @@ pub struct QueueClients {
     idle: Vec<Client>,
     /// Each call's member and client.
     open: BTreeMap<RequestId, (usize, Client)>,
-    shard: Option<Shard>,
+    layout: Option<GroupLayout>,
     /// The topics are created only once the queue has data groups.
     awaits_data: bool,
     has_topic: bool,
@@ -82,7 +82,7 @@ impl QueueClients {
             rng,
             idle,
             open: BTreeMap::new(),
-            shard: None,
+            layout: None,
             awaits_data,
             has_topic: false,
             placement: None,
@@ -95,15 +95,15 @@ impl QueueClients {
     /// Lets an idle client call one of the `members`.
     pub fn call(&mut self, id: RequestId, members: &[usize]) -> Option<(usize, Call)> {
         let member = *self.rng.pick(members)?;
-        if let Some(shard) = self.shard
+        if let Some(layout) = self.layout
             && self.transactional.open.is_none()
             && self.rng.below(2) == 0
         {
-            return self.transactional.call((id, member), shard, &mut self.rng);
+            return self.transactional.call((id, member), layout, &mut self.rng);
         }
         let mut client = self.idle.swap_remove(self.rng.index(self.idle.len())?);
-        let call = match self.placement.map(|placement| GroupId(placement.shard_of(client.partition))) {
-            None if !self.is_ready() => read_call(Query::Shard, false),
+        let call = match self.placement.map(|placement| GroupId(placement.group_of(client.partition))) {
+            None if !self.is_ready() => read_call(Query::Layout, false),
             None if !self.has_topic => Call::write(Op::CreateTopics(vec![NewTopic::new(TOPIC, PARTITIONS)])),
             None => read_call(Query::Topics(Some(vec![TOPIC.into()])), true),
             Some(_) if matches!(client.role, Role::Idempotent(None)) => Call::write(Op::InitProducer),
@@ -116,7 +116,7 @@ impl QueueClients {
 
     /// Like the API, no client starts before the queue is spread over the groups.
     pub const fn is_ready(&self) -> bool {
-        self.shard.is_some()
+        self.layout.is_some()
     }
 
     pub fn waits_for(&self, id: RequestId) -> bool {
@@ -161,14 +161,15 @@ impl QueueClients {
     }
 
     /// Checks the members' stores after their last flush.
-    pub fn judge(&self, stores: Vec<crate::pipeline::Shards>) -> Result<(), String> {
-        stores.iter().try_for_each(|shards| self.transactional.judge(shards))?;
-        let quotas: Vec<_> = stores.iter().map(|shards| Queue::load(shards[&0].clone()).unwrap().quotas()).collect();
+    pub fn judge(&self, stores: Vec<crate::pipeline::RowsByGroup>) -> Result<(), String> {
+        stores.iter().try_for_each(|group_rows| self.transactional.judge(group_rows))?;
+        let quotas: Vec<_> =
+            stores.iter().map(|group_rows| Queue::load(group_rows[&0].clone()).unwrap().quotas()).collect();
         if quotas.iter().any(|own| *own != quotas[0]) {
             return Err("queue: the members' quotas differ".into());
         }
         let all: BTreeSet<Records> =
-            stores.into_iter().map(|shards| shards.into_values().flat_map(read_all).collect()).collect();
+            stores.into_iter().map(|group_rows| group_rows.into_values().flat_map(read_all).collect()).collect();
         let (1, Some(stored)) = (all.len(), all.first()) else { return Err("queue: the members differ".into()) };
         if let Some(lost) = self.seen.iter().find(|(at, value)| stored.get(at) != Some(value)) {
             return Err(format!("queue: {lost:?} is lost"));
@@ -224,8 +225,8 @@ impl QueueClients {
     fn check_answer(&mut self, client: &mut Client, answer: QueueReply, counters: &mut Counters) -> Result<(), String> {
         match answer {
             QueueReply::Quotas(_) | QueueReply::BrokerSettings(_) => {}
-            QueueReply::Shard(shard) => {
-                self.shard = self.shard.or(shard.filter(|shard| shard.data_count > 0 || !self.awaits_data));
+            QueueReply::Layout(layout) => {
+                self.layout = self.layout.or(layout.filter(|layout| layout.data_count > 0 || !self.awaits_data));
             }
             QueueReply::Topics(topics) => {
                 self.has_topic = true;

@@ -30,7 +30,7 @@ use triune_transport::GroupId;
 
 use crate::clocks::Clocks;
 use crate::jobs::{Jobs, Lock};
-use crate::pipeline::{Pipeline, SOURCE_PARTITIONS, Shards, agreed, answer_in, group_of, load};
+use crate::pipeline::{Pipeline, RowsByGroup, SOURCE_PARTITIONS, agreed, answer_in, group_of, load};
 use crate::typed::{Reply, read_call};
 
 /// What many seeds together must have seen.
@@ -201,7 +201,7 @@ impl ShareClients {
     }
 
     /// Checks the members' stores after their last flush.
-    pub fn judge(&self, members: &[Shards], counters: &mut Counters) -> Result<(), String> {
+    pub fn judge(&self, members: &[RowsByGroup], counters: &mut Counters) -> Result<(), String> {
         if !self.pipeline.is_ready() {
             return Ok(());
         }
@@ -210,9 +210,10 @@ impl ShareClients {
         checked.map_err(|what| format!("shares: {what}"))
     }
 
-    fn judge_progress(&self, members: &[Shards], partition: i32) -> Result<(), String> {
+    fn judge_progress(&self, members: &[RowsByGroup], partition: i32) -> Result<(), String> {
         let query = share::Query::Offsets(GROUP.into());
-        let answer = agreed(members, |shards| load(shards, self.pipeline.source(), partition).read_share(&query))?;
+        let answer =
+            agreed(members, |group_rows| load(group_rows, self.pipeline.source(), partition).read_share(&query))?;
         let share::ShareReply::Offsets(topics) = answer else { return Err(format!("unexpected {answer:?}")) };
         let stored = topics.iter().flat_map(|topic| &topic.partitions).find(|it| it.partition_index == partition);
         if stored.map_or(0, |it| it.start_offset) < self.done_below[partition as usize] {

@@ -5,9 +5,9 @@
 //! transactions. Both partitions must finally show exactly the numbers whose commits were acknowledged.
 //!
 //! Some requests get stuck, as in the socket of a paused member. The producer repeats them or aborts, and they arrive
-//! during a later transaction. In version 1 of the protocol, only their fences tell them from that transaction's own.
+//! during a later transaction. In version 1 of the protocol, only their stamps tell them from that transaction's own.
 //!
-//! The Kafka API's own cores route the requests, join the branches and make the fences.
+//! The Kafka API's own cores route the requests, join the branches and make the stamps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::Unbounded;
@@ -15,14 +15,14 @@ use std::sync::Arc;
 
 use triune_member::api::{Call, Output, Refusal, RequestId};
 use triune_member::store::Ops;
-use triune_mq::store::fencing::{Connection, Progress};
 use triune_mq::store::routing::{self, Join, JoinStep};
+use triune_mq::store::stamping::{Connection, Progress};
 use triune_mq::store::{Op, Query, QueueReply};
 use triune_mq::transaction::{self, Action, Producer, Sender};
 use triune_mq::wire;
 use triune_mq::{
-    Append, Batch, CommittedFilter, Fetch, FetchPartition, NewTopic, Placement, Plan, Queue, QueueError, Record,
-    Sequence, Shard, group, tables,
+    Append, Batch, CommittedFilter, Fetch, FetchPartition, GroupLayout, NewTopic, Placement, Plan, Queue, QueueError,
+    Record, Sequence, consumer_group, tables,
 };
 use triune_sim::{Counters, Rng};
 use triune_storage::OrderedStore;
@@ -71,7 +71,7 @@ pub struct TransactionalClient {
     pub late: BTreeSet<RequestId>,
     /// By member.
     progress: BTreeMap<usize, Progress>,
-    pub is_unfenced: bool,
+    pub is_unstamped: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -82,7 +82,7 @@ enum Step {
     Init,
     AddPartitions,
     Send(i32),
-    AddGroup,
+    AddConsumerGroup,
     SendOffset,
     End(bool),
 }
@@ -102,21 +102,26 @@ impl TransactionalClient {
     }
 
     /// Returns the producer's next call or a late one, each with its member, or nothing if the request gets stuck.
-    pub fn call(&mut self, (id, member): (RequestId, usize), shard: Shard, rng: &mut Rng) -> Option<(usize, Call)> {
+    pub fn call(
+        &mut self,
+        (id, member): (RequestId, usize),
+        layout: GroupLayout,
+        rng: &mut Rng,
+    ) -> Option<(usize, Call)> {
         if self.stuck.first().is_some_and(|(number, ..)| *number < self.number) && rng.below(4) == 0 {
             let (_, connection, call) = self.stuck.remove(0);
             self.late.insert(id);
             // Behind a partition, the member may not know that the client has gone. A broker is then no safer, except
             // for the requests to the coordinator.
             let has_hung_up = rng.coin() || !op_of(&call).is_some_and(Op::has_one_connection);
-            return Some((connection.0, self.fenced(&connection, call, has_hung_up)));
+            return Some((connection.0, self.stamped(&connection, call, has_hung_up)));
         }
         if self.connection.is_none() || (self.join.is_none() && rng.below(6) == 0) {
             self.connection = Some((member, Connection::new(id.0, self.progress_of(member))));
         }
-        let (connection, write) = (self.connection.clone()?, self.request(shard));
+        let (connection, write) = (self.connection.clone()?, self.request(layout));
         if self.join.is_none() {
-            self.join = join_before(&write, shard).map(|join| (join.clone(), join.start()));
+            self.join = join_before(&write, layout).map(|join| (join.clone(), join.start()));
         }
         let (call, is_first_try) = match &self.join {
             Some((_, JoinStep::Ask(group, call))) => (call.clone().in_group(*group), false),
@@ -124,7 +129,7 @@ impl TransactionalClient {
         };
         if matches!(self.step, Step::Create | Step::Locate) || rng.below(12) > 0 {
             self.open = Some((id, connection.0));
-            return Some((connection.0, self.fenced(&connection, call, false)));
+            return Some((connection.0, self.stamped(&connection, call, false)));
         }
         self.stuck.push((self.number, connection, call));
         (self.connection, self.join) = (None, None);
@@ -139,13 +144,13 @@ impl TransactionalClient {
         self.progress.get(&member).cloned().unwrap_or_default()
     }
 
-    fn fenced(&self, (member, connection): &(usize, Connection), call: Call, has_hung_up: bool) -> Call {
-        let needed = op_of(&call).filter(|_| !self.is_unfenced).and_then(|op| Some((op.fence()?, op.clone())));
+    fn stamped(&self, (member, connection): &(usize, Connection), call: Call, has_hung_up: bool) -> Call {
+        let needed = op_of(&call).filter(|_| !self.is_unstamped).and_then(|op| Some((op.stamp()?, op.clone())));
         let (Some(op), &Call::Write { group, .. }) = (needed, &call) else { return call };
-        Call::write(connection.fenced(op, group, &self.progress_of(*member), has_hung_up)).in_group(group)
+        Call::write(connection.stamped(op, group, &self.progress_of(*member), has_hung_up)).in_group(group)
     }
 
-    fn request(&self, shard: Shard) -> Call {
+    fn request(&self, layout: GroupLayout) -> Call {
         let (transactional_id, Producer { id: producer_id, epoch }) = (NAME.into(), self.producer);
         let (producer, action) = match self.step {
             Step::Create => return Call::write(Op::CreateTopics(vec![NewTopic::new(NAME, 2)])),
@@ -154,7 +159,7 @@ impl TransactionalClient {
                 self.producer,
                 Action::AddPartitions(vec![wire::TopicPartitions { name: NAME.into(), partitions: vec![0, 1] }]),
             ),
-            Step::AddGroup => (self.producer, Action::AddGroup(GROUP.into())),
+            Step::AddConsumerGroup => (self.producer, Action::AddConsumerGroup(GROUP.into())),
             Step::SendOffset => (self.producer, Action::CommitOffsets(offset_commit(self.number))),
             Step::Send(partition) => {
                 let first = self.sequences[partition as usize];
@@ -162,7 +167,7 @@ impl TransactionalClient {
                 let batch = Batch::build_transactional(&[record], Sequence { producer_id, epoch, first });
                 let appends = vec![Append { topic: NAME.into(), partition, batch }];
                 return Call::write(Op::ProduceAs(Sender { transactional_id, v2: self.v2 }.into(), appends))
-                    .in_group(GroupId(self.placement.shard_of(partition)));
+                    .in_group(GroupId(self.placement.group_of(partition)));
             }
             Step::Init => (Producer::default(), Action::Init { timeout_ms: [2000, 300][self.number as usize % 2] }),
             Step::End(false) if !self.v2 => (self.producer, Action::Cancel),
@@ -170,7 +175,7 @@ impl TransactionalClient {
         };
         let op = transaction::Op { transactional_id, producer, v2: self.v2, action };
         let call = Call::write(Op::Transaction(op.into()));
-        let group = routing::group_of(shard, &call);
+        let group = routing::group_of(layout, &call);
         call.in_group(group)
     }
 
@@ -215,15 +220,15 @@ impl TransactionalClient {
                 Step::Init
             }
             (Step::AddPartitions, QueueReply::Transaction(Partitions(_))) => Step::Send(0),
-            (Step::AddGroup, QueueReply::Transaction(Producer(_))) => Step::SendOffset,
+            (Step::AddConsumerGroup, QueueReply::Transaction(Producer(_))) => Step::SendOffset,
             (Step::SendOffset, QueueReply::Transaction(Partitions(_))) => Step::End(rng.below(3) > 0),
-            (Step::AddPartitions | Step::AddGroup | Step::SendOffset, QueueReply::Transaction(Failed(_))) => {
+            (Step::AddPartitions | Step::AddConsumerGroup | Step::SendOffset, QueueReply::Transaction(Failed(_))) => {
                 counters.hit(SOMETIMES[2]);
                 Step::Init
             }
             (Step::Send(0), QueueReply::Produce(results)) if results[0].is_ok() => Step::Send(1),
             (Step::Send(_), QueueReply::Produce(results)) if results[0].is_ok() && self.v2 => Step::SendOffset,
-            (Step::Send(_), QueueReply::Produce(results)) if results[0].is_ok() => Step::AddGroup,
+            (Step::Send(_), QueueReply::Produce(results)) if results[0].is_ok() => Step::AddConsumerGroup,
             (Step::Send(_), QueueReply::Produce(results)) if is_spread && results[0] == Err(NOT_JOINED) => {
                 counters.hit(SOMETIMES[2]);
                 Step::Init
@@ -254,10 +259,10 @@ impl TransactionalClient {
         Ok(())
     }
 
-    pub fn judge(&self, shards: &crate::pipeline::Shards) -> Result<(), String> {
-        let queue = |partition| Queue::load(shards[&self.placement.shard_of(partition)].clone()).unwrap();
+    pub fn judge(&self, group_rows: &crate::pipeline::RowsByGroup) -> Result<(), String> {
+        let queue = |partition| Queue::load(group_rows[&self.placement.group_of(partition)].clone()).unwrap();
         let [first, second] = [0, 1].map(|partition| read_committed(&queue(partition), partition));
-        let offset = shards.values().find_map(|rows| committed_offset(&**rows));
+        let offset = group_rows.values().find_map(|rows| committed_offset(&**rows));
         if offset.as_ref() != first.last() {
             return Err(format!("Kafka transactions: the offset is {offset:?} after {first:?}"));
         }
@@ -273,19 +278,19 @@ fn op_of(call: &Call) -> Option<&Op> {
     if let Call::Write { ops: Ops::One(op), .. } = call { op.get() } else { None }
 }
 
-fn join_before(write: &Call, shard: Shard) -> Option<Join> {
+fn join_before(write: &Call, layout: GroupLayout) -> Option<Join> {
     match (op_of(write)?, write) {
-        (Op::ProduceAs(sender, appends), Call::Write { group, .. }) if group.0 != shard.of_name(NAME) => {
-            Join::of_appends(shard, *group, sender, appends)
+        (Op::ProduceAs(sender, appends), Call::Write { group, .. }) if group.0 != layout.of_name(NAME) => {
+            Join::of_appends(layout, *group, sender, appends)
         }
-        (Op::Transaction(op), _) => Join::of_op(shard, op),
+        (Op::Transaction(op), _) => Join::of_op(layout, op),
         _ => None,
     }
 }
 
 /// Whether no message is on its way and no transaction holds back a last stable offset.
-pub fn have_ended(shards: &[Arc<dyn OrderedStore>]) -> bool {
-    shards.iter().all(|rows| {
+pub fn have_ended(group_rows: &[Arc<dyn OrderedStore>]) -> bool {
+    group_rows.iter().all(|rows| {
         let mut is_open = false;
         scan(&**rows, tables::OPEN_TRANSACTIONS, |_, _| is_open = true);
         !is_open && !Queue::load(rows.clone()).unwrap().has_messages()
@@ -307,10 +312,13 @@ fn offset_commit(committed_offset: i64) -> wire::OffsetCommitRequest {
 }
 
 fn committed_offset(rows: &dyn OrderedStore) -> Option<i64> {
-    let mut groups = group::Coordinator::default();
-    scan(rows, tables::GROUPS, |key, row| groups.load_row(key, row).unwrap());
+    let mut groups = consumer_group::Coordinator::default();
+    scan(rows, tables::CONSUMER_GROUPS, |key, row| groups.load_row(key, row).unwrap());
     let request = wire::OffsetFetchRequest { group_id: GROUP.into(), topics: None, ..Default::default() };
-    let group::GroupReply::Offsets(topics) = groups.read(group::Query::Offsets(request)) else { return None };
+    let consumer_group::ConsumerGroupReply::Offsets(topics) = groups.read(consumer_group::Query::Offsets(request))
+    else {
+        return None;
+    };
     Some(topics.first()?.partitions[0].committed_offset)
 }
 

@@ -36,7 +36,7 @@ impl Topics {
     pub(super) fn group_of(&self, rights: &Rights, (id, index): Partition) -> Result<GroupId, ErrorCode> {
         let topic = self.0.get(&id).ok_or(ErrorCode::UNKNOWN_TOPIC_ID)?.as_ref().map_err(|code| *code)?;
         rights.topic(Need::Read, &topic.name)?;
-        let group = (0..topic.partitions).contains(&index).then(|| GroupId(topic.placement.shard_of(index)));
+        let group = (0..topic.partitions).contains(&index).then(|| GroupId(topic.placement.group_of(index)));
         group.ok_or(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION)
     }
 }

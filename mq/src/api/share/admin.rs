@@ -9,7 +9,7 @@ use triune_member::api::Call;
 use super::super::errors::{Kind, Rejection, Results, code_of};
 use super::super::rights::{Need, Rights};
 use super::super::topics::distinct;
-use super::super::{HOLD_MAX, unexpected};
+use super::super::{LEADER_WAIT_MAX, unexpected};
 use super::{ShareApi, code_in, share_answer};
 use crate::TopicDescription;
 use crate::share::{Heartbeat, Op, Partition, Query, Reset, ShareReply};
@@ -139,14 +139,16 @@ impl ShareApi<'_> {
     pub(super) async fn read_all_shares(self, query: Query) -> Result<Vec<ShareReply>, ErrorCode> {
         let read = |group| self.read_share(group, ShareQuery::State(query.clone()), true);
         let answers = join_all(self.kafka.global_groups().map(read)).await.into_iter();
-        answers.map(|answer| answer.map(share_answer).map_err(|refusal| code_of(&refusal, Kind::Group))).collect()
+        answers
+            .map(|answer| answer.map(share_answer).map_err(|refusal| code_of(&refusal, Kind::ConsumerGroup)))
+            .collect()
     }
 
     async fn describe_share(self, rights: &Rights, id: &str) -> Result<DescribedShareGroup, ErrorCode> {
         rights.group(Need::Describe, id)?;
         let query = ShareQuery::State(Query::Describe(id.into(), self.kafka.bridge.clock.now().log_ms));
         let answer = self.read_share(self.kafka.group_of_name(id), query, true).await;
-        match share_answer(answer.map_err(|refusal| code_of(&refusal, Kind::Group))?) {
+        match share_answer(answer.map_err(|refusal| code_of(&refusal, Kind::ConsumerGroup))?) {
             ShareReply::Described(group) => {
                 let mut names = group.members.iter().flat_map(|member| &member.subscribed_topic_names);
                 names.try_for_each(|name| rights.topic(Need::Describe, name))?;
@@ -162,8 +164,10 @@ impl ShareApi<'_> {
         let global = self.read_all_shares(Query::Offsets(id.into())).await?;
         let table = self.kafka.bridge.topology().borrow().placement.clone();
         let question = Call::ask::<MqStore>(&Question::ShareOffsets(id.into()).into());
-        let questions = table.data_rows().map(|(group, _)| self.kafka.call_in(group, question.clone(), HOLD_MAX));
-        let placed = try_join_all(Vec::from_iter(questions)).await.map_err(|refusal| code_of(&refusal, Kind::Group))?;
+        let questions =
+            table.data_rows().map(|(group, _)| self.kafka.call_in(group, question.clone(), LEADER_WAIT_MAX));
+        let placed =
+            try_join_all(Vec::from_iter(questions)).await.map_err(|refusal| code_of(&refusal, Kind::ConsumerGroup))?;
         for answer in global.into_iter().chain(placed.into_iter().map(share_answer)) {
             if let ShareReply::Code(code) = answer {
                 return Err(code);

@@ -14,7 +14,7 @@ use triune_transport::GroupId;
 
 pub(super) use self::sessions::Sessions;
 use super::errors::{Kind, code_of};
-use super::{HOLD_MAX, KafkaApi, unexpected};
+use super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
 use crate::share::{self, GroupSettings};
 use crate::store::{MqStore, Op, Query, QueueReply, ShareQuery};
 use crate::wire::ErrorCode;
@@ -27,17 +27,19 @@ pub(super) struct ShareApi<'a> {
 
 impl ShareApi<'_> {
     async fn write_share(self, group: GroupId, op: share::Op) -> Result<share::ShareReply, Refusal> {
-        self.kafka.call_in(group, Call::write(Op::from(op)), HOLD_MAX).await.map(share_answer)
+        self.kafka.call_in(group, Call::write(Op::from(op)), LEADER_WAIT_MAX).await.map(share_answer)
     }
 
     /// Logs an operation in the group that coordinates the share group.
     async fn coordinate(self, op: share::Op) -> share::ShareReply {
         let outcome = self.write_share(self.kafka.group_of_name(op.group_id()), op).await;
-        outcome.unwrap_or_else(|refusal| share::ShareReply::Code(code_of(&refusal, Kind::Group)))
+        outcome.unwrap_or_else(|refusal| share::ShareReply::Code(code_of(&refusal, Kind::ConsumerGroup)))
     }
 
     async fn read_share(self, group: GroupId, query: ShareQuery, linearizable: bool) -> Result<QueueReply, Refusal> {
-        self.kafka.call_in(group, Call::read::<MqStore>(Query::Share(query.into()), linearizable), HOLD_MAX).await
+        self.kafka
+            .call_in(group, Call::read::<MqStore>(Query::Share(query.into()), linearizable), LEADER_WAIT_MAX)
+            .await
     }
 
     /// Also returns whether the group exists.

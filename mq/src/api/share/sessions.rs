@@ -15,7 +15,7 @@ use triune_transport::GroupId;
 use crate::api::session::ConnectionId;
 use crate::share::{Holder, Partition};
 use crate::wire::ErrorCode;
-use crate::{Ledger, family};
+use crate::{UsageByFamily, family};
 
 #[derive(Debug)]
 pub(in crate::api) struct Sessions(Mutex<Table>);
@@ -62,7 +62,7 @@ struct Table {
     by_name: BTreeMap<Name, Session>,
     by_connection: BTreeSet<(ConnectionId, Name)>,
     /// The sums of [`Session::size`], by the family of the group's id.
-    sizes: Ledger,
+    sizes: UsageByFamily,
     size_max: usize,
 }
 

@@ -7,7 +7,7 @@ use super::super::errors::{Kind, Rejection};
 use super::super::rights::{Need, Rights};
 use super::super::unexpected;
 use super::{ShareApi, code_in};
-use crate::group::check_id;
+use crate::consumer_group::check_id;
 use crate::share::{Configure, GroupSetting, Op, Query, ShareReply};
 use crate::wire::{AlterableConfig, ErrorCode, IncrementalAlterConfigsResource};
 

@@ -34,7 +34,7 @@ use crate::{Batch, NewTopic, QueueError, Setting, Settings};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Due {
     now_ms: i64,
-    /// All partitions of delay topics in this shard.
+    /// All partitions of delay topics in this group.
     partitions: BTreeSet<PartitionId>,
     jobs: Vec<Job>,
 }
@@ -108,7 +108,7 @@ struct Job {
 }
 
 impl Due {
-    /// Returns whether this shard holds any partition of a delay topic.
+    /// Returns whether this group holds any partition of a delay topic.
     pub fn has_delay_topics(&self) -> bool {
         !self.partitions.is_empty()
     }

@@ -12,7 +12,7 @@ use crate::batch::record::RecordView;
 use crate::queue::rows::PartitionId;
 use crate::{Batch, Compression, QueueError, Setting, partition_for_key};
 
-/// Works out the [`Release`]s of one shard. It belongs on a thread that may block.
+/// Works out the [`Release`]s of one group. It belongs on a thread that may block.
 ///
 /// It remembers up to a million waiting records, in about 50 MB. With more, it reads their partitions repeatedly.
 #[derive(Debug, Default)]

@@ -4,9 +4,9 @@
 
 use super::op::{Heartbeat, ShareReply};
 use super::settings::GroupSetting;
-use super::state::{Group, Member, Shares};
-use crate::group::check_id;
-use crate::group::rows::Key;
+use super::state::{Member, ShareGroup, Shares};
+use crate::consumer_group::check_id;
+use crate::consumer_group::rows::Key;
 use crate::wire::{
     AssignedTopic, Assignment, ConsumerGroupHeartbeatResponse, DescribedAssignedTopic, DescribedAssignment,
     DescribedShareGroup, DescribedShareMember, ErrorCode, ShareGroupHeartbeatRequest, to_stored,
@@ -47,8 +47,8 @@ pub(super) fn share_heartbeat(queue: &mut Queue, heartbeat: &Heartbeat, now_ms: 
 }
 
 pub(super) fn describe_share(queue: &Queue, id: &str, now_ms: u64) -> Option<DescribedShareGroup> {
-    let (group, mut partitions_left) = (queue.shares.groups.get(id)?, DESCRIBED_PARTITIONS_MAX);
-    let members = group.members.iter().filter(|(_, member)| member.expires_ms > now_ms).map(|(id, member)| {
+    let (share_group, mut partitions_left) = (queue.shares.share_groups.get(id)?, DESCRIBED_PARTITIONS_MAX);
+    let members = share_group.members.iter().filter(|(_, member)| member.expires_ms > now_ms).map(|(id, member)| {
         let topics = member.topics.iter().filter_map(|name| queue.topic(name)).map(|topic| {
             let count = topic.partitions.min(partitions_left);
             partitions_left -= count;
@@ -67,9 +67,9 @@ pub(super) fn describe_share(queue: &Queue, id: &str, now_ms: u64) -> Option<Des
     });
     Some(DescribedShareGroup {
         group_id: id.into(),
-        group_state: group.state(now_ms).into(),
-        group_epoch: group.epoch,
-        assignment_epoch: group.epoch,
+        group_state: share_group.state(now_ms).into(),
+        group_epoch: share_group.epoch,
+        assignment_epoch: share_group.epoch,
         assignor_name: "simple".into(),
         members: members.collect(),
         ..Default::default()
@@ -81,7 +81,7 @@ pub fn are_valid_ids(group_id: &str, member_id: &str) -> bool {
     check_id(group_id).is_ok() && (1..=MEMBER_ID_BYTES_MAX).contains(&member_id.len())
 }
 
-impl Group {
+impl ShareGroup {
     pub(super) fn state(&self, now_ms: u64) -> &'static str {
         if self.members.values().any(|member| member.expires_ms > now_ms) { "Stable" } else { "Empty" }
     }
@@ -105,7 +105,7 @@ impl Shares {
         {
             return Err(ErrorCode::INVALID_REQUEST);
         }
-        let members = self.groups.get(group_id).map(|group| &group.members);
+        let members = self.share_groups.get(group_id).map(|share_group| &share_group.members);
         let old = members.and_then(|members| members.get(member_id));
         let mut member = match old {
             Some(old) if old.epoch < *member_epoch => return Err(ErrorCode::FENCED_MEMBER_EPOCH),
@@ -127,26 +127,29 @@ impl Shares {
     }
 
     fn put_member(&mut self, group_id: &str, id: &str, member: Member) {
-        let (group, expires_ms) = (self.groups.entry(group_id.into()).or_default(), member.expires_ms);
+        let (share_group, expires_ms) = (self.share_groups.entry(group_id.into()).or_default(), member.expires_ms);
         self.rows.put(group_id, Key::Member(id), &member);
-        if let Some(old) = group.members.insert(id.into(), member) {
+        if let Some(old) = share_group.members.insert(id.into(), member) {
             self.expiries.remove(&(old.expires_ms, group_id.into(), id.into()));
         }
         self.expiries.insert((expires_ms, group_id.into(), id.into()));
     }
 
     fn remove_member(&mut self, group_id: &str, id: &str) {
-        let Some(member) = self.groups.get_mut(group_id).and_then(|group| group.members.remove(id)) else { return };
+        let Some(member) = self.share_groups.get_mut(group_id).and_then(|share_group| share_group.members.remove(id))
+        else {
+            return;
+        };
         self.expiries.remove(&(member.expires_ms, group_id.into(), id.into()));
         self.rows.delete(group_id, Key::Member(id));
         self.next_epoch(group_id);
     }
 
     fn next_epoch(&mut self, group_id: &str) -> i32 {
-        let group = self.groups.entry(group_id.into()).or_default();
-        group.epoch = group.epoch.checked_add(1).unwrap_or(1);
-        self.rows.put(group_id, Key::Header, &group.epoch);
-        group.epoch
+        let share_group = self.share_groups.entry(group_id.into()).or_default();
+        share_group.epoch = share_group.epoch.checked_add(1).unwrap_or(1);
+        self.rows.put(group_id, Key::Header, &share_group.epoch);
+        share_group.epoch
     }
 }
 

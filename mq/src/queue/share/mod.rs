@@ -8,8 +8,8 @@
 //!               │                               ├─ reject, or release of the last delivery ─▶ done, and a dead letter
 //!               └─ marker, aborted, gone ─▶ done └─ the last lock ends ─▶ exhausted ─────────▶ done, and a dead letter
 //! ```
-//! The state is part of the [`Queue`](crate::Queue). A group's members and settings are in the shard of its name, and
-//! its progress in a partition is in the shard of that partition.
+//! The state is part of the [`Queue`](crate::Queue). A group's members and settings are in the group of its name, and
+//! its progress in a partition is in the group of that partition.
 //!
 //! 1. The state depends only on the [`Op`]s and their log times. Locks end by log time, so no timer is needed.
 //! 2. A record has at most one lock that has not ended, and only its holder can acknowledge the record.
@@ -44,10 +44,10 @@ use self::state::Place;
 pub(crate) use self::state::Shares;
 use self::window::Window;
 use super::Queue;
-use super::shard::message::Message;
-pub use super::shard::message::Reset;
-use crate::group::check_id;
-use crate::group::rows::Key;
+use super::groups::message::Message;
+pub use super::groups::message::Reset;
+use crate::consumer_group::check_id;
+use crate::consumer_group::rows::Key;
 use crate::wire::{ErrorCode, ListedGroup, ShareOffsetsPartition, ShareOffsetsTopic};
 
 impl Queue {
@@ -72,33 +72,33 @@ impl Queue {
 
     /// Answers a query about share groups.
     pub fn read_share(&self, query: &Query) -> ShareReply {
-        let Shares { groups, settings, .. } = &self.shares;
+        let Shares { share_groups, settings, .. } = &self.shares;
         match query {
             Query::Settings(id) => {
-                ShareReply::Settings(settings.get(id).cloned().unwrap_or_default(), groups.contains_key(id))
+                ShareReply::Settings(settings.get(id).cloned().unwrap_or_default(), share_groups.contains_key(id))
             }
             Query::Describe(id, now_ms) => members::describe_share(self, id, *now_ms)
                 .map_or(ShareReply::Code(ErrorCode::GROUP_ID_NOT_FOUND), ShareReply::Described),
             Query::List(now_ms) => {
-                let listed = groups.iter().map(|(id, group)| ListedGroup {
+                let listed = share_groups.iter().map(|(id, share_group)| ListedGroup {
                     group_id: id.clone(),
                     protocol_type: "share".into(),
-                    group_state: group.state(*now_ms).into(),
+                    group_state: share_group.state(*now_ms).into(),
                     group_type: "share".into(),
                 });
                 ShareReply::Listed(listed.collect())
             }
             Query::Names => {
-                let names: BTreeSet<_> = groups.keys().chain(settings.keys()).cloned().collect();
+                let names: BTreeSet<_> = share_groups.keys().chain(settings.keys()).cloned().collect();
                 ShareReply::Names(names.into_iter().collect())
             }
             Query::Offsets(id) => ShareReply::Offsets(self.share_offsets(id)),
         }
     }
 
-    /// Returns whether this shard coordinates a share group with this id. Consumer groups must not use it then.
+    /// Returns whether this group coordinates a share group with this id. Consumer groups must not use it then.
     pub fn has_share_group(&self, id: &str) -> bool {
-        self.shares.groups.contains_key(id)
+        self.shares.share_groups.contains_key(id)
     }
 
     /// Returns whether any share group has left state here.
@@ -106,7 +106,7 @@ impl Queue {
         self.shares.digest() != 0
     }
 
-    /// Applies the part of a reset that concerns this shard's partitions.
+    /// Applies the part of a reset that concerns this group's partitions.
     pub(crate) fn reset_windows(&mut self, Reset { group_id, starts, forgotten }: &Reset) {
         let names: BTreeSet<_> = forgotten.iter().filter_map(|id| Some(self.topic_by_id(*id)?.name)).collect();
         self.shares.forget(group_id, |topic| names.contains(topic));
@@ -148,7 +148,7 @@ impl Queue {
 
     fn delete_share(&mut self, id: &str) -> Result<(), ErrorCode> {
         self.shares.check_empty(id)?;
-        self.shares.groups.remove(id);
+        self.shares.share_groups.remove(id);
         self.shares.rows.delete(id, Key::Header);
         self.shares.forget(id, |_| true);
         self.send_to_others(&Message::DeleteShare(id.into()));
@@ -156,7 +156,7 @@ impl Queue {
     }
 
     fn send_to_others(&mut self, message: &Message) {
-        self.shard().others().for_each(|other| _ = self.send(other, message));
+        self.layout().others().for_each(|other| _ = self.send(other, message));
     }
 
     fn share_offsets(&self, group_id: &str) -> Vec<ShareOffsetsTopic> {

@@ -17,14 +17,14 @@ use crate::{
     QueueError,
 };
 
-/// A consumer's request for records from one shard.
+/// A consumer's request for records from one group.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Poll {
     /// The share group.
     pub group_id: String,
     /// The group's settings.
     pub rules: Rules,
-    /// They use up the limits in this order. Those that the shard does not hold are ignored.
+    /// They use up the limits in this order. Those that the group does not hold are ignored.
     pub partitions: Vec<Partition>,
     /// For all partitions together.
     pub records_max: usize,

@@ -6,7 +6,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::settings::{GroupSettings, Rules};
-use crate::queue::shard::message::Reset;
+use crate::queue::groups::message::Reset;
 use crate::wire::{
     AcknowledgementBatch, AcquiredRecords, ConsumerGroupHeartbeatResponse, DecodeError, DescribedShareGroup, ErrorCode,
     ListedGroup, Reader, ShareGroupHeartbeatRequest, ShareOffsetsTopic, Wire, Writer, from_stored, messages, to_stored,
@@ -18,15 +18,15 @@ pub type Partition = (u128, i32);
 /// A change of one share group. It goes through the log.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Op {
-    /// Joins, leaves or continues. Like the next three, it belongs in the shard of the group's name.
+    /// Joins, leaves or continues. Like the next three, it belongs in the group of the group's name.
     Heartbeat(Heartbeat),
     /// Changes settings. The group need not exist.
     Configure(Configure),
-    /// Sets or removes start offsets of a group without members, in all shards.
+    /// Sets or removes start offsets of a group without members, in all groups.
     Reset(Reset),
-    /// Removes a group without members, and its progress in all shards. Its settings stay.
+    /// Removes a group without members, and its progress in all groups. Its settings stay.
     Delete(String),
-    /// Begins to consume partitions. Like the next two, it belongs in the shard of its partitions.
+    /// Begins to consume partitions. Like the next two, it belongs in the group of its partitions.
     Start(Start),
     /// Locks records for a consumer.
     Acquire(Acquire),
@@ -135,11 +135,11 @@ pub enum Query {
     Settings(String),
     /// The members of a group at this time, in ms since 1970.
     Describe(String, u64),
-    /// This shard's groups at this time.
+    /// This group's groups at this time.
     List(u64),
-    /// The names of this shard's groups that exist or have settings.
+    /// The names of this group's groups that exist or have settings.
     Names,
-    /// The start offsets and lags of a group in this shard's partitions.
+    /// The start offsets and lags of a group in this group's partitions.
     Offsets(String),
 }
 
@@ -181,7 +181,7 @@ impl Op {
         }
     }
 
-    /// Returns whether it can send messages to other shards. Do not apply it while the outbox is full.
+    /// Returns whether it can send messages to other groups. Do not apply it while the outbox is full.
     pub const fn may_send(&self) -> bool {
         match self {
             Self::Settle(settle) => !settle.rules.dead_letter_topic.is_empty(),

@@ -47,7 +47,7 @@ pub enum GroupSetting {
 pub struct GroupSettings(pub(super) BTreeMap<String, String>);
 
 messages! {
-    /// The settings that decide about records. Each operation carries them, because they are kept in another shard.
+    /// The settings that decide about records. Each operation carries them, because they are kept in another group.
     pub struct Rules {
         lock_ms: i32,
         deliveries_max: i16,
@@ -187,7 +187,7 @@ impl GroupSettings {
 }
 
 impl crate::Queue {
-    /// Returns a setting that is a number. The shard that coordinates the group has it.
+    /// Returns a setting that is a number. The group that coordinates the group has it.
     pub fn group_setting(&self, group_id: &str, setting: GroupSetting) -> i32 {
         self.shares.settings.get(group_id).unwrap_or(&GroupSettings::default()).number(setting)
     }

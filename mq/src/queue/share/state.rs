@@ -1,4 +1,4 @@
-//! The share groups of one shard: their members, their progress, and their rows.
+//! The share groups of one group: their members, their progress, and their rows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Range};
@@ -9,30 +9,30 @@ use triune_storage::{StoreBatch, StoreError, StoreView};
 use super::op::Configure;
 use super::settings::{GroupSetting, GroupSettings};
 use super::window::Window;
-use crate::group::rows::{Budget, Key, Rows};
+use crate::consumer_group::rows::{Budget, Key, Rows};
 use crate::tables;
 use crate::wire::{DecodeError, ErrorCode, from_stored, messages};
 
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Shares {
-    /// The groups that this shard coordinates.
-    pub(super) groups: BTreeMap<String, Group>,
+    /// The groups that this group coordinates.
+    pub(super) share_groups: BTreeMap<String, ShareGroup>,
     /// The log time at which each member is removed, with its group and its id.
     pub(super) expiries: BTreeSet<(u64, String, String)>,
     pub(super) settings: BTreeMap<String, GroupSettings>,
-    /// By group, topic and index, for the partitions of this shard.
+    /// By group, topic and index, for the partitions of this group.
     pub(super) windows: BTreeMap<String, BTreeMap<(String, i32), Window>>,
     pub(crate) rows: Rows,
 }
 
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct Group {
+pub(super) struct ShareGroup {
     /// Counts the changes of members and assignments.
     pub(super) epoch: i32,
     pub(super) members: BTreeMap<String, Member>,
 }
 
-/// A partition that this shard holds.
+/// A partition that this group holds.
 pub(super) struct Place {
     /// The topic's name and the index.
     pub(super) name: (String, i32),
@@ -99,9 +99,9 @@ impl Shares {
 
     /// Has no effect if the group exists.
     pub(super) fn create(&mut self, id: &str) -> Result<(), ErrorCode> {
-        if !self.groups.contains_key(id) {
+        if !self.share_groups.contains_key(id) {
             self.check_room(id)?;
-            self.groups.insert(id.into(), Group::default());
+            self.share_groups.insert(id.into(), ShareGroup::default());
             self.rows.put(id, Key::Header, &0_i32);
         }
         Ok(())
@@ -113,8 +113,8 @@ impl Shares {
     }
 
     pub(super) fn check_empty(&self, id: &str) -> Result<(), ErrorCode> {
-        let group = self.groups.get(id).ok_or(ErrorCode::GROUP_ID_NOT_FOUND)?;
-        if group.members.is_empty() { Ok(()) } else { Err(ErrorCode::NON_EMPTY_GROUP) }
+        let share_group = self.share_groups.get(id).ok_or(ErrorCode::GROUP_ID_NOT_FOUND)?;
+        if share_group.members.is_empty() { Ok(()) } else { Err(ErrorCode::NON_EMPTY_GROUP) }
     }
 
     pub(super) fn configure(&mut self, Configure { group_id, edits }: &Configure) -> Result<(), ErrorCode> {
@@ -143,12 +143,12 @@ impl Shares {
         let (id, key) = Key::decode(key)?;
         self.rows.count(id, key, &value);
         match key {
-            Key::Header => self.groups.entry(id.into()).or_default().epoch = from_stored(value)?,
+            Key::Header => self.share_groups.entry(id.into()).or_default().epoch = from_stored(value)?,
             Key::Settings => drop(self.settings.insert(id.into(), from_stored(value)?)),
             Key::Member(member_id) => {
                 let member: Member = from_stored(value)?;
                 self.expiries.insert((member.expires_ms, id.into(), member_id.into()));
-                self.groups.entry(id.into()).or_default().members.insert(member_id.into(), member);
+                self.share_groups.entry(id.into()).or_default().members.insert(member_id.into(), member);
             }
             Key::Offset(topic, index) => self.put_window(id, (topic.into(), index), from_stored(value)?),
             _ => return Err(DecodeError::Malformed("not the key of a share group's row")),

@@ -55,7 +55,7 @@ pub struct Keys(#[prost(string, repeated, tag = "1")] pub Vec<String>);
 #[derive(Message)]
 struct Logged(#[prost(oneof = "Op", tags = "1, 2, 3, 4")] Option<Op>);
 
-/// What one shard has to do. It does not borrow the queue.
+/// What one group has to do. It does not borrow the queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Work {
     /// At most one for each topic.

@@ -1,13 +1,13 @@
 //! The queue's part of a transaction over several stores: records and offsets that take effect all or not at all.
 //!
 //! ```text
-//! check_txn ─▶ execute_txn ─┬─ this shard's subtransaction ──▶ applied at once
-//!   in shard 0              └─ each other subtransaction ────▶ outbox ─▶ applied by its shard ─▶ Decided::arrived
+//! check_txn ─▶ execute_txn ─┬─ this group's subtransaction ──▶ applied at once
+//!   in group 0              └─ each other subtransaction ────▶ outbox ─▶ applied by its group ─▶ Decided::arrived
 //! ```
-//! Shard 0 has the topic table, so it can check every step, and the other shards need no vote.
+//! Group 0 has the topic table, so it can check every step, and the other groups need no vote.
 //!
-//! 1. Each shard applies its steps once, in the order of the transactions and of their steps.
-//! 2. Shards do not wait for each other. A reader may see one shard's records or offsets before another's.
+//! 1. Each group applies its steps once, in the order of the transactions and of their steps.
+//! 2. Groups do not wait for each other. A reader may see one group's records or offsets before another's.
 //! 3. If a topic is deleted while a subtransaction is on its way, its steps are dropped, as if they had come first.
 //!
 //! This is not a Kafka transaction. The records are in ordinary batches, and there are no markers.
@@ -17,11 +17,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::Queue;
-use super::shard::message::Message;
-use super::shard::subtransaction::{Commit, Packer};
+use super::groups::message::Message;
+use super::groups::subtransaction::{Commit, Packer};
 use super::topics::Topic;
 use crate::batch::HEADER_BYTES;
-use crate::group::{self, Coordinator};
+use crate::consumer_group::{self, Coordinator};
 use crate::{NewTopic, QueueError, Record, Setting, Settings, TopicDefaults, TxnError};
 
 /// Two lists of steps, of which the transaction's compares select one. The member fills in the other fields.
@@ -37,8 +37,8 @@ pub struct Txn {
     pub partitions_default: i32,
     /// For the same topics.
     pub topic_defaults: TopicDefaults,
-    /// Set only for old log entries. They reach only shard 0, pin new topics to it, and make a batch of each record.
-    pub is_first_shard_only: bool,
+    /// Set only for old log entries. They reach only group 0, pin new topics to it, and make a batch of each record.
+    pub is_first_group_only: bool,
 }
 
 /// One change of a [`Txn`].
@@ -71,7 +71,7 @@ pub struct Publish {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CommitOffset {
     /// It is created if it does not exist.
-    pub group: String,
+    pub consumer_group: String,
     /// It must exist.
     pub topic: String,
     /// Counted from 0.
@@ -80,7 +80,7 @@ pub struct CommitOffset {
     pub offset: i64,
 }
 
-/// The result of a [`Txn`], whose steps for other shards may still be on their way.
+/// The result of a [`Txn`], whose steps for other groups may still be on their way.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Decided {
     /// One for each [`Step::Publish`] of the branch that ran.
@@ -100,16 +100,16 @@ pub struct Published {
 /// A subtransaction in the outbox.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Sent {
-    shard: u32,
+    group: u32,
     position: u64,
     /// Indexes into [`Decided::records`].
     records: Vec<usize>,
 }
 
 impl Decided {
-    /// Returns a shard and the argument for its [`Queue::arrival`], or `None` once everything has arrived.
+    /// Returns a group and the argument for its [`Queue::arrival`], or `None` once everything has arrived.
     pub fn awaited(&self) -> Option<(u32, u64)> {
-        self.sent.last().map(|sent| (sent.shard, sent.position))
+        self.sent.last().map(|sent| (sent.group, sent.position))
     }
 
     /// Takes the answer for [`Decided::awaited`].
@@ -127,11 +127,11 @@ impl Decided {
 }
 
 impl Queue {
-    /// Checks that the branch selected by `held` can run. `groups` are the consumer groups of this shard.
+    /// Checks that the branch selected by `held` can run. `groups` are the consumer groups of this group.
     ///
     /// # Errors
     /// For the first step that cannot run.
-    pub fn check_txn(&self, groups: &Coordinator, txn: &Txn, held: bool, now_ms: u64) -> Result<(), TxnError> {
+    pub fn check_txn(&self, consumer_groups: &Coordinator, txn: &Txn, held: bool, now_ms: u64) -> Result<(), TxnError> {
         let (steps, mut created) = (txn.branch(held), BTreeSet::new());
         for step in steps {
             match step {
@@ -142,16 +142,20 @@ impl Queue {
                     .check_publish(step, txn, &mut created)
                     .map_err(|error| TxnError::Publish { topic: step.topic.clone(), error })?,
                 Step::Commit(step) => {
-                    self.check_commit(groups, step, created.contains(&*step.topic).then_some(txn.partitions_default))?;
+                    self.check_commit(
+                        consumer_groups,
+                        step,
+                        created.contains(&*step.topic).then_some(txn.partitions_default),
+                    )?;
                 }
             }
         }
-        if txn.is_first_shard_only {
+        if txn.is_first_group_only {
             return Ok(());
         }
         let created: Vec<_> = created.into_iter().map(|name| NewTopic::new(name, txn.partitions_default)).collect();
-        // A backup could otherwise have an offset without the records before it, if those are in another shard.
-        let awaits_backup = self.is_held(now_ms) && steps.iter().any(|step| matches!(step, Step::Commit(_)));
+        // A backup could otherwise have an offset without the records before it, if those are in another group.
+        let awaits_backup = self.is_frozen(now_ms) && steps.iter().any(|step| matches!(step, Step::Commit(_)));
         if awaits_backup || (!created.is_empty() && self.is_deleting(&created)) {
             Err(TxnError::Paused)
         } else if self.outbox_is_full() && (!created.is_empty() || steps.iter().any(|step| self.may_send(step))) {
@@ -165,41 +169,53 @@ impl Queue {
     ///
     /// # Panics
     /// May panic if [`Queue::check_txn`] rejects the branch.
-    pub fn execute_txn(&mut self, groups: &mut Coordinator, txn: &Txn, held: bool, now_ms: u64, seed: u64) -> Decided {
+    pub fn execute_txn(
+        &mut self,
+        consumer_groups: &mut Coordinator,
+        txn: &Txn,
+        held: bool,
+        now_ms: u64,
+        seed: u64,
+    ) -> Decided {
         let mut decided = Decided::default();
-        for steps in txn.branch(held).chunks(if txn.is_first_shard_only { 1 } else { SUBTRANSACTION_STEPS_MAX }) {
+        for steps in txn.branch(held).chunks(if txn.is_first_group_only { 1 } else { SUBTRANSACTION_STEPS_MAX }) {
             let mut subtransactions = BTreeMap::<u32, (Packer, Vec<usize>)>::new();
             for step in steps {
                 match step {
                     Step::Publish(step) => {
                         let partition = self.choose_partition(step, txn, seed).expect("the branch was checked");
                         let topic = self.topics.get(&step.topic).expect("the topic exists by now");
-                        let (packer, records) = subtransactions.entry(topic.placement.shard_of(partition)).or_default();
+                        let (packer, records) = subtransactions.entry(topic.placement.group_of(partition)).or_default();
                         let record = step.record(self.day_ms(now_ms).cast_signed());
                         packer.add_record((topic.number, partition), record, self.batch_bytes_max(topic));
                         records.push(decided.records.len());
                         decided.records.push(Published { partition, offset: None });
                     }
-                    Step::Commit(CommitOffset { group, topic, partition, offset }) => {
+                    Step::Commit(CommitOffset { consumer_group, topic, partition, offset }) => {
                         let topic = self.topics.get(topic).expect("the branch was checked").number;
-                        let commit = Commit { group: group.clone(), topic, partition: *partition, offset: *offset };
-                        subtransactions.entry(self.shard().of_name(group)).or_default().0.add_commit(commit);
+                        let commit = Commit {
+                            consumer_group: consumer_group.clone(),
+                            topic,
+                            partition: *partition,
+                            offset: *offset,
+                        };
+                        subtransactions.entry(self.layout().of_name(consumer_group)).or_default().0.add_commit(commit);
                     }
                 }
             }
-            for (shard, (packer, records)) in subtransactions {
-                if shard == self.shard().index {
-                    decided.set_offsets(&records, &packer.finish().apply(self, groups, now_ms));
+            for (group, (packer, records)) in subtransactions {
+                if group == self.layout().index {
+                    decided.set_offsets(&records, &packer.finish().apply(self, consumer_groups, now_ms));
                 } else {
-                    let position = self.send(shard, &Message::Subtransaction(packer.finish()));
-                    decided.sent.push(Sent { shard, position, records });
+                    let position = self.send(group, &Message::Subtransaction(packer.finish()));
+                    decided.sent.push(Sent { group, position, records });
                 }
             }
         }
         decided
     }
 
-    /// Returns the offsets of the records that shard 0 has sent at this position, or `None` until they have arrived.
+    /// Returns the offsets of the records that group 0 has sent at this position, or `None` until they have arrived.
     ///
     /// Only memory holds them. The list is empty if they arrived before this replica was loaded, or long ago.
     pub fn arrival(&self, position: u64) -> Option<Vec<Option<i64>>> {
@@ -228,8 +244,8 @@ impl Queue {
         let partitions = topic.map_or(txn.partitions_default, |topic| topic.partitions);
         if step.partition.is_some_and(|index| !(0..partitions).contains(&index)) {
             Err(QueueError::UnknownTopicOrPartition)
-        } else if txn.is_first_shard_only && !self.holds(step) {
-            Err(QueueError::OtherShard)
+        } else if txn.is_first_group_only && !self.holds(step) {
+            Err(QueueError::OtherGroup)
         } else if settings.iter().any(|settings| bytes > settings.get(Setting::MaxMessageBytes)) {
             Err(QueueError::RecordTooLarge)
         } else if step.key.is_none() && settings.iter().any(|settings| settings.compacts()) {
@@ -240,18 +256,25 @@ impl Queue {
     }
 
     /// `created` is the number of partitions, if an earlier step creates the topic.
-    fn check_commit(&self, groups: &Coordinator, step: &CommitOffset, created: Option<i32>) -> Result<(), TxnError> {
-        let CommitOffset { group, topic, partition, offset } = step;
-        let failed = |error| TxnError::Commit { group: group.clone(), topic: topic.clone(), error };
+    fn check_commit(
+        &self,
+        consumer_groups: &Coordinator,
+        step: &CommitOffset,
+        created: Option<i32>,
+    ) -> Result<(), TxnError> {
+        let CommitOffset { consumer_group, topic, partition, offset } = step;
+        let failed = |error| TxnError::Commit { consumer_group: consumer_group.clone(), topic: topic.clone(), error };
         let partitions = self.topics.get(topic).map(|topic| topic.partitions).or(created);
-        if group::check_id(group).is_err() {
-            Err(TxnError::InvalidGroup)
+        if consumer_group::check_id(consumer_group).is_err() {
+            Err(TxnError::InvalidConsumerGroup)
         } else if !(0..partitions.unwrap_or(0)).contains(partition) {
             Err(failed(QueueError::UnknownTopicOrPartition))
         } else if *offset < 0 {
             Err(failed(QueueError::OffsetOutOfRange))
-        } else if self.shard().of_name(group) == self.shard().index && !groups.has_room(group, topic, *partition) {
-            Err(TxnError::TooManyOffsets { group: group.clone() })
+        } else if self.layout().of_name(consumer_group) == self.layout().index
+            && !consumer_groups.has_room(consumer_group, topic, *partition)
+        {
+            Err(TxnError::TooManyOffsets { consumer_group: consumer_group.clone() })
         } else {
             Ok(())
         }
@@ -260,15 +283,15 @@ impl Queue {
     fn may_send(&self, step: &Step) -> bool {
         match step {
             Step::Publish(step) => !self.holds(step),
-            Step::Commit(step) => self.shard().of_name(&step.group) != self.shard().index,
+            Step::Commit(step) => self.layout().of_name(&step.consumer_group) != self.layout().index,
         }
     }
 
     /// A step without a partition needs all of them, so that success does not depend on its key.
     fn holds(&self, step: &Publish) -> bool {
-        // The first two partitions of a spread topic are in different shards.
+        // The first two partitions of a spread topic are in different groups.
         let partitions = step.partition.map_or([0, 1], |index| [index; 2]);
-        partitions.iter().all(|index| self.check_held(&step.topic, *index) != Err(QueueError::OtherShard))
+        partitions.iter().all(|index| self.check_local(&step.topic, *index) != Err(QueueError::OtherGroup))
     }
 
     /// Creates the topic if it is missing.
@@ -276,8 +299,8 @@ impl Queue {
         if self.topics.get(&step.topic).is_none() {
             let mut topic = NewTopic::new(&step.topic, txn.partitions_default);
             topic.settings = topic.settings.with_defaults(txn.topic_defaults);
-            if let Some(shard) = self.totals.shard.filter(|_| txn.is_first_shard_only) {
-                topic.settings = topic.settings.pinned(shard.index.into());
+            if let Some(layout) = self.totals.layout.filter(|_| txn.is_first_group_only) {
+                topic.settings = topic.settings.pinned(layout.index.into());
             }
             self.create_topic(&topic, seed)?;
         }

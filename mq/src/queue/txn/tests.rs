@@ -1,4 +1,4 @@
-//! Transactions on three shards whose messages move only when a test says so: single rules, then seeded histories.
+//! Transactions on three groups whose messages move only when a test says so: single rules, then seeded histories.
 
 use std::sync::Arc;
 
@@ -12,14 +12,14 @@ use crate::{Batch, Delivery, Fetch, FetchPartition, Plan, SharedLimits, TopicCha
 
 struct Cluster {
     queues: [Queue; 3],
-    groups: [Coordinator; 3],
+    consumer_groups: [Coordinator; 3],
 }
 
 impl Cluster {
-    /// Partition n of the topic `t` is in shard n.
+    /// Partition n of the topic `t` is in group n.
     fn new() -> Self {
         let queues = [(); 3].map(|()| Queue::load(Arc::new(MemStore::new())).unwrap());
-        let mut cluster = Self { queues, groups: Default::default() };
+        let mut cluster = Self { queues, consumer_groups: Default::default() };
         cluster.queues[0].spread(3, false, 0);
         cluster.queues[0].create_topic(&NewTopic::new("t", 3), 0).unwrap();
         cluster.settle();
@@ -27,8 +27,8 @@ impl Cluster {
     }
 
     fn run(&mut self, txn: &Txn) -> Result<Decided, TxnError> {
-        self.queues[0].check_txn(&self.groups[0], txn, true, 1)?;
-        Ok(self.queues[0].execute_txn(&mut self.groups[0], txn, true, 1, 0))
+        self.queues[0].check_txn(&self.consumer_groups[0], txn, true, 1)?;
+        Ok(self.queues[0].execute_txn(&mut self.consumer_groups[0], txn, true, 1, 0))
     }
 
     fn commit(&mut self, steps: impl IntoIterator<Item = Step>) -> Result<Decided, TxnError> {
@@ -40,9 +40,13 @@ impl Cluster {
     }
 
     fn receive(&mut self, to: usize, delivery: &Delivery) {
-        let all = &mut Participants { queue: &mut self.queues[to], groups: &mut self.groups[to], stamp_ms: 2 };
+        let all = &mut Participants {
+            queue: &mut self.queues[to],
+            consumer_groups: &mut self.consumer_groups[to],
+            stamp_ms: 2,
+        };
         for topic in Delivery::from_bytes(delivery.to_bytes()).unwrap().apply(all, &mut Default::default()) {
-            self.groups[to].topic_deleted(&topic.name);
+            self.consumer_groups[to].topic_deleted(&topic.name);
         }
     }
 
@@ -62,12 +66,12 @@ impl Cluster {
 
     fn delete_topic(&mut self, name: &str) {
         if self.queues[0].delete_topic(name).is_ok() {
-            self.groups[0].topic_deleted(name);
+            self.consumer_groups[0].topic_deleted(name);
         }
     }
 
-    fn restart(&mut self, shard: usize) {
-        let (queue, mut rows) = (&mut self.queues[shard], StoreBatch::default());
+    fn restart(&mut self, group: usize) {
+        let (queue, mut rows) = (&mut self.queues[group], StoreBatch::default());
         queue.take_rows(&mut rows);
         queue.store.0.commit(rows).unwrap();
         *queue = Queue::load(queue.store.0.clone()).unwrap();
@@ -75,20 +79,20 @@ impl Cluster {
 
     /// Returns `None` while a subtransaction is on its way.
     fn offsets(&self, mut decided: Decided) -> Option<Vec<Option<i64>>> {
-        while let Some((shard, position)) = decided.awaited() {
-            decided.arrived(&self.queues[shard as usize].arrival(position)?);
+        while let Some((group, position)) = decided.awaited() {
+            decided.arrived(&self.queues[group as usize].arrival(position)?);
         }
         Some(decided.records.iter().map(|record| record.offset).collect())
     }
 
     fn batches(&self, topic: &str, partition: i32) -> Vec<Batch> {
-        let Some(shard) = self.queues[0].shard_of(topic, partition) else { return Vec::new() };
+        let Some(group) = self.queues[0].group_of(topic, partition) else { return Vec::new() };
         let mut batches: Vec<Batch> = Vec::new();
         loop {
             let offset = batches.last().map_or(0, Batch::end_offset);
             let partitions = vec![FetchPartition { topic: topic.into(), partition, offset, bytes_max: usize::MAX }];
             let fetch = Fetch { partitions, bytes_max: usize::MAX, ..Fetch::default() };
-            let fetched = self.queues[shard as usize].fetch(&fetch).finish().remove(0).unwrap();
+            let fetched = self.queues[group as usize].fetch(&fetch).finish().remove(0).unwrap();
             if offset == fetched.high_watermark {
                 return batches;
             }
@@ -101,17 +105,18 @@ impl Cluster {
     }
 
     /// Lists a consumer group's offsets by topic and partition.
-    fn committed(&self, group: &str) -> BTreeMap<(String, i32), i64> {
-        let request = OffsetFetchRequest { group_id: group.into(), topics: None, ..Default::default() };
-        let reply = self.groups[self.queues[0].shard().of_name(group) as usize].read(group::Query::Offsets(request));
-        let group::GroupReply::Offsets(topics) = reply else { panic!("{reply:?}") };
+    fn committed(&self, consumer_group: &str) -> BTreeMap<(String, i32), i64> {
+        let request = OffsetFetchRequest { group_id: consumer_group.into(), topics: None, ..Default::default() };
+        let reply = self.consumer_groups[self.queues[0].layout().of_name(consumer_group) as usize]
+            .read(consumer_group::Query::Offsets(request));
+        let consumer_group::ConsumerGroupReply::Offsets(topics) = reply else { panic!("{reply:?}") };
         let all = topics.iter().flat_map(|topic| topic.partitions.iter().map(move |one| (&topic.name, one)));
         all.map(|(name, one)| ((name.clone(), one.partition_index), one.committed_offset)).collect()
     }
 
-    /// Returns the name of a consumer group in this shard.
-    fn group_in(&self, shard: u32) -> String {
-        (0..99).map(|n| format!("g{n}")).find(|name| self.queues[0].shard().of_name(name) == shard).unwrap()
+    /// Returns the name of a consumer group in this group.
+    fn group_in(&self, group: u32) -> String {
+        (0..99).map(|n| format!("g{n}")).find(|name| self.queues[0].layout().of_name(name) == group).unwrap()
     }
 }
 
@@ -123,12 +128,12 @@ fn record(topic: &str, partition: i32) -> Step {
     Publish { partition: Some(partition), ..Publish::new(topic, "v") }.into()
 }
 
-fn offset(group: &str, partition: i32, offset: i64) -> Step {
-    CommitOffset { group: group.into(), topic: "t".into(), partition, offset }.into()
+fn offset(consumer_group: &str, partition: i32, offset: i64) -> Step {
+    CommitOffset { consumer_group: consumer_group.into(), topic: "t".into(), partition, offset }.into()
 }
 
 #[test]
-fn headers_and_tombstones_reach_every_shard() {
+fn headers_and_tombstones_reach_every_group() {
     let mut c = Cluster::new();
     let headers = vec![("type".into(), Some("Deleted".into())), ("type".into(), None)];
     let tombstone = Publish { key: Some("k".into()), value: None, headers, ..Publish::new("t", "") };
@@ -157,9 +162,9 @@ fn records_share_a_batch_as_far_as_the_topic_allows() {
 
 #[test]
 fn an_offset_is_committed_while_its_group_has_members() {
-    for shard in 0..3 {
+    for group in 0..3 {
         let mut c = Cluster::new();
-        let name = c.group_in(shard);
+        let name = c.group_in(group);
         let request = JoinGroupRequest {
             group_id: name.clone(),
             session_timeout_ms: 10_000,
@@ -167,16 +172,20 @@ fn an_offset_is_committed_while_its_group_has_members() {
             protocols: vec![JoinGroupRequestProtocol { name: "range".into(), ..Default::default() }],
             ..Default::default()
         };
-        let groups = &mut c.groups[shard as usize];
-        let join = group::Op::Join(group::Join { request, ..Default::default() });
-        groups.apply(group::Entry { stamp_ms: 0, unique: 0, topic: &|_| None }, &join);
-        let members = |groups: &Coordinator| groups.read(group::Query::Describe(name.clone()));
-        let before = members(groups);
-        assert!(matches!(&before, group::GroupReply::Described(group) if group.members.len() == 1), "{before:?}");
+        let consumer_groups = &mut c.consumer_groups[group as usize];
+        let join = consumer_group::Op::Join(consumer_group::Join { request, ..Default::default() });
+        consumer_groups.apply(consumer_group::Entry { stamp_ms: 0, unique: 0, topic: &|_| None }, &join);
+        let members =
+            |consumer_groups: &Coordinator| consumer_groups.read(consumer_group::Query::Describe(name.clone()));
+        let before = members(consumer_groups);
+        assert!(
+            matches!(&before, consumer_group::ConsumerGroupReply::Described(consumer_group) if consumer_group.members.len() == 1),
+            "{before:?}"
+        );
         [9, 4].into_iter().for_each(|to| _ = c.commit([offset(&name, 2, to)]).unwrap());
         c.settle();
         assert_eq!(c.committed(&name), [(("t".into(), 2), 4)].into());
-        assert_eq!(members(&c.groups[shard as usize]), before);
+        assert_eq!(members(&c.consumer_groups[group as usize]), before);
     }
 }
 
@@ -185,10 +194,10 @@ fn a_refusal_names_what_can_never_work() {
     let mut c = Cluster::new();
     let missing = c.run(&Txn { requires_topics: true, ..txn([record("t", 1), record("typo", 0)]) });
     assert_eq!(missing, Err(TxnError::NoTopic { topic: "typo".into() }));
-    let failed = |error| Err(TxnError::Commit { group: "g".into(), topic: "t".into(), error });
+    let failed = |error| Err(TxnError::Commit { consumer_group: "g".into(), topic: "t".into(), error });
     assert_eq!(c.commit([offset("g", 3, 0)]), failed(QueueError::UnknownTopicOrPartition));
     assert_eq!(c.commit([offset("g", 0, -1)]), failed(QueueError::OffsetOutOfRange));
-    assert_eq!(c.commit([offset("", 0, 0)]), Err(TxnError::InvalidGroup));
+    assert_eq!(c.commit([offset("", 0, 0)]), Err(TxnError::InvalidConsumerGroup));
 }
 
 #[test]
@@ -206,7 +215,7 @@ fn a_full_outbox_refuses_only_what_it_would_have_to_carry() {
 #[test]
 fn a_backup_holds_back_offsets_but_not_records() {
     let mut c = Cluster::new();
-    c.queues[0].hold(1, 10, 0);
+    c.queues[0].freeze(1, 10, 0);
     assert_eq!(c.commit([offset("g", 0, 0)]), Err(TxnError::Paused));
     c.commit([record("t", 0), record("t", 1)]).unwrap();
 }
@@ -214,13 +223,16 @@ fn a_backup_holds_back_offsets_but_not_records() {
 #[test]
 fn steps_for_a_deleted_topic_do_not_reach_its_successor() {
     let mut c = Cluster::new();
-    let group = c.group_in(1);
-    let decided = c.commit([record("t", 1), offset(&group, 0, 7)]).unwrap();
+    let consumer_group = c.group_in(1);
+    let decided = c.commit([record("t", 1), offset(&consumer_group, 0, 7)]).unwrap();
     c.delete_topic("t");
     assert_eq!(c.commit([record("t", 1)]), Err(TxnError::Paused));
     c.queues[0].create_topic(&NewTopic::new("t", 3), 0).unwrap();
     c.settle();
-    assert_eq!((c.offsets(decided), c.records("t", 1), c.committed(&group)), (Some(vec![None]), vec![], [].into()));
+    assert_eq!(
+        (c.offsets(decided), c.records("t", 1), c.committed(&consumer_group)),
+        (Some(vec![None]), vec![], [].into())
+    );
 }
 
 #[test]
@@ -229,10 +241,11 @@ fn a_decided_offset_is_stored_above_the_limit() {
     let (own, other) = (c.group_in(0), c.group_in(1));
     c.commit([offset(&own, 0, 1), offset(&other, 0, 1)]).unwrap();
     c.settle();
-    for groups in &mut c.groups {
-        groups.rows.limits = SharedLimits { offset_bytes: groups.rows.offsets.total(), ..Default::default() };
+    for consumer_groups in &mut c.consumer_groups {
+        consumer_groups.rows.limits =
+            SharedLimits { offset_bytes: consumer_groups.rows.offsets.total(), ..Default::default() };
     }
-    assert_eq!(c.commit([offset(&own, 1, 1)]), Err(TxnError::TooManyOffsets { group: own.clone() }));
+    assert_eq!(c.commit([offset(&own, 1, 1)]), Err(TxnError::TooManyOffsets { consumer_group: own.clone() }));
     for step in [offset(&other, 1, 1), offset(&other, 2, 1), offset(&other, 0, 2), offset(&own, 0, 2)] {
         c.commit([step]).unwrap();
     }
@@ -243,21 +256,21 @@ fn a_decided_offset_is_stored_above_the_limit() {
 #[test]
 fn an_old_entry_keeps_its_meaning() {
     let mut c = Cluster::new();
-    let mut run = |steps: &[Step]| c.run(&Txn { is_first_shard_only: true, ..txn(steps.to_vec()) });
-    assert_eq!(run(&[record("t", 1)]), Err(TxnError::Publish { topic: "t".into(), error: QueueError::OtherShard }));
+    let mut run = |steps: &[Step]| c.run(&Txn { is_first_group_only: true, ..txn(steps.to_vec()) });
+    assert_eq!(run(&[record("t", 1)]), Err(TxnError::Publish { topic: "t".into(), error: QueueError::OtherGroup }));
     assert_eq!(run(&[record("old", 1), record("old", 1)]).unwrap().awaited(), None);
     assert_eq!(c.batches("old", 1).len(), 2);
     c.commit([record("new", 0)]).unwrap();
-    let shards = |topic| BTreeSet::from_iter((0..3).map(|index| c.queues[0].shard_of(topic, index))).len();
-    assert_eq!((shards("old"), shards("new")), (1, 3));
+    let groups = |topic| BTreeSet::from_iter((0..3).map(|index| c.queues[0].group_of(topic, index))).len();
+    assert_eq!((groups("old"), groups("new")), (1, 3));
 }
 
-/// Deliveries are late, lost and repeated, shards restart, and topics are deleted and created again.
+/// Deliveries are late, lost and repeated, groups restart, and topics are deleted and created again.
 #[test]
 fn every_step_takes_effect_once_and_in_order() {
     for seed in 0..20 {
         let (mut c, mut rng) = (Cluster::new(), Rng::new(seed));
-        let names = [0, 1, 2].map(|shard| c.group_in(shard));
+        let names = [0, 1, 2].map(|group| c.group_in(group));
         let mut values = BTreeMap::<(String, i32), Vec<Bytes>>::new();
         let mut offsets = BTreeMap::<&String, BTreeMap<(String, i32), i64>>::new();
         let (mut deliveries, mut answers) = (Vec::new(), Vec::new());
@@ -270,12 +283,18 @@ fn every_step_takes_effect_once_and_in_order() {
                         let key = rng.coin().then(|| rng.below(4).to_string().into());
                         steps.push(Publish { key, ..Publish::new(topic, format!("{now}.{n}")) }.into());
                     }
-                    let (group, partition) = (rng.pick(&names).unwrap(), rng.below(3) as i32);
+                    let (consumer_group, partition) = (rng.pick(&names).unwrap(), rng.below(3) as i32);
                     steps.push(
-                        CommitOffset { group: group.clone(), topic: topic.into(), partition, offset: now }.into(),
+                        CommitOffset {
+                            consumer_group: consumer_group.clone(),
+                            topic: topic.into(),
+                            partition,
+                            offset: now,
+                        }
+                        .into(),
                     );
                     let Ok(decided) = c.commit(steps) else { continue };
-                    offsets.entry(group).or_default().insert((topic.into(), partition), now);
+                    offsets.entry(consumer_group).or_default().insert((topic.into(), partition), now);
                     let mut expected = Vec::new();
                     for (n, record) in decided.records.iter().enumerate() {
                         let values = values.entry((topic.into(), record.partition)).or_default();

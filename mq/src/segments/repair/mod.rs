@@ -36,11 +36,11 @@ use crate::tables::RECORDS;
 
 /// Finds and repairs damage in one replica's segment files, and supplies the other replicas.
 ///
-/// Its methods take the stores of all shards that are here. They read files and may commit, so call them between commits.
+/// Its methods take the stores of all groups that are here. They read files and may commit, so call them between commits.
 #[derive(Debug)]
 pub struct Repairer {
     scrub: Scrub,
-    /// By shard and key.
+    /// By group and key.
     damaged: BTreeMap<(u32, Bytes), Damage>,
     stats: RepairStats,
 }
@@ -48,14 +48,14 @@ pub struct Repairer {
 /// A [`SegmentStore`], whatever its inner store.
 pub type AnySegmentStore = SegmentStore<dyn OrderedStore>;
 
-/// The stores of one member, by the numbers of their shards.
-pub type ShardStores<'a> = BTreeMap<u32, &'a AnySegmentStore>;
+/// The stores of one member, by the numbers of their groups.
+pub type GroupStores<'a> = BTreeMap<u32, &'a AnySegmentStore>;
 
 /// Passes between the [`Repairer`]s of two replicas: a request for a chunk, or the answer.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct RepairMessage {
     #[prost(uint32, tag = "1")]
-    shard: u32,
+    group: u32,
     #[prost(bytes = "bytes", tag = "2")]
     key: Bytes,
     #[prost(uint64, tag = "3")]
@@ -96,29 +96,29 @@ impl Repairer {
         Self { scrub: Scrub::new(scrub_interval), damaged: BTreeMap::new(), stats: RepairStats::default() }
     }
 
-    /// Scrubs about 1 MiB, and returns the requests to send. `peers` lists a shard's replicas that can be reached.
+    /// Scrubs about 1 MiB, and returns the requests to send. `peers` lists a group's replicas that can be reached.
     pub fn tick(
         &mut self,
         now: Nanos,
-        stores: &ShardStores<'_>,
+        stores: &GroupStores<'_>,
         peers: impl Fn(u32) -> Vec<NodeId>,
     ) -> Vec<(NodeId, RepairMessage)> {
         self.scrub.step(now, stores, &mut self.stats);
         // A replica that has moved away takes its damage with it.
-        self.damaged.retain(|(shard, _), _| stores.contains_key(shard));
-        for (&shard, store) in stores {
-            store.files.take_damaged().into_iter().for_each(|key| self.add(now, shard, key));
+        self.damaged.retain(|(group, _), _| stores.contains_key(group));
+        for (&group, store) in stores {
+            store.files.take_damaged().into_iter().for_each(|key| self.add(now, group, key));
         }
         let mut due: Vec<_> = self.damaged.iter().filter(|(_, damage)| damage.ask_at <= now).collect();
         // Chunks that no peer has must not hold up the others.
         due.sort_by_key(|(_, damage)| damage.ask_at);
         let due: Vec<_> = due.into_iter().take(REQUESTS_MAX).map(|(chunk, _)| chunk.clone()).collect();
         let (mut requests, mut bytes) = (Vec::new(), 0);
-        for (shard, key) in due {
-            let Some((location, _)) = self.still_damaged(stores, shard, &key) else { continue };
+        for (group, key) in due {
+            let Some((location, _)) = self.still_damaged(stores, group, &key) else { continue };
             let peer =
-                self.damaged.get_mut(&(shard, key.clone())).and_then(|damage| damage.next_peer(now, &peers(shard)));
-            requests.extend(peer.map(|peer| (peer, RepairMessage { shard, key, len: location.len, copy: None })));
+                self.damaged.get_mut(&(group, key.clone())).and_then(|damage| damage.next_peer(now, &peers(group)));
+            requests.extend(peer.map(|peer| (peer, RepairMessage { group, key, len: location.len, copy: None })));
             bytes += location.len;
             if bytes >= REQUESTED_BYTES_MAX {
                 break;
@@ -128,22 +128,22 @@ impl Repairer {
     }
 
     /// Handles a peer's message, and returns the answer for that peer.
-    pub fn receive(&mut self, stores: &ShardStores<'_>, message: RepairMessage) -> Option<RepairMessage> {
-        let (RepairMessage { shard, key, len, .. }, store) = (&message, stores.get(&message.shard)?);
+    pub fn receive(&mut self, stores: &GroupStores<'_>, message: RepairMessage) -> Option<RepairMessage> {
+        let (RepairMessage { group, key, len, .. }, store) = (&message, stores.get(&message.group)?);
         let Some(copy) = &message.copy else {
             let copy = copy::read(store, key, *len);
             let copy = copy.inspect_err(|error| tracing::warn!(%error, "cannot read the records that a peer needs"));
             return Some(RepairMessage { copy: Some(copy.ok()??), ..message });
         };
-        let (location, own) = self.still_damaged(stores, *shard, key)?;
+        let (location, own) = self.still_damaged(stores, *group, key)?;
         match replace(store, key, location, &own, copy) {
             Ok(true) => {
-                tracing::info!(shard, bytes = location.len, "repaired damaged records with another member's copy");
-                self.damaged.remove(&(*shard, key.clone()));
+                tracing::info!(group, bytes = location.len, "repaired damaged records with another member's copy");
+                self.damaged.remove(&(*group, key.clone()));
                 self.stats.repaired += 1;
             }
-            Ok(false) => tracing::debug!(shard, "a peer's copy does not repair the damaged records"),
-            Err(error) => tracing::warn!(shard, %error, "cannot write repaired records; it will be retried"),
+            Ok(false) => tracing::debug!(group, "a peer's copy does not repair the damaged records"),
+            Err(error) => tracing::warn!(group, %error, "cannot write repaired records; it will be retried"),
         }
         None
     }
@@ -153,17 +153,17 @@ impl Repairer {
         RepairStats { damaged: self.damaged.len() as u64, ..self.stats }
     }
 
-    fn add(&mut self, now: Nanos, shard: u32, key: Bytes) {
+    fn add(&mut self, now: Nanos, group: u32, key: Bytes) {
         if self.damaged.len() < DAMAGED_MAX
-            && let btree_map::Entry::Vacant(entry) = self.damaged.entry((shard, key))
+            && let btree_map::Entry::Vacant(entry) = self.damaged.entry((group, key))
         {
             entry.insert(Damage { attempts: 0, ask_at: now });
         }
     }
 
     /// Returns what a known damaged chunk holds now. Forgets one that was removed or replaced.
-    fn still_damaged(&mut self, stores: &ShardStores<'_>, shard: u32, key: &Bytes) -> Option<(Location, Vec<u8>)> {
-        let (chunk, store) = ((shard, key.clone()), stores.get(&shard)?);
+    fn still_damaged(&mut self, stores: &GroupStores<'_>, group: u32, key: &Bytes) -> Option<(Location, Vec<u8>)> {
+        let (chunk, store) = ((group, key.clone()), stores.get(&group)?);
         let damage = self.damaged.get_mut(&chunk)?;
         let read = read_if_damaged(store, key);
         let Ok(Some((path, location, bytes))) = read else {

@@ -5,13 +5,13 @@ use std::ops::Bound::{Excluded, Unbounded};
 use triune_storage::StoreError;
 use triune_transport::Nanos;
 
-use super::{AnySegmentStore, RepairStats, ShardStores};
+use super::{AnySegmentStore, GroupStores, RepairStats};
 
 #[derive(Debug)]
 pub(super) struct Scrub {
     interval: Option<Nanos>,
     next_pass_at: Nanos,
-    /// The shard and the last key that the running pass has read.
+    /// The group and the last key that the running pass has read.
     cursor: Option<(u32, Vec<u8>)>,
 }
 
@@ -21,7 +21,7 @@ impl Scrub {
     }
 
     /// Reads one slice. Damage is reported like that which any other read finds.
-    pub(super) fn step(&mut self, now: Nanos, stores: &ShardStores<'_>, stats: &mut RepairStats) {
+    pub(super) fn step(&mut self, now: Nanos, stores: &GroupStores<'_>, stats: &mut RepairStats) {
         if let Some(interval) = self.interval.filter(|_| self.cursor.is_none() && self.next_pass_at <= now) {
             (self.next_pass_at, self.cursor) = (now.after(interval), Some((0, Vec::new())));
         }
@@ -30,11 +30,11 @@ impl Scrub {
             last_key.clear();
         }
         let mut budget = SLICE_BYTES;
-        for (&shard, store) in stores.range(first..) {
+        for (&group, store) in stores.range(first..) {
             if let Err(error) = read_slice(store, &mut last_key, &mut budget, stats) {
-                tracing::error!(shard, %error, "cannot scrub the queue's index; restart this member to check its files");
+                tracing::error!(group, %error, "cannot scrub the queue's index; restart this member to check its files");
             } else if budget == 0 {
-                self.cursor = Some((shard, last_key));
+                self.cursor = Some((group, last_key));
                 return;
             }
             last_key.clear();

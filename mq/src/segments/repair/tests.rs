@@ -277,7 +277,7 @@ fn work(cluster: &mut Cluster, seed: u64) {
     }
 }
 
-/// The shard's number is not its position among the stores.
-fn only(store: &AnySegmentStore) -> ShardStores<'_> {
-    [(crate::FIRST_DATA_SHARD + 3, store)].into()
+/// The group's number is not its position among the stores.
+fn only(store: &AnySegmentStore) -> GroupStores<'_> {
+    [(crate::FIRST_DATA_GROUP + 3, store)].into()
 }

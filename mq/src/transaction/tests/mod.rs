@@ -14,7 +14,7 @@ use super::*;
 use crate::wire::{self, ErrorCode, TopicPartitions};
 use crate::{
     Append, Batch, Fetch, FetchPartition, NewTopic, Plan, Polls, Queue, QueueError, Record, SegmentStore, Sequence,
-    Setting, TopicChange, group,
+    Setting, TopicChange, consumer_group,
 };
 
 /// One replica that leads, with a log that commits at once. It has the topic `t` with two partitions.
@@ -24,7 +24,7 @@ struct Broker {
     v2: bool,
     store: Arc<dyn OrderedStore>,
     queue: Queue,
-    groups: group::Coordinator,
+    consumer_groups: consumer_group::Coordinator,
     coordinator: Coordinator,
     timers: Timers,
     /// Those of the two coordinators.
@@ -34,9 +34,9 @@ struct Broker {
 impl Broker {
     fn new(v2: bool) -> Self {
         let store = Arc::new(SegmentStore::open(MemStore::new(), Arc::new(MemDisk::new()), "mq").unwrap());
-        let (queue, (groups, coordinator, rows)) = (Queue::load(store.clone()).unwrap(), Default::default());
+        let (queue, (consumer_groups, coordinator, rows)) = (Queue::load(store.clone()).unwrap(), Default::default());
         let timers = Timers::new(Nanos::ZERO, &coordinator);
-        let mut broker = Self { now: Nanos::ZERO, v2, store, queue, groups, coordinator, timers, rows };
+        let mut broker = Self { now: Nanos::ZERO, v2, store, queue, consumer_groups, coordinator, timers, rows };
         broker.create("t", 2);
         broker
     }
@@ -46,8 +46,11 @@ impl Broker {
     }
 
     fn apply(&mut self, op: &Op) -> Result<Producer, ErrorCode> {
-        let all =
-            &mut Participants { queue: &mut self.queue, groups: &mut self.groups, stamp_ms: self.now.as_millis() };
+        let all = &mut Participants {
+            queue: &mut self.queue,
+            consumer_groups: &mut self.consumer_groups,
+            stamp_ms: self.now.as_millis(),
+        };
         let answer = self.coordinator.apply(all, &Op::from_bytes(op.to_bytes()).unwrap());
         self.timers.follow(self.now, &self.coordinator, &op.transactional_id);
         match answer {
@@ -69,8 +72,11 @@ impl Broker {
     }
 
     fn send(&mut self, id: &str, append: &Append) -> Result<i64, QueueError> {
-        let all =
-            &mut Participants { queue: &mut self.queue, groups: &mut self.groups, stamp_ms: self.now.as_millis() };
+        let all = &mut Participants {
+            queue: &mut self.queue,
+            consumer_groups: &mut self.consumer_groups,
+            stamp_ms: self.now.as_millis(),
+        };
         let appended = self.coordinator.append(all, &Sender { transactional_id: id.into(), v2: self.v2 }, append);
         self.timers.follow(self.now, &self.coordinator, id);
         Ok(appended?.base_offset)
@@ -108,13 +114,15 @@ impl Broker {
     fn offset(&self, group_id: &str, require_stable: bool) -> Result<i64, ErrorCode> {
         let topics =
             Some(vec![wire::OffsetFetchRequestTopic { topic_id: 0, name: "t".into(), partition_indexes: vec![0] }]);
-        let query = group::Query::Offsets(wire::OffsetFetchRequest {
+        let query = consumer_group::Query::Offsets(wire::OffsetFetchRequest {
             groups: Vec::new(),
             group_id: group_id.into(),
             topics,
             require_stable,
         });
-        let group::GroupReply::Offsets(topics) = self.groups.read(query) else { panic!("no offsets") };
+        let consumer_group::ConsumerGroupReply::Offsets(topics) = self.consumer_groups.read(query) else {
+            panic!("no offsets")
+        };
         topics[0].partitions[0].error_code.into_result().map(|()| topics[0].partitions[0].committed_offset)
     }
 
@@ -135,13 +143,13 @@ impl Broker {
         self.queue.take_rows(&mut batch);
         self.store.commit(batch).unwrap();
         self.queue = Queue::load(Arc::clone(&self.store)).unwrap();
-        self.rows[0].extend(self.groups.take_rows());
+        self.rows[0].extend(self.consumer_groups.take_rows());
         self.rows[1].extend(self.coordinator.take_rows());
-        let (mut groups, mut coordinator) = (group::Coordinator::default(), Coordinator::default());
+        let (mut consumer_groups, mut coordinator) = (consumer_group::Coordinator::default(), Coordinator::default());
         let rows = |table: usize| self.rows[table].iter().filter_map(|(key, value)| Some((key, value.as_ref()?)));
-        rows(0).for_each(|(key, value)| groups.load_row(key, value).unwrap());
+        rows(0).for_each(|(key, value)| consumer_groups.load_row(key, value).unwrap());
         rows(1).for_each(|(key, value)| coordinator.load_row(key, value).unwrap());
-        assert_eq!((&groups, &coordinator), (&self.groups, &self.coordinator));
+        assert_eq!((&consumer_groups, &coordinator), (&self.consumer_groups, &self.coordinator));
         self.timers = Timers::new(self.now, &coordinator);
     }
 }
@@ -275,7 +283,7 @@ fn a_topic_that_is_created_again_inherits_nothing_from_a_transaction() {
     broker.send("a", &record(a, 0, 1)).unwrap();
     broker.act("a", a, Action::CommitOffsets(offsets("g", 1))).unwrap();
     broker.queue.delete_topic("t").unwrap();
-    broker.groups.topic_deleted("t");
+    broker.consumer_groups.topic_deleted("t");
     broker.create("t", 1);
     broker.fail_over();
     broker.act("a", a, COMMIT).unwrap();

@@ -105,7 +105,7 @@ impl World {
         let Ok(start) = self.broker.offset(id, true).map(|offset| offset.max(0)) else { return };
         let (end, act) = (start + 1 + self.rng.below(2) as i64, |action| Request::Act(producer, action));
         if !self.broker.v2 {
-            client.requests.extend([add("t", 0..2), Action::AddGroup(id.into())].map(act));
+            client.requests.extend([add("t", 0..2), Action::AddConsumerGroup(id.into())].map(act));
         }
         for number in start..end {
             let append = record(producer, client.sequence, 3 * number + client.owner as i64);

@@ -16,13 +16,13 @@ use super::{POLL_INTERVAL, failed};
 
 /// Returns the global groups that hold data.
 pub(super) async fn global_groups(bridge: &Bridge) -> Result<Vec<GroupId>, Status> {
-    Ok(applied_indexes(bridge).await?.into_keys().filter(|group| group.0 < triune_mq::SHARDS_MAX).collect())
+    Ok(applied_indexes(bridge).await?.into_keys().filter(|group| group.0 < triune_mq::GLOBAL_GROUPS_MAX).collect())
 }
 
 /// Returns how many data groups the queue uses, according to this member. The number never falls.
 pub(super) async fn data_groups(bridge: &Bridge) -> Result<u32, Status> {
-    match call(bridge, FIRST_GROUP, Call::read::<mq::MqStore>(mq::Query::Shard, false)).await?.answer() {
-        Some(mq::QueueReply::Shard(shard)) => Ok(shard.map_or(0, |shard| shard.data_count)),
+    match call(bridge, FIRST_GROUP, Call::read::<mq::MqStore>(mq::Query::Layout, false)).await?.answer() {
+        Some(mq::QueueReply::Layout(layout)) => Ok(layout.map_or(0, |layout| layout.data_count)),
         _ => Err(mismatch()),
     }
 }
@@ -47,7 +47,7 @@ pub(super) async fn flushed(bridge: &Bridge, indexes: &BTreeMap<GroupId, u64>) -
 
 /// Returns views with all that these groups have committed. The groups must be in the order of their numbers.
 pub(super) async fn current(bridge: &Bridge, groups: &[GroupId]) -> Result<View, Status> {
-    let reads = groups.iter().map(|group| call(bridge, *group, Call::read::<mq::MqStore>(mq::Query::Shard, true)));
+    let reads = groups.iter().map(|group| call(bridge, *group, Call::read::<mq::MqStore>(mq::Query::Layout, true)));
     join_all(reads).await.into_iter().try_for_each(|reply| reply.map(drop))?;
     let applied = applied_indexes(bridge).await?;
     let indexes: Option<_> = groups.iter().map(|group| Some((*group, *applied.get(group)?))).collect();
@@ -67,8 +67,8 @@ pub(super) async fn hold_all(bridge: &Bridge, groups: &[GroupId], id: u64, ms: u
 
 /// Begins a hold, or ends it with 0. Returns false if another backup holds the group, or this hold has run out.
 pub(super) async fn hold(bridge: &Bridge, group: GroupId, id: u64, ms: u64) -> Result<bool, Status> {
-    match call(bridge, group, Call::write(mq::Op::Hold { id, ms })).await?.answer() {
-        Some(mq::QueueReply::Held(held)) => Ok(held),
+    match call(bridge, group, Call::write(mq::Op::Freeze { id, ms })).await?.answer() {
+        Some(mq::QueueReply::Frozen(held)) => Ok(held),
         _ => Err(mismatch()),
     }
 }

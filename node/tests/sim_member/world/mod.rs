@@ -124,8 +124,8 @@ const LOOK_EVERY: Nanos = Nanos::from_millis(100);
 #[derive(Clone, Copy, PartialEq)]
 pub enum Workload {
     Normal,
-    /// Kafka's requests carry no fences. Some seeds must fail.
-    Unfenced,
+    /// Kafka's requests carry no stamps. Some seeds must fail.
+    Unstamped,
 }
 
 enum Ev {
@@ -283,7 +283,7 @@ pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, Str
         stopped: false,
         phase_at: Nanos::ZERO,
     };
-    world.queue.transactional.is_unfenced = workload == Workload::Unfenced;
+    world.queue.transactional.is_unstamped = workload == Workload::Unstamped;
     // Five members take more steps for the same time, and a move takes seconds.
     let result = world.live(if is_placed { 3 * steps_max } else { steps_max });
     result.map_err(|message| {

@@ -15,7 +15,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::{Ev, World};
 use crate::node::{Node, is_tombstone};
-use crate::pipeline::Shards;
+use crate::pipeline::RowsByGroup;
 use crate::typed::Reply;
 
 /// Events that must occur over many seeds.
@@ -168,9 +168,9 @@ impl World {
     }
 
     /// For each member, its stores and one replica of every other data group. Each replica is in some of these sets.
-    pub(super) fn shards(&self) -> Vec<Shards> {
+    pub(super) fn group_rows(&self) -> Vec<RowsByGroup> {
         let own: Vec<_> = self.nodes.iter().filter(|node| !node.gone).map(Node::stores).collect();
-        let all: Shards = own.iter().flatten().map(|(group, rows)| (*group, rows.clone())).collect();
+        let all: RowsByGroup = own.iter().flatten().map(|(group, rows)| (*group, rows.clone())).collect();
         own.into_iter().map(|own| all.clone().into_iter().chain(own).collect()).collect()
     }
 }

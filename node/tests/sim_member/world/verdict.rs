@@ -217,7 +217,7 @@ impl World {
                     crate::transactions::have_ended(&stores) && crate::spanning::nothing_remains(&stores)
                 }))
         })?;
-        let members = self.shards();
+        let members = self.group_rows();
         let last_groups = || members.iter().map(|all| all[&(self.groups - 1)].clone());
         self.cleanup.judge(last_groups())?;
         self.tier.judge(last_groups())?;

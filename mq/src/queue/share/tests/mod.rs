@@ -14,13 +14,13 @@ use crate::transaction::{Coordinator, Participants};
 use crate::wire::{AcknowledgementBatch, ConsumerGroupHeartbeatResponse, ErrorCode, ShareGroupHeartbeatRequest};
 use crate::{
     Append, Batch, Compression, DeleteRecords, Fetch, FetchPartition, Marker, NewTopic, OffsetTarget, Plan, Queue,
-    Record, Sequence, Setting, Settings, TopicChange, group,
+    Record, Sequence, Setting, Settings, TopicChange, consumer_group,
 };
 
 const LOCK_MS: u64 = 30_000;
 
-/// Three shards. Partition n of the topic `t` is in shard n, and the group `g` is in shard 0.
-struct Shards {
+/// Three groups. Partition n of the topic `t` is in group n, and the group `g` is in group 0.
+struct Cluster {
     queues: Vec<Queue>,
     stores: Vec<Arc<dyn OrderedStore>>,
     topic_id: u128,
@@ -28,7 +28,7 @@ struct Shards {
     now_ms: u64,
 }
 
-impl Shards {
+impl Cluster {
     fn new() -> Self {
         let stores: Vec<Arc<dyn OrderedStore>> = (0..3).map(|_| Arc::new(MemStore::new()) as _).collect();
         let mut queues: Vec<_> = stores.iter().map(|store| Queue::load(store.clone()).unwrap()).collect();
@@ -38,15 +38,15 @@ impl Shards {
         queues[0].create_topic(&NewTopic { settings, ..NewTopic::new("dead", 2) }, 2).unwrap();
         let rules = GroupSettings::default().rules();
         let rules = Rules { dead_letter_topic: "dead".into(), copies_records: true, deliveries_max: 2, ..rules };
-        let mut shards = Self { queues, stores, topic_id, rules, now_ms: 1 };
-        shards.deliver_all();
+        let mut cluster = Self { queues, stores, topic_id, rules, now_ms: 1 };
+        cluster.deliver_all();
         let starts = (0..3).map(|index| ((topic_id, index), 0)).collect();
-        assert_eq!(shards.reset(Reset { starts, ..Reset::default() }), ErrorCode::NONE);
-        shards
+        assert_eq!(cluster.reset(Reset { starts, ..Reset::default() }), ErrorCode::NONE);
+        cluster
     }
 
-    fn apply(&mut self, shard: usize, op: &Op) -> ShareReply {
-        self.queues[shard].apply_share(&Op::from_bytes(op.to_bytes()).unwrap(), self.now_ms)
+    fn apply(&mut self, group: usize, op: &Op) -> ShareReply {
+        self.queues[group].apply_share(&Op::from_bytes(op.to_bytes()).unwrap(), self.now_ms)
     }
 
     fn code(&mut self, op: Op) -> ErrorCode {
@@ -59,12 +59,12 @@ impl Shards {
         self.code(Op::Reset(Reset { group_id: "g".into(), ..reset }))
     }
 
-    fn restart(&mut self, shard: usize) {
-        let (queue, mut rows) = (&mut self.queues[shard], StoreBatch::default());
+    fn restart(&mut self, group: usize) {
+        let (queue, mut rows) = (&mut self.queues[group], StoreBatch::default());
         queue.take_rows(&mut rows);
         queue.sweep(&mut rows).unwrap();
-        self.stores[shard].commit(rows).unwrap();
-        let loaded = Queue::load(self.stores[shard].clone()).unwrap();
+        self.stores[group].commit(rows).unwrap();
+        let loaded = Queue::load(self.stores[group].clone()).unwrap();
         assert_eq!((&loaded.shares, loaded.digest()), (&queue.shares, queue.digest()));
         *queue = loaded;
     }
@@ -74,8 +74,8 @@ impl Shards {
         while let Some(delivery) =
             self.queues[from].delivery_for(to as u32, |it| self.queues[to].received(it)).filter(|_| from != to)
         {
-            let groups = &mut group::Coordinator::default();
-            let all = &mut Participants { queue: &mut self.queues[to], groups, stamp_ms: self.now_ms };
+            let consumer_groups = &mut consumer_group::Coordinator::default();
+            let all = &mut Participants { queue: &mut self.queues[to], consumer_groups, stamp_ms: self.now_ms };
             (0..2).for_each(|_| drop(delivery.apply(all, &mut Coordinator::default())));
         }
         let receipts = self.queues[from].receipts(|to, it| self.queues[to as usize].received(it));
@@ -93,8 +93,8 @@ impl Shards {
     }
 
     /// The value of each record is its offset.
-    fn records(&self, shard: usize, count: i64) -> Vec<Record> {
-        let end = self.queues[shard].offsets("t", shard as i32).unwrap().end;
+    fn records(&self, group: usize, count: i64) -> Vec<Record> {
+        let end = self.queues[group].offsets("t", group as i32).unwrap().end;
         let record = |offset: i64| {
             let (text, headers) = (Some(offset.to_string().into()), vec![("own".into(), None)]);
             Record { offset, timestamp_ms: 1, key: text.clone(), value: text, headers }
@@ -102,30 +102,30 @@ impl Shards {
         (end..end + count).map(record).collect()
     }
 
-    fn append(&mut self, shard: usize, batch: Batch) {
-        self.queues[shard].append_admitted(&Append { topic: "t".into(), partition: shard as i32, batch }, 1).unwrap();
+    fn append(&mut self, group: usize, batch: Batch) {
+        self.queues[group].append_admitted(&Append { topic: "t".into(), partition: group as i32, batch }, 1).unwrap();
     }
 
-    fn produce(&mut self, shard: usize, count: i64) {
-        self.append(shard, Batch::build(&self.records(shard, count), None).compress(Compression::Lz4).unwrap());
+    fn produce(&mut self, group: usize, count: i64) {
+        self.append(group, Batch::build(&self.records(group, count), None).compress(Compression::Lz4).unwrap());
     }
 
     /// Returns the marker that ends the transaction.
-    fn begin(&mut self, shard: usize, records: &[Record], commit: bool) -> Marker {
-        let producer_id = self.queues[shard].init_producer();
-        self.append(shard, Batch::build_transactional(records, Sequence { producer_id, epoch: 0, first: 0 }));
+    fn begin(&mut self, group: usize, records: &[Record], commit: bool) -> Marker {
+        let producer_id = self.queues[group].init_producer();
+        self.append(group, Batch::build_transactional(records, Sequence { producer_id, epoch: 0, first: 0 }));
         Marker { producer_id, epoch: 0, commit }
     }
 
-    fn outlook(&self, shard: usize, records_max: usize, whole_batches: bool) -> Outlook {
-        let (group_id, rules, partitions) = ("g".into(), self.rules.clone(), vec![(self.topic_id, shard as i32)]);
+    fn outlook(&self, group: usize, records_max: usize, whole_batches: bool) -> Outlook {
+        let (group_id, rules, partitions) = ("g".into(), self.rules.clone(), vec![(self.topic_id, group as i32)]);
         let poll =
             Poll { group_id, rules, partitions, records_max, whole_batches, bytes_max: 999, now_ms: self.now_ms };
-        outlook(&self.queues[shard], &poll)
+        outlook(&self.queues[group], &poll)
     }
 
-    fn offer(&self, shard: usize, records_max: usize, whole_batches: bool) -> Option<Offer> {
-        self.outlook(shard, records_max, whole_batches).plan.finish().pop().map(Result::unwrap)
+    fn offer(&self, group: usize, records_max: usize, whole_batches: bool) -> Option<Offer> {
+        self.outlook(group, records_max, whole_batches).plan.finish().pop().map(Result::unwrap)
     }
 
     /// Returns offsets with their delivery counts, after checking that the response has their records.
@@ -144,16 +144,16 @@ impl Shards {
         self.offer(0, records_max, false).map(|offer| self.acquire(member, &offer)).unwrap_or_default()
     }
 
-    fn settlement(&self, member: &str, shard: usize, acks: Vec<Ack>, copies: Copies) -> Settle {
-        let settlements = vec![Settlement { partition: (self.topic_id, shard as i32), acks, copies }];
+    fn settlement(&self, member: &str, group: usize, acks: Vec<Ack>, copies: Copies) -> Settle {
+        let settlements = vec![Settlement { partition: (self.topic_id, group as i32), acks, copies }];
         let (holder, rules) = (Holder::new(member, 0), self.rules.clone());
         Settle { group_id: "g".into(), holder, rules, ends_session: false, settlements }
     }
 
     fn log(&mut self, settle: Settle) -> Result<Rest, ErrorCode> {
-        let shard = settle.settlements[0].partition.1 as usize;
+        let group = settle.settlements[0].partition.1 as usize;
         let (op, end) = (Op::Settle(settle), self.queues[0].offsets("dead", 0));
-        let ShareReply::Settled(mut results) = self.apply(shard, &op) else { panic!() };
+        let ShareReply::Settled(mut results) = self.apply(group, &op) else { panic!() };
         assert!(op.may_append() || self.queues[0].offsets("dead", 0) == end, "{op:?}");
         results.remove(0)
     }
@@ -195,8 +195,8 @@ impl Shards {
         letters
     }
 
-    fn start_and_lag(&self, shard: usize) -> Option<(i64, i64)> {
-        let ShareReply::Offsets(topics) = self.queues[shard].read_share(&Query::Offsets("g".into())) else { panic!() };
+    fn start_and_lag(&self, group: usize) -> Option<(i64, i64)> {
+        let ShareReply::Offsets(topics) = self.queues[group].read_share(&Query::Offsets("g".into())) else { panic!() };
         topics.first().map(|topic| (topic.partitions[0].start_offset, topic.partitions[0].lag))
     }
 
@@ -224,7 +224,7 @@ fn firsts(offsets: Range<i64>) -> Vec<(i64, i16)> {
 
 #[test]
 fn only_the_holder_of_a_live_lock_acknowledges() {
-    let all = &mut Shards::new();
+    let all = &mut Cluster::new();
     all.produce(0, 5);
     assert_eq!([all.poll("a", 2), all.poll("b", 2)], [firsts(0..2), firsts(2..4)]);
     assert_eq!(all.ack("a", &[(0..1, Accept), (2..3, Accept)]), Err(ErrorCode::INVALID_RECORD_STATE));
@@ -242,7 +242,7 @@ fn only_the_holder_of_a_live_lock_acknowledges() {
 
 #[test]
 fn a_rejection_and_its_dead_letter_are_one_entry() {
-    let all = &mut Shards::new();
+    let all = &mut Cluster::new();
     all.produce(0, 2);
     all.poll("a", 2);
     let acks = vec![Ack { offsets: 0..1, verdict: Reject }, Ack { offsets: 1..2, verdict: Accept }];
@@ -262,7 +262,7 @@ fn a_rejection_and_its_dead_letter_are_one_entry() {
 
 #[test]
 fn only_the_wanted_records_are_copied_and_not_those_that_are_too_large() {
-    let all = &mut Shards::new();
+    let all = &mut Cluster::new();
     let mut records = all.records(0, 5);
     records[2].value = Some(vec![0; crate::BATCH_BYTES_DEFAULT].into());
     all.append(0, Batch::build(&records, None).compress(Compression::Lz4).unwrap());
@@ -273,8 +273,8 @@ fn only_the_wanted_records_are_copied_and_not_those_that_are_too_large() {
 
 #[test]
 fn whatever_can_write_a_dead_letter_counts_as_appending() {
-    let all = &mut Shards::new();
-    let appends = |all: &Shards| {
+    let all = &mut Cluster::new();
+    let appends = |all: &Cluster| {
         [Some(Accept), Some(Renew), Some(Release), Some(Reject), None].map(|verdict| {
             let acks = verdict.map(|verdict| Ack { offsets: 0..1, verdict }).into_iter().collect();
             Op::Settle(all.settlement("a", 0, acks, Copies::new())).may_append()
@@ -289,7 +289,7 @@ fn whatever_can_write_a_dead_letter_counts_as_appending() {
 
 #[test]
 fn the_last_delivery_is_alone_and_fails_by_release_by_time_or_with_its_session() {
-    let all = &mut Shards::new();
+    let all = &mut Cluster::new();
     (all.rules.deliveries_max, all.rules.copies_records) = (3, false);
     all.produce(0, 3);
     for _ in 0..2 {
@@ -309,7 +309,7 @@ fn the_last_delivery_is_alone_and_fails_by_release_by_time_or_with_its_session()
 
 #[test]
 fn a_record_waits_while_the_dead_letter_topic_is_unusable() {
-    let all = &mut Shards::new();
+    let all = &mut Cluster::new();
     all.append(0, Batch::build(&[Record { key: Some(vec![0; 500].into()), ..all.records(0, 1).remove(0) }], None));
     all.set("dead", &[(Setting::TakesDeadLetters, "false")]);
     for _ in 0..2 {
@@ -324,7 +324,7 @@ fn a_record_waits_while_the_dead_letter_topic_is_unusable() {
 
 #[test]
 fn only_unfinished_records_count_as_locks_and_an_empty_poll_has_nothing_to_log() {
-    let all = &mut Shards::new();
+    let all = &mut Cluster::new();
     all.rules.window_max = 6;
     let idle = all.outlook(0, 1, true);
     assert!(idle.plan.partitions().is_empty() && idle.unstarted.is_empty() && idle.idle.len() == 1);
@@ -339,7 +339,7 @@ fn only_unfinished_records_count_as_locks_and_an_empty_poll_has_nothing_to_log()
 
 #[test]
 fn markers_aborted_records_and_deleted_records_are_skipped() {
-    let all = &mut Shards::new();
+    let all = &mut Cluster::new();
     all.rules.read_committed = true;
     all.produce(0, 2);
     let marker = all.begin(0, &all.records(0, 2), false);
@@ -354,7 +354,7 @@ fn markers_aborted_records_and_deleted_records_are_skipped() {
 
 #[test]
 fn members_follow_their_topics_and_expire() {
-    let all = &mut Shards::new();
+    let all = &mut Cluster::new();
     let count = |it: &ConsumerGroupHeartbeatResponse| it.assignment.as_ref().map(|it| it.topic_partitions.len());
     assert_eq!(all.heartbeat(1), Err(ErrorCode::UNKNOWN_MEMBER_ID));
     let first = all.heartbeat(0).unwrap();
@@ -370,9 +370,9 @@ fn members_follow_their_topics_and_expire() {
 }
 
 #[test]
-fn deleting_offsets_a_group_or_a_topic_leaves_no_rows_in_any_shard() {
+fn deleting_offsets_a_group_or_a_topic_leaves_no_rows_in_any_group() {
     for way in 0..3 {
-        let all = &mut Shards::new();
+        let all = &mut Cluster::new();
         assert_eq!(all.start_and_lag(2), Some((0, 0)));
         match way {
             0 => assert_eq!(all.reset(Reset { forgotten: vec![all.topic_id], ..Reset::default() }), ErrorCode::NONE),
@@ -380,19 +380,20 @@ fn deleting_offsets_a_group_or_a_topic_leaves_no_rows_in_any_shard() {
             _ => drop(all.queues[0].delete_topic("t")),
         }
         all.deliver_all();
-        (0..3).for_each(|shard| all.restart(shard));
-        assert_eq!([0, 1, 2].map(|shard| all.queues[shard].has_shares()), [way != 1, false, false]);
+        (0..3).for_each(|group| all.restart(group));
+        assert_eq!([0, 1, 2].map(|group| all.queues[group].has_shares()), [way != 1, false, false]);
     }
 }
 
 #[test]
 fn a_group_that_has_used_up_its_memory_continues_and_harms_no_other() {
-    let all = &mut Shards::new();
+    let all = &mut Cluster::new();
     all.produce(0, 3);
     let settings = Settings::default().with(&[Setting::Group.set("0").unwrap()]);
     let wide = all.queues[0].create_topic(&NewTopic { settings, ..NewTopic::new("wide", 60) }, 3).unwrap();
     let (id, batch) = (u128::from_be_bytes(wide.id), Batch::build(&vec![Record::default(); 10_000], None));
-    let start = |group: &str, index| Op::Start(Start { group_id: group.into(), starts: [((id, index), 0)].into() });
+    let start =
+        |share_group: &str, index| Op::Start(Start { group_id: share_group.into(), starts: [((id, index), 0)].into() });
     let codes = (0..60).map(|partition| {
         all.queues[0].append(&Append { topic: "wide".into(), partition, batch: batch.clone() }, 0).unwrap();
         let pieces = vec![Piece { offsets: 0..10_000, has_records: true }];

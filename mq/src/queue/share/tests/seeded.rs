@@ -11,7 +11,7 @@ use super::*;
 
 const MEMBERS: [&str; 3] = ["a", "b", "c"];
 
-/// A shard and an offset.
+/// A group and an offset.
 type Key = (usize, i64);
 
 #[derive(Clone)]
@@ -32,7 +32,7 @@ struct Fate {
 
 struct World {
     rng: Rng,
-    all: Shards,
+    all: Cluster,
     fates: BTreeMap<Key, Fate>,
     proposals: Vec<Proposal>,
     open: Vec<(usize, Marker)>,
@@ -40,16 +40,16 @@ struct World {
 
 impl World {
     fn step(&mut self) {
-        let (shard, member) = (self.rng.below(3) as usize, *self.rng.pick(&MEMBERS).unwrap());
+        let (group, member) = (self.rng.below(3) as usize, *self.rng.pick(&MEMBERS).unwrap());
         match self.rng.below(100) {
-            0..8 => self.produce(shard),
+            0..8 => self.produce(group),
             8..25 => {
-                let offer = self.all.offer(shard, self.rng.range(1, 6) as usize, self.rng.coin());
+                let offer = self.all.offer(group, self.rng.range(1, 6) as usize, self.rng.coin());
                 self.proposals.extend(offer.map(|offer| Proposal::Acquire(member, offer)));
             }
-            25..45 => self.acknowledge(member, shard),
+            25..45 => self.acknowledge(member, group),
             45..48 => {
-                let settle = self.all.settlement(member, shard, Vec::new(), Copies::new());
+                let settle = self.all.settlement(member, group, Vec::new(), Copies::new());
                 self.proposals.push(Proposal::Settle(member, Settle { ends_session: self.rng.coin(), ..settle }));
             }
             48..87 => {
@@ -64,53 +64,53 @@ impl World {
                 }
             }
             87..90 => self.all.now_ms += self.rng.below(3) * LOCK_MS / 2,
-            90..92 => self.all.restart(shard),
-            92..94 => self.all.deliver(shard, self.rng.below(3) as usize),
+            90..92 => self.all.restart(group),
+            92..94 => self.all.deliver(group, self.rng.below(3) as usize),
             94..97 => self.end_transaction(),
             97 => self
                 .all
                 .set("dead", &[(Setting::TakesDeadLetters, if self.rng.below(4) > 0 { "true" } else { "false" })]),
-            _ => self.clean(shard),
+            _ => self.clean(group),
         }
     }
 
-    fn produce(&mut self, shard: usize) {
-        let (mut records, kind) = (self.all.records(shard, self.rng.range(1, 6) as i64), self.rng.below(5));
+    fn produce(&mut self, group: usize) {
+        let (mut records, kind) = (self.all.records(group, self.rng.range(1, 6) as i64), self.rng.below(5));
         for record in &mut records {
             let fate = Fate { is_removable: self.rng.below(4) == 0, is_aborted: kind == 0, ..Fate::default() };
             record.key = if fate.is_removable { Some("same".into()) } else { record.key.take() };
-            self.fates.insert((shard, record.offset), fate);
+            self.fates.insert((group, record.offset), fate);
         }
         match kind {
-            0 | 1 => self.open.push((shard, self.all.begin(shard, &records, kind == 1))),
-            _ => self.all.append(shard, Batch::build(&records, None)),
+            0 | 1 => self.open.push((group, self.all.begin(group, &records, kind == 1))),
+            _ => self.all.append(group, Batch::build(&records, None)),
         }
     }
 
     fn end_transaction(&mut self) {
-        let Some((shard, marker)) = self.open.pop() else { return };
-        self.all.queues[shard].write_marker("t", shard as i32, marker, 1);
+        let Some((group, marker)) = self.open.pop() else { return };
+        self.all.queues[group].write_marker("t", group as i32, marker, 1);
     }
 
-    fn clean(&mut self, shard: usize) {
-        self.all.restart(shard);
-        let queue = &mut self.all.queues[shard];
+    fn clean(&mut self, group: usize) {
+        self.all.restart(group);
+        let queue = &mut self.all.queues[group];
         if self.rng.below(4) == 0 {
-            let below = self.rng.below(queue.offsets("t", shard as i32).unwrap().end as u64 + 1) as i64;
-            let deletion = DeleteRecords { topic: "t".into(), partition: shard as i32, below: Some(below) };
+            let below = self.rng.below(queue.offsets("t", group as i32).unwrap().end as u64 + 1) as i64;
+            let deletion = DeleteRecords { topic: "t".into(), partition: group as i32, below: Some(below) };
             queue.delete_records(&deletion).unwrap();
-            return self.fates.range_mut((shard, 0)..(shard, below)).for_each(|(_, fate)| fate.is_removable = true);
+            return self.fates.range_mut((group, 0)..(group, below)).for_each(|(_, fate)| fate.is_removable = true);
         }
         let mut cleaner = queue.cleaner("", self.all.now_ms, self.all.now_ms);
         while cleaner.step().is_some_and(|cleanups| queue.clean(&cleanups)) {}
-        self.all.restart(shard);
+        self.all.restart(group);
     }
 
     /// The member does not know that a lock has ended.
-    fn acknowledge(&mut self, member: &'static str, shard: usize) {
+    fn acknowledge(&mut self, member: &'static str, group: usize) {
         let mut acks = Vec::<Ack>::new();
         let mut verdict = Accept;
-        for ((_, offset), fate) in self.fates.range((shard, 0)..(shard, i64::MAX)) {
+        for ((_, offset), fate) in self.fates.range((group, 0)..(group, i64::MAX)) {
             if self.rng.below(3) == 0 {
                 verdict = *self.rng.pick(&[Accept, Accept, Release, Reject, Renew]).unwrap();
             }
@@ -121,7 +121,7 @@ impl World {
                 }
             }
         }
-        self.proposals.push(Proposal::Settle(member, self.all.settlement(member, shard, acks, Copies::new())));
+        self.proposals.push(Proposal::Settle(member, self.all.settlement(member, group, acks, Copies::new())));
     }
 
     fn apply(&mut self, proposal: Proposal) {
@@ -144,13 +144,13 @@ impl World {
 
     fn settle(&mut self, member: &'static str, settle: &Settle) {
         let Settlement { partition: (_, index), acks, .. } = &settle.settlements[0];
-        let (shard, now_ms, result) = (*index as usize, self.all.now_ms, self.all.log(settle.clone()));
+        let (group, now_ms, result) = (*index as usize, self.all.now_ms, self.all.log(settle.clone()));
         let holds = |fate: &Fate| fate.lock.is_some_and(|(holder, until)| holder == member && until > now_ms);
         let each = || acks.iter().flat_map(|ack| ack.offsets.clone().map(|offset| (offset, ack.verdict)));
-        let is_valid = each().all(|(offset, _)| holds(&self.fates[&(shard, offset)]));
+        let is_valid = each().all(|(offset, _)| holds(&self.fates[&(group, offset)]));
         assert_eq!(result != Err(ErrorCode::INVALID_RECORD_STATE), is_valid);
         for (offset, verdict) in each().filter(|_| is_valid) {
-            let fate = self.fates.get_mut(&(shard, offset)).unwrap();
+            let fate = self.fates.get_mut(&(group, offset)).unwrap();
             let fails = verdict == Reject || (verdict == Release && fate.deliveries == settle.rules.deliveries_max);
             let is_left = |rest: &Rest| rest.acks.iter().any(|ack| ack.offsets.contains(&offset));
             if !(fails && result.as_ref().map_or(true, is_left)) {
@@ -159,7 +159,7 @@ impl World {
             }
         }
         if settle.ends_session && acks.is_empty() {
-            let fates = self.fates.range_mut((shard, 0)..(shard, i64::MAX)).map(|(_, fate)| fate);
+            let fates = self.fates.range_mut((group, 0)..(group, i64::MAX)).map(|(_, fate)| fate);
             fates.filter(|fate| holds(fate)).for_each(|fate| fate.lock = None);
         }
         let rest = result.ok().filter(|rest| !rest.offsets.is_empty());
@@ -171,15 +171,15 @@ impl World {
         (0..self.open.len()).for_each(|_| self.end_transaction());
         self.all.set("dead", &[(Setting::TakesDeadLetters, "true")]);
         self.all.now_ms += LOCK_MS;
-        for shard in (0..3).cycle().take(3_000) {
-            if self.all.start_and_lag(shard).unwrap().1 == 0 && self.all.outlook(shard, 1, true).exhausted.is_empty() {
+        for group in (0..3).cycle().take(3_000) {
+            if self.all.start_and_lag(group).unwrap().1 == 0 && self.all.outlook(group, 1, true).exhausted.is_empty() {
                 continue;
             }
-            self.all.finish(self.all.settlement("last", shard, Vec::new(), Copies::new())).unwrap();
-            self.all.offer(shard, 100, true).inspect(|offer| self.acquire("last", offer));
+            self.all.finish(self.all.settlement("last", group, Vec::new(), Copies::new())).unwrap();
+            self.all.offer(group, 100, true).inspect(|offer| self.acquire("last", offer));
             let held = self.fates.iter().filter(|(_, fate)| fate.lock.is_some_and(|(holder, _)| holder == "last"));
             let acks = held.map(|((_, offset), _)| Ack { offsets: *offset..offset + 1, verdict: Accept }).collect();
-            self.settle("last", &self.all.settlement("last", shard, acks, Copies::new()));
+            self.settle("last", &self.all.settlement("last", group, acks, Copies::new()));
         }
         self.all.deliver_all();
     }
@@ -197,7 +197,7 @@ impl World {
         for (key, fate) in &self.fates {
             assert!(fate.is_accepted || dead.contains(key) || fate.is_aborted || fate.is_removable, "{key:?} is lost");
         }
-        assert!((0..3).all(|shard| self.all.start_and_lag(shard).unwrap().1 == 0));
+        assert!((0..3).all(|group| self.all.start_and_lag(group).unwrap().1 == 0));
         [self.fates.values().filter(|fate| fate.is_accepted).count(), dead.len()]
     }
 }
@@ -207,7 +207,7 @@ impl World {
 fn each_record_ends_accepted_or_as_one_dead_letter_under_faults() {
     for seed in 0..40 {
         println!("seed {seed}");
-        let (mut rng, mut all) = (Rng::new(seed), Shards::new());
+        let (mut rng, mut all) = (Rng::new(seed), Cluster::new());
         (all.rules.read_committed, all.rules.copies_records) = (rng.coin(), rng.coin());
         (all.rules.deliveries_max, all.rules.window_max) = (rng.range(2, 4) as i16, rng.range(4, 40) as i32);
         let ratio = (Setting::MinCleanableDirtyRatio, "0");

@@ -1,15 +1,15 @@
-//! Several queues that act as one. Each *shard* has its own log, and holds some partitions and some coordinators.
+//! Several queues that act as one. Each *group* has its own log, and holds some partitions and some coordinators.
 //!
 //! ```text
-//! shard 0: the topic table ── one stream to all ──▶ every other shard: a copy of the table
-//! shard 0: a transaction across stores ── one stream to each ─▶ the shards of its steps: a subtransaction
-//! any shard: a coordinator ── one stream to each ─▶ the shards of its transaction: joins, then a marker
+//! group 0: the topic table ── one stream to all ──▶ every other group: a copy of the table
+//! group 0: a transaction across stores ── one stream to each ─▶ the groups of its steps: a subtransaction
+//! any group: a coordinator ── one stream to each ─▶ the groups of its transaction: joins, then a marker
 //! ```
-//! 1. Only shard 0 changes topics. A partition and a name stay in their shard.
+//! 1. Only group 0 changes topics. A partition and a name stay in their group.
 //! 2. The entry that causes a message also puts it into the outbox, so no crash separates the two.
-//! 3. A shard applies each message of a stream once and in order, however often it is delivered.
-//! 4. A shard gets a message only after all changes of topics that its sender knew.
-//! 5. A *data shard* has no coordinators. Its first message is `Open`, although it may be added long after the others.
+//! 3. A group applies each message of a stream once and in order, however often it is delivered.
+//! 4. A group gets a message only after all changes of topics that its sender knew.
+//! 5. A *data group* has no coordinators. Its first message is `Open`, although it may be added long after the others.
 //!
 //! The embedder moves the messages. It logs [`Queue::delivery_for`] in the receiver, and later [`Queue::receipts`] in
 //! the sender. Both may be computed from replicas that lag, and may be lost or repeated.
@@ -26,30 +26,30 @@ use self::message::Message;
 use super::Queue;
 use super::placement::Placement;
 use super::topics::{NewTopic, Topic};
-use crate::sizes::{DATA_SHARDS_MAX, FIRST_DATA_SHARD, SHARDS_MAX};
+use crate::sizes::{DATA_GROUPS_MAX, FIRST_DATA_GROUP, GLOBAL_GROUPS_MAX};
 use crate::{Append, Batch, QueueError, Setting, partition_for_key};
 
-/// One queue's place among all shards.
+/// One queue's place among all groups.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct Shard {
+pub struct GroupLayout {
     /// Counted from 0.
     #[prost(uint32, tag = "1")]
     pub index: u32,
-    /// The shards that have coordinators. From 1 to [`SHARDS_MAX`].
+    /// The groups that have coordinators. From 1 to [`GLOBAL_GROUPS_MAX`].
     #[prost(uint32, tag = "2", default = "1")]
     pub count: u32,
-    /// Shard 0 keeps all names, because it had some before there were other shards.
+    /// Group 0 keeps all names, because it had some before there were other groups.
     #[prost(bool, tag = "3")]
     pub keeps_names: bool,
-    /// The data shards, which are numbered from [`FIRST_DATA_SHARD`] on. If there are any, they get the new topics.
+    /// The data groups, which are numbered from [`FIRST_DATA_GROUP`] on. If there are any, they get the new topics.
     #[prost(uint32, tag = "4")]
     pub data_count: u32,
 }
 
-impl Shard {
-    /// Lists the numbers of all shards.
+impl GroupLayout {
+    /// Lists the numbers of all groups.
     pub fn all(self) -> impl Iterator<Item = u32> {
-        (0..self.count).chain(FIRST_DATA_SHARD..FIRST_DATA_SHARD + self.data_count)
+        (0..self.count).chain(FIRST_DATA_GROUP..FIRST_DATA_GROUP + self.data_count)
     }
 
     pub(crate) fn others(self) -> impl Iterator<Item = u32> {
@@ -61,7 +61,7 @@ impl Shard {
         (self.count + self.data_count) as usize
     }
 
-    /// Returns the shard that coordinates a consumer group or a transactional id.
+    /// Returns the group that coordinates a consumer group or a transactional id.
     pub fn of_name(self, name: &str) -> u32 {
         if self.keeps_names || self.count <= 1 {
             return 0;
@@ -71,40 +71,40 @@ impl Shard {
 }
 
 impl Queue {
-    /// A queue is the only shard until [`Queue::spread`], or until its first delivery.
-    pub fn shard(&self) -> Shard {
-        self.totals.shard.unwrap_or_default()
+    /// A queue is the only group until [`Queue::spread`], or until its first delivery.
+    pub fn layout(&self) -> GroupLayout {
+        self.totals.layout.unwrap_or_default()
     }
 
-    /// Makes this queue shard 0 of `count`, unless it is a shard already. Existing topics stay here.
+    /// Makes this queue group 0 of `count`, unless it is a group already. Existing topics stay here.
     ///
-    /// The random `seed` selects where producer ids continue. The shard that issues an id does not see the batches of
+    /// The random `seed` selects where producer ids continue. The group that issues an id does not see the batches of
     /// the others, so it could not avoid an id that a producer has brought from another cluster.
     pub fn spread(&mut self, count: u32, keeps_names: bool, seed: u64) {
-        if !self.is_spread() && (2..=SHARDS_MAX).contains(&count) {
-            self.become_first(Shard { index: 0, count, keeps_names, data_count: 0 }, seed);
+        if !self.is_spread() && (2..=GLOBAL_GROUPS_MAX).contains(&count) {
+            self.become_first(GroupLayout { index: 0, count, keeps_names, data_count: 0 }, seed);
         }
     }
 
-    /// Raises the number of data shards, if [`Queue::can_grow_to`] it. Call it in shard 0, after any [`Queue::spread`].
+    /// Raises the number of data groups, if [`Queue::can_grow_to`] it. Call it in group 0, after any [`Queue::spread`].
     pub fn grow_to(&mut self, data_count: u32, seed: u64) {
         if self.can_grow_to(data_count) {
-            self.become_first(Shard { data_count, ..self.shard() }, seed);
+            self.become_first(GroupLayout { data_count, ..self.layout() }, seed);
         }
     }
 
-    /// A new shard begins with the oldest change of topics that is kept, so the others must have applied them all.
+    /// A new group begins with the oldest change of topics that is kept, so the others must have applied them all.
     pub fn can_grow_to(&self, data_count: u32) -> bool {
-        (self.shard().data_count + 1..=DATA_SHARDS_MAX).contains(&data_count) && !self.outbox.keeps(outbox::TOPICS)
+        (self.layout().data_count + 1..=DATA_GROUPS_MAX).contains(&data_count) && !self.outbox.keeps(outbox::TOPICS)
     }
 
-    /// Whether it knows of other shards.
+    /// Whether it knows of other groups.
     pub const fn is_spread(&self) -> bool {
-        self.totals.shard.is_some()
+        self.totals.layout.is_some()
     }
 
-    fn become_first(&mut self, shard: Shard, seed: u64) {
-        if self.totals.shard.replace(shard).is_none() {
+    fn become_first(&mut self, layout: GroupLayout, seed: u64) {
+        if self.totals.layout.replace(layout).is_none() {
             // Far above the ids of a queue that counts from 0, and exact in a client's floating-point numbers.
             let first_id = (1 << 40) + (seed >> 12).cast_signed();
             self.totals.next_producer_id = self.totals.next_producer_id.max(first_id);
@@ -114,22 +114,22 @@ impl Queue {
 
     /// Starts a hold of `span_ms`, or ends it if that is 0. Returns false if another holds, or this one has run out.
     ///
-    /// While all shards are held, checkpoints from different moments fit together. See [`Queue::is_held`].
-    pub fn hold(&mut self, id: u64, span_ms: u64, now_ms: u64) -> bool {
-        let is_allowed = if self.is_held(now_ms) { self.totals.hold_id == id } else { span_ms > 0 };
+    /// While all groups are held, checkpoints from different moments fit together. See [`Queue::is_frozen`].
+    pub fn freeze(&mut self, id: u64, span_ms: u64, now_ms: u64) -> bool {
+        let is_allowed = if self.is_frozen(now_ms) { self.totals.freeze_id == id } else { span_ms > 0 };
         if is_allowed {
-            (self.totals.hold_id, self.totals.held_until_ms) = (id, now_ms.saturating_add(span_ms));
+            (self.totals.freeze_id, self.totals.frozen_until_ms) = (id, now_ms.saturating_add(span_ms));
             self.chain([id, span_ms]);
         }
         is_allowed
     }
 
     /// While this is true, the embedder must refuse all changes except appends.
-    pub const fn is_held(&self, now_ms: u64) -> bool {
-        now_ms < self.totals.held_until_ms
+    pub const fn is_frozen(&self, now_ms: u64) -> bool {
+        now_ms < self.totals.frozen_until_ms
     }
 
-    /// Appends a batch without a producer id to a partition of any shard. Another shard stores it once, and soon, unless
+    /// Appends a batch without a producer id to a partition of any group. Another group stores it once, and soon, unless
     /// the topic is deleted first. Do not call it while [`Queue::outbox_is_full`].
     ///
     /// # Errors
@@ -144,9 +144,9 @@ impl Queue {
     pub(super) fn forward_unchecked(&mut self, topic: &str, partition: i32, batch: Batch) -> Result<(), QueueError> {
         let found = self.topics.get(topic).ok_or(QueueError::UnknownTopicOrPartition)?;
         match found.partition(partition) {
-            Err(QueueError::OtherShard) => {
+            Err(QueueError::OtherGroup) => {
                 let message = Message::Append(found.number, Append { topic: topic.into(), partition, batch });
-                self.send(found.placement.shard_of(partition), &message);
+                self.send(found.placement.group_of(partition), &message);
             }
             id => _ = self.push(id?, batch.view()),
         }
@@ -154,31 +154,32 @@ impl Queue {
     }
 
     /// Returns `None` if the partition does not exist.
-    pub(crate) fn shard_of(&self, topic: &str, partition: i32) -> Option<u32> {
+    pub(crate) fn group_of(&self, topic: &str, partition: i32) -> Option<u32> {
         let topic = self.topics.get(topic).filter(|topic| (0..topic.partitions).contains(&partition))?;
-        Some(topic.placement.shard_of(partition))
+        Some(topic.placement.group_of(partition))
     }
 
     /// Each topic continues where the last one ended, so that small topics are spread too.
     pub(super) fn place(&self, topic: &NewTopic) -> Result<Placement, QueueError> {
-        let shard = self.shard();
-        let (base, cycle) = if shard.data_count > 0 { (FIRST_DATA_SHARD, shard.data_count) } else { (0, shard.count) };
+        let layout = self.layout();
+        let (base, cycle) =
+            if layout.data_count > 0 { (FIRST_DATA_GROUP, layout.data_count) } else { (0, layout.count) };
         match u32::try_from(topic.settings.get(Setting::Group)) {
-            Ok(first) if shard.all().any(|index| index == first) => Ok(Placement { first, ..Placement::default() }),
-            Ok(_) => Err(QueueError::NoSuchShard),
-            Err(_) if shard.total() == 1 => Ok(Placement::default()),
+            Ok(first) if layout.all().any(|index| index == first) => Ok(Placement { first, ..Placement::default() }),
+            Ok(_) => Err(QueueError::NoSuchGroup),
+            Err(_) if layout.total() == 1 => Ok(Placement::default()),
             Err(_) => Ok(Placement { first: self.topics.partitions() as u32 % cycle, cycle, base }),
         }
     }
 
-    /// Checks that all shards have room for `new` more topics with such a name.
+    /// Checks that all groups have room for `new` more topics with such a name.
     pub(super) fn check_copies(&self, name: &str, new: usize) -> Result<(), QueueError> {
-        let topics_max = self.topics.limits.topic_copies / self.shard().total();
+        let topics_max = self.topics.limits.topic_copies / self.layout().total();
         let fits = self.topics.limits.admit_topics(&self.topics.count, name, new, topics_max);
         if fits { Ok(()) } else { Err(QueueError::TooManyTopics) }
     }
 
-    /// Sends a topic's row to the other shards.
+    /// Sends a topic's row to the other groups.
     pub(super) fn announce(&mut self, name: &str) {
         let message =
             self.topics.get(name).cloned().map_or_else(|| Message::DeleteTopic(name.into()), Message::PutTopic);
@@ -187,23 +188,23 @@ impl Queue {
 
     fn announce_all(&mut self) {
         let topics: BTreeMap<_, _> = self.topics.iter().map(|topic| (topic.number, topic.clone())).collect();
-        self.broadcast(&Message::Open { shard: self.shard(), next_producer_id: self.totals.next_producer_id });
+        self.broadcast(&Message::Open { layout: self.layout(), next_producer_id: self.totals.next_producer_id });
         self.broadcast(&Message::KeepTopics(topics.keys().copied().collect()));
         topics.into_values().for_each(|topic| self.broadcast(&Message::PutTopic(topic)));
     }
 
     fn copy_topic(&mut self, mut copy: Topic) {
         let known = self.topics.get(&copy.name).map(|old| old.remembered_from);
-        // Shard 0 has lost the topic's deletion in a forced recovery. The sweep relies on numbers never returning.
+        // Group 0 has lost the topic's deletion in a forced recovery. The sweep relies on numbers never returning.
         if known.is_none() && copy.number < self.totals.next_topic {
             return;
         }
         self.totals.next_topic = self.totals.next_topic.max(copy.number.saturating_add(1));
         copy.remembered_from = known.unwrap_or(copy.remembered_from.max(self.totals.undeleted_from));
-        copy.copy_in = self.shard().index;
+        copy.copy_in = self.layout().index;
         self.topics.put(copy);
     }
 }
 
-/// The counters of one queue's shards are closer than this.
+/// The counters of one queue's groups are closer than this.
 pub(super) const PRODUCER_IDS_APART_MAX: i64 = 1 << 36;

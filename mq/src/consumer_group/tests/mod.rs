@@ -46,7 +46,7 @@ impl Broker {
         (broker, id)
     }
 
-    fn apply(&mut self, op: Op) -> GroupReply {
+    fn apply(&mut self, op: Op) -> ConsumerGroupReply {
         self.index += 1;
         let op = Op::from_bytes(op.to_bytes()).unwrap();
         let topic = &|name: &str| (name == "t").then_some(self.topic);
@@ -88,8 +88,8 @@ impl Broker {
         self.proposals_after(ms).into_iter().for_each(|op| drop(self.apply(op)));
     }
 
-    fn resume(&self, answer: GroupReply) -> GroupReply {
-        let GroupReply::Wait(wait) = answer else { panic!("{answer:?} does not wait") };
+    fn resume(&self, answer: ConsumerGroupReply) -> ConsumerGroupReply {
+        let ConsumerGroupReply::Wait(wait) = answer else { panic!("{answer:?} does not wait") };
         self.coordinator.read(Query::Wait(wait))
     }
 
@@ -99,8 +99,8 @@ impl Broker {
         let (group_id, member_id) = ("g".into(), id.into());
         let request = OffsetCommitRequest { group_id, generation_id, member_id, topics, ..Default::default() };
         match self.apply(Op::Commit(request)) {
-            GroupReply::Committed(topics) => topics[0].partitions[0].error_code,
-            GroupReply::Code(code) => code,
+            ConsumerGroupReply::Committed(topics) => topics[0].partitions[0].error_code,
+            ConsumerGroupReply::Code(code) => code,
             other => panic!("{other:?}"),
         }
     }
@@ -114,7 +114,7 @@ impl Broker {
             topics,
             require_stable: false,
         });
-        let GroupReply::Offsets(topics) = self.coordinator.read(query) else { panic!("no offsets") };
+        let ConsumerGroupReply::Offsets(topics) = self.coordinator.read(query) else { panic!("no offsets") };
         topics[0].partitions[0].committed_offset
     }
 
@@ -163,8 +163,8 @@ fn leave(id: &str) -> Op {
 }
 
 #[track_caller]
-fn joined(answer: GroupReply) -> JoinGroupResponse {
-    let GroupReply::Joined(response) = answer else { panic!("{answer:?} is not a JoinGroup response") };
+fn joined(answer: ConsumerGroupReply) -> JoinGroupResponse {
+    let ConsumerGroupReply::Joined(response) = answer else { panic!("{answer:?} is not a JoinGroup response") };
     response
 }
 
@@ -177,7 +177,10 @@ fn a_member_that_never_uses_its_id_causes_no_rebalance() {
         broker.pass(SESSION_MS / 2);
         assert_eq!(broker.heartbeat(&first, 1), ErrorCode::NONE);
     }
-    assert_eq!(broker.apply(Op::Join(join(&pending.member_id))), GroupReply::Code(ErrorCode::UNKNOWN_MEMBER_ID));
+    assert_eq!(
+        broker.apply(Op::Join(join(&pending.member_id))),
+        ConsumerGroupReply::Code(ErrorCode::UNKNOWN_MEMBER_ID)
+    );
 }
 
 #[test]
@@ -218,7 +221,7 @@ fn an_expiry_that_a_join_overtakes_has_no_effect() {
 fn the_majority_chooses_among_the_common_protocols() {
     let (mut broker, id) = Broker::with_member(offering("", &["a", "b"]));
     let refused = broker.apply(Op::Join(offering("", &["c"])));
-    assert_eq!(refused, GroupReply::Code(ErrorCode::INCONSISTENT_GROUP_PROTOCOL));
+    assert_eq!(refused, ConsumerGroupReply::Code(ErrorCode::INCONSISTENT_GROUP_PROTOCOL));
     broker.apply(Op::Join(offering("", &["c", "b", "a"])));
     broker.apply(Op::Join(offering("", &["c", "b", "a"])));
     assert_eq!(joined(broker.apply(Op::Join(offering(&id, &["a", "b"])))).protocol_name.unwrap(), "b");
@@ -229,8 +232,10 @@ fn a_restarted_static_member_keeps_its_assignment_and_fences_its_predecessor() {
     let as_instance = |id| as_instance(join(id));
     let (mut broker, old) = Broker::with_member(as_instance(""));
     let new = joined(broker.apply(Op::Join(as_instance("")))).member_id;
-    assert!(matches!(broker.apply(sync(&new, 1, &[])), GroupReply::Synced(response) if response.assignment == [7][..]));
-    assert_eq!(broker.apply(Op::Join(as_instance(&old))), GroupReply::Code(ErrorCode::FENCED_INSTANCE_ID));
+    assert!(
+        matches!(broker.apply(sync(&new, 1, &[])), ConsumerGroupReply::Synced(response) if response.assignment == [7][..])
+    );
+    assert_eq!(broker.apply(Op::Join(as_instance(&old))), ConsumerGroupReply::Code(ErrorCode::FENCED_INSTANCE_ID));
 }
 
 #[test]
@@ -296,7 +301,7 @@ fn only_the_current_generation_commits() {
 fn an_unused_group_leaves_nothing_behind_after_the_retention() {
     let (mut broker, id) = Broker::with_member(join(""));
     broker.commit(&id, 1, 0, 3);
-    assert_eq!(broker.apply(Op::Delete("g".into())), GroupReply::Code(ErrorCode::NON_EMPTY_GROUP));
+    assert_eq!(broker.apply(Op::Delete("g".into())), ConsumerGroupReply::Code(ErrorCode::NON_EMPTY_GROUP));
     broker.apply(leave(&id));
     for (ms, offset) in [(coordinator::OFFSETS_RETENTION_MS - 1, 3), (1, -1)] {
         broker.pass(ms);
@@ -312,7 +317,7 @@ fn a_full_coordinator_delays_growth_and_serves_running_consumers() {
     let (mut broker, id) = Broker::with_member(join(""));
     broker.commit(&id, 1, 0, 3);
     broker.coordinator.rows.limits = crate::SharedLimits { member_bytes: 1, offset_bytes: 1, ..Default::default() };
-    assert_eq!(broker.apply(Op::Join(join(""))), GroupReply::Code(ErrorCode::COORDINATOR_LOAD_IN_PROGRESS));
+    assert_eq!(broker.apply(Op::Join(join(""))), ConsumerGroupReply::Code(ErrorCode::COORDINATOR_LOAD_IN_PROGRESS));
     assert_eq!(broker.commit(&id, 1, 1, 4), ErrorCode::COORDINATOR_LOAD_IN_PROGRESS);
     assert_eq!(broker.commit(&id, 1, 0, 4), ErrorCode::NONE);
     assert_eq!(joined(broker.apply(Op::Join(join(&id)))).generation_id, 2);
@@ -327,7 +332,7 @@ fn commit_widely(broker: &mut Broker, group_id: &str, count: i32) -> ErrorCode {
     broker.topic.partitions = count;
     let answer =
         broker.apply(Op::Commit(OffsetCommitRequest { group_id: group_id.into(), topics, ..Default::default() }));
-    let GroupReply::Committed(topics) = answer else { panic!("{answer:?}") };
+    let ConsumerGroupReply::Committed(topics) = answer else { panic!("{answer:?}") };
     topics[0].partitions.last().unwrap().error_code
 }
 
@@ -373,7 +378,7 @@ fn names_have_a_length_limit() {
             *field(&mut join.request) = "n".repeat(bytes);
             Broker::new().apply(Op::Join(join))
         });
-        assert_eq!((joined(longest).generation_id, too_long), (1, GroupReply::Code(code)));
+        assert_eq!((joined(longest).generation_id, too_long), (1, ConsumerGroupReply::Code(code)));
     }
 }
 

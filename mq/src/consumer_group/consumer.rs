@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use super::assignor::{self, Partition, Partitions, RANGE, Subscription, UNIFORM};
 use super::classic::{Group, MEMBERS_MAX, NAME_BYTES_MAX, member_id};
 use super::consumer_state::{Consumer, JOIN, LEAVE, RESTART, has_subscription};
-use super::op::{Entry, GroupReply, Heartbeat, Phase};
+use super::op::{ConsumerGroupReply, Entry, Heartbeat, Phase};
 use super::rows::{Budget, Key, Rows};
 use crate::wire::{
     AssignedTopic, Assignment, ConsumerGroupHeartbeatRequest as Request, ConsumerGroupHeartbeatResponse as Response,
@@ -28,14 +28,14 @@ impl Group {
         rows: &mut Rows,
         entry: Entry<'_>,
         heartbeat: &Heartbeat,
-    ) -> Result<GroupReply, ErrorCode> {
+    ) -> Result<ConsumerGroupReply, ErrorCode> {
         validate(heartbeat)?;
         if self.members.is_empty() {
             return self.serve_consumer(rows, entry, heartbeat);
         }
         self.upgrade(rows, entry, heartbeat)?;
         // The group has changed, so the caller must store its header even if the consumer is refused.
-        let answer = self.serve_consumer(rows, entry, heartbeat).unwrap_or_else(GroupReply::Code);
+        let answer = self.serve_consumer(rows, entry, heartbeat).unwrap_or_else(ConsumerGroupReply::Code);
         self.downgrade(rows);
         Ok(answer)
     }
@@ -45,7 +45,7 @@ impl Group {
         rows: &mut Rows,
         entry: Entry<'_>,
         heartbeat: &Heartbeat,
-    ) -> Result<GroupReply, ErrorCode> {
+    ) -> Result<ConsumerGroupReply, ErrorCode> {
         let request = &heartbeat.request;
         let known_id = self.identify(request)?;
         let id =
@@ -66,7 +66,7 @@ impl Group {
         };
         let is_settled = self.consumers.get(&id).is_none_or(|consumer| consumer.is_at(self.header.generation));
         let heartbeat_interval_ms = if is_settled { HEARTBEAT_INTERVAL_MS } else { RECONCILING_INTERVAL_MS };
-        Ok(GroupReply::Heartbeat(Response {
+        Ok(ConsumerGroupReply::Heartbeat(Response {
             member_id: Some(id),
             member_epoch,
             heartbeat_interval_ms,

@@ -1,11 +1,11 @@
-//! What a transaction across stores has decided for one shard. The shard applies it in one entry, and cannot refuse it.
+//! What a transaction across stores has decided for one group. The group applies it in one entry, and cannot refuse it.
 //!
 //! A topic is named by its number, so that nothing reaches a later topic of the same name.
 
 use std::collections::BTreeMap;
 
 use crate::batch::HEADER_BYTES;
-use crate::group::Coordinator;
+use crate::consumer_group::Coordinator;
 use crate::wire::{DecodeError, Reader, Wire, Writer, messages};
 use crate::{Batch, Queue, Record};
 
@@ -23,7 +23,7 @@ struct Append {
 
 messages! {
     pub(crate) struct Commit {
-        group: String,
+        consumer_group: String,
         topic: u64,
         partition: i32,
         offset: i64,
@@ -32,7 +32,7 @@ messages! {
 
 impl Subtransaction {
     /// Returns the offset of each record, or `None` if its topic is gone.
-    pub(crate) fn apply(self, queue: &mut Queue, groups: &mut Coordinator, now_ms: u64) -> Vec<Option<i64>> {
+    pub(crate) fn apply(self, queue: &mut Queue, consumer_groups: &mut Coordinator, now_ms: u64) -> Vec<Option<i64>> {
         let mut offsets = Vec::new();
         for Append { topic, partition, batch } in self.appends {
             let place = queue.topics.by_number(topic).and_then(|topic| {
@@ -41,17 +41,17 @@ impl Subtransaction {
             let base = place.map(|(id, append_time_ms)| queue.push_at(id, batch.view(), append_time_ms).base_offset);
             offsets.extend((0..=batch.view().last_offset_delta()).map(|delta| Some(base? + i64::from(delta))));
         }
-        for Commit { group, topic, partition, offset } in self.commits {
+        for Commit { consumer_group, topic, partition, offset } in self.commits {
             if let Some(topic) = queue.topics.by_number(topic) {
-                groups.commit_decided(now_ms, &group, (&topic.name, partition), offset);
+                consumer_groups.commit_decided(now_ms, &consumer_group, (&topic.name, partition), offset);
             }
         }
         offsets
     }
 
-    /// Applies a subtransaction that has come from shard 0 at this position.
-    pub(crate) fn arrive(self, queue: &mut Queue, groups: &mut Coordinator, position: u64, now_ms: u64) {
-        let offsets = self.apply(queue, groups, now_ms);
+    /// Applies a subtransaction that has come from group 0 at this position.
+    pub(crate) fn arrive(self, queue: &mut Queue, consumer_groups: &mut Coordinator, position: u64, now_ms: u64) {
+        let offsets = self.apply(queue, consumer_groups, now_ms);
         queue.arrivals.remember(position, offsets);
     }
 }

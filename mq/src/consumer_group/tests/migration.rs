@@ -6,7 +6,7 @@ use triune_sim::Rng;
 
 use super::consumer::Client;
 use super::*;
-use crate::group::migration::{ClassicAssignment, ClassicSubscription};
+use crate::consumer_group::migration::{ClassicAssignment, ClassicSubscription};
 
 #[derive(Debug, Default)]
 struct Classic {
@@ -36,7 +36,7 @@ impl Classic {
             let Op::Sync(mut request) = sync(&self.id, self.generation, &[(&self.id, 0)]) else { panic!("not a sync") };
             let all = ClassicAssignment { assigned: of_t(&Vec::from_iter(0..8)), ..Default::default() };
             request.assignments[0].assignment = to_versioned(0, &all);
-            let GroupReply::Synced(synced) = broker.apply(Op::Sync(request)) else { panic!("no assignment") };
+            let ConsumerGroupReply::Synced(synced) = broker.apply(Op::Sync(request)) else { panic!("no assignment") };
             let own: ClassicAssignment = from_versioned(&synced.assignment).unwrap();
             self.owned = own.assigned.into_iter().flat_map(|topic| topic.partitions).collect();
         }
@@ -70,7 +70,7 @@ fn a_running_group_changes_its_protocol_in_both_directions() {
 }
 
 /// Names the protocol that JoinGroup gave, as version 5 does.
-fn sync_after(broker: &mut Broker, response: &JoinGroupResponse) -> GroupReply {
+fn sync_after(broker: &mut Broker, response: &JoinGroupResponse) -> ConsumerGroupReply {
     let id = &response.member_id;
     let Op::Sync(mut request) = sync(id, response.generation_id, &[(id, 7)]) else { panic!("not a sync") };
     (request.protocol_type, request.protocol_name) = (response.protocol_type.clone(), response.protocol_name.clone());
@@ -89,7 +89,9 @@ fn the_last_static_consumer_returns_to_the_classic_protocol_as_the_leader() {
         }
         let response = joined(broker.apply(Op::Join(as_instance(Classic::default().join()))));
         assert_eq!((&response.leader, response.members.len()), (&response.member_id, 1));
-        assert!(matches!(sync_after(broker, &response), GroupReply::Synced(synced) if synced.assignment == [7][..]));
+        assert!(
+            matches!(sync_after(broker, &response), ConsumerGroupReply::Synced(synced) if synced.assignment == [7][..])
+        );
         assert_eq!(broker.stage().1, Phase::Stable);
         broker.fail_over(0);
     }
@@ -101,7 +103,7 @@ fn a_change_of_protocol_between_join_and_sync_is_not_fatal() {
     let response = joined(broker.apply(Op::Join(Classic { owned: Vec::new(), ..old }.join())));
     new.epoch = -1;
     new.beat(broker).unwrap();
-    assert_eq!(sync_after(broker, &response), GroupReply::Code(ErrorCode::REBALANCE_IN_PROGRESS));
+    assert_eq!(sync_after(broker, &response), ConsumerGroupReply::Code(ErrorCode::REBALANCE_IN_PROGRESS));
 
     let (broker, mut leader) = (&mut Broker::new(), Classic::default());
     leader.poll(broker);
@@ -113,7 +115,7 @@ fn a_change_of_protocol_between_join_and_sync_is_not_fatal() {
     let response = joined(broker.resume(waiting));
     Client::new("new").beat(broker).unwrap();
     assert!(
-        matches!(sync_after(broker, &response), GroupReply::Synced(it) if it.protocol_name == response.protocol_name)
+        matches!(sync_after(broker, &response), ConsumerGroupReply::Synced(it) if it.protocol_name == response.protocol_name)
     );
 }
 
@@ -131,11 +133,11 @@ fn a_classic_member_that_does_not_join_again_is_removed() {
 fn an_offset_is_deleted_only_while_nobody_subscribes_to_its_topic() {
     let (broker, mut old) = (&mut Broker::new(), Classic::default());
     let delete = Op::DeleteOffsets(OffsetDeleteRequest { group_id: "g".into(), topics: of_t(&[0]) });
-    assert_eq!(broker.apply(delete.clone()), GroupReply::Code(ErrorCode::GROUP_ID_NOT_FOUND));
+    assert_eq!(broker.apply(delete.clone()), ConsumerGroupReply::Code(ErrorCode::GROUP_ID_NOT_FOUND));
     old.poll(broker);
     broker.commit(&old.id, 1, 0, 3);
     for (code, offset) in [(ErrorCode::GROUP_SUBSCRIBED_TO_TOPIC, 3), (ErrorCode::NONE, -1)] {
-        let expected = GroupReply::Committed(TopicPartitions::results(&of_t(&[0]), |_, _| code));
+        let expected = ConsumerGroupReply::Committed(TopicPartitions::results(&of_t(&[0]), |_, _| code));
         assert_eq!((broker.apply(delete.clone()), broker.offset(0)), (expected, offset));
         broker.apply(leave(&old.id));
     }

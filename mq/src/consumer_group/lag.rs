@@ -11,14 +11,14 @@ pub struct LagReport {
     /// Each topic with the offsets that its partitions hold.
     pub topics: Vec<(String, Vec<Range<i64>>)>,
     /// Including those without members.
-    pub groups: Vec<GroupLag>,
-    /// Some were left out to bound the cost, or because their shard did not answer.
+    pub groups: Vec<ConsumerGroupLag>,
+    /// Some were left out to bound the cost, or because their group did not answer.
     pub is_truncated: bool,
 }
 
 /// One group in a [`LagReport`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct GroupLag {
+pub struct ConsumerGroupLag {
     /// Any text that a client chose.
     pub id: String,
     /// How many consumers have joined.
@@ -27,19 +27,19 @@ pub struct GroupLag {
     pub topics: Vec<(String, Vec<PartitionLag>)>,
 }
 
-/// A committed offset in a [`GroupLag`].
+/// A committed offset in a [`ConsumerGroupLag`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PartitionLag {
     /// Counted from 0.
     pub partition: i32,
     /// The next offset that the group reads.
     pub committed: i64,
-    /// The distance to the high watermark, at least 0. Before [`LagReport::merge`], -1 for a partition of another shard.
+    /// The distance to the high watermark, at least 0. Before [`LagReport::merge`], -1 for a partition of another group.
     pub lag: i64,
 }
 
 impl LagReport {
-    /// Combines the reports of all shards.
+    /// Combines the reports of all groups.
     pub fn merge(reports: Vec<Self>) -> Self {
         let (mut all, mut topics) = (Self::default(), BTreeMap::<_, Vec<Range<i64>>>::new());
         for report in reports {
@@ -95,7 +95,7 @@ impl Coordinator {
                 (topic.clone(), lags.collect())
             });
             let members = group.members.len() + group.consumers.len();
-            report.groups.push(GroupLag { id: id.clone(), members, topics: topics.collect() });
+            report.groups.push(ConsumerGroupLag { id: id.clone(), members, topics: topics.collect() });
         }
         report
     }

@@ -1,4 +1,4 @@
-//! Three shards whose messages move only when a test says so.
+//! Three groups whose messages move only when a test says so.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use triune_storage::{MemStore, StoreBatch};
 use super::*;
 use crate::transaction::{Action, Coordinator, Op, Participants, Producer, Sender, TransactionReply};
 use crate::wire::{ErrorCode, TopicPartitions};
-use crate::{Delivery, Record, Sequence, Settings, TopicChange, group};
+use crate::{Delivery, Record, Sequence, Settings, TopicChange, consumer_group};
 
 struct Replica {
     queue: Queue,
@@ -25,7 +25,11 @@ impl Replica {
 
     /// Restarts from its rows after each step.
     fn step<R>(&mut self, step: impl FnOnce(&mut Participants<'_>, &mut Coordinator) -> R) -> R {
-        let all = &mut Participants { queue: &mut self.queue, groups: &mut group::Coordinator::default(), stamp_ms: 1 };
+        let all = &mut Participants {
+            queue: &mut self.queue,
+            consumer_groups: &mut consumer_group::Coordinator::default(),
+            stamp_ms: 1,
+        };
         let (result, mut batch) = (step(all, &mut self.transactions), StoreBatch::default());
         self.queue.take_rows(&mut batch);
         self.queue.store.0.commit(batch).unwrap();
@@ -43,14 +47,14 @@ impl Replica {
 }
 
 struct Cluster {
-    shards: [Replica; 3],
+    replicas: [Replica; 3],
     delivered: Vec<Delivery>,
 }
 
 impl Cluster {
-    /// Partition n of the topic `t` is in shard n. The topic `old` and two producer ids precede the other shards.
+    /// Partition n of the topic `t` is in group n. The topic `old` and two producer ids precede the other groups.
     fn new() -> Self {
-        let mut cluster = Self { shards: [(); 3].map(|()| Replica::new()), delivered: Vec::new() };
+        let mut cluster = Self { replicas: [(); 3].map(|()| Replica::new()), delivered: Vec::new() };
         let first = cluster.queue(0);
         first.create_topic(&NewTopic::new("old", 3), 0).unwrap();
         assert_eq!([first.init_producer(), first.init_producer()], [0, 1]);
@@ -60,31 +64,31 @@ impl Cluster {
         cluster
     }
 
-    fn queue(&mut self, shard: usize) -> &mut Queue {
-        &mut self.shards[shard].queue
+    fn queue(&mut self, group: usize) -> &mut Queue {
+        &mut self.replicas[group].queue
     }
 
     fn deliver(&mut self, from: usize, to: usize) {
         while let Some(delivery) =
-            self.shards[from].queue.delivery_for(to as u32, |it| self.shards[to].queue.received(it))
+            self.replicas[from].queue.delivery_for(to as u32, |it| self.replicas[to].queue.received(it))
         {
-            self.shards[to].receive(&delivery);
+            self.replicas[to].receive(&delivery);
             self.delivered.push(delivery);
         }
-        let receipts = self.shards[from].queue.receipts(|to, it| self.shards[to as usize].queue.received(it));
-        self.shards[from].step(|all, _| all.queue.trim(&receipts));
+        let receipts = self.replicas[from].queue.receipts(|to, it| self.replicas[to as usize].queue.received(it));
+        self.replicas[from].step(|all, _| all.queue.trim(&receipts));
     }
 
     /// Delivers everything, and then repeats all deliveries that were ever made.
     fn settle(&mut self) {
         [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)].into_iter().for_each(|(from, to)| self.deliver(from, to));
-        self.delivered.iter().rev().for_each(|old| self.shards[old.to as usize].receive(old));
-        assert!(self.shards.iter().all(|shard| !shard.queue.has_messages()));
+        self.delivered.iter().rev().for_each(|old| self.replicas[old.to as usize].receive(old));
+        assert!(self.replicas.iter().all(|replica| !replica.queue.has_messages()));
     }
 
     fn act(&mut self, producer: Producer, v2: bool, action: Action) -> Producer {
         let op = Op { transactional_id: "id".into(), producer, v2, action };
-        match self.shards[0].step(|all, transactions| transactions.apply(all, &op)) {
+        match self.replicas[0].step(|all, transactions| transactions.apply(all, &op)) {
             TransactionReply::Failed(code) => panic!("{code}"),
             TransactionReply::Producer(next) => next,
             _ => producer,
@@ -96,7 +100,7 @@ impl Cluster {
         let (sender, append) =
             (Sender { transactional_id: id.into(), v2: true }, Append { topic: "t".into(), partition, batch });
         let result =
-            self.shards[partition as usize].step(|all, transactions| transactions.append(all, &sender, &append));
+            self.replicas[partition as usize].step(|all, transactions| transactions.append(all, &sender, &append));
         result.map_err(|error| assert_eq!(error, QueueError::Transaction(ErrorCode::INVALID_TXN_STATE))).is_ok()
     }
 
@@ -106,27 +110,27 @@ impl Cluster {
         self.queue(partition as usize).append(&Append { topic: "t".into(), partition, batch }, 0).unwrap().base_offset
     }
 
-    /// Shard 0 returns to the state of `earlier`, in a forced recovery.
+    /// Group 0 returns to the state of `earlier`, in a forced recovery.
     fn recover_with(&mut self, mut earlier: Self) {
-        std::mem::swap(&mut self.shards[0], &mut earlier.shards[0]);
+        std::mem::swap(&mut self.replicas[0], &mut earlier.replicas[0]);
         self.delivered.clear();
-        self.shards.iter_mut().for_each(|shard| shard.step(|all, transactions| all.resynchronize(transactions)));
+        self.replicas.iter_mut().for_each(|replica| replica.step(|all, transactions| all.resynchronize(transactions)));
         self.settle();
     }
 
     fn stable_offsets(&self) -> Vec<i64> {
-        let queues = (0..).zip(self.shards.iter().map(|shard| &shard.queue));
+        let queues = (0..).zip(self.replicas.iter().map(|replica| &replica.queue));
         queues.map(|(index, queue)| queue.last_stable_offset(queue.topics.partition("t", index).unwrap())).collect()
     }
 
     fn holders(&self, topic: &str) -> Vec<usize> {
-        let holders = |index| (0..3).filter(move |shard| self.shards[*shard].queue.check_held(topic, index).is_ok());
+        let holders = |index| (0..3).filter(move |group| self.replicas[*group].queue.check_local(topic, index).is_ok());
         (0..10).flat_map(holders).collect()
     }
 }
 
-fn pinned(name: &str, shard: i64) -> NewTopic {
-    NewTopic { settings: Settings::default().pinned(shard), ..NewTopic::new(name, 2) }
+fn pinned(name: &str, group: i64) -> NewTopic {
+    NewTopic { settings: Settings::default().pinned(group), ..NewTopic::new(name, 2) }
 }
 
 fn plain() -> Batch {
@@ -134,11 +138,11 @@ fn plain() -> Batch {
 }
 
 #[test]
-fn each_partition_has_one_shard_and_stays_there() {
+fn each_partition_has_one_group_and_stays_there() {
     let mut c = Cluster::new();
     let first = c.queue(0);
     first.create_topic(&pinned("pinned", 2), 0).unwrap();
-    assert_eq!(first.create_topic(&pinned("beyond", 3), 0), Err(QueueError::NoSuchShard));
+    assert_eq!(first.create_topic(&pinned("beyond", 3), 0), Err(QueueError::NoSuchGroup));
     let grow = |name: &str, edit| TopicChange { name: name.into(), partitions: Some(4), edits: vec![edit] };
     assert_eq!(first.alter_topic(&grow("t", Setting::Group.set("1").unwrap())), Err(QueueError::PlacementFixed));
     for name in ["old", "t", "pinned"] {
@@ -146,12 +150,12 @@ fn each_partition_has_one_shard_and_stays_there() {
     }
     c.settle();
     assert_eq!(["old", "t", "pinned"].map(|name| c.holders(name)), [[0; 4], [0, 1, 2, 0], [2; 4]]);
-    assert!(c.shards.iter().all(|shard| shard.queue.topics().eq(c.shards[0].queue.topics())));
+    assert!(c.replicas.iter().all(|replica| replica.queue.topics().eq(c.replicas[0].queue.topics())));
     assert_eq!(c.queue(1).topic("pinned").unwrap().settings.get(Setting::Group), 2);
 }
 
 #[test]
-fn a_deleted_name_is_free_when_all_shards_have_dropped_it() {
+fn a_deleted_name_is_free_when_all_groups_have_dropped_it() {
     let (mut c, again) = (Cluster::new(), [NewTopic::new("t", 3)]);
     c.queue(1).forward("t", 2, plain()).unwrap();
     c.queue(0).delete_topic("t").unwrap();
@@ -165,12 +169,12 @@ fn a_deleted_name_is_free_when_all_shards_have_dropped_it() {
 }
 
 #[test]
-fn a_deleted_name_stays_taken_through_the_recovery_of_a_data_shard() {
+fn a_deleted_name_stays_taken_through_the_recovery_of_a_data_group() {
     let mut c = Cluster::new();
     let first = c.queue(0);
     first.grow_to(2, 0);
     first.delete_topic("t").unwrap();
-    first.announce_again(FIRST_DATA_SHARD);
+    first.announce_again(FIRST_DATA_GROUP);
     assert!(first.is_deleting(&[NewTopic::new("t", 3)]));
 }
 
@@ -186,7 +190,7 @@ fn a_message_waits_for_its_topic_and_takes_effect_once() {
 }
 
 #[test]
-fn a_shard_accepts_batches_only_between_the_join_and_the_marker() {
+fn a_group_accepts_batches_only_between_the_join_and_the_marker() {
     let init = Action::Init { timeout_ms: 1 };
     let ends =
         [Action::End { commit: true }, Action::End { commit: false }, Action::Expire { number: 1 }, init.clone()];
@@ -215,9 +219,9 @@ fn a_shard_accepts_batches_only_between_the_join_and_the_marker() {
 }
 
 #[test]
-fn producer_ids_are_unique_and_a_lost_first_batch_is_noticed_in_every_shard() {
+fn producer_ids_are_unique_and_a_lost_first_batch_is_noticed_in_every_group() {
     let (mut c, mut ids) = (Cluster::new(), BTreeSet::from([0, 1]));
-    assert!([1, 2, 0, 2, 1, 0].into_iter().all(|shard| ids.insert(c.queue(shard).init_producer())));
+    assert!([1, 2, 0, 2, 1, 0].into_iter().all(|group| ids.insert(c.queue(group).init_producer())));
     for producer_id in ids.into_iter().rev() {
         let stored = [1, 0].map(|first| {
             let batch = Batch::build(&[Record::default()], Some(Sequence { producer_id, epoch: 0, first }));
@@ -230,20 +234,20 @@ fn producer_ids_are_unique_and_a_lost_first_batch_is_noticed_in_every_shard() {
 #[test]
 fn the_copies_of_the_topic_table_are_bounded() {
     let mut queue = Replica::new().queue;
-    queue.spread(SHARDS_MAX, false, 0);
+    queue.spread(GLOBAL_GROUPS_MAX, false, 0);
     let error = (0..10_000).find_map(|n| queue.create_topic(&NewTopic::new(&n.to_string(), 1), 0).err());
     assert_eq!(error, Some(QueueError::TooManyTopics));
 }
 
 #[test]
-fn a_hold_has_one_owner_who_learns_whether_it_lasted() {
+fn a_freeze_has_one_owner_who_learns_whether_it_lasted() {
     let mut queue = Replica::new().queue;
-    assert!(queue.hold(1, 10, 0) && queue.is_held(9) && !queue.hold(2, 10, 9) && !queue.hold(1, 0, 10));
-    assert!(queue.hold(2, 10, 10) && !queue.hold(1, 0, 11) && queue.hold(2, 0, 11) && !queue.is_held(11));
+    assert!(queue.freeze(1, 10, 0) && queue.is_frozen(9) && !queue.freeze(2, 10, 9) && !queue.freeze(1, 0, 10));
+    assert!(queue.freeze(2, 10, 10) && !queue.freeze(1, 0, 11) && queue.freeze(2, 0, 11) && !queue.is_frozen(11));
 }
 
 #[test]
-fn shards_that_have_lost_different_entries_agree_again() {
+fn groups_that_have_lost_different_entries_agree_again() {
     for (loser, commits) in [(0, false), (0, true), (1, false), (1, true)] {
         let [mut c, mut earlier] = [(); 2].map(|()| Cluster::new());
         let begin = |c: &mut Cluster| {
@@ -264,12 +268,12 @@ fn shards_that_have_lost_different_entries_agree_again() {
         }
         c.queue(0).create_topic(&pinned("lost", 1), 0).unwrap();
         c.settle();
-        std::mem::swap(&mut c.shards[loser], &mut earlier.shards[loser]);
+        std::mem::swap(&mut c.replicas[loser], &mut earlier.replicas[loser]);
         c.delivered.clear();
-        c.shards.iter_mut().for_each(|shard| shard.step(|all, transactions| all.resynchronize(transactions)));
+        c.replicas.iter_mut().for_each(|replica| replica.step(|all, transactions| all.resynchronize(transactions)));
         c.queue(0).create_topic(&pinned("later", 1), 0).unwrap();
         c.settle();
-        assert!(c.shards.iter().all(|shard| shard.queue.topics().eq(c.shards[0].queue.topics())));
+        assert!(c.replicas.iter().all(|replica| replica.queue.topics().eq(c.replicas[0].queue.topics())));
         assert_eq!(c.stable_offsets()[1], c.queue(1).offsets("t", 1).unwrap().end);
     }
 }
@@ -315,6 +319,6 @@ fn a_producer_id_of_another_cluster_is_not_issued() {
         let (mut c, foreign) = (Cluster::new(), first..first + 6);
         c.send_first(first, 1);
         (first + 1..foreign.end).for_each(|id| _ = c.send_first(id, 2));
-        assert!((0..3).all(|shard| !foreign.contains(&c.queue(shard).init_producer())));
+        assert!((0..3).all(|group| !foreign.contains(&c.queue(group).init_producer())));
     }
 }

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use super::assignor::Topic;
 use super::consumer_state::Consumer;
 use super::offsets::Offsets;
-use super::op::{Entry, Expire, GroupReply, Join, Phase, Wait, shortened};
+use super::op::{ConsumerGroupReply, Entry, Expire, Join, Phase, Wait, shortened};
 use super::rows::{Budget, Key, Rows};
 use crate::wire::{
     Added, DescribedGroup, DescribedGroupMember, ErrorCode, JoinGroupRequest, JoinGroupRequestProtocol,
@@ -100,7 +100,12 @@ impl Group {
         }
     }
 
-    pub(super) fn join(&mut self, rows: &mut Rows, join: &Join, entry: Entry<'_>) -> Result<GroupReply, ErrorCode> {
+    pub(super) fn join(
+        &mut self,
+        rows: &mut Rows,
+        join: &Join,
+        entry: Entry<'_>,
+    ) -> Result<ConsumerGroupReply, ErrorCode> {
         let request = &join.request;
         if !SESSION_TIMEOUT_MS.contains(&request.session_timeout_ms) {
             return Err(ErrorCode::INVALID_SESSION_TIMEOUT);
@@ -118,7 +123,11 @@ impl Group {
         if is_new && join.two_steps && request.group_instance_id.is_none() {
             self.insert(rows, &id, member);
             let error_code = ErrorCode::MEMBER_ID_REQUIRED;
-            return Ok(GroupReply::Joined(JoinGroupResponse { error_code, member_id: id, ..Default::default() }));
+            return Ok(ConsumerGroupReply::Joined(JoinGroupResponse {
+                error_code,
+                member_id: id,
+                ..Default::default()
+            }));
         }
 
         let leads = previous_id.as_ref() == Some(&self.header.leader);
@@ -151,27 +160,31 @@ impl Group {
             if leads {
                 self.header.leader = id;
             }
-            return Ok(GroupReply::Joined(response));
+            return Ok(ConsumerGroupReply::Joined(response));
         }
         Ok(self.await_generation(&id, request))
     }
 
     /// Answers a member that has asked to join the next generation.
-    pub(super) fn await_generation(&mut self, id: &str, request: &JoinGroupRequest) -> GroupReply {
+    pub(super) fn await_generation(&mut self, id: &str, request: &JoinGroupRequest) -> ConsumerGroupReply {
         self.header.protocol_type.clone_from(&request.protocol_type);
         let wait = self.wait(id, request.group_instance_id.clone(), Phase::PreparingRebalance);
         self.rebalance();
-        self.outcome(&wait).unwrap_or(GroupReply::Wait(wait))
+        self.outcome(&wait).unwrap_or(ConsumerGroupReply::Wait(wait))
     }
 
-    pub(super) fn sync(&mut self, rows: &mut Rows, request: &SyncGroupRequest) -> Result<GroupReply, ErrorCode> {
+    pub(super) fn sync(
+        &mut self,
+        rows: &mut Rows,
+        request: &SyncGroupRequest,
+    ) -> Result<ConsumerGroupReply, ErrorCode> {
         if !self.consumers.is_empty() {
             return self.sync_with_consumers(request);
         }
         self.check_member(&request.member_id, request.group_instance_id.as_deref(), request.generation_id)?;
         if self.header.phase == Phase::PreparingRebalance {
             // After a downgrade the group has no protocol yet, and clients do not retry the error below.
-            return Ok(GroupReply::Code(ErrorCode::REBALANCE_IN_PROGRESS));
+            return Ok(ConsumerGroupReply::Code(ErrorCode::REBALANCE_IN_PROGRESS));
         } else if request.protocol_type.as_ref().is_some_and(|kind| *kind != self.header.protocol_type)
             || request.protocol_name.as_ref().is_some_and(|name| *name != self.header.protocol)
         {
@@ -186,10 +199,14 @@ impl Group {
             }
         }
         let wait = self.wait(&request.member_id, request.group_instance_id.clone(), Phase::CompletingRebalance);
-        Ok(self.outcome(&wait).unwrap_or(GroupReply::Wait(wait)))
+        Ok(self.outcome(&wait).unwrap_or(ConsumerGroupReply::Wait(wait)))
     }
 
-    pub(super) fn leave(&mut self, rows: &mut Rows, leaving: &[MemberIdentity]) -> Result<GroupReply, ErrorCode> {
+    pub(super) fn leave(
+        &mut self,
+        rows: &mut Rows,
+        leaving: &[MemberIdentity],
+    ) -> Result<ConsumerGroupReply, ErrorCode> {
         if leaving.len() > MEMBERS_MAX {
             return Err(ErrorCode::INVALID_REQUEST);
         }
@@ -207,7 +224,7 @@ impl Group {
             results.push(MemberResponse { member_id, group_instance_id, error_code });
         }
         self.evict(rows, &ids);
-        Ok(GroupReply::Left(results))
+        Ok(ConsumerGroupReply::Left(results))
     }
 
     pub(super) fn expire(&mut self, rows: &mut Rows, expire: &Expire) {
@@ -232,23 +249,23 @@ impl Group {
     }
 
     /// Returns the response to a join or sync, unless it must wait longer.
-    pub(super) fn outcome(&self, wait: &Wait) -> Option<GroupReply> {
+    pub(super) fn outcome(&self, wait: &Wait) -> Option<ConsumerGroupReply> {
         let member = match self.member(&wait.member_id, wait.instance_id.as_deref()) {
             Ok(member) => member,
-            Err(code) => return Some(GroupReply::Code(code)),
+            Err(code) => return Some(ConsumerGroupReply::Code(code)),
         };
         match wait.stage {
             stage if stage == self.stage() => None,
-            (_, Phase::PreparingRebalance) => Some(GroupReply::Joined(self.joined(&wait.member_id))),
+            (_, Phase::PreparingRebalance) => Some(ConsumerGroupReply::Joined(self.joined(&wait.member_id))),
             (generation, _) if self.stage() == (generation, Phase::Stable) => {
-                Some(GroupReply::Synced(SyncGroupResponse {
+                Some(ConsumerGroupReply::Synced(SyncGroupResponse {
                     protocol_type: Some(self.header.protocol_type.clone()),
                     protocol_name: Some(self.header.protocol.clone()),
                     assignment: member.assignment.clone(),
                     ..Default::default()
                 }))
             }
-            _ => Some(GroupReply::Code(ErrorCode::REBALANCE_IN_PROGRESS)),
+            _ => Some(ConsumerGroupReply::Code(ErrorCode::REBALANCE_IN_PROGRESS)),
         }
     }
 

@@ -1,6 +1,6 @@
-//! The messages that a shard has sent and must still keep, and how many it has received.
+//! The messages that a group has sent and must still keep, and how many it has received.
 //!
-//! A stream has the number of the shard at its other end, or [`TOPICS`]. Its messages have rising positions,
+//! A stream has the number of the group at its other end, or [`TOPICS`]. Its messages have rising positions,
 //! with gaps only after a forced recovery.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::{Buf, Bytes};
 use triune_storage::{StoreBatch, StoreError, StoreView};
 
-use super::message::{ALL_SHARDS, Delivery, Message, is_about_transaction};
+use super::message::{ALL_GROUPS, Delivery, Message, is_about_transaction};
 use crate::queue::rows;
 use crate::wire::{from_stored, to_stored};
-use crate::{FIRST_DATA_SHARD, NewTopic, Queue, tables};
+use crate::{FIRST_DATA_GROUP, NewTopic, Queue, tables};
 
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
@@ -41,7 +41,7 @@ struct Row {
     message: Bytes,
 }
 
-/// A position in some streams of one shard.
+/// A position in some streams of one group.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Positions(#[prost(btree_map = "uint32, uint64", tag = "1")] BTreeMap<u32, u64>);
 
@@ -78,8 +78,8 @@ impl Queue {
         self.outbox.bytes > OUTBOX_BYTES_MAX
     }
 
-    /// Returns whether a shard may still have a deleted topic with one of these names. The embedder must not create
-    /// them yet, or that shard could acknowledge records for the new topic and then delete them with the old one.
+    /// Returns whether a group may still have a deleted topic with one of these names. The embedder must not create
+    /// them yet, or that group could acknowledge records for the new topic and then delete them with the old one.
     pub fn is_deleting(&self, topics: &[NewTopic]) -> bool {
         let Some(stream) = self.outbox.streams.get(&TOPICS) else { return false };
         let deletions: BTreeSet<_> =
@@ -101,26 +101,26 @@ impl Queue {
         Positions(concerned.map(|(number, stream)| (number, stream.end)).collect())
     }
 
-    /// Returns how many messages of a stream this shard has, as another's [`Queue::delivery_for`] needs it.
+    /// Returns how many messages of a stream this group has, as another's [`Queue::delivery_for`] needs it.
     pub fn received(&self, stream: u32) -> u64 {
         if stream == TOPICS { self.outbox.topics_version() } else { self.outbox.received(stream) }
     }
 
-    /// Returns [`Queue::received`] for all streams, for the senders that have no replica of this shard at hand.
+    /// Returns [`Queue::received`] for all streams, for the senders that have no replica of this group at hand.
     pub fn all_received(&self) -> Positions {
         let all = self.outbox.streams.keys().map(|stream| (*stream, self.received(*stream)));
         Positions(all.filter(|(_, count)| *count > 0).collect())
     }
 
-    /// Whether messages for this shard wait for [`Queue::trim`].
+    /// Whether messages for this group wait for [`Queue::trim`].
     pub fn has_messages_for(&self, to: u32) -> bool {
         self.outbox.keeps(to) || self.outbox.keeps(TOPICS)
     }
 
-    /// Returns the next messages for another shard. `received` is its [`Queue::received`], and may be out of date.
+    /// Returns the next messages for another group. `received` is its [`Queue::received`], and may be out of date.
     pub fn delivery_for(&self, to: u32, received: impl Fn(u32) -> u64) -> Option<Delivery> {
         let lacks_topics = received(TOPICS) < self.outbox.topics_version();
-        let (outgoing, stream) = if lacks_topics { (TOPICS, TOPICS) } else { (to, self.shard().index) };
+        let (outgoing, stream) = if lacks_topics { (TOPICS, TOPICS) } else { (to, self.layout().index) };
         let (source, received) = (self.outbox.streams.get(&outgoing)?, received(stream));
         let mut bytes = 0;
         // If this replica of the target is behind the kept messages, its log has the trimmed ones.
@@ -133,12 +133,12 @@ impl Queue {
         Some(Delivery { stream, to, first, messages: fitting.cloned().collect() })
     }
 
-    /// Returns how far the streams have arrived. `received` takes a shard and the argument for its [`Queue::received`].
+    /// Returns how far the streams have arrived. `received` takes a group and the argument for its [`Queue::received`].
     pub fn receipts(&self, received: impl Fn(u32, u32) -> u64) -> Positions {
         let receipts = self.outbox.active().map(|(number, stream)| {
             let received = match number {
-                TOPICS => self.shard().others().map(|other| received(other, TOPICS)).min().unwrap_or(0),
-                to => received(to, self.shard().index),
+                TOPICS => self.layout().others().map(|other| received(other, TOPICS)).min().unwrap_or(0),
+                to => received(to, self.layout().index),
             };
             (number, received.clamp(stream.first(), stream.end))
         });
@@ -171,25 +171,25 @@ impl Queue {
         position
     }
 
-    /// Passes all numbers that lost entries can have used, and tells the other shards. Returns whether there are any.
+    /// Passes all numbers that lost entries can have used, and tells the other groups. Returns whether there are any.
     pub(crate) fn skip_ahead(&mut self) -> bool {
         self.totals.skip_producer_ids();
-        let Some(shard) = self.totals.shard else { return false };
-        if shard.index == 0 {
+        let Some(layout) = self.totals.layout else { return false };
+        if layout.index == 0 {
             self.totals.next_topic += SKIP;
-            self.announce_again(ALL_SHARDS);
+            self.announce_again(ALL_GROUPS);
         }
-        for other in shard.others() {
+        for other in layout.others() {
             self.outbox.skip_ahead(other);
             self.send(other, &Message::AbortAll);
         }
         true
     }
 
-    /// Replaces the changes of topics that are on their way with the whole table. Call it in shard 0.
+    /// Replaces the changes of topics that are on their way with the whole table. Call it in group 0.
     pub(crate) fn announce_again(&mut self, recovered: u32) {
         // The table cannot replace these. A deletion keeps its name from being used again.
-        let kept = self.outbox.streams.get(&TOPICS).filter(|_| self.shard().data_count > 0).map(|it| it.kept.values());
+        let kept = self.outbox.streams.get(&TOPICS).filter(|_| self.layout().data_count > 0).map(|it| it.kept.values());
         let kept = kept.into_iter().flatten().filter_map(|message| from_stored(message.clone()).ok());
         let (deletions, mut recoveries): (Vec<_>, Vec<_>) = kept
             .filter(|it| matches!(it, Message::DeleteTopic(_) | Message::Recovered(_)))
@@ -198,31 +198,31 @@ impl Queue {
         self.outbox.skip_ahead(TOPICS);
         deletions.iter().for_each(|deletion| self.broadcast(deletion));
         self.announce_all();
-        recoveries.extend((self.shard().data_count > 0).then_some(Message::Recovered(recovered)));
+        recoveries.extend((self.layout().data_count > 0).then_some(Message::Recovered(recovered)));
         recoveries.iter().for_each(|recovery| self.broadcast(recovery));
     }
 
-    /// This shard's part in [`Message::Recovered`], once it has aborted the transactions that it coordinates.
+    /// This group's part in [`Message::Recovered`], once it has aborted the transactions that it coordinates.
     pub(crate) fn on_recovered(&mut self) {
-        let shard = self.shard();
-        if shard.index < FIRST_DATA_SHARD {
-            // The data shard may have lost the end of an earlier transaction.
-            let data_shards = shard.all().filter(|other| *other >= FIRST_DATA_SHARD);
-            return data_shards.for_each(|other| _ = self.send(other, &Message::AbortAll));
+        let layout = self.layout();
+        if layout.index < FIRST_DATA_GROUP {
+            // The data group may have lost the end of an earlier transaction.
+            let data_groups = layout.all().filter(|other| *other >= FIRST_DATA_GROUP);
+            return data_groups.for_each(|other| _ = self.send(other, &Message::AbortAll));
         }
         self.totals.remembered_from = self.totals.remembered_from.max(self.totals.next_producer_id);
-        // An emptied shard has forgotten its earlier skips. The stream of topics has made as many.
+        // An emptied group has forgotten its earlier skips. The stream of topics has made as many.
         let skipped = self.outbox.received(TOPICS);
-        for other in shard.others() {
+        for other in layout.others() {
             let stream = self.outbox.streams.entry(other).or_default();
             stream.end = stream.end.max(skipped) + SKIP;
             self.outbox.changed_rows.extend([stream.row(other)]);
         }
     }
 
-    /// Does nothing unless this is the first of several shards.
+    /// Does nothing unless this is the first of several groups.
     pub(super) fn broadcast(&mut self, message: &Message) {
-        if self.totals.shard.is_some_and(|shard| shard.index == 0) {
+        if self.totals.layout.is_some_and(|layout| layout.index == 0) {
             self.send(TOPICS, message);
         }
     }
@@ -299,7 +299,7 @@ impl Outbox {
         self.streams.get(&number).map_or(0, |stream| stream.received)
     }
 
-    /// Shard 0 only sends on this stream, and the others only receive.
+    /// Group 0 only sends on this stream, and the others only receive.
     fn topics_version(&self) -> u64 {
         self.streams.get(&TOPICS).map_or(0, |stream| stream.end.max(stream.received))
     }
@@ -320,7 +320,7 @@ fn message_key(stream: u32, position: u64) -> Bytes {
     [&stream.to_be_bytes()[..], &position.to_be_bytes()].concat().into()
 }
 
-/// The stream from shard 0 to all others.
+/// The stream from group 0 to all others.
 pub(crate) const TOPICS: u32 = u32::MAX;
 /// More messages and topics than lost entries can have made.
 const SKIP: u64 = 1 << 32;

@@ -1,4 +1,4 @@
-//! Connects the consumer group coordinator (`crate::group`) to the member.
+//! Connects the consumer group coordinator (`crate::consumer_group`) to the member.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use triune_transport::Nanos;
 
 use super::remote::{Answer, Question};
 use super::{MqStore, Op, QueueReply};
-use crate::group::{self, Coordinator, Entry, Timers, Waiters};
+use crate::consumer_group::{self, Coordinator, Entry, Timers, Waiters};
 use crate::share::GroupSetting;
 pub(super) use crate::tables::load;
 use crate::wire::{ErrorCode, HeartbeatRequest};
@@ -62,20 +62,22 @@ impl ConsumerGroups {
         &mut self,
         cx: &mut Context<MqStore>,
         origin: &Origin,
-        op: &group::Op,
+        op: &consumer_group::Op,
         queue: &Queue,
     ) -> QueueReply {
         let entry = Entry {
             stamp_ms: origin.stamp_ms,
             unique: u128::from(origin.seed) << 64 | u128::from(origin.index.0),
             topic: &|name| {
-                queue.topic(name).map(|it| group::Topic { id: u128::from_be_bytes(it.id), partitions: it.partitions })
+                queue
+                    .topic(name)
+                    .map(|it| consumer_group::Topic { id: u128::from_be_bytes(it.id), partitions: it.partitions })
             },
         };
         let mut answer = self.coordinator.apply(entry, op);
         // A consumer that waits for partitions keeps its shorter interval.
-        if let group::GroupReply::Heartbeat(response) = &mut answer
-            && response.heartbeat_interval_ms == group::HEARTBEAT_INTERVAL_MS
+        if let consumer_group::ConsumerGroupReply::Heartbeat(response) = &mut answer
+            && response.heartbeat_interval_ms == consumer_group::HEARTBEAT_INTERVAL_MS
         {
             response.heartbeat_interval_ms = queue.group_setting(op.group_id(), GroupSetting::ConsumerHeartbeatMs);
         }
@@ -86,10 +88,10 @@ impl ConsumerGroups {
         answer.into()
     }
 
-    pub(super) fn read(&mut self, ticket: Ticket, query: group::Query) -> Option<QueueReply> {
+    pub(super) fn read(&mut self, ticket: Ticket, query: consumer_group::Query) -> Option<QueueReply> {
         match self.coordinator.read(query) {
-            group::GroupReply::Wait(wait) => {
-                self.waiters.hold(ticket, wait);
+            consumer_group::ConsumerGroupReply::Wait(wait) => {
+                self.waiters.park(ticket, wait);
                 None
             }
             answer => Some(answer.into()),
@@ -107,7 +109,7 @@ impl ConsumerGroups {
     }
 
     pub(super) fn take_rows(&mut self, batch: &mut StoreBatch) {
-        batch.ops.extend(self.coordinator.take_rows().map(|(key, value)| (tables::GROUPS, key, value)));
+        batch.ops.extend(self.coordinator.take_rows().map(|(key, value)| (tables::CONSUMER_GROUPS, key, value)));
     }
 }
 
@@ -116,36 +118,45 @@ impl LeaderState for MqStore {
     type Response = Response;
 
     fn begin(&mut self, cx: &mut Context<Self>, _: Epoch) {
-        self.groups.timers = Some(Timers::new(cx.now, &self.groups.coordinator));
+        self.consumer_groups.timers = Some(Timers::new(cx.now, &self.consumer_groups.coordinator));
         self.transactions.timers = Some(transaction::Timers::new(cx.now, &self.transactions.coordinator));
         self.publish_receipts(cx);
     }
 
     fn end(&mut self, _: &mut Context<Self>) {
-        self.groups.timers = None;
+        self.consumer_groups.timers = None;
         self.transactions.timers = None;
     }
 
     fn request(&mut self, cx: &mut Context<Self>, request: Request) -> LeaderReply<Response> {
-        let Some(timers) = &mut self.groups.timers else { return LeaderReply::Retry };
+        let Some(timers) = &mut self.consumer_groups.timers else { return LeaderReply::Retry };
         let Request { group_id, generation_id, member_id, group_instance_id, question } = request;
         if let Some(question) = question {
             return self.answer(question).map_or(LeaderReply::Retry, |it| LeaderReply::Now(Response(0, Some(it))));
         }
         let heartbeat = HeartbeatRequest { group_id, generation_id, member_id, group_instance_id };
-        LeaderReply::Now(Response(timers.heartbeat(cx.now, &self.groups.coordinator, &heartbeat).0.into(), None))
+        LeaderReply::Now(Response(
+            timers.heartbeat(cx.now, &self.consumer_groups.coordinator, &heartbeat).0.into(),
+            None,
+        ))
     }
 
     fn next_tick(&self) -> Option<Nanos> {
-        self.groups.timers.as_ref()?.next_tick().into_iter().chain(self.transactions.timers.as_ref()?.next_tick()).min()
+        self.consumer_groups
+            .timers
+            .as_ref()?
+            .next_tick()
+            .into_iter()
+            .chain(self.transactions.timers.as_ref()?.next_tick())
+            .min()
     }
 
     fn tick(&mut self, cx: &mut Context<Self>) {
         self.transactions.tick(cx);
-        let Some(timers) = &mut self.groups.timers else { return };
+        let Some(timers) = &mut self.consumer_groups.timers else { return };
         let session_ms = |id: &str| self.queue.group_setting(id, GroupSetting::ConsumerSessionMs);
-        timers.tick(cx.now, &self.groups.coordinator, session_ms, |op| {
-            if matches!(&op, group::Op::Expire(expire) if !expire.member_ids.is_empty()) {
+        timers.tick(cx.now, &self.consumer_groups.coordinator, session_ms, |op| {
+            if matches!(&op, consumer_group::Op::Expire(expire) if !expire.member_ids.is_empty()) {
                 tracing::info!(group = op.group_id(), "removing consumers that have timed out");
             }
             cx.propose(op.into());
@@ -168,19 +179,19 @@ impl From<Question> for Request {
 impl From<Response> for QueueReply {
     fn from(Response(code, answer): Response) -> Self {
         let code = code.try_into().map_or(ErrorCode::UNKNOWN_SERVER_ERROR, ErrorCode);
-        answer.map_or_else(|| group::GroupReply::Code(code).into(), Self::from)
+        answer.map_or_else(|| consumer_group::ConsumerGroupReply::Code(code).into(), Self::from)
     }
 }
 
-impl From<group::GroupReply> for QueueReply {
-    fn from(answer: group::GroupReply) -> Self {
-        Self::Group(Box::new(answer))
+impl From<consumer_group::ConsumerGroupReply> for QueueReply {
+    fn from(answer: consumer_group::ConsumerGroupReply) -> Self {
+        Self::ConsumerGroup(Box::new(answer))
     }
 }
 
-impl From<group::Op> for Op {
-    fn from(op: group::Op) -> Self {
-        Self::Group(Box::new(op))
+impl From<consumer_group::Op> for Op {
+    fn from(op: consumer_group::Op) -> Self {
+        Self::ConsumerGroup(Box::new(op))
     }
 }
 

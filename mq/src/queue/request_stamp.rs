@@ -25,7 +25,7 @@ use crate::tables;
 
 /// Accompanies a client's request through the log. Subjects are hashes that the caller chooses.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct Fence {
+pub struct RequestStamp {
     /// [`Queue::marks`] at a moment when the client had not given up on the request.
     #[prost(uint64, tag = "1")]
     pub seen: u64,
@@ -57,18 +57,18 @@ struct Mark {
 }
 
 impl Queue {
-    /// Counts the marks that were ever set in this shard.
+    /// Counts the marks that were ever set in this group.
     pub fn marks(&self) -> u64 {
         self.marks.by_number.last_key_value().map_or(0, |(number, _)| *number)
     }
 
     /// Returns whether the request must be refused.
-    pub fn is_overtaken(&self, fence: &Fence) -> bool {
+    pub fn is_overtaken(&self, stamp: &RequestStamp) -> bool {
         let Marks { by_subject, by_number, .. } = &self.marks;
         let oldest = by_number.keys().next().filter(|_| by_number.len() >= MARKS_MAX);
-        fence.checked.iter().any(|subject| match by_subject.get(subject) {
-            Some(mark) => mark.number > fence.seen && mark.connection != fence.connection,
-            None => oldest.is_some_and(|oldest| oldest - 1 > fence.seen),
+        stamp.checked.iter().any(|subject| match by_subject.get(subject) {
+            Some(mark) => mark.number > stamp.seen && mark.connection != stamp.connection,
+            None => oldest.is_some_and(|oldest| oldest - 1 > stamp.seen),
         })
     }
 
@@ -137,7 +137,7 @@ mod tests {
             Queue::load(store.clone()).unwrap()
         };
         let refuses = |queue: &Queue, subject, seen, connection| {
-            queue.is_overtaken(&Fence { seen, connection, checked: vec![subject], marked: Vec::new() })
+            queue.is_overtaken(&RequestStamp { seen, connection, checked: vec![subject], marked: Vec::new() })
         };
         let mut queue = Queue::load(store.clone()).unwrap();
         queue.mark(&[10, 11, 10], 1);

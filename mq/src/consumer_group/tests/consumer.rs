@@ -62,8 +62,8 @@ fn send(
         matches: Added(Some(Matches::default())),
         ..Heartbeat::default()
     })) {
-        GroupReply::Heartbeat(response) => Ok(response),
-        GroupReply::Code(code) => Err(code),
+        ConsumerGroupReply::Heartbeat(response) => Ok(response),
+        ConsumerGroupReply::Code(code) => Err(code),
         other => panic!("{other:?}"),
     }
 }
@@ -86,7 +86,11 @@ fn a_partition_moves_after_its_release_and_older_commits_are_fenced() {
     let fetch = |(id, member_epoch): (&str, i32)| {
         let groups = vec![OffsetFetchRequestGroup { member_id: Some(id.into()), member_epoch, ..Default::default() }];
         let request = OffsetFetchRequest { group_id: "g".into(), groups, ..Default::default() };
-        if let GroupReply::Code(code) = broker.coordinator.read(Query::Offsets(request)) { code } else { accepted }
+        if let ConsumerGroupReply::Code(code) = broker.coordinator.read(Query::Offsets(request)) {
+            code
+        } else {
+            accepted
+        }
     };
     let askers = [("a", 1), ("a", 3), ("x", 3), ("x", -1)];
     assert_eq!(askers.map(fetch), [refused, accepted, ErrorCode::UNKNOWN_MEMBER_ID, accepted]);
@@ -129,8 +133,8 @@ fn an_empty_group_changes_its_protocol_and_keeps_its_offsets() {
     assert_eq!(client.beat(&mut broker), Err(ErrorCode::GROUP_ID_NOT_FOUND));
     broker.apply(leave(&classic));
     assert_eq!(client.beat(&mut broker), Ok(8));
-    assert_eq!(broker.apply(Op::Join(join(""))), GroupReply::Code(ErrorCode::INCONSISTENT_GROUP_PROTOCOL));
-    assert_eq!(broker.apply(Op::Delete("g".into())), GroupReply::Code(ErrorCode::NON_EMPTY_GROUP));
+    assert_eq!(broker.apply(Op::Join(join(""))), ConsumerGroupReply::Code(ErrorCode::INCONSISTENT_GROUP_PROTOCOL));
+    assert_eq!(broker.apply(Op::Delete("g".into())), ConsumerGroupReply::Code(ErrorCode::NON_EMPTY_GROUP));
     broker.apply(leave("a"));
     assert_eq!((joined(broker.apply(Op::Join(join("")))).members.len(), broker.offset(0)), (1, 3));
     broker.fail_over(0);

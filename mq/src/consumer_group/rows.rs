@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::wire::{DecodeError, ErrorCode, Wire, to_stored};
-use crate::{Ledger, SharedLimits, family};
+use crate::{SharedLimits, UsageByFamily, family};
 
 /// Names a row within a group. Stored as the group id's length (16 bits), the id, a kind, and the fields.
 #[derive(Clone, Copy, Debug)]
@@ -85,8 +85,8 @@ pub(crate) struct Rows {
     pub(crate) digest: u64,
     pub(crate) limits: SharedLimits,
     /// The bytes in each budget, by the family of the group's id.
-    pub(crate) members: Ledger,
-    pub(crate) offsets: Ledger,
+    pub(crate) members: UsageByFamily,
+    pub(crate) offsets: UsageByFamily,
     by_group: BTreeMap<String, Usage>,
 }
 
@@ -136,8 +136,8 @@ impl Rows {
             return if self.were_full(own, budget) { Err(too_large) } else { Ok(()) };
         }
         // A small group that is at work does not wait for the rest of its family.
-        let has_room = |ledger: &Ledger, bytes, max| {
-            ledger.has_room(taker, 1, max) || (own.offsets > 0 && bytes < SMALL_GROUP_BYTES && ledger.total() < max)
+        let has_room = |usage: &UsageByFamily, bytes, max| {
+            usage.has_room(taker, 1, max) || (own.offsets > 0 && bytes < SMALL_GROUP_BYTES && usage.total() < max)
         };
         let fits_members = has_room(&self.members, own.members, self.limits.member_bytes);
         let (is_too_large, fits) = match budget {
@@ -174,12 +174,12 @@ impl Rows {
             return;
         }
         let group = self.by_group.entry(group_id.to_owned()).or_default();
-        let (bytes, ledger) = match key {
+        let (bytes, usage) = match key {
             Key::Offset(..) | Key::Pending(..) => (&mut group.offsets, &mut self.offsets),
             _ => (&mut group.members, &mut self.members),
         };
         *bytes = *bytes + new.1 - old.1;
-        ledger.resize(family(group_id), old.1, new.1);
+        usage.resize(family(group_id), old.1, new.1);
         if *group == Usage::default() {
             self.by_group.remove(group_id);
         }

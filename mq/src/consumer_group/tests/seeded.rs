@@ -116,11 +116,11 @@ impl World {
         }
         if self.rng.coin() || !self.faults {
             let code = self.broker.heartbeat(&id, generation);
-            self.deliver(who, GroupReply::Code(code));
+            self.deliver(who, ConsumerGroupReply::Code(code));
         }
     }
 
-    fn apply(&mut self, op: Op) -> GroupReply {
+    fn apply(&mut self, op: Op) -> ConsumerGroupReply {
         let answer = self.broker.apply(op);
         let mut woken = Vec::new();
         self.waiters.wake(&self.broker.coordinator, "g", |who, answer| woken.push((who, answer)));
@@ -128,22 +128,22 @@ impl World {
         answer
     }
 
-    fn deliver(&mut self, who: usize, answer: GroupReply) {
+    fn deliver(&mut self, who: usize, answer: ConsumerGroupReply) {
         let lost = self.fault(15);
         let consumer = &mut self.consumers[who];
         consumer.blocked = false;
         match answer {
             _ if lost => {}
-            GroupReply::Code(ErrorCode::NONE) => {}
-            GroupReply::Code(ErrorCode::UNKNOWN_MEMBER_ID) => *consumer = Consumer::default(),
-            GroupReply::Code(ErrorCode::REBALANCE_IN_PROGRESS | ErrorCode::ILLEGAL_GENERATION) => {
+            ConsumerGroupReply::Code(ErrorCode::NONE) => {}
+            ConsumerGroupReply::Code(ErrorCode::UNKNOWN_MEMBER_ID) => *consumer = Consumer::default(),
+            ConsumerGroupReply::Code(ErrorCode::REBALANCE_IN_PROGRESS | ErrorCode::ILLEGAL_GENERATION) => {
                 consumer.state = State::Joining;
             }
-            GroupReply::Wait(wait) => {
+            ConsumerGroupReply::Wait(wait) => {
                 consumer.blocked = true;
-                self.waiters.hold(who, wait);
+                self.waiters.park(who, wait);
             }
-            GroupReply::Joined(response) => {
+            ConsumerGroupReply::Joined(response) => {
                 (consumer.id, consumer.generation) = (response.member_id, response.generation_id);
                 let mut shares: Vec<_> = response.members.iter().map(|member| (&*member.member_id, 0)).collect();
                 for partition in 0..8 {
@@ -155,7 +155,7 @@ impl World {
                     consumer.state = State::Syncing(sync(&consumer.id, consumer.generation, &shares).into());
                 }
             }
-            GroupReply::Synced(response) => consumer.state = State::Consuming(response.assignment[0]),
+            ConsumerGroupReply::Synced(response) => consumer.state = State::Consuming(response.assignment[0]),
             other => panic!("{other:?}"),
         }
     }

@@ -1,4 +1,4 @@
-//! The queue over several groups: what the member adds to the tests in `mq/src/queue/shard`.
+//! The queue over several groups: what the member adds to the tests in `mq/src/queue/groups`.
 
 use triune_member::api::*;
 use triune_mq::store::{Op, Query, QueueReply};
@@ -74,13 +74,13 @@ fn a_sleeping_coordinator_aborts_a_transaction_that_times_out() {
 fn a_commit_waits_for_all_markers_and_is_completed_after_a_crash_of_all_members() {
     let c = &mut spread();
     let commit = change(begin(c, 600_000), Action::End { commit: true });
-    write(c, 2, Op::Hold { id: 1, ms: 60_000 }).unwrap();
+    write(c, 2, Op::Freeze { id: 1, ms: 60_000 }).unwrap();
     assert_eq!([(); 2].map(|()| write(c, 1, commit.clone())), [const { Err(Refusal::TimedOut) }; 2]);
     (0..3).for_each(|n| c.stop(n));
     (0..3).for_each(|n| c.start(n));
     c.settle();
     assert_eq!(stable_offsets(c), [2, 2, 0]);
-    assert_eq!(write(c, 2, Op::Hold { id: 1, ms: 0 }), Ok(Reply::Mq(QueueReply::Held(true))));
+    assert_eq!(write(c, 2, Op::Freeze { id: 1, ms: 0 }), Ok(Reply::Mq(QueueReply::Frozen(true))));
     c.run_for(Nanos::from_secs(1));
     assert_eq!(stable_offsets(c), [2; 3]);
     c.check_digests();
@@ -94,8 +94,8 @@ fn a_transaction_across_stores_reaches_the_other_groups_without_waiting_for_a_ti
     for member in 0..3 {
         let answer = c.call(member, Call::write(Op::Txn(txn.clone())));
         let Ok(Reply::Mq(QueueReply::Txn(mut decided))) = answer else { panic!("{answer:?}") };
-        while let Some((shard, position)) = decided.awaited() {
-            let answer = c.call(member, read_call(Query::Arrival(position), false).in_group(GroupId(shard)));
+        while let Some((group, position)) = decided.awaited() {
+            let answer = c.call(member, read_call(Query::Arrival(position), false).in_group(GroupId(group)));
             let Ok(Reply::Mq(QueueReply::Arrival(offsets))) = answer else { panic!("{answer:?}") };
             decided.arrived(&offsets);
         }
@@ -108,13 +108,13 @@ fn a_transaction_across_stores_reaches_the_other_groups_without_waiting_for_a_ti
 #[test]
 fn a_flush_waits_for_the_transactions_of_other_members() {
     let c = &mut spread();
-    write(c, 2, Op::Hold { id: 1, ms: 60_000 }).unwrap();
+    write(c, 2, Op::Freeze { id: 1, ms: 60_000 }).unwrap();
     let success = vec![Publish { partition: Some(2), ..Publish::new("t", "") }.into()];
     c.call(1, Call::write(Op::Txn(Txn { success, ..Txn::default() }))).unwrap();
     let flush = c.ask(0, read_call(Query::Flush, true));
     c.run_for(Nanos::from_secs(2));
     assert!(!c.nodes[0].answers.contains_key(&flush));
-    write(c, 2, Op::Hold { id: 1, ms: 0 }).unwrap();
+    write(c, 2, Op::Freeze { id: 1, ms: 0 }).unwrap();
     assert_eq!((c.answer(0, flush).1, stable_offsets(c)), (Ok(Reply::Mq(QueueReply::Flushed)), [0, 0, 1]));
 }
 

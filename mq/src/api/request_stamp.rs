@@ -1,4 +1,4 @@
-//! Keeps the [fencing state](crate::store::fencing) of each connection in its task, and looks at its socket for it.
+//! Keeps the [stamping state](crate::store::stamping) of each connection in its task, and looks at its socket for it.
 
 use std::cell::RefCell;
 use std::convert::Infallible;
@@ -13,7 +13,7 @@ use triune_transport::tcp::Unread;
 
 use super::KafkaApi;
 use crate::store::Op;
-use crate::store::fencing::{Connection, Progress};
+use crate::store::stamping::{Connection, Progress};
 
 /// The member's progress, for all connections.
 #[derive(Debug, Default)]
@@ -59,14 +59,14 @@ pub(super) async fn follow_terms(kafka: &KafkaApi) -> Infallible {
     std::future::pending().await
 }
 
-/// Returns the call with its fence, if it is a write that needs one.
+/// Returns the call with its stamp, if it is a write that needs one.
 pub(super) fn add(kafka: &KafkaApi, group: GroupId, call: Call) -> Call {
     let Call::Write { ops: Ops::One(op), .. } = call else { return call };
     let op: Op = op.take().expect("the Kafka API writes only to the queue");
-    let Some(fence) = op.fence() else { return Call::write(op) };
+    let Some(stamp) = op.stamp() else { return Call::write(op) };
     // The socket is looked at last: the client must still have been there when these marks were known.
     let (now, has_hung_up) = (now(kafka), Presence::current().has_hung_up());
-    Call::write(CONNECTION.with(|connection| connection.borrow().fenced((fence, op), group, &now, has_hung_up)))
+    Call::write(CONNECTION.with(|connection| connection.borrow().stamped((stamp, op), group, &now, has_hung_up)))
 }
 
 pub(super) fn after_failure(refusal: &Refusal) {

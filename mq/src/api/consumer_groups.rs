@@ -1,4 +1,4 @@
-//! Consumer groups and committed offsets. The rules are in [`crate::group`].
+//! Consumer groups and committed offsets. The rules are in [`crate::consumer_group`].
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -12,8 +12,8 @@ use super::errors::{Kind, code_of};
 use super::rights::{Need, Rights};
 use super::topic_ids::unnamed;
 use super::topics::distinct;
-use super::{HOLD_MAX, KafkaApi, unexpected};
-use crate::group::{GroupReply, Heartbeat, Join, Op, Query};
+use super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
+use crate::consumer_group::{ConsumerGroupReply, Heartbeat, Join, Op, Query};
 use crate::store::{self as mq, MqStore};
 use crate::wire::{
     Added, ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, ConsumerGroupHeartbeatRequest,
@@ -28,11 +28,11 @@ use crate::wire::{
 
 /// The requests of consumer groups.
 #[derive(Clone, Copy)]
-pub(super) struct GroupApi<'a> {
+pub(super) struct ConsumerGroupApi<'a> {
     pub(super) kafka: &'a KafkaApi,
 }
 
-impl GroupApi<'_> {
+impl ConsumerGroupApi<'_> {
     pub(super) async fn join_group(
         self,
         rights: &Rights,
@@ -51,14 +51,14 @@ impl GroupApi<'_> {
             can_skip_assignment: Added(Some(header.version >= 9)),
         };
         match self.change_group(rights, Op::Join(join)).await {
-            GroupReply::Joined(response) => response,
+            ConsumerGroupReply::Joined(response) => response,
             other => JoinGroupResponse { error_code: self.code(&other), member_id, ..Default::default() },
         }
     }
 
     pub(super) async fn sync_group(self, rights: &Rights, request: SyncGroupRequest) -> SyncGroupResponse {
         match self.change_group(rights, Op::Sync(request)).await {
-            GroupReply::Synced(response) => response,
+            ConsumerGroupReply::Synced(response) => response,
             other => SyncGroupResponse { error_code: self.code(&other), ..Default::default() },
         }
     }
@@ -73,11 +73,11 @@ impl GroupApi<'_> {
             let call = Call::ask::<MqStore>(&request.into());
             match timeout(
                 HEARTBEAT_WAIT_MAX,
-                tokio::spawn(async move { super::call_patiently(&bridge, group, call, HOLD_MAX).await }),
+                tokio::spawn(async move { super::call_patiently(&bridge, group, call, LEADER_WAIT_MAX).await }),
             )
             .await
             {
-                Ok(Ok(answer)) => self.code(&group_answer(answer)),
+                Ok(Ok(answer)) => self.code(&consumer_group_answer(answer)),
                 _ => ErrorCode::NONE,
             }
         } else if self.kafka.is_cut_off() {
@@ -100,7 +100,7 @@ impl GroupApi<'_> {
             Ok(matches) => {
                 let heartbeat = Heartbeat { request, client_id, client_host, matches: Added(Some(matches)) };
                 match self.change_group(rights, Op::Heartbeat(heartbeat)).await {
-                    GroupReply::Heartbeat(response) => return response,
+                    ConsumerGroupReply::Heartbeat(response) => return response,
                     other => self.code(&other),
                 }
             }
@@ -122,11 +122,11 @@ impl GroupApi<'_> {
     ) -> ConsumerGroupDescribeResponse {
         let answers = self.for_each_group(request.group_ids, |id| {
             rights.group(Need::Describe, &id)?;
-            Ok(Call::read::<MqStore>(mq::Query::Group(Query::DescribeConsumers(id).into()), true))
+            Ok(Call::read::<MqStore>(mq::Query::ConsumerGroup(Query::DescribeConsumers(id).into()), true))
         });
         let groups = answers.await.into_iter().map(|(group_id, answer)| {
             let error_code = match answer {
-                GroupReply::Consumers(mut group) => {
+                ConsumerGroupReply::Consumers(mut group) => {
                     if request.include_authorized_operations {
                         group.authorized_operations = rights.group_operations(&group_id);
                     }
@@ -159,7 +159,7 @@ impl GroupApi<'_> {
         let reason = request.members.first().and_then(|member| member.reason.as_deref());
         log_reason("a consumer asks to leave its group", &request.group_id, reason);
         match self.change_group(rights, Op::Leave(request)).await {
-            GroupReply::Left(members) => {
+            ConsumerGroupReply::Left(members) => {
                 let error_code = members.first().filter(|_| is_single).map_or(ErrorCode::NONE, |only| only.error_code);
                 LeaveGroupResponse { throttle_time_ms: 0, error_code, members }
             }
@@ -172,7 +172,7 @@ impl GroupApi<'_> {
             self.kafka.name_topics(unnamed(request.topics.iter_mut().map(|it| (it.topic_id, &mut it.name)))).await;
         let denied = self.take_denied(rights, &mut request);
         let mut topics = match self.change_group(rights, Op::Commit(request.clone())).await {
-            GroupReply::Committed(topics) => topics,
+            ConsumerGroupReply::Committed(topics) => topics,
             other => request.results(|_, _| self.code(&other)),
         };
         topics.extend(denied);
@@ -248,10 +248,10 @@ impl GroupApi<'_> {
     async fn offsets_of(self, rights: &Rights, request: OffsetFetchRequest) -> OffsetFetchResponse {
         let answer = match rights.group(Need::Describe, &request.group_id) {
             Ok(()) => self.read_group(Query::Offsets(request.clone())).await,
-            Err(code) => GroupReply::Code(code),
+            Err(code) => ConsumerGroupReply::Code(code),
         };
         let (mut topics, error_code) = match answer {
-            GroupReply::Offsets(topics) => (topics, ErrorCode::NONE),
+            ConsumerGroupReply::Offsets(topics) => (topics, ErrorCode::NONE),
             other => (Vec::new(), self.code(&other)),
         };
         topics.retain(|topic| rights.topic(Need::Describe, &topic.name).is_ok());
@@ -276,10 +276,10 @@ impl GroupApi<'_> {
         let denied: Vec<_> =
             request.topics.extract_if(.., |topic| rights.topic(Need::Read, &topic.name).is_err()).collect();
         let answer = match rights.group(Need::Delete, &request.group_id) {
-            Ok(()) => group_answer(self.kafka.write(Op::DeleteOffsets(request).into()).await),
-            Err(code) => GroupReply::Code(code),
+            Ok(()) => consumer_group_answer(self.kafka.write(Op::DeleteOffsets(request).into()).await),
+            Err(code) => ConsumerGroupReply::Code(code),
         };
-        let GroupReply::Committed(mut topics) = answer else {
+        let ConsumerGroupReply::Committed(mut topics) = answer else {
             return OffsetDeleteResponse { error_code: self.code(&answer), ..Default::default() };
         };
         topics.extend(TopicPartitions::results(&denied, |_, _| {
@@ -289,10 +289,11 @@ impl GroupApi<'_> {
     }
 
     pub(super) async fn list_groups(self, rights: &Rights, request: ListGroupsRequest) -> ListGroupsResponse {
-        let mut groups = match group_answer(self.kafka.read_all(|_| mq::Query::Group(Query::List.into())).await) {
-            GroupReply::Listed(groups) => groups,
-            other => return ListGroupsResponse { error_code: self.code(&other), ..Default::default() },
-        };
+        let mut groups =
+            match consumer_group_answer(self.kafka.read_all(|_| mq::Query::ConsumerGroup(Query::List.into())).await) {
+                ConsumerGroupReply::Listed(groups) => groups,
+                other => return ListGroupsResponse { error_code: self.code(&other), ..Default::default() },
+            };
         match self.kafka.share_api().list_shares().await {
             Ok(shares) => groups.extend(shares),
             Err(code) => {
@@ -318,17 +319,17 @@ impl GroupApi<'_> {
     ) -> DescribeGroupsResponse {
         let answers = self.for_each_group(request.groups, |id| {
             rights.group(Need::Describe, &id)?;
-            Ok(Call::read::<MqStore>(mq::Query::Group(Query::Describe(id).into()), true))
+            Ok(Call::read::<MqStore>(mq::Query::ConsumerGroup(Query::Describe(id).into()), true))
         });
         let groups = answers.await.into_iter().map(|(group_id, answer)| match answer {
-            GroupReply::Described(group) if version >= 6 && group.group_state == "Dead" => {
+            ConsumerGroupReply::Described(group) if version >= 6 && group.group_state == "Dead" => {
                 let error_message = Some(format!("Group {group_id} not found."));
                 DescribedGroup { error_code: ErrorCode::GROUP_ID_NOT_FOUND, error_message, ..group }
             }
-            GroupReply::Described(group) if request.include_authorized_operations => {
+            ConsumerGroupReply::Described(group) if request.include_authorized_operations => {
                 DescribedGroup { authorized_operations: rights.group_operations(&group_id), ..group }
             }
-            GroupReply::Described(group) => group,
+            ConsumerGroupReply::Described(group) => group,
             other => DescribedGroup { group_id, error_code: self.code(&other), ..Default::default() },
         });
         DescribeGroupsResponse { throttle_time_ms: 0, groups: groups.collect() }
@@ -344,26 +345,26 @@ impl GroupApi<'_> {
     }
 
     /// Logs the operation. If it has to wait for other members of the group, it waits at this replica.
-    async fn change_group(self, rights: &Rights, op: Op) -> GroupReply {
+    async fn change_group(self, rights: &Rights, op: Op) -> ConsumerGroupReply {
         if let Err(code) = rights.group(Need::Read, op.group_id()) {
-            return GroupReply::Code(code);
+            return ConsumerGroupReply::Code(code);
         }
         let group = self.kafka.group_of_name(op.group_id());
-        let wait = match group_answer(self.kafka.write(op.into()).await) {
-            GroupReply::Wait(wait) => mq::Query::Group(Query::Wait(wait).into()),
+        let wait = match consumer_group_answer(self.kafka.write(op.into()).await) {
+            ConsumerGroupReply::Wait(wait) => mq::Query::ConsumerGroup(Query::Wait(wait).into()),
             answer => return answer,
         };
         let mut outcome = std::pin::pin!(self.kafka.read_local(wait));
         while !self.kafka.is_cut_off() || self.kafka.known_leader(group).is_some() {
-            if let Ok(answer) = timeout(HOLD_MAX, &mut outcome).await {
-                return group_answer(answer);
+            if let Ok(answer) = timeout(LEADER_WAIT_MAX, &mut outcome).await {
+                return consumer_group_answer(answer);
             }
         }
-        GroupReply::Code(UNAVAILABLE)
+        ConsumerGroupReply::Code(UNAVAILABLE)
     }
 
-    async fn read_group(self, query: Query) -> GroupReply {
-        group_answer(self.kafka.read(mq::Query::Group(query.into())).await)
+    async fn read_group(self, query: Query) -> ConsumerGroupReply {
+        consumer_group_answer(self.kafka.read(mq::Query::ConsumerGroup(query.into())).await)
     }
 
     /// Makes one call per group, until one finds no leader.
@@ -371,14 +372,14 @@ impl GroupApi<'_> {
         self,
         ids: Vec<String>,
         call: impl Fn(String) -> Result<Call, ErrorCode>,
-    ) -> Vec<(String, GroupReply)> {
+    ) -> Vec<(String, ConsumerGroupReply)> {
         let mut answers = Vec::new();
         for id in distinct(ids) {
             let answer = match answers.last() {
-                Some((_, GroupReply::Code(UNAVAILABLE))) => GroupReply::Code(UNAVAILABLE),
+                Some((_, ConsumerGroupReply::Code(UNAVAILABLE))) => ConsumerGroupReply::Code(UNAVAILABLE),
                 _ => match call(id.clone()) {
-                    Ok(call) => group_answer(self.kafka.call(call, HOLD_MAX).await),
-                    Err(code) => GroupReply::Code(code),
+                    Ok(call) => consumer_group_answer(self.kafka.call(call, LEADER_WAIT_MAX).await),
+                    Err(code) => ConsumerGroupReply::Code(code),
                 },
             };
             answers.push((id, answer));
@@ -386,9 +387,9 @@ impl GroupApi<'_> {
         answers
     }
 
-    fn code(self, answer: &GroupReply) -> ErrorCode {
+    fn code(self, answer: &ConsumerGroupReply) -> ErrorCode {
         match answer {
-            GroupReply::Code(code) => self.kafka.metrics.count(*code),
+            ConsumerGroupReply::Code(code) => self.kafka.metrics.count(*code),
             other => unexpected(other),
         }
     }
@@ -401,11 +402,11 @@ fn log_reason(what: &str, group: &str, reason: Option<&str>) {
     }
 }
 
-pub(super) fn group_answer(answer: Result<mq::QueueReply, Refusal>) -> GroupReply {
+pub(super) fn consumer_group_answer(answer: Result<mq::QueueReply, Refusal>) -> ConsumerGroupReply {
     match answer {
-        Ok(mq::QueueReply::Group(answer)) => *answer,
+        Ok(mq::QueueReply::ConsumerGroup(answer)) => *answer,
         Ok(other) => unexpected(&other),
-        Err(refusal) => GroupReply::Code(code_of(&refusal, Kind::Group)),
+        Err(refusal) => ConsumerGroupReply::Code(code_of(&refusal, Kind::ConsumerGroup)),
     }
 }
 

@@ -1,6 +1,6 @@
-//! Gives each write of a connection its [`Fence`].
+//! Gives each write of a connection its [`RequestStamp`].
 //!
-//! The fence needs the number of marks at a moment when the client had not given up on the request. There are two:
+//! The stamp needs the number of marks at a moment when the client had not given up on the request. There are two:
 //!
 //! - **Before the last response**, if the client had sent nothing else by then. This holds wherever the request was
 //!   delayed afterwards, but it also misses what the client has done through its other connections in the meantime.
@@ -14,7 +14,7 @@ use triune_member::api::{Output, Refusal};
 use triune_transport::GroupId;
 
 use super::{Event, MqStore, Op};
-use crate::Fence;
+use crate::RequestStamp;
 
 /// How far a member has come in each group. A copy shares the memory until the next change.
 #[derive(Clone, Debug, Default)]
@@ -91,16 +91,22 @@ impl Connection {
         }
     }
 
-    /// Completes the [fence of an operation](Op::fence) for `group`. Find out `has_hung_up` after taking `now`.
-    pub fn fenced(&self, (mut fence, op): (Fence, Op), group: GroupId, now: &Progress, has_hung_up: bool) -> Op {
+    /// Completes the [stamp of an operation](Op::stamp) for `group`. Find out `has_hung_up` after taking `now`.
+    pub fn stamped(
+        &self,
+        (mut stamp, op): (RequestStamp, Op),
+        group: GroupId,
+        now: &Progress,
+        has_hung_up: bool,
+    ) -> Op {
         let now = now.of(group);
-        fence.connection = self.id;
-        fence.seen = match has_hung_up {
+        stamp.connection = self.id;
+        stamp.seen = match has_hung_up {
             // The connection may have waited in the listener's queue for any time.
             true if !self.is_answered => 0,
             false if now.epoch == self.idle.of(group).epoch && !op.has_one_connection() => now.marks,
             _ => self.before.of(group).marks,
         };
-        Op::Fenced((fence, op).into())
+        Op::Stamped((stamp, op).into())
     }
 }

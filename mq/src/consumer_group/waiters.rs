@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::coordinator::Coordinator;
-use super::op::{GroupReply, Wait};
+use super::op::{ConsumerGroupReply, Wait};
 
 /// Holds requests until their group moves on. `T` identifies a request to the caller.
 #[derive(Debug)]
@@ -18,13 +18,13 @@ impl<T> Default for Waiters<T> {
 }
 
 impl<T: Copy> Waiters<T> {
-    /// Adds a request that the coordinator has just answered with [`GroupReply::Wait`].
-    pub fn hold(&mut self, ticket: T, wait: Wait) {
+    /// Adds a request that the coordinator has just answered with [`ConsumerGroupReply::Wait`].
+    pub fn park(&mut self, ticket: T, wait: Wait) {
         self.by_group.entry(wait.group_id.clone()).or_default().push((ticket, wait));
     }
 
     /// Answers the requests of one group that have an outcome now.
-    pub fn wake(&mut self, coordinator: &Coordinator, group_id: &str, mut answer: impl FnMut(T, GroupReply)) {
+    pub fn wake(&mut self, coordinator: &Coordinator, group_id: &str, mut answer: impl FnMut(T, ConsumerGroupReply)) {
         let Some(waiters) = self.by_group.get_mut(group_id) else { return };
         waiters.retain(|(ticket, wait)| coordinator.outcome(wait).map(|outcome| answer(*ticket, outcome)).is_none());
         if waiters.is_empty() {
@@ -33,7 +33,7 @@ impl<T: Copy> Waiters<T> {
     }
 
     /// Does the same for all groups, after a snapshot has replaced the coordinator.
-    pub fn wake_all(&mut self, coordinator: &Coordinator, mut answer: impl FnMut(T, GroupReply)) {
+    pub fn wake_all(&mut self, coordinator: &Coordinator, mut answer: impl FnMut(T, ConsumerGroupReply)) {
         for group_id in self.by_group.keys().cloned().collect::<Vec<_>>() {
             self.wake(coordinator, &group_id, &mut answer);
         }

@@ -1,15 +1,15 @@
-//! Applies what other shards send, and makes the shards agree again after a forced recovery.
+//! Applies what other groups send, and makes the groups agree again after a forced recovery.
 //!
 //! Each has then lost the end of its log, at a different point. A receiver may lack messages that its sender has trimmed,
 //! or have messages that its sender has forgotten. So every stream skips ahead, and continues with messages that do not
 //! depend on earlier ones.
 //!
-//! A data shard can also be recovered alone, or lose everything. So it learns of either kind of recovery from shard 0.
+//! A data group can also be recovered alone, or lose everything. So it learns of either kind of recovery from group 0.
 
 use super::coordinator::Coordinator;
 use super::participants::Participants;
-use crate::queue::shard::message::{ALL_SHARDS, Message};
-use crate::{Delivery, FIRST_DATA_SHARD, TopicDescription};
+use crate::queue::groups::message::{ALL_GROUPS, Message};
+use crate::{Delivery, FIRST_DATA_GROUP, TopicDescription};
 
 impl Delivery {
     /// Applies the messages that are new. Returns the topics that they deleted.
@@ -20,14 +20,14 @@ impl Delivery {
                 Some(Message::ResetShare(reset)) => all.queue.reset_windows(&reset),
                 Some(Message::DeleteShare(id)) => all.queue.shares.forget(&id, |_| true),
                 Some(Message::Subtransaction(subtransaction)) => {
-                    subtransaction.arrive(all.queue, all.groups, position, all.stamp_ms)
+                    subtransaction.arrive(all.queue, all.consumer_groups, position, all.stamp_ms)
                 }
                 Some(Message::AbortAll) => transactions.branches.abort_all(all, self.sender()),
                 Some(Message::Recovered(lost)) => {
                     // It may have lost an abort. The next commit of that producer must not close the same branch.
-                    let shard = all.queue.shard();
-                    if shard.index >= FIRST_DATA_SHARD && [shard.index, ALL_SHARDS].contains(&lost) {
-                        (0..shard.count).for_each(|coordinator| transactions.branches.abort_all(all, coordinator));
+                    let layout = all.queue.layout();
+                    if layout.index >= FIRST_DATA_GROUP && [layout.index, ALL_GROUPS].contains(&lost) {
+                        (0..layout.count).for_each(|coordinator| transactions.branches.abort_all(all, coordinator));
                     }
                     all.on_recovered(transactions);
                 }
@@ -42,10 +42,10 @@ impl Delivery {
 }
 
 impl Participants<'_> {
-    /// Call it in every shard but the data shards, at the first entry after the loss.
+    /// Call it in every group but the data groups, at the first entry after the loss.
     ///
-    /// Open transactions are aborted, because they may lack records. Shard 0's topic table replaces the copies. A queue
-    /// without other shards only skips producer ids.
+    /// Open transactions are aborted, because they may lack records. Group 0's topic table replaces the copies. A queue
+    /// without other groups only skips producer ids.
     pub fn resynchronize(&mut self, transactions: &mut Coordinator) {
         if self.queue.skip_ahead() {
             transactions.abort_all(self);
@@ -53,10 +53,10 @@ impl Participants<'_> {
         }
     }
 
-    /// Call it in shard 0 when a data shard has lost entries, before that shard gets another message.
-    pub fn resynchronize_data_shard(&mut self, transactions: &mut Coordinator, shard: u32) {
-        if self.queue.shard().data_count > 0 {
-            self.queue.announce_again(shard);
+    /// Call it in group 0 when a data group has lost entries, before that group gets another message.
+    pub fn resynchronize_data_group(&mut self, transactions: &mut Coordinator, group: u32) {
+        if self.queue.layout().data_count > 0 {
+            self.queue.announce_again(group);
             self.on_recovered(transactions);
         }
     }

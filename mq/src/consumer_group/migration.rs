@@ -21,7 +21,7 @@ use super::assignor::{Partition, Partitions};
 use super::classic::{Group, MEMBERS_MAX, Member, is_well_formed, member_id, update};
 use super::consumer::{SUBSCRIPTIONS_MAX, by_topic};
 use super::consumer_state::{Consumer, Extras, JOIN};
-use super::op::{Entry, GroupReply, Heartbeat, Join, Phase};
+use super::op::{ConsumerGroupReply, Entry, Heartbeat, Join, Phase};
 use super::rows::{Budget, Key, Rows};
 use crate::wire::{
     Added, ErrorCode, JoinGroupRequest, JoinGroupResponse, SyncGroupRequest, SyncGroupResponse, TopicPartitions,
@@ -97,7 +97,7 @@ impl Group {
         rows: &mut Rows,
         join: &Join,
         entry: Entry<'_>,
-    ) -> Result<GroupReply, ErrorCode> {
+    ) -> Result<ConsumerGroupReply, ErrorCode> {
         let (request, is_new) = (&join.request, join.request.member_id.is_empty());
         let (known_id, old) = self.find_joining(join)?.map(|(id, old)| (id.clone(), old.clone())).unzip();
         let subscription =
@@ -105,7 +105,11 @@ impl Group {
         let id = if is_new { member_id(&join.client_id, entry.unique) } else { request.member_id.clone() };
         if is_new && join.two_steps && request.group_instance_id.is_none() {
             let error_code = ErrorCode::MEMBER_ID_REQUIRED;
-            return Ok(GroupReply::Joined(JoinGroupResponse { error_code, member_id: id, ..Default::default() }));
+            return Ok(ConsumerGroupReply::Joined(JoinGroupResponse {
+                error_code,
+                member_id: id,
+                ..Default::default()
+            }));
         }
         let mut member = Member { session_timeout_ms: request.session_timeout_ms, ..Member::default() };
         update(&mut member, join);
@@ -122,7 +126,7 @@ impl Group {
             self.insert(rows, &id, Member { joined: self.next_generation(), ..member });
             return Ok(self.await_generation(&id, request));
         }
-        Ok(GroupReply::Joined(JoinGroupResponse {
+        Ok(ConsumerGroupReply::Joined(JoinGroupResponse {
             generation_id,
             protocol_type: Some(CONSUMER.into()),
             protocol_name: request.protocols.first().map(|offer| offer.name.clone()),
@@ -131,13 +135,13 @@ impl Group {
         }))
     }
 
-    pub(super) fn sync_with_consumers(&self, request: &SyncGroupRequest) -> Result<GroupReply, ErrorCode> {
+    pub(super) fn sync_with_consumers(&self, request: &SyncGroupRequest) -> Result<ConsumerGroupReply, ErrorCode> {
         let consumer =
             self.classic_consumer(&request.member_id, request.group_instance_id.as_deref(), request.generation_id)?;
         // A member that joined just before the upgrade expects the protocol that the classic group had chosen.
         let mut offered = consumer.classic().into_iter().flat_map(|extras| &extras.protocols).map(|offer| &offer.name);
         let name = offered.find(|name| request.protocol_name.as_ref().is_none_or(|expected| expected == *name));
-        Ok(GroupReply::Synced(SyncGroupResponse {
+        Ok(ConsumerGroupReply::Synced(SyncGroupResponse {
             protocol_type: Some(CONSUMER.into()),
             protocol_name: Some(name.ok_or(ErrorCode::INCONSISTENT_GROUP_PROTOCOL)?.clone()),
             assignment: consumer.classic_assignment(&self.topic_names()),

@@ -13,9 +13,9 @@ use crate::wire::{
 /// A change of one group. It goes through the log.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Op {
-    /// Answered with [`GroupReply::Joined`] or [`GroupReply::Wait`].
+    /// Answered with [`ConsumerGroupReply::Joined`] or [`ConsumerGroupReply::Wait`].
     Join(Join),
-    /// Answered with [`GroupReply::Synced`] or [`GroupReply::Wait`].
+    /// Answered with [`ConsumerGroupReply::Synced`] or [`ConsumerGroupReply::Wait`].
     Sync(SyncGroupRequest),
     /// Removes the request's `members`. Its `member_id`, which old versions use instead, is not logged.
     Leave(LeaveGroupRequest),
@@ -27,7 +27,7 @@ pub enum Op {
     Expire(Expire),
     /// Joins, leaves or continues under the protocol of KIP-848.
     Heartbeat(Heartbeat),
-    /// Removes offsets of topics that no member subscribes to. Answered with [`GroupReply::Committed`].
+    /// Removes offsets of topics that no member subscribes to. Answered with [`ConsumerGroupReply::Committed`].
     DeleteOffsets(OffsetDeleteRequest),
 }
 
@@ -103,7 +103,7 @@ pub struct Wait {
 
 /// The result of an [`Op`] or a [`Query`].
 #[derive(Clone, Debug, PartialEq)]
-pub enum GroupReply {
+pub enum ConsumerGroupReply {
     /// The whole request failed, or it has no result but this code.
     Code(ErrorCode),
     /// Continue with [`Query::Wait`].

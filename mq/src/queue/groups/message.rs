@@ -1,22 +1,22 @@
-//! What shards send each other, and what the receiver does with it.
+//! What groups send each other, and what the receiver does with it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::Shard;
+use super::GroupLayout;
 use super::subtransaction::Subtransaction;
 use crate::branch::Branch;
 use crate::queue::rows;
 use crate::queue::topics::Topic;
-use crate::sizes::{DATA_SHARDS_MAX, SHARDS_MAX};
+use crate::sizes::{DATA_GROUPS_MAX, GLOBAL_GROUPS_MAX};
 use crate::wire::{DecodeError, Reader, Wire, Writer, from_stored, messages};
 use crate::{Append, Batch, Marker, Queue, TOPIC_PARTITIONS_MAX, TopicDescription};
 
 pub(crate) enum Message {
-    /// The first message to every shard. Lower producer ids are taken.
+    /// The first message to every group. Lower producer ids are taken.
     Open {
-        shard: Shard,
+        layout: GroupLayout,
         next_producer_id: i64,
     },
     PutTopic(Topic),
@@ -25,7 +25,7 @@ pub(crate) enum Message {
     KeepTopics(BTreeSet<u64>),
     /// Aborts all transactions that the sender coordinates.
     AbortAll,
-    /// This data shard, or [`ALL_SHARDS`], may have lost any of its entries. It follows the topics, which are sent again.
+    /// This data group, or [`ALL_GROUPS`], may have lost any of its entries. It follows the topics, which are sent again.
     Recovered(u32),
     /// These participants have joined the transaction of this transactional id.
     Join(String, Branch),
@@ -55,7 +55,7 @@ pub struct Delivery {
 }
 
 impl Delivery {
-    /// The shard that has sent it, unless it is about topics.
+    /// The group that has sent it, unless it is about topics.
     pub(crate) const fn sender(&self) -> u32 {
         self.stream
     }
@@ -77,8 +77,8 @@ impl Delivery {
         }
         queue.chain([position, crc32c::crc32c(bytes).into()]);
         match from_stored(bytes.clone()).expect("messages are checked when they are read") {
-            Message::Open { shard, next_producer_id } => {
-                queue.totals.shard = Some(Shard { index: self.to, ..shard });
+            Message::Open { layout, next_producer_id } => {
+                queue.totals.layout = Some(GroupLayout { index: self.to, ..layout });
                 queue.totals.next_producer_id = queue.totals.next_producer_id.max(next_producer_id);
             }
             Message::PutTopic(topic) => queue.copy_topic(topic),
@@ -141,8 +141,8 @@ impl Wire for Message {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         Ok(match reader.read::<i8>()? {
             1 => Self::Open {
-                shard: read_row(reader, |shard: &Shard| {
-                    (1..=SHARDS_MAX).contains(&shard.count) && shard.data_count <= DATA_SHARDS_MAX
+                layout: read_row(reader, |layout: &GroupLayout| {
+                    (1..=GLOBAL_GROUPS_MAX).contains(&layout.count) && layout.data_count <= DATA_GROUPS_MAX
                 })?,
                 next_producer_id: reader.read()?,
             },
@@ -173,8 +173,8 @@ impl Wire for Message {
 
     fn encode(&self, writer: &mut Writer) {
         match self {
-            Self::Open { shard, next_producer_id } => {
-                writer.variant(1, &rows::encode(shard));
+            Self::Open { layout, next_producer_id } => {
+                writer.variant(1, &rows::encode(layout));
                 next_producer_id.encode(writer);
             }
             Self::PutTopic(topic) => writer.variant(2, &rows::encode(topic)),
@@ -185,7 +185,7 @@ impl Wire for Message {
             Self::Mark(subjects) => writer.variant(9, subjects),
             Self::Subtransaction(subtransaction) => writer.variant(SUBTRANSACTION, subtransaction),
             Self::AbortAll => 8_i8.encode(writer),
-            Self::Recovered(shard) => writer.variant(11, &shard.cast_signed()),
+            Self::Recovered(group) => writer.variant(11, &group.cast_signed()),
             Self::Join(id, branch) => {
                 writer.variant(JOIN, id);
                 branch.encode(writer);
@@ -224,7 +224,7 @@ fn read_row<M: prost::Message + Default>(reader: &mut Reader, is_valid: fn(&M) -
     M::decode(reader.read::<Bytes>()?).ok().filter(is_valid).ok_or(MALFORMED)
 }
 
-const MALFORMED: DecodeError = DecodeError::Malformed("invalid message between shards");
+const MALFORMED: DecodeError = DecodeError::Malformed("invalid message between groups");
 
 messages! {
     /// Forgets all locks and delivery counts of the partitions that it names.
@@ -236,7 +236,7 @@ messages! {
     }
 }
 
-pub(crate) const ALL_SHARDS: u32 = u32::MAX;
+pub(crate) const ALL_GROUPS: u32 = u32::MAX;
 const JOIN: i8 = 4;
 const END: i8 = 5;
 const SUBTRANSACTION: i8 = 10;

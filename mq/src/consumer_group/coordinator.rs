@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::classic::Group;
-use super::op::{Entry, GroupReply, Op, Query, Wait};
+use super::op::{ConsumerGroupReply, Entry, Op, Query, Wait};
 use super::rows::{Budget, Key, Rows};
 use crate::Marker;
 use crate::wire::{
@@ -25,7 +25,7 @@ pub struct Coordinator {
 impl Coordinator {
     /// Applies a logged operation. Then call [`Waiters::wake`](super::Waiters::wake) and, at the leader,
     /// [`Timers::applied`](super::Timers::applied).
-    pub fn apply(&mut self, entry: Entry<'_>, op: &Op) -> GroupReply {
+    pub fn apply(&mut self, entry: Entry<'_>, op: &Op) -> ConsumerGroupReply {
         let (id, stamp_ms) = (op.group_id(), entry.stamp_ms);
         let before = tracing::enabled!(tracing::Level::DEBUG).then(|| self.standing(id));
         let answer = match op {
@@ -40,7 +40,7 @@ impl Coordinator {
                 group.header.retention_ms.0 = group.header.retention_ms.0.max(asked_ms);
                 let exists =
                     |name: &str, index| (entry.topic)(name).is_some_and(|it| (0..it.partitions).contains(&index));
-                Ok(GroupReply::Committed(group.offsets.commit(rows, request, None, &exists)))
+                Ok(ConsumerGroupReply::Committed(group.offsets.commit(rows, request, None, &exists)))
             }),
             Op::DeleteOffsets(_) if !self.groups.contains_key(id) => Err(ErrorCode::GROUP_ID_NOT_FOUND),
             Op::DeleteOffsets(request) => {
@@ -58,7 +58,7 @@ impl Coordinator {
             tracing::debug!(group = id, state, generation, members, cause = cause(op), "a consumer group has changed");
         }
         self.remove_one_unused(stamp_ms);
-        answer.unwrap_or_else(GroupReply::Code)
+        answer.unwrap_or_else(ConsumerGroupReply::Code)
     }
 
     /// The state, the generation and the number of members. Each step of a rebalance changes one of them.
@@ -74,8 +74,8 @@ impl Coordinator {
         }
     }
 
-    /// Answers a query. If the answer is [`GroupReply::Wait`], pass it to [`Waiters::hold`](super::Waiters::hold).
-    pub fn read(&self, query: Query) -> GroupReply {
+    /// Answers a query. If the answer is [`ConsumerGroupReply::Wait`], pass it to [`Waiters::park`](super::Waiters::park).
+    pub fn read(&self, query: Query) -> ConsumerGroupReply {
         match query {
             Query::Offsets(request) => {
                 let unknown = Group::default();
@@ -85,9 +85,9 @@ impl Coordinator {
                     && let Some(id) = &asker.member_id
                     && let Err(code) = group.check_consumer_epoch(id, asker.member_epoch)
                 {
-                    return GroupReply::Code(code);
+                    return ConsumerGroupReply::Code(code);
                 }
-                GroupReply::Offsets(group.offsets.fetch(request.topics.as_deref(), request.require_stable))
+                ConsumerGroupReply::Offsets(group.offsets.fetch(request.topics.as_deref(), request.require_stable))
             }
             Query::List => {
                 let listed = self.groups.values().map(|group| ListedGroup {
@@ -96,21 +96,23 @@ impl Coordinator {
                     group_state: group.state(),
                     group_type: if group.topics.is_some() { "consumer" } else { "classic" }.into(),
                 });
-                GroupReply::Listed(listed.collect())
+                ConsumerGroupReply::Listed(listed.collect())
             }
-            Query::Describe(group_id) => GroupReply::Described(match self.groups.get(&group_id) {
+            Query::Describe(group_id) => ConsumerGroupReply::Described(match self.groups.get(&group_id) {
                 Some(group) => group.describe(),
                 None => DescribedGroup { group_id, group_state: "Dead".into(), ..Default::default() },
             }),
             Query::DescribeConsumers(id) => {
                 let described = self.groups.get(&id).and_then(Group::describe_consumers);
-                described.map_or(GroupReply::Code(ErrorCode::GROUP_ID_NOT_FOUND), GroupReply::Consumers)
+                described.map_or(ConsumerGroupReply::Code(ErrorCode::GROUP_ID_NOT_FOUND), ConsumerGroupReply::Consumers)
             }
             Query::Matches(group_id, id) => {
                 let consumer = self.groups.get(&group_id).and_then(|group| group.consumers.get(&id));
-                GroupReply::Matches(consumer.and_then(|it| Some(it.extras()?.matches.clone())).unwrap_or_default())
+                ConsumerGroupReply::Matches(
+                    consumer.and_then(|it| Some(it.extras()?.matches.clone())).unwrap_or_default(),
+                )
             }
-            Query::Wait(wait) => self.outcome(&wait).unwrap_or(GroupReply::Wait(wait)),
+            Query::Wait(wait) => self.outcome(&wait).unwrap_or(ConsumerGroupReply::Wait(wait)),
         }
     }
 
@@ -148,7 +150,7 @@ impl Coordinator {
     }
 
     /// Returns whether a consumer group has this id. A share group must not use it then.
-    pub fn has_group(&self, id: &str) -> bool {
+    pub fn has_consumer_group(&self, id: &str) -> bool {
         self.groups.contains_key(id)
     }
 
@@ -198,8 +200,8 @@ impl Coordinator {
         }
     }
 
-    pub(super) fn outcome(&self, wait: &Wait) -> Option<GroupReply> {
-        let gone = Some(GroupReply::Code(ErrorCode::UNKNOWN_MEMBER_ID));
+    pub(super) fn outcome(&self, wait: &Wait) -> Option<ConsumerGroupReply> {
+        let gone = Some(ConsumerGroupReply::Code(ErrorCode::UNKNOWN_MEMBER_ID));
         self.groups.get(&wait.group_id).map_or(gone, |group| group.outcome(wait))
     }
 
@@ -262,7 +264,7 @@ pub(crate) fn check_id(id: &str) -> Result<(), ErrorCode> {
     if (1..=GROUP_ID_BYTES_MAX).contains(&id.len()) { Ok(()) } else { Err(ErrorCode::INVALID_GROUP_ID) }
 }
 
-const DONE: GroupReply = GroupReply::Code(ErrorCode::NONE);
+const DONE: ConsumerGroupReply = ConsumerGroupReply::Code(ErrorCode::NONE);
 /// The id is part of the key of each of the group's rows.
 const GROUP_ID_BYTES_MAX: usize = 1024;
 /// Kafka's default for `offsets.retention.minutes`.
@@ -288,7 +290,7 @@ impl Group {
         rows: &mut Rows,
         entry: Entry<'_>,
         topics: &[TopicPartitions],
-    ) -> Result<GroupReply, ErrorCode> {
+    ) -> Result<ConsumerGroupReply, ErrorCode> {
         let subscribed = self.subscribed_topics().ok_or(ErrorCode::NON_EMPTY_GROUP)?;
         let results = TopicPartitions::results(topics, |name, index| match (entry.topic)(name) {
             Some(_) if subscribed.contains(name) => ErrorCode::GROUP_SUBSCRIBED_TO_TOPIC,
@@ -300,6 +302,6 @@ impl Group {
                 self.offsets.remove(rows, &self.id, &topic.name, result.partition_index);
             }
         }
-        Ok(GroupReply::Committed(results))
+        Ok(ConsumerGroupReply::Committed(results))
     }
 }

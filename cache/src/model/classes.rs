@@ -23,7 +23,7 @@ pub enum Class {
 
 /// The class of every database. As text it is the list of the memory databases, such as `1,8-15` or `none`.
 ///
-/// The default is the split of all state and log entries that do not record one: 0 to 7 are memory databases.
+/// By default, and wherever a message does not state the classes, 0 to 7 are memory databases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Classes {
     /// One bit for each database.
@@ -99,13 +99,6 @@ impl fmt::Display for Classes {
         });
         f.write_str(&if databases.is_empty() { "none".into() } else { ranges.collect::<Vec<_>>().join(",") })
     }
-}
-
-/// Converts between a database's number and the one that rows and digests use, in either direction.
-///
-/// Functions and receipts were stored as 0 and 1 before those could be durable, so the two pairs trade places.
-pub(crate) fn stored_number(db: u8) -> u8 {
-    if db % DATABASES < TABLES - DATABASES { db ^ DATABASES } else { db }
 }
 
 #[cfg(test)]

@@ -112,7 +112,7 @@ pub(crate) fn float_text(value: f64, digits: usize) -> String {
     }
 }
 
-pub(crate) fn trim_fraction(text: &str) -> &str {
+fn trim_fraction(text: &str) -> &str {
     text.trim_end_matches('0').trim_end_matches('.')
 }
 
@@ -130,14 +130,6 @@ pub(crate) struct Decimal {
     exponent: i32,
 }
 
-/// How a sum is rounded that lies halfway between two results.
-#[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Ties {
-    /// Adding a number and subtracting it again gives 0.
-    ToEven,
-    AwayFromZero,
-}
-
 impl Operand {
     pub(crate) fn parse(text: &[u8]) -> Option<Self> {
         let text = str::from_utf8(text).ok().filter(|text| text.len() < 5 * 1024)?;
@@ -152,14 +144,14 @@ impl Operand {
     }
 
     /// Returns the text of the sum, unless it is infinite.
-    pub(crate) fn add(self, other: Self, ties: Ties) -> Option<String> {
+    pub(crate) fn add(self, other: Self) -> Option<String> {
         let (Self::Finite(a), Self::Finite(b)) = (self, other) else { return None };
         let (mut coarse, fine) = if a.exponent > b.exponent { (a, b) } else { (b, a) };
         while coarse.exponent > fine.exponent && coarse.mantissa.abs() < MANTISSA_FULL {
             coarse = Decimal { mantissa: coarse.mantissa * 10, exponent: coarse.exponent - 1 };
         }
-        coarse.mantissa += fine.round(coarse.exponent, ties).mantissa;
-        coarse.round(coarse.exponent.max(-17), ties).in_range().map(|sum| sum.to_string())
+        coarse.mantissa += fine.round(coarse.exponent).mantissa;
+        coarse.round(coarse.exponent.max(-17)).in_range().map(|sum| sum.to_string())
     }
 }
 
@@ -180,13 +172,14 @@ impl Decimal {
         Self { mantissa: mantissa * i128::from(sign), exponent }.in_range()
     }
 
-    fn round(self, exponent: i32, ties: Ties) -> Self {
+    /// Rounds to a multiple of 10^`exponent`. A tie goes to even, so adding a number and subtracting it again gives 0.
+    fn round(self, exponent: i32) -> Self {
         let Some(unit) = 10i128.checked_pow(exponent.abs_diff(self.exponent)) else {
             return Self { mantissa: 0, exponent };
         };
         let (sign, rounded) = (self.mantissa.signum(), (self.mantissa.abs() + unit / 2) / unit);
         let is_tie = self.mantissa.abs() % unit == unit / 2 && unit > 1;
-        Self { mantissa: sign * if is_tie && ties == Ties::ToEven { rounded & !1 } else { rounded }, exponent }
+        Self { mantissa: sign * if is_tie { rounded & !1 } else { rounded }, exponent }
     }
 
     fn in_range(self) -> Option<Self> {
@@ -233,9 +226,7 @@ mod tests {
 
     #[test]
     fn decimal_sums_are_exact_to_17_places() {
-        let add = |a: &str, b: &str| {
-            Operand::parse(a.as_bytes()).unwrap().add(Operand::parse(b.as_bytes()).unwrap(), Ties::ToEven)
-        };
+        let add = |a: &str, b: &str| Operand::parse(a.as_bytes()).unwrap().add(Operand::parse(b.as_bytes()).unwrap());
         assert_eq!(add("1000.1", "0.1").unwrap(), "1000.2");
         assert_eq!(add("5.0e3", "2e2").unwrap(), "5200");
         assert_eq!(add("0.25", "-0.3").unwrap(), "-0.05");

@@ -183,14 +183,6 @@ fn fields_expire_by_the_log_and_stay_expired_when_the_time_of_day_goes_back() {
 }
 
 #[test]
-fn an_entry_of_revision_4_gets_the_replies_that_it_got_then() {
-    let mut replica = Replica::default();
-    let old = Batch { revision: 4, ..batch("SET k new IFNE old; ZINCRBY z 0.1 m") };
-    assert_eq!(readable(&replica.state.apply(&old, STAMP, true).bytes), "-ERR syntax error $19 0.10000000000000001");
-    assert_eq!(replica.run("SET k new IFNE old"), "+OK");
-}
-
-#[test]
 fn a_watch_survives_a_restart_and_notices_a_key_that_came_and_went() {
     let mut replica = Replica::default();
     let watch = Watch { db: 8, key: "k".into(), version: replica.state.keyspace().version(8, b"k", 0) };
@@ -233,12 +225,12 @@ fn a_short_entry_cannot_allocate_without_bound() {
     assert_eq!(replica.run("EXISTS 32; EXISTS 33"), ":1 :0");
 }
 
-/// If this fails, old log entries would replay differently. See `docs/internals/formats-cache.md`.
+/// If this fails, members of two releases would apply an entry differently. See `docs/internals/formats-cache.md`.
 #[test]
 fn logged_commands_keep_their_meaning() {
     let mut state = Durable::default();
     let mut run = |commands| {
-        state.apply(&Batch { revision: 3, ..batch(commands) }, STAMP, true);
+        state.apply(&batch(commands), STAMP, true);
         state.digest()
     };
     run("SETEX s 9 1; INCRBYFLOAT s 0.1; HSET h a 1 b 2; RPUSH l a c; LINSERT l AFTER a b");
@@ -249,8 +241,8 @@ fn logged_commands_keep_their_meaning() {
     assert_eq!(run(""), 0xca049ece38228e68);
 }
 
-/// A claim for term 1 without classes, as earlier versions logged it, and one for term 2 with no memory database.
-const CLAIMS: [&[u8]; 2] = [b"\x3a\x02\x08\x01", b"\x3a\x04\x08\x02\x18\x00"];
+/// A claim for term 1 with the memory databases 0 to 7, and one for term 2 with no memory database.
+const CLAIMS: [&[u8]; 2] = [b"\x3a\x05\x08\x01\x18\xff\x01", b"\x3a\x04\x08\x02\x18\x00"];
 
 fn claim(state: &mut Durable, bytes: &'static [u8]) -> String {
     state.step(Step::from_bytes(bytes.into()).unwrap(), STAMP, true);
@@ -258,9 +250,9 @@ fn claim(state: &mut Durable, bytes: &'static [u8]) -> String {
 }
 
 #[test]
-fn a_cluster_from_before_the_choice_of_classes_keeps_its_split() {
-    let mut old = Durable::default();
-    assert_eq!(CLAIMS.map(|bytes| claim(&mut old, bytes)), ["0-7", "0-7"]);
+fn only_the_first_claim_chooses_the_classes() {
+    let mut state = Durable::default();
+    assert_eq!(CLAIMS.map(|bytes| claim(&mut state, bytes)), ["0-7", "0-7"]);
     assert_eq!(claim(&mut Durable::default(), CLAIMS[1]), "none");
 }
 
@@ -276,22 +268,15 @@ fn a_transaction_before_the_first_owner_chooses_the_classes() {
 }
 
 #[test]
-fn functions_and_receipts_keep_the_rows_that_they_had_as_databases_0_and_1() {
-    let commit = |revision, [functions, receipts]: [u8; 2]| {
-        let mut replica = Replica::default();
-        let mut run = |commands: &str, reads| {
-            let speculation = Some(Box::new(Speculation { reads, ..Speculation::default() }));
-            replica.state.apply(&Batch { revision, speculation, ..batch(commands) }, STAMP, true).end
-        };
-        run(&format!("SELECT {functions}; SET f 1; SELECT {receipts}; SET r 1"), vec![]);
-        assert_eq!(run("SET k 1", vec![Watch { db: receipts.into(), key: "r".into(), version: 0 }]), End::WatchFailed);
-        assert!(replica.state.keyspace().stats().databases.iter().all(|db| db.keys == 0));
-        replica.flush();
-        // Revision 4 also marks the header.
-        replica.rows.insert(vec![0], replica.state.digest().to_be_bytes().into());
-        replica.rows
+fn functions_and_receipts_have_rows_but_are_hidden_from_clients() {
+    let mut replica = Replica::default();
+    let mut run = |commands: &str, reads| {
+        let speculation = Some(Box::new(Speculation { reads, ..Speculation::default() }));
+        replica.state.apply(&Batch { speculation, ..batch(commands) }, STAMP, true).end
     };
-    let rows = commit(3, [0, 1]);
-    assert!(rows.contains_key(&b"\x02\x00f"[..]) && rows.contains_key(&b"\x02\x01r"[..]));
-    assert_eq!(rows, commit(4, [16, 17]));
+    run("SELECT 16; SET f 1; SELECT 17; SET r 1", vec![]);
+    assert_eq!(run("SET k 1", vec![Watch { db: 17, key: "r".into(), version: 0 }]), End::WatchFailed);
+    assert!(replica.state.keyspace().stats().databases.iter().all(|db| db.keys == 0));
+    replica.flush();
+    assert!(replica.rows.contains_key(&b"\x02\x10f"[..]) && replica.rows.contains_key(&b"\x02\x11r"[..]));
 }

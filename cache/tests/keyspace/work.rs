@@ -89,8 +89,6 @@ fn a_long_transaction_is_refused_before_it_changes_anything() {
         }
         assert_eq!(replica.state.digest(), digest);
     }
-    let old = Batch { revision: 3, ..transaction(&sort.repeat(30)) };
-    assert_eq!(replica.state.apply(&old, STAMP, true).end, End::Complete, "an entry of an old log is not limited");
 }
 
 #[test]

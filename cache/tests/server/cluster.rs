@@ -4,8 +4,10 @@ use std::cell::Cell;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use triune_cache::partition::{Ownership, Step, StepResult};
 use triune_cache::server::{
-    Client, Clock, ConnectionId, Effect, Flow, Input, Lease, Member, Mode, Reading, Server, Settings,
+    Client, Clock, ConnectionId, DurableRequest, DurableResult, Effect, Flow, Input, Lease, Member, Mode, Reading,
+    Server, Settings,
 };
 use triune_transport::{GroupId, Nanos, NodeId};
 
@@ -69,6 +71,14 @@ impl Node {
     }
 
     pub(crate) fn start_with(index: usize, now: Nanos, settings: Settings) -> Self {
+        let mut node = Self::start_without_log(index, now, settings);
+        let ownership = Ownership { owner_number: 1, ..Ownership::default() };
+        node.server.step(&node.clock, Input::Ownership(FIRST, Box::new(ownership)));
+        node
+    }
+
+    /// Starts a member that has not applied the claim of the first owner yet.
+    pub(crate) fn start_without_log(index: usize, now: Nanos, settings: Settings) -> Self {
         let clock = TestClock { now, ..TestClock::default() };
         let mut server = Server::new(Settings { node: id(index), seed: now.0 + index as u64, ..settings }, &clock);
         let member = |index| Member {
@@ -199,6 +209,10 @@ impl Cluster {
                     }
                 }
                 Effect::Wake(_) => {}
+                // Every owner counts as the first, so it starts empty. `slots/` tests how owners inherit values.
+                Effect::Durable(call, _, DurableRequest::Step(Step::Claim(_))) => {
+                    self.step(index, Input::Durable(call, DurableResult::Step(StepResult::OwnerNumber(1))));
+                }
                 effect => self.effects.push((index, effect)),
             }
         }

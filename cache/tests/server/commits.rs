@@ -177,7 +177,7 @@ fn a_commit_loads_the_bound_keys_that_it_reads_and_does_not_write_them() {
 #[test]
 fn a_member_that_does_not_know_the_classes_yet_holds_a_commit_instead_of_refusing_it() {
     let mut cluster = Cluster::new();
-    cluster.nodes[1] = Node::start_with(1, cluster.now, Settings { keeps_values: true, ..Settings::default() });
+    cluster.nodes[1] = Node::start_without_log(1, cluster.now, Settings::default());
     let conn = cluster.connect(1);
     cluster.check(conn, "MULTI;TXN.ONCE id 9;APPEND k v;EXEC", "+OK +QUEUED +QUEUED");
 }

@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 
+use triune_cache::partition::{Ownership, StepResult};
 use triune_cache::server::{
     Client, Clock, DurableRequest, DurableResult, Effect, Input, Lease, Question, Reading, ScriptHost, Server, Settings,
 };
@@ -55,6 +56,8 @@ fn start() -> Server {
     for input in [Input::Leader(GroupId(0), Some(NodeId::default()), 1), Input::Begin(GroupId(0), 1), Input::Wake] {
         server.step(&Host, input);
     }
+    let ownership = Ownership { owner_number: 1, ..Ownership::default() };
+    server.step(&Host, Input::Ownership(GroupId(0), Box::new(ownership)));
     server
 }
 
@@ -89,6 +92,9 @@ impl Clock for Host {
 
 impl ScriptHost for Host {
     fn durable(&mut self, _: GroupId, request: DurableRequest) -> DurableResult {
+        if let DurableRequest::Step(_) = request {
+            return DurableResult::Step(StepResult::OwnerNumber(1));
+        }
         let (DurableRequest::Read(batch) | DurableRequest::Peek(batch)) = request else {
             return DurableResult::Unknown;
         };

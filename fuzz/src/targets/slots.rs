@@ -61,10 +61,7 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
 }
 
 fn server() -> Server {
-    Server::new(
-        Settings { groups: 2, keeps_values: true, classes: Some(Classes::default()), ..Settings::default() },
-        &Leader,
-    )
+    Server::new(Settings { groups: 2, classes: Some(Classes::default()), ..Settings::default() }, &Leader)
 }
 
 struct Leader;

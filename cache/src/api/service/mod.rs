@@ -149,7 +149,6 @@ fn server_settings(host: &Host, settings: &Settings, maxmemory: u64) -> server::
         node: host.node(),
         seed: u64::from_le_bytes(random()),
         groups: member.groups,
-        keeps_values: true,
         classes: settings.memory_databases,
         cluster_database: settings.cluster_database,
         maxmemory,

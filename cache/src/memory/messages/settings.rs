@@ -17,11 +17,8 @@ pub struct Settings {
     pub seed: u64,
     /// The number of consensus groups. It is the same on all members.
     pub groups: u32,
-    /// Whether the memory class can outlive a term. Each owner then logs a
-    /// [`Step::Claim`](crate::partition::Step::Claim) before it serves. It must be the same on all members.
-    pub keeps_values: bool,
     /// The classes that a new cluster gets, and that empty databases change to when this member begins to own group 0.
-    /// With `None` a new cluster has only durable databases, and nothing changes. It needs `keeps_values`.
+    /// With `None` a new cluster has only durable databases, and nothing changes.
     pub classes: Option<Classes>,
     /// The database that [`Mode::Cluster`](crate::server::Mode::Cluster) serves.
     pub cluster_database: u8,

@@ -161,7 +161,7 @@ impl Router {
 
     /// Whether group 0 has had no owner yet. The first one chooses the classes, so no command can be routed before it.
     pub(crate) fn awaits_first_owner(&self) -> bool {
-        self.settings.keeps_values && self.by_group[FIRST].ownership.owner_number == 0
+        self.by_group[FIRST].ownership.owner_number == 0
     }
 
     /// Asks all owners to confirm that their bound keys are as new as this revision of the read-through source.

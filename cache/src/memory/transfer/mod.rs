@@ -140,7 +140,7 @@ impl Transfers {
             let stage = state.owner.as_ref().map(|owner| owner.transfer.stage);
             assert_eq!(start.is_some(), stage == Some(Stage::Starting), "an owner starts outside its succession");
             assert!(handover.is_none() || stage.is_some(), "a handover has outlived its owner");
-            let has_served = router.settings.keeps_values && stage.is_some_and(|stage| stage != Stage::Starting);
+            let has_served = stage.is_some_and(|stage| stage != Stage::Starting);
             assert!(!has_served || retained.is_none(), "values that an owner has overtaken could still be inherited");
         }
     }

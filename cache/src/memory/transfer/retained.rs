@@ -101,15 +101,13 @@ impl Transfers {
         let Some(owner) = &mut router.by_group[group].owner else { return };
         let succession = &mut self.successions[group];
 
-        if router.settings.keeps_values {
-            let others = router.members.iter().map(|member| member.node).filter(|node| *node != router.settings.node);
-            let awaited = others.filter(|node| Some(*node) != lost).collect();
-            let [offer_by, complete_by] =
-                if is_cold { COLD_WAITS } else { WARM_WAITS }.map(|wait| router.time.now.after(wait));
-            succession.start =
-                Some(Start { task: Task::Inherit, call: None, retry_at: None, awaited, offer_by, complete_by });
-            owner.transfer.stage = Stage::Starting;
-        }
+        let others = router.members.iter().map(|member| member.node).filter(|node| *node != router.settings.node);
+        let awaited = others.filter(|node| Some(*node) != lost).collect();
+        let [offer_by, complete_by] =
+            if is_cold { COLD_WAITS } else { WARM_WAITS }.map(|wait| router.time.now.after(wait));
+        succession.start =
+            Some(Start { task: Task::Inherit, call: None, retry_at: None, awaited, offer_by, complete_by });
+        owner.transfer.stage = Stage::Starting;
         succession.handed_over = None;
     }
 

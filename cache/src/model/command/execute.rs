@@ -54,8 +54,7 @@ impl Keyspace {
         }
         self.loaded_at_ms.get_or_insert(call.now_ms);
         let (start, protocol) = (out.buffer.len(), out.protocol());
-        let mut replies = Writer::new(out.buffer, protocol);
-        replies.follows_redis_7_0 = self.follows_redis_7_0;
+        let replies = Writer::new(out.buffer, protocol);
         let mut cx = Context {
             rng: self.rng,
             db: self.view(call.db, call.now_ms, if call.command.is_write() { Access::Write } else { Access::Read }),

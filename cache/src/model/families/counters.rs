@@ -4,7 +4,7 @@ use super::args::{exactly, int};
 use super::{Args, Context};
 use crate::model::error::{Error, Result};
 use crate::model::keyspace::View;
-use crate::model::number::{Digits, Operand, Ties};
+use crate::model::number::{Digits, Operand};
 
 pub(crate) fn step(cx: &mut Context, args: Args, increment: i64) -> Result {
     let [key] = exactly(args)?;
@@ -27,17 +27,12 @@ pub(crate) fn decrby(cx: &mut Context, args: Args) -> Result {
 
 pub(crate) fn incrbyfloat(cx: &mut Context, args: Args) -> Result {
     let [key, increment] = exactly(args)?;
-    let ties = ties(&cx.db);
     let (text, deadline) = current(&mut cx.db, key)?;
     let (value, increment) = Operand::parse(text).zip(Operand::parse(increment)).ok_or(Error::NOT_FLOAT)?;
-    let sum = value.add(increment, ties).ok_or(Error::NOT_FINITE)?;
+    let sum = value.add(increment).ok_or(Error::NOT_FINITE)?;
     cx.db.set(key, sum.as_bytes(), deadline);
     cx.out.bulk(sum.as_bytes());
     Ok(())
-}
-
-pub(super) fn ties(db: &View) -> Ties {
-    if db.follows_redis_7_0() { Ties::AwayFromZero } else { Ties::ToEven }
 }
 
 fn current<'a>(db: &'a mut View, key: &[u8]) -> Result<(&'a [u8], Option<u64>)> {

@@ -40,8 +40,7 @@ pub(crate) fn restore(cx: &mut Context, args: Args) -> Result {
     }
     let ttl_ms = u64::try_from(int(ttl)?).or(Err(Error::new("ERR Invalid TTL value, must be >= 0")))?;
     let payload_bytes = payload.len();
-    let payload = Decoder::open(payload).filter(|payload| payload.is_of_redis_7_0() || !cx.db.follows_redis_7_0());
-    let payload = payload.ok_or(Error::new("ERR DUMP payload version or checksum are wrong"))?;
+    let payload = Decoder::open(payload).ok_or(Error::new("ERR DUMP payload version or checksum are wrong"))?;
     let string_bytes = if cx.db.class() == Class::Durable { DURABLE_BYTES_MAX } else { BULK_BYTES_MAX };
     // Only decoding tells what a compressed payload expands to.
     let affordable = usize::try_from(cx.db.spare_work() / WORK_PER_BYTE).unwrap_or(usize::MAX);

@@ -88,11 +88,10 @@ pub(crate) fn hincrbyfloat(cx: &mut Context, args: Args) -> Result {
     if increment == Operand::Infinite {
         return Err(Error::new("ERR value is NaN or Infinity"));
     }
-    let ties = super::counters::ties(&cx.db);
     cx.db.edit_fields(key, [name], |hash| {
         let value =
             Operand::parse(hash.get(name).unwrap_or(b"0")).ok_or(Error::new("ERR hash value is not a float"))?;
-        let sum = value.add(increment, ties).ok_or(Error::NOT_FINITE)?;
+        let sum = value.add(increment).ok_or(Error::NOT_FINITE)?;
         hash.update(name, sum.as_bytes());
         cx.out.bulk(sum.as_bytes());
         Ok(())

@@ -107,7 +107,7 @@ impl<'a> Sort<'a> {
         if self.alpha {
             return Some(Weight::Text(text));
         }
-        if text.is_some_and(|text| text.is_empty() || text.contains(&0)) && !db.follows_redis_7_0() {
+        if text.is_some_and(|text| text.is_empty() || text.contains(&0)) {
             return None;
         }
         Some(Weight::Number(parse_lenient_float(text.unwrap_or_default())?, element))

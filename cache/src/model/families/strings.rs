@@ -21,10 +21,8 @@ pub(crate) fn get(cx: &mut Context, args: Args) -> Result {
 pub(crate) fn set(cx: &mut Context, args: Args) -> Result {
     let ([key, value], options) = leading(args)?;
     let options = SetOptions::parse(options.0)?;
-    match options.condition {
-        Some(_) if cx.db.follows_redis_7_0() => return Err(Error::SYNTAX),
-        Some(Condition(test, _)) => test.pay(cx, key)?,
-        None => {}
+    if let Some(Condition(test, _)) = options.condition {
+        test.pay(cx, key)?;
     }
     let deadline = options.expiry.deadline(cx, key)?;
     let allowed = options.is_unconditional() || options.allows(cx.db.entry(key).map(Entry::string))?;

@@ -11,7 +11,6 @@ use prost::Message;
 
 use super::entry::Entry;
 use super::record::Record;
-use crate::model::classes::stored_number;
 use crate::model::hash::Hasher;
 use crate::model::table::Item;
 use crate::model::value::{Row, Value};
@@ -46,20 +45,14 @@ impl Journal {
     }
 
     pub(super) fn key_changed(&mut self, db: u8, entry: &Entry, exists: bool) {
-        let facts = [
-            stored_number(db).into(),
-            entry.hash().into(),
-            entry.version(),
-            entry.bytes(),
-            entry.deadline().unwrap_or(0),
-        ];
+        let facts = [db.into(), entry.hash().into(), entry.version(), entry.bytes(), entry.deadline().unwrap_or(0)];
         self.chain(facts.map(u64::to_le_bytes).as_flattened());
         self.chain(entry.string().unwrap_or_default());
         if self.bytes >= BYTES_MAX || matches!(entry.value(), Some(Value::String(_))) {
             self.keys.insert((db, entry.name().to_vec()));
             return;
         }
-        let key = self.row_key(&[KEY, stored_number(db)], entry.name());
+        let key = self.row_key(&[KEY, db], entry.name());
         let value = exists.then(|| {
             self.record.set_to(entry);
             self.reserve(self.record.encoded_len());
@@ -90,9 +83,9 @@ impl Journal {
         }
     }
 
-    pub(super) fn all_elements_changed(&mut self, entry: &Entry, exist: bool) {
+    pub(super) fn all_elements_added(&mut self, entry: &Entry) {
         let Some(collection) = entry.collection() else { return };
-        collection.rows(&mut |row| self.element_changed(entry.id(), Row { value: row.value.filter(|_| exist), ..row }));
+        collection.rows(&mut |row| self.element_changed(entry.id(), row));
     }
 
     /// Takes only the end of a long string, so that `APPEND` stays O(1).
@@ -121,7 +114,7 @@ impl Journal {
 }
 
 pub(crate) fn key_row(db: u8, key: &[u8]) -> Vec<u8> {
-    [&[KEY, stored_number(db)], key].concat()
+    [&[KEY, db], key].concat()
 }
 
 pub(crate) fn element_row(id: u64, name: &[u8]) -> Vec<u8> {

@@ -12,7 +12,7 @@ use super::journal::Journal;
 use super::loading::{Loading, fill_key};
 use super::outflow::Outflow;
 use super::ready::ReadyKeys;
-use crate::model::classes::{DATABASES, stored_number};
+use crate::model::classes::DATABASES;
 use crate::model::deadlines::Deadlines;
 use crate::model::table::Item;
 use crate::model::value::Value;
@@ -38,8 +38,6 @@ pub(super) struct Ledger {
     pub(super) ready: Option<ReadyKeys>,
     /// `None` in the memory class.
     pub(super) journal: Option<Journal>,
-    /// Whether deleted collections go to `garbage`. The log turns this on, and it stays on.
-    pub(super) frees_lazily: bool,
     pub(super) garbage: Garbage,
     /// The rows of keys up to this version are dead.
     pub(super) cleared_at: PerDatabase<u64>,
@@ -200,23 +198,24 @@ impl Ledger {
         }
     }
 
-    /// The entry's value is gone. Deletes the rows of its elements, or moves it to the garbage.
+    /// Takes the value of an entry that was deleted. A durable collection goes to the garbage, which deletes the rows
+    /// of its elements later.
     pub(super) fn discarded(&mut self, entry: &mut Entry) {
-        let (id, bytes) = (entry.id(), entry.bytes());
-        match &mut self.journal {
-            Some(journal) if !self.frees_lazily => journal.all_elements_changed(entry, false),
-            Some(_) if entry.collection().is_some_and(|collection| collection.len() > 0) => {
-                let value = entry.value_mut().map(|value| mem::replace(value, Value::String(Vec::new())));
-                self.garbage.collections.extend(value.map(|value| (id, value)));
-                self.garbage.bytes += bytes;
-            }
-            _ => {}
+        let has_element_rows =
+            self.journal.is_some() && entry.collection().is_some_and(|collection| collection.len() > 0);
+        if !has_element_rows {
+            return;
+        }
+        let id = entry.id();
+        self.garbage.bytes += entry.bytes();
+        if let Some(value) = entry.value_mut() {
+            self.garbage.collections.push((id, mem::replace(value, Value::String(Vec::new()))));
         }
     }
 }
 
 pub(super) fn bucket(db: u8, hash: u32) -> u16 {
-    (hash as u16 ^ u16::from(stored_number(db))) % BUCKETS
+    (hash as u16 ^ u16::from(db)) % BUCKETS
 }
 
 pub(super) const BUCKETS: u16 = 4096;

@@ -83,8 +83,6 @@ pub struct Keyspace {
     pub(crate) no_touch: bool,
     /// The time of the first command after keys were last loaded or imported. Such keys are idle since then.
     pub(crate) loaded_at_ms: Option<u64>,
-    /// The running command was logged before [revision](crate::Batch::REVISION) 5, and must do what it did then.
-    pub(crate) follows_redis_7_0: bool,
     pub(crate) rng: Rng,
     /// A script has called the running command.
     pub(crate) in_script: bool,
@@ -170,7 +168,6 @@ impl Keyspace {
             has_blocked: false,
             no_touch: false,
             loaded_at_ms: None,
-            follows_redis_7_0: false,
             rng: Rng(Hasher(seed).long(b"random")),
             in_script: false,
             bytes_max: 0,
@@ -444,13 +441,9 @@ impl Keyspace {
         self.ledger.ready.as_mut().map(mem::take).unwrap_or_default().into_keys()
     }
 
-    /// Entries from before this existed put every deleted element into the digest, and must still do so.
+    /// Whether deleted collections go to the [`Garbage`], as they do in the durable class.
     pub(crate) fn frees_lazily(&self) -> bool {
-        self.ledger.frees_lazily
-    }
-
-    pub(crate) fn begin_freeing_lazily(&mut self) {
-        self.ledger.frees_lazily = true;
+        self.ledger.journal.is_some()
     }
 
     /// Strays must stay. In a small database, `WATCH` can tell exactly which keys have changed.

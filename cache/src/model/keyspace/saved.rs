@@ -12,7 +12,7 @@ use super::journal::{ELEMENT, HEADER, Journal, KEY, TOMBSTONE, element_row, key_
 use super::ledger::Footprint;
 use super::record::Record;
 use super::{Keyspace, PerDatabase};
-use crate::model::classes::{TABLES, stored_number};
+use crate::model::classes::TABLES;
 use crate::model::error::FormatError;
 use crate::model::table::Item;
 use crate::model::value::Row;
@@ -27,9 +27,7 @@ struct Header {
     clock_ms: u64,
     #[prost(fixed64, tag = "4")]
     digest: u64,
-    #[prost(bool, tag = "20")]
-    frees_lazily: bool,
-    /// One for each database, or none.
+    /// For each database, the version at which it was last emptied.
     #[prost(uint64, repeated, tag = "21")]
     cleared_at: Vec<u64>,
     /// Missing for `noeviction`.
@@ -78,7 +76,7 @@ impl Keyspace {
         let garbage = self.ledger.garbage.is_small().then(|| mem::take(&mut self.ledger.garbage));
         for row in garbage.unwrap_or_default().free().into_keys() {
             match row.as_slice() {
-                [KEY, db, key @ ..] => _ = journal.keys.insert((stored_number(*db), key.to_vec())),
+                [KEY, db, key @ ..] => _ = journal.keys.insert((*db, key.to_vec())),
                 row => {
                     let (id, name) = split_element_row(row).expect("garbage has two kinds of rows");
                     journal.put(id, Row { name: name.to_vec(), value: None });
@@ -91,8 +89,7 @@ impl Keyspace {
             counter: self.ledger.counter,
             clock_ms,
             digest,
-            frees_lazily: self.ledger.frees_lazily,
-            cleared_at: if self.ledger.frees_lazily { self.ledger.cleared_at.0.into() } else { Vec::new() },
+            cleared_at: self.ledger.cleared_at.0.into(),
             policy: self.logged_policy().evicts().then(|| self.logged_policy().to_string()),
         };
         journal.rows.into_iter().for_each(|(key, value)| take(key, value));
@@ -113,7 +110,7 @@ impl Keyspace {
 
     /// A key that exists again has a new row in place of the dead one.
     pub(crate) fn take_dead_rows(&self, rows: &mut DeadRows) -> impl Iterator<Item = Vec<u8>> {
-        let is_live = |row: &[u8]| matches!(row, [KEY, db, key @ ..] if self.stored(stored_number(*db), key).is_some());
+        let is_live = |row: &[u8]| matches!(row, [KEY, db, key @ ..] if self.stored(*db, key).is_some());
         rows.take_slice().into_keys().filter(move |row| !is_live(row))
     }
 
@@ -151,7 +148,6 @@ impl RowLoader {
                 let mut keyspace = Keyspace::with_journal(header.seed, header.digest);
                 keyspace.ledger.counter = header.counter;
                 keyspace.ledger.journal.iter_mut().for_each(|journal| journal.taken_id = header.counter);
-                keyspace.ledger.frees_lazily = header.frees_lazily;
                 keyspace.ledger.cleared_at.0.iter_mut().zip(&header.cleared_at).for_each(|(at, saved)| *at = *saved);
                 let policy = header.policy.as_deref().map(str::parse).transpose().map_err(|_| FormatError("policy"))?;
                 keyspace.set_logged_policy(policy.unwrap_or_default());
@@ -164,11 +160,11 @@ impl RowLoader {
             ([KEY, db @ 0..TABLES, name @ ..], Some((keyspace, _))) => {
                 let entry =
                     Record::decode(value).map_err(|_| FormatError("record"))?.to_entry(keyspace.hasher, name)?;
-                if (1..=keyspace.ledger.cleared_at[stored_number(*db)]).contains(&entry.version()) {
+                if (1..=keyspace.ledger.cleared_at[*db]).contains(&entry.version()) {
                     keyspace.ledger.garbage.add_row(key);
                 } else if entry.collection().is_none() {
-                    keyspace.restore(stored_number(*db), entry)?;
-                } else if self.collections.insert(entry.id(), (stored_number(*db), entry)).is_some() {
+                    keyspace.restore(*db, entry)?;
+                } else if self.collections.insert(entry.id(), (*db, entry)).is_some() {
                     return Err(FormatError("collection id"));
                 }
             }
@@ -176,9 +172,7 @@ impl RowLoader {
                 let (id, name) = split_element_row(key).ok_or(FormatError("row key"))?;
                 match self.collections.get_mut(&id) {
                     Some((_, entry)) => load_element(entry, name, value)?,
-                    None if keyspace.frees_lazily() && id <= keyspace.ledger.counter => {
-                        keyspace.ledger.garbage.add_row(key)
-                    }
+                    None if id <= keyspace.ledger.counter => keyspace.ledger.garbage.add_row(key),
                     None => return Err(FormatError("collection id")),
                 }
             }
@@ -193,8 +187,8 @@ impl RowLoader {
             return Ok(false);
         };
         let record = Record { string: Vec::new(), ..Record::decode(value).map_err(|_| FormatError("record"))? };
-        if record.version > keyspace.ledger.cleared_at[stored_number(*db)] {
-            keyspace.restore(stored_number(*db), record.to_entry(keyspace.hasher, name)?)?;
+        if record.version > keyspace.ledger.cleared_at[*db] {
+            keyspace.restore(*db, record.to_entry(keyspace.hasher, name)?)?;
         }
         Ok(true)
     }

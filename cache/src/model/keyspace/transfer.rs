@@ -189,7 +189,7 @@ impl Keyspace {
             let mut entry = record.to_entry(self.hasher, &key).ok()?;
             elements.as_chunks().0.iter().try_for_each(|[name, value]| load_element(&mut entry, name, value)).ok()?;
             validate(db, &entry).ok()?;
-            self.ledger.journal.iter_mut().for_each(|journal| journal.all_elements_changed(&entry, true));
+            self.ledger.journal.iter_mut().for_each(|journal| journal.all_elements_added(&entry));
             self.replace(db, entry);
             self.loaded_at_ms = None;
         }

@@ -73,10 +73,6 @@ impl View<'_> {
         self.keyspace.has_blocked
     }
 
-    pub(crate) fn follows_redis_7_0(&self) -> bool {
-        self.keyspace.follows_redis_7_0
-    }
-
     /// The limit of the keyspace, or 0.
     pub(crate) fn bytes_max(&self) -> u64 {
         self.keyspace.bytes_max
@@ -317,7 +313,7 @@ impl View<'_> {
             return self.notify(DELETED, key);
         }
         let entry = Entry::with_value(name, value, self.keyspace.ledger.next_number(), old.deadline());
-        self.keyspace.ledger.journal.iter_mut().for_each(|journal| journal.all_elements_changed(&entry, true));
+        self.keyspace.ledger.journal.iter_mut().for_each(|journal| journal.all_elements_added(&entry));
         self.keyspace.replace(db, entry.used_at(self.now_ms));
     }
 
@@ -346,7 +342,7 @@ impl View<'_> {
             value => Entry::with_value(key, value, self.keyspace.ledger.next_number(), deadline),
         };
         if let Some(journal) = &mut self.keyspace.ledger.journal {
-            journal.all_elements_changed(&entry, true);
+            journal.all_elements_added(&entry);
         }
         self.keyspace.replace(self.number, entry.used_at(self.now_ms));
         self.notify_change(key.name, true);
@@ -372,7 +368,7 @@ impl View<'_> {
         let Some(entry) = self.peek(key).cloned() else { return };
         let entry = entry.renamed(self.keyspace.key(to_key), self.keyspace.ledger.next_number());
         if let Some(journal) = &mut self.keyspace.ledger.journal {
-            journal.all_elements_changed(&entry, true);
+            journal.all_elements_added(&entry);
         }
         self.keyspace.replace(to_db, entry.used_at(self.now_ms));
         self.keyspace.notify(CREATED, to_db, to_key);

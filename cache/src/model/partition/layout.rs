@@ -50,7 +50,7 @@ pub struct Ownership {
     pub goal: SlotMap,
     /// Counts the owners of the memory class. Unlike terms, it has no gaps.
     #[prost(uint64, tag = "3")]
-    pub(crate) owner_number: u64,
+    pub owner_number: u64,
     /// The term of the last of them.
     #[prost(uint64, tag = "4")]
     pub(crate) epoch: u64,

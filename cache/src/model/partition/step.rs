@@ -63,9 +63,6 @@ pub struct Import {
 pub struct Claim {
     #[prost(uint64, tag = "1")]
     pub(crate) epoch: u64,
-    /// Only in the logs of earlier versions, which spread a new cache over this many groups.
-    #[prost(uint32, tag = "2")]
-    pub(crate) groups: u32,
     /// In group 0: the classes of a new cluster.
     #[prost(uint32, optional, tag = "3")]
     pub(crate) memory_databases: Option<u32>,

@@ -71,11 +71,6 @@ impl<'a> Decoder<'a> {
             .then_some(Self { rest: body, room: INFLATED_BYTES_MAX, version })
     }
 
-    /// Whether Redis 7.0 knows the payload's version.
-    pub(crate) fn is_of_redis_7_0(&self) -> bool {
-        self.version <= REDIS_7_0
-    }
-
     pub(crate) fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }

@@ -1,6 +1,6 @@
 //! Writes replies. A command names the RESP3 type, and the writer substitutes the RESP2 type where needed.
 
-use crate::model::number::{Digits, float_text, with_float_text};
+use crate::model::number::{Digits, with_float_text};
 
 /// The protocol version of a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -17,14 +17,12 @@ pub enum Protocol {
 pub struct Writer<'a> {
     pub(crate) buffer: &'a mut Vec<u8>,
     protocol: Protocol,
-    /// Numbers get 17 digits. The length of its replies decides where a logged pipeline ends.
-    pub(crate) follows_redis_7_0: bool,
 }
 
 impl<'a> Writer<'a> {
     /// Keeps what `buffer` already holds.
     pub fn new(buffer: &'a mut Vec<u8>, protocol: Protocol) -> Self {
-        Self { buffer, protocol, follows_redis_7_0: false }
+        Self { buffer, protocol }
     }
 
     /// For replies whose structure differs between the versions.
@@ -110,9 +108,6 @@ impl<'a> Writer<'a> {
 
     /// Writes a number with the fewest digits that identify it.
     pub fn double(&mut self, value: f64) {
-        if self.follows_redis_7_0 {
-            return self.formatted_double(float_text(value, 17).as_bytes());
-        }
         with_float_text(value, |text| self.formatted_double(text));
     }
 
@@ -127,7 +122,7 @@ impl<'a> Writer<'a> {
         self.raw(b"\r\n");
     }
 
-    pub(crate) fn formatted_double(&mut self, text: &[u8]) {
+    fn formatted_double(&mut self, text: &[u8]) {
         if self.is_resp3() { self.line(b',', text) } else { self.bulk(text) }
     }
 

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::model::classes::{Classes, DATABASES, TABLES, stored_number};
+use crate::model::classes::{Classes, DATABASES, TABLES};
 use crate::model::command::Command;
 use crate::model::keyspace::{Keyspace, Watch};
 use crate::model::number::parse_int;
@@ -32,7 +32,7 @@ pub struct Batch {
     /// The [`REVISION`](Self::REVISION) of the member that made the batch.
     #[prost(uint32, tag = "7")]
     pub revision: u32,
-    /// The unit in which `~` trims a stream. 0 is the rule of revision 1: a multiple of 100 entries.
+    /// The unit in which `~` trims a stream. 0 stands for Redis' default of 100 entries.
     #[prost(uint32, tag = "20")]
     pub stream_node_entries: u32,
     /// The command has waited before. A value of another type at its key is then no error.
@@ -65,7 +65,6 @@ impl Batch {
         let db = u8::try_from(number).ok();
         match self.speculation {
             None => db.filter(|db| *db < DATABASES),
-            Some(_) if self.revision < 4 => db.filter(|db| *db < DATABASES).map(stored_number),
             Some(_) => db.filter(|db| *db < TABLES),
         }
     }
@@ -101,14 +100,6 @@ impl Batch {
         }
         let read = self.speculation.iter().flat_map(|speculation| speculation.reads.iter().chain(&speculation.wanted));
         read.chain(&self.watches).all(|watch| !keyspace.is_foreign(watch.db as u8, &watch.key))
-    }
-
-    /// Applies [`Self::database`] to the keys that scripts have used.
-    pub(super) fn with_current_numbers(mut self) -> Self {
-        if let Some(Speculation { reads, wanted, .. }) = self.speculation.as_deref_mut().filter(|_| self.revision < 4) {
-            reads.iter_mut().chain(wanted).for_each(|key| key.db = stored_number(key.db as u8).into());
-        }
-        self
     }
 }
 

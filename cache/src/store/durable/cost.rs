@@ -213,23 +213,14 @@ impl<'a> Estimate<'a> {
         }
     }
 
-    /// Elements are removed one by one. Whole values and databases are left to the background, where the log says so.
+    /// Elements are removed one by one. Whole values and databases are left to the background.
     fn removal(&self) -> u64 {
-        let Call { command, args, db, .. } = self.call;
-        let is_lazy = self.keyspace.frees_lazily();
-        let flush = |db| {
-            let size = self.all_keys(db..db + 1);
-            if self.keyspace.clears_lazily(db) { 0 } else { size.len * KEY + if is_lazy { 0 } else { 8 * size.bytes } }
-        };
+        let Call { command, db, .. } = self.call;
+        let flush = |db| if self.keyspace.clears_lazily(db) { 0 } else { self.all_keys(db..db + 1).len * KEY };
         match command.name {
             _ if !command.is_write() => 0,
             "flushdb" => flush(db),
             "flushall" => (0..DATABASES).map(flush).sum(),
-            // Old entries remove the value of any key that has expired or is replaced.
-            _ if !is_lazy => {
-                let entries = command.keys(args).filter_map(|key| self.keyspace.stored(db, key));
-                entries.map(|entry| removal_cost(self.keyspace, entry)).sum()
-            }
             // The command limits itself while it decodes. This only keeps it out of the member's turn.
             "restore" => self.expanded_payload().bytes,
             "xadd" => self.all_touched(ROW),
@@ -478,8 +469,8 @@ pub(crate) fn cost_of(keyspace: &Keyspace, call: Call<'_>) -> Cost {
 }
 
 /// Estimates the removal of a key.
-pub(crate) fn removal_cost(keyspace: &Keyspace, entry: &Entry) -> u64 {
-    KEY + if keyspace.frees_lazily() { copy_cost(entry.bytes().min(1 << 20)) } else { Size::of(entry).cost(ROW) }
+pub(crate) fn removal_cost(entry: &Entry) -> u64 {
+    KEY + copy_cost(entry.bytes().min(1 << 20))
 }
 
 /// Whether the command deletes keys or elements, and adds nothing.

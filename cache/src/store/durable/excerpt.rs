@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use super::{Batch, Budget, Durable, HeldKeys, Loader, Replies, Run, Stamp};
-use crate::model::classes::{TABLES, stored_number};
+use crate::model::classes::TABLES;
 use crate::model::error::FormatError;
 use crate::model::keyspace::{Figures, Watch, element_row, key_row};
 
@@ -87,7 +87,7 @@ impl Needs {
     }
 
     fn load(&self, scan: &mut Scan<'_>) -> Result<Durable, FormatError> {
-        let (mut loader, first_key) = (Loader::default(), key_row(stored_number(0), b""));
+        let (mut loader, first_key) = (Loader::default(), key_row(0, b""));
         let mut load = |from: &[u8], to: &[u8], loader: &mut Loader| {
             let mut result = Ok(());
             scan(from..to, &mut |key, value| {
@@ -103,7 +103,7 @@ impl Needs {
             end.last_mut().into_iter().for_each(|db| *db += 1);
             load(&prefix, &end, &mut loader)?;
         }
-        let is_listed = |row: &[u8]| row.get(1).is_some_and(|db| self.all_outlines.contains(&stored_number(*db)));
+        let is_listed = |row: &[u8]| row.get(1).is_some_and(|db| self.all_outlines.contains(db));
         for row in self.values.union(&self.outlines).filter(|row| !is_listed(row)) {
             load(row, &[row.as_slice(), &[0]].concat(), &mut loader)?;
         }
@@ -114,8 +114,7 @@ impl Needs {
     }
 
     fn add(&self, loader: &mut Loader, key: &[u8], value: &[u8]) -> Result<(), FormatError> {
-        let needs_value =
-            self.values.contains(key) || key.get(1).is_some_and(|db| self.all_values.contains(&stored_number(*db)));
+        let needs_value = self.values.contains(key) || key.get(1).is_some_and(|db| self.all_values.contains(db));
         if !needs_value && loader.0.add_outline(key, value)? { Ok(()) } else { loader.add(key, value) }
     }
 }

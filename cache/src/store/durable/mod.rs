@@ -87,11 +87,7 @@ impl Durable {
             let before_ms = self.clock_ms();
             // Scripts run a little before the entry's time, and may need a key that has expired since.
             let keys_max = if run.batch.speculation.is_some() { 0 } else { EXPIRED_PER_BATCH };
-            let keyspace = self.advance(run.stamp);
-            if run.batch.revision >= Batch::BOUNDED {
-                keyspace.begin_freeing_lazily();
-            }
-            keyspace.expire(now_ms, keys_max);
+            self.advance(run.stamp).expire(now_ms, keys_max);
             run.begin(&mut self.keyspace, &self.held, before_ms);
         }
         run.proceed(&mut self.keyspace, budget)
@@ -139,7 +135,7 @@ impl Durable {
     /// Estimates [`Self::expire`] in the unit of [`Budget`].
     pub fn expiry_cost(&self, now_ms: u64, keys_max: usize) -> u64 {
         let fields = if self.keyspace.has_expired_fields(now_ms) { keys_max as u64 } else { 0 };
-        let keys = self.keyspace.expired(now_ms).take(keys_max).map(|entry| removal_cost(&self.keyspace, entry));
+        let keys = self.keyspace.expired(now_ms).take(keys_max).map(removal_cost);
         keys.sum::<u64>().saturating_add(fields.saturating_mul(KEY))
     }
 
@@ -152,9 +148,7 @@ impl Durable {
     /// Whether a leader with this policy and this memory limit (0: none) should log [`Self::plan_eviction`].
     pub fn needs_eviction(&self, policy: Policy, bytes_max: u64) -> bool {
         let keyspace = &self.keyspace;
-        // The entry also ends the old way of deleting, before a large value expires.
         self.clock_ms.is_some() && keyspace.logged_policy() != policy
-            || keyspace.used_bytes() > 0 && !keyspace.frees_lazily()
             || keyspace.exceeds(bytes_max) && keyspace.headroom() > 0
     }
 
@@ -175,7 +169,6 @@ impl Durable {
     /// Applies a logged eviction.
     pub fn evict(&mut self, eviction: &Eviction, stamp: Stamp) {
         let keyspace = self.advance(stamp);
-        keyspace.begin_freeing_lazily();
         keyspace.set_logged_policy(eviction.policy.parse().unwrap_or_default());
         let victims = eviction.victims.iter().filter(|victim| !self.held.contains(&victim.key));
         victims.for_each(|victim| self.keyspace.evict(victim));
@@ -291,8 +284,6 @@ impl Loader {
 impl Batch {
     /// The version of what commands do. A member must not apply a batch of a later revision.
     pub const REVISION: u32 = 5;
-    /// The first revision whose work is limited.
-    const BOUNDED: u32 = 4;
 
     /// Whether one of the commands has these flags. O(commands).
     pub fn has(&self, flags: Flags) -> bool {
@@ -301,7 +292,7 @@ impl Batch {
 
     /// Whether a full disk is a reason to refuse it. The receipts of scripts are bounded and do not count. O(commands).
     pub fn adds_data(&self) -> bool {
-        let (exempts_receipts, mut is_receipt) = (self.speculation.is_some() && self.revision >= 3, false);
+        let (exempts_receipts, mut is_receipt) = (self.speculation.is_some(), false);
         self.any(|command, args| {
             if let ("select", [_, db]) = (command.name, args) {
                 is_receipt = exempts_receipts && parse_int(db).and_then(|db| self.database(db)) == Some(RECEIPTS_DB);

@@ -18,7 +18,7 @@ use crate::model::command::{Call, Command, Flags};
 use crate::model::error::Error;
 use crate::model::families::Outcome;
 use crate::model::hash::{Hasher, Rng};
-use crate::model::keyspace::{Keyspace, Policy};
+use crate::model::keyspace::{Keyspace, Policy, STREAM_NODE_ENTRIES};
 use crate::model::number::parse_int;
 use crate::model::prefetch::prefetch;
 use crate::model::resp::{BULK_BYTES_MAX, Parser, Protocol, Writer};
@@ -48,7 +48,7 @@ pub struct Run {
 enum Kind {
     /// It writes, and is held to this limit.
     Limited(u64),
-    /// It is from an old log, a commit of scripts, or a short read.
+    /// It is a commit of scripts, or a short read.
     Unlimited,
     /// It only reads, and does not run here.
     LongRead,
@@ -61,7 +61,7 @@ impl Run {
     pub fn new(batch: Batch, stamp: Stamp, replies_wanted: bool) -> Self {
         let seed = batch.speculation.as_ref().map_or(stamp.seed, |speculation| speculation.seed);
         let (selected, seeds) = (batch.database(batch.db.into()), command_seeds(seed));
-        let (batch, replies) = (batch.with_current_numbers(), Replies::default());
+        let replies = Replies::default();
         Self {
             batch,
             stamp,
@@ -163,7 +163,7 @@ impl Run {
             } else if self.read_work_max != u64::MAX {
                 self.spare_work = [work_max; 2];
             }
-        } else if self.batch.revision >= Batch::BOUNDED {
+        } else {
             (self.kind, self.spare_work) = (Kind::Limited(work_max), [work_max; 2]);
             self.work = if self.batch.multi { self.batch.estimate(keyspace, now_ms, work_max) } else { 0 };
             if self.work > work_max {
@@ -265,8 +265,11 @@ impl Run {
         let mut out = Writer::new(&mut self.replies.bytes, if resp3 { Protocol::Resp3 } else { Protocol::Resp2 });
         // Each command has its own seed, so a skipped read does not shift the choices of a later write.
         keyspace.rng = Rng(self.seeds.next());
-        (keyspace.stream_node_entries, keyspace.has_blocked) = (self.batch.stream_node_entries, self.batch.has_blocked);
-        keyspace.follows_redis_7_0 = self.batch.revision < 5;
+        keyspace.stream_node_entries = match self.batch.stream_node_entries {
+            0 => STREAM_NODE_ENTRIES,
+            entries => entries,
+        };
+        keyspace.has_blocked = self.batch.has_blocked;
         match (command, call) {
             (Err(error), _) => out.error(error),
             (Ok(command), _) if command.name == "select" => select(args, &self.batch, &mut self.selected, &mut out),
@@ -314,7 +317,7 @@ impl Run {
     }
 
     pub(super) fn may_end_early(&self) -> bool {
-        !self.batch.multi && self.batch.revision > 0 && !self.replies.ends.is_empty()
+        !self.batch.multi && !self.replies.ends.is_empty()
     }
 }
 

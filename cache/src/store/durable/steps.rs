@@ -50,7 +50,6 @@ impl Durable {
 
     /// Applies a logged step. `result_wanted` is true at the member that proposed it.
     pub fn step(&mut self, step: Step, stamp: Stamp, result_wanted: bool) -> StepResult {
-        let is_unused = self.clock_ms.is_none();
         self.advance(stamp);
         if matches!(&step, Step::Advance(layout) if self.must_postpone(layout)) {
             return StepResult::Again;
@@ -69,10 +68,7 @@ impl Durable {
             Step::Import(import) => return self.import(&import),
             Step::Sweep(move_number) => return self.sweep(move_number),
             Step::Reclassify(change) => self.reclassify(&change),
-            Step::Claim(Claim { epoch: claimed, groups, .. }) => {
-                if is_unused && groups > 1 {
-                    *goal = goal.balanced(groups);
-                }
+            Step::Claim(Claim { epoch: claimed, .. }) => {
                 *owner_number += u64::from(std::mem::replace(epoch, claimed) != claimed);
                 return StepResult::OwnerNumber(*owner_number);
             }
@@ -88,13 +84,9 @@ impl Durable {
             Step::Import(Import { chunk, .. }) if chunk.number > 0 => {
                 64 * self.parts().iter().chain([&chunk.bytes]).map(|part| part.len() as u64).sum::<u64>()
             }
-            Step::Import(_) | Step::Sweep(_) => self
-                .keyspace
-                .next_strays()
-                .into_iter()
-                .flat_map(|(_, strays, _)| strays)
-                .map(|entry| removal_cost(&self.keyspace, entry))
-                .sum(),
+            Step::Import(_) | Step::Sweep(_) => {
+                self.keyspace.next_strays().into_iter().flat_map(|(_, strays, _)| strays).map(removal_cost).sum()
+            }
             _ => 0,
         }
     }

@@ -54,7 +54,7 @@ impl Operation for Op {
         match self {
             Self::Batch(mut batch) => {
                 body.sections.push(std::mem::take(&mut batch.commands));
-                body.put_field(if batch.revision == 0 { BATCH } else { REVISED_BATCH }, &batch);
+                body.put_field(BATCH, &batch);
             }
             Self::Step(step) => {
                 body.sections.push(step.into_bytes());
@@ -62,16 +62,14 @@ impl Operation for Op {
             }
             Self::Evict(eviction) => body.put_field(EVICT, &eviction),
             Self::Finish(finish) => body.put_field(FINISH, &finish),
-            Self::Txn(txn) if txn.writeback.is_some() => body.put_field(WRITEBACK, &txn),
-            Self::Txn(txn) if txn.prepare.is_some() => body.put_field(PREPARE, &txn),
-            Self::Txn(txn) => body.put_field(if txn.has_commands_or_watches() { REDIS_TXN } else { TXN }, &txn),
+            Self::Txn(txn) => body.put_field(TXN, &txn),
             Self::Expire(keys_max) => body.put_field(EXPIRE, &keys_max),
         }
     }
 
     fn decode(number: u32, field: Bytes, payload: &mut Payload) -> Result<Self, CommandError> {
         Ok(match number {
-            BATCH | REVISED_BATCH => {
+            BATCH => {
                 let commands = payload.next().ok_or(CommandError::Malformed)?;
                 let batch = Batch { commands, ..Message::decode(field)? };
                 if batch.revision > Batch::REVISION {
@@ -81,8 +79,8 @@ impl Operation for Op {
             }
             STEP => Self::Step(payload.next().and_then(Step::from_bytes).ok_or(CommandError::Malformed)?),
             EVICT => Self::Evict(Message::decode(field)?),
-            TXN | REDIS_TXN | PREPARE | WRITEBACK => match Txn::decode(field)? {
-                txn if txn.revision > Some(Batch::REVISION) => return Err(CommandError::Unknown { op: number }),
+            TXN => match Txn::decode(field)? {
+                txn if txn.revision > Batch::REVISION => return Err(CommandError::Unknown { op: number }),
                 txn => Self::Txn(txn),
             },
             FINISH => Self::Finish(Message::decode(field)?),
@@ -127,14 +125,6 @@ impl Op {
 const BATCH: u32 = 64;
 const TXN: u32 = 65;
 const EXPIRE: u32 = 66;
-/// Members from before `Batch::revision` would ignore that field.
-const REVISED_BATCH: u32 = 67;
-const EVICT: u32 = 68;
-/// Members from before `Step::command` would ignore commands and watches.
-const REDIS_TXN: u32 = 69;
-/// Members from before `Txn::prepare` would run the transaction.
-const PREPARE: u32 = 70;
-const FINISH: u32 = 71;
-const STEP: u32 = 72;
-/// Members from before `Txn::writeback` would ignore that field.
-const WRITEBACK: u32 = 73;
+const EVICT: u32 = 67;
+const FINISH: u32 = 68;
+const STEP: u32 = 69;

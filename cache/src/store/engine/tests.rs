@@ -37,7 +37,7 @@ fn draw(rng: &mut Rng) -> Op {
             .into(),
         _ => "BLPOP l 0\nRENAME a b\n".to_owned(),
     };
-    Op::Batch(Batch { bytes_max: 900, revision: if n == 0 { Batch::REVISION } else { 0 }, ..batch(commands) })
+    Op::Batch(Batch { bytes_max: 900, revision: Batch::REVISION, ..batch(commands) })
 }
 
 #[test]

@@ -170,12 +170,6 @@ impl Command {
 }
 
 impl Txn {
-    /// Whether it has anything that is unknown to a member from before commands were steps.
-    #[cfg(feature = "replicated")]
-    pub(crate) fn has_commands_or_watches(&self) -> bool {
-        !self.watches.is_empty() || self.all_steps().any(Step::is_command)
-    }
-
     /// Refuses the commands that cannot run whatever the keys hold. A failed guard must not hide such a mistake.
     pub(super) fn check_commands(&self, has_all_slots: bool) -> Result<(), TxnError> {
         for step in self.all_steps() {
@@ -209,8 +203,7 @@ impl Txn {
             commands: commands.into(),
             multi: true,
             bytes_max: self.bytes_max,
-            revision: self.revision.unwrap_or(4),
-            stream_node_entries: crate::model::keyspace::STREAM_NODE_ENTRIES,
+            revision: self.revision,
             ..Batch::default()
         };
         Some((batch, positions))

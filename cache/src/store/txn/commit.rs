@@ -137,7 +137,7 @@ impl Durable {
     /// A step may replace a large collection.
     fn replacement_cost(&self, txn: &Txn) -> u64 {
         let stored = txn.keys(Class::Durable).map(|(db, key)| self.keyspace().stored(db, key));
-        stored.map(|entry| entry.map_or(KEY, |entry| removal_cost(self.keyspace(), entry))).sum()
+        stored.map(|entry| entry.map_or(KEY, removal_cost)).sum()
     }
 }
 

@@ -80,9 +80,9 @@ pub struct Txn {
     /// Set if some steps of the transaction have run on copies of this group's keys. They are not in the branches.
     #[prost(message, optional, boxed, tag = "16")]
     pub writeback: Option<Box<Writeback>>,
-    /// The [revision](crate::Batch::REVISION) of the commands. Without it, they have revision 4.
-    #[prost(uint32, optional, tag = "17")]
-    pub revision: Option<u32>,
+    /// The [revision](crate::Batch::REVISION) of the commands.
+    #[prost(uint32, tag = "17")]
+    pub revision: u32,
 }
 
 /// Makes a [`Txn`] the first phase of two-phase commit. See `Prepare` in `triune_txn::global`.
@@ -266,14 +266,14 @@ pub enum TxnError {
 impl Txn {
     /// Creates a transaction without a limit that the leader has not evaluated yet.
     pub fn new(compares: Vec<Compare>, success: Vec<Step>, failure: Vec<Step>) -> Self {
-        Self { compares, success, failure, revision: Some(crate::Batch::REVISION), ..Self::default() }
+        Self { compares, success, failure, revision: crate::Batch::REVISION, ..Self::default() }
     }
 
     /// Records the classes that the leader knows, and its revision. The transaction fails if one of its keys has
     /// another class by then.
     #[must_use]
     pub fn with_classes(self, classes: Classes) -> Self {
-        Self { memory_databases: classes.to_field(), revision: Some(crate::Batch::REVISION), ..self }
+        Self { memory_databases: classes.to_field(), revision: crate::Batch::REVISION, ..self }
     }
 
     /// Iterates over the keys of one class in the compares, the watches and both branches. A key may repeat.

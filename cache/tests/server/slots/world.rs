@@ -128,7 +128,7 @@ impl World {
             warnings: Vec::new(),
             commits: Vec::new(),
             auditor: Auditor::default(),
-            settings: Settings { groups: 3, keeps_values: true, ..settings },
+            settings: Settings { groups: 3, ..settings },
         };
         for index in 0..3 {
             let member = world.boot(index, Default::default());

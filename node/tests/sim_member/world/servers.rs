@@ -45,7 +45,6 @@ impl World {
             node: self.nodes[n].id,
             seed: self.rng.below(u64::MAX),
             groups: self.groups,
-            keeps_values: true,
             classes: Some("0-7".parse().unwrap()),
             copy_life: Nanos::from_millis(50),
             drift_ppm: triune_consensus::Config::new(GroupId(0), self.nodes[n].id, 0).drift_ppm,

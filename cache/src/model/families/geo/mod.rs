@@ -80,13 +80,8 @@ fn unit_m(name: &[u8]) -> Result<f64> {
 
 fn write_point(out: &mut Writer, point: Point) {
     out.array(2);
-    for degrees in [point.longitude, point.latitude] {
-        if out.follows_redis_7_0 {
-            out.formatted_double(crate::model::number::trim_fraction(&format!("{degrees:.17}")).as_bytes());
-        } else {
-            out.double(degrees);
-        }
-    }
+    out.double(point.longitude);
+    out.double(point.latitude);
 }
 
 fn write_distance(out: &mut Writer, distance: f64) {

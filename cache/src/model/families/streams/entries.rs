@@ -116,10 +116,9 @@ pub(crate) fn xsetid(cx: &mut Context, args: Args) -> Result {
             _ => return Err(Error::SYNTAX),
         }
     }
-    let follows_redis_7_0 = cx.db.follows_redis_7_0();
     let stream = cx.db.get::<Stream>(key)?.ok_or(Error::NO_SUCH_KEY)?;
     let old = stream.header();
-    if last_id < old.deleted_id && !follows_redis_7_0 {
+    if last_id < old.deleted_id {
         return Err(Error::new("ERR The ID specified in XSETID is smaller than current max_deleted_entry_id"));
     }
     let header =
@@ -197,7 +196,6 @@ impl<'a> Change<'a> {
     fn trim_count(&self, stream: &Stream, node_entries: usize) -> usize {
         // Entries that are gone have left the first node incomplete.
         let gone = (stream.header().added as usize).saturating_sub(stream.entries().len());
-        let (node_entries, gone) = if node_entries == 0 { (NODE_ENTRIES, 0) } else { (node_entries, gone) };
         let limit = Some(self.limit.unwrap_or(100 * node_entries)).filter(|limit| self.approximate && *limit > 0);
         let mut count = self.excess(stream, limit.unwrap_or(usize::MAX));
         if self.approximate && count < stream.entries().len() {

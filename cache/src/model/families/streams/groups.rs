@@ -12,7 +12,7 @@ use crate::model::value::{Cursor, Id, Stream, short_name};
 pub(crate) fn create(cx: &mut Context, args: Args) -> Result {
     let ([subcommand, key, name, start], options) = leading(args)?;
     let (creates_stream, read) = parse_options(subcommand, options, true)?;
-    let (empty, is_clamped) = (Stream::default(), !cx.db.follows_redis_7_0());
+    let empty = Stream::default();
     let stream = cx.db.get(key)?.or(creates_stream.then_some(&empty)).ok_or(NO_KEY)?;
     let (name, header) = (short_name(name)?, stream.header());
     let last_id = if start == b"$" { header.last_id } else { id(start)? };
@@ -21,7 +21,7 @@ pub(crate) fn create(cx: &mut Context, args: Args) -> Result {
     }
     cx.db.edit::<Stream, _>(key, |stream| {
         stream.set_header(header);
-        stream.set_cursor(name, cursor(stream, last_id, read, is_clamped));
+        stream.set_cursor(name, cursor(stream, last_id, read));
     })?;
     cx.reply(Writer::ok)
 }
@@ -30,11 +30,10 @@ pub(crate) fn create(cx: &mut Context, args: Args) -> Result {
 pub(crate) fn setid(cx: &mut Context, args: Args) -> Result {
     let ([subcommand, key, name, start], options) = leading(args)?;
     let (_, read) = parse_options(subcommand, options, false)?;
-    let is_clamped = !cx.db.follows_redis_7_0();
     let stream = cx.db.get(key)?.ok_or(NO_KEY)?;
     group_of(stream, key, name)?;
     let last_id = if start == b"$" { stream.header().last_id } else { bound(start, 0)? };
-    cx.db.edit::<Stream, _>(key, |stream| stream.set_cursor(name, cursor(stream, last_id, read, is_clamped)))?;
+    cx.db.edit::<Stream, _>(key, |stream| stream.set_cursor(name, cursor(stream, last_id, read)))?;
     cx.reply(Writer::ok)
 }
 
@@ -64,8 +63,8 @@ pub(crate) fn help(cx: &mut Context, _: Args) -> Result {
 }
 
 /// A group cannot have read more than was added.
-fn cursor(stream: &Stream, last_id: Id, read: Option<i64>, is_clamped: bool) -> Cursor {
-    Cursor { last_id, read: read.map(|read| if is_clamped { read.min(stream.header().added) } else { read }) }
+fn cursor(stream: &Stream, last_id: Id, read: Option<i64>) -> Cursor {
+    Cursor { last_id, read: read.map(|read| read.min(stream.header().added)) }
 }
 
 /// Returns `MKSTREAM` and `ENTRIESREAD`.

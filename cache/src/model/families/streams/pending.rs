@@ -25,8 +25,6 @@ struct Claim<'a> {
     /// Also claims entries that are not pending.
     force: bool,
     only_ids: bool,
-    /// The consumer is seen even if it gets nothing, and active only if it gets something.
-    notes_attempt: bool,
     claimed: Vec<Id>,
     /// IDs that were pending although their entries are gone.
     dropped: Vec<Id>,
@@ -136,20 +134,12 @@ pub(crate) fn xautoclaim(cx: &mut Context, args: Args) -> Result {
 impl<'a> Claim<'a> {
     fn new(cx: &Context, [group, consumer, idle]: [&'a [u8]; 3]) -> Result<Self> {
         let (consumer, idle_ms_min) = (short_name(consumer)?.into(), number(cx, "min-idle-time", idle)?);
-        Ok(Self {
-            group,
-            consumer,
-            idle_ms_min,
-            now_ms: cx.db.now_ms,
-            notes_attempt: !cx.db.follows_redis_7_0(),
-            ..Self::default()
-        })
+        Ok(Self { group, consumer, idle_ms_min, now_ms: cx.db.now_ms, ..Self::default() })
     }
 
+    /// Marks the consumer as seen, even if it will get nothing. It counts as active only if it gets an entry.
     fn begin(&self, stream: &mut Edit<'_, Stream>) {
-        if self.notes_attempt {
-            stream.touch_consumer(self.group, &self.consumer, self.now_ms, None);
-        }
+        stream.touch_consumer(self.group, &self.consumer, self.now_ms, None);
     }
 
     fn attempt(&mut self, stream: &mut Edit<'_, Stream>, id: Id) {
@@ -162,7 +152,7 @@ impl<'a> Claim<'a> {
             _ => return,
         };
         if self.claimed.is_empty() {
-            stream.touch_consumer(self.group, &self.consumer, self.now_ms, self.notes_attempt.then_some(self.now_ms));
+            stream.touch_consumer(self.group, &self.consumer, self.now_ms, Some(self.now_ms));
         }
         // A client's clock may be ahead, so a time in the future is not an error.
         let at_ms = self.at_ms.and_then(|ms| u64::try_from(ms).ok()).unwrap_or(u64::MAX).min(self.now_ms);

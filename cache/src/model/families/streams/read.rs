@@ -6,7 +6,7 @@
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
-use super::{COUNTED_MAX, INVALID_ID, edit_group, find_group, id, write_entries, write_id};
+use super::{COUNTED_MAX, edit_group, find_group, id, write_entries, write_id};
 use crate::model::error::{Error, Result};
 use crate::model::families::args::{int, keyword};
 use crate::model::families::common::limit_repeats;
@@ -38,9 +38,6 @@ enum Start {
 
 pub(crate) fn xread(cx: &mut Context, args: Args) -> Result {
     let read = Read::parse(args, cx.command.is_write)?;
-    if cx.db.follows_redis_7_0() && read.ids.contains(&b"+".as_slice()) {
-        return Err(INVALID_ID);
-    }
     if let Some(group) = read.group.filter(|_| cx.db.has_blocked()) {
         for key in read.keys {
             cx.db.awaited::<Stream>(key)?.ok_or(KEY_GONE)?.groups().get(group).ok_or(GROUP_GONE)?;
@@ -49,7 +46,8 @@ pub(crate) fn xread(cx: &mut Context, args: Args) -> Result {
     let starts =
         limit_repeats(read.keys)?.iter().zip(read.ids).map(|(key, id)| read.start(cx.db.awaited(key)?, key, id));
     let starts = starts.collect::<Result<Vec<_>>>()?;
-    let (mut body, mut served, is_7_0) = (Vec::new(), 0, cx.db.follows_redis_7_0());
+    let mut body = Vec::new();
+    let mut served = 0;
     let (out, now_ms) = (&mut Writer::new(&mut body, cx.out.protocol()), cx.db.now_ms);
     for (key, &start) in read.keys.iter().zip(&starts) {
         // The remaining streams keep their entries for the next read.
@@ -68,8 +66,8 @@ pub(crate) fn xread(cx: &mut Context, args: Args) -> Result {
             write_entries(out, stream, &ids);
         }
         // Waking up in vain is no new attempt.
-        if let Some(group) = read.group.filter(|_| is_served || !is_7_0 && !cx.db.has_blocked()) {
-            edit_group(&mut cx.db, key, group, |stream| read.record(stream, start, &ids, (now_ms, is_7_0)))?;
+        if let Some(group) = read.group.filter(|_| is_served || !cx.db.has_blocked()) {
+            edit_group(&mut cx.db, key, group, |stream| read.record(stream, start, &ids, now_ms))?;
         }
     }
     match (served, cx.out.protocol()) {
@@ -157,19 +155,12 @@ impl<'a, 'b> Read<'a, 'b> {
     }
 
     /// Notes in the group that the consumer has received these entries.
-    fn record(
-        &self,
-        stream: &mut Edit<'_, Stream>,
-        start: Start,
-        ids: &[Id],
-        (at_ms, is_7_0): (u64, bool),
-    ) -> Option<()> {
+    fn record(&self, stream: &mut Edit<'_, Stream>, start: Start, ids: &[Id], at_ms: u64) -> Option<()> {
         let (group, consumer) = (self.group?, Arc::from(self.consumer));
         let has_news = start == Start::Undelivered && !ids.is_empty();
-        stream.touch_consumer(group, self.consumer, at_ms, (has_news && !self.no_ack && !is_7_0).then_some(at_ms))?;
+        stream.touch_consumer(group, self.consumer, at_ms, (has_news && !self.no_ack).then_some(at_ms))?;
         if has_news {
-            let advance = if is_7_0 { Stream::advanced_as_in_redis_7_0 } else { Stream::advanced };
-            let cursor = ids.iter().fold(stream.groups().get(group)?.cursor, |cursor, id| advance(stream, cursor, *id));
+            let cursor = ids.iter().fold(stream.groups().get(group)?.cursor, |cursor, id| stream.advanced(cursor, *id));
             stream.set_cursor(group, cursor);
         }
         for id in ids {

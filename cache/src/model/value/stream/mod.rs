@@ -97,12 +97,6 @@ impl Stream {
         Cursor { last_id: id, read: counted.or_else(|| self.added_until(id)) }
     }
 
-    /// Like [`Self::advanced`], but misses gaps just before `id`.
-    pub(crate) fn advanced_as_in_redis_7_0(&self, cursor: Cursor, id: Id) -> Cursor {
-        let counted = cursor.read.filter(|_| !self.has_gap_from(id)).map(|read| read.saturating_add(1));
-        Cursor { last_id: id, read: counted.or_else(|| self.added_until(id)) }
-    }
-
     /// The number of entries after the cursor, if it is known without counting them.
     pub(crate) fn lag(&self, cursor: Cursor) -> Option<i64> {
         if self.entries.is_empty() || cursor.last_id.max(self.header().deleted_id) < self.first_id() {

@@ -75,8 +75,9 @@ impl Clients {
         match request {
             DurableRequest::Write(batch) | DurableRequest::Read(batch) if conn.pending.may_share => {
                 conn.pending.may_share = false;
+                let flags = batch.flags;
                 let (kind, commands) = Kind::of(group, writes, batch);
-                self.sharing.push(router, kind, Part { call, commands, count: conn.pending.pipeline.len() });
+                self.sharing.push(router, kind, Part { call, commands, flags, count: conn.pending.pipeline.len() });
             }
             request => {
                 if writes {

@@ -26,7 +26,7 @@ use crate::memory::router::Node;
 use crate::model::partition::SlotMap;
 use crate::model::prefetch::prefetch;
 use crate::model::waiters::lines_of;
-use crate::{Call, Class, Command, Flags, Parser, encode_request};
+use crate::{Batch, Call, Class, Command, Flags, Parser, encode_request};
 
 impl Clients {
     /// Runs commands until the input is used up, the output is full, or a command has to wait.
@@ -290,7 +290,8 @@ impl Clients {
         }
         let writes = pipeline.writes || class == Class::Durable && self.would_overtake_waiter(conn.db, command, args);
         conn.pending.may_share = class == Class::Durable && self.may_share(conn, &pipeline, writes);
-        self.ask(conn, class, conn.batch(pipeline.commands), writes)?;
+        let flags = (class == Class::Durable).then_some(pipeline.flags);
+        self.ask(conn, class, Batch { flags, ..conn.batch(pipeline.commands) }, writes)?;
         Ok(())
     }
 
@@ -381,6 +382,8 @@ struct Pipeline {
     sizes: Vec<usize>,
     /// The number of commands that can take long.
     slow_commands: usize,
+    /// The value for [`Batch::flags`].
+    flags: u32,
     writes: bool,
     /// Whether a command reads fields of a hash. See [`Sharing::admits_beside_writes`].
     reads_fields: bool,
@@ -401,6 +404,7 @@ impl Pipeline {
         }
         self.sizes.push(input.len());
         self.slow_commands += usize::from(!command.is_quick());
+        self.flags |= Batch::flags_of(command);
         self.writes |= has_effect(command);
         self.reads_fields |= !Sharing::admits_beside_writes(command);
         self.needs_own_request |= !Sharing::admits(command);

@@ -39,6 +39,8 @@ pub(super) struct Sharing {
 pub(super) struct Part {
     pub(super) call: u64,
     pub(super) commands: Bytes,
+    /// The [`Batch::flags`] of these commands.
+    pub(super) flags: Option<u32>,
     /// The number of commands, and so of replies.
     pub(super) count: usize,
 }
@@ -48,7 +50,7 @@ pub(super) struct Part {
 pub(super) struct Kind {
     pub(super) group: GroupId,
     pub(super) writes: bool,
-    /// All fields of the batch but its commands.
+    /// All fields of the batch but its commands and their flags.
     pub(super) batch: Batch,
 }
 
@@ -168,7 +170,9 @@ impl Sharing {
             first += part.count;
             match own {
                 Some(own) => results.push((part.call, own)),
-                None if is_waiting(part.call) => router.effects.push(kind.request(part.call, part.commands, false)),
+                None if is_waiting(part.call) => {
+                    router.effects.push(kind.request(part.call, part.commands, part.flags, false))
+                }
                 None => {}
             }
         }
@@ -182,21 +186,23 @@ impl Sharing {
                 (router.next_number(), parts.iter().map(|part| &*part.commands).collect::<Vec<_>>().concat().into())
             }
         };
-        router.effects.push(pending.kind.request(number, commands, pending.parts.len() > 1));
+        let flags = pending.parts.iter().try_fold(0, |all, part| Some(all | part.flags?));
+        router.effects.push(pending.kind.request(number, commands, flags, pending.parts.len() > 1));
         self.sent.insert(number, pending);
     }
 }
 
 impl Kind {
-    /// Takes the commands out of `batch`.
+    /// Takes the commands and their flags out of `batch`.
     pub(super) fn of(group: GroupId, writes: bool, mut batch: Batch) -> (Self, Bytes) {
         let commands = mem::take(&mut batch.commands);
+        batch.flags = None;
         (Self { group, writes, batch }, commands)
     }
 
     /// The effect that sends `commands` as request `number`.
-    fn request(&self, number: u64, commands: Bytes, is_shared: bool) -> Effect {
-        let batch = Batch { commands, ..self.batch.clone() };
+    fn request(&self, number: u64, commands: Bytes, flags: Option<u32>, is_shared: bool) -> Effect {
+        let batch = Batch { commands, flags, ..self.batch.clone() };
         let request = match (self.writes, is_shared) {
             (true, _) => DurableRequest::Write(batch),
             (false, true) => DurableRequest::TryRead(batch),

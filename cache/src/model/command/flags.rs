@@ -2,7 +2,7 @@
 
 /// A set of properties of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Flags(pub(super) u32);
+pub struct Flags(pub(crate) u32);
 
 impl Flags {
     /// It may change data.

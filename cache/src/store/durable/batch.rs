@@ -32,6 +32,10 @@ pub struct Batch {
     /// The [`REVISION`](Self::REVISION) of the member that made the batch.
     #[prost(uint32, tag = "7")]
     pub revision: u32,
+    /// Whether any command writes or adds data, as two bits of [`Flags`](crate::Flags). A sender that has parsed the
+    /// commands sets it, so that the replicas parse them only to run them. `None` makes them look for themselves.
+    #[prost(uint32, optional, tag = "8")]
+    pub flags: Option<u32>,
     /// The unit in which `~` trims a stream. 0 stands for Redis' default of 100 entries.
     #[prost(uint32, tag = "20")]
     pub stream_node_entries: u32,

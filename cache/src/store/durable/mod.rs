@@ -285,17 +285,28 @@ impl Batch {
     /// The version of what commands do. A member must not apply a batch of a later revision.
     pub const REVISION: u32 = 5;
 
-    /// Whether one of the commands has these flags. O(commands).
+    /// Returns what one command contributes to [`Self::flags`].
+    pub(crate) const fn flags_of(command: &Command) -> u32 {
+        command.flags.0 & (Flags::WRITE.0 | Flags::DENYOOM.0)
+    }
+
+    /// Whether one of the commands has these flags. O(commands), unless [`Self::flags`] has the answer.
     pub fn has(&self, flags: Flags) -> bool {
-        self.any(|command, _| command.flags.contains(flags))
+        match (self.flags, flags) {
+            (Some(stated), Flags::WRITE | Flags::DENYOOM) => Flags(stated).contains(flags),
+            _ => self.any(|command, _| command.flags.contains(flags)),
+        }
     }
 
     /// Whether a full disk is a reason to refuse it. The receipts of scripts are bounded and do not count. O(commands).
     pub fn adds_data(&self) -> bool {
-        let (exempts_receipts, mut is_receipt) = (self.speculation.is_some(), false);
+        if self.speculation.is_none() {
+            return self.has(Flags::DENYOOM);
+        }
+        let mut is_receipt = false;
         self.any(|command, args| {
             if let ("select", [_, db]) = (command.name, args) {
-                is_receipt = exempts_receipts && parse_int(db).and_then(|db| self.database(db)) == Some(RECEIPTS_DB);
+                is_receipt = parse_int(db).and_then(|db| self.database(db)) == Some(RECEIPTS_DB);
             }
             command.flags.contains(Flags::DENYOOM) && !is_receipt
         })

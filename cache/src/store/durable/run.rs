@@ -199,6 +199,8 @@ impl Run {
                 }
                 if is_long && !command.is_write() && self.replies_wanted && cost.work > self.read_work_max {
                     self.batch.commands.truncate(args.consumed);
+                    // The stated flags include those of the writes that were just cut off.
+                    self.batch.flags = None;
                     self.kind = Kind::LongRead;
                     break;
                 }

@@ -100,7 +100,7 @@ pub use model::resp::{Parser, Protocol, ProtocolError, Request, Writer, encode_r
 pub use model::slot::{SLOTS, slot};
 pub use model::{acl, local, partition};
 pub use store::durable::{
-    Batch, Budget, Checkpoint, Durable, End, Eviction, HeldKeys, Loader, Replies, Run, Scan, Speculation, Stamp,
+    Batch, Budget, Checkpoint, Durable, End, Eviction, Loader, LockedKeys, Replies, Run, Scan, Speculation, Stamp,
 };
 pub use store::txn;
 #[cfg(feature = "server")]

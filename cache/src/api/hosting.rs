@@ -104,7 +104,7 @@ fn of_event(group: GroupId, event: cache::Event) -> Input {
         cache::Event::Ownership(ownership) => Input::Ownership(group, ownership),
         cache::Event::Begin(epoch) => Input::Begin(group, epoch),
         cache::Event::Prepare(id, txn) => Input::Prepare(id, txn),
-        cache::Event::Fence(epoch, id, txn) => Input::RestoreLocks(epoch, id, txn),
+        cache::Event::RestoreLocks(epoch, id, txn) => Input::RestoreLocks(epoch, id, txn),
         cache::Event::Released => Input::DurableReleased(group),
         cache::Event::Conclude(id, held) => Input::Conclude(id, held),
     }

@@ -125,14 +125,14 @@ impl Translator {
 
     fn hold_times(&mut self, name: &[u8], words: &mut Words) {
         let count_at = |words: &Words, at: usize| words.get(at).and_then(|it| parse_int(it)).unwrap_or(0) as usize;
-        let mut hold = |words: &mut Words, at: usize, unit_ms| {
+        let mut shift = |words: &mut Words, at: usize, unit_ms| {
             let Some((time, word)) = words.get_mut(at).and_then(|word| Some((parse_int(word)?, word))) else { return };
-            let hold = &mut self.values.hold;
-            *word = if name.starts_with(b"h") { hold.field(time, unit_ms) } else { hold.key(time, unit_ms) }.into();
+            let expiry_pause = &mut self.values.expiry_pause;
+            *word = if name.starts_with(b"h") { expiry_pause.field(time, unit_ms) } else { expiry_pause.key(time, unit_ms) }.into();
         };
         let mut at = match name {
-            b"expire" | b"expireat" | b"setex" | b"hexpire" | b"hexpireat" => return hold(words, 2, 1000),
-            b"pexpire" | b"pexpireat" | b"psetex" | b"hpexpire" | b"hpexpireat" => return hold(words, 2, 1),
+            b"expire" | b"expireat" | b"setex" | b"hexpire" | b"hexpireat" => return shift(words, 2, 1000),
+            b"pexpire" | b"pexpireat" | b"psetex" | b"hpexpire" | b"hpexpireat" => return shift(words, 2, 1),
             b"set" => 3,
             b"hsetex" => 2,
             b"msetex" => count_at(words, 1).saturating_mul(2).saturating_add(2),
@@ -142,7 +142,7 @@ impl Translator {
             match &*option.to_ascii_lowercase() {
                 b"fields" => at = count_at(words, at + 1).saturating_mul(2).saturating_add(at + 2),
                 option @ (b"ex" | b"exat" | b"px" | b"pxat") => {
-                    hold(words, at + 1, if option.starts_with(b"p") { 1 } else { 1000 });
+                    shift(words, at + 1, if option.starts_with(b"p") { 1 } else { 1000 });
                     at += 2;
                 }
                 // The conditions have held at the source.
@@ -199,7 +199,7 @@ fn first_line(code: &[u8]) -> &[u8] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::migrate::hold::Hold;
+    use crate::migrate::expiry_pause::ExpiryPause;
 
     impl Sink for Vec<String> {
         fn send(&mut self, database: u8, _: &[u8], args: &[&[u8]]) -> Result<(), Error> {
@@ -216,7 +216,7 @@ mod tests {
     fn translate(commands: &str) -> Result<String, Error> {
         let (existing, classes, occupied, opened) = Default::default();
         let databases = Databases { chosen: [(0, 4), (1, 5)].into(), existing, classes, occupied, opened };
-        let (mut translator, mut sent) = (Translator::new(databases, Values::new(Hold::on())), Vec::new());
+        let (mut translator, mut sent) = (Translator::new(databases, Values::new(ExpiryPause::on())), Vec::new());
         for command in commands.split("; ") {
             translator.command(&Vec::from_iter(command.split(' ').map(str::as_bytes)), 0, &mut sent)?;
         }

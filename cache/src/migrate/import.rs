@@ -9,7 +9,7 @@ use std::time::{Instant, UNIX_EPOCH};
 use super::commands::Translator;
 use super::connection::{Connection, Reply, Server};
 use super::databases::{Databases, Existing};
-use super::hold::Hold;
+use super::expiry_pause::ExpiryPause;
 use super::pipeline::Pipeline;
 use super::replica::Replica;
 use super::values::Values;
@@ -66,7 +66,7 @@ impl Import {
     /// After [`Error::Connection`] and [`Error::Refused`], Triune may have some of the keys.
     pub fn load(&self, mut file: impl BufRead + Seek, report: &mut dyn FnMut(Event<'_>)) -> Result<Summary, Error> {
         let stop = AtomicBool::new(false);
-        let mut run = self.begin(Hold::default(), &stop, report)?;
+        let mut run = self.begin(ExpiryPause::default(), &stop, report)?;
         dry_run(&mut file, run.translator.databases.clone())?;
         let length = file.seek(SeekFrom::End(0)).and_then(|length| file.rewind().map(|()| length));
         run.copy(&mut file, Some(length.map_err(|cause| FileError { offset: 0, key: None, cause })?))?;
@@ -86,7 +86,7 @@ impl Import {
         switch: &AtomicBool,
         report: &mut dyn FnMut(Event<'_>),
     ) -> Result<Summary, Error> {
-        let mut run = self.begin(Hold::on(), switch, report)?;
+        let mut run = self.begin(ExpiryPause::on(), switch, report)?;
         check_destinations(source, run.translator.databases.clone())?;
         let mut replica = Replica::start(source, switch)?;
         replica.snapshot(switch, |file, length| run.copy(file, length))?;
@@ -100,7 +100,10 @@ impl Import {
         for database in &run.translator.databases.opened {
             triune.select(*database)?;
             // The link must stay open to show late writes.
-            run.translator.values.hold.release(&mut triune, &mut || drop(replica.acknowledge(replica.offset)))?;
+            run.translator
+                .values
+                .expiry_pause
+                .release(&mut triune, &mut || drop(replica.acknowledge(replica.offset)))?;
         }
         (run.pipeline.report)(Event::Switched);
         followed?;
@@ -112,7 +115,7 @@ impl Import {
 
     fn begin<'a>(
         &self,
-        hold: Hold,
+        expiry_pause: ExpiryPause,
         stop: &'a AtomicBool,
         report: &'a mut dyn FnMut(Event<'_>),
     ) -> Result<Run<'a>, Error> {
@@ -127,7 +130,7 @@ impl Import {
         }
         let (chosen, existing) = (self.databases.clone(), self.existing);
         let databases = Databases { chosen, existing, classes, occupied, opened: BTreeSet::new() };
-        let translator = Translator::new(databases, Values::new(hold));
+        let translator = Translator::new(databases, Values::new(expiry_pause));
         let evicted_keys = evicted_keys(&mut triune)?;
         Ok(Run { translator, pipeline: Pipeline::open(&self.triune, report)?, stop, keys: 0, evicted_keys })
     }
@@ -246,7 +249,7 @@ impl Sink for DryRun {
 fn dry_run(file: impl BufRead, mut databases: Databases) -> Result<(), Error> {
     databases.open_chosen(&mut DryRun)?;
     let (mut reader, mut translator) =
-        (FileReader::open(file)?, Translator::new(databases, Values::new(Hold::default())));
+        (FileReader::open(file)?, Translator::new(databases, Values::new(ExpiryPause::default())));
     while let Some(record) = reader.next()? {
         translator.record(record, &mut DryRun)?;
     }

@@ -18,8 +18,8 @@
 mod commands;
 mod connection;
 mod databases;
+mod expiry_pause;
 mod export;
-mod hold;
 mod import;
 mod pipeline;
 mod replica;

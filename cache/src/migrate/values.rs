@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, RandomState};
 
-use super::hold::Hold;
+use super::expiry_pause::ExpiryPause;
 use super::{Error, Sink};
 use crate::model::hash::Hasher;
 use crate::model::keyspace::Keyspace;
@@ -13,7 +13,7 @@ use crate::model::table::Item as _;
 use crate::model::value::{Collection as _, Hash, Header, Stream, Value};
 
 pub(super) struct Values {
-    pub(super) hold: Hold,
+    pub(super) expiry_pause: ExpiryPause,
     /// Stays empty.
     clocks: Keyspace,
     hasher: Hasher,
@@ -27,8 +27,8 @@ pub(super) struct Destination<'a> {
 }
 
 impl Values {
-    pub(super) fn new(hold: Hold) -> Self {
-        Self { hold, clocks: Keyspace::new(0), hasher: Hasher(RandomState::new().hash_one(0)) }
+    pub(super) fn new(expiry_pause: ExpiryPause) -> Self {
+        Self { expiry_pause, clocks: Keyspace::new(0), hasher: Hasher(RandomState::new().hash_one(0)) }
     }
 
     /// Replaces any value that the key has. `deadline_ms` is a time of day.
@@ -38,7 +38,7 @@ impl Values {
         value: Result<Payload, Foreign>,
         deadline_ms: Option<i64>,
     ) -> Result<(), Error> {
-        let deadline = deadline_ms.map(|ms| self.hold.key(ms, 1));
+        let deadline = deadline_ms.map(|ms| self.expiry_pause.key(ms, 1));
         let value = match value {
             // The deadlines of fields must go through the hold.
             Ok(value) if value.plain_bytes <= PART_BYTES && !value.is_string() && !value.has_field_deadlines() => {
@@ -71,7 +71,7 @@ impl Values {
         let fields = hash.ordered();
         to.send_parts("HSET", fields.iter().map(|field| [field.name(), field.value()]))?;
         for (name, deadline) in fields.iter().filter_map(|field| Some((field.name(), field.deadline()?))) {
-            to.send("HPEXPIREAT", &[&self.hold.field(deadline.cast_signed(), 1), b"FIELDS", b"1", name])?;
+            to.send("HPEXPIREAT", &[&self.expiry_pause.field(deadline.cast_signed(), 1), b"FIELDS", b"1", name])?;
         }
         Ok(())
     }

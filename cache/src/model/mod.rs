@@ -33,7 +33,7 @@ pub(crate) mod keyspace;
 pub mod local;
 pub(crate) mod number;
 pub mod partition;
-pub(crate) mod prefetch;
+mod prefetch;
 pub(crate) mod rdb;
 pub(crate) mod resp;
 mod s3fifo;

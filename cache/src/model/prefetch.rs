@@ -7,23 +7,25 @@ use crate::model::command::Command;
 use crate::model::keyspace::Keyspace;
 use crate::model::resp::Parser;
 
-/// Reads the first keys of the next commands. Returns the size of those commands. It has no other effect.
-pub(crate) fn prefetch(keyspace: &Keyspace, db: u8, input: &[u8]) -> usize {
-    if !keyspace.is_large(db) {
-        return input.len();
+impl Keyspace {
+    /// Reads the first keys of the next commands. Returns the size of those commands. It has no other effect.
+    pub(crate) fn prefetch_requests(&self, db: u8, input: &[u8]) -> usize {
+        if !self.is_large(db) {
+            return input.len();
+        }
+        let (mut parser, mut hashes, mut count, mut consumed) = (Parser::default(), [0; Self::PREFETCH_KEYS], 0, 0);
+        let input = input.get(..WINDOW_BYTES).unwrap_or(input);
+        while let Some(hash) = hashes.get_mut(count)
+            && let Ok(Some(request)) = parser.parse(input.split_at(consumed).1)
+            && let [name, key, ..] = *request
+            && Command::find(name).is_some_and(Command::is_data)
+        {
+            *hash = self.hash(key);
+            (count, consumed) = (count + 1, consumed + request.consumed);
+        }
+        self.prefetch(db, hashes.split_at(count).0);
+        consumed
     }
-    let (mut parser, mut hashes, mut count, mut consumed) = (Parser::default(), [0; Keyspace::PREFETCH_KEYS], 0, 0);
-    let input = input.get(..WINDOW_BYTES).unwrap_or(input);
-    while let Some(hash) = hashes.get_mut(count)
-        && let Ok(Some(request)) = parser.parse(input.split_at(consumed).1)
-        && let [name, key, ..] = *request
-        && Command::find(name).is_some_and(Command::is_data)
-    {
-        *hash = keyspace.hash(key);
-        (count, consumed) = (count + 1, consumed + request.consumed);
-    }
-    keyspace.prefetch(db, hashes.split_at(count).0);
-    consumed
 }
 
 /// Bounds the work that is repeated for large requests.

@@ -11,7 +11,7 @@ use crate::Command;
 pub(crate) type Key = (u8, Bytes);
 
 /// The waiters at one key that compete for the same elements. If the first finds nothing, so would the others.
-pub(crate) type Line = (Key, Rivals);
+pub(crate) type WaitQueue = (Key, Rivals);
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Rivals {
@@ -26,14 +26,14 @@ pub(crate) enum Rivals {
 #[derive(Debug)]
 pub(crate) struct Waiters<Id> {
     entries: BTreeMap<Id, Entry>,
-    queues: BTreeMap<(Line, u64), Id>,
+    queues: BTreeMap<(WaitQueue, u64), Id>,
     deadlines: BTreeSet<(Nanos, Id)>,
     arrivals: u64,
 }
 
 #[derive(Debug)]
 struct Entry {
-    lines: Vec<Line>,
+    lines: Vec<WaitQueue>,
     arrival: u64,
     deadline: Nanos,
 }
@@ -46,7 +46,7 @@ impl<Id> Default for Waiters<Id> {
 
 impl<Id: Copy + Ord> Waiters<Id> {
     /// Adds a waiter without a deadline. One that already waits keeps its place.
-    pub(crate) fn insert(&mut self, id: Id, mut lines: Vec<Line>) {
+    pub(crate) fn insert(&mut self, id: Id, mut lines: Vec<WaitQueue>) {
         self.entries.entry(id).or_insert_with(|| {
             self.arrivals += 1;
             for line in &mut lines {
@@ -69,7 +69,7 @@ impl<Id: Copy + Ord> Waiters<Id> {
     }
 
     /// Returns the lines that it was in.
-    pub(crate) fn remove(&mut self, id: Id) -> Vec<Line> {
+    pub(crate) fn remove(&mut self, id: Id) -> Vec<WaitQueue> {
         let Some(Entry { lines, arrival, deadline }) = self.entries.remove(&id) else { return Vec::new() };
         self.deadlines.remove(&(deadline, id));
         for line in &lines {
@@ -78,18 +78,18 @@ impl<Id: Copy + Ord> Waiters<Id> {
         lines
     }
 
-    pub(crate) fn first(&self, line: &Line) -> Option<Id> {
+    pub(crate) fn first(&self, line: &WaitQueue) -> Option<Id> {
         self.queues.range((line.clone(), 0)..=(line.clone(), u64::MAX)).next().map(|(_, id)| *id)
     }
 
-    pub(crate) fn lines(&self, key: &Key) -> Vec<Line> {
-        let next = |after: (Line, u64)| self.queues.range(after..).next().map(|((line, _), _)| line);
+    pub(crate) fn lines(&self, key: &Key) -> Vec<WaitQueue> {
+        let next = |after: (WaitQueue, u64)| self.queues.range(after..).next().map(|((line, _), _)| line);
         let lines =
             std::iter::successors(next(((key.clone(), Rivals::Pops("")), 0)), |&line| next((line.clone(), u64::MAX)));
         lines.take_while(|line| line.0 == *key).cloned().collect()
     }
 
-    pub(crate) fn all_lines(&self) -> Vec<Line> {
+    pub(crate) fn all_lines(&self) -> Vec<WaitQueue> {
         let mut lines: Vec<_> = self.queues.keys().map(|(line, _)| line.clone()).collect();
         lines.dedup();
         lines
@@ -132,7 +132,7 @@ impl<Id: Copy + Ord> Waiters<Id> {
 }
 
 /// The lines in which a blocking command waits. The destination of a move has none.
-pub(crate) fn lines_of(db: u8, command: &Command, args: &[&[u8]]) -> Vec<Line> {
+pub(crate) fn lines_of(db: u8, command: &Command, args: &[&[u8]]) -> Vec<WaitQueue> {
     let rivals = match command.stream_read(args).map(|read| read.group) {
         None if command.name == "fill.get" => Rivals::Fills,
         None => Rivals::Pops(command.group()),

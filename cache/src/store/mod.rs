@@ -13,6 +13,6 @@ pub mod txn;
 
 #[cfg(feature = "replicated")]
 pub use self::engine::{
-    CacheDecisions, CacheReply, CacheStore, Event, Finish, Finished, Holds, Input, Limits, Op, Query, Report, Request,
-    limits, refusal, rules_of,
+    CacheDecisions, CacheReply, CacheStore, Event, Finish, Finished, Input, Limits, Op, PreparedLocks, Query, Report,
+    Request, limits, refusal, rules_of,
 };

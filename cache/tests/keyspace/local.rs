@@ -40,7 +40,7 @@ fn run_model(seed: u64, weight_max: u64) {
         .weigher(|_: &u64, value: &u64| (value % 10) as u32)
         .time_to_live(Duration::from_millis(TIME_TO_LIVE_MS))
         .fill_lease(Duration::from_millis(LEASE_MS))
-        .shards(1 + seed as u16 % 4)
+        .stripes(1 + seed as u16 % 4)
         .clock(move || Duration::from_millis(clock.load(SeqCst)))
         .hasher(BuildHasherDefault::<DefaultHasher>::new())
         .build();

@@ -24,7 +24,6 @@ use super::sharing::{BATCH_BYTES_MAX, Sharing};
 use crate::memory::messages::{Clock, FIRST, Flow, Mode, OUTPUT_PAUSE_BYTES, Reading, Reply};
 use crate::memory::router::Node;
 use crate::model::partition::SlotMap;
-use crate::model::prefetch::prefetch;
 use crate::model::waiters::lines_of;
 use crate::{Batch, Call, Class, Command, Flags, Parser, encode_request};
 
@@ -119,7 +118,7 @@ impl Clients {
         {
             // In a pipeline, ask the processor to load the keys of the next commands while this one runs.
             if consumed >= prefetched && request.consumed < rest.len() {
-                prefetched = consumed + owner.values().map_or(0, |values| prefetch(values, conn.db, rest));
+                prefetched = consumed + owner.values().map_or(0, |values| values.prefetch_requests(conn.db, rest));
             }
             // Quick commands share one reading of the clock. Their time must be settled before a slow one begins.
             let is_quick = command.is_quick() && request.consumed <= quick_bytes_max;

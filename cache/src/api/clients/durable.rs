@@ -12,7 +12,7 @@ use super::Clients;
 use super::connection::Connection;
 use super::progress::{Progress, Stop};
 use crate::memory::messages::{Action, Changes, ConnectionId, DurableRequest, DurableResult, Reply, Status};
-use crate::model::waiters::{Key, Line};
+use crate::model::waiters::{Key, WaitQueue};
 use crate::{Batch, ChangedKeys, Class, Command, End, Error, Protocol, Replies};
 
 impl Clients {
@@ -102,7 +102,7 @@ impl Clients {
             .any(|first| first.pending.has_blocked() && matches!(first.progress, Progress::InLog(sent) if sent.writes))
     }
 
-    fn signal_first(&mut self, lines: Vec<Line>) {
+    fn signal_first(&mut self, lines: Vec<WaitQueue>) {
         self.signal(lines.iter().filter_map(|line| self.durable_waiters.first(line)).collect());
     }
 

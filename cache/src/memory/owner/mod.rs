@@ -54,7 +54,7 @@ use crate::memory::messages::{
     TxnId, for_each_command,
 };
 use crate::model::partition::SlotMap;
-use crate::model::waiters::{Line, Waiters, lines_of};
+use crate::model::waiters::{WaitQueue, Waiters, lines_of};
 use crate::store::txn::Txn;
 use crate::{Batch, Call, Class, Command, DATABASES, Error, Flags, Keyspace, Outcome, Protocol, Watch, Writer};
 
@@ -123,7 +123,7 @@ enum Attempt {
     Done(Reply),
     /// The command has found nothing, and waits for an element.
     Blocked {
-        lines: Vec<Line>,
+        lines: Vec<WaitQueue>,
         timeout_ms: u64,
     },
     /// The job cannot run yet.
@@ -217,7 +217,7 @@ impl Owner {
             || self.scripts.lent.is_some()
             || self.key_locks.blocks_command(call.command, call.args)
             || self.awaits_keys(time, call.db, call.command, call.args)
-            || !self.keyspace.holds_command(call.command, call.args, 0)
+            || !self.keyspace.serves_command(call.command, call.args, 0)
         {
             return false;
         }
@@ -409,7 +409,7 @@ impl Owner {
         if scripts_go_first || self.transfer.stage != Stage::Serving {
             return Some(txn);
         }
-        if !txn.keys(Class::Memory).all(|(_, key)| self.keyspace.holds_key(key)) {
+        if !txn.keys(Class::Memory).all(|(_, key)| self.keyspace.serves_key(key)) {
             // Without an evaluation the log refuses it, even if the slot arrives meanwhile.
             effects.push(Effect::Prepared(id, Txn { memory: None, ..txn }));
             return None;
@@ -598,7 +598,7 @@ impl Owner {
     }
 
     /// Serves the commands that are blocked at one key, until nobody waits or nothing is left.
-    fn serve_waiters_of(&mut self, time: &Reading, line: &Line) {
+    fn serve_waiters_of(&mut self, time: &Reading, line: &WaitQueue) {
         while let Some(caller) = self.waiters.first(line)
             && let Some((arrived, job)) = self.blocked.get(&caller).cloned()
         {

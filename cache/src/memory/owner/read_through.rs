@@ -146,7 +146,7 @@ impl Owner {
             _ => result,
         };
 
-        if let Some(key) = load.key.clone().filter(|key| self.keyspace.holds_key(key)) {
+        if let Some(key) = load.key.clone().filter(|key| self.keyspace.serves_key(key)) {
             self.scripts.note_bound_key(Some(&key));
             self.keyspace.load(key, newest.value.as_deref(), time.unix_ms);
         }

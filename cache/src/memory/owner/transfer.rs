@@ -183,7 +183,7 @@ impl Owner {
         self.values()?;
         let TransferState { layout, has_received, stage, .. } = &mut self.transfer;
         // Such a transaction was evaluated before its slot left. It must fail before the slot returns.
-        let has_old_lock = self.key_locks.keys().any(|key| !self.keyspace.holds_key(key));
+        let has_old_lock = self.key_locks.keys().any(|key| !self.keyspace.serves_key(key));
         if !layout.is_at(move_number, Phase::Importing) || *stage != Stage::Serving || has_old_lock {
             return None;
         }

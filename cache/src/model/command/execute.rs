@@ -74,7 +74,7 @@ impl Keyspace {
 
     /// Whether the command has come to the right group. `digest` describes the slots that its sender expects here.
     #[inline]
-    pub(crate) fn holds_command(&self, command: &Command, args: &[&[u8]], digest: u64) -> bool {
+    pub(crate) fn serves_command(&self, command: &Command, args: &[&[u8]], digest: u64) -> bool {
         match (&self.share.slots, args) {
             (None, _) => digest == 0,
             (Some(slots), _) if command.spans_slots() => digest == slots.digest(),

@@ -41,12 +41,12 @@ impl Keyspace {
 
     /// Rises by at least one for each key that is written.
     pub(crate) fn change_count(&self) -> u64 {
-        self.ledger.counter
+        self.accounting.counter
     }
 
     /// Differs after every command that has changed something.
     pub(crate) fn change_mark(&self) -> (u64, u64) {
-        (self.ledger.counter, self.ledger.bytes)
+        (self.accounting.counter, self.accounting.bytes)
     }
 
     /// Unlike [`Self::version`], it is 0 for every missing key, so the deletion of another key does not change it.

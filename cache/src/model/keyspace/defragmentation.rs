@@ -71,8 +71,8 @@ impl Holes {
 impl Keyspace {
     /// Does under a millisecond of defragmentation, if there is need. Returns whether to call again soon.
     pub fn defragment(&mut self) -> bool {
-        if self.pass.is_none() && self.ledger.holes.bytes > HOLE_BYTES_MIN.max(self.ledger.bytes / HOLE_PART) {
-            (self.pass, self.ledger.holes) = (Some(Box::default()), Holes::default());
+        if self.pass.is_none() && self.accounting.holes.bytes > HOLE_BYTES_MIN.max(self.accounting.bytes / HOLE_PART) {
+            (self.pass, self.accounting.holes) = (Some(Box::default()), Holes::default());
         }
         let Some(mut pass) = self.pass.take() else { return false };
         let continues = if pass.db < DATABASES { self.survey(&mut pass) } else { self.evacuate(&mut pass) };

@@ -119,6 +119,6 @@ mod tests {
             db.set(b"lock", b"", None);
             db.delete(b"lock");
         }
-        assert!(keyspace.ledger.eviction.queues.tickets() < 300);
+        assert!(keyspace.accounting.eviction.queues.tickets() < 300);
     }
 }

@@ -1,6 +1,6 @@
 //! Values that come from elsewhere: fill tokens, and bound keys that read through to a source.
 //!
-//! 1. Every write to a key passes `Ledger::written`, even one that finds the key missing and changes nothing.
+//! 1. Every write to a key passes `Accounting::written`, even one that finds the key missing and changes nothing.
 //! 2. A bound key is *loaded* from the time that it gets the source's value, or the source's "missing", until it changes
 //!    here or there. Commands read only loaded keys, so a value that came by `SWAPDB` or with a slot is never shown.
 
@@ -32,32 +32,32 @@ impl Loading {
 impl Keyspace {
     /// Prepares a new keyspace for an owner. Its fill tokens differ from those of every other owner.
     pub(crate) fn start_loading(&mut self, bindings: Bindings, owner_id: &[u8], fill_bytes_max: usize) {
-        self.ledger.loading =
+        self.accounting.loading =
             Loading { fills: Fills::new(self.hasher.long(owner_id), fill_bytes_max), bindings, ..Loading::default() };
     }
 
     pub(crate) const fn fill_bytes(&self) -> usize {
-        self.ledger.loading.fills.bytes()
+        self.accounting.loading.fills.bytes()
     }
 
     /// Ends the fill tokens that have expired by `now_ms`, and makes their keys ready.
     pub(crate) fn expire_fills(&mut self, now_ms: u64) {
-        while let Some([db, key @ ..]) = self.ledger.loading.fills.pop_expired(now_ms).as_deref() {
-            self.ledger.mark_key_ready(*db, key);
+        while let Some([db, key @ ..]) = self.accounting.loading.fills.pop_expired(now_ms).as_deref() {
+            self.accounting.mark_key_ready(*db, key);
         }
     }
 
     pub(crate) fn bindings(&self) -> &Bindings {
-        &self.ledger.loading.bindings
+        &self.accounting.loading.bindings
     }
 
     pub(crate) fn needs_load(&self, db: u8, key: &[u8]) -> bool {
-        self.bindings().binds(db, key) && !self.ledger.loading.loaded.contains(key)
+        self.bindings().binds(db, key) && !self.accounting.loading.loaded.contains(key)
     }
 
     /// Gives a bound key the source's value.
     pub(crate) fn load(&mut self, key: Bytes, value: Option<&[u8]>, now_ms: u64) {
-        while let Loading { loaded, loaded_bytes: LOADED_BYTES_MAX.., .. } = &self.ledger.loading
+        while let Loading { loaded, loaded_bytes: LOADED_BYTES_MAX.., .. } = &self.accounting.loading
             && let Some(victim) = loaded.range(key.clone()..).chain(loaded).next().cloned()
         {
             self.unload(&victim, now_ms);
@@ -67,18 +67,18 @@ impl Keyspace {
             self.notices.current = None;
             self.view(self.bindings().database(&key), now_ms, Access::Write).set(&key, value, None);
         }
-        self.ledger.loading.loaded_bytes += key.len() + ENTRY_BYTES;
-        self.ledger.loading.loaded.insert(key);
+        self.accounting.loading.loaded_bytes += key.len() + ENTRY_BYTES;
+        self.accounting.loading.loaded.insert(key);
     }
 
     pub(crate) fn unload(&mut self, key: &[u8], now_ms: u64) {
         self.view(self.bindings().database(key), now_ms, Access::Write).delete(key);
-        self.ledger.loading.unload(key);
+        self.accounting.loading.unload(key);
     }
 
     /// O(loaded keys).
     pub(crate) fn unload_all(&mut self, now_ms: u64) {
-        while let Some(key) = self.ledger.loading.loaded.first().cloned() {
+        while let Some(key) = self.accounting.loading.loaded.first().cloned() {
             self.unload(&key, now_ms);
         }
     }
@@ -100,8 +100,8 @@ mod tests {
     fn reads_of_missing_bound_keys_take_bounded_memory() {
         let mut keyspace = Keyspace::new(0);
         keyspace.load("old".into(), None, 0);
-        keyspace.ledger.loading.loaded_bytes = LOADED_BYTES_MAX;
+        keyspace.accounting.loading.loaded_bytes = LOADED_BYTES_MAX;
         keyspace.load("new".into(), None, 0);
-        assert_eq!(keyspace.ledger.loading.loaded, ["new".into()].into());
+        assert_eq!(keyspace.accounting.loading.loaded, ["new".into()].into());
     }
 }

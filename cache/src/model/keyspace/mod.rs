@@ -1,11 +1,12 @@
 //! The databases of one class, with expiry, eviction and versions. Commands reach them through a [`View`].
 //!
-//! 1. Every change to an entry is reported to the ledger.
+//! 1. Every change to an entry is reported to the accounting.
 //! 2. No collection is empty.
 //! 3. A key or a field past its deadline is invisible, whether or not it has been removed yet. As in Redis, such a
 //!    field still counts in the length of its hash, and keeps the key in existence.
 //! 4. In the durable class a read changes nothing that a later write can observe.
 
+mod accounting;
 mod changes;
 mod copies;
 mod defragmentation;
@@ -13,7 +14,6 @@ mod entry;
 mod eviction;
 mod garbage;
 mod journal;
-mod ledger;
 mod loading;
 mod marks;
 mod notices;
@@ -35,6 +35,7 @@ use std::ops::{Index, IndexMut, Range};
 
 use bytes::Bytes;
 
+use accounting::{Accounting, BUCKETS};
 pub use changes::ChangedKeys;
 pub(crate) use copies::KeyCopy;
 use defragmentation::Pass;
@@ -44,7 +45,6 @@ use eviction::Victims;
 pub use eviction::{Policy, UnknownPolicy};
 pub use garbage::{DeadRows, Garbage};
 pub(crate) use journal::{element_row, key_row};
-use ledger::{BUCKETS, Ledger};
 pub use notices::EventClasses;
 use notices::Notices;
 pub(crate) use notices::{Event, Notice};
@@ -69,7 +69,7 @@ pub(crate) const STREAM_NODE_ENTRIES: u32 = 100;
 #[derive(Debug)]
 pub struct Keyspace {
     databases: Databases,
-    ledger: Ledger,
+    accounting: Accounting,
     pub(crate) share: Share,
     /// Only the databases of this keyspace's own class have keys.
     pub(crate) classes: Classes,
@@ -159,7 +159,7 @@ impl Keyspace {
     pub fn new(seed: u64) -> Self {
         Self {
             databases: PerDatabase(std::array::from_fn(|_| Table::new())),
-            ledger: Ledger::default(),
+            accounting: Accounting::default(),
             share: Share::default(),
             classes: Classes::default(),
             hasher: Hasher(seed),
@@ -182,7 +182,7 @@ impl Keyspace {
     /// Sets `maxmemory` (0: no limit) and its policy. Changing the policy is O(keys).
     pub fn set_limit(&mut self, bytes_max: u64, policy: Policy) {
         self.bytes_max = bytes_max;
-        self.ledger.eviction.set_policy(policy, &mut self.databases);
+        self.accounting.eviction.set_policy(policy, &mut self.databases);
     }
 
     /// Evicts keys until the limit holds. Returns false if the policy does not allow that.
@@ -200,14 +200,14 @@ impl Keyspace {
             if !self.exceeds(bytes_max) {
                 break;
             }
-            let victim = match self.ledger.eviction.policy.victims {
-                Victims::NextToExpire => self.ledger.deadlines.first(&self.databases.0),
-                _ => self.ledger.eviction.queues.victim(&mut self.databases.0),
+            let victim = match self.accounting.eviction.policy.victims {
+                Victims::NextToExpire => self.accounting.deadlines.first(&self.databases.0),
+                _ => self.accounting.eviction.queues.victim(&mut self.databases.0),
             };
             let Some((db, place)) = victim else { return false };
             self.discard_as(('e', "evicted"), db, place);
             self.counters.evicted += 1;
-            self.ledger.note_no_writer();
+            self.accounting.note_no_writer();
         }
         true
     }
@@ -215,21 +215,21 @@ impl Keyspace {
     /// Removes up to `keys_max` expired keys, and as many expired fields, earliest deadline first.
     pub fn expire(&mut self, now_ms: u64, keys_max: usize) {
         for _ in 0..keys_max {
-            let Some((db, place)) = self.ledger.deadlines.first_expired(&self.databases.0, now_ms) else { break };
+            let Some((db, place)) = self.accounting.deadlines.first_expired(&self.databases.0, now_ms) else { break };
             self.discard_expired(db, place);
         }
         let mut fields_left = keys_max;
         while fields_left > 0
             && self.has_expired_fields(now_ms)
-            && let Some(slot) = self.ledger.field_deadlines.earliest()
+            && let Some(slot) = self.accounting.field_deadlines.earliest()
         {
-            fields_left -= self.expire_fields_at(slot, self.ledger.deadlines.ranges(0..now_ms), fields_left).max(1);
+            fields_left -= self.expire_fields_at(slot, self.accounting.deadlines.ranges(0..now_ms), fields_left).max(1);
         }
     }
 
     #[inline]
     pub(crate) fn has_expired_fields(&self, now_ms: u64) -> bool {
-        self.ledger.field_deadlines.next_expiry().is_some_and(|due_ms| due_ms <= now_ms)
+        self.accounting.field_deadlines.next_expiry().is_some_and(|due_ms| due_ms <= now_ms)
     }
 
     /// Removes up to `fields_max` fields with these deadlines from a hash in the index, and returns their number.
@@ -255,7 +255,7 @@ impl Keyspace {
         {
             self.discard_expired(db, place);
         } else if let Some(entry) = self.stored(db, key) {
-            let names = field_names(entry, self.ledger.deadlines.ranges(0..now_ms), SETTLED_FIELDS_MAX);
+            let names = field_names(entry, self.accounting.deadlines.ranges(0..now_ms), SETTLED_FIELDS_MAX);
             self.view(db, now_ms, Access::Write).remove_expired_fields(key, &names);
         }
     }
@@ -263,18 +263,18 @@ impl Keyspace {
     fn discard_expired(&mut self, db: u8, place: Place) {
         self.discard_as(('x', "expired"), db, place);
         self.counters.expired += 1;
-        self.ledger.note_no_writer();
+        self.accounting.note_no_writer();
     }
 
     /// The time from which [`Self::expire`] has work.
     pub fn next_expiry(&self) -> Option<u64> {
-        self.ledger.deadlines.next_expiry().into_iter().chain(self.ledger.field_deadlines.next_expiry()).min()
+        self.accounting.deadlines.next_expiry().into_iter().chain(self.accounting.field_deadlines.next_expiry()).min()
     }
 
     /// Returns a number that changes whenever the key is written, deleted or expires. `WATCH` compares it.
     pub fn version(&self, db: u8, key: &[u8], now_ms: u64) -> u64 {
         let hash = self.hasher.short(key);
-        let tombstone = self.ledger.tombstone(ledger::bucket(db, hash));
+        let tombstone = self.accounting.tombstone(accounting::bucket(db, hash));
         match self.databases[db].lookup(hash, key) {
             Some(entry) if !self.is_expired(entry, now_ms) => entry.version() << 1 | 1,
             // Removing an expired key must not count as another change.
@@ -293,7 +293,7 @@ impl Keyspace {
 
     /// Returns current sizes, and event counts since the last reset.
     pub fn stats(&self) -> Stats {
-        let of = |db| DatabaseStats { keys: self.databases[db].len() as u64, expires: self.ledger.volatile[db] };
+        let of = |db| DatabaseStats { keys: self.databases[db].len() as u64, expires: self.accounting.volatile[db] };
         Stats { used_bytes: self.used_bytes(), databases: std::array::from_fn(|db| of(db as u8)), ..self.counters }
     }
 
@@ -311,20 +311,27 @@ impl Keyspace {
             let (mut bytes, mut volatile, mut firsts) = (0, 0, BTreeSet::new());
             for entry in self.databases[db].iter() {
                 assert!(entry.collection().is_none_or(|collection| collection.len() > 0), "a collection is empty");
-                assert!(entry.version() <= self.ledger.counter, "a later change could repeat a key's version");
+                assert!(entry.version() <= self.accounting.counter, "a later change could repeat a key's version");
                 bytes += entry.bytes();
                 volatile += u64::from(entry.deadline().is_some());
                 firsts.extend(entry.field_deadlines().into_iter().flatten().map(|at| (at, entry.hash())));
             }
-            assert!(self.ledger.field_deadlines.of_table(db, usize::MAX).eq(firsts), "the index of fields is wrong");
-            assert_eq!(self.ledger.database_bytes[db], bytes, "the bytes of database {db} are miscounted");
-            assert_eq!(self.ledger.volatile[db], volatile, "the deadlines of database {db} are miscounted");
+            assert!(
+                self.accounting.field_deadlines.of_table(db, usize::MAX).eq(firsts),
+                "the index of fields is wrong"
+            );
+            assert_eq!(self.accounting.database_bytes[db], bytes, "the bytes of database {db} are miscounted");
+            assert_eq!(self.accounting.volatile[db], volatile, "the deadlines of database {db} are miscounted");
         }
-        assert_eq!(self.ledger.bytes, self.ledger.database_bytes.0.iter().sum::<u64>(), "the total is miscounted");
+        assert_eq!(
+            self.accounting.bytes,
+            self.accounting.database_bytes.0.iter().sum::<u64>(),
+            "the total is miscounted"
+        );
     }
 
     pub(crate) fn used_bytes(&self) -> u64 {
-        self.ledger.bytes + self.ledger.eviction.queues.bytes()
+        self.accounting.bytes + self.accounting.eviction.queues.bytes()
     }
 
     /// Keys that have expired count until they are removed.
@@ -333,7 +340,7 @@ impl Keyspace {
     }
 
     pub(crate) fn database_bytes(&self, db: u8) -> u64 {
-        self.ledger.database_bytes[db]
+        self.accounting.database_bytes[db]
     }
 
     pub(crate) fn database_len(&self, db: u8) -> u64 {
@@ -346,11 +353,11 @@ impl Keyspace {
     }
 
     pub(crate) fn logged_policy(&self) -> Policy {
-        self.ledger.logged_policy
+        self.accounting.logged_policy
     }
 
     pub(crate) fn set_logged_policy(&mut self, policy: Policy) {
-        self.ledger.logged_policy = policy;
+        self.accounting.logged_policy = policy;
     }
 
     pub(crate) fn bytes_max(&self) -> u64 {
@@ -398,7 +405,7 @@ impl Keyspace {
 
     /// Iterates over what [`Self::expire`] would remove.
     pub(crate) fn expired(&self, now_ms: u64) -> impl Iterator<Item = &Entry> {
-        self.ledger.deadlines.expired(now_ms).filter_map(|(deadline, db, hash)| {
+        self.accounting.deadlines.expired(now_ms).filter_map(|(deadline, db, hash)| {
             let table = &self.databases[db];
             Some(&table[table.find(hash, |entry| entry.deadline() == Some(deadline))?])
         })
@@ -406,7 +413,7 @@ impl Keyspace {
 
     /// Iterates over the hashes from which [`Self::expire`] would remove fields, and perhaps some neighbours.
     pub(crate) fn with_expired_fields(&self, now_ms: u64) -> impl Iterator<Item = &Entry> {
-        self.ledger.field_deadlines.expired(now_ms).flat_map(|(_, db, hash)| self.databases[db].scan(hash, 1).0)
+        self.accounting.field_deadlines.expired(now_ms).flat_map(|(_, db, hash)| self.databases[db].scan(hash, 1).0)
     }
 
     pub(crate) fn view(&mut self, db: u8, now_ms: u64, access: Access) -> View<'_> {
@@ -415,35 +422,35 @@ impl Keyspace {
 
     /// Starts or stops collecting keys for [`Self::take_changes`].
     pub(crate) fn report_changes(&mut self, on: bool) {
-        self.ledger.changes = on.then(|| self.ledger.changes.take().unwrap_or_default());
+        self.accounting.changes = on.then(|| self.accounting.changes.take().unwrap_or_default());
     }
 
     #[inline]
     pub(crate) fn take_changes(&mut self, by: Option<u64>) -> Option<ChangedKeys> {
-        let changes = self.ledger.changes.as_mut().filter(|changes| changes.all || !changes.keys.is_empty())?;
+        let changes = self.accounting.changes.as_mut().filter(|changes| changes.all || !changes.keys.is_empty())?;
         Some(ChangedKeys { by, ..mem::take(changes) })
     }
 
     /// Reports that any key may have changed, and ends all fill tokens.
     pub(crate) fn invalidate_all(&mut self) {
-        self.ledger.changes.iter_mut().for_each(|changes| *changes = ChangedKeys::everything());
+        self.accounting.changes.iter_mut().for_each(|changes| *changes = ChangedKeys::everything());
         self.expire_fills(u64::MAX);
     }
 
     /// Starts or stops collecting keys for [`Self::take_ready`].
     pub fn track_ready(&mut self, on: bool) {
-        self.ledger.ready = on.then(|| self.ledger.ready.take().unwrap_or_default());
+        self.accounting.ready = on.then(|| self.accounting.ready.take().unwrap_or_default());
     }
 
     /// Returns the keys at which a blocked command may continue: new lists and sorted sets, and changed streams.
     /// `None` means that there are too many to list, so any key may be ready.
     pub fn take_ready(&mut self) -> Option<Vec<(u8, Bytes)>> {
-        self.ledger.ready.as_mut().map(mem::take).unwrap_or_default().into_keys()
+        self.accounting.ready.as_mut().map(mem::take).unwrap_or_default().into_keys()
     }
 
     /// Whether deleted collections go to the [`Garbage`], as they do in the durable class.
     pub(crate) fn frees_lazily(&self) -> bool {
-        self.ledger.journal.is_some()
+        self.accounting.journal.is_some()
     }
 
     /// Strays must stay. In a small database, `WATCH` can tell exactly which keys have changed.
@@ -453,7 +460,7 @@ impl Keyspace {
 
     /// Returns the garbage if it is too large to be freed when the rows are taken.
     pub(crate) fn take_garbage(&mut self) -> Option<Garbage> {
-        (!self.ledger.garbage.is_small()).then(|| mem::take(&mut self.ledger.garbage))
+        (!self.accounting.garbage.is_small()).then(|| mem::take(&mut self.accounting.garbage))
     }
 
     fn is_visible(&self, entry: &Entry, now_ms: u64) -> bool {
@@ -465,8 +472,8 @@ impl Keyspace {
     }
 
     fn insert(&mut self, db: u8, place: Place, mut entry: Entry) {
-        self.ledger.eviction.queues.compact(&self.databases.0);
-        self.ledger.added(db, &mut entry);
+        self.accounting.eviction.queues.compact(&self.databases.0);
+        self.accounting.added(db, &mut entry);
         self.databases[db].insert(place, entry);
     }
 
@@ -482,13 +489,13 @@ impl Keyspace {
 
     fn take(&mut self, db: u8, place: Place) -> Entry {
         let mut entry = self.databases[db].remove(place);
-        self.ledger.removed(db, &mut entry);
+        self.accounting.removed(db, &mut entry);
         entry
     }
 
     fn discard_as(&mut self, event: Event, db: u8, place: Place) {
         let mut entry = self.take(db, place);
-        self.ledger.discarded(&mut entry);
+        self.accounting.discarded(&mut entry);
         if !self.is_stray(db, &entry) {
             self.notify(event, db, entry.name());
         }
@@ -496,7 +503,7 @@ impl Keyspace {
 
     fn discard(&mut self, db: u8, place: Place) {
         let mut entry = self.take(db, place);
-        self.ledger.discarded(&mut entry);
+        self.accounting.discarded(&mut entry);
     }
 }
 

@@ -6,10 +6,10 @@ use std::mem;
 use bytes::Bytes;
 use prost::Message;
 
+use super::accounting::Footprint;
 use super::entry::Entry;
 use super::garbage::DeadRows;
 use super::journal::{ELEMENT, HEADER, Journal, KEY, TOMBSTONE, element_row, key_row, split_element_row};
-use super::ledger::Footprint;
 use super::record::Record;
 use super::{Keyspace, PerDatabase};
 use crate::model::classes::TABLES;
@@ -56,24 +56,24 @@ pub(crate) struct RowLoader {
 impl Keyspace {
     pub(crate) fn with_journal(seed: u64, digest: u64) -> Self {
         let mut keyspace = Self::new(seed);
-        keyspace.ledger.journal = Some(Journal::new(digest, 0));
+        keyspace.accounting.journal = Some(Journal::new(digest, 0));
         keyspace.track_ready(true);
         keyspace.report_events(super::EventClasses::DURABLE);
         keyspace
     }
 
     pub(crate) fn digest(&self) -> u64 {
-        self.ledger.journal.as_ref().map_or(0, |journal| journal.digest)
+        self.accounting.journal.as_ref().map_or(0, |journal| journal.digest)
     }
 
     pub(crate) fn has_many_rows(&self) -> bool {
-        self.ledger.journal.as_ref().is_some_and(Journal::is_filling)
+        self.accounting.journal.as_ref().is_some_and(Journal::is_filling)
     }
 
     pub(crate) fn take_rows(&mut self, clock_ms: u64, mut take: impl FnMut(Bytes, Option<Bytes>)) {
         let digest = self.digest();
-        let Some(journal) = &mut self.ledger.journal else { return };
-        let garbage = self.ledger.garbage.is_small().then(|| mem::take(&mut self.ledger.garbage));
+        let Some(journal) = &mut self.accounting.journal else { return };
+        let garbage = self.accounting.garbage.is_small().then(|| mem::take(&mut self.accounting.garbage));
         for row in garbage.unwrap_or_default().free().into_keys() {
             match row.as_slice() {
                 [KEY, db, key @ ..] => _ = journal.keys.insert((*db, key.to_vec())),
@@ -83,13 +83,13 @@ impl Keyspace {
                 }
             }
         }
-        let journal = mem::replace(journal, Journal::new(digest, self.ledger.counter));
+        let journal = mem::replace(journal, Journal::new(digest, self.accounting.counter));
         let header = Header {
             seed: self.hasher.0,
-            counter: self.ledger.counter,
+            counter: self.accounting.counter,
             clock_ms,
             digest,
-            cleared_at: self.ledger.cleared_at.0.into(),
+            cleared_at: self.accounting.cleared_at.0.into(),
             policy: self.logged_policy().evicts().then(|| self.logged_policy().to_string()),
         };
         journal.rows.into_iter().for_each(|(key, value)| take(key, value));
@@ -97,7 +97,7 @@ impl Keyspace {
         put(vec![HEADER], Some(header.encode_to_vec()));
         for bucket in journal.buckets {
             let [high, low] = bucket.to_be_bytes();
-            put(vec![TOMBSTONE, high, low], Some(self.ledger.tombstone(bucket).to_be_bytes().to_vec()));
+            put(vec![TOMBSTONE, high, low], Some(self.accounting.tombstone(bucket).to_be_bytes().to_vec()));
         }
         for (db, key) in journal.keys {
             let entry = self.databases[db].lookup(self.hasher.short(&key), &key);
@@ -115,26 +115,26 @@ impl Keyspace {
     }
 
     pub(crate) fn figures(&self) -> Figures {
-        let (database_bytes, volatile) = (self.ledger.database_bytes.clone(), self.ledger.volatile.clone());
+        let (database_bytes, volatile) = (self.accounting.database_bytes.clone(), self.accounting.volatile.clone());
         Figures { database_bytes, volatile, work_max: self.work_max, day_offset_ms: self.day_offset_ms() }
     }
 
     /// No write may follow.
     pub(crate) fn adopt_figures(&mut self, figures: &Figures) {
         Figures {
-            database_bytes: self.ledger.database_bytes,
-            volatile: self.ledger.volatile,
+            database_bytes: self.accounting.database_bytes,
+            volatile: self.accounting.volatile,
             work_max: self.work_max,
-            day_offset_ms: self.ledger.deadlines.day_offset_ms,
+            day_offset_ms: self.accounting.deadlines.day_offset_ms,
         } = figures.clone();
-        self.ledger.field_deadlines.day_offset_ms = figures.day_offset_ms;
-        self.ledger.bytes = self.ledger.database_bytes.0.iter().sum();
+        self.accounting.field_deadlines.day_offset_ms = figures.day_offset_ms;
+        self.accounting.bytes = self.accounting.database_bytes.0.iter().sum();
     }
 
     /// Inserts an entry with its saved version, and without a trace in the journal.
     fn restore(&mut self, db: u8, entry: Entry) -> Result<(), FormatError> {
         let place = self.databases[db].search(entry.hash(), entry.name()).err().ok_or(FormatError("repeated key"))?;
-        self.ledger.account(db, entry.hash(), Footprint::default(), Footprint::of(&entry));
+        self.accounting.account(db, entry.hash(), Footprint::default(), Footprint::of(&entry));
         self.databases[db].insert(place, entry);
         Ok(())
     }
@@ -146,22 +146,28 @@ impl RowLoader {
             ([HEADER], None) => {
                 let header = Header::decode(value).map_err(|_| FormatError("header"))?;
                 let mut keyspace = Keyspace::with_journal(header.seed, header.digest);
-                keyspace.ledger.counter = header.counter;
-                keyspace.ledger.journal.iter_mut().for_each(|journal| journal.taken_id = header.counter);
-                keyspace.ledger.cleared_at.0.iter_mut().zip(&header.cleared_at).for_each(|(at, saved)| *at = *saved);
+                keyspace.accounting.counter = header.counter;
+                keyspace.accounting.journal.iter_mut().for_each(|journal| journal.taken_id = header.counter);
+                keyspace
+                    .accounting
+                    .cleared_at
+                    .0
+                    .iter_mut()
+                    .zip(&header.cleared_at)
+                    .for_each(|(at, saved)| *at = *saved);
                 let policy = header.policy.as_deref().map(str::parse).transpose().map_err(|_| FormatError("policy"))?;
                 keyspace.set_logged_policy(policy.unwrap_or_default());
                 self.state = Some((keyspace, header.clock_ms));
             }
             (&[TOMBSTONE, high, low], Some((keyspace, _))) => {
                 let version = value.try_into().map_err(|_| FormatError("tombstone"))?;
-                keyspace.ledger.raise_tombstone(u16::from_be_bytes([high, low]), u64::from_be_bytes(version));
+                keyspace.accounting.raise_tombstone(u16::from_be_bytes([high, low]), u64::from_be_bytes(version));
             }
             ([KEY, db @ 0..TABLES, name @ ..], Some((keyspace, _))) => {
                 let entry =
                     Record::decode(value).map_err(|_| FormatError("record"))?.to_entry(keyspace.hasher, name)?;
-                if (1..=keyspace.ledger.cleared_at[*db]).contains(&entry.version()) {
-                    keyspace.ledger.garbage.add_row(key);
+                if (1..=keyspace.accounting.cleared_at[*db]).contains(&entry.version()) {
+                    keyspace.accounting.garbage.add_row(key);
                 } else if entry.collection().is_none() {
                     keyspace.restore(*db, entry)?;
                 } else if self.collections.insert(entry.id(), (*db, entry)).is_some() {
@@ -172,7 +178,7 @@ impl RowLoader {
                 let (id, name) = split_element_row(key).ok_or(FormatError("row key"))?;
                 match self.collections.get_mut(&id) {
                     Some((_, entry)) => load_element(entry, name, value)?,
-                    None if id <= keyspace.ledger.counter => keyspace.ledger.garbage.add_row(key),
+                    None if id <= keyspace.accounting.counter => keyspace.accounting.garbage.add_row(key),
                     None => return Err(FormatError("collection id")),
                 }
             }
@@ -187,7 +193,7 @@ impl RowLoader {
             return Ok(false);
         };
         let record = Record { string: Vec::new(), ..Record::decode(value).map_err(|_| FormatError("record"))? };
-        if record.version > keyspace.ledger.cleared_at[*db] {
+        if record.version > keyspace.accounting.cleared_at[*db] {
             keyspace.restore(*db, record.to_entry(keyspace.hasher, name)?)?;
         }
         Ok(true)

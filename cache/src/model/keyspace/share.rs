@@ -51,7 +51,7 @@ impl Keyspace {
         (self.share.strays_from, self.share.intake) = (None, None);
         self.set_slots(slots);
         // A watched key may have been created and deleted while its slot was away.
-        self.ledger.change_all_versions();
+        self.accounting.change_all_versions();
     }
 
     #[inline]
@@ -59,7 +59,7 @@ impl Keyspace {
         self.share.slots.is_none()
     }
 
-    pub(crate) fn holds_key(&self, key: &[u8]) -> bool {
+    pub(crate) fn serves_key(&self, key: &[u8]) -> bool {
         self.share.slots.as_ref().is_none_or(|slots| slots.contains_key(key))
     }
 
@@ -106,7 +106,7 @@ impl Keyspace {
     }
 
     pub(crate) fn is_foreign(&self, db: u8, key: &[u8]) -> bool {
-        db < DATABASES && !self.holds_key(key)
+        db < DATABASES && !self.serves_key(key)
     }
 }
 

@@ -10,7 +10,7 @@ impl Keyspace {
     /// Sets the time of day minus `now_ms`. If it goes back, the keys that would return are removed first.
     #[inline]
     pub fn set_day_offset(&mut self, now_ms: u64, offset_ms: i64) {
-        if self.ledger.deadlines.day_offset_ms != Some(offset_ms) {
+        if self.accounting.deadlines.day_offset_ms != Some(offset_ms) {
             self.step_day(now_ms, offset_ms);
         }
     }
@@ -18,30 +18,30 @@ impl Keyspace {
     #[cold]
     fn step_day(&mut self, now_ms: u64, offset_ms: i64) {
         let before = ABSOLUTE | self.day_ms(now_ms);
-        let is_first = self.ledger.deadlines.day_offset_ms.replace(offset_ms).is_none();
-        self.ledger.field_deadlines.day_offset_ms = Some(offset_ms);
+        let is_first = self.accounting.deadlines.day_offset_ms.replace(offset_ms).is_none();
+        self.accounting.field_deadlines.day_offset_ms = Some(offset_ms);
         let after = ABSOLUTE | self.day_ms(now_ms);
         while let Some(slot) =
-            (!is_first && after < before).then(|| self.ledger.deadlines.within(after..before).next()).flatten()
+            (!is_first && after < before).then(|| self.accounting.deadlines.within(after..before).next()).flatten()
         {
             let (db, place) = find(&self.databases.0, slot);
             self.discard_expired(db, place);
         }
         while !is_first
             && after < before
-            && let Some(slot) = { self.ledger.field_deadlines.within(ABSOLUTE..before).next() }
+            && let Some(slot) = { self.accounting.field_deadlines.within(ABSOLUTE..before).next() }
         {
             self.expire_fields_at(slot, Some(ABSOLUTE..before), usize::MAX);
         }
     }
 
     pub(crate) const fn day_offset_ms(&self) -> Option<i64> {
-        self.ledger.deadlines.day_offset_ms
+        self.accounting.deadlines.day_offset_ms
     }
 
     /// Converts a deadline, or `now_ms`, to milliseconds since 1970.
     pub(crate) fn day_ms(&self, time: u64) -> u64 {
-        self.ledger.deadlines.day_ms(time)
+        self.accounting.deadlines.day_ms(time)
     }
 
     /// Returns the deadline for a time of day, which must be below 2^63.
@@ -51,7 +51,7 @@ impl Keyspace {
 
     /// Converts a deadline to the clock of `now_ms`. Deadlines can be compared only after this.
     pub(crate) fn resolve(&self, deadline: u64) -> u64 {
-        self.ledger.deadlines.resolve(deadline)
+        self.accounting.deadlines.resolve(deadline)
     }
 
     /// The last `now_ms` at which the entry exists.
@@ -70,7 +70,7 @@ impl Keyspace {
     }
 
     pub(crate) fn field_expires_within(&self, entry: &Entry, span: &Range<u64>) -> bool {
-        let ranges = self.ledger.deadlines.ranges(span.clone());
+        let ranges = self.accounting.deadlines.ranges(span.clone());
         entry.downcast().is_ok_and(|hash: &Hash| ranges.into_iter().any(|range| hash.expiring(range).next().is_some()))
     }
 

@@ -39,22 +39,23 @@ impl Keyspace {
     pub(crate) fn begin_export(&mut self, stream: u64, slots: SlotSet) -> Chunk {
         let scan_from = (slots.count() > 0).then_some(0);
         let changed_max = (0..DATABASES).map(|db| self.databases[db].len()).sum::<usize>() + NEW_KEYS_MAX;
-        self.ledger.outflow = Some(Box::new(Outflow { stream, slots, scan_from, changed_max, ..Outflow::default() }));
+        self.accounting.outflow =
+            Some(Box::new(Outflow { stream, slots, scan_from, changed_max, ..Outflow::default() }));
         Chunk { stream, ..Chunk::default() }
     }
 
     pub(crate) fn end_export(&mut self) {
-        self.ledger.outflow = None;
+        self.accounting.outflow = None;
     }
 
     /// Whether every change so far has been put into a chunk.
     pub(crate) fn is_exported(&self) -> bool {
-        self.ledger.outflow.as_ref().is_some_and(|outflow| outflow.is_drained())
+        self.accounting.outflow.as_ref().is_some_and(|outflow| outflow.is_drained())
     }
 
     /// Whether changes pile up, or several passes have not shrunk them to one chunk.
     pub(crate) fn is_export_behind(&self) -> bool {
-        self.ledger.outflow.as_ref().is_some_and(|outflow| {
+        self.accounting.outflow.as_ref().is_some_and(|outflow| {
             outflow.changed.len() > outflow.changed_max / 8
                 || outflow.passes > USUAL_PASSES && !outflow.queue.is_empty()
         })
@@ -64,8 +65,11 @@ impl Keyspace {
     /// uses its keys any more.
     pub(crate) fn export(&mut self, stream: u64, now_ms: u64, is_ending: bool) -> Option<Chunk> {
         let (count, _) = self.plan_export(now_ms, is_ending);
-        let mut outflow =
-            self.ledger.outflow.take_if(|outflow| outflow.stream == stream).filter(|outflow| !outflow.has_failed())?;
+        let mut outflow = self
+            .accounting
+            .outflow
+            .take_if(|outflow| outflow.stream == stream)
+            .filter(|outflow| !outflow.has_failed())?;
         if count > 0 {
             let mut bytes = Vec::new();
             for (db, key) in std::iter::from_fn(|| outflow.queue.pop_first()).take(count) {
@@ -83,17 +87,19 @@ impl Keyspace {
             has_caught_up: outflow.is_drained() || outflow.passes > PASSES_MAX,
             is_last: is_ending && outflow.is_drained(),
         };
-        self.ledger.outflow = (!chunk.is_last).then_some(outflow);
+        self.accounting.outflow = (!chunk.is_last).then_some(outflow);
         Some(chunk)
     }
 
     /// Chooses the keys that the next chunk encodes. Returns their number and their size in memory.
     pub(crate) fn plan_export(&mut self, now_ms: u64, is_ending: bool) -> (usize, u64) {
-        let Some(mut outflow) = self.ledger.outflow.take_if(|outflow| outflow.unsent.is_empty()) else { return (0, 0) };
+        let Some(mut outflow) = self.accounting.outflow.take_if(|outflow| outflow.unsent.is_empty()) else {
+            return (0, 0);
+        };
         if is_ending && !mem::replace(&mut outflow.is_ending, true) {
             // A client may have seen these keys as expired. A slower clock at the target must not bring them back.
             for (_, db, hash) in
-                self.ledger.deadlines.expired(now_ms).chain(self.ledger.field_deadlines.expired(now_ms))
+                self.accounting.deadlines.expired(now_ms).chain(self.accounting.field_deadlines.expired(now_ms))
             {
                 self.databases[db].scan(hash, 1).0.into_iter().for_each(|entry| outflow.key_changed(db, entry));
             }
@@ -109,7 +115,7 @@ impl Keyspace {
                 break;
             }
         }
-        self.ledger.outflow = Some(outflow);
+        self.accounting.outflow = Some(outflow);
         (count, bytes)
     }
 
@@ -185,11 +191,11 @@ impl Keyspace {
                 self.remove_stored(db, &key);
                 continue;
             };
-            record.id = self.ledger.next_number();
+            record.id = self.accounting.next_number();
             let mut entry = record.to_entry(self.hasher, &key).ok()?;
             elements.as_chunks().0.iter().try_for_each(|[name, value]| load_element(&mut entry, name, value)).ok()?;
             validate(db, &entry).ok()?;
-            self.ledger.journal.iter_mut().for_each(|journal| journal.all_elements_added(&entry));
+            self.accounting.journal.iter_mut().for_each(|journal| journal.all_elements_added(&entry));
             self.replace(db, entry);
             self.loaded_at_ms = None;
         }
@@ -215,11 +221,11 @@ mod tests {
         let mut keyspace = Keyspace::new(1);
         keyspace.begin_export(7, SlotSet::all());
         assert!(keyspace.export(7, 0, false).unwrap().has_caught_up);
-        keyspace.ledger.outflow.as_mut().unwrap().changed_max = 3;
+        keyspace.accounting.outflow.as_mut().unwrap().changed_max = 3;
         assert!(!keyspace.is_export_behind());
         (0..9).for_each(|key| keyspace.view(0, 0, Access::Write).set(&[key], b"", None));
         assert!(keyspace.is_export_behind());
-        assert_eq!(keyspace.ledger.outflow.as_ref().unwrap().changed.len(), 4);
+        assert_eq!(keyspace.accounting.outflow.as_ref().unwrap().changed.len(), 4);
         assert_eq!(keyspace.export(7, 0, true), None);
     }
 

@@ -11,18 +11,18 @@ use crate::model::table::Item;
 impl Keyspace {
     /// How far writes may exceed the memory limit while the leader evicts.
     pub(crate) fn headroom(&self) -> u64 {
-        let has_victims = |db| match self.ledger.logged_policy.victims {
+        let has_victims = |db| match self.accounting.logged_policy.victims {
             Victims::None => false,
             Victims::All => self.databases[db].len() > 0,
-            Victims::Volatile | Victims::NextToExpire => self.ledger.volatile[db] > 0,
+            Victims::Volatile | Victims::NextToExpire => self.accounting.volatile[db] > 0,
         };
-        if self.ledger.logged_policy.evicts() && (0..DATABASES).any(has_victims) { HEADROOM_BYTES } else { 0 }
+        if self.accounting.logged_policy.evicts() && (0..DATABASES).any(has_victims) { HEADROOM_BYTES } else { 0 }
     }
 
     /// Returns keys that hold about this much, or as many as one log entry should name. It changes nothing replicated.
     pub(crate) fn pick_victims(&mut self, mut bytes: u64) -> Vec<Watch> {
-        let victims = self.ledger.logged_policy.victims;
-        let hand = self.ledger.victim_hand;
+        let victims = self.accounting.logged_policy.victims;
+        let hand = self.accounting.victim_hand;
         let (mut sample, next) = if victims == Victims::NextToExpire { (Vec::new(), hand) } else { self.sample(hand) };
         sample.retain(|(_, entry)| victims == Victims::All || entry.deadline().is_some());
         sample.sort_unstable_by_key(|(_, entry)| (entry.hits(), entry.version()));
@@ -44,7 +44,7 @@ impl Keyspace {
                 self.databases[db][place].usage.age();
             }
         }
-        self.ledger.victim_hand = next;
+        self.accounting.victim_hand = next;
         picked
     }
 
@@ -52,10 +52,10 @@ impl Keyspace {
     pub(crate) fn evict(&mut self, Watch { db, key, version }: &Watch) {
         let Some(db) = (0..DATABASES).find(|number| u32::from(*number) == *db) else { return };
         let Ok(place) = self.databases[db].search(self.hasher.short(key), key) else { return };
-        if self.databases[db][place].version() == *version && self.holds_key(key) {
+        if self.databases[db][place].version() == *version && self.serves_key(key) {
             self.discard_as(('e', "evicted"), db, place);
             self.counters.evicted += 1;
-            self.ledger.note_no_writer();
+            self.accounting.note_no_writer();
         }
     }
 
@@ -75,7 +75,7 @@ impl Keyspace {
     fn next_to_expire(&self) -> Vec<(u8, &Entry)> {
         let of = |db| {
             let table = &self.databases[db];
-            self.ledger.deadlines.of_table(db, SAMPLE_KEYS / 4).filter_map(move |(deadline, hash)| {
+            self.accounting.deadlines.of_table(db, SAMPLE_KEYS / 4).filter_map(move |(deadline, hash)| {
                 Some((db, &table[table.find(hash, |entry| entry.deadline() == Some(deadline))?]))
             })
         };

@@ -2,8 +2,8 @@
 
 use std::mem;
 
+use super::accounting::{Accounting, Footprint};
 use super::entry::{Entry, Key};
-use super::ledger::{Footprint, Ledger};
 use super::loading::fill_key;
 use super::{Access, Event, Keyspace};
 use crate::model::classes::Class;
@@ -165,7 +165,7 @@ impl View<'_> {
         let removed = self.edit::<Hash, _>(key, |hash| names.iter().for_each(|name| _ = hash.remove(name.as_ref())));
         debug_assert!(removed.is_ok(), "only a hash has fields");
         (self.keyspace.notices.current, self.counts_uses) = (running, counted_uses);
-        self.keyspace.ledger.note_no_writer();
+        self.keyspace.accounting.note_no_writer();
     }
 
     /// Finds a key for a command, and counts the hit or the miss.
@@ -209,14 +209,14 @@ impl View<'_> {
         self.notify_change(key.name, found.is_err());
         match found {
             Ok(place) => {
-                let Keyspace { databases, ledger, .. } = &mut *self.keyspace;
-                ledger.eviction.queues.compact(&databases.0);
+                let Keyspace { databases, accounting, .. } = &mut *self.keyspace;
+                accounting.eviction.queues.compact(&databases.0);
                 let entry = &mut databases[self.number][place];
                 let before = Footprint::of(entry);
-                ledger.vacated(self.number, entry);
-                ledger.discarded(entry);
+                accounting.vacated(self.number, entry);
+                accounting.discarded(entry);
                 entry.set_string(string, deadline);
-                ledger.changed(self.number, entry, before);
+                accounting.changed(self.number, entry, before);
             }
             Err(place) => {
                 self.keyspace.insert(self.number, place, Entry::with_string(key, string, deadline).used_at(self.now_ms))
@@ -263,25 +263,25 @@ impl View<'_> {
     pub(crate) fn edit<T: Variant, R>(&mut self, key: &[u8], change: impl FnOnce(&mut Edit<'_, T>) -> R) -> Result<R> {
         let (db, key) = (self.number, self.keyspace.key(key));
         let found = self.search(key);
-        let Keyspace { databases, ledger, hasher, .. } = &mut *self.keyspace;
+        let Keyspace { databases, accounting, hasher, .. } = &mut *self.keyspace;
         let mut created = None;
         let entry = match found {
             Ok(place) => &mut databases[db][place],
-            Err(_) => created.insert(Entry::with_value(key, T::empty(*hasher), ledger.next_number(), None)),
+            Err(_) => created.insert(Entry::with_value(key, T::empty(*hasher), accounting.next_number(), None)),
         };
         let (id, before) = (entry.id(), Footprint::of(entry));
         let collection = entry.value_mut().and_then(T::of_mut).ok_or(Error::WRONG_TYPE)?;
-        let mut edit = Edit::new(collection, ledger.journal.is_some());
+        let mut edit = Edit::new(collection, accounting.journal.is_some());
         let result = change(&mut edit);
         let (is_empty, changes) = (edit.len() == 0, edit.changes);
-        if let (Some(journal), Some(rows)) = (&mut ledger.journal, changes.rows) {
+        if let (Some(journal), Some(rows)) = (&mut accounting.journal, changes.rows) {
             rows.into_iter().for_each(|row| journal.element_changed(id, row));
         }
         if found.is_ok() && changes.any {
-            ledger.changed(db, entry, before);
+            accounting.changed(db, entry, before);
         }
         if changes.wakes_readers {
-            ledger.mark_ready(db, entry);
+            accounting.mark_ready(db, entry);
         }
         if changes.any {
             self.notify_change(key.name, found.is_err());
@@ -307,13 +307,13 @@ impl View<'_> {
         if let (Ok(old), Some(new)) = (old.downcast(), T::of_mut(&mut value)) {
             copy(old, &mut Edit::new(new, false));
         }
-        self.keyspace.ledger.discarded(&mut old);
+        self.keyspace.accounting.discarded(&mut old);
         self.notify_change(key, false);
         if value.collection().is_none_or(|kept| kept.len() == 0) {
             return self.notify(DELETED, key);
         }
-        let entry = Entry::with_value(name, value, self.keyspace.ledger.next_number(), old.deadline());
-        self.keyspace.ledger.journal.iter_mut().for_each(|journal| journal.all_elements_added(&entry));
+        let entry = Entry::with_value(name, value, self.keyspace.accounting.next_number(), old.deadline());
+        self.keyspace.accounting.journal.iter_mut().for_each(|journal| journal.all_elements_added(&entry));
         self.keyspace.replace(db, entry.used_at(self.now_ms));
     }
 
@@ -339,9 +339,9 @@ impl View<'_> {
         let key = self.keyspace.key(key);
         let entry = match value {
             Value::String(string) => Entry::with_string(key, &string, deadline),
-            value => Entry::with_value(key, value, self.keyspace.ledger.next_number(), deadline),
+            value => Entry::with_value(key, value, self.keyspace.accounting.next_number(), deadline),
         };
-        if let Some(journal) = &mut self.keyspace.ledger.journal {
+        if let Some(journal) = &mut self.keyspace.accounting.journal {
             journal.all_elements_added(&entry);
         }
         self.keyspace.replace(self.number, entry.used_at(self.now_ms));
@@ -366,8 +366,8 @@ impl View<'_> {
 
     pub(crate) fn copy(&mut self, key: &[u8], to_db: u8, to_key: &[u8]) {
         let Some(entry) = self.peek(key).cloned() else { return };
-        let entry = entry.renamed(self.keyspace.key(to_key), self.keyspace.ledger.next_number());
-        if let Some(journal) = &mut self.keyspace.ledger.journal {
+        let entry = entry.renamed(self.keyspace.key(to_key), self.keyspace.accounting.next_number());
+        if let Some(journal) = &mut self.keyspace.accounting.journal {
             journal.all_elements_added(&entry);
         }
         self.keyspace.replace(to_db, entry.used_at(self.now_ms));
@@ -380,7 +380,7 @@ impl View<'_> {
         if self.keyspace.clears_lazily(self.number) {
             return self.clear_lazily();
         }
-        self.drain(|ledger, mut entry| ledger.discarded(&mut entry));
+        self.drain(|accounting, mut entry| accounting.discarded(&mut entry));
     }
 
     /// O(keys) in both databases.
@@ -391,7 +391,7 @@ impl View<'_> {
         moved.into_iter().for_each(|(db, entry)| self.keyspace.replace(db, entry));
     }
 
-    fn drain(&mut self, mut receive: impl FnMut(&mut Ledger, Entry)) {
+    fn drain(&mut self, mut receive: impl FnMut(&mut Accounting, Entry)) {
         self.keyspace.invalidate_all();
         for mut entry in mem::replace(&mut self.keyspace.databases[self.number], Table::new()).into_items() {
             if self.keyspace.is_stray(self.number, &entry) {
@@ -400,8 +400,8 @@ impl View<'_> {
                 table.insert(place, entry);
                 continue;
             }
-            self.keyspace.ledger.removed(self.number, &mut entry);
-            receive(&mut self.keyspace.ledger, entry);
+            self.keyspace.accounting.removed(self.number, &mut entry);
+            receive(&mut self.keyspace.accounting, entry);
         }
     }
 
@@ -414,12 +414,12 @@ impl View<'_> {
     }
 
     pub(super) fn modify(&mut self, place: Place, change: impl FnOnce(&mut Entry)) {
-        let Keyspace { databases, ledger, .. } = &mut *self.keyspace;
-        ledger.eviction.queues.compact(&databases.0);
+        let Keyspace { databases, accounting, .. } = &mut *self.keyspace;
+        accounting.eviction.queues.compact(&databases.0);
         let entry = &mut databases[self.number][place];
         let before = Footprint::of(entry);
         change(entry);
-        ledger.changed(self.number, entry, before);
+        accounting.changed(self.number, entry, before);
     }
 
     fn find(&mut self, key: &[u8]) -> Option<Place> {
@@ -430,7 +430,7 @@ impl View<'_> {
     fn search(&mut self, key: Key<'_>) -> std::result::Result<Place, Place> {
         let place = self.table().search(key.hash, key.name).inspect_err(|_| {
             if self.access == Access::Write {
-                self.keyspace.ledger.written(self.number, key.name);
+                self.keyspace.accounting.written(self.number, key.name);
             }
         })?;
         if self.is_visible(&self.table()[place]) {
@@ -442,12 +442,12 @@ impl View<'_> {
             return Ok(place);
         }
         // A durable read runs on one replica only, so it must leave the entry where it is.
-        if self.access == Access::Read && self.keyspace.ledger.journal.is_some() {
+        if self.access == Access::Read && self.keyspace.accounting.journal.is_some() {
             return Err(place);
         }
         self.keyspace.discard_as(('x', "expired"), self.number, place);
         self.keyspace.counters.expired += 1;
-        self.keyspace.ledger.note_no_writer();
+        self.keyspace.accounting.note_no_writer();
         self.table().search(key.hash, key.name)
     }
 
@@ -462,14 +462,14 @@ impl View<'_> {
     }
 
     pub(crate) fn claim_fill(&mut self, key: &[u8], lease_ms: u64) -> Claim {
-        self.keyspace.ledger.loading.fills.claim(&fill_key(self.number, key), self.now_ms, lease_ms)
+        self.keyspace.accounting.loading.fills.claim(&fill_key(self.number, key), self.now_ms, lease_ms)
     }
 
     pub(crate) fn redeem_fill(&mut self, key: &[u8], token: FillToken) -> bool {
-        let ledger = &mut self.keyspace.ledger;
-        let was_live = ledger.loading.fills.redeem(&fill_key(self.number, key), token, self.now_ms);
+        let accounting = &mut self.keyspace.accounting;
+        let was_live = accounting.loading.fills.redeem(&fill_key(self.number, key), token, self.now_ms);
         if was_live {
-            ledger.mark_key_ready(self.number, key);
+            accounting.mark_key_ready(self.number, key);
         }
         was_live
     }
@@ -479,16 +479,16 @@ impl View<'_> {
         keyspace.invalidate_all();
         // The mover starts again.
         keyspace.end_export();
-        let ledger = &mut keyspace.ledger;
-        let (table, bytes) = (mem::replace(&mut keyspace.databases[db], Table::new()), ledger.database_bytes[db]);
-        ledger.garbage.databases.push((db, table, ledger.deadlines.take_table(db)));
-        ledger.field_deadlines.take_table(db);
-        ledger.garbage.bytes += bytes;
-        ledger.bytes -= bytes;
-        (ledger.database_bytes[db], ledger.volatile[db]) = (0, 0);
-        ledger.cleared_at[db] = ledger.change_all_versions();
-        ledger.ready.iter_mut().for_each(|ready| ready.add_all());
-        ledger.journal.iter_mut().for_each(|journal| journal.chain(&[db]));
+        let accounting = &mut keyspace.accounting;
+        let (table, bytes) = (mem::replace(&mut keyspace.databases[db], Table::new()), accounting.database_bytes[db]);
+        accounting.garbage.databases.push((db, table, accounting.deadlines.take_table(db)));
+        accounting.field_deadlines.take_table(db);
+        accounting.garbage.bytes += bytes;
+        accounting.bytes -= bytes;
+        (accounting.database_bytes[db], accounting.volatile[db]) = (0, 0);
+        accounting.cleared_at[db] = accounting.change_all_versions();
+        accounting.ready.iter_mut().for_each(|ready| ready.add_all());
+        accounting.journal.iter_mut().for_each(|journal| journal.chain(&[db]));
     }
 }
 

@@ -5,14 +5,14 @@ use std::hash::RandomState;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use super::shard::Shard;
+use super::stripe::Stripe;
 use super::{Cache, Padded, millis};
 
 /// Collects the options of a [`Cache`]. [`Cache::builder`] returns one.
 #[must_use]
 pub struct Builder<K, V, S = RandomState> {
     weight_max: u64,
-    shards: u64,
+    stripes: u64,
     hasher: S,
     options: Options<K, V>,
 }
@@ -32,7 +32,7 @@ impl<K, V> Builder<K, V> {
         let start = Instant::now();
         let clock = Box::new(move || millis(start.elapsed()));
         let options = Options { weigher: None, time_to_live: None, fill_lease_ms: 10_000, clock };
-        Self { weight_max, shards: (weight_max / 256).clamp(1, 16), hasher: RandomState::new(), options }
+        Self { weight_max, stripes: (weight_max / 256).clamp(1, 16), hasher: RandomState::new(), options }
     }
 }
 
@@ -58,8 +58,8 @@ impl<K, V, S> Builder<K, V, S> {
 
     /// Divides the cache into parts that each have a lock and an equal share of the weight. No entry can be heavier than
     /// that share. The default is 16, or fewer if the weight limit is below 4096. 0 counts as 1.
-    pub fn shards(mut self, count: u16) -> Self {
-        self.shards = count.max(1).into();
+    pub fn stripes(mut self, count: u16) -> Self {
+        self.stripes = count.max(1).into();
         self
     }
 
@@ -71,14 +71,14 @@ impl<K, V, S> Builder<K, V, S> {
 
     /// Replaces the standard library's hasher, which withstands chosen keys, with a faster or a repeatable one.
     pub fn hasher<T>(self, hasher: T) -> Builder<K, V, T> {
-        Builder { weight_max: self.weight_max, shards: self.shards, hasher, options: self.options }
+        Builder { weight_max: self.weight_max, stripes: self.stripes, hasher, options: self.options }
     }
 
     /// Creates the cache. It takes memory only as it fills.
     pub fn build(self) -> Cache<K, V, S> {
-        let share = |index| self.weight_max / self.shards + u64::from(index < self.weight_max % self.shards);
-        let shards = (0..self.shards).map(|index| Padded(Mutex::new(Shard::new(share(index))))).collect();
-        Cache { shards, hasher: self.hasher, options: self.options }
+        let share = |index| self.weight_max / self.stripes + u64::from(index < self.weight_max % self.stripes);
+        let stripes = (0..self.stripes).map(|index| Padded(Mutex::new(Stripe::new(share(index))))).collect();
+        Cache { stripes, hasher: self.hasher, options: self.options }
     }
 }
 

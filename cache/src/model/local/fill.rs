@@ -33,7 +33,7 @@ pub struct Fill<'a, K, V, S = RandomState> {
 struct Lease<'a, K, V, S> {
     cache: &'a Cache<K, V, S>,
     hash: u64,
-    /// `None` once it is used, and if the shard had too many loads to grant one.
+    /// `None` once it is used, and if the stripe had too many loads to grant one.
     token: Option<FillToken>,
 }
 
@@ -63,7 +63,7 @@ impl<K: Hash + Eq, V: Clone, S: BuildHasher> Cache<K, V, S> {
 
     /// Like [`Self::get_or_load`], for any async runtime. `load` is polled only if this caller has to load.
     ///
-    /// A waiting task has no timer. If a load hangs, the task goes on at the first miss in its shard after the
+    /// A waiting task has no timer. If a load hangs, the task goes on at the first miss in its stripe after the
     /// [lease](super::Builder::fill_lease). Give `load` a timeout.
     ///
     /// # Errors
@@ -113,9 +113,9 @@ impl<K: Hash + Eq, V: Clone, S: BuildHasher> Cache<K, V, S> {
         Q: Hash + Eq + ToOwned<Owned = K> + ?Sized,
     {
         let (hash, clock) = (self.hash(key), &self.options.clock);
-        let found = self.with_shard(hash, |shard| {
-            let value = shard.get(hash, key, clock).cloned();
-            value.ok_or_else(|| shard.claim(hash, clock(), self.options.fill_lease_ms, waker))
+        let found = self.with_stripe(hash, |stripe| {
+            let value = stripe.get(hash, key, clock).cloned();
+            value.ok_or_else(|| stripe.claim(hash, clock(), self.options.fill_lease_ms, waker))
         });
         let token = match found {
             Ok(value) => return Lookup::Hit(value),
@@ -145,10 +145,10 @@ impl<K: Hash + Eq, V, S: BuildHasher> Fill<'_, K, V, S> {
         let Lease { cache, hash, .. } = self.lease;
         let (slot, clock) = (cache.slot(hash, self.key, value, time_to_live), &cache.options.clock);
         let Some(token) = self.lease.token.take() else { return false };
-        cache.with_shard(hash, |shard| {
-            let is_live = shard.redeem(hash, token, clock());
+        cache.with_stripe(hash, |stripe| {
+            let is_live = stripe.redeem(hash, token, clock());
             if is_live {
-                shard.insert(hash, slot, clock);
+                stripe.insert(hash, slot, clock);
             }
             is_live
         })
@@ -158,7 +158,7 @@ impl<K: Hash + Eq, V, S: BuildHasher> Fill<'_, K, V, S> {
 impl<K, V, S> Drop for Lease<'_, K, V, S> {
     fn drop(&mut self) {
         if let Some(token) = self.token {
-            self.cache.with_shard(self.hash, |shard| shard.redeem(self.hash, token, (self.cache.options.clock)()));
+            self.cache.with_stripe(self.hash, |stripe| stripe.redeem(self.hash, token, (self.cache.options.clock)()));
         }
     }
 }

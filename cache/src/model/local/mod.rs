@@ -40,13 +40,13 @@
 //!
 //! # What it does not do
 //!
-//! It knows nothing of other processes, and has no iteration and no eviction listener. Reads take the lock of one shard,
+//! It knows nothing of other processes, and has no iteration and no eviction listener. Reads take the lock of one stripe,
 //! so many cores that read the same key wait for each other. Keys and values are compared, cloned and dropped under that
 //! lock, and must not call the cache from there.
 
 mod builder;
 mod fill;
-mod shard;
+mod stripe;
 
 use std::borrow::Borrow;
 use std::hash::{BuildHasher, Hash, RandomState};
@@ -58,12 +58,12 @@ use std::{fmt, mem};
 pub use self::builder::Builder;
 use self::builder::Options;
 pub use self::fill::{Fill, Lookup};
-use self::shard::{Shard, Slot};
+use self::stripe::{Slot, Stripe};
 use crate::model::hash::Rng;
 
 /// A bounded map that many threads can use at once. See the [module](self) for an example.
 pub struct Cache<K, V, S = RandomState> {
-    shards: Box<[Padded<Shard<K, V>>]>,
+    stripes: Box<[Padded<Stripe<K, V>>]>,
     hasher: S,
     options: Options<K, V>,
 }
@@ -86,7 +86,7 @@ pub struct Stats {
     pub evicted: u64,
 }
 
-/// Keeps the locks of different shards in different cache lines.
+/// Keeps the locks of different stripes in different cache lines.
 #[repr(align(128))]
 struct Padded<T>(Mutex<T>);
 
@@ -111,12 +111,12 @@ impl<K: Hash + Eq, V, S: BuildHasher> Cache<K, V, S> {
         V: Clone,
     {
         let hash = self.hash(key);
-        self.with_shard(hash, |shard| shard.get(hash, key, &self.options.clock).cloned())
+        self.with_stripe(hash, |stripe| stripe.get(hash, key, &self.options.clock).cloned())
     }
 
     /// Stores a value in place of any other, with the cache's [time to live](Builder::time_to_live).
     ///
-    /// If the entry is heavier than a [shard](Builder::shards), the key is removed instead.
+    /// If the entry is heavier than a [stripe](Builder::stripes), the key is removed instead.
     pub fn insert(&self, key: K, value: V) {
         self.put(key, value, self.options.time_to_live);
     }
@@ -132,36 +132,36 @@ impl<K: Hash + Eq, V, S: BuildHasher> Cache<K, V, S> {
         K: Borrow<Q>,
     {
         let hash = self.hash(key);
-        self.with_shard(hash, |shard| shard.remove(hash, key, &self.options.clock))
+        self.with_stripe(hash, |stripe| stripe.remove(hash, key, &self.options.clock))
     }
 
-    /// Removes all keys, one shard after the other. Loads that are under way will not be stored. O(entries).
+    /// Removes all keys, one stripe after the other. Loads that are under way will not be stored. O(entries).
     pub fn clear(&self) {
-        self.shards.iter().for_each(|shard| drop(locked(shard, Shard::clear)));
+        self.stripes.iter().for_each(|stripe| drop(locked(stripe, Stripe::clear)));
     }
 
     /// Drops all expired values now. Otherwise each write drops a few, and a read drops the one that it finds.
     pub fn remove_expired(&self) {
-        self.shards.iter().for_each(|shard| locked(shard, |shard| shard.expire(&self.options.clock, usize::MAX)));
+        self.stripes.iter().for_each(|stripe| locked(stripe, |stripe| stripe.expire(&self.options.clock, usize::MAX)));
     }
 
-    /// Adds up the figures of all shards.
+    /// Adds up the figures of all stripes.
     pub fn stats(&self) -> Stats {
-        let shards = self.shards.iter().map(|shard| locked(shard, |shard| shard.stats));
-        shards.fold(Stats::default(), |sum, shard| Stats {
-            entries: sum.entries + shard.entries,
-            weight: sum.weight + shard.weight,
-            hits: sum.hits + shard.hits,
-            misses: sum.misses + shard.misses,
-            expired: sum.expired + shard.expired,
-            evicted: sum.evicted + shard.evicted,
+        let stripes = self.stripes.iter().map(|stripe| locked(stripe, |stripe| stripe.stats));
+        stripes.fold(Stats::default(), |sum, stripe| Stats {
+            entries: sum.entries + stripe.entries,
+            weight: sum.weight + stripe.weight,
+            hits: sum.hits + stripe.hits,
+            misses: sum.misses + stripe.misses,
+            expired: sum.expired + stripe.expired,
+            evicted: sum.evicted + stripe.evicted,
         })
     }
 
     fn put(&self, key: K, value: V, time_to_live: Option<Duration>) {
         let hash = self.hash(&key);
         let slot = self.slot(hash, key, value, time_to_live);
-        self.with_shard(hash, |shard| shard.insert(hash, slot, &self.options.clock));
+        self.with_stripe(hash, |stripe| stripe.insert(hash, slot, &self.options.clock));
     }
 
     fn slot(&self, hash: u64, key: K, value: V, time_to_live: Option<Duration>) -> Slot<K, V> {
@@ -170,34 +170,34 @@ impl<K: Hash + Eq, V, S: BuildHasher> Cache<K, V, S> {
         Slot::new(hash, key, value, weight, deadline)
     }
 
-    /// The low half places a key in its table, and the high half selects the shard. Not every hasher fills both.
+    /// The low half places a key in its table, and the high half selects the stripe. Not every hasher fills both.
     fn hash<Q: Hash + ?Sized>(&self, key: &Q) -> u64 {
         Rng(self.hasher.hash_one(key)).next()
     }
 }
 
 impl<K, V, S> Cache<K, V, S> {
-    fn with_shard<R>(&self, hash: u64, work: impl FnOnce(&mut Shard<K, V>) -> R) -> R {
-        let index = ((hash >> 32) * self.shards.len() as u64) >> 32;
-        locked(self.shards.get(index as usize).expect("the index is scaled to the length"), work)
+    fn with_stripe<R>(&self, hash: u64, work: impl FnOnce(&mut Stripe<K, V>) -> R) -> R {
+        let index = ((hash >> 32) * self.stripes.len() as u64) >> 32;
+        locked(self.stripes.get(index as usize).expect("the index is scaled to the length"), work)
     }
 }
 
 impl<K, V, S> fmt::Debug for Cache<K, V, S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Cache").field("shards", &self.shards.len()).finish_non_exhaustive()
+        f.debug_struct("Cache").field("stripes", &self.stripes.len()).finish_non_exhaustive()
     }
 }
 
 /// Runs `work` under the lock, and then wakes the callers whose load has ended.
 #[inline]
-fn locked<K, V, R>(shard: &Padded<Shard<K, V>>, work: impl FnOnce(&mut Shard<K, V>) -> R) -> R {
-    // A shard is consistent whenever it runs the user's code, so a panic in that code harms no other caller.
-    let mut shard = shard.0.lock().unwrap_or_else(PoisonError::into_inner);
-    let result = work(&mut shard);
-    if !shard.ready.is_empty() {
-        let ready = mem::take(&mut shard.ready);
-        drop(shard);
+fn locked<K, V, R>(stripe: &Padded<Stripe<K, V>>, work: impl FnOnce(&mut Stripe<K, V>) -> R) -> R {
+    // A stripe is consistent whenever it runs the user's code, so a panic in that code harms no other caller.
+    let mut stripe = stripe.0.lock().unwrap_or_else(PoisonError::into_inner);
+    let result = work(&mut stripe);
+    if !stripe.ready.is_empty() {
+        let ready = mem::take(&mut stripe.ready);
+        drop(stripe);
         ready.into_iter().for_each(Waker::wake);
     }
     result

@@ -97,7 +97,7 @@ impl Batch {
                 }
                 // Scripts see one group, and keep their own records outside the slots.
                 Ok(command) if self.speculation.is_some() && (command.spans_slots() || db >= DATABASES) => {}
-                Ok(command) if !keyspace.holds_command(command, &args, self.slots_digest) => return false,
+                Ok(command) if !keyspace.serves_command(command, &args, self.slots_digest) => return false,
                 _ => {}
             }
             rest = rest.split_at(args.consumed).1;
@@ -192,7 +192,7 @@ pub enum End {
     OutOfMemory,
     /// The estimate of the transaction is above the limit on work. Nothing ran.
     TooMuchWork,
-    /// The group does not have the slots, a database has changed its class, or a key is [held](super::HeldKeys).
+    /// The group does not have the slots, a database has changed its class, or a key is [held](super::LockedKeys).
     /// Nothing ran. Send it again when one of these has changed.
     Moved,
 }

@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use super::{Batch, Budget, Durable, HeldKeys, Loader, Replies, Run, Stamp};
+use super::{Batch, Budget, Durable, Loader, LockedKeys, Replies, Run, Stamp};
 use crate::model::classes::TABLES;
 use crate::model::error::FormatError;
 use crate::model::keyspace::{Figures, Watch, element_row, key_row};
@@ -19,7 +19,7 @@ use crate::model::keyspace::{Figures, Watch, element_row, key_row};
 pub struct Checkpoint {
     digest: u64,
     figures: Box<Figures>,
-    held: HeldKeys,
+    locked_keys: LockedKeys,
 }
 
 /// Calls its second argument with each row in the range of keys, until that returns false.
@@ -37,7 +37,11 @@ struct Needs {
 impl Durable {
     /// Call it together with [`Self::take_rows`].
     pub fn checkpoint(&self) -> Checkpoint {
-        Checkpoint { digest: self.digest(), figures: Box::new(self.keyspace.figures()), held: self.held.clone() }
+        Checkpoint {
+            digest: self.digest(),
+            figures: Box::new(self.keyspace.figures()),
+            locked_keys: self.locked_keys.clone(),
+        }
     }
 }
 
@@ -56,7 +60,7 @@ impl Checkpoint {
         replica.keyspace.adopt_figures(&self.figures);
         let now_ms = replica.clock_ms();
         let mut run = Run::new(batch, Stamp { now_ms, seed }, true);
-        run.begin(&mut replica.keyspace, &self.held, now_ms);
+        run.begin(&mut replica.keyspace, &self.locked_keys, now_ms);
         run.proceed(&mut replica.keyspace, &mut { Budget::UNLIMITED });
         Ok(run.into_replies())
     }

@@ -17,7 +17,7 @@
 mod batch;
 mod cost;
 mod excerpt;
-mod held;
+mod locked_keys;
 mod run;
 mod speculation;
 mod steps;
@@ -28,7 +28,7 @@ pub use cost::Budget;
 use cost::{Forecast, LOOKUP};
 pub(crate) use cost::{KEY, copy_cost, cost_of, removal_cost};
 pub use excerpt::{Checkpoint, Scan};
-pub use held::HeldKeys;
+pub(crate) use locked_keys::LockedKeys;
 pub use run::Run;
 pub(crate) use run::{OVERSHOOT_BYTES_MAX, can_grow, command_seeds};
 pub(crate) use speculation::Findings;
@@ -51,7 +51,7 @@ pub struct Durable {
     has_new_rows: bool,
     ownership: Ownership,
     slot_rows: SlotRows,
-    held: HeldKeys,
+    locked_keys: LockedKeys,
 }
 
 /// What the leader adds to a log entry.
@@ -79,7 +79,7 @@ impl Durable {
     /// use the replica until a later call has returned true.
     pub fn resume(&mut self, run: &mut Run, budget: &mut Budget) -> bool {
         if !run.has_begun {
-            let now_ms = self.held.expiry_limit(run.stamp.now_ms);
+            let now_ms = self.locked_keys.expiry_limit(run.stamp.now_ms);
             run.classify(&self.keyspace);
             if !budget.spend(|| self.expiry_cost(now_ms, EXPIRED_PER_BATCH) + run.starting_cost(&self.keyspace)) {
                 return false;
@@ -88,7 +88,7 @@ impl Durable {
             // Scripts run a little before the entry's time, and may need a key that has expired since.
             let keys_max = if run.batch.speculation.is_some() { 0 } else { EXPIRED_PER_BATCH };
             self.advance(run.stamp).expire(now_ms, keys_max);
-            run.begin(&mut self.keyspace, &self.held, before_ms);
+            run.begin(&mut self.keyspace, &self.locked_keys, before_ms);
         }
         run.proceed(&mut self.keyspace, budget)
     }
@@ -100,10 +100,10 @@ impl Durable {
             return None;
         }
         // A command on all keys could wait forever. In the log, the leader sees it and lets the holds run out.
-        if !self.held.is_empty() && batch.reaches_any_key() {
+        if !self.locked_keys.is_empty() && batch.reaches_any_key() {
             return None;
         }
-        if !batch.belongs_to(&self.keyspace) || self.held.blocks(batch) {
+        if !batch.belongs_to(&self.keyspace) || self.locked_keys.blocks(batch) {
             return Some(Replies { end: End::Moved, ..Replies::default() });
         }
         if let Some(speculation) = &batch.speculation {
@@ -118,7 +118,7 @@ impl Durable {
 
     /// Applies a logged request to remove up to `keys_max` expired keys.
     pub fn expire(&mut self, stamp: Stamp, keys_max: usize) {
-        let now_ms = self.held.expiry_limit(stamp.now_ms);
+        let now_ms = self.locked_keys.expiry_limit(stamp.now_ms);
         self.advance(stamp).expire(now_ms, keys_max);
     }
 
@@ -170,7 +170,7 @@ impl Durable {
     pub fn evict(&mut self, eviction: &Eviction, stamp: Stamp) {
         let keyspace = self.advance(stamp);
         keyspace.set_logged_policy(eviction.policy.parse().unwrap_or_default());
-        let victims = eviction.victims.iter().filter(|victim| !self.held.contains(&victim.key));
+        let victims = eviction.victims.iter().filter(|victim| !self.locked_keys.contains(&victim.key));
         victims.for_each(|victim| self.keyspace.evict(victim));
     }
 
@@ -192,7 +192,7 @@ impl Durable {
 
     /// Returns the versions for `WATCH`, or `None` if a key is in another group or is held.
     pub fn versions(&self, db: u8, keys: &[Bytes]) -> Option<Vec<u64>> {
-        let is_free = |key: &[u8]| self.keyspace.holds_key(key) && !self.held.contains(key);
+        let is_free = |key: &[u8]| self.keyspace.serves_key(key) && !self.locked_keys.contains(key);
         keys.iter().map(|key| is_free(key).then(|| self.keyspace.version(db, key, self.clock_ms()))).collect()
     }
 
@@ -257,7 +257,7 @@ impl Default for Durable {
             has_new_rows: false,
             ownership: Ownership::default(),
             slot_rows: SlotRows::default(),
-            held: HeldKeys::default(),
+            locked_keys: LockedKeys::default(),
         }
     }
 }

@@ -12,7 +12,7 @@
 use bytes::Buf as _;
 
 use super::cost::{Cost, copy_cost, cost_of, only_removes};
-use super::{Batch, Budget, End, HeldKeys, Replies, Stamp};
+use super::{Batch, Budget, End, LockedKeys, Replies, Stamp};
 use crate::model::classes::Class;
 use crate::model::command::{Call, Command, Flags};
 use crate::model::error::Error;
@@ -20,7 +20,6 @@ use crate::model::families::Outcome;
 use crate::model::hash::{Hasher, Rng};
 use crate::model::keyspace::{Keyspace, Policy, STREAM_NODE_ENTRIES};
 use crate::model::number::parse_int;
-use crate::model::prefetch::prefetch;
 use crate::model::resp::{BULK_BYTES_MAX, Parser, Protocol, Writer};
 
 /// A logged batch on its way through [`Durable::resume`](super::Durable::resume).
@@ -125,7 +124,7 @@ impl Run {
     }
 
     /// `before_ms` is the time of the previous entry.
-    pub(super) fn begin(&mut self, keyspace: &mut Keyspace, held: &HeldKeys, before_ms: u64) {
+    pub(super) fn begin(&mut self, keyspace: &mut Keyspace, locked_keys: &LockedKeys, before_ms: u64) {
         let (batch, now_ms) = (&self.batch, self.now_ms());
         let bytes_max = if batch.bytes_max == 0 { 0 } else { batch.bytes_max.saturating_add(keyspace.headroom()) };
         keyspace.set_limit(bytes_max, Policy::default());
@@ -137,7 +136,7 @@ impl Run {
             return;
         }
         let version = |db: u32, key| Some(keyspace.version(batch.database(db.into())?, key, now_ms));
-        if !batch.belongs_to(keyspace) || held.blocks(batch) {
+        if !batch.belongs_to(keyspace) || locked_keys.blocks(batch) {
             self.replies.end = End::Moved;
         } else if batch.multi && keyspace.is_full() && batch.has(Flags::DENYOOM) {
             self.replies.end = End::OutOfMemory;
@@ -183,7 +182,7 @@ impl Run {
         {
             let rest = &self.batch.commands;
             if rest.len() <= unfetched && args.consumed < rest.len() {
-                unfetched = rest.len() - self.selected.map_or(0, |db| prefetch(keyspace, db, rest));
+                unfetched = rest.len() - self.selected.map_or(0, |db| keyspace.prefetch_requests(db, rest));
             }
             let command = Command::resolve(&args);
             let call = command.as_ref().ok().and_then(|command| self.call(command, &args));

@@ -33,7 +33,7 @@ pub(super) struct Job(pub(super) Task);
 
 #[derive(Debug)]
 pub(super) enum Task {
-    Apply(Box<Loan>, Work),
+    Apply(Box<OffloadedKeyspace>, Work),
     Read(Reading),
     Free(Garbage),
 }
@@ -44,14 +44,14 @@ pub struct Finished(pub(super) TaskResult);
 
 #[derive(Debug)]
 pub(super) enum TaskResult {
-    Applied(Box<Loan>, Applied),
+    Applied(Box<OffloadedKeyspace>, Applied),
     Read((Ticket, Option<Replies>)),
     Freed(DeadRows),
 }
 
 /// What a job holds while it applies an operation.
 #[derive(Debug)]
-pub(super) struct Loan {
+pub(super) struct OffloadedKeyspace {
     pub(super) durable: Durable,
     /// Rows that are encoded and wait for the next flush.
     pub(super) rows: StoreBatch,
@@ -73,14 +73,14 @@ impl Job {
     /// Does the work, which may take seconds.
     fn run(self) -> Input {
         Input::Finished(Box::new(Finished(match self.0 {
-            Task::Apply(mut loan, work) => {
-                let Loan { durable, rows } = &mut *loan;
+            Task::Apply(mut offloaded, work) => {
+                let OffloadedKeyspace { durable, rows } = &mut *offloaded;
                 let applied = advance(&mut Some(work), durable, &mut { Budget::UNLIMITED });
                 // Encoding many rows takes long too. Only one job does it for each flush, or they could pile up.
                 if rows.ops.is_empty() {
                     take_rows(durable, rows);
                 }
-                TaskResult::Applied(loan, applied.expect("the budget has no limit"))
+                TaskResult::Applied(offloaded, applied.expect("the budget has no limit"))
             }
             Task::Read(reading) => TaskResult::Read(reading.run()),
             Task::Free(garbage) => TaskResult::Freed(garbage.free()),

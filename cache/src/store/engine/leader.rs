@@ -14,7 +14,7 @@ use triune_member::store::{Context, LeaderState};
 use triune_storage::Epoch;
 use triune_transport::{GroupId, Nanos};
 
-use super::line::Line;
+use super::lock_queue::LockQueue;
 use super::sweeper::Sweeper;
 use super::{CacheStore, Event, Op, Request};
 use crate::Class;
@@ -64,11 +64,11 @@ impl LeaderState for CacheStore {
     fn begin(&mut self, cx: &mut Context<Self>, epoch: Epoch) {
         self.sweeper = Sweeper::default();
         (self.gate.opens_at, self.evictor.retry_at) = (None, None);
-        self.line = Line::default();
-        for (hold, txn) in self.holds.iter().filter(|(_, txn)| txn.uses(Class::Memory)) {
+        self.lock_queue = LockQueue::default();
+        for (hold, txn) in self.prepared.iter().filter(|(_, txn)| txn.uses(Class::Memory)) {
             let fence = self.preparations.next_id(self.group);
             self.preparations.held.insert(hold.id, fence);
-            cx.emit(Event::Fence(epoch.0, fence, txn.clone()));
+            cx.emit(Event::RestoreLocks(epoch.0, fence, txn.clone()));
         }
         cx.emit(Event::Begin(epoch.0));
     }
@@ -78,16 +78,16 @@ impl LeaderState for CacheStore {
         self.preparations.open.clear();
         self.preparations.evaluating.clear();
         self.preparations.held.clear();
-        self.line = Line::default();
+        self.lock_queue = LockQueue::default();
     }
 
     fn prepare(&mut self, cx: &mut Context<Self>, command: CommandId, op: Op) -> Option<Op> {
-        let op = self.line.enter(cx.now, self.durable.held(), command, op)?;
+        let op = self.lock_queue.enter(cx.now, self.durable.locked_keys(), command, op)?;
         self.pass_gate(cx, command, op)
     }
 
     fn conclude(&mut self, cx: &mut Context<Self>, command: CommandId, _executed: bool) {
-        self.line.concluded(cx.now, command);
+        self.lock_queue.concluded(cx.now, command);
         self.gate.held.retain(|(held, _)| *held != command);
         if let Some((id, held)) = self.preparations.open.remove(&command) {
             self.preparations.evaluating.remove(&id);
@@ -97,11 +97,11 @@ impl LeaderState for CacheStore {
 
     fn next_tick(&self) -> Option<Nanos> {
         let due = [self.evictor.next_tick(&self.durable), self.sweeper.next_tick(&self.durable)];
-        self.gate.opens_at.or(due.into_iter().flatten().min()).into_iter().chain(self.line.next_tick()).min()
+        self.gate.opens_at.or(due.into_iter().flatten().min()).into_iter().chain(self.lock_queue.next_tick()).min()
     }
 
     fn tick(&mut self, cx: &mut Context<Self>) {
-        for (command, op) in self.line.advance(cx.now, self.durable.held()) {
+        for (command, op) in self.lock_queue.advance(cx.now, self.durable.locked_keys()) {
             if let Some(op) = self.pass_gate(cx, command, op) {
                 cx.prepared(command, op);
             }
@@ -135,7 +135,7 @@ impl CacheStore {
             self.gate.held.push((command, op));
             return None;
         }
-        if !op.needs_fences() {
+        if !op.needs_key_locks() {
             return Some(op);
         }
         let Op::Txn(txn) = op else { return Some(op) };

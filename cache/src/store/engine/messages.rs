@@ -79,7 +79,7 @@ pub enum Event {
     /// Fence and evaluate the transaction's memory-class keys.
     Prepare(TxnId, Txn),
     /// Precedes `Begin` of this term. Fence the memory-class keys of a transaction that has voted earlier.
-    Fence(u64, TxnId, Txn),
+    RestoreLocks(u64, TxnId, Txn),
     /// A hold has ended since a request was last turned away.
     Released,
     /// Lift the fences. If the transaction was executed, the flag says whether its compares held.

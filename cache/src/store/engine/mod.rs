@@ -5,15 +5,15 @@
 mod background;
 mod evictor;
 mod gate;
-mod holds;
 mod job;
 mod leader;
 pub mod limits;
-mod line;
+mod lock_queue;
 mod long_read;
 mod messages;
 mod op;
 mod participant;
+mod prepared;
 mod rights;
 mod sweeper;
 mod voter;
@@ -39,14 +39,14 @@ use crate::{Batch, Budget, Classes, DATABASES, Durable, End, Loader, Replies, Ru
 use background::Background;
 use evictor::Evictor;
 use gate::Gate;
-pub use holds::Holds;
 pub use job::Finished;
-use job::{Applied, Job, Loan, Task, TaskResult, Work};
+use job::{Applied, Job, OffloadedKeyspace, Task, TaskResult, Work};
 use leader::Preparations;
-use line::Line;
+use lock_queue::LockQueue;
 use long_read::LongRead;
 pub use messages::{CacheReply, Event, Input, Limits, Query, Report, Request};
 pub use op::{Finish, Op};
+use prepared::PreparedLocks;
 pub use rights::rules_of;
 use sweeper::Sweeper;
 
@@ -58,8 +58,8 @@ pub type CacheDecisions = Decisions<CacheStore>;
 pub struct CacheStore {
     group: GroupId,
     durable: Durable,
-    holds: Holds,
-    line: Line,
+    prepared: PreparedLocks,
+    lock_queue: LockQueue,
     /// A request at this member has met a held key since the last release.
     has_turned_away: bool,
     /// The hold whose commit is running, with the time of its vote, if its coordinator will ask for the results.
@@ -102,9 +102,9 @@ impl Engine for CacheStore {
     type Input = Input;
     type Event = Event;
     type Settings = Limits;
-    type Stored = (Box<Durable>, Holds, Arc<dyn OrderedStore>);
+    type Stored = (Box<Durable>, PreparedLocks, Arc<dyn OrderedStore>);
 
-    const TABLES: &'static [Table] = &[TABLE, holds::TABLE];
+    const TABLES: &'static [Table] = &[TABLE, prepared::TABLE];
     const SCATTERED_TABLES: &'static [Table] = &[TABLE];
     const DEFERS_ONLY_READS: bool = true;
     const LEASED_GROUPS: u32 = GROUPS_MAX as u32;
@@ -116,8 +116,8 @@ impl Engine for CacheStore {
             added.is_ok()
         })?;
         added.map_err(StateError::invalid)?;
-        let (mut durable, holds) = (loader.finish().map_err(StateError::invalid)?, Holds::load(&*view)?);
-        *durable.held_mut() = holds.keys();
+        let (mut durable, holds) = (loader.finish().map_err(StateError::invalid)?, PreparedLocks::load(&*view)?);
+        *durable.locked_keys_mut() = holds.keys();
         Ok((Box::new(durable), holds, Arc::clone(rows)))
     }
 
@@ -125,8 +125,8 @@ impl Engine for CacheStore {
         Self {
             group: setup.group,
             durable: *stored,
-            holds,
-            line: Line::default(),
+            prepared: holds,
+            lock_queue: LockQueue::default(),
             has_turned_away: false,
             keeps_results: None,
             other_layout: Layout::default(),
@@ -152,7 +152,7 @@ impl Engine for CacheStore {
     }
 
     fn install(&mut self, cx: &mut Context<Self>, (stored, holds, rows): Self::Stored) {
-        (self.durable, self.holds) = (*stored, holds);
+        (self.durable, self.prepared) = (*stored, holds);
         self.wake_turned_away(cx);
         self.background.install(rows);
         self.rows = StoreBatch::default();
@@ -205,8 +205,8 @@ impl Engine for CacheStore {
             Op::Txn(txn) => txn.tracker,
             _ => None,
         };
-        if !self.durable.held().is_empty() && self.needs_all_released(&op) {
-            self.line.close(cx.now);
+        if !self.durable.locked_keys().is_empty() && self.needs_all_released(&op) {
+            self.lock_queue.close(cx.now);
         }
         self.work = Some(match op {
             Op::Finish(finish) => return Ok(self.end_hold(cx, origin, finish)),
@@ -231,7 +231,7 @@ impl Engine for CacheStore {
         let step = self.advance(cx);
         if let Some(work) = self.work.take() {
             let (durable, rows) = (mem::take(&mut self.durable), mem::take(&mut self.rows));
-            Job(Task::Apply(Box::new(Loan { durable, rows }), work)).offload(cx);
+            Job(Task::Apply(Box::new(OffloadedKeyspace { durable, rows }), work)).offload(cx);
             self.has_job = true;
         }
         Ok(step)
@@ -281,9 +281,9 @@ impl Engine for CacheStore {
             }
             // These bypass the inbox, so another job may hold the keyspace.
             Input::Finished(finished) => match finished.0 {
-                TaskResult::Applied(loan, applied) => {
+                TaskResult::Applied(offloaded, applied) => {
                     (self.durable, self.rows, self.applied, self.has_job) =
-                        (loan.durable, loan.rows, Some(applied), false);
+                        (offloaded.durable, offloaded.rows, Some(applied), false);
                 }
                 TaskResult::Read((ticket, replies)) => {
                     // The hold that it has met may have ended already.
@@ -329,7 +329,7 @@ impl Engine for CacheStore {
     fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
         batch.ops.extend(mem::take(&mut self.rows).ops);
         job::take_rows(&mut self.durable, batch);
-        self.holds.take_rows(batch);
+        self.prepared.take_rows(batch);
         self.background.take_rows(&self.durable, batch);
     }
 
@@ -338,16 +338,16 @@ impl Engine for CacheStore {
     }
 
     fn digest(&self) -> u64 {
-        self.durable.digest() ^ self.holds.digest()
+        self.durable.digest() ^ self.prepared.digest()
     }
 
     fn check_invariants(&self) {
         self.durable.keyspace().check_invariants();
-        self.holds.check_invariants(self.durable.held());
+        self.prepared.check_invariants(self.durable.locked_keys());
     }
 
     fn report(&self, status: &mut Status) {
-        self.holds.report(status.reports.entry());
+        self.prepared.report(status.reports.entry());
         status.usage.record(limits::WORK.setting, self.peak_work.0 / UNITS_PER_LIMIT, self.work_max);
         if self.evictor.bytes_max > 0 {
             status.usage.record("cache.maxmemory", self.durable.keyspace().stats().used_bytes, self.evictor.bytes_max);
@@ -374,7 +374,7 @@ impl CacheStore {
             Some(Applied::Txn(commit)) => {
                 self.note_work(cx.now, commit.work());
                 let results = commit.finish();
-                self.keeps_results.take().into_iter().for_each(|hold| self.holds.keep_results(hold, &results));
+                self.keeps_results.take().into_iter().for_each(|hold| self.prepared.keep_results(hold, &results));
                 Some(CacheReply::Txn(results))
             }
             Some(Applied::Other(answer)) => Some(answer),
@@ -426,7 +426,7 @@ impl CacheStore {
     }
 
     fn answer_with(&mut self, replies: Replies) -> CacheReply {
-        self.has_turned_away |= replies.end == End::Moved && !self.durable.held().is_empty();
+        self.has_turned_away |= replies.end == End::Moved && !self.durable.locked_keys().is_empty();
         CacheReply::Replies(replies)
     }
 }

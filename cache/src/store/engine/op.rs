@@ -103,7 +103,7 @@ impl Operation for Op {
     }
 
     fn needs_prepare(&self) -> bool {
-        self.can_disturb_scripts() || self.needs_fences()
+        self.can_disturb_scripts() || self.needs_key_locks()
     }
 }
 
@@ -117,7 +117,7 @@ impl Op {
         }
     }
 
-    pub(super) fn needs_fences(&self) -> bool {
+    pub(super) fn needs_key_locks(&self) -> bool {
         matches!(self, Self::Txn(txn) if txn.uses(Class::Memory))
     }
 }

@@ -21,7 +21,7 @@ pub(super) struct Sweeper {
 impl Sweeper {
     pub(super) fn next_tick(&self, durable: &Durable) -> Option<Nanos> {
         // While a hold is older than the deadline, a sweep would remove nothing.
-        let expiry_ms = durable.keyspace().next_expiry().filter(|ms| durable.held().expiry_limit(*ms) == *ms)?;
+        let expiry_ms = durable.keyspace().next_expiry().filter(|ms| durable.locked_keys().expiry_limit(*ms) == *ms)?;
         let wait_ms = expiry_ms.saturating_sub(durable.clock_ms());
         let pause = match (self.in_flight, wait_ms) {
             (true, _) => RETRY_AFTER,

@@ -149,8 +149,12 @@ fn a_new_leader_fences_the_held_memory_keys_before_it_serves_and_until_the_outco
     let command = CommandId { session: 1, seq: 2 };
     let origin = Origin { index: Index(2), stamp_ms: 60, seed: 1, command, ticket: None };
     replica.0.apply(&mut cx, &origin, CacheStore::finish(2, Some(Branch::Success))).unwrap();
-    let [Emit(Event::Fence(2, fence, fenced)), Emit(Event::Begin(2)), Emit(Event::Conclude(lifted, Some(true))), ..] =
-        &cx.effects[..]
+    let [
+        Emit(Event::RestoreLocks(2, fence, fenced)),
+        Emit(Event::Begin(2)),
+        Emit(Event::Conclude(lifted, Some(true))),
+        ..,
+    ] = &cx.effects[..]
     else {
         panic!("{:?}", cx.effects)
     };

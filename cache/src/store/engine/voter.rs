@@ -4,9 +4,9 @@ use triune_member::api::Refusal;
 use triune_member::store::{Context, Origin, Step};
 use triune_txn::global::{Branch, PreparedTxn, RetryReason, Vote, Voter};
 
-use super::holds::Held;
 use super::job::Work;
 use super::op::Finish;
+use super::prepared::Prepared;
 use super::{CacheReply, CacheStore, Event, Op, refusal};
 use crate::model::partition::{self, GROUPS_MAX};
 use crate::store::txn::{Commit, Txn, TxnError};
@@ -16,11 +16,11 @@ impl Voter for CacheStore {
     const GROUPS_MAX: u32 = GROUPS_MAX as u32;
 
     fn prepared(&self) -> impl Iterator<Item = PreparedTxn> {
-        self.holds.iter().map(|(hold, _)| hold)
+        self.prepared.iter().map(|(hold, _)| hold)
     }
 
     fn last_serial(&self) -> u64 {
-        self.holds.last_serial()
+        self.prepared.last_serial()
     }
 
     fn finish(id: u64, outcome: Option<Branch>) -> Op {
@@ -30,12 +30,12 @@ impl Voter for CacheStore {
 
 impl CacheStore {
     pub(super) fn check_txn(&self, txn: &Txn, held: bool, now_ms: u64) -> Result<(), Refusal> {
-        let keys = self.durable.held();
+        let keys = self.durable.locked_keys();
         if !keys.is_empty() && txn.key_names().any(|key| keys.contains(key)) {
             return Err(RetryReason::Locked.into());
         }
         let Some(prepare) = txn.prepare else { return self.durable.check(txn, held, now_ms).map_err(refusal) };
-        self.holds.check(prepare, now_ms)?;
+        self.prepared.check(prepare, now_ms)?;
         // These concern both branches. Any other error is the veto of one, which may not be taken.
         match self.durable.check(txn, false, now_ms) {
             // The owner does not evaluate a transaction that would have to wait, and may not.
@@ -53,19 +53,21 @@ impl CacheStore {
         let vetoes = [true, false].into_iter().filter_map(veto).collect();
         self.durable.settle_keys(txn.keys(Class::Durable), Stamp { now_ms, seed: origin.seed });
         self.preparations.voted(origin.command, id);
-        let serial = self.holds.insert(self.durable.held_mut(), (id, txn), now_ms, origin.ticket.is_some());
+        let serial = self.prepared.insert(self.durable.locked_keys_mut(), (id, txn), now_ms, origin.ticket.is_some());
         Vote { serial, compares_hold, vetoes }
     }
 
     /// Phase 2.
     pub(super) fn end_hold(&mut self, cx: &mut Context<Self>, origin: &Origin, finish: Finish) -> Step<CacheReply> {
         let Finish { id, succeeded, is_from_coordinator } = finish;
-        let Some((Held { txn, voted_at_ms, .. }, is_own)) = self.holds.remove(self.durable.held_mut(), id) else {
-            let results = is_from_coordinator.then(|| self.holds.claim_results(id)).flatten();
+        let Some((Prepared { txn, voted_at_ms, .. }, is_own)) =
+            self.prepared.remove(self.durable.locked_keys_mut(), id)
+        else {
+            let results = is_from_coordinator.then(|| self.prepared.claim_results(id)).flatten();
             return Step::Done(results.map_or(CacheReply::Done, CacheReply::Txn));
         };
         self.durable.advance(Stamp { now_ms: origin.stamp_ms, seed: origin.seed });
-        self.line.released(cx.now, self.durable.held());
+        self.lock_queue.released(cx.now, self.durable.locked_keys());
         self.wake_turned_away(cx);
         if let Some(fence) = self.preparations.finished(id) {
             cx.emit(Event::Conclude(fence, succeeded));
@@ -83,7 +85,7 @@ impl CacheStore {
     pub(super) fn needs_all_released(&self, op: &Op) -> bool {
         match op {
             // The batches of scripts do not pass through the line.
-            Op::Batch(batch) if batch.speculation.is_some() => self.durable.held().blocks(batch),
+            Op::Batch(batch) if batch.speculation.is_some() => self.durable.locked_keys().blocks(batch),
             Op::Batch(batch) => batch.reaches_any_key(),
             Op::Step(partition::Step::Advance(layout)) => self.durable.must_postpone(layout),
             _ => false,

@@ -186,10 +186,10 @@ impl Txn {
 
     /// If a branch has a durable command, returns its durable steps as the body of a `MULTI`, and the position in it
     /// of each step's reply. The other steps become commands too, because nothing can be predicted after a command.
-    pub(super) fn batch(&self, held: bool) -> Option<(Batch, Vec<usize>)> {
-        let (first_db, _) = self.steps(held, Class::Durable).find(|(_, step)| step.is_command())?;
+    pub(super) fn batch(&self, succeeded: bool) -> Option<(Batch, Vec<usize>)> {
+        let (first_db, _) = self.steps(succeeded, Class::Durable).find(|(_, step)| step.is_command())?;
         let (mut commands, mut positions, mut selected, mut count) = (Vec::new(), Vec::new(), first_db, 0);
-        for (db, step) in self.steps(held, Class::Durable) {
+        for (db, step) in self.steps(succeeded, Class::Durable) {
             if std::mem::replace(&mut selected, db) != db {
                 encode_request(&[b"select", db.to_string().as_bytes()], &mut commands);
                 count += 1;

@@ -14,7 +14,7 @@ use crate::store::durable::{Budget, Durable, KEY, Replies, Run, Stamp, removal_c
 #[derive(Debug)]
 pub struct Commit {
     txn: Txn,
-    held: bool,
+    succeeded: bool,
     stamp: Stamp,
     /// The durable commands, and the position of each among the replies. `None` if the branch has none.
     commands: Option<(Run, Vec<usize>)>,
@@ -23,13 +23,13 @@ pub struct Commit {
 }
 
 impl Commit {
-    /// `held` selects a branch that has passed [`Durable::check`]. Since then, its keys may only have expired.
+    /// `succeeded` selects a branch that has passed [`Durable::check`]. Since then, its keys may only have expired.
     ///
     /// Without `replies_wanted`, durable commands that only read are skipped, and no durable command has a reply.
-    pub fn new(txn: Txn, held: bool, stamp: Stamp, replies_wanted: bool) -> Self {
+    pub fn new(txn: Txn, succeeded: bool, stamp: Stamp, replies_wanted: bool) -> Self {
         let commands =
-            txn.batch(held).map(|(batch, positions)| (Run::checked(batch, stamp, replies_wanted), positions));
-        Self { txn, held, stamp, commands, results: Vec::new() }
+            txn.batch(succeeded).map(|(batch, positions)| (Run::checked(batch, stamp, replies_wanted), positions));
+        Self { txn, succeeded, stamp, commands, results: Vec::new() }
     }
 
     /// The estimate of the commands, in the unit of [`Budget`].
@@ -39,16 +39,16 @@ impl Commit {
 
     /// Returns a result for each step of the branch, once it has run.
     pub fn finish(self) -> Vec<StepResult> {
-        let Self { txn, held, commands, results, .. } = self;
+        let Self { txn, succeeded, commands, results, .. } = self;
         let from_replies = |(run, at): (Run, Vec<usize>)| {
-            let steps = txn.steps(held, Class::Durable).zip(replies_at(run.into_replies(), &at));
+            let steps = txn.steps(succeeded, Class::Durable).zip(replies_at(run.into_replies(), &at));
             steps.map(|((_, step), reply)| step.result(reply)).collect()
         };
         let mut durable = commands.map_or(results, from_replies).into_iter();
-        let mut memory = txn.memory_results(held).unwrap_or_default().iter().cloned();
+        let mut memory = txn.memory_results(succeeded).unwrap_or_default().iter().cloned();
         let next =
             |step: &Step| if txn.in_class(step.db, Class::Memory).is_some() { memory.next() } else { durable.next() };
-        txn.branch(held).iter().map(next).map(Option::unwrap_or_default).collect()
+        txn.branch(succeeded).iter().map(next).map(Option::unwrap_or_default).collect()
     }
 }
 
@@ -56,7 +56,7 @@ impl Durable {
     /// Evaluates the compares and the watches of both classes.
     pub fn compares_hold(&self, txn: &Txn, now_ms: u64) -> bool {
         let place = (self.ownership().layout.home().0, None);
-        txn.memory.as_ref().is_none_or(|memory| memory.held)
+        txn.memory.as_ref().is_none_or(|memory| memory.succeeded)
             && Part { txn, class: Class::Durable, now_ms }.compares_hold(self.keyspace(), place)
     }
 
@@ -64,7 +64,7 @@ impl Durable {
     ///
     /// # Errors
     /// If it cannot.
-    pub fn check(&self, txn: &Txn, held: bool, now_ms: u64) -> Result<(), TxnError> {
+    pub fn check(&self, txn: &Txn, succeeded: bool, now_ms: u64) -> Result<(), TxnError> {
         if txn.databases().any(|db| db >= DATABASES.into()) {
             return Err(TxnError::NoSuchDatabase);
         }
@@ -74,26 +74,26 @@ impl Durable {
         }
         let keyspace = self.keyspace();
         txn.check_commands(keyspace.has_all_slots())?;
-        if !keyspace.has_all_slots() && !txn.all_keys().all(|(_, key)| keyspace.holds_key(key)) {
+        if !keyspace.has_all_slots() && !txn.all_keys().all(|(_, key)| keyspace.serves_key(key)) {
             return Err(TxnError::OtherGroup);
         }
         let is_full = txn.bytes_max > 0 && keyspace.exceeds(txn.bytes_max.saturating_add(keyspace.headroom()));
         if let Some(writeback) = &txn.writeback {
-            writeback.check(txn, held, keyspace, now_ms)?;
-            if is_full && writeback.writes(held).adds_data {
+            writeback.check(txn, succeeded, keyspace, now_ms)?;
+            if is_full && writeback.writes(succeeded).adds_data {
                 return Err(TxnError::OutOfMemory);
             }
         }
-        match txn.batch(held) {
+        match txn.batch(succeeded) {
             Some((batch, _)) if is_full && batch.has(Flags::DENYOOM) => return Err(TxnError::OutOfMemory),
             // Reads count too: unlike those of a batch, they cannot be left to another thread.
             Some((batch, _)) if batch.estimate(keyspace, now_ms, keyspace.work_max) > keyspace.work_max => {
                 return Err(TxnError::TooMuchWork);
             }
             Some(_) => {}
-            None => _ = Part { txn, class: Class::Durable, now_ms }.preview(keyspace, held, is_full)?,
+            None => _ = Part { txn, class: Class::Durable, now_ms }.preview(keyspace, succeeded, is_full)?,
         }
-        let is_evaluated = txn.memory_results(held)?.len() == txn.steps(held, Class::Memory).count();
+        let is_evaluated = txn.memory_results(succeeded)?.len() == txn.steps(succeeded, Class::Memory).count();
         if is_evaluated { Ok(()) } else { Err(TxnError::NotEvaluated) }
     }
 
@@ -101,9 +101,9 @@ impl Durable {
     ///
     /// # Errors
     /// Exactly when [`Self::check`] fails.
-    pub fn commit(&mut self, txn: &Txn, held: bool, stamp: Stamp) -> Result<Vec<StepResult>, TxnError> {
-        self.check(txn, held, stamp.now_ms)?;
-        let mut commit = Commit::new(txn.clone(), held, stamp, true);
+    pub fn commit(&mut self, txn: &Txn, succeeded: bool, stamp: Stamp) -> Result<Vec<StepResult>, TxnError> {
+        self.check(txn, succeeded, stamp.now_ms)?;
+        let mut commit = Commit::new(txn.clone(), succeeded, stamp, true);
         self.resume_commit(&mut commit, &mut { Budget::UNLIMITED });
         Ok(commit.finish())
     }
@@ -111,10 +111,10 @@ impl Durable {
     /// Writes the durable keys of a checked branch. Returns false at the first work that the budget does not cover.
     /// Nothing else may use the replica until a later call has returned true.
     pub fn resume_commit(&mut self, commit: &mut Commit, budget: &mut Budget) -> bool {
-        let Commit { txn, held, stamp, commands, results } = commit;
+        let Commit { txn, succeeded, stamp, commands, results } = commit;
         self.advance(*stamp);
         self.choose_classes(txn.memory_databases);
-        if let Some(writes) = txn.writeback.as_ref().map(|writeback| writeback.writes(*held)) {
+        if let Some(writes) = txn.writeback.as_ref().map(|writeback| writeback.writes(*succeeded)) {
             if !budget.spend(|| self.replacement_cost(txn) + UNPACKING_PER_BYTE * writes.packed.len() as u64) {
                 return false;
             }
@@ -129,8 +129,8 @@ impl Durable {
             return false;
         }
         let part = Part { txn, class: Class::Durable, now_ms: stamp.now_ms };
-        *results = part.preview(self.keyspace(), *held, false).expect("the branch was checked").results;
-        part.write(self.advance(*stamp), *held, &[]);
+        *results = part.preview(self.keyspace(), *succeeded, false).expect("the branch was checked").results;
+        part.write(self.advance(*stamp), *succeeded, &[]);
         true
     }
 

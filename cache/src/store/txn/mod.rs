@@ -188,7 +188,7 @@ pub struct StepResult {
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Evaluation {
     #[prost(bool, tag = "1")]
-    held: bool,
+    succeeded: bool,
     #[prost(message, required, tag = "2")]
     success: Preview,
     #[prost(message, required, tag = "3")]
@@ -348,20 +348,20 @@ impl Txn {
         u8::try_from(db).ok().filter(|&db| db < DATABASES && self.classes().of(db) == class)
     }
 
-    fn branch(&self, held: bool) -> &[Step] {
-        if held { &self.success } else { &self.failure }
+    fn branch(&self, succeeded: bool) -> &[Step] {
+        if succeeded { &self.success } else { &self.failure }
     }
 
-    fn steps(&self, held: bool, class: Class) -> impl Iterator<Item = (u8, &Step)> {
-        self.branch(held).iter().filter_map(move |step| Some((self.in_class(step.db, class)?, step)))
+    fn steps(&self, succeeded: bool, class: Class) -> impl Iterator<Item = (u8, &Step)> {
+        self.branch(succeeded).iter().filter_map(move |step| Some((self.in_class(step.db, class)?, step)))
     }
 
-    fn memory_preview(&self, held: bool) -> Option<&Preview> {
-        self.memory.as_ref().map(|memory| if held { &memory.success } else { &memory.failure })
+    fn memory_preview(&self, succeeded: bool) -> Option<&Preview> {
+        self.memory.as_ref().map(|memory| if succeeded { &memory.success } else { &memory.failure })
     }
 
-    fn memory_results(&self, held: bool) -> Result<&[StepResult], TxnError> {
-        match self.memory_preview(held) {
+    fn memory_results(&self, succeeded: bool) -> Result<&[StepResult], TxnError> {
+        match self.memory_preview(succeeded) {
             Some(preview) if preview.error.is_some() => Err(preview.error()),
             Some(preview) => Ok(&preview.results),
             None if self.uses(Class::Memory) => Err(TxnError::NotEvaluated),
@@ -445,14 +445,14 @@ impl Keyspace {
     pub fn evaluate(&self, txn: &Txn, group: GroupId, epoch: u64, now_ms: u64) -> Evaluation {
         let part = Part { txn, class: Class::Memory, now_ms };
         let refused = |error: TxnError| Preview { error: Some(error.into()), ..Preview::default() };
-        let preview = |held| part.preview(self, held, self.is_full()).unwrap_or_else(refused);
-        let held = part.compares_hold(self, (group.0, Some(epoch)));
-        Evaluation { held, success: preview(true), failure: preview(false) }
+        let preview = |succeeded| part.preview(self, succeeded, self.is_full()).unwrap_or_else(refused);
+        let succeeded = part.compares_hold(self, (group.0, Some(epoch)));
+        Evaluation { succeeded, success: preview(true), failure: preview(false) }
     }
 
     /// Writes the memory-class keys of the branch that was taken. `txn` must carry its [evaluation](Txn::memory).
-    pub fn commit(&mut self, txn: &Txn, held: bool, now_ms: u64) {
-        let sets = txn.memory_preview(held).map_or(&[][..], |preview| &preview.sets);
-        Part { txn, class: Class::Memory, now_ms }.write(self, held, sets);
+    pub fn commit(&mut self, txn: &Txn, succeeded: bool, now_ms: u64) {
+        let sets = txn.memory_preview(succeeded).map_or(&[][..], |preview| &preview.sets);
+        Part { txn, class: Class::Memory, now_ms }.write(self, succeeded, sets);
     }
 }

@@ -108,7 +108,12 @@ impl Optimistic {
     ///
     /// # Errors
     /// If such a step cannot run on copies.
-    pub fn take(&mut self, held: bool, steps: &[Step], mut spanning: Vec<usize>) -> Result<BTreeSet<usize>, TxnError> {
+    pub fn take(
+        &mut self,
+        succeeded: bool,
+        steps: &[Step],
+        mut spanning: Vec<usize>,
+    ) -> Result<BTreeSet<usize>, TxnError> {
         let (mut users, mut taken) = (BTreeMap::<_, Vec<usize>>::new(), BTreeSet::new());
         if spanning.is_empty() {
             return Ok(taken);
@@ -135,7 +140,7 @@ impl Optimistic {
             reads.sort_unstable_by(|a, b| (a.db, &a.key).cmp(&(b.db, &b.key)));
             reads.dedup();
         }
-        let branch = if held { &mut self.txn.success } else { &mut self.txn.failure };
+        let branch = if succeeded { &mut self.txn.success } else { &mut self.txn.failure };
         branch.extend(taken.iter().filter_map(|at| steps.get(*at)).cloned());
         Ok(taken)
     }
@@ -150,10 +155,10 @@ impl Optimistic {
         // The steps must not run before the writes that they see.
         let stamp = Stamp { now_ms: copies.iter().map(|it| it.clock_ms).fold(stamp.now_ms, u64::max), ..stamp };
         self.writebacks.values_mut().zip(copies).for_each(|(writeback, it)| writeback.reads.clone_from(&it.keys));
-        self.results = [false, true].map(|held| {
-            self.run_branch(held, copies, stamp).unwrap_or_else(|error| {
+        self.results = [false, true].map(|succeeded| {
+            self.run_branch(succeeded, copies, stamp).unwrap_or_else(|error| {
                 let refused = Writes { error: Some(error.into()), ..Writes::default() };
-                self.writebacks.values_mut().for_each(|writeback| *writeback.writes_mut(held) = refused.clone());
+                self.writebacks.values_mut().for_each(|writeback| *writeback.writes_mut(succeeded) = refused.clone());
                 Vec::new()
             })
         });
@@ -172,13 +177,13 @@ impl Optimistic {
     }
 
     /// Returns a result for each step that was taken from this branch.
-    pub fn results(&self, held: bool) -> &[StepResult] {
+    pub fn results(&self, succeeded: bool) -> &[StepResult] {
         let [failure, success] = &self.results;
-        if held { success } else { failure }
+        if succeeded { success } else { failure }
     }
 
-    fn run_branch(&mut self, held: bool, copies: &[Copies], stamp: Stamp) -> Result<Vec<StepResult>, TxnError> {
-        if self.txn.branch(held).is_empty() {
+    fn run_branch(&mut self, succeeded: bool, copies: &[Copies], stamp: Stamp) -> Result<Vec<StepResult>, TxnError> {
+        if self.txn.branch(succeeded).is_empty() {
             return Ok(Vec::new());
         }
         let (mut scratch, now_ms) = (self.load(copies, stamp)?, stamp.now_ms);
@@ -191,20 +196,20 @@ impl Optimistic {
             before.insert((read.db as u8, read.key.clone()), version);
         }
         let too_large = |error| if error == TxnError::TooMuchWork { TxnError::CopiesTooLarge } else { error };
-        let results = scratch.commit(&self.txn, held, stamp).map_err(too_large)?;
+        let results = scratch.commit(&self.txn, succeeded, stamp).map_err(too_large)?;
         let (notices, keyspace) = (scratch.take_changes(None).unwrap_or_default().notices, scratch.keyspace());
         before.retain(|(db, key), version| keyspace.value_version(*db, key, now_ms) != *version);
         let changed = || before.keys().map(|(db, key)| (*db, key));
         if size(keyspace, changed(), now_ms) > BYTES_MAX {
             return Err(TxnError::CopiesTooLarge);
         }
-        let adds_data = self.txn.branch(held).iter().any(Step::adds_data);
+        let adds_data = self.txn.branch(succeeded).iter().any(Step::adds_data);
         for (group, writeback) in &mut self.writebacks {
             let is_own = |key: &Bytes| self.map.group_of(slot(key)) == *group;
             let packed = keyspace.pack_all(changed().filter(|(_, key)| is_own(key)), now_ms);
             let notices = notices.iter().filter(|notice| is_own(&notice.key)).map(LoggedNotice::of).collect();
             let adds_data = adds_data && !packed.is_empty();
-            *writeback.writes_mut(held) = Writes { packed, notices, adds_data, error: None };
+            *writeback.writes_mut(succeeded) = Writes { packed, notices, adds_data, error: None };
         }
         Ok(results)
     }
@@ -234,7 +239,7 @@ impl Optimistic {
 
 impl Writeback {
     /// Validates the copies, and then refuses a branch that could not run on them. `txn` is the share that has `self`.
-    pub(super) fn check(&self, txn: &Txn, held: bool, keyspace: &Keyspace, now_ms: u64) -> Result<(), TxnError> {
+    pub(super) fn check(&self, txn: &Txn, succeeded: bool, keyspace: &Keyspace, now_ms: u64) -> Result<(), TxnError> {
         let is_unchanged = |read: &Watch| {
             let db = txn.in_class(read.db, Class::Durable);
             // A field that expires leaves the version as it is, until it is removed.
@@ -246,16 +251,16 @@ impl Writeback {
         if !self.reads.iter().all(is_unchanged) {
             return Err(TxnError::Stale);
         }
-        let writes = self.writes(held);
+        let writes = self.writes(succeeded);
         if writes.error.is_some() { Err(writes.error()) } else { Ok(()) }
     }
 
-    pub(super) const fn writes(&self, held: bool) -> &Writes {
-        if held { &self.success } else { &self.failure }
+    pub(super) const fn writes(&self, succeeded: bool) -> &Writes {
+        if succeeded { &self.success } else { &self.failure }
     }
 
-    const fn writes_mut(&mut self, held: bool) -> &mut Writes {
-        if held { &mut self.success } else { &mut self.failure }
+    const fn writes_mut(&mut self, succeeded: bool) -> &mut Writes {
+        if succeeded { &mut self.success } else { &mut self.failure }
     }
 }
 

@@ -52,12 +52,12 @@ impl Part<'_> {
         })
     }
 
-    pub(super) fn preview(&self, keyspace: &Keyspace, held: bool, is_full: bool) -> Result<Preview, TxnError> {
+    pub(super) fn preview(&self, keyspace: &Keyspace, succeeded: bool, is_full: bool) -> Result<Preview, TxnError> {
         let bytes_left = if self.class == Class::Memory { MEMORY_READ_BYTES_MAX } else { DURABLE_READ_BYTES_MAX };
         let mut overlay = Overlay { keyspace, now_ms: self.now_ms, written: BTreeMap::new(), bytes_left, sets: vec![] };
         let protocol = if self.txn.resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
         let mut results = Vec::new();
-        for (db, step) in self.txn.steps(held, self.class) {
+        for (db, step) in self.txn.steps(succeeded, self.class) {
             if is_full && step.adds_data() {
                 return Err(TxnError::OutOfMemory);
             }
@@ -67,9 +67,9 @@ impl Part<'_> {
     }
 
     /// `sets` comes from the preview. A key may have expired or been evicted since, but the replies have been decided.
-    pub(super) fn write(&self, keyspace: &mut Keyspace, held: bool, sets: &[SetOutcome]) {
+    pub(super) fn write(&self, keyspace: &mut Keyspace, succeeded: bool, sets: &[SetOutcome]) {
         let mut sets = sets.iter();
-        for (db, step) in self.txn.steps(held, self.class) {
+        for (db, step) in self.txn.steps(succeeded, self.class) {
             let mut db = keyspace.view(db, self.now_ms, Access::Write);
             db.report_as(('$', "set"));
             match (step.request().as_ref().map(|(command, args)| (command.name, args.as_slice())), &step.value) {

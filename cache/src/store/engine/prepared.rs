@@ -4,7 +4,7 @@
 //! prepare ─ check both branches ─▶ held ─┬─ commit: the branch runs at the time of the vote ─▶ released
 //!                                        └─ abort ───────────────────────────────────────────▶ released
 //! ```
-//! 1. A key has at most one hold. [`HeldKeys`] keeps everything else away from it.
+//! 1. A key has at most one hold. [`LockedKeys`] keeps everything else away from it.
 //! 2. The holds are replicated, with the leader's results for memory-class keys. So any later leader can finish them.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,13 +19,13 @@ use triune_storage::{StoreBatch, StoreView, Table};
 use triune_txn::global::{self, PreparedTxn, RetryReason};
 
 use super::messages::Report;
-use crate::HeldKeys;
+use crate::store::durable::LockedKeys;
 use crate::store::txn::{Prepare, StepResult, Txn};
 
 /// The holds of one replica.
 #[derive(Debug, Default)]
-pub struct Holds {
-    by_id: BTreeMap<u64, Held>,
+pub struct PreparedLocks {
+    by_id: BTreeMap<u64, Prepared>,
     last_serial: u64,
     bytes: usize,
     digest: u64,
@@ -38,7 +38,7 @@ pub struct Holds {
 
 /// A row of [`TABLE`], under the transaction's id. The row with the empty key has the last serial.
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Held {
+pub(super) struct Prepared {
     #[prost(message, required, tag = "1")]
     pub(super) txn: Txn,
     #[prost(uint64, tag = "2")]
@@ -47,7 +47,7 @@ pub(super) struct Held {
     pub(super) voted_at_ms: u64,
 }
 
-impl Holds {
+impl PreparedLocks {
     pub(super) fn load(rows: &dyn StoreView) -> Result<Self, StateError> {
         let (mut holds, mut damaged) = (Self::default(), None);
         rows.scan(TABLE, (Unbounded, Unbounded), false, &mut |key, row| {
@@ -58,14 +58,14 @@ impl Holds {
     }
 
     /// Derives the keys from the transactions. O(keys).
-    pub(super) fn keys(&self) -> HeldKeys {
-        let mut keys = HeldKeys::default();
+    pub(super) fn keys(&self) -> LockedKeys {
+        let mut keys = LockedKeys::default();
         self.by_id.values().for_each(|held| keys.insert(held.txn.key_names(), held.voted_at_ms));
         keys
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (PreparedTxn, &Txn)> {
-        self.by_id.iter().filter_map(|(&id, Held { txn, serial, .. })| {
+        self.by_id.iter().filter_map(|(&id, Prepared { txn, serial, .. })| {
             Some((PreparedTxn { id, deadline_ms: txn.prepare?.deadline_ms, serial: *serial }, txn))
         })
     }
@@ -93,10 +93,10 @@ impl Holds {
     }
 
     /// Returns the serial of the new hold.
-    pub(super) fn insert(&mut self, keys: &mut HeldKeys, (id, txn): (u64, Txn), now_ms: u64, is_own: bool) -> u64 {
+    pub(super) fn insert(&mut self, keys: &mut LockedKeys, (id, txn): (u64, Txn), now_ms: u64, is_own: bool) -> u64 {
         keys.insert(txn.key_names(), now_ms);
         self.last_serial += 1;
-        self.add(id, Held { txn, serial: self.last_serial, voted_at_ms: now_ms });
+        self.add(id, Prepared { txn, serial: self.last_serial, voted_at_ms: now_ms });
         self.changed.insert(id);
         self.own.extend(is_own.then_some(id));
         self.unclaimed.retain(|_, (voted_at_ms, _)| now_ms.saturating_sub(*voted_at_ms) < UNCLAIMED_MS_MAX);
@@ -104,7 +104,7 @@ impl Holds {
     }
 
     /// Also returns whether the hold's coordinator runs on this member.
-    pub(super) fn remove(&mut self, keys: &mut HeldKeys, id: u64) -> Option<(Held, bool)> {
+    pub(super) fn remove(&mut self, keys: &mut LockedKeys, id: u64) -> Option<(Prepared, bool)> {
         let held = self.by_id.remove(&id)?;
         keys.remove(held.txn.key_names(), self.by_id.values().map(|held| held.voted_at_ms).min());
         (self.bytes, self.digest) = (self.bytes - held.encoded_len(), self.digest ^ held.hash(id));
@@ -139,32 +139,36 @@ impl Holds {
         self.digest ^ self.last_serial.rotate_left(16)
     }
 
-    pub(super) fn check_invariants(&self, keys: &HeldKeys) {
+    pub(super) fn check_invariants(&self, keys: &LockedKeys) {
         let mut holders = BTreeMap::new();
         for (hold, txn) in self.iter() {
             assert!(txn.key_names().all(|key| *holders.entry(key).or_insert(hold) == hold), "a key has two holds");
         }
         assert_eq!(self.keys(), *keys, "the held keys differ from those of the transactions");
-        assert_eq!(self.by_id.values().map(Held::encoded_len).sum::<usize>(), self.bytes, "the holds are miscounted");
+        assert_eq!(
+            self.by_id.values().map(Prepared::encoded_len).sum::<usize>(),
+            self.bytes,
+            "the holds are miscounted"
+        );
     }
 
     fn add_row(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
         if key.is_empty() {
             self.last_serial = u64::decode(row).ok()?;
         } else {
-            let held = Held::decode(row).ok().filter(|held| held.txn.prepare.is_some())?;
+            let held = Prepared::decode(row).ok().filter(|held| held.txn.prepare.is_some())?;
             self.add(u64::from_be_bytes(key.try_into().ok()?), held);
         }
         Some(())
     }
 
-    fn add(&mut self, id: u64, held: Held) {
+    fn add(&mut self, id: u64, held: Prepared) {
         (self.bytes, self.digest) = (self.bytes + held.encoded_len(), self.digest ^ held.hash(id));
         self.by_id.insert(id, held);
     }
 }
 
-impl Held {
+impl Prepared {
     const fn hash(&self, id: u64) -> u64 {
         Rng::new(id ^ self.serial).draw()
     }

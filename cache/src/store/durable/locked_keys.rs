@@ -14,13 +14,13 @@ use crate::model::partition::{Layout, SlotSet};
 
 /// Held keys by name. A name is held in every database, because `MOVE` and `COPY` reach into a second one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct HeldKeys {
+pub struct LockedKeys {
     names: BTreeSet<Bytes>,
     /// The time of the oldest vote. `None` if there is no hold.
     since_ms: Option<u64>,
 }
 
-impl HeldKeys {
+impl LockedKeys {
     /// Whether no transaction holds keys.
     #[inline]
     pub const fn is_empty(&self) -> bool {
@@ -77,19 +77,19 @@ impl Batch {
 
 impl Durable {
     /// They are not in the rows. Whoever keeps the transactions adds them again after loading.
-    pub const fn held(&self) -> &HeldKeys {
-        &self.held
+    pub const fn locked_keys(&self) -> &LockedKeys {
+        &self.locked_keys
     }
 
-    /// See [`Self::held`].
-    pub const fn held_mut(&mut self) -> &mut HeldKeys {
-        &mut self.held
+    /// See [`Self::locked_keys`].
+    pub const fn locked_keys_mut(&mut self) -> &mut LockedKeys {
+        &mut self.locked_keys
     }
 
     /// Whether the group would lose a held key with this layout. A late copy of an old one changes nothing.
     pub fn must_postpone(&self, layout: &Layout) -> bool {
         let slots = || layout.map.slots_of(layout.home());
-        layout.is_valid() && layout.version > self.ownership.layout.version && !self.held.are_within(&slots())
+        layout.is_valid() && layout.version > self.ownership.layout.version && !self.locked_keys.are_within(&slots())
     }
 
     /// Begins to apply a vote on these keys. Those that have expired are removed, so that no step of a clock can bring

@@ -8,14 +8,14 @@ use crate::model::resp::encode_request;
 
 /// The default holds nothing.
 #[derive(Default)]
-pub(super) struct Hold {
+pub(super) struct ExpiryPause {
     is_on: bool,
     /// What [`Self::release`] must look for.
     has_keys: bool,
     has_fields: bool,
 }
 
-impl Hold {
+impl ExpiryPause {
     pub(super) fn on() -> Self {
         Self { is_on: true, ..Self::default() }
     }

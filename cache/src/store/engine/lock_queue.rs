@@ -14,11 +14,11 @@ use triune_member::api::CommandId;
 use triune_transport::Nanos;
 
 use super::Op;
-use crate::HeldKeys;
+use crate::store::durable::LockedKeys;
 
 /// It starts blank in every term.
 #[derive(Debug, Default)]
-pub(super) struct Line {
+pub(super) struct LockQueue {
     /// Each with the end of its wait. Bounded by the group's limit on preparations.
     waiting: VecDeque<(CommandId, Op, Nanos)>,
     /// The keys of the prepares that have left the line and are not applied yet. The next ones would only be refused.
@@ -28,9 +28,9 @@ pub(super) struct Line {
     freed_at: Option<Nanos>,
 }
 
-impl Line {
+impl LockQueue {
     /// Returns the operation if it need not wait.
-    pub(super) fn enter(&mut self, now: Nanos, held: &HeldKeys, command: CommandId, op: Op) -> Option<Op> {
+    pub(super) fn enter(&mut self, now: Nanos, held: &LockedKeys, command: CommandId, op: Op) -> Option<Op> {
         if matches!(&op, Op::Batch(batch) if self.has_taken_keys(held) && batch.reaches_any_key()) {
             self.close(now);
         }
@@ -38,7 +38,7 @@ impl Line {
     }
 
     /// Returns the operations whose wait is over.
-    pub(super) fn advance(&mut self, now: Nanos, held: &HeldKeys) -> Vec<(CommandId, Op)> {
+    pub(super) fn advance(&mut self, now: Nanos, held: &LockedKeys) -> Vec<(CommandId, Op)> {
         self.freed_at = None;
         self.opens_at.take_if(|at| *at <= now);
         let waiting = mem::take(&mut self.waiting).into_iter();
@@ -55,7 +55,7 @@ impl Line {
     }
 
     /// Follows the end of each hold.
-    pub(super) fn released(&mut self, now: Nanos, held: &HeldKeys) {
+    pub(super) fn released(&mut self, now: Nanos, held: &LockedKeys) {
         self.freed_at = Some(now);
         if held.is_empty() {
             self.opens_at = self.opens_at.map(|at| at.min(now.after(RETRY_TIME)));
@@ -70,7 +70,7 @@ impl Line {
         }
     }
 
-    fn pass(&mut self, now: Nanos, held: &HeldKeys, waiter: (CommandId, Op, Nanos)) -> Option<Op> {
+    fn pass(&mut self, now: Nanos, held: &LockedKeys, waiter: (CommandId, Op, Nanos)) -> Option<Op> {
         if now < waiter.2 && self.must_wait(now, held, &waiter.1) {
             self.waiting.push_back(waiter);
             return None;
@@ -89,7 +89,7 @@ impl Line {
         Some(op)
     }
 
-    fn must_wait(&self, now: Nanos, held: &HeldKeys, op: &Op) -> bool {
+    fn must_wait(&self, now: Nanos, held: &LockedKeys, op: &Op) -> bool {
         let is_taken = |key: &[u8]| held.contains(key) || self.claims.contains_key(key);
         match op {
             Op::Txn(txn) if txn.prepare.is_some() && self.opens_at.is_some_and(|at| now < at) => true,
@@ -100,7 +100,7 @@ impl Line {
         }
     }
 
-    fn has_taken_keys(&self, held: &HeldKeys) -> bool {
+    fn has_taken_keys(&self, held: &LockedKeys) -> bool {
         !held.is_empty() || !self.claims.is_empty()
     }
 }
@@ -120,7 +120,7 @@ mod tests {
 
     #[test]
     fn a_plain_write_takes_its_turn_among_the_prepares() {
-        let (key, mut held, mut line) = (Bytes::from("k"), HeldKeys::default(), Line::default());
+        let (key, mut held, mut line) = (Bytes::from("k"), LockedKeys::default(), LockQueue::default());
         let prepare = Some(Prepare { id: 1, deadline_ms: 1, waits: true });
         let prepare = Op::Txn(Txn { prepare, ..Txn::new(vec![], vec![Step::delete(0, key.clone())], vec![]) });
         let mut commands = Vec::new();

@@ -18,7 +18,7 @@ use crate::model::table::Item;
 use crate::model::value::Value;
 
 #[derive(Debug, Default)]
-pub(super) struct Ledger {
+pub(super) struct Accounting {
     pub(super) bytes: u64,
     pub(super) database_bytes: PerDatabase<u64>,
     pub(super) holes: Holes,
@@ -49,7 +49,7 @@ pub(super) struct Ledger {
     pub(super) outflow: Option<Box<Outflow>>,
 }
 
-/// What the ledger has recorded about an entry. The default stands for a missing entry.
+/// What the accounting has recorded about an entry. The default stands for a missing entry.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Footprint {
     bytes: u64,
@@ -69,7 +69,7 @@ impl Footprint {
     }
 }
 
-impl Ledger {
+impl Accounting {
     pub(super) fn next_number(&mut self) -> u64 {
         self.counter += 1;
         self.counter

@@ -15,7 +15,7 @@ use crate::model::s3fifo::{S3Fifo, Usage, Weighted};
 use crate::model::table::{Item, Place, Table};
 use crate::{Claim, FillToken, Fills};
 
-pub(super) struct Shard<K, V> {
+pub(super) struct Stripe<K, V> {
     /// The queues and the deadlines can span several tables. Here they have one, number 0.
     tables: [Table<Slot<K, V>>; 1],
     queues: S3Fifo,
@@ -38,7 +38,7 @@ pub(super) struct Slot<K, V> {
     usage: Usage,
 }
 
-impl<K, V> Shard<K, V> {
+impl<K, V> Stripe<K, V> {
     pub(super) fn new(weight_max: u64) -> Self {
         Self {
             tables: [Table::new()],

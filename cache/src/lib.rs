@@ -72,6 +72,10 @@
 //! - `DUMP` does not compress, so its payloads differ from Redis', although each accepts the other's.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(
+    not(feature = "testing"),
+    allow(unreachable_pub, dead_code, unused_imports, reason = "only `testing` exports or calls some items")
+)]
 
 mod api;
 mod memory;
@@ -79,30 +83,26 @@ mod memory;
 pub mod migrate;
 mod model;
 pub mod store;
+#[cfg(feature = "testing")]
+pub mod testing;
+pub mod txn;
 
-#[cfg(feature = "replicated")]
-pub use api::hosting;
 pub use api::server;
 #[cfg(feature = "server")]
 pub use api::{config, service};
 pub use model::bindings::Bindings;
 pub use model::classes::{Class, Classes, DATABASES};
 pub use model::command::{Call, Command, Flags};
-pub use model::error::{Error, FormatError};
+pub use model::error::Error;
 pub use model::families::Outcome;
-pub use model::fill::{Claim, FillToken, Fills};
-pub use model::glob::glob_match;
-pub use model::keyspace::{
-    ChangedKeys, DatabaseStats, DeadRows, EventClasses, Garbage, Keyspace, Policy, Stats, UnknownPolicy, Watch,
-};
-pub use model::number::parse_int;
+pub(crate) use model::fill::{Claim, FillToken, Fills};
+pub(crate) use model::glob::glob_match;
+pub use model::keyspace::{ChangedKeys, DatabaseStats, EventClasses, Keyspace, Policy, Stats, UnknownPolicy, Watch};
+pub(crate) use model::number::parse_int;
 pub use model::resp::{Parser, Protocol, ProtocolError, Request, Writer, encode_request};
 pub use model::slot::{SLOTS, slot};
 pub use model::{acl, local, partition};
-pub use store::durable::{
-    Batch, Budget, Checkpoint, Durable, End, Eviction, Loader, LockedKeys, Replies, Run, Scan, Speculation, Stamp,
-};
-pub use store::txn;
+pub use store::durable::{Batch, Budget, End, Eviction, Replies, Speculation};
 #[cfg(feature = "server")]
 pub use triune_listener as listener;
 #[cfg(feature = "replicated")]

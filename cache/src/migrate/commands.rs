@@ -128,7 +128,12 @@ impl Translator {
         let mut shift = |words: &mut Words, at: usize, unit_ms| {
             let Some((time, word)) = words.get_mut(at).and_then(|word| Some((parse_int(word)?, word))) else { return };
             let expiry_pause = &mut self.values.expiry_pause;
-            *word = if name.starts_with(b"h") { expiry_pause.field(time, unit_ms) } else { expiry_pause.key(time, unit_ms) }.into();
+            *word = if name.starts_with(b"h") {
+                expiry_pause.field(time, unit_ms)
+            } else {
+                expiry_pause.key(time, unit_ms)
+            }
+            .into();
         };
         let mut at = match name {
             b"expire" | b"expireat" | b"setex" | b"hexpire" | b"hexpireat" => return shift(words, 2, 1000),

@@ -15,7 +15,7 @@ use bytes::Bytes;
 
 /// The live fill tokens of one cache. Times are milliseconds on any clock.
 #[derive(Debug)]
-pub struct Fills {
+pub(crate) struct Fills {
     /// The deadline and the token of each key.
     by_key: BTreeMap<Bytes, (u64, FillToken)>,
     by_deadline: BTreeMap<(u64, FillToken), Bytes>,
@@ -26,11 +26,11 @@ pub struct Fills {
 
 /// Proves that its key has not been written since the miss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct FillToken(pub u64);
+pub(crate) struct FillToken(pub(crate) u64);
 
 /// What to do after a miss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Claim {
+pub(crate) enum Claim {
     /// Load the value, then redeem the token.
     Granted(FillToken),
     /// Another caller is loading the value. Look again when its token has ended.
@@ -50,25 +50,25 @@ impl Default for Fills {
 
 impl Fills {
     /// The default limit on the size of the table: about 90,000 tokens for short keys.
-    pub const BYTES_DEFAULT: usize = 16 << 20;
+    pub(crate) const BYTES_DEFAULT: usize = 16 << 20;
 
     /// Tokens count up from `seed`. A random seed keeps them apart from the tokens of an earlier table.
-    pub fn new(seed: u64, bytes_max: usize) -> Self {
+    pub(crate) fn new(seed: u64, bytes_max: usize) -> Self {
         Self { by_key: BTreeMap::new(), by_deadline: BTreeMap::new(), last_token: seed, bytes: 0, bytes_max }
     }
 
     /// Estimates the memory that the tokens take.
-    pub const fn bytes(&self) -> usize {
+    pub(crate) const fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Expired tokens count until [`Self::pop_expired`] has removed them.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.by_key.is_empty()
     }
 
     /// Asks for a token that lives for `lease_ms`.
-    pub fn claim(&mut self, key: &[u8], now_ms: u64, lease_ms: u64) -> Claim {
+    pub(crate) fn claim(&mut self, key: &[u8], now_ms: u64, lease_ms: u64) -> Claim {
         if let Some(&(until_ms, _)) = self.by_key.get(key).filter(|(until_ms, _)| now_ms < *until_ms) {
             return Claim::Taken { until_ms };
         }
@@ -85,12 +85,12 @@ impl Fills {
     }
 
     /// Ends the token if it is live, and returns whether it was. A caller whose load has failed calls this too.
-    pub fn redeem(&mut self, key: &[u8], token: FillToken, now_ms: u64) -> bool {
+    pub(crate) fn redeem(&mut self, key: &[u8], token: FillToken, now_ms: u64) -> bool {
         self.by_key.get(key).is_some_and(|&(until_ms, live)| live == token && now_ms < until_ms) && self.revoke(key)
     }
 
     /// Ends the key's token, and returns whether it had one.
-    pub fn revoke(&mut self, key: &[u8]) -> bool {
+    pub(crate) fn revoke(&mut self, key: &[u8]) -> bool {
         let Some(lease) = self.by_key.remove(key) else { return false };
         self.by_deadline.remove(&lease);
         self.bytes -= key.len() + ENTRY_BYTES;
@@ -98,7 +98,7 @@ impl Fills {
     }
 
     /// Removes one expired token and returns its key. At `u64::MAX` all tokens have expired.
-    pub fn pop_expired(&mut self, now_ms: u64) -> Option<Bytes> {
+    pub(crate) fn pop_expired(&mut self, now_ms: u64) -> Option<Bytes> {
         let key = self.by_deadline.first_key_value().filter(|((until_ms, _), _)| *until_ms <= now_ms)?.1.clone();
         self.revoke(&key);
         Some(key)

@@ -1,7 +1,7 @@
 //! Redis' glob patterns: `*`, `?`, `[a-z]`, `[^a]` and `\`.
 
 /// Tests `text` against `pattern` in O(pattern × text), without recursion.
-pub fn glob_match(mut pattern: &[u8], mut text: &[u8]) -> bool {
+pub(crate) fn glob_match(mut pattern: &[u8], mut text: &[u8]) -> bool {
     if text.is_empty() {
         return matches!(pattern, b"" | b"*");
     }

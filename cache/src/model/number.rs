@@ -4,7 +4,7 @@ use std::fmt;
 use std::ops::Deref;
 
 /// Parses an integer in its shortest form only: no `+`, no leading zero, no space, no `-0`.
-pub fn parse_int(text: &[u8]) -> Option<i64> {
+pub(crate) fn parse_int(text: &[u8]) -> Option<i64> {
     let magnitude = |digits: &[u8]| {
         digits
             .iter()

@@ -9,10 +9,10 @@
 pub(crate) mod durable;
 #[cfg(feature = "replicated")]
 mod engine;
-pub mod txn;
+pub(crate) mod txn;
 
 #[cfg(feature = "replicated")]
 pub use self::engine::{
-    CacheDecisions, CacheReply, CacheStore, Event, Finish, Finished, Input, Limits, Op, PreparedLocks, Query, Report,
-    Request, limits, refusal, rules_of,
+    CacheDecisions, CacheReply, CacheStore, Event, Finish, Finished, Input, Limits, Op, Query, Report, Request, Stored,
+    limits, refusal, rules_of,
 };

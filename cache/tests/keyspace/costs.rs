@@ -4,7 +4,8 @@
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 
-use triune_cache::{Batch, Durable};
+use triune_cache::Batch;
+use triune_cache::testing::Durable;
 
 use crate::durable::{STAMP, batch};
 use crate::request;

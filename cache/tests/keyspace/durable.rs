@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use triune_cache::partition::Step;
+use triune_cache::testing::{Durable, Loader, Run, Stamp};
 use triune_cache::txn::{self, Txn, TxnError};
-use triune_cache::{Batch, Budget, Classes, Durable, End, Loader, Run, Speculation, Stamp, Watch};
+use triune_cache::{Batch, Budget, Classes, End, Speculation, Watch};
 use triune_sim::Rng;
 
 use crate::grammar::Grammar;

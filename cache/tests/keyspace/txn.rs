@@ -2,8 +2,10 @@
 
 use bytes::Bytes;
 use triune_cache::partition::{self, SlotMap};
-use triune_cache::txn::{Commit, Compare, Step, StepResult, Test, Txn, TxnError, Watched};
-use triune_cache::{Batch, Budget, Durable, End, Protocol, Stamp};
+use triune_cache::testing::Commit;
+use triune_cache::testing::{Durable, Stamp};
+use triune_cache::txn::{Compare, Step, StepResult, Test, Txn, TxnError, Watched};
+use triune_cache::{Batch, Budget, End, Protocol};
 use triune_sim::Rng;
 use triune_transport::GroupId;
 

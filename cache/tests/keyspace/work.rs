@@ -1,6 +1,7 @@
 //! The durable class takes little time for any entry: it refuses long writes, and leaves deletions and reads for later.
 
-use triune_cache::{Batch, Budget, DeadRows, End, Policy, Replies, Run, Speculation, Stamp, Watch};
+use triune_cache::testing::{DeadRows, Run, Stamp};
+use triune_cache::{Batch, Budget, End, Policy, Replies, Speculation, Watch};
 
 use crate::durable::{Replica, STAMP, batch};
 use crate::readable;

@@ -1,7 +1,8 @@
 //! `CONFIG`, keyspace notifications, statistics, and the commands that control other clients.
 
 use triune_cache::server::{Effect, Input, Member, Mode, Server, Settings};
-use triune_cache::{Batch, Command, Durable, Stamp};
+use triune_cache::testing::{Durable, Stamp};
+use triune_cache::{Batch, Command};
 use triune_transport::NodeId;
 
 use crate::cluster::{Cluster, Conn, FIRST, Node, TestClock, id};

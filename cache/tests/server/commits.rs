@@ -2,8 +2,9 @@
 
 use bytes::Bytes;
 use triune_cache::server::{CommitRequest, DurableResult, Effect, Input, Mode, Settings, TxnId};
+use triune_cache::testing::{Durable, Stamp};
 use triune_cache::txn::{Step, Txn};
-use triune_cache::{Durable, End, Replies, Stamp};
+use triune_cache::{End, Replies};
 
 use crate::access::user;
 use crate::cluster::{Cluster, Conn, Node};

@@ -1,7 +1,8 @@
 //! Durable pipelines of several connections in one request.
 
 use triune_cache::server::{DurableRequest, DurableResult, Effect, Input};
-use triune_cache::{Batch, Durable, End, Replies, Stamp};
+use triune_cache::testing::{Durable, Stamp};
+use triune_cache::{Batch, End, Replies};
 
 use crate::cluster::{Cluster, Conn};
 

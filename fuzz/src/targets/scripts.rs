@@ -6,7 +6,8 @@ use triune_cache::partition::{Ownership, StepResult};
 use triune_cache::server::{
     Client, Clock, DurableRequest, DurableResult, Effect, Input, Lease, Question, Reading, ScriptHost, Server, Settings,
 };
-use triune_cache::{Budget, Durable, encode_request};
+use triune_cache::testing::Durable;
+use triune_cache::{Budget, encode_request};
 use triune_transport::{GroupId, Nanos, NodeId};
 
 /// JSON that was decoded and can be encoded must decode again. The text for patterns is short, which bounds backtracking.

@@ -5,7 +5,8 @@ use triune_cache::partition::{GROUPS_MAX, Step};
 use triune_cache::server::{
     Client, Clock, DurableRequest, DurableResult, Effect, Input, Lease, Reading, Server, Settings,
 };
-use triune_cache::{Batch, Classes, Durable, Stamp};
+use triune_cache::testing::{Durable, Stamp};
+use triune_cache::{Batch, Classes};
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::cap::Cap;

@@ -2,8 +2,9 @@
 
 use triune_cache::acl::Rules;
 use triune_cache::store::{CacheReply, CacheStore, Op, Query};
+use triune_cache::testing::{Durable, Stamp};
 use triune_cache::txn::{Step, Txn};
-use triune_cache::{Classes, Durable, Stamp, partition};
+use triune_cache::{Classes, partition};
 use triune_member::api::{Call, Header, Refusal, Reply};
 use triune_member::store::Ops;
 use triune_transport::Nanos;

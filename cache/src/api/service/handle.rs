@@ -18,9 +18,10 @@ use triune_storage::Disk;
 use triune_transport::{GroupId, Nanos, NodeId, Service};
 
 use super::commits::Commits;
+use crate::Stats;
+use crate::api::hosting;
 use crate::api::server::{Capacities, Clock, Counters, Departure, Input, Lease, Mode, Reading, SourceEvent};
 use crate::model::partition::GROUPS_MAX;
-use crate::{Stats, hosting};
 
 /// The way to one member's cache thread. A clone is cheap.
 #[derive(Clone, Debug)]

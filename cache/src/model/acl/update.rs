@@ -110,7 +110,7 @@ impl Secret {
     }
 
     /// The reply if a [`PasswordChange::Remove`] fails.
-    pub fn not_found(&self) -> String {
+    pub(crate) fn not_found(&self) -> String {
         let modifier = match self {
             Self::Plain(password) => format!("<{}", String::from_utf8_lossy(&password.0)),
             Self::Digest(digest) => digest.0.iter().fold("!".into(), |text, byte| format!("{text}{byte:02x}")),

@@ -14,39 +14,39 @@ impl Flags {
     /// It is meant for operators.
     pub const ADMIN: Self = Self(1 << 3);
     /// It concerns channels.
-    pub const PUBSUB: Self = Self(1 << 4);
+    pub(crate) const PUBSUB: Self = Self(1 << 4);
     /// A script may not call it.
-    pub const NOSCRIPT: Self = Self(1 << 5);
+    pub(crate) const NOSCRIPT: Self = Self(1 << 5);
     /// It may wait for another client.
     pub const BLOCKING: Self = Self(1 << 6);
     /// It is allowed while data is loading.
-    pub const LOADING: Self = Self(1 << 7);
+    pub(crate) const LOADING: Self = Self(1 << 7);
     /// It is allowed on a replica with stale data.
-    pub const STALE: Self = Self(1 << 8);
+    pub(crate) const STALE: Self = Self(1 << 8);
     /// `MONITOR` does not show it.
-    pub const SKIP_MONITOR: Self = Self(1 << 9);
+    pub(crate) const SKIP_MONITOR: Self = Self(1 << 9);
     /// `SLOWLOG` does not record it.
-    pub const SKIP_SLOWLOG: Self = Self(1 << 10);
+    pub(crate) const SKIP_SLOWLOG: Self = Self(1 << 10);
     /// It takes constant or logarithmic time per argument.
-    pub const FAST: Self = Self(1 << 11);
+    pub(crate) const FAST: Self = Self(1 << 11);
     /// It is allowed before `AUTH`.
-    pub const NO_AUTH: Self = Self(1 << 12);
+    pub(crate) const NO_AUTH: Self = Self(1 << 12);
     /// It takes keys, but also runs without any.
-    pub const NO_MANDATORY_KEYS: Self = Self(1 << 13);
+    pub(crate) const NO_MANDATORY_KEYS: Self = Self(1 << 13);
     /// It is refused while a replica loads in the background.
-    pub const NO_ASYNC_LOADING: Self = Self(1 << 14);
+    pub(crate) const NO_ASYNC_LOADING: Self = Self(1 << 14);
     /// It is refused inside `MULTI`.
-    pub const NO_MULTI: Self = Self(1 << 15);
+    pub(crate) const NO_MULTI: Self = Self(1 << 15);
     /// The positions of its keys depend on its arguments.
     pub const MOVABLEKEYS: Self = Self(1 << 16);
     /// It is allowed while a script runs too long.
-    pub const ALLOW_BUSY: Self = Self(1 << 17);
+    pub(crate) const ALLOW_BUSY: Self = Self(1 << 17);
     /// It is in the ACL category `@keyspace`, although its group and other flags do not imply that.
-    pub const KEYSPACE: Self = Self(1 << 18);
+    pub(crate) const KEYSPACE: Self = Self(1 << 18);
     /// It is in the ACL category `@connection`, although its group and other flags do not imply that.
-    pub const CONNECTION: Self = Self(1 << 19);
+    pub(crate) const CONNECTION: Self = Self(1 << 19);
     /// It is in the ACL category `@dangerous`, although its group and other flags do not imply that.
-    pub const DANGEROUS: Self = Self(1 << 20);
+    pub(crate) const DANGEROUS: Self = Self(1 << 20);
 
     /// Whether all of `other` is set.
     pub const fn contains(self, other: Self) -> bool {

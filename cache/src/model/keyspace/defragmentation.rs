@@ -70,7 +70,7 @@ impl Holes {
 
 impl Keyspace {
     /// Does under a millisecond of defragmentation, if there is need. Returns whether to call again soon.
-    pub fn defragment(&mut self) -> bool {
+    pub(crate) fn defragment(&mut self) -> bool {
         if self.pass.is_none() && self.accounting.holes.bytes > HOLE_BYTES_MIN.max(self.accounting.bytes / HOLE_PART) {
             (self.pass, self.accounting.holes) = (Some(Box::default()), Holes::default());
         }

@@ -298,7 +298,7 @@ impl Keyspace {
     }
 
     /// Sets the event counts to 0.
-    pub fn reset_stats(&mut self) {
+    pub(crate) fn reset_stats(&mut self) {
         self.counters = Stats::default();
     }
 

@@ -31,7 +31,7 @@ pub struct Span {
 
 /// Some of the slots.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SlotSet(Vec<RangeInclusive<u16>>);
+pub(crate) struct SlotSet(Vec<RangeInclusive<u16>>);
 
 impl SlotMap {
     /// O(log spans).
@@ -58,7 +58,7 @@ impl SlotMap {
     }
 
     /// O(spans).
-    pub fn slots_of(&self, group: GroupId) -> SlotSet {
+    pub(crate) fn slots_of(&self, group: GroupId) -> SlotSet {
         SlotSet(self.spans().iter().filter(|span| span.group() == group).map(Span::slots).collect())
     }
 
@@ -174,22 +174,22 @@ impl SlotSet {
     }
 
     /// O(log ranges).
-    pub fn contains(&self, slot: u16) -> bool {
+    pub(crate) fn contains(&self, slot: u16) -> bool {
         self.range_of(slot).is_some()
     }
 
     /// Whether the key's slot is in the set.
-    pub fn contains_key(&self, key: &[u8]) -> bool {
+    pub(crate) fn contains_key(&self, key: &[u8]) -> bool {
         self.contains(slot(key))
     }
 
     /// Returns the number of slots.
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.0.iter().map(ExactSizeIterator::len).sum()
     }
 
     /// Equal for equal sets, and 0 for the set of all slots.
-    pub fn digest(&self) -> u64 {
+    pub(crate) fn digest(&self) -> u64 {
         let bounds = self.0.iter().flat_map(|range| [range.start(), range.end()]);
         let chain = |digest, bound: &u16| Hasher(digest).long(&bound.to_le_bytes());
         if self.count() == usize::from(SLOTS) { 0 } else { bounds.fold(1, chain) }

@@ -20,5 +20,6 @@ mod map;
 mod step;
 
 pub use layout::{Layout, Ownership, Phase};
-pub use map::{GROUPS_MAX, SlotMap, SlotSet, Span};
+pub(crate) use map::SlotSet;
+pub use map::{GROUPS_MAX, SlotMap, Span};
 pub use step::{Chunk, Claim, Export, Import, Reclassify, Step, StepResult};

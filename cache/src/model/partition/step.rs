@@ -5,7 +5,7 @@ use prost::{Message, Oneof};
 
 use super::{Layout, Span};
 
-/// See [`Durable::step`](crate::Durable::step).
+/// See [`Durable::step`](crate::store::durable::Durable::step).
 #[derive(Clone, PartialEq, Eq, Oneof)]
 pub enum Step {
     /// In group 0: makes it the goal that these slots belong to this group.

@@ -26,13 +26,13 @@ impl<'a> Writer<'a> {
     }
 
     /// For replies whose structure differs between the versions.
-    pub fn protocol(&self) -> Protocol {
+    pub(crate) fn protocol(&self) -> Protocol {
         self.protocol
     }
 
     /// Appends bytes that are already encoded.
     #[inline]
-    pub fn raw(&mut self, bytes: &[u8]) {
+    pub(crate) fn raw(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }
 
@@ -82,7 +82,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Writes null in place of an array.
-    pub fn null_array(&mut self) {
+    pub(crate) fn null_array(&mut self) {
         self.raw(if self.is_resp3() { b"_\r\n" } else { b"*-1\r\n" });
     }
 
@@ -92,27 +92,27 @@ impl<'a> Writer<'a> {
     }
 
     /// Announces `len` keys, each followed by its value.
-    pub fn map(&mut self, len: usize) {
+    pub(crate) fn map(&mut self, len: usize) {
         if self.is_resp3() { self.header(b'%', len) } else { self.array(2 * len) }
     }
 
     /// Announces `len` distinct replies in no particular order.
-    pub fn set(&mut self, len: usize) {
+    pub(crate) fn set(&mut self, len: usize) {
         self.header(if self.is_resp3() { b'~' } else { b'*' }, len);
     }
 
     /// Announces a message of `len` parts that answers no request.
-    pub fn push(&mut self, len: usize) {
+    pub(crate) fn push(&mut self, len: usize) {
         self.header(if self.is_resp3() { b'>' } else { b'*' }, len);
     }
 
     /// Writes a number with the fewest digits that identify it.
-    pub fn double(&mut self, value: f64) {
+    pub(crate) fn double(&mut self, value: f64) {
         with_float_text(value, |text| self.formatted_double(text));
     }
 
     /// Writes text that a client shows without escaping.
-    pub fn verbatim(&mut self, text: &[u8]) {
+    pub(crate) fn verbatim(&mut self, text: &[u8]) {
         if !self.is_resp3() {
             return self.bulk(text);
         }

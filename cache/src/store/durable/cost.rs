@@ -76,7 +76,7 @@ impl Budget {
     pub const UNLIMITED: Self = Self(u64::MAX);
 
     /// Returns false, and spends nothing, if the cost is too high.
-    pub fn spend(&mut self, cost: impl FnOnce() -> u64) -> bool {
+    pub(crate) fn spend(&mut self, cost: impl FnOnce() -> u64) -> bool {
         *self == Self::UNLIMITED || self.0.checked_sub(cost()).inspect(|left| self.0 = *left).is_some()
     }
 }

@@ -14,7 +14,7 @@ use crate::model::partition::{Layout, SlotSet};
 
 /// Held keys by name. A name is held in every database, because `MOVE` and `COPY` reach into a second one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LockedKeys {
+pub(crate) struct LockedKeys {
     names: BTreeSet<Bytes>,
     /// The time of the oldest vote. `None` if there is no hold.
     since_ms: Option<u64>,
@@ -23,30 +23,30 @@ pub struct LockedKeys {
 impl LockedKeys {
     /// Whether no transaction holds keys.
     #[inline]
-    pub const fn is_empty(&self) -> bool {
+    pub(crate) const fn is_empty(&self) -> bool {
         self.since_ms.is_none()
     }
 
     /// O(log keys).
-    pub fn contains(&self, key: &[u8]) -> bool {
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
         self.names.contains(key)
     }
 
     /// Adds the keys of a transaction that has voted at `now_ms`. None of them may be held already.
-    pub fn insert<'a>(&mut self, keys: impl Iterator<Item = &'a Bytes>, now_ms: u64) {
+    pub(crate) fn insert<'a>(&mut self, keys: impl Iterator<Item = &'a Bytes>, now_ms: u64) {
         self.names.extend(keys.cloned());
         self.since_ms = Some(self.since_ms.map_or(now_ms, |since_ms| since_ms.min(now_ms)));
     }
 
     /// Removes the keys of a transaction. `since_ms` is the time of the oldest vote that remains.
-    pub fn remove<'a>(&mut self, keys: impl Iterator<Item = &'a Bytes>, since_ms: Option<u64>) {
+    pub(crate) fn remove<'a>(&mut self, keys: impl Iterator<Item = &'a Bytes>, since_ms: Option<u64>) {
         keys.for_each(|key| _ = self.names.remove(key));
         self.since_ms = since_ms;
     }
 
     /// Returns the time up to which expired keys may be removed.
     #[inline]
-    pub fn expiry_limit(&self, now_ms: u64) -> u64 {
+    pub(crate) fn expiry_limit(&self, now_ms: u64) -> u64 {
         self.since_ms.map_or(now_ms, |since_ms| since_ms.min(now_ms))
     }
 
@@ -62,14 +62,14 @@ impl LockedKeys {
 
 impl Batch {
     /// Whether it names, watches or has read a key that passes the test. O(commands).
-    pub fn names_key(&self, test: impl Fn(&[u8]) -> bool) -> bool {
+    pub(crate) fn names_key(&self, test: impl Fn(&[u8]) -> bool) -> bool {
         let of_scripts = self.speculation.iter().flat_map(|basis| basis.reads.iter().chain(&basis.wanted));
         of_scripts.chain(&self.watches).any(|watch| test(&watch.key))
             || self.any(|command, args| command.keys(args).any(&test))
     }
 
     /// Whether it can use keys that it does not name. It then waits until the group has no hold at all. O(commands).
-    pub fn reaches_any_key(&self) -> bool {
+    pub(crate) fn reaches_any_key(&self) -> bool {
         self.speculation.as_ref().is_some_and(|basis| basis.digest.is_some() || basis.list.is_some())
             || self.any(|command, args| command.reaches_any_key(args) || command.name.ends_with("keysinslot"))
     }
@@ -77,24 +77,24 @@ impl Batch {
 
 impl Durable {
     /// They are not in the rows. Whoever keeps the transactions adds them again after loading.
-    pub const fn locked_keys(&self) -> &LockedKeys {
+    pub(crate) const fn locked_keys(&self) -> &LockedKeys {
         &self.locked_keys
     }
 
     /// See [`Self::locked_keys`].
-    pub const fn locked_keys_mut(&mut self) -> &mut LockedKeys {
+    pub(crate) const fn locked_keys_mut(&mut self) -> &mut LockedKeys {
         &mut self.locked_keys
     }
 
     /// Whether the group would lose a held key with this layout. A late copy of an old one changes nothing.
-    pub fn must_postpone(&self, layout: &Layout) -> bool {
+    pub(crate) fn must_postpone(&self, layout: &Layout) -> bool {
         let slots = || layout.map.slots_of(layout.home());
         layout.is_valid() && layout.version > self.ownership.layout.version && !self.locked_keys.are_within(&slots())
     }
 
     /// Begins to apply a vote on these keys. Those that have expired are removed, so that no step of a clock can bring
     /// back a value that the vote has not seen.
-    pub fn settle_keys<'a>(&mut self, keys: impl Iterator<Item = (u8, &'a Bytes)>, stamp: Stamp) {
+    pub(crate) fn settle_keys<'a>(&mut self, keys: impl Iterator<Item = (u8, &'a Bytes)>, stamp: Stamp) {
         let keyspace = self.advance(stamp);
         keys.for_each(|(db, key)| keyspace.expire_key(db, key, stamp.now_ms));
     }

@@ -291,7 +291,7 @@ impl Batch {
     }
 
     /// Whether one of the commands has these flags. O(commands), unless [`Self::flags`] has the answer.
-    pub fn has(&self, flags: Flags) -> bool {
+    pub(crate) fn has(&self, flags: Flags) -> bool {
         match (self.flags, flags) {
             (Some(stated), Flags::WRITE | Flags::DENYOOM) => Flags(stated).contains(flags),
             _ => self.any(|command, _| command.flags.contains(flags)),
@@ -313,7 +313,7 @@ impl Batch {
     }
 
     /// The sender's memory limit, or 0 for none. A read does not state it.
-    pub fn memory_limit(&self) -> Option<u64> {
+    pub(crate) fn memory_limit(&self) -> Option<u64> {
         let bytes_max = self.speculation.as_ref().map_or(self.bytes_max, |speculation| speculation.bytes_max);
         (bytes_max > 0 || self.has(Flags::WRITE)).then_some(bytes_max)
     }

@@ -77,7 +77,7 @@ impl Durable {
     }
 
     /// Estimates [`Self::step`] in the unit of [`Budget`](super::Budget). It changes nothing that is replicated.
-    pub fn step_cost(&mut self, step: &Step, stamp: Stamp) -> u64 {
+    pub(crate) fn step_cost(&mut self, step: &Step, stamp: Stamp) -> u64 {
         match step {
             Step::Export(_) => 16 * self.keyspace.plan_export(stamp.now_ms, false).1,
             Step::Import(Import { chunk, .. }) if chunk.is_partial => 0,

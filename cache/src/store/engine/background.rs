@@ -15,7 +15,9 @@ use triune_storage::{OrderedStore, StoreBatch};
 use super::job::Task;
 use super::long_read::{LongRead, Reading};
 use super::{CacheReply, CacheStore, Job, TABLE};
-use crate::{Checkpoint, DeadRows, Durable, Replies};
+use crate::Replies;
+use crate::model::keyspace::DeadRows;
+use crate::store::durable::{Checkpoint, Durable};
 
 #[derive(Debug)]
 pub(super) struct Background {

@@ -3,7 +3,8 @@
 use triune_transport::Nanos;
 
 use super::op::Op;
-use crate::{Durable, Policy};
+use crate::Policy;
+use crate::store::durable::Durable;
 
 #[derive(Debug)]
 pub(super) struct Evictor {

@@ -12,9 +12,11 @@ use triune_storage::StoreBatch;
 
 use super::long_read::Reading;
 use super::{CacheReply, CacheStore, Input, TABLE};
+use crate::model::keyspace::{DeadRows, Garbage};
 use crate::model::partition::Step;
+use crate::store::durable::{Durable, Run, Stamp};
 use crate::store::txn::Commit;
-use crate::{Budget, DeadRows, Durable, Eviction, Garbage, Replies, Run, Stamp};
+use crate::{Budget, Eviction, Replies};
 
 /// An operation that has passed its check and has not finished.
 #[derive(Debug)]

@@ -7,7 +7,8 @@ use triune_member::store::Ticket;
 use triune_storage::StoreView;
 
 use super::TABLE;
-use crate::{Batch, Checkpoint, Replies};
+use crate::store::durable::Checkpoint;
+use crate::{Batch, Replies};
 
 #[derive(Debug)]
 pub(super) struct LongRead {

@@ -23,7 +23,7 @@ pub enum Query {
     Ownership,
     /// In group 0, returns the newest slot map in any of this member's replicas, and the classes.
     Slots,
-    /// See [`Durable::copies`](crate::Durable::copies).
+    /// See [`Durable::copies`](crate::store::durable::Durable::copies).
     Copies(Vec<Watch>),
 }
 

@@ -1,6 +1,6 @@
 //! Connects the cache to the member. The replicated state is the durable class.
 //!
-//! The rules are in [`crate::Durable`]. Values of the memory class are in neither rows nor digests.
+//! The rules are in [`crate::store::durable::Durable`]. Values of the memory class are in neither rows nor digests.
 
 mod background;
 mod evictor;
@@ -34,8 +34,9 @@ use triune_transport::{GroupId, Nanos};
 use triune_txn::global::{Decisions, RetryReason};
 
 use crate::model::partition::{GROUPS_MAX, Layout, Ownership};
+use crate::store::durable::{Durable, Loader, Run, Stamp};
 use crate::store::txn::{Commit, Prepare, Txn, TxnError};
-use crate::{Batch, Budget, Classes, DATABASES, Durable, End, Loader, Replies, Run, Stamp};
+use crate::{Batch, Budget, Classes, DATABASES, End, Replies};
 use background::Background;
 use evictor::Evictor;
 use gate::Gate;
@@ -95,6 +96,14 @@ pub struct CacheStore {
     reads: VecDeque<(Ticket, Batch, u64)>,
 }
 
+/// What a [`CacheStore`] has loaded from its rows. Only the member handles it.
+#[derive(Debug)]
+pub struct Stored {
+    durable: Box<Durable>,
+    prepared: PreparedLocks,
+    rows: Arc<dyn OrderedStore>,
+}
+
 impl Engine for CacheStore {
     type Op = Op;
     type Query = Query;
@@ -102,7 +111,7 @@ impl Engine for CacheStore {
     type Input = Input;
     type Event = Event;
     type Settings = Limits;
-    type Stored = (Box<Durable>, PreparedLocks, Arc<dyn OrderedStore>);
+    type Stored = Stored;
 
     const TABLES: &'static [Table] = &[TABLE, prepared::TABLE];
     const SCATTERED_TABLES: &'static [Table] = &[TABLE];
@@ -118,10 +127,10 @@ impl Engine for CacheStore {
         added.map_err(StateError::invalid)?;
         let (mut durable, holds) = (loader.finish().map_err(StateError::invalid)?, PreparedLocks::load(&*view)?);
         *durable.locked_keys_mut() = holds.keys();
-        Ok((Box::new(durable), holds, Arc::clone(rows)))
+        Ok(Stored { durable: Box::new(durable), prepared: holds, rows: Arc::clone(rows) })
     }
 
-    fn new((stored, holds, rows): Self::Stored, limits: &Limits, setup: &Setup) -> Self {
+    fn new(Stored { durable: stored, prepared: holds, rows }: Stored, limits: &Limits, setup: &Setup) -> Self {
         Self {
             group: setup.group,
             durable: *stored,
@@ -151,7 +160,7 @@ impl Engine for CacheStore {
         }
     }
 
-    fn install(&mut self, cx: &mut Context<Self>, (stored, holds, rows): Self::Stored) {
+    fn install(&mut self, cx: &mut Context<Self>, Stored { durable: stored, prepared: holds, rows }: Stored) {
         (self.durable, self.prepared) = (*stored, holds);
         self.wake_turned_away(cx);
         self.background.install(rows);

@@ -10,8 +10,9 @@ use triune_txn::global::{self, Branch, Participant, Shares, Splitter, Vote};
 use super::op::Finish;
 use super::{CacheReply, CacheStore, Op, Query, refusal};
 use crate::model::partition::SlotMap;
+use crate::store::durable::Stamp;
 use crate::store::txn::{Optimistic, Prepare, Step, StepResult, Txn, TxnError};
-use crate::{Classes, Stamp, slot};
+use crate::{Classes, slot};
 
 impl Participant for Txn {
     type Step = Step;

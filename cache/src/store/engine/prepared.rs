@@ -24,7 +24,7 @@ use crate::store::txn::{Prepare, StepResult, Txn};
 
 /// The holds of one replica.
 #[derive(Debug, Default)]
-pub struct PreparedLocks {
+pub(super) struct PreparedLocks {
     by_id: BTreeMap<u64, Prepared>,
     last_serial: u64,
     bytes: usize,

@@ -6,7 +6,7 @@
 use triune_transport::Nanos;
 
 use super::op::Op;
-use crate::Durable;
+use crate::store::durable::Durable;
 
 /// It starts blank in every term.
 #[derive(Debug, Default)]

@@ -8,9 +8,10 @@ use super::job::Work;
 use super::op::Finish;
 use super::prepared::Prepared;
 use super::{CacheReply, CacheStore, Event, Op, refusal};
+use crate::Class;
 use crate::model::partition::{self, GROUPS_MAX};
+use crate::store::durable::Stamp;
 use crate::store::txn::{Commit, Txn, TxnError};
-use crate::{Class, Stamp};
 
 impl Voter for CacheStore {
     const GROUPS_MAX: u32 = GROUPS_MAX as u32;

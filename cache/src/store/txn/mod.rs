@@ -20,7 +20,8 @@ use bytes::Bytes;
 use triune_transport::GroupId;
 
 pub use self::commit::Commit;
-pub use self::optimistic::{Copies, Optimistic, Writeback};
+pub(crate) use self::optimistic::Optimistic;
+pub use self::optimistic::{Copies, Writeback};
 use self::preview::Part;
 use crate::model::acl::{Denial, Rules};
 use crate::model::classes::{Class, Classes, DATABASES};
@@ -282,7 +283,7 @@ impl Txn {
     }
 
     /// Whether a compare, a watch or a step is in this class. Unlike [`Self::keys`], it sees commands without keys.
-    pub fn uses(&self, class: Class) -> bool {
+    pub(crate) fn uses(&self, class: Class) -> bool {
         self.databases().any(|db| self.in_class(db, class).is_some())
     }
 
@@ -297,13 +298,13 @@ impl Txn {
     }
 
     /// Iterates over the keys of both classes, without their databases. A key may repeat.
-    pub fn key_names(&self) -> impl Iterator<Item = &Bytes> {
+    pub(crate) fn key_names(&self) -> impl Iterator<Item = &Bytes> {
         self.all_keys().map(|(_, key)| key)
     }
 
     /// Whether it may wait for another transaction. If it is being prepared in several groups at once, that could
     /// deadlock.
-    pub fn may_wait(&self) -> bool {
+    pub(crate) fn may_wait(&self) -> bool {
         self.prepare.is_none_or(|prepare| prepare.waits)
     }
 

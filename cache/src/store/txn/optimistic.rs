@@ -27,7 +27,7 @@ use crate::store::durable::{Durable, Stamp};
 
 /// The steps of one attempt at a transaction that run on copies.
 #[derive(Debug)]
-pub struct Optimistic {
+pub(crate) struct Optimistic {
     /// It has only those steps.
     txn: Txn,
     map: SlotMap,
@@ -98,7 +98,7 @@ struct LoggedNotice {
 
 impl Optimistic {
     /// `resp3` is that of the transaction.
-    pub fn new(map: SlotMap, classes: Classes, resp3: bool) -> Self {
+    pub(crate) fn new(map: SlotMap, classes: Classes, resp3: bool) -> Self {
         let txn = Txn { resp3, ..Txn::default() }.with_classes(classes);
         Self { txn, map, writebacks: BTreeMap::new(), results: Default::default() }
     }
@@ -108,7 +108,7 @@ impl Optimistic {
     ///
     /// # Errors
     /// If such a step cannot run on copies.
-    pub fn take(
+    pub(crate) fn take(
         &mut self,
         succeeded: bool,
         steps: &[Step],
@@ -146,12 +146,12 @@ impl Optimistic {
     }
 
     /// Lists the keys that each group must [copy](Durable::copies).
-    pub fn wanted(&self) -> impl Iterator<Item = (GroupId, &[Watch])> {
+    pub(crate) fn wanted(&self) -> impl Iterator<Item = (GroupId, &[Watch])> {
         self.writebacks.iter().map(|(group, writeback)| (*group, writeback.reads.as_slice()))
     }
 
     /// Runs both branches. `copies` must be in the order of [`Self::wanted`].
-    pub fn run(&mut self, copies: &[Copies], stamp: Stamp) {
+    pub(crate) fn run(&mut self, copies: &[Copies], stamp: Stamp) {
         // The steps must not run before the writes that they see.
         let stamp = Stamp { now_ms: copies.iter().map(|it| it.clock_ms).fold(stamp.now_ms, u64::max), ..stamp };
         self.writebacks.values_mut().zip(copies).for_each(|(writeback, it)| writeback.reads.clone_from(&it.keys));
@@ -172,12 +172,12 @@ impl Optimistic {
     }
 
     /// For [`Txn::writeback`] in this group's share.
-    pub fn writeback(&self, group: GroupId) -> Option<Box<Writeback>> {
+    pub(crate) fn writeback(&self, group: GroupId) -> Option<Box<Writeback>> {
         self.writebacks.get(&group).cloned().map(Box::new)
     }
 
     /// Returns a result for each step that was taken from this branch.
-    pub fn results(&self, succeeded: bool) -> &[StepResult] {
+    pub(crate) fn results(&self, succeeded: bool) -> &[StepResult] {
         let [failure, success] = &self.results;
         if succeeded { success } else { failure }
     }

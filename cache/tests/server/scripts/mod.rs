@@ -11,7 +11,8 @@ use std::thread;
 use triune_cache::server::{
     Clock, DurableRequest, DurableResult, Effect, Input, Question, Reading, Round, ScriptHost, Server, Settings,
 };
-use triune_cache::{Batch, Budget, Durable, Stamp, encode_request};
+use triune_cache::testing::{Durable, Stamp};
+use triune_cache::{Batch, Budget, encode_request};
 use triune_transport::{GroupId, Nanos};
 
 use crate::cluster::{Cluster, Conn};

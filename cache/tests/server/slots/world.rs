@@ -9,8 +9,9 @@ use triune_cache::server::{
     self, Client, Clock, CommitRequest, DurableRequest, DurableResult, Effect, Flow, Input, Lease, Mode, Question,
     Reading, Round, ScriptHost, Server, Settings, TxnId,
 };
+use triune_cache::testing::{Durable, Loader, Stamp};
 use triune_cache::txn::Txn;
-use triune_cache::{Budget, Classes, Durable, End, Loader, Replies, Stamp};
+use triune_cache::{Budget, Classes, End, Replies};
 use triune_sim::Rng;
 use triune_transport::{GroupId, Nanos};
 

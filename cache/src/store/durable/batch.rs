@@ -1,4 +1,7 @@
 //! What a connection sends to the durable class, and what it gets back.
+//!
+//! A [`Batch`] is the body of a log entry or of a read, and [`Replies`] is its result. The memory class uses the same
+//! two types on the way to an owner. The field numbers are part of the log's format.
 
 use bytes::Bytes;
 
@@ -23,7 +26,7 @@ pub struct Batch {
     /// Whether this is the body of `MULTI`. No command blocks then, and memory is checked once, at the start.
     #[prost(bool, tag = "4")]
     pub multi: bool,
-    /// Nothing runs if one of these keys has changed.
+    /// The keys of `WATCH`. Nothing runs if one of them has changed.
     #[prost(message, repeated, tag = "5")]
     pub watches: Vec<Watch>,
     /// The sender's `maxmemory`, or 0. It is logged so that members with different settings decide alike.
@@ -39,10 +42,10 @@ pub struct Batch {
     /// The unit in which `~` trims a stream. 0 stands for Redis' default of 100 entries.
     #[prost(uint32, tag = "20")]
     pub stream_node_entries: u32,
-    /// The command has waited before. A value of another type at its key is then no error.
+    /// Whether the command has waited before. A value of another type at its key is then no error.
     #[prost(bool, tag = "21")]
     pub has_blocked: bool,
-    /// The client has `CLIENT NO-TOUCH` on. This changes nothing that is replicated.
+    /// Whether the client has `CLIENT NO-TOUCH` on. This changes nothing that is replicated.
     #[prost(bool, tag = "22")]
     pub no_touch: bool,
     /// Identifies a client that has `CLIENT TRACKING` on, so that its member recognizes the changes as its own.
@@ -51,7 +54,7 @@ pub struct Batch {
     /// Set if scripts have made the batch.
     #[prost(message, optional, boxed, tag = "40")]
     pub speculation: Option<Box<Speculation>>,
-    /// For commands on all keys: the [digest](crate::partition::SlotSet::digest) of the slots that they must cover.
+    /// For commands on all keys: a hash of the slots that they must cover.
     #[prost(fixed64, tag = "15")]
     pub slots_digest: u64,
     /// If set, the [`Classes`] by which the sender has routed the batch. It runs only if they are still in force.
@@ -73,23 +76,22 @@ impl Batch {
         }
     }
 
-    /// Whether the batch has come to the right class and group.
+    /// Whether the batch has come to the right class and group. It has not if its sender's routes were out of date.
     pub(crate) fn belongs_to(&self, keyspace: &Keyspace) -> bool {
-        if self.memory_databases.is_some_and(|_| self.classes() != keyspace.classes) {
+        if self.memory_databases.is_some() && self.classes() != keyspace.classes {
             return false;
         }
-        if self
-            .speculation
-            .as_ref()
-            .and_then(|basis| basis.slots_digest)
-            .is_some_and(|digest| digest != keyspace.slots().digest())
-        {
+        let slots_of_scripts = self.speculation.as_ref().and_then(|speculation| speculation.slots_digest);
+        if slots_of_scripts.is_some_and(|digest| digest != keyspace.slots().digest()) {
             return false;
         }
         if keyspace.has_all_slots() {
             return self.slots_digest == 0;
         }
-        let (mut parser, mut rest, mut db) = (Parser::default(), &*self.commands, self.db as u8);
+
+        let mut parser = Parser::default();
+        let mut rest = &*self.commands;
+        let mut db = self.db as u8;
         while let Ok(Some(args)) = parser.parse(rest) {
             match Command::resolve(&args) {
                 Ok(command) if command.name == "select" => {
@@ -102,12 +104,21 @@ impl Batch {
             }
             rest = rest.split_at(args.consumed).1;
         }
-        let read = self.speculation.iter().flat_map(|speculation| speculation.reads.iter().chain(&speculation.wanted));
-        read.chain(&self.watches).all(|watch| !keyspace.is_foreign(watch.db as u8, &watch.key))
+
+        self.watched_and_read_keys().all(|watch| !keyspace.is_foreign(watch.db as u8, &watch.key))
+    }
+
+    /// Iterates over the keys that the batch uses outside its commands: those of scripts, and the watched ones.
+    pub(super) fn watched_and_read_keys(&self) -> impl Iterator<Item = &Watch> {
+        let of_scripts = self.speculation.iter().flat_map(|scripts| scripts.reads.iter().chain(&scripts.wanted));
+        of_scripts.chain(&self.watches)
     }
 }
 
-/// Makes a [`Batch`] a request of the member that runs scripts.
+/// The part of a [`Batch`] that the member running scripts adds.
+///
+/// Scripts run on copies of keys. A batch without [`Self::hold_ms`] fetches such copies. A batch with it commits the
+/// scripts' writes, if the keys that they have read are unchanged.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Speculation {
     /// The time at which the scripts see the keys.
@@ -125,7 +136,7 @@ pub struct Speculation {
     /// If set, the replica's hash seed must still have this value. It changes with the first entry.
     #[prost(fixed64, optional, tag = "5")]
     pub hash_seed: Option<u64>,
-    /// Set in the request that commits. If that fails, the leader should hold other writes back for this long.
+    /// Set in the request that commits. If that fails, the leader should delay other writes for this long.
     #[prost(uint64, optional, tag = "6")]
     pub hold_ms: Option<u64>,
     /// The keys to report on. Unless the request commits, those with another version are also copied.
@@ -151,13 +162,13 @@ pub struct Eviction {
     /// The name of the [`Policy`](crate::Policy) from now on.
     #[prost(string, tag = "1")]
     pub(super) policy: String,
-    /// Each is deleted if it still has this version.
+    /// The keys to delete. Each is deleted only if it still has this version.
     #[prost(message, repeated, tag = "2")]
     pub(super) victims: Vec<Watch>,
 }
 
 impl Eviction {
-    /// Whether it names no key.
+    /// Whether the eviction names no key. It then only sets the policy.
     pub fn is_empty(&self) -> bool {
         self.victims.is_empty()
     }
@@ -192,7 +203,7 @@ pub enum End {
     OutOfMemory,
     /// The estimate of the transaction is above the limit on work. Nothing ran.
     TooMuchWork,
-    /// The group does not have the slots, a database has changed its class, or a key is [held](super::LockedKeys).
+    /// The group does not have the slots, a database has changed its class, or a key is locked by a transaction.
     /// Nothing ran. Send it again when one of these has changed.
     Moved,
 }

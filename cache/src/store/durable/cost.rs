@@ -3,6 +3,10 @@
 //! The unit is about one nanosecond of an optimized build. An estimate decides whether a write is refused and where a
 //! pipeline ends, so it is part of the log's format: it reads only replicated state, and a change needs a new
 //! [`Batch::REVISION`](super::Batch::REVISION). If in doubt, it is too high.
+//!
+//! An [`Estimate`] looks at one command and the [`Size`]s of its keys, and multiplies the elements that it will touch
+//! by one of the constants at the end of this file. In a transaction the earlier commands have not run yet, so a
+//! [`Forecast`] bounds what they will have added. Argument 0 is the command's name, and 1 is usually its key.
 
 use std::collections::BTreeMap;
 use std::ops::Add;
@@ -36,18 +40,19 @@ pub(super) struct Forecast {
     keys: BTreeMap<u32, Growth>,
     /// The new keys and their bytes.
     total: Size,
-    /// A key may have the value that it has now in any other database.
+    /// Whether a `SWAPDB` precedes. A key may then have the value that it has now in any other database.
     has_swapped: bool,
 }
 
+/// What the earlier commands of a transaction may have done to one key.
 #[derive(Clone, Copy, Debug, Default)]
 struct Growth {
-    /// The key may hold another value, of at most this size.
+    /// Set if the key may have another value, of at most this size.
     replacement: Option<Size>,
     added: Size,
 }
 
-/// A string has no elements.
+/// The number of elements of a value, and its memory. A string has no elements.
 #[derive(Clone, Copy, Debug, Default)]
 struct Size {
     len: u64,
@@ -60,7 +65,7 @@ struct Operand<'a> {
     size: Size,
     /// Set if the stored value will still be there, apart from some elements.
     value: Option<&'a Value>,
-    /// `None` if the key will be exactly as it is now.
+    /// The most elements that earlier commands add. `None` if the key will be exactly as it is now.
     added: Option<u64>,
 }
 
@@ -72,12 +77,17 @@ struct Estimate<'a> {
 }
 
 impl Budget {
-    /// Pays for everything, and spares the estimates.
+    /// A budget that pays for everything. With it, no estimate is computed.
     pub const UNLIMITED: Self = Self(u64::MAX);
 
-    /// Returns false, and spends nothing, if the cost is too high.
+    /// Takes the cost from the budget. Returns false, and spends nothing, if the cost is too high.
     pub(crate) fn spend(&mut self, cost: impl FnOnce() -> u64) -> bool {
-        *self == Self::UNLIMITED || self.0.checked_sub(cost()).inspect(|left| self.0 = *left).is_some()
+        if *self == Self::UNLIMITED {
+            return true;
+        }
+        let Some(left) = self.0.checked_sub(cost()) else { return false };
+        self.0 = left;
+        true
     }
 }
 
@@ -90,27 +100,33 @@ impl Cost {
 impl Forecast {
     /// Estimates the next command, and notes what it may add.
     pub(super) fn advance(&mut self, keyspace: &Keyspace, call: Call<'_>) -> Cost {
-        let (Call { command, args, .. }, estimate) = (call, Estimate { keyspace, forecast: self, call });
+        let Call { command, args, .. } = call;
+        let estimate = Estimate { keyspace, forecast: self, call };
         let mut cost = estimate.cost();
         if !command.is_write() || only_removes(command) && command.name != "lrem" {
             return cost;
         }
-        let (result, added) = (estimate.result(), estimate.added());
+
+        let result = estimate.result();
+        let added = estimate.added();
         // The next flush copies a changed string whole.
-        let sets = command.group() == "string" && !matches!(command.name, "append" | "setrange" | "getex");
-        let is_new_string = |key: &Operand| result.is_none() && !sets && key.added.is_none() && key.size.len == 0;
+        let replaces_string = command.group() == "string" && !matches!(command.name, "append" | "setrange" | "getex");
+        let is_new_string =
+            |key: &Operand| result.is_none() && !replaces_string && key.added.is_none() && key.size.len == 0;
         cost.work += copy_cost(estimate.operands().filter(is_new_string).sum::<Size>().bytes);
+
         if let Some((key, size)) = result {
             let size = size.max(estimate.operand(key).size);
             self.keys.insert(keyspace.hash(key), Growth { replacement: Some(size), added: Size::default() });
             self.total = self.total + Size { len: 1, bytes: size.bytes };
             return cost;
         }
+
         self.has_swapped |= command.name == "swapdb";
         self.total = self.total + Size { len: command.keys(args).count() as u64, bytes: added.bytes };
         for key in command.keys(args) {
             let growth = self.keys.entry(keyspace.hash(key)).or_default();
-            growth.added = if sets { growth.added.max(added) } else { growth.added + added };
+            growth.added = if replaces_string { growth.added.max(added) } else { growth.added + added };
             // The stored cursor no longer tells what a group will read.
             if command.name == "xgroup|setid" || command.name == "xgroup|create" {
                 growth.replacement.get_or_insert_default();
@@ -121,6 +137,7 @@ impl Forecast {
 }
 
 impl<'a> Estimate<'a> {
+    /// Adds up the cost of the request itself, of its work on the values, and of what it removes.
     fn cost(&self) -> Cost {
         let Call { command, args, .. } = self.call;
         let per_arg = match (command.is_write(), command.group()) {
@@ -135,6 +152,7 @@ impl<'a> Estimate<'a> {
         let per_arg = if is_bulk { 3 * per_arg } else { per_arg };
         let keys = if command.is_write() { KEY * command.keys(args).count() as u64 } else { LOOKUP };
         let request = keys + per_arg * args.len().saturating_sub(2) as u64 + self.request().bytes;
+
         let removal = self.removal();
         if only_removes(command) {
             let work = if command.name == "lrem" { self.search_to_remove() } else { 0 };
@@ -143,9 +161,13 @@ impl<'a> Estimate<'a> {
         Cost { work: self.work().saturating_add(request), removal }
     }
 
+    /// Estimates what the command does with stored values. A command that is not listed visits the elements that it
+    /// [touches](Self::touched).
     fn work(&self) -> u64 {
-        let (Call { command, args, .. }, first) = (self.call, || self.first().size);
+        let Call { command, args, .. } = self.call;
+        let first = || self.first().size;
         let stored = |per_element| self.result().map_or(0, |(_, size)| size.cost(per_element));
+        // Matching a name takes longer the longer the pattern is, which is at most the longest argument.
         let pattern = || args.iter().map(|arg| arg.len() as u64 / 8 + 1).max().unwrap_or(1);
         let count = args.len() as u64;
         match command.name {
@@ -156,7 +178,7 @@ impl<'a> Estimate<'a> {
             "cluster|countkeysinslot" | "cluster|getkeysinslot" => self.own_keys().cost(ELEMENT),
             "cluster|slot-stats" => self.own_keys().cost(ELEMENT).saturating_add(u64::from(crate::SLOTS) * ELEMENT),
             "dbsize" | "randomkey" if self.keyspace.share.strays_from.is_some() => self.own_keys().cost(ELEMENT),
-            // It skips expired keys one by one.
+            // `RANDOMKEY` skips expired keys one by one.
             "randomkey" if self.keyspace.next_expiry().is_some_and(|at| at <= self.call.now_ms) => {
                 self.own_keys().cost(ELEMENT)
             }
@@ -203,7 +225,7 @@ impl<'a> Estimate<'a> {
                 first().part(1).cost(SORTED).saturating_mul(magnitude(args.get(2)).min(most).max(1))
             }
             "xreadgroup" | "xclaim" | "xautoclaim" => self.all_touched(RANKED_ROW),
-            // Others take little time on a value of any other type.
+            // The other commands on strings fail at once on a collection.
             _ if command.group() == "string" || command.group() == "bitmap" || command.name == "dump" => {
                 let is_read = |operand: &Operand| operand.size.len == 0 || command.name == "dump";
                 self.operands().filter(is_read).map(|operand| operand.size.cost(ELEMENT) / 2).sum()
@@ -213,7 +235,8 @@ impl<'a> Estimate<'a> {
         }
     }
 
-    /// Elements are removed one by one. Whole values and databases are left to the background.
+    /// Estimates what the command removes. Elements are removed one by one. Whole values and large databases are left
+    /// to the background.
     fn removal(&self) -> u64 {
         let Call { command, db, .. } = self.call;
         let flush = |db| if self.keyspace.clears_lazily(db) { 0 } else { self.all_keys(db..db + 1).len * KEY };
@@ -225,9 +248,10 @@ impl<'a> Estimate<'a> {
             "restore" => self.expanded_payload().bytes,
             "xadd" => self.all_touched(ROW),
             "del" | "unlink" | "getdel" | "delex" | "delifeq" => 0,
-            // They copy what remains if that is less.
+            // These commands copy what remains if that is less.
             "ltrim" | "zremrangebyrank" | "zremrangebyscore" | "zremrangebylex" => {
-                let (size, removed) = (self.first().size, self.touched(self.first()).len);
+                let size = self.first().size;
+                let removed = self.touched(self.first()).len;
                 size.part(removed.min(size.len - removed + 1024)).cost(RANKED_ROW)
             }
             _ if only_removes(command) => self.all_touched(RANKED_ROW),
@@ -235,9 +259,11 @@ impl<'a> Estimate<'a> {
         }
     }
 
-    /// Queues remove what is near the end at which the search begins.
+    /// Estimates the search of `LREM`. Job queues remove an element near the end at which the search begins, and must
+    /// not be refused for the length of the whole list.
     fn search_to_remove(&self) -> u64 {
-        let (operand, count) = (self.first(), self.number(2));
+        let operand = self.first();
+        let count = self.number(2);
         let side = if count < 0 { Side::Right } else { Side::Left };
         match (operand.value, operand.added, self.call.args.get(3)) {
             (Some(Value::List(list)), None, Some(wanted))
@@ -270,13 +296,14 @@ impl<'a> Estimate<'a> {
         Some((if stores_first(command) { command.keys(args).next() } else { command.keys(args).last() }?, size))
     }
 
-    /// The payload of `RESTORE` may be compressed. Its first byte is 0 for a string.
+    /// Bounds the value in the payload of `RESTORE`, which may be compressed. Its first byte is 0 for a string.
     fn expanded_payload(&self) -> Size {
-        let (bytes, is_string) = (self.request().bytes, matches!(self.call.args.get(3), Some([0, ..])));
+        let bytes = self.request().bytes;
+        let is_string = matches!(self.call.args.get(3), Some([0, ..]));
         Size { len: u64::from(!is_string) * bytes / 2, bytes }.times(if is_string { 100 } else { 40 })
     }
 
-    /// What any other write may add to each of its keys.
+    /// Bounds what a write without a [result](Self::result) adds to each of its keys.
     fn added(&self) -> Size {
         let Call { command, args, .. } = self.call;
         let up_to = |end: u64| Size {
@@ -311,7 +338,8 @@ impl<'a> Estimate<'a> {
     /// The elements of a collection that the command reads, copies or removes. They are taken to be of average size.
     fn touched(&self, operand: Operand<'_>) -> Size {
         let Call { command, args, .. } = self.call;
-        let (len, added) = (operand.size.len, operand.added.unwrap_or(0));
+        let len = operand.size.len;
+        let added = operand.added.unwrap_or(0);
         let in_range = || index_range(self.number(2), self.number(3), len as usize).len() as u64;
         let found = |count: Option<usize>| count.map_or(len, |count| count as u64 + added);
         operand.size.part(match (command.name, operand.value) {
@@ -342,6 +370,7 @@ impl<'a> Estimate<'a> {
         })
     }
 
+    /// Estimates the elements that the command touches in all its keys.
     fn all_touched(&self, per_element: u64) -> u64 {
         // Only the first collection gives up elements, and `touched` reads all arguments.
         let count = if self.call.command.name.contains("pop") { 1 } else { usize::MAX };
@@ -356,6 +385,7 @@ impl<'a> Estimate<'a> {
         if is_difference { sizes.next() } else { sizes.min_by_key(|size| size.len) }.unwrap_or_default()
     }
 
+    /// Returns what the command will find at this key: the stored value, together with the forecast.
     fn operand(&self, key: &[u8]) -> Operand<'a> {
         let Self { keyspace, forecast, call } = *self;
         let growth = if forecast.keys.is_empty() { None } else { forecast.keys.get(&keyspace.hash(key)).copied() };
@@ -376,6 +406,7 @@ impl<'a> Estimate<'a> {
         self.call.command.keys(self.call.args).map(|key| self.operand(key))
     }
 
+    /// Iterates over the operands without the destination of a command that stores its result.
     fn sources(&self) -> impl Iterator<Item = Operand<'a>> {
         self.operands()
             .skip(usize::from(self.call.command.name.ends_with("store") || self.call.command.name == "bitop"))
@@ -385,9 +416,10 @@ impl<'a> Estimate<'a> {
         self.operands().next().unwrap_or_default()
     }
 
-    /// The size of a database says little about the names on one page.
+    /// Measures the names on the page of a `SCAN`. The size of the whole database says little about them.
     fn scanned_keys(&self) -> Size {
-        let (count, Forecast { total, has_swapped, .. }) = (page(self.call.args, 10), self.forecast);
+        let count = page(self.call.args, 10);
+        let Forecast { total, has_swapped, .. } = self.forecast;
         if count > 50_000 || *has_swapped {
             return self.own_keys();
         }
@@ -395,6 +427,7 @@ impl<'a> Estimate<'a> {
         Size { len: count, bytes } + total.part(count)
     }
 
+    /// The size of the selected database.
     fn own_keys(&self) -> Size {
         self.keys_of(self.call.db)
     }
@@ -408,11 +441,13 @@ impl<'a> Estimate<'a> {
         databases.map(of).fold(self.forecast.total, Size::add)
     }
 
+    /// The size of the request. The name and the key do not count as elements.
     fn request(&self) -> Size {
         let args = self.call.args;
         Size { len: args.len().saturating_sub(2) as u64, bytes: args.iter().map(|arg| arg.len() as u64).sum() }
     }
 
+    /// Returns the argument at this position as an integer, or 0.
     fn number(&self, at: usize) -> i64 {
         self.call.args.get(at).and_then(|arg| parse_int(arg)).unwrap_or(0)
     }
@@ -427,11 +462,12 @@ impl Size {
         self.len.saturating_mul(per_element).saturating_add(self.bytes)
     }
 
-    /// Comparing is faster than copying.
+    /// Estimates a search through all elements. Comparing is faster than copying.
     fn search_cost(self) -> u64 {
         self.len * 6 + self.bytes / 16
     }
 
+    /// The size of `len` average elements.
     fn part(self, len: u64) -> Self {
         let len = len.min(self.len);
         Self { len, bytes: self.bytes / self.len.max(1) * len }
@@ -483,7 +519,7 @@ pub(super) fn only_removes(command: &Command) -> bool {
     }
 }
 
-/// Estimates work on a key and its elements.
+/// Estimates copying a key with all its elements.
 pub(super) fn reading_cost(entry: &Entry) -> u64 {
     let size = Size::of(entry);
     if size.len == 0 { copy_cost(size.bytes) } else { size.cost(2 * ELEMENT) }
@@ -493,6 +529,7 @@ pub(crate) fn copy_cost(bytes: u64) -> u64 {
     bytes / 2
 }
 
+/// Whether the command's first key is its destination.
 fn stores_first(command: &Command) -> bool {
     command.name.ends_with("store") || matches!(command.name, "bitop" | "pfmerge")
 }
@@ -503,6 +540,7 @@ fn page(args: Args<'_>, default: u64) -> u64 {
     counts.map(|[_, count]| magnitude(Some(count))).fold(default, u64::max)
 }
 
+/// The absolute value of an integer argument, or 0.
 fn magnitude(arg: Option<&&[u8]>) -> u64 {
     arg.and_then(|arg| parse_int(arg)).map_or(0, i64::unsigned_abs)
 }
@@ -515,10 +553,11 @@ pub(super) const LOOKUP: u64 = 200;
 const SORTED: u64 = 400;
 /// Adding or removing an element, together with its row.
 const ROW: u64 = 600;
-/// The same in a sorted set.
+/// Adding or removing an element of a sorted set, together with its row.
 const RANKED_ROW: u64 = 1_500;
 /// Changing a key, together with its row and its notifications.
 pub(crate) const KEY: u64 = 2_000;
+/// Decoding and encoding the registers of one HyperLogLog.
 const HYPERLOGLOG: u64 = 4_000;
-/// Keeps the arithmetic from overflowing.
+/// The largest size in an estimate. It keeps the arithmetic from overflowing.
 const SIZE_MAX: u64 = 1 << 38;

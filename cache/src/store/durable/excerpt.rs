@@ -9,6 +9,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+use super::steps::STATE;
 use super::{Batch, Budget, Durable, Loader, LockedKeys, Replies, Run, Stamp};
 use crate::model::classes::TABLES;
 use crate::model::error::FormatError;
@@ -25,17 +26,21 @@ pub struct Checkpoint {
 /// Calls its second argument with each row in the range of keys, until that returns false.
 pub type Scan<'a> = dyn FnMut(Range<&[u8]>, &mut dyn FnMut(&[u8], &[u8]) -> bool) + 'a;
 
-/// The rows that a batch needs. An outline is a key without its value.
+/// The rows that a batch needs. An *outline* is a key with its type, version and deadline, but without its value.
 #[derive(Default)]
 struct Needs {
+    /// The row keys of the keys that are needed whole.
     values: BTreeSet<Vec<u8>>,
+    /// The row keys of the keys that are needed as outlines.
     outlines: BTreeSet<Vec<u8>>,
+    /// The databases whose keys are all needed whole, for the patterns of `SORT`.
     all_values: BTreeSet<u8>,
+    /// The databases whose keys are all needed at least as outlines. It includes `all_values`.
     all_outlines: BTreeSet<u8>,
 }
 
 impl Durable {
-    /// Call it together with [`Self::take_rows`].
+    /// Describes the replica for long reads. Call it together with [`Self::take_rows`].
     pub fn checkpoint(&self) -> Checkpoint {
         Checkpoint {
             digest: self.digest(),
@@ -52,7 +57,7 @@ impl Checkpoint {
     /// If the rows are malformed, or are not those of this checkpoint.
     pub fn read(&self, batch: Batch, seed: u64, mut scan: Box<Scan<'_>>) -> Result<Replies, FormatError> {
         let mut replica = Needs::of(&batch).load(&mut scan)?;
-        // It may keep a file from reusing its space.
+        // The view behind the scan may keep a file from reusing its space.
         drop(scan);
         if replica.digest() != self.digest {
             return Err(FormatError("digest"));
@@ -68,7 +73,8 @@ impl Checkpoint {
 
 impl Needs {
     fn of(batch: &Batch) -> Self {
-        let (mut needs, database) = (Self::default(), |db: u32| db as u8 % TABLES);
+        let mut needs = Self::default();
+        let database = |db: u32| db as u8 % TABLES;
         batch.for_each_call(0, |call| {
             needs.values.extend(call.command.keys(call.args).map(|key| key_row(call.db, key)));
             if call.command.option_with_key_pattern(call.args).is_some() {
@@ -90,8 +96,9 @@ impl Needs {
         needs
     }
 
+    /// Builds a replica that has only the needed keys. It reads the rows in the order that [`Loader`] expects.
     fn load(&self, scan: &mut Scan<'_>) -> Result<Durable, FormatError> {
-        let (mut loader, first_key) = (Loader::default(), key_row(0, b""));
+        let mut loader = Loader::default();
         let mut load = |from: &[u8], to: &[u8], loader: &mut Loader| {
             let mut result = Ok(());
             scan(from..to, &mut |key, value| {
@@ -100,25 +107,33 @@ impl Needs {
             });
             result
         };
-        load(&[], &first_key, &mut loader)?;
-        load(&[super::steps::STATE], &[super::steps::STATE, 0], &mut loader)?;
-        for prefix in self.all_outlines.iter().map(|db| key_row(*db, b"")) {
-            let mut end = prefix.clone();
-            end.last_mut().into_iter().for_each(|db| *db += 1);
-            load(&prefix, &end, &mut loader)?;
+
+        // The header and the versions of removed keys precede the first key. Then come the slots.
+        load(&[], &key_row(0, b""), &mut loader)?;
+        load(&[STATE], &[STATE, 0], &mut loader)?;
+
+        for &db in &self.all_outlines {
+            load(&key_row(db, b""), &key_row(db + 1, b""), &mut loader)?;
         }
-        let is_listed = |row: &[u8]| row.get(1).is_some_and(|db| self.all_outlines.contains(db));
-        for row in self.values.union(&self.outlines).filter(|row| !is_listed(row)) {
-            load(row, &[row.as_slice(), &[0]].concat(), &mut loader)?;
+        for row in self.values.union(&self.outlines) {
+            let is_loaded = row.get(1).is_some_and(|db| self.all_outlines.contains(db));
+            if !is_loaded {
+                load(row, &[row.as_slice(), &[0]].concat(), &mut loader)?;
+            }
         }
-        for id in loader.0.collection_ids() {
+
+        for id in loader.keys.collection_ids() {
             load(&element_row(id, b""), &element_row(id.saturating_add(1), b""), &mut loader)?;
         }
         loader.finish()
     }
 
+    /// Adds a row. The second byte of a key's row is its database.
     fn add(&self, loader: &mut Loader, key: &[u8], value: &[u8]) -> Result<(), FormatError> {
         let needs_value = self.values.contains(key) || key.get(1).is_some_and(|db| self.all_values.contains(db));
-        if !needs_value && loader.0.add_outline(key, value)? { Ok(()) } else { loader.add(key, value) }
+        if !needs_value && loader.keys.add_outline(key, value)? {
+            return Ok(());
+        }
+        loader.add(key, value)
     }
 }

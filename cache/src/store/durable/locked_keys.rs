@@ -1,8 +1,8 @@
-//! The keys that transactions across groups hold between their vote and their outcome. `store/holds.rs` has the
+//! The keys that transactions across groups lock between their vote and their outcome. `engine/prepared.rs` has the
 //! transactions themselves.
 //!
-//! 1. A batch that could read or change a held key does not run. It ends with [`End::Moved`](super::End::Moved).
-//! 2. A held key is not evicted, and its slot does not move.
+//! 1. A batch that could read or change a locked key does not run. It ends with [`End::Moved`](super::End::Moved).
+//! 2. A locked key is not evicted, and its slot does not move.
 //! 3. A transaction runs at the time of its vote, so a key that has expired since is hidden but not removed.
 
 use std::collections::BTreeSet;
@@ -12,27 +12,26 @@ use bytes::Bytes;
 use super::{Batch, Durable, Stamp};
 use crate::model::partition::{Layout, SlotSet};
 
-/// Held keys by name. A name is held in every database, because `MOVE` and `COPY` reach into a second one.
+/// The locked keys by name. A name is locked in every database, because `MOVE` and `COPY` reach into a second one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LockedKeys {
     names: BTreeSet<Bytes>,
-    /// The time of the oldest vote. `None` if there is no hold.
+    /// The time of the oldest vote. `None` if no transaction is prepared.
     since_ms: Option<u64>,
 }
 
 impl LockedKeys {
-    /// Whether no transaction holds keys.
+    /// Whether no transaction is prepared.
     #[inline]
     pub(crate) const fn is_empty(&self) -> bool {
         self.since_ms.is_none()
     }
 
-    /// O(log keys).
     pub(crate) fn contains(&self, key: &[u8]) -> bool {
         self.names.contains(key)
     }
 
-    /// Adds the keys of a transaction that has voted at `now_ms`. None of them may be held already.
+    /// Adds the keys of a transaction that has voted at `now_ms`. None of them may be locked already.
     pub(crate) fn insert<'a>(&mut self, keys: impl Iterator<Item = &'a Bytes>, now_ms: u64) {
         self.names.extend(keys.cloned());
         self.since_ms = Some(self.since_ms.map_or(now_ms, |since_ms| since_ms.min(now_ms)));
@@ -40,7 +39,9 @@ impl LockedKeys {
 
     /// Removes the keys of a transaction. `since_ms` is the time of the oldest vote that remains.
     pub(crate) fn remove<'a>(&mut self, keys: impl Iterator<Item = &'a Bytes>, since_ms: Option<u64>) {
-        keys.for_each(|key| _ = self.names.remove(key));
+        for key in keys {
+            self.names.remove(key);
+        }
         self.since_ms = since_ms;
     }
 
@@ -50,6 +51,7 @@ impl LockedKeys {
         self.since_ms.map_or(now_ms, |since_ms| since_ms.min(now_ms))
     }
 
+    /// Whether the batch could use a locked key, and so must not run.
     #[inline]
     pub(crate) fn blocks(&self, batch: &Batch) -> bool {
         !self.is_empty() && (batch.reaches_any_key() || batch.names_key(|key| self.contains(key)))
@@ -61,14 +63,14 @@ impl LockedKeys {
 }
 
 impl Batch {
-    /// Whether it names, watches or has read a key that passes the test. O(commands).
+    /// Whether the batch names, watches or has read a key that passes the test. O(commands).
     pub(crate) fn names_key(&self, test: impl Fn(&[u8]) -> bool) -> bool {
-        let of_scripts = self.speculation.iter().flat_map(|basis| basis.reads.iter().chain(&basis.wanted));
-        of_scripts.chain(&self.watches).any(|watch| test(&watch.key))
+        self.watched_and_read_keys().any(|watch| test(&watch.key))
             || self.any(|command, args| command.keys(args).any(&test))
     }
 
-    /// Whether it can use keys that it does not name. It then waits until the group has no hold at all. O(commands).
+    /// Whether the batch can use keys that it does not name. Such a batch waits until the group has no lock at all.
+    /// O(commands).
     pub(crate) fn reaches_any_key(&self) -> bool {
         self.speculation.as_ref().is_some_and(|basis| basis.digest.is_some() || basis.list.is_some())
             || self.any(|command, args| command.reaches_any_key(args) || command.name.ends_with("keysinslot"))
@@ -76,17 +78,16 @@ impl Batch {
 }
 
 impl Durable {
-    /// They are not in the rows. Whoever keeps the transactions adds them again after loading.
+    /// Returns the locked keys. They are not in this replica's rows, so the store adds them again after loading.
     pub(crate) const fn locked_keys(&self) -> &LockedKeys {
         &self.locked_keys
     }
 
-    /// See [`Self::locked_keys`].
     pub(crate) const fn locked_keys_mut(&mut self) -> &mut LockedKeys {
         &mut self.locked_keys
     }
 
-    /// Whether the group would lose a held key with this layout. A late copy of an old one changes nothing.
+    /// Whether the group would lose a locked key with this layout. A late copy of an old layout changes nothing.
     pub(crate) fn must_postpone(&self, layout: &Layout) -> bool {
         let slots = || layout.map.slots_of(layout.home());
         layout.is_valid() && layout.version > self.ownership.layout.version && !self.locked_keys.are_within(&slots())
@@ -96,6 +97,8 @@ impl Durable {
     /// back a value that the vote has not seen.
     pub(crate) fn settle_keys<'a>(&mut self, keys: impl Iterator<Item = (u8, &'a Bytes)>, stamp: Stamp) {
         let keyspace = self.advance(stamp);
-        keys.for_each(|(db, key)| keyspace.expire_key(db, key, stamp.now_ms));
+        for (db, key) in keys {
+            keyspace.expire_key(db, key, stamp.now_ms);
+        }
     }
 }

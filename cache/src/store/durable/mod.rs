@@ -13,6 +13,9 @@
 //!    its work to the background (`keyspace/garbage.rs`), and a long read runs on the saved rows (`excerpt.rs`).
 //!
 //! Scripts cannot keep these rules, so only the commands that they call are logged: see `speculation.rs`.
+//!
+//! [`Durable`] is one replica. `engine/` feeds it the entries of a member's log, and saves the *rows* that it hands out:
+//! pairs of a key and a value from which a [`Loader`] rebuilds it after a restart.
 
 mod batch;
 mod cost;
@@ -48,9 +51,12 @@ pub struct Durable {
     keyspace: Keyspace,
     /// The time of the last applied entry, or `None` before the first.
     clock_ms: Option<u64>,
+    /// Whether an entry was applied since the last [`Self::take_rows`].
     has_new_rows: bool,
     ownership: Ownership,
+    /// The saved form of `ownership` and of an import in progress.
     slot_rows: SlotRows,
+    /// The keys of prepared transactions, which no batch may use.
     locked_keys: LockedKeys,
 }
 
@@ -65,7 +71,10 @@ pub struct Stamp {
 
 /// Rebuilds a [`Durable`] from its rows.
 #[derive(Debug, Default)]
-pub struct Loader(RowLoader, SlotRows);
+pub struct Loader {
+    keys: RowLoader,
+    slots: SlotRows,
+}
 
 impl Durable {
     /// Applies a logged batch. Without `replies_wanted`, reads are skipped and the replies are empty.
@@ -79,15 +88,16 @@ impl Durable {
     /// use the replica until a later call has returned true.
     pub fn resume(&mut self, run: &mut Run, budget: &mut Budget) -> bool {
         if !run.has_begun {
-            let now_ms = self.locked_keys.expiry_limit(run.stamp.now_ms);
-            run.classify(&self.keyspace);
-            if !budget.spend(|| self.expiry_cost(now_ms, EXPIRED_PER_BATCH) + run.starting_cost(&self.keyspace)) {
+            let expiry_ms = self.locked_keys.expiry_limit(run.stamp.now_ms);
+            run.detect_long_fetch(&self.keyspace);
+            if !budget.spend(|| self.expiry_cost(expiry_ms, EXPIRED_PER_BATCH) + run.starting_cost(&self.keyspace)) {
                 return false;
             }
+
             let before_ms = self.clock_ms();
             // Scripts run a little before the entry's time, and may need a key that has expired since.
             let keys_max = if run.batch.speculation.is_some() { 0 } else { EXPIRED_PER_BATCH };
-            self.advance(run.stamp).expire(now_ms, keys_max);
+            self.advance(run.stamp).expire(expiry_ms, keys_max);
             run.begin(&mut self.keyspace, &self.locked_keys, before_ms);
         }
         run.proceed(&mut self.keyspace, budget)
@@ -96,10 +106,13 @@ impl Durable {
     /// Runs a batch without the log. Returns `None` if it must be logged: it writes, it exceeds the budget, or it
     /// depends on a key that has expired by the local clock `now_ms` but not yet by the log's.
     pub fn read(&mut self, batch: &Batch, now_ms: u64, budget: &mut Budget) -> Option<Replies> {
-        if !budget.spend(|| batch.cost(&self.keyspace)) || batch.has(Flags::WRITE) || !batch.watches.is_empty() {
+        if !budget.spend(|| batch.cost(&self.keyspace)) {
             return None;
         }
-        // A command on all keys could wait forever. In the log, the leader sees it and lets the holds run out.
+        if batch.has(Flags::WRITE) || !batch.watches.is_empty() {
+            return None;
+        }
+        // A command on all keys could wait forever. In the log, the leader sees it and waits for a gap between locks.
         if !self.locked_keys.is_empty() && batch.reaches_any_key() {
             return None;
         }
@@ -112,8 +125,14 @@ impl Durable {
         let stamp = Stamp { now_ms: now_ms.max(self.clock_ms()), seed: self.keyspace.rng.next() };
         self.keyspace.hidden_deadline.set(None);
         let mut run = Run::new(batch.clone(), stamp, true).on_this_replica(&self.keyspace);
-        let replies = (run.proceed(&mut self.keyspace, budget) || run.may_end_early()).then(|| run.into_replies())?;
-        self.keyspace.hidden_deadline.get().is_none_or(|deadline| deadline < self.clock_ms()).then_some(replies)
+        let is_complete = run.proceed(&mut self.keyspace, budget);
+        if !is_complete && !run.may_end_early() {
+            return None;
+        }
+
+        // Rule 3: the replies must not hide a key that is still alive by the log's clock.
+        let is_ahead_of_log = self.keyspace.hidden_deadline.get().is_some_and(|deadline| deadline >= self.clock_ms());
+        if is_ahead_of_log { None } else { Some(run.into_replies()) }
     }
 
     /// Applies a logged request to remove up to `keys_max` expired keys.
@@ -147,9 +166,8 @@ impl Durable {
 
     /// Whether a leader with this policy and this memory limit (0: none) should log [`Self::plan_eviction`].
     pub fn needs_eviction(&self, policy: Policy, bytes_max: u64) -> bool {
-        let keyspace = &self.keyspace;
-        self.clock_ms.is_some() && keyspace.logged_policy() != policy
-            || keyspace.exceeds(bytes_max) && keyspace.headroom() > 0
+        let has_other_policy = self.clock_ms.is_some() && self.keyspace.logged_policy() != policy;
+        has_other_policy || self.keyspace.exceeds(bytes_max) && self.keyspace.headroom() > 0
     }
 
     /// The policy of the last [`Self::evict`].
@@ -168,10 +186,12 @@ impl Durable {
 
     /// Applies a logged eviction.
     pub fn evict(&mut self, eviction: &Eviction, stamp: Stamp) {
-        let keyspace = self.advance(stamp);
-        keyspace.set_logged_policy(eviction.policy.parse().unwrap_or_default());
-        let victims = eviction.victims.iter().filter(|victim| !self.locked_keys.contains(&victim.key));
-        victims.for_each(|victim| self.keyspace.evict(victim));
+        self.advance(stamp).set_logged_policy(eviction.policy.parse().unwrap_or_default());
+        for victim in &eviction.victims {
+            if !self.locked_keys.contains(&victim.key) {
+                self.keyspace.evict(victim);
+            }
+        }
     }
 
     /// Returns deleted values if there are too many for [`Self::take_rows`] to free. Pass what [`Garbage::free`]
@@ -180,7 +200,8 @@ impl Durable {
         self.keyspace.take_garbage()
     }
 
-    /// Returns the keys of some rows to delete. They must follow the rows of a [`Self::take_rows`] at the same entry.
+    /// Returns the keys of some rows to delete. The deletions must be written after the rows of a [`Self::take_rows`]
+    /// at the same entry.
     pub fn take_dead_rows(&self, rows: &mut DeadRows) -> impl Iterator<Item = Vec<u8>> {
         self.keyspace.take_dead_rows(rows)
     }
@@ -190,7 +211,7 @@ impl Durable {
         &self.keyspace
     }
 
-    /// Returns the versions for `WATCH`, or `None` if a key is in another group or is held.
+    /// Returns the versions for `WATCH`, or `None` if a key is in another group or is locked.
     pub fn versions(&self, db: u8, keys: &[Bytes]) -> Option<Vec<u64>> {
         let is_free = |key: &[u8]| self.keyspace.serves_key(key) && !self.locked_keys.contains(key);
         keys.iter().map(|key| is_free(key).then(|| self.keyspace.version(db, key, self.clock_ms()))).collect()
@@ -230,19 +251,29 @@ impl Durable {
         self.keyspace.has_many_rows()
     }
 
-    /// Equal on replicas that have applied the same entries, and 0 before the first change.
+    /// Returns a hash of the state. It is equal on replicas that have applied the same entries, and 0 before the first
+    /// change.
     pub fn digest(&self) -> u64 {
         self.keyspace.digest() ^ self.ownership.layout.version.rotate_left(32) ^ self.ownership.owner_number
     }
 
-    /// Begins to apply an entry. A transaction that has held its keys brings the earlier time of its vote.
+    /// Begins to apply an entry, and returns the keyspace for it to change.
+    ///
+    /// The clock never goes back, although the commit of a prepared transaction brings the earlier time of its vote.
     pub(crate) fn advance(&mut self, stamp: Stamp) -> &mut Keyspace {
-        if self.clock_ms.replace(self.clock_ms().max(stamp.now_ms)).is_none() {
-            let (work_max, day_offset_ms) = (self.keyspace.work_max, self.keyspace.day_offset_ms());
-            self.keyspace = Keyspace::with_journal(stamp.seed, 0);
-            self.keyspace.work_max = work_max;
-            day_offset_ms.into_iter().for_each(|offset_ms| self.keyspace.set_day_offset(0, offset_ms));
+        let is_first_entry = self.clock_ms.is_none();
+        self.clock_ms = Some(self.clock_ms().max(stamp.now_ms));
+
+        // The first entry brings the hash seed that all replicas share. The keyspace is still empty then.
+        if is_first_entry {
+            let mut seeded = Keyspace::with_journal(stamp.seed, 0);
+            seeded.work_max = self.keyspace.work_max;
+            if let Some(offset_ms) = self.keyspace.day_offset_ms() {
+                seeded.set_day_offset(0, offset_ms);
+            }
+            self.keyspace = seeded;
         }
+
         self.keyspace.report_changes(true);
         self.has_new_rows = true;
         &mut self.keyspace
@@ -268,7 +299,8 @@ impl Loader {
     /// # Errors
     /// If the row is malformed or out of place.
     pub fn add(&mut self, key: &[u8], value: &[u8]) -> Result<(), FormatError> {
-        if self.1.add(key, value)? { Ok(()) } else { self.0.add(key, value) }
+        let is_slot_row = self.slots.add(key, value)?;
+        if is_slot_row { Ok(()) } else { self.keys.add(key, value) }
     }
 
     /// Returns the replica, which is empty if there were no rows.
@@ -276,8 +308,8 @@ impl Loader {
     /// # Errors
     /// If a collection has no elements.
     pub fn finish(self) -> Result<Durable, FormatError> {
-        let Some((keyspace, clock_ms)) = self.0.finish()? else { return Ok(Durable::default()) };
-        Ok(Durable { keyspace, clock_ms: Some(clock_ms), ..Durable::default() }.with_slot_rows(self.1))
+        let Some((keyspace, clock_ms)) = self.keys.finish()? else { return Ok(Durable::default()) };
+        Ok(Durable { keyspace, clock_ms: Some(clock_ms), ..Durable::default() }.with_slot_rows(self.slots))
     }
 }
 
@@ -298,7 +330,8 @@ impl Batch {
         }
     }
 
-    /// Whether a full disk is a reason to refuse it. The receipts of scripts are bounded and do not count. O(commands).
+    /// Whether a full disk is a reason to refuse the batch. The receipts of scripts are bounded and do not count.
+    /// O(commands).
     pub fn adds_data(&self) -> bool {
         if self.speculation.is_none() {
             return self.has(Flags::DENYOOM);
@@ -312,14 +345,17 @@ impl Batch {
         })
     }
 
-    /// The sender's memory limit, or 0 for none. A read does not state it.
+    /// Returns the sender's memory limit, which is 0 if it has none. Returns `None` for a read, which does not state
+    /// it.
     pub(crate) fn memory_limit(&self) -> Option<u64> {
         let bytes_max = self.speculation.as_ref().map_or(self.bytes_max, |speculation| speculation.bytes_max);
         (bytes_max > 0 || self.has(Flags::WRITE)).then_some(bytes_max)
     }
 
+    /// Whether `test` is true for one of the valid commands. It stops at the first.
     fn any(&self, mut test: impl FnMut(&Command, &[&[u8]]) -> bool) -> bool {
-        let (mut parser, mut rest) = (Parser::default(), &*self.commands);
+        let mut parser = Parser::default();
+        let mut rest = &*self.commands;
         while let Ok(Some(request)) = parser.parse(rest) {
             if Command::resolve(&request).is_ok_and(|command| test(command, &request)) {
                 return true;
@@ -329,7 +365,7 @@ impl Batch {
         false
     }
 
-    /// The cost of parsing it and of checking its watches.
+    /// Estimates the work before the first command: parsing, and checking the watches and what scripts have read.
     fn cost(&self, keyspace: &Keyspace) -> u64 {
         let scripts = self.speculation.as_ref().map_or(0, |speculation| speculation.cost(keyspace));
         scripts + self.parsing_cost()
@@ -341,7 +377,8 @@ impl Batch {
 
     /// Estimates all commands before the first has run. It stops once the work is above `work_max`.
     pub(crate) fn estimate(&self, keyspace: &Keyspace, now_ms: u64, work_max: u64) -> u64 {
-        let (mut forecast, mut work) = (Forecast::default(), 0u64);
+        let mut forecast = Forecast::default();
+        let mut work = 0u64;
         self.for_each_call(now_ms, |call| {
             work = work.saturating_add(forecast.advance(keyspace, call).work);
             work <= work_max
@@ -351,18 +388,22 @@ impl Batch {
 
     /// Visits the commands other than `SELECT`, until `visit` returns false.
     fn for_each_call(&self, now_ms: u64, mut visit: impl FnMut(Call<'_>) -> bool) {
-        let (mut parser, mut rest, mut db) =
-            (Parser::default(), &*self.commands, self.database(self.db.into()).unwrap_or(0));
+        let mut parser = Parser::default();
+        let mut rest = &*self.commands;
+        let mut db = self.database(self.db.into()).unwrap_or(0);
         while let Ok(Some(args)) = parser.parse(rest) {
-            match Command::resolve(&args) {
-                Ok(command) if command.name == "select" => db = run::selected_db(&args, self).unwrap_or(db),
-                Ok(command) if !visit(Call { command, args: &args, db, now_ms, in_multi: self.multi }) => break,
-                _ => {}
+            if let Ok(command) = Command::resolve(&args) {
+                if command.name == "select" {
+                    db = run::selected_db(&args, self).unwrap_or(db);
+                } else if !visit(Call { command, args: &args, db, now_ms, in_multi: self.multi }) {
+                    break;
+                }
             }
             rest = rest.split_at(args.consumed).1;
         }
     }
 }
 
-/// Under steady writes this removes expired keys without extra log entries.
+/// The most expired keys that a batch removes before it runs. Under steady writes, expiry then needs no log entries of
+/// its own.
 const EXPIRED_PER_BATCH: usize = 32;

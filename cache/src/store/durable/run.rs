@@ -1,13 +1,16 @@
 //! Runs the commands of a batch, and pauses between two of them if the budget is used up.
 //!
-//! Where a run pauses depends on the caller. What it does to the keyspace does not.
+//! [`Durable`](super::Durable) calls [`Run::begin`] once, and then [`Run::proceed`] until it returns true. Where a run
+//! pauses depends on the caller. What it does to the keyspace does not.
 //!
-//! A batch that writes is held to the limit on work, in the same way on every replica:
+//! Every replica runs the writes. Only the replica whose member waits for the replies also runs the reads.
+//!
+//! A batch that writes is subject to the limit on work, in the same way on every replica:
 //!
 //! - A transaction is estimated as a whole, and refused before it changes anything.
 //! - A pipeline ends once it has used a small part of the limit, and the client's member sends the rest again. A longer
 //!   command is therefore alone in its entry. It is refused if it is above the limit, unless it only removes or reads.
-//! - The commit of scripts was held to the limit while they ran.
+//! - The commit of scripts was checked against the limit while they ran.
 
 use bytes::Buf as _;
 
@@ -25,41 +28,72 @@ use crate::model::resp::{BULK_BYTES_MAX, Parser, Protocol, Writer};
 /// A logged batch on its way through [`Durable::resume`](super::Durable::resume).
 #[derive(Debug)]
 pub struct Run {
-    /// Holds the commands that have not run yet.
+    /// The batch, with only the commands that have not run yet.
     pub(super) batch: Batch,
     pub(super) stamp: Stamp,
     pub(super) has_begun: bool,
+    /// Whether this member waits for the replies. Otherwise reads are skipped.
     replies_wanted: bool,
     replies: Replies,
     /// The size of the replies to writes, which every replica knows.
     write_reply_bytes: usize,
+    /// The current database. `None` if the batch began with an invalid number.
     selected: Option<u8>,
+    /// Yields the seed of each command.
     seeds: Rng,
     kind: Kind,
     /// The estimate of a transaction, or of the commands of a pipeline that have run.
     work: u64,
-    /// What reads and what writes may still [spend](crate::model::keyspace::View::spend). Only one replica runs the reads.
-    spare_work: [u64; 2],
+    spare_work: SpareWork,
+    /// A read above this estimate is a [`Kind::LongRead`].
     read_work_max: u64,
 }
 
+/// What commands may still [spend](crate::model::keyspace::View::spend) on work that no estimate foresees.
+///
+/// Reads count separately, because only one replica runs them and the writes must do the same on all.
+#[derive(Clone, Copy, Debug)]
+struct SpareWork {
+    for_reads: u64,
+    for_writes: u64,
+}
+
+/// What the limit on work means for the next command of a pipeline.
+enum Verdict {
+    Run,
+    /// The command is a write above the limit, and gets an error.
+    Refuse,
+    /// The pipeline has used its part of the limit. The client's member sends the rest again.
+    EndEarly,
+    /// The command is a long read, which runs on another thread.
+    Defer,
+}
+
+/// How the limit on work applies to a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
-    /// It writes, and is held to this limit.
+    /// A batch that writes, with its limit.
     Limited(u64),
-    /// It is a commit of scripts, or a short read.
+    /// A commit of scripts, or a short read.
     Unlimited,
-    /// It only reads, and does not run here.
+    /// A read that is too long for the member's turn. It does not run here.
     LongRead,
-    /// It belongs to a transaction across stores, which can no longer be refused. It is `Limited` once it has begun.
+    /// A part of a transaction across stores, which can no longer be refused. It is `Limited` once it has begun.
     Checked,
 }
 
+impl SpareWork {
+    const fn each(work: u64) -> Self {
+        Self { for_reads: work, for_writes: work }
+    }
+}
+
 impl Run {
-    /// Without `replies_wanted`, reads are skipped and the replies are empty.
+    /// Prepares to run a batch. Without `replies_wanted`, reads are skipped and the replies are empty.
     pub fn new(batch: Batch, stamp: Stamp, replies_wanted: bool) -> Self {
         let seed = batch.speculation.as_ref().map_or(stamp.seed, |speculation| speculation.seed);
-        let (selected, seeds) = (batch.database(batch.db.into()), command_seeds(seed));
+        let selected = batch.database(batch.db.into());
+        let seeds = command_seeds(seed);
         let replies = Replies::default();
         Self {
             batch,
@@ -72,12 +106,12 @@ impl Run {
             seeds,
             kind: Kind::Unlimited,
             work: 0,
-            spare_work: [u64::MAX; 2],
+            spare_work: SpareWork::each(u64::MAX),
             read_work_max: u64::MAX,
         }
     }
 
-    /// For a `MULTI` that has passed [`Durable::check`](super::Durable::check). It runs to its end.
+    /// Prepares to run a `MULTI` that has passed [`Durable::check`](super::Durable::check). It runs to its end.
     pub(crate) fn checked(batch: Batch, stamp: Stamp, replies_wanted: bool) -> Self {
         Self { kind: Kind::Checked, ..Self::new(batch, stamp, replies_wanted) }
     }
@@ -101,13 +135,13 @@ impl Run {
         self.work
     }
 
-    /// For a read that does not go through the log.
+    /// Prepares a read that does not go through the log, and so skips [`Self::begin`].
     pub(super) fn on_this_replica(self, keyspace: &Keyspace) -> Self {
-        Self { spare_work: [keyspace.work_max; 2], ..self }
+        Self { spare_work: SpareWork::each(keyspace.work_max), ..self }
     }
 
-    /// Finds the long reads that need no closer look, which would take long itself.
-    pub(super) fn classify(&mut self, keyspace: &Keyspace) {
+    /// Marks a large request of scripts for copies as a long read, before [`Self::begin`] would look up all its keys.
+    pub(super) fn detect_long_fetch(&mut self, keyspace: &Keyspace) {
         let is_fetch = self.batch.speculation.as_ref().is_some_and(|basis| !basis.commits());
         if is_fetch && self.batch.commands.is_empty() && self.batch.cost(keyspace) > self.read_work_max {
             self.kind = Kind::LongRead;
@@ -123,139 +157,202 @@ impl Run {
         self.replies
     }
 
+    /// Checks whether the batch may run, and decides how the limit on work applies to it.
+    ///
     /// `before_ms` is the time of the previous entry.
     pub(super) fn begin(&mut self, keyspace: &mut Keyspace, locked_keys: &LockedKeys, before_ms: u64) {
-        let (batch, now_ms) = (&self.batch, self.now_ms());
-        let bytes_max = if batch.bytes_max == 0 { 0 } else { batch.bytes_max.saturating_add(keyspace.headroom()) };
+        let bytes_max = match self.batch.bytes_max {
+            0 => 0,
+            stated => stated.saturating_add(keyspace.headroom()),
+        };
+        // A replica never evicts by itself. The leader logs which keys go.
         keyspace.set_limit(bytes_max, Policy::default());
         self.has_begun = true;
+
         if self.kind == Kind::Checked {
-            let work_max = keyspace.work_max;
-            (self.kind, self.spare_work) = (Kind::Limited(work_max), [work_max; 2]);
-            self.work = batch.estimate(keyspace, now_ms, work_max);
-            return;
-        }
-        let version = |db: u32, key| Some(keyspace.version(batch.database(db.into())?, key, now_ms));
-        if !batch.belongs_to(keyspace) || locked_keys.blocks(batch) {
-            self.replies.end = End::Moved;
-        } else if batch.multi && keyspace.is_full() && batch.has(Flags::DENYOOM) {
-            self.replies.end = End::OutOfMemory;
-        } else if batch.watches.iter().any(|watch| version(watch.db, &watch.key) != Some(watch.version))
-            || batch.speculation.as_ref().is_some_and(|basis| !basis.holds(keyspace, before_ms, self.stamp.now_ms))
-        {
-            self.replies.end = End::WatchFailed;
-        }
-        if self.replies.end != End::Complete {
+            self.set_limit(keyspace.work_max);
+            self.work = self.batch.estimate(keyspace, self.now_ms(), keyspace.work_max);
+        } else if let Some(end) = self.reason_not_to_run(keyspace, locked_keys, before_ms) {
+            self.replies.end = end;
             self.kind = Kind::Unlimited;
         } else if self.batch.speculation.is_none() {
-            self.limit(keyspace);
+            self.choose_kind(keyspace);
         }
     }
 
-    fn limit(&mut self, keyspace: &Keyspace) {
-        let (now_ms, work_max) = (self.now_ms(), keyspace.work_max);
-        if !self.batch.has(Flags::WRITE) {
-            if !self.replies_wanted {
-                self.batch.commands.clear();
-            } else if self.batch.estimate(keyspace, now_ms, self.read_work_max) > self.read_work_max {
-                self.kind = Kind::LongRead;
-            } else if self.read_work_max != u64::MAX {
-                self.spare_work = [work_max; 2];
-            }
-        } else {
-            (self.kind, self.spare_work) = (Kind::Limited(work_max), [work_max; 2]);
+    fn reason_not_to_run(&self, keyspace: &Keyspace, locked_keys: &LockedKeys, before_ms: u64) -> Option<End> {
+        let batch = &self.batch;
+        if !batch.belongs_to(keyspace) || locked_keys.blocks(batch) {
+            return Some(End::Moved);
+        }
+        if batch.multi && keyspace.is_full() && batch.has(Flags::DENYOOM) {
+            return Some(End::OutOfMemory);
+        }
+
+        let version = |db: u32, key| Some(keyspace.version(batch.database(db.into())?, key, self.now_ms()));
+        let has_changed = batch.watches.iter().any(|watch| version(watch.db, &watch.key) != Some(watch.version))
+            || batch.speculation.as_ref().is_some_and(|basis| !basis.holds(keyspace, before_ms, self.stamp.now_ms));
+        has_changed.then_some(End::WatchFailed)
+    }
+
+    /// Applies the limit on work to a batch of a client.
+    fn choose_kind(&mut self, keyspace: &Keyspace) {
+        let now_ms = self.now_ms();
+        let work_max = keyspace.work_max;
+        if self.batch.has(Flags::WRITE) {
+            self.set_limit(work_max);
             self.work = if self.batch.multi { self.batch.estimate(keyspace, now_ms, work_max) } else { 0 };
             if self.work > work_max {
                 self.replies.end = End::TooMuchWork;
             }
+        } else if !self.replies_wanted {
+            self.batch.commands.clear();
+        } else if self.batch.estimate(keyspace, now_ms, self.read_work_max) > self.read_work_max {
+            self.kind = Kind::LongRead;
+        } else if self.read_work_max != u64::MAX {
+            // The read runs in the member's turn. On another thread it could take as long as it needs.
+            self.spare_work = SpareWork::each(work_max);
         }
     }
 
-    /// Returns false if the budget does not cover the next command.
+    fn set_limit(&mut self, work_max: u64) {
+        self.kind = Kind::Limited(work_max);
+        self.spare_work = SpareWork::each(work_max);
+    }
+
+    /// Runs commands until the batch ends. Returns false if the budget does not cover the next command.
     pub(super) fn proceed(&mut self, keyspace: &mut Keyspace, budget: &mut Budget) -> bool {
-        let (mut parser, commands) = (Parser::default(), self.batch.commands.clone());
+        let mut parser = Parser::default();
+        // The arguments borrow from this handle, so that `self.batch.commands` can advance meanwhile.
+        let commands = self.batch.commands.clone();
+        // The bytes at the end of the batch whose keys have not been prefetched.
         let mut unfetched = commands.len();
-        while self.replies.end == End::Complete
-            && self.kind != Kind::LongRead
-            && !(self.may_end_early() && self.write_reply_bytes > PIPELINE_REPLY_BYTES)
+        while self.may_continue()
             && let Ok(Some(args)) = parser.parse(commands.split_at(commands.len() - self.batch.commands.len()).1)
         {
             let rest = &self.batch.commands;
-            if rest.len() <= unfetched && args.consumed < rest.len() {
+            let has_more_commands = args.consumed < rest.len();
+            if rest.len() <= unfetched && has_more_commands {
                 unfetched = rest.len() - self.selected.map_or(0, |db| keyspace.prefetch_requests(db, rest));
             }
+
+            // Estimate the command, unless neither the limit nor the budget needs that.
             let command = Command::resolve(&args);
             let call = command.as_ref().ok().and_then(|command| self.call(command, &args));
             let is_skipped = call.is_none_or(|call| !self.replies_wanted && !self.runs_everywhere(call.command));
-            let limit = if let (Kind::Limited(max), false) = (self.kind, self.batch.multi) { Some(max) } else { None };
+            let limit = self.pipeline_limit();
             let needs_cost = limit.is_some() || !is_skipped && *budget != Budget::UNLIMITED;
-            let cost = call.filter(|_| needs_cost).map(|call| cost_of(keyspace, call)).unwrap_or_default();
-            let mut is_refused = false;
-            if let (Some(work_max), Some(Call { command, .. })) = (limit, call) {
-                let is_long = self.work.saturating_add(cost.total()) > work_max / PIPELINE_PARTS;
-                if is_long && self.may_end_early() {
-                    break;
-                }
-                if is_long && !command.is_write() && self.replies_wanted && cost.work > self.read_work_max {
+            let cost = match call {
+                Some(call) if needs_cost => cost_of(keyspace, call),
+                _ => Cost::default(),
+            };
+
+            let verdict = match (limit, call) {
+                (Some(work_max), Some(call)) => self.judge(call.command, cost, work_max),
+                _ => Verdict::Run,
+            };
+            let is_refused = match verdict {
+                Verdict::Run => false,
+                Verdict::Refuse => true,
+                Verdict::EndEarly => break,
+                Verdict::Defer => {
                     self.batch.commands.truncate(args.consumed);
                     // The stated flags include those of the writes that were just cut off.
                     self.batch.flags = None;
                     self.kind = Kind::LongRead;
                     break;
                 }
-                is_refused = cost.work > work_max && command.is_write() && !only_removes(command);
-            }
+            };
             if !budget.spend(|| if is_skipped || is_refused { args.consumed as u64 } else { cost.total() }) {
                 return false;
             }
-            let (start, used_bytes) = (self.replies.bytes.len(), keyspace.used_bytes());
+
+            let reply_start = self.replies.bytes.len();
+            let bytes_before = keyspace.used_bytes();
             let command = if is_refused { Err(Error::TOO_MUCH_WORK) } else { command };
-            let spent = self.execute_metered(keyspace, command, &args);
+            let unforeseen = self.execute_metered(keyspace, command, &args);
             if limit.is_some() {
-                self.work = self.work.saturating_add(Cost { work: cost.work.saturating_add(spent), ..cost }.total());
+                self.work = self.work.saturating_add(cost.total()).saturating_add(unforeseen);
             }
-            // One element can be much larger than the average, and one bit can extend a string by megabytes.
-            let growth = keyspace.used_bytes().saturating_sub(used_bytes);
-            if !budget.spend(|| copy_cost((self.replies.bytes.len() - start) as u64 + growth) + spent) {
+
+            // One element can be much larger than the average, and one bit can extend a string by megabytes. So the
+            // budget also pays for what the command has really copied.
+            let growth = keyspace.used_bytes().saturating_sub(bytes_before);
+            let reply_bytes = (self.replies.bytes.len() - reply_start) as u64;
+            if !budget.spend(|| copy_cost(reply_bytes + growth) + unforeseen) {
                 *budget = Budget(0);
             }
-            self.end_reply(start, call.is_some_and(|call| self.runs_everywhere(call.command)));
+            self.end_reply(reply_start, call.is_some_and(|call| self.runs_everywhere(call.command)));
             self.batch.commands.advance(args.consumed);
         }
-        if let (Some(speculation), true, End::Complete) =
-            (&self.batch.speculation, self.replies_wanted && self.kind != Kind::LongRead, self.replies.end)
+
+        // Scripts have their replies already. They get the new state of their keys instead.
+        let is_answered_here = self.replies_wanted && self.kind != Kind::LongRead;
+        if let Some(speculation) = &self.batch.speculation
+            && is_answered_here
+            && self.replies.end == End::Complete
         {
             self.replies = Replies { bytes: speculation.findings(keyspace, self.stamp.now_ms), ..Replies::default() };
         }
         true
     }
 
-    /// Returns the work of a write that its estimate could not foresee.
+    fn may_continue(&self) -> bool {
+        let has_enough_replies = self.may_end_early() && self.write_reply_bytes > PIPELINE_REPLY_BYTES;
+        self.replies.end == End::Complete && self.kind != Kind::LongRead && !has_enough_replies
+    }
+
+    /// Returns the limit on work if it applies to each command. A transaction was estimated as a whole.
+    fn pipeline_limit(&self) -> Option<u64> {
+        match self.kind {
+            Kind::Limited(work_max) if !self.batch.multi => Some(work_max),
+            _ => None,
+        }
+    }
+
+    fn judge(&self, command: &Command, cost: Cost, work_max: u64) -> Verdict {
+        let is_long = self.work.saturating_add(cost.total()) > work_max / PIPELINE_PARTS;
+        if is_long && self.may_end_early() {
+            Verdict::EndEarly
+        } else if is_long && !command.is_write() && self.replies_wanted && cost.work > self.read_work_max {
+            Verdict::Defer
+        } else if cost.work > work_max && command.is_write() && !only_removes(command) {
+            Verdict::Refuse
+        } else {
+            Verdict::Run
+        }
+    }
+
+    /// Runs a command on its [`SpareWork`]. Returns how much of that a write has spent, and 0 for a read.
     fn execute_metered(
         &mut self,
         keyspace: &mut Keyspace,
         command: Result<&'static Command, Error>,
         args: &[&[u8]],
     ) -> u64 {
-        let (is_write, start) = (command.as_ref().is_ok_and(|command| command.is_write()), self.replies.bytes.len());
-        let [for_reads, for_writes] = self.spare_work;
+        let is_write = command.as_ref().is_ok_and(|command| command.is_write());
+        let reply_start = self.replies.bytes.len();
+        let SpareWork { for_reads, for_writes } = self.spare_work;
         keyspace.spare_work.set(if is_write { for_writes } else { for_reads });
-        // An estimate takes elements to be of average size. These commands can copy the largest again and again.
-        let is_exhausted = |command: &Command| for_writes == 0 && returns_and_keeps(command);
-        self.execute(
-            keyspace,
-            command.and_then(|c| if is_exhausted(c) { Err(Error::TOO_MUCH_WORK) } else { Ok(c) }),
-            args,
-        );
+
+        let command = match command {
+            // An estimate takes elements to be of average size. These commands can copy the largest again and again.
+            Ok(command) if for_writes == 0 && returns_and_keeps(command) => Err(Error::TOO_MUCH_WORK),
+            command => command,
+        };
+        self.execute(keyspace, command, args);
+
         let left = keyspace.spare_work.replace(u64::MAX);
         if !is_write {
-            self.spare_work = [left, for_writes];
+            self.spare_work.for_reads = left;
             return 0;
         }
-        self.spare_work = [for_reads, left.saturating_sub(2 * (self.replies.bytes.len() - start) as u64)];
+        let reply_bytes = (self.replies.bytes.len() - reply_start) as u64;
+        self.spare_work.for_writes = left.saturating_sub(2 * reply_bytes);
         for_writes - left
     }
 
+    /// Runs one command, or answers it with an error, and appends the reply.
     fn execute(&mut self, keyspace: &mut Keyspace, command: Result<&'static Command, Error>, args: &[&[u8]]) {
         let call = command.as_ref().ok().and_then(|command| self.call(command, args));
         let call = call.filter(|call| keyspace.classes.of(call.db) == Class::Durable);
@@ -264,6 +361,7 @@ impl Run {
         let Batch { resp3, bytes_max, .. } = self.batch;
         let ceiling = if bytes_max == 0 { 0 } else { bytes_max.saturating_add(OVERSHOOT_BYTES_MAX) };
         let mut out = Writer::new(&mut self.replies.bytes, if resp3 { Protocol::Resp3 } else { Protocol::Resp2 });
+
         // Each command has its own seed, so a skipped read does not shift the choices of a later write.
         keyspace.rng = Rng(self.seeds.next());
         keyspace.stream_node_entries = match self.batch.stream_node_entries {
@@ -271,6 +369,7 @@ impl Run {
             entries => entries,
         };
         keyspace.has_blocked = self.batch.has_blocked;
+
         match (command, call) {
             (Err(error), _) => out.error(error),
             (Ok(command), _) if command.name == "select" => select(args, &self.batch, &mut self.selected, &mut out),
@@ -288,11 +387,15 @@ impl Run {
         }
     }
 
-    /// A read that blocks ends the batch. If a replica skipped it, only that replica would run the writes after it.
+    /// Whether every replica must run the command, even if nobody waits for its reply there.
+    ///
+    /// That includes a read that may block, because it ends the batch. If a replica skipped it, only that replica would
+    /// run the writes after it.
     fn runs_everywhere(&self, command: &Command) -> bool {
         command.is_write() || (command.flags.contains(Flags::BLOCKING) && !self.batch.multi)
     }
 
+    /// Records the reply that begins at the offset `start`, or drops it if nobody needs it.
     fn end_reply(&mut self, start: usize, ran_everywhere: bool) {
         if ran_everywhere {
             self.write_reply_bytes += self.replies.bytes.len() - start;
@@ -317,6 +420,7 @@ impl Run {
         self.batch.speculation.as_ref().map_or(self.stamp.now_ms, |speculation| speculation.now_ms)
     }
 
+    /// Whether the batch is a pipeline that has answered a command. Its sender then sends the rest again.
     pub(super) fn may_end_early(&self) -> bool {
         !self.batch.multi && !self.replies.ends.is_empty()
     }
@@ -327,11 +431,13 @@ pub(crate) fn command_seeds(seed: u64) -> Rng {
     Rng(Hasher(seed).long(b"commands"))
 }
 
-/// Redis lets consumers of a stream work when memory is full, although their pending entries take more.
+/// Whether the command can take more memory. That includes those of stream consumers, whose pending entries grow
+/// although Redis allows them when memory is full.
 pub(crate) fn can_grow(command: &Command) -> bool {
     command.flags.contains(Flags::DENYOOM) || matches!(command.name, "xreadgroup" | "xclaim" | "xautoclaim")
 }
 
+/// Whether the command returns elements that stay in the keyspace, so that repeating it returns them again.
 fn returns_and_keeps(command: &Command) -> bool {
     matches!(command.name, "lmove" | "blmove" | "rpoplpush" | "brpoplpush" | "xreadgroup" | "xclaim" | "xautoclaim")
 }

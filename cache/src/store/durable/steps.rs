@@ -1,4 +1,8 @@
-//! Applies the steps of [`partition`](crate::partition), and keeps their state in rows.
+//! Applies the logged [`Step`]s that move slots, number the owners and change the classes.
+//! [`partition`](crate::partition) explains the course of a move.
+//!
+//! Their state has two kinds of rows: one [`State`], and one row for each part of a large key that is being imported.
+//! *Strays* are keys in slots that the group does not serve: they have arrived early, or are not deleted yet.
 
 use bytes::Bytes;
 use prost::Message;
@@ -10,13 +14,15 @@ use crate::model::error::FormatError;
 use crate::model::keyspace::Intake;
 use crate::model::partition::{Claim, Export, Import, Layout, Ownership, Phase, Reclassify, Step, StepResult};
 
-/// The contents of the rows, as they were last taken or loaded.
+/// The contents of the rows, as they were last taken or loaded. Only what differs from them is written.
 #[derive(Debug, Default)]
 pub(super) struct SlotRows {
     state: State,
+    /// The chunks of a key that has not arrived whole.
     parts: Vec<Bytes>,
 }
 
+/// The row of the slots. Its last three fields are those of the keyspace's `Share`.
 #[derive(Clone, PartialEq, Message)]
 struct State {
     #[prost(message, required, tag = "1")]
@@ -30,18 +36,18 @@ struct State {
 }
 
 impl Durable {
-    /// Only [`Self::step`] changes it.
+    /// Returns what this group's log says about slots and owners.
     pub fn ownership(&self) -> &Ownership {
         &self.ownership
     }
 
-    /// Returns `None` in a new cluster. Its first owner or transaction chooses the classes.
+    /// Returns the classes of the databases, or `None` in a new cluster. The first owner or transaction chooses them.
     pub fn classes(&self) -> Option<Classes> {
         let Ownership { layout, owner_number, .. } = &self.ownership;
         (layout.version > 0 || *owner_number > 0 || self.keyspace.change_count() > 0).then(|| layout.classes())
     }
 
-    /// Has an effect only in a new cluster.
+    /// Sets the classes of a new cluster. In any other, it has no effect.
     pub(crate) fn choose_classes(&mut self, field: Option<u32>) {
         if field.is_some() && self.classes().is_none() {
             self.adopt(self.ownership.layout.with_classes(Classes::from_field(field)));
@@ -64,12 +70,17 @@ impl Durable {
             Step::Assign(_) | Step::Advance(_) => return StepResult::Refused,
             Step::Rebalance(groups) => *goal = goal.balanced(groups),
             Step::Export(export) if result_wanted => return self.export(&export),
+            // Another member reads the chunks now, so a stream that this one has begun is obsolete.
             Step::Export(_) => self.keyspace.end_export(),
             Step::Import(import) => return self.import(&import),
             Step::Sweep(move_number) => return self.sweep(move_number),
             Step::Reclassify(change) => self.reclassify(&change),
             Step::Claim(Claim { epoch: claimed, .. }) => {
-                *owner_number += u64::from(std::mem::replace(epoch, claimed) != claimed);
+                // A claim that is repeated in the same term gets the same number.
+                if *epoch != claimed {
+                    *epoch = claimed;
+                    *owner_number += 1;
+                }
                 return StepResult::OwnerNumber(*owner_number);
             }
         }
@@ -79,18 +90,20 @@ impl Durable {
     /// Estimates [`Self::step`] in the unit of [`Budget`](super::Budget). It changes nothing that is replicated.
     pub(crate) fn step_cost(&mut self, step: &Step, stamp: Stamp) -> u64 {
         match step {
-            Step::Export(_) => 16 * self.keyspace.plan_export(stamp.now_ms, false).1,
+            Step::Export(_) => 16 * self.keyspace.plan_export(stamp.now_ms, false).bytes,
             Step::Import(Import { chunk, .. }) if chunk.is_partial => 0,
             Step::Import(Import { chunk, .. }) if chunk.number > 0 => {
                 64 * self.parts().iter().chain([&chunk.bytes]).map(|part| part.len() as u64).sum::<u64>()
             }
+            // Opening a stream deletes strays, as a sweep does.
             Step::Import(_) | Step::Sweep(_) => {
-                self.keyspace.next_strays().into_iter().flat_map(|(_, strays, _)| strays).map(removal_cost).sum()
+                self.keyspace.next_strays().map_or(0, |page| page.entries.into_iter().map(removal_cost).sum())
             }
             _ => 0,
         }
     }
 
+    /// Passes the rows that have changed to `put`. `None` deletes a row.
     pub(super) fn take_slot_rows(&mut self, mut put: impl FnMut(Vec<u8>, Option<Vec<u8>>)) {
         let share = &self.keyspace.share;
         let (stream, chunk_number) = share.intake.as_ref().map(|intake| (intake.stream, intake.number)).unzip();
@@ -99,17 +112,18 @@ impl Durable {
             return;
         }
         put(vec![STATE], Some(state.encode_to_vec()));
-        let (old, parts) = (&self.slot_rows.parts, self.parts().to_vec());
+        // A part that still has the same buffer is the same part, so its row is up to date.
+        let old = &self.slot_rows.parts;
+        let parts = self.parts().to_vec();
         let kept = old.iter().zip(&parts).take_while(|(old, new)| old.as_ptr_range() == new.as_ptr_range()).count();
         for index in kept..old.len().max(parts.len()) {
-            put(
-                [[PART].as_slice(), &(index as u32).to_be_bytes()].concat(),
-                parts.get(index).map(|part| part.to_vec()),
-            );
+            let key = [[PART].as_slice(), &(index as u32).to_be_bytes()].concat();
+            put(key, parts.get(index).map(|part| part.to_vec()));
         }
         self.slot_rows = SlotRows { state, parts };
     }
 
+    /// Restores the state that was loaded from the rows.
     pub(super) fn with_slot_rows(mut self, rows: SlotRows) -> Self {
         let State { ownership, strays_from, stream, chunk_number } = rows.state.clone();
         self.adopt(ownership.layout.clone());
@@ -119,13 +133,17 @@ impl Durable {
         Self { ownership, slot_rows: rows, ..self }
     }
 
+    /// Serves the slots and classes of `layout` from now on, unless it is a late copy of an old one.
     fn adopt(&mut self, layout: Layout) {
         if layout.version > self.ownership.layout.version {
             self.keyspace.set_slots(layout.map.slots_of(layout.home()));
-            (self.keyspace.classes, self.ownership.layout) = (layout.classes(), layout);
+            self.keyspace.classes = layout.classes();
+            self.ownership.layout = layout;
         }
     }
 
+    /// Changes the class of empty databases, if nothing has changed since the owner asked for that.
+    ///
     /// The version rises even if no class changes, so that a late copy of the step has no effect.
     fn reclassify(&mut self, change: &Reclassify) {
         let Ownership { layout, owner_number, .. } = &self.ownership;
@@ -139,7 +157,8 @@ impl Durable {
         let chunk = match slots {
             Some(span) => Some(self.keyspace.begin_export(stream, span.into())),
             None => {
-                self.keyspace.export(stream, self.clock_ms(), self.ownership.layout.is_at(move_number, Phase::Released))
+                let is_ending = self.ownership.layout.is_at(move_number, Phase::Released);
+                self.keyspace.export(stream, self.clock_ms(), is_ending)
             }
         };
         chunk.map_or(StepResult::Refused, StepResult::Chunk)
@@ -152,6 +171,7 @@ impl Durable {
         }
         let result = self.keyspace.import(chunk);
         if result == StepResult::Done && chunk.is_last {
+            // The source sends the last chunk only after `Released`, so this group goes straight to `Acquired`.
             *layout = layout.next().next();
             self.keyspace.acquire(layout.map.slots_of(layout.home()));
         }
@@ -174,7 +194,7 @@ impl Durable {
 }
 
 impl SlotRows {
-    /// Returns false if the row is of another kind.
+    /// Loads a row. Returns false if it is of another kind.
     pub(super) fn add(&mut self, key: &[u8], value: &[u8]) -> Result<bool, FormatError> {
         let is_valid = |State { ownership, .. }: &State| ownership.layout.is_valid() && ownership.goal.is_valid();
         match key {

@@ -4,6 +4,9 @@
 //! long read ─▶ waiting ─ take_rows ─▶ covered ─ the rows are durable ─▶ job on a view of them ─▶ answer
 //! deletion ──▶ garbage ─ job ─▶ dead rows ─ a slice in each flush ─▶ gone
 //! ```
+//! A long read runs on another thread, on the saved rows. It must see all entries up to its own, so it waits for the next
+//! *flush*, in which the member writes the changed rows to disk. *Dead rows* belong to deleted values: loading ignores
+//! them, so deleting them can take many flushes. `CacheStore` calls this file from the hooks of the same names.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,7 +15,6 @@ use triune_member::api::Refusal;
 use triune_member::store::{Context, Ticket};
 use triune_storage::{OrderedStore, StoreBatch};
 
-use super::job::Task;
 use super::long_read::{LongRead, Reading};
 use super::{CacheReply, CacheStore, Job, TABLE};
 use crate::Replies;
@@ -21,14 +23,16 @@ use crate::store::durable::{Checkpoint, Durable};
 
 #[derive(Debug)]
 pub(super) struct Background {
+    /// The member's state file.
     pub(super) rows: Arc<dyn OrderedStore>,
-    /// Bounded by the number of connections.
+    /// The long reads that wait for a flush. Bounded by the number of connections.
     waiting: Vec<LongRead>,
     /// The reads whose entries are in the flush in flight.
     covered: Option<(Checkpoint, Vec<LongRead>)>,
     /// The number of reads that jobs are running.
     running: usize,
     dead_rows: DeadRows,
+    /// Whether a job is freeing garbage. Only one does at a time.
     is_freeing: bool,
 }
 
@@ -55,7 +59,7 @@ impl Background {
             && let Some(garbage) = durable.take_garbage()
         {
             self.is_freeing = true;
-            Job(Task::Free(garbage)).offload(cx);
+            Job::Free(garbage).offload(cx);
         }
     }
 
@@ -65,13 +69,15 @@ impl Background {
         cx.request_flush(false);
     }
 
+    /// Answers a long read. Without replies it has failed, and its client may repeat it.
     pub(super) fn on_read(&mut self, cx: &mut Context<CacheStore>, ticket: Ticket, replies: Option<Replies>) {
         self.running -= 1;
         cx.answer(ticket, replies.map(CacheReply::Replies).ok_or(Refusal::Busy));
         self.request_flush(cx);
     }
 
-    /// Follows the replica's own rows.
+    /// Adds a slice of the dead rows to a flush, and chooses the reads that will run on it. Call it after the replica
+    /// has added its own rows.
     pub(super) fn take_rows(&mut self, durable: &Durable, batch: &mut StoreBatch) {
         batch.ops.extend(durable.take_dead_rows(&mut self.dead_rows).map(|key| (TABLE, key.into(), None)));
         if let count @ 1.. = self.startable() {
@@ -79,33 +85,38 @@ impl Background {
         }
     }
 
+    /// Starts the reads that have waited for this flush, or refuses them if it has failed.
     pub(super) fn rows_done(&mut self, cx: &mut Context<CacheStore>, are_durable: bool) {
         if let Some((checkpoint, reads)) = self.covered.take() {
             for read in reads {
-                match are_durable.then(|| self.rows.view()) {
-                    Some(Ok(view)) => {
-                        self.running += 1;
-                        let reading = Reading { view, checkpoint: checkpoint.clone(), read };
-                        Job(Task::Read(reading)).offload(cx);
-                    }
-                    Some(Err(_)) => cx.answer(read.ticket, Err(Refusal::Busy)),
-                    None => cx.answer(read.ticket, Err(Refusal::NoSpace)),
+                if !are_durable {
+                    cx.answer(read.ticket, Err(Refusal::NoSpace));
+                } else if let Ok(view) = self.rows.view() {
+                    self.running += 1;
+                    Job::Read(Reading { view, checkpoint: checkpoint.clone(), read }).offload(cx);
+                } else {
+                    cx.answer(read.ticket, Err(Refusal::Busy));
                 }
             }
         }
         self.request_flush(cx);
     }
 
-    /// The flush in flight is void. Dead rows stay dead in the new state, which is a later one.
+    /// Switches to the rows of a snapshot. The flush in flight is void, so its reads wait again. Dead rows stay dead in
+    /// the new state, which is a later one.
     pub(super) fn install(&mut self, rows: Arc<dyn OrderedStore>) {
         self.rows = rows;
-        self.waiting.extend(self.covered.take().into_iter().flat_map(|(_, reads)| reads));
+        if let Some((_, reads)) = self.covered.take() {
+            self.waiting.extend(reads);
+        }
     }
 
+    /// The number of waiting reads that could get a job now.
     fn startable(&self) -> usize {
         self.waiting.len().min(READS_MAX - self.running)
     }
 
+    /// Asks for another flush if work waits for one. It is urgent only for reads.
     fn request_flush(&self, cx: &mut Context<CacheStore>) {
         if self.startable() > 0 || !self.dead_rows.is_empty() {
             cx.request_flush(self.startable() > 0);
@@ -113,5 +124,6 @@ impl Background {
     }
 }
 
-/// Each takes a thread and a copy of its keys. With only one, a very long read would stop all others.
+/// The most long reads that run at once. Each takes a thread and a copy of its keys. With only one, a very long read
+/// would stop all others.
 const READS_MAX: usize = 4;

@@ -1,4 +1,7 @@
 //! Decides when the leader logs an eviction of durable keys, or its policy.
+//!
+//! Replicas never evict by themselves, because they would choose different keys. The leader picks the keys and proposes
+//! an [`Op::Evict`], one at a time, while its replica is above the limit or has another policy than this member's.
 
 use triune_transport::Nanos;
 
@@ -12,8 +15,10 @@ pub(super) struct Evictor {
     policy: Policy,
     /// The group's part of `maxmemory` as the latest write has stated it, or 0 for no limit.
     pub(super) bytes_max: u64,
-    /// Set while a proposal is in flight.
+    /// Set while a proposal is in flight, or after one that found no key. No other is made before this time.
     pub(super) retry_at: Option<Nanos>,
+    /// Whether the last proposal neither named a key nor changed the policy. Repeating it at once would only fill the
+    /// log.
     is_fruitless: bool,
 }
 
@@ -26,8 +31,11 @@ impl Evictor {
         durable.needs_eviction(self.policy, self.bytes_max).then(|| self.retry_at.unwrap_or(Nanos::ZERO))
     }
 
+    /// Returns the operation to propose, if one is due.
     pub(super) fn tick(&mut self, now: Nanos, durable: &mut Durable) -> Option<Op> {
-        self.next_tick(durable).filter(|due| *due <= now)?;
+        if now < self.next_tick(durable)? {
+            return None;
+        }
         let eviction = durable.plan_eviction(self.policy, self.bytes_max);
         // While slots move, the only keys may belong to another group.
         self.is_fruitless = eviction.is_empty() && durable.policy() == self.policy;
@@ -35,6 +43,7 @@ impl Evictor {
         Some(Op::Evict(eviction))
     }
 
+    /// Follows the log: an eviction allows the next one, and a write states the memory limit.
     pub(super) fn applied(&mut self, op: &Op) {
         match op {
             Op::Evict(_) if !self.is_fruitless => self.retry_at = None,

@@ -1,8 +1,11 @@
-//! Holds other durable writes back after a round of scripts has lost against them, so that its next attempt succeeds.
+//! Delays other durable writes after a round of scripts has lost against them, so that its next attempt succeeds.
 //!
 //! ```text
 //! open ─ a commit of scripts fails ─▶ closed ─ one succeeds, or the time is up ─▶ open
 //! ```
+//! Scripts run on copies, and their commit fails if a key that they have read has changed. While the gate is closed,
+//! `leader.rs` proposes nothing that could change one.
+//!
 //! Only the leader's gate has an effect, and only on progress: each commit checks what its scripts have read. A script
 //! that never ends never fails, so it cannot close the gate.
 
@@ -14,30 +17,36 @@ use crate::End;
 
 #[derive(Debug, Default)]
 pub(super) struct Gate {
+    /// Set while the gate is closed.
     pub(super) opens_at: Option<Nanos>,
-    /// Bounded by the group's limit on preparations.
-    pub(super) held: Vec<(CommandId, Op)>,
-    /// Set while a commit of scripts is applied.
-    hold_ms: Option<u64>,
+    /// The operations that wait for it to open. Bounded by the group's limit on preparations.
+    pub(super) waiting: Vec<(CommandId, Op)>,
+    /// While a commit of scripts is applied: how long to close the gate if it fails.
+    close_ms: Option<u64>,
 }
 
 impl Gate {
+    /// Notes the operation that the store begins to apply.
     pub(super) fn applying(&mut self, op: &Op) {
-        self.hold_ms =
-            if let Op::Batch(batch) = op { batch.speculation.as_ref().and_then(|basis| basis.hold_ms) } else { None };
+        self.close_ms = match op {
+            Op::Batch(batch) => batch.speculation.as_ref().and_then(|speculation| speculation.hold_ms),
+            _ => None,
+        };
     }
 
+    /// Closes or opens the gate, if the operation that has finished was a commit of scripts.
     pub(super) fn applied(&mut self, now: Nanos, answer: &CacheReply) {
-        match (self.hold_ms.take(), answer) {
+        let Some(close_ms) = self.close_ms.take() else { return };
+        let has_failed = matches!(answer, CacheReply::Replies(replies) if replies.end == End::WatchFailed);
+        if has_failed {
             // A second failure does not extend the wait.
-            (Some(hold_ms), CacheReply::Replies(replies)) if replies.end == End::WatchFailed => {
-                self.opens_at.get_or_insert(now.after(Nanos::from_millis(hold_ms.min(HOLD_MS_MAX))));
-            }
-            (Some(_), _) => self.opens_at = self.opens_at.and(Some(now)),
-            (None, _) => {}
+            self.opens_at.get_or_insert(now.after(Nanos::from_millis(close_ms.min(CLOSED_MS_MAX))));
+        } else if self.opens_at.is_some() {
+            // The leader's next tick opens the gate and proposes what has waited.
+            self.opens_at = Some(now);
         }
     }
 }
 
-/// Well below the time after which a write is given up.
-const HOLD_MS_MAX: u64 = 2_000;
+/// The longest time that the gate stays closed. It is well below the time after which a write is given up.
+const CLOSED_MS_MAX: u64 = 2_000;

@@ -25,16 +25,12 @@ pub(super) enum Work {
     Txn(Box<Commit>),
     Expire(usize, Stamp),
     Evict(Eviction, Stamp),
-    /// The flag says whether this member waits for the result.
-    Step(Step, Stamp, bool),
+    Step { step: Step, stamp: Stamp, result_wanted: bool },
 }
 
 /// Work for another thread.
 #[derive(Debug)]
-pub(super) struct Job(pub(super) Task);
-
-#[derive(Debug)]
-pub(super) enum Task {
+pub(super) enum Job {
     Apply(Box<OffloadedKeyspace>, Work),
     Read(Reading),
     Free(Garbage),
@@ -42,16 +38,17 @@ pub(super) enum Task {
 
 /// The result of work on another thread.
 #[derive(Debug)]
-pub struct Finished(pub(super) TaskResult);
+pub struct Finished(pub(super) JobResult);
 
 #[derive(Debug)]
-pub(super) enum TaskResult {
+pub(super) enum JobResult {
     Applied(Box<OffloadedKeyspace>, Applied),
-    Read((Ticket, Option<Replies>)),
+    /// The replies are missing if the read has failed.
+    Read(Ticket, Option<Replies>),
     Freed(DeadRows),
 }
 
-/// What a job holds while it applies an operation.
+/// What the store gives to a job that applies an operation, and gets back with the result.
 #[derive(Debug)]
 pub(super) struct OffloadedKeyspace {
     pub(super) durable: Durable,
@@ -74,45 +71,53 @@ impl Job {
 
     /// Does the work, which may take seconds.
     fn run(self) -> Input {
-        Input::Finished(Box::new(Finished(match self.0 {
-            Task::Apply(mut offloaded, work) => {
+        let result = match self {
+            Self::Apply(mut offloaded, work) => {
                 let OffloadedKeyspace { durable, rows } = &mut *offloaded;
                 let applied = advance(&mut Some(work), durable, &mut { Budget::UNLIMITED });
                 // Encoding many rows takes long too. Only one job does it for each flush, or they could pile up.
                 if rows.ops.is_empty() {
                     take_rows(durable, rows);
                 }
-                TaskResult::Applied(offloaded, applied.expect("the budget has no limit"))
+                JobResult::Applied(offloaded, applied.expect("the budget has no limit"))
             }
-            Task::Read(reading) => TaskResult::Read(reading.run()),
-            Task::Free(garbage) => TaskResult::Freed(garbage.free()),
-        })))
+            Self::Read(reading) => JobResult::Read(reading.read.ticket, reading.run()),
+            Self::Free(garbage) => JobResult::Freed(garbage.free()),
+        };
+        Input::Finished(Box::new(Finished(result)))
     }
 }
 
-/// Takes the work and returns its answer, or leaves what the budget does not cover.
+/// Does as much of the work as the budget covers. If that is all of it, takes the work and returns its result.
 pub(super) fn advance(work: &mut Option<Work>, durable: &mut Durable, budget: &mut Budget) -> Option<Applied> {
-    let affordable = work.take_if(|work| match work {
+    // Batches and transactions run here, in pieces. The others cannot pause, so they pay first and run below.
+    let is_covered = match work.as_mut()? {
         Work::Batch(run) => durable.resume(run, budget),
-        Work::Step(step, stamp, _) => budget.spend(|| durable.step_cost(step, *stamp)),
         Work::Txn(commit) => durable.resume_commit(commit, budget),
+        Work::Step { step, stamp, .. } => budget.spend(|| durable.step_cost(step, *stamp)),
         Work::Expire(keys_max, stamp) => budget.spend(|| durable.expiry_cost(stamp.now_ms, *keys_max)),
-        // It names only a few milliseconds' worth of keys.
+        // An eviction names only a few milliseconds' worth of keys.
         Work::Evict(..) => true,
-    });
-    Some(Applied::Other(match affordable? {
-        Work::Batch(run) => return Some(Applied::Batch(run)),
-        Work::Txn(commit) => return Some(Applied::Txn(commit)),
-        Work::Evict(eviction, stamp) => {
-            durable.evict(&eviction, stamp);
-            CacheReply::Done
+    };
+    if !is_covered {
+        return None;
+    }
+
+    Some(match work.take()? {
+        Work::Batch(run) => Applied::Batch(run),
+        Work::Txn(commit) => Applied::Txn(commit),
+        Work::Step { step, stamp, result_wanted } => {
+            Applied::Other(CacheReply::Step(durable.step(step, stamp, result_wanted)))
         }
-        Work::Step(step, stamp, is_own) => CacheReply::Step(durable.step(step, stamp, is_own)),
         Work::Expire(keys_max, stamp) => {
             durable.expire(stamp, keys_max);
-            CacheReply::Done
+            Applied::Other(CacheReply::Done)
         }
-    }))
+        Work::Evict(eviction, stamp) => {
+            durable.evict(&eviction, stamp);
+            Applied::Other(CacheReply::Done)
+        }
+    })
 }
 
 pub(super) fn take_rows(durable: &mut Durable, batch: &mut StoreBatch) {

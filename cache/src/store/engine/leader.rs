@@ -1,11 +1,14 @@
-//! What only the leader does for the cache: it expires and evicts durable keys and prepares transactions with memory-class keys.
+//! What only the leader does for the cache: it expires and evicts durable keys, and prepares operations for the log.
+//!
+//! An operation may first wait for locked keys (`lock_queue.rs`), and then for a round of scripts (`gate.rs`). A
+//! transaction with memory-class keys also visits this member's Redis service, which has their values:
 //!
 //! ```text
-//! prepare ─ Event::Prepare ─▶ service: fence, evaluate ─ Input::Prepared ─▶ log ─▶ execute
-//! conclude ─ Event::Conclude ─▶ service: store the values, lift the fences
+//! prepare ─ Event::Prepare ─▶ service: lock the keys, evaluate ─ Input::Prepared ─▶ log ─▶ execute
+//! conclude ─ Event::Conclude ─▶ service: store the values, unlock the keys
 //! ```
-//! If the term ends in between, the service drops its values together with the fences. In a transaction across groups,
-//! the fences stay from the vote until the outcome, and each new leader sets them up again.
+//! If the term ends in between, the service drops its values together with the key locks. In a transaction across
+//! groups, the key locks stay from the vote until the outcome, and each new leader sets them up again.
 
 use std::collections::BTreeMap;
 
@@ -20,27 +23,33 @@ use super::{CacheStore, Event, Op, Request};
 use crate::Class;
 use crate::store::txn::TxnId;
 
-/// The transactions between `prepare` and `conclude`.
+/// The transactions whose memory-class keys the service has locked, or is about to.
 #[derive(Debug, Default)]
 pub(super) struct Preparations {
-    /// With the result of the compares, once the transaction is executed.
+    /// The transactions between `prepare` and `conclude`, each with the result of its compares once it is executed.
     open: BTreeMap<CommandId, (TxnId, Option<bool>)>,
+    /// The open transactions that the service has not evaluated yet.
     evaluating: BTreeMap<TxnId, CommandId>,
     /// A command can be prepared again. Each attempt gets a new id, so that a late evaluation is not mistaken for its own.
     last_id: u64,
-    /// The fences of the transactions that have voted, by the id of their hold.
-    held: BTreeMap<u64, TxnId>,
+    /// The transactions across groups that have voted, by their id in two-phase commit.
+    voted: BTreeMap<u64, TxnId>,
 }
 
 impl Preparations {
-    pub(super) fn voted(&mut self, command: CommandId, hold: u64) {
-        self.held.extend(self.open.remove(&command).map(|(fence, _)| (hold, fence)));
+    /// Keeps the key locks of a transaction beyond its `conclude`, until [`Self::finished`].
+    pub(super) fn voted(&mut self, command: CommandId, global_id: u64) {
+        if let Some((id, _)) = self.open.remove(&command) {
+            self.voted.insert(global_id, id);
+        }
     }
 
-    pub(super) fn finished(&mut self, hold: u64) -> Option<TxnId> {
-        self.held.remove(&hold)
+    /// Returns the id under which the service has locked the keys of a transaction that now has its outcome.
+    pub(super) fn finished(&mut self, global_id: u64) -> Option<TxnId> {
+        self.voted.remove(&global_id)
     }
 
+    /// Returns the command that waits for this evaluation, unless it was given up meanwhile.
     pub(super) fn evaluated(&mut self, id: TxnId) -> Option<CommandId> {
         self.evaluating.remove(&id)
     }
@@ -63,21 +72,23 @@ impl LeaderState for CacheStore {
 
     fn begin(&mut self, cx: &mut Context<Self>, epoch: Epoch) {
         self.sweeper = Sweeper::default();
-        (self.gate.opens_at, self.evictor.retry_at) = (None, None);
+        self.gate.opens_at = None;
+        self.evictor.retry_at = None;
         self.lock_queue = LockQueue::default();
+        // The new owner must not serve the memory-class keys of transactions that have voted in earlier terms.
         for (hold, txn) in self.prepared.iter().filter(|(_, txn)| txn.uses(Class::Memory)) {
-            let fence = self.preparations.next_id(self.group);
-            self.preparations.held.insert(hold.id, fence);
-            cx.emit(Event::RestoreLocks(epoch.0, fence, txn.clone()));
+            let id = self.preparations.next_id(self.group);
+            self.preparations.voted.insert(hold.id, id);
+            cx.emit(Event::RestoreLocks(epoch.0, id, txn.clone()));
         }
         cx.emit(Event::Begin(epoch.0));
     }
 
     fn end(&mut self, _: &mut Context<Self>) {
-        self.gate.held.clear();
+        self.gate.waiting.clear();
         self.preparations.open.clear();
         self.preparations.evaluating.clear();
-        self.preparations.held.clear();
+        self.preparations.voted.clear();
         self.lock_queue = LockQueue::default();
     }
 
@@ -88,7 +99,7 @@ impl LeaderState for CacheStore {
 
     fn conclude(&mut self, cx: &mut Context<Self>, command: CommandId, _executed: bool) {
         self.lock_queue.concluded(cx.now, command);
-        self.gate.held.retain(|(held, _)| *held != command);
+        self.gate.waiting.retain(|(waiting, _)| *waiting != command);
         if let Some((id, held)) = self.preparations.open.remove(&command) {
             self.preparations.evaluating.remove(&id);
             cx.emit(Event::Conclude(id, held));
@@ -96,8 +107,10 @@ impl LeaderState for CacheStore {
     }
 
     fn next_tick(&self) -> Option<Nanos> {
-        let due = [self.evictor.next_tick(&self.durable), self.sweeper.next_tick(&self.durable)];
-        self.gate.opens_at.or(due.into_iter().flatten().min()).into_iter().chain(self.lock_queue.next_tick()).min()
+        let housekeeping = [self.evictor.next_tick(&self.durable), self.sweeper.next_tick(&self.durable)];
+        // Eviction and expiry can disturb scripts too, so they wait while the gate is closed.
+        let own = self.gate.opens_at.or(housekeeping.into_iter().flatten().min());
+        [own, self.lock_queue.next_tick()].into_iter().flatten().min()
     }
 
     fn tick(&mut self, cx: &mut Context<Self>) {
@@ -106,15 +119,17 @@ impl LeaderState for CacheStore {
                 cx.prepared(command, op);
             }
         }
+
         if self.gate.opens_at.is_some_and(|at| cx.now < at) {
             return;
         }
         self.gate.opens_at = None;
-        for (command, op) in std::mem::take(&mut self.gate.held) {
+        for (command, op) in std::mem::take(&mut self.gate.waiting) {
             if let Some(op) = self.pass_gate(cx, command, op) {
                 cx.prepared(command, op);
             }
         }
+
         if let Some(op) = self.evictor.tick(cx.now, &mut self.durable) {
             cx.propose(op);
         }
@@ -125,19 +140,21 @@ impl LeaderState for CacheStore {
 }
 
 impl CacheStore {
-    /// The rest of `prepare`, once the operation waits for no held key.
+    /// Does the rest of `prepare`, once the operation waits for no locked key. Returns it if it can be proposed now,
+    /// and `None` if it waits at the gate or for the service.
     fn pass_gate(&mut self, cx: &mut Context<Self>, command: CommandId, op: Op) -> Option<Op> {
         let op = match op {
             Op::Txn(txn) => Op::Txn(txn.with_classes(self.durable.classes().unwrap_or(self.first_classes))),
             op => op,
         };
         if self.gate.opens_at.is_some() && op.can_disturb_scripts() {
-            self.gate.held.push((command, op));
+            self.gate.waiting.push((command, op));
             return None;
         }
         if !op.needs_key_locks() {
             return Some(op);
         }
+
         let Op::Txn(txn) = op else { return Some(op) };
         let id = self.preparations.next_id(self.group);
         self.preparations.open.insert(command, (id, None));

@@ -1,4 +1,6 @@
 //! A read that is too long for the member's turn. It runs on another thread, on a view of the state file.
+//!
+//! `background.rs` starts it once the rows of its own log entry are saved.
 
 use std::ops::Bound::{Excluded, Included};
 use std::ops::Range;
@@ -10,6 +12,7 @@ use super::TABLE;
 use crate::store::durable::Checkpoint;
 use crate::{Batch, Replies};
 
+/// A logged batch that only reads, with its caller and the seed of its entry.
 #[derive(Debug)]
 pub(super) struct LongRead {
     pub(super) ticket: Ticket,
@@ -25,9 +28,11 @@ pub(super) struct Reading {
 }
 
 impl Reading {
-    /// The read fails if a snapshot has replaced the rows, or if they cannot be read. Its client may repeat it.
-    pub(super) fn run(self) -> (Ticket, Option<Replies>) {
-        let Self { view, checkpoint, read: LongRead { ticket, batch, seed } } = self;
+    /// Returns the replies, or `None` if a snapshot has replaced the rows or they cannot be read. The client may then
+    /// repeat the read.
+    pub(super) fn run(self) -> Option<Replies> {
+        let Self { view, checkpoint, read: LongRead { batch, seed, .. } } = self;
+        // A scan cannot return an error to the checkpoint, so the first one is kept here and ends all further scans.
         let mut failure = None;
         let first_error = &mut failure;
         let scan = move |keys: Range<&[u8]>, visit: &mut dyn FnMut(&[u8], &[u8]) -> bool| {
@@ -35,9 +40,15 @@ impl Reading {
                 *first_error = view.scan(TABLE, (Included(keys.start), Excluded(keys.end)), false, visit).err();
             }
         };
-        let replies = checkpoint.read(*batch, seed, Box::new(scan)).map_err(|error| error.to_string());
-        let result = failure.map_or(replies, |error| Err(error.to_string()));
-        (ticket, result.inspect_err(|error| tracing::warn!(error, "a long read of the cache has failed")).ok())
+        let replies = checkpoint.read(*batch, seed, Box::new(scan));
+
+        let error = match (failure, replies) {
+            (None, Ok(replies)) => return Some(replies),
+            (Some(error), _) => error.to_string(),
+            (None, Err(error)) => error.to_string(),
+        };
+        tracing::warn!(error, "a long read of the cache has failed");
+        None
     }
 }
 

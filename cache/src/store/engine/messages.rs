@@ -1,4 +1,7 @@
 //! What the cache's store is asked, and what it answers.
+//!
+//! Reads are [`Query`]s, and writes are in `op.rs`. [`Input`] and [`Event`] travel between the store and the Redis
+//! service of the same member.
 
 use bytes::Bytes;
 use triune_txn::global::Vote;
@@ -23,7 +26,7 @@ pub enum Query {
     Ownership,
     /// In group 0, returns the newest slot map in any of this member's replicas, and the classes.
     Slots,
-    /// See [`Durable::copies`](crate::store::durable::Durable::copies).
+    /// Copies these keys, for a transaction that has a command with keys in several groups.
     Copies(Vec<Watch>),
 }
 
@@ -34,19 +37,19 @@ pub enum CacheReply {
     Replies(Replies),
     /// The batch cannot be served as a read. Send it as an operation.
     NeedsLog(Batch),
-    /// One for each key of the query.
+    /// The version of each key of [`Query::Versions`].
     Versions(Vec<u64>),
-    /// Hits and misses count this member's reads only.
+    /// Answers [`Query::Stats`]. Hits and misses count this member's reads only.
     Stats(Box<Stats>),
     /// One result for each step of the branch that was taken.
     Txn(Vec<txn::StepResult>),
-    /// Answers the operation of the same name.
+    /// Answers [`Op::Step`](super::Op::Step).
     Step(StepResult),
-    /// Answers the query of the same name.
+    /// Answers [`Query::Ownership`].
     Ownership(Box<Ownership>),
-    /// Answers the query of the same name.
+    /// Answers [`Query::Slots`].
     Slots(SlotMap, Classes),
-    /// Answers the query of the same name.
+    /// Answers [`Query::Copies`].
     Copies(Box<Copies>),
     /// Answers a transaction that is being [prepared](Txn::prepare).
     Vote(Vote),
@@ -72,24 +75,24 @@ pub enum Event {
     Changed(ChangedKeys),
     /// A snapshot has replaced the state, so any key may be ready.
     Installed,
-    /// It has changed, or the service may not know it yet.
+    /// The group's slots or owners have changed, or the service may not know them yet.
     Ownership(Box<Ownership>),
     /// This member leads this term and has applied all entries of earlier terms.
     Begin(u64),
-    /// Fence and evaluate the transaction's memory-class keys.
+    /// Lock and evaluate the transaction's memory-class keys.
     Prepare(TxnId, Txn),
-    /// Precedes `Begin` of this term. Fence the memory-class keys of a transaction that has voted earlier.
+    /// Precedes `Begin` of this term. Lock the memory-class keys of a transaction that has voted earlier.
     RestoreLocks(u64, TxnId, Txn),
-    /// A hold has ended since a request was last turned away.
+    /// A transaction has released its keys since a request was last turned away.
     Released,
-    /// Lift the fences. If the transaction was executed, the flag says whether its compares held.
+    /// Unlock the memory-class keys. If the transaction was executed, the flag says whether its compares held.
     Conclude(TxnId, Option<bool>),
 }
 
 /// What the store adds to the member's status, summed over the groups.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// The votes whose keys are still held. A transaction has one in each of its groups, except group 0.
+    /// The votes whose keys are still locked. A transaction has one in each of its groups, except group 0.
     pub holds: u64,
     /// The votes since the cluster was formed.
     pub votes: u64,
@@ -104,7 +107,7 @@ pub struct Limits {
     ///
     /// By default all are durable. A transaction on a memory database waits for an owner, which only `service` has.
     pub first_classes: Classes,
-    /// It applies to the groups that this member leads.
+    /// The eviction policy of the groups that this member leads.
     pub policy: Policy,
     /// The memory limit until a write has stated one, or 0.
     pub maxmemory: u64,

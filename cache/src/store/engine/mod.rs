@@ -1,6 +1,18 @@
-//! Connects the cache to the member. The replicated state is the durable class.
+//! [`CacheStore`]: the durable class as a store of `triune-member`. There is one for each replica of a group.
 //!
-//! The rules are in [`crate::store::durable::Durable`]. Values of the memory class are in neither rows nor digests.
+//! The member calls it with the entries of the log ([`Op`]) and with reads ([`Query`]). It passes them to a [`Durable`],
+//! which has the rules, and tells this member's Redis service what has changed ([`Event`]). Values of the memory class
+//! are in neither rows nor digests.
+//!
+//! A *turn* of the member gives the store a [`Budget`] of work. An entry that needs more pauses, and continues in the
+//! next turn or on another thread.
+//!
+//! | files | subject |
+//! |---|---|
+//! | `op`, `messages`, `limits`, `rights` | what goes in and out |
+//! | `job`, `background`, `long_read` | work that is too long for a turn |
+//! | `participant`, `voter`, `prepared` | two-phase commit of transactions across groups |
+//! | `leader`, `lock_queue`, `gate`, `sweeper`, `evictor` | what only the leader does |
 
 mod background;
 mod evictor;
@@ -41,13 +53,13 @@ use background::Background;
 use evictor::Evictor;
 use gate::Gate;
 pub use job::Finished;
-use job::{Applied, Job, OffloadedKeyspace, Task, TaskResult, Work};
+use job::{Applied, Job, JobResult, OffloadedKeyspace, Work};
 use leader::Preparations;
 use lock_queue::LockQueue;
 use long_read::LongRead;
 pub use messages::{CacheReply, Event, Input, Limits, Query, Report, Request};
 pub use op::{Finish, Op};
-use prepared::PreparedLocks;
+use prepared::{PreparedLocks, Unclaimed};
 pub use rights::rules_of;
 use sweeper::Sweeper;
 
@@ -61,39 +73,53 @@ pub struct CacheStore {
     durable: Durable,
     prepared: PreparedLocks,
     lock_queue: LockQueue,
-    /// A request at this member has met a held key since the last release.
+    /// Whether a request at this member has met a locked key since the last release.
     has_turned_away: bool,
-    /// The hold whose commit is running, with the time of its vote, if its coordinator will ask for the results.
-    keeps_results: Option<(u64, u64)>,
+    /// Set while a commit runs whose results the coordinator will ask for later.
+    keeps_results: Option<Unclaimed>,
     /// In group 0: the newest layout in this member's other replicas.
     other_layout: Layout,
-    /// As the service knows it.
+    /// The slots and owners as this member's service last heard them.
     announced: Ownership,
     sweeper: Sweeper,
     evictor: Evictor,
     background: Background,
     gate: Gate,
     preparations: Preparations,
+    /// See [`Limits::first_classes`].
     first_classes: Classes,
     turn_budget: Budget,
-    /// What is left of it in this turn.
+    /// What is left of `turn_budget` in this turn.
     budget: Budget,
     /// The rest of the paused operation, unless a job has it.
     work: Option<Work>,
-    /// What a job has brought back.
+    /// The result of the running operation, if a job has brought it back or it needed no work.
     applied: Option<Applied>,
-    /// The ticket and the seed of the running operation.
-    origin: (Option<Ticket>, u64),
+    /// The caller of the running operation, if it waits at this member.
+    ticket: Option<Ticket>,
+    /// The seed of the running operation's entry.
+    seed: u64,
+    /// The limit `cache.work_max`, in the unit of the setting.
     work_max: u64,
-    /// The highest estimate of a recent write, and when it is forgotten.
-    peak_work: (u64, Nanos),
+    /// The highest estimate of a recent write, for the member's status.
+    peak_work: u64,
+    peak_forgotten_at: Nanos,
+    /// Whether another thread has the keyspace. `durable` is an empty stand-in meanwhile.
     has_job: bool,
     /// The `Batch::tracker` of the running operation.
     tracker: Option<u64>,
     /// Rows that a job has encoded for the next flush.
     rows: StoreBatch,
-    /// Reads that arrived after the turn's budget was used up, each with its caller's clock.
-    reads: VecDeque<(Ticket, Batch, u64)>,
+    /// Reads that arrived after the turn's budget was used up.
+    reads: VecDeque<WaitingRead>,
+}
+
+#[derive(Debug)]
+struct WaitingRead {
+    ticket: Ticket,
+    batch: Batch,
+    /// The caller's clock.
+    now_ms: u64,
 }
 
 /// What a [`CacheStore`] has loaded from its rows. Only the member handles it.
@@ -119,22 +145,26 @@ impl Engine for CacheStore {
     const LEASED_GROUPS: u32 = GROUPS_MAX as u32;
 
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<Self::Stored, StateError> {
-        let (view, mut loader, mut added) = (rows.view()?, Loader::default(), Ok(()));
+        let view = rows.view()?;
+        let mut loader = Loader::default();
+        let mut added = Ok(());
         view.scan(TABLE, (Unbounded, Unbounded), false, &mut |key, value| {
             added = loader.add(key, value);
             added.is_ok()
         })?;
         added.map_err(StateError::invalid)?;
-        let (mut durable, holds) = (loader.finish().map_err(StateError::invalid)?, PreparedLocks::load(&*view)?);
-        *durable.locked_keys_mut() = holds.keys();
-        Ok(Stored { durable: Box::new(durable), prepared: holds, rows: Arc::clone(rows) })
+
+        let mut durable = loader.finish().map_err(StateError::invalid)?;
+        let prepared = PreparedLocks::load(&*view)?;
+        *durable.locked_keys_mut() = prepared.keys();
+        Ok(Stored { durable: Box::new(durable), prepared, rows: Arc::clone(rows) })
     }
 
-    fn new(Stored { durable: stored, prepared: holds, rows }: Stored, limits: &Limits, setup: &Setup) -> Self {
+    fn new(Stored { durable, prepared, rows }: Stored, limits: &Limits, setup: &Setup) -> Self {
         Self {
             group: setup.group,
-            durable: *stored,
-            prepared: holds,
+            durable: *durable,
+            prepared,
             lock_queue: LockQueue::default(),
             has_turned_away: false,
             keeps_results: None,
@@ -150,9 +180,11 @@ impl Engine for CacheStore {
             budget: limits.turn_budget,
             work: None,
             applied: None,
-            origin: (None, 0),
+            ticket: None,
+            seed: 0,
             work_max: u64::MAX,
-            peak_work: (0, Nanos::ZERO),
+            peak_work: 0,
+            peak_forgotten_at: Nanos::ZERO,
             has_job: false,
             tracker: None,
             rows: StoreBatch::default(),
@@ -160,8 +192,9 @@ impl Engine for CacheStore {
         }
     }
 
-    fn install(&mut self, cx: &mut Context<Self>, Stored { durable: stored, prepared: holds, rows }: Stored) {
-        (self.durable, self.prepared) = (*stored, holds);
+    fn install(&mut self, cx: &mut Context<Self>, Stored { durable, prepared, rows }: Stored) {
+        self.durable = *durable;
+        self.prepared = prepared;
         self.wake_turned_away(cx);
         self.background.install(rows);
         self.rows = StoreBatch::default();
@@ -207,18 +240,22 @@ impl Engine for CacheStore {
         self.sweeper.applied(cx.now, &op);
         self.evictor.applied(&op);
         self.gate.applying(&op);
-        self.origin = (origin.ticket, origin.seed);
+        self.ticket = origin.ticket;
+        self.seed = origin.seed;
+
         let stamp = Stamp { now_ms: origin.stamp_ms, seed: origin.seed };
         self.tracker = match &op {
             Op::Batch(batch) => batch.tracker,
             Op::Txn(txn) => txn.tracker,
             _ => None,
         };
+        // The operation will be turned away. Its retry needs a moment without locks, so prepare nothing meanwhile.
         if !self.durable.locked_keys().is_empty() && self.needs_all_released(&op) {
             self.lock_queue.close(cx.now);
         }
+
         self.work = Some(match op {
-            Op::Finish(finish) => return Ok(self.end_hold(cx, origin, finish)),
+            Op::Finish(finish) => return Ok(self.finish_prepared(cx, origin, finish)),
             Op::Txn(txn @ Txn { prepare: Some(Prepare { id, .. }), .. }) => {
                 let vote = self.vote(origin, id, txn, held);
                 self.applied = Some(Applied::Other(CacheReply::Vote(vote)));
@@ -229,7 +266,7 @@ impl Engine for CacheStore {
             }
             Op::Evict(eviction) => Work::Evict(eviction, stamp),
             Op::Txn(txn) => Work::Txn(Box::new(Commit::new(txn, held, stamp, origin.ticket.is_some()))),
-            Op::Step(step) => Work::Step(step, stamp, origin.ticket.is_some()),
+            Op::Step(step) => Work::Step { step, stamp, result_wanted: origin.ticket.is_some() },
             Op::Expire(keys_max) => Work::Expire(keys_max as usize, stamp),
         });
         Ok(self.advance(cx))
@@ -238,9 +275,11 @@ impl Engine for CacheStore {
     fn resume(&mut self, cx: &mut Context<Self>) -> Outcome<CacheReply> {
         self.budget = self.turn_budget;
         let step = self.advance(cx);
+        // Even a whole budget does not cover the next piece of work, so it goes to another thread with the keyspace.
         if let Some(work) = self.work.take() {
-            let (durable, rows) = (mem::take(&mut self.durable), mem::take(&mut self.rows));
-            Job(Task::Apply(Box::new(OffloadedKeyspace { durable, rows }), work)).offload(cx);
+            let durable = mem::take(&mut self.durable);
+            let rows = mem::take(&mut self.rows);
+            Job::Apply(Box::new(OffloadedKeyspace { durable, rows }), work).offload(cx);
             self.has_job = true;
         }
         Ok(step)
@@ -254,7 +293,7 @@ impl Engine for CacheStore {
         let durable = &self.durable;
         Ok(Some(match query {
             Query::Batch { batch, now_ms } if self.budget == Budget(0) => {
-                self.reads.push_back((ticket, batch, now_ms));
+                self.reads.push_back(WaitingRead { ticket, batch, now_ms });
                 return Ok(None);
             }
             Query::Batch { batch, now_ms } => self.read_batch(batch, now_ms),
@@ -277,7 +316,7 @@ impl Engine for CacheStore {
     }
 
     fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
-        self.reads.retain(|(ticket, ..)| !tickets.contains(ticket));
+        self.reads.retain(|read| !tickets.contains(&read.ticket));
         self.background.cancel(tickets);
     }
 
@@ -288,20 +327,22 @@ impl Engine for CacheStore {
                     cx.prepared(command, Op::Txn(*txn));
                 }
             }
-            // These bypass the inbox, so another job may hold the keyspace.
+            // Results of jobs bypass the inbox, so another job may have the keyspace when one arrives.
             Input::Finished(finished) => match finished.0 {
-                TaskResult::Applied(offloaded, applied) => {
-                    (self.durable, self.rows, self.applied, self.has_job) =
-                        (offloaded.durable, offloaded.rows, Some(applied), false);
+                JobResult::Applied(offloaded, applied) => {
+                    self.durable = offloaded.durable;
+                    self.rows = offloaded.rows;
+                    self.applied = Some(applied);
+                    self.has_job = false;
                 }
-                TaskResult::Read((ticket, replies)) => {
-                    // The hold that it has met may have ended already.
+                JobResult::Read(ticket, replies) => {
+                    // The lock that the read has met may be gone already, and then no release would wake its client.
                     if replies.as_ref().is_some_and(|replies| replies.end == End::Moved) {
                         cx.emit(Event::Released);
                     }
                     self.background.on_read(cx, ticket, replies);
                 }
-                TaskResult::Freed(rows) => self.background.on_freed(cx, rows),
+                JobResult::Freed(rows) => self.background.on_freed(cx, rows),
             },
         }
     }
@@ -311,7 +352,10 @@ impl Engine for CacheStore {
             Notice::Leader(_) => self.announce(cx),
             Notice::DayOffset(time) => {
                 self.durable.set_day_offset(time.log_ms, time.day_offset_ms);
-                self.durable.take_changes(None).into_iter().for_each(|keys| cx.emit(Event::Changed(keys)));
+                // A step of the time of day can remove keys.
+                if let Some(keys) = self.durable.take_changes(None) {
+                    cx.emit(Event::Changed(keys));
+                }
             }
             _ => {}
         }
@@ -320,11 +364,11 @@ impl Engine for CacheStore {
     fn turn(&mut self, cx: &mut Context<Self>) -> Result<(), StoreError> {
         self.budget = self.turn_budget;
         self.background.turn(cx, &mut self.durable);
-        if cx.now > self.peak_work.1 {
-            self.peak_work.0 = 0;
+        if cx.now > self.peak_forgotten_at {
+            self.peak_work = 0;
         }
         while self.budget != Budget(0)
-            && let Some((ticket, batch, now_ms)) = self.reads.pop_front()
+            && let Some(WaitingRead { ticket, batch, now_ms }) = self.reads.pop_front()
         {
             cx.answer(ticket, Ok(self.read_batch(batch, now_ms)));
         }
@@ -357,13 +401,14 @@ impl Engine for CacheStore {
 
     fn report(&self, status: &mut Status) {
         self.prepared.report(status.reports.entry());
-        status.usage.record(limits::WORK.setting, self.peak_work.0 / UNITS_PER_LIMIT, self.work_max);
+        status.usage.record(limits::WORK.setting, self.peak_work / UNITS_PER_LIMIT, self.work_max);
         if self.evictor.bytes_max > 0 {
             status.usage.record("cache.maxmemory", self.durable.keyspace().stats().used_bytes, self.evictor.bytes_max);
         }
     }
 
-    /// Group 0 learns of a move only when it has ended, but transactions must find their keys before that.
+    /// Passes the newest layout of any group to the store of group 0. That group's own log learns of a move only when
+    /// it has ended, but transactions must find their keys before that.
     fn coordinate(groups: &mut impl Groups<Self>) {
         let Some(first) = groups.get(FIRST_GROUP) else { return };
         let others = (1..GROUPS_MAX as u32).map_while(|group| groups.get(GroupId(group)));
@@ -375,23 +420,31 @@ impl Engine for CacheStore {
 }
 
 impl CacheStore {
+    /// Continues the running operation within the turn's budget. Once it has finished, tells the service what changed.
     fn advance(&mut self, cx: &mut Context<Self>) -> Step<CacheReply> {
-        let applied = self.applied.take().or_else(|| job::advance(&mut self.work, &mut self.durable, &mut self.budget));
+        let applied = match self.applied.take() {
+            Some(applied) => Some(applied),
+            None => job::advance(&mut self.work, &mut self.durable, &mut self.budget),
+        };
         let answer = match applied {
             None => return Step::Paused,
             Some(Applied::Batch(run)) => self.finish_batch(cx, run),
             Some(Applied::Txn(commit)) => {
                 self.note_work(cx.now, commit.work());
                 let results = commit.finish();
-                self.keeps_results.take().into_iter().for_each(|hold| self.prepared.keep_results(hold, &results));
+                if let Some(unclaimed) = self.keeps_results.take() {
+                    self.prepared.keep_results(unclaimed, &results);
+                }
                 Some(CacheReply::Txn(results))
             }
             Some(Applied::Other(answer)) => Some(answer),
         };
+
         if let Some(keys) = self.durable.take_changes(self.tracker) {
             cx.emit(Event::Changed(keys));
         }
         self.gate.applied(cx.now, answer.as_ref().unwrap_or(&CacheReply::Done));
+        // The first transaction of a cluster can choose the classes, so not only steps change the ownership.
         if let Some(CacheReply::Step(_) | CacheReply::Txn(_)) = answer {
             self.announce(cx);
         }
@@ -402,23 +455,28 @@ impl CacheStore {
         answer.map_or(Step::Deferred, Step::Done)
     }
 
-    /// Returns `None` for a long read, which is answered later.
+    /// Returns the answer to a batch, or `None` for a long read, which is answered later.
     fn finish_batch(&mut self, cx: &mut Context<Self>, run: Run) -> Option<CacheReply> {
         self.note_work(cx.now, run.work());
-        match (run.finish(), self.origin) {
-            (Ok(replies), _) => return Some(self.answer_with(replies)),
-            (Err(batch), (Some(ticket), seed)) => self.background.add_read(cx, LongRead { ticket, batch, seed }),
-            (Err(_), (None, _)) => {}
+        match run.finish() {
+            Ok(replies) => Some(self.answer_with(replies)),
+            Err(batch) => {
+                if let Some(ticket) = self.ticket {
+                    self.background.add_read(cx, LongRead { ticket, batch, seed: self.seed });
+                }
+                None
+            }
         }
-        None
     }
 
     fn note_work(&mut self, now: Nanos, work: u64) {
-        if work >= self.peak_work.0 {
-            self.peak_work = (work, now.after(PEAK_KEPT));
+        if work >= self.peak_work {
+            self.peak_work = work;
+            self.peak_forgotten_at = now.after(PEAK_KEPT);
         }
     }
 
+    /// Tells the service about the group's slots and owners, if they have changed.
     fn announce(&mut self, cx: &mut Context<Self>) {
         if self.announced != *self.durable.ownership() {
             self.announced.clone_from(self.durable.ownership());
@@ -426,7 +484,8 @@ impl CacheStore {
         }
     }
 
-    /// A read may use a whole budget. A longer one goes through the log, and from there to the saved rows.
+    /// Runs a read without the log. It may use a whole budget, however little is left of this turn's. A longer one goes
+    /// through the log, and from there to the saved rows.
     fn read_batch(&mut self, batch: Batch, now_ms: u64) -> CacheReply {
         let mut left = self.turn_budget;
         let replies = self.durable.read(&batch, now_ms, &mut left);
@@ -434,6 +493,7 @@ impl CacheStore {
         replies.map_or(CacheReply::NeedsLog(batch), |replies| self.answer_with(replies))
     }
 
+    /// Wraps the replies, and notes if a lock has turned the request away.
     fn answer_with(&mut self, replies: Replies) -> CacheReply {
         self.has_turned_away |= replies.end == End::Moved && !self.durable.locked_keys().is_empty();
         CacheReply::Replies(replies)

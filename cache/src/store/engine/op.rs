@@ -1,4 +1,7 @@
 //! The cache's logged operations and their encoding.
+//!
+//! The member stores each as a number, a protobuf field and perhaps one section of raw bytes.
+//! `docs/internals/formats-cache.md` lists them.
 
 use std::ops::RangeInclusive;
 
@@ -18,7 +21,7 @@ pub enum Op {
     Batch(Batch),
     /// The cache's part of a transaction over several stores.
     Txn(Txn),
-    /// Commits or aborts a transaction that holds keys.
+    /// Commits or aborts a prepared transaction.
     Finish(Finish),
     /// Removes up to this many expired keys. The leader proposes it.
     Expire(u32),
@@ -36,7 +39,7 @@ pub struct Finish {
     /// Selects the branch. `None` aborts.
     #[prost(bool, optional, tag = "2")]
     pub(super) succeeded: Option<bool>,
-    /// Otherwise it is from recovery. This only decides who gets the results.
+    /// False if recovery has sent it. This only decides who gets the results.
     #[prost(bool, tag = "3")]
     pub(super) is_from_coordinator: bool,
 }
@@ -72,6 +75,7 @@ impl Operation for Op {
             BATCH => {
                 let commands = payload.next().ok_or(CommandError::Malformed)?;
                 let batch = Batch { commands, ..Message::decode(field)? };
+                // This member would run the commands of a later release differently, so it must stop.
                 if batch.revision > Batch::REVISION {
                     return Err(CommandError::Unknown { op: number });
                 }
@@ -96,7 +100,7 @@ impl Operation for Op {
             Self::Step(Step::Import(import)) if !import.is_urgent => Weight::Growing,
             // Alarms do not affect the memory class.
             Self::Step(Step::Claim(_) | Step::Reclassify(_)) => Weight::Essential,
-            // The vote has promised it, and the keys stay held until then.
+            // The vote has promised the commit, and the keys stay locked until it is applied.
             Self::Finish(_) => Weight::Essential,
             _ => Weight::Neutral,
         }
@@ -108,7 +112,7 @@ impl Operation for Op {
 }
 
 impl Op {
-    /// Even a logged read can make a commit of scripts fail, because it expires keys.
+    /// Whether the operation can make a commit of scripts fail. Even a logged read can, because it expires keys.
     pub(super) fn can_disturb_scripts(&self) -> bool {
         match self {
             Self::Batch(batch) => batch.speculation.is_none(),
@@ -117,6 +121,7 @@ impl Op {
         }
     }
 
+    /// Whether the owner must lock and evaluate memory-class keys before the operation is proposed.
     pub(super) fn needs_key_locks(&self) -> bool {
         matches!(self, Self::Txn(txn) if txn.uses(Class::Memory))
     }

@@ -1,6 +1,12 @@
 //! This store's part in a transaction across stores, and how it is divided among the groups.
+//!
+//! The coordinator in `triune_txn::global` calls this file. It reads the slot map, has the transaction split into one
+//! *share* for each group that has a key of it, prepares and commits the shares, and has their results merged. A step
+//! can split into several *pieces*, such as an `MGET` into one for each key. A step that cannot, such as a `RENAME`,
+//! runs on copies of its keys: see [`Optimistic`].
 
 use std::collections::BTreeMap;
+use std::mem;
 
 use triune_member::api::{Call, FIRST_GROUP, Refusal};
 use triune_member::store::{self, Reply};
@@ -36,9 +42,11 @@ impl Participant for Txn {
     }
 }
 
+/// Divides a transaction by the hash slots of its keys.
 #[derive(Debug)]
 struct BySlot;
 
+/// One attempt at a transaction, divided by one slot map.
 #[derive(Debug)]
 struct SlotShares {
     shares: BTreeMap<GroupId, Txn>,
@@ -63,37 +71,33 @@ impl Splitter for BySlot {
 
 impl SlotShares {
     fn new(mut txn: Txn, map: &SlotMap, classes: Classes) -> Result<Self, TxnError> {
-        let (compares, watches) = (std::mem::take(&mut txn.compares), std::mem::take(&mut txn.watches));
-        let branches =
-            [Branch::Success, Branch::Failure].map(|it| (it, std::mem::take(Participant::steps(&mut txn, it))));
+        let compares = mem::take(&mut txn.compares);
+        let watches = mem::take(&mut txn.watches);
+        let success = mem::take(&mut txn.success);
+        let failure = mem::take(&mut txn.failure);
         // What is left of `txn` are the options, which all shares have in common.
-        let (blank, optimistic) = (|| txn.clone(), Optimistic::new(map.clone(), classes, txn.resp3));
+        let blank = || txn.clone();
+        let optimistic = Optimistic::new(map.clone(), classes, txn.resp3);
         let mut all = Self { shares: BTreeMap::new(), optimistic, success: Vec::new(), failure: Vec::new() };
+
         for compare in compares {
             all.shares.entry(map.group_of(slot(compare.key()))).or_insert_with(blank).compares.push(compare);
         }
         for watch in watches {
             all.shares.entry(map.group_of(slot(&watch.key))).or_insert_with(blank).watches.push(watch);
         }
-        for (branch, steps) in branches {
-            let pieces = steps.iter().map(|step| step.split(map)).collect::<Result<Vec<_>, _>>()?;
-            let spanning = pieces.iter().enumerate().filter(|(_, pieces)| pieces.is_empty()).map(|(at, _)| at);
-            let on_copies = all.optimistic.take(branch == Branch::Success, &steps, spanning.collect())?;
-            for (at, (step, pieces)) in steps.into_iter().zip(pieces).enumerate() {
-                let mut groups = Vec::new();
-                for (group, piece) in pieces.into_iter().filter(|_| !on_copies.contains(&at)) {
-                    Participant::steps(all.shares.entry(group).or_insert_with(blank), branch).push(piece);
-                    groups.push(group);
-                }
-                if branch == Branch::Success { &mut all.success } else { &mut all.failure }.push((step, groups));
-            }
-        }
+        all.success = all.distribute(Branch::Success, success, map, &txn)?;
+        all.failure = all.distribute(Branch::Failure, failure, map, &txn)?;
+
+        // A group whose keys are only copied must still validate and write them.
         for (group, _) in all.optimistic.wanted() {
             all.shares.entry(group).or_insert_with(blank);
         }
         if all.shares.is_empty() {
             all.shares.insert(FIRST_GROUP, blank());
         }
+
+        // Each group gets its part of the memory limit.
         if map.sole_group().is_none() {
             let weights: u64 = map.groups().into_iter().map(|group| map.weight(group)).sum();
             for (group, share) in &mut all.shares {
@@ -101,6 +105,33 @@ impl SlotShares {
             }
         }
         Ok(all)
+    }
+
+    /// Adds the pieces of a branch's steps to the shares. Returns each step with the groups of its pieces.
+    fn distribute(
+        &mut self,
+        branch: Branch,
+        steps: Vec<Step>,
+        map: &SlotMap,
+        blank: &Txn,
+    ) -> Result<Vec<(Step, Vec<GroupId>)>, TxnError> {
+        let pieces = steps.iter().map(|step| step.split(map)).collect::<Result<Vec<_>, _>>()?;
+        let spanning = pieces.iter().enumerate().filter(|(_, pieces)| pieces.is_empty()).map(|(at, _)| at);
+        let on_copies = self.optimistic.take(branch == Branch::Success, &steps, spanning.collect())?;
+
+        let mut distributed = Vec::new();
+        for (at, (step, pieces)) in steps.into_iter().zip(pieces).enumerate() {
+            let mut groups = Vec::new();
+            if !on_copies.contains(&at) {
+                for (group, piece) in pieces {
+                    let share = self.shares.entry(group).or_insert_with(|| blank.clone());
+                    Participant::steps(share, branch).push(piece);
+                    groups.push(group);
+                }
+            }
+            distributed.push((step, groups));
+        }
+        Ok(distributed)
     }
 }
 
@@ -141,13 +172,21 @@ impl Shares for SlotShares {
         let results = replies.into_iter().map(|(group, reply)| Some((group, Txn::results(reply)?.into_iter())));
         let mut results: BTreeMap<_, _> = results.collect::<Option<_>>()?;
         let mut from_copies = self.optimistic.results(branch == Branch::Success).iter();
-        let merge = |(step, groups): &(Step, Vec<GroupId>)| {
-            if groups.is_empty() {
-                return from_copies.next().cloned();
-            }
-            Some(step.merge(groups.iter().map(|group| results.get_mut(group)?.next()).collect::<Option<_>>()?))
-        };
         let steps = if branch == Branch::Success { &self.success } else { &self.failure };
-        Some(Reply::of(CacheReply::Txn(steps.iter().map(merge).collect::<Option<_>>()?)))
+
+        // Each group's results are in the order in which its pieces were added.
+        let mut merged = Vec::new();
+        for (step, groups) in steps {
+            if groups.is_empty() {
+                merged.push(from_copies.next()?.clone());
+                continue;
+            }
+            let mut pieces = Vec::new();
+            for group in groups {
+                pieces.push(results.get_mut(group)?.next()?);
+            }
+            merged.push(step.merge(pieces));
+        }
+        Some(Reply::of(CacheReply::Txn(merged)))
     }
 }

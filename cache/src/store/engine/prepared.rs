@@ -1,11 +1,15 @@
-//! The transactions across groups on which this group has voted. `triune_txn::global` describes the protocol.
+//! The transactions across groups on which this group has voted, until their outcome. `voter.rs` adds and removes them,
+//! and `triune_txn::global` describes the protocol.
 //!
 //! ```text
-//! prepare ─ check both branches ─▶ held ─┬─ commit: the branch runs at the time of the vote ─▶ released
-//!                                        └─ abort ───────────────────────────────────────────▶ released
+//! prepare ─ check both branches ─▶ locked ─┬─ commit: the branch runs at the time of the vote ─▶ released
+//!                                          └─ abort ───────────────────────────────────────────▶ released
 //! ```
-//! 1. A key has at most one hold. [`LockedKeys`] keeps everything else away from it.
-//! 2. The holds are replicated, with the leader's results for memory-class keys. So any later leader can finish them.
+//! 1. At most one transaction locks a key. [`LockedKeys`] keeps everything else away from it.
+//! 2. The transactions are replicated, with the leader's results for memory-class keys. So any later leader can finish
+//!    them.
+//!
+//! The *coordinator* is the member that the client called. *Recovery* finishes a transaction whose coordinator is late.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -22,17 +26,21 @@ use super::messages::Report;
 use crate::store::durable::LockedKeys;
 use crate::store::txn::{Prepare, StepResult, Txn};
 
-/// The holds of one replica.
+/// The prepared transactions of one replica.
 #[derive(Debug, Default)]
 pub(super) struct PreparedLocks {
     by_id: BTreeMap<u64, Prepared>,
+    /// The number of votes so far. Each vote gets the next number as its serial.
     last_serial: u64,
+    /// The encoded size of `by_id`.
     bytes: usize,
     digest: u64,
+    /// The ids whose rows must be written or deleted.
     changed: BTreeSet<u64>,
-    /// The holds whose coordinator runs on this member. Like `unclaimed`, this is not replicated.
+    /// The transactions whose coordinator runs on this member. Like `unclaimed`, this is not replicated.
     own: BTreeSet<u64>,
-    /// The results of own holds that recovery has committed before their coordinator, each with the time of its vote.
+    /// The results of own transactions that recovery has committed before their coordinator, each with the time of its
+    /// vote.
     unclaimed: BTreeMap<u64, (u64, Vec<StepResult>)>,
 }
 
@@ -47,20 +55,30 @@ pub(super) struct Prepared {
     pub(super) voted_at_ms: u64,
 }
 
+/// Identifies a commit whose results must wait for their coordinator.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Unclaimed {
+    pub(super) id: u64,
+    pub(super) voted_at_ms: u64,
+}
+
 impl PreparedLocks {
     pub(super) fn load(rows: &dyn StoreView) -> Result<Self, StateError> {
-        let (mut holds, mut damaged) = (Self::default(), None);
+        let mut locks = Self::default();
+        let mut result = Ok(());
         rows.scan(TABLE, (Unbounded, Unbounded), false, &mut |key, row| {
-            damaged = holds.add_row(key, row).is_none().then(|| StateError::Corrupt { key: key.to_vec() });
-            damaged.is_none()
+            result = locks.add_row(key, row);
+            result.is_ok()
         })?;
-        damaged.map_or(Ok(holds), Err)
+        result.map(|()| locks)
     }
 
     /// Derives the keys from the transactions. O(keys).
     pub(super) fn keys(&self) -> LockedKeys {
         let mut keys = LockedKeys::default();
-        self.by_id.values().for_each(|held| keys.insert(held.txn.key_names(), held.voted_at_ms));
+        for prepared in self.by_id.values() {
+            keys.insert(prepared.txn.key_names(), prepared.voted_at_ms);
+        }
         keys
     }
 
@@ -81,42 +99,47 @@ impl PreparedLocks {
 
     /// Refuses a prepare for the reasons that do not depend on its keys.
     pub(super) fn check(&self, Prepare { id, deadline_ms, .. }: Prepare, now_ms: u64) -> Result<(), Refusal> {
-        // After its deadline it would only block the keys until recovery finds it.
+        // After its deadline the transaction would only block the keys until recovery finds it.
         let is_timely = deadline_ms.checked_sub(now_ms).is_some_and(|ms| ms <= global::Prepare::LOCK_MS_MAX);
         if !is_timely || self.by_id.contains_key(&id) {
             Err(RetryReason::Late.into())
-        } else if self.by_id.len() >= HOLDS_MAX || self.bytes >= BYTES_MAX {
+        } else if self.by_id.len() >= TRANSACTIONS_MAX || self.bytes >= BYTES_MAX {
             Err(Refusal::Busy)
         } else {
             Ok(())
         }
     }
 
-    /// Returns the serial of the new hold.
-    pub(super) fn insert(&mut self, keys: &mut LockedKeys, (id, txn): (u64, Txn), now_ms: u64, is_own: bool) -> u64 {
+    /// Locks the keys of a transaction that has voted, and returns its serial. `is_own` is true at its coordinator's
+    /// member.
+    pub(super) fn insert(&mut self, keys: &mut LockedKeys, id: u64, txn: Txn, now_ms: u64, is_own: bool) -> u64 {
         keys.insert(txn.key_names(), now_ms);
         self.last_serial += 1;
         self.add(id, Prepared { txn, serial: self.last_serial, voted_at_ms: now_ms });
         self.changed.insert(id);
-        self.own.extend(is_own.then_some(id));
+        if is_own {
+            self.own.insert(id);
+        }
+        // Forget results that no coordinator will ask for any more.
         self.unclaimed.retain(|_, (voted_at_ms, _)| now_ms.saturating_sub(*voted_at_ms) < UNCLAIMED_MS_MAX);
         self.last_serial
     }
 
-    /// Also returns whether the hold's coordinator runs on this member.
+    /// Releases the keys of a transaction. Returns it, and whether its coordinator runs on this member.
     pub(super) fn remove(&mut self, keys: &mut LockedKeys, id: u64) -> Option<(Prepared, bool)> {
-        let held = self.by_id.remove(&id)?;
-        keys.remove(held.txn.key_names(), self.by_id.values().map(|held| held.voted_at_ms).min());
-        (self.bytes, self.digest) = (self.bytes - held.encoded_len(), self.digest ^ held.hash(id));
+        let prepared = self.by_id.remove(&id)?;
+        keys.remove(prepared.txn.key_names(), self.by_id.values().map(|prepared| prepared.voted_at_ms).min());
+        self.bytes = self.bytes - prepared.encoded_len();
+        self.digest = self.digest ^ prepared.hash(id);
         self.changed.insert(id);
-        Some((held, self.own.remove(&id)))
+        Some((prepared, self.own.remove(&id)))
     }
 
-    /// Beyond the bound, the coordinator reports that it does not know the outcome.
-    pub(super) fn keep_results(&mut self, (id, voted_at_ms): (u64, u64), results: &[StepResult]) {
+    /// Keeps results for their coordinator. If there is no room, it reports that it does not know the outcome.
+    pub(super) fn keep_results(&mut self, Unclaimed { id, voted_at_ms }: Unclaimed, results: &[StepResult]) {
         let size = |results: &[StepResult]| results.iter().map(|result| 128 + result.encoded_len()).sum::<usize>();
         let kept: usize = self.unclaimed.values().map(|(_, results)| size(results)).sum();
-        if kept + size(results) <= BYTES_MAX && self.unclaimed.len() < HOLDS_MAX {
+        if kept + size(results) <= BYTES_MAX && self.unclaimed.len() < TRANSACTIONS_MAX {
             self.unclaimed.insert(id, (voted_at_ms, results.to_vec()));
         }
     }
@@ -130,7 +153,7 @@ impl PreparedLocks {
             batch.ops.push((TABLE, Bytes::new(), Some(self.last_serial.encode_to_vec().into())));
         }
         for id in mem::take(&mut self.changed) {
-            let row = self.by_id.get(&id).map(|held| held.encode_to_vec().into());
+            let row = self.by_id.get(&id).map(|prepared| prepared.encode_to_vec().into());
             batch.ops.push((TABLE, id.to_be_bytes().to_vec().into(), row));
         }
     }
@@ -152,19 +175,22 @@ impl PreparedLocks {
         );
     }
 
-    fn add_row(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
+    fn add_row(&mut self, key: &[u8], row: &[u8]) -> Result<(), StateError> {
+        let corrupt = || StateError::Corrupt { key: key.to_vec() };
         if key.is_empty() {
-            self.last_serial = u64::decode(row).ok()?;
-        } else {
-            let held = Prepared::decode(row).ok().filter(|held| held.txn.prepare.is_some())?;
-            self.add(u64::from_be_bytes(key.try_into().ok()?), held);
+            self.last_serial = u64::decode(row).map_err(|_| corrupt())?;
+            return Ok(());
         }
-        Some(())
+        let id = u64::from_be_bytes(key.try_into().map_err(|_| corrupt())?);
+        let prepared = Prepared::decode(row).ok().filter(|prepared| prepared.txn.prepare.is_some());
+        self.add(id, prepared.ok_or_else(corrupt)?);
+        Ok(())
     }
 
-    fn add(&mut self, id: u64, held: Prepared) {
-        (self.bytes, self.digest) = (self.bytes + held.encoded_len(), self.digest ^ held.hash(id));
-        self.by_id.insert(id, held);
+    fn add(&mut self, id: u64, prepared: Prepared) {
+        self.bytes = self.bytes + prepared.encoded_len();
+        self.digest = self.digest ^ prepared.hash(id);
+        self.by_id.insert(id, prepared);
     }
 }
 
@@ -175,8 +201,8 @@ impl Prepared {
 }
 
 pub(super) const TABLE: Table = Table(9);
-// These two decide the result of an entry, so they are part of the log's format.
-const HOLDS_MAX: usize = 4_096;
+// These two limits decide the result of an entry, so they are part of the log's format.
+const TRANSACTIONS_MAX: usize = 4_096;
 const BYTES_MAX: usize = 64 << 20;
-/// Longer than a coordinator repeats its commit.
+/// How long results wait for their coordinator. It is longer than a coordinator repeats its commit.
 const UNCLAIMED_MS_MAX: u64 = 30_000;

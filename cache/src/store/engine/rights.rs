@@ -1,4 +1,7 @@
 //! A user's rights in the cache, as Redis' ACL rules.
+//!
+//! The member's user table gives a user rights in two ways: the text of `ACL SETUSER`, and roles with permissions on
+//! names. This file joins both into one [`Rules`], which the member keeps with the account.
 
 use triune_member::users::{Access, Account, Names};
 
@@ -20,7 +23,8 @@ pub fn rules_of(account: &Account) -> &Rules {
     })
 }
 
-/// A permission for keys is `.triune/cache/*/<pattern>`: it applies to every database. Any other grants nothing.
+/// Turns a role's permission into a glob pattern. One for keys is `.triune/cache/*/<pattern>`, and applies to every
+/// database. Any other grants nothing.
 fn pattern_of(names: &Names, is_for_channels: bool) -> Option<Vec<u8>> {
     let pattern = if is_for_channels { &names.name } else { names.name.strip_prefix(b"*/")? };
     Some([pattern, if names.is_prefix { b"*" } else { b"" }].concat())

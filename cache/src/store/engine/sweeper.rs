@@ -8,19 +8,21 @@ use triune_transport::Nanos;
 use super::op::Op;
 use crate::store::durable::Durable;
 
-/// It starts blank in every term.
+/// The timer for sweeps, which are log entries that remove expired keys. It starts blank in every term.
 #[derive(Debug, Default)]
 pub(super) struct Sweeper {
     /// When the last entry was applied.
     applied_at: Option<Nanos>,
     /// When the last sweep was proposed.
     proposed_at: Option<Nanos>,
+    /// Whether that sweep has not been applied yet.
     in_flight: bool,
 }
 
 impl Sweeper {
+    /// Returns when the next sweep is due, or `None` if no key can be removed.
     pub(super) fn next_tick(&self, durable: &Durable) -> Option<Nanos> {
-        // While a hold is older than the deadline, a sweep would remove nothing.
+        // While a vote from before the deadline has keys locked, a sweep would remove nothing.
         let expiry_ms = durable.keyspace().next_expiry().filter(|ms| durable.locked_keys().expiry_limit(*ms) == *ms)?;
         let wait_ms = expiry_ms.saturating_sub(durable.clock_ms());
         let pause = match (self.in_flight, wait_ms) {
@@ -34,18 +36,24 @@ impl Sweeper {
 
     /// Returns the operation to propose, if one is due.
     pub(super) fn tick(&mut self, now: Nanos, durable: &Durable) -> Option<Op> {
-        self.next_tick(durable).filter(|due| *due <= now)?;
-        (self.proposed_at, self.in_flight) = (Some(now), true);
+        if now < self.next_tick(durable)? {
+            return None;
+        }
+        self.proposed_at = Some(now);
+        self.in_flight = true;
         Some(Op::Expire(KEYS_PER_SWEEP))
     }
 
     pub(super) fn applied(&mut self, now: Nanos, op: &Op) {
         self.applied_at = Some(now);
-        self.in_flight &= !matches!(op, Op::Expire(_));
+        if let Op::Expire(_) = op {
+            self.in_flight = false;
+        }
     }
 }
 
 const KEYS_PER_SWEEP: u32 = 2_000;
+/// The least time between two sweeps, unless expired keys are left over.
 const PAUSE: Nanos = Nanos::from_millis(100);
 const PAUSE_WITH_BACKLOG: Nanos = Nanos::from_millis(10);
 const RETRY_AFTER: Nanos = Nanos::from_secs(1);

@@ -1,4 +1,8 @@
 //! The store as a participant of two-phase commit: it applies prepares, commits and aborts.
+//!
+//! A prepare locks the transaction's keys (`prepared.rs`) and returns a vote. The vote says whether this group's
+//! compares hold, and *vetoes* each branch that could not run here. After that the group must be able to commit any
+//! branch that it has not vetoed.
 
 use triune_member::api::Refusal;
 use triune_member::store::{Context, Origin, Step};
@@ -6,7 +10,7 @@ use triune_txn::global::{Branch, PreparedTxn, RetryReason, Vote, Voter};
 
 use super::job::Work;
 use super::op::Finish;
-use super::prepared::Prepared;
+use super::prepared::{Prepared, Unclaimed};
 use super::{CacheReply, CacheStore, Event, Op, refusal};
 use crate::Class;
 use crate::model::partition::{self, GROUPS_MAX};
@@ -30,6 +34,7 @@ impl Voter for CacheStore {
 }
 
 impl CacheStore {
+    /// Refuses a transaction before any store has changed. For a prepare, only the reasons for a retry count.
     pub(super) fn check_txn(&self, txn: &Txn, held: bool, now_ms: u64) -> Result<(), Refusal> {
         let keys = self.durable.locked_keys();
         if !keys.is_empty() && txn.key_names().any(|key| keys.contains(key)) {
@@ -37,9 +42,9 @@ impl CacheStore {
         }
         let Some(prepare) = txn.prepare else { return self.durable.check(txn, held, now_ms).map_err(refusal) };
         self.prepared.check(prepare, now_ms)?;
-        // These concern both branches. Any other error is the veto of one, which may not be taken.
+        // The errors below concern both branches, so checking one finds them. Any other error only vetoes its branch.
         match self.durable.check(txn, false, now_ms) {
-            // The owner does not evaluate a transaction that would have to wait, and may not.
+            // The owner does not evaluate a transaction that meets a key lock and is not allowed to wait.
             Err(TxnError::NotEvaluated) if !prepare.waits => Err(RetryReason::Locked.into()),
             Err(TxnError::NotEvaluated | TxnError::OtherGroup) => Err(RetryReason::Moved.into()),
             Err(TxnError::Stale) => Err(RetryReason::Stale.into()),
@@ -47,45 +52,59 @@ impl CacheStore {
         }
     }
 
-    /// Phase 1.
+    /// Applies a prepare, which is phase 1: finds the branches that cannot run, and locks the keys.
     pub(super) fn vote(&mut self, origin: &Origin, id: u64, txn: Txn, compares_hold: bool) -> Vote {
         let now_ms = origin.stamp_ms;
-        let veto = |held| Some((Branch::of(held), refusal(self.durable.check(&txn, held, now_ms).err()?)));
-        let vetoes = [true, false].into_iter().filter_map(veto).collect();
+        let mut vetoes = Vec::new();
+        for succeeded in [true, false] {
+            if let Err(error) = self.durable.check(&txn, succeeded, now_ms) {
+                vetoes.push((Branch::of(succeeded), refusal(error)));
+            }
+        }
+
         self.durable.settle_keys(txn.keys(Class::Durable), Stamp { now_ms, seed: origin.seed });
         self.preparations.voted(origin.command, id);
-        let serial = self.prepared.insert(self.durable.locked_keys_mut(), (id, txn), now_ms, origin.ticket.is_some());
+        let serial = self.prepared.insert(self.durable.locked_keys_mut(), id, txn, now_ms, origin.ticket.is_some());
         Vote { serial, compares_hold, vetoes }
     }
 
-    /// Phase 2.
-    pub(super) fn end_hold(&mut self, cx: &mut Context<Self>, origin: &Origin, finish: Finish) -> Step<CacheReply> {
+    /// Applies a commit or an abort, which is phase 2: releases the keys, and runs the branch if there is one.
+    pub(super) fn finish_prepared(
+        &mut self,
+        cx: &mut Context<Self>,
+        origin: &Origin,
+        finish: Finish,
+    ) -> Step<CacheReply> {
         let Finish { id, succeeded, is_from_coordinator } = finish;
         let Some((Prepared { txn, voted_at_ms, .. }, is_own)) =
             self.prepared.remove(self.durable.locked_keys_mut(), id)
         else {
-            let results = is_from_coordinator.then(|| self.prepared.claim_results(id)).flatten();
+            // The transaction has finished already. If recovery committed it, its results wait for the coordinator.
+            let results = if is_from_coordinator { self.prepared.claim_results(id) } else { None };
             return Step::Done(results.map_or(CacheReply::Done, CacheReply::Txn));
         };
+
         self.durable.advance(Stamp { now_ms: origin.stamp_ms, seed: origin.seed });
         self.lock_queue.released(cx.now, self.durable.locked_keys());
         self.wake_turned_away(cx);
-        if let Some(fence) = self.preparations.finished(id) {
-            cx.emit(Event::Conclude(fence, succeeded));
+        if let Some(locks_id) = self.preparations.finished(id) {
+            cx.emit(Event::Conclude(locks_id, succeeded));
         }
+
         let Some(succeeded) = succeeded else { return Step::Done(CacheReply::Done) };
-        // The coordinator's own commit will find no hold, but its client still wants the results.
-        self.keeps_results = (is_own && !is_from_coordinator).then_some((id, voted_at_ms));
+        // The coordinator's own commit will find no transaction, but its client still wants the results.
+        self.keeps_results = (is_own && !is_from_coordinator).then_some(Unclaimed { id, voted_at_ms });
         self.tracker = txn.tracker;
         let stamp = Stamp { now_ms: voted_at_ms, seed: origin.seed };
-        self.work = Some(Work::Txn(Box::new(Commit::new(txn, succeeded, stamp, is_own || origin.ticket.is_some()))));
+        let replies_wanted = is_own || origin.ticket.is_some();
+        self.work = Some(Work::Txn(Box::new(Commit::new(txn, succeeded, stamp, replies_wanted))));
         self.advance(cx)
     }
 
-    /// Whether the operation is turned away by so many different holds that it might never find a gap between them.
+    /// Whether the operation is turned away by so many different locks that it might never find a gap between them.
     pub(super) fn needs_all_released(&self, op: &Op) -> bool {
         match op {
-            // The batches of scripts do not pass through the line.
+            // The batches of scripts do not pass through the lock queue.
             Op::Batch(batch) if batch.speculation.is_some() => self.durable.locked_keys().blocks(batch),
             Op::Batch(batch) => batch.reaches_any_key(),
             Op::Step(partition::Step::Advance(layout)) => self.durable.must_postpone(layout),
@@ -93,7 +112,7 @@ impl CacheStore {
         }
     }
 
-    /// Tells the service to repeat the requests that held keys have turned away. Without any, it is left alone.
+    /// Tells the service to repeat the requests that locked keys have turned away. Without any, it is left alone.
     pub(super) fn wake_turned_away(&mut self, cx: &mut Context<Self>) {
         if std::mem::take(&mut self.has_turned_away) {
             cx.emit(Event::Released);

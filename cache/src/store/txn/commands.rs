@@ -1,4 +1,7 @@
 //! Steps that are Redis commands: their keys, where they may run, and how they are divided among groups.
+//!
+//! The coordinator of a transaction uses [`Step::split`] and [`Step::merge`]. A replica turns the durable steps of a
+//! branch into a [`Batch`], and reads their results from its replies.
 
 use std::collections::BTreeSet;
 
@@ -29,7 +32,7 @@ impl Step {
             let name = command.name;
             return Err(format!("ERR '{name}' cannot be part of a transaction across stores, classes or groups").into());
         }
-        // Otherwise its pairs would be stored once it is split.
+        // Redis checks this only when it runs the command. After a split, the complete pairs would be stored.
         if command.name == "mset" && args.len().is_multiple_of(2) {
             return Err(Error::arity(command.name));
         }
@@ -52,7 +55,7 @@ impl Step {
     /// Returns the steps that stand for this one, each with the group that must run it. See also [`Self::merge`].
     ///
     /// `DEL`, `UNLINK`, `EXISTS`, `TOUCH`, `MGET` and `MSET` become one step for each key if they need several groups.
-    /// For any other command that does, the list is empty. It must run [on copies](super::Optimistic).
+    /// For any other command that does, the list is empty. It must run on copies of its keys.
     ///
     /// # Errors
     /// [`TxnError::SpansGroups`] if it can reach keys that it does not name, unless all slots are in group 0.
@@ -63,11 +66,13 @@ impl Step {
         {
             return Err(TxnError::SpansGroups);
         }
+
         let mut groups = self.keys().map(|key| map.group_of(slot(key)));
         let first = groups.next().unwrap_or(GroupId(0));
         if groups.all(|group| group == first) {
             return Ok(vec![(first, self.clone())]);
         }
+
         let Some(args_per_key) = request.and_then(|(command, _)| command.args_per_key()) else { return Ok(Vec::new()) };
         let (name, operands) = self.args.split_at(1);
         let part = |operands: &[Bytes]| {
@@ -82,6 +87,7 @@ impl Step {
         if let Some(failed) = parts.iter().position(|part| part.reply.starts_with(b"-")) {
             return parts.swap_remove(failed);
         }
+
         let mut reply = Vec::new();
         // Arrays and integers are the same in both protocols.
         let mut out = Writer::new(&mut reply, Protocol::Resp2);
@@ -89,7 +95,9 @@ impl Step {
             None | Some("mset") => return parts.pop().unwrap_or_default(),
             Some("mget") => {
                 out.array(parts.len());
-                parts.iter().for_each(|part| out.raw(part.reply.strip_prefix(b"*1\r\n").unwrap_or_default()));
+                for part in parts.iter() {
+                    out.raw(part.reply.strip_prefix(b"*1\r\n").unwrap_or_default());
+                }
             }
             Some(_) => {
                 let count = |part: &StepResult| parse_int(part.reply.strip_prefix(b":")?.trim_ascii_end());
@@ -117,17 +125,19 @@ impl Step {
         2
     }
 
-    /// Reads the first reply to [`Self::encode_requests`].
+    /// Turns the first reply to [`Self::encode_requests`] into the step's result.
     pub(super) fn result(&self, reply: Bytes) -> StepResult {
         if self.is_command() {
             return StepResult { reply, ..StepResult::default() };
         }
+        // The reply is that of `EXISTS` or `GET`, in either protocol. It is empty if the read was skipped.
         let existed = !matches!(&*reply, b"" | b":0\r\n" | b"$-1\r\n" | b"_\r\n");
         let header_end = reply.iter().position(|byte| *byte == b'\n').filter(|_| existed && reply.starts_with(b"$"));
         StepResult { existed, value: header_end.map(|end| reply.slice(end + 1..reply.len() - 2)), reply: Bytes::new() }
     }
 
-    /// The databases in which it can use its keys. For `MOVE` and `COPY`, any number among the options may be one.
+    /// The databases in which the step can use its keys. For `MOVE` and `COPY`, any number among the options may be
+    /// one.
     pub(super) fn databases(&self) -> BTreeSet<u32> {
         let names_another = self.request().is_some_and(|(command, _)| matches!(command.name, "move" | "copy"));
         let options = self.args.iter().skip(2).filter(|_| names_another);
@@ -138,7 +148,7 @@ impl Step {
         !self.args.is_empty()
     }
 
-    /// Returns `None` unless the step is a command.
+    /// Returns the command and its arguments, or `None` unless the step is a command.
     pub(super) fn request(&self) -> Option<(&'static Command, Vec<&[u8]>)> {
         let args = self.is_command().then(|| slices(&self.args))?;
         Some((Command::resolve(&args).ok()?, args))
@@ -188,15 +198,20 @@ impl Txn {
     /// of each step's reply. The other steps become commands too, because nothing can be predicted after a command.
     pub(super) fn batch(&self, succeeded: bool) -> Option<(Batch, Vec<usize>)> {
         let (first_db, _) = self.steps(succeeded, Class::Durable).find(|(_, step)| step.is_command())?;
-        let (mut commands, mut positions, mut selected, mut count) = (Vec::new(), Vec::new(), first_db, 0);
+        let mut commands = Vec::new();
+        let mut positions = Vec::new();
+        let mut selected = first_db;
+        let mut count = 0;
         for (db, step) in self.steps(succeeded, Class::Durable) {
-            if std::mem::replace(&mut selected, db) != db {
+            if db != selected {
+                selected = db;
                 encode_request(&[b"select", db.to_string().as_bytes()], &mut commands);
                 count += 1;
             }
             positions.push(count);
             count += step.encode_requests(&mut commands);
         }
+
         let batch = Batch {
             db: first_db.into(),
             resp3: self.resp3,

@@ -16,39 +16,56 @@ pub struct Commit {
     txn: Txn,
     succeeded: bool,
     stamp: Stamp,
-    /// The durable commands, and the position of each among the replies. `None` if the branch has none.
-    commands: Option<(Run, Vec<usize>)>,
+    /// The durable steps as a batch. `None` if the branch has no command.
+    commands: Option<Commands>,
     /// The results of the durable steps, if the branch has no commands.
     results: Vec<StepResult>,
 }
 
+/// The durable steps of a branch that has Redis commands.
+#[derive(Debug)]
+struct Commands {
+    run: Run,
+    /// For each step, the position of its reply. A step can take two commands, and a `SELECT` before them.
+    positions: Vec<usize>,
+}
+
 impl Commit {
-    /// `succeeded` selects a branch that has passed [`Durable::check`]. Since then, its keys may only have expired.
+    /// Prepares to run a branch that has passed [`Durable::check`]. Since then, its keys may only have expired.
     ///
     /// Without `replies_wanted`, durable commands that only read are skipped, and no durable command has a reply.
     pub fn new(txn: Txn, succeeded: bool, stamp: Stamp, replies_wanted: bool) -> Self {
-        let commands =
-            txn.batch(succeeded).map(|(batch, positions)| (Run::checked(batch, stamp, replies_wanted), positions));
+        let commands = txn
+            .batch(succeeded)
+            .map(|(batch, positions)| Commands { run: Run::checked(batch, stamp, replies_wanted), positions });
         Self { txn, succeeded, stamp, commands, results: Vec::new() }
     }
 
     /// The estimate of the commands, in the unit of [`Budget`].
     pub fn work(&self) -> u64 {
-        self.commands.as_ref().map_or(0, |(run, _)| run.work())
+        self.commands.as_ref().map_or(0, |commands| commands.run.work())
     }
 
     /// Returns a result for each step of the branch, once it has run.
     pub fn finish(self) -> Vec<StepResult> {
         let Self { txn, succeeded, commands, results, .. } = self;
-        let from_replies = |(run, at): (Run, Vec<usize>)| {
-            let steps = txn.steps(succeeded, Class::Durable).zip(replies_at(run.into_replies(), &at));
-            steps.map(|((_, step), reply)| step.result(reply)).collect()
+        let durable = match commands {
+            Some(Commands { run, positions }) => {
+                let steps = txn.steps(succeeded, Class::Durable).zip(replies_at(run.into_replies(), &positions));
+                steps.map(|((_, step), reply)| step.result(reply)).collect()
+            }
+            None => results,
         };
-        let mut durable = commands.map_or(results, from_replies).into_iter();
+
+        // Merge the results of the two classes into the order of the steps.
+        let mut durable = durable.into_iter();
         let mut memory = txn.memory_results(succeeded).unwrap_or_default().iter().cloned();
-        let next =
-            |step: &Step| if txn.in_class(step.db, Class::Memory).is_some() { memory.next() } else { durable.next() };
-        txn.branch(succeeded).iter().map(next).map(Option::unwrap_or_default).collect()
+        let mut merged = Vec::with_capacity(txn.branch(succeeded).len());
+        for step in txn.branch(succeeded) {
+            let result = if txn.in_class(step.db, Class::Memory).is_some() { memory.next() } else { durable.next() };
+            merged.push(result.unwrap_or_default());
+        }
+        merged
     }
 }
 
@@ -63,20 +80,23 @@ impl Durable {
     /// Finds out whether a branch can run, without running it.
     ///
     /// # Errors
-    /// If it cannot.
+    /// Returns the reason why the branch cannot run.
     pub fn check(&self, txn: &Txn, succeeded: bool, now_ms: u64) -> Result<(), TxnError> {
         if txn.databases().any(|db| db >= DATABASES.into()) {
             return Err(TxnError::NoSuchDatabase);
         }
+        // A database may have changed its class since the leader evaluated the transaction.
         let is_outdated = |now: Classes| txn.databases().any(|db| txn.in_class(db, now.of(db as u8)).is_none());
         if self.classes().is_some_and(is_outdated) {
             return Err(TxnError::NotEvaluated);
         }
+
         let keyspace = self.keyspace();
         txn.check_commands(keyspace.has_all_slots())?;
         if !keyspace.has_all_slots() && !txn.all_keys().all(|(_, key)| keyspace.serves_key(key)) {
             return Err(TxnError::OtherGroup);
         }
+
         let is_full = txn.bytes_max > 0 && keyspace.exceeds(txn.bytes_max.saturating_add(keyspace.headroom()));
         if let Some(writeback) = &txn.writeback {
             writeback.check(txn, succeeded, keyspace, now_ms)?;
@@ -91,8 +111,11 @@ impl Durable {
                 return Err(TxnError::TooMuchWork);
             }
             Some(_) => {}
-            None => _ = Part { txn, class: Class::Durable, now_ms }.preview(keyspace, succeeded, is_full)?,
+            None => {
+                Part { txn, class: Class::Durable, now_ms }.preview(keyspace, succeeded, is_full)?;
+            }
         }
+
         let is_evaluated = txn.memory_results(succeeded)?.len() == txn.steps(succeeded, Class::Memory).count();
         if is_evaluated { Ok(()) } else { Err(TxnError::NotEvaluated) }
     }
@@ -114,6 +137,7 @@ impl Durable {
         let Commit { txn, succeeded, stamp, commands, results } = commit;
         self.advance(*stamp);
         self.choose_classes(txn.memory_databases);
+
         if let Some(writes) = txn.writeback.as_ref().map(|writeback| writeback.writes(*succeeded)) {
             if !budget.spend(|| self.replacement_cost(txn) + UNPACKING_PER_BYTE * writes.packed.len() as u64) {
                 return false;
@@ -122,7 +146,8 @@ impl Durable {
             // The other steps may pause, and this must not happen again when they resume.
             txn.writeback = None;
         }
-        if let Some((run, _)) = commands {
+
+        if let Some(Commands { run, .. }) = commands {
             return self.resume(run, budget);
         }
         if !budget.spend(|| self.replacement_cost(txn)) {
@@ -134,7 +159,7 @@ impl Durable {
         true
     }
 
-    /// A step may replace a large collection.
+    /// Estimates the removal of the values that the steps may replace.
     fn replacement_cost(&self, txn: &Txn) -> u64 {
         let stored = txn.keys(Class::Durable).map(|(db, key)| self.keyspace().stored(db, key));
         stored.map(|entry| entry.map_or(KEY, removal_cost)).sum()
@@ -151,5 +176,5 @@ fn replies_at(Replies { bytes, ends, .. }: Replies, positions: &[usize]) -> Vec<
     positions.iter().map(|at| reply(*at).unwrap_or_default()).collect()
 }
 
-/// In the unit of [`Budget`], as in the move of a slot.
+/// The cost of storing one byte of a writeback, in the unit of [`Budget`]. It is the same in the move of a slot.
 const UNPACKING_PER_BYTE: u64 = 64;

@@ -4,9 +4,11 @@
 //! evaluates both branches beforehand and logs the results:
 //!
 //! ```text
-//! leader:        fence the keys ─ Keyspace::evaluate ─▶ log                      ┌▶ Keyspace::commit ─ lift the fence
-//! every member:                  Durable::compares_hold ─ check ─ commit ────────┘
+//! leader:        lock the keys ─ Keyspace::evaluate ─▶ log                ┌▶ Keyspace::commit ─ unlock the keys
+//! every member:                  Durable::compares_hold ─ check ─ commit ─┘
 //! ```
+//!
+//! Wherever a function takes `succeeded`, true selects the success branch and false the failure branch.
 //!
 //! A step can be a Redis command. In the durable class, those of a branch run like the body of a `MULTI`.
 //! `optimistic.rs` has the commands whose own keys lie in several groups.
@@ -34,7 +36,7 @@ use crate::model::keyspace::{Entry, Keyspace};
 pub struct TxnId(pub u64);
 
 impl TxnId {
-    /// Each group numbers its own transactions. `number` must be below 2^48.
+    /// Makes an id from the number that a group has given its transaction. `number` must be below 2^48.
     pub const fn new(group: GroupId, number: u64) -> Self {
         Self((group.0 as u64) << 48 | number)
     }
@@ -48,13 +50,13 @@ impl TxnId {
 /// Compares, and the steps to take if they hold or fail. Compares of other stores also decide the branch.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Txn {
-    /// All must hold for the success branch.
+    /// The conditions. All must hold for the success branch.
     #[prost(message, repeated, tag = "1")]
     pub compares: Vec<Compare>,
-    /// Steps run in order and see the effects of earlier steps.
+    /// The steps to take if all conditions hold. They run in order and see the effects of earlier steps.
     #[prost(message, repeated, tag = "2")]
     pub success: Vec<Step>,
-    /// Runs if a compare fails.
+    /// The steps to take otherwise.
     #[prost(message, repeated, tag = "3")]
     pub failure: Vec<Step>,
     /// The limit of the durable class, or 0. Each group logs its own part of it.
@@ -66,7 +68,7 @@ pub struct Txn {
     /// Whether the replies to [commands](Step::command) use RESP3.
     #[prost(bool, tag = "6")]
     pub resp3: bool,
-    /// A key that has changed counts as a failed compare.
+    /// The keys of `WATCH`. One that has changed counts as a failed compare.
     #[prost(message, repeated, tag = "7")]
     pub watches: Vec<Watched>,
     /// See [`Batch::tracker`](crate::Batch::tracker).
@@ -75,7 +77,7 @@ pub struct Txn {
     /// See [`Self::with_classes`].
     #[prost(uint32, optional, tag = "14")]
     pub memory_databases: Option<u32>,
-    /// Set if other groups have keys of the transaction too. The entry then only holds these keys and votes.
+    /// Set if other groups have keys of the transaction too. The entry then only locks these keys and votes.
     #[prost(message, optional, tag = "15")]
     pub prepare: Option<Prepare>,
     /// Set if some steps of the transaction have run on copies of this group's keys. They are not in the branches.
@@ -89,13 +91,13 @@ pub struct Txn {
 /// Makes a [`Txn`] the first phase of two-phase commit. See `Prepare` in `triune_txn::global`.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Prepare {
-    /// The same in all groups.
+    /// The transaction's id, which is the same in all groups.
     #[prost(fixed64, tag = "1")]
     pub id: u64,
     /// The last log time at which the transaction can be decided.
     #[prost(uint64, tag = "2")]
     pub deadline_ms: u64,
-    /// See [`Txn::may_wait`].
+    /// Whether the prepare may wait for locked keys. If several groups prepare at once, that could deadlock.
     #[prost(bool, tag = "3")]
     pub waits: bool,
 }
@@ -136,7 +138,7 @@ pub struct Watched {
     /// The database that was selected at the time.
     #[prost(uint32, tag = "1")]
     pub db: u32,
-    /// It need not exist.
+    /// The key, which need not exist.
     #[prost(bytes = "bytes", tag = "2")]
     pub key: Bytes,
     /// See [`Keyspace::version`].
@@ -174,7 +176,7 @@ pub struct Step {
 /// The state of a key just before a [`Step`], or the reply to a command.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct StepResult {
-    /// True for a value of any type.
+    /// Whether the key had a value of any type.
     #[prost(bool, tag = "1")]
     pub existed: bool,
     /// Set if the key existed and the step asked for its value.
@@ -188,6 +190,7 @@ pub struct StepResult {
 /// What the compares and both branches yield for the keys of the memory class.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Evaluation {
+    /// Whether the compares and watches of the memory class hold.
     #[prost(bool, tag = "1")]
     succeeded: bool,
     #[prost(message, required, tag = "2")]
@@ -196,18 +199,19 @@ pub struct Evaluation {
     failure: Preview,
 }
 
+/// What one branch would return, or why it cannot run.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 struct Preview {
     #[prost(message, repeated, tag = "1")]
     results: Vec<StepResult>,
     #[prost(enumeration = "TxnError", optional, tag = "2")]
     error: Option<i32>,
-    /// One for each command that is a `SET`.
+    /// The outcome of each command that is a `SET`.
     #[prost(message, repeated, tag = "3")]
     sets: Vec<SetOutcome>,
 }
 
-/// What the options of a `SET` came to.
+/// The result of a `SET`'s options: whether its condition holds, and the key's new deadline.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 struct SetOutcome {
     #[prost(bool, tag = "1")]
@@ -250,7 +254,7 @@ pub enum TxnError {
     /// Use commands that name their keys.
     #[error("a command on all keys, or a pattern of SORT, can reach cache keys in several groups; name the keys")]
     SpansGroups = 22,
-    /// A key has changed since it was [copied](Optimistic). Copy it again.
+    /// A key has changed since it was copied for a command with keys in several groups. Retry.
     #[error("a cache key has changed since it was copied; try again")]
     Stale = 23,
     /// Give the keys of the command one hash tag.
@@ -302,8 +306,7 @@ impl Txn {
         self.all_keys().map(|(_, key)| key)
     }
 
-    /// Whether it may wait for another transaction. If it is being prepared in several groups at once, that could
-    /// deadlock.
+    /// Whether the transaction may wait for the locks of another. See [`Prepare::waits`].
     pub(crate) fn may_wait(&self) -> bool {
         self.prepare.is_none_or(|prepare| prepare.waits)
     }
@@ -332,6 +335,7 @@ impl Txn {
         self.compares.iter().map(|compare| (compare.db, &compare.key)).chain(watched).chain(steps).chain(self.copied())
     }
 
+    /// Iterates over the keys whose copies the writeback validates.
     fn copied(&self) -> impl Iterator<Item = (u32, &Bytes)> {
         self.writeback.iter().flat_map(|writeback| &writeback.reads).map(|read| (read.db, &read.key))
     }
@@ -345,6 +349,7 @@ impl Txn {
         Classes::from_field(self.memory_databases)
     }
 
+    /// Returns the database if it exists and has this class.
     fn in_class(&self, db: u32, class: Class) -> Option<u8> {
         u8::try_from(db).ok().filter(|&db| db < DATABASES && self.classes().of(db) == class)
     }
@@ -353,6 +358,7 @@ impl Txn {
         if succeeded { &self.success } else { &self.failure }
     }
 
+    /// Iterates over the steps of a branch that are in one class, each with its database.
     fn steps(&self, succeeded: bool, class: Class) -> impl Iterator<Item = (u8, &Step)> {
         self.branch(succeeded).iter().filter_map(move |step| Some((self.in_class(step.db, class)?, step)))
     }
@@ -361,6 +367,7 @@ impl Txn {
         self.memory.as_ref().map(|memory| if succeeded { &memory.success } else { &memory.failure })
     }
 
+    /// Returns the results that the leader has logged for the memory-class steps of a branch.
     fn memory_results(&self, succeeded: bool) -> Result<&[StepResult], TxnError> {
         match self.memory_preview(succeeded) {
             Some(preview) if preview.error.is_some() => Err(preview.error()),
@@ -372,12 +379,12 @@ impl Txn {
 }
 
 impl Compare {
-    /// The tests for existence ignore `value`.
+    /// Creates a condition. The tests for existence ignore `value`.
     pub fn new(db: u8, key: Bytes, test: Test, value: Bytes) -> Self {
         Self { db: db.into(), key, test: test.into(), value }
     }
 
-    /// The key decides which group evaluates it.
+    /// Returns the key, which decides the group that evaluates the condition.
     pub fn key(&self) -> &Bytes {
         &self.key
     }
@@ -417,6 +424,7 @@ impl Step {
         Self { reads: self.reads || wanted, ..self }
     }
 
+    /// Returns the key, or else the command's name, for which the rules forbid this step.
     fn denied_key(&self, rules: &Rules) -> Option<&Bytes> {
         if let Some((command, args)) = self.request() {
             let index = if let Denial::Key(index, _) = rules.check(command, &args).err()? { index } else { 0 };

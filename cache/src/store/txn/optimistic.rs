@@ -5,11 +5,11 @@
 //!
 //! ```text
 //! coordinator   Optimistic::take ─┐                    ┌▶ Optimistic::run ─┐
-//! each group                      └▶ Durable::copies ──┘                   └▶ Writeback: validate, hold, write
+//! each group                      └▶ Durable::copies ──┘                   └▶ Writeback: validate, lock, write
 //! ```
 //! 1. A step that shares a key with such a command runs on the copies too, and so on. All other steps use other keys,
 //!    so it does not matter whether they run before or after.
-//! 2. A group validates the versions when it votes, and holds the keys from then on. If one has changed or expired, the
+//! 2. A group validates the versions when it votes, and locks the keys from then on. If one has changed or expired, the
 //!    attempt ends with [`TxnError::Stale`]. The copies may therefore come from a replica that lags.
 //! 3. The log gets values, not commands, so the coordinator's time, seed and version do not affect the replicas.
 
@@ -28,22 +28,23 @@ use crate::store::durable::{Durable, Stamp};
 /// The steps of one attempt at a transaction that run on copies.
 #[derive(Debug)]
 pub(crate) struct Optimistic {
-    /// It has only those steps.
+    /// A transaction with only the steps that run on copies.
     txn: Txn,
     map: SlotMap,
+    /// The share of each group that has one of their keys.
     writebacks: BTreeMap<GroupId, Writeback>,
-    /// Those of the failure branch, and those of the success branch.
-    results: [Vec<StepResult>; 2],
+    success_results: Vec<StepResult>,
+    failure_results: Vec<StepResult>,
 }
 
-/// Some keys of one replica.
+/// The copies of some keys of one replica, for commands with keys in several groups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Copies {
-    /// A missing key has the version 0.
+    /// The keys with their versions. A missing key has the version 0.
     keys: Vec<Watch>,
     /// The memory that the keys take.
     bytes: u64,
-    /// Empty if that is too much.
+    /// The encoded keys. Empty if they take more than [`BYTES_MAX`].
     packed: Bytes,
     clock_ms: u64,
     day_offset_ms: Option<i64>,
@@ -55,7 +56,8 @@ pub struct Writeback {
     /// The keys that the steps can use, each with the version of its copy, or 0 if it was missing.
     #[prost(message, repeated, tag = "1")]
     pub(super) reads: Vec<Watch>,
-    /// The user needs the rights for these steps, not for the writes. Every group checks them before it holds a key.
+    /// The steps that have run on the copies. The user needs the rights for these, not for the writes. Every group
+    /// checks them before it locks a key.
     #[prost(message, repeated, tag = "2")]
     pub(super) steps: Vec<Step>,
     #[prost(message, required, tag = "3")]
@@ -78,12 +80,13 @@ pub(super) struct Writes {
     /// Whether a full group refuses them. As in Redis, that depends on the commands.
     #[prost(bool, tag = "3")]
     pub(super) adds_data: bool,
-    /// It is logged, because it counts only if the user has the rights and the compares select this branch.
+    /// Why the branch could not run. It is logged, because it counts only if the user has the rights and the compares
+    /// select this branch.
     #[prost(enumeration = "TxnError", optional, tag = "4")]
     error: Option<i32>,
 }
 
-/// A [`Notice`].
+/// A keyspace notification ([`Notice`]) in the form of the log.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 struct LoggedNotice {
     #[prost(uint32, tag = "1")]
@@ -97,10 +100,10 @@ struct LoggedNotice {
 }
 
 impl Optimistic {
-    /// `resp3` is that of the transaction.
+    /// Begins an attempt without steps. `resp3` is the protocol of the transaction's replies.
     pub(crate) fn new(map: SlotMap, classes: Classes, resp3: bool) -> Self {
         let txn = Txn { resp3, ..Txn::default() }.with_classes(classes);
-        Self { txn, map, writebacks: BTreeMap::new(), results: Default::default() }
+        Self { txn, map, writebacks: BTreeMap::new(), success_results: Vec::new(), failure_results: Vec::new() }
     }
 
     /// Takes the steps of a branch that must run on copies, and returns their positions. `spanning` has the positions
@@ -114,16 +117,26 @@ impl Optimistic {
         steps: &[Step],
         mut spanning: Vec<usize>,
     ) -> Result<BTreeSet<usize>, TxnError> {
-        let (mut users, mut taken) = (BTreeMap::<_, Vec<usize>>::new(), BTreeSet::new());
+        let mut users = BTreeMap::<_, Vec<usize>>::new();
+        let mut taken = BTreeSet::new();
         if spanning.is_empty() {
             return Ok(taken);
         }
         for (at, step) in steps.iter().enumerate() {
-            self.durable_keys(step).into_iter().for_each(|key| users.entry(key).or_default().push(at));
+            for key in self.durable_keys(step) {
+                users.entry(key).or_default().push(at);
+            }
         }
+
+        // Take each spanning step, then each step that shares a key with one that was taken.
         while let Some(at) = spanning.pop() {
-            let Some(step) = steps.get(at).filter(|_| taken.insert(at)) else { continue };
-            self.txn.in_class(step.db, Class::Durable).ok_or(TxnError::MemoryCommand)?;
+            let Some(step) = steps.get(at) else { continue };
+            if !taken.insert(at) {
+                continue;
+            }
+            if self.txn.in_class(step.db, Class::Durable).is_none() {
+                return Err(TxnError::MemoryCommand);
+            }
             // A cursor follows the hash function of the key's own group, so it means nothing in a copy.
             if step.request().is_some_and(|(command, _)| command.name.ends_with("scan")) {
                 return Err(TxnError::ScanOfCopy);
@@ -153,56 +166,78 @@ impl Optimistic {
     /// Runs both branches. `copies` must be in the order of [`Self::wanted`].
     pub(crate) fn run(&mut self, copies: &[Copies], stamp: Stamp) {
         // The steps must not run before the writes that they see.
-        let stamp = Stamp { now_ms: copies.iter().map(|it| it.clock_ms).fold(stamp.now_ms, u64::max), ..stamp };
-        self.writebacks.values_mut().zip(copies).for_each(|(writeback, it)| writeback.reads.clone_from(&it.keys));
-        self.results = [false, true].map(|succeeded| {
-            self.run_branch(succeeded, copies, stamp).unwrap_or_else(|error| {
-                let refused = Writes { error: Some(error.into()), ..Writes::default() };
-                self.writebacks.values_mut().for_each(|writeback| *writeback.writes_mut(succeeded) = refused.clone());
-                Vec::new()
-            })
-        });
+        let now_ms = copies.iter().map(|copy| copy.clock_ms).fold(stamp.now_ms, u64::max);
+        let stamp = Stamp { now_ms, ..stamp };
+        for (writeback, copy) in self.writebacks.values_mut().zip(copies) {
+            writeback.reads.clone_from(&copy.keys);
+        }
+
+        self.failure_results = self.run_or_refuse(false, copies, stamp);
+        self.success_results = self.run_or_refuse(true, copies, stamp);
+
         for writeback in self.writebacks.values_mut() {
             writeback.steps = self.txn.all_steps().cloned().collect();
-            // No branch has used the copies then. If a busy key were validated, it would hide the refusal for good.
+            // No branch has used copies that are too large. If a busy key were validated, it would hide the refusal
+            // for good.
             if are_too_large(copies) {
                 writeback.reads.clear();
             }
         }
     }
 
-    /// For [`Txn::writeback`] in this group's share.
+    /// Returns the [`Txn::writeback`] of this group's share.
     pub(crate) fn writeback(&self, group: GroupId) -> Option<Box<Writeback>> {
         self.writebacks.get(&group).cloned().map(Box::new)
     }
 
     /// Returns a result for each step that was taken from this branch.
     pub(crate) fn results(&self, succeeded: bool) -> &[StepResult] {
-        let [failure, success] = &self.results;
-        if succeeded { success } else { failure }
+        if succeeded { &self.success_results } else { &self.failure_results }
     }
 
+    /// Runs a branch. If it cannot run, every group's writeback gets the error, and there are no results.
+    fn run_or_refuse(&mut self, succeeded: bool, copies: &[Copies], stamp: Stamp) -> Vec<StepResult> {
+        match self.run_branch(succeeded, copies, stamp) {
+            Ok(results) => results,
+            Err(error) => {
+                for writeback in self.writebacks.values_mut() {
+                    *writeback.writes_mut(succeeded) = Writes { error: Some(error.into()), ..Writes::default() };
+                }
+                Vec::new()
+            }
+        }
+    }
+
+    /// Runs a branch on a scratch replica, and puts the keys that it has changed into the writebacks.
     fn run_branch(&mut self, succeeded: bool, copies: &[Copies], stamp: Stamp) -> Result<Vec<StepResult>, TxnError> {
         if self.txn.branch(succeeded).is_empty() {
             return Ok(Vec::new());
         }
-        let (mut scratch, now_ms) = (self.load(copies, stamp)?, stamp.now_ms);
+        let mut scratch = self.load(copies, stamp)?;
+        let now_ms = stamp.now_ms;
         let mut before = BTreeMap::new();
-        self.writebacks.values_mut().for_each(|writeback| writeback.now_ms = now_ms);
+        for writeback in self.writebacks.values_mut() {
+            writeback.now_ms = now_ms;
+        }
         for read in self.writebacks.values_mut().flat_map(|writeback| &mut writeback.reads) {
             let version = scratch.keyspace().value_version(read.db as u8, &read.key, now_ms);
-            // It may have expired since its replica's last entry. The group must then find it expired too.
-            read.version = if version == 0 { 0 } else { read.version };
+            // The key may have expired since its replica's last entry. The group must then find it expired too.
+            if version == 0 {
+                read.version = 0;
+            }
             before.insert((read.db as u8, read.key.clone()), version);
         }
+
         let too_large = |error| if error == TxnError::TooMuchWork { TxnError::CopiesTooLarge } else { error };
         let results = scratch.commit(&self.txn, succeeded, stamp).map_err(too_large)?;
-        let (notices, keyspace) = (scratch.take_changes(None).unwrap_or_default().notices, scratch.keyspace());
+        let notices = scratch.take_changes(None).unwrap_or_default().notices;
+        let keyspace = scratch.keyspace();
         before.retain(|(db, key), version| keyspace.value_version(*db, key, now_ms) != *version);
         let changed = || before.keys().map(|(db, key)| (*db, key));
         if size(keyspace, changed(), now_ms) > BYTES_MAX {
             return Err(TxnError::CopiesTooLarge);
         }
+
         let adds_data = self.txn.branch(succeeded).iter().any(Step::adds_data);
         for (group, writeback) in &mut self.writebacks {
             let is_own = |key: &Bytes| self.map.group_of(slot(key)) == *group;
@@ -221,10 +256,14 @@ impl Optimistic {
         }
         let mut scratch = Durable::default();
         scratch.set_work_max(WORK_MAX);
-        copies.iter().find_map(|it| it.day_offset_ms).into_iter().for_each(|ms| scratch.set_day_offset(0, ms));
+        if let Some(offset_ms) = copies.iter().find_map(|copy| copy.day_offset_ms) {
+            scratch.set_day_offset(0, offset_ms);
+        }
         scratch.advance(stamp);
         scratch.choose_classes(self.txn.memory_databases);
-        copies.iter().for_each(|it| scratch.advance(stamp).unpack(&it.packed).expect("this process has packed them"));
+        for it in copies.iter() {
+            scratch.advance(stamp).unpack(&it.packed).expect("this process has packed them");
+        }
         // The groups report these expiries themselves.
         scratch.expire(stamp, usize::MAX);
         scratch.take_changes(None);
@@ -265,10 +304,10 @@ impl Writeback {
 }
 
 impl Writes {
-    /// Blocked clients, watches and tracking notice a replaced value like any other write.
+    /// Stores the new values. Blocked clients, watches and tracking notice them like any other write.
     pub(super) fn apply(&self, keyspace: &mut Keyspace) {
         // Every replica would stop at the same malformed byte, and the vote allows no refusal.
-        keyspace.unpack(&self.packed);
+        let _ = keyspace.unpack(&self.packed);
         for LoggedNotice { class, name, db, key } in self.notices.iter().cloned() {
             let event = (char::from_u32(class).unwrap_or_default(), name.into());
             keyspace.push_notice(Notice { event, db: db as u8, key });
@@ -283,10 +322,13 @@ impl LoggedNotice {
 }
 
 impl Durable {
-    /// Copies the keys of [`Optimistic::wanted`]. They may be held or in another group: the validation finds that out.
+    /// Copies keys for a coordinator. They may be locked or in another group: the validation finds that out.
     pub fn copies(&self, mut keys: Vec<Watch>) -> Copies {
-        let (keyspace, clock_ms) = (self.keyspace(), self.clock_ms());
-        keys.iter_mut().for_each(|it| it.version = keyspace.value_version(it.db as u8, &it.key, clock_ms));
+        let keyspace = self.keyspace();
+        let clock_ms = self.clock_ms();
+        for watch in &mut keys {
+            watch.version = keyspace.value_version(watch.db as u8, &watch.key, clock_ms);
+        }
         let found = || keys.iter().filter(|it| it.version != 0).map(|it| (it.db as u8, &it.key));
         let bytes = size(keyspace, found(), clock_ms);
         let packed = keyspace.pack_all(found().filter(|_| bytes <= BYTES_MAX), clock_ms);
@@ -302,7 +344,8 @@ fn size<'a>(keyspace: &Keyspace, keys: impl Iterator<Item = (u8, &'a Bytes)>, no
     keys.filter_map(|(db, key)| keyspace.peek(db, key, now_ms)).map(Entry::bytes).sum()
 }
 
-/// The memory of the keys that are copied, and of those that are written. The latter travel whole in a log entry.
+/// The limit on the memory of the keys that are copied, and of those that are written. The latter travel whole in a log
+/// entry.
 const BYTES_MAX: u64 = 1 << 20;
-/// About 100 ms, for which the steps occupy a thread of the coordinator's member.
+/// The limit on the work of a branch: about 100 ms, for which it occupies a thread of the coordinator's member.
 const WORK_MAX: u64 = 100_000_000;

@@ -1,12 +1,15 @@
 //! Works out what the steps of one class will return without changing a key, and later makes their changes.
 //!
+//! A transaction must know that a branch can run before any store changes. So [`Part::preview`] plays the steps on an
+//! [`Overlay`], and [`Part::write`] repeats only their writes on the keyspace.
+//!
 //! The commands of the durable class are not handled here: they run as a batch, in `commit.rs`.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{Preview, SetOutcome, Step, StepResult, Txn, TxnError};
+use super::{Compare, Preview, SetOutcome, Step, StepResult, Txn, TxnError, Watched};
 use crate::model::classes::Class;
 use crate::model::command::Call;
 use crate::model::error::Error;
@@ -25,33 +28,40 @@ pub(super) struct Part<'a> {
 struct Overlay<'a> {
     keyspace: &'a Keyspace,
     now_ms: u64,
-    /// `None` stands for a deletion.
+    /// The keys that earlier steps have written. `None` stands for a deletion.
     written: BTreeMap<(u8, &'a [u8]), Option<Found<'a>>>,
     /// What the steps may still read.
     bytes_left: usize,
     sets: Vec<SetOutcome>,
 }
 
+/// What a step finds at a key that exists.
 #[derive(Clone, Copy)]
 struct Found<'a> {
-    /// `None` for a value of another type.
+    /// The value, or `None` if it is of another type.
     string: Option<&'a [u8]>,
     deadline: Option<u64>,
 }
 
 impl Part<'_> {
-    /// `place` is the keyspace's group and, in the memory class, the term of its owner.
+    /// Whether the compares and watches of this class hold.
+    ///
+    /// `place` is the keyspace's group and, in the memory class, the term of its owner. A watch from another place
+    /// fails, because its version means nothing here.
     pub(super) fn compares_hold(&self, keyspace: &Keyspace, place: (u32, Option<u64>)) -> bool {
         let Self { txn, class, now_ms } = *self;
-        txn.compares.iter().all(|compare| {
+        let holds = |compare: &Compare| {
             txn.in_class(compare.db, class).is_none_or(|db| compare.holds(keyspace.peek(db, &compare.key, now_ms)))
-        }) && txn.watches.iter().all(|watch| {
+        };
+        let is_unchanged = |watch: &Watched| {
             txn.in_class(watch.db, class).is_none_or(|db| {
                 (watch.group, watch.epoch) == place && keyspace.version(db, &watch.key, now_ms) == watch.version
             })
-        })
+        };
+        txn.compares.iter().all(holds) && txn.watches.iter().all(is_unchanged)
     }
 
+    /// Returns what the steps of a branch would return. With `is_full`, a step that adds data is an error.
     pub(super) fn preview(&self, keyspace: &Keyspace, succeeded: bool, is_full: bool) -> Result<Preview, TxnError> {
         let bytes_left = if self.class == Class::Memory { MEMORY_READ_BYTES_MAX } else { DURABLE_READ_BYTES_MAX };
         let mut overlay = Overlay { keyspace, now_ms: self.now_ms, written: BTreeMap::new(), bytes_left, sets: vec![] };
@@ -61,12 +71,16 @@ impl Part<'_> {
             if is_full && step.adds_data() {
                 return Err(TxnError::OutOfMemory);
             }
-            results.push(if step.is_command() { overlay.command(db, step, protocol) } else { overlay.step(db, step) }?);
+            let result = if step.is_command() { overlay.command(db, step, protocol) } else { overlay.step(db, step) };
+            results.push(result?);
         }
         Ok(Preview { results, error: None, sets: overlay.sets })
     }
 
-    /// `sets` comes from the preview. A key may have expired or been evicted since, but the replies have been decided.
+    /// Makes the changes of a branch.
+    ///
+    /// `sets` comes from the preview, and decides what each `SET` does. A key may have expired or been evicted since,
+    /// but the replies have been decided.
     pub(super) fn write(&self, keyspace: &mut Keyspace, succeeded: bool, sets: &[SetOutcome]) {
         let mut sets = sets.iter();
         for (db, step) in self.txn.steps(succeeded, self.class) {
@@ -76,7 +90,11 @@ impl Part<'_> {
                 (None, _) if !step.writes => {}
                 (None, Some(value)) => db.set(&step.key, value, step.deadline(self.now_ms)),
                 (None, None) => _ = db.delete(&step.key),
-                (Some(("del" | "unlink", [_, keys @ ..])), _) => keys.iter().for_each(|key| _ = db.delete(key)),
+                (Some(("del" | "unlink", [_, keys @ ..])), _) => {
+                    for key in keys {
+                        db.delete(key);
+                    }
+                }
                 (Some(("set", [_, key, value, options @ ..])), _) => {
                     let Some(outcome) = sets.next().filter(|outcome| outcome.is_stored) else { continue };
                     db.set(key, value, outcome.deadline);
@@ -91,6 +109,7 @@ impl Part<'_> {
 }
 
 impl<'a> Overlay<'a> {
+    /// Plays a step that is not a Redis command.
     fn step(&mut self, db: u8, step: &'a Step) -> Result<StepResult, TxnError> {
         let found = self.find(db, &step.key);
         let value = found.filter(|_| step.reads).map(|found| found.string.ok_or(TxnError::WrongType)).transpose()?;
@@ -103,10 +122,12 @@ impl<'a> Overlay<'a> {
         Ok(StepResult { existed: found.is_some(), value: value.map(Bytes::copy_from_slice), reply: Bytes::new() })
     }
 
+    /// Plays one of the commands that a memory database allows. An error of the command is only its reply.
     fn command(&mut self, db: u8, step: &'a Step, protocol: Protocol) -> Result<StepResult, TxnError> {
         let (command, args) = step.request().ok_or(TxnError::MemoryCommand)?;
         let call = Call { command, args: &args, db, now_ms: self.now_ms, in_multi: true };
-        let (allowed, mut reply) = (self.keyspace.check_bound_keys(&call), Vec::new());
+        let allowed = self.keyspace.check_bound_keys(&call);
+        let mut reply = Vec::new();
         let mut out = Writer::new(&mut reply, protocol);
         let result = match (command.name, args.as_slice()) {
             ("get", [_, key]) => {
@@ -121,7 +142,11 @@ impl<'a> Overlay<'a> {
                 outcome.map(drop)
             }
             ("del" | "unlink", [_, keys @ ..]) => {
-                out.count(keys.iter().filter(|key| self.delete(db, key)).count());
+                let mut deleted = 0;
+                for key in keys {
+                    deleted += usize::from(self.delete(db, key));
+                }
+                out.count(deleted);
                 Ok(())
             }
             _ => return Err(TxnError::MemoryCommand),
@@ -132,7 +157,7 @@ impl<'a> Overlay<'a> {
         Ok(StepResult { reply: reply.into(), ..StepResult::default() })
     }
 
-    /// Follows [`strings::set`](crate::model::families::strings::set).
+    /// Plays a `SET`. It must decide and reply like [`strings::set`](crate::model::families::strings::set).
     fn set(
         &mut self,
         (db, key): (u8, &'a [u8]),
@@ -140,7 +165,8 @@ impl<'a> Overlay<'a> {
         options: &[&[u8]],
         out: &mut Writer<'_>,
     ) -> Result<SetOutcome, Error> {
-        let (options, found) = (SetOptions::parse(options)?, self.find(db, key));
+        let options = SetOptions::parse(options)?;
+        let found = self.find(db, key);
         let deadline = options.expiry.deadline_at(self.keyspace, self.now_ms, "set", || found?.deadline)?;
         let is_stored = options.allows(string_of(found).transpose())?;
         match (options.returns_old, is_stored) {
@@ -154,7 +180,7 @@ impl<'a> Overlay<'a> {
         Ok(SetOutcome { is_stored, deadline })
     }
 
-    /// Returns whether the key existed.
+    /// Plays a deletion, and returns whether the key existed.
     fn delete(&mut self, db: u8, key: &'a [u8]) -> bool {
         let existed = self.find(db, key).is_some();
         self.written.insert((db, key), None);
@@ -180,7 +206,7 @@ fn string_of(found: Option<Found<'_>>) -> Result<Option<&[u8]>, Error> {
     found.map(|found| found.string.ok_or(Error::WRONG_TYPE)).transpose()
 }
 
-/// Values read from the memory class travel in the log entry.
+/// The limit on the values read from the memory class, which travel in the log entry.
 const MEMORY_READ_BYTES_MAX: usize = 1 << 20;
-/// Every member copies the values read from the durable class.
+/// The limit on the values read from the durable class, which every member copies.
 const DURABLE_READ_BYTES_MAX: usize = 32 << 20;

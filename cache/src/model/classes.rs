@@ -1,13 +1,16 @@
 //! Which databases are durable, and the two that clients cannot see.
+//!
+//! Each of the 16 databases has a [`Class`]: its keys are either replicated through the log or only in the memory of
+//! one member. Two more durable databases keep the functions and the receipts of scripts.
 
 use std::fmt;
 use std::str::FromStr;
 
 /// Databases are numbered from 0 to 15.
 pub const DATABASES: u8 = 16;
-/// Holds the functions in a durable keyspace.
+/// The hidden database with the functions.
 pub(crate) const CATALOG_DB: u8 = DATABASES;
-/// Holds the outcome of each connection's last script in a durable keyspace.
+/// The hidden database with the outcome of each connection's last script.
 pub(crate) const RECEIPTS_DB: u8 = DATABASES + 1;
 /// The clients' databases and the two above.
 pub(crate) const TABLES: u8 = DATABASES + 2;
@@ -26,7 +29,7 @@ pub enum Class {
 /// By default, and wherever a message does not state the classes, 0 to 7 are memory databases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Classes {
-    /// One bit for each database.
+    /// One bit for each database, set if it is a memory database.
     memory: u16,
 }
 
@@ -34,13 +37,13 @@ impl Classes {
     /// The split of a new cluster that names no memory database.
     pub const ALL_DURABLE: Self = Self { memory: 0 };
 
-    /// Numbers above 15 count as durable.
+    /// Returns the class of a database. Numbers above 15 count as durable.
     #[inline]
     pub fn of(self, db: u8) -> Class {
         if db < DATABASES && self.memory >> db & 1 == 1 { Class::Memory } else { Class::Durable }
     }
 
-    /// In ascending order.
+    /// Iterates over the databases of one class, in ascending order.
     pub fn databases(self, class: Class) -> impl Iterator<Item = u8> {
         (0..DATABASES).filter(move |db| self.of(*db) == class)
     }
@@ -56,6 +59,7 @@ impl Classes {
         Self { memory: self.memory & kept | wanted.memory & !kept }
     }
 
+    /// Reads the classes from a field of a logged message. [`Self::to_field`] writes it.
     pub(crate) fn from_field(field: Option<u32>) -> Self {
         field.map_or_else(Self::default, |bits| Self { memory: bits as u16 })
     }
@@ -77,7 +81,10 @@ impl FromStr for Classes {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let mut classes = Self::ALL_DURABLE;
-        for range in text.split(',').filter(|_| text != "none") {
+        if text == "none" {
+            return Ok(classes);
+        }
+        for range in text.split(',') {
             let (first, last) = range.split_once('-').unwrap_or((range, range));
             match (first.parse::<u8>(), last.parse()) {
                 (Ok(first), Ok(last @ ..DATABASES)) if first <= last => {

@@ -25,7 +25,7 @@ pub(crate) type Slot = (u64, u8, u32);
 #[derive(Debug, Default)]
 pub(crate) struct Deadlines {
     tables: Vec<Index>,
-    /// The earliest deadline of each kind, with the [`rank`] of its table, and its hash. Every command asks for them.
+    /// The earliest deadline of each kind, with its table and its hash. Every command asks for them.
     first_relative: Option<Slot>,
     first_absolute: Option<Slot>,
     /// The time of day minus `now_ms`. While it is `None`, the two are one clock and no deadline is marked.
@@ -36,7 +36,7 @@ pub(crate) struct Deadlines {
 pub(crate) type Index = BTreeMap<(u64, u32), u32>;
 
 impl Deadlines {
-    /// Follows every change of a key's deadline. A missing key has none.
+    /// Records a change of a key's deadline. A missing key has none.
     pub(crate) fn update(&mut self, table: u8, hash: u32, before: Option<u64>, after: Option<u64>) {
         self.tables.resize_with(self.tables.len().max(usize::from(table) + 1), Index::new);
         let Some(index) = self.tables.get_mut(usize::from(table)) else { return };
@@ -51,7 +51,9 @@ impl Deadlines {
         if let Some(deadline) = after {
             *index.entry((deadline, hash)).or_default() += 1;
         }
-        let [before, after] = [before, after].map(|deadline| Some((deadline?, rank(table), hash)));
+        // Keep the earliest deadlines up to date. Only the loss of one needs a search.
+        let before = before.map(|deadline| (deadline, table, hash));
+        let after = after.map(|deadline| (deadline, table, hash));
         if before.is_some() && [self.first_relative, self.first_absolute].contains(&before) {
             self.find_first();
         } else if let Some(after) = after {
@@ -124,20 +126,21 @@ impl Deadlines {
         [span.start..span.end.min(ABSOLUTE), first_of_day..of_day(span.end)]
     }
 
+    /// Returns the deadline that passes first, of either kind.
     pub(crate) fn earliest(&self) -> Option<Slot> {
         let firsts = self.first_relative.into_iter().chain(self.first_absolute);
-        firsts.min_by_key(|(deadline, ..)| self.resolve(*deadline)).map(|(at, ranked, hash)| (at, rank(ranked), hash))
+        firsts.min_by_key(|(deadline, ..)| self.resolve(*deadline))
     }
 
     fn find_first(&mut self) {
         let first_from = |start: u64| {
             let first = |(index, table): (&Index, u8)| {
-                index.range((start, 0)..).next().map(|(&(deadline, hash), _)| (deadline, rank(table), hash))
+                index.range((start, 0)..).next().map(|(&(deadline, hash), _)| (deadline, table, hash))
             };
             self.tables.iter().zip(0..).filter_map(first).min()
         };
-        let (relative, absolute) = (first_from(0).filter(|first| first.0 < ABSOLUTE), first_from(ABSOLUTE));
-        (self.first_relative, self.first_absolute) = (relative, absolute);
+        self.first_relative = first_from(0).filter(|first| first.0 < ABSOLUTE);
+        self.first_absolute = first_from(ABSOLUTE);
     }
 }
 
@@ -149,13 +152,9 @@ pub(crate) fn resolve(deadline: u64, day_offset_ms: Option<i64>) -> u64 {
     }
 }
 
+/// Finds the item that a slot of the index stands for.
 pub(crate) fn find<T: Expiring>(tables: &[Table<T>], (deadline, table, hash): Slot) -> (u8, Place) {
     let place =
         tables.get(usize::from(table)).and_then(|items| items.find(hash, |item| item.deadline() == Some(deadline)));
     (table, place.expect("every deadline belongs to an item"))
-}
-
-/// The order of expiry is part of the log's format, and receipts (table 17) expire before the keys of clients.
-fn rank(table: u8) -> u8 {
-    table ^ 16
 }

@@ -1,4 +1,5 @@
-//! Error replies with Redis' texts, and the error for damaged saved state.
+//! The two errors of the model: [`Error`] is a reply to a client, with Redis' text where it has one, and
+//! [`FormatError`] means that saved state is damaged.
 
 use std::borrow::Cow;
 
@@ -32,10 +33,12 @@ impl Error {
         Self(Cow::Borrowed(text.as_bytes()))
     }
 
+    /// Builds a text from pieces, such as a message around a client's argument.
     pub(crate) fn join(parts: &[&[u8]]) -> Self {
         Self(Cow::Owned(parts.concat()))
     }
 
+    /// The reply to a request with a wrong number of arguments.
     pub(crate) fn arity(command: &str) -> Self {
         format!("ERR wrong number of arguments for '{command}' command").into()
     }
@@ -60,9 +63,15 @@ pub(crate) type Result<T = ()> = std::result::Result<T, Error>;
 #[error("saved cache state is damaged: invalid {0}")]
 pub struct FormatError(pub(crate) &'static str);
 
+impl FormatError {
+    /// The row of a collection's element is malformed.
+    pub(crate) const ELEMENT: Self = Self("element");
+}
+
 /// Makes a client's argument fit for an error message.
 pub(crate) fn printable(arg: &[u8]) -> String {
     String::from_utf8_lossy(arg.get(..128).unwrap_or(arg)).replace(['\r', '\n'], " ")
 }
 
+/// The reply while a group has no leader. Clients know it from a Redis that is starting, and retry.
 pub(crate) const LOADING: &str = "LOADING Redis is loading the dataset in memory";

@@ -5,6 +5,8 @@
 //!                        └─ revoke, or expiry ──▶ the value is refused, and the next miss gets a token
 //! ```
 //!
+//! The keyspace (`FILL.GET`, `FILL.SET`) and the local cache each keep a [`Fills`].
+//!
 //! 1. A key has at most one live token, so many misses cause one load.
 //! 2. A token is redeemed at most once, and never after its key was revoked. The cache must revoke a key at every write
 //!    and delete, even if the key is missing.
@@ -62,7 +64,7 @@ impl Fills {
         self.bytes
     }
 
-    /// Expired tokens count until [`Self::pop_expired`] has removed them.
+    /// Whether there is no token. Expired ones count until [`Self::pop_expired`] has removed them.
     pub(crate) fn is_empty(&self) -> bool {
         self.by_key.is_empty()
     }
@@ -72,13 +74,15 @@ impl Fills {
         if let Some(&(until_ms, _)) = self.by_key.get(key).filter(|(until_ms, _)| now_ms < *until_ms) {
             return Claim::Taken { until_ms };
         }
+        // The key may still have a token that has expired.
         self.revoke(key);
         if self.bytes + key.len() + ENTRY_BYTES > self.bytes_max {
             return Claim::Full;
         }
         self.bytes += key.len() + ENTRY_BYTES;
         self.last_token = self.last_token.wrapping_add(1);
-        let (key, lease) = (Bytes::copy_from_slice(key), (now_ms.saturating_add(lease_ms), FillToken(self.last_token)));
+        let key = Bytes::copy_from_slice(key);
+        let lease = (now_ms.saturating_add(lease_ms), FillToken(self.last_token));
         self.by_key.insert(key.clone(), lease);
         self.by_deadline.insert(lease, key);
         Claim::Granted(lease.1)
@@ -86,7 +90,11 @@ impl Fills {
 
     /// Ends the token if it is live, and returns whether it was. A caller whose load has failed calls this too.
     pub(crate) fn redeem(&mut self, key: &[u8], token: FillToken, now_ms: u64) -> bool {
-        self.by_key.get(key).is_some_and(|&(until_ms, live)| live == token && now_ms < until_ms) && self.revoke(key)
+        let is_live = self.by_key.get(key).is_some_and(|&(until_ms, live)| live == token && now_ms < until_ms);
+        if is_live {
+            self.revoke(key);
+        }
+        is_live
     }
 
     /// Ends the key's token, and returns whether it had one.
@@ -105,6 +113,7 @@ impl Fills {
     }
 }
 
+/// The memory of a token in both maps, without its key.
 const ENTRY_BYTES: usize = 160;
 
 #[cfg(test)]

@@ -1,4 +1,7 @@
 //! Redis' glob patterns: `*`, `?`, `[a-z]`, `[^a]` and `\`.
+//!
+//! `KEYS`, `SCAN`, `PSUBSCRIBE` and access rules all use [`glob_match`]. No pattern is malformed: a class without its
+//! `]` runs to the end.
 
 /// Tests `text` against `pattern` in O(pattern × text), without recursion.
 pub(crate) fn glob_match(mut pattern: &[u8], mut text: &[u8]) -> bool {
@@ -6,14 +9,19 @@ pub(crate) fn glob_match(mut pattern: &[u8], mut text: &[u8]) -> bool {
         return matches!(pattern, b"" | b"*");
     }
     // Only the last star needs another try: it can absorb whatever an earlier one could.
+    // `retry` has the pattern after it, and the text from which that was last tried.
     let mut retry = None;
     while let [byte, tail @ ..] = text {
         if let [b'*', rest @ ..] = pattern {
-            (pattern, retry) = (rest, Some((rest, text)));
+            pattern = rest;
+            retry = Some((rest, text));
         } else if let Some(rest) = match_byte(pattern, *byte) {
-            (pattern, text) = (rest, tail);
+            pattern = rest;
+            text = tail;
         } else if let Some((rest, [_, later @ ..])) = retry {
-            (pattern, text, retry) = (rest, later, Some((rest, later)));
+            pattern = rest;
+            text = later;
+            retry = Some((rest, later));
         } else {
             return false;
         }
@@ -32,6 +40,7 @@ fn match_byte(pattern: &[u8], byte: u8) -> Option<&[u8]> {
     }
 }
 
+/// Matches a byte against the class after `[`, and returns the pattern after `]`. `wanted` is false after `^`.
 fn match_class(mut class: &[u8], byte: u8, wanted: bool) -> Option<&[u8]> {
     let mut found = false;
     loop {

@@ -8,12 +8,14 @@
 pub(crate) struct Hasher(pub(crate) u64);
 
 impl Hasher {
+    /// The 32 bits by which a table sorts its items.
     pub(crate) fn short(self, bytes: &[u8]) -> u32 {
         self.long(bytes) as u32
     }
 
     pub(crate) fn long(self, bytes: &[u8]) -> u64 {
-        let (k0, k1) = (self.0, self.0.wrapping_mul(GOLDEN_RATIO));
+        let k0 = self.0;
+        let k1 = self.0.wrapping_mul(GOLDEN_RATIO);
         let mut v =
             [k0 ^ 0x736f6d6570736575, k1 ^ 0x646f72616e646f6d, k0 ^ 0x6c7967656e657261, k1 ^ 0x7465646279746573];
         let mut absorb = |word: u64| {
@@ -22,10 +24,14 @@ impl Hasher {
             v[0] ^= word;
         };
         let (words, tail) = bytes.as_chunks();
-        words.iter().for_each(|word| absorb(u64::from_le_bytes(*word)));
+        for word in words.iter() {
+            absorb(u64::from_le_bytes(*word));
+        }
         absorb(tail.iter().rfold(0, |word, &byte| word << 8 | u64::from(byte)) | (bytes.len() as u64) << 56);
         v[2] ^= 0xff;
-        (0..3).for_each(|_| round(&mut v));
+        for _ in 0..3 {
+            round(&mut v);
+        }
         v[0] ^ v[1] ^ v[2] ^ v[3]
     }
 }
@@ -55,7 +61,7 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// Returns 0 if `bound` is 0.
+    /// Returns a number below `bound`, or 0 if that is 0.
     pub(crate) fn below(&mut self, bound: usize) -> usize {
         ((u128::from(self.next()) * bound as u128) >> 64) as usize
     }

@@ -1,4 +1,8 @@
 //! Parses and prints numbers as Redis does.
+//!
+//! There are three kinds. Integers have one spelling. Scores are `f64`, with the syntax of C's `strtod`. The operands
+//! of `INCRBYFLOAT` are [`Decimal`]s, because Redis' `long double` differs between platforms and all replicas must get
+//! the same digits.
 
 use std::fmt;
 use std::ops::Deref;
@@ -26,9 +30,14 @@ pub(crate) struct Digits {
 
 impl Digits {
     pub(crate) fn new(value: i64) -> Self {
-        let (mut bytes, mut start, mut rest) = ([b'-'; 20], 20, value.unsigned_abs());
+        // The digits fill the buffer from its end, so the byte before them is already the sign.
+        let mut bytes = [b'-'; 20];
+        let mut start = 20;
+        let mut rest = value.unsigned_abs();
         for byte in bytes.iter_mut().rev() {
-            (*byte, rest, start) = (b'0' + (rest % 10) as u8, rest / 10, start - 1);
+            *byte = b'0' + (rest % 10) as u8;
+            rest /= 10;
+            start -= 1;
             if rest == 0 {
                 break;
             }
@@ -64,6 +73,7 @@ fn strtod(text: &[u8]) -> Option<f64> {
     text.parse().ok().or_else(|| hexadecimal(text)).filter(|value| !value.is_nan())
 }
 
+/// Parses C's form `0x1.8p3`.
 fn hexadecimal(text: &str) -> Option<f64> {
     let (sign, text) = split_sign(text);
     let text = text.strip_prefix('0')?.strip_prefix(['x', 'X'])?;
@@ -146,6 +156,7 @@ impl Operand {
     /// Returns the text of the sum, unless it is infinite.
     pub(crate) fn add(self, other: Self) -> Option<String> {
         let (Self::Finite(a), Self::Finite(b)) = (self, other) else { return None };
+        // Give the coarser operand as many digits as it can take, and round the finer one to that scale.
         let (mut coarse, fine) = if a.exponent > b.exponent { (a, b) } else { (b, a) };
         while coarse.exponent > fine.exponent && coarse.mantissa.abs() < MANTISSA_FULL {
             coarse = Decimal { mantissa: coarse.mantissa * 10, exponent: coarse.exponent - 1 };
@@ -156,6 +167,7 @@ impl Operand {
 }
 
 impl Decimal {
+    /// Parses a decimal number. Digits beyond the 36th are dropped.
     fn parse(text: &str) -> Option<Self> {
         let (sign, text) = split_sign(text);
         let (digits, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
@@ -177,11 +189,13 @@ impl Decimal {
         let Some(unit) = 10i128.checked_pow(exponent.abs_diff(self.exponent)) else {
             return Self { mantissa: 0, exponent };
         };
-        let (sign, rounded) = (self.mantissa.signum(), (self.mantissa.abs() + unit / 2) / unit);
+        let sign = self.mantissa.signum();
+        let rounded = (self.mantissa.abs() + unit / 2) / unit;
         let is_tie = self.mantissa.abs() % unit == unit / 2 && unit > 1;
         Self { mantissa: sign * if is_tie { rounded & !1 } else { rounded }, exponent }
     }
 
+    /// Returns the number unless it is outside the range of a `long double`.
     fn in_range(self) -> Option<Self> {
         let Some(digits) = self.mantissa.abs().checked_ilog10() else { return Some(Self { exponent: 0, ..self }) };
         (-4950..4932).contains(&(digits as i32 + self.exponent)).then_some(self)

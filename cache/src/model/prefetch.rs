@@ -13,7 +13,10 @@ impl Keyspace {
         if !self.is_large(db) {
             return input.len();
         }
-        let (mut parser, mut hashes, mut count, mut consumed) = (Parser::default(), [0; Self::PREFETCH_KEYS], 0, 0);
+        let mut parser = Parser::default();
+        let mut hashes = [0; Self::PREFETCH_KEYS];
+        let mut count = 0;
+        let mut consumed = 0;
         let input = input.get(..WINDOW_BYTES).unwrap_or(input);
         while let Some(hash) = hashes.get_mut(count)
             && let Ok(Some(request)) = parser.parse(input.split_at(consumed).1)
@@ -21,7 +24,8 @@ impl Keyspace {
             && Command::find(name).is_some_and(Command::is_data)
         {
             *hash = self.hash(key);
-            (count, consumed) = (count + 1, consumed + request.consumed);
+            count = count + 1;
+            consumed = consumed + request.consumed;
         }
         self.prefetch(db, hashes.split_at(count).0);
         consumed

@@ -14,6 +14,7 @@ use std::collections::VecDeque;
 
 use crate::model::table::{Item, Place, Table};
 
+/// An item that can be evicted. It stores its own [`Usage`].
 pub(crate) trait Weighted: Item {
     fn weight(&self) -> u64;
     fn usage(&self) -> Usage;
@@ -30,12 +31,14 @@ pub(crate) struct S3Fifo {
     main: Queue,
     /// Hashes of recently evicted keys. A new one overwrites an old one, which approximates the paper's ghost queue.
     ghosts: Vec<u32>,
+    /// Makes the tags of consecutive tickets differ.
     serial: u16,
 }
 
 #[derive(Debug, Default)]
 struct Queue {
     tickets: VecDeque<Ticket>,
+    /// The number of valid tickets, and below the weight of their items.
     items: usize,
     weight: u64,
 }
@@ -48,7 +51,7 @@ struct Ticket {
 }
 
 impl S3Fifo {
-    /// Follows every write. Queues a new item, or notes that one no longer has `old_weight`.
+    /// Queues a new item, or notes that one no longer has `old_weight`. Call it after every write.
     pub(crate) fn update(&mut self, table: u8, item: &mut impl Weighted, old_weight: u64) {
         let Usage(usage) = item.usage();
         if usage & QUEUED != 0 {
@@ -60,7 +63,7 @@ impl S3Fifo {
         }
     }
 
-    /// `weight` is the item's weight at its last [`Self::update`].
+    /// Takes an item out of its queue. `weight` is its weight at the last [`Self::update`].
     pub(crate) fn forget(&mut self, item: &mut impl Weighted, weight: u64) {
         let Usage(usage) = std::mem::take(item.usage_mut());
         if usage & QUEUED != 0 {
@@ -75,7 +78,8 @@ impl S3Fifo {
         let mut reprieves = 0;
         loop {
             let from_small = self.small.weight * 9 > self.main.weight;
-            let ticket = if from_small { &mut self.small } else { &mut self.main }.tickets.pop_front()?;
+            let queue = if from_small { &mut self.small } else { &mut self.main };
+            let ticket = queue.tickets.pop_front()?;
             let Some(place) = ticket.find(tables) else { continue };
             let item = &mut tables.get_mut(usize::from(ticket.table))?[place];
             let hits = item.usage().hits();
@@ -85,6 +89,7 @@ impl S3Fifo {
                 }
                 return Some((ticket.table, place));
             }
+            // The item was used, so it gets another round in the main queue.
             reprieves += 1;
             self.forget(item, item.weight());
             self.enqueue(ticket.table, item, MAIN | (hits - 1));
@@ -95,8 +100,11 @@ impl S3Fifo {
     pub(crate) fn compact<T: Weighted>(&mut self, tables: &[Table<T>]) {
         for queue in [&mut self.small, &mut self.main] {
             for _ in 0..queue.tickets.len().saturating_sub(2 * queue.items).min(4) {
-                let valid = queue.tickets.pop_front().filter(|ticket| ticket.find(tables).is_some());
-                queue.tickets.extend(valid);
+                if let Some(ticket) = queue.tickets.pop_front()
+                    && ticket.find(tables).is_some()
+                {
+                    queue.tickets.push_back(ticket);
+                }
             }
             // The small queue holds everything until the first eviction, and a ring buffer touches all of its memory.
             if queue.tickets.capacity() > 64 + 3 * queue.tickets.len() {
@@ -177,7 +185,7 @@ const HITS: u16 = 0b11;
 const MAIN: u16 = 1 << 2;
 const QUEUED: u16 = 1 << 3;
 const SERIAL_STEP: u16 = 1 << 4;
-/// A ticket in a queue that is two thirds full, and a ghost.
+/// The memory for each item: a ticket in a queue that is two thirds full, and a ghost.
 const ITEM_BYTES: u64 = 16;
 /// Bounds the time of one eviction when nearly all keys were used recently.
 const REPRIEVES_MAX: usize = 1024;

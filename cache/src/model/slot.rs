@@ -8,6 +8,7 @@ pub fn slot(key: &[u8]) -> u16 {
     crc16(tag(key).unwrap_or(key)) % SLOTS
 }
 
+/// Returns the bytes between the first `{` and the next `}`, unless there are none.
 fn tag(key: &[u8]) -> Option<&[u8]> {
     let rest = key.get(key.iter().position(|&byte| byte == b'{')? + 1..)?;
     rest.get(..rest.iter().position(|&byte| byte == b'}')?).filter(|tag| !tag.is_empty())

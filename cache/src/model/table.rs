@@ -21,6 +21,7 @@ use std::{iter, mem};
 
 use crate::model::hash::Rng;
 
+/// What a table stores. The item carries its own name and hash.
 pub(crate) trait Item {
     fn hash(&self) -> u32;
     fn name(&self) -> &[u8];
@@ -45,6 +46,7 @@ pub(crate) struct Place {
 struct Segment<T> {
     /// The home slots, then any overflow. Probing does not wrap around.
     slots: Vec<Option<T>>,
+    /// The number of home slots. An item's *home* is the slot at which the search for its hash begins.
     homes: usize,
     len: usize,
     span: Span,
@@ -106,11 +108,13 @@ impl<T: Item> Table<T> {
         is_used(0) ^ is_used(2) ^ is_used(4)
     }
 
+    /// Inserts an item at the place that a failed [`Self::search`] has returned.
     pub(crate) fn insert(&mut self, place: Place, item: T) {
         let segment = &mut self.segments[place.segment];
         segment.insert(place.slot, item);
         self.len += 1;
-        if segment.len > UNSPREAD_MAX && segment.len * 100 > segment.homes * LOAD_PERCENT_MAX {
+        let is_crowded = segment.len > UNSPREAD_MAX && segment.len * 100 > segment.homes * LOAD_PERCENT_MAX;
+        if is_crowded {
             if segment.len > SPLIT_LEN && segment.span.depth < DEPTH_MAX {
                 self.split(place.segment);
             } else {
@@ -140,7 +144,7 @@ impl<T: Item> Table<T> {
         self.iter_from(0)
     }
 
-    /// Unlike the other iterators, this one has no defined order.
+    /// Iterates over the items in no defined order, unlike the other iterators.
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut T> {
         self.segments.iter_mut().flat_map(|segment| &mut segment.slots).flatten()
     }
@@ -150,7 +154,8 @@ impl<T: Item> Table<T> {
         self.segments.into_iter().flat_map(|segment| segment.slots).flatten()
     }
 
-    /// Returns about `count` items and the next cursor, which is 0 at the end.
+    /// Returns about `count` items and the next cursor, which is 0 at the end. Items with one hash stay on one page,
+    /// because a cursor cannot point between them.
     pub(crate) fn scan(&self, cursor: u32, count: usize) -> (Vec<&T>, u32) {
         let mut items: Vec<&T> = Vec::new();
         for item in self.iter_from(cursor) {
@@ -172,20 +177,35 @@ impl<T: Item> Table<T> {
     /// Returns `count` distinct random items, or all if there are fewer.
     pub(crate) fn sample(&self, count: usize, rng: &mut Rng) -> Vec<&T> {
         let count = count.min(self.len);
-        let mut seen = BTreeSet::new();
+        // For a small part of the table, drawing is cheaper than listing all items. It may fail by repetitions.
         if count * 8 < self.len {
-            let draws = (0..count * 4).filter_map(|_| self.iter_random(rng).next());
-            let items: Vec<_> = draws.filter(|&item| seen.insert(item.name())).take(count).collect();
+            let mut seen = BTreeSet::new();
+            let mut items = Vec::new();
+            for _ in 0..count * 4 {
+                if let Some(item) = self.iter_random(rng).next()
+                    && seen.insert(item.name())
+                {
+                    items.push(item);
+                }
+                if items.len() == count {
+                    break;
+                }
+            }
             if items.len() == count {
                 return items;
             }
         }
+
+        // The first `count` steps of a Fisher-Yates shuffle.
         let mut items: Vec<_> = self.iter().collect();
-        (0..count).for_each(|at| items.swap(at, at + rng.below(self.len - at)));
+        for at in 0..count {
+            items.swap(at, at + rng.below(self.len - at));
+        }
         items.truncate(count);
         items
     }
 
+    /// Iterates in order over the items with this hash or a higher one.
     pub(crate) fn iter_from(&self, hash: u32) -> impl Iterator<Item = &T> {
         let next = |&hash: &u32| self.segments[self.segment_of(hash)].span.last.checked_add(1);
         let places = iter::successors(Some(hash), next).map(|hash| self.lower_bound(hash));
@@ -196,6 +216,7 @@ impl<T: Item> Table<T> {
         self.directory.get(scale(skew(hash), self.directory.len())).map_or(0, |&index| index as usize)
     }
 
+    /// Returns the first place whose item does not have a lower hash.
     #[inline]
     fn lower_bound(&self, hash: u32) -> Place {
         let index = self.segment_of(hash);
@@ -215,11 +236,13 @@ impl<T: Item> Table<T> {
     /// Moves the upper half of a segment into a new segment.
     fn split(&mut self, index: usize) {
         let segment = &mut self.segments[index];
-        let ([low, high], len) = (segment.span.halves(), segment.len);
+        let [low, high] = segment.span.halves();
+        let len = segment.len;
         let depth = high.depth;
         let lower = segment.slots.iter().flatten().take_while(|item| item.hash() < high.first).count();
         let mut items = mem::take(&mut segment.slots).into_iter().flatten();
         *segment = Segment::build(low, lower, items.by_ref().take(lower));
+
         if self.directory.len() < 1 << depth {
             self.directory = (0..1usize << depth).map(|at| self.directory.get(at / 2).copied().unwrap_or(0)).collect();
         }
@@ -264,13 +287,17 @@ impl<T: Item> Segment<T> {
         ((u64::from(hash - self.span.first) * self.stride) >> 32) as usize
     }
 
-    fn insert(&mut self, at: usize, item: T) {
+    /// Shifts the items from `at` on to the right, up to the next empty slot.
+    fn insert(&mut self, at: usize, mut item: T) {
         self.len += 1;
-        if let Some(last) = self.slots[at..].iter_mut().try_fold(item, |item, slot| slot.replace(item)) {
-            self.push(last);
+        for slot in &mut self.slots[at..] {
+            let Some(displaced) = slot.replace(item) else { return };
+            item = displaced;
         }
+        self.push(item);
     }
 
+    /// Shifts the following items to the left, as long as none gets before its home.
     fn remove(&mut self, mut at: usize) -> T {
         self.len -= 1;
         while matches!(self.slots.get(at + 1), Some(Some(next)) if self.home(next.hash()) <= at) {
@@ -293,13 +320,19 @@ impl<T: Item> Segment<T> {
 }
 
 impl Span {
+    /// Splits the span where the next bit of [`skew`] changes. A binary search finds that hash.
     fn halves(self) -> [Self; 2] {
         let depth = self.depth + 1;
         let middle = (skew(self.first) >> (32 - depth) | 1) << (32 - depth);
-        let (mut below, mut above) = (self.first, self.last);
+        let mut below = self.first;
+        let mut above = self.last;
         while above - below > 1 {
             let hash = below.midpoint(above);
-            *(if skew(hash) < middle { &mut below } else { &mut above }) = hash;
+            if skew(hash) < middle {
+                below = hash;
+            } else {
+                above = hash;
+            }
         }
         [Self { last: below, depth, ..self }, Self { first: above, depth, ..self }]
     }

@@ -1,4 +1,8 @@
-//! Blocked commands, by key and line in order of arrival and by deadline.
+//! Blocked commands such as `BLPOP`, in the order of their arrival and by deadline.
+//!
+//! The owner of the memory class keeps one [`Waiters`], and each member keeps one for its clients of the durable class.
+//! A waiter stands in one [`WaitQueue`] for each of its keys. When a key becomes ready, the caller tries the first
+//! waiter of each queue at that key.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,30 +14,35 @@ use crate::Command;
 /// A database and a key in it.
 pub(crate) type Key = (u8, Bytes);
 
-/// The waiters at one key that compete for the same elements. If the first finds nothing, so would the others.
+/// Names the waiters at one key that compete for the same elements. If the first finds nothing, so would the others.
 pub(crate) type WaitQueue = (Key, Rivals);
 
+/// What the waiters of a queue compete for.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Rivals {
-    /// With the family of the command, because a pop from a list finds nothing in a sorted set.
+    /// The elements of a collection, with the family of the command: a pop from a list finds nothing in a sorted set.
     Pops(&'static str),
+    /// A value that another client is loading.
     Fills,
+    /// The new entries of a stream, within this consumer group.
     Group(Bytes),
-    /// `XREAD` takes nothing away, so each has its own line. The number is that of its arrival.
+    /// Nothing: `XREAD` takes no entry away, so each has its own queue. The number is that of its arrival.
     None(u64),
 }
 
 #[derive(Debug)]
 pub(crate) struct Waiters<Id> {
     entries: BTreeMap<Id, Entry>,
+    /// The members of all queues, by queue and number of arrival.
     queues: BTreeMap<(WaitQueue, u64), Id>,
     deadlines: BTreeSet<(Nanos, Id)>,
+    /// The number of the last arrival.
     arrivals: u64,
 }
 
 #[derive(Debug)]
 struct Entry {
-    lines: Vec<WaitQueue>,
+    queues: Vec<WaitQueue>,
     arrival: u64,
     deadline: Nanos,
 }
@@ -46,20 +55,21 @@ impl<Id> Default for Waiters<Id> {
 
 impl<Id: Copy + Ord> Waiters<Id> {
     /// Adds a waiter without a deadline. One that already waits keeps its place.
-    pub(crate) fn insert(&mut self, id: Id, mut lines: Vec<WaitQueue>) {
-        self.entries.entry(id).or_insert_with(|| {
-            self.arrivals += 1;
-            for line in &mut lines {
-                if let Rivals::None(arrival) = &mut line.1 {
-                    *arrival = self.arrivals;
-                }
-                self.queues.insert((line.clone(), self.arrivals), id);
+    pub(crate) fn insert(&mut self, id: Id, mut queues: Vec<WaitQueue>) {
+        if self.entries.contains_key(&id) {
+            return;
+        }
+        self.arrivals += 1;
+        for queue in &mut queues {
+            if let Rivals::None(arrival) = &mut queue.1 {
+                *arrival = self.arrivals;
             }
-            Entry { lines, arrival: self.arrivals, deadline: Nanos::MAX }
-        });
+            self.queues.insert((queue.clone(), self.arrivals), id);
+        }
+        self.entries.insert(id, Entry { queues, arrival: self.arrivals, deadline: Nanos::MAX });
     }
 
-    /// A timeout of 0 means no limit.
+    /// Gives a waiter a deadline. A timeout of 0 means no limit.
     pub(crate) fn set_timeout(&mut self, id: Id, since: Nanos, timeout_ms: u64) {
         if let Some(entry) = self.entries.get_mut(&id).filter(|_| timeout_ms > 0) {
             self.deadlines.remove(&(entry.deadline, id));
@@ -68,31 +78,33 @@ impl<Id: Copy + Ord> Waiters<Id> {
         }
     }
 
-    /// Returns the lines that it was in.
+    /// Removes a waiter, and returns the queues that it was in.
     pub(crate) fn remove(&mut self, id: Id) -> Vec<WaitQueue> {
-        let Some(Entry { lines, arrival, deadline }) = self.entries.remove(&id) else { return Vec::new() };
+        let Some(Entry { queues, arrival, deadline }) = self.entries.remove(&id) else { return Vec::new() };
         self.deadlines.remove(&(deadline, id));
-        for line in &lines {
-            self.queues.remove(&(line.clone(), arrival));
+        for queue in &queues {
+            self.queues.remove(&(queue.clone(), arrival));
         }
-        lines
+        queues
     }
 
-    pub(crate) fn first(&self, line: &WaitQueue) -> Option<Id> {
-        self.queues.range((line.clone(), 0)..=(line.clone(), u64::MAX)).next().map(|(_, id)| *id)
+    pub(crate) fn first(&self, queue: &WaitQueue) -> Option<Id> {
+        self.queues.range((queue.clone(), 0)..=(queue.clone(), u64::MAX)).next().map(|(_, id)| *id)
     }
 
+    /// Returns the queues at this key that have waiters.
     pub(crate) fn lines(&self, key: &Key) -> Vec<WaitQueue> {
-        let next = |after: (WaitQueue, u64)| self.queues.range(after..).next().map(|((line, _), _)| line);
-        let lines =
-            std::iter::successors(next(((key.clone(), Rivals::Pops("")), 0)), |&line| next((line.clone(), u64::MAX)));
-        lines.take_while(|line| line.0 == *key).cloned().collect()
+        // Jump from each queue to the next one. `Pops("")` sorts before all other rivals.
+        let next = |after: (WaitQueue, u64)| self.queues.range(after..).next().map(|((queue, _), _)| queue);
+        let queues =
+            std::iter::successors(next(((key.clone(), Rivals::Pops("")), 0)), |&queue| next((queue.clone(), u64::MAX)));
+        queues.take_while(|queue| queue.0 == *key).cloned().collect()
     }
 
     pub(crate) fn all_lines(&self) -> Vec<WaitQueue> {
-        let mut lines: Vec<_> = self.queues.keys().map(|(line, _)| line.clone()).collect();
-        lines.dedup();
-        lines
+        let mut queues: Vec<_> = self.queues.keys().map(|(queue, _)| queue.clone()).collect();
+        queues.dedup();
+        queues
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -107,7 +119,7 @@ impl<Id: Copy + Ord> Waiters<Id> {
         let places = self
             .entries
             .iter()
-            .flat_map(|(id, entry)| entry.lines.iter().map(|line| ((line.clone(), entry.arrival), *id)));
+            .flat_map(|(id, entry)| entry.queues.iter().map(|queue| ((queue.clone(), entry.arrival), *id)));
         assert!(places.collect::<BTreeMap<_, _>>() == self.queues, "the lines differ from the waiters");
         for (deadline, id) in &self.deadlines {
             assert!(self.entries.get(id).is_some_and(|entry| entry.deadline == *deadline), "a deadline has no waiter");
@@ -131,7 +143,7 @@ impl<Id: Copy + Ord> Waiters<Id> {
     }
 }
 
-/// The lines in which a blocking command waits. The destination of a move has none.
+/// The queues in which a blocking command waits. The destination of a move has none.
 pub(crate) fn lines_of(db: u8, command: &Command, args: &[&[u8]]) -> Vec<WaitQueue> {
     let rivals = match command.stream_read(args).map(|read| read.group) {
         None if command.name == "fill.get" => Rivals::Fills,

@@ -29,9 +29,9 @@ pub use self::update::{Password, PasswordChange, Secret, Update};
 pub struct Users {
     /// Whether every client needs a password or a certificate. Otherwise the user `default` decides, as in Redis.
     pub login_required: bool,
-    /// The table may be arbitrarily old, as just after a start. Commands that could reveal anything are held.
+    /// Whether the table may be arbitrarily old, as just after a start. Commands that could reveal anything then wait.
     pub is_outdated: bool,
-    /// Indexed by [`User::name`].
+    /// The users, by [`User::name`].
     pub by_name: BTreeMap<String, Arc<User>>,
 }
 
@@ -46,11 +46,11 @@ pub struct User {
     pub revision: u64,
     /// Redis' `on`.
     pub enabled: bool,
-    /// The user may run every command, whatever its rules say, and may manage users while a login is required.
+    /// Whether the user may run every command, whatever its rules say, and may manage users while a login is required.
     pub is_root: bool,
-    /// How many passwords it has.
+    /// The number of the user's passwords.
     pub passwords: usize,
-    /// Its own rules and what its roles grant.
+    /// The user's own rules, and what its roles grant.
     pub rules: Arc<dyn RuleSource>,
 }
 
@@ -103,7 +103,8 @@ impl Users {
         self
     }
 
-    /// A `nopass` from the time before authentication was enabled must not leave the port open.
+    /// Whether the user must give a password. A `nopass` from the time before authentication was enabled must not leave
+    /// the port open.
     pub(crate) fn needs_password(&self, user: &User) -> bool {
         self.login_required || !user.rules.get().nopass || user.passwords > 0
     }

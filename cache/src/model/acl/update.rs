@@ -1,4 +1,7 @@
 //! Turns the arguments of `ACL SETUSER` into a change of the user table. It applies all of them or none.
+//!
+//! The server parses an [`Update`] against the user as it knows it, and the embedder logs it. Passwords leave here
+//! unhashed, because only the embedder has salts and hashes.
 
 use std::fmt;
 
@@ -8,15 +11,15 @@ use super::{RuleError, Rules, Selector, User, Users};
 /// The new state of a user. Its roles stay as they are.
 #[derive(Clone, Debug)]
 pub struct Update {
-    /// The user is created if it does not exist.
+    /// The name of the user, which is created if it does not exist.
     pub name: String,
-    /// The update is valid only while [`User::revision`] has this value.
+    /// The [`User::revision`] that the update is based on. It is invalid once the user has another.
     pub revision: u64,
     /// Redis' `on`.
     pub enabled: bool,
-    /// Store their text.
+    /// The user's new rules. The embedder stores their text.
     pub rules: Rules,
-    /// To be applied in order.
+    /// The changes to the passwords, to be applied in order.
     pub passwords: Vec<PasswordChange>,
 }
 
@@ -45,7 +48,7 @@ pub enum Secret {
 pub struct Password(pub Vec<u8>);
 
 impl Update {
-    /// The error is the reply for the client.
+    /// Applies the modifiers of `ACL SETUSER` to a copy of the user. The error is the reply for the client.
     pub(crate) fn parse(users: &Users, name: &[u8], modifiers: &[&[u8]]) -> Result<Self, String> {
         let name = str::from_utf8(name).or(Err("ERR Usernames must be valid UTF-8"))?;
         if has_separator(name) {
@@ -54,9 +57,15 @@ impl Update {
         if name.len() + modifiers.iter().map(|modifier| modifier.len() + 1).sum::<usize>() > RULES_BYTES_MAX {
             return Err(TOO_LARGE.into());
         }
+
         let User { revision, enabled, rules, .. } = &*users.by_name.get(name).cloned().unwrap_or_default();
-        let (revision, enabled, rules) = (*revision, *enabled, rules.get().clone());
-        let mut update = Self { name: name.to_owned(), revision, enabled, rules, passwords: Vec::new() };
+        let mut update = Self {
+            name: name.to_owned(),
+            revision: *revision,
+            enabled: *enabled,
+            rules: rules.get().clone(),
+            passwords: Vec::new(),
+        };
         for modifier in join_selectors(modifiers)? {
             update.apply(&modifier, users.login_required).map_err(|error| {
                 format!("ERR Error in ACL SETUSER modifier '{}': {error}", String::from_utf8_lossy(&modifier))
@@ -80,7 +89,8 @@ impl Update {
                 self.passwords.push(PasswordChange::Clear);
             }
             (b"reset", _) => {
-                (self.enabled, self.rules) = (false, Rules::default());
+                self.enabled = false;
+                self.rules = Rules::default();
                 self.passwords.push(PasswordChange::Clear);
             }
             (b"clearselectors", _) => self.rules.others.clear(),
@@ -126,7 +136,7 @@ impl fmt::Debug for Password {
     }
 }
 
-/// A selector in parentheses may be spread over several arguments.
+/// Joins the arguments from `(` to `)` into one, because a selector may be spread over several.
 fn join_selectors(mut modifiers: &[&[u8]]) -> Result<Vec<Vec<u8>>, String> {
     let mut joined = Vec::new();
     while let [first, ..] = modifiers {
@@ -141,8 +151,8 @@ fn join_selectors(mut modifiers: &[&[u8]]) -> Result<Vec<Vec<u8>>, String> {
     Ok(joined)
 }
 
-/// Every member parses the rules while it applies the change.
+/// The limit on a user's rules. Every member parses them while it applies the change.
 const RULES_BYTES_MAX: usize = 16 << 10;
-/// Each takes several slow hashes.
+/// The limit on the password changes of one command. Each takes several slow hashes.
 const PASSWORD_CHANGES_MAX: usize = 16;
 const TOO_LARGE: &str = "ERR the rules of a user are limited to 16 KiB, and a command to 16 password changes";

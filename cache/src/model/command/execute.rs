@@ -1,6 +1,10 @@
 //! Runs one data command on a keyspace.
+//!
+//! [`Keyspace::execute`] makes the checks that all commands share, and then calls the handler from the command table.
+//! It refuses keys of another group, writes to keys that are *bound* to another store, and new data above the memory
+//! limit.
 
-use super::slot_stats::{self, parse_slot};
+use super::slot_stats::parse_slot;
 use super::{Command, Flags};
 use crate::model::error::Error;
 use crate::model::families::{Context, Outcome};
@@ -20,7 +24,8 @@ pub struct Call<'a> {
     pub db: u8,
     /// Elapsed milliseconds. See [`Keyspace::set_day_offset`].
     pub now_ms: u64,
-    /// Inside a transaction a command never blocks, and the caller has called [`Keyspace::make_room`] beforehand.
+    /// Whether the command is inside a transaction. It then never blocks, and the caller has called
+    /// [`Keyspace::make_room`] beforehand.
     pub in_multi: bool,
 }
 
@@ -28,15 +33,17 @@ impl Keyspace {
     /// Runs a command for which [`Command::is_data`] is true. Any other gets an error reply.
     pub fn execute(&mut self, call: Call<'_>, out: &mut Writer<'_>) -> Outcome {
         let (Some(handler), [_, args @ ..]) = (call.command.handler, call.args) else {
+            // These subcommands of `CLUSTER` have no handler, but need the keys.
             if call.command.name.ends_with("keysinslot") {
                 self.keys_in_slot(call, out);
             } else if call.command.name == "cluster|slot-stats" {
-                slot_stats::run(self, call.db, call.now_ms, call.args, out);
+                self.slot_stats(call.db, call.now_ms, call.args, out);
             } else {
                 out.error(format!("ERR '{}' is not a data command", call.command.name));
             }
             return Outcome::Done;
         };
+
         if let Err(error) = self.check_bound_keys(&call) {
             out.error(error);
             return Outcome::Done;
@@ -49,11 +56,13 @@ impl Keyspace {
             out.error(Error::OOM);
             return Outcome::Done;
         }
+
         if self.wants_notices() && call.command.is_write() {
             self.begin_notices(event_of(call.command));
         }
         self.loaded_at_ms.get_or_insert(call.now_ms);
-        let (start, protocol) = (out.buffer.len(), out.protocol());
+        let start = out.buffer.len();
+        let protocol = out.protocol();
         let replies = Writer::new(out.buffer, protocol);
         let mut cx = Context {
             rng: self.rng,
@@ -64,6 +73,7 @@ impl Keyspace {
             outcome: Outcome::Done,
         };
         if let Err(error) = handler(&mut cx, args) {
+            // The handler may have written a part of its reply.
             cx.out.buffer.truncate(start);
             cx.out.error(error);
         }
@@ -125,7 +135,7 @@ impl Keyspace {
     }
 }
 
-/// The keyspace notification of a command that has changed a value.
+/// Returns the keyspace notification for a command's changes, or `None` if it sends none by default.
 fn event_of(command: &Command) -> Option<Event> {
     let class = match command.group() {
         "string" | "bitmap" | "hyperloglog" => '$',

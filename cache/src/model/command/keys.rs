@@ -1,9 +1,13 @@
 //! Which arguments of a command are keys. Position 0 is the command's name.
+//!
+//! Each row of the command table has a [`Keys`]. It finds the keys of a request, for routing and access control, and
+//! describes their positions for `COMMAND INFO`.
 
 use crate::model::families::args::keyword;
 use crate::model::families::streams::read::Read;
 use crate::model::number::parse_int;
 
+/// Where a command has its keys.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Keys {
     /// First, last and step. A negative last position counts from the end.
@@ -31,6 +35,7 @@ pub(crate) struct KeySpec {
     pub(crate) extent: Extent,
 }
 
+/// How far a run of keys reaches.
 #[derive(Clone, Copy)]
 pub(crate) enum Extent {
     /// `last` counts from the first key, or from the end if it is negative. A `limit` of 2 means half of the rest.
@@ -42,7 +47,8 @@ pub(crate) enum Extent {
 }
 
 impl Keys {
-    /// With `splits_first`, the first key of a range has a specification of its own.
+    /// Returns the key specifications of `COMMAND INFO`. With `splits_first`, the first key of a range has one of its
+    /// own.
     pub(super) fn specs(self, splits_first: bool) -> Vec<KeySpec> {
         let at = |position, extent| KeySpec { keyword: None, position, extent };
         let range = |first, last: i32, step| {
@@ -68,7 +74,7 @@ impl Keys {
         }
     }
 
-    /// The keys whose positions do not depend on the arguments.
+    /// The first position, the last position and the step of the keys whose positions do not depend on the arguments.
     pub(super) fn range(self) -> (i32, i32, i32) {
         match self {
             Self::Range(first, last, step) => (first, last, step),
@@ -82,10 +88,13 @@ impl Keys {
         Read::parse(args.get(1..)?, for_group).ok()
     }
 
+    /// Iterates over the keys of a request: first those at fixed positions, then the others. A malformed request may
+    /// have none.
     pub(super) fn extract<'a>(self, args: &[&'a [u8]]) -> impl Iterator<Item = &'a [u8]> {
         let (first, last, step) = self.range();
         let last = if last < 0 { args.len().saturating_add_signed(last as isize) } else { last as usize };
         let fixed = args.get(first.max(1) as usize..=last).unwrap_or_default();
+
         let width = if matches!(self, Self::CountedPairs) { 2 } else { 1 };
         let count = |at: usize| usize::try_from(parse_int(args.get(at)?)?).ok()?.checked_mul(width);
         let counted = |at: usize| args.get(at + 1..)?.get(..count(at)?);
@@ -102,7 +111,7 @@ impl Keys {
     }
 }
 
-/// If there are several, the command uses the last.
+/// Returns the key after `STORE` or `STOREDIST`. If there are several, the command uses the last.
 fn destination<'a, 'b>(args: &'b [&'a [u8]], from: usize) -> Option<&'b [&'a [u8]]> {
     options(args, from).filter(|(option, _)| keyword(option).starts_with(b"store")).last().map(|(_, key)| key)
 }

@@ -1,4 +1,8 @@
 //! The command table: the only source of names, arity, flags and key positions.
+//!
+//! `data.rs` has the rows of the commands that run on a keyspace, each with its handler, and `server.rs` those that the
+//! server answers itself. [`Command::resolve`] finds the row of a request. Routing, access control and `COMMAND` all
+//! read it from there.
 
 mod category;
 mod data;
@@ -33,15 +37,17 @@ pub struct Command {
     pub arity: i32,
     /// Decides where the command runs and when it is refused.
     pub flags: Flags,
-    /// Selected by the first argument.
+    /// The rows of the subcommands, if any. The first argument selects one.
     pub subcommands: &'static [Self],
     keys: Keys,
     /// What a user needs for each key. The last item covers all further keys.
     rights: &'static [Rights],
     group: Group,
+    /// The function that runs a data command. `None` for the others.
     handler: Option<Handler>,
 }
 
+/// The family of a command. Redis calls it a group, but it has nothing to do with a replicated log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Group {
     Generic,
@@ -96,6 +102,7 @@ impl Command {
 
     /// Finds a top-level command, ignoring case.
     pub fn find(name: &[u8]) -> Option<&'static Self> {
+        // A hash table of all commands, built at the first call.
         static INDEX: LazyLock<[Vec<&Command>; BUCKETS]> = LazyLock::new(|| {
             let hashed: Vec<_> = Command::all().map(|command| (bucket(command.name.as_bytes()), command)).collect();
             std::array::from_fn(|at| {
@@ -115,7 +122,7 @@ impl Command {
         Self::all().flat_map(|command| [command].into_iter().chain(command.subcommands))
     }
 
-    /// Whether it concerns all keys of a database.
+    /// Whether the command concerns all keys of a database.
     pub(crate) fn spans_slots(&self) -> bool {
         matches!(
             self.name,
@@ -123,12 +130,12 @@ impl Command {
         )
     }
 
-    /// Whether [`Keyspace::execute`](crate::Keyspace::execute) runs it.
+    /// Whether [`Keyspace::execute`](crate::Keyspace::execute) runs the command.
     pub fn is_data(&self) -> bool {
         self.handler.is_some()
     }
 
-    /// Whether it may change data.
+    /// Whether the command may change data.
     pub fn is_write(&self) -> bool {
         self.flags.contains(Flags::WRITE)
     }
@@ -191,12 +198,12 @@ impl Command {
         self.keys.stream_read(args)
     }
 
-    /// Whether it runs or manages scripts or functions.
+    /// Whether the command runs or manages scripts or functions.
     pub(crate) fn is_scripting(&self) -> bool {
         self.group == Group::Scripting && !self.name.ends_with("help")
     }
 
-    /// Whether it belongs to another store, so that only the embedder can run it.
+    /// Whether the command belongs to another store, so that only the embedder can run it.
     pub(crate) fn is_foreign(&self) -> bool {
         self.group == Group::Stores
     }
@@ -205,7 +212,8 @@ impl Command {
         self.group == Group::Scripting && self.is_write()
     }
 
-    /// Whether reading a clock would add much to its time, if the request and the reply are short.
+    /// Whether the command is so fast that timing it with a clock would add much, if the request and the reply are
+    /// short.
     #[inline]
     pub(crate) fn is_quick(&self) -> bool {
         self.group == Group::String && self.name != "lcs"
@@ -240,10 +248,12 @@ pub(crate) fn slices(args: &[Bytes]) -> Vec<&[u8]> {
     args.iter().map(|arg| &**arg).collect()
 }
 
+/// Hashes a name for [`Command::find`]. Setting bit 5 makes upper and lower case equal.
 fn bucket(name: &[u8]) -> usize {
     name.iter().take(32).fold(0, |hash, byte| (hash * 31 + usize::from(byte | 0x20)) % BUCKETS)
 }
 
+/// Builds Redis' reply to an unknown command, which quotes the first arguments.
 fn unknown_command(args: &[&[u8]]) -> Error {
     let mut quoted = Vec::new();
     for arg in args.iter().skip(1) {
@@ -255,7 +265,7 @@ fn unknown_command(args: &[&[u8]]) -> Error {
     Error::join(&[b"ERR unknown command '", name, lead.as_bytes(), &quoted])
 }
 
-/// What C's `%.*s` prints.
+/// Cuts the text at `len_max` or at its first NUL, as C's `%.*s` does.
 fn excerpt(text: &[u8], len_max: usize) -> &[u8] {
     text.split_at(text.iter().take(len_max).take_while(|&&byte| byte != 0).count()).0
 }

@@ -1,4 +1,7 @@
 //! `CLUSTER SLOT-STATS`. Its only metric is `key-count`, as in Redis by default.
+//!
+//! Each group counts the keys of its own slots with [`Keyspace::slot_stats`]. The client's member joins the counts and
+//! orders them with the same [`SlotQuery`].
 
 use std::cmp::Reverse;
 use std::ops::RangeInclusive;
@@ -16,7 +19,7 @@ pub(crate) enum SlotQuery {
 }
 
 impl SlotQuery {
-    /// `args` is the whole request.
+    /// Parses the whole request, including `CLUSTER SLOT-STATS`.
     pub(crate) fn parse(args: &[&[u8]]) -> Result<Self> {
         match args {
             [_, _, word, first, last] if word.eq_ignore_ascii_case(b"slotsrange") => {
@@ -34,7 +37,7 @@ impl SlotQuery {
         }
     }
 
-    /// `counts` has each slot of the node with its number of keys.
+    /// Writes the reply. `counts` has each slot of the node with its number of keys.
     pub(crate) fn reply(&self, mut counts: Vec<(u16, usize)>, out: &mut Writer<'_>) {
         counts.sort_unstable();
         match self {
@@ -56,14 +59,21 @@ impl SlotQuery {
     }
 
     fn parse_ranking(mut options: &[&[u8]]) -> Result<Self> {
-        let (mut limit, mut is_ascending) = (None, None);
+        let mut limit = None;
+        let mut is_ascending = None;
         while let Some(option) = options.split_off_first() {
+            let has_limit = limit.is_some();
+            let has_order = is_ascending.is_some();
             let is_repeated = match &*option.to_ascii_lowercase() {
                 b"limit" => {
                     let count = parse_int(options.split_off_first().ok_or(Error::SYNTAX)?);
-                    limit.replace(count.filter(|count| (1..=SLOTS.into()).contains(count)).ok_or(BAD_LIMIT)?).is_some()
+                    limit = Some(count.filter(|count| (1..=SLOTS.into()).contains(count)).ok_or(BAD_LIMIT)?);
+                    has_limit
                 }
-                order @ (b"asc" | b"desc") => is_ascending.replace(order == b"asc").is_some(),
+                order @ (b"asc" | b"desc") => {
+                    is_ascending = Some(order == b"asc");
+                    has_order
+                }
                 _ => return Err(Error::SYNTAX),
             };
             if is_repeated {
@@ -74,19 +84,23 @@ impl SlotQuery {
     }
 }
 
-/// Answers for the slots of one group. It visits all keys.
-pub(super) fn run(keyspace: &Keyspace, db: u8, now_ms: u64, args: &[&[u8]], out: &mut Writer<'_>) {
-    let query = match SlotQuery::parse(args) {
-        Ok(query) => query,
-        Err(error) => return out.error(error),
-    };
-    let mut counts: Vec<_> = (0..SLOTS).map(|slot| (slot, 0)).collect();
-    for key in keyspace.keys(db, now_ms) {
-        counts.get_mut(usize::from(slot(key))).into_iter().for_each(|(_, keys)| *keys += 1);
+impl Keyspace {
+    /// Answers `CLUSTER SLOT-STATS` for the slots of this group. It visits all keys.
+    pub(super) fn slot_stats(&self, db: u8, now_ms: u64, args: &[&[u8]], out: &mut Writer<'_>) {
+        let query = match SlotQuery::parse(args) {
+            Ok(query) => query,
+            Err(error) => return out.error(error),
+        };
+        let mut counts: Vec<_> = (0..SLOTS).map(|slot| (slot, 0)).collect();
+        for key in self.keys(db, now_ms) {
+            if let Some((_, keys)) = counts.get_mut(usize::from(slot(key))) {
+                *keys += 1;
+            }
+        }
+        let own = self.slots();
+        counts.retain(|(slot, _)| own.contains(*slot));
+        query.reply(counts, out);
     }
-    let own = keyspace.slots();
-    counts.retain(|(slot, _)| own.contains(*slot));
-    query.reply(counts, out);
 }
 
 pub(super) fn parse_slot(text: &[u8]) -> Option<u16> {

@@ -1,4 +1,7 @@
 //! Commands on the bits of a string. Bit 0 is the highest bit of the first byte, and bits beyond the end are 0.
+//!
+//! `GETBIT`, `SETBIT` and `BITFIELD` all read and write a [`Field`]. It computes in `i128`, so that no field of 64 bits
+//! overflows at any offset.
 
 use std::ops::Range;
 
@@ -27,6 +30,7 @@ enum Action {
     Add(i64),
 }
 
+/// What `BITFIELD` does with a value that does not fit its field.
 #[derive(Clone, Copy)]
 enum Overflow {
     Wrap,
@@ -56,8 +60,10 @@ pub(crate) fn bitcount(cx: &mut Context, args: Args) -> Result {
         [first, last] | [first, last, _] => (int(first)?, int(last)?),
         _ => return Err(Error::SYNTAX),
     };
-    let (unit, string) = (unit(options.0.get(2))?, cx.db.string(key)?.unwrap_or_default());
+    let unit = unit(options.0.get(2))?;
+    let string = cx.db.string(key)?.unwrap_or_default();
     let bits = if last < first && first < 0 { 0..0 } else { bit_range(first, last, unit, string) };
+    // Count whole bytes, and then take off the bits of the first and last that lie outside the range.
     let bytes = string.get(bits.start / 8..bits.end.div_ceil(8)).unwrap_or_default();
     let outside = (bits.start / 8 * 8..bits.start).chain(bits.end..bits.end.next_multiple_of(8));
     let ones: usize = bytes.iter().map(|byte| byte.count_ones() as usize).sum();
@@ -73,14 +79,18 @@ pub(crate) fn bitpos(cx: &mut Context, args: Args) -> Result {
         return Err(Error::SYNTAX);
     }
     let index = |at: usize, default| options.get(at).map_or(Ok(default), |arg| int(arg));
-    let (first, unit, last) = (index(0, 0)?, unit(options.get(2))?, index(1, -1)?);
+    let first = index(0, 0)?;
+    let unit = unit(options.get(2))?;
+    let last = index(1, -1)?;
     let Some(string) = cx.db.string(key)? else { return cx.reply(|out| out.int(-bit)) };
     let bits = bit_range(first, last, unit, string);
+    // Skip the bytes that have no such bit, and look only into the others.
     let bytes = string.iter().enumerate().take(bits.end.div_ceil(8)).skip(bits.start / 8);
     let candidates = bytes.filter(|(_, byte)| **byte != if bit == 1 { 0 } else { u8::MAX });
     let found = candidates
         .flat_map(|(at, _)| 8 * at..8 * at + 8)
         .find(|at| bits.contains(at) && is_set(string, *at) == (bit == 1));
+    // Without an explicit end, the string counts as followed by zeros.
     let padding = (bit == 0 && options.len() < 2 && !bits.is_empty()).then_some(bits.end);
     cx.out.int(found.or(padding).map_or(-1, |at| at as i64));
     Ok(())
@@ -118,6 +128,7 @@ pub(crate) fn bitfield(cx: &mut Context, args: Args) -> Result {
     if let Some(end) = end.filter(|end| *end > len) {
         write_at(cx, key, end, b"")?;
     }
+
     cx.out.array(steps.len());
     for (field, action, overflow) in steps {
         let old = field.read(stored(cx.db.peek(key))?);
@@ -127,7 +138,9 @@ pub(crate) fn bitfield(cx: &mut Context, args: Args) -> Result {
             Action::Set(value) => field.fit(value.cast_unsigned().into(), overflow),
             Action::Add(amount) => field.fit(i128::from(old) + i128::from(amount), overflow),
         };
-        new.map_or(Ok(()), |new| field.write(cx, key, new))?;
+        if let Some(new) = new {
+            field.write(cx, key, new)?;
+        }
         let reply = match action {
             Action::Get => Some(old),
             Action::Set(_) => new.and(Some(old)),
@@ -143,7 +156,7 @@ impl Field {
         Ok(Self { offset: bit_offset(offset, 1)?, width: 1, signed: false })
     }
 
-    /// `kind` is like `i16`. An offset with `#` counts fields instead of bits.
+    /// Parses a type such as `i16`, and an offset. An offset with `#` counts fields instead of bits.
     fn parse(kind: &[u8], offset: &[u8]) -> Result<Self> {
         let (signed, width) = match kind.split_first().map(|(sign, digits)| (sign, parse_int(digits))) {
             Some((b'i', Some(width @ 1..=64))) => (true, width as usize),
@@ -169,7 +182,7 @@ impl Field {
         self.wrap(window >> shift)
     }
 
-    /// A write that changes nothing must not fail a `WATCH`.
+    /// Stores a value in the field. It skips a write that changes nothing, which must not fail a `WATCH`.
     fn write(self, cx: &mut Context, key: &[u8], value: i64) -> Result {
         let string = stored(cx.db.peek(key))?;
         let (window, shift) = self.window(string);
@@ -179,6 +192,7 @@ impl Field {
         if string.get(self.bytes()) == Some(changed) { Ok(()) } else { write_at(cx, key, self.bytes().start, changed) }
     }
 
+    /// Returns the value to store, or `None` if it does not fit and the mode is `FAIL`.
     fn fit(self, value: i128, overflow: Overflow) -> Option<i64> {
         match overflow {
             Overflow::Wrap => Some(self.wrap(value)),
@@ -187,6 +201,7 @@ impl Field {
         }
     }
 
+    /// Reduces a value to the field's width.
     fn wrap(self, value: i128) -> i64 {
         (((value - self.min()) & ((1 << self.width) - 1)) + self.min()) as i64
     }
@@ -197,7 +212,8 @@ impl Field {
 }
 
 fn parse_steps(mut options: Options) -> Result<Vec<(Field, Action, Overflow)>> {
-    let (mut steps, mut overflow) = (Vec::new(), Overflow::Wrap);
+    let mut steps = Vec::new();
+    let mut overflow = Overflow::Wrap;
     while let Some(name) = options.keyword() {
         match &*name {
             b"get" => steps.push((Field::parse(options.value()?, options.value()?)?, Action::Get, overflow)),
@@ -218,18 +234,24 @@ fn parse_steps(mut options: Options) -> Result<Vec<(Field, Action, Overflow)>> {
     Ok(steps)
 }
 
+/// Combines the strings byte by byte, beginning with `start`. Shorter strings are padded with zeros.
 fn combine(cx: &mut Context, keys: Args, start: u8, operator: impl Fn(u8, u8) -> u8) -> Result<Vec<u8>> {
     let strings = cx.db.entries(limit_repeats(keys)?).into_iter().map(stored).collect::<Result<Vec<_>>>()?;
     let lengths = || strings.iter().map(|string| string.len());
     let mut result = vec![start; lengths().max().unwrap_or(0)];
     // Padding with zeros has the same effect however many strings need it.
-    result.iter_mut().skip(lengths().min().unwrap_or(0)).for_each(|byte| *byte = operator(*byte, 0));
+    for byte in result.iter_mut().skip(lengths().min().unwrap_or(0)) {
+        *byte = operator(*byte, 0);
+    }
     for string in strings {
-        result.iter_mut().zip(string).for_each(|(byte, other)| *byte = operator(*byte, *other));
+        for (byte, other) in result.iter_mut().zip(string) {
+            *byte = operator(*byte, *other);
+        }
     }
     Ok(result)
 }
 
+/// Returns the entry's string, which is empty for a missing key.
 fn stored(entry: Option<&Entry>) -> Result<&[u8]> {
     entry.map_or(Ok(b""), Entry::string)
 }
@@ -254,7 +276,8 @@ fn unit(arg: Option<&&[u8]>) -> Result<usize> {
     }
 }
 
-/// As in `GETRANGE`, an end before the beginning of the string counts as 0.
+/// Converts inclusive indexes to a range of bits. As in `GETRANGE`, an end before the beginning of the string counts as
+/// 0.
 fn bit_range(first: i64, last: i64, unit: usize, string: &[u8]) -> Range<usize> {
     let len = string.len() * 8 / unit;
     let range = index_range(first, absolute(last, len).max(0), len);

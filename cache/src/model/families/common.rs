@@ -11,7 +11,8 @@ use crate::model::resp::{BULK_BYTES_MAX, Writer};
 use crate::model::table::{Item, Table};
 use crate::model::value::{Side, Variant};
 
-/// A short command that names one large collection many times would otherwise run for hours.
+/// Refuses a request with many repeated keys. A short command that names one large collection many times would
+/// otherwise run for hours.
 pub(super) fn limit_repeats<T: Ord>(keys: &[T]) -> Result<&[T]> {
     const REPEATS_MAX: usize = 16;
     if keys.len() > REPEATS_MAX && keys.len() - keys.iter().collect::<BTreeSet<_>>().len() > REPEATS_MAX {
@@ -20,7 +21,8 @@ pub(super) fn limit_repeats<T: Ord>(keys: &[T]) -> Result<&[T]> {
     Ok(keys)
 }
 
-/// Writes one value of a reply that began at `start`. A request can name the same large value many times.
+/// Writes one value of a reply that began at `start`, unless the reply is too large. A request can name the same large
+/// value many times.
 pub(super) fn write_bounded(out: &mut Writer<'_>, start: usize, value: Option<&[u8]>) -> Result {
     if out.buffer.len() - start > BULK_BYTES_MAX {
         return Err(Error::new("ERR the reply exceeds 512 MiB"));
@@ -29,6 +31,16 @@ pub(super) fn write_bounded(out: &mut Writer<'_>, start: usize, value: Option<&[
     Ok(())
 }
 
+/// Applies `change` to each item, and counts those for which it returns true.
+pub(super) fn apply_and_count<T>(items: impl IntoIterator<Item = T>, mut change: impl FnMut(T) -> bool) -> usize {
+    let mut count = 0;
+    for item in items {
+        count += usize::from(change(item));
+    }
+    count
+}
+
+/// Replies with the length of a collection, as for `LLEN`.
 pub(super) fn len<T: Variant>(cx: &mut Context, args: Args) -> Result {
     let [key] = exactly(args)?;
     cx.out.count(cx.db.get(key)?.map_or(0, T::len));
@@ -45,6 +57,7 @@ pub(super) struct Scan<'a> {
 }
 
 impl<'a> Scan<'a> {
+    /// Parses the cursor. Redis accepts any 64 bits, and a table's cursor is the lower 32.
     pub(super) fn at(cursor: &[u8]) -> Result<Self> {
         let number = if cursor.is_empty() { Some(0) } else { String::from_utf8_lossy(cursor).parse::<i128>().ok() };
         let number = number.filter(|number| number.unsigned_abs() <= u64::MAX.into());
@@ -52,6 +65,7 @@ impl<'a> Scan<'a> {
         Ok(Self { cursor, count: 10, pattern: None, type_name: None, only_names: false })
     }
 
+    /// Parses the options. This is a second step, because Redis ignores them if the key is missing.
     pub(super) fn with(mut self, mut options: Options<'a>, command: &str) -> Result<Self> {
         while let Some(option) = options.keyword() {
             if *option == *b"novalues" {
@@ -104,12 +118,13 @@ pub(super) fn scan<T: Variant>(cx: &mut Context, args: Args, reply: impl FnOnce(
 
 /// The arguments of `SRANDMEMBER`, `HRANDFIELD` and `ZRANDMEMBER` after the key.
 pub(super) struct Draw {
-    /// A negative count allows repetitions.
+    /// How many elements to draw. A negative count allows repetitions, and `None` asks for one without an array.
     count: Option<i64>,
     with_values: bool,
 }
 
 impl Draw {
+    /// Parses `[count [option]]`, where `with_values` is the name of the option in lower case.
     pub(super) fn parse(args: Args, with_values: &[u8]) -> Result<Self> {
         let [count, rest @ ..] = args else { return Ok(Self { count: None, with_values: false }) };
         let count = int_within(count, -i64::MAX..=i64::MAX)?;
@@ -130,7 +145,7 @@ impl Draw {
         if self.count.is_some() { out.array(0) } else { out.null() }
     }
 
-    /// `all` supplies the order if the whole collection is asked for.
+    /// Draws the items. `all` supplies the order if the whole collection is asked for.
     pub(super) fn pick<'t, T: Item>(
         &self,
         table: &'t Table<T>,
@@ -139,7 +154,15 @@ impl Draw {
     ) -> Result<Vec<&'t T>> {
         match self.count.unwrap_or(-1) {
             count if count < -REPETITIONS_MAX => Err(Error::OUT_OF_RANGE),
-            count @ ..0 => Ok((count..0).filter_map(|_| table.iter_random(rng).next()).collect()),
+            count @ ..0 => {
+                let mut items = Vec::new();
+                for _ in count..0 {
+                    if let Some(item) = table.iter_random(rng).next() {
+                        items.push(item);
+                    }
+                }
+                Ok(items)
+            }
             count if count as usize >= table.len() => Ok(all()),
             count => Ok(table.sample(count as usize, rng)),
         }
@@ -186,11 +209,16 @@ impl<'a> MultiPop<'a> {
     /// Parses `[timeout] numkeys key [key ...] side [COUNT count]`.
     pub(super) fn counted(cx: &Context, args: Args<'a>, parse_side: fn(&[u8]) -> Result<Side>) -> Result<Self> {
         let mut options = Options(args);
-        let timeout = cx.command.is_blocking.then(|| options.value()).transpose()?;
+        // Redis checks the timeout last, although it comes first.
+        let timeout = if cx.command.is_blocking { Some(options.value()?) } else { None };
         let key_count = at_least(1, options.value()?, "ERR numkeys should be greater than 0")?;
-        let (keys, side, mut count) = (options.values(key_count)?, parse_side(options.value()?)?, None);
+        let keys = options.values(key_count)?;
+        let side = parse_side(options.value()?)?;
+        let mut count = None;
         while let Some(option) = options.keyword() {
-            let (b"count", None) = (&*option, count) else { return Err(Error::SYNTAX) };
+            if *option != *b"count" || count.is_some() {
+                return Err(Error::SYNTAX);
+            }
             count = Some(at_least(1, options.value()?, "ERR count should be greater than 0")?);
         }
         Ok(Self { keys, timeout_ms: timeout.map(timeout_ms).transpose()?, side, count: count.unwrap_or(1) })
@@ -207,5 +235,5 @@ impl<'a> MultiPop<'a> {
     }
 }
 
-/// Without a bound, a short request could occupy the server for hours.
+/// The limit on a negative count. Without it, a short request could occupy the server for hours.
 const REPETITIONS_MAX: i64 = 1 << 20;

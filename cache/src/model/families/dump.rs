@@ -1,4 +1,7 @@
-//! `DUMP` and `RESTORE`.
+//! `DUMP` and `RESTORE`, which move a value as a payload in Redis' RDB format. `model/rdb/` encodes and decodes it.
+//!
+//! A payload comes from a client and may be compressed, so its size says little about the work. `RESTORE` therefore
+//! decodes within what is left of the limit on work, and pays afterwards.
 
 use super::args::{exactly, int, leading};
 use super::strings::DURABLE_BYTES_MAX;
@@ -10,6 +13,7 @@ use crate::model::resp::{BULK_BYTES_MAX, Writer};
 
 pub(crate) fn dump(cx: &mut Context, args: Args) -> Result {
     let [key] = exactly(args)?;
+    // Count the hit or the miss, but not a use of the key.
     cx.db.counts_uses = false;
     cx.db.entry(key);
     cx.out.or_null(cx.db.peek(key), |out, entry| {
@@ -23,7 +27,10 @@ pub(crate) fn dump(cx: &mut Context, args: Args) -> Result {
 /// `RESTORE key ttl payload [REPLACE] [ABSTTL] [IDLETIME seconds | FREQ count]`. Eviction treats the key as new.
 pub(crate) fn restore(cx: &mut Context, args: Args) -> Result {
     let ([key, ttl, payload], mut options) = leading(args)?;
-    let (mut replace, mut is_absolute, mut idle_s, mut frequency) = (false, false, None, None);
+    let mut replace = false;
+    let mut is_absolute = false;
+    let mut idle_s = None;
+    let mut frequency = None;
     while let Some(option) = options.keyword() {
         match &*option {
             b"replace" => replace = true,
@@ -35,31 +42,39 @@ pub(crate) fn restore(cx: &mut Context, args: Args) -> Result {
             _ => return Err(Error::SYNTAX),
         }
     }
+
     if !replace && cx.db.entry(key).is_some() {
         return Err(Error::new("BUSYKEY Target key name already exists."));
     }
     let ttl_ms = u64::try_from(int(ttl)?).or(Err(Error::new("ERR Invalid TTL value, must be >= 0")))?;
     let payload_bytes = payload.len();
     let payload = Decoder::open(payload).ok_or(Error::new("ERR DUMP payload version or checksum are wrong"))?;
+
     let string_bytes = if cx.db.class() == Class::Durable { DURABLE_BYTES_MAX } else { BULK_BYTES_MAX };
     // Only decoding tells what a compressed payload expands to.
     let affordable = usize::try_from(cx.db.spare_work() / WORK_PER_BYTE).unwrap_or(usize::MAX);
     let limits = Limits { string_bytes: string_bytes.min(affordable), value_bytes: affordable.min(4 * string_bytes) };
     let Some(value) = payload.value(Target { clocks: cx.db.clocks(), hasher: cx.db.hasher(), limits }) else {
+        // The decoder does not say whether it met a limit. The work is spent either way.
         let may_be_too_large = affordable < 4 * string_bytes && payload_bytes.saturating_mul(4096) > affordable;
         cx.db.spend(payload_bytes.saturating_mul(4096).min(limits.value_bytes) as u64 * WORK_PER_BYTE)?;
         return Err(if may_be_too_large { BAD_OR_LARGE } else { Error::new("ERR Bad data format") });
     };
     cx.db.spend(value.bytes() as u64 * WORK_PER_BYTE)?;
-    let relative = ttl_ms.saturating_add(cx.db.now_ms).min(i64::MAX as u64);
-    match (ttl_ms > 0).then(|| if is_absolute { cx.db.clocks().absolute(ttl_ms) } else { relative }) {
-        Some(deadline) if cx.db.clocks().resolve(deadline) <= cx.db.now_ms => _ = cx.db.delete(key),
-        deadline => cx.db.restore(key, value, deadline),
+    let deadline = match ttl_ms {
+        0 => None,
+        _ if is_absolute => Some(cx.db.clocks().absolute(ttl_ms)),
+        _ => Some(ttl_ms.saturating_add(cx.db.now_ms).min(i64::MAX as u64)),
+    };
+    if deadline.is_some_and(|deadline| cx.db.clocks().resolve(deadline) <= cx.db.now_ms) {
+        cx.db.delete(key);
+    } else {
+        cx.db.restore(key, value, deadline);
     }
     cx.reply(Writer::ok)
 }
 
-/// A small element takes about 50 bytes.
+/// The work for each byte of a restored value. A small element takes about 50 bytes.
 const WORK_PER_BYTE: u64 = 12;
 const BAD_OR_LARGE: Error = Error::new("ERR Bad data format, or the value is too large for --cache-work-max");
 const BAD_IDLE: Error = Error::new("ERR Invalid IDLETIME value, must be >= 0");

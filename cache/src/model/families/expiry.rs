@@ -1,4 +1,7 @@
 //! Commands that set, read and remove a key's deadline.
+//!
+//! A deadline is the last millisecond in which a key exists. One that is given from now follows elapsed time, and one
+//! that is given since 1970 follows the time of day. The keyspace converts between these two clocks.
 
 use super::args::{exactly, int, keyword, leading};
 use super::{Args, Context};
@@ -42,6 +45,7 @@ impl TimeUnit {
         matches!(self, Self::AtSecond | Self::AtMilli)
     }
 
+    /// Returns the milliseconds of one unit, and the time from which the units count.
     pub(super) fn scale(self, now_ms: u64) -> (u64, u64) {
         match self {
             Self::Seconds => (1000, now_ms),
@@ -75,14 +79,18 @@ pub(crate) fn expire(cx: &mut Context, args: Args, unit: TimeUnit) -> Result {
     if gt && lt {
         return Err(Error::new("ERR GT and LT options at the same time are not compatible"));
     }
+
     let new = unit.deadline(cx, time, i64::MIN)?;
-    let allowed = cx.db.entry(key).map(Entry::deadline).is_some_and(|old| match old {
-        Some(old) => {
-            let [new, old] = [new, old].map(|deadline| cx.db.clocks().resolve(deadline));
+    let allowed = match cx.db.entry(key).map(Entry::deadline) {
+        None => false,
+        // A key without a deadline counts as expiring later than any other.
+        Some(None) => !xx && !gt,
+        Some(Some(old)) => {
+            let new = cx.db.clocks().resolve(new);
+            let old = cx.db.clocks().resolve(old);
             !nx && (!gt || new > old) && (!lt || new < old)
         }
-        None => !xx && !gt,
-    });
+    };
     if allowed {
         cx.db.set_deadline(key, Some(new));
     }
@@ -90,8 +98,10 @@ pub(crate) fn expire(cx: &mut Context, args: Args, unit: TimeUnit) -> Result {
     Ok(())
 }
 
+/// `TTL`, `PTTL`, `EXPIRETIME` and `PEXPIRETIME`. They round to the nearest unit. -1 means no deadline, and -2 no key.
 pub(crate) fn ttl(cx: &mut Context, args: Args, unit: TimeUnit) -> Result {
-    let ([key], (unit_ms, origin_ms)) = (exactly(args)?, unit.scale(cx.db.now_ms));
+    let [key] = exactly(args)?;
+    let (unit_ms, origin_ms) = unit.scale(cx.db.now_ms);
     let convert = if unit.is_absolute() { Keyspace::day_ms } else { Keyspace::resolve };
     cx.out.int(match cx.db.peek(key).map(Entry::deadline) {
         Some(Some(deadline)) => {

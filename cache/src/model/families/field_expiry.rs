@@ -1,4 +1,7 @@
 //! Commands that set, read and remove the deadlines of a hash's fields. Each names its fields as `FIELDS count field ...`.
+//!
+//! Each command parses its arguments into the names and one [`Change`], and applies that to every field. A deadline
+//! that has passed already deletes the field.
 
 use std::collections::BTreeSet;
 
@@ -23,18 +26,21 @@ enum Change {
 
 /// The arguments of `HGETEX` and `HSETEX` after the key, in any order.
 struct Clauses<'a> {
-    /// For `HSETEX`, each is followed by its value.
+    /// The names of the fields. For `HSETEX`, each is followed by its value.
     fields: Args<'a>,
     change: Option<Change>,
-    /// `FXX` or `FNX`.
+    /// True for `FXX`, and false for `FNX`.
     must_exist: Option<bool>,
 }
 
 /// `HEXPIRE key time [NX | XX | GT | LT] FIELDS count field ...`
 pub(crate) fn hexpire(cx: &mut Context, args: Args, unit: TimeUnit) -> Result {
     let ([key, time], mut options) = leading(args)?;
+    // As in Redis, a wrong type is reported before a wrong argument.
     cx.db.hash(key)?;
-    let (deadline, mut names, mut conditions) = (deadline(cx, unit, time)?, None, BTreeSet::new());
+    let deadline = deadline(cx, unit, time)?;
+    let mut names = None;
+    let mut conditions = BTreeSet::new();
     while let Ok(arg) = options.value() {
         let option = keyword(arg);
         match &*option {
@@ -43,14 +49,18 @@ pub(crate) fn hexpire(cx: &mut Context, args: Args, unit: TimeUnit) -> Result {
                 return Err(Error::new("ERR FIELDS requires at least numfields and one field argument"));
             }
             b"fields" => names = Some(counted(&mut options, 1, "ERR Parameter `numFields` should be greater than 0")?),
-            b"nx" | b"xx" | b"gt" | b"lt" => _ = conditions.insert(option.to_vec()),
+            b"nx" | b"xx" | b"gt" | b"lt" => {
+                conditions.insert(option.to_vec());
+            }
             _ => return Err(unknown_argument(arg)),
         }
     }
-    let (names, change) = (names.ok_or(FIELDS_MISSING)?, Change::to(cx, deadline));
+    let names = names.ok_or(FIELDS_MISSING)?;
+    let change = Change::to(cx, deadline);
     if conditions.len() > 1 {
         return Err(Error::new("ERR Multiple condition flags specified"));
     }
+
     let offset_ms = cx.db.clocks().day_offset_ms();
     let new = resolve(deadline, offset_ms);
     let is_allowed =
@@ -58,10 +68,11 @@ pub(crate) fn hexpire(cx: &mut Context, args: Args, unit: TimeUnit) -> Result {
             (Some(b"nx"), old) => old.is_none(),
             (Some(b"xx"), old) => old.is_some(),
             (Some(b"gt"), old) => old.is_some_and(|old| new > old),
+            // `LT`. A field without a deadline counts as expiring later than any other.
             (Some(_), old) => old.is_none_or(|old| new < old),
             (None, _) => true,
         };
-    change_each(cx, key, names, change, |old| if is_allowed(old) { None } else { Some(0) })
+    change_each(cx, key, names, change, |old| if is_allowed(old) { None } else { Some(CONDITION_FAILED) })
 }
 
 /// `HPERSIST key FIELDS count field ...`
@@ -72,7 +83,8 @@ pub(crate) fn hpersist(cx: &mut Context, args: Args) -> Result {
 
 /// `HTTL key FIELDS count field ...`. Unlike `TTL`, it rounds up.
 pub(crate) fn httl(cx: &mut Context, args: Args, unit: TimeUnit) -> Result {
-    let ((key, names), (unit_ms, origin_ms)) = (key_and_fields(cx, args)?, unit.scale(cx.db.now_ms));
+    let (key, names) = key_and_fields(cx, args)?;
+    let (unit_ms, origin_ms) = unit.scale(cx.db.now_ms);
     let convert = if unit.is_absolute() { Keyspace::day_ms } else { Keyspace::resolve };
     let hash = cx.db.hash(key)?;
     cx.out.array(names.len());
@@ -104,23 +116,36 @@ pub(crate) fn hgetex(cx: &mut Context, args: Args) -> Result {
 pub(crate) fn hsetex(cx: &mut Context, args: Args) -> Result {
     let ([key], options) = leading(args)?;
     let Clauses { fields, change, must_exist } = Clauses::parse(cx, options)?;
-    let (names, change) = (fields.iter().copied().step_by(2), change.unwrap_or(Change::Persist));
+    let names = fields.iter().copied().step_by(2);
+    let change = change.unwrap_or(Change::Persist);
     let is_allowed = cx.db.edit_fields(key, names.clone(), |hash| {
         let is_allowed = must_exist.is_none_or(|must| names.clone().all(|name| must == hash.get(name).is_some()));
-        for [name, value] in fields.as_chunks().0.iter().filter(|_| is_allowed) {
+        if !is_allowed {
+            return false;
+        }
+        for [name, value] in fields.as_chunks().0 {
             match change {
                 Change::Keep => hash.update(name, value),
-                Change::Set(deadline) => _ = hash.insert(name, value, Some(deadline)),
-                Change::Persist | Change::Delete => _ = hash.insert(name, value, None),
+                Change::Set(deadline) => {
+                    hash.insert(name, value, Some(deadline));
+                }
+                Change::Persist | Change::Delete => {
+                    hash.insert(name, value, None);
+                }
             }
         }
-        is_allowed
+        true
     })?;
     match change {
         Change::Set(_) if is_allowed => cx.db.notify(('h', "hexpire"), key),
+        // The fields were stored first, so that clients get both notifications.
         Change::Delete if is_allowed => {
             change.announce(cx);
-            cx.db.edit::<Hash, _>(key, |hash| names.for_each(|name| _ = hash.remove(name)))?;
+            cx.db.edit::<Hash, _>(key, |hash| {
+                for name in names {
+                    hash.remove(name);
+                }
+            })?;
         }
         _ => {}
     }
@@ -128,10 +153,12 @@ pub(crate) fn hsetex(cx: &mut Context, args: Args) -> Result {
 }
 
 impl Change {
+    /// Returns the change that gives a field this deadline.
     fn to(cx: &Context, deadline: u64) -> Self {
         if cx.db.clocks().resolve(deadline) > cx.db.now_ms { Self::Set(deadline) } else { Self::Delete }
     }
 
+    /// Chooses the keyspace notification for the edit that follows.
     fn announce(self, cx: &mut Context) {
         let name = match self {
             Self::Keep | Self::Set(_) => "hexpire",
@@ -145,7 +172,9 @@ impl Change {
         match self {
             Self::Set(deadline) => hash.set_deadline(name, Some(deadline)),
             Self::Persist if hash.field(name).and_then(Field::deadline).is_some() => hash.set_deadline(name, None),
-            Self::Delete => _ = hash.remove(name),
+            Self::Delete => {
+                hash.remove(name);
+            }
             Self::Keep | Self::Persist => {}
         }
     }
@@ -153,8 +182,10 @@ impl Change {
 
 impl<'a> Clauses<'a> {
     fn parse(cx: &Context, mut options: Options<'a>) -> Result<Self> {
-        let sets = cx.command.name == "hsetex";
-        let (width, word, plain) = if sets { (2, "KEEPTTL", Change::Keep) } else { (1, "PERSIST", Change::Persist) };
+        let is_hsetex = cx.command.name == "hsetex";
+        // The arguments for each field, and the command's one expiry option without a time.
+        let (width, word, plain) =
+            if is_hsetex { (2, "KEEPTTL", Change::Keep) } else { (1, "PERSIST", Change::Persist) };
         let mut clauses = Self { fields: &[], change: None, must_exist: None };
         while let Ok(arg) = options.value() {
             let option = keyword(arg);
@@ -163,10 +194,11 @@ impl<'a> Clauses<'a> {
                 b"fields" if !clauses.fields.is_empty() => return Err(FIELDS_REPEATED),
                 b"fields" if options.0.is_empty() => return Err(Error::arity(cx.command.name)),
                 b"fields" => clauses.fields = counted(&mut options, width, "ERR invalid number of fields")?,
-                b"fnx" | b"fxx" if sets => {
-                    if clauses.must_exist.replace(*option == *b"fxx").is_some() {
+                b"fnx" | b"fxx" if is_hsetex => {
+                    if clauses.must_exist.is_some() {
                         return Err(Error::new("ERR Only one of FXX or FNX arguments can be specified"));
                     }
+                    clauses.must_exist = Some(*option == *b"fxx");
                 }
                 _ if unit.is_none() && !arg.eq_ignore_ascii_case(word.as_bytes()) => return Err(unknown_argument(arg)),
                 _ if clauses.change.is_some() => {
@@ -175,9 +207,14 @@ impl<'a> Clauses<'a> {
                     );
                 }
                 _ => {
-                    let mut time = || options.value().or(Err(Error::new("ERR missing expire time")));
-                    let deadline = unit.map(|unit| deadline(cx, unit, time()?)).transpose()?;
-                    clauses.change = Some(deadline.map_or(plain, |deadline| Change::to(cx, deadline)));
+                    let change = match unit {
+                        Some(unit) => {
+                            let time = options.value().or(Err(Error::new("ERR missing expire time")))?;
+                            Change::to(cx, deadline(cx, unit, time)?)
+                        }
+                        None => plain,
+                    };
+                    clauses.change = Some(change);
                 }
             }
         }
@@ -185,7 +222,8 @@ impl<'a> Clauses<'a> {
     }
 }
 
-/// Replies with a code for each field. `refuse` gets its deadline, and returns the code if it is to stay.
+/// Applies the change to each field and replies with a code for each. `refuse` gets the field's deadline, and returns
+/// the code if the field is to stay as it is.
 fn change_each(
     cx: &mut Context,
     key: &[u8],
@@ -207,6 +245,7 @@ fn change_each(
     })
 }
 
+/// Replies with the value of each field, and then applies the change to it.
 fn get_and_change(cx: &mut Context, key: &[u8], names: Args, change: Change) -> Result {
     pay_for_values(cx, key, names)?;
     change.announce(cx);
@@ -219,7 +258,7 @@ fn get_and_change(cx: &mut Context, key: &[u8], names: Args, change: Change) -> 
     })
 }
 
-/// Each value is copied into the reply or a new row, and a short request can name a large one many times.
+/// Spends the work of copying each value into the reply or a new row. A short request can name a large one many times.
 fn pay_for_values(cx: &mut Context, key: &[u8], names: Args) -> Result {
     let Some(hash) = cx.db.hash(key)? else { return Ok(()) };
     match names.iter().filter_map(|name| hash.get(name)).map(<[u8]>::len).sum::<usize>() {
@@ -265,6 +304,7 @@ fn unknown_argument(arg: &[u8]) -> Error {
 // The reply for a field.
 const NO_FIELD: i64 = -2;
 const NO_DEADLINE: i64 = -1;
+const CONDITION_FAILED: i64 = 0;
 const CHANGED: i64 = 1;
 const DELETED: i64 = 2;
 

@@ -1,4 +1,8 @@
 //! `FILL.GET`, `FILL.SET` and `FILL.CANCEL`: cache-aside without stale values or herds. Redis has no such commands.
+//!
+//! A miss gets a *fill token*, which is the right to load the value and store it. Other readers wait meanwhile, so one
+//! load serves them all. Any write to the key ends the token, so a value that was loaded before that write is refused.
+//! `model/fill.rs` keeps the tokens.
 
 use super::args::{exactly, int_within, leading};
 use super::expiry::TimeUnit;
@@ -51,10 +55,11 @@ pub(crate) fn set(cx: &mut Context, args: Args) -> Result {
 /// `FILL.CANCEL key token`
 pub(crate) fn cancel(cx: &mut Context, args: Args) -> Result {
     let [key, token] = exactly(args)?;
-    redeem(cx, key, token).map(drop)
+    redeem(cx, key, token)?;
+    Ok(())
 }
 
-/// Replies whether the token was live, and returns the same.
+/// Ends the token. Replies whether it was live, and returns the same.
 fn redeem(cx: &mut Context, key: &[u8], token: &[u8]) -> Result<bool> {
     require_memory_class(cx)?;
     let token = str::from_utf8(token).ok().and_then(|token| u64::from_str_radix(token, 16).ok());
@@ -63,7 +68,7 @@ fn redeem(cx: &mut Context, key: &[u8], token: &[u8]) -> Result<bool> {
     Ok(was_live)
 }
 
-/// Tokens are not replicated.
+/// Refuses a durable database, because tokens are not replicated.
 fn require_memory_class(cx: &Context) -> Result {
     match cx.db.class() {
         Class::Memory => Ok(()),

@@ -1,7 +1,10 @@
 //! Hash commands. Those that concern the deadlines of fields are in `field_expiry.rs`.
+//!
+//! Each function gets the arguments after the command's name. Reads use `cx.db.hash`, which hides expired fields.
+//! Writes use `cx.db.edit_fields`, which first removes those of the named fields that have expired.
 
 use super::args::{exactly, int, leading, pairs};
-use super::common::{self, Draw, Scan};
+use super::common::{self, Draw, Scan, apply_and_count};
 use super::{Args, Context};
 use crate::model::error::{Error, Result};
 use crate::model::keyspace::{LiveHash, View};
@@ -11,24 +14,30 @@ use crate::model::table::Item;
 use crate::model::value::{Field, Hash};
 
 pub(crate) fn hset(cx: &mut Context, args: Args) -> Result {
-    insert(cx, args).map(|added| cx.out.count(added))
+    let added = insert(cx, args)?;
+    cx.reply(|out| out.count(added))
 }
 
 pub(crate) fn hmset(cx: &mut Context, args: Args) -> Result {
-    insert(cx, args).map(|_| cx.out.ok())
+    insert(cx, args)?;
+    cx.reply(Writer::ok)
 }
 
 pub(crate) fn hsetnx(cx: &mut Context, args: Args) -> Result {
     let [key, name, value] = exactly(args)?;
     cx.db.edit_fields(key, [name], |hash| {
-        cx.out.int((hash.get(name).is_none() && hash.insert(name, value, None)).into())
+        let is_missing = hash.get(name).is_none();
+        if is_missing {
+            hash.insert(name, value, None);
+        }
+        cx.out.int(is_missing.into());
     })
 }
 
 pub(crate) fn hdel(cx: &mut Context, args: Args) -> Result {
     let ([key], names) = leading(args)?;
     let names = names.0.iter().copied();
-    cx.db.edit_fields(key, names.clone(), |hash| cx.out.count(names.filter(|name| hash.remove(name)).count()))
+    cx.db.edit_fields(key, names.clone(), |hash| cx.out.count(apply_and_count(names, |name| hash.remove(name))))
 }
 
 pub(crate) fn hlen(cx: &mut Context, args: Args) -> Result {
@@ -36,15 +45,21 @@ pub(crate) fn hlen(cx: &mut Context, args: Args) -> Result {
 }
 
 pub(crate) fn hget(cx: &mut Context, args: Args) -> Result {
-    field(&mut cx.db, args).map(|value| cx.out.optional(value))
+    let value = field(&mut cx.db, args)?;
+    cx.out.optional(value);
+    Ok(())
 }
 
 pub(crate) fn hexists(cx: &mut Context, args: Args) -> Result {
-    field(&mut cx.db, args).map(|value| cx.out.int(value.is_some().into()))
+    let value = field(&mut cx.db, args)?;
+    cx.out.int(value.is_some().into());
+    Ok(())
 }
 
 pub(crate) fn hstrlen(cx: &mut Context, args: Args) -> Result {
-    field(&mut cx.db, args).map(|value| cx.out.count(value.unwrap_or_default().len()))
+    let value = field(&mut cx.db, args)?;
+    cx.out.count(value.unwrap_or_default().len());
+    Ok(())
 }
 
 pub(crate) fn hmget(cx: &mut Context, args: Args) -> Result {
@@ -52,7 +67,10 @@ pub(crate) fn hmget(cx: &mut Context, args: Args) -> Result {
     let hash = cx.db.hash(key)?;
     cx.out.array(names.0.len());
     let start = cx.out.buffer.len();
-    names.0.iter().try_for_each(|name| common::write_bounded(&mut cx.out, start, hash.and_then(|hash| hash.get(name))))
+    for name in names.0 {
+        common::write_bounded(&mut cx.out, start, hash.and_then(|hash| hash.get(name)))?;
+    }
+    Ok(())
 }
 
 pub(crate) fn hgetall(cx: &mut Context, args: Args) -> Result {
@@ -63,11 +81,15 @@ pub(crate) fn hgetall(cx: &mut Context, args: Args) -> Result {
 }
 
 pub(crate) fn hkeys(cx: &mut Context, args: Args) -> Result {
-    all_fields(&mut cx.db, args).map(|fields| cx.out.bulks(fields.into_iter().map(Field::name)))
+    let fields = all_fields(&mut cx.db, args)?;
+    cx.out.bulks(fields.into_iter().map(Field::name));
+    Ok(())
 }
 
 pub(crate) fn hvals(cx: &mut Context, args: Args) -> Result {
-    all_fields(&mut cx.db, args).map(|fields| cx.out.bulks(fields.into_iter().map(Field::value)))
+    let fields = all_fields(&mut cx.db, args)?;
+    cx.out.bulks(fields.into_iter().map(Field::value));
+    Ok(())
 }
 
 pub(crate) fn hincrby(cx: &mut Context, args: Args) -> Result {
@@ -105,9 +127,10 @@ pub(crate) fn hrandfield(cx: &mut Context, args: Args) -> Result {
     let Some(hash) = cx.db.hash(key)? else { return cx.reply(|out| draw.reply_missing(out)) };
     let mut fields = draw.pick(hash.stored.table(), &mut cx.rng, || hash.ordered())?;
     if !fields.iter().all(|field| hash.shows(field)) {
-        // Neighbours are less random, but take one pass at most.
+        // The draw has hit an expired field. Drawing again might never end, so take live neighbours of a random field.
         let live = hash.stored.table().iter_random(&mut cx.rng).filter(|field| hash.shows(field));
-        let (wanted, found): (_, Vec<_>) = (fields.len(), live.take(fields.len()).collect());
+        let wanted = fields.len();
+        let found: Vec<_> = live.take(wanted).collect();
         fields = if draw.repeats() { found.into_iter().cycle().take(wanted).collect() } else { found };
     }
     if fields.is_empty() {
@@ -133,12 +156,12 @@ pub(crate) fn hscan(cx: &mut Context, args: Args) -> Result {
     Ok(())
 }
 
-/// Returns the number of new fields.
+/// Stores the fields of `HSET` or `HMSET`, and returns the number of new ones.
 fn insert(cx: &mut Context, args: Args) -> Result<usize> {
     let ([key], rest) = leading(args)?;
     let pairs = pairs(rest.0, cx.command.name)?;
     let names = pairs.iter().map(|[name, _]| *name);
-    cx.db.edit_fields(key, names, |hash| pairs.iter().filter(|[name, value]| hash.insert(name, value, None)).count())
+    cx.db.edit_fields(key, names, |hash| apply_and_count(pairs, |[name, value]| hash.insert(name, value, None)))
 }
 
 fn field<'a>(db: &'a mut View, args: Args) -> Result<Option<&'a [u8]>> {

@@ -1,5 +1,8 @@
 //! HyperLogLog (Flajolet et al., 2007): counts distinct elements in 12 KiB, with a standard error of 0.81 %.
 //!
+//! An element's hash selects one of the *registers*, and the position of its next set bit is its *rank*. Each register
+//! keeps the highest rank that it has seen, and the count is estimated from those.
+//!
 //! A counter is a string in Redis' format, so `GET` and `SET` move it between the two servers:
 //!
 //! | bytes | contents |
@@ -36,15 +39,18 @@ pub(crate) fn pfadd(cx: &mut Context, args: Args) -> Result {
     let mut raised: Vec<_> = hashed.filter(|(index, rank)| *rank > counter.get(*index)).collect();
     let changes = string.is_none() || !raised.is_empty();
     cx.out.int(changes.into());
-    if changes {
-        if let Counter::Sparse(old) = &counter {
-            raised.extend(old);
-        }
-        raised.sort_by_key(|&(index, rank)| (index, std::cmp::Reverse(rank)));
-        raised.dedup_by_key(|(index, _)| *index);
-        let string = if let Counter::Dense(body) = counter { encode_dense(body, &raised) } else { encode(&raised) };
-        store(&mut cx.db, key, &string);
+    if !changes {
+        return Ok(());
     }
+
+    // A sparse counter is encoded again whole. Keep the highest rank of each register.
+    if let Counter::Sparse(old) = &counter {
+        raised.extend(old);
+    }
+    raised.sort_by_key(|&(index, rank)| (index, std::cmp::Reverse(rank)));
+    raised.dedup_by_key(|(index, _)| *index);
+    let string = if let Counter::Dense(body) = counter { encode_dense(body, &raised) } else { encode(&raised) };
+    store(&mut cx.db, key, &string);
     Ok(())
 }
 
@@ -78,19 +84,28 @@ impl<'a> Counter<'a> {
     }
 }
 
+/// Returns the highest rank of each register among these counters.
 fn union(db: &mut View, keys: Args) -> Result<Vec<u8>> {
     let mut ranks = vec![0; REGISTERS];
     for key in limit_repeats(keys)? {
         let mut raise = |(index, rank): Register| ranks[index] = rank.max(ranks[index]);
         match Counter::parse(db.string(key)?)? {
-            Counter::Sparse(list) => list.into_iter().for_each(raise),
-            dense => (0..REGISTERS).for_each(|index| raise((index, dense.get(index)))),
+            Counter::Sparse(list) => {
+                for register in list {
+                    raise(register);
+                }
+            }
+            dense => {
+                for index in 0..REGISTERS {
+                    raise((index, dense.get(index)));
+                }
+            }
         }
     }
     Ok(ranks)
 }
 
-/// Keeps the key's expiry.
+/// Stores a counter, and keeps the key's expiry.
 fn store(db: &mut View, key: &[u8], string: &[u8]) {
     db.set(key, string, db.peek(key).and_then(Entry::deadline));
 }
@@ -111,19 +126,21 @@ fn encode_dense(body: &[u8], registers: &[Register]) -> Vec<u8> {
     string
 }
 
-/// Three bytes hold four registers.
+/// Returns the three bytes that contain this register and three others.
 fn dense_group(body: &[u8], index: usize) -> u32 {
     let [low, middle, high] = body.as_chunks().0[index / 4];
     u32::from_le_bytes([low, middle, high, 0])
 }
 
+/// Returns `None` if a rank or the whole string is too large for the sparse form.
 fn encode_sparse(registers: &[Register]) -> Option<Vec<u8>> {
     let push_zeros = |string: &mut Vec<u8>, count: usize| match count {
         0 => {}
         1..=64 => string.push(count as u8 - 1),
         _ => string.extend((0x4000 | (count as u16 - 1)).to_be_bytes()),
     };
-    let (mut string, mut next) = (header(1).to_vec(), 0);
+    let mut string = header(1).to_vec();
+    let mut next = 0;
     for run in registers.chunk_by(|a, b| (a.0 + 1, a.1) == *b).flat_map(|run| run.chunks(4)) {
         let (index, rank @ 1..=32) = run[0] else { return None };
         push_zeros(&mut string, index - next);
@@ -134,8 +151,10 @@ fn encode_sparse(registers: &[Register]) -> Option<Vec<u8>> {
     (string.len() <= SPARSE_BYTES_MAX).then_some(string)
 }
 
+/// Returns `None` unless the runs cover exactly all registers.
 fn decode_sparse(mut body: &[u8]) -> Option<Vec<Register>> {
-    let (mut registers, mut next) = (Vec::new(), 0);
+    let mut registers = Vec::new();
+    let mut next = 0;
     while next < REGISTERS {
         next += match *body.split_off_first()? {
             code @ ..0x40 => usize::from(code) + 1,
@@ -176,8 +195,11 @@ fn murmur64a(bytes: &[u8]) -> u64 {
 
 /// The improved raw estimator of Ertl, "New cardinality estimation algorithms for HyperLogLog sketches", 2017.
 fn estimate(ranks: &[u8]) -> i64 {
-    let (m, mut counts) = (REGISTERS as f64, [0u32; 64]);
-    ranks.iter().for_each(|rank| counts[usize::from(*rank)] += 1);
+    let m = REGISTERS as f64;
+    let mut counts = [0u32; 64];
+    for rank in ranks.iter() {
+        counts[usize::from(*rank)] += 1;
+    }
     let counts = counts.map(f64::from);
     let z = counts[1..=RANK_BITS].iter().rfold(m * tau(1.0 - counts[RANK_BITS + 1] / m), |z, count| (z + count) / 2.0);
     (m * m / (2.0 * std::f64::consts::LN_2) / (z + m * sigma(counts[0] / m))).round() as i64

@@ -1,7 +1,10 @@
 //! Commands on keys of any type, and on whole databases.
+//!
+//! Each function gets the arguments after the command's name. A command that names a second database must stay within
+//! one class, because the memory class and the durable class are separate keyspaces.
 
 use super::args::{exactly, int_within, keyword, leading};
-use super::common::Scan;
+use super::common::{Scan, apply_and_count};
 use super::{Args, Context};
 use crate::model::classes::DATABASES;
 use crate::model::error::{Error, Result};
@@ -11,14 +14,14 @@ use crate::model::resp::Writer;
 use crate::model::table::Item;
 
 pub(crate) fn del(cx: &mut Context, keys: Args) -> Result {
-    cx.out.count(keys.iter().filter(|key| cx.db.delete(key)).count());
+    cx.out.count(apply_and_count(keys, |key| cx.db.delete(key)));
     Ok(())
 }
 
 /// `EXISTS` is never a use of its keys. `TOUCH` always is, even after `CLIENT NO-TOUCH`.
 pub(crate) fn exists(cx: &mut Context, keys: Args) -> Result {
     cx.db.counts_uses = cx.command.name == "touch";
-    cx.out.count(keys.iter().filter(|key| cx.db.entry(key).is_some()).count());
+    cx.out.count(apply_and_count(keys, |key| cx.db.entry(key).is_some()));
     Ok(())
 }
 
@@ -53,7 +56,8 @@ pub(crate) fn move_key(cx: &mut Context, args: Args) -> Result {
 /// `COPY source destination [DB db] [REPLACE]`
 pub(crate) fn copy(cx: &mut Context, args: Args) -> Result {
     let ([from, to], mut options) = leading(args)?;
-    let (mut db, mut replace) = (cx.db.number, false);
+    let mut db = cx.db.number;
+    let mut replace = false;
     while let Some(option) = options.keyword() {
         match &*option {
             b"db" => db = database(cx, int32(options.value()?)?)?,
@@ -109,7 +113,9 @@ pub(crate) fn flushdb(cx: &mut Context, args: Args) -> Result {
 
 pub(crate) fn flushall(cx: &mut Context, args: Args) -> Result {
     check_flush_mode(args)?;
-    (0..DATABASES).for_each(|db| cx.db.other(db).clear());
+    for db in 0..DATABASES {
+        cx.db.other(db).clear();
+    }
     cx.reply(Writer::ok)
 }
 
@@ -117,13 +123,15 @@ pub(crate) fn swapdb(cx: &mut Context, args: Args) -> Result {
     let [first, second] = exactly(args)?;
     let first = int32(first).map_err(|_| Error::new("ERR invalid first DB index"))?;
     let second = int32(second).map_err(|_| Error::new("ERR invalid second DB index"))?;
-    let (first, second) = (database(cx, first)?, database(cx, second)?);
+    let first = database(cx, first)?;
+    let second = database(cx, second)?;
     if first != second {
         cx.db.other(first).swap_with(second);
     }
     cx.reply(Writer::ok)
 }
 
+/// Moves a key unless the destination exists, and replies whether it did.
 fn rename_if_free(cx: &mut Context, from: &[u8], db: u8, to: &[u8]) -> Result {
     let allowed = cx.db.entry(from).is_some() && cx.db.other(db).entry(to).is_none();
     if allowed {
@@ -133,7 +141,7 @@ fn rename_if_free(cx: &mut Context, from: &[u8], db: u8, to: &[u8]) -> Result {
     Ok(())
 }
 
-/// Both modes free the memory at once.
+/// Accepts `SYNC` and `ASYNC`, which make no difference here.
 fn check_flush_mode(args: Args) -> Result {
     match args {
         [] => Ok(()),
@@ -146,6 +154,7 @@ fn int32(arg: &[u8]) -> Result<i64> {
     int_within(arg, i32::MIN.into()..=i32::MAX.into())
 }
 
+/// Checks that a database exists and has the class of the selected one.
 fn database(cx: &mut Context, number: i64) -> Result<u8> {
     let db = u8::try_from(number).ok().filter(|&db| db < DATABASES).ok_or(Error::NO_SUCH_DB)?;
     if cx.db.other(db).class() == cx.db.class() { Ok(db) } else { Err(OTHER_CLASS) }

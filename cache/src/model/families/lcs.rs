@@ -15,7 +15,10 @@ pub(crate) fn lcs(cx: &mut Context, args: Args) -> Result {
     let [Ok(a), Ok(b)] = [0, 1].map(|at| entries[at].map_or(Ok(b"".as_slice()), Entry::string)) else {
         return Err(Error::new("ERR The specified keys must contain string values"));
     };
-    let (mut only_len, mut indexes, mut with_len, mut len_min) = (false, false, false, 0);
+    let mut only_len = false;
+    let mut indexes = false;
+    let mut with_len = false;
+    let mut len_min = 0;
     while let Some(option) = options.keyword() {
         match &*option {
             b"len" => only_len = true,
@@ -40,16 +43,21 @@ fn align(a: &[u8], b: &[u8]) -> Result<Vec<[usize; 2]>> {
     if width.saturating_mul(a.len() + 1) > BULK_BYTES_MAX / 4 {
         return Err(Error::new("ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len"));
     }
+    // `lengths[i * width + j]` is the length of the result for the first `i` bytes of `a` and `j` bytes of `b`.
     let mut lengths = vec![0u16; width * (a.len() + 1)];
     for (i, x) in a.iter().enumerate() {
         for (y, at) in b.iter().zip(i * width..) {
             lengths[at + width + 1] = if x == y { lengths[at] + 1 } else { lengths[at + 1].max(lengths[at + width]) };
         }
     }
-    let (mut i, mut j, mut common) = (a.len(), b.len(), Vec::new());
+    // Walk back from the end of both strings.
+    let mut i = a.len();
+    let mut j = b.len();
+    let mut common = Vec::new();
     while i > 0 && j > 0 {
         if a[i - 1] == b[j - 1] {
-            (i, j) = (i - 1, j - 1);
+            i -= 1;
+            j -= 1;
             common.push([i, j]);
         } else if lengths[(i - 1) * width + j] > lengths[i * width + j - 1] {
             i -= 1;
@@ -60,6 +68,7 @@ fn align(a: &[u8], b: &[u8]) -> Result<Vec<[usize; 2]>> {
     Ok(common)
 }
 
+/// Writes the reply to `IDX`: each run of adjacent common bytes as its range in both strings.
 fn write_matches(out: &mut Writer, common: &[[usize; 2]], len_min: usize, with_len: bool) {
     let runs = common.chunk_by(|later, [i, j]| *later == [i + 1, j + 1]);
     let runs: Vec<_> = runs.filter(|run| run.len() >= len_min).collect();

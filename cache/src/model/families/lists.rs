@@ -1,4 +1,8 @@
 //! List commands, including the blocking ones.
+//!
+//! Each function gets the arguments after the command's name. `cx.db.edit` treats a missing key as an empty list, and
+//! deletes a list that ends up empty. A blocking command never waits here: it reports that it would, and its caller
+//! runs it again later.
 
 use super::args::{absolute, exactly, index_range, int, key_and_count, keyword, leading, timeout_ms, upper_bound};
 use super::common::{self, MultiPop};
@@ -10,7 +14,9 @@ use crate::model::value::{Collection, List, Side};
 pub(crate) fn push(cx: &mut Context, args: Args, side: Side) -> Result {
     let ([key], elements) = leading(args)?;
     cx.db.edit::<List, _>(key, |list| {
-        elements.0.iter().for_each(|element| list.push(side, element));
+        for element in elements.0.iter() {
+            list.push(side, element);
+        }
         cx.out.count(list.len());
     })
 }
@@ -89,7 +95,8 @@ pub(crate) fn linsert(cx: &mut Context, args: Args) -> Result {
 
 pub(crate) fn lrange(cx: &mut Context, args: Args) -> Result {
     let [key, first, last] = exactly(args)?;
-    let (first, last) = (int(first)?, int(last)?);
+    let first = int(first)?;
+    let last = int(last)?;
     match cx.db.get::<List>(key)? {
         Some(list) => cx.out.bulks(list.range(index_range(first, last, list.len()))),
         None => cx.out.array(0),
@@ -99,15 +106,20 @@ pub(crate) fn lrange(cx: &mut Context, args: Args) -> Result {
 
 pub(crate) fn ltrim(cx: &mut Context, args: Args) -> Result {
     let [key, first, last] = exactly(args)?;
-    let (first, last) = (int(first)?, int(last)?);
-    // Redis reports it even if nothing is removed.
+    let first = int(first)?;
+    let last = int(last)?;
+    // Redis sends the notification even if nothing is removed.
     if cx.db.get::<List>(key)?.is_some_and(|list| index_range(first, last, list.len()).len() == list.len()) {
         cx.db.notify(('l', "ltrim"), key);
     }
     let len = cx.db.get::<List>(key)?.map_or(0, List::len);
     let kept = index_range(first, last, len);
     if cx.db.prefers_rebuild(len - kept.len(), len) {
-        cx.db.rebuild::<List>(key, |old, new| old.range(kept).for_each(|element| new.push(Side::Right, element)));
+        cx.db.rebuild::<List>(key, |old, new| {
+            for element in old.range(kept) {
+                new.push(Side::Right, element);
+            }
+        });
         return cx.reply(Writer::ok);
     }
     cx.db.edit::<List, _>(key, |list| {
@@ -132,7 +144,10 @@ pub(crate) fn lrem(cx: &mut Context, args: Args) -> Result {
 /// `LPOS key element [RANK rank] [COUNT count] [MAXLEN len]`
 pub(crate) fn lpos(cx: &mut Context, args: Args) -> Result {
     let ([key, element], mut options) = leading(args)?;
-    let (mut side, mut rank, mut count, mut limit) = (Side::Left, 1, None, usize::MAX);
+    let mut side = Side::Left;
+    let mut rank = 1;
+    let mut count = None;
+    let mut limit = usize::MAX;
     while let Some(option) = options.keyword() {
         match (&*option, options.value()?) {
             (b"rank", b"0") => return Err(RANK_ZERO),
@@ -147,7 +162,9 @@ pub(crate) fn lpos(cx: &mut Context, args: Args) -> Result {
     if let Some(count) = count {
         let indexes: Vec<_> = indexes.take(count).collect();
         cx.out.array(indexes.len());
-        indexes.into_iter().for_each(|index| cx.out.count(index));
+        for index in indexes {
+            cx.out.count(index);
+        }
     } else {
         cx.out.or_null(indexes.next(), Writer::count);
     }
@@ -160,7 +177,7 @@ fn pop_with_key(cx: &mut Context, key: &[u8], side: Side, count: Option<usize>) 
     pop_elements(cx, key, side, count)
 }
 
-/// With a count, the reply is an array.
+/// Removes elements from one end and writes them. With a count, the reply is an array.
 fn pop_elements(cx: &mut Context, key: &[u8], side: Side, count: Option<usize>) -> Result {
     cx.db.report_as(('l', if side == Side::Left { "lpop" } else { "rpop" }));
     cx.db.edit::<List, _>(key, |list| {
@@ -171,11 +188,14 @@ fn pop_elements(cx: &mut Context, key: &[u8], side: Side, count: Option<usize>) 
             (_, Some(_)) => cx.out.array(range.len()),
             (_, None) => {}
         }
-        side.walk(list.range(range.clone())).for_each(|element| cx.out.bulk(element));
+        for element in side.walk(list.range(range.clone())) {
+            cx.out.bulk(element);
+        }
         list.remove_range(range);
     })
 }
 
+/// Moves one element between two lists, or blocks if there is a timeout and the source is empty.
 fn transfer(
     cx: &mut Context,
     (source, from): (&[u8], Side),
@@ -191,7 +211,7 @@ fn transfer(
     pop_elements(cx, source, from, None)
 }
 
-/// A negative number counts from the right.
+/// Splits a number into a side and a magnitude. A negative number counts from the right.
 fn directed(number: i64) -> (Side, usize) {
     (if number < 0 { Side::Right } else { Side::Left }, number.unsigned_abs() as usize)
 }

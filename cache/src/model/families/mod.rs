@@ -1,5 +1,8 @@
 //! The data commands, one file per family. Each function gets the arguments after the command's name.
 //!
+//! The command table (`command/data.rs`) names the function of each command. It reads and changes keys through `cx.db`,
+//! and writes its reply to `cx.out`.
+//!
 //! 1. A function that returns an error has changed nothing. What it has written is discarded.
 //! 2. Arguments and types are checked in Redis' order, because the first error is the reply.
 //! 3. A write depends only on the keyspace and the [`Context`]: the durable class runs it on every replica.
@@ -35,11 +38,16 @@ use crate::model::resp::Writer;
 pub(crate) type Args<'a> = &'a [&'a [u8]];
 pub(crate) type Handler = fn(&mut Context, Args) -> Result;
 
+/// What a command works with.
 pub(crate) struct Context<'a> {
+    /// The selected database.
     pub(crate) db: View<'a>,
+    /// The reply.
     pub(crate) out: Writer<'a>,
+    /// The only source of random choices. It is seeded alike on every replica.
     pub(crate) rng: Rng,
     pub(crate) command: CommandKind,
+    /// False inside a transaction.
     pub(crate) may_block: bool,
     pub(crate) outcome: Outcome,
 }
@@ -57,9 +65,10 @@ pub(crate) struct CommandKind {
 pub enum Outcome {
     /// Exactly one reply was written. It may be an error.
     Done,
-    /// No data has changed, although a stream may have noted its consumer. Run the command again when [`Keyspace::take_ready`](crate::Keyspace::take_ready) names one
-    /// of its keys, or reply with a null array at the timeout. If anything was written, it is the request to use from
-    /// now on.
+    /// The command must wait. No data has changed, although a stream may have noted its consumer.
+    ///
+    /// Run it again when [`Keyspace::take_ready`](crate::Keyspace::take_ready) names one of its keys, or reply with a
+    /// null array at the timeout. If anything was written, it is the request to use from now on.
     Blocked {
         /// How long the client wants to wait. 0 means no limit.
         timeout_ms: u64,
@@ -76,7 +85,7 @@ impl<'a> Context<'a> {
         Ok(())
     }
 
-    /// Ends a command early with a fixed reply.
+    /// Writes the last part of the reply, and ends the command.
     fn reply(&mut self, reply: impl FnOnce(&mut Writer<'a>)) -> Result {
         reply(&mut self.out);
         Ok(())

@@ -1,4 +1,7 @@
 //! `OBJECT` and `MEMORY`: how a value is stored. The first argument is the subcommand.
+//!
+//! Values are not stored as in Redis. The replies are what clients expect, such as the encoding that Redis would
+//! choose. None of these commands counts as a use of its key.
 
 use super::args::{exactly, int, leading};
 use super::{Args, Context};
@@ -29,7 +32,7 @@ pub(crate) fn idletime(cx: &mut Context, args: Args) -> Result {
     Ok(())
 }
 
-/// Values are never shared.
+/// `OBJECT REFCOUNT` is always 1, because values are never shared.
 pub(crate) fn refcount(cx: &mut Context, args: Args) -> Result {
     inspect(cx, args, |out, _| out.int(1))
 }
@@ -53,15 +56,19 @@ pub(crate) fn memory_help(cx: &mut Context, _: Args) -> Result {
     lines(cx, MEMORY_HELP)
 }
 
+/// Replies about the key after the subcommand, or with null if it is missing.
 fn inspect(cx: &mut Context, args: Args, reply: impl FnOnce(&mut Writer, &Entry)) -> Result {
     let [_, key] = exactly(args)?;
     cx.out.or_null(cx.db.peek(key), reply);
     Ok(())
 }
 
+/// Replies with a help text, line by line.
 pub(super) fn lines(cx: &mut Context, text: &str) -> Result {
     cx.out.array(text.lines().count());
-    text.lines().for_each(|line| cx.out.simple(line));
+    for line in text.lines() {
+        cx.out.simple(line);
+    }
     Ok(())
 }
 

@@ -1,9 +1,12 @@
-//! Set commands.
+//! Set commands, including union, intersection and difference.
+//!
+//! Each function gets the arguments after the command's name. A missing key counts as an empty set, and a set that ends
+//! up empty is deleted.
 
 use std::collections::BTreeSet;
 
 use super::args::{at_least, exactly, key_and_count, leading, upper_bound};
-use super::common::{self, Draw};
+use super::common::{self, Draw, apply_and_count};
 use super::{Args, Context};
 use crate::model::error::{Error, Result};
 use crate::model::keyspace::{Entry, View};
@@ -20,12 +23,12 @@ pub(crate) enum Operator {
 
 pub(crate) fn sadd(cx: &mut Context, args: Args) -> Result {
     let ([key], names) = leading(args)?;
-    cx.db.edit::<Set, _>(key, |set| cx.out.count(names.0.iter().filter(|name| set.insert(name)).count()))
+    cx.db.edit::<Set, _>(key, |set| cx.out.count(apply_and_count(names.0, |name| set.insert(name))))
 }
 
 pub(crate) fn srem(cx: &mut Context, args: Args) -> Result {
     let ([key], names) = leading(args)?;
-    cx.db.edit::<Set, _>(key, |set| cx.out.count(names.0.iter().filter(|name| set.remove(name)).count()))
+    cx.db.edit::<Set, _>(key, |set| cx.out.count(apply_and_count(names.0, |name| set.remove(name))))
 }
 
 pub(crate) fn smove(cx: &mut Context, args: Args) -> Result {
@@ -33,9 +36,18 @@ pub(crate) fn smove(cx: &mut Context, args: Args) -> Result {
     let Some(set) = cx.db.get::<Set>(source)? else { return cx.reply(|out| out.int(0)) };
     let found = set.contains(name);
     cx.db.report_as(('s', "sadd"));
-    cx.db.edit::<Set, _>(destination, |set| found && set.insert(name))?;
+    // The edit checks the destination's type even if there is nothing to move.
+    cx.db.edit::<Set, _>(destination, |set| {
+        if found {
+            set.insert(name);
+        }
+    })?;
     cx.db.report_as(('s', "srem"));
-    cx.db.edit::<Set, _>(source, |set| source != destination && set.remove(name))?;
+    cx.db.edit::<Set, _>(source, |set| {
+        if source != destination {
+            set.remove(name);
+        }
+    })?;
     cx.out.int(found.into());
     Ok(())
 }
@@ -44,10 +56,13 @@ pub(crate) fn scard(cx: &mut Context, args: Args) -> Result {
     common::len::<Set>(cx, args)
 }
 
+/// `SISMEMBER`, and the elements of the reply to `SMISMEMBER`.
 pub(crate) fn sismember(cx: &mut Context, args: Args) -> Result {
     let ([key], names) = leading(args)?;
     let set = cx.db.get::<Set>(key)?;
-    names.0.iter().for_each(|name| cx.out.int(set.is_some_and(|set| set.contains(name)).into()));
+    for name in names.0.iter() {
+        cx.out.int(set.is_some_and(|set| set.contains(name)).into());
+    }
     Ok(())
 }
 
@@ -93,13 +108,17 @@ pub(crate) fn sscan(cx: &mut Context, args: Args) -> Result {
     })
 }
 
+/// `SUNION`, `SINTER` and `SDIFF`.
 pub(crate) fn combine(cx: &mut Context, keys: Args, operator: Operator) -> Result {
     let members = sort_small_integers(evaluate(inputs(&mut cx.db, keys)?, operator));
     cx.out.set(members.len());
-    members.iter().for_each(|member| cx.out.bulk(member.name()));
+    for member in members.iter() {
+        cx.out.bulk(member.name());
+    }
     Ok(())
 }
 
+/// `SUNIONSTORE`, `SINTERSTORE` and `SDIFFSTORE`.
 pub(crate) fn store(cx: &mut Context, args: Args, operator: Operator) -> Result {
     let ([destination], keys) = leading(args)?;
     let names = owned(&evaluate(inputs(&mut cx.db, keys.0)?, operator));
@@ -126,6 +145,7 @@ pub(crate) fn sintercard(cx: &mut Context, args: Args) -> Result {
     Ok(())
 }
 
+/// Looks up the sets at these keys. `None` stands for a missing key.
 fn inputs<'a>(db: &'a mut View, keys: Args) -> Result<Vec<Option<&'a Set>>> {
     db.entries(common::limit_repeats(keys)?).into_iter().map(|entry| entry.map(Entry::downcast).transpose()).collect()
 }
@@ -136,9 +156,13 @@ fn evaluate(sets: Vec<Option<&Set>>, operator: Operator) -> Vec<&Member> {
         (Operator::Union, _) => {
             // A repeated key must not multiply the memory.
             let mut seen = BTreeSet::new();
-            let distinct = sets.into_iter().flatten().filter(|&set| seen.insert(std::ptr::from_ref(set)));
+            let mut members = Vec::new();
+            for set in sets.into_iter().flatten() {
+                if seen.insert(std::ptr::from_ref(set)) {
+                    members.extend(set.table().iter());
+                }
+            }
             // All sets of a keyspace iterate in this order, so the sort only merges.
-            let mut members: Vec<_> = distinct.flat_map(|set| set.table().iter()).collect();
             members.sort_by_key(|&member| (member.hash(), member.name()));
             members.dedup_by_key(|&mut member| (member.hash(), member.name()));
             members
@@ -152,6 +176,7 @@ fn evaluate(sets: Vec<Option<&Set>>, operator: Operator) -> Vec<&Member> {
     }
 }
 
+/// Looks up the members of the smallest set in all others. A missing key sorts first, and yields nothing.
 fn intersection(mut sets: Vec<Option<&Set>>) -> impl Iterator<Item = &Member> {
     sets.sort_by_key(|set| set.map(Set::len));
     let smallest = sets.first().copied().flatten().into_iter().flat_map(|set| set.table().iter());

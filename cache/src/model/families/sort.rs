@@ -1,4 +1,10 @@
 //! `SORT` and `SORT_RO`. `ALPHA` compares bytes, as Redis does in the C locale.
+//!
+//! The command sorts the elements of a collection by their [`Weight`]s, takes a page of them, and turns each into one
+//! value for each `GET` pattern. A pattern names another key by putting the element in place of `*`.
+//!
+//! No estimate can foresee the size of those other keys. So [`lookup`] spends work for each value, and `db.spend(1)`
+//! afterwards fails the command if the work ran out.
 
 use std::cmp::Ordering;
 
@@ -14,7 +20,7 @@ use crate::model::value::{Collection, Hash, List, Set, Side, Value};
 #[derive(Default)]
 struct Sort<'a> {
     by: Option<&'a [u8]>,
-    /// A `BY` pattern without `*` turns sorting off.
+    /// Whether a `BY` pattern without `*` has turned sorting off.
     unsorted: bool,
     descending: bool,
     alpha: bool,
@@ -38,19 +44,26 @@ pub(crate) fn sort(cx: &mut Context, args: Args) -> Result {
         // Redis does not let the order of a set leak into stored data or into a script.
         sort = Sort { by: None, unsorted: false, alpha: true, ..sort };
     }
-    let (db, (offset, count)) = (&cx.db, sort.limit.unwrap_or((0, -1)));
+
+    let db = &cx.db;
+    let (offset, count) = sort.limit.unwrap_or((0, -1));
     let elements = sort.elements(db, key)?.into_iter();
     let page = elements.skip(offset.try_into().unwrap_or(0)).take(count.try_into().unwrap_or(usize::MAX));
     let values = bounded(page.flat_map(|element| sort.get.iter().map(move |get| lookup(db, get, element))))?;
     db.spend(1)?;
     if let Some(destination) = sort.store {
         let values: Vec<_> = values.into_iter().map(|value| value.unwrap_or_default().to_vec()).collect();
-        let len =
-            cx.db.store::<List>(destination, |list| values.iter().for_each(|value| list.push(Side::Right, value)))?;
+        let len = cx.db.store::<List>(destination, |list| {
+            for value in &values {
+                list.push(Side::Right, value);
+            }
+        })?;
         cx.out.count(len);
     } else {
         cx.out.array(values.len());
-        values.into_iter().for_each(|value| cx.out.optional(value));
+        for value in values {
+            cx.out.optional(value);
+        }
     }
     Ok(())
 }
@@ -66,7 +79,11 @@ impl<'a> Sort<'a> {
                 b"limit" => sort.limit = Some(options.limit()?),
                 b"get" => sort.get.push(options.value()?),
                 b"store" if may_store => sort.store = Some(options.value()?),
-                b"by" => sort.unsorted |= !sort.by.insert(options.value()?).contains(&b'*'),
+                b"by" => {
+                    let pattern = options.value()?;
+                    sort.by = Some(pattern);
+                    sort.unsorted |= !pattern.contains(&b'*');
+                }
                 _ => return Err(Error::SYNTAX),
             }
         }
@@ -80,6 +97,7 @@ impl<'a> Sort<'a> {
         Ok(sort)
     }
 
+    /// Returns the elements of the collection in the order of the result.
     fn elements<'d>(&self, db: &'d View, key: &[u8]) -> Result<Vec<&'d [u8]>> {
         let side = if self.unsorted && self.descending { Side::Right } else { Side::Left };
         let elements = match db.peek(key).map(Entry::value) {
@@ -102,6 +120,7 @@ impl<'a> Sort<'a> {
         Ok(weighted.into_iter().map(|(_, element)| element).collect())
     }
 
+    /// Returns what an element is sorted by, or `None` if that must be a number and is not.
     fn weight<'d>(&self, db: &'d View, element: &'d [u8]) -> Option<Weight<'d>> {
         let text = lookup(db, self.by.unwrap_or(b"#"), element);
         if self.alpha {
@@ -114,14 +133,18 @@ impl<'a> Sort<'a> {
     }
 }
 
-/// `GET` patterns multiply the size of the result.
+/// Collects the values, unless they are too large. `GET` patterns multiply the size of the result.
 fn bounded<'a>(values: impl Iterator<Item = Option<&'a [u8]>>) -> Result<Vec<Option<&'a [u8]>>> {
+    let mut collected = Vec::new();
     let mut bytes = 0;
-    let within_limit = values.map(|value| {
+    for value in values {
         bytes += VALUE_OVERHEAD + value.unwrap_or_default().len();
-        if bytes <= BULK_BYTES_MAX { Ok(value) } else { Err(Error::new("ERR the result of SORT exceeds 512 MiB")) }
-    });
-    within_limit.collect()
+        if bytes > BULK_BYTES_MAX {
+            return Err(Error::new("ERR the result of SORT exceeds 512 MiB"));
+        }
+        collected.push(value);
+    }
+    Ok(collected)
 }
 
 /// Resolves `#` (the element), `prefix*suffix` (a string) or `prefix*suffix->field` (a field of a hash).
@@ -137,9 +160,10 @@ fn lookup<'d>(db: &'d View, pattern: &[u8], element: &'d [u8]) -> Option<&'d [u8
             db.clocks().is_live(field.deadline(), db.now_ms).then(|| field.value())
         }
         _ => entry(rest)?.string().ok(),
-    };
+    }?;
     // Once the work is used up, the caller's next `spend` fails too.
-    value.filter(|value| db.spend(3 * value.len() as u64).is_ok())
+    db.spend(3 * value.len() as u64).ok()?;
+    Some(value)
 }
 
 fn split_once<'a>(text: &'a [u8], separator: &[u8]) -> Option<(&'a [u8], &'a [u8])> {

@@ -1,4 +1,7 @@
-//! String commands.
+//! String commands. Each function gets the arguments after the command's name.
+//!
+//! [`SetOptions`] has the options of `SET`: a condition on the key's existence or value, and an [`Expiry`].
+//! Transactions across stores use it too, to work out a `SET` without running it.
 
 use super::args::{Options, absolute, exactly, index_range, int, keyword, leading, pairs};
 use super::common::write_bounded;
@@ -24,6 +27,7 @@ pub(crate) fn set(cx: &mut Context, args: Args) -> Result {
     if let Some(Condition(test, _)) = options.condition {
         test.pay(cx, key)?;
     }
+
     let deadline = options.expiry.deadline(cx, key)?;
     let allowed = options.is_unconditional() || options.allows(cx.db.entry(key).map(Entry::string))?;
     match (options.returns_old, allowed) {
@@ -72,14 +76,19 @@ pub(crate) fn delex(cx: &mut Context, args: Args) -> Result {
         }
         _ => return Err(Error::arity(cx.command.name)),
     };
-    cx.out.int((allowed && cx.db.delete(key)).into());
+    let is_deleted = if allowed { cx.db.delete(key) } else { false };
+    cx.out.int(is_deleted.into());
     Ok(())
 }
 
 /// Valkey's `DELIFEQ key value`.
 pub(crate) fn delifeq(cx: &mut Context, args: Args) -> Result {
     let [key, value] = exactly(args)?;
-    cx.out.int((cx.db.string(key)? == Some(value) && cx.db.delete(key)).into());
+    let is_equal = cx.db.string(key)? == Some(value);
+    if is_equal {
+        cx.db.delete(key);
+    }
+    cx.out.int(is_equal.into());
     Ok(())
 }
 
@@ -110,11 +119,17 @@ pub(crate) fn getex(cx: &mut Context, args: Args) -> Result {
 pub(crate) fn mget(cx: &mut Context, keys: Args) -> Result {
     cx.out.array(keys.len());
     let start = cx.out.buffer.len();
-    keys.iter().try_for_each(|key| write_bounded(&mut cx.out, start, cx.db.string(key).unwrap_or(None)))
+    for key in keys {
+        // A value of another type counts as missing.
+        write_bounded(&mut cx.out, start, cx.db.string(key).unwrap_or(None))?;
+    }
+    Ok(())
 }
 
 pub(crate) fn mset(cx: &mut Context, args: Args) -> Result {
-    pairs(args, cx.command.name)?.iter().for_each(|[key, value]| cx.db.set(key, value, None));
+    for [key, value] in pairs(args, cx.command.name)?.iter() {
+        cx.db.set(key, value, None);
+    }
     cx.reply(Writer::ok)
 }
 
@@ -122,7 +137,9 @@ pub(crate) fn msetnx(cx: &mut Context, args: Args) -> Result {
     let pairs = pairs(args, cx.command.name)?;
     let all_missing = pairs.iter().all(|[key, _]| cx.db.entry(key).is_none());
     if all_missing {
-        pairs.iter().for_each(|[key, value]| cx.db.set(key, value, None));
+        for [key, value] in pairs.iter() {
+            cx.db.set(key, value, None);
+        }
     }
     cx.out.int(all_missing.into());
     Ok(())
@@ -138,9 +155,14 @@ pub(crate) fn msetex(cx: &mut Context, args: Args) -> Result {
     if options.returns_old || options.condition.is_some() {
         return Err(Error::SYNTAX);
     }
+
     let deadlines = pairs.iter().map(|[key, _]| options.expiry.deadline(cx, key)).collect::<Result<Vec<_>>>()?;
     let allowed = options.must_exist.is_none_or(|must| pairs.iter().all(|[key, _]| must == cx.db.entry(key).is_some()));
-    for ([key, value], deadline) in pairs.iter().zip(deadlines).filter(|_| allowed) {
+    if !allowed {
+        return cx.reply(|out| out.int(0));
+    }
+
+    for ([key, value], deadline) in pairs.iter().zip(deadlines) {
         // The two events come in the opposite order of those of `SET`.
         if options.sets_time() {
             cx.db.report_as(('g', "expire"));
@@ -150,7 +172,7 @@ pub(crate) fn msetex(cx: &mut Context, args: Args) -> Result {
             cx.db.notify(('$', "set"), key);
         }
     }
-    cx.reply(|out| out.int(allowed.into()))
+    cx.reply(|out| out.int(1))
 }
 
 pub(crate) fn strlen(cx: &mut Context, args: Args) -> Result {
@@ -161,7 +183,9 @@ pub(crate) fn strlen(cx: &mut Context, args: Args) -> Result {
 
 pub(crate) fn getrange(cx: &mut Context, args: Args) -> Result {
     let [key, first, last] = exactly(args)?;
-    let (first, last, string) = (int(first)?, int(last)?, cx.db.string(key)?.unwrap_or_default());
+    let first = int(first)?;
+    let last = int(last)?;
+    let string = cx.db.string(key)?.unwrap_or_default();
     // Unlike in `LRANGE`, an end before the beginning of the string counts as 0.
     let range = index_range(first, absolute(last, string.len()).max(0), string.len());
     cx.out.bulk(if last < first && first < 0 { b"" } else { string.get(range).unwrap_or_default() });
@@ -185,6 +209,7 @@ pub(crate) fn setrange(cx: &mut Context, args: Args) -> Result {
     strlen(cx, &[key])
 }
 
+/// Overwrites or extends a string, after checking its new length against the limits.
 pub(super) fn write_at(cx: &mut Context, key: &[u8], offset: usize, bytes: &[u8]) -> Result {
     if offset.saturating_add(bytes.len()) > BULK_BYTES_MAX {
         return Err(Error::new("ERR string exceeds maximum allowed size (proto-max-bulk-len)"));
@@ -193,7 +218,8 @@ pub(super) fn write_at(cx: &mut Context, key: &[u8], offset: usize, bytes: &[u8]
         return Err(Error::new("ERR string exceeds maximum allowed size (32 MiB in a durable database)"));
     }
     // Otherwise a request of 30 bytes could take 512 MiB, whatever the limit.
-    let (end, limit) = ((offset + bytes.len()) as u64, cx.db.bytes_max());
+    let end = (offset + bytes.len()) as u64;
+    let limit = cx.db.bytes_max();
     if limit != 0 && end > limit.max(ALWAYS_ALLOWED_BYTES) && cx.db.class() == Class::Memory {
         return Err(Error::OOM);
     }
@@ -203,9 +229,10 @@ pub(super) fn write_at(cx: &mut Context, key: &[u8], offset: usize, bytes: &[u8]
 
 /// What follows the value of a `SET`.
 pub(crate) struct SetOptions<'a> {
-    /// `XX` or `NX`.
+    /// True for `XX`, and false for `NX`.
     must_exist: Option<bool>,
     condition: Option<Condition<'a>>,
+    /// Whether the option `GET` is given.
     pub(crate) returns_old: bool,
     pub(crate) expiry: Expiry<'a>,
 }
@@ -213,8 +240,11 @@ pub(crate) struct SetOptions<'a> {
 impl<'a> SetOptions<'a> {
     #[inline]
     pub(crate) fn parse(options: Args<'a>) -> Result<Self> {
-        let (mut must_exist, mut returns_old, mut expiry) = (None, false, Expiry::Unspecified);
-        let (mut options, mut condition) = (Options(options), None);
+        let mut must_exist = None;
+        let mut returns_old = false;
+        let mut expiry = Expiry::Unspecified;
+        let mut options = Options(options);
+        let mut condition = None;
         while let Some(option) = options.keyword() {
             match &*option {
                 b"nx" if must_exist != Some(true) => must_exist = Some(false),
@@ -241,6 +271,7 @@ impl<'a> SetOptions<'a> {
     /// Whether the value is stored. `old` is `None` for a missing key, and an error for a value that is no string.
     pub(crate) fn allows(&self, old: Option<Result<&[u8]>>) -> Result<bool> {
         match (self.condition, old) {
+            // `XX` meets a missing key, or `NX` one that exists.
             (_, old) if self.must_exist == Some(old.is_none()) => Ok(false),
             (None, _) => Ok(true),
             (Some(Condition(test, _)), None) => Ok(!test.wants_equal),
@@ -257,6 +288,7 @@ impl<'a> SetOptions<'a> {
 #[derive(Clone, Copy)]
 struct Condition<'a>(Test, &'a [u8]);
 
+/// One of `IFEQ`, `IFNE`, `IFDEQ` and `IFDNE`.
 #[derive(Clone, Copy, PartialEq)]
 struct Test {
     wants_equal: bool,
@@ -275,7 +307,7 @@ impl Condition<'_> {
 }
 
 impl Test {
-    /// A digest reads the whole value, however short the request is.
+    /// Spends the work of a digest, which reads the whole value however short the request is.
     fn pay(self, cx: &Context, key: &[u8]) -> Result {
         let value = cx.db.peek(key).filter(|_| self.by_digest).and_then(|entry| entry.string().ok());
         cx.db.spend(value.map_or(0, |value| value.len() as u64 / 2))
@@ -302,7 +334,7 @@ pub(crate) enum Expiry<'a> {
 }
 
 impl<'a> Expiry<'a> {
-    /// An option may be repeated, but not combined with another.
+    /// Parses the next expiry option. An option may be repeated, but not combined with another.
     fn followed_by(self, option: &[u8], options: &mut Options<'a>) -> Result<Self> {
         let next = match option {
             b"keepttl" => Self::Keep,
@@ -320,7 +352,7 @@ impl<'a> Expiry<'a> {
         self.deadline_at(cx.db.clocks(), cx.db.now_ms, cx.command.name, || cx.db.peek(key).and_then(Entry::deadline))
     }
 
-    /// `current` returns the deadline that the key has now.
+    /// Returns the deadline that the key gets. `current` returns the one that it has now.
     #[inline]
     pub(crate) fn deadline_at(
         self,
@@ -341,7 +373,7 @@ impl<'a> Expiry<'a> {
 
 const NOT_STRING: Error = Error::new("ERR Key should be of string type if conditions are specified");
 const NO_CONDITION: Error = Error::new("ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE");
-/// A durable string is one row, and a row must fit into a frame of a snapshot.
+/// The limit on a durable string. It is one row, and a row must fit into a frame of a snapshot.
 pub(crate) const DURABLE_BYTES_MAX: usize = 32 << 20;
 /// A string may grow to this size even under a lower `maxmemory`.
 const ALWAYS_ALLOWED_BYTES: u64 = 1 << 20;

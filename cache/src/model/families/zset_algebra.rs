@@ -1,7 +1,10 @@
 //! Union, intersection and difference of sorted sets. A plain set counts as a sorted set with all scores 1.
+//!
+//! A [`Query`] has the inputs with their weights, and the function that aggregates the scores of a member. Results are
+//! pairs of a score and a name. As in Redis, a score that would be NaN becomes 0.
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, btree_map};
 
 use super::args::{Options, int, keyword, leading, upper_bound};
 use super::common::limit_repeats;
@@ -20,7 +23,7 @@ struct Query<'a> {
     with_scores: bool,
 }
 
-/// At most one of the two collections is present.
+/// One key of a query. At most one of the two collections is present, and neither for a missing key.
 struct Input<'a> {
     plain: Option<&'a Set>,
     sorted: Option<&'a SortedSet>,
@@ -33,7 +36,9 @@ pub(crate) fn combine(cx: &mut Context, args: Args, operator: Operator) -> Resul
     query.configure(options, cx.command, operator)?;
     let members = query.evaluate(operator);
     cx.out.elements(members.len(), query.with_scores);
-    members.into_iter().for_each(|(score, name)| write_member(&mut cx.out, name, query.with_scores.then_some(score)));
+    for (score, name) in members {
+        write_member(&mut cx.out, name, query.with_scores.then_some(score));
+    }
     Ok(())
 }
 
@@ -58,6 +63,7 @@ pub(crate) fn zintercard(cx: &mut Context, args: Args) -> Result {
 }
 
 impl<'a> Query<'a> {
+    /// Parses `numkeys key ...` and looks the keys up. Returns the options that follow.
     fn open(db: &'a mut View, command: CommandKind, args: Args<'a>) -> Result<(Self, Options<'a>)> {
         let ([key_count], mut options) = leading(args)?;
         let key_count @ 1.. = int(key_count)? else {
@@ -88,7 +94,7 @@ impl<'a> Query<'a> {
         Ok(())
     }
 
-    /// Returns the members in ascending order.
+    /// Returns the members of the result in ascending order.
     fn evaluate(&mut self, operator: Operator) -> Vec<(f64, &'a [u8])> {
         let mut members: Vec<_> = match operator {
             Operator::Union => self.union().collect(),
@@ -104,11 +110,19 @@ impl<'a> Query<'a> {
         self.inputs.sort_by_key(Input::len);
         let mut totals = BTreeMap::new();
         for (score, name) in self.inputs.iter().flat_map(Input::members) {
-            totals.entry(name).and_modify(|total| *total = (self.aggregate)(*total, score)).or_insert(score);
+            match totals.entry(name) {
+                btree_map::Entry::Vacant(vacant) => {
+                    vacant.insert(score);
+                }
+                btree_map::Entry::Occupied(mut total) => {
+                    total.insert((self.aggregate)(*total.get(), score));
+                }
+            }
         }
         totals.into_iter().map(|(name, score)| (score, name))
     }
 
+    /// Looks up the members of the smallest input in all others.
     fn intersection(&mut self) -> impl Iterator<Item = (f64, &'a [u8])> {
         self.inputs.sort_by_key(Input::len);
         self.inputs.iter().take(1).flat_map(Input::members).filter_map(|(first, name)| {
@@ -134,6 +148,7 @@ impl<'a> Input<'a> {
         self.plain.map_or(0, Set::len) + self.sorted.map_or(0, SortedSet::len)
     }
 
+    /// Iterates over the members with their weighted scores.
     fn members(&self) -> impl Iterator<Item = (f64, &'a [u8])> {
         let plain = self.plain.into_iter().flat_map(Set::iter).map(|name| (1.0, name));
         let sorted = self.sorted.into_iter().flat_map(SortedSet::iter).map(|member| (member.score, member.name()));

@@ -1,4 +1,8 @@
 //! Sorted-set commands on a range. Every kind of range is first converted to ranks.
+//!
+//! A *rank* is a member's position in ascending order, from 0. A range by score or by name lies between two [`Cut`]s,
+//! and each cut becomes the number of members before it. `REV` and `LIMIT` then only choose a part of that range of
+//! ranks.
 
 use std::ops::Range;
 
@@ -18,6 +22,7 @@ pub(crate) enum By {
     Lex,
 }
 
+/// The two ends of a range, as the request gives them.
 enum Bounds<'a> {
     Indexes(i64, i64),
     Between(Cut<'a>, Cut<'a>),
@@ -35,6 +40,7 @@ enum Cut<'a> {
 struct Query<'a> {
     key: &'a [u8],
     bounds: Bounds<'a>,
+    /// The end from which the reply counts. `Right` stands for `REV`.
     side: Side,
     offset: usize,
     count: usize,
@@ -65,6 +71,7 @@ pub(crate) fn count(cx: &mut Context, args: Args, by: By) -> Result {
     Ok(())
 }
 
+/// `ZREMRANGEBYRANK`, `ZREMRANGEBYSCORE` and `ZREMRANGEBYLEX`.
 pub(crate) fn remove(cx: &mut Context, args: Args, by: By) -> Result {
     let [key, min, max] = exactly(args)?;
     let bounds = Bounds::parse(by, min, max)?;
@@ -73,14 +80,17 @@ pub(crate) fn remove(cx: &mut Context, args: Args, by: By) -> Result {
     if cx.db.prefers_rebuild(ranks.len(), len) {
         cx.db.rebuild::<SortedSet>(key, |old, new| {
             let kept = old.range(0..ranks.start).chain(old.range(ranks.end..len));
-            kept.for_each(|member| new.insert(member.name(), member.score));
+            for member in kept {
+                new.insert(member.name(), member.score);
+            }
         });
         return Ok(());
     }
     cx.db.edit::<SortedSet, _>(key, |set| set.remove_range(ranks))
 }
 
-/// Counts the members that a request selects, if it is a valid range command with one key.
+/// Counts the members that a request selects, for the estimate of its work. Returns `None` unless it is a valid range
+/// command.
 pub(crate) fn selected(command: CommandKind, request: Args, set: &SortedSet) -> Option<usize> {
     let side = if command.name.starts_with("zrev") { Side::Right } else { Side::Left };
     let by = match command.name {
@@ -95,9 +105,13 @@ pub(crate) fn selected(command: CommandKind, request: Args, set: &SortedSet) -> 
 }
 
 impl<'a> Query<'a> {
+    /// Parses a request. `fixed` has what the name of an older command implies, and then no option may repeat it.
     fn parse(command: CommandKind, args: Args<'a>, fixed: Option<(By, Side)>) -> Result<Self> {
         let ([key, start, stop], mut options) = leading(args)?;
-        let ((mut by, mut side), (mut offset, mut count), mut with_scores) = (fixed.unzip(), (0, -1), false);
+        let (mut by, mut side) = fixed.unzip();
+        let mut offset = 0;
+        let mut count = -1;
+        let mut with_scores = false;
         while let Some(option) = options.keyword() {
             match &*option {
                 b"withscores" if !command.is_write => with_scores = true,
@@ -108,7 +122,8 @@ impl<'a> Query<'a> {
                 _ => return Err(Error::SYNTAX),
             }
         }
-        let (by, side) = (by.unwrap_or(By::Rank), side.unwrap_or(Side::Left));
+        let by = by.unwrap_or(By::Rank);
+        let side = side.unwrap_or(Side::Left);
         let bounds = match (by, side) {
             (By::Rank, _) if count != -1 => return Err(LIMIT_BY_RANK),
             (By::Lex, _) if with_scores => return Err(SCORES_BY_LEX),
@@ -162,6 +177,7 @@ impl<'a> Bounds<'a> {
 }
 
 impl<'a> Cut<'a> {
+    /// Parses a score. An inclusive maximum cuts after it and an inclusive minimum before it. `(` swaps the two.
     fn at_score(arg: &[u8], is_max: bool) -> Result<Self> {
         let (text, after) = arg.strip_prefix(b"(").map_or((arg, is_max), |text| (text, !is_max));
         Ok(Self::Score { score: parse_lenient_float(text).ok_or(Error::new("ERR min or max is not a float"))?, after })

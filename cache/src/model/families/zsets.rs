@@ -1,7 +1,9 @@
 //! Sorted-set commands on single members and on either end. See also `zset_ranges.rs` and `zset_algebra.rs`.
+//!
+//! Each function gets the arguments after the command's name. [`Side::Left`] is the end with the lowest scores.
 
 use super::args::{key_and_count, keyword, leading};
-use super::common::{self, Draw, MultiPop};
+use super::common::{self, Draw, MultiPop, apply_and_count};
 use super::{Args, Context};
 use crate::model::error::{Error, Result};
 use crate::model::number::{Digits, parse_float, with_float_text};
@@ -23,10 +25,13 @@ struct Add {
 /// How popped members and their scores are grouped in a reply.
 #[derive(Clone, Copy)]
 enum Layout {
-    /// The caller has written the header.
+    /// Member and score follow a header that the caller has written.
     Bare,
+    /// One array of members and scores.
     Flat,
+    /// Like `Flat` in RESP2, and like `Pairs` in RESP3.
     PairsInResp3,
+    /// An array of arrays, each with a member and its score.
     Pairs,
 }
 
@@ -41,17 +46,20 @@ pub(crate) fn zincrby(cx: &mut Context, args: Args) -> Result {
 
 pub(crate) fn zrem(cx: &mut Context, args: Args) -> Result {
     let ([key], names) = leading(args)?;
-    cx.db.edit::<SortedSet, _>(key, |set| cx.out.count(names.0.iter().filter(|name| set.remove(name)).count()))
+    cx.db.edit::<SortedSet, _>(key, |set| cx.out.count(apply_and_count(names.0, |name| set.remove(name))))
 }
 
 pub(crate) fn zcard(cx: &mut Context, args: Args) -> Result {
     common::len::<SortedSet>(cx, args)
 }
 
+/// `ZSCORE`, and the elements of the reply to `ZMSCORE`.
 pub(crate) fn zscore(cx: &mut Context, args: Args) -> Result {
     let ([key], names) = leading(args)?;
     let set = cx.db.get::<SortedSet>(key)?;
-    names.0.iter().for_each(|name| cx.out.or_null(set.and_then(|set| set.score(name)), Writer::double));
+    for name in names.0.iter() {
+        cx.out.or_null(set.and_then(|set| set.score(name)), Writer::double);
+    }
     Ok(())
 }
 
@@ -143,12 +151,14 @@ fn add(cx: &mut Context, args: Args, mut options: Add) -> Result {
     let members = options.parse(rest.0)?;
     cx.db.report_as(('z', if options.incr { "zincr" } else { "zadd" }));
     cx.db.edit::<SortedSet, _>(key, |set| {
-        let (mut counted, mut last) = (0, None);
+        let mut counted = 0;
+        let mut last = None;
         for (score, name) in members {
             let old = set.score(name);
             last = options.new_score(old, score)?;
             if let Some(new) = last {
                 set.insert(name, new);
+                // New members always count, and changed ones with `CH`.
                 counted += usize::from(old.is_none_or(|old| options.ch && old != new));
             }
         }
@@ -188,7 +198,7 @@ impl Add {
         }
     }
 
-    /// Returns `None` if the options forbid the change.
+    /// Returns the score that a member gets, or `None` if the options forbid the change.
     fn new_score(&self, old: Option<f64>, given: f64) -> Result<Option<f64>> {
         let Some(old) = old else { return Ok((!self.xx).then_some(given)) };
         let new = if self.incr { old + given } else { given };
@@ -232,7 +242,11 @@ pub(super) fn write_member(out: &mut Writer, name: &[u8], score: Option<f64>) {
 
 /// Replaces `key` and replies with the number of members.
 pub(super) fn store_members(cx: &mut Context, key: &[u8], members: Vec<(f64, Vec<u8>)>) -> Result {
-    let len = cx.db.store::<SortedSet>(key, |set| members.iter().for_each(|(score, name)| set.insert(name, *score)))?;
+    let len = cx.db.store::<SortedSet>(key, |set| {
+        for (score, name) in &members {
+            set.insert(name, *score);
+        }
+    })?;
     cx.out.count(len);
     Ok(())
 }

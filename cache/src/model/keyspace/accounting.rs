@@ -1,4 +1,10 @@
 //! Everything that must follow a change to an entry: bytes, deadlines, versions, eviction queues and rows.
+//!
+//! The keyspace and its views call [`Accounting::added`], [`Accounting::changed`] or [`Accounting::removed`] for every
+//! write, so no command has to know about any of these.
+//!
+//! A missing key has no entry to carry its version. So keys are hashed into [`BUCKETS`] buckets, and each bucket has a
+//! *tombstone*: the highest version that was removed from it. `WATCH` thereby notices a key that came and went.
 
 use std::mem;
 
@@ -19,27 +25,30 @@ use crate::model::value::Value;
 
 #[derive(Debug, Default)]
 pub(super) struct Accounting {
+    /// The estimated memory of all entries.
     pub(super) bytes: u64,
     pub(super) database_bytes: PerDatabase<u64>,
+    /// The memory that strings have left unused, which triggers defragmentation.
     pub(super) holes: Holes,
     /// Counts changes. It supplies versions and collection ids.
     pub(super) counter: u64,
     pub(super) deadlines: Deadlines,
     /// The [first deadlines](Entry::field_deadlines) of each hash.
     pub(super) field_deadlines: Deadlines,
+    /// The number of keys that have a deadline.
     pub(super) volatile: PerDatabase<u64>,
     /// For each bucket of keys, the highest version of a removed entry. Empty until the first removal.
     tombstones: Vec<u64>,
     pub(super) eviction: Eviction,
-    /// `None` while nobody needs them.
+    /// The changed keys, for those who have copies of them. `None` while nobody needs them.
     pub(super) changes: Option<ChangedKeys>,
     pub(super) loading: Loading,
     /// Keys that a blocked client may wait for. `None` while they are not tracked.
     pub(super) ready: Option<ReadyKeys>,
-    /// `None` in the memory class.
+    /// The rows to save. `None` in the memory class.
     pub(super) journal: Option<Journal>,
     pub(super) garbage: Garbage,
-    /// The rows of keys up to this version are dead.
+    /// The version at which each database was last emptied. The rows of keys up to it are dead.
     pub(super) cleared_at: PerDatabase<u64>,
     /// The policy of the durable class. `eviction` is for the memory class.
     pub(super) logged_policy: Policy,
@@ -70,11 +79,13 @@ impl Footprint {
 }
 
 impl Accounting {
+    /// Returns a new version or collection id.
     pub(super) fn next_number(&mut self) -> u64 {
         self.counter += 1;
         self.counter
     }
 
+    /// Records a new key. A blocked command may be waiting for it.
     pub(super) fn added(&mut self, db: u8, entry: &mut Entry) {
         self.changed(db, entry, Footprint::default());
         if let Some(Value::List(_) | Value::SortedSet(_) | Value::Stream(_)) = entry.value() {
@@ -82,7 +93,8 @@ impl Accounting {
         }
     }
 
-    /// The key loses its value. Clients that wait in a group of that stream must learn that the group is gone.
+    /// Notes that a key loses its value. Clients that wait in a consumer group of that stream must learn that the group
+    /// is gone.
     pub(super) fn vacated(&mut self, db: u8, entry: &Entry) {
         if matches!(entry.value(), Some(Value::Stream(stream)) if !stream.groups().is_empty()) {
             self.mark_ready(db, entry);
@@ -99,6 +111,7 @@ impl Accounting {
         }
     }
 
+    /// Records a write to an entry, and gives it a new version.
     pub(super) fn changed(&mut self, db: u8, entry: &mut Entry, before: Footprint) {
         entry.marks.set_version(self.next_number());
         self.note_change(db, entry.name());
@@ -112,9 +125,10 @@ impl Accounting {
         }
     }
 
-    /// The entry has left its table. Unless it moves to another key, [`Self::discarded`] must follow.
+    /// Records that an entry has left its table. Unless it moves to another key, [`Self::discarded`] must follow.
     pub(super) fn removed(&mut self, db: u8, entry: &mut Entry) {
-        let (before, bucket) = (Footprint::of(entry), bucket(db, entry.hash()));
+        let before = Footprint::of(entry);
+        let bucket = bucket(db, entry.hash());
         self.account(db, entry.hash(), before, Footprint::default());
         self.eviction.queues.forget(entry, before.bytes);
         self.note_change(db, entry.name());
@@ -132,8 +146,12 @@ impl Accounting {
     /// Gives every missing key a new version, and returns it.
     pub(super) fn change_all_versions(&mut self) -> u64 {
         let version = self.next_number();
-        (0..BUCKETS).for_each(|bucket| self.raise_tombstone(bucket, version));
-        self.journal.iter_mut().for_each(|journal| journal.buckets.extend(0..BUCKETS));
+        for bucket in 0..BUCKETS {
+            self.raise_tombstone(bucket, version);
+        }
+        if let Some(journal) = &mut self.journal {
+            journal.buckets.extend(0..BUCKETS);
+        }
         version
     }
 
@@ -148,6 +166,7 @@ impl Accounting {
         }
     }
 
+    /// Updates the counts of bytes and the indexes of deadlines for the entry with this hash.
     pub(super) fn account(&mut self, db: u8, hash: u32, before: Footprint, after: Footprint) {
         self.bytes = self.bytes - before.bytes + after.bytes;
         self.database_bytes[db] = self.database_bytes[db] - before.bytes + after.bytes;
@@ -164,6 +183,7 @@ impl Accounting {
         }
     }
 
+    /// Reports the key to those who have a copy of it, or are loading it.
     #[inline]
     pub(super) fn note_change(&mut self, db: u8, key: &[u8]) {
         self.written(db, key);
@@ -174,15 +194,18 @@ impl Accounting {
         }
     }
 
-    /// The last change was an expiry or an eviction, so even a client with `NOLOOP` must hear of it.
+    /// Marks the last change as an expiry or an eviction, so that even a client with `NOLOOP` hears of it.
     pub(super) fn note_no_writer(&mut self) {
         if let Some((_, is_written)) = self.changes.as_mut().and_then(|changes| changes.keys.last_mut()) {
             *is_written = false;
         }
     }
 
+    /// Ends the fill token of a key, and the loaded state of a bound one. Every write calls it, even one that finds the
+    /// key missing.
     #[inline]
     pub(super) fn written(&mut self, db: u8, key: &[u8]) {
+        // This is on the path of every write, and `&` needs one branch where `&&` needs two.
         if !(self.loading.fills.is_empty() & self.loading.loaded.is_empty()) {
             self.end_loading(db, key);
         }
@@ -214,6 +237,7 @@ impl Accounting {
     }
 }
 
+/// Returns the bucket whose tombstone covers a key with this hash.
 pub(super) fn bucket(db: u8, hash: u32) -> u16 {
     (hash as u16 ^ u16::from(db)) % BUCKETS
 }

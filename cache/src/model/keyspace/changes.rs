@@ -1,4 +1,7 @@
-//! The names of changed keys, for everybody who holds a copy: other members and tracking clients.
+//! The names of changed keys, for everybody who has a copy: other members and tracking clients.
+//!
+//! The keyspace adds a name at each write, and the owner or the store takes the list after a command or a log entry. A
+//! *tracker* identifies a client with `CLIENT TRACKING` on, which may not want to hear of its own writes.
 
 use bytes::Bytes;
 
@@ -7,14 +10,15 @@ use super::Notice;
 /// The keys that have changed since the last report.
 #[derive(Debug, Default)]
 pub struct ChangedKeys {
-    /// Each with whether a client wrote it. Otherwise it has expired or was evicted.
+    /// The names, each with whether a client wrote the key. Otherwise it has expired or was evicted.
     pub(crate) keys: Vec<(Bytes, bool)>,
-    /// A database was emptied, or there are too many keys to list.
+    /// Whether any key may have changed, because a database was emptied or there are too many keys to list.
     pub(crate) all: bool,
     /// The writer's [`Batch::tracker`](crate::Batch::tracker).
     pub(crate) by: Option<u64>,
     /// The keyspace notifications of the durable class.
     pub(crate) notices: Vec<Notice>,
+    /// The memory of `keys`.
     pub(super) bytes: usize,
 }
 

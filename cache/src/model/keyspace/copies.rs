@@ -1,4 +1,7 @@
 //! Copies single keys from a durable keyspace into the one on which scripts run.
+//!
+//! The replica makes a [`KeyCopy`] of each key that the scripts ask for, and their workspace attaches it. Both have the
+//! same hash seed, so collections keep their order.
 
 use prost::Message;
 
@@ -49,7 +52,8 @@ impl Keyspace {
         (self.accounting.counter, self.accounting.bytes)
     }
 
-    /// Unlike [`Self::version`], it is 0 for every missing key, so the deletion of another key does not change it.
+    /// Returns the key's [version](Self::version), or 0 if it is missing. So the deletion of another key does not
+    /// change it.
     pub(crate) fn value_version(&self, db: u8, key: &[u8], now_ms: u64) -> u64 {
         self.peek(db, key, now_ms).map_or(0, |_| self.version(db, key, now_ms))
     }
@@ -66,12 +70,14 @@ impl Keyspace {
 
     pub(crate) fn attach_copy(&mut self, db: u8, copy: &KeyCopy) -> Result<(), FormatError> {
         let mut entry = copy.record.to_entry(self.hasher, &copy.key)?;
-        copy.rows.as_chunks().0.iter().try_for_each(|[name, value]| load_element(&mut entry, name, value))?;
+        for [name, value] in copy.rows.as_chunks().0 {
+            load_element(&mut entry, name, value)?;
+        }
         self.attach(db, entry);
         Ok(())
     }
 
-    /// The entry must come from a keyspace with the same hash seed.
+    /// Stores an entry in place of any other. It must come from a keyspace with the same hash seed.
     pub(crate) fn attach(&mut self, db: u8, entry: Entry) {
         self.replace(db, entry);
     }

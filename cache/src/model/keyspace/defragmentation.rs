@@ -4,7 +4,7 @@
 //! page, and the process grows to several times `maxmemory`. Nothing here depends on a particular allocator.
 //!
 //! ```text
-//! idle ── many holes ──▶ survey: list the keys by region of memory ──▶ evacuate each sparse region ──▶ idle
+//! idle ── many holes ──▶ scan: list the keys by region of memory ──▶ evacuate each sparse region ──▶ idle
 //! ```
 //!
 //! 1. Only addresses change. No command can observe them, and no version changes.
@@ -19,21 +19,22 @@ use crate::model::table::Item;
 /// Estimates the memory that strings have left and no string of a similar size has taken.
 #[derive(Debug, Default)]
 pub(super) struct Holes {
-    /// Four classes for each power of two.
+    /// The bytes of holes by size class. There are four classes for each power of two.
     by_size: Vec<u64>,
     bytes: u64,
 }
 
+/// One pass over all strings. A *block* is the allocation of one string.
 #[derive(Debug, Default)]
 pub(super) struct Pass {
-    /// The survey continues at this database and hash.
+    /// The scan continues at this database and hash.
     db: u8,
     hash: u32,
-    /// By address, divided by [`REGION_BYTES`].
+    /// The regions that wait for their turn, by address divided by [`REGION_BYTES`].
     regions: BTreeMap<usize, Region>,
     /// The region that is being evacuated.
     current: (usize, Region),
-    /// Its unused blocks. While they are held, the allocator cannot hand them out again.
+    /// The unused blocks of the current region. While the pass keeps them, the allocator cannot hand them out again.
     plugs: Vec<Vec<u8>>,
 }
 
@@ -72,24 +73,30 @@ impl Keyspace {
     /// Does under a millisecond of defragmentation, if there is need. Returns whether to call again soon.
     pub(crate) fn defragment(&mut self) -> bool {
         if self.pass.is_none() && self.accounting.holes.bytes > HOLE_BYTES_MIN.max(self.accounting.bytes / HOLE_PART) {
-            (self.pass, self.accounting.holes) = (Some(Box::default()), Holes::default());
+            self.pass = Some(Box::default());
+            self.accounting.holes = Holes::default();
         }
         let Some(mut pass) = self.pass.take() else { return false };
-        let continues = if pass.db < DATABASES { self.survey(&mut pass) } else { self.evacuate(&mut pass) };
+        let continues = if pass.db < DATABASES { self.scan_regions(&mut pass) } else { self.evacuate(&mut pass) };
         self.pass = continues.then_some(pass);
         continues
     }
 
-    fn survey(&self, pass: &mut Pass) -> bool {
-        let (entries, next) = self.databases[pass.db].scan(pass.hash, SURVEY_SLICE_KEYS);
+    /// Lists the next slice of keys by region. Returns true, because the pass goes on.
+    fn scan_regions(&self, pass: &mut Pass) -> bool {
+        let (entries, next) = self.databases[pass.db].scan(pass.hash, SCAN_SLICE_KEYS);
         for entry in entries {
-            entry.block().into_iter().for_each(|block| pass.list(pass.db, entry.hash(), block));
+            if let Some(block) = entry.block() {
+                pass.list(pass.db, entry.hash(), block);
+            }
         }
-        (pass.db, pass.hash) = (pass.db + u8::from(next == 0), next);
+        pass.db = pass.db + u8::from(next == 0);
+        pass.hash = next;
         true
     }
 
-    /// Goes from high addresses to low ones, where allocators look for room first.
+    /// Moves a slice of strings out of sparse regions, and returns false when no region is left. It goes from high
+    /// addresses to low ones, where allocators look for room first.
     fn evacuate(&mut self, pass: &mut Pass) -> bool {
         let mut work = 0;
         while work < EVACUATION_SLICE_BYTES {
@@ -97,10 +104,13 @@ impl Keyspace {
                 pass.plugs = Vec::new();
                 let is_sparse = |(_, region): &(usize, Region)| region.bytes < REGION_BYTES / 8 * 7;
                 let next = std::iter::from_fn(|| pass.regions.pop_last()).find(is_sparse);
-                return next.map(|next| pass.current = next).is_some();
+                let Some(next) = next else { return false };
+                pass.current = next;
+                return true;
             };
             work += LOOKUP_BYTES;
-            let (table, number) = (&mut self.databases[db], pass.current.0);
+            let table = &mut self.databases[db];
+            let number = pass.current.0;
             let Some(place) = table.find(hash, |entry| entry.block().is_some_and(|block| region_of(block) == number))
             else {
                 continue;
@@ -125,7 +135,7 @@ impl Pass {
             self.plugs.push(std::mem::replace(&mut copy, Vec::with_capacity(block.len())));
         }
         copy.extend_from_slice(block);
-        // Otherwise it would pin a region whose turn is still to come.
+        // List the copy too. Otherwise it would pin a region whose turn is still to come.
         if let Some(region) = self.regions.get_mut(&region_of(&copy)) {
             region.add(db, hash, block);
         }
@@ -144,14 +154,14 @@ fn region_of(block: &[u8]) -> usize {
     block.as_ptr().addr() / REGION_BYTES
 }
 
-/// Allocators give a larger block pages of its own.
+/// The largest block that is moved. Allocators give a larger one pages of its own.
 pub(super) const BLOCK_BYTES_MAX: usize = 512 << 10;
 /// The largest page of mimalloc, and two huge pages of the kernel.
 const REGION_BYTES: usize = 4 << 20;
 /// A pass begins when the holes exceed one part in this many of the memory in use.
 const HOLE_PART: u64 = 8;
 const HOLE_BYTES_MIN: u64 = REGION_BYTES as u64;
-const SURVEY_SLICE_KEYS: usize = 16_384;
+const SCAN_SLICE_KEYS: usize = 16_384;
 const EVACUATION_SLICE_BYTES: usize = 2 << 20;
 /// Finding a key takes as long as copying this much.
 const LOOKUP_BYTES: usize = 1024;

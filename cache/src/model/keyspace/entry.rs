@@ -1,4 +1,7 @@
 //! A key with its value: 32 bytes in the table, and for a short string one allocation.
+//!
+//! A short string with a short key is *packed*: key, value and deadline share one block of bytes. Everything else is
+//! *boxed*. Only the keyspace changes an entry, because each change must reach its accounting.
 
 use std::mem;
 
@@ -13,10 +16,12 @@ use crate::model::value::{Collection, Value, Variant};
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
     body: Body,
+    /// The version and the time of the last use.
     pub(super) marks: Marks,
     hash: u32,
+    /// The entry's state in the eviction queues.
     pub(super) usage: Usage,
-    /// This field and [`Marks::has_deadline`] describe a packed body.
+    /// The length of the key in a packed body. With [`Marks::has_deadline`] it tells where the string lies.
     key_len: u8,
 }
 
@@ -60,7 +65,7 @@ impl Entry {
         Self { body, marks: Marks::UNUSED, hash: key.hash, usage: Usage::default(), key_len: 0 }
     }
 
-    /// For a key that a command creates.
+    /// Marks a key that a command creates as used now.
     pub(super) fn used_at(mut self, now_ms: u64) -> Self {
         self.marks.touch(now_ms);
         self
@@ -71,7 +76,7 @@ impl Entry {
         self.marks.version()
     }
 
-    /// The last millisecond since 1970 in which the key exists.
+    /// The last millisecond in which the key exists, on either of the keyspace's two clocks.
     pub(crate) fn deadline(&self) -> Option<u64> {
         match &self.body {
             Body::Packed(bytes) if self.marks.has_deadline() => bytes.last_chunk().copied().map(u64::from_le_bytes),
@@ -97,7 +102,7 @@ impl Entry {
         }
     }
 
-    /// `None` for a packed string.
+    /// Returns the value, or `None` for a packed string.
     pub(crate) fn value(&self) -> Option<&Value> {
         if let Body::Boxed(boxed) = &self.body { Some(&boxed.value) } else { None }
     }
@@ -156,6 +161,7 @@ impl Entry {
         }
     }
 
+    /// The id that names the rows of a collection's elements. It is 0 for a string.
     pub(super) fn id(&self) -> u64 {
         if let Body::Boxed(boxed) = &self.body { boxed.id } else { 0 }
     }
@@ -164,6 +170,7 @@ impl Entry {
         if let Body::Boxed(boxed) = &mut self.body { Some(&mut boxed.value) } else { None }
     }
 
+    /// Replaces the value by a string. A packed string of the same length is overwritten in place.
     pub(super) fn set_string(&mut self, string: &[u8], deadline: Option<u64>) {
         if let Body::Packed(bytes) = &mut self.body
             && self.marks.has_deadline() == deadline.is_some()
@@ -200,6 +207,7 @@ impl Entry {
         }
     }
 
+    /// Returns an entry with the same value and deadline under another key. A collection gets this `id`.
     pub(super) fn renamed(self, key: Key<'_>, id: u64) -> Self {
         match self.body {
             Body::Boxed(boxed) if boxed.value.collection().is_some() => {
@@ -209,6 +217,7 @@ impl Entry {
         }
     }
 
+    /// Returns an entry with the same key, version and usage, but another string and deadline.
     fn rebuilt(&self, string: &[u8], deadline: Option<u64>) -> Self {
         let new = Self::with_string(Key { name: self.name(), hash: self.hash }, string, deadline);
         Self { usage: self.usage, marks: self.marks.with_deadline(new.marks.has_deadline()), ..new }
@@ -249,7 +258,7 @@ impl Expiring for Entry {
 }
 
 const PACKED_STRING_MAX: usize = 4096;
-/// A slot of a table that is three quarters full.
+/// The memory of an entry's place in a table that is three quarters full.
 const SLOT_OVERHEAD: usize = 44;
 const BOXED_OVERHEAD: usize = 224;
 const DEADLINE_OVERHEAD: usize = 32;

@@ -1,4 +1,8 @@
 //! Maps Redis' eviction policies onto S3-FIFO.
+//!
+//! This is the eviction of the memory class: every key that the [`Policy`] may evict is in the queues of [`S3Fifo`],
+//! which picks the victim. `volatile-ttl` uses the index of deadlines instead. `victims.rs` has the eviction of the
+//! durable class.
 
 use std::fmt;
 use std::str::FromStr;
@@ -21,6 +25,7 @@ pub struct Policy {
     pub(super) victims: Victims,
 }
 
+/// The keys that a policy may evict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Victims {
     None,
@@ -44,7 +49,8 @@ pub(super) struct Eviction {
 impl Eviction {
     /// Queues all entries that `policy` may evict. O(keys) if that set changes.
     pub(super) fn set_policy(&mut self, policy: Policy, PerDatabase(tables): &mut Databases) {
-        if std::mem::replace(&mut self.policy, policy).victims == policy.victims {
+        if self.policy.victims == policy.victims {
+            self.policy = policy;
             return;
         }
         *self = Self { policy, ..Self::default() };
@@ -56,7 +62,7 @@ impl Eviction {
         }
     }
 
-    /// Follows every write. The entry had `old_bytes` before.
+    /// Updates the queues after a write. The entry had `old_bytes` before, or 0 if it is new.
     pub(super) fn update(&mut self, db: u8, entry: &mut Entry, old_bytes: u64) {
         let evictable = match self.policy.victims {
             Victims::None | Victims::NextToExpire => return,

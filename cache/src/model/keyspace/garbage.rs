@@ -16,19 +16,22 @@ use crate::model::value::Value;
 /// What was deleted and still holds memory.
 #[derive(Debug, Default)]
 pub struct Garbage {
-    /// Each with its id.
+    /// Deleted collections, each with its id.
     pub(super) collections: Vec<(u64, Value)>,
+    /// Emptied databases, each with its number and its index of deadlines.
     pub(super) databases: Vec<(u8, Table<Entry>, Index)>,
+    /// The keys of dead rows that loading has found.
     rows: Vec<Vec<u8>>,
+    /// An estimate of the memory of all this.
     pub(super) bytes: u64,
 }
 
-/// The keys of rows that wait for their deletion.
+/// The keys of rows that wait for their deletion. Each [`Garbage::free`] adds one sorted list.
 #[derive(Debug, Default)]
 pub struct DeadRows(Vec<Vec<Vec<u8>>>);
 
 impl Garbage {
-    /// Frees the memory. O(elements), so it belongs on another thread.
+    /// Frees the memory, and returns the keys of its rows. O(elements), so it belongs on another thread.
     pub fn free(self) -> DeadRows {
         let Self { collections, databases, mut rows, .. } = self;
         let list = |rows: &mut Vec<_>, id, value: Option<&Value>| {
@@ -36,7 +39,9 @@ impl Garbage {
                 collection.rows(&mut |row| rows.push(element_row(id, &row.name)));
             }
         };
-        collections.into_iter().for_each(|(id, value)| list(&mut rows, id, Some(&value)));
+        for (id, value) in collections {
+            list(&mut rows, id, Some(&value));
+        }
         for (db, table, _) in databases {
             for entry in table.into_items() {
                 rows.push(key_row(db, entry.name()));
@@ -53,6 +58,7 @@ impl Garbage {
         self.rows.push(key.to_vec());
     }
 
+    /// Whether it can be freed in the member's turn.
     pub(super) fn is_small(&self) -> bool {
         self.bytes <= SMALL_BYTES
     }
@@ -81,11 +87,13 @@ impl DeadRows {
             left -= last.len();
             slice.push(last);
         }
-        slice.extend(self.0.last_mut().map(|last| last.split_off(last.len() - left)));
+        if let Some(last) = self.0.last_mut() {
+            slice.push(last.split_off(last.len() - left));
+        }
         Self(slice)
     }
 }
 
-/// A few milliseconds of work.
+/// As much garbage as takes a few milliseconds to free.
 const SMALL_BYTES: u64 = 512 << 10;
 const SLICE_ROWS: usize = 1 << 15;

@@ -1,5 +1,8 @@
 //! Values that come from elsewhere: fill tokens, and bound keys that read through to a source.
 //!
+//! A *fill token* is a client's right to store a value after a miss, and any write ends it. A *bound* key shows a key of
+//! another store, the *source*. The owner of the memory class calls this file to load and drop such keys.
+//!
 //! 1. Every write to a key passes `Accounting::written`, even one that finds the key missing and changes nothing.
 //! 2. A bound key is *loaded* from the time that it gets the source's value, or the source's "missing", until it changes
 //!    here or there. Commands read only loaded keys, so a value that came by `SWAPDB` or with a slot is never shown.
@@ -14,9 +17,10 @@ use crate::model::fill::Fills;
 
 #[derive(Debug, Default)]
 pub(super) struct Loading {
-    /// Each key starts with its database number.
+    /// The fill tokens. Each of their keys starts with its database number.
     pub(super) fills: Fills,
     pub(super) bindings: Bindings,
+    /// The bound keys that are loaded.
     pub(super) loaded: BTreeSet<Bytes>,
     loaded_bytes: usize,
 }
@@ -57,6 +61,7 @@ impl Keyspace {
 
     /// Gives a bound key the source's value.
     pub(crate) fn load(&mut self, key: Bytes, value: Option<&[u8]>, now_ms: u64) {
+        // Make room by dropping the next names in order, which is as good as a random choice.
         while let Loading { loaded, loaded_bytes: LOADED_BYTES_MAX.., .. } = &self.accounting.loading
             && let Some(victim) = loaded.range(key.clone()..).chain(loaded).next().cloned()
         {
@@ -71,12 +76,13 @@ impl Keyspace {
         self.accounting.loading.loaded.insert(key);
     }
 
+    /// Drops the value of a bound key, so that the next read loads it again.
     pub(crate) fn unload(&mut self, key: &[u8], now_ms: u64) {
         self.view(self.bindings().database(key), now_ms, Access::Write).delete(key);
         self.accounting.loading.unload(key);
     }
 
-    /// O(loaded keys).
+    /// Drops the values of all bound keys. O(loaded keys).
     pub(crate) fn unload_all(&mut self, now_ms: u64) {
         while let Some(key) = self.accounting.loading.loaded.first().cloned() {
             self.unload(&key, now_ms);

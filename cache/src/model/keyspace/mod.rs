@@ -1,6 +1,10 @@
 //! The databases of one class, with expiry, eviction and versions. Commands reach them through a [`View`].
 //!
-//! 1. Every change to an entry is reported to the accounting.
+//! An [`Entry`] is a key with its value, and each database is one [`Table`] of entries. The owner of the memory class
+//! has a [`Keyspace`], and so has each replica of the durable class. Only the latter has a *journal*, which records the
+//! rows to save. The other files of this folder add methods for one subject each.
+//!
+//! 1. Every change to an entry is reported to the [`Accounting`].
 //! 2. No collection is empty.
 //! 3. A key or a field past its deadline is invisible, whether or not it has been removed yet. As in Redis, such a
 //!    field still counts in the length of its hash, and keeps the key in existence.
@@ -70,8 +74,9 @@ pub(crate) const STREAM_NODE_ENTRIES: u32 = 100;
 pub struct Keyspace {
     databases: Databases,
     accounting: Accounting,
+    /// The slots that this keyspace serves.
     pub(crate) share: Share,
-    /// Only the databases of this keyspace's own class have keys.
+    /// The class of each database. Only those of this keyspace's own class have keys.
     pub(crate) classes: Classes,
     hasher: Hasher,
     notices: Notices,
@@ -83,14 +88,17 @@ pub struct Keyspace {
     pub(crate) no_touch: bool,
     /// The time of the first command after keys were last loaded or imported. Such keys are idle since then.
     pub(crate) loaded_at_ms: Option<u64>,
+    /// The source of the random choices of commands such as `SPOP`.
     pub(crate) rng: Rng,
-    /// A script has called the running command.
+    /// Whether a script has called the running command.
     pub(crate) in_script: bool,
+    /// `maxmemory`, or 0 for no limit.
     bytes_max: u64,
     /// The most work that a durable write may take, in the unit of [`Budget`](crate::Budget).
     pub(crate) work_max: u64,
     /// What is left for work that no estimate can foresee. See [`View::spend`].
     pub(crate) spare_work: Cell<u64>,
+    /// The pass of defragmentation that is under way.
     pass: Option<Box<Pass>>,
     /// Only the event counters are kept here. `stats` adds the rest.
     counters: Stats,
@@ -129,10 +137,10 @@ pub struct DatabaseStats {
 /// A key as `WATCH` saw it.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Watch {
-    /// It may differ from the batch's database.
+    /// The key's database, which may differ from that of the batch.
     #[prost(uint32, tag = "1")]
     pub db: u32,
-    /// It need not exist.
+    /// The key, which need not exist.
     #[prost(bytes = "bytes", tag = "2")]
     pub key: Bytes,
     /// See [`Keyspace::version`].
@@ -140,6 +148,7 @@ pub struct Watch {
     pub version: u64,
 }
 
+/// Whether a command writes. Only reads count as hits and misses, and a durable read must change nothing.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Access {
     Read,
@@ -152,7 +161,7 @@ struct PerDatabase<T>([T; TABLES as usize]);
 type Databases = PerDatabase<Table<Entry>>;
 
 impl Keyspace {
-    /// About as many reads as a core can have in flight.
+    /// How many keys are prefetched at once: about as many reads as a core can have in flight.
     pub(crate) const PREFETCH_KEYS: usize = 16;
 
     /// Creates an empty keyspace without a limit. Clients must not be able to guess `seed`.
@@ -205,9 +214,7 @@ impl Keyspace {
                 _ => self.accounting.eviction.queues.victim(&mut self.databases.0),
             };
             let Some((db, place)) = victim else { return false };
-            self.discard_as(('e', "evicted"), db, place);
-            self.counters.evicted += 1;
-            self.accounting.note_no_writer();
+            self.discard_evicted(db, place);
         }
         true
     }
@@ -218,12 +225,14 @@ impl Keyspace {
             let Some((db, place)) = self.accounting.deadlines.first_expired(&self.databases.0, now_ms) else { break };
             self.discard_expired(db, place);
         }
+
         let mut fields_left = keys_max;
         while fields_left > 0
             && self.has_expired_fields(now_ms)
             && let Some(slot) = self.accounting.field_deadlines.earliest()
         {
-            fields_left -= self.expire_fields_at(slot, self.accounting.deadlines.ranges(0..now_ms), fields_left).max(1);
+            let removed = self.expire_fields_at(slot, self.accounting.deadlines.ranges(0..now_ms), fields_left);
+            fields_left -= removed.max(1);
         }
     }
 
@@ -242,7 +251,8 @@ impl Keyspace {
         let table = &self.databases[db];
         let place = table.find(hash, |entry| entry.field_deadlines().contains(&Some(deadline)));
         let entry = &table[place.expect("every deadline belongs to a hash")];
-        let (key, names) = (entry.name().to_vec(), field_names(entry, ranges, fields_max));
+        let key = entry.name().to_vec();
+        let names = field_names(entry, ranges, fields_max);
         // At time 0 the key itself has not expired.
         self.view(db, 0, Access::Write).remove_expired_fields(&key, &names);
         names.len()
@@ -260,6 +270,12 @@ impl Keyspace {
         }
     }
 
+    fn discard_evicted(&mut self, db: u8, place: Place) {
+        self.discard_as(('e', "evicted"), db, place);
+        self.counters.evicted += 1;
+        self.accounting.note_no_writer();
+    }
+
     fn discard_expired(&mut self, db: u8, place: Place) {
         self.discard_as(('x', "expired"), db, place);
         self.counters.expired += 1;
@@ -274,6 +290,7 @@ impl Keyspace {
     /// Returns a number that changes whenever the key is written, deleted or expires. `WATCH` compares it.
     pub fn version(&self, db: u8, key: &[u8], now_ms: u64) -> u64 {
         let hash = self.hasher.short(key);
+        // The lowest bit says whether the key exists. A missing key has the version of its bucket's last removal.
         let tombstone = self.accounting.tombstone(accounting::bucket(db, hash));
         match self.databases[db].lookup(hash, key) {
             Some(entry) if !self.is_expired(entry, now_ms) => entry.version() << 1 | 1,
@@ -308,7 +325,9 @@ impl Keyspace {
     /// If an invariant is broken, which is a bug in this crate.
     pub fn check_invariants(&self) {
         for db in 0..TABLES {
-            let (mut bytes, mut volatile, mut firsts) = (0, 0, BTreeSet::new());
+            let mut bytes = 0;
+            let mut volatile = 0;
+            let mut firsts = BTreeSet::new();
             for entry in self.databases[db].iter() {
                 assert!(entry.collection().is_none_or(|collection| collection.len() > 0), "a collection is empty");
                 assert!(entry.version() <= self.accounting.counter, "a later change could repeat a key's version");
@@ -334,7 +353,7 @@ impl Keyspace {
         self.accounting.bytes + self.accounting.eviction.queues.bytes()
     }
 
-    /// Keys that have expired count until they are removed.
+    /// Whether the database has keys. Those that have expired count until they are removed.
     pub(crate) fn has_keys(&self, db: u8) -> bool {
         self.databases[db].len() > 0
     }
@@ -352,6 +371,7 @@ impl Keyspace {
         self.databases[db].iter_from(cursor).take(count).map(|entry| entry.name().len() as u64).sum()
     }
 
+    /// The eviction policy of the durable class, as the log has last set it.
     pub(crate) fn logged_policy(&self) -> Policy {
         self.accounting.logged_policy
     }
@@ -364,6 +384,7 @@ impl Keyspace {
         self.bytes_max
     }
 
+    /// Whether the keys take more memory than `bytes_max`. 0 means no limit.
     pub(crate) fn exceeds(&self, bytes_max: u64) -> bool {
         bytes_max != 0 && self.used_bytes() > bytes_max
     }
@@ -416,15 +437,21 @@ impl Keyspace {
         self.accounting.field_deadlines.expired(now_ms).flat_map(|(_, db, hash)| self.databases[db].scan(hash, 1).0)
     }
 
+    /// Gives a command access to one database at one instant.
     pub(crate) fn view(&mut self, db: u8, now_ms: u64, access: Access) -> View<'_> {
         View { counts_uses: !self.no_touch, keyspace: self, number: db, now_ms, access }
     }
 
     /// Starts or stops collecting keys for [`Self::take_changes`].
     pub(crate) fn report_changes(&mut self, on: bool) {
-        self.accounting.changes = on.then(|| self.accounting.changes.take().unwrap_or_default());
+        if on {
+            self.accounting.changes.get_or_insert_default();
+        } else {
+            self.accounting.changes = None;
+        }
     }
 
+    /// Returns the keys that have changed since the last call, if any. `by` is the tracker of their writer.
     #[inline]
     pub(crate) fn take_changes(&mut self, by: Option<u64>) -> Option<ChangedKeys> {
         let changes = self.accounting.changes.as_mut().filter(|changes| changes.all || !changes.keys.is_empty())?;
@@ -433,13 +460,19 @@ impl Keyspace {
 
     /// Reports that any key may have changed, and ends all fill tokens.
     pub(crate) fn invalidate_all(&mut self) {
-        self.accounting.changes.iter_mut().for_each(|changes| *changes = ChangedKeys::everything());
+        if let Some(changes) = &mut self.accounting.changes {
+            *changes = ChangedKeys::everything();
+        }
         self.expire_fills(u64::MAX);
     }
 
     /// Starts or stops collecting keys for [`Self::take_ready`].
     pub fn track_ready(&mut self, on: bool) {
-        self.accounting.ready = on.then(|| self.accounting.ready.take().unwrap_or_default());
+        if on {
+            self.accounting.ready.get_or_insert_default();
+        } else {
+            self.accounting.ready = None;
+        }
     }
 
     /// Returns the keys at which a blocked command may continue: new lists and sorted sets, and changed streams.
@@ -453,7 +486,10 @@ impl Keyspace {
         self.accounting.journal.is_some()
     }
 
-    /// Strays must stay. In a small database, `WATCH` can tell exactly which keys have changed.
+    /// Whether `FLUSHDB` hands the whole table to the [`Garbage`].
+    ///
+    /// It must not while slots move, because the keys of other groups must stay. A small database is emptied key by
+    /// key, so that `WATCH` can tell exactly which keys have changed.
     pub(crate) fn clears_lazily(&self, db: u8) -> bool {
         self.frees_lazily() && self.share.strays_from.is_none() && self.databases[db].len() > BUCKETS.into()
     }
@@ -487,12 +523,14 @@ impl Keyspace {
         }
     }
 
+    /// Removes an entry whose value lives on, as under another key.
     fn take(&mut self, db: u8, place: Place) -> Entry {
         let mut entry = self.databases[db].remove(place);
         self.accounting.removed(db, &mut entry);
         entry
     }
 
+    /// Deletes an entry, and reports that as `event`.
     fn discard_as(&mut self, event: Event, db: u8, place: Place) {
         let mut entry = self.take(db, place);
         self.accounting.discarded(&mut entry);
@@ -501,6 +539,7 @@ impl Keyspace {
         }
     }
 
+    /// Deletes an entry without a notification.
     fn discard(&mut self, db: u8, place: Place) {
         let mut entry = self.take(db, place);
         self.accounting.discarded(&mut entry);
@@ -543,7 +582,7 @@ fn field_names(entry: &Entry, ranges: impl IntoIterator<Item = Range<u64>>, coun
     ranges.into_iter().flat_map(|range| hash.expiring(range)).take(count).map(|field| field.name().to_vec()).collect()
 }
 
-/// A few milliseconds of work.
+/// The most keys that one call evicts: a few milliseconds of work.
 const EVICTIONS_MAX: usize = 16_384;
-/// Any further ones stay hidden until a sweep.
+/// The most expired fields that [`Keyspace::expire_key`] removes. Any further ones stay hidden until a sweep.
 const SETTLED_FIELDS_MAX: usize = 1024;

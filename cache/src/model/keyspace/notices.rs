@@ -16,7 +16,7 @@ use crate::model::classes::DATABASES;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EventClasses(u16);
 
-/// Something has happened to a key.
+/// One keyspace notification: an event on a key.
 #[derive(Debug)]
 pub(crate) struct Notice {
     /// An [`Event`]. Its name is owned if it comes from the log.
@@ -25,20 +25,22 @@ pub(crate) struct Notice {
     pub(crate) key: Bytes,
 }
 
-/// The letter of its class, and its name.
+/// What has happened to a key: the letter of the event's class, and its name, such as `('g', "del")`.
 pub(crate) type Event = (char, &'static str);
 
 #[derive(Debug, Default)]
 pub(super) struct Notices {
+    /// The classes to collect.
     pub(super) wanted: EventClasses,
     list: Vec<Notice>,
     bytes: usize,
-    /// What a change of a value is reported as.
+    /// The event of the running command. A change of a value is reported as this.
     pub(super) current: Option<Event>,
 }
 
 impl EventClasses {
-    /// A replica cannot know what will be wanted. Misses are left out, because only one replica runs a read.
+    /// The classes that a durable keyspace collects: all but misses. A replica cannot know what will be wanted, and
+    /// only one replica runs a read.
     pub(super) const DURABLE: Self = Self((1 << (LETTERS.len() - 1)) - 1);
 
     pub(crate) fn has(self, letter: char) -> bool {
@@ -47,6 +49,7 @@ impl EventClasses {
 }
 
 impl Keyspace {
+    /// Sets the classes to collect. Without `K` or `E` nothing is published, so nothing is collected.
     pub(crate) fn report_events(&mut self, wanted: EventClasses) {
         self.notices.wanted = if wanted.has('K') || wanted.has('E') { wanted } else { EventClasses(0) };
     }
@@ -88,7 +91,9 @@ impl Keyspace {
             self.push_notice(Notice { event: (event.0, event.1.into()), db, key: Bytes::copy_from_slice(key) });
         }
         // `BITFIELD` writes several times, but has one event.
-        self.notices.current.take_if(|_| event.1 == "setbit");
+        if event.1 == "setbit" {
+            self.notices.current = None;
+        }
     }
 
     pub(crate) fn push_notice(&mut self, notice: Notice) {
@@ -114,11 +119,11 @@ impl fmt::Display for EventClasses {
     }
 }
 
-/// By bit number.
+/// The letters of the classes, by bit number.
 const LETTERS: &str = "g$lshzxetdnKEm";
 /// What `A` stands for.
 const ALL: &str = "g$lshzxetd";
-/// Further events of the same command, script or log entry are dropped.
+/// The limit on the notices of one command, script or log entry. Further ones are dropped.
 const BYTES_MAX: usize = 8 << 20;
 
 #[cfg(test)]

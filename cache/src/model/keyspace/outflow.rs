@@ -1,4 +1,7 @@
-//! The keys that a copy to another keyspace still has to send. `transfer.rs` describes the passes.
+//! The keys that a copy to another keyspace still has to send.
+//!
+//! The first pass scans the tables, and each further pass sends the keys that changed during the one before.
+//! `transfer.rs` runs the passes, and the keyspace reports every write to [`Outflow::key_changed`].
 
 use std::collections::BTreeSet;
 
@@ -13,23 +16,29 @@ use crate::model::table::Item;
 /// The sending end of a stream. It is not replicated.
 #[derive(Debug, Default)]
 pub(super) struct Outflow {
+    /// The random number that identifies the stream.
     pub(super) stream: u64,
+    /// The number of the last chunk.
     pub(super) chunks: u64,
     pub(super) slots: SlotSet,
-    /// `None` after the first pass.
+    /// Where the first pass continues. `None` once it has ended.
     pub(super) scan_from: Option<Position>,
+    /// The number of passes after the first.
     pub(super) passes: u32,
-    /// The keys to send in this pass, and those for the next.
+    /// The keys to send in this pass.
     pub(super) queue: BTreeSet<(u8, Vec<u8>)>,
+    /// The keys to send in the next pass.
     pub(super) changed: BTreeSet<(u8, Vec<u8>)>,
-    /// A stream that falls this far behind fails.
+    /// The stream fails if `changed` grows beyond this.
     pub(super) changed_max: usize,
     /// Encoded keys that did not fit into the last chunk.
     pub(super) unsent: Bytes,
+    /// Whether commands have stopped using the keys.
     pub(super) is_ending: bool,
 }
 
 impl Outflow {
+    /// Queues the key for the next pass, unless the first pass has yet to reach it.
     #[cold]
     pub(super) fn key_changed(&mut self, db: u8, entry: &Entry) {
         let is_scanned = self.scan_from.is_none_or(|from| (u64::from(db) << 32 | u64::from(entry.hash())) < from);

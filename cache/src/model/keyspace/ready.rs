@@ -1,4 +1,7 @@
 //! The keys at which a blocked command may continue.
+//!
+//! The keyspace adds a key when it gets a list, a sorted set or new stream entries. The owner or the store takes the
+//! list after each command or log entry, and wakes the clients that wait for those keys.
 
 use std::collections::BTreeSet;
 
@@ -6,14 +9,17 @@ use bytes::Bytes;
 
 #[derive(Debug, Default)]
 pub(super) struct ReadyKeys {
+    /// Databases and keys, in the order in which they became ready.
     keys: Vec<(u8, Bytes)>,
     /// The same keys, so that each is listed once.
     listed: BTreeSet<(u8, Bytes)>,
-    /// Above [`BYTES_MAX`] the list is incomplete. One script can create and delete any number of keys.
+    /// The memory of both lists. Above [`BYTES_MAX`] they are incomplete: one script can create and delete any number
+    /// of keys.
     bytes: usize,
 }
 
 impl ReadyKeys {
+    /// Declares every key ready, by marking the list as incomplete.
     pub(super) fn add_all(&mut self) {
         self.bytes = BYTES_MAX + 1;
     }
@@ -28,7 +34,7 @@ impl ReadyKeys {
         }
     }
 
-    /// `None` if the list is incomplete.
+    /// Returns the keys, or `None` if the list is incomplete.
     pub(super) fn into_keys(self) -> Option<Vec<(u8, Bytes)>> {
         (self.bytes <= BYTES_MAX).then_some(self.keys)
     }

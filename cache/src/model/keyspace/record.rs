@@ -1,4 +1,6 @@
-//! The row of a key.
+//! A key's [`Record`]: the form in which its entry is saved in a row, or sent to another keyspace.
+//!
+//! A record has the whole value of a string. The elements of a collection have rows of their own, under its `id`.
 
 use prost::Message;
 
@@ -10,16 +12,20 @@ use crate::model::value::Value;
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Record {
+    /// The type as `TYPE` reports it.
     #[prost(string, tag = "1")]
     pub(super) type_name: String,
     #[prost(uint64, tag = "2")]
     pub(super) version: u64,
     #[prost(uint64, optional, tag = "3")]
     pub(super) deadline: Option<u64>,
+    /// The value of a string. Empty for a collection.
     #[prost(bytes = "vec", tag = "4")]
     pub(super) string: Vec<u8>,
+    /// The id of a collection.
     #[prost(uint64, tag = "5")]
     pub(super) id: u64,
+    /// In a hash, the counter that numbers its fields in the order of their insertion.
     #[prost(uint64, tag = "6")]
     pub(super) sequence: u64,
 }
@@ -35,10 +41,13 @@ impl Record {
     pub(super) fn set_to(&mut self, entry: &Entry) {
         entry.type_name().clone_into(&mut self.type_name);
         entry.string().unwrap_or_default().clone_into(&mut self.string);
-        (self.version, self.deadline, self.id) = (entry.version(), entry.deadline(), entry.id());
+        self.version = entry.version();
+        self.deadline = entry.deadline();
+        self.id = entry.id();
         self.sequence = if let Some(Value::Hash(hash)) = entry.value() { hash.sequence } else { 0 };
     }
 
+    /// Builds the entry of the key `name`. A collection is still empty.
     pub(super) fn to_entry(&self, hasher: Hasher, name: &[u8]) -> Result<Entry, FormatError> {
         let key = Key { name, hash: hasher.short(name) };
         let mut entry = match Value::empty_collection(&self.type_name, hasher) {

@@ -1,4 +1,8 @@
-//! The rows of a durable keyspace. `docs/internals/formats-cache.md` describes them.
+//! The rows of a durable keyspace: how they are taken after changes, and loaded after a restart.
+//!
+//! There are four kinds, in this order: one [`Header`], a tombstone for each bucket of removed keys, a [`Record`] for
+//! each key, and a row for each element of a collection. A *dead* row belongs to something that was deleted: see
+//! `garbage.rs`. `docs/internals/formats-cache.md` describes the bytes.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -17,6 +21,7 @@ use crate::model::error::FormatError;
 use crate::model::table::Item;
 use crate::model::value::Row;
 
+/// The first row. It has the state that belongs to no key.
 #[derive(Clone, PartialEq, Message)]
 struct Header {
     #[prost(fixed64, tag = "1")]
@@ -54,6 +59,7 @@ pub(crate) struct RowLoader {
 }
 
 impl Keyspace {
+    /// Creates an empty keyspace of the durable class.
     pub(crate) fn with_journal(seed: u64, digest: u64) -> Self {
         let mut keyspace = Self::new(seed);
         keyspace.accounting.journal = Some(Journal::new(digest, 0));
@@ -70,19 +76,24 @@ impl Keyspace {
         self.accounting.journal.as_ref().is_some_and(Journal::is_filling)
     }
 
+    /// Passes each row that has changed since the last call to `take`. `None` deletes the row. If a key repeats, its
+    /// last row counts.
     pub(crate) fn take_rows(&mut self, clock_ms: u64, mut take: impl FnMut(Bytes, Option<Bytes>)) {
         let digest = self.digest();
         let Some(journal) = &mut self.accounting.journal else { return };
-        let garbage = self.accounting.garbage.is_small().then(|| mem::take(&mut self.accounting.garbage));
-        for row in garbage.unwrap_or_default().free().into_keys() {
-            match row.as_slice() {
-                [KEY, db, key @ ..] => _ = journal.keys.insert((*db, key.to_vec())),
-                row => {
-                    let (id, name) = split_element_row(row).expect("garbage has two kinds of rows");
+        // A little garbage is freed right here. More of it is left to another thread.
+        if self.accounting.garbage.is_small() {
+            for row in mem::take(&mut self.accounting.garbage).free().into_keys() {
+                if let [KEY, db, key @ ..] = row.as_slice() {
+                    // The key may exist again, so it is looked up below.
+                    journal.keys.insert((*db, key.to_vec()));
+                } else {
+                    let (id, name) = split_element_row(&row).expect("garbage has two kinds of rows");
                     journal.put(id, Row { name: name.to_vec(), value: None });
                 }
             }
         }
+
         let journal = mem::replace(journal, Journal::new(digest, self.accounting.counter));
         let header = Header {
             seed: self.hasher.0,
@@ -92,7 +103,10 @@ impl Keyspace {
             cleared_at: self.accounting.cleared_at.0.into(),
             policy: self.logged_policy().evicts().then(|| self.logged_policy().to_string()),
         };
-        journal.rows.into_iter().for_each(|(key, value)| take(key, value));
+
+        for (key, value) in journal.rows {
+            take(key, value);
+        }
         let mut put = |key: Vec<u8>, value: Option<Vec<u8>>| take(key.into(), value.map(Bytes::from));
         put(vec![HEADER], Some(header.encode_to_vec()));
         for bucket in journal.buckets {
@@ -108,27 +122,27 @@ impl Keyspace {
         }
     }
 
-    /// A key that exists again has a new row in place of the dead one.
+    /// Takes the dead rows to delete in one flush. It leaves out a key that exists again, whose new row has replaced
+    /// the dead one.
     pub(crate) fn take_dead_rows(&self, rows: &mut DeadRows) -> impl Iterator<Item = Vec<u8>> {
         let is_live = |row: &[u8]| matches!(row, [KEY, db, key @ ..] if self.stored(*db, key).is_some());
         rows.take_slice().into_keys().filter(move |row| !is_live(row))
     }
 
     pub(crate) fn figures(&self) -> Figures {
-        let (database_bytes, volatile) = (self.accounting.database_bytes.clone(), self.accounting.volatile.clone());
+        let database_bytes = self.accounting.database_bytes.clone();
+        let volatile = self.accounting.volatile.clone();
         Figures { database_bytes, volatile, work_max: self.work_max, day_offset_ms: self.day_offset_ms() }
     }
 
-    /// No write may follow.
+    /// Makes a partly loaded keyspace report the sizes of the whole one. No write may follow.
     pub(crate) fn adopt_figures(&mut self, figures: &Figures) {
-        Figures {
-            database_bytes: self.accounting.database_bytes,
-            volatile: self.accounting.volatile,
-            work_max: self.work_max,
-            day_offset_ms: self.accounting.deadlines.day_offset_ms,
-        } = figures.clone();
+        self.accounting.database_bytes = figures.database_bytes.clone();
+        self.accounting.bytes = figures.database_bytes.0.iter().sum();
+        self.accounting.volatile = figures.volatile.clone();
+        self.accounting.deadlines.day_offset_ms = figures.day_offset_ms;
         self.accounting.field_deadlines.day_offset_ms = figures.day_offset_ms;
-        self.accounting.bytes = self.accounting.database_bytes.0.iter().sum();
+        self.work_max = figures.work_max;
     }
 
     /// Inserts an entry with its saved version, and without a trace in the journal.
@@ -141,20 +155,19 @@ impl Keyspace {
 }
 
 impl RowLoader {
+    /// Adds the next row. Dead rows go to the garbage, so that they are deleted later.
     pub(crate) fn add(&mut self, key: &[u8], value: &[u8]) -> Result<(), FormatError> {
         match (key, &mut self.state) {
             ([HEADER], None) => {
                 let header = Header::decode(value).map_err(|_| FormatError("header"))?;
                 let mut keyspace = Keyspace::with_journal(header.seed, header.digest);
                 keyspace.accounting.counter = header.counter;
-                keyspace.accounting.journal.iter_mut().for_each(|journal| journal.taken_id = header.counter);
-                keyspace
-                    .accounting
-                    .cleared_at
-                    .0
-                    .iter_mut()
-                    .zip(&header.cleared_at)
-                    .for_each(|(at, saved)| *at = *saved);
+                if let Some(journal) = &mut keyspace.accounting.journal {
+                    journal.taken_id = header.counter;
+                }
+                for (at, saved) in keyspace.accounting.cleared_at.0.iter_mut().zip(&header.cleared_at) {
+                    *at = *saved;
+                }
                 let policy = header.policy.as_deref().map(str::parse).transpose().map_err(|_| FormatError("policy"))?;
                 keyspace.set_logged_policy(policy.unwrap_or_default());
                 self.state = Some((keyspace, header.clock_ms));
@@ -166,7 +179,8 @@ impl RowLoader {
             ([KEY, db @ 0..TABLES, name @ ..], Some((keyspace, _))) => {
                 let entry =
                     Record::decode(value).map_err(|_| FormatError("record"))?.to_entry(keyspace.hasher, name)?;
-                if (1..=keyspace.accounting.cleared_at[*db]).contains(&entry.version()) {
+                let is_dead = (1..=keyspace.accounting.cleared_at[*db]).contains(&entry.version());
+                if is_dead {
                     keyspace.accounting.garbage.add_row(key);
                 } else if entry.collection().is_none() {
                     keyspace.restore(*db, entry)?;
@@ -178,6 +192,7 @@ impl RowLoader {
                 let (id, name) = split_element_row(key).ok_or(FormatError("row key"))?;
                 match self.collections.get_mut(&id) {
                     Some((_, entry)) => load_element(entry, name, value)?,
+                    // The id was given out once, so the element belongs to a collection that was deleted.
                     None if id <= keyspace.accounting.counter => keyspace.accounting.garbage.add_row(key),
                     None => return Err(FormatError("collection id")),
                 }
@@ -207,21 +222,24 @@ impl RowLoader {
     /// Returns the keyspace and its clock, or `None` if there were no rows.
     pub(crate) fn finish(mut self) -> Result<Option<(Keyspace, u64)>, FormatError> {
         if let Some((keyspace, _)) = &mut self.state {
-            self.collections
-                .into_values()
-                .try_for_each(|(db, entry)| keyspace.restore(validate(db, &entry)?, entry))?;
+            for (db, entry) in self.collections.into_values() {
+                validate(db, &entry)?;
+                keyspace.restore(db, entry)?;
+            }
         }
         Ok(self.state)
     }
 }
 
+/// Adds the element in this row to the entry's collection.
 pub(super) fn load_element(entry: &mut Entry, name: &[u8], value: &[u8]) -> Result<(), FormatError> {
-    entry.value_mut().and_then(|target| target.collection_mut()?.load(name, value)).ok_or(FormatError("element"))
+    entry.value_mut().and_then(|target| target.collection_mut()).ok_or(FormatError::ELEMENT)?.load(name, value)
 }
 
-pub(super) fn validate(db: u8, entry: &Entry) -> Result<u8, FormatError> {
+/// Checks an entry whose elements have all been loaded.
+pub(super) fn validate(db: u8, entry: &Entry) -> Result<(), FormatError> {
     if entry.collection().is_some_and(|collection| collection.len() == 0) {
         return Err(FormatError("empty collection"));
     }
-    Some(db).filter(|&db| db < TABLES).ok_or(FormatError("database number"))
+    if db < TABLES { Ok(()) } else { Err(FormatError("database number")) }
 }

@@ -13,10 +13,11 @@ use crate::model::table::Item;
 
 #[derive(Debug, Default)]
 pub(crate) struct Share {
-    /// `None` stands for all slots.
+    /// The slots that are served. `None` stands for all.
     pub(crate) slots: Option<SlotSet>,
-    /// Strays may exist from this position on.
+    /// Where the sweep for strays continues. `None` if there are none.
     pub(crate) strays_from: Option<Position>,
+    /// Set while keys arrive from another keyspace.
     pub(crate) intake: Option<Intake>,
 }
 
@@ -30,15 +31,25 @@ pub(crate) struct Intake {
     pub(crate) parts: Vec<Bytes>,
 }
 
-/// A database number above 32 bits of a hash. Tables are sorted by hash, so it stays valid when they change.
+/// A place among all keys: a database number above 32 bits of a hash. Tables are sorted by hash, so it stays valid when
+/// they change.
 pub(super) type Position = u64;
+
+/// Some consecutive entries of one database.
+#[derive(Default)]
+pub(crate) struct Page<'a> {
+    pub(super) db: u8,
+    pub(crate) entries: Vec<&'a Entry>,
+    /// The position after them, unless they are the last of the keyspace.
+    pub(super) next: Option<Position>,
+}
 
 impl Keyspace {
     pub(crate) fn slots(&self) -> SlotSet {
         self.share.slots.clone().unwrap_or_else(SlotSet::all)
     }
 
-    /// Keys of lost slots become strays.
+    /// Serves these slots from now on. The keys of lost slots become strays.
     pub(crate) fn set_slots(&mut self, slots: SlotSet) {
         if !slots.includes(&self.slots()) {
             self.share.strays_from = Some(0);
@@ -46,9 +57,10 @@ impl Keyspace {
         self.share.slots = (slots.count() < SLOTS.into()).then_some(slots);
     }
 
-    /// Takes further slots. All strays must belong to them.
+    /// Serves further slots, whose keys have arrived. All strays must belong to them.
     pub(crate) fn acquire(&mut self, slots: SlotSet) {
-        (self.share.strays_from, self.share.intake) = (None, None);
+        self.share.strays_from = None;
+        self.share.intake = None;
         self.set_slots(slots);
         // A watched key may have been created and deleted while its slot was away.
         self.accounting.change_all_versions();
@@ -74,29 +86,34 @@ impl Keyspace {
 
     /// Deletes the strays among the next few thousand keys.
     pub(crate) fn sweep(&mut self) {
-        let Some((db, strays, next)) = self.next_strays().filter(|_| self.needs_sweep()) else { return };
-        for key in strays.into_iter().map(|entry| entry.name().to_vec()).collect::<Vec<_>>() {
+        if !self.needs_sweep() {
+            return;
+        }
+        let Some(Page { db, entries, next }) = self.next_strays() else { return };
+        let keys: Vec<_> = entries.into_iter().map(|entry| entry.name().to_vec()).collect();
+        for key in keys {
             self.remove_stored(db, &key);
         }
         self.share.strays_from = next;
     }
 
-    pub(crate) fn next_strays(&self) -> Option<(u8, Vec<&Entry>, Option<Position>)> {
-        let (db, mut entries, next) = self.page_at(self.share.strays_from?);
-        entries.retain(|entry| self.is_stray(db, entry));
-        Some((db, entries, next))
+    /// Returns the strays that the next [`Self::sweep`] would delete.
+    pub(crate) fn next_strays(&self) -> Option<Page<'_>> {
+        let mut page = self.page_at(self.share.strays_from?);
+        page.entries.retain(|entry| self.is_stray(page.db, entry));
+        Some(page)
     }
 
-    /// Returns some entries of one database, and the position after them unless they are the last.
-    pub(super) fn page_at(&self, position: Position) -> (u8, Vec<&Entry>, Option<Position>) {
+    /// Returns the next entries from this position on. It skips empty databases.
+    pub(super) fn page_at(&self, position: Position) -> Page<'_> {
         let mut databases =
             (0..DATABASES).filter(|db| u64::from(*db) >= position >> 32 && self.databases[*db].len() > 0);
-        let Some(db) = databases.next() else { return (0, Vec::new(), None) };
+        let Some(db) = databases.next() else { return Page::default() };
         let start = u64::from(db) << 32;
         let (entries, cursor) = self.databases[db].scan(position.saturating_sub(start) as u32, PAGE_KEYS);
         let next =
             if cursor == 0 { databases.next().map(|db| u64::from(db) << 32) } else { Some(start + u64::from(cursor)) };
-        (db, entries, next)
+        Page { db, entries, next }
     }
 
     pub(super) fn remove_stored(&mut self, db: u8, key: &[u8]) {
@@ -105,10 +122,11 @@ impl Keyspace {
         }
     }
 
+    /// Whether the key belongs to another group. The hidden databases of scripts are outside the slots.
     pub(crate) fn is_foreign(&self, db: u8, key: &[u8]) -> bool {
         db < DATABASES && !self.serves_key(key)
     }
 }
 
-/// Less than a millisecond of work.
+/// The keys of a page: less than a millisecond of work.
 const PAGE_KEYS: usize = 2048;

@@ -1,4 +1,8 @@
 //! The two clocks of a keyspace. `now_ms` measures elapsed time. The time of day differs from it by an offset.
+//!
+//! A deadline from `EXPIRE` is on the first clock, so a step of the system's clock does not move it. One from
+//! `EXPIREAT` is a time of day, and has the bit [`ABSOLUTE`] set. [`Keyspace::resolve`] brings both onto the first
+//! clock. Until an offset is set, the two clocks are the same.
 
 use std::ops::Range;
 
@@ -18,19 +22,20 @@ impl Keyspace {
     #[cold]
     fn step_day(&mut self, now_ms: u64, offset_ms: i64) {
         let before = ABSOLUTE | self.day_ms(now_ms);
-        let is_first = self.accounting.deadlines.day_offset_ms.replace(offset_ms).is_none();
+        let is_first = self.accounting.deadlines.day_offset_ms.is_none();
+        self.accounting.deadlines.day_offset_ms = Some(offset_ms);
         self.accounting.field_deadlines.day_offset_ms = Some(offset_ms);
         let after = ABSOLUTE | self.day_ms(now_ms);
-        while let Some(slot) =
-            (!is_first && after < before).then(|| self.accounting.deadlines.within(after..before).next()).flatten()
-        {
+        if is_first || after >= before {
+            return;
+        }
+
+        // The time of day has gone back. Whatever had expired by the old one must not become visible again.
+        while let Some(slot) = { self.accounting.deadlines.within(after..before).next() } {
             let (db, place) = find(&self.databases.0, slot);
             self.discard_expired(db, place);
         }
-        while !is_first
-            && after < before
-            && let Some(slot) = { self.accounting.field_deadlines.within(ABSOLUTE..before).next() }
-        {
+        while let Some(slot) = { self.accounting.field_deadlines.within(ABSOLUTE..before).next() } {
             self.expire_fields_at(slot, Some(ABSOLUTE..before), usize::MAX);
         }
     }
@@ -84,6 +89,7 @@ impl Keyspace {
         passed.is_none()
     }
 
+    /// Whether the entry's deadline has passed. Unlike [`Self::is_live`], it leaves no note.
     pub(crate) fn is_expired(&self, entry: &Entry, now_ms: u64) -> bool {
         self.expiry(entry).is_some_and(|expiry| expiry < now_ms)
     }

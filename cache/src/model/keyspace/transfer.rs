@@ -3,6 +3,9 @@
 //! The first pass scans the tables. Each further pass sends the keys that changed during the one before. When little is
 //! left, the caller stops the commands and asks for the rest. This is the pre-copy of Clark et al., "Live Migration of
 //! Virtual Machines" (2005). A key always travels whole, with its deadline: all groups and members share one clock.
+//!
+//! The keys travel as a *stream* of numbered [`Chunk`]s. The sender calls [`Keyspace::begin_export`] and then
+//! [`Keyspace::export`], and keeps its state in an [`Outflow`]. The receiver calls [`Keyspace::import`].
 
 use std::mem;
 
@@ -12,14 +15,15 @@ use prost::Message;
 use super::outflow::Outflow;
 use super::record::Record;
 use super::saved::{load_element, validate};
-use super::share::Intake;
+use super::share::{Intake, Page};
 use super::{Entry, Keyspace};
 use crate::model::classes::DATABASES;
+use crate::model::error::FormatError;
 use crate::model::partition::{Chunk, SlotSet, StepResult};
 use crate::model::table::Item;
 use crate::model::value::{Field, Value};
 
-/// A stream is a sequence of these, each with its length.
+/// One key in a stream. A stream is a sequence of these, each with its length.
 #[derive(Clone, PartialEq, Message)]
 struct Transferred {
     #[prost(uint32, tag = "1")]
@@ -34,8 +38,16 @@ struct Transferred {
     elements: Vec<Vec<u8>>,
 }
 
+/// The keys that the next chunk encodes.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct ExportPlan {
+    keys: usize,
+    /// Their size in memory.
+    pub(crate) bytes: u64,
+}
+
 impl Keyspace {
-    /// Replaces any earlier stream, and returns chunk 0.
+    /// Begins a stream of the keys in these slots, in place of any earlier one. Returns chunk 0.
     pub(crate) fn begin_export(&mut self, stream: u64, slots: SlotSet) -> Chunk {
         let scan_from = (slots.count() > 0).then_some(0);
         let changed_max = (0..DATABASES).map(|db| self.databases[db].len()).sum::<usize>() + NEW_KEYS_MAX;
@@ -64,19 +76,21 @@ impl Keyspace {
     /// Returns the next chunk, or `None` if the stream has failed or was replaced. `is_ending` promises that no command
     /// uses its keys any more.
     pub(crate) fn export(&mut self, stream: u64, now_ms: u64, is_ending: bool) -> Option<Chunk> {
-        let (count, _) = self.plan_export(now_ms, is_ending);
-        let mut outflow = self
-            .accounting
-            .outflow
-            .take_if(|outflow| outflow.stream == stream)
-            .filter(|outflow| !outflow.has_failed())?;
-        if count > 0 {
+        let plan = self.plan_export(now_ms, is_ending);
+        let mut outflow = self.accounting.outflow.take_if(|outflow| outflow.stream == stream)?;
+        if outflow.has_failed() {
+            return None;
+        }
+
+        if plan.keys > 0 {
             let mut bytes = Vec::new();
-            for (db, key) in std::iter::from_fn(|| outflow.queue.pop_first()).take(count) {
+            for _ in 0..plan.keys {
+                let Some((db, key)) = outflow.queue.pop_first() else { break };
                 self.pack(db, key, now_ms).encode_length_delimited(&mut bytes).expect("the buffer grows");
             }
             outflow.unsent = bytes.into();
         }
+
         outflow.chunks += 1;
         let bytes = outflow.unsent.split_to(outflow.unsent.len().min(CHUNK_BYTES_MAX));
         let chunk = Chunk {
@@ -91,35 +105,42 @@ impl Keyspace {
         Some(chunk)
     }
 
-    /// Chooses the keys that the next chunk encodes. Returns their number and their size in memory.
-    pub(crate) fn plan_export(&mut self, now_ms: u64, is_ending: bool) -> (usize, u64) {
+    /// Chooses the keys that the next chunk encodes. There are none while the rest of a large key waits to be sent.
+    pub(crate) fn plan_export(&mut self, now_ms: u64, is_ending: bool) -> ExportPlan {
+        let mut plan = ExportPlan::default();
         let Some(mut outflow) = self.accounting.outflow.take_if(|outflow| outflow.unsent.is_empty()) else {
-            return (0, 0);
+            return plan;
         };
-        if is_ending && !mem::replace(&mut outflow.is_ending, true) {
+        if is_ending && !outflow.is_ending {
+            outflow.is_ending = true;
             // A client may have seen these keys as expired. A slower clock at the target must not bring them back.
-            for (_, db, hash) in
-                self.accounting.deadlines.expired(now_ms).chain(self.accounting.field_deadlines.expired(now_ms))
-            {
-                self.databases[db].scan(hash, 1).0.into_iter().for_each(|entry| outflow.key_changed(db, entry));
+            let expired =
+                self.accounting.deadlines.expired(now_ms).chain(self.accounting.field_deadlines.expired(now_ms));
+            for (_, db, hash) in expired {
+                for entry in self.databases[db].scan(hash, 1).0 {
+                    outflow.key_changed(db, entry);
+                }
             }
         }
         if outflow.queue.is_empty() && !outflow.has_failed() {
             self.refill(&mut outflow);
         }
-        let (mut count, mut bytes) = (0, 0);
+
         for (db, key) in &outflow.queue {
-            count += 1;
-            bytes += self.stored(*db, key).map_or(key.len() as u64 + 64, Entry::bytes);
-            if bytes >= SLICE_BYTES {
+            plan.keys += 1;
+            plan.bytes += self.stored(*db, key).map_or(key.len() as u64 + 64, Entry::bytes);
+            if plan.bytes >= SLICE_BYTES {
                 break;
             }
         }
         self.accounting.outflow = Some(outflow);
-        (count, bytes)
+        plan
     }
 
-    /// Stores the keys of the next chunk. Before a stream opens, all strays are deleted.
+    /// Stores the keys of the next chunk. A repeated chunk changes nothing, and one after a gap is refused.
+    ///
+    /// Chunk 0 opens a stream. It must be repeated until all strays are deleted, because they may be left from an
+    /// earlier attempt.
     pub(crate) fn import(&mut self, chunk: &Chunk) -> StepResult {
         match self.share.intake.as_mut().filter(|intake| intake.stream == chunk.stream) {
             Some(intake) if chunk.number <= intake.number => StepResult::Done,
@@ -127,7 +148,7 @@ impl Keyspace {
                 intake.number = chunk.number;
                 intake.parts.push(chunk.bytes.clone());
                 let complete = if chunk.is_partial { Vec::new() } else { mem::take(&mut intake.parts).concat() };
-                if self.unpack(&complete).is_none() {
+                if self.unpack(&complete).is_err() {
                     self.share.intake = None;
                     return StepResult::Refused;
                 }
@@ -149,14 +170,18 @@ impl Keyspace {
 
     /// Deletes the key in every database.
     pub(crate) fn remove_everywhere(&mut self, key: &[u8]) {
-        (0..DATABASES).for_each(|db| self.remove_stored(db, key));
+        for db in 0..DATABASES {
+            self.remove_stored(db, key);
+        }
     }
 
+    /// Queues the next page of the first pass, or else the keys of the next pass.
     fn refill(&self, outflow: &mut Outflow) {
         if let Some(position) = outflow.scan_from {
-            let (db, entries, next) = self.page_at(position);
+            let Page { db, entries, next } = self.page_at(position);
             let keys = entries.into_iter().map(Item::name).filter(|key| outflow.slots.contains_key(key));
-            (outflow.queue, outflow.scan_from) = (keys.map(|key| (db, key.to_vec())).collect(), next);
+            outflow.queue = keys.map(|key| (db, key.to_vec())).collect();
+            outflow.scan_from = next;
         } else {
             outflow.queue = mem::take(&mut outflow.changed);
             outflow.passes = outflow.passes.saturating_add(1);
@@ -169,8 +194,10 @@ impl Keyspace {
         packed.collect::<Vec<_>>().concat().into()
     }
 
+    /// Encodes a key without its expired fields. A key that is missing or has expired becomes a deletion.
     fn pack(&self, db: u8, key: Vec<u8>, now_ms: u64) -> Transferred {
-        let (entry, mut rows) = (self.stored(db, &key).filter(|entry| !self.is_expired(entry, now_ms)), Vec::new());
+        let entry = self.stored(db, &key).filter(|entry| !self.is_expired(entry, now_ms));
+        let mut rows = Vec::new();
         if let Some(collection) = entry.and_then(Entry::collection) {
             collection.rows(&mut |row| rows.push([row.name, row.value.unwrap_or_default()]));
         }
@@ -182,24 +209,32 @@ impl Keyspace {
         Transferred { db: db.into(), key, record: entry.map(Record::of), elements: rows.into_flattened() }
     }
 
-    /// Returns `None` if the bytes are malformed.
-    pub(crate) fn unpack(&mut self, mut bytes: &[u8]) -> Option<()> {
+    /// Stores or deletes the encoded keys. At malformed bytes it stops, and the keys before them stay stored.
+    pub(crate) fn unpack(&mut self, mut bytes: &[u8]) -> Result<(), FormatError> {
         while !bytes.is_empty() {
-            let Transferred { db, key, record, elements } = Transferred::decode_length_delimited(&mut bytes).ok()?;
-            let db = u8::try_from(db).ok().filter(|db| *db < DATABASES)?;
+            let Transferred { db, key, record, elements } =
+                Transferred::decode_length_delimited(&mut bytes).map_err(|_| FormatError("record"))?;
+            let db = u8::try_from(db).ok().filter(|db| *db < DATABASES).ok_or(FormatError("database number"))?;
             let Some(mut record) = record else {
                 self.remove_stored(db, &key);
                 continue;
             };
+
+            // The sender's collection id may be in use here.
             record.id = self.accounting.next_number();
-            let mut entry = record.to_entry(self.hasher, &key).ok()?;
-            elements.as_chunks().0.iter().try_for_each(|[name, value]| load_element(&mut entry, name, value)).ok()?;
-            validate(db, &entry).ok()?;
-            self.accounting.journal.iter_mut().for_each(|journal| journal.all_elements_added(&entry));
+            let mut entry = record.to_entry(self.hasher, &key)?;
+            for [name, value] in elements.as_chunks().0 {
+                load_element(&mut entry, name, value)?;
+            }
+            validate(db, &entry)?;
+
+            if let Some(journal) = &mut self.accounting.journal {
+                journal.all_elements_added(&entry);
+            }
             self.replace(db, entry);
             self.loaded_at_ms = None;
         }
-        Some(())
+        Ok(())
     }
 }
 
@@ -207,8 +242,10 @@ impl Keyspace {
 const SLICE_BYTES: u64 = 96 << 10;
 const CHUNK_BYTES_MAX: usize = 256 << 10;
 const USUAL_PASSES: u32 = 3;
-/// If commands change keys faster than they are copied, further passes gain nothing.
+/// After this many passes the copy counts as caught up. If commands change keys faster than they are copied, further
+/// passes gain nothing.
 const PASSES_MAX: u32 = 8;
+/// A stream fails if more keys wait than it began with, plus this many.
 const NEW_KEYS_MAX: usize = 1 << 20;
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use crate::model::classes::DATABASES;
 use crate::model::table::Item;
 
 impl Keyspace {
-    /// How far writes may exceed the memory limit while the leader evicts.
+    /// How far writes may exceed the memory limit while the leader evicts. It is 0 if no key can be evicted.
     pub(crate) fn headroom(&self) -> u64 {
         let has_victims = |db| match self.accounting.logged_policy.victims {
             Victims::None => false,
@@ -26,19 +26,26 @@ impl Keyspace {
         let (mut sample, next) = if victims == Victims::NextToExpire { (Vec::new(), hand) } else { self.sample(hand) };
         sample.retain(|(_, entry)| victims == Victims::All || entry.deadline().is_some());
         sample.sort_unstable_by_key(|(_, entry)| (entry.hits(), entry.version()));
-        let used: Vec<_> = sample.iter().filter(|(_, e)| e.hits() > 0).map(|(db, entry)| (*db, entry.hash())).collect();
+        let used: Vec<_> =
+            sample.iter().filter(|(_, entry)| entry.hits() > 0).map(|(db, entry)| (*db, entry.hash())).collect();
+
+        // Only the least used quarter may go. If few keys have a deadline, the sample may have none of them.
         sample.truncate(sample.len().div_ceil(4));
         if sample.is_empty() && victims != Victims::None {
             sample = self.next_to_expire();
         }
-        let (mut picked, mut key_bytes) = (Vec::new(), 0);
+
+        let mut picked = Vec::new();
+        let mut key_bytes = 0;
         for (db, entry) in sample {
             if bytes == 0 || key_bytes > KEY_BYTES_MAX {
                 break;
             }
-            (bytes, key_bytes) = (bytes.saturating_sub(entry.bytes()), key_bytes + entry.name().len());
+            bytes = bytes.saturating_sub(entry.bytes());
+            key_bytes = key_bytes + entry.name().len();
             picked.push(Watch { db: db.into(), key: entry.name().to_vec().into(), version: entry.version() });
         }
+        // The keys in the sample have had their turn, so their uses count less from now on.
         for (db, hash) in used {
             if let Some(place) = self.databases[db].find(hash, |entry| entry.hits() > 0) {
                 self.databases[db][place].usage.age();
@@ -53,9 +60,7 @@ impl Keyspace {
         let Some(db) = (0..DATABASES).find(|number| u32::from(*number) == *db) else { return };
         let Ok(place) = self.databases[db].search(self.hasher.short(key), key) else { return };
         if self.databases[db][place].version() == *version && self.serves_key(key) {
-            self.discard_as(('e', "evicted"), db, place);
-            self.counters.evicted += 1;
-            self.accounting.note_no_writer();
+            self.discard_evicted(db, place);
         }
     }
 
@@ -72,6 +77,7 @@ impl Keyspace {
         (sample.collect(), end.unwrap_or(0))
     }
 
+    /// Returns the keys with the earliest deadlines, each with its database.
     fn next_to_expire(&self) -> Vec<(u8, &Entry)> {
         let of = |db| {
             let table = &self.databases[db];
@@ -87,5 +93,6 @@ impl Keyspace {
 }
 
 const SAMPLE_KEYS: usize = 8192;
+/// The limit on the names in one log entry.
 const KEY_BYTES_MAX: usize = 256 << 10;
 const HEADROOM_BYTES: u64 = 64 << 20;

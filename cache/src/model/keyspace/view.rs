@@ -1,4 +1,10 @@
 //! One database at one instant: the operations that commands are written with.
+//!
+//! A command gets a [`View`] in its context. The view hides expired keys, counts hits and uses, sends keyspace
+//! notifications, and reports every write to the [`Accounting`]. A command therefore only reads and edits values.
+//!
+//! A *stray* is a key in a slot that this group does not serve (`share.rs`). An [`Event`] is a keyspace notification,
+//! as the letter of its class and its name.
 
 use std::mem;
 
@@ -13,8 +19,10 @@ use crate::model::hash::Hasher;
 use crate::model::table::{Item, Place, Table};
 use crate::model::value::{Edit, Field, Hash, Value, Variant};
 
+/// One database of a keyspace, as one command sees it.
 pub(crate) struct View<'a> {
     pub(super) keyspace: &'a mut Keyspace,
+    /// The number of the database.
     pub(crate) number: u8,
     pub(crate) now_ms: u64,
     pub(super) access: Access,
@@ -26,11 +34,13 @@ pub(crate) struct View<'a> {
 #[derive(Clone, Copy)]
 pub(crate) struct LiveHash<'a> {
     pub(crate) stored: &'a Hash,
+    /// The keyspace, which converts deadlines between its two clocks.
     pub(crate) clocks: &'a Keyspace,
     now_ms: u64,
 }
 
 impl<'a> LiveHash<'a> {
+    /// Whether the field has not expired.
     pub(crate) fn shows(self, field: &Field) -> bool {
         self.clocks.is_live(field.deadline(), self.now_ms)
     }
@@ -49,6 +59,7 @@ impl<'a> LiveHash<'a> {
 }
 
 impl View<'_> {
+    /// Returns a view of another database at the same instant.
     pub(crate) fn other(&mut self, db: u8) -> View<'_> {
         self.keyspace.view(db, self.now_ms, self.access)
     }
@@ -99,7 +110,7 @@ impl View<'_> {
         self.keyspace.notify(event, self.number, key);
     }
 
-    /// Includes expired entries: see [`Self::is_visible`].
+    /// Returns the database's table. It includes expired entries: see [`Self::is_visible`].
     pub(crate) fn table(&self) -> &Table<Entry> {
         &self.keyspace.databases[self.number]
     }
@@ -108,12 +119,12 @@ impl View<'_> {
         self.keyspace.is_visible(entry, self.now_ms)
     }
 
-    /// For commands that list keys. While slots move, the table also holds keys of other groups.
+    /// Whether commands that list keys show this one. While slots move, the table also has keys of other groups.
     pub(crate) fn is_listed(&self, entry: &Entry) -> bool {
         !self.keyspace.is_stray(self.number, entry) && self.is_visible(entry)
     }
 
-    /// O(keys) while slots move.
+    /// The number of keys, including expired ones that are not removed yet. O(keys) while slots move.
     pub(crate) fn count(&self) -> usize {
         match self.keyspace.share.strays_from {
             None => self.table().len(),
@@ -131,6 +142,7 @@ impl View<'_> {
         entry.marks.idle_ms(self.now_ms).unwrap_or_else(since_load)
     }
 
+    /// Looks a key up, and counts the use and the hit or miss.
     pub(crate) fn entry(&mut self, key: &[u8]) -> Option<&Entry> {
         self.visit(key).map(|place| &self.table()[place])
     }
@@ -157,14 +169,25 @@ impl View<'_> {
         self.edit(key, change)
     }
 
+    /// Removes these fields as an expiry: it is no use of the key, and has its own event in place of the command's.
     pub(super) fn remove_expired_fields(&mut self, key: &[u8], names: &[impl AsRef<[u8]>]) {
-        let Some(entry) = self.peek(key).filter(|_| !names.is_empty()) else { return };
+        let Some(entry) = self.peek(key) else { return };
+        if names.is_empty() {
+            return;
+        }
         let event = (!self.keyspace.is_stray(self.number, entry)).then_some(('h', "hexpired"));
         let running = mem::replace(&mut self.keyspace.notices.current, event);
         let counted_uses = mem::take(&mut self.counts_uses);
-        let removed = self.edit::<Hash, _>(key, |hash| names.iter().for_each(|name| _ = hash.remove(name.as_ref())));
+
+        let removed = self.edit::<Hash, _>(key, |hash| {
+            for name in names {
+                hash.remove(name.as_ref());
+            }
+        });
         debug_assert!(removed.is_ok(), "only a hash has fields");
-        (self.keyspace.notices.current, self.counts_uses) = (running, counted_uses);
+
+        self.keyspace.notices.current = running;
+        self.counts_uses = counted_uses;
         self.keyspace.accounting.note_no_writer();
     }
 
@@ -182,6 +205,7 @@ impl View<'_> {
         place
     }
 
+    /// Looks up several keys at once. The first pass counts the uses, and the second only borrows.
     pub(crate) fn entries(&mut self, keys: &[&[u8]]) -> Vec<Option<&Entry>> {
         for key in keys {
             self.entry(key);
@@ -261,7 +285,8 @@ impl View<'_> {
 
     /// Changes a collection. A missing key counts as an empty collection, and an empty collection is deleted.
     pub(crate) fn edit<T: Variant, R>(&mut self, key: &[u8], change: impl FnOnce(&mut Edit<'_, T>) -> R) -> Result<R> {
-        let (db, key) = (self.number, self.keyspace.key(key));
+        let db = self.number;
+        let key = self.keyspace.key(key);
         let found = self.search(key);
         let Keyspace { databases, accounting, hasher, .. } = &mut *self.keyspace;
         let mut created = None;
@@ -269,13 +294,19 @@ impl View<'_> {
             Ok(place) => &mut databases[db][place],
             Err(_) => created.insert(Entry::with_value(key, T::empty(*hasher), accounting.next_number(), None)),
         };
-        let (id, before) = (entry.id(), Footprint::of(entry));
+        let id = entry.id();
+        let before = Footprint::of(entry);
+
         let collection = entry.value_mut().and_then(T::of_mut).ok_or(Error::WRONG_TYPE)?;
         let mut edit = Edit::new(collection, accounting.journal.is_some());
         let result = change(&mut edit);
-        let (is_empty, changes) = (edit.len() == 0, edit.changes);
+        let is_empty = edit.len() == 0;
+        let changes = edit.changes;
+
         if let (Some(journal), Some(rows)) = (&mut accounting.journal, changes.rows) {
-            rows.into_iter().for_each(|row| journal.element_changed(id, row));
+            for row in rows {
+                journal.element_changed(id, row);
+            }
         }
         if found.is_ok() && changes.any {
             accounting.changed(db, entry, before);
@@ -286,6 +317,7 @@ impl View<'_> {
         if changes.any {
             self.notify_change(key.name, found.is_err());
         }
+
         match (found, created) {
             (Ok(place), _) if is_empty => self.keyspace.discard_as(DELETED, db, place),
             (Err(place), Some(entry)) if !is_empty => self.keyspace.insert(db, place, entry.used_at(self.now_ms)),
@@ -302,8 +334,10 @@ impl View<'_> {
     /// Removes most of a collection by copying the rest to a new one. The old one is freed like a deleted value.
     pub(crate) fn rebuild<T: Variant>(&mut self, key: &[u8], copy: impl FnOnce(&T, &mut Edit<'_, T>)) {
         let Some(place) = self.find(key) else { return };
-        let (db, name) = (self.number, self.keyspace.key(key));
-        let (mut old, mut value) = (self.keyspace.take(db, place), T::empty(self.hasher()));
+        let db = self.number;
+        let name = self.keyspace.key(key);
+        let mut old = self.keyspace.take(db, place);
+        let mut value = T::empty(self.hasher());
         if let (Ok(old), Some(new)) = (old.downcast(), T::of_mut(&mut value)) {
             copy(old, &mut Edit::new(new, false));
         }
@@ -313,13 +347,21 @@ impl View<'_> {
             return self.notify(DELETED, key);
         }
         let entry = Entry::with_value(name, value, self.keyspace.accounting.next_number(), old.deadline());
-        self.keyspace.accounting.journal.iter_mut().for_each(|journal| journal.all_elements_added(&entry));
+        if let Some(journal) = &mut self.keyspace.accounting.journal {
+            journal.all_elements_added(&entry);
+        }
         self.keyspace.replace(db, entry.used_at(self.now_ms));
     }
 
     /// Stores a new collection in place of any value and returns its length.
     pub(crate) fn store<T: Variant>(&mut self, key: &[u8], fill: impl FnOnce(&mut Edit<'_, T>)) -> Result<usize> {
-        let existed = self.find(key).inspect(|&place| self.keyspace.discard(self.number, place)).is_some();
+        let old = self.find(key);
+        if let Some(place) = old {
+            self.keyspace.discard(self.number, place);
+        }
+        let existed = old.is_some();
+
+        // `edit` would report a new key even if it replaces one, so the notifications are sent below.
         let wanted = mem::take(&mut self.keyspace.notices.wanted);
         let len = self.edit(key, |collection| {
             fill(collection);
@@ -348,11 +390,15 @@ impl View<'_> {
         self.notify_change(key.name, true);
     }
 
-    /// Returns whether the key existed.
+    /// Deletes the key, and returns whether it existed.
     pub(crate) fn delete(&mut self, key: &[u8]) -> bool {
-        self.find(key).inspect(|&place| self.keyspace.discard_as(DELETED, self.number, place)).is_some()
+        let Some(place) = self.find(key) else { return false };
+        self.keyspace.discard_as(DELETED, self.number, place);
+        true
     }
 
+    /// Moves a value to another key or database, in place of any value there. A collection keeps its id, so no row of
+    /// an element changes.
     pub(crate) fn rename(&mut self, key: &[u8], to_db: u8, to_key: &[u8]) {
         let Some(place) = self.find(key) else { return };
         let entry = self.keyspace.take(self.number, place);
@@ -364,6 +410,7 @@ impl View<'_> {
         self.keyspace.notify(('g', to), to_db, to_key);
     }
 
+    /// Copies a value to another key or database, in place of any value there.
     pub(crate) fn copy(&mut self, key: &[u8], to_db: u8, to_key: &[u8]) {
         let Some(entry) = self.peek(key).cloned() else { return };
         let entry = entry.renamed(self.keyspace.key(to_key), self.keyspace.accounting.next_number());
@@ -375,7 +422,7 @@ impl View<'_> {
         self.keyspace.notify(('g', "copy_to"), to_db, to_key);
     }
 
-    /// O(keys), except in a large durable database.
+    /// Deletes all keys. O(keys), except in a large durable database.
     pub(crate) fn clear(&mut self) {
         if self.keyspace.clears_lazily(self.number) {
             return self.clear_lazily();
@@ -383,14 +430,19 @@ impl View<'_> {
         self.drain(|accounting, mut entry| accounting.discarded(&mut entry));
     }
 
-    /// O(keys) in both databases.
+    /// Exchanges the keys with those of another database. O(keys) in both.
     pub(crate) fn swap_with(&mut self, other: u8) {
-        let (this, mut moved) = (self.number, Vec::new());
+        let this = self.number;
+        let mut moved = Vec::new();
         self.drain(|_, entry| moved.push((other, entry)));
         self.other(other).drain(|_, entry| moved.push((this, entry)));
-        moved.into_iter().for_each(|(db, entry)| self.keyspace.replace(db, entry));
+        for (db, entry) in moved {
+            self.keyspace.replace(db, entry);
+        }
     }
 
+    /// Takes every entry out of the database and passes it to `receive`. Strays stay, because they belong to another
+    /// group.
     fn drain(&mut self, mut receive: impl FnMut(&mut Accounting, Entry)) {
         self.keyspace.invalidate_all();
         for mut entry in mem::replace(&mut self.keyspace.databases[self.number], Table::new()).into_items() {
@@ -405,14 +457,21 @@ impl View<'_> {
         }
     }
 
+    /// Reports a write as the running command's event, after `new` if it has created the key.
     #[inline]
     fn notify_change(&mut self, key: &[u8], is_new: bool) {
-        if self.keyspace.wants_notices() {
-            let events = [is_new.then_some(CREATED), self.keyspace.notices.current];
-            events.into_iter().flatten().for_each(|event| self.notify(event, key));
+        if !self.keyspace.wants_notices() {
+            return;
+        }
+        if is_new {
+            self.notify(CREATED, key);
+        }
+        if let Some(event) = self.keyspace.notices.current {
+            self.notify(event, key);
         }
     }
 
+    /// Changes an entry in place, and reports that to the accounting.
     pub(super) fn modify(&mut self, place: Place, change: impl FnOnce(&mut Entry)) {
         let Keyspace { databases, accounting, .. } = &mut *self.keyspace;
         accounting.eviction.queues.compact(&databases.0);
@@ -426,13 +485,19 @@ impl View<'_> {
         self.search(self.keyspace.key(key)).ok()
     }
 
-    /// Counts a use of the key, or removes it if it has expired.
+    /// Returns the key's place, or else the place at which to insert it. Counts a use of the key, or removes it if it
+    /// has expired.
     fn search(&mut self, key: Key<'_>) -> std::result::Result<Place, Place> {
-        let place = self.table().search(key.hash, key.name).inspect_err(|_| {
-            if self.access == Access::Write {
-                self.keyspace.accounting.written(self.number, key.name);
+        let place = match self.table().search(key.hash, key.name) {
+            Ok(place) => place,
+            Err(vacant) => {
+                // Even a `DEL` that finds nothing must end the key's fill token.
+                if self.access == Access::Write {
+                    self.keyspace.accounting.written(self.number, key.name);
+                }
+                return Err(vacant);
             }
-        })?;
+        };
         if self.is_visible(&self.table()[place]) {
             if self.counts_uses {
                 let entry = &mut self.keyspace.databases[self.number][place];
@@ -441,13 +506,12 @@ impl View<'_> {
             }
             return Ok(place);
         }
+
         // A durable read runs on one replica only, so it must leave the entry where it is.
         if self.access == Access::Read && self.keyspace.accounting.journal.is_some() {
             return Err(place);
         }
-        self.keyspace.discard_as(('x', "expired"), self.number, place);
-        self.keyspace.counters.expired += 1;
-        self.keyspace.accounting.note_no_writer();
+        self.keyspace.discard_expired(self.number, place);
         self.table().search(key.hash, key.name)
     }
 
@@ -456,7 +520,8 @@ impl View<'_> {
         self.peek(key).filter(|_| !self.keyspace.needs_load(self.number, key))
     }
 
-    /// For a command that writes to another database than its own.
+    /// Refuses a key that is bound to another store. A command needs this if it writes to another database than its
+    /// own.
     pub(crate) fn check_unbound(&self, db: u8, key: &[u8]) -> Result {
         if self.keyspace.bindings().binds(db, key) { Err(Error::BOUND_KEY) } else { Ok(()) }
     }
@@ -474,21 +539,30 @@ impl View<'_> {
         was_live
     }
 
+    /// Hands the whole table to the garbage, without visiting its keys.
     fn clear_lazily(&mut self) {
-        let (db, keyspace) = (self.number, &mut *self.keyspace);
+        let db = self.number;
+        let keyspace = &mut *self.keyspace;
         keyspace.invalidate_all();
-        // The mover starts again.
+        // A copy to another group would not learn of the single deletions, so it must start again.
         keyspace.end_export();
         let accounting = &mut keyspace.accounting;
-        let (table, bytes) = (mem::replace(&mut keyspace.databases[db], Table::new()), accounting.database_bytes[db]);
+        let table = mem::replace(&mut keyspace.databases[db], Table::new());
+        let bytes = accounting.database_bytes[db];
         accounting.garbage.databases.push((db, table, accounting.deadlines.take_table(db)));
         accounting.field_deadlines.take_table(db);
         accounting.garbage.bytes += bytes;
         accounting.bytes -= bytes;
-        (accounting.database_bytes[db], accounting.volatile[db]) = (0, 0);
+        accounting.database_bytes[db] = 0;
+        accounting.volatile[db] = 0;
+
         accounting.cleared_at[db] = accounting.change_all_versions();
-        accounting.ready.iter_mut().for_each(|ready| ready.add_all());
-        accounting.journal.iter_mut().for_each(|journal| journal.chain(&[db]));
+        if let Some(ready) = &mut accounting.ready {
+            ready.add_all();
+        }
+        if let Some(journal) = &mut accounting.journal {
+            journal.chain(&[db]);
+        }
     }
 }
 

@@ -1,4 +1,7 @@
 //! One load for many misses: the first caller gets a fill token, and the others wait until it ends.
+//!
+//! A [`Fill`] wraps the token. Storing through it succeeds only if the key has not been written since the miss, and
+//! dropping it lets the next caller load.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -30,6 +33,7 @@ pub struct Fill<'a, K, V, S = RandomState> {
     lease: Lease<'a, K, V, S>,
 }
 
+/// A fill token that gives itself back when it is dropped.
 struct Lease<'a, K, V, S> {
     cache: &'a Cache<K, V, S>,
     hash: u64,
@@ -37,6 +41,7 @@ struct Lease<'a, K, V, S> {
     token: Option<FillToken>,
 }
 
+/// A waker for a thread that blocks.
 struct Unpark(Thread);
 
 impl<K: Hash + Eq, V: Clone, S: BuildHasher> Cache<K, V, S> {
@@ -54,8 +59,13 @@ impl<K: Hash + Eq, V: Clone, S: BuildHasher> Cache<K, V, S> {
         loop {
             match self.look_or_wait(key, waker.as_ref()) {
                 Lookup::Hit(value) => return Ok(value),
-                Lookup::Miss(fill) => return load().inspect(|value| _ = fill.store(value.clone())),
+                Lookup::Miss(fill) => {
+                    let value = load()?;
+                    fill.store(value.clone());
+                    return Ok(value);
+                }
                 Lookup::Loading(time) if waker.is_some() => thread::park_timeout(time),
+                // A hit needs no waker, so it is made only now. The next look registers it.
                 Lookup::Loading(_) => waker = Some(Arc::new(Unpark(thread::current())).into()),
             }
         }
@@ -83,7 +93,11 @@ impl<K: Hash + Eq, V: Clone, S: BuildHasher> Cache<K, V, S> {
         });
         match found.await {
             Ok(value) => Ok(value),
-            Err(fill) => load.await.inspect(|value| _ = fill.store(value.clone())),
+            Err(fill) => {
+                let value = load.await?;
+                fill.store(value.clone());
+                Ok(value)
+            }
         }
     }
 
@@ -106,16 +120,18 @@ impl<K: Hash + Eq, V: Clone, S: BuildHasher> Cache<K, V, S> {
         self.look_or_wait(key, None)
     }
 
-    /// The waker is registered under the same lock as the miss, so it cannot miss the end of the load.
+    /// Like [`Self::lookup`], but registers `waker` if another caller is loading. That happens under the same lock as
+    /// the miss, so it cannot miss the end of the load.
     fn look_or_wait<Q>(&self, key: &Q, waker: Option<&Waker>) -> Lookup<'_, K, V, S>
     where
         K: Borrow<Q>,
         Q: Hash + Eq + ToOwned<Owned = K> + ?Sized,
     {
-        let (hash, clock) = (self.hash(key), &self.options.clock);
-        let found = self.with_stripe(hash, |stripe| {
-            let value = stripe.get(hash, key, clock).cloned();
-            value.ok_or_else(|| stripe.claim(hash, clock(), self.options.fill_lease_ms, waker))
+        let hash = self.hash(key);
+        let clock = &self.options.clock;
+        let found = self.with_stripe(hash, |stripe| match stripe.get(hash, key, clock) {
+            Some(value) => Ok(value.clone()),
+            None => Err(stripe.claim(hash, clock(), self.options.fill_lease_ms, waker)),
         });
         let token = match found {
             Ok(value) => return Lookup::Hit(value),
@@ -143,7 +159,8 @@ impl<K: Hash + Eq, V, S: BuildHasher> Fill<'_, K, V, S> {
 
     fn redeem(mut self, value: V, time_to_live: Option<Duration>) -> bool {
         let Lease { cache, hash, .. } = self.lease;
-        let (slot, clock) = (cache.slot(hash, self.key, value, time_to_live), &cache.options.clock);
+        let slot = cache.slot(hash, self.key, value, time_to_live);
+        let clock = &cache.options.clock;
         let Some(token) = self.lease.token.take() else { return false };
         cache.with_stripe(hash, |stripe| {
             let is_live = stripe.redeem(hash, token, clock());

@@ -51,7 +51,7 @@ mod stripe;
 use std::borrow::Borrow;
 use std::hash::{BuildHasher, Hash, RandomState};
 use std::sync::{Mutex, PoisonError};
-use std::task::Waker;
+
 use std::time::Duration;
 use std::{fmt, mem};
 
@@ -72,13 +72,13 @@ pub struct Cache<K, V, S = RandomState> {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Stats {
-    /// Includes expired entries that are not removed yet.
+    /// The number of entries, including expired ones that are not removed yet.
     pub entries: u64,
     /// The sum of the weights of these entries.
     pub weight: u64,
     /// Lookups that found a value. A caller that waits for a load looks more than once.
     pub hits: u64,
-    /// Lookups that did not.
+    /// Lookups that found no value.
     pub misses: u64,
     /// Entries removed after their time to live.
     pub expired: u64,
@@ -137,25 +137,32 @@ impl<K: Hash + Eq, V, S: BuildHasher> Cache<K, V, S> {
 
     /// Removes all keys, one stripe after the other. Loads that are under way will not be stored. O(entries).
     pub fn clear(&self) {
-        self.stripes.iter().for_each(|stripe| drop(locked(stripe, Stripe::clear)));
+        for stripe in &self.stripes {
+            // The entries are dropped after the lock is released.
+            drop(locked(stripe, Stripe::clear));
+        }
     }
 
     /// Drops all expired values now. Otherwise each write drops a few, and a read drops the one that it finds.
     pub fn remove_expired(&self) {
-        self.stripes.iter().for_each(|stripe| locked(stripe, |stripe| stripe.expire(&self.options.clock, usize::MAX)));
+        for stripe in self.stripes.iter() {
+            locked(stripe, |stripe| stripe.expire(&self.options.clock, usize::MAX));
+        }
     }
 
     /// Adds up the figures of all stripes.
     pub fn stats(&self) -> Stats {
-        let stripes = self.stripes.iter().map(|stripe| locked(stripe, |stripe| stripe.stats));
-        stripes.fold(Stats::default(), |sum, stripe| Stats {
-            entries: sum.entries + stripe.entries,
-            weight: sum.weight + stripe.weight,
-            hits: sum.hits + stripe.hits,
-            misses: sum.misses + stripe.misses,
-            expired: sum.expired + stripe.expired,
-            evicted: sum.evicted + stripe.evicted,
-        })
+        let mut sum = Stats::default();
+        for stripe in &self.stripes {
+            let stats = locked(stripe, |stripe| stripe.stats);
+            sum.entries += stats.entries;
+            sum.weight += stats.weight;
+            sum.hits += stats.hits;
+            sum.misses += stats.misses;
+            sum.expired += stats.expired;
+            sum.evicted += stats.evicted;
+        }
+        sum
     }
 
     fn put(&self, key: K, value: V, time_to_live: Option<Duration>) {
@@ -170,7 +177,8 @@ impl<K: Hash + Eq, V, S: BuildHasher> Cache<K, V, S> {
         Slot::new(hash, key, value, weight, deadline)
     }
 
-    /// The low half places a key in its table, and the high half selects the stripe. Not every hasher fills both.
+    /// Hashes a key and mixes the bits. The low half places a key in its table, and the high half selects the stripe.
+    /// Not every hasher fills both.
     fn hash<Q: Hash + ?Sized>(&self, key: &Q) -> u64 {
         Rng(self.hasher.hash_one(key)).next()
     }
@@ -198,7 +206,9 @@ fn locked<K, V, R>(stripe: &Padded<Stripe<K, V>>, work: impl FnOnce(&mut Stripe<
     if !stripe.ready.is_empty() {
         let ready = mem::take(&mut stripe.ready);
         drop(stripe);
-        ready.into_iter().for_each(Waker::wake);
+        for waker in ready {
+            waker.wake();
+        }
     }
     result
 }

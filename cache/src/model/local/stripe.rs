@@ -1,4 +1,4 @@
-//! One part of a local cache, without its lock. It joins the server's table, S3-FIFO, deadlines and fill tokens.
+//! A *stripe*: one part of a local cache, without its lock. It joins the server's table, S3-FIFO, deadlines and fill tokens.
 //!
 //! Fill tokens and waiters go by the 64-bit hash of a key. If two keys collide, a caller waits or loads once more than it
 //! had to, but never gets another key's value. The clock is read only if a deadline needs it.
@@ -21,6 +21,7 @@ pub(super) struct Stripe<K, V> {
     queues: S3Fifo,
     deadlines: Deadlines,
     fills: Fills,
+    /// The callers that wait for another's load, by the hash of the key.
     waiters: BTreeMap<u64, Vec<Waker>>,
     /// Waiters whose token has ended. The caller wakes them.
     pub(super) ready: Vec<Waker>,
@@ -28,6 +29,7 @@ pub(super) struct Stripe<K, V> {
     pub(super) stats: Stats,
 }
 
+/// One entry of the cache.
 pub(super) struct Slot<K, V> {
     key: K,
     value: V,
@@ -58,8 +60,12 @@ impl<K, V> Stripe<K, V> {
         K: Borrow<Q>,
     {
         let place = self.find(hash, key, clock);
-        *(if place.is_some() { &mut self.stats.hits } else { &mut self.stats.misses }) += 1;
-        let slot = &mut self.tables[0][place?];
+        let Some(place) = place else {
+            self.stats.misses += 1;
+            return None;
+        };
+        self.stats.hits += 1;
+        let slot = &mut self.tables[0][place];
         slot.usage.touch();
         Some(&slot.value)
     }
@@ -73,8 +79,13 @@ impl<K, V> Stripe<K, V> {
         self.queues.compact(&self.tables);
         let found = self.find(hash, &slot.key, clock);
         if slot.weight() > self.weight_max {
-            return drop(found.map(|place| self.take(place)));
+            // The new value can never fit, but the old one must not stay.
+            if let Some(place) = found {
+                self.take(place);
+            }
+            return;
         }
+
         if let Some(place) = found {
             let stored = &mut self.tables[0][place];
             slot.usage = stored.usage;
@@ -100,18 +111,25 @@ impl<K, V> Stripe<K, V> {
         K: Borrow<Q>,
     {
         self.revoke(hash);
-        self.find(hash, key, clock).map(|place| self.take(place).value)
+        let place = self.find(hash, key, clock)?;
+        Some(self.take(place).value)
     }
 
-    /// Returns the entries, so that they can be dropped outside the lock.
+    /// Removes all entries and returns them, so that they can be dropped outside the lock.
     pub(super) fn clear(&mut self) -> Table<Slot<K, V>> {
         self.expire_fills(u64::MAX);
-        (self.queues, self.deadlines, self.stats.entries, self.stats.weight) = Default::default();
+        self.queues = S3Fifo::default();
+        self.deadlines = Deadlines::default();
+        self.stats.entries = 0;
+        self.stats.weight = 0;
         mem::replace(&mut self.tables[0], Table::new())
     }
 
     pub(super) fn expire(&mut self, clock: &impl Fn() -> u64, entries_max: usize) {
-        let Some(now_ms) = self.deadlines.next_expiry().map(|_| clock()) else { return };
+        if self.deadlines.next_expiry().is_none() {
+            return;
+        }
+        let now_ms = clock();
         for _ in 0..entries_max {
             let Some((_, place)) = self.deadlines.first_expired(&self.tables, now_ms) else { break };
             self.stats.expired += 1;
@@ -119,7 +137,7 @@ impl<K, V> Stripe<K, V> {
         }
     }
 
-    /// If the token is taken, `waker` becomes ready when it ends.
+    /// Asks for the key's fill token. If another caller has it, `waker` becomes ready when it ends.
     pub(super) fn claim(&mut self, hash: u64, now_ms: u64, lease_ms: u64, waker: Option<&Waker>) -> Claim {
         self.expire_fills(now_ms);
         let claim = self.fills.claim(&hash.to_le_bytes(), now_ms, lease_ms);
@@ -158,7 +176,7 @@ impl<K, V> Stripe<K, V> {
         self.ready.extend(self.waiters.remove(&hash).unwrap_or_default());
     }
 
-    /// Removes the entry if it has expired.
+    /// Finds the place of a key. An entry that has expired is removed and counts as missing.
     #[inline]
     fn find<Q: Eq + ?Sized>(&mut self, hash: u64, key: &Q, clock: &impl Fn() -> u64) -> Option<Place>
     where
@@ -230,5 +248,5 @@ impl<K, V> Expiring for Slot<K, V> {
     }
 }
 
-/// More than one, so that expired entries go faster than new ones come.
+/// How many expired entries a write removes. It is more than one, so that they go faster than new ones come.
 const EXPIRED_PER_WRITE: usize = 4;

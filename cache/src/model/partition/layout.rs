@@ -1,4 +1,8 @@
 //! The slot map together with the move in progress and the classes of the databases.
+//!
+//! A move passes through the five [`Phase`]s, and each phase is a [`Layout`] in the log of one group: `Planned` and
+//! `Settled` in group 0, `Importing` and `Acquired` in the target, and `Released` in the source. The version counts
+//! phases, so of two layouts the one with the higher version is the later.
 
 use triune_transport::GroupId;
 
@@ -11,7 +15,7 @@ pub struct Layout {
     /// Rises by one with each [`Phase`]. A change of classes counts as a whole move.
     #[prost(uint64, tag = "1")]
     pub version: u64,
-    /// It changes at [`Phase::Released`].
+    /// The group of each slot. It changes at [`Phase::Released`].
     #[prost(message, required, tag = "2")]
     pub map: SlotMap,
     /// The moving slots with their target. `None` exactly in [`Phase::Settled`].
@@ -42,7 +46,7 @@ pub enum Phase {
 /// What one group's log says about slots and owners.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Ownership {
-    /// The last one that concerned this group.
+    /// The last layout that concerned this group.
     #[prost(message, required, tag = "1")]
     pub layout: Layout,
     /// In group 0, the map that the moves lead to.
@@ -51,13 +55,13 @@ pub struct Ownership {
     /// Counts the owners of the memory class. Unlike terms, it has no gaps.
     #[prost(uint64, tag = "3")]
     pub owner_number: u64,
-    /// The term of the last of them.
+    /// The term of the latest owner.
     #[prost(uint64, tag = "4")]
     pub(crate) epoch: u64,
 }
 
 impl Layout {
-    /// Follows from the version.
+    /// Returns the phase, which follows from the version.
     pub fn phase(&self) -> Phase {
         match self.version % PHASES {
             0 => Phase::Settled,
@@ -68,7 +72,8 @@ impl Layout {
         }
     }
 
-    /// They change only while group 0 has all slots. Another group learns them before it gets a slot.
+    /// Returns the classes of the databases. They change only while group 0 has all slots. Another group learns them
+    /// before it gets a slot.
     #[inline]
     pub fn classes(&self) -> Classes {
         Classes::from_field(self.memory_databases)
@@ -110,7 +115,8 @@ impl Layout {
         (self.move_number(), self.phase()) == (move_number, phase)
     }
 
-    /// It is false during the copy, which can take long.
+    /// Whether the source has given this slot up and the move has not ended. It is false during the copy, which can
+    /// take long.
     pub(crate) fn is_changing_owner(&self, slot: u16) -> bool {
         matches!(self.phase(), Phase::Released | Phase::Acquired)
             && self.moving.is_some_and(|span| span.slots().contains(&slot))
@@ -131,6 +137,7 @@ impl Layout {
         Some(Self { version: self.version + 1, map: self.map.clone(), moving: Some(span), source, ..*self })
     }
 
+    /// Returns the layout of the move's next phase.
     pub(crate) fn next(&self) -> Self {
         let span = self.moving.expect("only a move has a next phase");
         let map = if self.phase() == Phase::Importing { self.map.with(span) } else { self.map.clone() };

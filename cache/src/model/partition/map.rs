@@ -1,4 +1,7 @@
 //! Maps and sets of slots. Both are sorted lists of ranges.
+//!
+//! A [`SlotMap`] says which group has each of the 16,384 hash slots. Members route keys by it, and it is part of every
+//! group's replicated state. A [`SlotSet`] is one group's part.
 
 use std::ops::RangeInclusive;
 
@@ -34,7 +37,7 @@ pub struct Span {
 pub(crate) struct SlotSet(Vec<RangeInclusive<u16>>);
 
 impl SlotMap {
-    /// O(log spans).
+    /// Returns the group that has this slot. O(log spans).
     pub fn group_of(&self, slot: u16) -> GroupId {
         self.span_of(slot.into()).unwrap_or(&EVERYTHING).group()
     }
@@ -45,7 +48,7 @@ impl SlotMap {
         if let [span] = self.spans() { Some(span.group()) } else { None }
     }
 
-    /// They cover all slots, in order.
+    /// Returns the spans, which cover all slots in order.
     #[inline]
     pub fn spans(&self) -> &[Span] {
         if self.spans.is_empty() { &[EVERYTHING] } else { &self.spans }
@@ -57,12 +60,12 @@ impl SlotMap {
         all.filter(|group| self.spans().iter().any(|span| span.group() == *group)).collect()
     }
 
-    /// O(spans).
+    /// Returns the slots of one group. O(spans).
     pub(crate) fn slots_of(&self, group: GroupId) -> SlotSet {
         SlotSet(self.spans().iter().filter(|span| span.group() == group).map(Span::slots).collect())
     }
 
-    /// The groups share `maxmemory` in proportion to their weights.
+    /// Returns the group's weight. The groups share `maxmemory` in proportion to their weights.
     pub(crate) fn weight(&self, group: GroupId) -> u64 {
         let slots = self.slots_of(group).count() as u64;
         if slots == 0 { 0 } else { slots + BASE_WEIGHT }
@@ -74,11 +77,13 @@ impl SlotMap {
         self.spans.is_empty()
     }
 
+    /// Whether the spans cover all slots without a gap or an overlap.
     pub(crate) fn is_valid(&self) -> bool {
         let follow = |next, span: &Span| (span.is_valid() && span.first == next).then(|| span.last + 1);
         self.spans().iter().try_fold(0, follow) == Some(SLOTS.into())
     }
 
+    /// Returns the map in which the slots of `new` belong to its group.
     pub(crate) fn with(&self, new: Span) -> Self {
         let before = self.spans().iter().filter(|old| old.first < new.first);
         let after = self.spans().iter().filter(|old| old.last > new.last);
@@ -90,8 +95,11 @@ impl SlotMap {
     /// Gives each of the first `groups` groups an equal share, and moves as few slots as possible.
     pub(crate) fn balanced(&self, groups: u32) -> Self {
         let groups = groups.clamp(1, GROUPS_MAX as u32);
+        // How many more slots each group should get.
         let mut room: Vec<_> = (0..groups).map(|group| (u32::from(SLOTS) + group) / groups).collect();
-        let (mut spans, mut rest) = (Vec::new(), self.spans().to_vec());
+        let mut spans = Vec::new();
+        let mut rest = self.spans().to_vec();
+        // Gives a group as many slots from the start of a span as it has room for.
         let mut give = |from: &mut Span, group: u32| {
             let Some(room) = room.get_mut(group as usize) else { return };
             let count = (from.last + 1 - from.first).min(*room);
@@ -101,16 +109,25 @@ impl SlotMap {
                 *room -= count;
             }
         };
-        rest.iter_mut().for_each(|span| give(span, span.group));
-        rest.iter_mut().for_each(|span| (0..groups).for_each(|group| give(span, group)));
+        // First every group keeps what it can. Then the rest goes to the groups that still have room.
+        for span in &mut rest {
+            give(span, span.group);
+        }
+        for span in &mut rest {
+            for group in 0..groups {
+                give(span, group);
+            }
+        }
         spans.sort_by_key(|span| span.first);
         Self::joined(spans)
     }
 
-    /// Returns the slots that `goal` gives to another group. Each span has one group here too.
+    /// Returns the slots that `goal` gives to another group, each span with its new group. The slots of a span also
+    /// have one group in this map.
     pub fn moves_to<'a>(&'a self, goal: &'a Self) -> impl Iterator<Item = Span> + 'a {
         let common = move |first: u32| {
-            let (now, wanted) = (self.span_of(first)?, goal.span_of(first)?);
+            let now = self.span_of(first)?;
+            let wanted = goal.span_of(first)?;
             Some(Span { first, last: now.last.min(wanted.last), group: wanted.group })
         };
         let spans = std::iter::successors(common(0), move |span| common(span.last + 1));
@@ -121,29 +138,31 @@ impl SlotMap {
         self.spans().get(self.spans().partition_point(|span| span.last < slot))
     }
 
-    fn joined(mut spans: Vec<Span>) -> Self {
-        spans.dedup_by(|next, kept| {
-            if next.group == kept.group {
-                kept.last = next.last;
+    /// Builds a map from sorted spans, and merges neighbours of the same group.
+    fn joined(spans: Vec<Span>) -> Self {
+        let mut joined: Vec<Span> = Vec::with_capacity(spans.len());
+        for span in spans {
+            match joined.last_mut() {
+                Some(last) if last.group == span.group => last.last = span.last,
+                _ => joined.push(span),
             }
-            next.group == kept.group
-        });
-        Self { spans }
+        }
+        Self { spans: joined }
     }
 }
 
 impl Span {
-    /// Does not check its arguments: see [`Self::is_valid`].
+    /// Creates a span without checking its arguments: see [`Self::is_valid`].
     pub fn new(slots: RangeInclusive<u16>, group: GroupId) -> Self {
         Self { first: (*slots.start()).into(), last: (*slots.end()).into(), group: group.0 }
     }
 
-    /// Whether it has slots, and they and the group can exist.
+    /// Whether the span has slots, and they and the group can exist.
     pub fn is_valid(&self) -> bool {
         self.first <= self.last && self.last < SLOTS.into() && (self.group as usize) < GROUPS_MAX
     }
 
-    /// From the first slot to the last.
+    /// Returns the range from the first slot to the last.
     pub fn slots(&self) -> RangeInclusive<u16> {
         self.first as u16..=self.last as u16
     }
@@ -173,7 +192,6 @@ impl SlotSet {
         self.0.get(self.0.partition_point(|range| *range.end() < slot)).filter(|range| range.contains(&slot))
     }
 
-    /// O(log ranges).
     pub(crate) fn contains(&self, slot: u16) -> bool {
         self.range_of(slot).is_some()
     }
@@ -188,7 +206,7 @@ impl SlotSet {
         self.0.iter().map(ExactSizeIterator::len).sum()
     }
 
-    /// Equal for equal sets, and 0 for the set of all slots.
+    /// Returns a hash that is equal for equal sets, and 0 for the set of all slots.
     pub(crate) fn digest(&self) -> u64 {
         let bounds = self.0.iter().flat_map(|range| [range.start(), range.end()]);
         let chain = |digest, bound: &u16| Hasher(digest).long(&bound.to_le_bytes());

@@ -1,11 +1,14 @@
 //! The log entries that concern slots and owners.
+//!
+//! The servers propose them (`memory/transfer/`), and every replica of the group applies them
+//! (`store/durable/steps.rs`). A move copies its keys as a *stream* of [`Chunk`]s. Any step may be repeated.
 
 use bytes::Bytes;
 use prost::{Message, Oneof};
 
 use super::{Layout, Span};
 
-/// See [`Durable::step`](crate::store::durable::Durable::step).
+/// One logged change to a group's slots, owner or classes.
 #[derive(Clone, PartialEq, Eq, Oneof)]
 pub enum Step {
     /// In group 0: makes it the goal that these slots belong to this group.
@@ -37,11 +40,13 @@ pub enum Step {
 /// The argument of [`Step::Export`].
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Export {
+    /// The random number that identifies the stream.
     #[prost(fixed64, tag = "1")]
     pub(crate) stream: u64,
     /// Set to begin the stream.
     #[prost(message, optional, tag = "2")]
     pub(crate) slots: Option<Span>,
+    /// The move that the stream belongs to.
     #[prost(uint64, tag = "3")]
     pub(crate) move_number: u64,
 }
@@ -49,11 +54,12 @@ pub struct Export {
 /// The argument of [`Step::Import`].
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Import {
+    /// The move that the chunk belongs to. A chunk of any other is refused.
     #[prost(uint64, tag = "1")]
     pub(crate) move_number: u64,
     #[prost(message, required, tag = "2")]
     pub(crate) chunk: Chunk,
-    /// Clients wait for the move to end, so a quota must not stop it.
+    /// Whether clients wait for the move to end. A quota must not stop it then.
     #[prost(bool, tag = "3")]
     pub is_urgent: bool,
 }
@@ -61,6 +67,7 @@ pub struct Import {
 /// The argument of [`Step::Claim`].
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Claim {
+    /// The term of the new owner.
     #[prost(uint64, tag = "1")]
     pub(crate) epoch: u64,
     /// In group 0: the classes of a new cluster.
@@ -74,9 +81,10 @@ pub struct Reclassify {
     /// The owner that has checked the memory databases. Under a later one they may have keys.
     #[prost(uint64, tag = "1")]
     pub(crate) owner_number: u64,
-    /// The layout that it has seen.
+    /// The version of the layout that this owner has seen.
     #[prost(uint64, tag = "2")]
     pub(crate) version: u64,
+    /// The classes that it wants.
     #[prost(uint32, optional, tag = "3")]
     pub(crate) memory_databases: Option<u32>,
 }
@@ -92,10 +100,10 @@ pub struct Chunk {
     pub(crate) number: u64,
     #[prost(bytes = "bytes", tag = "3")]
     pub(crate) bytes: Bytes,
-    /// The bytes continue in the next chunk.
+    /// Whether the bytes continue in the next chunk.
     #[prost(bool, tag = "4")]
     pub(crate) is_partial: bool,
-    /// Copying more would not shorten the pause at the end.
+    /// Whether copying more would no longer shorten the pause at the end.
     #[prost(bool, tag = "5")]
     pub(crate) has_caught_up: bool,
     #[prost(bool, tag = "6")]
@@ -107,7 +115,7 @@ pub struct Chunk {
 pub enum StepResult {
     /// The step has taken effect, now or earlier.
     Done,
-    /// A part of the work is done, or a transaction holds a key of the moving slots. Repeat the step.
+    /// A part of the work is done, or a transaction has locked a key of the moving slots. Repeat the step.
     Again,
     /// The step is invalid, or its stream has ended.
     Refused,

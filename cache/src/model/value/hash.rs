@@ -8,6 +8,7 @@ use std::ops::Range;
 
 use super::{Collection, Edit, LISTPACK_STRING_MAX, Row};
 use crate::model::deadlines::ABSOLUTE;
+use crate::model::error::FormatError;
 use crate::model::hash::Hasher;
 use crate::model::table::{Item, Table};
 
@@ -15,6 +16,7 @@ use crate::model::table::{Item, Table};
 pub(crate) struct Hash {
     fields: Table<Field>,
     hasher: Hasher,
+    /// The bytes of all fields.
     payload: usize,
     /// The sequence number of the next new field.
     pub(crate) sequence: u64,
@@ -62,10 +64,12 @@ impl Hash {
         })
     }
 
+    /// Whether Redis would keep this many fields in a listpack, and so in the order of insertion.
     pub(crate) fn is_small(&self) -> bool {
         self.len() <= SMALL_LEN_MAX
     }
 
+    /// Returns the fields in the order of a reply.
     pub(crate) fn ordered(&self) -> Vec<&Field> {
         let mut fields: Vec<_> = self.fields.iter().collect();
         if self.is_small() {
@@ -74,9 +78,10 @@ impl Hash {
         fields
     }
 
-    /// The field keeps its sequence number, or gets `sequence` if it is new.
+    /// Stores a field. It keeps its sequence number, or gets `sequence` if it is new.
     fn put(&mut self, name: &[u8], value: &[u8], deadline: Option<u64>, sequence: u64) {
-        let (hash, trailer) = (self.hasher.short(name), deadline.map(u64::to_be_bytes));
+        let hash = self.hasher.short(name);
+        let trailer = deadline.map(u64::to_be_bytes);
         let found = self.fields.search(hash, name);
         let sequence = found.map_or(sequence, |place| self.fields[place].sequence());
         let field = Field {
@@ -93,9 +98,12 @@ impl Hash {
             }
             Err(place) => self.fields.insert(place, field),
         }
-        self.deadlines.extend(deadline.map(|deadline| (deadline, hash, sequence)));
+        if let Some(deadline) = deadline {
+            self.deadlines.insert((deadline, hash, sequence));
+        }
     }
 
+    /// Takes a field that has left the table out of the size and the index of deadlines.
     fn forget(&mut self, field: &Field) {
         self.payload -= field.bytes.len();
         if let Some(deadline) = field.deadline() {
@@ -107,7 +115,8 @@ impl Hash {
 impl Edit<'_, Hash> {
     /// Replaces the value and the deadline. Returns whether the field is new.
     pub(crate) fn insert(&mut self, name: &[u8], value: &[u8], deadline: Option<u64>) -> bool {
-        let (len, next) = (self.len(), self.sequence);
+        let len = self.len();
+        let next = self.sequence;
         self.value.put(name, value, deadline, next);
         self.value.sequence = (next + 1) % HAS_DEADLINE;
         self.changes.put(|| self.value.field(name).expect("it was just stored").row());
@@ -119,7 +128,7 @@ impl Edit<'_, Hash> {
         self.insert(name, value, self.field(name).and_then(Field::deadline));
     }
 
-    /// Does nothing if the field is missing.
+    /// Sets or removes the deadline of a field. Does nothing if the field is missing.
     pub(crate) fn set_deadline(&mut self, name: &[u8], deadline: Option<u64>) {
         if let Some(value) = self.get(name).map(<[u8]>::to_vec) {
             self.insert(name, &value, deadline);
@@ -185,17 +194,21 @@ impl Collection for Hash {
     }
 
     fn rows(&self, visit: &mut dyn FnMut(Row)) {
-        self.fields.iter().for_each(|field| visit(field.row()));
+        for field in self.fields.iter() {
+            visit(field.row());
+        }
     }
 
-    fn load(&mut self, name: &[u8], value: &[u8]) -> Option<()> {
-        let (tag, mut value) = value.split_first_chunk().map(|(tag, rest)| (u64::from_be_bytes(*tag), rest))?;
-        let mut deadline = None;
-        if tag & HAS_DEADLINE != 0 {
-            (value, deadline) = value.split_last_chunk().map(|(value, at)| (value, Some(u64::from_be_bytes(*at))))?;
+    fn load(&mut self, name: &[u8], row: &[u8]) -> Result<(), FormatError> {
+        let (tag, rest) = row.split_first_chunk().ok_or(FormatError::ELEMENT)?;
+        let tag = u64::from_be_bytes(*tag);
+        if tag & HAS_DEADLINE == 0 {
+            self.put(name, rest, None, tag);
+        } else {
+            let (value, deadline) = rest.split_last_chunk().ok_or(FormatError::ELEMENT)?;
+            self.put(name, value, Some(u64::from_be_bytes(*deadline)), tag & !HAS_DEADLINE);
         }
-        self.put(name, value, deadline, tag & !HAS_DEADLINE);
-        Some(())
+        Ok(())
     }
 }
 

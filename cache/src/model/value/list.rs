@@ -6,11 +6,13 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use super::{Collection, Edit, Row};
+use crate::model::error::FormatError;
 use crate::model::hash::Hasher;
 
 #[derive(Clone, Debug)]
 pub(crate) struct List {
     elements: VecDeque<Element>,
+    /// The bytes of all elements.
     payload: usize,
 }
 
@@ -67,6 +69,7 @@ impl Edit<'_, List> {
         self.insert(side.outermost(0, self.len()).start, bytes);
     }
 
+    /// Inserts an element before the one at `index`, with a label between those of its neighbours.
     pub(crate) fn insert(&mut self, index: usize, bytes: &[u8]) {
         let label = match (index.checked_sub(1).and_then(|before| self.label(before)), self.label(index)) {
             (None, None) => FIRST_LABEL,
@@ -101,6 +104,7 @@ impl Edit<'_, List> {
     /// Removes the elements at `indexes`, which must ascend.
     pub(crate) fn remove_all(&mut self, indexes: &[usize]) {
         let Some(&first) = indexes.first() else { return };
+        // Move the elements in between to the front, so that those to remove end up in one range.
         let mut end_of_kept = first;
         for kept in indexes.array_windows().flat_map(|&[a, b]| a + 1..b) {
             self.value.elements.swap(end_of_kept, kept);
@@ -153,19 +157,24 @@ impl Collection for List {
     }
 
     fn rows(&self, visit: &mut dyn FnMut(Row)) {
-        self.elements.iter().map(Element::row).for_each(visit);
+        for element in &self.elements {
+            visit(element.row());
+        }
     }
 
-    fn load(&mut self, name: &[u8], value: &[u8]) -> Option<()> {
-        let label = u64::from_be_bytes(name.try_into().ok()?);
-        self.elements.back().is_none_or(|last| last.label < label).then(|| {
-            self.payload += value.len();
-            self.elements.push_back(Element { label, bytes: value.into() });
-        })
+    fn load(&mut self, name: &[u8], value: &[u8]) -> Result<(), FormatError> {
+        let label = u64::from_be_bytes(name.try_into().map_err(|_| FormatError::ELEMENT)?);
+        if self.elements.back().is_some_and(|last| last.label >= label) {
+            return Err(FormatError::ELEMENT);
+        }
+        self.payload += value.len();
+        self.elements.push_back(Element { label, bytes: value.into() });
+        Ok(())
     }
 }
 
 const FIRST_LABEL: u64 = 1 << 63;
-/// Leaves room for 2⁵¹ pushes at either end: 70 years at a million per second, if the list is never empty.
+/// The distance between the labels of pushed elements. It leaves room for 2⁵¹ pushes at either end: 70 years at a
+/// million per second, if the list is never empty.
 const GAP: u64 = 1 << 12;
 const ELEMENT_OVERHEAD: usize = 40;

@@ -1,5 +1,8 @@
 //! The values that a key can hold.
 //!
+//! A [`Value`] is a string or a *collection*. The durable class saves each element of a collection as a [`Row`], so that
+//! changing one element writes one row.
+//!
 //! 1. Everything observable about a value (order, size in bytes, random choices) depends only on its rows and the hash
 //!    seed. A replica that loaded the rows behaves like one that ran the commands.
 //! 2. Commands change a collection only through [`Edit`], which records the rows that change.
@@ -19,6 +22,7 @@ pub(crate) use set::{Member, Set, sort_small_integers};
 pub(crate) use sorted_set::SortedSet;
 pub(crate) use stream::{Cursor, Delivery, Group, Header, Id, Stream, short_name};
 
+use crate::model::error::FormatError;
 use crate::model::hash::Hasher;
 
 #[derive(Clone, Debug)]
@@ -38,9 +42,10 @@ pub(crate) trait Collection {
     fn bytes(&self) -> usize;
     /// The name that `OBJECT ENCODING` reports.
     fn encoding(&self) -> &'static str;
+    /// Passes the row of every element to `visit`.
     fn rows(&self, visit: &mut dyn FnMut(Row));
-    /// Adds an element. Returns `None` if the row is invalid.
-    fn load(&mut self, name: &[u8], value: &[u8]) -> Option<()>;
+    /// Adds the element in a saved row. Rows come in ascending order of their names.
+    fn load(&mut self, name: &[u8], value: &[u8]) -> Result<(), FormatError>;
 }
 
 /// Converts between a collection and its variant of [`Value`].
@@ -57,17 +62,19 @@ pub(crate) struct Row {
     pub(crate) value: Option<Vec<u8>>,
 }
 
-/// Write access to a collection.
+/// Write access to a collection. Each type has its own methods on it, and they record what they change.
 pub(crate) struct Edit<'a, T> {
     value: &'a mut T,
     pub(crate) changes: Changes,
 }
 
+/// What an [`Edit`] has done.
 pub(crate) struct Changes {
+    /// Whether anything has changed.
     pub(crate) any: bool,
-    /// A blocked read of a stream may get a reply now.
+    /// Whether a blocked read of a stream may get a reply now.
     pub(crate) wakes_readers: bool,
-    /// `None` in the memory class, which has no rows.
+    /// The changed rows. `None` in the memory class, which has no rows.
     pub(crate) rows: Option<Vec<Row>>,
 }
 
@@ -92,6 +99,7 @@ impl Row {
 }
 
 impl Changes {
+    /// Records a change. The row is built only if rows are recorded.
     fn put(&mut self, row: impl FnOnce() -> Row) {
         self.any = true;
         if let Some(rows) = &mut self.rows {
@@ -104,6 +112,7 @@ impl Changes {
     }
 }
 
+/// Implements the methods of [`Value`] and [`Variant`] that are the same for every type of collection.
 macro_rules! collections {
     ($($variant:ident = $name:literal),*) => {
         impl Value {

@@ -1,5 +1,7 @@
 //! A sorted sequence with access by rank: a counted B-tree of two levels.
 //!
+//! A sorted set keeps its members here. The caller finds the rank at which an item belongs, so this file compares nothing.
+//!
 //! A search is O(log n). A change also adjusts one counter per later leaf, about 3,000 for a million items.
 
 #![expect(clippy::indexing_slicing, reason = "callers pass ranks below the length")]
@@ -8,7 +10,7 @@ use std::ops::Range;
 
 #[derive(Clone, Debug)]
 pub(super) struct Ranking<T> {
-    /// A leaf is empty only if it is the only one.
+    /// The items in order. A leaf is empty only if it is the only one.
     leaves: Vec<Vec<T>>,
     /// The rank of each leaf's first item.
     starts: Vec<u32>,
@@ -26,7 +28,8 @@ impl<T> Ranking<T> {
     }
 
     pub(super) fn range(&self, ranks: Range<usize>) -> impl DoubleEndedIterator<Item = &T> {
-        let ((first, start), (last, end)) = (self.locate(ranks.start), self.locate(ranks.end));
+        let (first, start) = self.locate(ranks.start);
+        let (last, end) = self.locate(ranks.end);
         (first..=last).flat_map(move |leaf| {
             let items = if leaf == last { &self.leaves[leaf][..end] } else { &self.leaves[leaf] };
             if leaf == first { &items[start..] } else { items }
@@ -36,7 +39,9 @@ impl<T> Ranking<T> {
     pub(super) fn insert(&mut self, rank: usize, item: T) {
         let (leaf, offset) = self.locate(rank);
         self.leaves[leaf].insert(offset, item);
-        self.starts[leaf + 1..].iter_mut().for_each(|start| *start += 1);
+        for start in &mut self.starts[leaf + 1..] {
+            *start += 1;
+        }
         if self.leaves[leaf].len() >= LEAF_LEN_MAX {
             let upper = self.leaves[leaf].split_off(LEAF_LEN_MAX / 2);
             self.leaves.insert(leaf + 1, upper);
@@ -47,7 +52,10 @@ impl<T> Ranking<T> {
     pub(super) fn remove(&mut self, rank: usize) -> T {
         let (leaf, offset) = self.locate(rank);
         let item = self.leaves[leaf].remove(offset);
-        self.starts[leaf + 1..].iter_mut().for_each(|start| *start -= 1);
+        for start in &mut self.starts[leaf + 1..] {
+            *start -= 1;
+        }
+        // Merge the leaf with its left neighbour, or the first leaf with the second, if one is empty or both are small.
         let right = leaf.max(1);
         if let Some([a, b]) = self.leaves.get_mut(right - 1..=right)
             && (a.is_empty() || b.is_empty() || a.len() + b.len() < LEAF_LEN_MAX / 2)
@@ -59,6 +67,7 @@ impl<T> Ranking<T> {
         item
     }
 
+    /// Returns the leaf that has this rank, and the offset in it.
     fn locate(&self, rank: usize) -> (usize, usize) {
         let leaf = self.starts[1..].partition_point(|&start| start as usize <= rank);
         (leaf, rank - self.starts[leaf] as usize)

@@ -1,6 +1,9 @@
 //! A set of strings. A small set of integers lists them in ascending order, as in Redis.
+//!
+//! Any other set lists its members in the order of their hashes. The row of a member has its name and an empty value.
 
 use super::{Collection, Edit, Row};
+use crate::model::error::FormatError;
 use crate::model::hash::Hasher;
 use crate::model::number::parse_int;
 use crate::model::table::{Item, Table};
@@ -9,6 +12,7 @@ use crate::model::table::{Item, Table};
 pub(crate) struct Set {
     members: Table<Member>,
     hasher: Hasher,
+    /// The bytes of all members.
     payload: usize,
 }
 
@@ -35,17 +39,19 @@ impl Set {
         self.members.iter().map(Item::name)
     }
 
+    /// Returns the members in the order of a reply.
     pub(crate) fn ordered(&self) -> Vec<&Member> {
         sort_small_integers(self.members.iter().collect())
     }
 
+    /// Whether Redis would keep the set in an intset.
     pub(crate) fn is_small(&self) -> bool {
         self.len() <= SMALL_LEN_MAX && self.iter().all(|name| parse_int(name).is_some())
     }
 }
 
 impl Edit<'_, Set> {
-    /// Returns whether the member is new.
+    /// Adds a member, and returns whether it is new.
     pub(crate) fn insert(&mut self, name: &[u8]) -> bool {
         let hash = self.hasher.short(name);
         let Err(place) = self.members.search(hash, name) else { return false };
@@ -55,6 +61,7 @@ impl Edit<'_, Set> {
         true
     }
 
+    /// Removes a member, and returns whether it existed.
     pub(crate) fn remove(&mut self, name: &[u8]) -> bool {
         let Ok(place) = self.members.search(self.hasher.short(name), name) else { return false };
         self.value.members.remove(place);
@@ -88,11 +95,14 @@ impl Collection for Set {
     }
 
     fn rows(&self, visit: &mut dyn FnMut(Row)) {
-        self.iter().map(row).for_each(visit);
+        for name in self.iter() {
+            visit(row(name));
+        }
     }
 
-    fn load(&mut self, name: &[u8], _: &[u8]) -> Option<()> {
-        Edit::new(self, false).insert(name).then_some(())
+    fn load(&mut self, name: &[u8], _: &[u8]) -> Result<(), FormatError> {
+        let is_new = Edit::new(self, false).insert(name);
+        if is_new { Ok(()) } else { Err(FormatError::ELEMENT) }
     }
 }
 

@@ -1,10 +1,14 @@
 //! A sorted set: a table from member to score, and a ranking by score and then by member.
+//!
+//! Every member is in both, and they share its name. A *rank* is a member's position in the ranking, from 0. The row of
+//! a member has its name and its score.
 
 use std::ops::Range;
 use std::sync::Arc;
 
 use super::ranking::Ranking;
 use super::{Collection, Edit, LISTPACK_STRING_MAX, Row};
+use crate::model::error::FormatError;
 use crate::model::hash::Hasher;
 use crate::model::table::{Item, Table};
 
@@ -13,6 +17,7 @@ pub(crate) struct SortedSet {
     members: Table<Scored>,
     ranking: Ranking<Scored>,
     hasher: Hasher,
+    /// The bytes of all names.
     payload: usize,
 }
 
@@ -51,10 +56,15 @@ impl SortedSet {
         // With unequal scores the names are not sorted and Redis leaves the result open. It must still be the same on
         // all replicas, so this search goes by rank and not by the layout of the leaves.
         let is_below = |member: &Scored| member.name() < bound || (or_equal && member.name() == bound);
-        let (mut low, mut high) = (0, self.len());
+        let mut low = 0;
+        let mut high = self.len();
         while low < high {
             let middle = low.midpoint(high);
-            (low, high) = if self.range(middle..middle + 1).all(is_below) { (middle + 1, high) } else { (low, middle) };
+            if self.range(middle..middle + 1).all(is_below) {
+                low = middle + 1;
+            } else {
+                high = middle;
+            }
         }
         low
     }
@@ -67,10 +77,12 @@ impl SortedSet {
         self.range(0..self.len())
     }
 
+    /// Whether Redis would keep the set in a listpack.
     pub(crate) fn is_small(&self) -> bool {
         self.len() <= SMALL_LEN_MAX && self.iter().all(|member| member.name.len() <= LISTPACK_STRING_MAX)
     }
 
+    /// The rank that a member with this score has, or would get.
     fn rank_for(&self, score: f64, name: &[u8]) -> usize {
         self.ranking.partition_point(|member| (member.score, member.name()) < (score, name))
     }
@@ -80,6 +92,7 @@ impl Edit<'_, SortedSet> {
     /// Adds a member or changes its score.
     pub(crate) fn insert(&mut self, name: &[u8], score: f64) {
         debug_assert!(!score.is_nan());
+        // This turns -0 into 0.
         let score = if score == 0.0 { 0.0 } else { score };
         let set = &mut *self.value;
         let hash = set.hasher.short(name);
@@ -100,8 +113,11 @@ impl Edit<'_, SortedSet> {
         set.ranking.insert(set.rank_for(score, name), member);
     }
 
+    /// Removes a member, and returns whether it existed.
     pub(crate) fn remove(&mut self, name: &[u8]) -> bool {
-        self.rank(name).inspect(|&rank| self.remove_range(rank..rank + 1)).is_some()
+        let Some(rank) = self.rank(name) else { return false };
+        self.remove_range(rank..rank + 1);
+        true
     }
 
     pub(crate) fn remove_range(&mut self, ranks: Range<usize>) {
@@ -145,12 +161,18 @@ impl Collection for SortedSet {
     }
 
     fn rows(&self, visit: &mut dyn FnMut(Row)) {
-        self.iter().map(Scored::row).for_each(visit);
+        for member in self.iter() {
+            visit(member.row());
+        }
     }
 
-    fn load(&mut self, name: &[u8], value: &[u8]) -> Option<()> {
-        let score = f64::from_be_bytes(value.try_into().ok()?);
-        (!score.is_nan()).then(|| Edit::new(self, false).insert(name, score))
+    fn load(&mut self, name: &[u8], value: &[u8]) -> Result<(), FormatError> {
+        let score = f64::from_be_bytes(value.try_into().map_err(|_| FormatError::ELEMENT)?);
+        if score.is_nan() {
+            return Err(FormatError::ELEMENT);
+        }
+        Edit::new(self, false).insert(name, score);
+        Ok(())
     }
 }
 

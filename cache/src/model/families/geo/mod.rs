@@ -1,4 +1,7 @@
 //! Geospatial commands. An index is a sorted set whose scores are geohashes.
+//!
+//! A geohash is a number of 52 bits that names a small cell of the map: see `sphere.rs`. `GEOADD` therefore turns into
+//! a `ZADD`, and the other commands turn scores back into points. `search.rs` has the searches in an area.
 
 mod search;
 mod sphere;
@@ -18,7 +21,11 @@ pub(crate) fn geoadd(cx: &mut Context, args: Args) -> Result {
     let flags = args.iter().skip(1).take_while(|arg| matches!(&*keyword(arg), b"nx" | b"xx" | b"ch"));
     let has = |flag: &[u8]| flags.clone().any(|arg| arg.eq_ignore_ascii_case(flag));
     let (head, rest) = args.split_at(1 + flags.clone().count());
-    let ((places, []), false) = (rest.as_chunks(), has(b"nx") && has(b"xx")) else { return Err(Error::SYNTAX) };
+    let (places, []) = rest.as_chunks() else { return Err(Error::SYNTAX) };
+    if has(b"nx") && has(b"xx") {
+        return Err(Error::SYNTAX);
+    }
+
     let scores =
         places.iter().map(|[longitude, latitude, _]| Ok(Digits::new(point(longitude, latitude)?.score() as i64)));
     let scores = scores.collect::<Result<Vec<_>>>()?;
@@ -50,11 +57,14 @@ pub(crate) fn geodist(cx: &mut Context, args: Args) -> Result {
     Ok(())
 }
 
+/// Replies with one element for each named member. `write` gets `None` for a missing one.
 fn each_member(cx: &mut Context, args: Args, write: fn(&mut Writer, Option<Point>)) -> Result {
     let ([key], Options(names)) = leading(args)?;
     let set = cx.db.get(key)?;
     cx.out.array(names.len());
-    names.iter().for_each(|name| write(&mut cx.out, set.and_then(|set| locate(set, name))));
+    for name in names.iter() {
+        write(&mut cx.out, set.and_then(|set| locate(set, name)));
+    }
     Ok(())
 }
 
@@ -68,6 +78,7 @@ fn point(longitude: &[u8], latitude: &[u8]) -> Result<Point> {
     point.ok_or_else(|| format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}").into())
 }
 
+/// Returns the length of a unit in metres.
 fn unit_m(name: &[u8]) -> Result<f64> {
     match &*keyword(name) {
         b"m" => Ok(1.0),

@@ -1,4 +1,7 @@
 //! `GEOSEARCH` and its older forms. Without `ASC` or `DESC`, members come in the order of their scores.
+//!
+//! An index is a sorted set whose scores are geohashes. A few ranges of scores cover the [`Area`] around the centre, so
+//! a search measures the distance only to the members in those ranges.
 
 use std::ops::Range;
 
@@ -26,13 +29,13 @@ pub(crate) enum Form {
 
 #[derive(Default)]
 struct Query<'a> {
-    /// With whether it is a member.
+    /// The centre of the area, with whether it was given as a member.
     centre: Option<(Point, bool)>,
     area: Option<Area>,
-    /// `Left` is nearest first.
+    /// The order of the reply. `Left` is nearest first.
     order: Option<Side>,
     count: Option<usize>,
-    /// The first `count` matches are good enough.
+    /// Whether the first `count` matches are good enough, even if others are nearer.
     any: bool,
     with_distance: bool,
     with_score: bool,
@@ -59,7 +62,8 @@ struct Match<'a> {
 
 pub(crate) fn search(cx: &mut Context, args: Args, form: Form) -> Result {
     let mut options = Options(args);
-    let destination = (form == Form::Options && cx.command.is_write).then(|| options.value()).transpose()?;
+    // `GEOSEARCHSTORE` has its destination before the source.
+    let destination = if form == Form::Options && cx.command.is_write { Some(options.value()?) } else { None };
     let set = cx.db.get::<SortedSet>(options.value()?)?;
     let query = Query { destination, ..Query::default() }.parse(cx.command, form, options, set)?;
     let matches = set.map(|set| query.run(set)).unwrap_or_default();
@@ -69,7 +73,9 @@ pub(crate) fn search(cx: &mut Context, args: Args, form: Form) -> Result {
         return store_members(cx, destination, members);
     }
     cx.out.array(matches.len());
-    matches.iter().for_each(|found| query.write(&mut cx.out, found));
+    for found in matches.iter() {
+        query.write(&mut cx.out, found);
+    }
     Ok(())
 }
 
@@ -95,10 +101,11 @@ impl<'a> Query<'a> {
         mut options: Options<'a>,
         set: Option<&SortedSet>,
     ) -> Result<Self> {
-        let is_new = form == Form::Options;
+        let is_geosearch = form == Form::Options;
         if form == Form::AroundMember && set.is_none() {
+            // The key is missing, so there is no member to look up. Skip it with the radius and the unit.
             options.values(3)?;
-        } else if !is_new {
+        } else if !is_geosearch {
             self.parse_centre(form == Form::AroundMember, &mut options, set)?;
             self.parse_area(false, &mut options)?;
         }
@@ -114,18 +121,20 @@ impl<'a> Query<'a> {
                     count @ 1.. => self.count = Some(count as usize),
                     _ => return Err(Error::new("ERR COUNT must be > 0")),
                 },
-                name @ (b"store" | b"storedist") if command.is_write && !is_new => {
-                    (self.destination, self.stores_distance) = (Some(options.value()?), name == b"storedist");
+                name @ (b"store" | b"storedist") if command.is_write && !is_geosearch => {
+                    self.destination = Some(options.value()?);
+                    self.stores_distance = name == b"storedist";
                 }
                 b"storedist" if command.is_write => self.stores_distance = true,
-                name @ (b"frommember" | b"fromlonlat") if is_new => {
+                name @ (b"frommember" | b"fromlonlat") if is_geosearch => {
                     self.parse_centre(name == b"frommember", &mut options, set)?;
                 }
-                name @ (b"bybox" | b"byradius") if is_new => self.parse_area(name == b"bybox", &mut options)?,
+                name @ (b"bybox" | b"byradius") if is_geosearch => self.parse_area(name == b"bybox", &mut options)?,
                 _ => return Err(Error::SYNTAX),
             }
         }
-        self.validate(command, is_new).map(|()| self)
+        self.validate(command, is_geosearch)?;
+        Ok(self)
     }
 
     fn parse_centre(&mut self, is_member: bool, options: &mut Options, set: Option<&SortedSet>) -> Result {
@@ -158,14 +167,14 @@ impl<'a> Query<'a> {
         Ok(())
     }
 
-    fn validate(&self, command: CommandKind, is_new: bool) -> Result {
+    fn validate(&self, command: CommandKind, is_geosearch: bool) -> Result {
         let missing = |what| format!("ERR exactly one of {what} can be specified for {}", command.name.to_uppercase());
         let error = if self.destination.is_some() && self.extras() > 0 {
-            let what = if is_new { "GEOSEARCHSTORE" } else { "STORE option in GEORADIUS" };
+            let what = if is_geosearch { "GEOSEARCHSTORE" } else { "STORE option in GEORADIUS" };
             format!("ERR {what} is not compatible with WITHDIST, WITHHASH and WITHCOORD options")
-        } else if is_new && self.centre.is_none() {
+        } else if is_geosearch && self.centre.is_none() {
             missing("FROMMEMBER or FROMLONLAT")
-        } else if is_new && self.area.is_none() {
+        } else if is_geosearch && self.area.is_none() {
             missing("BYRADIUS and BYBOX")
         } else if self.any && self.count.is_none() {
             "ERR the ANY argument requires COUNT argument".into()
@@ -182,6 +191,7 @@ impl<'a> Query<'a> {
             Some(Match { name: member.name(), score: member.score, distance })
         });
         let mut matches: Vec<_> = matches.take(self.count.filter(|_| self.any).unwrap_or(usize::MAX)).collect();
+        // `COUNT` without `ANY` asks for the nearest members.
         if self.order.is_some() || self.count.is_some() && !self.any {
             let sign = if self.order == Some(Side::Right) { -1.0 } else { 1.0 };
             matches.sort_by(|a, b| (sign * a.distance).total_cmp(&(sign * b.distance)));
@@ -206,20 +216,24 @@ impl<'a> Query<'a> {
         }
     }
 
+    /// The number of items that the reply has for each match besides its name.
     fn extras(&self) -> usize {
         usize::from(self.with_distance) + usize::from(self.with_score) + usize::from(self.with_point)
     }
 }
 
 impl Area {
+    /// Returns the ranges of ranks whose members may lie in the area.
     fn ranks(self, centre: Point, set: &SortedSet) -> impl Iterator<Item = Range<usize>> {
         let rank = |score: u64| set.count_scores_below(score as f64, false);
         centre.cover(self.east_m, self.north_m).into_iter().map(move |scores| rank(scores.start)..rank(scores.end))
     }
 
-    /// Returns `None` for a point outside. As in Redis, the width of a box is measured at the point's latitude.
+    /// Returns the distance from the centre in the area's unit, or `None` for a point outside. As in Redis, the width
+    /// of a box is measured at the point's latitude.
     fn distance(self, centre: Point, point: Point) -> Option<f64> {
-        let (metres, corner) = (centre.metres_to(point), Point { latitude: point.latitude, ..centre });
+        let metres = centre.metres_to(point);
+        let corner = Point { latitude: point.latitude, ..centre };
         let is_inside = if self.is_box {
             centre.metres_to(corner) <= self.north_m && corner.metres_to(point) <= self.east_m
         } else {

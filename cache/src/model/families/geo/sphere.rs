@@ -8,7 +8,7 @@
 use std::f64::consts::{FRAC_PI_2, PI};
 use std::ops::Range;
 
-/// In degrees.
+/// A place on the Earth, in degrees.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Point {
     pub(super) longitude: f64,
@@ -20,7 +20,7 @@ impl Point {
         self.longitude.abs() <= 180.0 && self.latitude.abs() <= LATITUDE_MAX
     }
 
-    /// Returns the centre of the cell.
+    /// Returns the centre of the cell with this geohash.
     pub(super) fn from_score(score: f64) -> Self {
         let coordinate = |bits: u64, max: f64| {
             let index = (0..32).fold(0, |index, bit| index | (bits >> (2 * bit) & 1) << bit);
@@ -41,10 +41,11 @@ impl Point {
         digits.filter_map(|digit| b"0123456789bcdefghjkmnpqrstuvwxyz".get(digit).copied()).collect()
     }
 
-    /// The haversine formula.
+    /// Returns the distance along the surface, by the haversine formula.
     pub(super) fn metres_to(self, other: Self) -> f64 {
         let half_sine = |a: f64, b: f64| sin((b.to_radians() - a.to_radians()).abs() / 2.0);
-        let (north, east) = (half_sine(self.latitude, other.latitude), half_sine(self.longitude, other.longitude));
+        let north = half_sine(self.latitude, other.latitude);
+        let east = half_sine(self.longitude, other.longitude);
         let haversine =
             north * north + cos(self.latitude.to_radians()) * cos(other.latitude.to_radians()) * east * east;
         2.0 * EARTH_RADIUS_M * asin(haversine.sqrt())
@@ -61,6 +62,7 @@ impl Point {
         // The area may continue on the other side of the 180th meridian.
         let centres = [-360.0, 0.0, 360.0].into_iter().map(|turn| self.longitude + turn);
         let columns = centres.filter(|centre| centre.abs() - width <= 180.0).map(|centre| span(centre, width, 180.0));
+        // Choose a grid so coarse that a few of its cells span the area.
         let extent = columns.clone().map(|(west, east)| east - west).fold(north - south, u64::max);
         let coarseness = (extent / 2).max(1).ilog2();
         let columns = columns.flat_map(|(west, east)| west >> coarseness..=east >> coarseness);
@@ -72,6 +74,7 @@ impl Point {
     }
 }
 
+/// Returns the column or row of a coordinate that ranges from `-max` to `max`.
 fn cell(degrees: f64, max: f64) -> u64 {
     ((degrees.clamp(-max, max) + max) / (2.0 * max) * CELLS) as u64
 }
@@ -80,7 +83,7 @@ fn interleave(column: u64, row: u64) -> u64 {
     (0..32).fold(0, |bits, bit| bits | ((column >> bit & 1) << 1 | row >> bit & 1) << (2 * bit))
 }
 
-/// The Taylor series, for angles from 0 to π.
+/// The sine by its Taylor series, for angles from 0 to π.
 fn sin(angle: f64) -> f64 {
     let x = angle.min(PI - angle);
     x * (1..=11).rfold(1.0, |rest, n| 1.0 - x * x / f64::from(2 * n * (2 * n + 1)) * rest)
@@ -90,7 +93,7 @@ fn cos(angle: f64) -> f64 {
     sin(FRAC_PI_2 - angle.abs())
 }
 
-/// The Taylor series converges quickly up to 0.5. Values above 1 count as 1.
+/// The arcsine by its Taylor series, which converges quickly up to 0.5. Values above 1 count as 1.
 fn asin(x: f64) -> f64 {
     if x > 0.5 {
         return FRAC_PI_2 - 2.0 * asin(((1.0 - x).max(0.0) / 2.0).sqrt());
@@ -102,7 +105,7 @@ fn asin(x: f64) -> f64 {
 const CELLS: f64 = (1 << 26) as f64;
 /// The edge of the Web Mercator map.
 const LATITUDE_MAX: f64 = 85.051_128_78;
-/// Redis' value.
+/// The radius that Redis uses.
 const EARTH_RADIUS_M: f64 = 6_372_797.560_856;
 /// Covers rounding errors. It is about a metre.
 const MARGIN_DEGREES: f64 = 1e-5;

@@ -1,4 +1,7 @@
 //! Adds, lists and trims the entries of a stream.
+//!
+//! Redis stores entries in nodes, and trimming with `~` removes only whole nodes. There are no nodes here, so
+//! [`Change::trim_count`] works out what Redis would remove.
 
 use super::{COUNTED_MAX, id, range_end, range_start, write_entries, write_id};
 use crate::model::error::{Error, Result};
@@ -14,6 +17,7 @@ struct Change<'a> {
     key: &'a [u8],
     must_exist: bool,
     threshold: Option<Threshold>,
+    /// Whether `~` is given.
     approximate: bool,
     limit: Option<usize>,
     id: NewId,
@@ -26,6 +30,7 @@ enum Threshold {
     Id(Id),
 }
 
+/// The ID argument of `XADD`.
 #[derive(Clone, Copy, Default, PartialEq)]
 enum NewId {
     #[default]
@@ -56,8 +61,8 @@ pub(crate) fn xadd(cx: &mut Context, args: Args) -> Result {
     if last_id.is_none() && change.must_exist {
         return cx.reply(Writer::null);
     }
-    let (id, mut fields) =
-        (change.id.after(last_id.unwrap_or_default(), cx.db.clocks().day_ms(cx.db.now_ms))?, Vec::new());
+    let id = change.id.after(last_id.unwrap_or_default(), cx.db.clocks().day_ms(cx.db.now_ms))?;
+    let mut fields = Vec::new();
     encode_request(change.fields, &mut fields);
     write_id(&mut cx.out, &id);
     let node_entries = cx.db.stream_node_entries();
@@ -104,7 +109,9 @@ pub(crate) fn xrange(cx: &mut Context, args: Args) -> Result {
 pub(crate) fn xsetid(cx: &mut Context, args: Args) -> Result {
     let too_small = |what, bound| Err(format!("ERR The {what} specified in XSETID is smaller than the {bound}").into());
     let ([key, last_id], mut options) = leading(args)?;
-    let (last_id, mut added, mut deleted_id) = (id(last_id)?, None, None);
+    let last_id = id(last_id)?;
+    let mut added = None;
+    let mut deleted_id = None;
     while let Some(option) = options.keyword() {
         match (&*option, options.value()?) {
             (b"entriesadded", count) if int(count)? < 0 => {
@@ -133,30 +140,36 @@ pub(crate) fn xsetid(cx: &mut Context, args: Args) -> Result {
     cx.reply(Writer::ok)
 }
 
+/// Counts the entries that a request would trim, for the estimate of its work.
 pub(super) fn trimmed(command: CommandKind, args: Args, stream: &Stream) -> Option<usize> {
     Some(Change::parse(command, args).ok()?.excess(stream, COUNTED_MAX))
 }
 
+/// Counts the entries that a range selects, for the estimate of its work.
 pub(super) fn selected(command: CommandKind, args: Args, stream: &Stream) -> Option<usize> {
     Some(Range::parse(command, args).ok()?.ids(stream).take(COUNTED_MAX).count())
 }
 
 impl<'a> Change<'a> {
     fn parse(command: CommandKind, args: Args<'a>) -> Result<Self> {
-        let (([key], mut options), adds) = (leading(args)?, command.name == "xadd");
+        let ([key], mut options) = leading(args)?;
+        let is_xadd = command.name == "xadd";
         let mut change = Self { key, ..Self::default() };
         while let Ok(arg) = options.value() {
             match (&*keyword(arg), options.0) {
                 (name @ (b"maxlen" | b"minid"), [_, ..]) => change.parse_threshold(name, &mut options)?,
                 (b"limit", [_, ..]) => change.limit = Some(not_negative("LIMIT", options.value()?)?),
-                _ if !adds => return Err(Error::SYNTAX),
+                _ if !is_xadd => return Err(Error::SYNTAX),
                 (b"nomkstream", _) => change.must_exist = true,
-                _ => (change.id, change.fields) = (NewId::parse(arg)?, std::mem::take(&mut options.0)),
+                _ => {
+                    change.id = NewId::parse(arg)?;
+                    change.fields = std::mem::take(&mut options.0);
+                }
             }
         }
         let problem = match (change.threshold, change.limit) {
             (None, Some(1..)) => "LIMIT cannot be used without specifying a trimming strategy",
-            (None, _) if !adds => "XTRIM must be called with a trimming strategy",
+            (None, _) if !is_xadd => "XTRIM must be called with a trimming strategy",
             (_, Some(_)) if !change.approximate => "LIMIT cannot be used without the special ~ option",
             _ => return Ok(change),
         };
@@ -184,7 +197,7 @@ impl<'a> Change<'a> {
         }
     }
 
-    /// Returns the number of entries removed.
+    /// Trims the stream, and returns the number of entries removed.
     fn trim(&self, stream: &mut Edit<'_, Stream>, node_entries: usize) -> usize {
         let count = self.trim_count(stream, node_entries);
         for _ in 0..count {
@@ -193,6 +206,7 @@ impl<'a> Change<'a> {
         count
     }
 
+    /// Returns how many entries to remove. With `~`, they end at the boundary of a node of `node_entries` entries.
     fn trim_count(&self, stream: &Stream, node_entries: usize) -> usize {
         // Entries that are gone have left the first node incomplete.
         let gone = (stream.header().added as usize).saturating_sub(stream.entries().len());
@@ -214,6 +228,7 @@ impl NewId {
         }
     }
 
+    /// Returns the ID of the new entry, which must be above `last_id`.
     fn after(self, last_id: Id, now_ms: u64) -> Result<Id> {
         let next = last_id.0.checked_add(1).map(Id).ok_or(EXHAUSTED)?;
         match self {
@@ -248,6 +263,6 @@ fn not_negative(name: &str, arg: &[u8]) -> Result<usize> {
     int(arg)?.try_into().map_err(|_| format!("ERR The {name} argument must be >= 0.").into())
 }
 
-/// With `~`, Redis removes only whole nodes, which have this many entries by default.
+/// The default number of entries in a node of Redis.
 pub(super) const NODE_ENTRIES: usize = 100;
 const EXHAUSTED: Error = Error::new("ERR The stream has exhausted the last possible ID, unable to add more items");

@@ -1,4 +1,7 @@
-//! `XGROUP`. The first argument is the subcommand.
+//! `XGROUP`: creates, moves and removes the consumer groups of a stream, and their consumers.
+//!
+//! The first argument is the subcommand. A group's [`Cursor`] is the last ID that it has delivered, and `$` stands for
+//! the stream's last ID.
 
 use super::{bound, edit_group, group_of, id, subcommand_syntax};
 use crate::model::error::{Error, Result};
@@ -14,12 +17,14 @@ pub(crate) fn create(cx: &mut Context, args: Args) -> Result {
     let (creates_stream, read) = parse_options(subcommand, options, true)?;
     let empty = Stream::default();
     let stream = cx.db.get(key)?.or(creates_stream.then_some(&empty)).ok_or(NO_KEY)?;
-    let (name, header) = (short_name(name)?, stream.header());
+    let name = short_name(name)?;
+    let header = stream.header();
     let last_id = if start == b"$" { header.last_id } else { id(start)? };
     if stream.groups().contains_key(name) {
         return Err(Error::new("BUSYGROUP Consumer Group name already exists"));
     }
     cx.db.edit::<Stream, _>(key, |stream| {
+        // With `MKSTREAM`, storing the header creates the key.
         stream.set_header(header);
         stream.set_cursor(name, cursor(stream, last_id, read));
     })?;
@@ -40,14 +45,17 @@ pub(crate) fn setid(cx: &mut Context, args: Args) -> Result {
 pub(crate) fn destroy(cx: &mut Context, args: Args) -> Result {
     let [_, key, name] = exactly(args)?;
     cx.db.get::<Stream>(key)?.ok_or(NO_KEY)?;
-    cx.db.edit::<Stream, _>(key, |stream| cx.out.int(stream.remove_group(name).is_some().into()))
+    cx.db.edit::<Stream, _>(key, |stream| cx.out.int(stream.remove_group(name).into()))
 }
 
 pub(crate) fn createconsumer(cx: &mut Context, args: Args) -> Result {
-    let ([_, key, group, name], now_ms) = (exactly(args)?, cx.db.now_ms);
+    let [_, key, group, name] = exactly(args)?;
+    let now_ms = cx.db.now_ms;
     let is_new = !group_of(cx.db.get(key)?.ok_or(NO_KEY)?, key, group)?.consumers.contains_key(short_name(name)?);
     if is_new {
-        edit_group(&mut cx.db, key, group, |stream| stream.touch_consumer(group, name, now_ms, None))?;
+        edit_group(&mut cx.db, key, group, |stream| {
+            stream.touch_consumer(group, name, now_ms, None);
+        })?;
     }
     cx.reply(|out| out.int(is_new.into()))
 }
@@ -62,14 +70,15 @@ pub(crate) fn help(cx: &mut Context, _: Args) -> Result {
     lines(cx, HELP)
 }
 
-/// A group cannot have read more than was added.
+/// Builds a group's cursor. A group cannot have read more entries than were added.
 fn cursor(stream: &Stream, last_id: Id, read: Option<i64>) -> Cursor {
     Cursor { last_id, read: read.map(|read| read.min(stream.header().added)) }
 }
 
 /// Returns `MKSTREAM` and `ENTRIESREAD`.
 fn parse_options(subcommand: &[u8], mut options: Options, may_create: bool) -> Result<(bool, Option<i64>)> {
-    let (mut creates_stream, mut read) = (false, None);
+    let mut creates_stream = false;
+    let mut read = None;
     while let Some(option) = options.keyword() {
         match &*option {
             b"mkstream" if may_create => creates_stream = true,

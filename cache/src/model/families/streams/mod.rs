@@ -1,4 +1,7 @@
 //! Stream commands, and what they share: the syntax of IDs, and the replies for entries and missing groups.
+//!
+//! A stream is a list of entries with ascending IDs of the form `ms-sequence`. A *group* here is always a consumer
+//! group: it delivers each entry to one of its consumers, where the entry is *pending* until it is acknowledged.
 
 pub(crate) mod entries;
 pub(crate) mod groups;
@@ -50,7 +53,7 @@ fn ids(args: Args) -> Result<Vec<Id>> {
     args.iter().map(|arg| id(arg)).collect()
 }
 
-/// Also accepts `-` and `+`.
+/// Parses an ID like [`id_or`], and also `-` and `+` for the lowest and the highest.
 fn bound(arg: &[u8], sequence: u64) -> Result<Id> {
     match arg {
         b"-" => Ok(Id::MIN),
@@ -70,8 +73,8 @@ fn range_end(arg: &[u8]) -> Result<Id> {
     id_or(excluded, u64::MAX)?.0.checked_sub(1).map(Id).ok_or(Error::new("ERR invalid end ID for the interval"))
 }
 
-/// Changes a stream, and reports it if that adds a consumer to the group.
-fn edit_group<R>(db: &mut View, key: &[u8], group: &[u8], change: impl FnOnce(&mut Edit<'_, Stream>) -> R) -> Result {
+/// Changes a stream, and sends a notification if that adds a consumer to the group.
+fn edit_group(db: &mut View, key: &[u8], group: &[u8], change: impl FnOnce(&mut Edit<'_, Stream>)) -> Result {
     let consumers = |stream: &Stream| stream.groups().get(group).map(|group| group.consumers.len());
     let has_grown = db.edit::<Stream, _>(key, |stream| {
         let before = consumers(stream);
@@ -104,6 +107,7 @@ fn write_id(out: &mut Writer, id: &Id) {
     out.bulk(id.to_string().as_bytes());
 }
 
+/// Writes an ID with its fields, or with null if the entry was deleted.
 fn write_entry(out: &mut Writer, stream: &Stream, id: &Id) {
     out.array(2);
     write_id(out, id);
@@ -115,7 +119,9 @@ fn write_entry(out: &mut Writer, stream: &Stream, id: &Id) {
 
 fn write_entries(out: &mut Writer, stream: &Stream, ids: &[Id]) {
     out.array(ids.len());
-    ids.iter().for_each(|id| write_entry(out, stream, id));
+    for id in ids.iter() {
+        write_entry(out, stream, id);
+    }
 }
 
 /// An estimate stops counting here.

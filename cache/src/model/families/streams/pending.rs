@@ -1,17 +1,20 @@
 //! Commands on the entries that a group has delivered and that are not acknowledged yet.
+//!
+//! Such an entry is *pending* with one consumer. `XACK` ends that, `XPENDING` lists such entries, and `XCLAIM` and
+//! `XAUTOCLAIM` hand those that have been idle for long to another consumer.
 
 use std::sync::Arc;
 
 use super::{edit_group, find_group, id, ids, range_end, range_start, write_entries, write_id};
 use crate::model::error::{Error, Result};
 use crate::model::families::args::{Options, int, keyword, leading};
-use crate::model::families::common::limit_repeats;
+use crate::model::families::common::{apply_and_count, limit_repeats};
 use crate::model::families::{Args, Context};
 use crate::model::number::parse_int;
 use crate::model::resp::Writer;
 use crate::model::value::{Cursor, Delivery, Edit, Group, Id, Stream, short_name};
 
-/// Moves pending entries to another consumer.
+/// One `XCLAIM` or `XAUTOCLAIM`: its options, and the entries that it has moved to its consumer so far.
 #[derive(Default)]
 struct Claim<'a> {
     group: &'a [u8],
@@ -33,22 +36,26 @@ struct Claim<'a> {
 pub(crate) fn xack(cx: &mut Context, args: Args) -> Result {
     let ([key, group], rest) = leading(args)?;
     let ids = if find_group(cx.db.get(key)?, key, group).is_ok() { ids(rest.0)? } else { Vec::new() };
-    cx.db.edit::<Stream, _>(key, |stream| {
-        cx.out.count(ids.iter().filter_map(|id| stream.acknowledge(group, *id)).count())
-    })
+    cx.db.edit::<Stream, _>(key, |stream| cx.out.count(apply_and_count(ids, |id| stream.acknowledge(group, id))))
 }
 
 /// `XPENDING key group [[IDLE ms] first last count [consumer]]`
 pub(crate) fn xpending(cx: &mut Context, args: Args) -> Result {
-    let (([key, name], Options(options)), now_ms) = (leading(args)?, cx.db.now_ms);
+    let ([key, name], Options(options)) = leading(args)?;
+    let now_ms = cx.db.now_ms;
     let (idle_ms_min, options) = match options {
-        [] => return find_group(cx.db.get(key)?, key, name).map(|group| write_summary(&mut cx.out, group)),
+        [] => {
+            write_summary(&mut cx.out, find_group(cx.db.get(key)?, key, name)?);
+            return Ok(());
+        }
         _ if !(3..=6).contains(&options.len()) => return Err(Error::SYNTAX),
         [option, ms, rest @ ..] if *keyword(option) == *b"idle" => (int(ms)?, rest),
         _ => (0, options),
     };
     let ([first, last, count], Options(consumer)) = leading(options)?;
-    let (count, first, last) = (int(count)?.max(0) as usize, range_start(first)?, range_end(last)?);
+    let count = int(count)?.max(0) as usize;
+    let first = range_start(first)?;
+    let last = range_end(last)?;
     let group = find_group(cx.db.get(key)?, key, name)?;
     let ids: &mut dyn Iterator<Item = &Id> = match consumer.first() {
         Some(name) => &mut group.consumers.get(*name).into_iter().flat_map(|consumer| consumer.pending.range(first..)),
@@ -72,7 +79,9 @@ pub(crate) fn xpending(cx: &mut Context, args: Args) -> Result {
 pub(crate) fn xclaim(cx: &mut Context, args: Args) -> Result {
     let ([key, group, consumer, idle], mut options) = leading(args)?;
     let cursor = find_group(cx.db.get(key)?, key, group)?.cursor;
-    let (mut claim, mut last_id) = (Claim::new(cx, [group, consumer, idle])?, Id::MIN);
+    let mut claim = Claim::new(cx, [group, consumer, idle])?;
+    let mut last_id = Id::MIN;
+    // The IDs end at the first argument that is none.
     let ids: Vec<_> = options.0.iter().map_while(|arg| id(arg).ok()).collect();
     options.values(limit_repeats(&ids)?.len())?;
     while let Ok(option) = options.value() {
@@ -95,7 +104,9 @@ pub(crate) fn xclaim(cx: &mut Context, args: Args) -> Result {
             stream.set_cursor(group, Cursor { last_id, ..cursor });
         }
         claim.begin(stream);
-        ids.into_iter().for_each(|id| claim.attempt(stream, id));
+        for id in ids {
+            claim.attempt(stream, id);
+        }
         claim.write_claimed(&mut cx.out, stream);
     })
 }
@@ -103,7 +114,9 @@ pub(crate) fn xclaim(cx: &mut Context, args: Args) -> Result {
 /// `XAUTOCLAIM key group consumer min-idle-ms first [COUNT count] [JUSTID]`
 pub(crate) fn xautoclaim(cx: &mut Context, args: Args) -> Result {
     let ([key, group, consumer, idle, first], mut options) = leading(args)?;
-    let (mut claim, first, mut count) = (Claim::new(cx, [group, consumer, idle])?, range_start(first)?, 100);
+    let mut claim = Claim::new(cx, [group, consumer, idle])?;
+    let first = range_start(first)?;
+    let mut count = 100;
     while let Some(option) = options.keyword() {
         match &*option {
             b"justid" => claim.only_ids = true,
@@ -114,7 +127,9 @@ pub(crate) fn xautoclaim(cx: &mut Context, args: Args) -> Result {
             _ => return Err(Error::SYNTAX),
         }
     }
-    let (pending, attempts) = (&find_group(cx.db.get(key)?, key, group)?.pending, count * ATTEMPTS_PER_ENTRY);
+    let pending = &find_group(cx.db.get(key)?, key, group)?.pending;
+    let attempts = count * ATTEMPTS_PER_ENTRY;
+    // One more ID than can be attempted, because the reply names the next as the cursor.
     let mut ids = pending.range(first..).take(attempts + 1).map(|(id, _)| *id).collect::<Vec<_>>().into_iter();
     edit_group(&mut cx.db, key, group, |stream| {
         claim.begin(stream);
@@ -133,7 +148,8 @@ pub(crate) fn xautoclaim(cx: &mut Context, args: Args) -> Result {
 
 impl<'a> Claim<'a> {
     fn new(cx: &Context, [group, consumer, idle]: [&'a [u8]; 3]) -> Result<Self> {
-        let (consumer, idle_ms_min) = (short_name(consumer)?.into(), number(cx, "min-idle-time", idle)?);
+        let consumer = short_name(consumer)?.into();
+        let idle_ms_min = number(cx, "min-idle-time", idle)?;
         Ok(Self { group, consumer, idle_ms_min, now_ms: cx.db.now_ms, ..Self::default() })
     }
 
@@ -142,9 +158,13 @@ impl<'a> Claim<'a> {
         stream.touch_consumer(self.group, &self.consumer, self.now_ms, None);
     }
 
+    /// Claims one entry if it has been idle for long enough. If the entry itself is gone, it stops being pending.
     fn attempt(&mut self, stream: &mut Edit<'_, Stream>, id: Id) {
         if !stream.entries().contains_key(&id) {
-            return self.dropped.extend(stream.acknowledge(self.group, id).map(|()| id));
+            if stream.acknowledge(self.group, id) {
+                self.dropped.push(id);
+            }
+            return;
         }
         let earlier = match stream.groups().get(self.group).and_then(|group| group.pending.get(&id)) {
             Some(delivery) if idle_ms(delivery, self.now_ms) >= self.idle_ms_min => delivery.count,
@@ -180,7 +200,9 @@ fn write_summary(out: &mut Writer, group: &Group) {
     }
     let busy = group.consumers.iter().filter(|(_, consumer)| !consumer.pending.is_empty());
     out.array(busy.clone().count());
-    busy.for_each(|(name, consumer)| out.bulks([&**name, consumer.pending.len().to_string().as_bytes()]));
+    for (name, consumer) in busy {
+        out.bulks([&**name, consumer.pending.len().to_string().as_bytes()]);
+    }
 }
 
 fn idle_ms(delivery: &Delivery, now_ms: u64) -> i64 {

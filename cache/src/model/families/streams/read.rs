@@ -1,4 +1,5 @@
-//! `XREAD` and `XREADGROUP`.
+//! `XREAD` and `XREADGROUP`. The first reads entries after an ID. The second delivers them to a consumer of a group,
+//! where they stay *pending* until they are acknowledged.
 //!
 //! `$` means the last ID at the first attempt. A read that blocks therefore writes the request for its later attempts,
 //! with that ID in place of `$`. The same holds for `+`, the ID before the last entry.
@@ -27,6 +28,7 @@ pub(crate) struct Read<'a, 'b> {
     no_ack: bool,
 }
 
+/// Where the read of one stream begins.
 #[derive(Clone, Copy, PartialEq)]
 enum Start {
     After(Id),
@@ -39,6 +41,7 @@ enum Start {
 pub(crate) fn xread(cx: &mut Context, args: Args) -> Result {
     let read = Read::parse(args, cx.command.is_write)?;
     if let Some(group) = read.group.filter(|_| cx.db.has_blocked()) {
+        // The command has waited, and its stream or group may have been deleted meanwhile.
         for key in read.keys {
             cx.db.awaited::<Stream>(key)?.ok_or(KEY_GONE)?.groups().get(group).ok_or(GROUP_GONE)?;
         }
@@ -46,9 +49,11 @@ pub(crate) fn xread(cx: &mut Context, args: Args) -> Result {
     let starts =
         limit_repeats(read.keys)?.iter().zip(read.ids).map(|(key, id)| read.start(cx.db.awaited(key)?, key, id));
     let starts = starts.collect::<Result<Vec<_>>>()?;
+    // The reply begins with the number of streams that have entries, so their part is collected first.
     let mut body = Vec::new();
     let mut served = 0;
-    let (out, now_ms) = (&mut Writer::new(&mut body, cx.out.protocol()), cx.db.now_ms);
+    let out = &mut Writer::new(&mut body, cx.out.protocol());
+    let now_ms = cx.db.now_ms;
     for (key, &start) in read.keys.iter().zip(&starts) {
         // The remaining streams keep their entries for the next read.
         if out.buffer.len() > BULK_BYTES_MAX {
@@ -65,9 +70,9 @@ pub(crate) fn xread(cx: &mut Context, args: Args) -> Result {
             out.bulk(key);
             write_entries(out, stream, &ids);
         }
-        // Waking up in vain is no new attempt.
+        // A blocked read that wakes up and finds nothing does not count as a new attempt of its consumer.
         if let Some(group) = read.group.filter(|_| is_served || !cx.db.has_blocked()) {
-            edit_group(&mut cx.db, key, group, |stream| read.record(stream, start, &ids, now_ms))?;
+            edit_group(&mut cx.db, key, group, |stream| read.record(stream, group, start, &ids, now_ms))?;
         }
     }
     match (served, cx.out.protocol()) {
@@ -78,7 +83,8 @@ pub(crate) fn xread(cx: &mut Context, args: Args) -> Result {
     cx.reply(|out| out.raw(&body))
 }
 
-/// It does not know which of the keys holds `stream`, so it tries each ID.
+/// Counts the entries that a request would read, for the estimate of its work. It does not know which of the keys has
+/// `stream`, so it tries each ID.
 pub(super) fn selected(command: CommandKind, args: Args, stream: &Stream) -> Option<usize> {
     // A request that fails reads nothing, and its client must see the reason, such as `NOGROUP`.
     let Ok(read) = Read::parse(args, command.is_write) else { return Some(0) };
@@ -94,19 +100,26 @@ pub(super) fn selected(command: CommandKind, args: Args, stream: &Stream) -> Opt
 
 impl<'a, 'b> Read<'a, 'b> {
     pub(crate) fn parse(args: &'b [&'a [u8]], for_group: bool) -> Result<Self> {
-        let (mut read, mut rest) = (Self::default(), args);
+        let mut read = Self::default();
+        let mut rest = args;
         let needs_group =
             |option| format!("ERR The {option} option is only supported by XREADGROUP. You called XREAD instead.");
         while read.keys.is_empty() {
             let option = keyword(rest.split_off_first().ok_or(Error::SYNTAX)?);
             match (&*option, rest) {
-                (b"block", [ms, tail @ ..]) => (read.timeout_ms, rest) = (Some(timeout_ms(ms)?), tail),
+                (b"block", [ms, tail @ ..]) => {
+                    read.timeout_ms = Some(timeout_ms(ms)?);
+                    rest = tail;
+                }
                 (b"count", [count, tail @ ..]) => {
-                    (read.count, rest) = (int(count)?.try_into().ok().filter(|count| *count > 0), tail);
+                    read.count = int(count)?.try_into().ok().filter(|count| *count > 0);
+                    rest = tail;
                 }
                 (b"group", [_, _, ..]) if !for_group => return Err(needs_group("GROUP").into()),
                 (b"group", [group, consumer, tail @ ..]) => {
-                    (read.group, read.consumer, rest) = (Some(*group), short_name(consumer)?, tail);
+                    read.group = Some(*group);
+                    read.consumer = short_name(consumer)?;
+                    rest = tail;
                 }
                 (b"noack", _) if !for_group => return Err(needs_group("NOACK").into()),
                 (b"noack", _) => read.no_ack = true,
@@ -141,8 +154,10 @@ impl<'a, 'b> Read<'a, 'b> {
         }
     }
 
+    /// Returns the IDs to reply with, at most `max`. Returns `None` if the group or the consumer does not exist.
     fn select(&self, stream: &Stream, start: Start, max: usize) -> Option<Vec<Id>> {
-        let (group, count) = (|| stream.groups().get(self.group?), self.count.unwrap_or(max).min(max));
+        let group = || stream.groups().get(self.group?);
+        let count = self.count.unwrap_or(max).min(max);
         let after = match start {
             Start::After(id) => id,
             Start::Undelivered => group()?.cursor.last_id,
@@ -155,32 +170,41 @@ impl<'a, 'b> Read<'a, 'b> {
     }
 
     /// Notes in the group that the consumer has received these entries.
-    fn record(&self, stream: &mut Edit<'_, Stream>, start: Start, ids: &[Id], at_ms: u64) -> Option<()> {
-        let (group, consumer) = (self.group?, Arc::from(self.consumer));
-        let has_news = start == Start::Undelivered && !ids.is_empty();
-        stream.touch_consumer(group, self.consumer, at_ms, (has_news && !self.no_ack).then_some(at_ms))?;
-        if has_news {
-            let cursor = ids.iter().fold(stream.groups().get(group)?.cursor, |cursor, id| stream.advanced(cursor, *id));
+    fn record(&self, stream: &mut Edit<'_, Stream>, group: &[u8], start: Start, ids: &[Id], at_ms: u64) {
+        let Some(mut cursor) = stream.groups().get(group).map(|group| group.cursor) else { return };
+        let has_new_entries = start == Start::Undelivered && !ids.is_empty();
+        stream.touch_consumer(group, self.consumer, at_ms, (has_new_entries && !self.no_ack).then_some(at_ms));
+        if has_new_entries {
+            for id in ids {
+                cursor = stream.advanced(cursor, *id);
+            }
             stream.set_cursor(group, cursor);
         }
+
+        let consumer = Arc::from(self.consumer);
         for id in ids {
             let count = match start {
                 Start::Undelivered if !self.no_ack => 1,
                 Start::Pending(_) if stream.entries().contains_key(id) => {
-                    stream.groups().get(group)?.pending.get(id)?.count.saturating_add(1)
+                    let Some(earlier) = stream.groups().get(group).and_then(|group| group.pending.get(id)) else {
+                        return;
+                    };
+                    earlier.count.saturating_add(1)
                 }
                 _ => continue,
             };
             stream.deliver(group, *id, Delivery { consumer: Arc::clone(&consumer), at_ms, count });
         }
-        Some(())
     }
 
+    /// Blocks, or replies with null. With `$` or `+` it first writes the request for the later attempts.
     fn block(&self, cx: &mut Context, args: Args, starts: &[Start]) -> Result {
         if cx.may_block && self.timeout_ms.is_some() && self.ids.iter().any(|id| matches!(*id, b"$" | b"+")) {
             cx.out.array(1 + args.len());
             cx.out.bulk(b"xread");
-            args.iter().take(args.len() - starts.len()).for_each(|arg| cx.out.bulk(arg));
+            for arg in args.iter().take(args.len() - starts.len()) {
+                cx.out.bulk(arg);
+            }
             for start in starts {
                 let Start::After(id) = start else { unreachable!("a group does not accept `$`") };
                 write_id(&mut cx.out, id);
@@ -208,7 +232,8 @@ fn timeout_ms(arg: &[u8]) -> Result<u64> {
     ms.try_into().or(Err(Error::new("ERR timeout is negative")))
 }
 
-/// More than the default limit on work allows. A backlog must not be refused for the length of its whole stream.
+/// Where the estimate of an `XREADGROUP` stops counting. It is more than the default limit on work allows, so that a
+/// backlog is not refused for the length of its whole stream.
 const DELIVERIES_COUNTED_MAX: usize = 1 << 19;
 const KEY_GONE: Error = Error::new("UNBLOCKED the stream key no longer exists");
 const GROUP_GONE: Error = Error::new("NOGROUP the consumer group this client was blocked on no longer exists");

@@ -1,4 +1,7 @@
 //! Deletes single entries of a stream, with or without regard to the groups that still need them.
+//!
+//! A consumer group needs an entry that it has not delivered yet, or that is *pending*: delivered but not acknowledged.
+//! `XDEL` ignores that, and the other two commands follow a [`Policy`].
 
 use super::{find_group, ids};
 use crate::model::error::{Error, Result};
@@ -21,6 +24,7 @@ pub(crate) fn xdel(cx: &mut Context, args: Args) -> Result {
     let ([key], rest) = leading(args)?;
     let mut ids = if cx.db.get::<Stream>(key)?.is_some() { ids(rest.0)? } else { Vec::new() };
     cx.db.edit::<Stream, _>(key, |stream| {
+        // Keep the IDs of the entries that existed.
         ids.retain(|id| stream.remove(*id));
         cx.out.count(ids.len());
         note_deleted(stream, ids);
@@ -39,14 +43,21 @@ pub(crate) fn xackdel(cx: &mut Context, args: Args) -> Result {
     delete(cx, key, Some(group), options)
 }
 
-/// With a group, it acknowledges each entry first, and skips one that is not pending there.
+/// Deletes entries, and replies with a code for each. With a group, it acknowledges each entry first, and skips one
+/// that is not pending there.
 fn delete(cx: &mut Context, key: &[u8], group: Option<&[u8]>, options: Options) -> Result {
     let stream = cx.db.get::<Stream>(key)?;
     let (policy, args) = parse_options(options)?;
     cx.out.array(args.len());
-    let Some(stream) = stream.filter(|_| group.is_none_or(|name| find_group(stream, key, name).is_ok())) else {
-        return cx.reply(|out| args.iter().for_each(|_| out.int(MISSING)));
+    let has_group = group.is_none_or(|name| find_group(stream, key, name).is_ok());
+    let Some(stream) = stream.filter(|_| has_group) else {
+        for _ in args {
+            cx.out.int(MISSING);
+        }
+        return Ok(());
     };
+
+    // Unless IDs stay pending, each must be looked up in every group.
     let ids = ids(args)?;
     let groups: Vec<_> = stream.groups().keys().filter(|_| policy != Policy::KeepPending).cloned().collect();
     let lookups = ids.len() as u64 * groups.len() as u64;
@@ -54,19 +65,28 @@ fn delete(cx: &mut Context, key: &[u8], group: Option<&[u8]>, options: Options) 
         return Err(Error::new("ERR too many IDs for a stream with this many groups"));
     }
     cx.db.spend(lookups * WORK_PER_LOOKUP)?;
+
     let mut deleted = Vec::new();
     cx.db.edit::<Stream, _>(key, |stream| {
         for id in ids {
-            cx.out.int(if group.is_some_and(|group| stream.acknowledge(group, id).is_none()) {
-                MISSING
-            } else if policy == Policy::Wait && stream.groups().values().any(|it| it.needs(id)) {
-                KEPT
-            } else {
-                groups.iter().for_each(|group| _ = stream.acknowledge(group, id));
-                let existed = stream.remove(id);
-                deleted.extend(existed.then_some(id));
-                if existed || group.is_some() { DELETED } else { MISSING }
-            });
+            if let Some(group) = group
+                && !stream.acknowledge(group, id)
+            {
+                cx.out.int(MISSING);
+                continue;
+            }
+            if policy == Policy::Wait && stream.groups().values().any(|group| group.needs(id)) {
+                cx.out.int(KEPT);
+                continue;
+            }
+            for group in &groups {
+                stream.acknowledge(group, id);
+            }
+            let existed = stream.remove(id);
+            if existed {
+                deleted.push(id);
+            }
+            cx.out.int(if existed || group.is_some() { DELETED } else { MISSING });
         }
         note_deleted(stream, deleted.iter().copied());
     })?;
@@ -77,7 +97,8 @@ fn delete(cx: &mut Context, key: &[u8], group: Option<&[u8]>, options: Options) 
 }
 
 fn parse_options(mut options: Options<'_>) -> Result<(Policy, Args<'_>)> {
-    let (mut policy, mut ids) = (None, None);
+    let mut policy = None;
+    let mut ids = None;
     while let Some(option) = options.keyword() {
         match (&*option, policy) {
             (b"keepref", None) => policy = Some(Policy::KeepPending),
@@ -93,6 +114,7 @@ fn parse_options(mut options: Options<'_>) -> Result<(Policy, Args<'_>)> {
     Ok((policy.unwrap_or(Policy::KeepPending), ids.ok_or(Error::new("ERR IDS option is required"))?))
 }
 
+/// Records the highest deleted ID in the header. The lag of a group is unknown across such a gap.
 fn note_deleted(stream: &mut Edit<'_, Stream>, ids: impl IntoIterator<Item = Id>) {
     if let Some(deleted_id) = ids.into_iter().max().filter(|id| *id > stream.header().deleted_id) {
         stream.set_header(Header { deleted_id, ..stream.header() });
@@ -104,7 +126,7 @@ const MISSING: i64 = -1;
 const DELETED: i64 = 1;
 const KEPT: i64 = 2;
 
-/// A few seconds of work.
+/// The limit on IDs times groups: a few seconds of work.
 const LOOKUPS_MAX: u64 = 1 << 24;
 const WORK_PER_LOOKUP: u64 = 200;
 const WRONG_COUNT: Error = Error::new("ERR The `numids` parameter must match the number of arguments");

@@ -1,4 +1,7 @@
-//! `XINFO`. The first argument is the subcommand.
+//! `XINFO`: describes a stream, its consumer groups or their consumers, with Redis' fields in Redis' order.
+//!
+//! The first argument is the subcommand. A stream stores times as elapsed time, so `offset_ms` is added to report a
+//! time of day.
 
 use std::sync::Arc;
 
@@ -15,7 +18,9 @@ use crate::model::value::{Cursor, Delivery, Group, Id, Stream};
 pub(crate) fn stream(cx: &mut Context, args: Args) -> Result {
     let offset_ms = cx.db.clocks().day_offset_ms().unwrap_or(0);
     let ([subcommand, key], mut options) = leading(args)?;
-    let (stream, out) = (cx.db.get::<Stream>(key)?.ok_or(Error::NO_SUCH_KEY)?, &mut cx.out);
+    let stream = cx.db.get::<Stream>(key)?.ok_or(Error::NO_SUCH_KEY)?;
+    let out = &mut cx.out;
+    // With `FULL`: how many entries and deliveries to list.
     let full = match (options.keyword().as_deref(), options.keyword().as_deref(), options.0) {
         (None, ..) => None,
         (Some(b"full"), None, _) => Some(DEFAULT_COUNT),
@@ -23,7 +28,8 @@ pub(crate) fn stream(cx: &mut Context, args: Args) -> Result {
         (Some(b"full"), Some(b"count"), [count]) => Some(int(count)?.try_into().unwrap_or(DEFAULT_COUNT)),
         _ => return Err(subcommand_syntax("XINFO", subcommand)),
     };
-    let (header, ids) = (stream.header(), || stream.entries().keys());
+    let header = stream.header();
+    let ids = || stream.entries().keys();
     out.map(if full.is_some() { 9 } else { 10 });
     field(out, "length").count(ids().len());
     // There is no radix tree, but clients expect these fields.
@@ -36,7 +42,9 @@ pub(crate) fn stream(cx: &mut Context, args: Args) -> Result {
     if let Some(count) = full {
         write_entries(field(out, "entries"), stream, &ids().take(count).copied().collect::<Vec<_>>());
         field(out, "groups").array(stream.groups().len());
-        stream.groups().iter().for_each(|group| write_full_group(out, stream, group, count, offset_ms));
+        for group in stream.groups().iter() {
+            write_full_group(out, stream, group, count, offset_ms);
+        }
     } else {
         field(out, "groups").count(stream.groups().len());
         field(out, "first-entry").or_null(ids().next(), |out, id| write_entry(out, stream, id));
@@ -47,7 +55,8 @@ pub(crate) fn stream(cx: &mut Context, args: Args) -> Result {
 
 pub(crate) fn groups(cx: &mut Context, args: Args) -> Result {
     let [_, key] = exactly(args)?;
-    let (stream, out) = (cx.db.get::<Stream>(key)?.ok_or(Error::NO_SUCH_KEY)?, &mut cx.out);
+    let stream = cx.db.get::<Stream>(key)?.ok_or(Error::NO_SUCH_KEY)?;
+    let out = &mut cx.out;
     out.array(stream.groups().len());
     for (name, group) in stream.groups() {
         out.map(6);
@@ -60,8 +69,10 @@ pub(crate) fn groups(cx: &mut Context, args: Args) -> Result {
 }
 
 pub(crate) fn consumers(cx: &mut Context, args: Args) -> Result {
-    let ([_, key, name], now_ms) = (exactly(args)?, cx.db.now_ms);
-    let (group, out) = (group_of(cx.db.get(key)?.ok_or(Error::NO_SUCH_KEY)?, key, name)?, &mut cx.out);
+    let [_, key, name] = exactly(args)?;
+    let now_ms = cx.db.now_ms;
+    let group = group_of(cx.db.get(key)?.ok_or(Error::NO_SUCH_KEY)?, key, name)?;
+    let out = &mut cx.out;
     out.array(group.consumers.len());
     for (name, consumer) in &group.consumers {
         out.map(4);
@@ -89,7 +100,9 @@ fn write_full_group(
     write_cursor(out, stream, group.cursor);
     field(out, "pel-count").count(group.pending.len());
     field(out, "pending").array(group.pending.len().min(count));
-    group.pending.iter().take(count).for_each(|pending| write_delivery(out, pending, true, offset_ms));
+    for pending in group.pending.iter().take(count) {
+        write_delivery(out, pending, true, offset_ms);
+    }
     field(out, "consumers").array(group.consumers.len());
     for (name, consumer) in &group.consumers {
         out.map(5);
@@ -99,7 +112,9 @@ fn write_full_group(
         field(out, "pel-count").count(consumer.pending.len());
         field(out, "pending").array(consumer.pending.len().min(count));
         let pending = consumer.pending.iter().take(count).filter_map(|id| group.pending.get_key_value(id));
-        pending.for_each(|pending| write_delivery(out, pending, false, offset_ms));
+        for pending in pending {
+            write_delivery(out, pending, false, offset_ms);
+        }
     }
 }
 

@@ -1,8 +1,9 @@
-//! A consumer group: how far it has read, and which consumer holds each entry that is not acknowledged yet.
+//! A consumer group: how far it has read, and which consumer has each entry that is not acknowledged yet.
 //!
 //! Every pending ID is listed twice: in the group, and in the consumer that its delivery names.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use super::{Consumer, Cursor, Delivery, Id, Stream, rows};
@@ -23,76 +24,94 @@ impl Group {
     }
 }
 
-/// The methods that return an `Option` do nothing if the group or the consumer does not exist.
 impl Edit<'_, Stream> {
-    /// Creates the group if needed.
+    /// Sets how far a group has read. Creates the group if needed.
     pub(crate) fn set_cursor(&mut self, name: &[u8], cursor: Cursor) {
-        let group = self.value.groups.entry(name.into()).or_insert_with(|| {
-            self.value.size.add(name.len());
-            Group::default()
-        });
+        let group = match self.value.groups.entry(name.into()) {
+            Entry::Occupied(group) => group.into_mut(),
+            Entry::Vacant(vacant) => {
+                self.value.size.add(name.len());
+                vacant.insert(Group::default())
+            }
+        };
+        // A cursor that moves back makes entries undelivered again.
         self.changes.wakes_readers |= cursor.last_id < group.cursor.last_id;
         group.cursor = cursor;
         self.changes.put(|| rows::group(name, cursor));
     }
 
-    pub(crate) fn remove_group(&mut self, name: &[u8]) -> Option<()> {
-        while let Some(consumer) = self.groups.get(name)?.consumers.keys().next().cloned() {
+    /// Removes a group with its consumers, and returns whether it existed.
+    pub(crate) fn remove_group(&mut self, name: &[u8]) -> bool {
+        if !self.groups.contains_key(name) {
+            return false;
+        }
+        while let Some(consumer) = self.groups.get(name).and_then(|group| group.consumers.keys().next().cloned()) {
             self.remove_consumer(name, &consumer);
         }
         self.value.groups.remove(name);
         self.value.size.subtract(name.len());
         self.changes.put(|| rows::group(name, Cursor::default()).deleted());
+        // Readers that wait in the group must learn that it is gone.
         self.changes.wakes_readers = true;
-        Some(())
+        true
     }
 
-    /// Creates the consumer if needed. Without `active_ms`, it keeps the one that it has.
-    pub(crate) fn touch_consumer(
-        &mut self,
-        group: &[u8],
-        name: &[u8],
-        now_ms: u64,
-        active_ms: Option<u64>,
-    ) -> Option<()> {
-        let consumer = self.value.groups.get_mut(group)?.consumers.entry(name.into()).or_insert_with(|| {
-            self.value.size.add(group.len() + name.len());
-            Consumer::default()
-        });
-        (consumer.seen_ms, consumer.active_ms) = (now_ms, active_ms.or(consumer.active_ms));
+    /// Marks a consumer as seen, and creates it if needed. Without `active_ms`, it keeps the one that it has.
+    ///
+    /// Returns false, and does nothing, if the group does not exist.
+    pub(crate) fn touch_consumer(&mut self, group: &[u8], name: &[u8], now_ms: u64, active_ms: Option<u64>) -> bool {
+        let Some(Group { consumers, .. }) = self.value.groups.get_mut(group) else { return false };
+        let consumer = match consumers.entry(name.into()) {
+            Entry::Occupied(consumer) => consumer.into_mut(),
+            Entry::Vacant(vacant) => {
+                self.value.size.add(group.len() + name.len());
+                vacant.insert(Consumer::default())
+            }
+        };
+        consumer.seen_ms = now_ms;
+        consumer.active_ms = active_ms.or(consumer.active_ms);
         self.changes.put(|| rows::consumer(group, name, consumer));
-        Some(())
+        true
     }
 
-    /// Returns the number of entries that it held.
+    /// Removes a consumer. Returns the number of its pending entries, or `None` if it did not exist.
     pub(crate) fn remove_consumer(&mut self, group: &[u8], name: &[u8]) -> Option<usize> {
         let consumer = self.value.groups.get_mut(group)?.consumers.remove(name)?;
         self.value.size.subtract(group.len() + name.len());
         self.changes.put(|| rows::consumer(group, name, &consumer).deleted());
-        Some(consumer.pending.into_iter().filter_map(|id| self.acknowledge(group, id)).count())
+        let mut acknowledged = 0;
+        for id in consumer.pending {
+            acknowledged += usize::from(self.acknowledge(group, id));
+        }
+        Some(acknowledged)
     }
 
-    /// Replaces any earlier delivery of the entry.
-    pub(crate) fn deliver(&mut self, group: &[u8], id: Id, delivery: Delivery) -> Option<()> {
-        self.groups.get(group)?.consumers.get(&delivery.consumer)?;
+    /// Makes an entry pending, in place of any earlier delivery of it.
+    ///
+    /// Returns false, and does nothing, if the group or the consumer does not exist.
+    pub(crate) fn deliver(&mut self, group: &[u8], id: Id, delivery: Delivery) -> bool {
+        if !self.groups.get(group).is_some_and(|group| group.consumers.contains_key(&delivery.consumer)) {
+            return false;
+        }
         self.acknowledge(group, id);
         self.value.size.add(group.len() + delivery.consumer.len());
         self.changes.put(|| rows::delivery(group, id, &delivery));
-        let Group { pending, consumers, .. } = self.value.groups.get_mut(group)?;
-        consumers.get_mut(&delivery.consumer)?.pending.insert(id);
+
+        let Group { pending, consumers, .. } = self.value.groups.get_mut(group).expect("it was checked above");
+        consumers.get_mut(&delivery.consumer).expect("it was checked above").pending.insert(id);
         pending.insert(id, delivery);
-        Some(())
+        true
     }
 
-    /// Returns `None` if the entry was not pending.
-    pub(crate) fn acknowledge(&mut self, group: &[u8], id: Id) -> Option<()> {
-        let Group { pending, consumers, .. } = self.value.groups.get_mut(group)?;
-        let delivery = pending.remove(&id)?;
+    /// Ends the delivery of an entry, and returns whether it was pending.
+    pub(crate) fn acknowledge(&mut self, group: &[u8], id: Id) -> bool {
+        let Some(Group { pending, consumers, .. }) = self.value.groups.get_mut(group) else { return false };
+        let Some(delivery) = pending.remove(&id) else { return false };
         if let Some(consumer) = consumers.get_mut(&delivery.consumer) {
             consumer.pending.remove(&id);
         }
         self.value.size.subtract(group.len() + delivery.consumer.len());
         self.changes.put(|| rows::delivery(group, id, &delivery).deleted());
-        Some(())
+        true
     }
 }

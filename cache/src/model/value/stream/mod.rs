@@ -1,6 +1,9 @@
 //! A stream: entries in the order of their IDs, and consumer groups.
 //!
 //! Unlike other collections, a stream exists without entries. Its header counts as an element, as does every other row.
+//!
+//! `group.rs` has the changes to consumer groups, and `rows.rs` the saved form. The counts that `XINFO` reports follow
+//! Redis' rules for when they are known.
 
 mod group;
 mod rows;
@@ -31,9 +34,11 @@ pub(crate) struct Header {
     pub(crate) last_id: Id,
     /// The highest ID that `XDEL` has removed.
     pub(crate) deleted_id: Id,
+    /// The number of entries that were ever added.
     pub(crate) added: i64,
 }
 
+/// How far a consumer group has read.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Cursor {
     pub(crate) last_id: Id,
@@ -41,15 +46,17 @@ pub(crate) struct Cursor {
     pub(crate) read: Option<i64>,
 }
 
+/// One reader in a consumer group.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Consumer {
-    /// When it last tried to read or claim.
+    /// When the consumer last tried to read or claim.
     pub(crate) seen_ms: u64,
-    /// When it last got an entry to acknowledge.
+    /// When the consumer last got an entry to acknowledge.
     pub(crate) active_ms: Option<u64>,
     pub(crate) pending: BTreeSet<Id>,
 }
 
+/// An entry that was delivered and is not acknowledged: to whom, when last, and how often.
 #[derive(Clone, Debug)]
 pub(crate) struct Delivery {
     pub(crate) consumer: Arc<[u8]>,
@@ -57,11 +64,11 @@ pub(crate) struct Delivery {
     pub(crate) count: i64,
 }
 
-/// Milliseconds in the upper half and a sequence number in the lower.
+/// The ID of an entry: milliseconds in the upper half and a sequence number in the lower.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Id(pub(crate) u128);
 
-/// Counts everything but the header.
+/// The number of rows and their bytes, without the header.
 #[derive(Clone, Copy, Debug, Default)]
 struct Size {
     rows: usize,
@@ -85,7 +92,7 @@ impl Stream {
         &self.groups
     }
 
-    /// 0-0 if there is no entry.
+    /// The ID of the first entry, or 0-0 if there is none.
     pub(crate) fn first_id(&self) -> Id {
         self.entries.keys().next().copied().unwrap_or_default()
     }
@@ -106,6 +113,7 @@ impl Stream {
         Some(self.header().added.saturating_sub(counted.or_else(|| self.added_until(cursor.last_id))?))
     }
 
+    /// Whether `XDEL` may have removed an entry at or after `id`. Counting by IDs is then unreliable.
     fn has_gap_from(&self, id: Id) -> bool {
         !self.entries.is_empty() && self.header().deleted_id >= id.max(Id(1))
     }
@@ -128,7 +136,7 @@ impl Edit<'_, Stream> {
         self.changes.put(|| rows::header(header));
     }
 
-    /// `id` must be above the last ID.
+    /// Adds an entry, whose `id` must be above the last ID.
     pub(crate) fn append(&mut self, id: Id, fields: Vec<u8>) {
         let header = self.header();
         self.set_header(Header { last_id: id, added: header.added.saturating_add(1), ..header });
@@ -142,14 +150,19 @@ impl Edit<'_, Stream> {
     pub(crate) fn copy_without_first(&mut self, old: &Stream, count: usize) {
         let kept = old.entries.iter().rev().take(old.entries.len() - count);
         let entries: BTreeMap<_, _> = kept.map(|(id, fields)| (*id, fields.clone())).collect();
-        entries.values().for_each(|fields| self.value.size.add(fields.len()));
-        (self.value.header, self.value.entries) = (old.header, entries);
+        for fields in entries.values() {
+            self.value.size.add(fields.len());
+        }
+        self.value.header = old.header;
+        self.value.entries = entries;
         for (name, Group { cursor, pending, consumers }) in &old.groups {
             self.set_cursor(name, *cursor);
-            consumers
-                .iter()
-                .for_each(|(member, state)| _ = self.touch_consumer(name, member, state.seen_ms, state.active_ms));
-            pending.iter().for_each(|(id, delivery)| _ = self.deliver(name, *id, delivery.clone()));
+            for (member, state) in consumers {
+                self.touch_consumer(name, member, state.seen_ms, state.active_ms);
+            }
+            for (id, delivery) in pending {
+                self.deliver(name, *id, delivery.clone());
+            }
         }
     }
 

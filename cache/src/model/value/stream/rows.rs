@@ -1,6 +1,10 @@
-//! The rows of a stream, as described in `docs/internals/formats-cache.md`. A row sorts after those that it refers to.
+//! The rows in which a stream is saved: its header, entries, groups, consumers and deliveries.
+//!
+//! The first byte of a row's name gives its kind, and numbers are big-endian. So a row sorts after those that it refers
+//! to, and loading in order always finds them. `docs/internals/formats-cache.md` has the layouts.
 
 use super::{Consumer, Cursor, Delivery, Header, Id, Stream};
+use crate::model::error::FormatError;
 use crate::model::value::{Collection, Edit, Row};
 
 impl Collection for Stream {
@@ -18,42 +22,62 @@ impl Collection for Stream {
 
     fn rows(&self, visit: &mut dyn FnMut(Row)) {
         visit(header(self.header()));
-        self.entries.iter().for_each(|(id, fields)| visit(entry(*id, fields)));
+        for (id, fields) in self.entries.iter() {
+            visit(entry(*id, fields));
+        }
         for (name, state) in &self.groups {
             visit(group(name, state.cursor));
-            state.consumers.iter().for_each(|(member, state)| visit(consumer(name, member, state)));
-            state.pending.iter().for_each(|(id, state)| visit(delivery(name, *id, state)));
+            for (member, state) in state.consumers.iter() {
+                visit(consumer(name, member, state));
+            }
+            for (id, state) in state.pending.iter() {
+                visit(delivery(name, *id, state));
+            }
         }
     }
 
-    fn load(&mut self, mut name: &[u8], mut value: &[u8]) -> Option<()> {
-        let (name, value) = (&mut name, &mut value);
-        match *name.split_off_first()? {
+    fn load(&mut self, mut name: &[u8], mut value: &[u8]) -> Result<(), FormatError> {
+        let name = &mut name;
+        let value = &mut value;
+        let [kind] = take(name)?;
+        let is_valid = match kind {
             HEADER => {
-                let (last_id, deleted_id) = (take_id(value)?, take_id(value)?);
-                self.header = Some(Header { last_id, deleted_id, added: take_count(value)?? });
+                let last_id = take_id(value)?;
+                let deleted_id = take_id(value)?;
+                let added = take_count(value)?.ok_or(FormatError::ELEMENT)?;
+                self.header = Some(Header { last_id, deleted_id, added });
+                true
             }
             ENTRY => {
-                let id = take_id(name).filter(|id| *id <= self.header().last_id && !self.entries.contains_key(id))?;
+                let id = take_id(name)?;
+                if id > self.header().last_id || self.entries.contains_key(&id) {
+                    return Err(FormatError::ELEMENT);
+                }
                 self.size.add(value.len());
                 self.entries.insert(id, (*value).into());
+                true
             }
             GROUP => {
-                Edit::new(self, false).set_cursor(name, Cursor { last_id: take_id(value)?, read: take_count(value)? })
+                let cursor = Cursor { last_id: take_id(value)?, read: take_count(value)? };
+                Edit::new(self, false).set_cursor(name, cursor);
+                true
             }
             CONSUMER => {
                 let len = u32::from_be_bytes(take(name)?);
-                let (group, name) = name.split_at_checked(len as usize)?;
-                let (seen_ms, active_ms) = (u64::from_be_bytes(take(value)?), take(value).map(u64::from_be_bytes));
-                Edit::new(self, false).touch_consumer(group, name, seen_ms, active_ms)?;
+                let (group, name) = name.split_at_checked(len as usize).ok_or(FormatError::ELEMENT)?;
+                let seen_ms = u64::from_be_bytes(take(value)?);
+                let active_ms = take(value).ok().map(u64::from_be_bytes);
+                Edit::new(self, false).touch_consumer(group, name, seen_ms, active_ms)
             }
             DELIVERY => {
-                let (id, at_ms, count) = (take_id(name)?, u64::from_be_bytes(take(value)?), take_count(value)??);
-                Edit::new(self, false).deliver(name, id, Delivery { consumer: (*value).into(), at_ms, count })?;
+                let id = take_id(name)?;
+                let at_ms = u64::from_be_bytes(take(value)?);
+                let count = take_count(value)?.ok_or(FormatError::ELEMENT)?;
+                Edit::new(self, false).deliver(name, id, Delivery { consumer: (*value).into(), at_ms, count })
             }
-            _ => return None,
-        }
-        Some(())
+            _ => false,
+        };
+        if is_valid { Ok(()) } else { Err(FormatError::ELEMENT) }
     }
 }
 
@@ -82,16 +106,17 @@ fn row(name: &[&[u8]], value: &[&[u8]]) -> Row {
     Row { name: name.concat(), value: Some(value.concat()) }
 }
 
-fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
-    bytes.split_off(..N)?.try_into().ok()
+/// Takes the next `N` bytes.
+fn take<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], FormatError> {
+    bytes.split_off(..N).and_then(|taken| taken.try_into().ok()).ok_or(FormatError::ELEMENT)
 }
 
-fn take_id(bytes: &mut &[u8]) -> Option<Id> {
+fn take_id(bytes: &mut &[u8]) -> Result<Id, FormatError> {
     take(bytes).map(u128::from_be_bytes).map(Id)
 }
 
-/// A negative count is unknown.
-fn take_count(bytes: &mut &[u8]) -> Option<Option<i64>> {
+/// Takes a count. A negative one stands for `None`, which means unknown.
+fn take_count(bytes: &mut &[u8]) -> Result<Option<i64>, FormatError> {
     take(bytes).map(i64::from_be_bytes).map(|count| (count >= 0).then_some(count))
 }
 
@@ -101,5 +126,5 @@ const ENTRY: u8 = 1;
 const GROUP: u8 = 2;
 const CONSUMER: u8 = 3;
 const DELIVERY: u8 = 4;
-/// Keys that ascend leave the nodes of a B-tree half full.
+/// The memory of a row besides its bytes. Keys that ascend leave the nodes of a B-tree half full.
 const ROW_OVERHEAD: usize = 96;

@@ -1,7 +1,7 @@
 //! Turns what a source sends to its replicas into commands that a client may send to Triune.
 //!
 //! A source sends effects: a script becomes its writes, and `SPOP` becomes `SREM`. Most can be passed on as they are. This
-//! file maps database numbers, holds deadlines, and removes the options that only a replica accepts.
+//! file maps database numbers, shifts deadlines (`expiry_pause.rs`), and removes the options that only a replica accepts.
 
 use std::borrow::Cow;
 
@@ -32,6 +32,7 @@ impl Translator {
         self.queued.is_some()
     }
 
+    /// Translates one record of an RDB file.
     pub(super) fn record(&mut self, record: Record, sink: &mut dyn Sink) -> Result<(), Error> {
         match record {
             // Triune refuses a library that it has already, and so it is reported as skipped.
@@ -46,7 +47,8 @@ impl Translator {
         }
     }
 
-    /// `now_ms` is the time of day. Only Redis 6 and earlier send times that are relative to it.
+    /// Translates one command of the source. `now_ms` is the time of day. Only Redis 6 and earlier send times that are
+    /// relative to it.
     pub(super) fn command(&mut self, args: &[&[u8]], now_ms: i64, sink: &mut dyn Sink) -> Result<(), Error> {
         let Some((name, rest)) = args.split_first() else { return Ok(()) };
         let name = name.to_ascii_lowercase();
@@ -69,7 +71,12 @@ impl Translator {
                     name.to_ascii_uppercase().escape_ascii()
                 )));
             }
-            (b"flushall", _) => self.databases.opened.iter().try_for_each(|db| sink.send(*db, &name, &[b"FLUSHDB"]))?,
+            (b"flushall", _) => {
+                // Only the imported databases are emptied.
+                for db in &self.databases.opened {
+                    sink.send(*db, &name, &[b"FLUSHDB"])?;
+                }
+            }
             (b"swapdb", [a, b]) => match (self.destination(a, sink)?, self.destination(b, sink)?) {
                 (Some(a), Some(b)) => sink.send(0, &name, &[&name, a.as_bytes(), b.as_bytes()])?,
                 (None, None) => {}
@@ -87,6 +94,7 @@ impl Translator {
         let key = known.or(args.get(1).copied()).unwrap_or(name);
         let mut words: Words = args.iter().copied().map(Cow::Borrowed).collect();
         let database = self.databases.open(self.selected, sink)?;
+        // `MOVE` and `COPY` name a second database, and either of the two may be left out of the import.
         let other_at = match name {
             b"move" => Some(2),
             b"copy" => args.iter().skip(3).position(|arg| arg.eq_ignore_ascii_case(b"db")).map(|at| at + 4),
@@ -103,6 +111,7 @@ impl Translator {
                 (_, None) => return Ok(()),
             }
         }
+
         let Some(database) = database else { return Ok(()) };
         match (name, args) {
             (b"restore" | b"restore-asking", [_, _, time, dump, options @ ..]) => {
@@ -114,7 +123,7 @@ impl Translator {
                 return Err(Error::Unfollowable("a script; set lua-replicate-commands to yes".into()));
             }
             (b"xadd" | b"xtrim", _) if !clean_stream_options(&mut words) => return Ok(()),
-            _ => self.hold_times(name, &mut words),
+            _ => self.shift_times(name, &mut words),
         }
         sink.send(database, key, &Vec::from_iter(words.iter().map(|word| &**word)))
     }
@@ -123,18 +132,20 @@ impl Translator {
         Ok(self.databases.open(database_number(source), sink)?.map(|database| database.to_string()))
     }
 
-    fn hold_times(&mut self, name: &[u8], words: &mut Words) {
+    /// Passes every time in the command through the expiry pause, and removes the conditions of a `SET` or its like.
+    fn shift_times(&mut self, name: &[u8], words: &mut Words) {
         let count_at = |words: &Words, at: usize| words.get(at).and_then(|it| parse_int(it)).unwrap_or(0) as usize;
         let mut shift = |words: &mut Words, at: usize, unit_ms| {
             let Some((time, word)) = words.get_mut(at).and_then(|word| Some((parse_int(word)?, word))) else { return };
             let expiry_pause = &mut self.values.expiry_pause;
-            *word = if name.starts_with(b"h") {
+            let shifted = if name.starts_with(b"h") {
                 expiry_pause.field(time, unit_ms)
             } else {
                 expiry_pause.key(time, unit_ms)
-            }
-            .into();
+            };
+            *word = shifted.into();
         };
+        // Where the options begin.
         let mut at = match name {
             b"expire" | b"expireat" | b"setex" | b"hexpire" | b"hexpireat" => return shift(words, 2, 1000),
             b"pexpire" | b"pexpireat" | b"psetex" | b"hpexpire" | b"hpexpireat" => return shift(words, 2, 1),
@@ -159,7 +170,8 @@ impl Translator {
     }
 }
 
-/// Libraries belong to the whole cluster, so the source must not remove those of others.
+/// Translates a `FUNCTION` command. It drops `FLUSH`: libraries belong to the whole cluster, so the source must not
+/// remove those of others.
 fn function(action: &[u8], args: &[&[u8]], sink: &mut dyn Sink) -> Result<(), Error> {
     match (&*action.to_ascii_lowercase(), args) {
         (b"load", [.., code]) => sink.send(0, first_line(code), &[b"FUNCTION", b"LOAD", b"REPLACE", code]),

@@ -1,4 +1,7 @@
-//! A blocking client for RESP2.
+//! A blocking client for RESP2. Imports and exports use it for both Triune and the source.
+//!
+//! [`Connection::call`] sends one command and waits for its reply. For a pipeline, the caller
+//! [writes](Connection::write) many requests and then [receives](Connection::receive) each reply.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Read as _, Write as _};
@@ -46,26 +49,28 @@ impl Connection {
         Ok(connection)
     }
 
-    /// Connects to Triune, which holds the commands of a named client longer during an election.
+    /// Connects to Triune, which lets the commands of a named client wait longer during an election.
     pub(super) fn open_triune(server: &Server) -> Result<Self, Error> {
         let mut connection = Self::open(server)?;
         connection.try_call(&[b"CLIENT", b"SETINFO", b"LIB-NAME", b"triune"])?;
         Ok(connection)
     }
 
-    /// Turns an error reply into an error.
+    /// Runs one command. An error reply is an error.
     pub(super) fn call(&mut self, args: &[&[u8]]) -> Result<Reply, Error> {
         self.send(args)?;
         self.expect(args.first().copied().unwrap_or_default())
     }
 
+    /// Runs one command, and returns an error reply like any other.
     pub(super) fn try_call(&mut self, args: &[&[u8]]) -> Result<Reply, Error> {
         self.send(args)?;
         self.receive()
     }
 
     pub(super) fn select(&mut self, database: u8) -> Result<(), Error> {
-        self.call(&[b"SELECT", database.to_string().as_bytes()]).map(drop)
+        self.call(&[b"SELECT", database.to_string().as_bytes()])?;
+        Ok(())
     }
 
     /// Returns the fields of a section of `INFO`.
@@ -84,8 +89,8 @@ impl Connection {
         let mut cursor = b"0".to_vec();
         loop {
             let page = self.call(&[&[b"SCAN", &*cursor, b"COUNT", b"4000"], filter].concat())?;
-            let keys;
-            (cursor, keys) = page.into_page().ok_or_else(|| self.unexpected())?;
+            let (next, keys) = page.into_page().ok_or_else(|| self.unexpected())?;
+            cursor = next;
             visit(self, keys)?;
             if cursor == b"0" {
                 return Ok(());
@@ -124,6 +129,7 @@ impl Connection {
         self.broken(not_redis())
     }
 
+    /// Wraps an error of the socket. A timeout shows there as `WouldBlock`.
     pub(super) fn broken(&self, cause: io::Error) -> Error {
         let cause = if cause.kind() == io::ErrorKind::WouldBlock { io::ErrorKind::TimedOut.into() } else { cause };
         Error::Connection { addr: self.addr.clone(), cause }

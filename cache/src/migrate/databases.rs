@@ -1,4 +1,7 @@
 //! Decides which of Triune's databases gets the keys of each database of the source.
+//!
+//! A destination is *opened* when it is first used. That is when the import refuses it, empties it or merges into it,
+//! if it already has keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,11 +22,12 @@ pub enum Existing {
 
 #[derive(Clone)]
 pub(super) struct Databases {
-    /// If it is empty, each database keeps its number.
+    /// The destination of each database of the source. If it is empty, each database keeps its number.
     pub(super) chosen: BTreeMap<u64, u8>,
     pub(super) existing: Existing,
-    /// Triune's classes, and its databases that had keys at the start.
+    /// The classes of Triune's databases.
     pub(super) classes: Classes,
+    /// Triune's databases that had keys at the start.
     pub(super) occupied: BTreeSet<u8>,
     /// The destinations so far.
     pub(super) opened: BTreeSet<u8>,
@@ -33,10 +37,15 @@ impl Databases {
     /// Opens all chosen destinations, so that [`Existing::Replace`] also empties those for which the source has no keys.
     pub(super) fn open_chosen(&mut self, sink: &mut dyn Sink) -> Result<(), Error> {
         let mut seen = BTreeSet::new();
-        if let Some(wrong) = self.chosen.values().find(|database| **database >= DATABASES || !seen.insert(**database)) {
-            return Err(Error::Destination(*wrong));
+        for &database in self.chosen.values() {
+            if database >= DATABASES || !seen.insert(database) {
+                return Err(Error::Destination(database));
+            }
         }
-        self.chosen.clone().into_keys().try_for_each(|source| self.open(source, sink).map(drop))
+        for source in self.chosen.clone().into_keys() {
+            self.open(source, sink)?;
+        }
+        Ok(())
     }
 
     pub(super) fn includes(&self, source: u64) -> bool {
@@ -53,7 +62,8 @@ impl Databases {
             }
             None => return Ok(None),
         };
-        if self.opened.insert(database) && self.occupied.contains(&database) {
+        let is_new = self.opened.insert(database);
+        if is_new && self.occupied.contains(&database) {
             match self.existing {
                 Existing::Refuse => return Err(Error::NotEmpty(database)),
                 Existing::Replace => sink.send(database, b"FLUSHDB", &[b"FLUSHDB"])?,

@@ -1,17 +1,20 @@
-//! Keeps imported keys from expiring, and lets them expire again. The documentation of `migrate` says why.
+//! Keeps imported keys from expiring while the import follows its source, and lets them expire again.
 //!
-//! A deadline is held if it lies between [`SHIFT_MS`] and twice that. So releasing a key twice does no harm.
+//! The source's commands arrive late, so a key must not expire here before they have. The pause therefore adds
+//! [`SHIFT_MS`] to every deadline, and [`ExpiryPause::release`] takes that off. A deadline counts as shifted if it lies
+//! between [`SHIFT_MS`] and twice that, so releasing a key twice does no harm.
 
 use super::Error;
 use super::connection::{Connection, Reply};
 use crate::model::resp::encode_request;
 
-/// The default holds nothing.
+/// Shifts deadlines. The default shifts nothing, as for the import of a file.
 #[derive(Default)]
 pub(super) struct ExpiryPause {
     is_on: bool,
-    /// What [`Self::release`] must look for.
+    /// Whether the deadline of a key was shifted, so that [`Self::release`] must look for such keys.
     has_keys: bool,
+    /// The same for the fields of hashes.
     has_fields: bool,
 }
 
@@ -32,20 +35,28 @@ impl ExpiryPause {
         self.shift(time, unit_ms)
     }
 
-    /// Gives the keys of the selected database their true deadlines. O(keys + fields of hashes), if any were held.
+    /// Gives the keys of the selected database their true deadlines. O(keys + fields of hashes), if any were shifted.
     pub(super) fn release(&self, triune: &mut Connection, on_page: &mut dyn FnMut()) -> Result<(), Error> {
         if self.has_keys {
-            triune.scan(&[], |triune, keys| release_keys(triune, &keys).map(|()| on_page()))?;
+            triune.scan(&[], |triune, keys| {
+                release_keys(triune, &keys)?;
+                on_page();
+                Ok(())
+            })?;
         }
         if self.has_fields {
-            triune.scan(&[b"TYPE", b"hash"], |triune, keys| release_fields(triune, keys).map(|()| on_page()))?;
+            triune.scan(&[b"TYPE", b"hash"], |triune, keys| {
+                release_fields(triune, keys)?;
+                on_page();
+                Ok(())
+            })?;
         }
         Ok(())
     }
 
     fn shift(&self, time: i64, unit_ms: i64) -> Vec<u8> {
         let shift = if self.is_on { SHIFT_MS / unit_ms } else { 0 };
-        // A deadline between the years 2508 and 3047 would look held, so it is rounded up.
+        // A deadline between the years 2508 and 3047 would look shifted, so it is rounded up.
         let time = if time < shift { time.max(0) + shift } else { time.max(2 * shift) };
         // `SET` refuses 0, and for `RESTORE` it means no deadline.
         time.max(1).to_string().into_bytes()
@@ -54,37 +65,43 @@ impl ExpiryPause {
 
 fn release_keys(triune: &mut Connection, keys: &[Vec<u8>]) -> Result<(), Error> {
     let deadlines = call_all(triune, keys.iter().map(|key| vec![b"PEXPIRETIME", &**key]))?;
-    let held: Vec<_> = keys.iter().zip(&deadlines).filter_map(|(key, at)| Some((key, true_deadline(at)?))).collect();
-    call_all(triune, held.iter().map(|(key, at)| vec![b"PEXPIREAT", &***key, at])).map(drop)
+    let shifted: Vec<_> = keys.iter().zip(&deadlines).filter_map(|(key, at)| Some((key, true_deadline(at)?))).collect();
+    call_all(triune, shifted.iter().map(|(key, at)| vec![b"PEXPIREAT", &***key, at]))?;
+    Ok(())
 }
 
+/// Gives the fields of these hashes their true deadlines. Each round takes one page of every hash that has more.
 fn release_fields(triune: &mut Connection, keys: Vec<Vec<u8>>) -> Result<(), Error> {
     let mut scans: Vec<_> = keys.into_iter().map(|key| (key, b"0".to_vec())).collect();
     while !scans.is_empty() {
         let requests = scans.iter().map(|(key, cursor)| vec![b"HSCAN", &**key, cursor, b"COUNT", b"200", b"NOVALUES"]);
         let mut pages = Vec::new();
         for (page, (key, cursor)) in call_all(triune, requests)?.into_iter().zip(&mut scans) {
-            let fields;
-            (*cursor, fields) = page.into_page().ok_or_else(|| triune.unexpected())?;
-            pages.extend((!fields.is_empty()).then(|| (&**key, fields.len().to_string(), fields)));
+            let (next, fields) = page.into_page().ok_or_else(|| triune.unexpected())?;
+            *cursor = next;
+            if !fields.is_empty() {
+                pages.push((&**key, fields.len().to_string(), fields));
+            }
         }
+
         let requests = pages.iter().map(|(key, count, fields)| {
             [b"HPEXPIRETIME", *key, b"FIELDS", count.as_bytes()]
                 .into_iter()
                 .chain(fields.iter().map(|it| &**it))
                 .collect()
         });
-        let mut held = Vec::new();
+        let mut shifted = Vec::new();
         for (deadlines, (key, _, fields)) in call_all(triune, requests)?.into_iter().zip(&pages) {
             let deadlines = fields.iter().zip(deadlines.into_items());
-            held.extend(deadlines.filter_map(|(field, at)| Some((*key, field, true_deadline(&at)?))));
+            shifted.extend(deadlines.filter_map(|(field, at)| Some((*key, field, true_deadline(&at)?))));
         }
-        call_all(triune, held.iter().map(|(key, field, at)| vec![b"HPEXPIREAT", *key, at, b"FIELDS", b"1", field]))?;
+        call_all(triune, shifted.iter().map(|(key, field, at)| vec![b"HPEXPIREAT", *key, at, b"FIELDS", b"1", field]))?;
         scans.retain(|(_, cursor)| cursor != b"0");
     }
     Ok(())
 }
 
+/// Returns the argument for the true deadline, if the reply is a shifted one.
 fn true_deadline(reply: &Reply) -> Option<Vec<u8>> {
     let Reply::Int(at) = reply else { return None };
     (SHIFT_MS..2 * SHIFT_MS).contains(at).then(|| (at - SHIFT_MS).to_string().into_bytes())
@@ -92,14 +109,17 @@ fn true_deadline(reply: &Reply) -> Option<Vec<u8>> {
 
 /// Sends all commands at once. The second word of each is its key.
 fn call_all<'a>(triune: &mut Connection, requests: impl Iterator<Item = Vec<&'a [u8]>>) -> Result<Vec<Reply>, Error> {
-    let (mut batch, mut keys) = (Vec::new(), Vec::new());
+    let mut batch = Vec::new();
+    let mut keys = Vec::new();
     for args in requests {
         encode_request(&args, &mut batch);
-        keys.extend(args.get(1).copied());
+        if let Some(key) = args.get(1) {
+            keys.push(*key);
+        }
     }
     triune.write(&batch)?;
     keys.into_iter().map(|key| triune.expect(key)).collect()
 }
 
-/// Whole seconds. Twice this is below 2⁴⁶, the latest deadline of a field.
+/// About 539 years, in whole seconds. Twice this is below 2⁴⁶, the latest deadline of a field.
 const SHIFT_MS: i64 = 17_000_000_000_000;

@@ -1,4 +1,6 @@
 //! Writes the keys and functions of a running cluster to an RDB file.
+//!
+//! It is an ordinary client: it scans each database, and fetches each key's deadline and its `DUMP`.
 
 use std::collections::HashSet;
 use std::io::{Seek, Write};
@@ -22,11 +24,15 @@ pub fn export(
     mut file: impl Write + Seek,
     report: &mut dyn FnMut(Event<'_>),
 ) -> Result<u64, Error> {
-    let (mut triune, mut writer) = (Connection::open_triune(triune)?, FileWriter::new(product));
-    let (mut keys, mut bytes, mut reported) = (0, 0, Instant::now());
+    let mut triune = Connection::open_triune(triune)?;
+    let mut writer = FileWriter::new(product);
+    let mut keys = 0;
+    let mut bytes = 0;
+    let mut reported = Instant::now();
     let functions = triune.call(&[b"FUNCTION", b"DUMP"])?.into_text().and_then(|dump| writer.functions(&dump));
     let functions = functions.ok_or_else(|| triune.unexpected())?;
     file.write_all(&[FileWriter::HEADER, &*functions].concat()).map_err(Error::Write)?;
+
     for database in 0..DATABASES {
         triune.select(database)?;
         // `SCAN` may repeat a key, and Redis refuses a file that does.
@@ -36,6 +42,7 @@ pub fn export(
                 file.write_all(&writer.database(database)).map_err(Error::Write)?;
             }
             page.retain(|key| seen.insert(key.clone()));
+
             let mut requests = Vec::new();
             for key in &page {
                 // In this order, a key that expires in between is left out.
@@ -44,14 +51,15 @@ pub fn export(
             }
             triune.write(&requests)?;
             for key in &page {
-                let (Reply::Int(deadline_ms @ -1..), Reply::Text(dump)) = (triune.expect(key)?, triune.expect(key)?)
-                else {
-                    continue;
-                };
+                let deadline = triune.expect(key)?;
+                let dump = triune.expect(key)?;
+                // Any other replies mean that the key is gone.
+                let (Reply::Int(deadline_ms @ -1..), Reply::Text(dump)) = (deadline, dump) else { continue };
                 let record = writer.key(key, Some(deadline_ms).filter(|ms| *ms >= 0), &dump);
                 let record = record.ok_or_else(|| triune.unexpected())?;
                 file.write_all(&record).map_err(Error::Write)?;
-                (keys, bytes) = (keys + 1, bytes + record.len() as u64);
+                keys += 1;
+                bytes += record.len() as u64;
             }
             if reported.elapsed() >= REPORT_INTERVAL {
                 report(Event::Copying { keys, bytes, total_bytes: None });
@@ -60,8 +68,11 @@ pub fn export(
             Ok(())
         })?;
     }
+    // Only now is it known which version of the format the keys need.
     let (end, header) = writer.finish();
-    let finished = file.write_all(&end).and_then(|()| file.rewind()).and_then(|()| file.write_all(header));
-    finished.and_then(|()| file.flush()).map_err(Error::Write)?;
+    file.write_all(&end).map_err(Error::Write)?;
+    file.rewind().map_err(Error::Write)?;
+    file.write_all(header).map_err(Error::Write)?;
+    file.flush().map_err(Error::Write)?;
     Ok(keys)
 }

@@ -1,4 +1,8 @@
 //! Runs an import: loads the keys, follows the source, and switches over.
+//!
+//! The *source* is the Redis or Valkey that the keys come from. A [`Run`] passes its records and commands through a
+//! [`Translator`] to the [`Pipeline`]. While it follows, an [`ExpiryPause`] keeps the keys from expiring, and
+//! *switching over* ends that pause.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, Seek, SeekFrom};
@@ -38,16 +42,17 @@ pub struct Summary {
     pub skipped: u64,
 }
 
+/// The state of one import.
 struct Run<'a> {
     translator: Translator,
     pipeline: Pipeline<'a>,
     stop: &'a AtomicBool,
     keys: u64,
-    /// Triune's count at the start.
+    /// The number of keys that Triune had evicted at the start.
     evicted_keys: u64,
 }
 
-/// Sends nothing.
+/// A sink that sends nothing, for checking a file or the databases beforehand.
 struct DryRun;
 
 /// Reads an RDB file as [`Import::load`] would, without a cluster.
@@ -55,8 +60,14 @@ struct DryRun;
 /// # Errors
 /// [`Error::File`], or [`Error::NotDurable`] for a database above 15.
 pub fn verify(file: impl BufRead) -> Result<(), Error> {
-    let (chosen, existing, occupied, opened) = Default::default();
-    dry_run(file, Databases { chosen, existing, classes: Classes::ALL_DURABLE, occupied, opened })
+    let databases = Databases {
+        chosen: BTreeMap::new(),
+        existing: Existing::default(),
+        classes: Classes::ALL_DURABLE,
+        occupied: BTreeSet::new(),
+        opened: BTreeSet::new(),
+    };
+    dry_run(file, databases)
 }
 
 impl Import {
@@ -68,8 +79,10 @@ impl Import {
         let stop = AtomicBool::new(false);
         let mut run = self.begin(ExpiryPause::default(), &stop, report)?;
         dry_run(&mut file, run.translator.databases.clone())?;
-        let length = file.seek(SeekFrom::End(0)).and_then(|length| file.rewind().map(|()| length));
-        run.copy(&mut file, Some(length.map_err(|cause| FileError { offset: 0, key: None, cause })?))?;
+        let unreadable = |cause| FileError { offset: 0, key: None, cause };
+        let length = file.seek(SeekFrom::End(0)).map_err(unreadable)?;
+        file.rewind().map_err(unreadable)?;
+        run.copy(&mut file, Some(length))?;
         run.summary(&self.triune)
     }
 
@@ -95,15 +108,16 @@ impl Import {
             Err(error) if self.existing == Existing::Merge => return Err(error),
             followed => followed,
         };
+
         (run.pipeline.report)(Event::Switching);
         let mut triune = Connection::open_triune(&self.triune)?;
         for database in &run.translator.databases.opened {
             triune.select(*database)?;
-            // The link must stay open to show late writes.
-            run.translator
-                .values
-                .expiry_pause
-                .release(&mut triune, &mut || drop(replica.acknowledge(replica.offset)))?;
+            // The link must stay open to show late writes. If it breaks, `late_writes` finds that out.
+            let mut keep_link_open = || {
+                let _ = replica.acknowledge(replica.offset);
+            };
+            run.translator.values.expiry_pause.release(&mut triune, &mut keep_link_open)?;
         }
         (run.pipeline.report)(Event::Switched);
         followed?;
@@ -113,6 +127,7 @@ impl Import {
         }
     }
 
+    /// Connects to Triune, and learns its classes and which databases have keys.
     fn begin<'a>(
         &self,
         expiry_pause: ExpiryPause,
@@ -126,9 +141,12 @@ impl Import {
         let mut occupied = BTreeSet::new();
         for database in 0..DATABASES {
             triune.select(database)?;
-            occupied.extend((triune.call(&[b"DBSIZE"])? != Reply::Int(0)).then_some(database));
+            if triune.call(&[b"DBSIZE"])? != Reply::Int(0) {
+                occupied.insert(database);
+            }
         }
-        let (chosen, existing) = (self.databases.clone(), self.existing);
+        let chosen = self.databases.clone();
+        let existing = self.existing;
         let databases = Databases { chosen, existing, classes, occupied, opened: BTreeSet::new() };
         let translator = Translator::new(databases, Values::new(expiry_pause));
         let evicted_keys = evicted_keys(&mut triune)?;
@@ -137,8 +155,10 @@ impl Import {
 }
 
 impl Run<'_> {
+    /// Sends all keys and functions of an RDB file.
     fn copy(&mut self, file: &mut dyn BufRead, total_bytes: Option<u64>) -> Result<(), Error> {
-        let (mut reader, mut reported) = (FileReader::open(file)?, Instant::now());
+        let mut reader = FileReader::open(file)?;
+        let mut reported = Instant::now();
         self.translator.databases.open_chosen(&mut self.pipeline)?;
         (self.pipeline.report)(Event::Copying { keys: 0, bytes: 0, total_bytes });
         self.pipeline.is_unordered = true;
@@ -160,6 +180,8 @@ impl Run<'_> {
         self.pipeline.settle()
     }
 
+    /// Applies the source's commands until the switch, and connects again whenever the link breaks.
+    ///
     /// The inner error is the source's, and leaves Triune with a state that the source has had.
     fn follow(&mut self, replica: &mut Replica<'_>) -> Result<Result<(), Error>, Error> {
         loop {
@@ -180,16 +202,24 @@ impl Run<'_> {
 
     /// Like [`Self::follow`], until the connection breaks.
     fn follow_link(&mut self, replica: &mut Replica<'_>) -> Result<Result<(), Error>, Error> {
-        let (mut applied, mut last_offset, mut reported) = (0, None, None::<Instant>);
+        let mut applied = 0;
+        let mut last_offset = None;
+        let mut reported = None::<Instant>;
         while last_offset.is_none_or(|last_offset| applied < last_offset) {
             let now_ms = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as i64);
             let received = replica.receive(|args| self.translator.command(args, now_ms, &mut self.pipeline))?;
             self.pipeline.settle()?;
+            // The commands of an open `MULTI` have not been sent yet, so they must not be acknowledged.
             if !self.translator.is_in_transaction() {
                 applied = replica.offset;
             }
-            let talked = received.and_then(|()| {
+            if received.is_err() {
+                return Ok(received);
+            }
+
+            let mut talk_to_source = || {
                 replica.acknowledge(applied)?;
+                // At the switch, the import ends with what the source has accepted by now.
                 if last_offset.is_none() && self.stop.load(Ordering::Relaxed) {
                     last_offset = Some(replica.source_offset()?);
                 }
@@ -199,9 +229,9 @@ impl Run<'_> {
                     reported = Some(Instant::now());
                 }
                 Ok(())
-            });
-            if talked.is_err() {
-                return Ok(talked);
+            };
+            if let Err(error) = talk_to_source() {
+                return Ok(Err(error));
             }
         }
         Ok(Ok(()))
@@ -210,7 +240,8 @@ impl Run<'_> {
     /// Counts the writes that the source has sent since the switch. Deletions may be expiry, so they are applied instead.
     fn late_writes(&mut self, replica: &mut Replica<'_>) -> Result<u64, Error> {
         // The operator may have stopped the source already.
-        let (last_offset, mut count) = (replica.source_offset().unwrap_or(0), 0);
+        let last_offset = replica.source_offset().unwrap_or(0);
+        let mut count = 0;
         let mut apply = |args: &[&[u8]]| {
             match &*args.first().map(|name| name.to_ascii_lowercase()).unwrap_or_default() {
                 b"ping" | b"replconf" | b"multi" | b"exec" | b"publish" | b"spublish" => {}
@@ -224,7 +255,8 @@ impl Run<'_> {
                 replica.resume()?;
             }
         }
-        self.pipeline.settle().map(|()| count)
+        self.pipeline.settle()?;
+        Ok(count)
     }
 
     fn summary(&self, triune: &Server) -> Result<Summary, Error> {
@@ -248,20 +280,24 @@ impl Sink for DryRun {
 
 fn dry_run(file: impl BufRead, mut databases: Databases) -> Result<(), Error> {
     databases.open_chosen(&mut DryRun)?;
-    let (mut reader, mut translator) =
-        (FileReader::open(file)?, Translator::new(databases, Values::new(ExpiryPause::default())));
+    let mut reader = FileReader::open(file)?;
+    let mut translator = Translator::new(databases, Values::new(ExpiryPause::default()));
     while let Some(record) = reader.next()? {
         translator.record(record, &mut DryRun)?;
     }
     Ok(())
 }
 
-/// A snapshot can be read only once, so the source's list of databases stands in for a dry run.
+/// Checks that each database of the source has a destination. A snapshot can be read only once, so this stands in for a
+/// dry run.
 fn check_destinations(source: &Server, mut databases: Databases) -> Result<(), Error> {
     databases.open_chosen(&mut DryRun)?;
     let keyspace = Connection::open(source)?.info("keyspace")?;
-    let mut numbers = keyspace.keys().filter_map(|name| name.strip_prefix("db")?.parse().ok());
-    numbers.try_for_each(|number| databases.open(number, &mut DryRun).map(drop))
+    let numbers = keyspace.keys().filter_map(|name| name.strip_prefix("db")?.parse().ok());
+    for number in numbers {
+        databases.open(number, &mut DryRun)?;
+    }
+    Ok(())
 }
 
 fn evicted_keys(triune: &mut Connection) -> Result<u64, Error> {

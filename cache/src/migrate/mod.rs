@@ -55,7 +55,7 @@ pub enum Event<'a> {
     Disconnected(&'a Error),
     /// All commands are applied, and keys get their true deadlines.
     Switching,
-    /// That is done.
+    /// All keys have their true deadlines.
     Switched,
     /// A key is missing from Triune, or lacks a change. It is reported once for each key.
     Skipped {
@@ -127,7 +127,7 @@ pub enum Error {
 
 /// Takes the commands for Triune.
 trait Sink {
-    /// `key` names the command in a report.
+    /// Sends a command to a database. `key` names it in a report.
     fn send(&mut self, database: u8, key: &[u8], args: &[&[u8]]) -> Result<(), Error>;
 
     /// Reports that a key or a change of it cannot be sent.

@@ -1,4 +1,7 @@
 //! Sends commands to Triune in batches. One batch is encoded while Triune runs the one before.
+//!
+//! It has several *lanes*, each with its own connection. The keys of a snapshot are spread over them by slot, so the
+//! commands of one key stay in order. The source's later commands all take the first lane.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -12,6 +15,7 @@ pub(super) struct Pipeline<'a> {
     pub(super) is_unordered: bool,
     pub(super) report: &'a mut dyn FnMut(Event<'_>),
     selected: Option<u8>,
+    /// The databases and keys that were reported as skipped.
     pub(super) skipped: BTreeSet<(u8, Vec<u8>)>,
 }
 
@@ -32,9 +36,13 @@ impl<'a> Pipeline<'a> {
 
     /// Returns when Triune has answered every command.
     pub(super) fn settle(&mut self) -> Result<(), Error> {
-        (0..LANES).try_for_each(|lane| self.flush(lane, 0))
+        for lane in 0..LANES {
+            self.flush(lane, 0)?;
+        }
+        Ok(())
     }
 
+    /// Sends the lane's batch, and reads replies until at most `unanswered_max` are outstanding.
     fn flush(&mut self, lane: usize, unanswered_max: usize) -> Result<(), Error> {
         let Some(Lane { connection, batch, waiting, unsent }) = self.lanes.get_mut(lane) else { return Ok(()) };
         connection.write(batch)?;
@@ -48,7 +56,9 @@ impl<'a> Pipeline<'a> {
                 _ => {}
             }
         }
-        refused.iter().for_each(|(key, reply)| self.skip(self.selected.unwrap_or(0), key, reply));
+        for (key, reply) in refused.iter() {
+            self.skip(self.selected.unwrap_or(0), key, reply);
+        }
         Ok(())
     }
 }
@@ -56,17 +66,24 @@ impl<'a> Pipeline<'a> {
 impl Sink for Pipeline<'_> {
     fn send(&mut self, database: u8, key: &[u8], args: &[&[u8]]) -> Result<(), Error> {
         if self.selected != Some(database) {
-            // Had it failed in the middle of a batch, the rest would go to the wrong database.
+            // Had a `SELECT` failed in the middle of a batch, the rest would go to the wrong database.
             self.settle()?;
-            self.lanes.iter_mut().try_for_each(|lane| lane.connection.select(database))?;
+            for lane in &mut self.lanes {
+                lane.connection.select(database)?;
+            }
             self.selected = Some(database);
         }
+        // Such a command must not overtake those of another lane, nor be overtaken.
         let changes_all_keys =
             |name: &&[u8]| [b"flushdb", &b"swapdb"[..]].iter().any(|it| name.eq_ignore_ascii_case(it));
         if args.first().is_some_and(changes_all_keys) {
             self.settle()?;
-            return self.lanes.iter_mut().take(1).try_for_each(|lane| lane.connection.call(args).map(drop));
+            if let Some(lane) = self.lanes.first_mut() {
+                lane.connection.call(args)?;
+            }
+            return Ok(());
         }
+
         let at = if self.is_unordered { usize::from(crate::slot(key)) % LANES } else { 0 };
         let Some(lane) = self.lanes.get_mut(at) else { return Ok(()) };
         encode_request(args, &mut lane.batch);
@@ -83,12 +100,14 @@ impl Sink for Pipeline<'_> {
     }
 }
 
-/// Other errors, such as `OOM`, `MISCONF` and `CROSSSLOT`, would hit more keys.
+/// Whether the import can go on after this error. Others, such as `OOM`, `MISCONF` and `CROSSSLOT`, would hit more
+/// keys.
 fn concerns_one_key(reply: &str) -> bool {
     ["ERR ", "WRONGTYPE ", "NOGROUP ", "BUSYGROUP "].iter().any(|code| reply.starts_with(code))
 }
 
-/// A connection has one log entry under way, so with only one the members would take turns to be idle.
+/// The number of connections. Each has one log entry under way, so with only one the members would take turns to be
+/// idle.
 const LANES: usize = 4;
 const BATCH_COMMANDS: usize = 2000;
 const BATCH_BYTES: usize = 1 << 20;

@@ -1,4 +1,8 @@
 //! A replica's side of Redis' replication protocol: the handshake, the snapshot, the commands and their acknowledgement.
+//!
+//! After `PSYNC`, the source sends an RDB file and then every write as a command, on a connection called the *link*. An
+//! *offset* counts the bytes of those commands. After a broken link, the source continues from an offset if its backlog
+//! still has it.
 
 use std::io::{self, BufRead, Read as _};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,10 +15,11 @@ use crate::model::resp::Parser;
 pub(super) struct Replica<'a> {
     source: &'a Server,
     link: Connection,
-    /// For `INFO`, which the link does not answer.
+    /// A second connection, for `INFO`, which the link does not answer.
     control: Connection,
-    /// The source's replication ID, and the position in its stream after the last command that was passed on.
+    /// The source's replication ID.
     id: String,
+    /// The position in the source's stream after the last command that was passed on.
     pub(super) offset: u64,
     /// The beginning of the next command.
     input: Vec<u8>,
@@ -66,9 +71,8 @@ impl<'a> Replica<'a> {
     /// Continues after the last command on new connections.
     pub(super) fn resume(&mut self) -> Result<(), Error> {
         self.control = Connection::open(self.source)?;
-        let answer;
-        (self.link, answer) =
-            handshake(self.source, &self.id, &(self.offset + 1).to_string(), &AtomicBool::new(false))?;
+        let (link, answer) = handshake(self.source, &self.id, &(self.offset + 1).to_string(), &AtomicBool::new(false))?;
+        self.link = link;
         match answer.strip_prefix("+CONTINUE").ok_or(Error::Gap(self.offset))?.trim() {
             "" => {}
             // A replica has been promoted, or the source has restarted from a file.
@@ -77,7 +81,8 @@ impl<'a> Replica<'a> {
         self.begin_commands()
     }
 
-    /// Waits briefly for commands, and passes on those that are complete. The outer error is `apply`'s.
+    /// Waits briefly for commands, and passes on those that are complete. The inner error means that the link has
+    /// broken, and the outer one that the import cannot go on.
     pub(super) fn receive(
         &mut self,
         mut apply: impl FnMut(&[&[u8]]) -> Result<(), Error>,
@@ -95,22 +100,26 @@ impl<'a> Replica<'a> {
         Ok(Ok(()))
     }
 
-    /// The source counts this for `WAIT`, so Triune must have the commands up to `offset`.
+    /// Tells the source how far the import has come. It counts this for `WAIT`, so Triune must have the commands up to
+    /// `offset`.
     pub(super) fn acknowledge(&mut self, offset: u64) -> Result<(), Error> {
         self.link.send(&[b"REPLCONF", b"ACK", offset.to_string().as_bytes()])
     }
 
     /// Asks where the source's stream ends now.
     pub(super) fn source_offset(&mut self) -> Result<u64, Error> {
-        replication_offset(&mut self.control).or_else(|_| {
-            // The source may close idle clients during a long snapshot.
-            self.control = Connection::open(self.source)?;
-            replication_offset(&mut self.control)
-        })
+        if let Ok(offset) = replication_offset(&mut self.control) {
+            return Ok(offset);
+        }
+        // The source may close idle clients during a long snapshot.
+        self.control = Connection::open(self.source)?;
+        replication_offset(&mut self.control)
     }
 
     fn begin_commands(&mut self) -> Result<(), Error> {
-        (self.input, self.parser, self.last_heard) = (Vec::new(), Parser::default(), Instant::now());
+        self.input = Vec::new();
+        self.parser = Parser::default();
+        self.last_heard = Instant::now();
         self.link.stream.get_ref().set_read_timeout(POLL_INTERVAL).map_err(|cause| self.link.broken(cause))
     }
 
@@ -137,7 +146,7 @@ impl<'a> Replica<'a> {
 fn handshake(source: &Server, id: &str, offset: &str, stop: &AtomicBool) -> Result<(Connection, String), Error> {
     let mut link = Connection::open(source)?;
     link.call(&[b"REPLCONF", b"capa", b"eof", b"capa", b"psync2"])?;
-    // Without it, Valkey chooses an old format and hangs up at the first field with a deadline. Redis answers with an error.
+    // Without a version, Valkey chooses an old format and hangs up at the first field with a deadline. Redis answers with an error.
     link.try_call(&[b"REPLCONF", b"version", b"9.1.0"])?;
     link.send(&[b"PSYNC", id.as_bytes(), offset.as_bytes()])?;
     let answer = next_line(&mut link, stop)?;
@@ -165,5 +174,5 @@ fn replication_offset(control: &mut Connection) -> Result<u64, Error> {
     info.get("master_repl_offset").and_then(|offset| offset.parse().ok()).ok_or_else(|| control.unexpected())
 }
 
-/// The source only begins to send commands after an acknowledgement, and may miss the first. So each wait is short.
+/// The longest wait for commands. The source only begins to send them after an acknowledgement, and may miss the first.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

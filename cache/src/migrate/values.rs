@@ -1,4 +1,7 @@
 //! Turns a stored value into the commands that create it: one `RESTORE` if it is small, and otherwise many parts.
+//!
+//! One large command would delay the cluster's log, or be refused for its work. So a large collection is decoded here,
+//! and sent as many `RPUSH`, `SADD`, `ZADD`, `HSET` or `XADD`.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, RandomState};
@@ -14,7 +17,7 @@ use crate::model::value::{Collection as _, Hash, Header, Stream, Value};
 
 pub(super) struct Values {
     pub(super) expiry_pause: ExpiryPause,
-    /// Stays empty.
+    /// An empty keyspace without a time of day, which the decoder needs for the deadlines of fields.
     clocks: Keyspace,
     hasher: Hasher,
 }
@@ -31,7 +34,7 @@ impl Values {
         Self { expiry_pause, clocks: Keyspace::new(0), hasher: Hasher(RandomState::new().hash_one(0)) }
     }
 
-    /// Replaces any value that the key has. `deadline_ms` is a time of day.
+    /// Sends a value in place of any that the key has. `deadline_ms` is a time of day.
     pub(super) fn send(
         &mut self,
         mut to: Destination<'_>,
@@ -40,7 +43,7 @@ impl Values {
     ) -> Result<(), Error> {
         let deadline = deadline_ms.map(|ms| self.expiry_pause.key(ms, 1));
         let value = match value {
-            // The deadlines of fields must go through the hold.
+            // The deadlines of fields must go through the expiry pause, which a `RESTORE` would bypass.
             Ok(value) if value.plain_bytes <= PART_BYTES && !value.is_string() && !value.has_field_deadlines() => {
                 let deadline = deadline.as_deref().unwrap_or(b"0");
                 return to.send("RESTORE", &[deadline, &value.into_dump(), b"REPLACE", b"ABSTTL"]);
@@ -64,7 +67,10 @@ impl Values {
             Ok(Value::Stream(stream)) => to.send_stream(stream)?,
             Err(reason) => to.sink.skip(to.database, to.key, reason),
         }
-        deadline.map_or(Ok(()), |deadline| to.send("PEXPIREAT", &[&deadline]))
+        if let Some(deadline) = deadline {
+            to.send("PEXPIREAT", &[&deadline])?;
+        }
+        Ok(())
     }
 
     fn send_hash(&mut self, to: &mut Destination<'_>, hash: &Hash) -> Result<(), Error> {
@@ -86,12 +92,15 @@ impl Destination<'_> {
         self.sink.send(self.database, self.key, &[&[b"XGROUP", action.as_bytes(), self.key], args].concat())
     }
 
+    /// Sends the elements in as many commands as their size needs.
     fn send_parts<T: AsRef<[u8]>, const N: usize>(
         &mut self,
         command: &str,
         elements: impl Iterator<Item = [T; N]>,
     ) -> Result<(), Error> {
-        let (mut elements, mut part, mut bytes) = (elements.peekable(), Vec::new(), 0);
+        let mut elements = elements.peekable();
+        let mut part = Vec::new();
+        let mut bytes = 0;
         while let Some(element) = elements.next() {
             bytes += element.iter().map(|arg| arg.as_ref().len()).sum::<usize>();
             part.extend(element);
@@ -104,27 +113,34 @@ impl Destination<'_> {
         Ok(())
     }
 
+    /// Sends the entries of a stream, and then its groups with their pending entries.
+    ///
     /// An entry can be pending after it was deleted. `XCLAIM` needs the entry, so a placeholder stands in for a while.
     fn send_stream(&mut self, stream: &Stream) -> Result<(), Error> {
-        let (entries, mut parser) = (stream.entries(), Parser::default());
+        let entries = stream.entries();
+        let mut parser = Parser::default();
         let pending = stream.groups().values().flat_map(|group| group.pending.keys());
         let deleted: BTreeSet<_> = pending.filter(|id| !entries.contains_key(id)).collect();
         for id in entries.keys().chain(deleted.iter().copied()).collect::<BTreeSet<_>>() {
             let fields = entries.get(id).and_then(|fields| parser.parse(fields).ok().flatten());
             self.send("XADD", &[&[id.to_string().as_bytes()], fields.as_deref().unwrap_or(&[b"", b""])].concat())?;
         }
+
         let Header { last_id, deleted_id, added } = stream.header();
         let [last_id, deleted_id, added] = [last_id.to_string(), deleted_id.to_string(), added.to_string()];
         let header = [&last_id, "ENTRIESADDED", &added, "MAXDELETEDID", &deleted_id].map(str::as_bytes);
         for (name, group) in stream.groups() {
             self.send_to_group("CREATE", &[name, b"0", b"MKSTREAM"])?;
-            group.consumers.keys().try_for_each(|consumer| self.send_to_group("CREATECONSUMER", &[name, consumer]))?;
+            for consumer in group.consumers.keys() {
+                self.send_to_group("CREATECONSUMER", &[name, consumer])?;
+            }
             for (id, delivery) in &group.pending {
                 let [id, at_ms, count] = [id.to_string(), delivery.at_ms.to_string(), delivery.count.to_string()];
                 let options = ["0", &id, "TIME", &at_ms, "RETRYCOUNT", &count, "FORCE", "JUSTID"].map(str::as_bytes);
                 self.send("XCLAIM", &[&[&**name, &delivery.consumer], &options[..]].concat())?;
             }
         }
+        // The placeholders go before the header is set, because deleting them changes it.
         self.send_parts("XDEL", deleted.iter().map(|id| [id.to_string()]))?;
         self.send("XSETID", &header)?;
         for (name, group) in stream.groups() {
@@ -135,6 +151,6 @@ impl Destination<'_> {
     }
 }
 
-/// Far below `--cache-work-max`, so that other clients of the cluster do not wait long.
+/// The size of one command. It is far below `--cache-work-max`, so that other clients of the cluster do not wait long.
 const PART_BYTES: usize = 128 << 10;
 const PART_ARGS: usize = 4000;

@@ -1,4 +1,7 @@
 //! Which cache keys show keys of another store, called the source.
+//!
+//! The setting `cache.bind` maps a prefix of cache keys to a prefix of the source's keys. A miss of such a *bound* key
+//! reads through to the source, and clients cannot write it in the cache.
 
 use std::str::FromStr;
 
@@ -6,52 +9,64 @@ use bytes::Bytes;
 
 use crate::DATABASES;
 
-/// Each has a database, a cache key prefix and a source key prefix. They are written as `DATABASE/CACHE=SOURCE,...`.
+/// The bound prefixes. They are written as `DATABASE/CACHE=SOURCE,...`.
 ///
 /// Cache prefixes do not overlap, even in different databases, so a name is bound at most once.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Bindings(Vec<(u8, Bytes, Bytes)>);
+pub struct Bindings(Vec<Binding>);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Binding {
+    db: u8,
+    cache_prefix: Bytes,
+    source_prefix: Bytes,
+}
 
 impl Bindings {
-    /// Without bindings, read-through is off.
+    /// Whether there is no binding, so that read-through is off.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Lists the prefixes of the source's keys that the cache shows.
     pub fn source_prefixes(&self) -> Vec<Bytes> {
-        self.0.iter().map(|(.., prefix)| prefix.clone()).collect()
+        self.0.iter().map(|binding| binding.source_prefix.clone()).collect()
     }
 
     /// Whether the source supplies the value of this cache key.
     pub fn binds(&self, db: u8, key: &[u8]) -> bool {
-        self.0.iter().any(|(bound, prefix, _)| *bound == db && key.starts_with(prefix))
+        self.0.iter().any(|binding| binding.db == db && key.starts_with(&binding.cache_prefix))
     }
 
     /// The database of each binding.
     pub fn databases(&self) -> impl Iterator<Item = u8> {
-        self.0.iter().map(|(db, ..)| *db)
+        self.0.iter().map(|binding| binding.db)
     }
 
     /// Whether a cache key shows one of these source keys. As in etcd, an empty `end` selects only `key`, and a zero
     /// byte selects all keys from `key` on.
     pub fn covers_source(&self, key: &[u8], end: &[u8]) -> bool {
-        self.0
-            .iter()
-            .any(|(.., prefix)| key.starts_with(prefix) || key < &prefix[..] && (end == [0] || end > &prefix[..]))
+        self.0.iter().any(|Binding { source_prefix: prefix, .. }| {
+            let spans_prefix = key < &prefix[..] && (end == [0] || end > &prefix[..]);
+            key.starts_with(prefix) || spans_prefix
+        })
     }
 
     /// The database in which the key is bound, or 0 if it is not.
     pub(crate) fn database(&self, key: &[u8]) -> u8 {
-        self.0.iter().find(|(_, prefix, _)| key.starts_with(prefix)).map_or(0, |(db, ..)| *db)
+        self.0.iter().find(|binding| key.starts_with(&binding.cache_prefix)).map_or(0, |binding| binding.db)
     }
 
     pub(crate) fn source_key(&self, key: &[u8]) -> Option<Bytes> {
-        self.0.iter().find_map(|(_, cache, source)| replace_prefix(key, cache, source))
+        self.0.iter().find_map(|binding| replace_prefix(key, &binding.cache_prefix, &binding.source_prefix))
     }
 
+    /// Returns the cache keys that show this key of the source. Several bindings can have the same source.
     pub(crate) fn cache_keys(&self, source_key: &[u8]) -> Vec<Bytes> {
-        self.0.iter().filter_map(|(_, cache, source)| replace_prefix(source_key, source, cache)).collect()
+        self.0
+            .iter()
+            .filter_map(|binding| replace_prefix(source_key, &binding.source_prefix, &binding.cache_prefix))
+            .collect()
     }
 }
 
@@ -60,7 +75,7 @@ impl FromStr for Bindings {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let mut pairs: Vec<(u8, Bytes, Bytes)> = Vec::new();
+        let mut bindings: Vec<Binding> = Vec::new();
         for binding in text.split_terminator(',') {
             let Some((Ok(db @ ..DATABASES), pair)) = binding.split_once('/').map(|(db, pair)| (db.parse(), pair))
             else {
@@ -72,12 +87,19 @@ impl FromStr for Bindings {
             let [cache @ [_, ..], source @ [_, ..]] = *prefixes else {
                 return Err("prefixes that are not empty and contain neither = nor a comma");
             };
-            if pairs.iter().any(|(_, other, _)| other.starts_with(cache) || cache.starts_with(other)) {
+            if bindings
+                .iter()
+                .any(|Binding { cache_prefix: other, .. }| other.starts_with(cache) || cache.starts_with(other))
+            {
                 return Err("cache prefixes that do not overlap");
             }
-            pairs.push((db, Bytes::copy_from_slice(cache), Bytes::copy_from_slice(source)));
+            bindings.push(Binding {
+                db,
+                cache_prefix: Bytes::copy_from_slice(cache),
+                source_prefix: Bytes::copy_from_slice(source),
+            });
         }
-        Ok(Self(pairs))
+        Ok(Self(bindings))
     }
 }
 

@@ -1,4 +1,7 @@
 //! All selectors of one user, and the text in which they are stored.
+//!
+//! A *selector* is a set of commands with patterns for keys and channels. A request is allowed if one selector allows
+//! all of it. `ACL SETUSER` defines the user's own selectors, and the [`Grant`]s of its roles form one more.
 
 use std::fmt;
 use std::str::FromStr;
@@ -14,7 +17,9 @@ pub struct Rules {
     pub(crate) nopass: bool,
     /// The rules outside parentheses.
     pub(crate) main: Selector,
+    /// The selectors in parentheses.
     pub(crate) others: Vec<Selector>,
+    /// The selector of the user's roles.
     granted: Option<Selector>,
 }
 
@@ -62,7 +67,8 @@ impl Rules {
     /// keys or channels they name.
     pub fn grant(&mut self, Grant { pattern, channels, read, write }: Grant<'_>) {
         let selector = self.granted.get_or_insert_with(Selector::for_roles);
-        if channels { &mut selector.channels } else { &mut selector.keys }.add(pattern, Rights { read, write });
+        let patterns = if channels { &mut selector.channels } else { &mut selector.keys };
+        patterns.add(pattern, Rights { read, write });
     }
 
     /// Whether the request is a valid command that the user may run.
@@ -70,7 +76,7 @@ impl Rules {
         Command::resolve(args).is_ok_and(|command| self.check(command, args).is_ok())
     }
 
-    /// As in Redis, the error comes from the selector that got furthest.
+    /// Checks a request. As in Redis, the error comes from the selector that got furthest.
     pub(crate) fn check<'a>(&self, command: &Command, args: &[&'a [u8]]) -> Result<(), Denial<'a>> {
         let mut furthest = Denial::Command;
         for selector in self.selectors() {
@@ -80,19 +86,19 @@ impl Rules {
         Err(furthest)
     }
 
+    /// Whether the user has any right on this key.
     pub(crate) fn covers_key(&self, key: &[u8]) -> bool {
         self.selectors().any(|selector| selector.covers_key(key))
     }
 
     pub(crate) fn pack(&self) -> PackedRules {
         let mut grants = Vec::new();
-        for (channels, patterns) in self.granted.iter().flat_map(|granted| [(0, &granted.keys), (1, &granted.channels)])
-        {
-            grants.extend(
-                patterns.iter().map(|(pattern, Rights { read, write })| {
-                    [&[channels, read.into(), write.into()], pattern].concat()
-                }),
-            );
+        if let Some(granted) = &self.granted {
+            for (channels, patterns) in [(0, &granted.keys), (1, &granted.channels)] {
+                for (pattern, Rights { read, write }) in patterns.iter() {
+                    grants.push([&[channels, read.into(), write.into()], pattern].concat());
+                }
+            }
         }
         PackedRules { text: self.to_string(), grants }
     }
@@ -130,6 +136,9 @@ impl FromStr for Rules {
 impl fmt::Display for Rules {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}{}", if self.nopass { "nopass " } else { "" }, self.main)?;
-        self.others.iter().try_for_each(|selector| write!(f, "\n{selector}"))
+        for selector in &self.others {
+            write!(f, "\n{selector}")?;
+        }
+        Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! One set of commands with its key and channel patterns.
+//! A *selector*: one set of commands with its key and channel patterns, such as `~cache:* &news +@read`.
 //!
 //! Command rules are kept as they were given, and the last one that matches decides. A stored `+@read` therefore also
 //! covers the commands of later versions.
@@ -14,6 +14,7 @@ use crate::model::glob::glob_match;
 pub(crate) struct Selector {
     /// The decision for a command that no rule matches.
     all_commands: bool,
+    /// The `+` and `-` rules in order, each with whether it allows.
     commands: Vec<(bool, Commands)>,
     pub(super) keys: Patterns,
     pub(super) channels: Patterns,
@@ -43,8 +44,10 @@ enum Commands {
     Unknown(String),
 }
 
+/// The glob patterns for keys or for channels, each with the rights that it gives.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Patterns {
+    /// Whether everything may be read and written. The list is empty then.
     all: bool,
     list: Vec<(Vec<u8>, Rights)>,
     /// Where each pattern is in the list.
@@ -54,11 +57,14 @@ pub(super) struct Patterns {
 impl Selector {
     pub(super) fn parse(text: &str) -> Result<Self, RuleError> {
         let mut selector = Self::default();
-        text.split_ascii_whitespace().try_for_each(|rule| selector.apply(rule))?;
+        for rule in text.split_ascii_whitespace() {
+            selector.apply(rule)?;
+        }
         Ok(selector)
     }
 
-    /// Members of different versions must agree on the commands that both of them have.
+    /// Parses stored text, and keeps rules for unknown commands without applying them. Members of different versions
+    /// must agree on the commands that both of them have.
     pub(super) fn parse_stored(text: &str) -> Result<Self, RuleError> {
         let mut selector = Self::default();
         for rule in text.split_ascii_whitespace() {
@@ -70,10 +76,12 @@ impl Selector {
         Ok(selector)
     }
 
+    /// Creates the selector for the grants of roles. It has no patterns yet.
     pub(super) fn for_roles() -> Self {
         Self { commands: vec![(true, Commands::Confined)], ..Self::default() }
     }
 
+    /// Applies one rule, such as `+get` or `~cache:*`.
     pub(super) fn apply(&mut self, rule: &str) -> Result<(), RuleError> {
         let lowercase = rule.to_ascii_lowercase();
         match (lowercase.as_str(), rule.split_at_checked(1).ok_or(RuleError::Syntax)?) {
@@ -81,8 +89,8 @@ impl Selector {
             ("resetkeys", _) => self.keys = Patterns::default(),
             ("allchannels" | "&*", _) => self.channels = Patterns::ALL,
             ("resetchannels", _) => self.channels = Patterns::default(),
-            ("allcommands" | "+@all", _) => (self.all_commands, self.commands) = (true, Vec::new()),
-            ("nocommands" | "-@all", _) => (self.all_commands, self.commands) = (false, Vec::new()),
+            ("allcommands" | "+@all", _) => self.reset_commands(true),
+            ("nocommands" | "-@all", _) => self.reset_commands(false),
             (_, ("~" | "%", _)) if self.keys.all => return Err(RuleError::AfterAllKeys),
             (_, ("&", _)) if self.channels.all => return Err(RuleError::AfterAllChannels),
             // It would become several rules in the stored text.
@@ -105,9 +113,16 @@ impl Selector {
         Ok(())
     }
 
+    fn reset_commands(&mut self, are_allowed: bool) {
+        self.all_commands = are_allowed;
+        self.commands.clear();
+    }
+
+    /// Checks the command, and then its channels or its keys.
     pub(super) fn check<'a>(&self, command: &Command, args: &[&'a [u8]]) -> Result<(), Denial<'a>> {
         let rule = self.commands.iter().rfind(|(_, commands)| commands.include(command, args));
-        if !rule.map_or(self.all_commands, |(allowed, _)| *allowed) && !command.flags.contains(Flags::NO_AUTH) {
+        let is_allowed = rule.map_or(self.all_commands, |(allowed, _)| *allowed);
+        if !is_allowed && !command.flags.contains(Flags::NO_AUTH) {
             return Err(Denial::Command);
         }
         if command.flags.contains(Flags::PUBSUB) {
@@ -118,6 +133,7 @@ impl Selector {
                 return Err(Denial::Key(index, key));
             }
         }
+        // A pattern of `SORT` can reach any key, so only a rule for all keys allows it.
         match command.option_with_key_pattern(args) {
             Some(option) if !self.keys.allow(Rights::R, |_| false) => Err(Denial::SortOption(option)),
             _ => Ok(()),
@@ -132,7 +148,8 @@ impl Selector {
         self.all_commands && self.commands.is_empty() && self.keys.all && self.channels.all
     }
 
-    /// A pattern must be granted literally: `a?` matches the text `a*`, but not all that `a*` matches.
+    /// Whether a channel, or a pattern of channels, is allowed. A pattern must be granted literally: `a?` matches the
+    /// text `a*`, but not all that `a*` matches.
     pub(super) fn allows_channel(&self, name: &[u8], is_pattern: bool, needed: Rights) -> bool {
         self.channels.allow(needed, |pattern| if is_pattern { pattern == name } else { glob_match(pattern, name) })
     }
@@ -173,7 +190,9 @@ impl fmt::Display for Selector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let reset = if self.channels.all { "" } else { "resetchannels" };
         let patterns = [&self.describe_keys(), reset, &self.describe_channels()];
-        patterns.iter().filter(|part| !part.is_empty()).try_for_each(|part| write!(f, "{part} "))?;
+        for part in patterns.iter().filter(|part| !part.is_empty()) {
+            write!(f, "{part} ")?;
+        }
         f.write_str(&self.describe_commands())
     }
 }
@@ -220,7 +239,7 @@ impl Patterns {
             }
             None => self.list.push((pattern.to_vec(), rights)),
         }
-        // It is printed as `~*`, and no pattern may follow that.
+        // This pattern is printed as `~*`, and no pattern may follow that.
         if pattern == b"*" && rights == Rights::RW {
             *self = Self::ALL;
         }
@@ -233,7 +252,7 @@ impl Patterns {
             .chain(self.all.then_some((&b"*"[..], Rights::RW)))
     }
 
-    /// As in Redis, one pattern must give all the rights that are needed.
+    /// Whether a pattern `matches` and gives the rights. As in Redis, one pattern must give all that are needed.
     fn allow(&self, needed: Rights, matches: impl Fn(&[u8]) -> bool) -> bool {
         let mut sufficient = self.list.iter().filter(|(_, rights)| rights.union(needed) == *rights);
         self.all || sufficient.any(|(pattern, _)| pattern == b"*" || matches(pattern))

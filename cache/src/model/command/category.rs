@@ -1,4 +1,6 @@
-//! The ACL categories. A command's group and flags decide which it belongs to.
+//! The ACL categories, such as `@read`. A command's family and flags decide which it belongs to.
+//!
+//! Access rules name them, as in `+@read`, and `ACL CAT` and `COMMAND INFO` list them.
 
 use super::keys::Keys;
 use super::{Command, Flags, Group};
@@ -8,7 +10,7 @@ use super::{Command, Flags, Group};
 pub(crate) struct Category(&'static str, fn(&Command) -> bool);
 
 impl Category {
-    /// In Redis' order.
+    /// All categories, in Redis' order.
     pub(crate) const ALL: [Self; 21] = [
         Self("@keyspace", |row| row.has(Flags::KEYSPACE) || (row.is_in(Group::Generic) && !row.sorts())),
         Self("@read", |row| row.has(Flags::READONLY) && !row.is_in(Group::Scripting)),
@@ -33,7 +35,7 @@ impl Category {
         Self("@scripting", |row| row.is_in(Group::Scripting)),
     ];
 
-    /// Takes the name without `@`, in any case.
+    /// Finds a category by its name without `@`, in any case.
     pub(crate) fn find(name: &[u8]) -> Option<Self> {
         Self::ALL.into_iter().find(|category| category.bare_name().as_bytes().eq_ignore_ascii_case(name))
     }
@@ -67,6 +69,7 @@ impl Command {
         self.flags.contains(flags)
     }
 
+    /// Whether the row is in this family. A command with subcommands is in none: each subcommand has its own row.
     fn is_in(&self, group: Group) -> bool {
         self.group == group && self.subcommands.is_empty()
     }

@@ -1,4 +1,8 @@
 //! What a user must be allowed to do with each key of a command.
+//!
+//! The command table gives each key a [`Rights`], and access control checks them against the user's patterns. `COMMAND
+//! INFO` reports the same as Redis' key flags: `RO`, `RW`, `OW` (overwritten) or `RM` (removed), and what happens to
+//! the data.
 
 use super::Command;
 use super::keys::{KeySpec, Keys, options};
@@ -24,6 +28,8 @@ impl Rights {
 }
 
 impl Command {
+    /// Iterates over the keys of a request, each with the rights that it needs. For some commands those depend on the
+    /// options.
     pub(crate) fn keys_with_rights<'a>(&self, args: &[&'a [u8]]) -> impl Iterator<Item = (&'a [u8], Rights)> {
         let has_option = |from, name: &[u8]| args.iter().skip(from).any(|arg| arg.eq_ignore_ascii_case(name));
         let rights = match self.name {
@@ -49,6 +55,7 @@ impl Command {
 
     /// What `COMMAND GETKEYSANDFLAGS` says about key number `index`, which needs `rights`.
     pub(crate) fn key_flags(&self, index: usize, rights: Rights) -> Vec<&'static str> {
+        // Whether the command's name contains one of these words.
         let has = |parts: &str| parts.split(' ').any(|part| self.name.contains(part));
         let (mode, change) = match (self.name, index) {
             _ if !rights.write => ("RO", None),

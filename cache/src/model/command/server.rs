@@ -1,4 +1,7 @@
 //! The commands that concern a connection, the server or another store: name, arity, flags and keys.
+//!
+//! A row reads `name arity [FLAGS] keys`, and may name a table of subcommands. The arity counts the name, and a
+//! negative one is a minimum. These rows have no function, because `api/clients/` or the embedder runs them.
 
 use super::keys::{ALL, FIRST, Keys, NONE};
 use super::{Command, Flags, Group, commands};

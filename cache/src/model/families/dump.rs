@@ -54,7 +54,7 @@ pub(crate) fn restore(cx: &mut Context, args: Args) -> Result {
     // Only decoding tells what a compressed payload expands to.
     let affordable = usize::try_from(cx.db.spare_work() / WORK_PER_BYTE).unwrap_or(usize::MAX);
     let limits = Limits { string_bytes: string_bytes.min(affordable), value_bytes: affordable.min(4 * string_bytes) };
-    let Some(value) = payload.value(Target { clocks: cx.db.clocks(), hasher: cx.db.hasher(), limits }) else {
+    let Ok(value) = payload.value(Target { clocks: cx.db.clocks(), hasher: cx.db.hasher(), limits }) else {
         // The decoder does not say whether it met a limit. The work is spent either way.
         let may_be_too_large = affordable < 4 * string_bytes && payload_bytes.saturating_mul(4096) > affordable;
         cx.db.spend(payload_bytes.saturating_mul(4096).min(limits.value_bytes) as u64 * WORK_PER_BYTE)?;

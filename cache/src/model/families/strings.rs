@@ -202,6 +202,7 @@ pub(crate) fn append(cx: &mut Context, args: Args) -> Result {
 pub(crate) fn setrange(cx: &mut Context, args: Args) -> Result {
     let [key, offset, bytes] = exactly(args)?;
     let offset = int(offset)?.try_into().map_err(|_| Error::new("ERR offset is out of range"))?;
+    // A value of another type is an error even if there is nothing to write.
     cx.db.string(key)?;
     if !bytes.is_empty() {
         write_at(cx, key, offset, bytes)?;

@@ -5,6 +5,7 @@
 //! record: an opcode and its operands, or a key: [deadline] [idle time or frequency] type, name, value
 //! ```
 //!
+//! An import reads with [`FileReader`], and an export writes with [`FileWriter`].
 //! Memory grows with the bytes read, never with a length that the file announces.
 
 use std::io::{self, BufRead};
@@ -20,9 +21,11 @@ use crate::model::value::Value;
 pub(crate) struct FileReader<R> {
     input: R,
     version: u16,
-    /// The bytes of the current record, and the length and checksum of those before it.
+    /// The bytes of the current record.
     taken: Vec<u8>,
+    /// The length of all earlier records.
     offset: u64,
+    /// The checksum of all earlier records.
     checksum: u64,
     /// What decompression will add to the current record.
     inflation: usize,
@@ -91,7 +94,7 @@ impl<R: BufRead> FileReader<R> {
         Ok(reader)
     }
 
-    /// Returns `None` after the last record, if the checksum is right.
+    /// Returns the next record, or `None` after the last one if the checksum is right.
     pub(crate) fn next(&mut self) -> Result<Option<Record>, FileError> {
         self.record().map_err(|cause| self.error(cause))
     }
@@ -101,7 +104,8 @@ impl<R: BufRead> FileReader<R> {
     }
 
     fn new(input: R, version: u16) -> Self {
-        let (taken, key) = (Vec::new(), None);
+        let taken = Vec::new();
+        let key = None;
         Self { input, version, taken, offset: 0, checksum: 0, inflation: 0, database: 0, key, stream_database: 0 }
     }
 
@@ -122,10 +126,12 @@ impl<R: BufRead> FileReader<R> {
         }
     }
 
+    /// Reads opcodes until they yield a key or a library.
     fn record(&mut self) -> io::Result<Option<Record>> {
         let mut deadline_ms = None;
         loop {
-            (self.offset, self.checksum) = (self.offset(), crc64(self.checksum, &self.taken));
+            self.offset = self.offset();
+            self.checksum = crc64(self.checksum, &self.taken);
             self.taken.clear();
             self.key = None;
             match self.byte()? {
@@ -142,7 +148,10 @@ impl<R: BufRead> FileReader<R> {
                 IDLE_TIME => self.skip("n")?,
                 TABLE_SIZES => self.skip("nn")?,
                 SLOT_SIZES => self.skip("nnn")?,
-                MODULE_STATE => self.skip("nnn").and_then(|()| self.skip_module())?,
+                MODULE_STATE => {
+                    self.skip("nnn")?;
+                    self.skip_module()?;
+                }
                 END => {
                     let expected = crc64(self.checksum, &self.taken);
                     let is_right = [0, expected].contains(&u64::from_le_bytes(self.array()?));
@@ -162,6 +171,7 @@ impl<R: BufRead> FileReader<R> {
         }
     }
 
+    /// Reads to the end of a value without decoding it. The inner error names a type that Triune does not have.
     fn value(&mut self, tag: u8) -> io::Result<Result<Payload, Foreign>> {
         let start = self.taken.len();
         self.inflation = 0;
@@ -174,23 +184,30 @@ impl<R: BufRead> FileReader<R> {
             (ZSET, _) => self.skip_many("s8")?,
             (LIST_LISTPACKS, _) => self.skip_many("ns")?,
             (VALKEY_EXPIRING_HASH, true) => self.skip_many("ss8")?,
-            (EXPIRING_HASH, false) => self.skip("8").and_then(|()| self.skip_many("nss"))?,
+            (EXPIRING_HASH, false) => {
+                self.skip("8")?;
+                self.skip_many("nss")?;
+            }
             (EXPIRING_HASH_LISTPACK, false) => self.skip("8s")?,
             (OLD_STREAM | STREAM | STREAM_WITH_ACTIVITY, _) | (STREAM_WITH_PRODUCERS | STREAM_WITH_NACKS, false) => {
                 self.skip_stream(tag)?;
             }
             (MODULE, _) => {
                 let name = module_name(self.length()?);
-                return self.skip_module().map(|()| Err(format!("Triune does not have the module type {name}")));
+                self.skip_module()?;
+                return Ok(Err(format!("Triune does not have the module type {name}")));
             }
-            (ARRAY, false) => return self.skip_array().map(|()| Err("Triune does not have arrays".into())),
+            (ARRAY, false) => {
+                self.skip_array()?;
+                return Ok(Err("Triune does not have arrays".into()));
+            }
             _ => return Err(invalid(format!("type {tag} is unknown"))),
         }
         let body = [&[tag], self.taken.split_at(start).1].concat();
         Ok(Ok(Payload { version: self.version, plain_bytes: body.len() + self.inflation, body }))
     }
 
-    /// See `streams.rs`.
+    /// Reads past a stream. `streams.rs` explains its fields.
     fn skip_stream(&mut self, tag: u8) -> io::Result<()> {
         self.skip_many("ss")?;
         self.skip(if tag < STREAM { "nnn" } else { "nnnnnnnn" })?;
@@ -216,7 +233,7 @@ impl<R: BufRead> FileReader<R> {
         Ok(())
     }
 
-    /// A module marks each item with its kind, so that others can skip it.
+    /// Reads past a module's value. A module marks each item with its kind, so that others can skip it.
     fn skip_module(&mut self) -> io::Result<()> {
         loop {
             match self.length()? {
@@ -231,10 +248,12 @@ impl<R: BufRead> FileReader<R> {
     }
 
     fn skip_array(&mut self) -> io::Result<()> {
-        let (count, has_cursor) = (self.length()?, self.length()? == 1);
+        let count = self.length()?;
+        let has_cursor = self.length()? == 1;
         self.skip(if has_cursor { "n" } else { "" })?;
         for _ in 0..count {
-            let (_index, is_number) = (self.length()?, matches!(self.length()?, 1 | 2));
+            let _index = self.length()?;
+            let is_number = matches!(self.length()?, 1 | 2);
             self.skip(if is_number { "8" } else { "s" })?;
         }
         Ok(())
@@ -242,23 +261,32 @@ impl<R: BufRead> FileReader<R> {
 
     /// Reads a count, and that many items of a layout.
     fn skip_many(&mut self, layout: &str) -> io::Result<()> {
-        (0..self.length()?).try_for_each(|_| self.skip(layout))
+        for _ in 0..self.length()? {
+            self.skip(layout)?;
+        }
+        Ok(())
     }
 
-    /// In a layout, `s` is a string, `n` a number, and a digit that many bytes.
+    /// Reads past the items of a layout, in which `s` is a string, `n` a number, and a digit that many bytes.
     fn skip(&mut self, layout: &str) -> io::Result<()> {
-        layout.bytes().try_for_each(|item| match item {
-            b's' => self.skip_string(),
-            b'n' => self.length().map(drop),
-            digit => self.take((digit - b'0').into()),
-        })
+        for item in layout.bytes() {
+            match item {
+                b's' => self.skip_string()?,
+                b'n' => {
+                    self.length()?;
+                }
+                digit => self.take((digit - b'0').into())?,
+            }
+        }
+        Ok(())
     }
 
     fn skip_string(&mut self) -> io::Result<()> {
         let bytes = match self.byte()? {
             first @ 0xc0..=0xc2 => 1 << (first & 3),
             0xc3 => {
-                let (compressed, plain) = (self.length()?, self.length()?);
+                let compressed = self.length()?;
+                let plain = self.length()?;
                 self.take(compressed)?;
                 // LZF cannot do better, so a false claim does not raise the limits of the decoder.
                 self.inflation += plain.min(compressed * 128).saturating_sub(compressed) as usize;
@@ -273,7 +301,7 @@ impl<R: BufRead> FileReader<R> {
         let start = self.taken.len();
         self.skip_string()?;
         let mut decoder = Decoder { rest: self.taken.split_at(start).1, room: usize::MAX, version: self.version };
-        Ok(decoder.string().ok_or_else(|| invalid("a compressed string is malformed"))?.into_owned())
+        Ok(decoder.string().map_err(|_| invalid("a compressed string is malformed"))?.into_owned())
     }
 
     fn length(&mut self) -> io::Result<u64> {
@@ -299,6 +327,7 @@ impl<R: BufRead> FileReader<R> {
         Ok(*self.taken.last_chunk().expect("N bytes were just taken"))
     }
 
+    /// Moves `count` bytes from the input to `taken`.
     fn take(&mut self, mut count: u64) -> io::Result<()> {
         while count > 0 {
             let available = match self.input.fill_buf() {
@@ -316,7 +345,7 @@ impl<R: BufRead> FileReader<R> {
 }
 
 impl Payload {
-    /// Does not look at the checksum, which Redis leaves 0 when it moves a slot.
+    /// Wraps the argument of a `RESTORE`. It does not look at the checksum, which Redis leaves 0 when it moves a slot.
     pub(crate) fn of_dump(dump: &[u8]) -> Result<Self, Foreign> {
         let Some(([tag, body @ ..], [low, high, ..])) = dump.split_last_chunk::<10>() else {
             return Err("the payload is too short".into());
@@ -339,18 +368,19 @@ impl Payload {
         matches!(self.body.first(), Some(&(VALKEY_EXPIRING_HASH | EXPIRING_HASH | EXPIRING_HASH_LISTPACK)))
     }
 
-    /// Returns `None` if it is malformed. `clocks` must have no time of day, so that deadlines stay as they are stored.
+    /// Decodes the value, or returns `None` if it is malformed. `clocks` must have no time of day, so that deadlines
+    /// stay as they are stored.
     pub(crate) fn decode(&self, clocks: &Keyspace, hasher: Hasher) -> Option<Value> {
         // The entries of a stream can share long field names.
         let bytes = self.plain_bytes.saturating_mul(256).min(self.plain_bytes.saturating_mul(4).max(1 << 30));
         let bytes = bytes.saturating_add(1 << 16);
         let target = Target { clocks, hasher, limits: Limits { string_bytes: bytes, value_bytes: bytes } };
-        Decoder { rest: &self.body, room: 0, version: self.version }.value(target)
+        Decoder { rest: &self.body, room: 0, version: self.version }.value(target).ok()
     }
 }
 
 impl FileWriter {
-    /// A file begins with this, until [`Self::finish`] tells otherwise.
+    /// The first bytes of a file. The caller replaces them at the end with those that [`Self::finish`] returns.
     pub(crate) const HEADER: &[u8; 9] = b"REDIS0010";
 
     pub(crate) fn new(product: Product) -> Self {
@@ -367,25 +397,28 @@ impl FileWriter {
         self.sum(Encoder { bytes: vec![DATABASE, number], ..Encoder::default() })
     }
 
-    /// Returns `None` if `dump` is not a reply of Triune's `DUMP`.
+    /// Encodes a key. Returns `None` if `dump` is not a reply of Triune's `DUMP`.
     pub(crate) fn key(&mut self, name: &[u8], deadline_ms: Option<i64>, dump: &[u8]) -> Option<Vec<u8>> {
         let mut value = Decoder::open(dump).filter(|value| matches!(value.version, REDIS_7_0 | REDIS_7_4))?;
-        let (tag, mut out) = (value.byte()?, Encoder::default());
+        let tag = value.byte().ok()?;
+        let mut out = Encoder::default();
         if let Some(deadline_ms) = deadline_ms {
             out.byte(DEADLINE_MS);
             out.bytes.extend(deadline_ms.to_le_bytes());
         }
         self.has_field_deadlines |= tag == EXPIRING_HASH;
+        // `DUMP` has Redis' form of a hash with deadlines. Valkey puts each deadline after its field, with -1 for none.
         let converts = tag == EXPIRING_HASH && self.product == Product::Valkey;
         out.byte(if converts { VALKEY_EXPIRING_HASH } else { tag });
         out.string(name);
         if converts {
-            let (base_ms, count) = (u64::from_le_bytes(value.array()?), value.length()?);
+            let base_ms = u64::from_le_bytes(value.array().ok()?);
+            let count = value.length().ok()?;
             out.length(count);
             for _ in 0..count {
-                let after_ms = value.length()?.checked_sub(1);
-                out.string(&value.string()?);
-                out.string(&value.string()?);
+                let after_ms = value.length().ok()?.checked_sub(1);
+                out.string(&value.string().ok()?);
+                out.string(&value.string().ok()?);
                 out.bytes.extend(after_ms.map_or(u64::MAX, |ms| base_ms.saturating_add(ms)).to_le_bytes());
             }
         } else {
@@ -402,6 +435,7 @@ impl FileWriter {
         ([&[END][..], &crc64(checksum, &[END]).to_le_bytes()].concat(), header)
     }
 
+    /// Adds the bytes to both checksums, and returns them.
     fn sum(&mut self, Encoder { bytes, .. }: Encoder) -> Vec<u8> {
         self.checksums = self.checksums.map(|checksum| crc64(checksum, &bytes));
         bytes

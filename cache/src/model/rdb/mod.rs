@@ -1,5 +1,8 @@
 //! The payloads of `DUMP` and `FUNCTION DUMP`, in Redis' RDB format.
 //!
+//! This file has the numbers and strings that all types are made of. `values.rs`, `streams.rs` and `packed.rs` have the
+//! types, and `file.rs` whole RDB files.
+//!
 //! A payload is a body, two bytes of version, and the CRC64 of both. Anybody can compute the checksum, so the decoder
 //! trusts nothing. The encoder never compresses.
 
@@ -21,25 +24,32 @@ pub(crate) use values::{Limits, Target};
 #[derive(Debug, Default)]
 pub(crate) struct Encoder {
     bytes: Vec<u8>,
-    /// Only this needs a later version than that of Redis 7.0.
+    /// Whether a field of a hash has a deadline. Only that needs a later version than that of Redis 7.0.
     has_field_deadlines: bool,
 }
 
-/// Reads the body of a payload. A method returns `None` if the bytes are malformed.
+/// Reads the body of a payload.
 #[derive(Clone, Debug)]
 pub(crate) struct Decoder<'a> {
     rest: &'a [u8],
     /// How many more bytes decompression may produce.
     room: usize,
-    /// Redis and Valkey give different meanings to the same type numbers.
+    /// The version of the format. Redis and Valkey give different meanings to the same type numbers.
     version: u16,
 }
+
+/// The bytes are not valid RDB, or describe a value above the limits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Malformed;
+
+pub(crate) type Decoded<T = ()> = Result<T, Malformed>;
 
 impl Encoder {
     pub(crate) fn byte(&mut self, byte: u8) {
         self.bytes.push(byte);
     }
 
+    /// Writes a number in 1, 2, 5 or 9 bytes. The two highest bits of the first byte tell which.
     pub(crate) fn length(&mut self, length: u64) {
         match length {
             ..0x40 => self.byte(length as u8),
@@ -75,52 +85,64 @@ impl<'a> Decoder<'a> {
         self.rest.is_empty()
     }
 
-    pub(crate) fn byte(&mut self) -> Option<u8> {
-        self.rest.split_off_first().copied()
+    pub(crate) fn byte(&mut self) -> Decoded<u8> {
+        self.rest.split_off_first().copied().ok_or(Malformed)
     }
 
-    pub(crate) fn length(&mut self) -> Option<u64> {
+    pub(crate) fn length(&mut self) -> Decoded<u64> {
         match self.byte()? {
-            first @ ..0x40 => Some(first.into()),
-            first @ 0x40..0x80 => Some(u16::from_be_bytes([first & 0x3f, self.byte()?]).into()),
-            0x80 => Some(u32::from_be_bytes(self.array()?).into()),
-            0x81 => Some(u64::from_be_bytes(self.array()?)),
-            _ => None,
+            first @ ..0x40 => Ok(first.into()),
+            first @ 0x40..0x80 => Ok(u16::from_be_bytes([first & 0x3f, self.byte()?]).into()),
+            0x80 => Ok(u32::from_be_bytes(self.array()?).into()),
+            0x81 => Ok(u64::from_be_bytes(self.array()?)),
+            _ => Err(Malformed),
         }
     }
 
-    pub(crate) fn string(&mut self) -> Option<Cow<'a, [u8]>> {
-        if *self.rest.first()? < 0xc0 {
-            return self.length().and_then(|length| self.bytes(length)).map(Cow::Borrowed);
+    /// Reads a string in any of its three forms: plain, as an integer, or compressed.
+    pub(crate) fn string(&mut self) -> Decoded<Cow<'a, [u8]>> {
+        if self.peek()? < 0xc0 {
+            let length = self.length()?;
+            return self.bytes(length).map(Cow::Borrowed);
         }
         match self.byte()? & 0x3f {
             width @ 0..=2 => self.integer(1 << width),
             3 => {
-                let (compressed, length) = (self.length()?, self.length()?.try_into().ok()?);
-                self.room = self.room.checked_sub(length)?;
-                inflate(self.bytes(compressed)?, length).map(Cow::Owned)
+                let compressed = self.length()?;
+                let length = narrow(self.length()?)?;
+                self.room = self.room.checked_sub(length).ok_or(Malformed)?;
+                inflate(self.bytes(compressed)?, length).map(Cow::Owned).ok_or(Malformed)
             }
-            _ => None,
+            _ => Err(Malformed),
         }
     }
 
+    fn peek(&self) -> Decoded<u8> {
+        self.rest.first().copied().ok_or(Malformed)
+    }
+
     /// Returns the digits of a signed little-endian integer of 1 to 8 bytes.
-    fn integer(&mut self, width: u64) -> Option<Cow<'a, [u8]>> {
-        let (high, low) = self.bytes(width)?.split_last()?;
-        Some(digits(low.iter().rfold(high.cast_signed().into(), |value, byte| value << 8 | i64::from(*byte))))
+    fn integer(&mut self, width: u64) -> Decoded<Cow<'a, [u8]>> {
+        let (high, low) = self.bytes(width)?.split_last().ok_or(Malformed)?;
+        Ok(digits(low.iter().rfold(high.cast_signed().into(), |value, byte| value << 8 | i64::from(*byte))))
     }
 
-    fn bytes(&mut self, count: u64) -> Option<&'a [u8]> {
-        self.rest.split_off(..count.try_into().ok()?)
+    fn bytes(&mut self, count: u64) -> Decoded<&'a [u8]> {
+        self.rest.split_off(..narrow::<_, usize>(count)?).ok_or(Malformed)
     }
 
-    fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
-        self.bytes(N as u64)?.try_into().ok()
+    fn array<const N: usize>(&mut self) -> Decoded<[u8; N]> {
+        narrow(self.bytes(N as u64)?)
     }
 }
 
-fn require(condition: bool) -> Option<()> {
-    condition.then_some(())
+fn require(condition: bool) -> Decoded {
+    if condition { Ok(()) } else { Err(Malformed) }
+}
+
+/// Converts a value from the payload to a type that cannot hold every value.
+fn narrow<T: TryInto<U>, U>(value: T) -> Decoded<U> {
+    value.try_into().map_err(|_| Malformed)
 }
 
 fn digits(value: i64) -> Cow<'static, [u8]> {
@@ -131,7 +153,9 @@ fn digits(value: i64) -> Cow<'static, [u8]> {
 fn inflate(mut input: &[u8], length: usize) -> Option<Vec<u8>> {
     let next = |input: &mut &[u8]| input.split_off_first().copied().map(usize::from);
     let mut output = Vec::new();
-    while let Some(control) = next(&mut input).filter(|_| output.len() <= length) {
+    while output.len() <= length
+        && let Some(control) = next(&mut input)
+    {
         if control < 32 {
             output.extend_from_slice(input.split_off(..=control)?);
             continue;

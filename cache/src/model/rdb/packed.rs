@@ -1,8 +1,11 @@
 //! Redis' compact arrays: listpacks, the ziplists of Redis 6 and earlier, and sets of integers.
+//!
+//! Each is a string inside a payload, with its own encoding of elements. [`Packed`] reads all three. Only listpacks are
+//! written, because the nodes of a stream have no other form.
 
 use std::borrow::Cow;
 
-use super::{Decoder, digits};
+use super::{Decoded, Decoder, Malformed, digits};
 
 /// Where the elements of a collection come from.
 #[derive(Clone, Copy)]
@@ -28,22 +31,24 @@ pub(super) struct ListpackWriter {
 }
 
 impl<'a> Packed<'a> {
-    pub(super) fn open(bytes: &'a [u8], packing: Packing) -> Option<Self> {
-        let first = u64::from(u32::from_le_bytes(*bytes.first_chunk()?));
+    pub(super) fn open(bytes: &'a [u8], packing: Packing) -> Decoded<Self> {
+        // The first four bytes are the size of the whole array, or in a set of integers that of an element.
+        let first = u64::from(u32::from_le_bytes(*bytes.first_chunk().ok_or(Malformed)?));
         let framed = |header: usize| bytes.get(header..)?.strip_suffix(&[END]).filter(|_| first == bytes.len() as u64);
         let rest = match packing {
-            Packing::Listpack => framed(6)?,
-            Packing::Ziplist => framed(10)?,
-            Packing::Integers => bytes.get(8..).filter(|_| matches!(first, 2 | 4 | 8))?,
+            Packing::Listpack => framed(6),
+            Packing::Ziplist => framed(10),
+            Packing::Integers => bytes.get(8..).filter(|_| matches!(first, 2 | 4 | 8)),
         };
-        Some(Self { input: Decoder { rest, room: 0, version: 0 }, packing, width: first })
+        let rest = rest.ok_or(Malformed)?;
+        Ok(Self { input: Decoder { rest, room: 0, version: 0 }, packing, width: first })
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.input.is_empty()
     }
 
-    pub(super) fn string(&mut self) -> Option<Cow<'a, [u8]>> {
+    pub(super) fn string(&mut self) -> Decoded<Cow<'a, [u8]>> {
         match self.packing {
             Packing::Listpack => self.input.listpack_element(),
             Packing::Ziplist => self.input.ziplist_element(),
@@ -51,36 +56,40 @@ impl<'a> Packed<'a> {
         }
     }
 
-    pub(super) fn int(&mut self) -> Option<i64> {
-        crate::parse_int(&self.string()?)
+    pub(super) fn int(&mut self) -> Decoded<i64> {
+        crate::parse_int(&self.string()?).ok_or(Malformed)
     }
 }
 
 impl<'a> Decoder<'a> {
-    fn listpack_element(&mut self) -> Option<Cow<'a, [u8]>> {
+    fn listpack_element(&mut self) -> Decoded<Cow<'a, [u8]>> {
         let before = self.rest.len();
         let element = match self.byte()? {
             tag @ ..0x80 => digits(tag.into()),
             tag @ 0x80..0xc0 => self.bytes((tag & 0x3f).into())?.into(),
             tag @ 0xc0..0xe0 => digits((i16::from_be_bytes([tag, self.byte()?]) << 3 >> 3).into()),
             tag @ 0xe0..0xf0 => {
-                self.byte().and_then(|low| self.bytes(u16::from_be_bytes([tag & 0xf, low]).into()))?.into()
+                let length = u16::from_be_bytes([tag & 0xf, self.byte()?]);
+                self.bytes(length.into())?.into()
             }
-            0xf0 => self.array().and_then(|length| self.bytes(u32::from_le_bytes(length).into()))?.into(),
+            0xf0 => {
+                let length = u32::from_le_bytes(self.array()?);
+                self.bytes(length.into())?.into()
+            }
             tag @ 0xf1..=0xf3 => self.integer((tag - 0xef).into())?,
             0xf4 => self.integer(8)?,
-            _ => return None,
+            _ => return Err(Malformed),
         };
         self.bytes(trailer_bytes(before - self.rest.len()) as u64)?;
-        Some(element)
+        Ok(element)
     }
 
-    fn ziplist_element(&mut self) -> Option<Cow<'a, [u8]>> {
-        // The size of the previous element.
+    fn ziplist_element(&mut self) -> Decoded<Cow<'a, [u8]>> {
+        // Skip the size of the previous element.
         if self.byte()? == 0xfe {
             self.bytes(4)?;
         }
-        if *self.rest.first()? <= 0x80 {
+        if self.peek()? <= 0x80 {
             return self.string();
         }
         match self.byte()? {
@@ -89,8 +98,8 @@ impl<'a> Decoder<'a> {
             0xf0 => self.integer(3),
             0xd0 => self.integer(4),
             0xe0 => self.integer(8),
-            tag @ 0xf1..=0xfd => Some(digits((tag - 0xf1).into())),
-            _ => None,
+            tag @ 0xf1..=0xfd => Ok(digits((tag - 0xf1).into())),
+            _ => Err(Malformed),
         }
     }
 }
@@ -112,6 +121,7 @@ impl ListpackWriter {
         [size.as_slice(), &self.count.to_le_bytes(), &self.body, &[END]].concat()
     }
 
+    /// Appends an element, and then its size for readers that go backwards.
     fn push(&mut self, head: &[u8], tail: &[u8]) {
         self.body.extend_from_slice(head);
         self.body.extend_from_slice(tail);

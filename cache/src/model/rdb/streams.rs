@@ -1,5 +1,7 @@
 //! A stream in a payload: its nodes, its header, and its groups.
 //!
+//! Redis stores the entries in *nodes*. A stream here has none, so the encoder forms them and the decoder takes them apart.
+//!
 //! ```text
 //! node:  first ID, then a listpack: live entries, deleted entries, n, n shared field names, 0, entry ...
 //! entry: flags, ID relative to the first, n values or (m, m names and values), the number of these elements
@@ -10,7 +12,7 @@ use std::sync::Arc;
 
 use super::packed::{ListpackWriter, Packed, Packing};
 use super::values::tag::{STREAM, STREAM_WITH_ACTIVITY, STREAM_WITH_NACKS, STREAM_WITH_PRODUCERS};
-use super::{Decoder, Encoder, Limits, require};
+use super::{Decoded, Decoder, Encoder, Limits, Malformed, narrow, require};
 use crate::model::resp::{Parser, Protocol, Writer};
 use crate::model::value::{Collection, Cursor, Delivery, Edit, Group, Header, Id, Stream, short_name};
 
@@ -20,26 +22,34 @@ impl Encoder {
         let runs = entries.chunk_by(|(_, a), (_, b)| a.len().max(b.len()) <= SHARED_NODE_ENTRY_BYTES_MAX);
         let nodes: Vec<_> = runs.flat_map(|run| run.chunks(NODE_ENTRIES)).collect();
         self.length(nodes.len() as u64);
-        nodes.into_iter().for_each(|node| self.node(node));
+        for node in nodes {
+            self.node(node);
+        }
         let Header { last_id, deleted_id, added } = stream.header();
         self.length(entries.len() as u64);
         [last_id, stream.first_id(), deleted_id].into_iter().for_each(|id| self.id(id));
         self.length(added.cast_unsigned());
         self.length(stream.groups().len() as u64);
-        stream.groups().iter().for_each(|(name, group)| self.group(name, group));
+        for (name, group) in stream.groups().iter() {
+            self.group(name, group);
+        }
     }
 
-    /// Shares no field names.
+    /// Writes one node. Its entries share no field names.
     fn node(&mut self, entries: &[(Id, &[u8])]) {
-        let (first, mut pack) = (entries.first().map_or(Id::MIN, |(id, _)| *id), ListpackWriter::default());
+        let first = entries.first().map_or(Id::MIN, |(id, _)| *id);
+        let mut pack = ListpackWriter::default();
         [entries.len() as u64, 0, 0, 0].into_iter().for_each(|number| pack.int(number));
         for (id, fields) in entries {
             let mut parser = Parser::default();
             let fields = parser.parse(fields).ok().flatten();
             let fields = fields.as_deref().unwrap_or_default();
-            let (count, sequence) = (fields.len() as u64, (id.0 as u64).wrapping_sub(first.0 as u64));
+            let count = fields.len() as u64;
+            let sequence = (id.0 as u64).wrapping_sub(first.0 as u64);
             [0, id.ms() - first.ms(), sequence, count / 2].into_iter().for_each(|number| pack.int(number));
-            fields.iter().for_each(|field| pack.string(field));
+            for field in fields.iter() {
+                pack.string(field);
+            }
             pack.int(count + 4);
         }
         self.string(&first.0.to_be_bytes());
@@ -72,18 +82,21 @@ impl Encoder {
 }
 
 impl Decoder<'_> {
-    /// Each later type adds to the one before.
-    pub(super) fn stream(&mut self, tag: u8, limits: Limits) -> Option<Stream> {
+    /// Reads a stream. Each later type of stream adds fields to the one before.
+    pub(super) fn stream(&mut self, tag: u8, limits: Limits) -> Decoded<Stream> {
         let mut value = Stream::default();
         let stream = &mut Edit::new(&mut value, false);
         for _ in 0..self.length()? {
-            let first = Id(u128::from_be_bytes((*self.string()?).try_into().ok()?));
+            let first = Id(u128::from_be_bytes(narrow(&*self.string()?)?));
             read_node(stream, first, &self.string()?, limits)?;
         }
-        let (found, length) = (stream.header(), self.count()?);
+        let found = stream.header();
+        let length = self.count()?;
         let mut header = Header { last_id: self.id()?, ..found };
         if tag >= STREAM {
-            (_, header.deleted_id, header.added) = (self.id()?, self.id()?, self.count()?);
+            let _first_id = self.id()?;
+            header.deleted_id = self.id()?;
+            header.added = self.count()?;
         }
         require(length == found.added && header.added >= length && header.last_id >= found.last_id)?;
         stream.set_header(header);
@@ -93,24 +106,30 @@ impl Decoder<'_> {
         if tag >= STREAM_WITH_PRODUCERS {
             self.skip_producers()?;
         }
-        Some(value)
+        Ok(value)
     }
 
     /// Skips the recent IDs by which `XADD ... IDMP` finds duplicates.
-    fn skip_producers(&mut self) -> Option<()> {
+    fn skip_producers(&mut self) -> Decoded {
         let _limits = self.id()?;
         for _ in 0..self.length()? {
             self.string()?;
-            (0..self.length()?).try_for_each(|_| self.string().and_then(|_| self.id()).map(drop))?;
+            for _ in 0..self.length()? {
+                self.string()?;
+                self.id()?;
+            }
         }
-        self.id().map(|_counters| ())
+        let _counters = self.id()?;
+        Ok(())
     }
 
-    fn group(&mut self, stream: &mut Edit<'_, Stream>, tag: u8, limits: Limits) -> Option<()> {
-        let (group, last_id) = (self.name()?, self.id()?);
+    fn group(&mut self, stream: &mut Edit<'_, Stream>, tag: u8, limits: Limits) -> Decoded {
+        let group = self.name()?;
+        let last_id = self.id()?;
         let read = if tag >= STREAM { self.length()?.try_into().ok() } else { stream.added_until(last_id) };
         require(!stream.groups().contains_key(&group) && stream.bytes() <= limits.value_bytes)?;
         stream.set_cursor(&group, Cursor { last_id, read });
+        // The deliveries come first, and then each consumer with the IDs of its own.
         let mut pending = BTreeMap::new();
         for _ in 0..self.length()? {
             pending.insert(u128::from_be_bytes(self.array()?), (self.time()?, self.count()?));
@@ -120,64 +139,79 @@ impl Decoder<'_> {
             let seen_ms = self.time()?;
             let active_ms =
                 if tag < STREAM_WITH_ACTIVITY { None } else { i64::from_le_bytes(self.array()?).try_into().ok() };
-            stream.touch_consumer(&group, &consumer, seen_ms, active_ms)?;
+            stream.touch_consumer(&group, &consumer, seen_ms, active_ms);
             for _ in 0..self.length()? {
-                let (id, (at_ms, count)) = pending.remove_entry(&u128::from_be_bytes(self.array()?))?;
-                stream.deliver(&group, Id(id), Delivery { consumer: Arc::clone(&consumer), at_ms, count })?;
+                let (id, (at_ms, count)) =
+                    pending.remove_entry(&u128::from_be_bytes(self.array()?)).ok_or(Malformed)?;
+                stream.deliver(&group, Id(id), Delivery { consumer: Arc::clone(&consumer), at_ms, count });
             }
             require(stream.bytes() <= limits.value_bytes)?;
         }
         // `XNACK` leaves entries pending without a consumer. Here they belong to the one with the empty name.
-        for _ in 0..if tag < STREAM_WITH_NACKS { 0 } else { self.length()? } {
-            let (id, (at_ms, count)) = pending.remove_entry(&u128::from_be_bytes(self.array()?))?;
-            stream.touch_consumer(&group, b"", 0, None)?;
-            stream.deliver(&group, Id(id), Delivery { consumer: Arc::default(), at_ms, count })?;
+        let unowned = if tag < STREAM_WITH_NACKS { 0 } else { self.length()? };
+        for _ in 0..unowned {
+            let (id, (at_ms, count)) = pending.remove_entry(&u128::from_be_bytes(self.array()?)).ok_or(Malformed)?;
+            stream.touch_consumer(&group, b"", 0, None);
+            stream.deliver(&group, Id(id), Delivery { consumer: Arc::default(), at_ms, count });
         }
         require(pending.is_empty() && stream.bytes() <= limits.value_bytes)
     }
 
-    fn id(&mut self) -> Option<Id> {
-        Some(Id::new(self.length()?, self.length()?))
+    fn id(&mut self) -> Decoded<Id> {
+        Ok(Id::new(self.length()?, self.length()?))
     }
 
-    fn count(&mut self) -> Option<i64> {
-        self.length()?.try_into().ok()
+    fn count(&mut self) -> Decoded<i64> {
+        narrow(self.length()?)
     }
 
-    fn time(&mut self) -> Option<u64> {
-        i64::from_le_bytes(self.array()?).try_into().ok()
+    fn time(&mut self) -> Decoded<u64> {
+        narrow(i64::from_le_bytes(self.array()?))
     }
 
-    fn name(&mut self) -> Option<Arc<[u8]>> {
-        short_name(&self.string()?).ok().map(Arc::from)
+    fn name(&mut self) -> Decoded<Arc<[u8]>> {
+        short_name(&self.string()?).map(Arc::from).map_err(|_| Malformed)
     }
 }
 
-fn read_node(stream: &mut Edit<'_, Stream>, first: Id, bytes: &[u8], limits: Limits) -> Option<()> {
+/// Appends the entries of one node that are not marked as deleted.
+fn read_node(stream: &mut Edit<'_, Stream>, first: Id, bytes: &[u8], limits: Limits) -> Decoded {
     let mut pack = Packed::open(bytes, Packing::Listpack)?;
-    let (_live, _deleted, shared_count) = (pack.int()?, pack.int()?, pack.int()?);
+    let _live = pack.int()?;
+    let _deleted = pack.int()?;
+    let shared_count = pack.int()?;
     let shared_names = pack.clone();
-    (0..=shared_count).try_for_each(|_| pack.string().map(drop))?;
+    // Skip the shared names, and the 0 after them.
+    for _ in 0..=shared_count {
+        pack.string()?;
+    }
     while !pack.is_empty() {
-        let (flags, ms, sequence) = (pack.int()?, pack.int()?, pack.int()?);
+        let flags = pack.int()?;
+        let ms = pack.int()?;
+        let sequence = pack.int()?;
         let id = Id::new(first.ms().wrapping_add_signed(ms), (first.0 as u64).wrapping_add_signed(sequence));
         let mut names = (flags & SAME_FIELDS != 0).then(|| shared_names.clone());
-        let count = u32::try_from(if names.is_some() { shared_count } else { pack.int()? }).ok()?;
-        let (is_live, mut fields) = (flags & DELETED == 0, Vec::new());
+        let count: u32 = narrow(if names.is_some() { shared_count } else { pack.int()? })?;
+        let is_live = flags & DELETED == 0;
+        let mut fields = Vec::new();
         let mut out = Writer::new(&mut fields, Protocol::Resp2);
         out.array(2 * count as usize);
         for _ in 0..count {
-            let pair = [names.as_mut().unwrap_or(&mut pack).string()?, pack.string()?];
-            pair.iter().filter(|_| is_live).for_each(|part| out.bulk(part));
+            let name = names.as_mut().unwrap_or(&mut pack).string()?;
+            let value = pack.string()?;
+            if is_live {
+                out.bulk(&name);
+                out.bulk(&value);
+            }
             require(out.buffer.len() <= limits.string_bytes)?;
         }
-        pack.int()?;
+        let _element_count = pack.int()?;
         if is_live {
             require(count > 0 && id > stream.header().last_id && stream.bytes() <= limits.value_bytes)?;
             stream.append(id, fields);
         }
     }
-    Some(())
+    Ok(())
 }
 
 // The flags of an entry.

@@ -1,15 +1,18 @@
-//! Values in a payload. The encoder uses the plain form of each type, which Redis converts while it loads.
+//! Values in a payload: a byte for the type, then the body. `DUMP` encodes them, and `RESTORE` and imports decode them.
+//!
+//! The encoder uses the plain form of each type, which Redis converts while it loads. The decoder also reads the
+//! compact forms (`packed.rs`), and checks the [`Limits`] after every element.
 
 use self::tag::*;
 use super::packed::{Packed, Packing};
-use super::{Decoder, Encoder, REDIS_7_0, VALKEY_9, require};
+use super::{Decoded, Decoder, Encoder, Malformed, REDIS_7_0, VALKEY_9, narrow, require};
 use crate::model::hash::Hasher;
 use crate::model::keyspace::{Entry, Keyspace};
 use crate::model::number::parse_lenient_float;
 use crate::model::table::Item;
 use crate::model::value::{Collection, Edit, Hash, Side, Value, Variant};
 
-/// Compression and shared field names let a short payload describe a huge value.
+/// The most that a payload may expand to. Compression and shared field names let a short one describe a huge value.
 #[derive(Clone, Copy)]
 pub(crate) struct Limits {
     /// For all compressed strings together, and for each entry of a stream.
@@ -27,7 +30,7 @@ pub(crate) struct Target<'a> {
 }
 
 impl Encoder {
-    /// Like Redis, it includes fields that have expired but are not removed yet.
+    /// Writes a value. Like Redis, it includes fields that have expired but are not removed yet.
     pub(crate) fn value(&mut self, entry: &Entry, clocks: &Keyspace) {
         match entry.value() {
             None | Some(Value::String(_)) => {
@@ -36,19 +39,23 @@ impl Encoder {
             }
             Some(Value::List(list)) => {
                 self.begin(LIST, list);
-                list.range(0..list.len()).for_each(|element| self.string(element));
+                for element in list.range(0..list.len()) {
+                    self.string(element);
+                }
             }
             Some(Value::Set(set)) => {
                 self.begin(SET, set);
-                set.iter().for_each(|member| self.string(member));
+                for member in set.iter() {
+                    self.string(member);
+                }
             }
             Some(Value::Hash(hash)) if hash.first_deadlines() != [None; 2] => self.expiring_hash(hash, clocks),
             Some(Value::Hash(hash)) => {
                 self.begin(HASH, hash);
-                hash.ordered()
-                    .iter()
-                    .flat_map(|field| [field.name(), field.value()])
-                    .for_each(|part| self.string(part));
+                for field in hash.ordered() {
+                    self.string(field.name());
+                    self.string(field.value());
+                }
             }
             Some(Value::SortedSet(set)) => {
                 self.begin(ZSET, set);
@@ -64,6 +71,7 @@ impl Encoder {
         }
     }
 
+    /// Writes a hash with deadlines. Each is 1 more than its distance from the earliest, and 0 stands for none.
     fn expiring_hash(&mut self, hash: &Hash, clocks: &Keyspace) {
         let base_ms = hash.first_deadlines().into_iter().flatten().map(|at| clocks.day_ms(at)).min().unwrap_or(0);
         self.has_field_deadlines = true;
@@ -85,7 +93,7 @@ impl Encoder {
 
 impl Decoder<'_> {
     /// Reads any value that Redis 4.0 to 8.8 or Valkey 9 writes, except arrays and those of modules.
-    pub(crate) fn value(mut self, target: Target<'_>) -> Option<Value> {
+    pub(crate) fn value(mut self, target: Target<'_>) -> Decoded<Value> {
         let Target { hasher, limits, .. } = target;
         self.room = limits.string_bytes;
         let tag = self.byte()?;
@@ -96,7 +104,7 @@ impl Decoder<'_> {
         };
         require(tag <= last_tag)?;
         let (type_name, packing) = match tag {
-            STRING => return Some(Value::String(self.string()?.into_owned())),
+            STRING => return Ok(Value::String(self.string()?.into_owned())),
             OLD_STREAM | STREAM | STREAM_WITH_ACTIVITY | STREAM_WITH_PRODUCERS | STREAM_WITH_NACKS => {
                 return self.stream(tag, limits).map(Value::Stream);
             }
@@ -114,10 +122,12 @@ impl Decoder<'_> {
             HASH_LISTPACK => ("hash", Some(Packing::Listpack)),
             ZSET_LISTPACK => ("zset", Some(Packing::Listpack)),
             LIST_LISTPACKS => ("list", Some(Packing::Listpack)),
-            _ => return None,
+            _ => return Err(Malformed),
         };
-        let mut value = Value::empty_collection(type_name, hasher)?;
-        for _ in 0..if packing.is_none() || type_name == "list" { self.length()? } else { 1 } {
+        // A plain collection is a count of elements, and a packed list a count of nodes. Any other is one packed string.
+        let parts = if packing.is_none() || type_name == "list" { self.length()? } else { 1 };
+        let mut value = Value::empty_collection(type_name, hasher).ok_or(Malformed)?;
+        for _ in 0..parts {
             let is_plain = tag == LIST_LISTPACKS && self.length()? == PLAIN_NODE;
             match packing.filter(|_| !is_plain) {
                 Some(packing) => unpack(&mut value, Packed::open(&self.string()?, packing)?, limits)?,
@@ -129,17 +139,20 @@ impl Decoder<'_> {
                 }
             }
         }
-        (value.collection()?.len() > 0).then_some(value)
+        require(len(&value) > 0)?;
+        Ok(value)
     }
 
-    /// Deadlines are times of day. Fields that have expired are kept, and go with the next sweep.
-    fn expiring_hash(&mut self, tag: u8, Target { clocks, hasher, limits }: Target<'_>) -> Option<Value> {
+    /// Reads a hash whose fields can have deadlines, which are times of day. Fields that have expired are kept, and go
+    /// with the next sweep.
+    fn expiring_hash(&mut self, tag: u8, Target { clocks, hasher, limits }: Target<'_>) -> Decoded<Value> {
         let mut value = Hash::empty(hasher);
-        let hash = &mut Edit::new(Hash::of_mut(&mut value)?, false);
+        let hash = &mut Edit::new(Hash::of_mut(&mut value).ok_or(Malformed)?, false);
         let mut add = |name: &[u8], text: &[u8], day_ms: Option<i64>| {
             let deadline = day_ms.map(|ms| clocks.absolute(ms.max(0).cast_unsigned()));
-            require(name.len() + text.len() <= limits.string_bytes && hash.insert(name, text, deadline))?;
-            require(hash.bytes() <= limits.value_bytes)
+            require(name.len() + text.len() <= limits.string_bytes)?;
+            let is_new = hash.insert(name, text, deadline);
+            require(is_new && hash.bytes() <= limits.value_bytes)
         };
         if tag == VALKEY_EXPIRING_HASH {
             for _ in 0..self.length()? {
@@ -150,12 +163,12 @@ impl Decoder<'_> {
             for _ in 0..self.length()? {
                 let day_ms = match self.length()? {
                     0 => None,
-                    after => Some(base_ms.checked_add(after - 1)?.try_into().ok()?),
+                    after => Some(narrow(base_ms.checked_add(after - 1).ok_or(Malformed)?)?),
                 };
                 add(&self.string()?, &self.string()?, day_ms)?;
             }
         } else {
-            // It should be the earliest deadline, but Redis 8.8 does not keep it up to date.
+            // The first number should be the earliest deadline, but Redis 8.8 does not keep it up to date.
             self.array::<8>()?;
             let bytes = self.string()?;
             let mut packed = Packed::open(&bytes, Packing::Listpack)?;
@@ -163,34 +176,46 @@ impl Decoder<'_> {
                 add(&packed.string()?, &packed.string()?, Some(packed.int()?).filter(|ms| *ms != 0))?;
             }
         }
-        (value.collection()?.len() > 0).then_some(value)
+        require(len(&value) > 0)?;
+        Ok(value)
     }
 }
 
-fn unpack(value: &mut Value, mut packed: Packed<'_>, limits: Limits) -> Option<()> {
+/// Adds all elements of a packed array to the collection.
+fn unpack(value: &mut Value, mut packed: Packed<'_>, limits: Limits) -> Decoded {
     while !packed.is_empty() {
         let name = packed.string()?;
         match value {
             Value::Hash(_) => add(value, &name, &packed.string()?, 0.0, limits)?,
-            Value::SortedSet(_) => add(value, &name, b"", parse_lenient_float(&packed.string()?)?, limits)?,
+            Value::SortedSet(_) => {
+                add(value, &name, b"", parse_lenient_float(&packed.string()?).ok_or(Malformed)?, limits)?
+            }
             _ => add(value, &name, b"", 0.0, limits)?,
         }
     }
-    Some(())
+    Ok(())
 }
 
-/// Only a hash uses `text`, and only a sorted set `score`. Fails for a repeated name.
-fn add(value: &mut Value, name: &[u8], text: &[u8], score: f64, limits: Limits) -> Option<()> {
-    let before = value.collection()?.len();
+/// Adds one element. Only a hash uses `text`, and only a sorted set `score`. Fails for a repeated name.
+fn add(value: &mut Value, name: &[u8], text: &[u8], score: f64, limits: Limits) -> Decoded {
+    let before = len(value);
     match value {
         Value::List(list) => Edit::new(list, false).push(Side::Right, name),
-        Value::Set(set) => _ = Edit::new(set, false).insert(name),
-        Value::Hash(hash) => _ = Edit::new(hash, false).insert(name, text, None),
+        Value::Set(set) => {
+            Edit::new(set, false).insert(name);
+        }
+        Value::Hash(hash) => {
+            Edit::new(hash, false).insert(name, text, None);
+        }
         Value::SortedSet(set) if !score.is_nan() => Edit::new(set, false).insert(name, score),
         _ => {}
     }
     let fits = name.len() + text.len() <= limits.string_bytes && value.bytes() <= limits.value_bytes;
-    (fits && value.collection()?.len() > before).then_some(())
+    require(fits && len(value) > before)
+}
+
+fn len(value: &Value) -> usize {
+    value.collection().map_or(0, Collection::len)
 }
 
 /// The types of values.
@@ -225,7 +250,7 @@ const PLAIN_NODE: u64 = 1;
 mod tests {
     use super::*;
 
-    fn decode(rest: &[u8], string_bytes: usize, value_bytes: usize) -> Option<Value> {
+    fn decode(rest: &[u8], string_bytes: usize, value_bytes: usize) -> Decoded<Value> {
         let limits = Limits { string_bytes, value_bytes };
         Decoder { rest, room: 0, version: REDIS_7_0 }.value(Target {
             clocks: &Keyspace::new(1),

@@ -1,21 +1,27 @@
 //! Splits an inline command, as typed into `telnet`, by the quoting rules of Redis' `sdssplitargs`.
+//!
+//! Words are separated by spaces. Double quotes allow escapes such as `\n` and `\x41`, and single quotes only `\'`. A
+//! closing quote must end its word. The first line of a script is split in the same way.
 
 use std::ops::Range;
 
-/// Appends the unquoted words to `text` and their positions to `words`. Returns `None` for unbalanced quotes.
-pub(crate) fn split(mut line: &[u8], text: &mut Vec<u8>, words: &mut Vec<Range<u32>>) -> Option<()> {
+use super::ProtocolError;
+
+/// Appends the unquoted words to `text` and their positions to `words`. Fails for unbalanced quotes.
+pub(crate) fn split(mut line: &[u8], text: &mut Vec<u8>, words: &mut Vec<Range<u32>>) -> Result<(), ProtocolError> {
     while let [first, rest @ ..] = line {
         if is_space(first) {
             line = rest;
         } else {
             let start = text.len() as u32;
-            line = word(line, text)?;
+            line = word(line, text).ok_or(ProtocolError::Quotes)?;
             words.push(start..text.len() as u32);
         }
     }
-    Some(())
+    Ok(())
 }
 
+/// Appends one word to `text`, and returns the rest of the line.
 fn word<'a>(mut line: &'a [u8], text: &mut Vec<u8>) -> Option<&'a [u8]> {
     loop {
         match line {
@@ -29,6 +35,7 @@ fn word<'a>(mut line: &'a [u8], text: &mut Vec<u8>) -> Option<&'a [u8]> {
     }
 }
 
+/// Appends the text up to the closing `quote`, and returns the rest of the line.
 fn quoted<'a>(quote: u8, mut line: &'a [u8], text: &mut Vec<u8>) -> Option<&'a [u8]> {
     let hex = |digit: &u8| char::from(*digit).to_digit(16).map(|value| value as u8);
     loop {

@@ -1,5 +1,7 @@
 //! Parses requests in place over the read buffer.
 //!
+//! A request is an array of strings, such as `*2\r\n$3\r\nGET\r\n$1\r\nk\r\n`, or an *inline* line such as `GET k`.
+//!
 //! 1. The parser resumes where it stopped, so its work is linear however the input is cut.
 //! 2. Its memory grows with the bytes received, never with a count that the client announces.
 
@@ -19,7 +21,9 @@ pub struct Parser {
     searched: usize,
     /// The number of arguments that the array header announced.
     announced: usize,
+    /// The positions of the arguments so far: in the input, or for an inline request in `unquoted`.
     spans: Vec<Range<u32>>,
+    /// The words of an inline request.
     unquoted: Vec<u8>,
 }
 
@@ -29,6 +33,7 @@ pub struct Request<'a> {
     /// The length of the request in the input.
     pub consumed: usize,
     len: usize,
+    /// The arguments if there are few, so that most requests need no allocation. Otherwise they are in `many`.
     few: [&'a [u8]; ARGS_ON_STACK],
     many: Vec<&'a [u8]>,
 }
@@ -72,11 +77,14 @@ impl Parser {
         if !complete {
             return Ok(None);
         }
-        let (consumed, len) = (std::mem::take(&mut self.parsed), self.spans.len());
+        let consumed = std::mem::take(&mut self.parsed);
+        let len = self.spans.len();
         let mut request = Request { consumed, len, few: Default::default(), many: Vec::new() };
         let args = self.spans.iter().map(|span| source.get(span.start as usize..span.end as usize).unwrap_or_default());
         if len <= ARGS_ON_STACK {
-            request.few.iter_mut().zip(args).for_each(|(place, arg)| *place = arg);
+            for (place, arg) in request.few.iter_mut().zip(args) {
+                *place = arg;
+            }
         } else {
             request.many = args.collect();
         }
@@ -89,6 +97,7 @@ impl Parser {
         self.spans.capacity() * size_of::<Range<u32>>() + self.unquoted.capacity()
     }
 
+    /// Continues with a request that is an array. Returns whether it is complete.
     fn array(&mut self, input: &[u8]) -> Result<bool, ProtocolError> {
         if self.parsed == 0 {
             let Some(line) = self.line(input, b"\r\n", "mbulk count string")? else { return Ok(false) };
@@ -138,15 +147,17 @@ impl Parser {
         Ok(Some((line.len(), len.ok_or(ProtocolError::BulkLength)? as usize)))
     }
 
+    /// Continues with an inline request. Returns whether it is complete.
     fn inline(&mut self, input: &[u8]) -> Result<bool, ProtocolError> {
         let Some(line) = self.line(input, b"\n", "inline request")? else { return Ok(false) };
         self.unquoted.clear();
-        inline::split(line, &mut self.unquoted, &mut self.spans).ok_or(ProtocolError::Quotes)?;
+        inline::split(line, &mut self.unquoted, &mut self.spans)?;
         self.parsed = line.len() + 1;
         Ok(true)
     }
 
-    /// Returns the line at `parsed` without its ending. As in Redis, only the ending's first byte is checked.
+    /// Returns the line at `parsed` without its ending, or `None` if it is incomplete. As in Redis, only the ending's
+    /// first byte is checked.
     #[inline]
     fn line<'a>(
         &mut self,
@@ -162,7 +173,8 @@ impl Parser {
         } else if self.searched + ending.len() > rest.len() {
             Ok(None)
         } else {
-            Ok(rest.get(..std::mem::take(&mut self.searched)))
+            let len = std::mem::take(&mut self.searched);
+            Ok(rest.get(..len))
         }
     }
 }

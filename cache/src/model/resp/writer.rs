@@ -1,4 +1,7 @@
 //! Writes replies. A command names the RESP3 type, and the writer substitutes the RESP2 type where needed.
+//!
+//! A reply is a type byte, a line, and for strings and aggregates what that line announces. The caller writes the
+//! header of an aggregate and then its elements; the writer does not count them.
 
 use crate::model::number::{Digits, with_float_text};
 
@@ -20,12 +23,12 @@ pub struct Writer<'a> {
 }
 
 impl<'a> Writer<'a> {
-    /// Keeps what `buffer` already holds.
+    /// Creates a writer that appends to what `buffer` already has.
     pub fn new(buffer: &'a mut Vec<u8>, protocol: Protocol) -> Self {
         Self { buffer, protocol }
     }
 
-    /// For replies whose structure differs between the versions.
+    /// Returns the version, for replies whose structure differs between the two.
     pub(crate) fn protocol(&self) -> Protocol {
         self.protocol
     }
@@ -133,10 +136,13 @@ impl<'a> Writer<'a> {
         }
     }
 
+    /// Writes an array of binary strings.
     pub(crate) fn bulks<T: AsRef<[u8]>>(&mut self, items: impl IntoIterator<Item = T, IntoIter: ExactSizeIterator>) {
         let items = items.into_iter();
         self.array(items.len());
-        items.for_each(|item| self.bulk(item.as_ref()));
+        for item in items {
+            self.bulk(item.as_ref());
+        }
     }
 
     /// Announces `len` elements. If they are `paired`, each begins with [`Self::pair`]. RESP2 flattens pairs.
@@ -154,6 +160,7 @@ impl<'a> Writer<'a> {
         self.protocol == Protocol::Resp3
     }
 
+    /// Writes a type byte and a number. Most numbers are short, and skip the general conversion.
     fn header(&mut self, kind: u8, len: usize) {
         match len {
             0..10 => self.raw(&[kind, b'0' + len as u8, b'\r', b'\n']),

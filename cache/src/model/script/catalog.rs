@@ -1,4 +1,7 @@
 //! The libraries of functions, as they are stored, listed and dumped. `docs/internals/formats-cache.md` describes the encoding.
+//!
+//! A *library* is Lua code that registers functions for `FCALL`. The whole [`Catalog`] is one value in a hidden durable
+//! database, so it is replicated like a key.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +21,7 @@ pub(crate) struct Catalog {
 
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Library {
-    /// Drawn at each load. It tells an interpreter whether its compiled form is current.
+    /// A random number, drawn at each load. It tells an interpreter whether its compiled form is current.
     #[prost(fixed64, tag = "1")]
     pub(crate) id: u64,
     #[prost(string, tag = "2")]
@@ -45,22 +48,26 @@ impl Catalog {
         self.functions().find(|(_, function)| function.name.as_bytes().eq_ignore_ascii_case(name))
     }
 
+    /// Removes a library, and returns whether it existed.
     pub(crate) fn remove(&mut self, name: &[u8]) -> bool {
-        self.libraries.extract_if(.., |library| library.name.as_bytes() == name).count() > 0
+        let before = self.libraries.len();
+        self.libraries.retain(|library| library.name.as_bytes() != name);
+        self.libraries.len() < before
     }
 
-    /// After an error the catalog must be discarded.
+    /// Adds a library, unless its name or that of a function is taken. After an error the catalog must be discarded.
     pub(crate) fn add(&mut self, library: Library) -> Result {
         if self.remove(library.name.as_bytes()) {
             return Err(format!("ERR Library {} already exists", library.name).into());
         }
         self.libraries.push(library);
         let mut names = BTreeSet::new();
-        match self.functions().find(|(_, function)| !names.insert(function.name.to_ascii_lowercase())) {
-            Some((_, function)) => Err(format!("ERR Function {} already exists", function.name).into()),
-            None if names.len() > FUNCTIONS_MAX || self.encoded_len() > BYTES_MAX => Err(FULL),
-            None => Ok(()),
+        for (_, function) in self.functions() {
+            if !names.insert(function.name.to_ascii_lowercase()) {
+                return Err(format!("ERR Function {} already exists", function.name).into());
+            }
         }
+        if names.len() > FUNCTIONS_MAX || self.encoded_len() > BYTES_MAX { Err(FULL) } else { Ok(()) }
     }
 
     /// The number of libraries and of functions.
@@ -70,7 +77,8 @@ impl Catalog {
 
     /// `FUNCTION LIST [LIBRARYNAME pattern] [WITHCODE]`
     pub(crate) fn list(&self, mut options: &[&[u8]], out: &mut Writer<'_>) -> Result {
-        let (mut with_code, mut pattern) = (false, None);
+        let mut with_code = false;
+        let mut pattern = None;
         while let Some(option) = options.split_off_first() {
             if !with_code && option.eq_ignore_ascii_case(b"withcode") {
                 with_code = true;
@@ -85,7 +93,9 @@ impl Catalog {
         let listed =
             self.libraries.iter().filter(|library| glob_match(&pattern, library.name.to_lowercase().as_bytes()));
         out.array(listed.clone().count());
-        listed.for_each(|library| library.describe(with_code, out));
+        for library in listed {
+            library.describe(with_code, out);
+        }
         Ok(())
     }
 
@@ -106,16 +116,22 @@ impl Catalog {
 impl Library {
     fn describe(&self, with_code: bool, out: &mut Writer<'_>) {
         out.map(3 + usize::from(with_code));
-        ["library_name", &self.name, "engine", "LUA", "functions"].iter().for_each(|text| out.bulk(text.as_bytes()));
+        for text in ["library_name", &self.name, "engine", "LUA", "functions"] {
+            out.bulk(text.as_bytes());
+        }
         out.array(self.functions.len());
         for Signature { name, description, flags } in &self.functions {
             out.map(3);
-            ["name", name, "description"].iter().for_each(|text| out.bulk(text.as_bytes()));
+            for text in ["name", name, "description"] {
+                out.bulk(text.as_bytes());
+            }
             out.optional(description.as_deref());
             out.bulk(b"flags");
             let flags = ScriptFlags(*flags).names();
             out.set(flags.len());
-            flags.iter().for_each(|flag| out.simple(flag));
+            for flag in flags.iter() {
+                out.simple(flag);
+            }
         }
         if with_code {
             out.bulk(b"library_code");
@@ -128,12 +144,13 @@ impl Library {
 pub(crate) fn read_dump(payload: &[u8]) -> Result<Vec<Bytes>> {
     let mut decoder =
         rdb::Decoder::open(payload).ok_or(Error::new("ERR DUMP payload version or checksum are wrong"))?;
-    let (mut codes, mut bytes) = (Vec::new(), 0);
+    let mut codes = Vec::new();
+    let mut bytes = 0;
     while !decoder.is_empty() {
-        if decoder.byte() != Some(RDB_FUNCTION) {
+        if decoder.byte() != Ok(RDB_FUNCTION) {
             return Err(Error::new("ERR given type is not a function"));
         }
-        let code = decoder.string().ok_or(Error::new("ERR Failed loading library payload"))?;
+        let code = decoder.string().or(Err(Error::new("ERR Failed loading library payload")))?;
         bytes += code.len();
         if bytes > BYTES_MAX || codes.len() == FUNCTIONS_MAX {
             return Err(FULL);

@@ -1,4 +1,7 @@
 //! Lets the owner watch and stop a script that runs on another thread.
+//!
+//! Both threads share one [`Control`]. A script can be stopped until it begins to write. Both happen under one lock, so
+//! only one of them wins.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -10,18 +13,21 @@ use crate::Error;
 pub(crate) struct Control {
     /// Whether the running script has a reason to stop. The interpreter reads it often.
     stopped: AtomicBool,
+    /// Set once nobody waits for the results of this or any later script.
     abandoned: AtomicBool,
     running: Mutex<Option<Running>>,
 }
 
+/// The script that is running.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Running {
     /// The position of its job in the round.
     pub(crate) job: usize,
     /// For a function, the reply to `FUNCTION STATS` in parts: its name, its command, and the size of the catalog.
     pub(crate) function: Option<(String, Vec<u8>, (usize, usize))>,
-    /// It has made a change that cannot be undone.
+    /// Whether the script has made a change that cannot be undone.
     pub(crate) has_written: bool,
+    /// Why the script must stop.
     pub(crate) stop: Option<Error>,
     /// Set by [`Control::fail`].
     pub(crate) failure: Option<&'static str>,
@@ -32,19 +38,22 @@ impl Control {
         *self.running() = Some(running);
     }
 
-    /// Returns false if the script was stopped first.
+    /// Makes the script unstoppable. Returns false if it was stopped first.
     pub(crate) fn begin_writing(&self) -> bool {
-        self.running().as_mut().filter(|script| script.stop.is_none()).map(|script| script.has_written = true).is_some()
+        let mut running = self.running();
+        let Some(script) = running.as_mut().filter(|script| script.stop.is_none()) else { return false };
+        script.has_written = true;
+        true
     }
 
-    /// Returns why the script was stopped, if it was.
+    /// Notes the end of the script, and returns why it was stopped, if it was.
     pub(crate) fn end(&self) -> Option<Error> {
         let mut running = self.running();
         self.stopped.store(false, Relaxed);
         running.take()?.stop
     }
 
-    /// Returns false if it is too late.
+    /// Stops the running script. Returns false if there is none, or it has written already.
     pub(crate) fn stop(&self, reason: Error) -> bool {
         let mut running = self.running();
         let Some(script) = running.as_mut().filter(|script| !script.has_written) else { return false };
@@ -56,7 +65,8 @@ impl Control {
     /// Ends the running script with an error that it cannot catch, even if it has written.
     pub(crate) fn fail(&self, text: &'static str) {
         if let Some(script) = self.running().as_mut().filter(|script| script.stop.is_none()) {
-            (script.stop, script.failure) = (Some(Error::new(text)), Some(text));
+            script.stop = Some(Error::new(text));
+            script.failure = Some(text);
             self.stopped.store(true, Relaxed);
         }
     }

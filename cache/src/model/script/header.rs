@@ -1,4 +1,7 @@
 //! The first line of a script or a library, such as `#!lua flags=no-writes` or `#!lua name=locks`.
+//!
+//! Redis calls it the shebang. It is optional for a script, where it declares [`ScriptFlags`], and required for a
+//! library, which it names.
 
 use crate::model::error::{Error, Result};
 use crate::model::resp::inline;
@@ -17,6 +20,7 @@ impl ScriptFlags {
         self.0 & flag.0 != 0
     }
 
+    /// Adds the flag with this name, or returns `None` if there is none.
     pub(super) fn with(self, name: &[u8]) -> Option<Self> {
         NAMES.iter().position(|known| known.as_bytes() == name).map(|bit| Self(self.0 | 1 << bit))
     }
@@ -32,7 +36,8 @@ pub(crate) fn of_script(source: &[u8]) -> Result<(Option<ScriptFlags>, &[u8])> {
         return Ok((None, source));
     }
     let (mut words, body) = split(source).ok_or(Error::new("ERR Invalid script shebang"))?;
-    let (engine, mut flags) = (words.remove(0), ScriptFlags::default());
+    let engine = words.remove(0);
+    let mut flags = ScriptFlags::default();
     if engine != b"#!lua" {
         return Err(Error::join(&[b"ERR Unexpected engine in script shebang: ", &engine]));
     }
@@ -52,13 +57,15 @@ pub(crate) fn of_library(source: &[u8]) -> Result<(String, &[u8])> {
         return Err(Error::new("ERR Missing library metadata"));
     }
     let (mut words, body) = split(source).ok_or(Error::new("ERR Invalid library metadata"))?;
-    let (engine, mut name) = (words.remove(0).split_off(2), None);
+    let engine = words.remove(0).split_off(2);
+    let mut name = None;
     for word in &words {
         let option = word.split_at_checked(5).filter(|(key, _)| key.eq_ignore_ascii_case(b"name="));
         let (_, value) = option.ok_or_else(|| Error::join(&[b"ERR Invalid metadata value given: ", word]))?;
-        if name.replace(value).is_some() {
+        if name.is_some() {
             return Err(Error::new("ERR Invalid metadata value, name argument was given multiple times"));
         }
+        name = Some(value);
     }
     let name = valid_name(name.ok_or(Error::new("ERR Library name was not given"))?)?;
     if !engine.eq_ignore_ascii_case(b"lua") {
@@ -67,7 +74,7 @@ pub(crate) fn of_library(source: &[u8]) -> Result<(String, &[u8])> {
     Ok((name, body))
 }
 
-/// Redis uses the same text for the name of a function.
+/// Checks the name of a library. Redis uses the same text for the name of a function.
 pub(super) fn valid_name(name: &[u8]) -> Result<String> {
     if name.is_empty() || !name.iter().all(|byte| byte.is_ascii_alphanumeric() || *byte == b'_') {
         return Err(Error::new(
@@ -77,15 +84,17 @@ pub(super) fn valid_name(name: &[u8]) -> Result<String> {
     Ok(String::from_utf8_lossy(name).into_owned())
 }
 
-/// The line break stays in the code, so that its lines keep their numbers.
+/// Returns the words of the first line, and the code. The line break stays in the code, so that its lines keep their
+/// numbers.
 fn split(source: &[u8]) -> Option<(Vec<Vec<u8>>, &[u8])> {
     let (line, body) = source.split_at(source.iter().take(LINE_BYTES_MAX).position(|byte| *byte == b'\n')?);
-    let (mut text, mut ranges) = (Vec::new(), Vec::new());
-    inline::split(line, &mut text, &mut ranges)?;
+    let mut text = Vec::new();
+    let mut ranges = Vec::new();
+    inline::split(line, &mut text, &mut ranges).ok()?;
     let words = ranges.iter().filter_map(|range| text.get(range.start as usize..range.end as usize));
     Some((words.map(<[u8]>::to_vec).collect(), body))
 }
 
-/// No member serves stale data, so `allow-stale` changes nothing.
+/// The names of the flags by bit number. No member serves stale data, so `allow-stale` changes nothing.
 const NAMES: [&str; 5] = ["no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"];
 const LINE_BYTES_MAX: usize = 1024;

@@ -1,4 +1,7 @@
-//! Compiles and runs scripts and functions. Their commands go to a [`Host`], which `server/scripts` provides.
+//! Compiles and runs Lua scripts and functions. Their commands go to a [`Host`], which `memory/owner/rounds/` provides.
+//!
+//! A *script* comes with `EVAL` and is known by the SHA-1 of its source. A *function* belongs to a *library*, which
+//! `FUNCTION LOAD` stores in the [`Catalog`]. `lua/` has the interpreter.
 
 pub(crate) mod catalog;
 mod control;
@@ -27,15 +30,15 @@ use crate::{Command, Error, Writer};
 pub(crate) struct Runtime {
     pub(crate) sources: Sources,
     interpreter: Option<Interpreter>,
-    /// By SHA-1.
+    /// The compiled scripts, by SHA-1.
     scripts: BTreeMap<String, Compiled>,
-    /// By [`Library::id`], then by name.
+    /// The compiled functions, by [`Library::id`] and then by name.
     libraries: BTreeMap<u64, BTreeMap<String, Compiled>>,
 }
 
 /// What a running script can reach.
 pub(crate) trait Host {
-    /// Writes exactly one reply into an empty buffer.
+    /// Runs a command, and writes exactly one reply into the empty buffer.
     fn call(&mut self, args: &[&[u8]], out: &mut Writer<'_>);
     fn allows(&self, command: &Command, args: &[&[u8]]) -> bool;
     fn log(&mut self, level: u8, line: String);
@@ -44,14 +47,15 @@ pub(crate) trait Host {
     fn control(&self) -> Arc<Control>;
 }
 
+/// One call of a script or a function.
 pub(crate) struct Invocation<'a> {
     /// The name of a function, or the SHA-1 of a script.
     pub(crate) name: &'a str,
-    /// `None` for a script.
+    /// The library of a function. `None` for a script.
     pub(crate) library: Option<&'a Library>,
     pub(crate) keys: &'a [&'a [u8]],
     pub(crate) args: &'a [&'a [u8]],
-    /// For `math.random`.
+    /// The seed of `math.random`.
     pub(crate) seed: u64,
 }
 
@@ -74,7 +78,8 @@ impl Runtime {
     }
 
     pub(crate) fn flush_scripts(&mut self) {
-        (self.sources, self.scripts) = Default::default();
+        self.sources = Sources::default();
+        self.scripts.clear();
     }
 
     /// Runs the code of a library to find its functions.
@@ -93,7 +98,7 @@ impl Runtime {
         self.libraries.retain(|id, _| catalog.libraries.iter().any(|library| library.id == *id));
     }
 
-    /// Writes one reply unless it fails.
+    /// Runs a script or a function, and writes one reply unless it fails. A library is compiled first if need be.
     pub(crate) fn call(&mut self, call: &Invocation<'_>, host: &mut dyn Host, out: &mut Writer<'_>) -> Result {
         if let Some(library) = call.library.filter(|library| !self.libraries.contains_key(&library.id)) {
             self.load_library(library.id, library.code.clone(), host)?;
@@ -104,10 +109,13 @@ impl Runtime {
         Ok(())
     }
 
-    /// Must follow each command.
+    /// Frees garbage, or drops an interpreter that must not be used again. Call it after each command.
     pub(crate) fn tidy(&mut self) {
-        if self.interpreter.take_if(|interpreter| !interpreter.tidy()).is_some() {
-            (self.scripts, self.libraries) = Default::default();
+        let Some(interpreter) = &self.interpreter else { return };
+        if !interpreter.tidy() {
+            self.interpreter = None;
+            self.scripts.clear();
+            self.libraries.clear();
         }
     }
 

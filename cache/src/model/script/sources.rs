@@ -1,4 +1,6 @@
 //! The sources of scripts by SHA-1. Above a limit, the half that was used least recently is dropped.
+//!
+//! `EVALSHA` names a script only by its hash. A client whose script was dropped gets `NOSCRIPT` and sends it again.
 
 use std::collections::BTreeMap;
 
@@ -6,8 +8,9 @@ use bytes::Bytes;
 
 #[derive(Debug, Default)]
 pub(crate) struct Sources {
-    /// With the value of `uses` at the last use.
+    /// Each source, with the value of `uses` at its last use.
     by_sha: BTreeMap<String, (Bytes, u64)>,
+    /// Counts all uses, and so orders them.
     uses: u64,
     bytes: usize,
 }
@@ -15,7 +18,8 @@ pub(crate) struct Sources {
 impl Sources {
     pub(crate) const BYTES_DEFAULT: usize = 32 << 20;
 
-    /// Normalizes a client's argument.
+    /// Turns a client's argument into a key of this table. One that is no SHA-1 becomes the empty string, which is
+    /// never found.
     pub(crate) fn name(sha: &[u8]) -> String {
         if sha.len() == 40 { String::from_utf8_lossy(sha).to_ascii_lowercase() } else { String::new() }
     }
@@ -35,7 +39,7 @@ impl Sources {
         Some(source.clone())
     }
 
-    /// Returns the scripts that had to make room.
+    /// Adds a script, and returns the hashes of those that had to make room.
     pub(crate) fn insert(&mut self, sha: &str, source: &[u8], bytes_max: usize) -> Vec<String> {
         let mut evicted = Vec::new();
         if self.get(sha).is_some() {
@@ -46,7 +50,8 @@ impl Sources {
             by_age.sort_unstable();
             for (_, sha) in by_age {
                 if self.bytes > bytes_max / 2 {
-                    self.bytes -= self.by_sha.remove(&sha).map_or(0, |(source, _)| source.len() + OVERHEAD);
+                    let removed = self.by_sha.remove(&sha);
+                    self.bytes -= removed.map_or(0, |(source, _)| source.len() + OVERHEAD);
                     evicted.push(sha);
                 }
             }

@@ -1,11 +1,14 @@
 //! Functions that are written in Rust, and their arguments. Conversions and error texts are those of Lua's `lauxlib`.
+//!
+//! Each library is a list of [`Native`]s, and [`library`] turns it into a Lua table. A function gets its arguments as
+//! [`Args`].
 
 use mlua::{BorrowedBytes, Error, Lua, MultiValue, Result, Table, Value};
 
 /// A name with its function. They share one signature, so that mlua's generic code is compiled once.
 pub(super) type Native = (&'static str, fn(Args<'_>) -> Result<MultiValue>);
 
-/// Positions count from 0.
+/// The arguments of one call. Positions count from 0.
 pub(super) struct Args<'a> {
     pub(super) lua: &'a Lua,
     pub(super) values: MultiValue,
@@ -38,6 +41,7 @@ impl Args<'_> {
         self.error(&format!("bad argument #{} to '{}' ({reason})", at + 1, self.function))
     }
 
+    /// Builds an error that names the script's current line.
     pub(super) fn error(&self, text: &str) -> Error {
         Error::RuntimeError(super::place(self.lua).map_or_else(|| text.into(), |place| format!("{place}: {text}")))
     }
@@ -55,11 +59,12 @@ pub(super) fn library(lua: &Lua, functions: &[Native]) -> Result<Table> {
     Ok(table)
 }
 
+/// Returns a single result.
 pub(super) fn one(value: Value) -> Result<MultiValue> {
     Ok(MultiValue::from_vec(vec![value]))
 }
 
-/// Lua 5.1 has one type of number, but mlua reports whole ones as integers.
+/// Returns any number as a float. Lua 5.1 has one type of number, but mlua reports whole ones as integers.
 pub(super) fn as_number(value: &Value) -> Option<f64> {
     value.as_number().or(value.as_integer().map(|integer| integer as f64))
 }
@@ -72,13 +77,15 @@ pub(super) fn type_name(value: &Value) -> &'static str {
     }
 }
 
+/// Visits all pairs of a table. The closure is `dyn`, so that mlua's generic code is compiled once.
 pub(super) fn for_each(table: &Table, visit: &mut dyn FnMut(Value, Value) -> Result<()>) -> Result<()> {
     table.for_each(visit)
 }
 
 /// Returns the number of keys, and the highest one if all are positive integers.
 pub(super) fn shape(table: &Table) -> Result<(usize, Option<usize>)> {
-    let (mut count, mut highest) = (0, Some(0));
+    let mut count = 0;
+    let mut highest = Some(0);
     for_each(table, &mut |key, _| {
         count += 1;
         highest = highest.zip(key.as_usize().filter(|index| *index > 0)).map(|(a, b)| b.max(a));

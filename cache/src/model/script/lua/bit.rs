@@ -1,4 +1,6 @@
 //! The library `bit`: operations on 32-bit integers, as in Lua BitOp 1.0.2.
+//!
+//! Lua 5.1 has only floats. Each argument is reduced to 32 bits, and each result is a signed number.
 
 use mlua::{MultiValue, Result, Value};
 
@@ -28,14 +30,15 @@ fn shift(args: &Args<'_>, apply: fn(u32, u32) -> u32) -> Result<MultiValue> {
     signed(apply(bits(args, 0)?, bits(args, 1)?))
 }
 
-/// A negative number of digits asks for upper case.
+/// `bit.tohex(value, digits)`. A negative number of digits asks for upper case.
 fn to_hex(args: Args<'_>) -> Result<MultiValue> {
-    let (value, digits) = (bits(&args, 0)?, args.integer_or(1, 8)?);
+    let value = bits(&args, 0)?;
+    let digits = args.integer_or(1, 8)?;
     let text = if digits < 0 { format!("{value:08X}") } else { format!("{value:08x}") };
     one(string(args.lua, text.as_bytes().split_at(8 - digits.unsigned_abs().min(8) as usize).1)?)
 }
 
-/// Adding 2⁵² + 2⁵¹ rounds the number and leaves it modulo 2³² in the lowest bits.
+/// Converts an argument to 32 bits. Adding 2⁵² + 2⁵¹ rounds the number and leaves it modulo 2³² in the lowest bits.
 fn bits(args: &Args<'_>, at: usize) -> Result<u32> {
     Ok((args.number(at)? + 6_755_399_441_055_744.0).to_bits() as u32)
 }

@@ -1,4 +1,8 @@
 //! The library `cjson`: JSON as in Lua CJSON 2.1.0. Unlike in Redis, a setting ends with the script that made it.
+//!
+//! A table whose keys are all positive integers becomes an array, and any other an object. An array is *sparse* if its
+//! highest index is far above its number of elements. The texts of errors are those of CJSON, because scripts can see
+//! them.
 
 use std::ops::RangeInclusive;
 
@@ -31,10 +35,10 @@ pub(super) struct Settings {
     encode_depth_max: usize,
     decode_depth_max: usize,
     digits: usize,
-    /// Invalid numbers are those that JSON cannot express, such as infinity.
+    /// Whether to encode numbers that JSON cannot express, such as infinity.
     encodes_invalid: Switch,
     decodes_invalid: Switch,
-    /// It is only reported back.
+    /// A setting of CJSON that has no effect here. It is only reported back.
     keeps_buffer: Switch,
     converts_sparse: Switch,
     sparse_ratio: usize,
@@ -77,7 +81,8 @@ fn encode(args: Args<'_>) -> Result<MultiValue> {
 }
 
 fn decode(args: Args<'_>) -> Result<MultiValue> {
-    let (settings, text) = (settings_for_call(&args)?, args.bytes(0)?);
+    let settings = settings_for_call(&args)?;
+    let text = args.bytes(0)?;
     if matches!(*text, [0, _, ..] | [_, 0, ..]) {
         return Err(args.error("JSON parser does not support UTF-16 or UTF-32"));
     }
@@ -175,7 +180,8 @@ impl Decoder<'_> {
         match first {
             Token::Scalar(value) => Ok(value),
             Token::Mark(b'[' | b'{') if depth >= self.settings.decode_depth_max.min(NESTING_MAX) => {
-                let (depth, at) = (depth + 1, self.token_start + 1);
+                let depth = depth + 1;
+                let at = self.token_start + 1;
                 Err(self.args.error(&format!("Found too many nested data structures ({depth}) at character {at}")))
             }
             Token::Mark(b'[') => self.table(b']', depth + 1),
@@ -184,6 +190,7 @@ impl Decoder<'_> {
         }
     }
 
+    /// Reads the members of an array or an object, up to the bracket `closer`.
     fn table(&mut self, closer: u8, depth: usize) -> Result<Value> {
         let table = self.args.lua.create_table()?;
         for index in 1.. {
@@ -210,8 +217,7 @@ impl Decoder<'_> {
     fn token(&mut self) -> Result<Token> {
         self.rest = self.rest.trim_ascii_start();
         self.token_start = self.len - self.rest.len();
-        let token;
-        (token, self.rest) = match self.rest {
+        let (token, rest) = match self.rest {
             [] | [0, ..] => return Ok(Token::End),
             [mark @ (b'{' | b'}' | b'[' | b']' | b',' | b':'), rest @ ..] => (Token::Mark(*mark), rest),
             [b't', b'r', b'u', b'e', rest @ ..] => (Token::Scalar(Value::Boolean(true)), rest),
@@ -223,15 +229,17 @@ impl Decoder<'_> {
             }
             _ => return Ok(self.number()),
         };
+        self.rest = rest;
         Ok(token)
     }
 
-    /// Like C's `strtod`, it takes the longest prefix that is a number.
+    /// Reads a number. Like C's `strtod`, it takes the longest prefix that is one.
     fn number(&mut self) -> Token {
         let is_part = |byte: &&u8| byte.is_ascii_alphanumeric() || b"+-.".contains(byte);
         let parse = |text: &[u8]| parse_lenient_float(text).or(text.eq_ignore_ascii_case(b"nan").then_some(f64::NAN));
         let lens = 1..=self.rest.iter().take(NUMBER_BYTES_MAX).take_while(is_part).count();
         let found = lens.rev().map(|len| self.rest.split_at(len)).find_map(|(text, rest)| Some((parse(text)?, rest)));
+        // JSON has no leading zero or plus, no hexadecimal numbers, and no words such as `inf`.
         let is_allowed = match self.rest.strip_prefix(b"-").unwrap_or(self.rest) {
             [b'.', ..] => false,
             [b'0', b'0'..=b'9' | b'x' | b'X', ..] | [b'+' | b'A'.., ..] => self.settings.decodes_invalid != Switch::Off,
@@ -324,6 +332,7 @@ fn limit(
     Ok(Value::Integer(value))
 }
 
+/// Like [`limit`], for a setting that is on, off or `null`.
 fn switch(args: &Args<'_>, field: fn(&mut Settings) -> &mut Switch) -> Result<Value> {
     let value = match args.get(0) {
         Value::Nil => *field(&mut state(args.lua).json),

@@ -1,4 +1,7 @@
 //! The library `cmsgpack`: MessagePack as in lua-cmsgpack 0.4, without the binary and extension types.
+//!
+//! Each value begins with a tag byte, which the MessagePack specification lists. Small integers and short lengths are
+//! part of the tag. A table with the keys 1 to n becomes an array, and any other a map.
 
 use mlua::{Lua, MultiValue, Result, Table, Value};
 
@@ -27,13 +30,17 @@ fn pack(args: Args<'_>) -> Result<MultiValue> {
         return Err(args.error("bad argument #0 to 'pack' (MessagePack pack needs input.)"));
     }
     let mut encoder = Encoder { lua: args.lua, out: Vec::new() };
-    args.values.iter().try_for_each(|value| encoder.value(value, 0))?;
+    for value in &args.values {
+        encoder.value(value, 0)?;
+    }
     one(string(args.lua, &encoder.out)?)
 }
 
-/// With a limit or an offset, the first result is the offset of the next value, or -1.
+/// Decodes values from `offset` on: all of them, or up to `limit`. With a limit or an offset, the first result is the
+/// offset of the next value, or -1.
 fn unpack(args: &Args<'_>, limit: i64, offset: i64) -> Result<MultiValue> {
-    let (input, takes_all) = (args.bytes(0)?, (limit, offset) == (0, 0));
+    let input = args.bytes(0)?;
+    let takes_all = (limit, offset) == (0, 0);
     if limit < 0 || offset < 0 {
         return Err(args.error(&format!("Invalid request to unpack with offset of {offset} and limit of {limit}.")));
     }
@@ -81,12 +88,19 @@ impl Encoder<'_> {
         let (count, highest) = shape(table)?;
         if highest == Some(count) {
             self.header(0x90, 0xdc, count);
-            return (1..=count).try_for_each(|index| self.value(&table.raw_get(index)?, depth));
+            for index in 1..=count {
+                self.value(&table.raw_get(index)?, depth)?;
+            }
+            return Ok(());
         }
         self.header(0x80, 0xde, count);
-        for_each(table, &mut |key, value| self.value(&key, depth).and_then(|()| self.value(&value, depth)))
+        for_each(table, &mut |key, value| {
+            self.value(&key, depth)?;
+            self.value(&value, depth)
+        })
     }
 
+    /// Writes an integer in the fewest of 1, 2, 4 or 8 bytes.
     fn integer(&mut self, number: i64) {
         if (-32..128).contains(&number) {
             return self.out.push(number as u8);
@@ -96,6 +110,7 @@ impl Encoder<'_> {
         self.put(first_tag + width, number as u64, 1 << width);
     }
 
+    /// Writes a length: inside `short_tag` if it is below 16, and otherwise after `long_tag` or the tag after that.
     fn header(&mut self, short_tag: u8, long_tag: u8, len: usize) {
         match len {
             ..16 => self.out.push(short_tag | len as u8),
@@ -113,6 +128,7 @@ impl Encoder<'_> {
 impl<'a> Decoder<'a> {
     fn value(&mut self, depth: usize) -> Result<Value> {
         let tag = self.unsigned(1)? as u8;
+        // The length or the bits of the number, which are in the tag or follow it.
         let operand = match tag {
             0x80..=0x9f => (tag & 0x0f).into(),
             0xa0..=0xbf => (tag & 0x1f).into(),

@@ -35,7 +35,9 @@ use crate::{Error, Protocol, Writer};
 #[derive(Debug)]
 pub(super) struct Interpreter {
     lua: Lua,
+    /// The global table that all code sees. It is an empty proxy for one of the two below.
     environment: Table,
+    /// The sandbox's function that calls a script and catches its errors.
     run: Function,
     /// What the environment shows to a script, and to a library while it loads.
     globals: Table,
@@ -52,7 +54,7 @@ struct State {
     control: Arc<Control>,
     /// Why the script must stop.
     stop: Option<&'static str>,
-    /// An error was raised where it can leave the script's variables with foreign values.
+    /// Whether an error was raised where it can leave the script's variables with foreign values.
     is_damaged: bool,
     /// Passes `request` to the [`Host`], which a function that outlives the script cannot borrow.
     host: Option<Function>,
@@ -63,7 +65,7 @@ struct State {
     loading: Option<register::Loading>,
 }
 
-/// An error reply on its way through Lua. Scripts see it as a table with the field `err`.
+/// Wraps an error reply for its way through Lua. Scripts see it as a table with the field `err`.
 fn raise(text: impl AsRef<[u8]>) -> mlua::Error {
     mlua::Error::external(Error::join(&[text.as_ref()]))
 }
@@ -101,9 +103,10 @@ impl Interpreter {
         }
     }
 
-    /// Writes exactly one reply.
+    /// Runs a script or a function, and writes exactly one reply.
     pub(super) fn call(&self, code: &Compiled, call: &Invocation<'_>, host: &mut dyn Host, out: &mut Writer<'_>) {
-        let (lua, start) = (&self.lua, out.buffer.len());
+        let lua = &self.lua;
+        let start = out.buffer.len();
         let outcome = self.with_host(host, &mut || {
             state(lua).random = call.seed;
             let (ok, value) =
@@ -126,9 +129,14 @@ impl Interpreter {
     pub(super) fn tidy(&self) -> bool {
         let is_damaged = state(&self.lua).is_damaged;
         self.lua.expire_registry_values();
-        !is_damaged
-            && (self.lua.used_memory() < HEAP_BYTES_MAX / 2
-                || self.lua.gc_collect().is_ok() && self.lua.used_memory() < HEAP_BYTES_MAX / 4)
+        if is_damaged {
+            return false;
+        }
+        if self.lua.used_memory() < HEAP_BYTES_MAX / 2 {
+            return true;
+        }
+        let has_collected = self.lua.gc_collect().is_ok();
+        has_collected && self.lua.used_memory() < HEAP_BYTES_MAX / 4
     }
 
     fn build() -> Result<Self> {
@@ -143,18 +151,24 @@ impl Interpreter {
         let (environment, run, globals, library_globals) = sandbox.call(native)?;
         lua.set_memory_limit(HEAP_BYTES_MAX)?;
         lua.set_global_hook(HookTriggers::new().every_nth_instruction(STEPS_PER_CHECK), |lua, _| {
-            check_stop(lua).map(|()| VmState::Continue).inspect_err(|_| state(lua).is_damaged = true)
+            if let Err(stop) = check_stop(lua) {
+                state(lua).is_damaged = true;
+                return Err(stop);
+            }
+            Ok(VmState::Continue)
         })?;
         Ok(Self { lua, environment, run, globals, library_globals })
     }
 
-    /// `work` returns what the sandbox's `run` does.
+    /// Runs `work` while scripts can reach `host`. `work` returns what the sandbox's `run` does: whether the code has
+    /// succeeded, and its result or the parts of a [`Failure`].
     fn with_host(
         &self,
         host: &mut dyn Host,
         work: &mut dyn FnMut() -> Result<(bool, Value)>,
     ) -> std::result::Result<(), Failure> {
-        let (lua, control) = (&self.lua, host.control());
+        let lua = &self.lua;
+        let control = host.control();
         let outcome = lua.scope(|scope| {
             let host = scope.create_function_mut(|lua, ()| redis::serve(lua, host))?;
             *state(lua) = State { control, host: Some(host), ..State::default() };
@@ -167,21 +181,24 @@ impl Interpreter {
                 (false, _) => Err(mlua::Error::MemoryError(String::new())),
             }
         });
-        let failure = outcome.unwrap_or_else(|error| {
-            state(lua).is_damaged = true;
-            let stop = state(lua).stop.unwrap_or(OUT_OF_MEMORY);
-            Some(Failure {
-                text: error.downcast_ref::<Error>().map_or(stop.as_bytes(), Error::as_ref).into(),
-                place: None,
-            })
-        });
-        failure.map_or(Ok(()), Err)
+        match outcome {
+            Ok(None) => Ok(()),
+            Ok(Some(failure)) => Err(failure),
+            // The error has bypassed the sandbox's handler.
+            Err(error) => {
+                state(lua).is_damaged = true;
+                let stop = state(lua).stop.unwrap_or(OUT_OF_MEMORY);
+                let text = error.downcast_ref::<Error>().map_or(stop.as_bytes(), Error::as_ref).into();
+                Err(Failure { text, place: None })
+            }
+        }
     }
 }
 
+/// An error that a script has not caught.
 struct Failure {
     text: Vec<u8>,
-    /// Such as `user_script:3`.
+    /// The line that raised it, such as `user_script:3`.
     place: Option<String>,
 }
 
@@ -189,11 +206,12 @@ pub(crate) fn sha1(bytes: &[u8]) -> String {
     sha1_smol::Sha1::from(bytes).digest().to_string()
 }
 
-/// No Lua code may run while it is borrowed.
+/// Borrows the shared state. No Lua code may run meanwhile.
 fn state(lua: &Lua) -> AppDataRefMut<'_, State> {
     lua.app_data_mut().expect("every interpreter has a state")
 }
 
+/// Fails if the script has been stopped, or a library takes too long to load.
 fn check_stop(lua: &Lua) -> Result<()> {
     let mut state = state(lua);
     if state.control.is_stopped() {
@@ -204,7 +222,8 @@ fn check_stop(lua: &Lua) -> Result<()> {
     state.stop.map_or(Ok(()), |reason| Err(raise(reason)))
 }
 
-/// For each step of a loop or recursion that fills a buffer outside the heap.
+/// Like [`check_stop`], and fails for a buffer above the limit. Call it at each step of a loop or recursion that fills
+/// a buffer outside Lua's heap.
 fn check_buffer(lua: &Lua, len: usize) -> Result<()> {
     if len > HEAP_BYTES_MAX { Err(raise(OUT_OF_MEMORY)) } else { check_stop(lua) }
 }
@@ -225,7 +244,8 @@ fn compile(lua: &Lua, source: &[u8], name: &str, environment: &Table) -> Result<
 }
 
 fn load_string(args: Args<'_>) -> Result<MultiValue> {
-    let (source, name) = (args.bytes(0)?, args.bytes(1)?);
+    let source = args.bytes(0)?;
+    let name = args.bytes(1)?;
     let name = String::from_utf8_lossy(name.get(..128).unwrap_or(&name)).replace('\0', " ");
     let environment = args.get(2).as_table().expect("the sandbox passes it");
     match compile(args.lua, &source, &name, environment) {
@@ -297,7 +317,9 @@ fn string(lua: &Lua, bytes: &[u8]) -> Result<Value> {
 
 fn strings(lua: &Lua, items: &[&[u8]]) -> Result<Table> {
     let table = lua.create_table_with_capacity(items.len(), 0)?;
-    items.iter().try_for_each(|item| table.raw_push(string(lua, item)?))?;
+    for item in items {
+        table.raw_push(string(lua, item)?)?;
+    }
     Ok(table)
 }
 
@@ -320,7 +342,7 @@ const LIBRARIES: [(&str, &[Native]); 8] = [
     ("struct", structs::FUNCTIONS),
 ];
 
-/// Garbage counts too, so a script can rely on about half of it.
+/// The limit on Lua's memory. Garbage counts too, so a script can rely on about half of it.
 const HEAP_BYTES_MAX: usize = 256 << 20;
 const OUT_OF_MEMORY: &str = "ERR not enough memory: a script may use 256 MiB";
 const NESTING_MAX: usize = 1000;

@@ -1,6 +1,10 @@
 //! Lua's patterns (reference manual 5.1, section 5.4.1): `string.find`, `match`, `gmatch` and `gsub`.
 //!
 //! Lua's own matcher recurses without a limit and cannot be interrupted while it backtracks.
+//!
+//! [`Matcher`] follows the same algorithm, with a limit on its depth and a check for a stop every so many steps. A
+//! *class* is one item that matches a byte, such as `x`, `%d` or `[a-z]`. A function that returns `Option<usize>`
+//! returns where the match ends.
 
 use std::ops::Range;
 
@@ -20,6 +24,7 @@ struct Matcher<'a> {
     steps: usize,
 }
 
+/// The state of one pair of parentheses, with offsets in the text.
 #[derive(Clone, Copy)]
 enum Capture {
     Open(usize),
@@ -28,8 +33,10 @@ enum Capture {
 }
 
 fn find(args: Args<'_>) -> Result<MultiValue> {
-    let (text, pattern) = (args.bytes(0)?, args.bytes(1)?);
-    let (mut matcher, from) = (Matcher::new(&args, &text), start(&args, text.len())?);
+    let text = args.bytes(0)?;
+    let pattern = args.bytes(1)?;
+    let mut matcher = Matcher::new(&args, &text);
+    let from = start(&args, text.len())?;
     let is_plain = !matches!(args.get(3), Value::Nil | Value::Boolean(false))
         || !pattern.iter().any(|byte| b"^$*+?.([%-".contains(byte));
     let found = if is_plain { matcher.search_plain(from, &pattern) } else { matcher.search_anchored(from, &pattern) };
@@ -39,7 +46,8 @@ fn find(args: Args<'_>) -> Result<MultiValue> {
 }
 
 fn first_match(args: Args<'_>) -> Result<MultiValue> {
-    let (text, pattern) = (args.bytes(0)?, args.bytes(1)?);
+    let text = args.bytes(0)?;
+    let pattern = args.bytes(1)?;
     let mut matcher = Matcher::new(&args, &text);
     match matcher.search_anchored(start(&args, text.len())?, &pattern)? {
         Some(found) => matcher.results(&found),
@@ -49,7 +57,8 @@ fn first_match(args: Args<'_>) -> Result<MultiValue> {
 
 /// One step of `gmatch`. Returns the offset for the next step, then the captures.
 pub(super) fn next_match(args: Args<'_>) -> Result<MultiValue> {
-    let (text, pattern) = (args.bytes(0)?, args.bytes(1)?);
+    let text = args.bytes(0)?;
+    let pattern = args.bytes(1)?;
     let mut matcher = Matcher::new(&args, &text);
     let Some(found) = matcher.search(args.number(2)? as usize, &pattern)? else { return one(Value::Nil) };
     let mut results = matcher.results(&found)?;
@@ -57,14 +66,19 @@ pub(super) fn next_match(args: Args<'_>) -> Result<MultiValue> {
     Ok(results)
 }
 
+/// `string.gsub`.
 fn substitute(args: Args<'_>) -> Result<MultiValue> {
-    let (text, pattern) = (args.bytes(0)?, args.bytes(1)?);
+    let text = args.bytes(0)?;
+    let pattern = args.bytes(1)?;
     let count_max = args.integer_or(3, i64::MAX)?.min(if pattern.starts_with(b"^") { 1 } else { i64::MAX });
     if !matches!(type_name(args.get(2)), "string" | "number" | "function" | "table") {
         return Err(args.invalid(2, "string/function/table expected"));
     }
-    let (mut matcher, mut out) = (Matcher::new(&args, &text), Vec::new());
-    let (mut copied, mut from, mut count) = (0, 0, 0);
+    let mut matcher = Matcher::new(&args, &text);
+    let mut out = Vec::new();
+    let mut copied = 0;
+    let mut from = 0;
+    let mut count = 0;
     // A replacement function can call `gsub` again. What is written so far must count towards the heap then.
     let mut earlier = Vec::new();
     while count < count_max
@@ -77,13 +91,17 @@ fn substitute(args: Args<'_>) -> Result<MultiValue> {
             earlier.push(args.lua.create_string(std::mem::take(&mut out))?.as_bytes());
             check_buffer(args.lua, earlier.iter().map(|piece| piece.len()).sum())?;
         }
-        (copied, from, count) = (found.end, found.end.max(found.start + 1), count + 1);
+        copied = found.end;
+        // After an empty match the search must move on.
+        from = found.end.max(found.start + 1);
+        count += 1;
     }
     let pieces = earlier.iter().map(|piece| &**piece);
     let whole = pieces.chain([&out, matcher.slice(copied..text.len())]).collect::<Vec<_>>().concat();
     Ok(MultiValue::from_vec(vec![string(args.lua, &whole)?, Value::Integer(count)]))
 }
 
+/// Converts the third argument, which counts from 1 or from the end, to an offset.
 fn start(args: &Args<'_>, len: usize) -> Result<usize> {
     let position = args.integer_or(2, 1)?;
     Ok((position + if position < 0 { len as i64 } else { -1 }).clamp(0, len as i64) as usize)
@@ -104,6 +122,7 @@ impl<'a> Matcher<'a> {
         Ok(None)
     }
 
+    /// Like [`Self::search`], but a leading `^` allows a match only at `from`.
     fn search_anchored(&mut self, from: usize, pattern: &[u8]) -> Result<Option<Range<usize>>> {
         let Some(rest) = pattern.strip_prefix(b"^") else { return self.search(from, pattern) };
         Ok(self.attempt(from, rest)?.map(|end| from..end))
@@ -130,6 +149,7 @@ impl<'a> Matcher<'a> {
         end
     }
 
+    /// Matches the items of a pattern one after the other. It recurses only where it may have to backtrack.
     fn items(&mut self, mut at: usize, mut pattern: &[u8]) -> Result<Option<usize>> {
         loop {
             let (len, rest) = match pattern {
@@ -151,16 +171,23 @@ impl<'a> Matcher<'a> {
                 },
             };
             let Some(len) = len else { return Ok(None) };
-            (at, pattern) = (at + len, rest);
+            at += len;
+            pattern = rest;
         }
     }
 
+    /// Matches the class as often as `counts` allows, and then fewer times until `rest` matches too.
     fn longest(&mut self, at: usize, class: &[u8], counts: Range<usize>, rest: &[u8]) -> Result<Option<usize>> {
         let mut available = 0;
         while available + 1 < counts.end && self.accepts(at + available, class)? {
             available += 1;
         }
-        (counts.start..=available).rev().find_map(|count| self.attempt(at + count, rest).transpose()).transpose()
+        for count in (counts.start..=available).rev() {
+            if let Some(end) = self.attempt(at + count, rest)? {
+                return Ok(Some(end));
+            }
+        }
+        Ok(None)
     }
 
     fn shortest(&mut self, mut at: usize, class: &[u8], rest: &[u8]) -> Result<Option<usize>> {
@@ -178,7 +205,9 @@ impl<'a> Matcher<'a> {
         }
         self.captures.push(capture);
         let end = self.attempt(at, rest)?;
-        self.captures.pop_if(|_| end.is_none());
+        if end.is_none() {
+            self.captures.pop();
+        }
         Ok(end)
     }
 
@@ -196,17 +225,23 @@ impl<'a> Matcher<'a> {
         Ok(end)
     }
 
+    /// `%bxy`: returns the length of the text from `opener` to its matching `closer`.
     fn balanced(&mut self, at: usize, opener: u8, closer: u8) -> Result<Option<usize>> {
         let Some(inner) = self.slice(at..self.text.len()).strip_prefix(&[opener]) else { return Ok(None) };
         let mut level = 1;
-        let last = inner.iter().position(|&byte| {
+        let mut last = None;
+        for (offset, &byte) in inner.iter().enumerate() {
             level += if byte == closer { -1 } else { i64::from(byte == opener) };
-            level == 0
-        });
+            if level == 0 {
+                last = Some(offset);
+                break;
+            }
+        }
         self.spend(last.unwrap_or(inner.len()) + 1)?;
         Ok(last.map(|last| last + 2))
     }
 
+    /// `%f[set]`: matches no bytes, where the text enters the set. Also returns the rest of the pattern.
     fn frontier<'p>(&mut self, at: usize, pattern: &'p [u8]) -> Result<(Option<usize>, &'p [u8])> {
         if !pattern.starts_with(b"[") {
             return Err(self.args.error("missing '[' after '%f' in pattern"));
@@ -216,6 +251,7 @@ impl<'a> Matcher<'a> {
         Ok(((!is_inside(at.wrapping_sub(1)) && is_inside(at)).then_some(0), rest))
     }
 
+    /// `%1` to `%9`: returns the length of an earlier capture if the text repeats it here.
     fn repeated_capture(&mut self, at: usize, digit: u8) -> Result<Option<usize>> {
         let earlier = match self.captures.get(usize::from(digit.wrapping_sub(b'1'))) {
             Some(&Capture::Closed(start, end)) => self.slice(start..end),
@@ -321,19 +357,21 @@ fn contains(class: &[u8], byte: u8) -> bool {
 }
 
 fn set_contains(mut set: &[u8], byte: u8) -> bool {
-    let mut found = false;
-    while !found {
-        (found, set) = match set {
-            [] => break,
+    loop {
+        let (is_found, rest) = match set {
+            [] => return false,
             [b'%', letter, rest @ ..] => (is_named_by(*letter, byte), rest),
             [low, b'-', high, rest @ ..] => ((*low..=*high).contains(&byte), rest),
             [single, rest @ ..] => (*single == byte, rest),
         };
+        if is_found {
+            return true;
+        }
+        set = rest;
     }
-    found
 }
 
-/// An upper-case letter names the complement.
+/// Whether the byte is in a class such as `%d`. An upper-case letter names the complement.
 fn is_named_by(letter: u8, byte: u8) -> bool {
     let is_member = match letter.to_ascii_lowercase() {
         b'a' => byte.is_ascii_alphabetic(),

@@ -1,4 +1,7 @@
 //! The library `redis`, `os.clock`, and Redis' replacement for `math.random`.
+//!
+//! These functions live as long as the interpreter, but the [`Host`] is borrowed for one script only. So [`ask_host`]
+//! leaves its request in the shared state and calls a function of the current script's scope, which runs [`serve`].
 
 use mlua::{Lua, MultiValue, Result, Value};
 
@@ -42,6 +45,7 @@ fn ask_host(Args { lua, values, .. }: Args<'_>, request: Request) -> Result<Mult
     one(host.call(())?)
 }
 
+/// Carries out the request that [`ask_host`] has left.
 pub(super) fn serve(lua: &Lua, host: &mut dyn Host) -> Result<Value> {
     let (request, values) = state(lua).request.take().expect("only `ask_host` calls this");
     match request {
@@ -49,7 +53,9 @@ pub(super) fn serve(lua: &Lua, host: &mut dyn Host) -> Result<Value> {
         Request::Clock => return Ok(Value::Number(host.now().0 as f64 / 1e9)),
         _ => {}
     }
-    let (mut text, mut bytes, protocol) = (Vec::new(), Vec::new(), state(lua).protocol);
+    let mut text = Vec::new();
+    let mut bytes = Vec::new();
+    let protocol = state(lua).protocol;
     let mut out = Writer::new(&mut bytes, protocol);
     match words(values, &mut text) {
         Ok(args) if request == Request::Check => match Command::lookup(&args) {
@@ -60,6 +66,7 @@ pub(super) fn serve(lua: &Lua, host: &mut dyn Host) -> Result<Value> {
         Err(error) => out.error(error),
     }
     check_stop(lua)?;
+    // `redis.call` raises an error reply, and `redis.pcall` returns it.
     match &*bytes {
         [b'-', error @ .., _, _] if request != Request::ProtectedCall => Err(raise(error)),
         mut bytes => reply::read(lua, &mut bytes),
@@ -109,6 +116,7 @@ fn sha1_hex(args: Args<'_>) -> Result<MultiValue> {
     one(string(args.lua, sha1(args.bytes(0).as_deref().unwrap_or_default()).as_bytes())?)
 }
 
+/// `status_reply` and `error_reply`: puts the text into a table under `tag`.
 fn tag_text(args: &Args<'_>, tag: &str, convert: fn(&[u8]) -> Vec<u8>) -> Result<MultiValue> {
     let (tag, text) = match args.get(0) {
         Value::String(text) if args.values.len() == 1 => (tag, convert(&text.as_bytes())),
@@ -136,7 +144,7 @@ fn set_protocol(args: Args<'_>) -> Result<MultiValue> {
     Ok(MultiValue::new())
 }
 
-/// Only checks its argument. Every durable write is logged, because replicas must not differ.
+/// `redis.set_repl` only checks its argument. Every durable write is logged, because replicas must not differ.
 fn set_replication(args: Args<'_>) -> Result<MultiValue> {
     match args.integer_or(0, 0) {
         _ if args.values.len() != 1 => Err(raise("ERR redis.set_repl() requires two arguments.")),

@@ -1,4 +1,7 @@
 //! `redis.register_function`, which a library calls while it loads.
+//!
+//! It takes a name and a callback, or one table with named arguments. The functions collect in [`Loading`], which the
+//! interpreter takes when the library's code has run.
 
 use std::collections::BTreeMap;
 
@@ -9,9 +12,10 @@ use super::{Compiled, STEPS_PER_CHECK, raise, state};
 use crate::model::script::header::{ScriptFlags, valid_name};
 use crate::model::script::{SOURCE_BYTES_MAX, Signature};
 
+/// The state of a library while it loads.
 #[derive(Default)]
 pub(super) struct Loading {
-    /// By name in lower case.
+    /// The functions so far, by name in lower case.
     pub(super) functions: BTreeMap<String, (Signature, Compiled)>,
     bytes: usize,
     steps: u64,
@@ -26,7 +30,8 @@ struct Arguments {
 }
 
 impl Loading {
-    /// Redis allows 500 ms. Steps are counted instead, so that a library that was accepted also loads on a busy member.
+    /// Counts one more check, and returns whether the library has taken too long. Redis allows 500 ms. Steps are
+    /// counted instead, so that a library that was accepted also loads on a busy member.
     pub(super) fn is_overdue(&mut self) -> bool {
         self.steps += u64::from(STEPS_PER_CHECK);
         self.steps > 50_000_000
@@ -85,10 +90,12 @@ fn named_arguments(lua: &Lua, table: &Table) -> Result<Arguments> {
 fn flags(value: &Value) -> Result<ScriptFlags> {
     let names =
         value.as_table().ok_or_else(|| misuse("flags argument to ", " must be a table representing function flags"))?;
-    names.sequence_values::<Value>().try_fold(ScriptFlags::default(), |flags, name| {
-        let flags = name?.as_string().and_then(|name| flags.with(&name.as_bytes().to_ascii_lowercase()));
-        flags.ok_or_else(|| raise("ERR unknown flag given"))
-    })
+    let mut flags = ScriptFlags::default();
+    for name in names.sequence_values::<Value>() {
+        let extended = name?.as_string().and_then(|name| flags.with(&name.as_bytes().to_ascii_lowercase()));
+        flags = extended.ok_or_else(|| raise("ERR unknown flag given"))?;
+    }
+    Ok(flags)
 }
 
 fn text(lua: &Lua, value: &Value, role: &str) -> Result<Vec<u8>> {
@@ -99,6 +106,7 @@ fn function(value: &Value, role: &str) -> Result<Function> {
     value.as_function().cloned().ok_or_else(|| misuse(role, " must be a function"))
 }
 
+/// Builds one of Redis' errors, which have the function's name in the middle.
 fn misuse(before: &str, after: &str) -> Error {
     raise(format!("ERR {before}redis.register_function{after}"))
 }

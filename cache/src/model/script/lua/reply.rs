@@ -1,4 +1,7 @@
 //! Converts between RESP replies and Lua values, by the rules in "Data type conversion" of Redis' Lua API.
+//!
+//! [`read`] turns the reply to `redis.call` into a value, and [`write()`] turns a script's result into its reply. A
+//! RESP type that Lua lacks is a table with one field, its *tag*, such as `ok`, `err` or `map`.
 
 use mlua::{Lua, Result, Table, Value};
 
@@ -75,6 +78,7 @@ pub(super) fn tagged(lua: &Lua, tag: &str, value: Value) -> Result<Value> {
     Ok(Value::Table(table))
 }
 
+/// Writes a table that stands for an error, a status, a number or a text. Returns false for any other.
 fn write_tagged_scalar(table: &Table, out: &mut Writer<'_>) -> Result<bool> {
     let is_resp3 = out.protocol() == Protocol::Resp3;
     if let Value::String(text) = table.raw_get("err")? {
@@ -89,7 +93,8 @@ fn write_tagged_scalar(table: &Table, out: &mut Writer<'_>) -> Result<bool> {
     } else if let Value::Table(parts) = table.raw_get("verbatim_string")?
         && let (Value::String(format), Value::String(text)) = (parts.raw_get("format")?, parts.raw_get("string")?)
     {
-        let (text, format) = (text.as_bytes(), [&*format.as_bytes(), b"   "].concat());
+        let text = text.as_bytes();
+        let format = [&*format.as_bytes(), b"   "].concat();
         if is_resp3 {
             out.line(b'=', (text.len() + 4).to_string().as_bytes());
             out.raw(format.split_at(3).0);
@@ -103,14 +108,18 @@ fn write_tagged_scalar(table: &Table, out: &mut Writer<'_>) -> Result<bool> {
     Ok(true)
 }
 
-/// The header is inserted afterwards, because the collector can remove elements from a weak table at any time.
+/// Writes a map, a set or an array. The header is inserted afterwards, because the collector can remove elements from a
+/// weak table at any time.
 fn write_aggregate(lua: &Lua, table: &Table, out: &mut Writer<'_>, depth: usize) -> Result<()> {
-    let (start, mut len, mut header) = (out.buffer.len(), 0, Vec::new());
+    let start = out.buffer.len();
+    let mut len = 0;
+    let mut header = Vec::new();
     let mut announce = Writer::new(&mut header, out.protocol());
     if let Value::Table(map) = table.raw_get("map")? {
         for_each(&map, &mut |key, value| {
             len += 1;
-            write(lua, &key, out, depth).and_then(|()| write(lua, &value, out, depth))
+            write(lua, &key, out, depth)?;
+            write(lua, &value, out, depth)
         })?;
         announce.map(len);
     } else if let Value::Table(set) = table.raw_get("set")? {

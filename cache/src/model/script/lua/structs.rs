@@ -1,4 +1,8 @@
 //! The library `struct`: packs values into C structures, as Roberto Ierusalimschy's does on a 64-bit little-endian machine.
+//!
+//! A [`Format`] is a string with one letter for each field: `b`, `h`, `i`, `l` and their capitals for integers, `f` and
+//! `d` for floats, `s` for a string with a final zero, `c` for a fixed string and `x` for padding. `<`, `>` and `!` set
+//! the byte order and the alignment.
 
 use mlua::{MultiValue, Result, Value};
 
@@ -17,13 +21,15 @@ struct Format<'a> {
 struct Field {
     letter: u8,
     start: usize,
-    /// 0 if it depends on the value.
+    /// The size in bytes, or 0 if it depends on the value.
     size: usize,
 }
 
 fn pack(args: Args<'_>) -> Result<MultiValue> {
     let text = args.bytes(0)?;
-    let (mut format, mut out, mut at) = (Format::new(&args, &text), Vec::new(), 0);
+    let mut format = Format::new(&args, &text);
+    let mut out = Vec::new();
+    let mut at = 0;
     while let Some(Field { letter, start, size }) = format.next(out.len())? {
         out.resize(start, 0);
         at += usize::from(letter != b'x');
@@ -51,10 +57,12 @@ fn pack(args: Args<'_>) -> Result<MultiValue> {
 }
 
 fn unpack(args: Args<'_>) -> Result<MultiValue> {
-    let (text, input) = (args.bytes(0)?, args.bytes(1)?);
+    let text = args.bytes(0)?;
+    let input = args.bytes(1)?;
     let first = usize::try_from(args.integer_or(2, 1)?.saturating_sub(1));
     let mut offset = first.map_err(|_| args.invalid(2, "offset must be 1 or greater"))?;
-    let (mut format, mut values) = (Format::new(&args, &text), MultiValue::new());
+    let mut format = Format::new(&args, &text);
+    let mut values = MultiValue::new();
     let too_short = || args.invalid(1, "data string too short");
     while let Some(Field { letter, start, size }) = format.next(offset)? {
         let rest = input.get(start..).ok_or_else(too_short)?;
@@ -83,7 +91,8 @@ fn unpack(args: Args<'_>) -> Result<MultiValue> {
 
 fn size(args: Args<'_>) -> Result<MultiValue> {
     let text = args.bytes(0)?;
-    let (mut format, mut end) = (Format::new(&args, &text), 0);
+    let mut format = Format::new(&args, &text);
+    let mut end = 0;
     while let Some(Field { letter, start, size }) = format.next(end)? {
         end = match (letter, size) {
             (b's', _) => return Err(args.invalid(0, "option 's' has no fixed size")),
@@ -99,7 +108,7 @@ impl<'a> Format<'a> {
         Self { args, rest, is_big_endian: false, alignment: 1 }
     }
 
-    /// `offset` is the end of the previous field.
+    /// Returns the next field, aligned after `offset`, which is the end of the previous one.
     fn next(&mut self, offset: usize) -> Result<Option<Field>> {
         while let Some(&letter) = self.rest.split_off_first() {
             let size = match letter {
@@ -138,8 +147,8 @@ impl<'a> Format<'a> {
     }
 
     fn count_or(&mut self, default: usize) -> Result<usize> {
-        let digits;
-        (digits, self.rest) = self.rest.split_at(self.rest.iter().take_while(|byte| byte.is_ascii_digit()).count());
+        let (digits, rest) = self.rest.split_at(self.rest.iter().take_while(|byte| byte.is_ascii_digit()).count());
+        self.rest = rest;
         match String::from_utf8_lossy(digits).parse::<i32>() {
             Ok(count) => Ok(count as usize),
             Err(_) if digits.is_empty() => Ok(default),
@@ -147,6 +156,7 @@ impl<'a> Format<'a> {
         }
     }
 
+    /// Decodes a field. A lower-case letter stands for a signed integer.
     fn number(&self, letter: u8, bytes: &[u8]) -> f64 {
         let append = |bits: u64, byte: &u8| bits << 8 | u64::from(*byte);
         let bits = if self.is_big_endian { bytes.iter().fold(0, append) } else { bytes.iter().rfold(0, append) };

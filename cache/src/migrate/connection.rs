@@ -15,7 +15,7 @@ use crate::model::resp::encode_request;
 /// How to reach a Redis port.
 #[derive(Clone)]
 pub struct Server {
-    /// Its address, and whether it has TLS.
+    /// The server's address, and whether it has TLS.
     pub endpoint: Endpoint,
     /// A user's name and password.
     pub login: Option<(String, String)>,

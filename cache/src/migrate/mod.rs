@@ -81,7 +81,7 @@ pub enum Error {
     /// A server cannot be reached, or does not speak Redis' protocol.
     #[error("the connection to {addr} failed: {cause}")]
     Connection {
-        /// Its host and port.
+        /// The server's host and port.
         addr: String,
         /// What happened.
         cause: io::Error,
@@ -89,7 +89,7 @@ pub enum Error {
     /// A server has answered with an error, such as that its memory or its disk is full.
     #[error("{addr} refused {request}: {reply}")]
     Refused {
-        /// Its host and port.
+        /// The server's host and port.
         addr: String,
         /// The command or the key.
         request: String,

@@ -88,7 +88,9 @@ impl FromStr for Classes {
             let (first, last) = range.split_once('-').unwrap_or((range, range));
             match (first.parse::<u8>(), last.parse()) {
                 (Ok(first), Ok(last @ ..DATABASES)) if first <= last => {
-                    (first..=last).for_each(|db| classes.memory |= 1 << db);
+                    for db in first..=last {
+                        classes.memory |= 1 << db;
+                    }
                 }
                 _ => return Err("databases from 0 to 15, such as 8-15 or 1,4-7, or none"),
             }

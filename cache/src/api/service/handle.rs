@@ -286,10 +286,10 @@ impl Service for CacheService {
 impl Collector for CacheService {
     async fn collect(&self, page: &mut Page, member: Option<(&Header, &Status)>) {
         self.figures().export(page);
-        let Some(crate::store::Report { holds, votes }) = member.map(|(_, status)| status.reports.get()) else {
+        let Some(crate::store::Report { prepared, votes }) = member.map(|(_, status)| status.reports.get()) else {
             return;
         };
-        page.gauge("triune_cache_holds", "Votes on transactions across groups whose keys are still held", holds);
+        page.gauge("triune_cache_holds", "Votes on transactions across groups whose keys are still held", prepared);
         page.counter("triune_cache_votes", "Votes on transactions across groups since the cluster was formed", votes);
     }
 

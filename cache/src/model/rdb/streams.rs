@@ -27,7 +27,9 @@ impl Encoder {
         }
         let Header { last_id, deleted_id, added } = stream.header();
         self.length(entries.len() as u64);
-        [last_id, stream.first_id(), deleted_id].into_iter().for_each(|id| self.id(id));
+        for id in [last_id, stream.first_id(), deleted_id] {
+            self.id(id);
+        }
         self.length(added.cast_unsigned());
         self.length(stream.groups().len() as u64);
         for (name, group) in stream.groups().iter() {
@@ -39,14 +41,18 @@ impl Encoder {
     fn node(&mut self, entries: &[(Id, &[u8])]) {
         let first = entries.first().map_or(Id::MIN, |(id, _)| *id);
         let mut pack = ListpackWriter::default();
-        [entries.len() as u64, 0, 0, 0].into_iter().for_each(|number| pack.int(number));
+        for number in [entries.len() as u64, 0, 0, 0] {
+            pack.int(number);
+        }
         for (id, fields) in entries {
             let mut parser = Parser::default();
             let fields = parser.parse(fields).ok().flatten();
             let fields = fields.as_deref().unwrap_or_default();
             let count = fields.len() as u64;
             let sequence = (id.0 as u64).wrapping_sub(first.0 as u64);
-            [0, id.ms() - first.ms(), sequence, count / 2].into_iter().for_each(|number| pack.int(number));
+            for number in [0, id.ms() - first.ms(), sequence, count / 2] {
+                pack.int(number);
+            }
             for field in fields.iter() {
                 pack.string(field);
             }

@@ -262,15 +262,15 @@ mod tests {
     #[test]
     fn a_value_beyond_a_limit_is_refused() {
         let list_of_20_bytes = b"\x01\x01\xc3\x05\x14\0a\xe0\x0a\0";
-        assert!(decode(list_of_20_bytes, 20, 1000).is_some());
-        assert!(decode(list_of_20_bytes, 19, 1000).is_none());
-        assert!(decode(list_of_20_bytes, 20, 19).is_none());
+        assert!(decode(list_of_20_bytes, 20, 1000).is_ok());
+        assert!(decode(list_of_20_bytes, 19, 1000).is_err());
+        assert!(decode(list_of_20_bytes, 20, 19).is_err());
     }
 
     #[test]
     fn a_ziplist_of_redis_6_is_read() {
         let body = b"\x0d\x13\x13\0\0\0\x0d\0\0\0\x02\0\0\x01a\x03\xf0\0\0\xff\xff";
-        let Some(Value::Hash(hash)) = decode(body, 1000, 1000) else { panic!("not a hash") };
+        let Ok(Value::Hash(hash)) = decode(body, 1000, 1000) else { panic!("not a hash") };
         assert_eq!(hash.get(b"a"), Some(b"-65536".as_slice()));
     }
 }

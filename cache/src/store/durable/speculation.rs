@@ -23,7 +23,7 @@ pub(crate) struct Findings {
     /// See [`Durable::digest`](super::Durable::digest).
     #[prost(fixed64, tag = "2")]
     pub(crate) digest: u64,
-    /// It decides the order of the elements in a collection.
+    /// The seed of the hash function, which decides the order of the elements in a collection.
     #[prost(fixed64, tag = "3")]
     pub(crate) hash_seed: u64,
     #[prost(uint64, tag = "4")]
@@ -57,7 +57,8 @@ impl Speculation {
     pub(crate) const AGE_MS_MAX: u64 = 60_000;
     pub(crate) const COPIED_BYTES_MAX: u64 = 1 << 30;
 
-    /// Takes the log's time before and after this request.
+    /// Whether everything that the scripts have read is still valid. Takes the log's time before and after this
+    /// request.
     pub(super) fn holds(&self, keyspace: &Keyspace, before_ms: u64, after_ms: u64) -> bool {
         // Somebody may have seen such a key expired although the scripts have not, or may yet see it although they have.
         let disputed = self.now_ms.min(after_ms)..self.now_ms.max(before_ms);

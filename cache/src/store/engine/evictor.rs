@@ -11,7 +11,7 @@ use crate::store::durable::Durable;
 
 #[derive(Debug)]
 pub(super) struct Evictor {
-    /// This member's setting. The leader's is logged.
+    /// The policy in this member's settings. The replicas follow that of the leader, which logs it.
     policy: Policy,
     /// The group's part of `maxmemory` as the latest write has stated it, or 0 for no limit.
     pub(super) bytes_max: u64,

@@ -54,9 +54,9 @@ impl Preparations {
         self.evaluating.remove(&id)
     }
 
-    pub(super) fn executed(&mut self, command: CommandId, held: bool) {
+    pub(super) fn executed(&mut self, command: CommandId, succeeded: bool) {
         if let Some((_, outcome)) = self.open.get_mut(&command) {
-            *outcome = Some(held);
+            *outcome = Some(succeeded);
         }
     }
 
@@ -76,9 +76,9 @@ impl LeaderState for CacheStore {
         self.evictor.retry_at = None;
         self.lock_queue = LockQueue::default();
         // The new owner must not serve the memory-class keys of transactions that have voted in earlier terms.
-        for (hold, txn) in self.prepared.iter().filter(|(_, txn)| txn.uses(Class::Memory)) {
+        for (prepared, txn) in self.prepared.iter().filter(|(_, txn)| txn.uses(Class::Memory)) {
             let id = self.preparations.next_id(self.group);
-            self.preparations.voted.insert(hold.id, id);
+            self.preparations.voted.insert(prepared.id, id);
             cx.emit(Event::RestoreLocks(epoch.0, id, txn.clone()));
         }
         cx.emit(Event::Begin(epoch.0));
@@ -100,9 +100,9 @@ impl LeaderState for CacheStore {
     fn conclude(&mut self, cx: &mut Context<Self>, command: CommandId, _executed: bool) {
         self.lock_queue.concluded(cx.now, command);
         self.gate.waiting.retain(|(waiting, _)| *waiting != command);
-        if let Some((id, held)) = self.preparations.open.remove(&command) {
+        if let Some((id, succeeded)) = self.preparations.open.remove(&command) {
             self.preparations.evaluating.remove(&id);
-            cx.emit(Event::Conclude(id, held));
+            cx.emit(Event::Conclude(id, succeeded));
         }
     }
 

@@ -93,7 +93,7 @@ pub enum Event {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Report {
     /// The votes whose keys are still locked. A transaction has one in each of its groups, except group 0.
-    pub holds: u64,
+    pub prepared: u64,
     /// The votes since the cluster was formed.
     pub votes: u64,
 }

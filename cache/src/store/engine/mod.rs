@@ -231,12 +231,12 @@ impl Engine for CacheStore {
     }
 
     fn execute(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op, branch: Branch) -> Outcome<CacheReply> {
-        let held = branch.is_success();
+        let succeeded = branch.is_success();
         // Only a transaction has a failure branch.
-        if !held && !matches!(op, Op::Txn(_)) {
+        if !succeeded && !matches!(op, Op::Txn(_)) {
             return Ok(Step::Done(CacheReply::Done));
         }
-        self.preparations.executed(origin.command, held);
+        self.preparations.executed(origin.command, succeeded);
         self.sweeper.applied(cx.now, &op);
         self.evictor.applied(&op);
         self.gate.applying(&op);
@@ -257,7 +257,7 @@ impl Engine for CacheStore {
         self.work = Some(match op {
             Op::Finish(finish) => return Ok(self.finish_prepared(cx, origin, finish)),
             Op::Txn(txn @ Txn { prepare: Some(Prepare { id, .. }), .. }) => {
-                let vote = self.vote(origin, id, txn, held);
+                let vote = self.vote(origin, id, txn, succeeded);
                 self.applied = Some(Applied::Other(CacheReply::Vote(vote)));
                 return Ok(self.advance(cx));
             }
@@ -265,7 +265,7 @@ impl Engine for CacheStore {
                 Work::Batch(Run::new(batch, stamp, origin.ticket.is_some()).with_read_budget(self.turn_budget))
             }
             Op::Evict(eviction) => Work::Evict(eviction, stamp),
-            Op::Txn(txn) => Work::Txn(Box::new(Commit::new(txn, held, stamp, origin.ticket.is_some()))),
+            Op::Txn(txn) => Work::Txn(Box::new(Commit::new(txn, succeeded, stamp, origin.ticket.is_some()))),
             Op::Step(step) => Work::Step { step, stamp, result_wanted: origin.ticket.is_some() },
             Op::Expire(keys_max) => Work::Expire(keys_max as usize, stamp),
         });

@@ -93,7 +93,7 @@ impl PreparedLocks {
     }
 
     pub(super) fn report(&self, report: &mut Report) {
-        report.holds += self.by_id.len() as u64;
+        report.prepared += self.by_id.len() as u64;
         report.votes += self.last_serial;
     }
 
@@ -163,15 +163,18 @@ impl PreparedLocks {
     }
 
     pub(super) fn check_invariants(&self, keys: &LockedKeys) {
-        let mut holders = BTreeMap::new();
-        for (hold, txn) in self.iter() {
-            assert!(txn.key_names().all(|key| *holders.entry(key).or_insert(hold) == hold), "a key has two holds");
+        let mut owners = BTreeMap::new();
+        for (prepared, txn) in self.iter() {
+            assert!(
+                txn.key_names().all(|key| *owners.entry(key).or_insert(prepared) == prepared),
+                "two transactions lock a key"
+            );
         }
-        assert_eq!(self.keys(), *keys, "the held keys differ from those of the transactions");
+        assert_eq!(self.keys(), *keys, "the locked keys differ from those of the transactions");
         assert_eq!(
             self.by_id.values().map(Prepared::encoded_len).sum::<usize>(),
             self.bytes,
-            "the holds are miscounted"
+            "the prepared transactions are miscounted"
         );
     }
 

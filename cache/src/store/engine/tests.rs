@@ -49,7 +49,7 @@ fn the_cache_conforms() {
 
 /// Prepares and finishes a few transactions between the other operations, on the same keys.
 #[test]
-fn the_holds_conform() {
+fn the_prepared_locks_conform() {
     let draw = |rng: &mut Rng| match (draw(rng), rng.draw() % 3, rng.draw() % 5) {
         // No coordinator commits a vetoed branch, and only this transaction's success branch can meet a wrong type.
         (Op::Txn(txn), 1, 1..) if !txn.compares.is_empty() => Op::Txn(txn),
@@ -69,8 +69,8 @@ fn prepared(id: u64, txn: Txn) -> Txn {
 struct Replica(CacheStore, u64);
 
 impl Replica {
-    /// `k` expires at 100, and transaction 1 has held it since 50. It appends to `k`.
-    fn holding() -> Self {
+    /// `k` expires at 100, and transaction 1 has locked it since 50. It appends to `k`.
+    fn with_prepared_txn() -> Self {
         let rows: Arc<dyn OrderedStore> = Arc::new(MemStore::new());
         let (group, now) = (GroupId(1), Nanos::ZERO);
         let setup = Setup { group, groups: 2, now, election_min: now, election_max: now };
@@ -103,8 +103,8 @@ impl Replica {
 }
 
 #[test]
-fn whatever_could_touch_a_held_key_is_turned_away_until_the_outcome() {
-    let mut replica = Replica::holding();
+fn whatever_could_touch_a_locked_key_is_turned_away_until_the_outcome() {
+    let mut replica = Replica::with_prepared_txn();
     let commands = ["GET k\n", "SELECT 9\nMOVE k 8\n", "FLUSHDB\n", "SWAPDB 8 9\n", "KEYS *\n", "SORT l BY *\n"];
     assert_eq!(commands.map(|it| replica.run(it)), [End::Moved; 6]);
     assert_eq!(replica.run("GET other\n"), End::Complete);
@@ -119,7 +119,7 @@ fn whatever_could_touch_a_held_key_is_turned_away_until_the_outcome() {
 
 #[test]
 fn a_commit_finds_its_keys_as_the_vote_did_although_they_expire_or_are_picked_for_eviction() {
-    let mut replica = Replica::holding();
+    let mut replica = Replica::with_prepared_txn();
     let policy = "volatile-ttl".parse().unwrap();
     for _ in ["sets the policy", "names the key"] {
         let eviction = replica.0.durable.plan_eviction(policy, 1);
@@ -134,14 +134,14 @@ fn a_commit_finds_its_keys_as_the_vote_did_although_they_expire_or_are_picked_fo
 
 #[test]
 fn the_coordinator_gets_its_results_although_recovery_has_committed_first() {
-    let mut replica = Replica::holding();
+    let mut replica = Replica::with_prepared_txn();
     replica.commit(false).unwrap();
     assert_eq!(replica.commit(true).unwrap(), ":2\r\n");
 }
 
 #[test]
-fn a_new_leader_fences_the_held_memory_keys_before_it_serves_and_until_the_outcome() {
-    let (mut replica, mut cx) = (Replica::holding(), Context::new(Nanos::ZERO));
+fn a_new_leader_locks_the_prepared_memory_keys_before_it_serves_and_until_the_outcome() {
+    let (mut replica, mut cx) = (Replica::with_prepared_txn(), Context::new(Nanos::ZERO));
     let txn = prepared(2, Txn::new(vec![], vec![txn::Step::delete(0, "m".into())], vec![]));
     let txn = Txn { memory: Some(crate::Keyspace::new(1).evaluate(&txn, GroupId(1), 1, 0)), ..txn };
     replica.apply(Op::Txn(txn.clone())).unwrap();
@@ -150,7 +150,7 @@ fn a_new_leader_fences_the_held_memory_keys_before_it_serves_and_until_the_outco
     let origin = Origin { index: Index(2), stamp_ms: 60, seed: 1, command, ticket: None };
     replica.0.apply(&mut cx, &origin, CacheStore::finish(2, Some(Branch::Success))).unwrap();
     let [
-        Emit(Event::RestoreLocks(2, fence, fenced)),
+        Emit(Event::RestoreLocks(2, id, locked)),
         Emit(Event::Begin(2)),
         Emit(Event::Conclude(lifted, Some(true))),
         ..,
@@ -158,7 +158,7 @@ fn a_new_leader_fences_the_held_memory_keys_before_it_serves_and_until_the_outco
     else {
         panic!("{:?}", cx.effects)
     };
-    assert_eq!((fence, fence.group(), fenced), (lifted, GroupId(1), &txn));
+    assert_eq!((id, id.group(), locked), (lifted, GroupId(1), &txn));
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! The store as a participant of two-phase commit: it applies prepares, commits and aborts.
 //!
 //! A prepare locks the transaction's keys (`prepared.rs`) and returns a vote. The vote says whether this group's
-//! compares hold, and *vetoes* each branch that could not run here. After that the group must be able to commit any
+//! compares prepared, and *vetoes* each branch that could not run here. After that the group must be able to commit any
 //! branch that it has not vetoed.
 
 use triune_member::api::Refusal;
@@ -21,7 +21,7 @@ impl Voter for CacheStore {
     const GROUPS_MAX: u32 = GROUPS_MAX as u32;
 
     fn prepared(&self) -> impl Iterator<Item = PreparedTxn> {
-        self.prepared.iter().map(|(hold, _)| hold)
+        self.prepared.iter().map(|(prepared, _)| prepared)
     }
 
     fn last_serial(&self) -> u64 {
@@ -35,12 +35,12 @@ impl Voter for CacheStore {
 
 impl CacheStore {
     /// Refuses a transaction before any store has changed. For a prepare, only the reasons for a retry count.
-    pub(super) fn check_txn(&self, txn: &Txn, held: bool, now_ms: u64) -> Result<(), Refusal> {
+    pub(super) fn check_txn(&self, txn: &Txn, succeeded: bool, now_ms: u64) -> Result<(), Refusal> {
         let keys = self.durable.locked_keys();
         if !keys.is_empty() && txn.key_names().any(|key| keys.contains(key)) {
             return Err(RetryReason::Locked.into());
         }
-        let Some(prepare) = txn.prepare else { return self.durable.check(txn, held, now_ms).map_err(refusal) };
+        let Some(prepare) = txn.prepare else { return self.durable.check(txn, succeeded, now_ms).map_err(refusal) };
         self.prepared.check(prepare, now_ms)?;
         // The errors below concern both branches, so checking one finds them. Any other error only vetoes its branch.
         match self.durable.check(txn, false, now_ms) {

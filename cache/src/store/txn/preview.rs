@@ -89,7 +89,9 @@ impl Part<'_> {
             match (step.request().as_ref().map(|(command, args)| (command.name, args.as_slice())), &step.value) {
                 (None, _) if !step.writes => {}
                 (None, Some(value)) => db.set(&step.key, value, step.deadline(self.now_ms)),
-                (None, None) => _ = db.delete(&step.key),
+                (None, None) => {
+                    db.delete(&step.key);
+                }
                 (Some(("del" | "unlink", [_, keys @ ..])), _) => {
                     for key in keys {
                         db.delete(key);

@@ -22,12 +22,18 @@ enum Policy {
 
 pub(crate) fn xdel(cx: &mut Context, args: Args) -> Result {
     let ([key], rest) = leading(args)?;
-    let mut ids = if cx.db.get::<Stream>(key)?.is_some() { ids(rest.0)? } else { Vec::new() };
+    let ids = if cx.db.get::<Stream>(key)?.is_some() { ids(rest.0)? } else { Vec::new() };
     cx.db.edit::<Stream, _>(key, |stream| {
-        // Keep the IDs of the entries that existed.
-        ids.retain(|id| stream.remove(*id));
-        cx.out.count(ids.len());
-        note_deleted(stream, ids);
+        let mut count = 0;
+        let mut highest = None;
+        for id in ids {
+            if stream.remove(id) {
+                count += 1;
+                highest = highest.max(Some(id));
+            }
+        }
+        cx.out.count(count);
+        note_deleted(stream, highest);
     })
 }
 

@@ -57,7 +57,7 @@ pub struct Ownership {
     pub owner_number: u64,
     /// The term of the latest owner.
     #[prost(uint64, tag = "4")]
-    pub(crate) epoch: u64,
+    pub epoch: u64,
 }
 
 impl Layout {

@@ -5,7 +5,7 @@
 use bytes::Bytes;
 
 use super::preview::Part;
-use super::{Step, StepResult, Txn, TxnError};
+use super::{StepResult, Txn, TxnError};
 use crate::model::classes::{Class, Classes, DATABASES};
 use crate::model::command::Flags;
 use crate::store::durable::{Budget, Durable, KEY, Replies, Run, Stamp, removal_cost};

@@ -20,7 +20,7 @@ impl Value {
     }
 
     /// Returns `None` if the value has another type.
-    pub(crate) fn get<T: Message>(&self) -> Option<&T> {
+    pub fn get<T: Message>(&self) -> Option<&T> {
         (&*self.0 as &dyn Any).downcast_ref()
     }
 

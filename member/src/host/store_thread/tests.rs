@@ -4,7 +4,9 @@ use bytes::Bytes;
 use triune_consensus::{FetchId, Index};
 use triune_mq::SegmentStore;
 use triune_mq::tables::{RECORDS, SEGMENTS, TOPICS};
-use triune_storage::{Disk, DiskError, MemDisk, MemStore, OrderedStore, StateFile, StoreBatch, StoreView, Table};
+use triune_storage::{
+    Disk, DiskError, MemDisk, MemStore, OrderedStore, StateFile, StoreBatch, StoreView, Table, layout,
+};
 
 use super::*;
 use crate::format::mark::Mark;

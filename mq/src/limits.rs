@@ -3,7 +3,6 @@
 //! 1. Nothing is dropped to make room. At a limit, the request that would add something is refused.
 //! 2. A *taker* may hold at most ten times what is still free. Alone, it stops at 91 %. The largest taker is always
 //!    refused first, and a new one gets whatever fits.
-//! 3. Entries from before these rules keep their results: see [`SharedLimits::is_legacy`].
 //!
 //! The log does not say which client sent an entry, and one program may use a new connection and a new name each time.
 //! So a taker is a topic, or a [`family`] of names.
@@ -33,9 +32,6 @@ pub struct SharedLimits {
     pub member_bytes: usize,
     /// For the offsets of all consumer groups, and again for the unfinished records of all share groups.
     pub offset_bytes: usize,
-    /// Set while an entry is applied that was logged when the limits were constants. The rules of that time decide it:
-    /// there are no takers, and the oldest producer state and idle transactional ids make room.
-    pub is_legacy: bool,
 }
 
 impl Default for SharedLimits {
@@ -50,15 +46,7 @@ impl Default for SharedLimits {
             quotas: 10_000,
             member_bytes: 256 << 20,
             offset_bytes: 128 << 20,
-            is_legacy: false,
         }
-    }
-}
-
-impl SharedLimits {
-    /// Returns whether topics with such a name may add `more` under the limit `max`.
-    pub(crate) fn admit_topics(&self, usage: &UsageByFamily, name: &str, more: usize, max: usize) -> bool {
-        if self.is_legacy { usage.total + more <= max } else { usage.has_room(family(name), more, max) }
     }
 }
 

@@ -31,7 +31,6 @@ impl SharedLimits {
             quotas: queue.quotas().iter().len(),
             member_bytes: consumers.members.total().max(shares.members.total()),
             offset_bytes: consumers.offsets.total().max(shares.offsets.total()),
-            is_legacy: false,
         }
     }
 }

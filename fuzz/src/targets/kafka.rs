@@ -7,7 +7,7 @@ use triune_mq::consumer_group::{Coordinator, Entry, Heartbeat, Join, Matches, Op
 use triune_mq::share::Ack;
 use triune_mq::transaction::{self, Action, Participants, Producer};
 use triune_mq::wire::{
-    self, Added, Api, ApiKey, ConsumerGroupHeartbeatRequest, JoinGroupRequest, JoinGroupRequestProtocol, Request,
+    self, Api, ApiKey, ConsumerGroupHeartbeatRequest, JoinGroupRequest, JoinGroupRequestProtocol, Request,
     SyncGroupRequest, TopicPartitions, Writer,
 };
 use triune_mq::{Batch, Delivery, NewTopic, Pattern, Queue, Record};
@@ -30,15 +30,14 @@ pub(super) fn requests(input: &[u8]) -> bool {
             Request::JoinGroup(request) => Op::Join(Join {
                 request,
                 two_steps: header.version >= 4,
-                initial_delay_ms: Added(Some(header.correlation_id)),
+                initial_delay_ms: header.correlation_id,
                 ..Join::default()
             }),
             Request::ConsumerGroupHeartbeat(request) => {
                 let pattern = request.subscribed_topic_regex.clone().unwrap_or_default();
                 let is_match =
                     Cap::INFLATED.check(pattern.len(), || Pattern::new(&pattern).is_ok_and(|it| it.matches("t")));
-                let matches =
-                    Added(Some(Matches { pattern, topics: is_match.then(|| "t".into()).into_iter().collect() }));
+                let matches = Matches { pattern, topics: is_match.then(|| "t".into()).into_iter().collect() };
                 Op::Heartbeat(Heartbeat { request, matches, ..Heartbeat::default() })
             }
             Request::OffsetDelete(request) => Op::DeleteOffsets(request),

@@ -16,7 +16,7 @@ use super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
 use crate::consumer_group::{ConsumerGroupReply, Heartbeat, Join, Op, Query};
 use crate::store::{self as mq, MqStore};
 use crate::wire::{
-    Added, ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, ConsumerGroupHeartbeatRequest,
+    ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, ConsumerGroupHeartbeatRequest,
     ConsumerGroupHeartbeatResponse, DeletableGroupResult, DeleteGroupsRequest, DeleteGroupsResponse,
     DescribeGroupsRequest, DescribeGroupsResponse, DescribedConsumerGroup, DescribedGroup, ErrorCode, HeartbeatRequest,
     HeartbeatResponse, JoinGroupRequest, JoinGroupResponse, LeaveGroupRequest, LeaveGroupResponse, ListGroupsRequest,
@@ -47,8 +47,8 @@ impl ConsumerGroupApi<'_> {
             client_id: String::from_utf8_lossy(&header.client_id).into(),
             client_host: format!("/{address}"),
             two_steps: header.version >= 4,
-            initial_delay_ms: Added(Some(self.kafka.settings.initial_rebalance_delay_ms.into())),
-            can_skip_assignment: Added(Some(header.version >= 9)),
+            initial_delay_ms: self.kafka.settings.initial_rebalance_delay_ms.into(),
+            can_skip_assignment: header.version >= 9,
         };
         match self.change_group(rights, Op::Join(join)).await {
             ConsumerGroupReply::Joined(response) => response,
@@ -98,7 +98,7 @@ impl ConsumerGroupApi<'_> {
         let (client_id, client_host) = (String::from_utf8_lossy(&header.client_id).into(), format!("/{address}"));
         let error_code = match self.subscription(rights, &request).await {
             Ok(matches) => {
-                let heartbeat = Heartbeat { request, client_id, client_host, matches: Added(Some(matches)) };
+                let heartbeat = Heartbeat { request, client_id, client_host, matches };
                 match self.change_group(rights, Op::Heartbeat(heartbeat)).await {
                     ConsumerGroupReply::Heartbeat(response) => return response,
                     other => self.code(&other),

@@ -45,7 +45,7 @@ impl Compression {
     }
 
     /// Rejects what [`decode`](Self::decode) accepts but the Java client does not: its consumer could never get past
-    /// such a batch. Earlier releases stored some, so decoding must go on accepting them.
+    /// such a batch.
     pub(super) fn check_portable(self, input: &[u8]) -> Result<(), BatchError> {
         match self {
             Self::Lz4 if input.starts_with(LZ4_MAGIC) && input.get(4).is_some_and(|it| it & LZ4_INDEPENDENT == 0) => {

@@ -287,8 +287,7 @@ impl<'a> BatchView<'a> {
 
     /// The time from which the batch's age counts. `None` if the producer gave no timestamps.
     pub(crate) fn time_ms(self) -> Option<i64> {
-        // Some clients leave the highest timestamp unset, and earlier releases did not correct it in compressed batches.
-        [self.max_timestamp_ms(), self.base_timestamp_ms()].into_iter().find(|time_ms| *time_ms > 0)
+        Some(self.max_timestamp_ms()).filter(|time_ms| *time_ms > 0)
     }
 
     pub(crate) fn sequence(self) -> Option<Sequence> {

@@ -19,9 +19,9 @@ use super::offsets::Offsets;
 use super::op::{ConsumerGroupReply, Entry, Expire, Join, Phase, Wait, shortened};
 use super::rows::{Budget, Key, Rows};
 use crate::wire::{
-    Added, DescribedGroup, DescribedGroupMember, ErrorCode, JoinGroupRequest, JoinGroupRequestProtocol,
-    JoinGroupResponse, JoinGroupResponseMember, MemberIdentity, MemberResponse, OffsetCommitRequest, SyncGroupRequest,
-    SyncGroupResponse, messages,
+    DescribedGroup, DescribedGroupMember, ErrorCode, JoinGroupRequest, JoinGroupRequestProtocol, JoinGroupResponse,
+    JoinGroupResponseMember, MemberIdentity, MemberResponse, OffsetCommitRequest, SyncGroupRequest, SyncGroupResponse,
+    messages,
 };
 
 /// Methods write the rows of the members that they change. The caller writes the header's row.
@@ -48,8 +48,8 @@ messages! {
         leader: String,
         /// The log time at which a group without members is removed. 0 while it has members.
         expires_ms: u64,
-        /// The longest time for which a commit has asked to keep its offsets. Only versions 2 to 4 can do that.
-        retention_ms: Added<u64>,
+        /// The longest time for which a commit has asked to keep its offsets, or 0. Only versions 2 to 4 can ask.
+        retention_ms: u64,
     }
 
     pub(super) struct Member {
@@ -109,7 +109,7 @@ impl Group {
         let request = &join.request;
         if !SESSION_TIMEOUT_MS.contains(&request.session_timeout_ms) {
             return Err(ErrorCode::INVALID_SESSION_TIMEOUT);
-        } else if !self.consumers.is_empty() && join.initial_delay_ms.0.is_some() {
+        } else if !self.consumers.is_empty() {
             return self.join_consumers(rows, join, entry);
         }
         let previous_id = self.admit(rows, request)?;
@@ -144,7 +144,7 @@ impl Group {
             };
         update(&mut member, join);
         member.joined = if keeps_generation { self.header.generation } else { self.next_generation() };
-        let delay_ms = join.initial_delay_ms.0.unwrap_or(0).min(member.rebalance_timeout_ms);
+        let delay_ms = join.initial_delay_ms.min(member.rebalance_timeout_ms);
         if self.header.phase == Phase::Empty && delay_ms > 0 {
             rows.put(&self.id, Key::Delay, self.delay_ms.insert(delay_ms));
         }
@@ -152,7 +152,7 @@ impl Group {
         if keeps_generation {
             // A restarted leader must not compute an assignment, but must know that it leads: in the Java client, only
             // the leader watches for new partitions. Older versions cannot say both, so they name the old id as leader.
-            let skip_assignment = leads && is_new && join.can_skip_assignment.0 == Some(true);
+            let skip_assignment = leads && is_new && join.can_skip_assignment;
             if skip_assignment {
                 self.header.leader.clone_from(&id);
             }
@@ -235,7 +235,7 @@ impl Group {
             self.evict(rows, &ids);
             self.end_delay(rows);
             // A static member keeps its partitions until its session ends, even if it misses a rebalance (KIP-345).
-            if expire.is_overdue.0 == Some(true)
+            if expire.is_overdue
                 && self.stage() == (expire.generation, Phase::PreparingRebalance)
                 && self.has_waiting_member()
             {

@@ -310,10 +310,8 @@ fn has_pattern(request: &Request) -> bool {
     request.subscribed_topic_regex.as_ref().is_some_and(|pattern| !pattern.is_empty())
 }
 
-fn validate(Heartbeat { request, matches, .. }: &Heartbeat) -> Result<(), ErrorCode> {
-    if has_pattern(request) && matches.0.is_none() {
-        return Err(ErrorCode::INVALID_REGULAR_EXPRESSION);
-    } else if request.server_assignor.as_deref().is_some_and(|name| ![UNIFORM, RANGE].contains(&name)) {
+fn validate(Heartbeat { request, .. }: &Heartbeat) -> Result<(), ErrorCode> {
+    if request.server_assignor.as_deref().is_some_and(|name| ![UNIFORM, RANGE].contains(&name)) {
         return Err(ErrorCode::UNSUPPORTED_ASSIGNOR);
     }
     let is_complete = match request.member_epoch {

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use super::assignor::{Partition, Partitions};
 use super::op::{Heartbeat, Matches, shortened};
-use crate::wire::{Added, ConsumerGroupHeartbeatRequest as Request, JoinGroupRequestProtocol, messages};
+use crate::wire::{
+    ConsumerGroupHeartbeatRequest as Request, DecodeError, JoinGroupRequestProtocol, Reader, Wire, Writer, messages,
+};
 
 messages! {
     pub(super) struct Consumer {
@@ -24,7 +26,7 @@ messages! {
         target: Partitions,
         assigned: Partitions,
         revoking: Partitions,
-        extras: Added<Extras>,
+        extras: Option<Extras>,
     }
 }
 
@@ -40,9 +42,24 @@ messages! {
     }
 }
 
+/// A flag tells whether the extras follow.
+impl Wire for Option<Extras> {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let is_present: bool = reader.read()?;
+        if is_present { reader.read().map(Some) } else { Ok(None) }
+    }
+
+    fn encode(&self, writer: &mut Writer) {
+        self.is_some().encode(writer);
+        if let Some(extras) = self {
+            extras.encode(writer);
+        }
+    }
+}
+
 impl Consumer {
     pub(super) const fn extras(&self) -> Option<&Extras> {
-        self.extras.0.as_ref()
+        self.extras.as_ref()
     }
 
     pub(super) fn classic(&self) -> Option<&Extras> {
@@ -91,27 +108,27 @@ impl Consumer {
             self.rebalance_timeout_ms = request.rebalance_timeout_ms;
         }
         if has_subscription(request) || self.with_pattern().is_some() {
-            self.subscribe(request, matches.0.as_ref());
+            self.subscribe(request, matches);
         }
         let (rack_id, assignor) =
             (request.rack_id.clone().or(self.rack_id), request.server_assignor.clone().or(self.assignor));
         Self { rack_id, assignor, known_epoch: request.member_epoch, ..self }
     }
 
-    fn subscribe(&mut self, request: &Request, found: Option<&Matches>) {
+    fn subscribe(&mut self, request: &Request, found: &Matches) {
         let named = request
             .subscribed_topic_names
             .as_ref()
             .map_or_else(|| self.named().clone(), |names| names.iter().cloned().collect());
-        let mut matches = self.extras.0.take().unwrap_or_default().matches;
+        let mut matches = self.extras.take().unwrap_or_default().matches;
         if let Some(pattern) = &request.subscribed_topic_regex {
             matches = Matches { pattern: pattern.clone(), topics: Vec::new() };
         }
-        if let Some(found) = found.filter(|found| found.pattern == matches.pattern) {
+        if found.pattern == matches.pattern {
             matches.clone_from(found);
         }
         self.topics = named.iter().chain(&matches.topics).cloned().collect();
-        self.extras.0 = (!matches.pattern.is_empty()).then(|| Extras { named, matches, ..Extras::default() });
+        self.extras = (!matches.pattern.is_empty()).then(|| Extras { named, matches, ..Extras::default() });
     }
 
     /// Takes away what is not in the target. Returns whether the client has released all of that.

@@ -36,8 +36,8 @@ impl Coordinator {
             Op::Leave(request) => self.change(id, stamp_ms, |group, rows| group.leave(rows, &request.members)),
             Op::Commit(request) => self.change(id, stamp_ms, |group, rows| {
                 group.check_commit(request)?;
-                let asked_ms = u64::try_from(request.retention_time_ms).ok().filter(|ms| *ms > OFFSETS_RETENTION_MS);
-                group.header.retention_ms.0 = group.header.retention_ms.0.max(asked_ms);
+                let asked_ms = u64::try_from(request.retention_time_ms).unwrap_or(0);
+                group.header.retention_ms = group.header.retention_ms.max(asked_ms);
                 let exists =
                     |name: &str, index| (entry.topic)(name).is_some_and(|it| (0..it.partitions).contains(&index));
                 Ok(ConsumerGroupReply::Committed(group.offsets.commit(rows, request, None, &exists)))
@@ -225,7 +225,7 @@ impl Coordinator {
         self.unused.remove(&(before.expires_ms, id.to_owned()));
         group.header.expires_ms = 0;
         if group.is_empty() {
-            let offsets_ms = group.header.retention_ms.0.unwrap_or(OFFSETS_RETENTION_MS);
+            let offsets_ms = group.header.retention_ms.max(OFFSETS_RETENTION_MS);
             let retention_ms = if group.offsets.is_empty() { EMPTY_RETENTION_MS } else { offsets_ms };
             group.header.expires_ms = stamp_ms.saturating_add(retention_ms);
             self.unused.insert((group.header.expires_ms, id.to_owned()));

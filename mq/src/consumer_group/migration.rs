@@ -24,7 +24,7 @@ use super::consumer_state::{Consumer, Extras, JOIN};
 use super::op::{ConsumerGroupReply, Entry, Heartbeat, Join, Phase};
 use super::rows::{Budget, Key, Rows};
 use crate::wire::{
-    Added, ErrorCode, JoinGroupRequest, JoinGroupResponse, SyncGroupRequest, SyncGroupResponse, TopicPartitions,
+    ErrorCode, JoinGroupRequest, JoinGroupResponse, SyncGroupRequest, SyncGroupResponse, TopicPartitions,
     from_versioned, messages, to_versioned,
 };
 
@@ -50,9 +50,7 @@ impl Group {
         entry: Entry<'_>,
         heartbeat: &Heartbeat,
     ) -> Result<(), ErrorCode> {
-        if heartbeat.matches.0.is_none() {
-            return Err(ErrorCode::GROUP_ID_NOT_FOUND);
-        } else if heartbeat.request.member_epoch != JOIN {
+        if heartbeat.request.member_epoch != JOIN {
             return Err(ErrorCode::UNKNOWN_MEMBER_ID);
         } else if self.header.phase != Phase::Stable {
             // During a rebalance, only the members know who owns what. The client retries.
@@ -82,7 +80,7 @@ impl Group {
         }
         for (id, consumer) in std::mem::take(&mut self.consumers) {
             let Consumer { instance_id, client_id, client_host, rebalance_timeout_ms, extras, .. } = consumer;
-            let Extras { protocols, session_timeout_ms, .. } = extras.0.unwrap_or_default();
+            let Extras { protocols, session_timeout_ms, .. } = extras.unwrap_or_default();
             let member = Member { instance_id, client_id, client_host, protocols, ..Member::default() };
             rows.delete(&self.id, Key::Consumer(&id));
             self.insert(rows, &id, Member { session_timeout_ms, rebalance_timeout_ms, ..member });
@@ -120,7 +118,6 @@ impl Group {
         let generation_id = self.reconcile(rows, &id, Some(&partitions(&subscription.owned, entry)))?.0.epoch;
         // A static member may have replaced the last consumer. The group then needs a leader, and its assignment.
         if self.downgrade(rows)
-            && join.can_skip_assignment.0.is_some()
             && let Some(member) = self.members.remove(&id)
         {
             self.insert(rows, &id, Member { joined: self.next_generation(), ..member });
@@ -213,7 +210,7 @@ impl Group {
         let (id, instance_id) = (&join.request.member_id, join.request.group_instance_id.as_deref());
         match self.find_consumer(id, instance_id) {
             // In the classic protocol the newer holder of an instance id always wins, as after a crash.
-            found if id.is_empty() && join.can_skip_assignment.0.is_some() => Ok(found),
+            found if id.is_empty() => Ok(found),
             None if id.len() > MEMBER_ID_BYTES_MAX || (instance_id.is_some() && !id.is_empty()) => {
                 Err(ErrorCode::UNKNOWN_MEMBER_ID)
             }
@@ -249,7 +246,7 @@ impl Consumer {
     fn with_member(self, member: Member, topics: Vec<String>) -> Self {
         let Member { instance_id, client_id, client_host, session_timeout_ms, rebalance_timeout_ms, protocols, .. } =
             member;
-        let extras = Added(Some(Extras { protocols, session_timeout_ms, ..Extras::default() }));
+        let extras = Some(Extras { protocols, session_timeout_ms, ..Extras::default() });
         let topics = topics.into_iter().collect();
         Self { instance_id, client_id, client_host, rebalance_timeout_ms, topics, extras, assignor: None, ..self }
     }

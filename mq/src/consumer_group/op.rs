@@ -4,8 +4,8 @@ use bytes::Bytes;
 
 use super::assignor::Topic;
 use crate::wire::{
-    Added, ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, DecodeError, DescribedConsumerGroup,
-    DescribedGroup, ErrorCode, JoinGroupRequest, JoinGroupResponse, LeaveGroupRequest, ListedGroup, MemberResponse,
+    ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, DecodeError, DescribedConsumerGroup, DescribedGroup,
+    ErrorCode, JoinGroupRequest, JoinGroupResponse, LeaveGroupRequest, ListedGroup, MemberResponse,
     OffsetCommitRequest, OffsetCommitResponseTopic, OffsetDeleteRequest, OffsetFetchRequest, OffsetFetchResponseTopic,
     Reader, SyncGroupRequest, SyncGroupResponse, Wire, Writer, from_stored, messages, to_stored,
 };
@@ -39,12 +39,10 @@ messages! {
         client_host: String,
         /// From version 4 on, a new member first gets an id and then joins with it (KIP-394).
         two_steps: bool,
-        /// How long a group without members waits for more of them (KIP-134). An entry without it is from an earlier
-        /// release, and cannot join the consumers of KIP-848.
-        initial_delay_ms: Added<i32>,
-        /// From version 9 on, a group leader can be told to keep the assignment (KIP-814). An entry without it is from
-        /// an earlier release, and cannot replace a running consumer of KIP-848.
-        can_skip_assignment: Added<bool>,
+        /// How long a group without members waits for more of them (KIP-134).
+        initial_delay_ms: i32,
+        /// From version 9 on, a group leader can be told to keep the assignment (KIP-814).
+        can_skip_assignment: bool,
     }
 
     /// A ConsumerGroupHeartbeat request and what the broker knows about its sender.
@@ -52,8 +50,8 @@ messages! {
         request: ConsumerGroupHeartbeatRequest,
         client_id: String,
         client_host: String,
-        /// An entry without it is from an earlier release. It can neither use a pattern nor join classic members.
-        matches: Added<Matches>,
+        /// The topics that the consumer's pattern selects, if it has one.
+        matches: Matches,
     }
 
     /// The topics that a pattern selects. The broker finds them, because that is slow and depends on the user's rights.
@@ -70,7 +68,7 @@ messages! {
         phase: Phase,
         member_ids: Vec<String>,
         /// The rebalance timeout has passed, so the next generation forms without waiting for static members.
-        is_overdue: Added<bool>,
+        is_overdue: bool,
     }
 }
 
@@ -191,8 +189,8 @@ impl Wire for Op {
             2 => Self::Sync(reader.read()?),
             3 => Self::Leave(reader.read()?),
             4 => {
-                let (request, Added(retention_ms)) = (reader.read()?, reader.read()?);
-                Self::Commit(OffsetCommitRequest { retention_time_ms: retention_ms.unwrap_or(-1), ..request })
+                let request = reader.read()?;
+                Self::Commit(OffsetCommitRequest { retention_time_ms: reader.read()?, ..request })
             }
             5 => Self::Delete(reader.read()?),
             6 => Self::Expire(reader.read()?),
@@ -210,7 +208,7 @@ impl Wire for Op {
             Self::Commit(body) => {
                 writer.variant(4, body);
                 // The stored version of the request lacks this field.
-                Added(Some(body.retention_time_ms).filter(|ms| *ms > 0)).encode(writer);
+                body.retention_time_ms.encode(writer);
             }
             Self::Delete(body) => writer.variant(5, body),
             Self::Expire(body) => writer.variant(6, body),

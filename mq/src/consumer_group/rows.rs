@@ -132,9 +132,7 @@ impl Rows {
     /// Fails with `too_large` if the group has reached its own limit. At the shared limit, clients retry the error.
     pub(crate) fn check_room(&self, group_id: &str, budget: Budget, too_large: ErrorCode) -> Result<(), ErrorCode> {
         let (own, taker) = (self.by_group.get(group_id).copied().unwrap_or_default(), family(group_id));
-        if self.limits.is_legacy {
-            return if self.were_full(own, budget) { Err(too_large) } else { Ok(()) };
-        }
+
         // A small group that is at work does not wait for the rest of its family.
         let has_room = |usage: &UsageByFamily, bytes, max| {
             usage.has_room(taker, 1, max) || (own.offsets > 0 && bytes < SMALL_GROUP_BYTES && usage.total() < max)
@@ -156,16 +154,6 @@ impl Rows {
             (false, false) => Err(ErrorCode::COORDINATOR_LOAD_IN_PROGRESS),
             (false, true) => Ok(()),
         }
-    }
-
-    /// The rule for [legacy](SharedLimits::is_legacy) entries.
-    fn were_full(&self, usage: Usage, budget: Budget) -> bool {
-        let (own, total, quarter) = match budget {
-            Budget::Members => (usage.members, self.members.total(), self.limits.member_bytes / 4),
-            Budget::Offsets if usage.members == 0 && self.were_full(usage, Budget::Members) => return true,
-            Budget::Offsets => (usage.offsets, self.offsets.total(), self.limits.offset_bytes / 4),
-        };
-        own >= quarter || total >= quarter * if own < SMALL_GROUP_BYTES { 4 } else { 3 }
     }
 
     fn replace(&mut self, group_id: &str, key: Key<'_>, old: (u64, usize), new: (u64, usize)) {

@@ -9,7 +9,7 @@ use super::classic::Group;
 use super::consumer::SESSION_TIMEOUT_MS;
 use super::coordinator::Coordinator;
 use super::op::{Expire, Op, Phase};
-use crate::wire::{Added, ErrorCode, HeartbeatRequest};
+use crate::wire::{ErrorCode, HeartbeatRequest};
 
 /// Decides when members have timed out. Create it when a term begins and drop it when the term ends.
 #[derive(Debug)]
@@ -120,7 +120,7 @@ impl Timers {
                 clock.check_at = clock.first_deadline(group);
             } else {
                 let (generation, phase) = group.stage();
-                let is_overdue = Added(Some(clock.stage_ends(group) <= now));
+                let is_overdue = clock.stage_ends(group) <= now;
                 propose(Op::Expire(Expire { group_id: id.clone(), generation, phase, member_ids, is_overdue }));
                 clock.check_at = now.after(PROPOSE_AGAIN_AFTER);
             }

@@ -1,7 +1,7 @@
 //! The queue in a local folder, without a cluster.
 //!
 //! ```text
-//! <folder>/state        topics, the index of the records, and consumers' offsets
+//! <folder>/state-2      topics, the index of the records, and consumers' offsets
 //! <folder>/segments/    the records
 //! ```
 //! There is no log. Each change is a checkpoint of its own.
@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use triune_storage::{
-    Disk, DiskError, FileDisk, LockError, OrderedStore, RedbConfig, RedbStore, StoreBatch, StoreError,
+    Disk, DiskError, FileDisk, LockError, OpenMode, OrderedStore, RedbConfig, RedbStore, StoreBatch, StoreError,
 };
 
 use crate::consumer_group::{self, ConsumerGroupReply, Coordinator, Entry, Op, Query};
@@ -74,6 +74,9 @@ pub enum FolderError {
     /// The group's name is empty or too long, or there are too many offsets. Nothing has changed.
     #[error("cannot commit the offset: {0:?}")]
     Offset(ErrorCode),
+    /// Nothing has changed. Read the records with the version that wrote them, and append them to a new folder.
+    #[error("the folder has an older format; read its records with the version that wrote it, and use a new folder")]
+    OlderFormat,
     /// Another process has the folder open, or it cannot be created.
     #[error(transparent)]
     Lock(#[from] LockError),
@@ -94,7 +97,7 @@ impl Folder {
     /// Opens or creates the folder, and locks it until the result is dropped. It reads the index, but no records.
     ///
     /// # Errors
-    /// If the folder is locked or cannot be written, its index is damaged, or a segment file is missing.
+    /// If the folder is locked, cannot be written or has an older format, or its index or a segment file is damaged.
     pub fn open(path: impl AsRef<Path>) -> Result<Self, FolderError> {
         let disk = FileDisk::open(path)?;
         Self::open_on(Arc::new(disk), || SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64))
@@ -105,7 +108,14 @@ impl Folder {
     /// # Errors
     /// As [`Folder::open`].
     pub fn open_on(disk: Arc<dyn Disk>, clock: fn() -> u64) -> Result<Self, FolderError> {
-        let rows = RedbStore::open(&*disk, "state", RedbConfig::default())?;
+        // Opening the store would remove all segment files, because a new state file lists none.
+        match disk.open(OLDER_STATE_FILE, OpenMode::Read) {
+            Ok(_) => return Err(FolderError::OlderFormat),
+            Err(DiskError::NotFound { .. }) => {}
+            Err(error) => return Err(StoreError::from(error).into()),
+        }
+
+        let rows = RedbStore::open(&*disk, STATE_FILE, RedbConfig::default())?;
         let store = Arc::new(SegmentStore::open(rows, disk, "segments")?);
         Ok(Self { state: Some(State::load(&store)?), store, clock })
     }
@@ -338,6 +348,9 @@ fn batch(records: &[Record], now_ms: u64) -> Result<Batch, BatchError> {
     Batch::parse(Batch::build(&records, None).bytes().clone())
 }
 
+/// The name has the number of the format, so that another format is recognized without opening the file.
+const STATE_FILE: &str = "state-2";
+const OLDER_STATE_FILE: &str = "state";
 const READ_BYTES: usize = 1 << 20;
 
 #[cfg(test)]

@@ -33,6 +33,18 @@ fn last_values(records: &[Record]) -> BTreeMap<Option<Bytes>, &Record> {
 }
 
 #[test]
+fn a_folder_of_an_older_format_is_refused_and_left_as_it_is() {
+    let disk = MemDisk::new();
+    open(&disk).unwrap().create_topic(&topic("t", &[])).unwrap();
+    open(&disk).unwrap().append("t", 0, &[Record::new("one")]).unwrap();
+    disk.rename(STATE_FILE, OLDER_STATE_FILE).unwrap();
+    let names = || ["", "segments"].map(|dir| disk.list(dir).unwrap());
+    let before = names();
+    assert_eq!(open(&disk).err(), Some(FolderError::OlderFormat));
+    assert_eq!(names(), before);
+}
+
+#[test]
 fn invalid_calls_change_nothing() {
     let mut folder = open(&MemDisk::new()).unwrap();
     assert_eq!([(); 2].map(|()| folder.create_topic(&NewTopic::new("t", 2))), [Ok(true), Ok(false)]);

@@ -536,8 +536,8 @@ impl Queue {
 
     /// Checks that the producer has state or may get it. Returns whether that uses up the turn of the crowded topics.
     fn admit_producer(&mut self, id: PartitionId, sequence: Sequence, now_ms: u64) -> Result<bool, QueueError> {
-        let SharedLimits { producer_states: max, is_legacy, .. } = self.topics.limits;
-        if is_legacy || self.producers.has_state(id, sequence.producer_id) {
+        let max = self.topics.limits.producer_states;
+        if self.producers.has_state(id, sequence.producer_id) {
             return Ok(false);
         }
         let has_room = self.producers.has_room(id, max);
@@ -570,7 +570,7 @@ impl Queue {
     }
 
     fn expire_producers(&mut self, now_ms: u64) {
-        let dropped = self.producers.expire(now_ms, self.topics.limits.is_legacy);
+        let dropped = self.producers.expire(now_ms);
         self.totals.remembered_from = self.totals.remembered_from.max(self.id_above(dropped));
     }
 

@@ -226,13 +226,13 @@ impl Producers {
     }
 
     /// Drops up to two states, one more than an append adds. Returns the highest producer id among them.
-    pub(super) fn expire(&mut self, now_ms: u64, is_legacy: bool) -> Option<i64> {
+    pub(super) fn expire(&mut self, now_ms: u64) -> Option<i64> {
         for _ in 0..2 {
             if let Some(&(_, key)) = self.awaited_by_age.first().filter(|(secs, _)| is_given_up(*secs, now_ms)) {
                 self.stop_awaiting(key);
             }
         }
-        (0..2).filter_map(|_| self.expire_oldest(now_ms / 1000, is_legacy)).max()
+        (0..2).filter_map(|_| self.expire_oldest(now_ms / 1000)).max()
     }
 
     /// Returns the highest producer id that had state in the topic.
@@ -262,10 +262,9 @@ impl Producers {
         }
     }
 
-    fn expire_oldest(&mut self, now_secs: u64, is_legacy: bool) -> Option<i64> {
+    fn expire_oldest(&mut self, now_secs: u64) -> Option<i64> {
         let (used_secs, key) = *self.by_age.first()?;
-        let makes_room = is_legacy && self.len() > LEGACY_STATES_MAX;
-        if !makes_room && now_secs.saturating_sub(used_secs) <= IDLE_SECS_MAX {
+        if now_secs.saturating_sub(used_secs) <= IDLE_SECS_MAX {
             return None;
         }
         self.by_age.pop_first();
@@ -295,4 +294,3 @@ const IDLE_SECS_MAX: u64 = 24 * 60 * 60;
 const AWAITED_SECS_MAX: u64 = 15 * 60;
 /// Bounds their memory at roughly 20 MB.
 const AWAITED_MAX: usize = 100_000;
-const LEGACY_STATES_MAX: usize = 250_000;

@@ -222,19 +222,6 @@ fn at_the_limit_a_crowded_topic_takes_new_producers_slowly() {
 }
 
 #[test]
-#[ignore = "slow: .ci/run has it"]
-fn legacy_entries_keep_their_limits() {
-    let (mut queue, _) = setup();
-    queue.set_limits(SharedLimits { is_legacy: true, producer_states: 1, ..SharedLimits::default() });
-    create(&mut queue, "wide", 1_000).unwrap();
-    (0..9).for_each(|n| drop(create(&mut queue, &format!("job-{n}"), 10_000).unwrap()));
-    create(&mut queue, "job-9", 8_998).unwrap();
-    assert_eq!(create(&mut queue, "u", 1), Err(QueueError::TooManyPartitions));
-    (0..251).for_each(|_| assert_eq!(write_widely(&mut queue, 1_000, 0), 1_000));
-    assert_eq!(queue.stats().producers, 250_000);
-}
-
-#[test]
 fn deleting_a_topic_keeps_the_first_batch_check_in_older_topics() {
     let (mut queue, _) = setup();
     let (bystander, producer_id) = (queue.init_producer(), queue.init_producer());

@@ -227,8 +227,7 @@ impl Topics {
     }
 
     fn check_room(&self, name: &str, added: i32) -> Result<(), QueueError> {
-        let fits =
-            added == 0 || self.limits.admit_topics(&self.partitions, name, added as usize, self.limits.partitions);
+        let fits = added == 0 || self.partitions.has_room(family(name), added as usize, self.limits.partitions);
         if fits { Ok(()) } else { Err(QueueError::TooManyPartitions) }
     }
 

@@ -138,7 +138,7 @@ impl Op {
             Self::Share(op) => op.may_append(),
             // Each added partition gets a marker, which cannot be refused later.
             Self::Transaction(op) => matches!(op.action, transaction::Action::AddPartitions(_)),
-            Self::Txn(txn) => txn.is_first_group_only || txn.all_steps().any(|step| matches!(step, Step::Publish(_))),
+            Self::Txn(txn) => txn.all_steps().any(|step| matches!(step, Step::Publish(_))),
             op => matches!(op, Self::Produce(_) | Self::ProduceAs(..)),
         }
     }
@@ -190,9 +190,7 @@ impl Operation for Op {
             Self::AlterQuotas(changes) => body.put_field(ALTER_QUOTAS, &QuotaChanges(changes)),
             Self::AlterBrokers(change) => body.put_field(ALTER_BROKERS, &change),
             Self::InitProducer => body.put_field(INIT_PRODUCER, &()),
-            Self::Txn(txn) => {
-                body.put_field(if txn.is_first_group_only { FIRST_GROUP_TXN } else { TXN }, &LoggedTxn::new(txn))
-            }
+            Self::Txn(txn) => body.put_field(TXN, &LoggedTxn::new(txn)),
             Self::Share(op) => {
                 body.put_field(SHARE, &());
                 body.sections.push(op.to_bytes());
@@ -215,7 +213,7 @@ impl Operation for Op {
             }
             GROW => Self::Grow(u32::decode(field)?),
             SPREAD => Self::Spread(u32::decode(field)?),
-            DELIVER | DELIVER_WHOLE => {
+            DELIVER => {
                 let delivery = payload.next().and_then(|bytes| Delivery::from_bytes(bytes).ok());
                 Self::Deliver(delivery.ok_or(CommandError::Malformed)?)
             }
@@ -240,7 +238,7 @@ impl Operation for Op {
             ALTER_QUOTAS => Self::AlterQuotas(QuotaChanges::decode(field)?.0),
             ALTER_BROKERS => Self::AlterBrokers(BrokerChange::decode(field)?),
             INIT_PRODUCER => Self::InitProducer,
-            TXN | FIRST_GROUP_TXN => Self::Txn(LoggedTxn::decode(field)?.into_txn(number == FIRST_GROUP_TXN)),
+            TXN => Self::Txn(LoggedTxn::decode(field)?.into_txn()),
             CONSUMER_GROUP => payload
                 .next()
                 .and_then(|op| consumer_group::Op::from_bytes(op).ok())
@@ -310,7 +308,7 @@ const PRODUCE: u32 = 96;
 const CREATE_TOPICS: u32 = 97;
 const DELETE_TOPICS: u32 = 98;
 const INIT_PRODUCER: u32 = 99;
-const FIRST_GROUP_TXN: u32 = 100;
+
 const ALTER_TOPICS: u32 = 101;
 const DELETE_RECORDS: u32 = 102;
 const CLEAN: u32 = 103;
@@ -326,8 +324,7 @@ const TRANSACTION: u32 = 113;
 const PRODUCE_AS: u32 = 114;
 const SHARE: u32 = 115;
 const STAMPED: u32 = 116;
-/// Only in old logs, where it means the same as `DELIVER`.
-const DELIVER_WHOLE: u32 = 117;
+
 const ALTER_BROKERS: u32 = 118;
 const GROW: u32 = 119;
 const TIER: u32 = 126;

@@ -1,10 +1,14 @@
-//! A [`Txn`] as a protobuf message in the log. Old entries have the same fields, without those that came later.
+//! The encoding of a [`Txn`], the queue's part of a transaction across stores, as a protobuf message in the log.
+//!
+//! `op` calls it for `Op::Txn`. The messages are separate types because protobuf needs a tag for each field, and a
+//! flat message in place of the enum [`Step`].
 
 use bytes::Bytes;
 use prost::Message;
 
 use crate::{CommitOffset, Publish, Step, TopicDefaults, Txn};
 
+/// A [`Txn`] with its [`TopicDefaults`] as separate fields.
 #[derive(Message)]
 pub(super) struct LoggedTxn {
     #[prost(message, repeated, tag = "1")]
@@ -21,7 +25,7 @@ pub(super) struct LoggedTxn {
     timestamp_after_max_ms: Option<i64>,
 }
 
-/// A commit if it has a group, and otherwise a record.
+/// A [`CommitOffset`] if it has a consumer group, and otherwise a [`Publish`].
 #[derive(Message)]
 struct LoggedStep {
     #[prost(string, tag = "1")]
@@ -30,51 +34,58 @@ struct LoggedStep {
     partition: Option<i32>,
     #[prost(bytes = "bytes", optional, tag = "3")]
     key: Option<Bytes>,
-    #[prost(bytes = "bytes", tag = "4")]
-    value: Bytes,
-    /// Old entries leave out an empty value, so its absence cannot mean null.
-    #[prost(bool, tag = "5")]
-    is_tombstone: bool,
-    #[prost(message, repeated, tag = "6")]
+    #[prost(bytes = "bytes", optional, tag = "4")]
+    value: Option<Bytes>,
+    #[prost(message, repeated, tag = "5")]
     headers: Vec<Header>,
-    #[prost(string, optional, tag = "7")]
+    #[prost(string, optional, tag = "6")]
     consumer_group: Option<String>,
-    #[prost(int64, tag = "8")]
+    #[prost(int64, tag = "7")]
     offset: i64,
 }
 
+/// One header of a record.
 #[derive(Message)]
-struct Header(#[prost(bytes = "bytes", tag = "1")] Bytes, #[prost(bytes = "bytes", optional, tag = "2")] Option<Bytes>);
+struct Header {
+    #[prost(bytes = "bytes", tag = "1")]
+    name: Bytes,
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    value: Option<Bytes>,
+}
 
 impl LoggedTxn {
     pub(super) fn new(txn: Txn) -> Self {
-        let Txn { success, failure, requires_topics, partitions_default, topic_defaults, .. } = txn;
-        let TopicDefaults { retention_ms, timestamp_after_max_ms } = topic_defaults;
-        let [success, failure] = [success, failure].map(|steps| steps.into_iter().map(LoggedStep::new).collect());
-        Self { success, failure, partitions_default, retention_ms, requires_topics, timestamp_after_max_ms }
+        Self {
+            success: txn.success.into_iter().map(LoggedStep::new).collect(),
+            failure: txn.failure.into_iter().map(LoggedStep::new).collect(),
+            partitions_default: txn.partitions_default,
+            retention_ms: txn.topic_defaults.retention_ms,
+            requires_topics: txn.requires_topics,
+            timestamp_after_max_ms: txn.topic_defaults.timestamp_after_max_ms,
+        }
     }
 
-    /// The number of the operation tells whether it `is_first_group_only`.
-    pub(super) fn into_txn(self, is_first_group_only: bool) -> Txn {
-        let Self { success, failure, partitions_default, retention_ms, requires_topics, timestamp_after_max_ms } = self;
-        let [success, failure] = [success, failure].map(|steps| steps.into_iter().map(LoggedStep::into_step).collect());
-        let topic_defaults = TopicDefaults { retention_ms, timestamp_after_max_ms };
-        Txn { success, failure, requires_topics, partitions_default, topic_defaults, is_first_group_only }
+    pub(super) fn into_txn(self) -> Txn {
+        Txn {
+            success: self.success.into_iter().map(LoggedStep::into_step).collect(),
+            failure: self.failure.into_iter().map(LoggedStep::into_step).collect(),
+            requires_topics: self.requires_topics,
+            partitions_default: self.partitions_default,
+            topic_defaults: TopicDefaults {
+                retention_ms: self.retention_ms,
+                timestamp_after_max_ms: self.timestamp_after_max_ms,
+            },
+        }
     }
 }
 
 impl LoggedStep {
     fn new(step: Step) -> Self {
         match step {
-            Step::Publish(Publish { topic, partition, key, value, headers }) => Self {
-                topic,
-                partition,
-                key,
-                is_tombstone: value.is_none(),
-                value: value.unwrap_or_default(),
-                headers: headers.into_iter().map(|(name, value)| Header(name, value)).collect(),
-                ..Self::default()
-            },
+            Step::Publish(Publish { topic, partition, key, value, headers }) => {
+                let headers = headers.into_iter().map(|(name, value)| Header { name, value }).collect();
+                Self { topic, partition, key, value, headers, ..Self::default() }
+            }
             Step::Commit(CommitOffset { consumer_group, topic, partition, offset }) => Self {
                 topic,
                 partition: Some(partition),
@@ -86,14 +97,14 @@ impl LoggedStep {
     }
 
     fn into_step(self) -> Step {
-        let Self { topic, partition, key, value, is_tombstone, headers, consumer_group, offset } = self;
+        let Self { topic, partition, key, value, headers, consumer_group, offset } = self;
         match consumer_group {
             Some(consumer_group) => {
-                CommitOffset { consumer_group, topic, partition: partition.unwrap_or(0), offset }.into()
+                Step::Commit(CommitOffset { consumer_group, topic, partition: partition.unwrap_or(0), offset })
             }
             None => {
-                let headers = headers.into_iter().map(|Header(name, value)| (name, value)).collect();
-                Publish { topic, partition, key, value: (!is_tombstone).then_some(value), headers }.into()
+                let headers = headers.into_iter().map(|header| (header.name, header.value)).collect();
+                Step::Publish(Publish { topic, partition, key, value, headers })
             }
         }
     }
@@ -101,16 +112,14 @@ impl LoggedStep {
 
 #[cfg(test)]
 mod tests {
-    use triune_member::store::Operation;
-
     use super::*;
-    use crate::store::Op;
 
     #[test]
-    fn an_old_entry_without_a_value_is_no_tombstone() {
-        let field = Bytes::from_static(b"\x0a\x03\x0a\x01t\x18\x01");
-        let success = vec![Publish::new("t", "").into()];
-        let expected = Txn { success, partitions_default: 1, is_first_group_only: true, ..Txn::default() };
-        assert_eq!(Op::decode(100, field, &mut Vec::new().into_iter()).unwrap(), Op::Txn(expected));
+    fn an_empty_value_differs_from_a_tombstone() {
+        let empty = Publish::new("t", "");
+        let tombstone = Publish { value: None, ..empty.clone() };
+        let txn = Txn { success: vec![empty.into(), tombstone.into()], ..Txn::default() };
+        let bytes = LoggedTxn::new(txn.clone()).encode_to_vec();
+        assert_eq!(LoggedTxn::decode(&*bytes).unwrap().into_txn(), txn);
     }
 }

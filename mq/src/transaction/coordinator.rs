@@ -197,24 +197,16 @@ impl Coordinator {
             return Ok(());
         }
         for (used_ms, oldest) in self.idle.iter().take(2).cloned().collect::<Vec<_>>() {
-            let idle_ms_max =
-                if self.is_legacy_and_full() { super::op::OLD_TIMEOUT_MS_MAX as u64 } else { IDLE_MS_MAX };
-            if stamp_ms.saturating_sub(used_ms) >= idle_ms_max {
+            if stamp_ms.saturating_sub(used_ms) >= IDLE_MS_MAX {
                 self.remove(&oldest);
                 self.dirty.insert(oldest);
             }
         }
-        if self.is_legacy_and_full() {
-            return Err(ErrorCode::COORDINATOR_NOT_AVAILABLE);
-        } else if !self.limits.is_legacy && !self.ids.has_room(family(id), weight(id), self.limits.transactional_ids) {
+        if !self.ids.has_room(family(id), weight(id), self.limits.transactional_ids) {
             return Err(NO_ROOM);
         }
         self.insert(id, Transaction::default());
         Ok(())
-    }
-
-    fn is_legacy_and_full(&self) -> bool {
-        self.limits.is_legacy && self.by_id.len() >= LEGACY_IDS_MAX
     }
 
     fn add_partitions(
@@ -293,11 +285,6 @@ impl Coordinator {
             return Err(ErrorCode::INVALID_TXN_STATE);
         } else if present.len() + wanted.len() > PARTICIPANTS_MAX {
             return Err(ErrorCode::POLICY_VIOLATION);
-        } else if self.limits.is_legacy {
-            let (max, is_large) = (self.limits.participants, present.len() + wanted.len() > PARTICIPANTS_MAX / 100);
-            if self.participants.total() + wanted.len() + if is_large { max / 4 } else { 0 } > max {
-                return Err(ErrorCode::POLICY_VIOLATION);
-            }
         } else if !self.participants.has_room(family(id), wanted.len(), self.limits.participants) {
             return Err(NO_ROOM);
         }
@@ -353,7 +340,6 @@ const fn weight(id: &str) -> usize {
     1 + id.len() / 64
 }
 
-const LEGACY_IDS_MAX: usize = 100_000;
 /// At a shared limit. Producers retry it.
 const NO_ROOM: ErrorCode = ErrorCode::COORDINATOR_LOAD_IN_PROGRESS;
 const UNKNOWN_ID: ErrorCode = ErrorCode::INVALID_PRODUCER_ID_MAPPING;

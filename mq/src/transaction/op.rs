@@ -116,24 +116,21 @@ impl Op {
 impl Wire for Action {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         Ok(match reader.read::<i8>()? {
-            // Earlier releases refused a longer timeout, and their entries must keep their results.
-            1 => Self::Init { timeout_ms: Some(reader.read()?).filter(|ms| *ms <= OLD_TIMEOUT_MS_MAX).unwrap_or(0) },
+            1 => Self::Init { timeout_ms: reader.read()? },
             2 => Self::AddPartitions(reader.read()?),
             3 => Self::AddConsumerGroup(reader.read()?),
             4 => Self::CommitOffsets(reader.read()?),
             5 => Self::End { commit: reader.read()? },
             6 => Self::Expire { number: reader.read()? },
             7 => Self::Cancel,
-            8 => Self::Init { timeout_ms: reader.read()? },
+
             _ => return Err(DecodeError::Malformed("unknown transaction operation")),
         })
     }
 
     fn encode(&self, writer: &mut Writer) {
         match self {
-            Self::Init { timeout_ms } => {
-                writer.variant(if *timeout_ms <= OLD_TIMEOUT_MS_MAX { 1 } else { 8 }, timeout_ms)
-            }
+            Self::Init { timeout_ms } => writer.variant(1, timeout_ms),
             Self::AddPartitions(topics) => writer.variant(2, topics),
             Self::AddConsumerGroup(id) => writer.variant(3, id),
             Self::CommitOffsets(request) => writer.variant(4, request),
@@ -143,6 +140,3 @@ impl Wire for Action {
         }
     }
 }
-
-/// The longest timeout in the releases that had no setting for it.
-pub(super) const OLD_TIMEOUT_MS_MAX: i32 = 900_000;

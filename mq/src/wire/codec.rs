@@ -233,20 +233,6 @@ impl Writer {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Records(pub Vec<Bytes>);
 
-/// The last field of a stored value, which earlier releases did not write. `None` takes no bytes.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Added<T>(pub Option<T>);
-
-impl<T: Wire> Wire for Added<T> {
-    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        (!reader.input.is_empty()).then(|| reader.read()).transpose().map(Self)
-    }
-
-    fn encode(&self, writer: &mut Writer) {
-        self.0.iter().for_each(|value| value.encode(writer));
-    }
-}
-
 /// The size of a length in classic versions: 16 bits for strings, 32 for the rest.
 #[derive(Clone, Copy)]
 enum Width {

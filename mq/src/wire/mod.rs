@@ -45,7 +45,7 @@ pub use acls::*;
 pub use admin::*;
 pub use api::{Api, ApiKey, Request, RequestHeader, decode_response};
 pub use cluster::*;
-pub use codec::{Added, DecodeError, Reader, Records, Wire, Writer};
+pub use codec::{DecodeError, Reader, Records, Wire, Writer};
 pub(crate) use codec::{from_stored, from_versioned, messages, to_stored, to_versioned};
 pub use consumers::*;
 pub use describe::*;

@@ -57,11 +57,7 @@ fn send(
     broker: &mut Broker,
     request: ConsumerGroupHeartbeatRequest,
 ) -> Result<ConsumerGroupHeartbeatResponse, ErrorCode> {
-    match broker.apply(Op::Heartbeat(Heartbeat {
-        request,
-        matches: Added(Some(Matches::default())),
-        ..Heartbeat::default()
-    })) {
+    match broker.apply(Op::Heartbeat(Heartbeat { request, matches: Matches::default(), ..Heartbeat::default() })) {
         ConsumerGroupReply::Heartbeat(response) => Ok(response),
         ConsumerGroupReply::Code(code) => Err(code),
         other => panic!("{other:?}"),
@@ -206,7 +202,7 @@ fn a_subscription_follows_the_matches_of_the_current_pattern() {
         let subscribed_topic_regex = subscribed.map(String::from);
         let request =
             ConsumerGroupHeartbeatRequest { subscribed_topic_names: None, subscribed_topic_regex, ..client.request() };
-        let matches = Added(Some(Matches { pattern: pattern.into(), topics: vec![topic.into()] }));
+        let matches = Matches { pattern: pattern.into(), topics: vec![topic.into()] };
         broker.apply(Op::Heartbeat(Heartbeat { request, matches, ..Heartbeat::default() }));
         broker.fail_over(0);
         let consumer = &broker.coordinator.groups["g"].consumers["a"];

@@ -137,7 +137,7 @@ fn offering(id: &str, protocols: &[&str]) -> Join {
         protocols: protocols.iter().map(offer).collect(),
         ..Default::default()
     };
-    Join { request, initial_delay_ms: Added(Some(0)), can_skip_assignment: Added(Some(true)), ..Default::default() }
+    Join { request, initial_delay_ms: 0, can_skip_assignment: true, ..Default::default() }
 }
 
 fn join(id: &str) -> Join {
@@ -241,8 +241,7 @@ fn a_restarted_static_member_keeps_its_assignment_and_fences_its_predecessor() {
 #[test]
 fn a_restarted_static_leader_learns_that_it_leads_if_it_can_skip_the_assignment() {
     let (mut broker, old) = Broker::with_member(as_instance(join("")));
-    let before_v9 =
-        joined(broker.apply(Op::Join(Join { can_skip_assignment: Added(Some(false)), ..as_instance(join("")) })));
+    let before_v9 = joined(broker.apply(Op::Join(Join { can_skip_assignment: false, ..as_instance(join("")) })));
     assert_eq!((before_v9.leader, before_v9.members.len(), before_v9.skip_assignment), (old, 0, false));
     let new = joined(broker.apply(Op::Join(as_instance(join("")))));
     assert_eq!((&new.leader, new.members.len(), new.skip_assignment), (&new.member_id, 1, true));
@@ -355,15 +354,6 @@ fn a_program_with_a_new_group_for_each_start_leaves_room_for_others() {
 }
 
 #[test]
-fn legacy_commits_keep_their_limits() {
-    let broker = &mut Broker::new();
-    broker.coordinator.rows.limits =
-        crate::SharedLimits { offset_bytes: 1 << 20, is_legacy: true, ..Default::default() };
-    let codes: Vec<_> = (0..100).map(|n| commit_widely(broker, &format!("console-consumer-{n}"), 4)).collect();
-    assert_eq!([codes[62], codes[99]], [ErrorCode::NONE, ErrorCode::INVALID_COMMIT_OFFSET_SIZE]);
-}
-
-#[test]
 fn names_have_a_length_limit() {
     type Field = fn(&mut JoinGroupRequest) -> &mut String;
     let cases: [(Field, _, _); 4] = [
@@ -384,7 +374,7 @@ fn names_have_a_length_limit() {
 
 #[test]
 fn the_first_rebalance_waits_for_more_members() {
-    let (mut broker, delayed) = (Broker::new(), Join { initial_delay_ms: Added(Some(3_000)), ..join("") });
+    let (mut broker, delayed) = (Broker::new(), Join { initial_delay_ms: 3_000, ..join("") });
     let [first, _] = [(); 2].map(|()| broker.apply(Op::Join(delayed.clone())));
     broker.fail_over(0);
     assert_eq!(broker.proposals_after(2_999), []);

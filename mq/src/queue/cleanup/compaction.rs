@@ -107,7 +107,7 @@ impl Pass {
             mapped_end: job.progress.compacted_end.max(job.progress.trimmed_end),
             mapped_bytes: 0,
             rewritten_end: job.progress.trimmed_end,
-            skipped_end: job.progress.skipped_end.unwrap_or(job.progress.compacted_end),
+            skipped_end: job.progress.skipped_end,
             passed_skipped: false,
             kept_tombstone: false,
             job,
@@ -192,7 +192,7 @@ impl Pass {
         next.compacted_bytes = next.compacted_bytes.saturating_sub(step.reread_bytes as u64) + step.chunk.len() as u64;
         next.removed_bytes += step.read_bytes.saturating_sub(step.chunk.len()) as u64;
         next.grown_bytes += step.chunk.len().saturating_sub(step.read_bytes) as u64;
-        next.skipped_end = Some(self.skipped_end);
+        next.skipped_end = self.skipped_end;
         (next.oldest_ms, next.first_bytes) = (None, 0);
         Ok(Some(Cleanup { replaced: step.replaced, chunk: step.chunk.into(), ..self.job.advance(next) }))
     }

@@ -108,10 +108,9 @@ pub(super) struct Progress {
     /// The size of the first remaining batch, or 0 if unknown. It serves retention by size as `oldest_ms` does by time.
     #[prost(uint64, tag = "11")]
     first_bytes: u64,
-    /// Compressed batches below this offset may hold replaced records. Earlier releases left it unset, and never
-    /// compacted such batches.
-    #[prost(int64, optional, tag = "12")]
-    skipped_end: Option<i64>,
+    /// Compressed batches below this offset may hold replaced records.
+    #[prost(int64, tag = "12")]
+    skipped_end: i64,
     /// What compaction has added, where it compressed worse than the producer.
     #[prost(uint64, tag = "13")]
     pub(super) grown_bytes: u64,

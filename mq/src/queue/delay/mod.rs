@@ -28,7 +28,7 @@ use super::isolation::AbortedRanges;
 use super::plan::Store;
 use super::rows::PartitionId;
 use super::topics::{Topic, Topics};
-use crate::{Batch, NewTopic, QueueError, Setting, Settings};
+use crate::{Batch, NewTopic, QueueError, Setting, Settings, family};
 
 /// The partitions that have new or due records. It does not borrow the queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -209,7 +209,7 @@ impl Topics {
         } else if settings.compacts() || has_retention != [None; 2] {
             Err(QueueError::DelayWithCleanup)
         } else if added > 0
-            && !self.limits.admit_topics(&self.delay_partitions, name, added as usize, self.limits.delay_partitions)
+            && !self.delay_partitions.has_room(family(name), added as usize, self.limits.delay_partitions)
         {
             Err(QueueError::TooManyDelayPartitions)
         } else {

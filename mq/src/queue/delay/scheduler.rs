@@ -203,7 +203,7 @@ impl Job {
                 read_bytes += batch.len();
                 continue;
             }
-            // Earlier releases stored compressed batches unchecked, but they had no delay topics.
+            // The batch was decompressed before it was accepted, so a failure now means damage.
             let inflated = batch.inflate().or(Err(QueueError::Storage))?;
             read_bytes += inflated.len();
             let mut records = inflated.records().flatten().filter(|record| offsets.contains(&record.offset));

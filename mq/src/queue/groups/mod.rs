@@ -27,7 +27,7 @@ use super::Queue;
 use super::placement::Placement;
 use super::topics::{NewTopic, Topic};
 use crate::sizes::{DATA_GROUPS_MAX, FIRST_DATA_GROUP, GLOBAL_GROUPS_MAX};
-use crate::{Append, Batch, QueueError, Setting, partition_for_key};
+use crate::{Append, Batch, QueueError, Setting, family, partition_for_key};
 
 /// One queue's place among all groups.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
@@ -38,9 +38,10 @@ pub struct GroupLayout {
     /// The groups that have coordinators. From 1 to [`GLOBAL_GROUPS_MAX`].
     #[prost(uint32, tag = "2", default = "1")]
     pub count: u32,
-    /// Group 0 keeps all names, because it had some before there were other groups.
+    /// Whether group 0 coordinates every consumer group, share group and transactional id. It is set if some existed
+    /// before the queue was spread, as in the backup of a cluster with one group. Coordinators never move.
     #[prost(bool, tag = "3")]
-    pub keeps_names: bool,
+    pub first_coordinates_all: bool,
     /// The data groups, which are numbered from [`FIRST_DATA_GROUP`] on. If there are any, they get the new topics.
     #[prost(uint32, tag = "4")]
     pub data_count: u32,
@@ -63,7 +64,7 @@ impl GroupLayout {
 
     /// Returns the group that coordinates a consumer group or a transactional id.
     pub fn of_name(self, name: &str) -> u32 {
-        if self.keeps_names || self.count <= 1 {
+        if self.first_coordinates_all || self.count <= 1 {
             return 0;
         }
         partition_for_key(name.as_bytes(), self.count.cast_signed()).cast_unsigned()
@@ -80,9 +81,9 @@ impl Queue {
     ///
     /// The random `seed` selects where producer ids continue. The group that issues an id does not see the batches of
     /// the others, so it could not avoid an id that a producer has brought from another cluster.
-    pub fn spread(&mut self, count: u32, keeps_names: bool, seed: u64) {
+    pub fn spread(&mut self, count: u32, first_coordinates_all: bool, seed: u64) {
         if !self.is_spread() && (2..=GLOBAL_GROUPS_MAX).contains(&count) {
-            self.become_first(GroupLayout { index: 0, count, keeps_names, data_count: 0 }, seed);
+            self.become_first(GroupLayout { index: 0, count, first_coordinates_all, data_count: 0 }, seed);
         }
     }
 
@@ -175,7 +176,7 @@ impl Queue {
     /// Checks that all groups have room for `new` more topics with such a name.
     pub(super) fn check_copies(&self, name: &str, new: usize) -> Result<(), QueueError> {
         let topics_max = self.topics.limits.topic_copies / self.layout().total();
-        let fits = self.topics.limits.admit_topics(&self.topics.count, name, new, topics_max);
+        let fits = self.topics.count.has_room(family(name), new, topics_max);
         if fits { Ok(()) } else { Err(QueueError::TooManyTopics) }
     }
 

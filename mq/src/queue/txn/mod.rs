@@ -37,8 +37,6 @@ pub struct Txn {
     pub partitions_default: i32,
     /// For the same topics.
     pub topic_defaults: TopicDefaults,
-    /// Set only for old log entries. They reach only group 0, pin new topics to it, and make a batch of each record.
-    pub is_first_group_only: bool,
 }
 
 /// One change of a [`Txn`].
@@ -150,9 +148,7 @@ impl Queue {
                 }
             }
         }
-        if txn.is_first_group_only {
-            return Ok(());
-        }
+
         let created: Vec<_> = created.into_iter().map(|name| NewTopic::new(name, txn.partitions_default)).collect();
         // A backup could otherwise have an offset without the records before it, if those are in another group.
         let awaits_backup = self.is_frozen(now_ms) && steps.iter().any(|step| matches!(step, Step::Commit(_)));
@@ -178,7 +174,7 @@ impl Queue {
         seed: u64,
     ) -> Decided {
         let mut decided = Decided::default();
-        for steps in txn.branch(held).chunks(if txn.is_first_group_only { 1 } else { SUBTRANSACTION_STEPS_MAX }) {
+        for steps in txn.branch(held).chunks(SUBTRANSACTION_STEPS_MAX) {
             let mut subtransactions = BTreeMap::<u32, (Packer, Vec<usize>)>::new();
             for step in steps {
                 match step {
@@ -244,8 +240,6 @@ impl Queue {
         let partitions = topic.map_or(txn.partitions_default, |topic| topic.partitions);
         if step.partition.is_some_and(|index| !(0..partitions).contains(&index)) {
             Err(QueueError::UnknownTopicOrPartition)
-        } else if txn.is_first_group_only && !self.holds(step) {
-            Err(QueueError::OtherGroup)
         } else if settings.iter().any(|settings| bytes > settings.get(Setting::MaxMessageBytes)) {
             Err(QueueError::RecordTooLarge)
         } else if step.key.is_none() && settings.iter().any(|settings| settings.compacts()) {
@@ -299,9 +293,7 @@ impl Queue {
         if self.topics.get(&step.topic).is_none() {
             let mut topic = NewTopic::new(&step.topic, txn.partitions_default);
             topic.settings = topic.settings.with_defaults(txn.topic_defaults);
-            if let Some(layout) = self.totals.layout.filter(|_| txn.is_first_group_only) {
-                topic.settings = topic.settings.pinned(layout.index.into());
-            }
+
             self.create_topic(&topic, seed)?;
         }
         step.partition.map_or_else(|| self.topics.choose_partition(&step.topic, step.key.as_deref()), Ok)

@@ -253,18 +253,6 @@ fn a_decided_offset_is_stored_above_the_limit() {
     assert_eq!(Vec::from_iter(c.committed(&other).into_values()), [2, 1, 1]);
 }
 
-#[test]
-fn an_old_entry_keeps_its_meaning() {
-    let mut c = Cluster::new();
-    let mut run = |steps: &[Step]| c.run(&Txn { is_first_group_only: true, ..txn(steps.to_vec()) });
-    assert_eq!(run(&[record("t", 1)]), Err(TxnError::Publish { topic: "t".into(), error: QueueError::OtherGroup }));
-    assert_eq!(run(&[record("old", 1), record("old", 1)]).unwrap().awaited(), None);
-    assert_eq!(c.batches("old", 1).len(), 2);
-    c.commit([record("new", 0)]).unwrap();
-    let groups = |topic| BTreeSet::from_iter((0..3).map(|index| c.queues[0].group_of(topic, index))).len();
-    assert_eq!((groups("old"), groups("new")), (1, 3));
-}
-
 /// Deliveries are late, lost and repeated, groups restart, and topics are deleted and created again.
 #[test]
 fn every_step_takes_effect_once_and_in_order() {

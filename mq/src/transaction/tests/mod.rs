@@ -326,17 +326,11 @@ fn at_a_shared_limit_the_largest_family_waits_and_no_id_is_forgotten() {
 }
 
 #[test]
-fn long_ids_count_more_and_legacy_transactions_keep_their_limits() {
+fn long_ids_count_more() {
     let mut broker = Broker::new(true);
     broker.coordinator.limits = crate::SharedLimits { transactional_ids: 10, participants: 100, ..Default::default() };
     let long = "n".repeat(640);
     assert_eq!(broker.act(&long, Producer::default(), INIT), Err(ErrorCode::COORDINATOR_LOAD_IN_PROGRESS));
-    broker.coordinator.limits.is_legacy = true;
-    let producer = broker.init(&long);
-    broker.create("wide", 100);
-    broker.act(&long, producer, add("wide", 0..50)).unwrap();
-    broker.act(&long, producer, add("wide", 50..100)).unwrap();
-    assert_eq!(broker.act(&long, producer, add("t", [0])), Err(ErrorCode::POLICY_VIOLATION));
 }
 
 #[test]

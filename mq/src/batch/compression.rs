@@ -22,9 +22,10 @@ pub enum Compression {
 }
 
 impl Compression {
-    /// In the order of their numbers.
+    /// All codecs, in the order of their numbers.
     pub const ALL: [Self; 5] = [Self::None, Self::Gzip, Self::Snappy, Self::Lz4, Self::Zstd];
 
+    /// Decompresses the records of a batch. The input must be exactly one frame.
     pub(super) fn decode(self, mut input: &[u8]) -> Result<Vec<u8>, BatchError> {
         let mut out = Vec::new();
         match self {
@@ -60,14 +61,15 @@ impl Compression {
         }
     }
 
-    /// Appends to `out`. Only gzip and zstd have levels; `None` selects their default.
+    /// Appends the compressed records to `out`. Only gzip and zstd have levels; `None` selects their default.
     pub(super) fn encode(self, level: Option<i32>, records: &[u8], out: &mut Vec<u8>) {
         match self {
             Self::None => out.extend_from_slice(records),
             Self::Gzip => {
                 let mut encoder =
                     flate2::write::GzEncoder::new(out, flate2::Compression::new(level.unwrap_or(6).unsigned_abs()));
-                encoder.write_all(records).and_then(|()| encoder.try_finish()).expect(IN_MEMORY);
+                encoder.write_all(records).expect(IN_MEMORY);
+                encoder.try_finish().expect(IN_MEMORY);
             }
             Self::Snappy => out.extend(snap::raw::Encoder::new().compress_vec(records).expect(IN_MEMORY)),
             Self::Lz4 => write_lz4(FrameInfo::new().block_size(BlockSize::Max64KB), records, out),
@@ -88,7 +90,8 @@ fn read_all(decoder: &mut dyn Read, out: &mut Vec<u8>) -> Result<(), BatchError>
     decoder.take(INFLATED_BYTES_MAX as u64 + 1).read_to_end(out).map(drop).or(Err(UNDECODABLE))
 }
 
-/// librdkafka sends one block. The Java client sends a magic number, two versions, and blocks with their lengths.
+/// Reads either framing of snappy. librdkafka sends one block. The Java client sends a magic number, two versions, and
+/// blocks with their lengths.
 fn read_snappy(input: &mut &[u8], out: &mut Vec<u8>) -> Result<(), BatchError> {
     if !input.starts_with(SNAPPY_JAVA_MAGIC) {
         return read_snappy_block(std::mem::take(input), out);
@@ -102,7 +105,8 @@ fn read_snappy(input: &mut &[u8], out: &mut Vec<u8>) -> Result<(), BatchError> {
 }
 
 fn read_snappy_block(block: &[u8], out: &mut Vec<u8>) -> Result<(), BatchError> {
-    let (start, len) = (out.len(), snap::raw::decompress_len(block).or(Err(UNDECODABLE))?);
+    let start = out.len();
+    let len = snap::raw::decompress_len(block).or(Err(UNDECODABLE))?;
     if len > INFLATED_BYTES_MAX - start {
         return Err(BatchError::InflatesTooFar);
     }
@@ -110,7 +114,8 @@ fn read_snappy_block(block: &[u8], out: &mut Vec<u8>) -> Result<(), BatchError> 
     snap::raw::Decoder::new().decompress(block, out.split_at_mut(start).1).map(drop).or(Err(UNDECODABLE))
 }
 
-/// The decoder also accepts the legacy format, and a frame that ends after any block. Consumers do not.
+/// Reads one standard lz4 frame. The decoder would also accept lz4's legacy format, and a frame that ends after any
+/// block. Consumers do not.
 fn read_lz4(input: &mut &[u8], out: &mut Vec<u8>) -> Result<(), BatchError> {
     if !after_lz4_frame(input, |_, _| true).is_some_and(<[u8]>::is_empty) {
         return Err(UNDECODABLE);
@@ -118,13 +123,17 @@ fn read_lz4(input: &mut &[u8], out: &mut Vec<u8>) -> Result<(), BatchError> {
     read_all(&mut lz4_flex::frame::FrameDecoder::new(input), out)
 }
 
-/// Follows the lengths of a standard frame's blocks to its end mark. `accepts` gets each compressed block, and the
-/// size to which it may expand.
+/// Follows the lengths of a standard frame's blocks to its end mark, and returns the bytes after the frame.
+///
+/// Returns `None` if the frame is malformed or `accepts` rejects a block. It gets each compressed block, and the size
+/// to which that may expand.
 fn after_lz4_frame(input: &[u8], accepts: fn(&[u8], usize) -> bool) -> Option<&[u8]> {
     let (flags, rest) = input.strip_prefix(LZ4_MAGIC)?.split_first()?;
     let block_bytes_max = 256 << (2 * (rest.first()? >> 4 & 7));
     let optional = |flag: u8, len: usize| if flags & flag == 0 { 0 } else { len };
-    let (content_size, block_checksum, content_checksum) = (optional(0x08, 8), optional(0x10, 4), optional(0x04, 4));
+    let content_size = optional(0x08, 8);
+    let block_checksum = optional(0x10, 4);
+    let content_checksum = optional(0x04, 4);
     let mut rest = rest.get(2 + content_size..)?;
     loop {
         let (len, block) = rest.split_first_chunk()?;
@@ -136,35 +145,47 @@ fn after_lz4_frame(input: &[u8], accepts: fn(&[u8], usize) -> bool) -> Option<&[
     }
 }
 
-/// The reference decoder needs five literals after the last match, and 12 bytes of room from its start.
+/// Whether the reference decoder accepts the end of an lz4 block. It needs five literals after the last match, and 12
+/// bytes of room from the start of that match.
+///
 /// Source: "LZ4 Block Format Description", "End of block conditions".
 fn has_proper_end(mut block: &[u8], bytes_max: usize) -> bool {
-    let length = |nibble: u8, block: &mut &[u8]| {
-        let (mut sum, mut continues) = (usize::from(nibble), nibble == 15);
-        while continues {
-            let byte = *block.split_off_first()?;
-            (sum, continues) = (sum + usize::from(byte), byte == 255);
+    let mut written = 0;
+    let mut last_match = None;
+    // A sequence is a token with two lengths, literals, and the offset of a match. The last one ends after its
+    // literals.
+    while let Some(&token) = block.split_off_first() {
+        let Some(literals) = take_lz4_length(token >> 4, &mut block) else { return false };
+        let Some(after_literals) = block.get(literals..) else { return false };
+        if after_literals.is_empty() {
+            return last_match.is_none_or(|start| literals >= 5 && start + 12 <= bytes_max);
         }
-        Some(sum)
-    };
-    let (mut written, mut last_match) = (0, None);
-    let mut walk = || loop {
-        let token = *block.split_off_first()?;
-        let literals = length(token >> 4, &mut block)?;
-        block = block.get(literals..)?;
-        if block.is_empty() {
-            return Some(last_match.is_none_or(|start| literals >= 5 && start + 12 <= bytes_max));
-        }
-        block = block.get(2..)?;
+
+        let Some(after_offset) = after_literals.get(2..) else { return false };
+        block = after_offset;
+        let Some(match_len) = take_lz4_length(token & 15, &mut block) else { return false };
         last_match = Some(written + literals);
-        written += literals + 4 + length(token & 15, &mut block)?;
-    };
-    walk().unwrap_or(false)
+        written += literals + 4 + match_len;
+    }
+    false
 }
 
-/// A streaming decoder would fill the frame's window, up to 128 MiB, before it returns a byte.
+/// Reads a length that begins in a token. If that part is 15, bytes are added up to the first one below 255.
+fn take_lz4_length(nibble: u8, block: &mut &[u8]) -> Option<usize> {
+    let mut sum = usize::from(nibble);
+    let mut continues = nibble == 15;
+    while continues {
+        let byte = *block.split_off_first()?;
+        sum += usize::from(byte);
+        continues = byte == 255;
+    }
+    Some(sum)
+}
+
+/// Reads one zstd frame. A streaming decoder would fill the frame's window, up to 128 MiB, before it returns a byte.
 fn read_zstd(input: &mut &[u8], out: &mut Vec<u8>) -> Result<(), BatchError> {
-    let (mut decoder, descriptor) = (FrameDecoder::new(), *input.get(4).ok_or(UNDECODABLE)?);
+    let descriptor = *input.get(4).ok_or(UNDECODABLE)?;
+    let mut decoder = FrameDecoder::new();
     decoder.init(&mut *input).or(Err(UNDECODABLE))?;
     decoder.decode_blocks(input, BlockDecodingStrategy::UptoBytes(INFLATED_BYTES_MAX + 1)).or(Err(UNDECODABLE))?;
     if !decoder.is_finished() {

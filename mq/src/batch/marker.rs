@@ -17,12 +17,15 @@ pub(crate) struct Marker {
 
 /// Selects the batches that an application sees, from one partition of one `read_committed` fetch.
 #[derive(Debug)]
-pub struct CommittedFilter(BTreeSet<(i64, i64)>);
+pub struct CommittedFilter {
+    /// The producer id and the first offset of each aborted transaction whose marker has not passed yet.
+    aborted: BTreeSet<(i64, i64)>,
+}
 
 impl CommittedFilter {
     /// Takes the producer id and the first offset of each aborted transaction that the fetch lists.
     pub fn new(aborted: impl IntoIterator<Item = (i64, i64)>) -> Self {
-        Self(aborted.into_iter().collect())
+        Self { aborted: aborted.into_iter().collect() }
     }
 
     /// Returns false for markers and aborted batches. Call it for every batch, in order.
@@ -30,9 +33,10 @@ impl CommittedFilter {
         let Some(Sequence { producer_id, .. }) = batch.transaction() else { return true };
         let begun = (producer_id, i64::MIN)..=(producer_id, batch.base_offset());
         if !batch.view().is_marker() {
-            return self.0.range(begun).next().is_none();
+            return self.aborted.range(begun).next().is_none();
         }
-        self.0.extract_if(begun, |_| true).for_each(drop);
+        // The marker ends the transaction, so the producer's later batches are visible again.
+        self.aborted.extract_if(begun, |_| true).for_each(drop);
         false
     }
 }
@@ -48,8 +52,10 @@ impl Batch {
         self.view().sequence().filter(|_| self.view().attributes() & TRANSACTIONAL != 0)
     }
 
+    /// Builds the control batch that ends a transaction in one partition.
     pub(crate) fn of_marker(Marker { producer_id, epoch, commit }: Marker, timestamp_ms: i64) -> Self {
-        let (key, value) = (vec![0, 0, 0, u8::from(commit)], vec![0; 6]);
+        let key = vec![0, 0, 0, u8::from(commit)];
+        let value = vec![0; 6];
         let record = Record { timestamp_ms, key: Some(key.into()), value: Some(value.into()), ..Record::default() };
         Self::build(&[record], Some(Sequence { producer_id, epoch, first: -1 }))
             .with_attributes(TRANSACTIONAL | CONTROL)

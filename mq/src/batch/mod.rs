@@ -34,9 +34,9 @@ pub struct Batch(Bytes);
 /// The position of a batch among those that an idempotent producer sends to one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sequence {
-    /// From [`Queue::init_producer`](crate::Queue::init_producer).
+    /// The id that the queue has issued to the producer.
     pub producer_id: i64,
-    /// The producer raises it to restart its sequence numbers at 0.
+    /// The producer's epoch. It raises it to restart its sequence numbers at 0.
     pub epoch: i16,
     /// The sequence number of the first record. After `i32::MAX` comes 0.
     pub first: i32,
@@ -71,7 +71,7 @@ impl Batch {
             return Self::parse_within(Self::seal(copy).0, budget_bytes);
         }
         view.compression().check_portable(view.0.split_at(HEADER_BYTES).1)?;
-        let (max_timestamp_ms, has_keys) = view.inflate_within(budget_bytes)?.check_records()?;
+        let Summary { max_timestamp_ms, has_keys } = view.inflate_within(budget_bytes)?.check_records()?;
         if view.compression() == Compression::None && max_timestamp_ms == view.max_timestamp_ms() {
             return Ok(Self(bytes));
         }
@@ -126,7 +126,8 @@ impl Batch {
         timestamp_ms: i64,
         codec: Compression,
     ) -> Self {
-        let (mut records, mut count) = (Vec::new(), 0);
+        let mut records = Vec::new();
+        let mut count = 0;
         for content in contents {
             record::put_content(content, count.into(), &mut records);
             count += 1;
@@ -173,8 +174,8 @@ impl Batch {
         self.some_records(|_| true, usize::MAX).map(|(records, _)| records)
     }
 
-    /// Decodes the records with the wanted offsets, and returns the size of their buffer too. A decoded record or header
-    /// can be thirty times as large as its encoding, so a server must limit both numbers.
+    /// Decodes the records with the wanted offsets, and returns the size of their buffer too. A decoded record or
+    /// header can be thirty times as large as its encoding, so a server must limit both numbers.
     pub(crate) fn some_records(
         &self,
         is_wanted: impl Fn(i64) -> bool,
@@ -199,12 +200,12 @@ impl Batch {
         records.filter_map(|(at, it)| Some((at, fault(it.key.is_some(), it.timestamp_ms)?))).take(count_max).collect()
     }
 
-    /// Returns whether it only stands for a batch that an [`Admission`](crate::Admission) has rejected.
+    /// Returns whether this is only the header of a batch that an [`Admission`](crate::Admission) has rejected.
     pub fn is_rejected(&self) -> bool {
         self.view().rejection().is_some()
     }
 
-    /// The header keeps the producer's sequence numbers.
+    /// Returns a header without records that stands for this batch. It keeps the producer's sequence numbers.
     pub(crate) fn rejected(&self, reason: Rejected) -> Self {
         let mut header = self.0.split_at_checked(HEADER_BYTES).expect("the header is whole").0.to_vec();
         overwrite(&mut header, LEADER_EPOCH, reason.mark());
@@ -230,6 +231,7 @@ impl Batch {
 pub(crate) struct BatchView<'a>(&'a [u8]);
 
 impl<'a> BatchView<'a> {
+    /// Iterates over consecutive batches, and stops at a truncated one.
     pub(crate) fn all(mut bytes: &'a [u8]) -> impl Iterator<Item = Self> {
         std::iter::from_fn(move || {
             let len = Self::first(bytes)?.len();
@@ -248,7 +250,7 @@ impl<'a> BatchView<'a> {
         bytes.windows(CRC).position(|start| start.starts_with(&base_offset) && start.ends_with(&[0, 0, 0, 0, 2]))
     }
 
-    /// Whether it matches its checksum, which does not cover its offset.
+    /// Whether the batch matches its checksum, which does not cover its offset.
     pub(crate) fn is_intact(self) -> bool {
         self.field(MAGIC) == [2] && self.crc() == self.computed_crc()
     }
@@ -290,6 +292,7 @@ impl<'a> BatchView<'a> {
         Some(self.max_timestamp_ms()).filter(|time_ms| *time_ms > 0)
     }
 
+    /// Returns the producer and its sequence number, if it is idempotent.
     pub(crate) fn sequence(self) -> Option<Sequence> {
         let producer_id = i64::from_be_bytes(self.field(PRODUCER_ID));
         let epoch = i16::from_be_bytes(self.field(PRODUCER_EPOCH));
@@ -324,6 +327,7 @@ impl<'a> BatchView<'a> {
         Ok(Inflated { batch: self, bytes })
     }
 
+    /// Like [`Self::inflate`], and subtracts the decompressed size from the budget.
     fn inflate_within(self, budget_bytes: &mut usize) -> Result<Inflated<'a>, BatchError> {
         if self.compression() == Compression::None {
             return self.inflate();
@@ -337,7 +341,8 @@ impl<'a> BatchView<'a> {
         inflated
     }
 
-    /// A valid batch of a producer has a record, so no producer can forge this.
+    /// Returns the reason, if this header stands for a rejected batch. A valid batch has a record, so no producer can
+    /// forge one.
     pub(crate) fn rejection(self) -> Option<Rejected> {
         Rejected::ALL.into_iter().find(|reason| self.len() == HEADER_BYTES && self.field(LEADER_EPOCH) == reason.mark())
     }
@@ -350,17 +355,21 @@ impl<'a> BatchView<'a> {
         }
     }
 
+    /// Iterates over the uncompressed records in `rest`, with this header's offset and timestamps. It ends after the
+    /// first error.
     fn records_in(self, mut rest: &'a [u8]) -> impl Iterator<Item = Result<RecordView<'a>, BatchError>> {
-        let (base_offset, base_ms) = (self.base_offset(), self.base_timestamp_ms());
+        let base_offset = self.base_offset();
+        let base_ms = self.base_timestamp_ms();
         let append_time_ms = (self.attributes() & LOG_APPEND_TIME != 0).then(|| self.max_timestamp_ms());
         std::iter::from_fn(move || {
-            (!rest.is_empty()).then(|| {
-                let record = RecordView::take(&mut rest, base_offset, base_ms);
-                record.map(|record| record.with_time(append_time_ms)).ok_or_else(|| {
-                    rest = &[];
-                    BatchError::Invalid("malformed record")
-                })
-            })
+            if rest.is_empty() {
+                return None;
+            }
+            let Some(record) = RecordView::take(&mut rest, base_offset, base_ms) else {
+                rest = &[];
+                return Some(Err(BatchError::Invalid("malformed record")));
+            };
+            Some(Ok(record.with_time(append_time_ms)))
         })
     }
 
@@ -382,7 +391,7 @@ impl<'a> BatchView<'a> {
         Batch::seal(bytes)
     }
 
-    /// The header keeps its offsets and timestamps.
+    /// Returns a batch with other records. The header keeps its offsets and timestamps.
     fn with_records(self, records: &[u8], count: i32, codec: Compression) -> Batch {
         let mut bytes = self.header_for(count, codec);
         codec.encode(None, records, &mut bytes);
@@ -403,7 +412,8 @@ impl<'a> BatchView<'a> {
         if !self.is_intact() {
             return Err(BatchError::Corrupt);
         }
-        let (attributes, count) = (self.attributes(), self.count());
+        let attributes = self.attributes();
+        let count = self.count();
         require(attributes & CODEC <= 4, "unknown compression codec")?;
         require(attributes & CONTROL == 0, "a producer must not send control records")?;
         require(attributes & TRANSACTIONAL == 0 || self.sequence().is_some(), "a transaction needs a producer id")?;
@@ -440,7 +450,7 @@ impl Inflated<'_> {
         HEADER_BYTES + self.bytes.len()
     }
 
-    /// Ends after the first error.
+    /// Iterates over the records, and ends after the first error.
     pub(crate) fn records(&self) -> impl Iterator<Item = Result<RecordView<'_>, BatchError>> {
         self.batch.records_in(&self.bytes)
     }
@@ -456,7 +466,8 @@ impl Inflated<'_> {
 
     /// Returns the batch with only some of its records. If it is compressed, it can be larger than before.
     pub(crate) fn filter(&self, keep: &mut dyn FnMut(&RecordView<'_>) -> bool) -> Batch {
-        let (mut kept, mut count) = (Vec::new(), 0);
+        let mut kept = Vec::new();
+        let mut count = 0;
         for record in self.records().flatten().filter(|record| keep(record)) {
             kept.extend_from_slice(record.encoded);
             count += 1;
@@ -468,10 +479,12 @@ impl Inflated<'_> {
         }
     }
 
-    /// Returns the highest timestamp, and whether every record has a key.
-    fn check_records(&self) -> Result<(i64, bool), BatchError> {
-        let (base_offset, mut count, mut max_timestamp_ms, mut has_keys) =
-            (self.batch.base_offset(), 0_i64, i64::MIN, true);
+    /// Checks that the records are well-formed and agree with the header.
+    fn check_records(&self) -> Result<Summary, BatchError> {
+        let base_offset = self.batch.base_offset();
+        let mut count = 0_i64;
+        let mut max_timestamp_ms = i64::MIN;
+        let mut has_keys = true;
         for record in self.records() {
             let record = record?;
             require(record.offset == base_offset.wrapping_add(count), "the offsets are not consecutive")?;
@@ -481,8 +494,15 @@ impl Inflated<'_> {
             count += 1;
         }
         require(count == i64::from(self.batch.count()), "the record count does not match the records")?;
-        Ok((max_timestamp_ms, has_keys))
+        Ok(Summary { max_timestamp_ms, has_keys })
     }
+}
+
+/// What validation learns from all records of a batch.
+struct Summary {
+    max_timestamp_ms: i64,
+    /// Whether every record has a key.
+    has_keys: bool,
 }
 
 fn overwrite<const N: usize>(batch: &mut [u8], at: usize, field: [u8; N]) {
@@ -508,6 +528,7 @@ const BASE_SEQUENCE: usize = 53;
 const COUNT: usize = 57;
 pub(crate) const HEADER_BYTES: usize = 61;
 
+/// The leader epoch of a compressed batch before it is stored, if all its records have a key.
 const ALL_KEYS: [u8; 4] = *b"KEYS";
 
 // Bits of the attributes.

@@ -14,13 +14,13 @@ pub const DELIVER_AT_HEADER: &str = "triune-deliver-at";
 /// One message.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record {
-    /// Its position in the partition, assigned by the queue.
+    /// The record's position in the partition, assigned by the queue.
     pub offset: i64,
     /// The producer's time since 1970.
     pub timestamp_ms: i64,
-    /// Producers usually derive the partition from it.
+    /// The key, if any. Producers usually derive the partition from it.
     pub key: Option<Bytes>,
-    /// `None` differs from an empty value: it marks the key as deleted.
+    /// The value. `None` differs from an empty one: it marks the key as deleted.
     pub value: Option<Bytes>,
     /// Names and values in the producer's order. A name may repeat.
     pub headers: Vec<(Bytes, Option<Bytes>)>,
@@ -32,7 +32,7 @@ impl Record {
         Self { value: Some(value.into()), ..Self::default() }
     }
 
-    /// Its encoded size as the first record of a batch.
+    /// Returns the encoded size of the record as the first of a batch.
     pub(crate) fn encoded_len(&self) -> usize {
         let body = self.body_len(0, 0);
         number_len(body as i64) + body
@@ -69,6 +69,7 @@ pub(crate) struct RecordView<'a> {
     headers: &'a [u8],
     /// The encoded key, value and headers.
     pub(crate) content: &'a [u8],
+    /// The whole record with its length.
     pub(crate) encoded: &'a [u8],
 }
 
@@ -81,7 +82,8 @@ impl<'a> RecordView<'a> {
         let timestamp_ms = base_ms.wrapping_add(take_i64(&mut body)?);
         let offset = base_offset.wrapping_add(take_i32(&mut body)?.into());
         let content = body;
-        let (key, value) = (take_string(&mut body)?, take_string(&mut body)?);
+        let key = take_string(&mut body)?;
+        let value = take_string(&mut body)?;
         let count = u32::try_from(take_i32(&mut body)?).ok()?;
         let headers = body;
         for _ in 0..count {
@@ -100,6 +102,7 @@ impl<'a> RecordView<'a> {
         Self { timestamp_ms: timestamp_ms.unwrap_or(self.timestamp_ms), ..self }
     }
 
+    /// Returns a record that shares the buffer `batch`, in which this view must lie.
     pub(super) fn to_record(&self, batch: &Bytes, headers_max: usize) -> Record {
         let share = |part| batch.slice_ref(part);
         Record {
@@ -129,7 +132,7 @@ fn take_header<'a>(input: &mut &'a [u8]) -> Option<(&'a [u8], Option<&'a [u8]>)>
     Some((take_string(input)??, take_string(input)?))
 }
 
-/// Returns `Some(None)` for null.
+/// Takes a byte string off `input`. Returns `Some(None)` for null, and `None` if it is malformed.
 fn take_string<'a>(input: &mut &'a [u8]) -> Option<Option<&'a [u8]>> {
     match take_i32(input)? {
         -1 => Some(None),
@@ -137,10 +140,14 @@ fn take_string<'a>(input: &mut &'a [u8]) -> Option<Option<&'a [u8]>> {
     }
 }
 
-/// The format allows five bytes. A consumer could not read a longer encoding, even of a small number.
+/// Takes a varint of at most five bytes. A consumer could not read a longer encoding, even of a small number.
 fn take_i32(input: &mut &[u8]) -> Option<i32> {
     let before = input.len();
-    take_i64(input).filter(|_| before - input.len() <= 5)?.try_into().ok()
+    let number = take_i64(input)?;
+    if before - input.len() > 5 {
+        return None;
+    }
+    number.try_into().ok()
 }
 
 fn take_i64(input: &mut &[u8]) -> Option<i64> {

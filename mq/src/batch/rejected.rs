@@ -1,13 +1,21 @@
 //! Why a batch was rejected before it reached the log.
+//!
+//! Some checks need the decompressed records, so `Admission` makes them outside the state machine. A batch that fails
+//! one still goes through the log, as a bare header that carries the reason. It may repeat a batch that is stored
+//! already, and must then succeed. Only the state machine can tell.
 
 use crate::QueueError;
 
-/// The discriminants are stored.
+/// The reason for a rejection. The discriminants are part of the log's format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rejected {
+    /// The batch exceeds the topic's `max.message.bytes`.
     TooLarge = 1,
+    /// A decompressed record exceeds the topic's `max.decompressed.message.bytes`.
     RecordTooLarge = 2,
+    /// A timestamp is older than the topic allows.
     TooOld = 3,
+    /// The topic was unknown, so the batch could not be checked.
     NoTopic = 4,
 }
 
@@ -23,7 +31,7 @@ impl Rejected {
         }
     }
 
-    /// What takes the place of the leader epoch.
+    /// Returns what takes the place of the leader epoch in the header.
     pub(super) const fn mark(self) -> [u8; 4] {
         [b'N', b'O', 0, self as u8]
     }

@@ -1,4 +1,7 @@
-//! The directory of segment files: their names, and reads and writes of chunks.
+//! The directory of segment files: appends and syncs, reads of chunks, and the removal of files.
+//!
+//! This is the part of `SegmentStore` that touches the disk. It knows nothing of rows: the store decides where each
+//! chunk goes, and passes its [`Location`] to read it. A read that fails its checksum is noted for `repair`.
 
 use std::collections::BTreeSet;
 use std::panic::resume_unwind;
@@ -13,8 +16,13 @@ use super::location::{CORRUPT, Location, SegmentId};
 use super::lock::lock;
 use super::read_ahead::ReadAhead;
 
-/// Chunks to write to a file, from this position on.
-pub(super) type Append<'a> = (SegmentId, u64, &'a [Bytes]);
+/// Chunks to write to one file.
+pub(super) struct Append<'a> {
+    pub(super) id: SegmentId,
+    /// Where the first chunk goes. 0 creates the file.
+    pub(super) position: u64,
+    pub(super) chunks: &'a [Bytes],
+}
 
 #[derive(Debug)]
 pub(super) struct Files {
@@ -39,23 +47,26 @@ impl Files {
 
     /// Writes and syncs. Many files are synced concurrently, so that the file system can merge the waits.
     pub(super) fn append_all(&self, appends: &[Append<'_>]) -> Result<(), DiskError> {
-        let run = |share: &[Append<'_>]| share.iter().try_for_each(|append| self.append(*append));
+        let run = |share: &[Append<'_>]| share.iter().try_for_each(|append| self.append(append));
         let mut shares = appends.chunks(appends.len().div_ceil(SYNC_THREADS_MAX).max(FILES_PER_THREAD_MIN));
         let own = shares.next().unwrap_or_default();
         let errors: Vec<DiskError> = thread::scope(|scope| {
             let spawn = |share| thread::Builder::new().spawn_scoped(scope, move || run(share)).map_err(|_| share);
             let others: Vec<_> = shares.map(spawn).collect();
-            let others = others.into_iter().map(|other| match other {
-                Ok(thread) => thread.join().unwrap_or_else(|panic| resume_unwind(panic)),
-                Err(not_started) => run(not_started),
-            });
-            [run(own)].into_iter().chain(others).filter_map(Result::err).collect()
+            let mut results = vec![run(own)];
+            for other in others {
+                results.push(match other {
+                    Ok(thread) => thread.join().unwrap_or_else(|panic| resume_unwind(panic)),
+                    Err(not_started) => run(not_started),
+                });
+            }
+            results.into_iter().filter_map(Result::err).collect()
         });
         // A full disk is retried, so it must not hide a failed sync.
         errors.into_iter().min_by_key(|error| matches!(error, DiskError::NoSpace { .. })).map_or(Ok(()), Err)
     }
 
-    fn append(&self, (id, position, chunks): Append<'_>) -> Result<(), DiskError> {
+    fn append(&self, &Append { id, position, chunks }: &Append<'_>) -> Result<(), DiskError> {
         let file = self.disk.open(&self.path(id), if position == 0 { OpenMode::Create } else { OpenMode::Write })?;
         file.write_bulk_at(position, &chunks.iter().map(Bytes::as_ref).collect::<Vec<_>>())?;
         file.sync()
@@ -67,6 +78,7 @@ impl Files {
         self.disk.sync_dir(&self.dir)
     }
 
+    /// Fails unless the file has at least `len` bytes.
     pub(super) fn require(&self, id: SegmentId, len: u64) -> Result<(), StoreError> {
         let path = self.path(id);
         let found = match self.disk.open(&path, OpenMode::Read) {
@@ -88,7 +100,8 @@ impl Files {
             }
             return match self.disk.remove(&self.path(id)) {
                 Err(DiskError::NotFound { .. }) => Ok(()),
-                removed => removed.and_then(|()| self.disk.sync_dir(&self.dir)),
+                Err(error) => Err(error),
+                Ok(()) => self.disk.sync_dir(&self.dir),
             };
         }
         let file = self.disk.open(&self.path(id), OpenMode::Write)?;
@@ -107,6 +120,7 @@ impl Files {
         Reader { files: self, open: None, buffer: Bytes::new() }
     }
 
+    /// Notes a damaged chunk for `repair`, by its key.
     pub(super) fn report_damage(&self, key: &[u8]) {
         let mut damaged = lock(&self.damaged);
         if damaged.len() < DAMAGED_MAX {
@@ -131,8 +145,10 @@ pub(super) struct Reader<'a> {
 }
 
 impl Reader<'_> {
+    /// Returns the chunk with this key, if it matches its checksum. Otherwise it logs and reports the damage.
     pub(super) fn read(&mut self, key: &[u8], id: SegmentId, location: Location) -> Result<&Bytes, StoreError> {
-        let (files, Location { position, len, .. }) = (self.files, location);
+        let files = self.files;
+        let Location { position, len, .. } = location;
         let (chunk, is_intact) = self.read_unchecked(id, location)?;
         if !is_intact {
             tracing::error!(path = files.path(id), position, len, "a segment file fails its checksum");
@@ -142,7 +158,8 @@ impl Reader<'_> {
         Ok(chunk)
     }
 
-    /// Returns whatever is at the location, and whether it is the chunk. Fails only if the file is removed or cannot be opened.
+    /// Returns whatever is at the location, and whether it is the chunk. Fails only if the file is removed or cannot be
+    /// opened.
     pub(super) fn read_unchecked(&mut self, id: SegmentId, location: Location) -> Result<(&Bytes, bool), DiskError> {
         let (_, file) = match self.open.take() {
             Some(open) if open.0 == id => self.open.insert(open),
@@ -155,6 +172,7 @@ impl Reader<'_> {
         }
         self.buffer = location.with_head(buffer.into());
         let is_intact = location.matches(&self.buffer);
+        // The chunk was removed, and a hole is in its place. That is no damage.
         if !is_intact && self.files.links.is_given_up(id) {
             return Err(DiskError::NotFound { path: self.files.path(id) });
         }
@@ -162,14 +180,14 @@ impl Reader<'_> {
     }
 }
 
-/// Whether a key of [`RECORDS`] names a chunk that compaction wrote.
+/// Whether the key of a chunk names one that compaction wrote. Those have the highest bit of the partition's index set.
 pub(super) fn is_compacted(key: &[u8]) -> bool {
     key.get(8).is_some_and(|byte| byte & 0x80 != 0)
 }
 
-/// Also the most files that a commit has open.
+/// The most threads of one commit, and so the most files that it has open.
 const SYNC_THREADS_MAX: usize = 64;
 const FILES_PER_THREAD_MIN: usize = 4;
 
-/// Further damage is found again by a later read or scrub.
+/// The most damaged chunks that are remembered. Further damage is found again by a later read or scrub.
 pub(super) const DAMAGED_MAX: usize = 1 << 16;

@@ -36,6 +36,7 @@ use crate::tables::{RECORDS, SEGMENTS};
 pub(super) struct KeptChunks {
     /// For each partition of the snapshot, where the store's original chunks ended when it was first compared.
     ends: BTreeMap<Partition, i64>,
+    /// The compacted chunks of the snapshot that the store has too, by key.
     compacted: BTreeMap<Vec<u8>, ChunkSummary>,
 }
 
@@ -50,7 +51,9 @@ impl KeptChunks {
     pub(super) fn keep(&mut self, own: &PinnedView, key: &[u8], chunk: ChunkSummary) -> Result<bool, StoreError> {
         let Some((partition, end)) = original(key) else {
             let is_equal = own.locate(key)?.is_some_and(|(_, location)| summary(location) == chunk);
-            self.compacted.extend(is_equal.then(|| (key.to_vec(), chunk)));
+            if is_equal {
+                self.compacted.insert(key.to_vec(), chunk);
+            }
             return Ok(is_equal);
         };
         let own_end = match self.ends.get(&partition) {
@@ -74,7 +77,8 @@ impl KeptChunks {
     /// If an inner store fails, or `old` has lost a compacted chunk that it had. [`StoreError::Corrupt`] if one of the
     /// files is missing or too short.
     pub(super) fn hand_over(mut self, old: &AnySegmentStore, successor: &AnySegmentStore) -> Result<u64, StoreError> {
-        let (mut used, mut after) = (BTreeMap::new(), Some(Vec::new()));
+        let mut used = BTreeMap::new();
+        let mut after = Some(Vec::new());
         let mut rows = StoreBatch::default();
         while let Some(key) = after {
             if !rows.ops.is_empty() {
@@ -103,20 +107,31 @@ impl KeptChunks {
         used: &mut BTreeMap<SegmentId, Used>,
         rows: &mut StoreBatch,
     ) -> Result<Option<Vec<u8>>, StoreError> {
-        let (mut last, mut needed_from) = (None, None);
+        let mut last = None;
+        // The current partition, and the first offset that the snapshot needs of it.
+        let mut needed_from = None;
         old.scan_locations((Excluded(after), Unbounded), false, &mut |key, id, location| {
             let is_kept = match original(key) {
-                None => self.compacted.get(key) == Some(&summary(location)) && self.compacted.remove(key).is_some(),
+                None => {
+                    let is_equal = self.compacted.get(key) == Some(&summary(location));
+                    if is_equal {
+                        self.compacted.remove(key);
+                    }
+                    is_equal
+                }
                 Some((partition, end)) => {
                     if needed_from.is_none_or(|(of, _)| of != partition) {
                         needed_from = Some((partition, needed_offsets(snapshot, key)?.map_or(0, |range| range.start)));
                     }
-                    needed_from.is_some_and(|(_, start)| start < end) && self.ends.get(&partition) >= Some(&end)
+                    let is_needed = needed_from.is_some_and(|(_, start)| start < end);
+                    // A chunk that was written after the comparison has come with the snapshot.
+                    is_needed && self.ends.get(&partition) >= Some(&end)
                 }
             };
             if is_kept {
                 let used = used.entry(id).or_default();
-                (used.chunks, used.bytes) = (used.chunks + 1, used.bytes + location.len);
+                used.chunks += 1;
+                used.bytes += location.len;
                 rows.ops.push((RECORDS, Bytes::copy_from_slice(key), Some(location.encode_to_vec().into())));
             }
             last = (rows.ops.len() >= SLICE_ROWS).then(|| key.to_vec());
@@ -157,9 +172,10 @@ fn original(key: &[u8]) -> Option<(Partition, i64)> {
     Some((partition.try_into().ok()?, i64::from_be_bytes(*end) ^ i64::MIN))
 }
 
-/// Returns 0 if the partition has no original chunk.
+/// Returns where the partition's last original chunk ends, or 0 if it has none.
 fn last_end(view: &PinnedView, partition: Partition) -> Result<i64, StoreError> {
-    let (highest, mut end) = ([&partition[..], &[0xff; 8]].concat(), 0);
+    let highest = [&partition[..], &[0xff; 8]].concat();
+    let mut end = 0;
     view.scan_locations((Included(&partition), Included(&highest)), true, &mut |key, _, _| {
         end = original(key).map_or(0, |(_, end)| end);
         Ok(false)

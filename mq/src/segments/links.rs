@@ -23,6 +23,7 @@ use triune_storage::{Disk, DiskError, OpenMode};
 use super::location::SegmentId;
 use super::lock::lock;
 
+/// The links in one directory of segment files.
 #[derive(Debug)]
 pub(super) struct Links {
     disk: Arc<dyn Disk>,
@@ -31,7 +32,7 @@ pub(super) struct Links {
     unused: Mutex<BTreeMap<String, BTreeSet<SegmentId>>>,
 }
 
-/// What one commit adds to the list. It is stored with its length, and followed by a checksum.
+/// What one commit adds to a link's list of ranges. It is stored with its length, and followed by a checksum.
 #[derive(Message)]
 struct Ranges {
     #[prost(string, tag = "1")]
@@ -61,9 +62,18 @@ impl Links {
         let (positions, lens) = ranges.iter().copied().unzip();
         let mut record = Ranges { log_path: log_path.to_owned(), positions, lens }.encode_length_delimited_to_vec();
         record.extend(checksum(id, &record).to_be_bytes());
-        let list = self.disk.open(&id.path(&self.dir, "ranges"), OpenMode::Create);
-        let written = list.and_then(|list| list.write_at(list.len()?, &record).and_then(|()| list.sync()));
-        written.inspect_err(|_| _ = is_new.then(|| self.remove(id)))
+        let written = self.append_to_list(id, &record);
+        if written.is_err() && is_new {
+            // Undo the link. The caller needs the error of the write, not this one.
+            let _ = self.remove(id);
+        }
+        written
+    }
+
+    fn append_to_list(&self, id: SegmentId, record: &[u8]) -> Result<(), DiskError> {
+        let list = self.disk.open(&id.path(&self.dir, "ranges"), OpenMode::Create)?;
+        list.write_at(list.len()?, record)?;
+        list.sync()
     }
 
     /// Leaves the file to [`Self::remove_unused`]. Returns false, and does nothing, if it has no ranges.
@@ -101,6 +111,7 @@ impl Links {
         count > 0
     }
 
+    /// Removes the oldest unused link. Returns false if there is none, or if the log still has its file.
     fn remove_oldest(&self) -> Result<bool, DiskError> {
         let oldest = lock(&self.unused).first_key_value().and_then(|(path, ids)| Some((path.clone(), *ids.first()?)));
         let Some((log_path, id)) = oldest else { return Ok(false) };
@@ -109,12 +120,17 @@ impl Links {
         }
         let removed = self.punch_holes(id).and_then(|()| self.remove(id));
         let mut unused = lock(&self.unused);
-        if unused.get_mut(&log_path).is_some_and(|ids| ids.remove(&id) && ids.is_empty()) {
-            unused.remove(&log_path);
+        // A link whose removal has failed is forgotten too. The next start finds it again.
+        if let Some(ids) = unused.get_mut(&log_path) {
+            ids.remove(&id);
+            if ids.is_empty() {
+                unused.remove(&log_path);
+            }
         }
         removed.map(|()| true)
     }
 
+    /// Frees the link's ranges, unless this is the file's last name, whose removal frees all of it.
     fn punch_holes(&self, id: SegmentId) -> Result<(), DiskError> {
         let Some(file) = unless_missing(self.disk.open(&id.path(&self.dir, "log"), OpenMode::Write))? else {
             return Ok(());
@@ -133,7 +149,7 @@ impl Links {
         Ok(())
     }
 
-    /// If a crash brings the names back, the next start removes them again.
+    /// Removes the link and its list. If a crash brings the names back, the next start removes them again.
     fn remove(&self, id: SegmentId) -> Result<(), DiskError> {
         for extension in ["ranges", "log"] {
             unless_missing(self.disk.remove(&id.path(&self.dir, extension)))?;
@@ -141,7 +157,7 @@ impl Links {
         Ok(())
     }
 
-    /// Stops before the first damaged record. `None` if there is no list.
+    /// Reads a link's list up to its first damaged record. Returns `None` if there is no list.
     fn read_list(&self, id: SegmentId) -> Result<Option<Vec<Ranges>>, DiskError> {
         let Some(file) = unless_missing(self.disk.open(&id.path(&self.dir, "ranges"), OpenMode::Read))? else {
             return Ok(None);
@@ -158,7 +174,8 @@ impl Links {
     }
 }
 
-/// It covers the name too, so that the blocks of another list are not mistaken for this one.
+/// Returns the checksum of a record. It covers the link's name too, so that the blocks of another list are not mistaken
+/// for this one's.
 fn checksum(id: SegmentId, record: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&id.key()), record)
 }

@@ -1,4 +1,8 @@
 //! The name of a segment file, and the place of a chunk in it.
+//!
+//! A *chunk* is a run of one partition's batches. `SegmentStore` appends it to a file of its topic, and keeps a
+//! [`Location`] as its row. If the file is a link to the log, it has the batch as the producer sent it. The location
+//! then also has the chunk's *head*: the first bytes, in which the queue has since put the offset.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use prost::Message;
@@ -6,10 +10,11 @@ use triune_storage::{CHUNK_HEAD_BYTES, StoreError};
 
 use crate::tables::RECORDS;
 
+/// Names a segment file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SegmentId {
     pub(super) topic: u64,
-    /// Unique in the directory, and higher for newer files.
+    /// The file's number. It is unique in the directory, and higher for newer files.
     pub(super) number: u64,
 }
 
@@ -41,10 +46,11 @@ pub(super) struct Location {
     pub(super) position: u64,
     #[prost(uint64, tag = "3")]
     pub(super) len: u64,
-    /// Unlike the batches' own checksums, it covers their offsets and detects another partition's bytes.
+    /// The checksum of the chunk. Unlike the batches' own, it covers their offsets and detects another partition's
+    /// bytes.
     #[prost(fixed32, tag = "4")]
     pub(super) crc: u32,
-    /// Only in a file of the log, which has the batch without its offset.
+    /// Set only in a file of the log, which has the batch without its offset.
     #[prost(message, optional, tag = "5")]
     head: Option<Head>,
 }
@@ -60,7 +66,7 @@ impl Location {
         Self { segment: id.number, position, len: chunk.len() as u64, crc: crc32c::crc32c(chunk), head: None }
     }
 
-    /// For a file that has the chunk at `position`, but with another head.
+    /// Makes the location in a file that has the chunk at `position`, but with another head.
     pub(super) fn in_log(id: SegmentId, position: u64, chunk: &[u8]) -> Self {
         let mut head = chunk;
         Self { head: Some(Head(head.get_u64(), head.get_u64())), ..Self::new(id, position, chunk) }
@@ -80,6 +86,7 @@ impl Location {
         chunk.len() as u64 == self.len && crc32c::crc32c(chunk) == self.crc
     }
 
+    /// Decodes a row of [`RECORDS`] in the inner store.
     pub(super) fn from_row(key: &[u8], row: &[u8]) -> Result<(SegmentId, Self), StoreError> {
         let location = Self::decode(row).map_err(|_| CORRUPT)?;
         Ok((SegmentId { topic: topic_of(key), number: location.segment }, location))

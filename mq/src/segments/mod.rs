@@ -7,6 +7,8 @@
 //!
 //! commit: append chunks ─▶ sync files and directory ─▶ commit the inner store ─▶ remove unused files
 //! ```
+//! A *chunk* is a run of one partition's batches, and one row to the queue.
+//!
 //! A topic's partitions share its files, so a commit costs one sync per topic, however many partitions it touches.
 //! The syncs of many topics run concurrently. No file stays open between calls. A chunk that the log already has
 //! is not appended: its segment is a link to the log's file.
@@ -17,7 +19,8 @@
 //!    writes a damaged chunk again, in a new place.
 //! 3. A file is removed with its last chunk. An older view then fails to read that chunk, unless it is pinned.
 //! 4. A commit is atomic, with one exception: on a full disk, removals of chunks are committed first. Otherwise
-//!    deleting records could not make room for the commit that deletes them. A compacted chunk waits for its replacement.
+//!    deleting records could not make room for the commit that deletes them. A compacted chunk waits for its
+//!    replacement.
 //! 5. A commit that empties a topic's row in [`TOPICS`] removes all its files at once. Its rows in [`RECORDS`] then
 //!    appear only in `scan_keys`, until the queue has swept them.
 //!
@@ -45,7 +48,7 @@ use prost::Message;
 use triune_storage::{Disk, FindInLog, KeyRange, OrderedStore, StoreBatch, StoreError, StoreView, Table};
 use triune_transport::Nanos;
 
-use self::files::{Files, is_compacted};
+use self::files::{Append, Files, is_compacted};
 use self::location::{Location, SegmentId, topic_of};
 use self::lock::lock;
 use self::pins::Pins;
@@ -59,12 +62,14 @@ pub struct SegmentStore<S: ?Sized> {
     pins: Pins,
     /// The topics that have lost chunks since `reclaim` last looked at them.
     shrunk: Mutex<Topics>,
+    /// The run of `reclaim` that is under way.
     reclaiming: Mutex<Option<reclaim::Run>>,
     /// The newest links, by the log's name of the file and by topic. Later commits may add chunks to them.
     open_links: Mutex<BTreeMap<(String, u64), SegmentId>>,
     link_warning: Once,
-    /// Shared with a successor.
+    /// The number of the next file. It is shared with a successor.
     next_segment: Arc<AtomicU64>,
+    /// Set after a commit with an unknown outcome, or when a successor has taken over. No commit is accepted then.
     poisoned: AtomicBool,
     inner: S,
 }
@@ -72,7 +77,7 @@ pub struct SegmentStore<S: ?Sized> {
 /// A row of [`SEGMENTS`].
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 struct Segment {
-    /// In a link, the size of all chunks that it has had.
+    /// The committed length of the file. In a link, the size of all chunks that it has had.
     #[prost(uint64, tag = "1")]
     len: u64,
     /// How many rows point into the file.
@@ -81,7 +86,7 @@ struct Segment {
     /// The bytes of its removed chunks.
     #[prost(uint64, tag = "3")]
     unused: u64,
-    /// See `links`.
+    /// Whether the file is a second name of a file of the log. See `links`.
     #[prost(bool, tag = "4")]
     is_link: bool,
 }
@@ -99,6 +104,7 @@ struct Change {
 /// The chunks that stay in files of the log, by key.
 type Linked<'a> = BTreeMap<&'a Bytes, (SegmentId, Location)>;
 
+/// Topics by their numbers.
 type Topics = BTreeSet<u64>;
 
 type Changes = BTreeMap<SegmentId, Change>;
@@ -149,7 +155,9 @@ impl<S: OrderedStore> SegmentStore<S> {
         let committed = segments(&*self.inner.view()?, (Bound::Unbounded, Bound::Unbounded), usize::MAX)?;
         for (id, segment) in &committed {
             self.files.require(*id, segment.len)?;
-            lock(&self.shrunk).extend(segment.is_sparse().then_some(id.topic));
+            if segment.is_sparse() {
+                lock(&self.shrunk).insert(id.topic);
+            }
         }
         self.pins.release_files();
         for id in self.files.list()? {
@@ -214,9 +222,17 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
         let deleted =
             batch.ops.iter().filter(|(table, _, row)| *table == TOPICS && row.as_ref().is_none_or(Bytes::is_empty));
         let deleted: Topics = deleted.map(|(_, key, _)| topic_of(key)).collect();
-        commit(batch, &chunks, &deleted).inspect_err(|error| self.poisoned.store(!error.is_full(), Ordering::Release))
+
+        let result = commit(batch, &chunks, &deleted);
+        if let Err(error) = &result {
+            // Only a full disk is known to have changed nothing.
+            self.poisoned.store(!error.is_full(), Ordering::Release);
+        }
+        result
     }
 
+    /// Commits. On a full disk it frees what it can, commits the removals of chunks alone, and then tries the rest
+    /// again.
     fn commit_making_room(&self, rows: StoreBatch, chunks: &Chunks, deleted: &Topics) -> Result<(), StoreError> {
         let full = match self.commit_atomically(rows.clone(), chunks, deleted) {
             Err(error) if error.is_full() => error,
@@ -224,6 +240,7 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
         };
         let puts = chunks.iter().filter(|(_, chunk)| chunk.is_some());
         let growing: Topics = puts.map(|(key, _)| topic_of(key)).collect();
+        // The removal of a compacted chunk waits for its replacement.
         let (rest, removals): (Chunks, Chunks) = chunks
             .clone()
             .into_iter()
@@ -246,6 +263,8 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
         result
     }
 
+    /// Writes and syncs the new chunks, and adds the rows that list them. The caller commits `rows`, and then calls
+    /// `finish`.
     fn write_chunks(
         &self,
         chunks: &Chunks,
@@ -256,10 +275,16 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
         let linked = self.link(chunks, in_log)?;
         let changes = self.place(chunks, deleted, &linked, rows)?;
         let grown = changes.iter().filter(|(_, change)| !change.appended.is_empty());
-        let appends: Vec<_> = grown.map(|(id, change)| (*id, change.len_before, change.appended.as_slice())).collect();
+        let appends: Vec<_> = grown
+            .map(|(id, change)| Append { id: *id, position: change.len_before, chunks: &change.appended })
+            .collect();
         let has_new_names = changes.values().any(|change| change.len_before == 0 && change.has_grown());
-        let sync_names = |()| if has_new_names { self.files.sync_names() } else { Ok(()) };
-        let result = self.files.append_all(&appends).and_then(sync_names).map_err(StoreError::from);
+
+        let mut result = self.files.append_all(&appends);
+        if result.is_ok() && has_new_names {
+            result = self.files.sync_names();
+        }
+        let result = result.map_err(StoreError::from);
         if result.is_err() {
             self.finish(&changes, &result);
         }
@@ -271,8 +296,11 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
         match result {
             Ok(()) => {
                 let unused = changes.iter().filter(|(_, change)| change.len_before > 0 && change.after.chunks == 0);
-                unused.for_each(|(id, _)| self.pins.remove_when_unpinned(&self.files, *id));
-                // `reclaim` has only the time between commits, so each commit removes as many links as it may have made.
+                for (id, _) in unused {
+                    self.pins.remove_when_unpinned(&self.files, *id);
+                }
+                // `reclaim` has only the time between commits, so each commit removes as many links as it may have
+                // made.
                 self.files.links.remove_unused(changes.values().filter(|change| change.has_grown()).count());
             }
             Err(error) if error.is_full() => {
@@ -292,7 +320,9 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
                 by_file.entry((range.path, topic_of(key))).or_default().push((key, range.position, chunk));
             }
         }
-        let (mut linked, mut open_links) = (Linked::new(), lock(&self.open_links));
+
+        let mut linked = Linked::new();
+        let mut open_links = lock(&self.open_links);
         for ((log_path, topic), puts) in by_file {
             // A link without a row has lost its last chunk, or its first commit has failed.
             let open = match open_links.remove(&(log_path.clone(), topic)) {
@@ -356,6 +386,7 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
                 rows.ops.push((RECORDS, key.clone(), Some(location.encode_to_vec().into())));
                 continue;
             }
+            // The chunks are sorted by topic, so its newest file is looked up once.
             if active.is_none_or(|id| id.topic != topic) {
                 let last = last_segments(&*view, topic, LINKS_SKIPPED_MAX + 1)?;
                 active = last.into_iter().rfind(|(_, segment)| !segment.is_link).map(|(id, _)| id);
@@ -373,6 +404,7 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
         Ok(changes)
     }
 
+    /// Cuts a file down to its committed state. A committed link is never shortened.
     fn trim(&self, id: SegmentId, committed: Segment) -> Result<(), StoreError> {
         if committed.is_link { Ok(()) } else { Ok(self.files.trim(id, committed.len)?) }
     }
@@ -432,6 +464,7 @@ impl Change {
     }
 }
 
+/// Returns what this commit does to a segment, starting from its row if it is the first change.
 fn change<'a>(changes: &'a mut Changes, view: &dyn StoreView, id: SegmentId) -> Result<&'a mut Change, StoreError> {
     Ok(match changes.entry(id) {
         btree_map::Entry::Occupied(entry) => entry.into_mut(),
@@ -442,11 +475,12 @@ fn change<'a>(changes: &'a mut Changes, view: &dyn StoreView, id: SegmentId) -> 
     })
 }
 
-/// A segment without a row is empty.
+/// Reads the row of a segment. A segment without a row is empty.
 fn segment(view: &dyn StoreView, id: SegmentId) -> Result<Segment, StoreError> {
     Segment::decode(view.get(SEGMENTS, &id.key())?.unwrap_or_default()).map_err(|_| CORRUPT)
 }
 
+/// Reads the newest `count_max` segments of a topic.
 fn last_segments(
     view: &dyn StoreView,
     topic: u64,
@@ -473,7 +507,7 @@ fn segments(
 /// A segment of this size gets no more chunks.
 const SEGMENT_BYTES: u64 = if cfg!(test) { 2 << 10 } else { 128 << 20 };
 
-/// A flush links only a few topics, because each must bring many bytes.
+/// The most links that can get further chunks. A flush links only a few topics, because each must bring many bytes.
 const OPEN_LINKS_MAX: usize = 256;
 /// After more links than this, a topic's small chunks begin a new file.
 const LINKS_SKIPPED_MAX: usize = 15;

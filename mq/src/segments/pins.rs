@@ -1,5 +1,6 @@
 //! Pins: they delay the removal of segment files for views that are read for a long time.
 //!
+//! A snapshot or a backup takes a pinned view.
 //! A file that loses its last chunk is shared by the pins that can see it, and the last of them removes it.
 
 use std::sync::{Arc, Mutex, Weak};
@@ -8,6 +9,7 @@ use super::files::Files;
 use super::location::SegmentId;
 use super::lock::lock;
 
+/// The pins of one store. Each lives as long as its view.
 #[derive(Debug, Default)]
 pub(super) struct Pins(Mutex<Vec<Weak<Pin>>>);
 
@@ -15,6 +17,7 @@ pub(super) struct Pins(Mutex<Vec<Weak<Pin>>>);
 pub(super) struct Pin {
     /// Files from this number on are newer than the view.
     segments_below: u64,
+    /// The files that would be gone without this pin.
     kept: Mutex<Vec<Arc<Unused>>>,
 }
 
@@ -34,6 +37,7 @@ impl Pins {
         pin
     }
 
+    /// Removes a file now, or when the last view that can see it is dropped.
     pub(super) fn remove_when_unpinned(&self, files: &Arc<Files>, id: SegmentId) {
         let unused = Arc::new(Unused { files: Arc::clone(files), id });
         for pin in self.live().iter().filter(|pin| id.number < pin.segments_below) {
@@ -43,7 +47,9 @@ impl Pins {
 
     /// Removes the files that only pins keep.
     pub(super) fn release_files(&self) {
-        self.live().iter().for_each(|pin| lock(&pin.kept).clear());
+        for pin in &self.live() {
+            lock(&pin.kept).clear();
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -56,7 +62,7 @@ impl Pins {
 }
 
 impl Drop for Pins {
-    /// The next store in this directory may reuse the names.
+    /// Removes the kept files now, because the next store in this directory may reuse their names.
     fn drop(&mut self) {
         self.release_files();
     }

@@ -3,6 +3,8 @@
 //! Large writes and reads of segment files bypass the page cache. This buffer takes its place: it is filled while a
 //! consumer still works on its last response, and consumers at about the same offset share it.
 //!
+//! An *extent* here is a run of adjacent chunks in one file, which takes one read.
+//!
 //! 1. An extent is read once. A second thread that needs it waits for the first.
 //! 2. Only chunks that match their checksums are kept. Any failure is left to an ordinary read, which reports it.
 //! 3. A new extent never displaces one that a consumer is still expected to fetch. Too many consumers therefore lose
@@ -20,10 +22,10 @@ use super::location::{Location, SegmentId};
 
 #[derive(Debug, Default)]
 pub(super) struct ReadAhead {
-    /// Oldest first, each with the value of `offered_bytes` when it came.
+    /// The extents, oldest first, each with the value of `offered_bytes` when it came.
     extents: VecDeque<(u64, Arc<Extent>)>,
     bytes: u64,
-    /// All that was offered so far. It serves as a clock.
+    /// The size of all extents that were ever offered. It serves as a clock, to recognize an abandoned extent.
     offered_bytes: u64,
     /// The first call of `free_if_idle` since the last use.
     idle_since: Option<Nanos>,
@@ -35,7 +37,7 @@ pub(super) struct Extent {
     id: SegmentId,
     locations: Vec<Location>,
     chunks: OnceLock<Vec<Bytes>>,
-    /// A consumer has reached the last chunk.
+    /// Whether a consumer has reached the last chunk.
     is_fetched: AtomicBool,
 }
 
@@ -43,6 +45,7 @@ pub(super) struct Extent {
 pub(super) type ReadBulk<'a> = dyn Fn(SegmentId, u64, usize) -> Option<Bytes> + 'a;
 
 impl ReadAhead {
+    /// Returns the extent that has this chunk.
     pub(super) fn find(&mut self, id: SegmentId, location: Location) -> Option<Arc<Extent>> {
         self.idle_since = None;
         let mut extents = self.extents.iter().rev().map(|(_, extent)| extent);
@@ -59,22 +62,30 @@ impl ReadAhead {
                 _ => extents.push(Extent::new(id, location)),
             }
         }
-        extents.into_iter().filter(|extent| extent.len() >= EXTENT_BYTES_MIN).map_while(|it| self.insert(it)).collect()
+        let mut admitted = Vec::new();
+        for extent in extents.into_iter().filter(|extent| extent.len() >= EXTENT_BYTES_MIN) {
+            let Some(extent) = self.insert(extent) else { break };
+            admitted.push(extent);
+        }
+        admitted
     }
 
     pub(super) fn free_if_idle(&mut self, now: Nanos) {
-        if now.since(*self.idle_since.get_or_insert(now)) >= IDLE_MAX {
+        let idle_since = *self.idle_since.get_or_insert(now);
+        if now.since(idle_since) >= IDLE_MAX {
             *self = Self::default();
         }
     }
 
+    /// Adds an extent in place of fetched or abandoned ones. Returns `None` if those leave too little room.
     fn insert(&mut self, extent: Extent) -> Option<Arc<Extent>> {
         self.offered_bytes += extent.len();
         while self.bytes + extent.len() > BUFFER_BYTES {
             let is_done = |(since, old): &(u64, Arc<Extent>)| {
                 old.is_fetched.load(Ordering::Relaxed) || self.offered_bytes - since > ABANDONED_AFTER_BYTES
             };
-            let (_, old) = self.extents.remove(self.extents.iter().position(is_done)?)?;
+            let index = self.extents.iter().position(is_done)?;
+            let (_, old) = self.extents.remove(index)?;
             self.bytes -= old.len();
         }
         let extent = Arc::new(extent);
@@ -85,7 +96,7 @@ impl ReadAhead {
 }
 
 impl Extent {
-    /// Returns the chunks before the first one that is damaged or unreadable.
+    /// Reads the extent unless it has been read. Returns the chunks before the first one that is damaged or unreadable.
     pub(super) fn load(&self, read: &ReadBulk<'_>) -> &[Bytes] {
         self.chunks.get_or_init(|| {
             let mut rest = read(self.id, self.start(), self.len() as usize).unwrap_or_default();
@@ -98,6 +109,7 @@ impl Extent {
         })
     }
 
+    /// Returns one chunk for a consumer, or `None` if an ordinary read must get it.
     pub(super) fn fetch(&self, read: &ReadBulk<'_>, id: SegmentId, location: Location) -> Option<Bytes> {
         let index = self.index_of(id, location)?;
         let chunk = self.load(read).get(index).cloned();
@@ -132,7 +144,7 @@ impl Extent {
     }
 }
 
-/// A single chunk may be larger.
+/// The size limit of an extent with more than one chunk.
 const EXTENT_BYTES_MAX: u64 = if cfg!(test) { 1 << 10 } else { 512 << 10 };
 /// Smaller reads are served well by the page cache. This also bounds the search for a chunk.
 const EXTENT_BYTES_MIN: u64 = EXTENT_BYTES_MAX / 8;

@@ -1,7 +1,10 @@
 //! Moves the last chunks out of files that are mostly unused.
 //!
 //! Retention usually empties whole files. But partitions share files, so a quiet partition or a compacted chunk could
-//! keep each of them alive. Chunks are moved only while more than half of their topic's bytes are unused.
+//! keep each of them alive. Such a file is *sparse*. A [`Run`] scans one topic's rows and commits the chunks of its
+//! sparse files again, which moves them to the newest file.
+//!
+//! Chunks are moved only while more than half of their topic's bytes are unused.
 
 use std::collections::BTreeSet;
 use std::ops::Bound::Excluded;
@@ -18,12 +21,15 @@ use crate::tables::RECORDS;
 #[derive(Debug)]
 pub(super) struct Run {
     topic: u64,
+    /// The files to empty.
     sources: BTreeSet<SegmentId>,
     last_key: Vec<u8>,
 }
 
 impl<S: OrderedStore> SegmentStore<S> {
-    /// Removes an unused link or moves up to 4 MiB of chunks to free disk space, and returns whether to call it again. It counts as a commit.
+    /// Frees disk space: removes an unused link, or moves up to 4 MiB of chunks. Returns whether to call it again.
+    ///
+    /// It counts as a commit.
     ///
     /// # Errors
     /// As [`OrderedStore::commit`], or if a chunk is damaged. A full disk is not an error.
@@ -31,6 +37,7 @@ impl<S: OrderedStore> SegmentStore<S> {
         if self.files.links.remove_unused(1) {
             return Ok(true);
         }
+        // A pinned view would keep the old files, so moving chunks would only take more space.
         if !self.pins.is_empty() {
             return Ok(false);
         }
@@ -43,14 +50,17 @@ impl<S: OrderedStore> SegmentStore<S> {
         let mut moves = StoreBatch::default();
         let has_more = self.read_slice(&mut run, &mut moves)?;
         // Writing a chunk again gives it a place at the end of the topic's newest file.
-        match if moves.ops.is_empty() { Ok(()) } else { self.commit(moves) } {
-            Err(error) if error.is_full() => return Ok(false),
-            result => result?,
+        if !moves.ops.is_empty() {
+            match self.commit(moves) {
+                Err(error) if error.is_full() => return Ok(false),
+                result => result?,
+            }
         }
         *current = has_more.then_some(run);
         Ok(true)
     }
 
+    /// Chooses the files to empty, those with the least to move first. Returns `None` if the topic needs no run.
     fn plan_run(&self, topic: u64) -> Result<Option<Run>, StoreError> {
         let mut segments = Vec::from_iter(last_segments(&*self.inner.view()?, topic, usize::MAX)?);
         let sum = |bytes: fn(&Segment) -> u64| segments.iter().map(|(_, segment)| bytes(segment)).sum::<u64>();
@@ -60,19 +70,26 @@ impl<S: OrderedStore> SegmentStore<S> {
         segments.retain(|(_, segment)| segment.is_sparse());
         segments.sort_by_key(|(_, segment)| segment.used());
         // The sources may all remain until the end of the run. Their copies must not fill the disk.
-        let (room, mut needed) = (self.files.free_bytes()? / 4, 0);
-        let fitting = segments.iter().take_while(|(_, segment)| {
+        let room = self.files.free_bytes()? / 4;
+        let mut needed = 0;
+        let mut sources = BTreeSet::new();
+        for (id, segment) in &segments {
             needed += segment.used();
-            needed <= room
-        });
-        let sources: BTreeSet<_> = fitting.map(|(id, _)| *id).collect();
+            if needed > room {
+                break;
+            }
+            sources.insert(*id);
+        }
         Ok((!sources.is_empty()).then(|| Run { topic, sources, last_key: topic.to_be_bytes().into() }))
     }
 
-    /// Returns whether rows remain.
+    /// Adds the next chunks of the run's files to `moves`, and returns whether rows remain.
     fn read_slice(&self, run: &mut Run, moves: &mut StoreBatch) -> Result<bool, StoreError> {
-        let (after, below) = (run.last_key.clone(), (run.topic + 1).to_be_bytes());
-        let (mut reader, mut cost, mut result) = (self.files.reader(), 0, Ok(()));
+        let after = run.last_key.clone();
+        let below = (run.topic + 1).to_be_bytes();
+        let mut reader = self.files.reader();
+        let mut cost = 0;
+        let mut result = Ok(());
         self.inner.view()?.scan(RECORDS, (Excluded(&after), Excluded(&below)), false, &mut |key, row| {
             key.clone_into(&mut run.last_key);
             cost += ROW_COST_BYTES;
@@ -91,7 +108,7 @@ impl<S: OrderedStore> SegmentStore<S> {
 }
 
 impl Segment {
-    /// Such a file gets no more chunks.
+    /// Whether most of the file is unused. Such a file gets no more chunks.
     pub(super) const fn is_sparse(&self) -> bool {
         self.unused > self.used() && self.unused >= UNUSED_BYTES_MIN
     }

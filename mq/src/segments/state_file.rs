@@ -1,4 +1,7 @@
 //! Segment files as the [`StateFile`] of a replica.
+//!
+//! The member flushes, snapshots and replaces a group's state through the traits of `triune_storage`, without knowing
+//! the queue. This file implements them by calling the methods of the same names in the other files of `segments`.
 
 use std::any::Any;
 use std::ops::Bound;
@@ -17,7 +20,7 @@ use crate::tables::RECORDS;
 type Segments = SegmentStore<Arc<dyn OrderedStore>>;
 
 impl Segments {
-    /// Returns `None` for a state file of another kind.
+    /// Returns the segment store behind a state file, or `None` for a state file of another kind.
     pub fn of(file: &dyn StateFile) -> Option<&Self> {
         (file as &dyn Any).downcast_ref()
     }
@@ -40,6 +43,7 @@ impl StateFile for Segments {
         Some(Box::new(KeptChunks::default()))
     }
 
+    /// Writes the chunks, and returns the rows, so that the member can commit those of several groups together.
     fn stage(&self, batch: StoreBatch, in_log: &mut FindInLog<'_>) -> Result<Staged<'_>, StoreError> {
         self.with_parts(batch, |mut rows, chunks, deleted| {
             let changes = self.write_chunks(chunks, deleted, in_log, &mut rows)?;

@@ -1,4 +1,7 @@
 //! A view of the inner store that replaces each location with its chunk.
+//!
+//! In the inner store, a row of [`RECORDS`] only says where a chunk of batches lies in a segment file. A reader of this
+//! view gets the chunk itself, verified against its checksum. All other tables pass through.
 
 use std::ops::Bound::Included;
 use std::sync::Arc;
@@ -12,11 +15,11 @@ use super::lock::lock;
 use super::pins::Pin;
 use crate::tables::{RECORDS, SEGMENTS};
 
-/// The view that [`SegmentStore::pinned_view`](crate::SegmentStore::pinned_view) returns.
+/// A view of a [`SegmentStore`](crate::SegmentStore). If it is pinned, its files stay on disk until it is dropped.
 pub struct PinnedView {
     pub(super) inner: Box<dyn StoreView>,
     pub(super) files: Arc<Files>,
-    /// `None` in an ordinary view, which is short-lived.
+    /// The pin, or `None` in an ordinary view, which is short-lived.
     pub(super) _pin: Option<Arc<Pin>>,
 }
 
@@ -30,14 +33,17 @@ impl PinnedView {
         Ok(found)
     }
 
-    /// Skips the rows that a deleted topic has left behind.
+    /// Visits the locations of chunks while `visit` returns true. It skips the rows that a deleted topic has left
+    /// behind.
     pub(super) fn scan_locations(
         &self,
         range: KeyRange<'_>,
         reverse: bool,
         visit: &mut Visit<'_>,
     ) -> Result<(), StoreError> {
-        let (mut more, mut listed) = (Ok(true), None);
+        let mut more = Ok(true);
+        // The last segment that is known to have a row. It spares a look-up for each of its chunks.
+        let mut listed = None;
         self.inner.scan(RECORDS, range, reverse, &mut |key, row| {
             more = Location::from_row(key, row).and_then(|(id, location)| {
                 if listed != Some(id) && self.inner.get(SEGMENTS, &id.key())?.is_none() {
@@ -93,9 +99,8 @@ impl StoreView for PinnedView {
         let mut reader = self.files.reader();
         self.scan_locations(range, false, &mut |key, id, location| {
             let extent = lock(&self.files.read_ahead).find(id, location);
-            let chunk = match extent
-                .and_then(|extent| extent.fetch(&|id, at, len| self.files.read_bulk(id, at, len).ok(), id, location))
-            {
+            let read_bulk = |id, at, len| self.files.read_bulk(id, at, len).ok();
+            let chunk = match extent.and_then(|extent| extent.fetch(&read_bulk, id, location)) {
                 Some(chunk) => chunk,
                 None => reader.read(key, id, location)?.clone(),
             };
@@ -107,14 +112,17 @@ impl StoreView for PinnedView {
         if table != RECORDS {
             return self.inner.prefetch(table, range, bytes);
         }
-        let (mut chunks, mut left) = (Vec::new(), bytes as u64);
+        let mut chunks = Vec::new();
+        let mut left = bytes as u64;
         let _reported_by_the_scan = self.scan_locations(range, false, &mut |_, id, location| {
             chunks.push((id, location));
             left = left.saturating_sub(location.len);
             Ok(left > 0 && chunks.len() < PREFETCH_CHUNKS_MAX)
         });
         let extents = lock(&self.files.read_ahead).admit(chunks);
-        extents.iter().for_each(|extent| _ = extent.load(&|id, at, len| self.files.read_bulk(id, at, len).ok()));
+        for extent in &extents {
+            extent.load(&|id, at, len| self.files.read_bulk(id, at, len).ok());
+        }
     }
 
     fn scan_keys(

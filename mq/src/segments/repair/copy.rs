@@ -1,4 +1,7 @@
 //! The peer's side of a repair: cuts the requested bytes out of its own chunks.
+//!
+//! Replicas have the same bytes for a partition, but end their chunks at different offsets. So the requested bytes can
+//! end inside one of the peer's chunks, and reach back over several more.
 
 use std::ops::Bound::Included;
 
@@ -12,7 +15,7 @@ use crate::batch::BatchView;
 /// The bytes of a partition that end at a chunk's end offset.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(super) struct ChunkCopy {
-    /// Fewer than requested if the sender has removed the older ones.
+    /// The bytes. They are fewer than requested if the sender has removed the older ones.
     #[prost(bytes = "bytes", tag = "1")]
     pub(super) bytes: Bytes,
     /// Whether they come from chunks that match their checksums. A damaged copy may still have the missing bytes.
@@ -20,13 +23,15 @@ pub(super) struct ChunkCopy {
     pub(super) is_intact: bool,
 }
 
-/// Returns `None` if this replica has no batch that ends where `key` does.
+/// Returns up to `len` bytes below the end offset in `key`, or `None` if this replica has no batch that ends there.
 pub(super) fn read(store: &AnySegmentStore, key: &[u8], len: u64) -> Result<Option<ChunkCopy>, StoreError> {
     let Some((partition, end)) = key.split_last_chunk().filter(|(partition, _)| partition.len() == 12) else {
         return Ok(None);
     };
     let end_offset = i64::from_be_bytes(*end) ^ i64::MIN;
-    let (view, mut last_key) = (store.locations()?, None);
+    let view = store.locations()?;
+    // The first chunk that reaches the end offset has the last of the bytes.
+    let mut last_key = None;
     let highest = [partition, &[0xff; 8]].concat();
     view.scan_locations((Included(key), Included(&highest)), false, &mut |found, _, _| {
         last_key = Some(found.to_vec());
@@ -34,8 +39,10 @@ pub(super) fn read(store: &AnySegmentStore, key: &[u8], len: u64) -> Result<Opti
     })?;
     let Some(last_key) = last_key else { return Ok(None) };
 
-    let (mut reader, mut missing) = (store.files.reader(), len.min(COPY_BYTES_MAX) as usize);
-    let (mut parts, mut is_intact) = (Vec::new(), true);
+    let mut reader = store.files.reader();
+    let mut missing = len.min(COPY_BYTES_MAX) as usize;
+    let mut parts = Vec::new();
+    let mut is_intact = true;
     view.scan_locations((Included(partition), Included(&last_key)), true, &mut |found, id, location| {
         let (chunk, matches) = reader.read_unchecked(id, location)?;
         if !matches {
@@ -55,15 +62,19 @@ pub(super) fn read(store: &AnySegmentStore, key: &[u8], len: u64) -> Result<Opti
 /// Finds where the batches below `offset` end.
 fn position_of(offset: i64, chunk: &[u8], is_intact: bool) -> Option<usize> {
     // One damaged length hides all later batches from a walk.
-    let searched = if is_intact { None } else { BatchView::search(chunk, offset) };
-    searched.or_else(|| {
-        let mut position = 0;
-        BatchView::all(chunk).find_map(|batch| {
-            position += batch.len();
-            (batch.end_offset() == offset).then_some(position)
-        })
-    })
+    if !is_intact && let Some(position) = BatchView::search(chunk, offset) {
+        return Some(position);
+    }
+
+    let mut position = 0;
+    for batch in BatchView::all(chunk) {
+        position += batch.len();
+        if batch.end_offset() == offset {
+            return Some(position);
+        }
+    }
+    None
 }
 
-/// No chunk is as large.
+/// The size limit of a copy, whatever a peer asks for. No chunk is as large.
 const COPY_BYTES_MAX: u64 = crate::BATCH_BYTES_MAX as u64 + (8 << 20);

@@ -4,8 +4,8 @@
 //! a read or the scrub fails ─▶ damaged ─ request to a peer ─▶ its copy ─ rebuild ─▶ an ordinary commit of the chunk
 //!                                 ▲──────── no answer, or no match: the next peer ───────┘
 //! ```
-//! Replicas end their chunks at different offsets, but hold the same bytes for a partition. A request therefore names the
-//! chunk's end offset and its length, and a peer returns that many bytes from below that offset.
+//! Replicas end their chunks at different offsets, but hold the same bytes for a partition. A request therefore names
+//! the chunk's end offset and its length, and a peer returns that many bytes from below that offset.
 //!
 //! 1. A chunk is written only if it matches the checksum in its row. The one exception is in `rebuild::needed_part`.
 //!    So a peer may lag, lead or be damaged itself, and messages may be lost, repeated or late.
@@ -36,11 +36,12 @@ use crate::tables::RECORDS;
 
 /// Finds and repairs damage in one replica's segment files, and supplies the other replicas.
 ///
-/// Its methods take the stores of all groups that are here. They read files and may commit, so call them between commits.
+/// Its methods take the stores of all groups that are here. They read files and may commit, so call them between
+/// commits.
 #[derive(Debug)]
 pub struct Repairer {
     scrub: Scrub,
-    /// By group and key.
+    /// The chunks that wait for a copy, by group and key.
     damaged: BTreeMap<(u32, Bytes), Damage>,
     stats: RepairStats,
 }
@@ -60,7 +61,7 @@ pub struct RepairMessage {
     key: Bytes,
     #[prost(uint64, tag = "3")]
     len: u64,
-    /// `None` in a request.
+    /// The answer, or `None` in a request.
     #[prost(message, optional, tag = "4")]
     copy: Option<ChunkCopy>,
 }
@@ -81,8 +82,10 @@ pub struct RepairStats {
     pub scrubs: u64,
 }
 
+/// The attempts to repair one chunk.
 #[derive(Debug)]
 struct Damage {
+    /// 0 until a read has confirmed the damage.
     attempts: u64,
     ask_at: Nanos,
 }
@@ -107,18 +110,24 @@ impl Repairer {
         // A replica that has moved away takes its damage with it.
         self.damaged.retain(|(group, _), _| stores.contains_key(group));
         for (&group, store) in stores {
-            store.files.take_damaged().into_iter().for_each(|key| self.add(now, group, key));
+            for key in store.files.take_damaged() {
+                self.add(now, group, key);
+            }
         }
         let mut due: Vec<_> = self.damaged.iter().filter(|(_, damage)| damage.ask_at <= now).collect();
         // Chunks that no peer has must not hold up the others.
         due.sort_by_key(|(_, damage)| damage.ask_at);
         let due: Vec<_> = due.into_iter().take(REQUESTS_MAX).map(|(chunk, _)| chunk.clone()).collect();
-        let (mut requests, mut bytes) = (Vec::new(), 0);
+
+        let mut requests = Vec::new();
+        let mut bytes = 0;
         for (group, key) in due {
             let Some((location, _)) = self.still_damaged(stores, group, &key) else { continue };
-            let peer =
-                self.damaged.get_mut(&(group, key.clone())).and_then(|damage| damage.next_peer(now, &peers(group)));
-            requests.extend(peer.map(|peer| (peer, RepairMessage { group, key, len: location.len, copy: None })));
+            if let Some(damage) = self.damaged.get_mut(&(group, key.clone()))
+                && let Some(peer) = damage.next_peer(now, &peers(group))
+            {
+                requests.push((peer, RepairMessage { group, key, len: location.len, copy: None }));
+            }
             bytes += location.len;
             if bytes >= REQUESTED_BYTES_MAX {
                 break;
@@ -129,12 +138,19 @@ impl Repairer {
 
     /// Handles a peer's message, and returns the answer for that peer.
     pub fn receive(&mut self, stores: &GroupStores<'_>, message: RepairMessage) -> Option<RepairMessage> {
-        let (RepairMessage { group, key, len, .. }, store) = (&message, stores.get(&message.group)?);
+        let RepairMessage { group, key, len, .. } = &message;
+        let store = stores.get(group)?;
         let Some(copy) = &message.copy else {
-            let copy = copy::read(store, key, *len);
-            let copy = copy.inspect_err(|error| tracing::warn!(%error, "cannot read the records that a peer needs"));
-            return Some(RepairMessage { copy: Some(copy.ok()??), ..message });
+            return match copy::read(store, key, *len) {
+                Ok(Some(copy)) => Some(RepairMessage { copy: Some(copy), ..message }),
+                Ok(None) => None,
+                Err(error) => {
+                    tracing::warn!(%error, "cannot read the records that a peer needs");
+                    None
+                }
+            };
         };
+
         let (location, own) = self.still_damaged(stores, *group, key)?;
         match replace(store, key, location, &own, copy) {
             Ok(true) => {
@@ -148,7 +164,7 @@ impl Repairer {
         None
     }
 
-    /// Takes constant time.
+    /// Returns figures for monitoring, in constant time.
     pub fn stats(&self) -> RepairStats {
         RepairStats { damaged: self.damaged.len() as u64, ..self.stats }
     }
@@ -163,10 +179,11 @@ impl Repairer {
 
     /// Returns what a known damaged chunk holds now. Forgets one that was removed or replaced.
     fn still_damaged(&mut self, stores: &GroupStores<'_>, group: u32, key: &Bytes) -> Option<(Location, Vec<u8>)> {
-        let (chunk, store) = ((group, key.clone()), stores.get(&group)?);
+        let store = stores.get(&group)?;
+        let chunk = (group, key.clone());
         let damage = self.damaged.get_mut(&chunk)?;
         let read = read_if_damaged(store, key);
-        let Ok(Some((path, location, bytes))) = read else {
+        let Ok(Some(DamagedChunk { path, location, bytes })) = read else {
             self.damaged.remove(&chunk);
             return None;
         };
@@ -180,7 +197,8 @@ impl Repairer {
                 bytes = location.len,
                 "records are damaged; asking the other members for a copy"
             );
-            (damage.attempts, self.stats.found) = (1, self.stats.found + 1);
+            damage.attempts = 1;
+            self.stats.found += 1;
         }
         Some((location, bytes))
     }
@@ -196,14 +214,22 @@ impl Damage {
     }
 }
 
-fn read_if_damaged(store: &AnySegmentStore, key: &[u8]) -> Result<Option<(String, Location, Vec<u8>)>, StoreError> {
+/// What the file has in the place of a chunk that fails its checksum.
+struct DamagedChunk {
+    path: String,
+    location: Location,
+    bytes: Vec<u8>,
+}
+
+/// Returns `None` if the chunk is intact or gone.
+fn read_if_damaged(store: &AnySegmentStore, key: &[u8]) -> Result<Option<DamagedChunk>, StoreError> {
     let Some((id, location)) = store.locations()?.locate(key)? else { return Ok(None) };
     let mut reader = store.files.reader();
     let (bytes, is_intact) = reader.read_unchecked(id, location)?;
-    Ok((!is_intact).then(|| (store.files.path(id), location, bytes.to_vec())))
+    Ok((!is_intact).then(|| DamagedChunk { path: store.files.path(id), location, bytes: bytes.to_vec() }))
 }
 
-/// Returns whether the copy was of use.
+/// Rebuilds the chunk from its damaged bytes and a peer's copy, and commits it. Returns whether the copy was of use.
 fn replace(
     store: &AnySegmentStore,
     key: &Bytes,
@@ -217,7 +243,7 @@ fn replace(
     store.commit(StoreBatch { ops: vec![(RECORDS, key.clone(), Some(chunk))] }).map(|()| true)
 }
 
-/// In one tick. Each repair is a commit.
+/// The most requests in one tick. Each repair is a commit.
 const REQUESTS_MAX: usize = 16;
 const REQUESTED_BYTES_MAX: u64 = 4 << 20;
 const RETRY: Nanos = Nanos::from_millis(400);

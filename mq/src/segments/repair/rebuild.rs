@@ -1,4 +1,7 @@
 //! Makes an intact chunk from a damaged one and a peer's copy.
+//!
+//! The `Repairer` tries [`whole`] first, and then [`needed_part`]. The chunk's [`Location`] has the length and the
+//! checksum that it was written with.
 
 use std::cmp::Reverse;
 use std::ops::Range;
@@ -15,6 +18,7 @@ use crate::segments::location::Location;
 pub(super) fn whole(own: &[u8], copy: &[u8], location: Location) -> Option<Bytes> {
     let (head, tail) = own.split_at(own.len().checked_sub(copy.len())?);
     let regions = differing_regions(tail, copy);
+    // Each bit of `kept` says whether one region keeps the replica's own bytes.
     (0..1_u32 << regions.len()).find_map(|kept| {
         let mut chunk = [head, copy].concat();
         for (_, region) in (0..).zip(&regions).filter(|(bit, _)| kept >> bit & 1 == 1) {
@@ -62,5 +66,5 @@ fn are_whole_batches(chunk: &[u8]) -> bool {
     BatchView::all(chunk).take_while(|batch| batch.is_intact()).map(BatchView::len).sum::<usize>() == chunk.len()
 }
 
-/// Each further region doubles the attempts.
+/// The most regions to choose in. Each further one doubles the attempts.
 const REGIONS_MAX: usize = 6;

@@ -1,4 +1,6 @@
 //! The scrub reads every chunk now and then, so that damage is found while the other replicas still have the records.
+//!
+//! A *pass* goes through the stores of all groups in order. The `Repairer` advances it by one slice in each tick.
 
 use std::ops::Bound::{Excluded, Unbounded};
 
@@ -9,6 +11,7 @@ use super::{AnySegmentStore, GroupStores, RepairStats};
 
 #[derive(Debug)]
 pub(super) struct Scrub {
+    /// The time from the start of one pass to the next. `None` turns the scrub off.
     interval: Option<Nanos>,
     next_pass_at: Nanos,
     /// The group and the last key that the running pass has read.
@@ -22,10 +25,13 @@ impl Scrub {
 
     /// Reads one slice. Damage is reported like that which any other read finds.
     pub(super) fn step(&mut self, now: Nanos, stores: &GroupStores<'_>, stats: &mut RepairStats) {
-        if let Some(interval) = self.interval.filter(|_| self.cursor.is_none() && self.next_pass_at <= now) {
-            (self.next_pass_at, self.cursor) = (now.after(interval), Some((0, Vec::new())));
+        let is_pass_due = self.cursor.is_none() && self.next_pass_at <= now;
+        if is_pass_due && let Some(interval) = self.interval {
+            self.next_pass_at = now.after(interval);
+            self.cursor = Some((0, Vec::new()));
         }
         let Some((first, mut last_key)) = self.cursor.take() else { return };
+        // The group has moved away, so the pass continues at the start of the next one.
         if !stores.contains_key(&first) {
             last_key.clear();
         }
@@ -43,13 +49,15 @@ impl Scrub {
     }
 }
 
+/// Verifies the chunks after `last_key` until the budget is 0 or the store ends.
 fn read_slice(
     store: &AnySegmentStore,
     last_key: &mut Vec<u8>,
     budget: &mut u64,
     stats: &mut RepairStats,
 ) -> Result<(), StoreError> {
-    let (after, mut reader) = (last_key.clone(), store.files.reader());
+    let after = last_key.clone();
+    let mut reader = store.files.reader();
     store.locations()?.scan_locations((Excluded(&after), Unbounded), false, &mut |key, id, location| {
         match reader.read_unchecked(id, location) {
             Ok((_, true)) => {}
@@ -63,7 +71,7 @@ fn read_slice(
     })
 }
 
-/// With five ticks a second, a terabyte takes about two days.
+/// What one step reads. With five ticks a second, a terabyte takes about two days.
 const SLICE_BYTES: u64 = if cfg!(test) { 16 << 10 } else { 1 << 20 };
-/// A disk reads at least this much.
+/// The least that a chunk costs, because a disk reads at least this much.
 const CHUNK_COST_BYTES_MIN: u64 = 4 << 10;

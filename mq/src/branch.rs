@@ -1,11 +1,15 @@
-//! What a group learns of a transaction that another group coordinates.
+//! The parts of a Kafka transaction that travel between groups.
+//!
+//! One group coordinates a transactional id. Each other group with a partition or a consumer group in the transaction
+//! has a *branch* of it. The coordinator (`crate::transaction`) and the queue's messages both need these types, so they
+//! are in neither module.
 
 use std::collections::BTreeSet;
 
 use crate::wire::{DecodeError, Reader, TopicPartitions, Wire, Writer, messages};
 
 messages! {
-    /// One holder of a transactional id. The default is a producer that has no id yet.
+    /// The identity of the producer that has a transactional id. The default is a producer that has no id yet.
     #[derive(Copy)]
     pub struct Producer {
         id: i64 = -1,
@@ -14,14 +18,16 @@ messages! {
 }
 
 impl Producer {
-    /// Returns `None` unless the batch is transactional.
+    /// Returns the producer of a batch, or `None` unless the batch is transactional.
     pub fn of(batch: &crate::Batch) -> Option<Self> {
         batch.transaction().map(|sequence| Self { id: sequence.producer_id, epoch: sequence.epoch })
     }
 }
 
+/// Something that a transaction has written to, and that must learn its outcome.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Participant {
+    /// A topic's name and an index.
     Partition(String, i32),
     ConsumerGroup(String),
     /// Another group that has a branch of the transaction.
@@ -37,7 +43,7 @@ impl Participant {
     }
 }
 
-/// A group is stored like a partition with the number -1, and a group like one without a topic.
+/// A consumer group is stored like a partition with the index -1, and a group like a partition without a topic.
 impl Wire for Participant {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         Ok(match (reader.read::<String>()?, reader.read::<i32>()?) {
@@ -59,6 +65,7 @@ impl Wire for Participant {
 }
 
 messages! {
+    /// The participants of one producer's transaction in one group.
     pub(crate) struct Branch {
         producer: Producer,
         participants: BTreeSet<Participant>,

@@ -1,4 +1,7 @@
-//! The settings of the queue and its port. The settings of a topic are [`crate::Settings`].
+//! The settings of the queue on one member. The settings of a topic are [`crate::Settings`].
+//!
+//! Each field has its help text, its parser, its key in the configuration file, its flag and its default. A `shared`
+//! setting should be equal on all members, and a `local` one may differ.
 
 use std::path::PathBuf;
 
@@ -55,11 +58,13 @@ pub enum BucketUrl {
 }
 
 impl Settings {
-    /// One record with a timestamp far ahead would hold up retention in its partition. The limit is Kafka's.
+    /// Returns the settings that new topics get. The limit on timestamps is Kafka's: one record with a timestamp far
+    /// ahead would block retention in its partition.
     pub(crate) const fn topic_defaults(&self) -> TopicDefaults {
         TopicDefaults { retention_ms: self.retention_ms, timestamp_after_max_ms: Some(3_600_000) }
     }
 
+    /// Returns the settings that the store itself needs.
     pub(crate) fn limits(&self) -> Limits {
         Limits {
             partitions_default: self.partitions_default,
@@ -86,16 +91,21 @@ fn rack(text: &str) -> Parsed<Option<String>> {
 fn bucket(text: &str) -> Parsed<Option<BucketUrl>> {
     const EXPECTED: &str = "s3://BUCKET, s3://BUCKET/PREFIX or the absolute path of a folder";
     let Some(path) = text.strip_prefix("s3://") else {
-        let folder = || text.starts_with('/').then(|| BucketUrl::Folder(text.into())).ok_or(EXPECTED);
-        return (!text.is_empty()).then(folder).transpose();
+        return match text {
+            "" => Ok(None),
+            _ if text.starts_with('/') => Ok(Some(BucketUrl::Folder(text.into()))),
+            _ => Err(EXPECTED),
+        };
     };
     if !cfg!(feature = "s3") {
         return Err("the path of a folder, because this binary was built without the feature s3");
     }
-    // Names of topics have the characters that every server takes in a key.
     let parts: Vec<_> = path.split_terminator('/').collect();
-    let (name, prefix) =
-        parts.split_first().filter(|_| parts.iter().all(|it| check_topic_name(it).is_ok())).ok_or(EXPECTED)?;
+    // Names of topics have the characters that every server takes in a key.
+    if parts.iter().any(|part| check_topic_name(part).is_err()) {
+        return Err(EXPECTED);
+    }
+    let (name, prefix) = parts.split_first().ok_or(EXPECTED)?;
     Ok(Some(BucketUrl::S3 { name: (*name).into(), prefix: prefix.iter().flat_map(|part| [part, "/"]).collect() }))
 }
 

@@ -1,5 +1,6 @@
 //! Why the queue rejects a batch, an operation or a read.
 //!
+//! The message of a variant says what happened, and its documentation says what the caller can do next.
 //! The enums are exhaustive so that the compiler checks their mapping to a protocol's error codes.
 
 use crate::wire::ErrorCode;
@@ -8,22 +9,22 @@ use crate::{BATCH_BYTES_MAX, INFLATED_BYTES_MAX, TOPIC_PARTITIONS_MAX};
 /// Why bytes are not an acceptable record batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BatchError {
-    /// It may have been damaged on the way. Send it again.
+    /// The batch may have been damaged on the way. Send it again.
     #[error("the record batch is truncated or fails its checksum")]
     Corrupt,
-    /// Split it.
+    /// Send the records in smaller batches.
     #[error("the record batch has {bytes} bytes; the limit is {BATCH_BYTES_MAX}")]
     TooLarge {
-        /// Its size, including the header.
+        /// The size of the batch, including the header.
         bytes: usize,
     },
-    /// It breaks a rule of the format. Do not retry.
+    /// The batch breaks a rule of the format. Do not retry.
     #[error("invalid record batch: {0}")]
     Invalid(&'static str),
-    /// Split it.
+    /// Send the records in smaller batches.
     #[error("the records of the batch exceed {INFLATED_BYTES_MAX} bytes when decompressed")]
     InflatesTooFar,
-    /// Send it in another request.
+    /// Send the batch in another request.
     #[error("the batches of the request are too large when decompressed; send fewer in one request")]
     RequestInflatesTooFar,
 }
@@ -136,7 +137,7 @@ pub enum QueueError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the fields hold what the step has named")]
 pub enum TxnError {
-    /// `error` says what to do.
+    /// A record cannot be appended. `error` says what to do.
     #[error("cannot publish to topic \"{topic:.249}\": {error}")]
     Publish { topic: String, error: QueueError },
     /// Correct the name, or create the topic.
@@ -156,7 +157,7 @@ pub enum TxnError {
     /// Retry when the other groups have caught up.
     #[error("too many records wait for their groups; retry, and check that every group has a leader")]
     OutboxFull,
-    /// Retry shortly.
+    /// Retry shortly, when the backup or the deletion has ended.
     #[error("the transaction must wait for a backup, or for the deletion of a topic that it creates again")]
     Paused,
 }

@@ -2,8 +2,8 @@
 //!
 //! [`Queue`] is a deterministic state machine of topics, partitions and idempotent producers. It holds records as
 //! Kafka's [`Batch`]es, byte for byte, and persists itself as rows of an ordered store. [`SegmentStore`] wraps that
-//! store and moves the records into append-only files. [`consumer_group`] coordinates consumer groups, [`share`] share groups
-//! and [`transaction`] Kafka transactions. [`wire`] is the codec of the Kafka protocol.
+//! store and moves the records into append-only files. [`consumer_group`] coordinates consumer groups, [`share`] share
+//! groups and [`transaction`] Kafka transactions. [`wire`] is the codec of the Kafka protocol.
 //!
 //! **For a replicated server, start at `api`** (feature `server`). The README starts a cluster. `store` and `tasks`
 //! (feature `replicated`) run the queue on `triune-member`.
@@ -18,9 +18,10 @@
 //! 6. For delayed messages, run a [`Scheduler`] several times a second.
 //! 7. Pass each producer's batch through an [`Admission`], on a thread that may block.
 //! 8. With several replicas, give each a [`Repairer`] and carry its messages.
-//! 9. For tiered storage, give the queue a [`Bucket`], and do the [`tier::work`] now and then.
+//! 9. For tiered storage, give the queue a [`Bucket`], and do the [`Queue::tier_work`] now and then.
 //!
-//! **Without a cluster,** `Folder` does all but the last two. It needs the feature `folder`; see `examples/embedded.rs`.
+//! **Without a cluster,** `Folder` does all but the last two. It needs the feature `folder`; see
+//! `examples/embedded.rs`.
 //!
 //! This example uses the parts directly, and stays in memory:
 //!

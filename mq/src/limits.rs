@@ -1,7 +1,7 @@
 //! The limits that all clients of a queue share, and the rule that divides them.
 //!
 //! 1. Nothing is dropped to make room. At a limit, the request that would add something is refused.
-//! 2. A *taker* may hold at most ten times what is still free. Alone, it stops at 91 %. The largest taker is always
+//! 2. A *taker* may use at most ten times what is still free. Alone, it stops at 91 %. The largest taker is always
 //!    refused first, and a new one gets whatever fits.
 //!
 //! The log does not say which client sent an entry, and one program may use a new connection and a new name each time.
@@ -11,26 +11,28 @@
 
 use std::collections::BTreeMap;
 
-/// An amount for each limit. The limits decide results, so they must be equal on all replicas at each entry.
+/// An amount for each limit: the maximum, or what is in use. The limits decide results, so they must be equal on all
+/// replicas at each entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SharedLimits {
     /// Pairs of an idempotent producer and a partition. Each takes about 300 bytes.
     pub producer_states: usize,
-    /// Including those that have been idle for up to 7 days. An id counts once more for each 64 bytes.
+    /// Transactional ids, including those that have been idle for up to 7 days. An id counts once more for each 64
+    /// bytes.
     pub transactional_ids: usize,
     /// Partitions and consumer groups in open transactions.
     pub participants: usize,
-    /// Of all topics.
+    /// Partitions of all topics.
     pub partitions: usize,
-    /// Of all delay topics.
+    /// Partitions of all delay topics.
     pub delay_partitions: usize,
-    /// Topics times groups.
+    /// Topics times groups, because every group has a copy of the topic table.
     pub topic_copies: usize,
     /// Client quotas.
     pub quotas: usize,
-    /// For the members of all consumer groups, and again for those of all share groups.
+    /// Memory for the members of all consumer groups, and again for those of all share groups.
     pub member_bytes: usize,
-    /// For the offsets of all consumer groups, and again for the unfinished records of all share groups.
+    /// Memory for the offsets of all consumer groups, and again for the unfinished records of all share groups.
     pub offset_bytes: usize,
 }
 
@@ -50,7 +52,7 @@ impl Default for SharedLimits {
     }
 }
 
-/// How much of one limit each taker holds.
+/// How much of one limit each taker uses. A taker is a [`family`] of names, or the number of a topic.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct UsageByFamily {
     by_taker: BTreeMap<u64, usize>,
@@ -75,7 +77,8 @@ impl UsageByFamily {
             return;
         }
         let own = self.by_taker.entry(taker).or_default();
-        (*own, self.total) = (*own + new - old, self.total + new - old);
+        *own = *own + new - old;
+        self.total = self.total + new - old;
         if *own == 0 {
             self.by_taker.remove(&taker);
         }
@@ -94,18 +97,25 @@ pub fn family(name: &str) -> u64 {
 
 /// Recognizes numbers, hexadecimal words, the suffixes of Kubernetes, and most words in base 36 or 64.
 fn is_generated(word: &[u8]) -> bool {
-    let after_digits =
-        || word.iter().zip(word.iter().skip(1)).filter(|(a, b)| a.is_ascii_digit() && !b.is_ascii_digit());
-    let capitals = word.iter().filter(|byte| byte.is_ascii_uppercase()).count();
-    let is_jumbled = after_digits().count() + usize::from(word.last().is_some_and(u8::is_ascii_digit)) > 1
-        || after_digits().any(|(_, next)| next.is_ascii_lowercase())
-        || (capitals * 3 > word.len() && word.iter().any(u8::is_ascii_lowercase));
-    word.iter().all(u8::is_ascii_hexdigit)
-        || (word.len() >= 5 && word.is_ascii() && !word.iter().any(|byte| b"aeiouAEIOU".contains(byte)))
-        || (word.len() >= 8 && is_jumbled)
+    let is_hexadecimal = word.iter().all(u8::is_ascii_hexdigit);
+    // Kubernetes leaves the vowels out of its suffixes.
+    let has_no_vowel = word.is_ascii() && !word.iter().any(|byte| b"aeiouAEIOU".contains(byte));
+    is_hexadecimal || (word.len() >= 5 && has_no_vowel) || (word.len() >= 8 && is_jumbled(word))
 }
 
-/// One taker may hold this many times what is still free. It is part of the log's format.
+/// Whether digits and capitals are mixed into the word as no person would write them. `OrdersV2Consumer` is not.
+fn is_jumbled(word: &[u8]) -> bool {
+    let after_numbers = || {
+        let pairs = word.iter().zip(word.iter().skip(1));
+        pairs.filter(|(byte, next)| byte.is_ascii_digit() && !next.is_ascii_digit()).map(|(_, next)| next)
+    };
+    let numbers = after_numbers().count() + usize::from(word.last().is_some_and(u8::is_ascii_digit));
+    let capitals = word.iter().filter(|byte| byte.is_ascii_uppercase()).count();
+    let has_many_capitals = capitals * 3 > word.len() && word.iter().any(u8::is_ascii_lowercase);
+    numbers > 1 || after_numbers().any(u8::is_ascii_lowercase) || has_many_capitals
+}
+
+/// One taker may use this many times what is still free. It is part of the log's format.
 const SHARE: usize = 10;
 
 #[cfg(test)]

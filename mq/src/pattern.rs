@@ -1,4 +1,4 @@
-//! Regular expressions that select topics or transactional ids.
+//! Regular expressions that select topics or transactional ids. They come from clients, so their size is bounded.
 
 use regex_lite::{Regex, RegexBuilder};
 
@@ -15,18 +15,20 @@ impl Pattern {
     /// If it is not valid, or needs more than 256 KiB.
     pub fn new(text: &str) -> Result<Self, ErrorCode> {
         let build = |text: &str| RegexBuilder::new(text).size_limit(256 << 10).build().ok();
-        // `a)|(b` is valid only within the anchors. Matching takes memory for each pair of a state and a group.
-        let alone = build(text).filter(|regex| regex.captures_len() <= GROUPS_MAX);
-        alone.and_then(|_| build(&format!("^(?:{text})$"))).map(Self).ok_or(ErrorCode::INVALID_REGULAR_EXPRESSION)
+        // The text is first compiled alone, because `a)|(b` is valid only within the anchors.
+        let is_valid = build(text).is_some_and(|regex| regex.captures_len() <= CAPTURES_MAX);
+        let anchored = if is_valid { build(&format!("^(?:{text})$")) } else { None };
+        anchored.map(Self).ok_or(ErrorCode::INVALID_REGULAR_EXPRESSION)
     }
 
-    /// Takes time in proportion to the size of the name times that of the pattern.
+    /// Returns whether the whole name matches, in time proportional to its size times that of the pattern.
     pub fn matches(&self, name: &str) -> bool {
         self.0.is_match(name)
     }
 }
 
-const GROUPS_MAX: usize = 256;
+/// Matching takes memory for each pair of a state and a capture group.
+const CAPTURES_MAX: usize = 256;
 
 #[cfg(test)]
 mod tests {

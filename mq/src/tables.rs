@@ -9,7 +9,7 @@ use triune_storage::{OrderedStore, StoreError, Table};
 
 use crate::wire::DecodeError;
 
-/// Reads the rows of the coordinator of groups or of transactions.
+/// Reads a coordinator of consumer groups or of transactions, by passing each row of `table` to `load_row`.
 ///
 /// # Errors
 /// If the store fails or a row is malformed.
@@ -18,7 +18,8 @@ pub fn load<C: Default>(
     table: Table,
     load_row: impl Fn(&mut C, &[u8], &[u8]) -> Result<(), DecodeError>,
 ) -> Result<C, StoreError> {
-    let (mut coordinator, mut intact) = (C::default(), true);
+    let mut coordinator = C::default();
+    let mut intact = true;
     rows.view()?.scan(table, (Bound::Unbounded, Bound::Unbounded), false, &mut |key, value| {
         intact = load_row(&mut coordinator, key, value).is_ok();
         intact
@@ -48,7 +49,8 @@ pub const RECORDS: Table = Table(21);
 pub const CLEANUPS: Table = Table(22);
 /// The files of a [`SegmentStore`](crate::SegmentStore). It describes one disk and must stay out of snapshots.
 pub const SEGMENTS: Table = Table(23);
-/// The rows of the [`Coordinator`](crate::consumer_group::Coordinator): consumer groups, their members and committed offsets.
+/// The rows of the [`Coordinator`](crate::consumer_group::Coordinator): consumer groups, their members and committed
+/// offsets.
 pub const CONSUMER_GROUPS: Table = Table(24);
 /// Transactional id → its producer and transaction: the rows of the [`Coordinator`](crate::transaction::Coordinator).
 /// The byte 0xff and an id → the local participants of a transaction that another group coordinates.
@@ -57,7 +59,8 @@ pub const TRANSACTIONS: Table = Table(25);
 pub const OPEN_TRANSACTIONS: Table = Table(26);
 /// Partition and offset of a marker → the [`Aborted`](crate::Aborted) transaction that it ends.
 pub const ABORTED_TRANSACTIONS: Table = Table(27);
-/// Stream (4 bytes) → its counters, and stream and position (8 bytes) → a message to another [`GroupLayout`](crate::GroupLayout).
+/// Stream (4 bytes) → its counters, and stream and position (8 bytes) → a message to another
+/// [`GroupLayout`](crate::GroupLayout).
 pub const OUTBOX: Table = Table(28);
 /// The rows of [share groups](crate::share): members, settings, and the progress in each partition.
 pub const SHARES: Table = Table(29);

@@ -1,4 +1,7 @@
-//! Gives the shared limits to the queue and its coordinators, and measures their use there.
+//! Gives the shared limits to the queue and its two coordinators, and measures their use there.
+//!
+//! The store calls it when the log changes a limit, and for its status. It is apart from `limits`, which all three
+//! import.
 
 use crate::{Queue, SharedLimits, consumer_group, transaction};
 
@@ -11,7 +14,8 @@ impl SharedLimits {
         transactions: &mut transaction::Coordinator,
     ) {
         queue.set_limits(self);
-        (consumer_groups.rows.limits, transactions.limits) = (self, self);
+        consumer_groups.rows.limits = self;
+        transactions.limits = self;
     }
 
     /// Returns how much of each limit is in use.
@@ -20,7 +24,9 @@ impl SharedLimits {
         consumer_groups: &consumer_group::Coordinator,
         transactions: &transaction::Coordinator,
     ) -> Self {
-        let (stats, consumers, shares) = (queue.stats(), &consumer_groups.rows, &queue.shares.rows);
+        let stats = queue.stats();
+        let consumers = &consumer_groups.rows;
+        let shares = &queue.shares.rows;
         Self {
             producer_states: stats.producers as usize,
             transactional_ids: transactions.ids.total(),
@@ -29,6 +35,7 @@ impl SharedLimits {
             delay_partitions: queue.delay_partitions(),
             topic_copies: stats.topics as usize * queue.layout().total(),
             quotas: queue.quotas().iter().len(),
+            // Each kind of group has these two limits to itself, so the fuller one counts.
             member_bytes: consumers.members.total().max(shares.members.total()),
             offset_bytes: consumers.offsets.total().max(shares.offsets.total()),
         }

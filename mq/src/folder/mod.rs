@@ -58,6 +58,7 @@ pub struct Folder {
     store: Arc<SegmentStore<RedbStore>>,
     /// `None` after a failure that only opening the folder again can resolve.
     state: Option<State>,
+    /// Returns the time in ms since 1970.
     clock: fn() -> u64,
 }
 
@@ -71,7 +72,7 @@ pub enum FolderError {
     /// The records do not make a valid batch. Nothing has changed.
     #[error(transparent)]
     Batch(#[from] BatchError),
-    /// The group's name is empty or too long, or there are too many offsets. Nothing has changed.
+    /// The consumer group's name is empty or too long, or there are too many offsets. Nothing has changed.
     #[error("cannot commit the offset: {0:?}")]
     Offset(ErrorCode),
     /// Nothing has changed. Read the records with the version that wrote them, and append them to a new folder.
@@ -80,12 +81,13 @@ pub enum FolderError {
     /// Another process has the folder open, or it cannot be created.
     #[error(transparent)]
     Lock(#[from] LockError),
-    /// After [`DiskError::NoSpace`] the folder remains usable: make room and retry. After any other error the change may
-    /// or may not have been written: drop the folder and open it again.
+    /// After [`DiskError::NoSpace`] the folder remains usable: make room and retry. After any other error the change
+    /// may or may not have been written: drop the folder and open it again.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
+/// What the folder keeps in memory.
 #[derive(Debug)]
 struct State {
     queue: Queue,
@@ -176,11 +178,13 @@ impl Folder {
     /// # Errors
     /// If the partition does not exist, `offset` is outside [`Folder::offsets`], or the records are damaged.
     pub fn read(&self, topic: &str, partition: i32, mut offset: i64) -> Result<Vec<Record>, FolderError> {
-        let (queue, mut records) = (&self.state()?.queue, Vec::new());
+        let queue = &self.state()?.queue;
+        let mut records = Vec::new();
         loop {
             let partitions = vec![FetchPartition { topic: topic.into(), partition, offset, bytes_max: READ_BYTES }];
             let plan = queue.fetch(&Fetch { partitions, bytes_max: READ_BYTES, ..Fetch::default() });
-            let (fetched, from) = (plan.finish().remove(0)?, offset);
+            let fetched = plan.finish().remove(0)?;
+            let from = offset;
             for batch in fetched.batches() {
                 records.extend(batch.records()?.into_iter().filter(|record| record.offset >= from));
                 offset = batch.end_offset();
@@ -200,10 +204,10 @@ impl Folder {
         Ok(self.state()?.queue.offsets(topic, partition).ok_or(QueueError::UnknownTopicOrPartition)?)
     }
 
-    /// Stores the offset of the next record that `group` will read. It is kept until the topic is deleted.
+    /// Stores the offset of the next record that `consumer_group` will read. It is kept until the topic is deleted.
     ///
     /// # Errors
-    /// If the partition does not exist, the group's name is invalid, or the disk fails.
+    /// If the partition does not exist, the consumer group's name is invalid, or the disk fails.
     pub fn commit(
         &mut self,
         consumer_group: &str,
@@ -289,13 +293,14 @@ impl Folder {
         self.state.as_ref().ok_or(StoreError::Poisoned)
     }
 
-    /// `change` must have no effect if it fails.
+    /// Runs `change` with the current time, and makes its effect durable. It must have no effect if it fails.
     fn change<T>(&mut self, change: impl FnOnce(&mut State, u64) -> Result<T, FolderError>) -> Result<T, FolderError> {
         let result = change(self.state.as_mut().ok_or(StoreError::Poisoned)?, (self.clock)())?;
         self.checkpoint(false)?;
         Ok(result)
     }
 
+    /// Removes the rows and files of all records that are gone.
     fn sweep(&mut self) -> Result<(), FolderError> {
         while self.state()?.queue.needs_sweep() {
             self.checkpoint(true)?;
@@ -303,11 +308,13 @@ impl Folder {
         Ok(())
     }
 
+    /// Commits the changed rows. If `sweeps`, it also removes some rows of records that are gone.
     fn checkpoint(&mut self, sweeps: bool) -> Result<(), StoreError> {
         let mut state = self.state.take().ok_or(StoreError::Poisoned)?;
         let result = state.save(&*self.store, sweeps);
         self.state = match result {
             Ok(()) => Some(state),
+            // The commit has not happened, so the disk has the state from before the change.
             Err(StoreError::Disk(DiskError::NoSpace { .. })) => Some(State::load(&self.store)?),
             Err(_) => None,
         };
@@ -336,6 +343,7 @@ impl State {
     }
 }
 
+/// Builds a batch, and validates it like one from a producer.
 fn batch(records: &[Record], now_ms: u64) -> Result<Batch, BatchError> {
     let bytes = records.iter().map(Record::encoded_len).sum();
     if records.is_empty() {
@@ -344,13 +352,18 @@ fn batch(records: &[Record], now_ms: u64) -> Result<Batch, BatchError> {
         return Err(BatchError::TooLarge { bytes });
     }
     let mut records = records.to_vec();
-    records.iter_mut().filter(|it| it.timestamp_ms == 0).for_each(|it| it.timestamp_ms = now_ms.cast_signed());
+    for record in &mut records {
+        if record.timestamp_ms == 0 {
+            record.timestamp_ms = now_ms.cast_signed();
+        }
+    }
     Batch::parse(Batch::build(&records, None).bytes().clone())
 }
 
 /// The name has the number of the format, so that another format is recognized without opening the file.
 const STATE_FILE: &str = "state-2";
 const OLDER_STATE_FILE: &str = "state";
+/// The size limit of one fetch in [`Folder::read`].
 const READ_BYTES: usize = 1 << 20;
 
 #[cfg(test)]

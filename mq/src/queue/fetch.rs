@@ -1,5 +1,9 @@
 //! Fetch: reads whole batches from several partitions within byte limits (KIP-74).
 //!
+//! [`Queue::fetch`] takes what is in memory, and returns a [`FetchPlan`] with one [`Part`] for each partition.
+//! Finishing the plan reads the rest from the store or from the bucket, on a thread that may block. It also guesses
+//! what the consumer will ask for next, as a [`Prefetch`].
+//!
 //! 1. The result starts with the batch that contains the offset, so it may include earlier records.
 //! 2. Partitions use up the request's limit in their order. The first batch of the result may exceed both limits.
 
@@ -18,9 +22,9 @@ use crate::{Aborted, Batch, Block, QueueError};
 /// A consumer's request for records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Fetch {
-    /// If a partition repeats, only its first occurrence gets records.
+    /// Where to read. If a partition repeats, only its first occurrence gets records.
     pub partitions: Vec<FetchPartition>,
-    /// [`Polls`](crate::Polls) waits until this much is available.
+    /// A replicated queue waits until this much is available. [`Queue::fetch`] ignores it.
     pub bytes_min: usize,
     /// The limit for all partitions together. The queue lowers it to 16 MiB.
     pub bytes_max: usize,
@@ -73,11 +77,13 @@ pub struct FetchPlan {
     bytes_max: usize,
 }
 
+/// The fetch from one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Part {
     id: PartitionId,
+    /// The result so far.
     fetched: Fetched,
-    /// It is done unless the records are in the store.
+    /// What remains to be read. It is done unless the records are in the store or the bucket.
     cursor: Cursor,
     /// The end of the partition at this isolation level.
     visible_end: i64,
@@ -95,14 +101,21 @@ pub struct Prefetch {
     blocks: Vec<Block>,
 }
 
-/// A series of chunks, an offset in it, and a number of bytes.
-type Read = (PartitionId, i64, usize);
+/// One read of a [`Prefetch`] from the store.
+#[derive(Debug)]
+struct Read {
+    /// The original or the compacted chunks of a partition.
+    series: PartitionId,
+    offset: i64,
+    bytes: usize,
+}
 
 /// Completes the parts of one fetch from the store, and guesses the reads of the next fetch.
 struct StoreReads {
     store: Store,
     read_bytes: usize,
     next: Vec<Read>,
+    /// The size of the reads in `next`.
     next_bytes: usize,
     next_blocks: Vec<Block>,
     /// How far each partition may read ahead in the bucket.
@@ -112,6 +125,7 @@ struct StoreReads {
 /// What the remaining partitions of a fetch may use.
 struct Budget {
     bytes: usize,
+    /// No partition has had records yet, so the next batch may exceed the limits.
     at_least_one: bool,
     served: BTreeSet<PartitionId>,
 }
@@ -121,11 +135,10 @@ impl Queue {
     pub fn fetch(&self, fetch: &Fetch) -> FetchPlan {
         let bytes = fetch.bytes_max.min(FETCH_BYTES_MAX);
         let mut budget = Budget { bytes, at_least_one: true, served: BTreeSet::new() };
-        let parts = fetch
-            .partitions
-            .iter()
-            .map(|wanted| self.fetch_partition(wanted, fetch.read_committed, &mut budget))
-            .collect();
+        let mut parts = Vec::with_capacity(fetch.partitions.len());
+        for wanted in &fetch.partitions {
+            parts.push(self.fetch_partition(wanted, fetch.read_committed, &mut budget));
+        }
         FetchPlan { store: self.store.clone(), parts, bytes_max: bytes - budget.bytes }
     }
 
@@ -137,16 +150,23 @@ impl Queue {
     ) -> Result<Part, QueueError> {
         let id = self.topics.partition(&wanted.topic, wanted.partition)?;
         let partition = self.partitions.get(id);
-        let (high_watermark, evicted) = (partition.end_offset(), partition.evicted());
+        let high_watermark = partition.end_offset();
         let log_start_offset = partition.start_offset();
         if !(log_start_offset..=high_watermark).contains(&wanted.offset) {
             return Err(QueueError::OffsetOutOfRange);
         }
+
         let last_stable_offset = self.last_stable_offset(id);
         let visible_end = if read_committed { last_stable_offset } else { high_watermark };
-        let has_records = wanted.offset < visible_end && budget.served.insert(id);
-        let bytes_max = if has_records { wanted.bytes_max.min(budget.bytes) } else { 0 };
-        let at_least_one = has_records && std::mem::take(&mut budget.at_least_one);
+        let mut bytes_max = 0;
+        let mut at_least_one = false;
+        if wanted.offset < visible_end && budget.served.insert(id) {
+            bytes_max = wanted.bytes_max.min(budget.bytes);
+            at_least_one = std::mem::take(&mut budget.at_least_one);
+        }
+
+        // A part reads from one place only: the bucket, the store or memory. The next fetch continues in the next one.
+        let evicted = partition.evicted();
         let in_store = wanted.offset < evicted.end_offset;
         let local_start = partition.progress().local_start;
         let tiered = (in_store && wanted.offset < local_start).then(|| (self.manifest.extents(id), local_start));
@@ -154,6 +174,7 @@ impl Queue {
         let mut offsets = wanted.offset..if in_store { stored_end.min(visible_end) } else { visible_end };
         let lists_aborted = read_committed && (bytes_max > 0 || at_least_one);
         let aborted = if lists_aborted { self.isolation.aborted(id, &mut offsets) } else { Vec::new() };
+
         let mut cursor = Cursor::new(offsets, bytes_max, at_least_one);
         let records = if in_store { Vec::new() } else { partition.read(&mut cursor) };
         // The size of a read from the store is not known yet, so it is charged the most that it can take.
@@ -180,15 +201,26 @@ impl FetchPlan {
     pub fn finish_with_prefetch(self) -> (Vec<Result<Fetched, QueueError>>, Option<Prefetch>) {
         // The partitions then wait for the bucket together, and not in turn.
         let first_blocks: Vec<_> = self.first_blocks().take(BLOCKS_AHEAD_MAX).collect();
-        first_blocks.iter().for_each(|block| self.store.prefetch_block(block));
-        let blocks_ahead = BLOCKS_AHEAD_MAX / first_blocks.len().max(2);
-        let (store, next, next_blocks) = (self.store, Vec::new(), Vec::new());
-        let mut reads = StoreReads { store, read_bytes: 0, next, next_bytes: 0, next_blocks, blocks_ahead };
+        for block in &first_blocks {
+            self.store.prefetch_block(block);
+        }
+
+        let mut reads = StoreReads {
+            store: self.store,
+            read_bytes: 0,
+            next: Vec::new(),
+            next_bytes: 0,
+            next_blocks: Vec::new(),
+            blocks_ahead: BLOCKS_AHEAD_MAX / first_blocks.len().max(2),
+        };
         let results = self.parts.into_iter().map(|part| reads.finish(part?)).collect();
-        let StoreReads { store, next: reads, next_blocks: blocks, .. } = reads;
-        (results, (!reads.is_empty() || !blocks.is_empty()).then_some(Prefetch { store, reads, blocks }))
+
+        let prefetch = Prefetch { store: reads.store, reads: reads.next, blocks: reads.next_blocks };
+        let is_empty = prefetch.reads.is_empty() && prefetch.blocks.is_empty();
+        (results, (!is_empty).then_some(prefetch))
     }
 
+    /// Lists the first block of each part that reads the bucket.
     fn first_blocks(&self) -> impl Iterator<Item = Block> {
         self.parts.iter().flatten().filter(|part| !part.cursor.is_done()).filter_map(|part| {
             let (extents, local_start) = part.tiered.as_ref()?;
@@ -196,11 +228,17 @@ impl FetchPlan {
         })
     }
 
-    /// The size of the result, if it reaches the end of every partition. Otherwise waiting would not improve it.
+    /// Returns the size of the result, if it reaches the end of every partition. Otherwise waiting would not improve
+    /// it.
     pub(super) fn bytes_if_caught_up(&self) -> Option<usize> {
-        let parts = self.parts.iter().map(|part| part.as_ref().ok());
-        let caught_up = parts.map(|part| part.filter(|part| part.cursor.offset >= part.visible_end));
-        caught_up.map(|part| Some(size(&part?.fetched.records))).sum()
+        let mut bytes = 0;
+        for part in &self.parts {
+            match part {
+                Ok(part) if part.cursor.offset >= part.visible_end => bytes += size(&part.fetched.records),
+                _ => return None,
+            }
+        }
+        Some(bytes)
     }
 
     pub(super) fn partitions(&self) -> impl Iterator<Item = PartitionId> {
@@ -227,8 +265,12 @@ impl Plan for FetchPlan {
 impl Prefetch {
     /// Reads into the store's bounded buffer. It waits for the disk, so run it on another thread.
     pub fn run(self) {
-        self.blocks.iter().for_each(|block| self.store.prefetch_block(block));
-        self.reads.into_iter().for_each(|(id, offset, bytes)| self.store.prefetch(id, offset, bytes));
+        for block in &self.blocks {
+            self.store.prefetch_block(block);
+        }
+        for Read { series, offset, bytes } in self.reads {
+            self.store.prefetch(series, offset, bytes);
+        }
     }
 }
 
@@ -248,7 +290,9 @@ impl StoreReads {
             return read.and(Err(QueueError::Storage));
         }
         if size(records) < SHARED_BYTES_MIN {
-            records.iter_mut().for_each(|shared| *shared = Bytes::copy_from_slice(shared));
+            for shared in records.iter_mut() {
+                *shared = Bytes::copy_from_slice(shared);
+            }
         }
         // A consumer that has stopped for lack of room, and not of records, comes back for more.
         let is_out_of_room = part.cursor.bytes_left() == 0 && part.cursor.offset < part.visible_end;
@@ -256,7 +300,9 @@ impl StoreReads {
             // The chunk that ends the next read is needed too.
             let bytes = (2 * wanted_bytes).min(PREFETCH_BYTES_MAX - self.next_bytes);
             self.next_bytes += bytes;
-            self.next.extend((bytes > 0).then_some((part.series(), part.cursor.offset, bytes)));
+            if bytes > 0 {
+                self.next.push(Read { series: part.series(), offset: part.cursor.offset, bytes });
+            }
         }
         Ok(part.into_fetched())
     }
@@ -265,11 +311,13 @@ impl StoreReads {
         self.store.prefetch(part.series(), part.cursor.offset, part.cursor.bytes_left());
         self.store.read_until(part.id, part.cursor.offset, |chunk| {
             self.read_bytes += chunk.len();
-            !part.take(chunk) || part.cursor.is_done()
+            let is_taken = part.take(chunk);
+            !is_taken || part.cursor.is_done()
         })
     }
 
-    /// It ends with a whole block where it can. The next fetch then needs no block that this one has read.
+    /// Reads blocks from the bucket. It ends with a whole block where it can, so that the next fetch needs none of them
+    /// again.
     fn read_bucket(&mut self, part: &mut Part, extents: &Extents, local_start: i64) -> Result<(), QueueError> {
         for block in extents.blocks(part.cursor.offset, local_start) {
             let is_first = part.fetched.records.is_empty();
@@ -285,17 +333,19 @@ impl StoreReads {
 }
 
 impl Part {
-    /// Returns whether any batch of the chunk belongs to the result.
+    /// Adds the batches of the chunk that belong to the result, and returns whether there were any.
     fn take(&mut self, chunk: &Bytes) -> bool {
-        let taken = self.cursor.take(chunk);
-        self.fetched.records.extend(taken.map(|taken| chunk.slice_ref(taken)));
-        taken.is_some()
+        let Some(taken) = self.cursor.take(chunk) else { return false };
+        self.fetched.records.push(chunk.slice_ref(taken));
+        true
     }
 
+    /// Returns the id under which the store has the chunk at the cursor: that of the compacted or the original chunks.
     fn series(&self) -> PartitionId {
         if self.cursor.offset < self.compacted_end { self.id.compacted() } else { self.id }
     }
 
+    /// Returns the result, without the aborted transactions that begin after its records.
     fn into_fetched(mut self) -> Fetched {
         self.fetched.aborted.retain(|aborted| aborted.first_offset < self.cursor.offset);
         self.fetched
@@ -306,16 +356,16 @@ fn size(records: &[Bytes]) -> usize {
     records.iter().map(Bytes::len).sum()
 }
 
-/// Bounds the memory that one slow consumer can hold.
+/// The size limit of a fetch. It bounds the memory that one slow consumer can keep in use.
 pub const FETCH_BYTES_MAX: usize = 16 << 20;
 
 /// A result keeps the store's buffers alive, which may hold 1 MiB more than it does. A smaller one is therefore copied.
 const SHARED_BYTES_MIN: usize = 512 << 10;
 
-/// A quarter of the store's buffer, so that one consumer cannot take all of it.
+/// The most that one fetch reads ahead: a quarter of the store's buffer, so that one consumer cannot take all of it.
 const PREFETCH_BYTES_MAX: usize = 8 << 20;
 
-/// For all partitions of a fetch together. A bucket answers slowly, but serves many requests at once.
+/// The most blocks that one fetch reads ahead. A bucket answers slowly, but serves many requests at once.
 const BLOCKS_AHEAD_MAX: usize = 16;
 
 /// A chunk is read whole, however little of it is wanted. After this much, the remaining partitions return nothing.

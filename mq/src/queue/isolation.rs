@@ -17,7 +17,7 @@ use prost::Message;
 use triune_storage::{StoreBatch, StoreError, StoreView, Table};
 
 use super::Queue;
-use super::rows::{self, PartitionId};
+use super::rows::{self, Malformed, PartitionId};
 use crate::batch::BatchView;
 use crate::wire::{ErrorCode, PartitionProducers, ProducerState, TopicPartitions, TopicProducers};
 use crate::{Batch, Marker, Sequence, tables};
@@ -25,10 +25,10 @@ use crate::{Batch, Marker, Sequence, tables};
 /// An aborted transaction in one partition. It reaches up to the producer's next marker.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Aborted {
-    /// The batches of other producers in between are not affected.
+    /// The producer of the transaction. The batches of other producers in between are not affected.
     #[prost(int64, tag = "1")]
     pub producer_id: i64,
-    /// It may be below the offset that was fetched.
+    /// Where the transaction begins. It may be below the offset that was fetched.
     #[prost(int64, tag = "2")]
     pub first_offset: i64,
     /// The last stable offset after the marker. No transaction that ends later starts below it.
@@ -39,12 +39,14 @@ pub struct Aborted {
 /// A partition, and an offset or a producer id.
 type Key = (PartitionId, i64);
 
+/// The open and the aborted transactions of all partitions.
 #[derive(Debug, Default)]
 pub(super) struct Isolation {
     /// The first offsets of open transactions, by producer id.
     open: BTreeMap<Key, i64>,
+    /// The same offsets in their order, to find the oldest open transaction.
     first_offsets: BTreeSet<Key>,
-    /// By the offset of the marker.
+    /// The aborted transactions, by the offset of their marker.
     aborted: BTreeMap<Key, Aborted>,
     changed_rows: BTreeMap<(Table, Key), Option<Bytes>>,
 }
@@ -54,11 +56,12 @@ pub(super) struct Isolation {
 pub(super) struct AbortedRanges(BTreeMap<(i64, i64), i64>);
 
 impl AbortedRanges {
+    /// Whether the batch belongs to one of these transactions.
     pub(super) fn contain(&self, batch: BatchView<'_>) -> bool {
-        let (Some(Sequence { producer_id, .. }), offset) = (batch.sequence(), batch.base_offset()) else {
-            return false;
-        };
-        self.0.range((producer_id, offset)..=(producer_id, i64::MAX)).next().is_some_and(|(_, first)| *first <= offset)
+        let Some(Sequence { producer_id, .. }) = batch.sequence() else { return false };
+        let offset = batch.base_offset();
+        let next_abort = self.0.range((producer_id, offset)..=(producer_id, i64::MAX)).next();
+        next_abort.is_some_and(|(_, first_offset)| *first_offset <= offset)
     }
 }
 
@@ -75,36 +78,44 @@ impl Queue {
 
     /// Lists the idempotent and transactional producers that partitions remember. A repeated partition is left out.
     pub fn describe_producers(&self, topics: Vec<TopicPartitions>) -> Vec<TopicProducers> {
-        let describe = |topic: &str, partition_index| {
-            let blank = PartitionProducers { partition_index, ..Default::default() };
-            let Ok(id) = self.topics.partition(topic, partition_index) else {
-                let error_code = if self.has_partition(topic, partition_index) {
-                    ErrorCode::NOT_LEADER_OR_FOLLOWER
-                } else {
-                    ErrorCode::UNKNOWN_TOPIC_OR_PARTITION
-                };
-                return PartitionProducers { error_code, ..blank };
-            };
-            let states = self.producers.describe(id).map(|state| ProducerState {
-                current_txn_start_offset: self.isolation.first_offset(id, state.producer_id).unwrap_or(-1),
-                ..state
-            });
-            PartitionProducers { active_producers: states.collect(), ..blank }
-        };
+        let mut described = Vec::with_capacity(topics.len());
         let mut seen = BTreeMap::<_, BTreeSet<_>>::new();
-        let described = topics.into_iter().map(|TopicPartitions { name, mut partitions }| {
+        for TopicPartitions { name, partitions: indexes } in topics {
             let seen = seen.entry(name.clone()).or_default();
-            partitions.retain(|index| seen.insert(*index));
-            TopicProducers { partitions: partitions.into_iter().map(|index| describe(&name, index)).collect(), name }
-        });
-        described.collect()
+            let mut partitions = Vec::new();
+            for index in indexes {
+                if seen.insert(index) {
+                    partitions.push(self.describe_partition_producers(&name, index));
+                }
+            }
+            described.push(TopicProducers { name, partitions });
+        }
+        described
     }
 
-    /// It may be held by any group.
+    fn describe_partition_producers(&self, topic: &str, partition_index: i32) -> PartitionProducers {
+        let blank = PartitionProducers { partition_index, ..Default::default() };
+        let Ok(id) = self.topics.partition(topic, partition_index) else {
+            let error_code = if self.has_partition(topic, partition_index) {
+                ErrorCode::NOT_LEADER_OR_FOLLOWER
+            } else {
+                ErrorCode::UNKNOWN_TOPIC_OR_PARTITION
+            };
+            return PartitionProducers { error_code, ..blank };
+        };
+        let states = self.producers.describe(id).map(|state| ProducerState {
+            current_txn_start_offset: self.isolation.first_offset(id, state.producer_id).unwrap_or(-1),
+            ..state
+        });
+        PartitionProducers { active_producers: states.collect(), ..blank }
+    }
+
+    /// Whether the partition exists, in any group.
     pub(crate) fn has_partition(&self, topic: &str, partition: i32) -> bool {
         self.group_of(topic, partition).is_some()
     }
 
+    /// Checks that the partition exists and is in this group.
     pub(crate) fn check_local(&self, topic: &str, partition: i32) -> Result<(), crate::QueueError> {
         self.topics.partition(topic, partition).map(drop)
     }
@@ -119,11 +130,13 @@ impl Isolation {
     pub(super) fn load(view: &dyn StoreView) -> Result<Self, StoreError> {
         let mut all = Self::default();
         rows::load(view, tables::OPEN_TRANSACTIONS, |key, first_offset: i64| {
-            PartitionId::from_key_with(key).map(|(id, producer_id)| all.begin(id, producer_id, first_offset))
+            let (id, producer_id) = PartitionId::from_key_with(key).ok_or(Malformed)?;
+            all.begin(id, producer_id, first_offset);
+            Ok(())
         })?;
         rows::load(view, tables::ABORTED_TRANSACTIONS, |key, aborted: Aborted| {
-            all.aborted.insert(PartitionId::from_key_with(key)?, aborted);
-            Some(())
+            all.aborted.insert(PartitionId::from_key_with(key).ok_or(Malformed)?, aborted);
+            Ok(())
         })?;
         all.changed_rows.clear();
         Ok(all)
@@ -141,12 +154,12 @@ impl Isolation {
         }
     }
 
-    /// Returns `None` unless the producer has an open transaction in the partition.
+    /// Returns where the producer's open transaction begins in the partition, if it has one.
     pub(super) fn first_offset(&self, id: PartitionId, producer_id: i64) -> Option<i64> {
         self.open.get(&(id, producer_id)).copied()
     }
 
-    /// Has no effect if the producer's transaction is already open.
+    /// Opens the producer's transaction at `offset`, unless it is already open.
     pub(super) fn begin(&mut self, id: PartitionId, producer_id: i64, offset: i64) {
         if self.first_offset(id, producer_id).is_none() {
             self.open.insert((id, producer_id), offset);
@@ -155,7 +168,8 @@ impl Isolation {
         }
     }
 
-    /// Lists the aborted transactions that overlap `offsets`, by first offset. If there are many, it shortens `offsets`.
+    /// Lists the aborted transactions that overlap `offsets`, by first offset. If there are many, it shortens
+    /// `offsets`.
     pub(super) fn aborted(&self, id: PartitionId, offsets: &mut Range<i64>) -> Vec<Aborted> {
         let mut found = Vec::new();
         for ((_, marker_offset), aborted) in self.aborted.range((id, offsets.start)..=(id, i64::MAX)) {
@@ -165,6 +179,7 @@ impl Isolation {
             if found.len() == ABORTED_PER_READ {
                 offsets.end = offsets.end.min(marker_offset + 1);
             }
+            // No transaction with a later marker begins within the offsets.
             if aborted.stable_offset >= offsets.end {
                 break;
             }
@@ -173,6 +188,7 @@ impl Isolation {
         found
     }
 
+    /// Returns the aborted transactions whose markers are at or above `offset`.
     pub(super) fn aborted_from(&self, id: PartitionId, offset: i64) -> AbortedRanges {
         let found = self.aborted.range((id, offset)..=(id, i64::MAX));
         AbortedRanges(
@@ -202,6 +218,7 @@ impl Isolation {
         batch.ops.extend(changed.map(|((table, (id, number)), row)| (table, id.key_with(number), row)));
     }
 
+    /// Closes the producer's transaction with the marker at `offset`.
     fn end(&mut self, id: PartitionId, Marker { producer_id, commit, .. }: Marker, offset: i64) {
         let Some(first_offset) = self.open.remove(&(id, producer_id)) else { return };
         self.first_offsets.remove(&(id, first_offset));
@@ -219,5 +236,6 @@ impl Isolation {
     }
 }
 
-/// The list is made before the size of the read is known, and could otherwise cover the whole partition.
+/// About the most aborted transactions in one fetch. The list is made before the size of the read is known, and could
+/// otherwise cover the whole partition.
 const ABORTED_PER_READ: usize = if cfg!(test) { 3 } else { 500 };

@@ -1,4 +1,9 @@
-//! The queue's state machine.
+//! [`Queue`]: the state machine of one group's topics, partitions and idempotent producers.
+//!
+//! This file has its state, the changes of topics, the append and the checkpoint. Each submodule adds the methods of
+//! one subject. Records are kept in *chunks*, each a run of consecutive batches of one partition. A *checkpoint* writes
+//! the changed rows and the new chunks to the store, and the *digest* is a hash of all changes, by which replicas are
+//! compared.
 //!
 //! ```text
 //! append ─▶ open chunk ─ full, or take_rows ─▶ sealed chunk ─ rows_done ─▶ recent chunk ─ evicted ─▶ only in the store
@@ -36,7 +41,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
-use triune_storage::{OrderedStore, StoreBatch, StoreError};
+use triune_storage::{OrderedStore, StoreBatch, StoreError, StoreView};
 
 use self::groups::GroupLayout;
 use self::groups::outbox::Outbox;
@@ -44,7 +49,7 @@ use self::groups::subtransaction::Arrivals;
 use self::isolation::Isolation;
 use self::partitions::Partitions;
 use self::plan::Store;
-use self::producers::Producers;
+use self::producers::{AfterRefusal, Producers};
 use self::quotas::{QuotaChange, QuotaKey, Quotas};
 use self::request_stamp::Marks;
 use self::rows::PartitionId;
@@ -61,20 +66,25 @@ use crate::{Batch, BrokerChange, BrokerSettings, Bucket, QueueError, Sequence, S
 pub struct Queue {
     store: Store,
     totals: Totals,
-    /// As of the last `take_rows`.
+    /// The totals as of the last `take_rows`.
     totals_taken: Totals,
     topics: Topics,
     partitions: Partitions,
     producers: Producers,
+    /// The open and aborted Kafka transactions of each partition.
     isolation: Isolation,
+    /// The records that are in the bucket.
     manifest: Manifest,
     pub(crate) shares: Shares,
     quotas: Quotas,
     changed_quotas: BTreeSet<QuotaKey>,
     broker_settings: BrokerSettings,
     are_broker_settings_changed: bool,
+    /// The messages for other groups.
     outbox: Outbox,
+    /// The offsets of the records that group 0 has sent recently. They are not replicated.
     arrivals: Arrivals,
+    /// What is needed to refuse late requests.
     marks: Marks,
     /// See [`Queue::set_day_offset`].
     day_offset_ms: i64,
@@ -87,16 +97,16 @@ pub struct Append {
     pub topic: String,
     /// Counted from 0.
     pub partition: i32,
-    /// Its base offset is ignored.
+    /// The records. The batch's base offset is ignored.
     pub batch: Batch,
 }
 
 /// Where a batch is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Appended {
-    /// As requested.
+    /// The index of the partition.
     pub partition: i32,
-    /// The offset of its first record.
+    /// The offset of the batch's first record.
     pub base_offset: i64,
     /// The partition's lowest offset.
     pub log_start_offset: i64,
@@ -108,29 +118,30 @@ pub struct Appended {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "replicated", derive(serde::Serialize))]
 pub struct QueueStats {
-    /// Without deleted ones.
+    /// The topics that exist.
     pub topics: u64,
-    /// Of all topics, including empty partitions.
+    /// The partitions of all topics, including empty ones.
     pub partitions: u64,
     /// Pairs of an idempotent producer and a partition that are remembered.
     pub producers: u64,
-    /// Appended since the queue was created.
+    /// The records that were appended since the queue was created.
     pub records_total: u64,
     /// The size of the batches of all existing topics, without those that are only in the bucket.
     pub stored_bytes: u64,
-    /// The size of their batches in the bucket.
+    /// The size of the batches in the bucket.
     pub tiered_bytes: u64,
-    /// In the bucket, including those that are being uploaded or wait for their deletion.
+    /// The objects in the bucket, including those that are being uploaded or wait for their deletion.
     pub objects: u64,
     /// See [`Queue::unwritten_bytes`].
     pub unwritten_bytes: u64,
 }
 
-/// The row of [`tables::TOTALS`].
+/// The queue's counters: the row of [`tables::TOTALS`].
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 struct Totals {
     #[prost(fixed64, tag = "1")]
     digest: u64,
+    /// The number of the next topic. Numbers are never reused.
     #[prost(uint64, tag = "2")]
     next_topic: u64,
     #[prost(int64, tag = "3")]
@@ -138,13 +149,16 @@ struct Totals {
     /// No state of an issued producer id at or above this one has expired.
     #[prost(int64, tag = "4")]
     remembered_from: i64,
+    /// Counts all appended records. It is the next position in the total order.
     #[prost(uint64, tag = "5")]
     records: u64,
     /// No issued producer id at or above this one had state in a deleted topic.
     #[prost(int64, tag = "6")]
     undeleted_from: i64,
+    /// `None` while the queue knows of no other group.
     #[prost(message, optional, tag = "20")]
     layout: Option<GroupLayout>,
+    /// The backup that froze the queue last.
     #[prost(uint64, tag = "21")]
     freeze_id: u64,
     #[prost(uint64, tag = "22")]
@@ -158,6 +172,11 @@ struct Totals {
 }
 
 impl Totals {
+    fn load(view: &dyn StoreView) -> Result<Self, StoreError> {
+        let row = view.get(tables::TOTALS, &[])?.unwrap_or_default();
+        Self::decode(row).map_err(|_| rows::corrupt(tables::TOTALS))
+    }
+
     /// Passes all ids that a lost part of the log can have issued. Their producers' state may be lost too.
     const fn skip_producer_ids(&mut self) {
         self.next_producer_id = self.next_producer_id.saturating_add(1 << 32);
@@ -172,11 +191,10 @@ impl Queue {
     /// If the store fails or a row is malformed.
     pub fn load(store: Arc<dyn OrderedStore>) -> Result<Self, StoreError> {
         let view = store.view()?;
-        let totals = Totals::decode(view.get(tables::TOTALS, &[])?.unwrap_or_default());
-        let totals = totals.map_err(|_| rows::corrupt(tables::TOTALS))?;
+        let totals = Totals::load(&*view)?;
         let broker_settings = BrokerSettings::decode(view.get(tables::TOTALS, BROKER_SETTINGS)?.unwrap_or_default());
         Ok(Self {
-            store: Store(store, None),
+            store: Store { rows: store, bucket: None },
             totals,
             totals_taken: totals,
             day_offset_ms: 0,
@@ -196,8 +214,8 @@ impl Queue {
         })
     }
 
-    /// Checks the partitions, transactions, producers and messages against each other. It is meant for tests, and visits
-    /// everything but the records.
+    /// Checks the partitions, transactions, producers and messages against each other. It is meant for tests, and
+    /// visits everything but the records.
     ///
     /// # Panics
     /// If an invariant is broken, which is a bug in this crate.
@@ -207,12 +225,12 @@ impl Queue {
         self.isolation.check_invariants(|id| self.partitions.get(id).end_offset());
         self.producers.check_invariants(|id| self.partitions.get(id).end_offset());
         self.outbox.check_invariants();
-        tier::check_invariants(self);
+        self.check_tier_invariants();
     }
 
     /// Sets where records are read that have no local copy. Call it after loading.
     pub fn set_bucket(&mut self, bucket: Option<Arc<dyn Bucket>>) {
-        self.store.1 = bucket;
+        self.store.bucket = bucket;
     }
 
     /// Returns whether the store may still hold records that were deleted, have expired or were compacted.
@@ -220,7 +238,7 @@ impl Queue {
         self.topics.first_deleted().is_some() || !self.partitions.unswept.is_empty()
     }
 
-    /// Appends removals for a bounded number of such records. Call it directly after [`Queue::take_rows`].
+    /// Appends removals for a bounded number of records that are gone. Call it directly after [`Queue::take_rows`].
     ///
     /// # Errors
     /// If the store cannot be read.
@@ -229,7 +247,7 @@ impl Queue {
             return Ok(());
         }
         // The budget grows with the checkpoint, so that rows go at least as fast as they come.
-        let mut sweep = Sweep { view: self.store.0.view()?, budget: SWEEP_ROWS + batch.ops.len(), batch };
+        let mut sweep = Sweep { view: self.store.rows.view()?, budget: SWEEP_ROWS + batch.ops.len(), batch };
         while let Some(&id) = self.partitions.unswept.first()
             && sweep.partition(id, self.partitions.get(id))?
         {
@@ -243,16 +261,17 @@ impl Queue {
         Ok(())
     }
 
-    /// Returns a copy that later changes do not affect.
+    /// Returns the client quotas, as a copy that later changes do not affect.
     pub fn quotas(&self) -> Quotas {
         self.quotas.clone()
     }
 
-    /// Makes all changes, or returns false and makes none if they could exceed the [limit](crate::SharedLimits::quotas).
+    /// Makes all changes, or returns false and makes none if they could exceed the
+    /// [limit](crate::SharedLimits::quotas).
     pub fn alter_quotas(&mut self, changes: Vec<QuotaChange>) -> bool {
-        let added =
-            changes.iter().filter(|change| change.bytes_per_second > 0 && !self.quotas.0.contains_key(&change.key));
-        if added.count() > self.topics.limits.quotas.saturating_sub(self.quotas.0.len()) {
+        let is_new = |change: &&QuotaChange| change.bytes_per_second > 0 && !self.quotas.0.contains_key(&change.key);
+        let room = self.topics.limits.quotas.saturating_sub(self.quotas.0.len());
+        if changes.iter().filter(is_new).count() > room {
             return false;
         }
         for QuotaChange { key, bytes_per_second } in changes {
@@ -268,13 +287,12 @@ impl Queue {
     }
 
     fn take_quota_rows(&mut self, batch: &mut StoreBatch) {
-        let changed = std::mem::take(&mut self.changed_quotas).into_iter();
-        batch
-            .ops
-            .extend(changed.map(|key| (tables::QUOTAS, rows::encode(&key), self.quotas.0.get(&key).map(rows::encode))));
+        for key in std::mem::take(&mut self.changed_quotas) {
+            batch.ops.push((tables::QUOTAS, rows::encode(&key), self.quotas.0.get(&key).map(rows::encode)));
+        }
     }
 
-    /// Only group 0 has them.
+    /// Returns the defaults for new topics, and the other settings of brokers. Only group 0 has them.
     pub const fn broker_settings(&self) -> &BrokerSettings {
         &self.broker_settings
     }
@@ -368,13 +386,12 @@ impl Queue {
     }
 
     /// Prepares restored rows: skips the producer ids that the old cluster may have issued after its backup. Two
-    /// producers with one id would have their batches dropped as duplicates. It also ends the backup's hold.
+    /// producers with one id would have their batches dropped as duplicates. It also ends the backup's freeze.
     ///
     /// # Errors
     /// If the store fails or the row is damaged.
-    pub fn skip_producer_ids(view: &dyn triune_storage::StoreView, batch: &mut StoreBatch) -> Result<(), StoreError> {
-        let totals = Totals::decode(view.get(tables::TOTALS, &[])?.unwrap_or_default());
-        let mut totals = totals.map_err(|_| rows::corrupt(tables::TOTALS))?;
+    pub fn skip_producer_ids(view: &dyn StoreView, batch: &mut StoreBatch) -> Result<(), StoreError> {
+        let mut totals = Totals::load(view)?;
         totals.skip_producer_ids();
         totals.frozen_until_ms = 0;
         batch.ops.push((tables::TOTALS, Bytes::new(), Some(rows::encode(&totals))));
@@ -384,7 +401,8 @@ impl Queue {
     /// Issues a new id for an idempotent producer, which starts at epoch 0.
     pub fn init_producer(&mut self) -> i64 {
         // Each group issues the ids with its own remainder.
-        let (GroupLayout { index, count, .. }, next) = (self.layout(), self.totals.next_producer_id);
+        let GroupLayout { index, count, .. } = self.layout();
+        let next = self.totals.next_producer_id;
         let id = next + (i64::from(index) - next).rem_euclid(count.into());
         self.totals.next_producer_id = id + 1;
         self.chain([id.cast_unsigned()]);
@@ -399,6 +417,7 @@ impl Queue {
         self.day_offset_ms = offset_ms;
     }
 
+    /// Converts a log time to the time of day.
     pub(crate) const fn day_ms(&self, now_ms: u64) -> u64 {
         now_ms.saturating_add_signed(self.day_offset_ms)
     }
@@ -416,7 +435,7 @@ impl Queue {
         self.append_admitted(append, now_ms)
     }
 
-    /// Also takes a transactional batch. The caller guarantees that a marker will follow.
+    /// Like [`Queue::append`], and also takes a transactional batch. The caller guarantees that a marker will follow.
     pub(crate) fn append_admitted(&mut self, append: &Append, now_ms: u64) -> Result<Appended, QueueError> {
         let topic = self.topics.get(&append.topic).ok_or(QueueError::UnknownTopicOrPartition)?;
         let id = topic.partition(append.partition)?;
@@ -430,41 +449,57 @@ impl Queue {
         if end_offset > i64::MAX / 2 {
             return Err(QueueError::OffsetOutOfRange);
         }
-        if let Some(sequence) = batch.sequence() {
-            let remembered_from = self.totals.remembered_from.max(topic.remembered_from);
-            let is_paced = self.admit_producer(id, sequence, now_ms)?;
-            // A group does not know how many ids the others have issued.
-            let issued_below = if self.totals.layout.is_some() { i64::MAX / 2 } else { self.totals.next_producer_id };
-            let remembered = (remembered_from..issued_below).contains(&sequence.producer_id);
-            let span = producers::Span::new(sequence, batch.last_offset_delta(), end_offset, append_time_ms);
-            if let Some(first) = self.producers.check(id, sequence, span, remembered)? {
-                return Ok(Appended { append_time_ms: first.append_time_ms, ..self.appended(id, first.base_offset) });
-            }
-            // A batch that is already stored succeeds even if the settings have changed since.
+        let Some(sequence) = batch.sequence() else {
             allowed?;
-            if append.batch.transaction().is_some() {
-                self.isolation.begin(id, sequence.producer_id, end_offset);
-            } else if self.isolation.first_offset(id, sequence.producer_id).is_some() {
-                return Err(OUTSIDE_TRANSACTION);
-            }
-            self.producers.record(id, sequence, span, now_ms);
-            if is_paced {
-                self.totals.paced_ms = now_ms;
-            }
-            // An id from another cluster must never be issued here: its new owner's batches would pass for duplicates.
-            // Groups avoid such ids by their random start, so they follow only the nearby ids of the other groups.
-            let reach = if self.totals.layout.is_some() { groups::PRODUCER_IDS_APART_MAX } else { i64::MAX };
-            let next = self.totals.next_producer_id;
-            if (next..next.saturating_add(reach).min(i64::MAX / 2)).contains(&sequence.producer_id) {
-                self.totals.next_producer_id = sequence.producer_id + 1;
-                if sequence.producer_id >= issued_below {
-                    self.totals.remembered_from = self.totals.next_producer_id;
-                }
-            }
-            self.expire_producers(now_ms);
+            return Ok(self.push_at(id, batch, append_time_ms));
+        };
+
+        let remembered_from = self.totals.remembered_from.max(topic.remembered_from);
+        let is_paced = self.admit_producer(id, sequence, now_ms)?;
+        let is_remembered = (remembered_from..self.issued_below()).contains(&sequence.producer_id);
+        let span = producers::Span::new(sequence, batch.last_offset_delta(), end_offset, append_time_ms);
+        if let Some(first) = self.producers.check(id, sequence, span, is_remembered)? {
+            return Ok(Appended { append_time_ms: first.append_time_ms, ..self.appended(id, first.base_offset) });
         }
+        // This comes after the check for a duplicate: a stored batch succeeds even if the settings have changed since.
         allowed?;
+
+        if append.batch.transaction().is_some() {
+            self.isolation.begin(id, sequence.producer_id, end_offset);
+        } else if self.isolation.first_offset(id, sequence.producer_id).is_some() {
+            return Err(OUTSIDE_TRANSACTION);
+        }
+        self.producers.record(id, sequence, span, now_ms);
+        if is_paced {
+            self.totals.paced_ms = now_ms;
+        }
+        self.avoid_producer_id(sequence.producer_id);
+        self.expire_producers(now_ms);
         Ok(self.push_at(id, batch, append_time_ms))
+    }
+
+    /// Returns a bound on the producer ids that were issued. A group does not know how many the others have issued.
+    const fn issued_below(&self) -> i64 {
+        if self.totals.layout.is_some() { i64::MAX / 2 } else { self.totals.next_producer_id }
+    }
+
+    /// Makes sure that an id which a producer uses is not issued later.
+    ///
+    /// The id may come from another cluster, and its new owner's batches would then pass for duplicates.
+    fn avoid_producer_id(&mut self, producer_id: i64) {
+        // Groups avoid foreign ids by their random start, so they follow only the nearby ids of the other groups.
+        let reach = if self.totals.layout.is_some() { groups::PRODUCER_IDS_APART_MAX } else { i64::MAX };
+        let next = self.totals.next_producer_id;
+        if !(next..next.saturating_add(reach).min(i64::MAX / 2)).contains(&producer_id) {
+            return;
+        }
+
+        let is_foreign = producer_id >= self.issued_below();
+        self.totals.next_producer_id = producer_id + 1;
+        if is_foreign {
+            // The skipped ids were not issued here, so their producers may begin with any sequence number.
+            self.totals.remembered_from = self.totals.next_producer_id;
+        }
     }
 
     /// Begins a checkpoint: appends the rows that changed since the last call.
@@ -505,7 +540,7 @@ impl Queue {
         self.totals.digest.wrapping_add(self.shares.digest())
     }
 
-    /// Takes constant time.
+    /// Returns figures for monitoring, in constant time.
     pub fn stats(&self) -> QueueStats {
         let (objects, tiered_bytes) = self.manifest.size();
         QueueStats {
@@ -521,7 +556,8 @@ impl Queue {
     }
 
     pub(crate) const fn set_limits(&mut self, limits: SharedLimits) {
-        (self.topics.limits, self.shares.rows.limits) = (limits, limits);
+        self.topics.limits = limits;
+        self.shares.rows.limits = limits;
     }
 
     /// Keeps the next batches of the producer from overtaking one that was refused for lack of room.
@@ -534,19 +570,25 @@ impl Queue {
         }
     }
 
-    /// Checks that the producer has state or may get it. Returns whether that uses up the turn of the crowded topics.
+    /// Checks that the producer has state in the partition, or may get it.
+    ///
+    /// A topic that has had its share of the limit still gets a new state now and then. Returns whether this is such a
+    /// *paced* state, after which the next one must wait.
     fn admit_producer(&mut self, id: PartitionId, sequence: Sequence, now_ms: u64) -> Result<bool, QueueError> {
-        let max = self.topics.limits.producer_states;
         if self.producers.has_state(id, sequence.producer_id) {
             return Ok(false);
         }
-        let has_room = self.producers.has_room(id, max);
-        let is_admitted = match self.producers.overtakes(id, sequence, now_ms) {
-            Some(true) => false,
-            Some(false) => {
+
+        let states_max = self.topics.limits.producer_states;
+        let has_room = self.producers.has_room(id, states_max);
+        let is_admitted = match self.producers.compare_with_refused(id, sequence, now_ms) {
+            // Accepting it would lose the refused batch.
+            Some(AfterRefusal::Overtakes) => false,
+            Some(AfterRefusal::Retries) => {
                 let waited_ms = now_ms.saturating_sub(self.totals.paced_ms);
-                has_room || self.producers.pace_ms(max).is_some_and(|pace_ms| waited_ms >= pace_ms)
+                has_room || self.producers.pace_ms(states_max).is_some_and(|pace_ms| waited_ms >= pace_ms)
             }
+            // While a refusal may be forgotten, only a batch with sequence number 0 is sure to overtake nothing.
             None => {
                 let knows_all = self.totals.unremembered_secs.is_none_or(|secs| producers::is_given_up(secs, now_ms));
                 has_room && (knows_all || sequence.first == 0)
@@ -559,12 +601,16 @@ impl Queue {
         Err(QueueError::TooManyProducers)
     }
 
+    /// Remembers that a producer without state has had a batch refused, so that its next ones do not overtake it.
     fn refuse_first_batch(&mut self, id: PartitionId, sequence: Sequence, now_ms: u64) {
         // This may be the only producer that is still sending, so its retries must make the room.
         self.expire_producers(now_ms);
-        if self.producers.overtakes(id, sequence, now_ms) != Some(true)
-            && !self.producers.await_retry(id, sequence, now_ms)
-        {
+        if self.producers.compare_with_refused(id, sequence, now_ms) == Some(AfterRefusal::Overtakes) {
+            // The earlier refusal stays.
+            return;
+        }
+        let is_remembered = self.producers.await_retry(id, sequence, now_ms);
+        if !is_remembered {
             self.totals.unremembered_secs = Some(now_ms / 1000);
         }
     }
@@ -574,6 +620,7 @@ impl Queue {
         self.totals.remembered_from = self.totals.remembered_from.max(self.id_above(dropped));
     }
 
+    /// Like `push`. With an `append_time_ms`, all records get that timestamp.
     fn push_at(&mut self, id: PartitionId, batch: BatchView<'_>, append_time_ms: Option<i64>) -> Appended {
         match append_time_ms {
             Some(time_ms) => Appended { append_time_ms, ..self.push(id, batch.with_append_time(time_ms).view()) },
@@ -581,6 +628,7 @@ impl Queue {
         }
     }
 
+    /// Stores a batch without any check.
     fn push(&mut self, id: PartitionId, batch: BatchView<'_>) -> Appended {
         let offsets = self.partitions.append(id, batch, self.totals.records);
         self.totals.records = self.totals.records.wrapping_add(offsets.end.abs_diff(offsets.start));
@@ -597,10 +645,12 @@ impl Queue {
         }
     }
 
+    /// Returns the id after `producer_id`, but at most the next one to issue. Returns 0 for `None`.
     fn id_above(&self, producer_id: Option<i64>) -> i64 {
         producer_id.map_or(0, |id| id.saturating_add(1).min(self.totals.next_producer_id))
     }
 
+    /// Mixes a description of a change into the digest.
     fn chain<const N: usize>(&mut self, words: [u64; N]) {
         for word in words {
             self.totals.digest = (self.totals.digest ^ !word).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29);

@@ -2,6 +2,9 @@
 //!
 //! Timestamps come from producers and can be in any order. Their running maximum is sorted, so the search uses that.
 //! The maximum includes records that are gone, so it only tells where to begin.
+//!
+//! [`Queue::list_offsets`] answers at once what needs no records. For a time it returns a [`TimeSearch`], which reads
+//! the bucket, the store and the chunks in memory in that order when the plan is finished.
 
 use std::ops::Range;
 
@@ -50,9 +53,9 @@ pub enum OffsetTarget {
 /// The result of an [`OffsetQuery`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FoundOffset {
-    /// -1 if no record matches.
+    /// The offset, or -1 if no record matches.
     pub offset: i64,
-    /// -1 unless a search by time found a record.
+    /// The record's timestamp, or -1 unless a search by time found a record.
     pub timestamp_ms: i64,
 }
 
@@ -63,24 +66,28 @@ pub struct OffsetsPlan {
     searches: Vec<Result<Search, QueueError>>,
 }
 
+/// One query of a plan: answered already, or still to be searched for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Search {
     Done { offset: i64 },
     ByTime(Box<TimeSearch>),
 }
 
+/// The search for the first record whose timestamp is at least `timestamp_ms`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct TimeSearch {
     id: PartitionId,
     timestamp_ms: i64,
     /// Records below this offset are deleted or already searched.
     offset: i64,
-    /// What may match in the store. `chunks` follow it.
+    /// The offsets in the store that may match.
     stored: Range<i64>,
+    /// The chunks in memory that may match. They follow `stored`.
     chunks: Vec<Bytes>,
-    /// They replace the store below `local_start`.
+    /// Where the bucket has the records below `local_start`.
     extents: Extents,
     local_start: i64,
+    /// If no record reaches `timestamp_ms`, because that one was deleted, the result is the one that comes closest.
     wants_highest: bool,
     /// The first record with the highest timestamp so far.
     best: Option<FoundOffset>,
@@ -119,7 +126,8 @@ impl Queue {
     fn search(&mut self, query: &OffsetQuery) -> Result<Search, QueueError> {
         let id = self.topics.partition(&query.topic, query.partition)?;
         let partition = self.partitions.get(id);
-        let (start, local_start) = (partition.start_offset(), partition.progress().local_start);
+        let start = partition.start_offset();
+        let local_start = partition.progress().local_start;
         let uploaded_end = self.manifest.last(id).map(|last| last.end_offset()).filter(|end| *end > start);
         let timestamp_ms = match query.target {
             OffsetTarget::Earliest => return Ok(Search::Done { offset: start }),
@@ -188,12 +196,20 @@ impl TimeSearch {
             let from = store.offset_before(self.id, self.timestamp_ms)?.max(self.offset).min(self.stored.end - 1);
             self.search_stored(store, from)?;
         }
-        let is_over = self.is_over() || std::mem::take(&mut self.chunks).iter().any(|chunk| self.visit(chunk));
-        Ok(self.best.filter(|_| is_over || self.wants_highest).unwrap_or(FoundOffset { offset: -1, timestamp_ms: -1 }))
+        for chunk in std::mem::take(&mut self.chunks) {
+            if self.is_over() {
+                break;
+            }
+            self.visit(&chunk);
+        }
+
+        let found = self.best.filter(|_| self.is_over() || self.wants_highest);
+        Ok(found.unwrap_or(FoundOffset { offset: -1, timestamp_ms: -1 }))
     }
 
     fn search_stored(&mut self, store: &Store, from: i64) -> Result<(), QueueError> {
-        let (id, extents, local_start) = (self.id, self.extents.clone(), self.local_start);
+        let Self { id, local_start, .. } = *self;
+        let extents = self.extents.clone();
         let mut visit = |chunk: &Bytes| self.visit(chunk) || self.offset >= self.stored.end;
         for block in extents.blocks(from, local_start) {
             if visit(&store.read_block(&block)?) {
@@ -203,21 +219,26 @@ impl TimeSearch {
         store.read_until(id, from.max(local_start), visit)
     }
 
-    /// Returns whether the search is over.
+    /// Searches the batches of a chunk, and returns whether the search is over.
     fn visit(&mut self, chunk: &[u8]) -> bool {
-        BatchView::all(chunk).any(|batch| {
+        for batch in BatchView::all(chunk) {
             if batch.end_offset() > self.offset {
                 self.visit_batch(batch);
                 self.offset = batch.end_offset();
                 self.read_bytes += batch.len();
             }
-            self.is_over()
-        })
+            if self.is_over() {
+                return true;
+            }
+        }
+        false
     }
 
     fn visit_batch(&mut self, batch: BatchView<'_>) {
         let may_match = self.wants_highest || batch.max_timestamp_ms() >= self.timestamp_ms;
-        let Some(inflated) = may_match.then(|| batch.inflate().ok()).flatten() else {
+        let inflated = if may_match { batch.inflate().ok() } else { None };
+        let Some(inflated) = inflated else {
+            // Without its records, the batch counts as one record at its start with its highest timestamp.
             let first =
                 FoundOffset { offset: batch.base_offset().max(self.offset), timestamp_ms: batch.base_timestamp_ms() };
             return self.consider(batch.max_timestamp_ms(), first);
@@ -228,9 +249,11 @@ impl TimeSearch {
         }
     }
 
+    /// Makes `record` the best one if `timestamp_ms` is the highest so far.
     fn consider(&mut self, timestamp_ms: i64, record: FoundOffset) {
         if record.offset >= self.offset && self.highest_ms < Some(timestamp_ms) && !self.is_over() {
-            (self.highest_ms, self.best) = (Some(timestamp_ms), Some(record));
+            self.highest_ms = Some(timestamp_ms);
+            self.best = Some(record);
         }
     }
 

@@ -1,4 +1,5 @@
-//! The total order of all records in one group.
+//! The total order of all records in one group, so that a consumer can read several partitions in the order of the
+//! appends.
 //!
 //! A record's *position* is the number of records that the group had appended before it. A *run* is a series of records
 //! with consecutive positions in one partition. The difference between position and offset, its *shift*, is constant
@@ -31,7 +32,7 @@ pub struct OrderQuery {
     pub topic: String,
     /// Counted from 0.
     pub partition: i32,
-    /// It may equal the high watermark.
+    /// The offset of that record. It may equal the high watermark.
     pub offset: i64,
 }
 
@@ -40,7 +41,7 @@ pub struct OrderQuery {
 pub struct Run {
     /// The index of the partition's [`OrderQuery`].
     pub query: usize,
-    /// They include markers and aborted records.
+    /// The offsets of the records, including markers and aborted records.
     pub offsets: Range<i64>,
 }
 
@@ -56,8 +57,10 @@ pub struct OrderPlan {
 struct Part {
     query: usize,
     id: PartitionId,
+    /// From the reader's offset to the high watermark.
     unread: Range<i64>,
     compacted_end: i64,
+    /// The last stable offset. No run goes beyond it.
     stable_end: i64,
     /// The marks that the store may lack, by the offset at which their last run ends.
     recent: BTreeMap<i64, Bytes>,
@@ -81,11 +84,13 @@ impl Queue {
     /// # Errors
     /// If a partition is not in this group, or an offset is outside its partition.
     pub fn total_order(&self, queries: &[OrderQuery]) -> Result<OrderPlan, QueueError> {
-        let (mut parts, mut seen) = (Vec::new(), BTreeSet::new());
+        let mut parts = Vec::new();
+        let mut seen = BTreeSet::new();
         for (query, OrderQuery { topic, partition, offset }) in queries.iter().enumerate() {
             let id = self.topics.partition(topic, *partition)?;
             let partition = self.partitions.get(id);
-            let (unread, compacted_end) = (*offset..partition.end_offset(), partition.progress().compacted_end);
+            let unread = *offset..partition.end_offset();
+            let compacted_end = partition.progress().compacted_end;
             if !(partition.start_offset()..=unread.end).contains(offset) {
                 return Err(QueueError::OffsetOutOfRange);
             }
@@ -109,7 +114,9 @@ impl OrderPlan {
     /// If the store cannot be read.
     pub fn finish(self) -> Result<Vec<Run>, QueueError> {
         let runs_max = (RUNS_MAX / self.parts.len().max(1)).max(2);
-        let (mut runs, mut unknown_from) = (Vec::new(), u64::MAX);
+        let mut runs = Vec::new();
+        // From this position on, some partition has records that are not listed, so the order would have holes.
+        let mut unknown_from = u64::MAX;
         for part in self.parts {
             unknown_from = unknown_from.min(part.list_runs(&self.store, runs_max, &mut runs)?);
         }
@@ -120,8 +127,11 @@ impl OrderPlan {
 }
 
 impl Part {
-    /// Appends runs with their positions. No record that it leaves out lies below the position that it returns.
+    /// Appends about `runs_max` runs at most to `out`, each with its position.
+    ///
+    /// Returns a position below which it has left out no record: `u64::MAX` if it has listed all.
     fn list_runs(mut self, store: &Store, runs_max: usize, out: &mut Vec<(u64, Run)>) -> Result<u64, QueueError> {
+        // Compacted records have lost their marks, and form one run at position 0.
         let mut next = self.unread.start.max(self.compacted_end);
         if self.unread.start < next {
             out.push((0, Run { query: self.query, offsets: self.unread.start..next }));
@@ -129,7 +139,8 @@ impl Part {
         let rows_max = runs_max.div_ceil(ROW_BYTES / 2).min(ROWS_MAX - 1) + 1;
         self.recent.extend(store.read_marks(self.id, next, rows_max)?);
         let runs = self.recent.iter().take(rows_max).flat_map(|(end, marks)| decode(marks, *end));
-        let (out_max, mut next_position) = (out.len() + runs_max, 0);
+        let out_max = out.len() + runs_max;
+        let mut next_position = 0;
         for (run_end, shift) in runs {
             let end = run_end.min(self.unread.end);
             if end <= next {
@@ -139,12 +150,14 @@ impl Part {
             let visible = next..end.min(self.stable_end);
             if !visible.is_empty() && out.len() < out_max {
                 out.push((next_position, Run { query: self.query, offsets: visible.clone() }));
-                (next, next_position) = (visible.end, shift.wrapping_add_signed(visible.end));
+                next = visible.end;
+                next_position = shift.wrapping_add_signed(next);
             }
             if next < end {
                 break;
             }
         }
+        // The result is at least 1, so that the compacted records at position 0 are always listed.
         Ok(if next < self.unread.end { next_position.max(1) } else { u64::MAX })
     }
 }
@@ -159,10 +172,12 @@ impl Marks {
         if shift == self.last_shift {
             return None;
         }
-        let full = (self.encoded.len() >= ROW_BYTES).then(|| std::mem::take(self).encoded.into());
+        let is_full = self.encoded.len() >= ROW_BYTES;
+        let full = if is_full { Some(std::mem::take(self).encoded.into()) } else { None };
         encode_varint(offset.wrapping_sub(self.last_offset), &mut self.encoded);
         encode_varint(shift.wrapping_sub(self.last_shift), &mut self.encoded);
-        (self.last_offset, self.last_shift) = (offset, shift);
+        self.last_offset = offset;
+        self.last_shift = shift;
         full
     }
 }
@@ -180,9 +195,9 @@ fn decode(mut marks: &[u8], end: i64) -> impl Iterator<Item = (i64, u64)> {
 
 /// About the most that the marks add to a partition's row and to its memory.
 const ROW_BYTES: usize = if cfg!(test) { 8 } else { 256 };
-/// For one partition in one plan.
+/// The most rows of marks that a plan reads for one partition.
 const ROWS_MAX: usize = 16;
-/// For all partitions of one plan together.
+/// About the most runs in one plan.
 const RUNS_MAX: usize = if cfg!(test) { 12 } else { 1 << 16 };
 
 #[cfg(test)]
@@ -220,7 +235,7 @@ mod tests {
                     0 => restart(&mut queue),
                     1 => {
                         let rows = take(&mut queue);
-                        queue.store.0.commit(rows).unwrap();
+                        queue.store.rows.commit(rows).unwrap();
                         // The plan is made while the rows are both in memory and in the store.
                         plan.get_or_insert_with(|| queue.total_order(&queries(&offsets)).unwrap());
                         queue.rows_done(0);
@@ -259,7 +274,7 @@ mod tests {
         let (mut queue, _) = setup();
         let rows = |queue: &mut Queue| {
             (0..2).for_each(|_| restart(queue));
-            let (view, mut count) = (queue.store.0.view().unwrap(), 0);
+            let (view, mut count) = (queue.store.rows.view().unwrap(), 0);
             let mut visit = |_: &[u8]| (count += 1, true).1;
             view.scan_keys(tables::ORDER, super::super::rows::between(&[], &[0xff]), &mut visit).unwrap();
             count

@@ -4,9 +4,9 @@
 //! 0 ── only in the store ──┬── sealed chunks ──┬── open chunk ──┐
 //!                       evicted                                end
 //! ```
-//! An append copies the batch into the open chunk. The original is shared with the log and cannot be stamped, and it
-//! may be a small slice that keeps a large network buffer alive. A sealed chunk goes to the store and to consumers
-//! without another copy.
+//! An append copies the batch into the open chunk. The original is shared with the log and cannot be given its offset,
+//! and it may be a small slice that keeps a large network buffer alive. A sealed chunk goes to the store and to
+//! consumers without another copy.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -20,20 +20,27 @@ use super::order::Marks;
 use super::rows::Prefix;
 use crate::batch::BatchView;
 
+/// The state of one partition. A [`Prefix`] describes all its records below some offset.
 #[derive(Debug)]
 pub(super) struct Partition {
+    /// The records that have left memory.
     evicted: Prefix,
     /// Each chunk with the prefix that it ends.
     sealed: VecDeque<(Prefix, Bytes)>,
+    /// The newest batches, which are not sealed yet.
     open: Vec<u8>,
+    /// All records that were ever appended.
     end: Prefix,
+    /// How far retention and compaction have come. `None` before the first of them.
     progress: Option<Box<Progress>>,
+    /// The newest marks of the total order.
     pub(super) marks: Marks,
-    /// Only in a delay topic.
+    /// Which records have been moved to the target. Only a delay topic has it.
     pub(super) schedule: Option<Box<Schedule>>,
     /// Below this offset the store has compacted chunks, so those in memory are outdated.
     pub(super) committed_compacted_end: i64,
-    /// The end offset when they were written. The store is read up to here, so that a read ends with a record.
+    /// The end offset when the compacted chunks were written. The store is read up to here, so that a read ends with a
+    /// record.
     pub(super) end_at_compaction: i64,
 }
 
@@ -55,6 +62,7 @@ pub(super) struct Row {
 impl Partition {
     pub(super) const EMPTY: Self = Self::ending_at(Prefix { end_offset: 0, bytes: 0, max_timestamp_ms: None });
 
+    /// Makes a partition whose records are all in the store.
     pub(super) fn stored(Row { end_offset, bytes, max_timestamp_ms, marks, schedule }: Row) -> Self {
         Self { marks, schedule, ..Self::ending_at(Prefix { end_offset, bytes, max_timestamp_ms }) }
     }
@@ -95,12 +103,12 @@ impl Partition {
         self.total_bytes().saturating_sub(self.progress().removed_bytes)
     }
 
-    /// The same without those that are only in the bucket.
+    /// The size of the batches that remain, without those that are only in the bucket.
     pub(super) fn local_bytes(&self) -> u64 {
         self.bytes().min(self.total_bytes().saturating_sub(self.progress().local_start_bytes))
     }
 
-    /// What it would hold if nothing had been removed.
+    /// The size that the partition would have if nothing had been removed.
     pub(super) fn total_bytes(&self) -> u64 {
         self.end.bytes + self.progress().grown_bytes
     }
@@ -113,7 +121,8 @@ impl Partition {
         self.schedule.as_deref().copied().unwrap_or_default()
     }
 
-    /// A client or local retention may have removed more while a cleaner worked, so both starts only rise.
+    /// Replaces the progress. A client or local retention may have removed more while a cleaner worked, so the start
+    /// offset and the local start only rise.
     pub(super) fn set_progress(&mut self, mut progress: Progress) {
         progress.start_offset = progress.start_offset.max(self.start_offset());
         let Progress { local_start, local_start_bytes, .. } = self.progress();
@@ -125,20 +134,22 @@ impl Partition {
 
     pub(super) fn check_invariants(&self) {
         assert!(self.start_offset() <= self.end_offset(), "a partition starts after its end");
-        let sealed = self.sealed.iter().fold(self.evicted, |before, (after, chunk)| {
+        let mut before = self.evicted;
+        for (after, chunk) in &self.sealed {
             assert!(before.end_offset < after.end_offset, "the chunks in memory are out of order");
             assert_eq!(before.bytes + chunk.len() as u64, after.bytes, "the chunks in memory have a gap");
-            *after
-        });
-        assert_eq!(sealed.bytes + self.open.len() as u64, self.end.bytes, "the open chunk does not end the partition");
+            before = *after;
+        }
+        assert_eq!(before.bytes + self.open.len() as u64, self.end.bytes, "the open chunk does not end the partition");
     }
 
-    /// What must be read from the store. Its size and timestamp are upper bounds.
+    /// Returns the records that must be read from the store. The size and the timestamp are upper bounds.
     pub(super) const fn evicted(&self) -> Prefix {
         let end_offset = self.end_at_compaction;
         if end_offset > self.evicted.end_offset { Prefix { end_offset, ..self.end } } else { self.evicted }
     }
 
+    /// Whether the batch can join the open chunk.
     pub(super) const fn has_room_for(&self, batch: BatchView<'_>) -> bool {
         self.open.len() + batch.len() <= CHUNK_BYTES && !is_chunk_of_its_own(batch)
     }
@@ -165,7 +176,8 @@ impl Partition {
     }
 
     pub(super) fn evict_oldest(&mut self) {
-        (self.evicted, _) = self.sealed.pop_front().expect("each chunk is evicted once");
+        let (prefix, _) = self.sealed.pop_front().expect("each chunk is evicted once");
+        self.evicted = prefix;
         if self.sealed.len() <= self.sealed.capacity() / 4 {
             self.sealed.shrink_to_fit();
         }
@@ -176,12 +188,16 @@ impl Partition {
         let first = self.sealed.partition_point(|(prefix, _)| prefix.end_offset <= cursor.offset);
         let mut records = Vec::new();
         for (_, chunk) in self.sealed.range(first..) {
-            records.extend(cursor.take(chunk).map(|part| chunk.slice_ref(part)));
+            if let Some(part) = cursor.take(chunk) {
+                records.push(chunk.slice_ref(part));
+            }
             if cursor.is_done() {
                 break;
             }
         }
-        records.extend(cursor.take(&self.open).map(Bytes::copy_from_slice));
+        if let Some(part) = cursor.take(&self.open) {
+            records.push(Bytes::copy_from_slice(part));
+        }
         records
     }
 
@@ -199,7 +215,8 @@ impl Partition {
     }
 }
 
-/// The store then finds the chunk in the log, and need not write it again.
+/// Whether a batch is too large to share its chunk. The store finds such a chunk in the log, and need not write it
+/// again.
 pub(super) const fn is_chunk_of_its_own(batch: BatchView<'_>) -> bool {
     batch.len() >= triune_storage::LENT_BYTES_MIN
 }
@@ -207,6 +224,7 @@ pub(super) const fn is_chunk_of_its_own(batch: BatchView<'_>) -> bool {
 /// Selects whole batches from consecutive chunks, within a byte limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Cursor {
+    /// The next offset to read.
     pub(super) offset: i64,
     end_offset: i64,
     bytes_left: usize,
@@ -233,7 +251,8 @@ impl Cursor {
 
     /// Advances over the part of `chunk` that belongs to the result.
     pub(super) fn take<'a>(&mut self, chunk: &'a [u8]) -> Option<&'a [u8]> {
-        let (mut start, mut len) = (0, 0);
+        let mut start = 0;
+        let mut len = 0;
         for batch in BatchView::all(chunk) {
             if self.is_done() {
                 break;
@@ -251,6 +270,7 @@ impl Cursor {
                 len += batch.len();
                 self.offset = batch.end_offset();
             }
+            // A batch that does not fit leaves 0, which ends the read.
             self.bytes_left = self.bytes_left.saturating_sub(batch.len());
         }
         chunk.get(start..start + len).filter(|part| !part.is_empty())

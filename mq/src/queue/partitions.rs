@@ -1,5 +1,8 @@
 //! All partitions that have records: their rows, the time index, and the memory that their chunks share.
 //!
+//! A *chunk* is a run of one partition's batches. It is *sealed* when it gets no more, *taken* when `take_rows` has put
+//! it into a checkpoint, and *committed* when `rows_done` reports that checkpoint as durable.
+//!
 //! Chunks leave memory in the order in which they were sealed, and only after they are committed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -12,25 +15,29 @@ use triune_storage::{StoreBatch, StoreError, StoreView, Table};
 use super::cleanup::{Cleanup, Progress};
 use super::delay::Schedule;
 use super::partition::{Partition, Row, is_chunk_of_its_own};
-use super::rows::{self, PartitionId};
+use super::rows::{self, Malformed, PartitionId};
 use crate::batch::BatchView;
 use crate::tables;
 
+/// The partitions of one group. One that has never had a record is not listed.
 #[derive(Debug, Default)]
 pub(super) struct Partitions {
     by_id: BTreeMap<PartitionId, Partition>,
+    /// The size of all batches that have a local copy.
     stored_bytes: u64,
     chunks: Chunks,
-    /// Changed since the last `take_rows`.
+    /// The partitions whose row has changed since the last `take_rows`.
     dirty: BTreeSet<PartitionId>,
-    /// Appended to since the last `take_changes`.
+    /// The partitions that were appended to since the last `take_changes`.
     grown: BTreeSet<PartitionId>,
     cleaned: Cleaned,
     /// The rows of `ORDER` that are not committed yet, by partition and end offset.
     unstored_marks: BTreeMap<(PartitionId, i64), Bytes>,
-    /// The store may hold chunks that these no longer need.
+    /// The partitions for which the store may have chunks that are no longer needed.
     pub(super) unswept: BTreeSet<PartitionId>,
+    /// Whether a topic was deleted since the last `take_changes`.
     topic_deleted: bool,
+    /// The size of the batches that are not committed yet.
     unwritten_bytes: usize,
     taken: Taken,
 }
@@ -63,25 +70,27 @@ impl Partitions {
     pub(super) fn load(view: &dyn StoreView) -> Result<Self, StoreError> {
         let mut all = Self::default();
         rows::load(view, tables::PARTITIONS, |key, row: Row| {
-            all.stored_bytes = all.stored_bytes.checked_add(row.bytes)?;
-            all.by_id.insert(PartitionId::from_key(key)?, Partition::stored(row));
-            Some(())
+            let id = PartitionId::from_key(key).ok_or(Malformed)?;
+            all.stored_bytes = all.stored_bytes.checked_add(row.bytes).ok_or(Malformed)?;
+            all.by_id.insert(id, Partition::stored(row));
+            Ok(())
         })?;
         rows::load(view, tables::CLEANUPS, |key, progress: Progress| {
-            let id = PartitionId::from_key(key)?;
-            all.by_id.get_mut(&id)?.committed_compacted_end = progress.compacted_end;
+            let id = PartitionId::from_key(key).ok_or(Malformed)?;
+            all.by_id.get_mut(&id).ok_or(Malformed)?.committed_compacted_end = progress.compacted_end;
             all.set_progress(id, progress);
-            Some(())
+            Ok(())
         })?;
         all.cleaned.clear();
         Ok(all)
     }
 
+    /// Returns the partition, or an empty one if it has never had a record.
     pub(super) fn get(&self, id: PartitionId) -> &Partition {
         self.by_id.get(&id).unwrap_or(const { &Partition::EMPTY })
     }
 
-    /// `topics` are the numbers of those that exist.
+    /// Panics if the counts are wrong. `topics` are the numbers of the topics that exist.
     pub(super) fn check_invariants(&self, topics: &BTreeSet<u64>) {
         for (id, partition) in &self.by_id {
             assert!(topics.contains(&id.topic), "a partition has outlived its topic");
@@ -110,7 +119,8 @@ impl Partitions {
         self.unstored_marks.range((id, offset + 1)..=(id, i64::MAX)).map(|((_, end), row)| (*end, row.clone()))
     }
 
-    /// Returns the offsets of the batch's records. `position` is the place of the first in the total order.
+    /// Appends a batch, and returns the offsets of its records. `position` is the place of the first in the total
+    /// order.
     pub(super) fn append(&mut self, id: PartitionId, batch: BatchView<'_>, position: u64) -> Range<i64> {
         let partition = self.by_id.entry(id).or_insert(Partition::EMPTY);
         if !partition.has_room_for(batch) {
@@ -126,9 +136,8 @@ impl Partitions {
             self.chunks.seal(id, partition);
         }
         let after = partition.end();
-        if before.bytes / TIME_INDEX_BYTES < after.bytes / TIME_INDEX_BYTES
-            && let Some(timestamp_ms) = after.max_timestamp_ms
-        {
+        let needs_time_row = before.bytes / TIME_INDEX_BYTES < after.bytes / TIME_INDEX_BYTES;
+        if needs_time_row && let Some(timestamp_ms) = after.max_timestamp_ms {
             let mut row = after.end_offset.to_be_bytes().to_vec();
             // Retention skips to rows with a size. It must not take a batch without a timestamp for an old one.
             if batch.max_timestamp_ms() > 0 {
@@ -165,15 +174,19 @@ impl Partitions {
         }
     }
 
+    /// Applies a cleanup: its progress, and the compacted chunk if it has one.
     pub(super) fn clean(&mut self, id: PartitionId, cleanup: &Cleanup) {
         self.set_progress(id, cleanup.progress);
         let Some(last) = BatchView::all(&cleanup.chunk).last() else { return };
-        cleanup.replaced.iter().for_each(|end| self.chunks.put(tables::RECORDS, id.compacted(), *end, None));
+        for end in &cleanup.replaced {
+            self.chunks.put(tables::RECORDS, id.compacted(), *end, None);
+        }
         self.chunks.put(tables::RECORDS, id.compacted(), last.end_offset(), Some(cleanup.chunk.clone()));
         self.unwritten_bytes += cleanup.chunk.len();
         self.cleaned.insert(id, Some(cleanup.progress.compacted_end..self.get(id).end_offset()));
     }
 
+    /// Whether the partition has compacted chunks that the store does not have yet.
     pub(super) fn has_uncommitted_compaction(&self, id: PartitionId) -> bool {
         [&self.cleaned, &self.taken.cleaned].iter().any(|cleaned| cleaned.get(&id).is_some_and(Option::is_some))
     }
@@ -198,6 +211,7 @@ impl Partitions {
         (take(&mut self.grown), take(&mut self.topic_deleted))
     }
 
+    /// Seals the changed partitions, and appends all changed rows.
     pub(super) fn take_rows(&mut self, batch: &mut StoreBatch) {
         for id in take(&mut self.dirty) {
             self.seal(id);
@@ -208,7 +222,9 @@ impl Partitions {
             let row = self.by_id.get(&id).map(|partition| rows::encode(&partition.progress()));
             batch.ops.push((tables::CLEANUPS, id.key(), row));
             let taken = self.taken.cleaned.entry(id).or_default();
-            *taken = uncompacted.or(taken.take());
+            if uncompacted.is_some() {
+                *taken = uncompacted;
+            }
         }
         for (topic, rows) in take(&mut self.chunks.rows) {
             let keys = rows.ops.iter().map(|(table, key, _)| (*table, key.clone()));
@@ -219,16 +235,20 @@ impl Partitions {
         self.taken.chunks = self.chunks.order.len();
     }
 
+    /// Notes that all taken rows are committed, and evicts committed chunks until `recent_bytes_max` remain.
     pub(super) fn rows_done(&mut self, recent_bytes_max: usize) {
         let taken = take(&mut self.taken);
         self.unwritten_bytes -= taken.bytes;
         for (_, key) in taken.keys.values().flatten().filter(|(table, _)| *table == tables::ORDER) {
-            PartitionId::from_key_with(key).and_then(|key| self.unstored_marks.remove(&key));
+            if let Some(key) = PartitionId::from_key_with(key) {
+                self.unstored_marks.remove(&key);
+            }
         }
         for (id, uncompacted) in taken.cleaned {
             let Some(partition) = self.by_id.get_mut(&id) else { continue };
             if let Some(Range { start, end }) = uncompacted {
-                (partition.committed_compacted_end, partition.end_at_compaction) = (start, end);
+                partition.committed_compacted_end = start;
+                partition.end_at_compaction = end;
             }
             // The earlier sweep could not see the chunks of this checkpoint.
             self.unswept.insert(id);
@@ -255,6 +275,7 @@ impl Chunks {
         self.put(tables::RECORDS, id, partition.end_offset(), Some(chunk));
     }
 
+    /// Adds a row, or its removal, to the next checkpoint. `number` is the offset or the timestamp in its key.
     fn put(&mut self, table: Table, id: PartitionId, number: i64, value: Option<Bytes>) {
         self.rows.entry(id.topic).or_default().ops.push((table, id.key_with(number), value));
     }

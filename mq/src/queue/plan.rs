@@ -1,4 +1,10 @@
 //! Reads in two steps, so that the thread that owns the queue never waits for a disk.
+//!
+//! The queue decides a read and returns a [`Plan`]. Another thread finishes it, and gets the records that have left
+//! memory through [`Store`], which this file also has.
+//!
+//! The store keeps a partition as two *series* of chunks, each chunk under its end offset: those that compaction has
+//! written, and after them the original ones.
 
 use std::fmt;
 use std::sync::Arc;
@@ -18,7 +24,7 @@ pub trait Plan: Send + 'static {
     /// Returns whether [`Plan::finish`] reads the store or searches records.
     fn is_slow(&self) -> bool;
 
-    /// Returns whether it reads the bucket too, which can take seconds.
+    /// Returns whether [`Plan::finish`] reads the bucket too, which can take seconds.
     fn reads_bucket(&self) -> bool;
 
     /// Returns the results in the order of the request.
@@ -27,7 +33,10 @@ pub trait Plan: Send + 'static {
 
 /// The store that holds evicted chunks, and the bucket. It takes no part in comparing or printing plans.
 #[derive(Clone)]
-pub(super) struct Store(pub(super) Arc<dyn OrderedStore>, pub(super) Option<Arc<dyn Bucket>>);
+pub(super) struct Store {
+    pub(super) rows: Arc<dyn OrderedStore>,
+    pub(super) bucket: Option<Arc<dyn Bucket>>,
+}
 
 impl Store {
     /// Like `read`, but running out of chunks is an error.
@@ -56,18 +65,21 @@ impl Store {
 
     /// Lets the store prepare a `read` of about `bytes` from one series of chunks.
     pub(super) fn prefetch(&self, series: PartitionId, offset: i64, bytes: usize) {
-        let Ok(view) = self.0.view() else { return };
-        let (from, below) = (series.key_with(offset + 1), series.key_with(i64::MAX));
+        let Ok(view) = self.rows.view() else { return };
+        let from = series.key_with(offset + 1);
+        let below = series.key_with(i64::MAX);
         view.prefetch(tables::RECORDS, rows::between(&from, &below), bytes);
     }
 
     /// Returns verified batches from the bucket.
     pub(super) fn read_block(&self, block: &Block) -> Result<Bytes, QueueError> {
-        block.read_from(self.1.as_deref().ok_or(QueueError::BucketUnavailable)?)
+        block.read_from(self.bucket.as_deref().ok_or(QueueError::BucketUnavailable)?)
     }
 
     pub(super) fn prefetch_block(&self, block: &Block) {
-        self.1.iter().for_each(|bucket| bucket.prefetch(block));
+        if let Some(bucket) = &self.bucket {
+            bucket.prefetch(block);
+        }
     }
 
     /// Visits the rows of the time index that state a size, oldest first, while `visit` returns true.
@@ -76,9 +88,10 @@ impl Store {
         id: PartitionId,
         visit: &mut dyn FnMut(Prefix) -> bool,
     ) -> Result<(), QueueError> {
-        let scanned = self.0.view().and_then(|view| {
+        let scanned = self.rows.view().and_then(|view| {
             view.scan(tables::TIMES, rows::between(&id.key(), &id.key_with(i64::MAX)), false, &mut |key, mut row| {
-                let (Ok(end_offset), Ok(bytes)) = (row.try_get_i64(), row.try_get_u64()) else { return true };
+                let Ok(end_offset) = row.try_get_i64() else { return true };
+                let Ok(bytes) = row.try_get_u64() else { return true };
                 visit(Prefix { end_offset, bytes, max_timestamp_ms: PartitionId::from_key_with(key).map(|(_, ms)| ms) })
             })
         });
@@ -92,10 +105,14 @@ impl Store {
         offset: i64,
         count: usize,
     ) -> Result<Vec<(i64, Bytes)>, QueueError> {
-        let (from, below, mut found) = (id.key_with(offset + 1), id.key_with(i64::MAX), Vec::new());
-        let scanned = self.0.view().and_then(|view| {
+        let from = id.key_with(offset + 1);
+        let below = id.key_with(i64::MAX);
+        let mut found = Vec::new();
+        let scanned = self.rows.view().and_then(|view| {
             view.scan(tables::ORDER, rows::between(&from, &below), false, &mut |key, row| {
-                found.extend(PartitionId::from_key_with(key).map(|(_, end)| (end, Bytes::copy_from_slice(row))));
+                if let Some((_, end)) = PartitionId::from_key_with(key) {
+                    found.push((end, Bytes::copy_from_slice(row)));
+                }
                 found.len() < count
             })
         });
@@ -104,9 +121,10 @@ impl Store {
 
     /// Returns an offset below which all records are older than `timestamp_ms`.
     pub(super) fn offset_before(&self, id: PartitionId, timestamp_ms: i64) -> Result<i64, QueueError> {
-        let (from, below) = (id.key(), id.key_with(timestamp_ms));
+        let from = id.key();
+        let below = id.key_with(timestamp_ms);
         let mut offset = 0;
-        let scanned = self.0.view().and_then(|view| {
+        let scanned = self.rows.view().and_then(|view| {
             view.scan(tables::TIMES, rows::between(&from, &below), true, &mut |_, value| {
                 offset = rows::time_index_offset(value);
                 false
@@ -115,14 +133,20 @@ impl Store {
         scanned.map(|()| offset).map_err(|error| failed(id, &error))
     }
 
+    /// Makes one attempt at `read`. It advances `offset` past the visited chunks, so that a second attempt continues
+    /// there.
     fn scan(&self, id: PartitionId, offset: &mut i64, visit: &mut Visit<'_>) -> Result<End, StoreError> {
-        let (view, mut end) = (self.0.view()?, End::LastChunk);
+        let view = self.rows.view()?;
+        let mut end = End::LastChunk;
         for series in [id.compacted(), id] {
-            let (from, below) = (series.key_with(*offset + 1), series.key_with(i64::MAX));
+            let from = series.key_with(*offset + 1);
+            let below = series.key_with(i64::MAX);
             view.scan_shared(tables::RECORDS, rows::between(&from, &below), &mut |key, chunk| {
                 let passed = BatchView::all(&chunk).take_while(|batch| batch.end_offset() <= *offset);
                 let rest = chunk.slice(passed.map(BatchView::len).sum::<usize>()..);
-                if series == id && BatchView::all(&rest).next().is_none_or(|first| first.base_offset() > *offset) {
+                let lacks_offset = BatchView::all(&rest).next().is_none_or(|first| first.base_offset() > *offset);
+                // Among compacted chunks, a missing offset is normal.
+                if series == id && lacks_offset {
                     end = End::Gap;
                 } else if visit(&rest) {
                     end = End::Stopped;
@@ -139,13 +163,17 @@ impl Store {
     }
 }
 
+/// Takes the batches of a chunk, and returns whether to stop.
 type Visit<'a> = dyn FnMut(&Bytes) -> bool + 'a;
 
 /// Why a scan ended.
 #[derive(PartialEq)]
 enum End {
+    /// The visitor has had enough.
     Stopped,
+    /// No chunk follows.
     LastChunk,
+    /// An original chunk is missing.
     Gap,
 }
 

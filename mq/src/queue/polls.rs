@@ -15,15 +15,25 @@ use super::rows::PartitionId;
 pub struct Polls<T> {
     by_ticket: BTreeMap<T, Poll>,
     by_deadline: BTreeSet<(Nanos, T)>,
-    /// For each ticket, the size and the last stable offset of the partition when it was last counted.
-    by_partition: BTreeMap<PartitionId, BTreeMap<T, (u64, i64)>>,
+    /// The fetches that wait on each partition, with how far the partition had come when they last counted it.
+    by_partition: BTreeMap<PartitionId, BTreeMap<T, Counted>>,
 }
 
+/// The end of a partition.
+#[derive(Clone, Copy, Debug)]
+struct Counted {
+    /// The size of all batches that were ever appended.
+    bytes: u64,
+    last_stable_offset: i64,
+}
+
+/// One waiting fetch.
 #[derive(Debug)]
 struct Poll {
     fetch: Fetch,
     deadline: Nanos,
     partitions: Vec<PartitionId>,
+    /// How much must still be appended to reach the fetch's `bytes_min`.
     missing_bytes: u64,
 }
 
@@ -36,7 +46,7 @@ impl<T: Copy + Ord> Polls<T> {
             return Some(plan);
         }
         for id in plan.partitions() {
-            self.by_partition.entry(id).or_default().insert(ticket, progress(queue, id));
+            self.by_partition.entry(id).or_default().insert(ticket, Counted::of(queue, id));
         }
         let deadline = now.after(fetch.wait);
         self.by_deadline.insert((deadline, ticket));
@@ -52,13 +62,15 @@ impl<T: Copy + Ord> Polls<T> {
         let mut ready: Vec<T> = due.map(|(_, ticket)| *ticket).collect();
         for id in grown {
             let Some(tickets) = self.by_partition.get_mut(&id) else { continue };
-            let (bytes, stable) = progress(queue, id);
-            for (ticket, (counted, stable_before)) in tickets {
+            let current = Counted::of(queue, id);
+            for (ticket, counted) in tickets {
                 let poll = self.by_ticket.get_mut(ticket).expect("the indexes list only waiting fetches");
-                if std::mem::replace(stable_before, stable) == stable && poll.fetch.read_committed {
+                // Records behind an open transaction are invisible to `read_committed`. They count when it ends.
+                if poll.fetch.read_committed && counted.last_stable_offset == current.last_stable_offset {
                     continue;
                 }
-                poll.missing_bytes = poll.missing_bytes.saturating_sub(bytes - std::mem::replace(counted, bytes));
+                poll.missing_bytes = poll.missing_bytes.saturating_sub(current.bytes - counted.bytes);
+                *counted = current;
                 if poll.missing_bytes == 0 {
                     ready.push(*ticket);
                 }
@@ -85,7 +97,7 @@ impl<T: Copy + Ord> Polls<T> {
         Some(poll.fetch)
     }
 
-    /// Returns `None` if no fetch is waiting.
+    /// Returns the earliest deadline, or `None` if no fetch is waiting.
     pub fn next_deadline(&self) -> Option<Nanos> {
         self.by_deadline.first().map(|(deadline, _)| *deadline)
     }
@@ -97,6 +109,8 @@ impl<T> Default for Polls<T> {
     }
 }
 
-fn progress(queue: &Queue, id: PartitionId) -> (u64, i64) {
-    (queue.partitions.get(id).end().bytes, queue.last_stable_offset(id))
+impl Counted {
+    fn of(queue: &Queue, id: PartitionId) -> Self {
+        Self { bytes: queue.partitions.get(id).end().bytes, last_stable_offset: queue.last_stable_offset(id) }
+    }
 }

@@ -12,25 +12,28 @@
 //! been dropped, any sequence number is accepted. State is dropped only after a day without appends, or with its
 //! topic. When there is too much of it, the topic that has most accepts further producers only slowly.
 //!
-//! So a refused first batch must be remembered for a while: the next one may be on its way, and find room.
+//! A first batch that is refused for lack of room is *awaited* for a while: the producer's next batch may be on its
+//! way, find room, and overtake it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message;
 use triune_storage::{StoreBatch, StoreError, StoreView};
 
-use super::rows::{self, PartitionId};
+use super::rows::{self, Malformed, PartitionId};
 use crate::wire::{ErrorCode, ProducerState};
 use crate::{QueueError, Sequence, UsageByFamily, tables};
 
 /// A partition and a producer id.
 type Key = (PartitionId, i64);
 
+/// The state of all idempotent producers in one group's partitions.
 #[derive(Debug, Default)]
 pub(super) struct Producers {
     by_key: BTreeMap<Key, Producer>,
+    /// The keys of `by_key` by the time of their last append, for their expiry.
     by_age: BTreeSet<(u64, Key)>,
-    /// By the topic's number.
+    /// The number of states, by the topic's number.
     counts: UsageByFamily,
     /// The refused first batch of pairs that have no state.
     awaited: BTreeMap<Key, Producer>,
@@ -43,13 +46,13 @@ pub(super) struct Producers {
 struct Producer {
     #[prost(int32, tag = "1")]
     epoch: i32,
-    /// Oldest first.
+    /// The last batches, oldest first.
     #[prost(message, repeated, tag = "2")]
     batches: Vec<Span>,
     /// The time of the last append. Whole seconds spare most appends an update of `by_age`.
     #[prost(uint64, tag = "3")]
     used_secs: u64,
-    /// Nothing is stored yet. A batch with this first sequence number was refused at `used_secs`.
+    /// Set in the row of a refusal: a batch with this first sequence number was refused at `used_secs`.
     #[prost(int32, optional, tag = "4")]
     awaited: Option<i32>,
 }
@@ -70,6 +73,15 @@ pub(super) struct Span {
     precedes_abort: bool,
 }
 
+/// How a batch relates to the refused first batch of its producer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum AfterRefusal {
+    /// The batch follows the refused one, and must not be stored before it.
+    Overtakes,
+    /// The batch is the refused one or an earlier one, or it begins another epoch.
+    Retries,
+}
+
 impl Span {
     pub(super) const fn new(
         sequence: Sequence,
@@ -77,10 +89,12 @@ impl Span {
         base_offset: i64,
         append_time_ms: Option<i64>,
     ) -> Self {
-        let (first, last) = (sequence.first, advance(sequence.first, last_offset_delta));
+        let first = sequence.first;
+        let last = advance(first, last_offset_delta);
         Self { first, last, base_offset, append_time_ms, precedes_abort: false }
     }
 
+    /// Whether the batch has this sequence number. The numbers wrap from `i32::MAX` to 0.
     const fn contains(&self, sequence: i32) -> bool {
         sequence.wrapping_sub(self.first) & i32::MAX <= self.last.wrapping_sub(self.first) & i32::MAX
     }
@@ -101,16 +115,16 @@ impl Producers {
     pub(super) fn load(view: &dyn StoreView) -> Result<Self, StoreError> {
         let mut all = Self::default();
         rows::load(view, tables::PRODUCERS, |key, producer: Producer| {
-            let key = PartitionId::from_key_with(key)?;
+            let key = PartitionId::from_key_with(key).ok_or(Malformed)?;
             if producer.awaited.is_some() {
                 all.awaited_by_age.insert((producer.used_secs, key));
                 all.awaited.insert(key, producer);
-                return Some(());
+                return Ok(());
             }
             all.by_age.insert((producer.used_secs, key));
             all.by_key.insert(key, producer);
             all.counts.resize(key.0.topic, 0, 1);
-            Some(())
+            Ok(())
         })?;
         Ok(all)
     }
@@ -133,42 +147,55 @@ impl Producers {
         self.by_key.contains_key(&(id, producer_id))
     }
 
+    /// Whether the partition's topic may get another state under the limit.
     pub(super) fn has_room(&self, id: PartitionId, states_max: usize) -> bool {
         self.counts.has_room(id.topic, 1, states_max)
     }
 
-    /// The time between new states of topics that have had their share. At this pace, the rest never runs out.
+    /// Returns the time between new states of topics that have had their share, or `None` if nothing is free. At this
+    /// pace, the free states last until old ones expire.
     pub(super) fn pace_ms(&self, states_max: usize) -> Option<u64> {
         let free = states_max.saturating_sub(self.len());
         (IDLE_SECS_MAX * 1000).checked_div(free as u64)
     }
 
-    /// Returns whether the batch follows a refused one, or `None` if no refusal is remembered.
-    pub(super) fn overtakes(&self, id: PartitionId, sequence: Sequence, now_ms: u64) -> Option<bool> {
+    /// Compares a batch with its producer's refused first batch. Returns `None` if no refusal is remembered.
+    pub(super) fn compare_with_refused(
+        &self,
+        id: PartitionId,
+        sequence: Sequence,
+        now_ms: u64,
+    ) -> Option<AfterRefusal> {
         let refused = self.awaited.get(&(id, sequence.producer_id)).filter(|it| !is_given_up(it.used_secs, now_ms))?;
         let distance = sequence.first.wrapping_sub(refused.awaited?) & i32::MAX;
-        Some(if refused.epoch == i32::from(sequence.epoch) {
+        let overtakes = if refused.epoch == i32::from(sequence.epoch) {
+            // Sequence numbers wrap, so half of them count as later.
             (1..1 << 30).contains(&distance)
         } else {
             sequence.first != 0
-        })
+        };
+        Some(if overtakes { AfterRefusal::Overtakes } else { AfterRefusal::Retries })
     }
 
     /// Remembers a refused first batch. Returns false if there are too many.
     pub(super) fn await_retry(&mut self, id: PartitionId, sequence: Sequence, now_ms: u64) -> bool {
-        let (key, used_secs) = ((id, sequence.producer_id), now_ms / 1000);
+        let key = (id, sequence.producer_id);
+        let used_secs = now_ms / 1000;
         self.stop_awaiting(key);
         if self.awaited.len() >= AWAITED_MAX {
             return false;
         }
-        let (epoch, awaited) = (sequence.epoch.into(), Some(sequence.first));
+        let epoch = sequence.epoch.into();
+        let awaited = Some(sequence.first);
         self.awaited.insert(key, Producer { epoch, batches: Vec::new(), used_secs, awaited });
         self.awaited_by_age.insert((used_secs, key));
         self.dirty.insert(key);
         true
     }
 
-    /// Returns the earlier batch if this one repeats it. `remembered`: no state of this producer was ever dropped.
+    /// Checks a batch by the table in the header. Returns the earlier batch if this one repeats it.
+    ///
+    /// `remembered` says that no state of this producer was ever dropped.
     pub(super) fn check(
         &self,
         id: PartitionId,
@@ -198,12 +225,17 @@ impl Producers {
         if span.first == expected { Ok(None) } else { Err(QueueError::OutOfOrderSequence) }
     }
 
+    /// Remembers a batch that is appended.
     pub(super) fn record(&mut self, id: PartitionId, sequence: Sequence, span: Span, now_ms: u64) {
-        let (key, now_secs) = ((id, sequence.producer_id), now_ms / 1000);
+        let key = (id, sequence.producer_id);
+        let now_secs = now_ms / 1000;
         self.stop_awaiting(key);
         let producer = self.by_key.entry(key).or_default();
-        self.counts.resize(id.topic, 0, producer.batches.is_empty().into());
-        if producer.batches.is_empty() || producer.used_secs != now_secs {
+        let is_new = producer.batches.is_empty();
+        if is_new {
+            self.counts.resize(id.topic, 0, 1);
+        }
+        if is_new || producer.used_secs != now_secs {
             self.by_age.remove(&(producer.used_secs, key));
             self.by_age.insert((now_secs, key));
             producer.used_secs = now_secs;
@@ -218,9 +250,12 @@ impl Producers {
         self.dirty.insert(key);
     }
 
+    /// Notes that the producer has aborted a transaction in the partition.
     pub(super) fn on_abort(&mut self, id: PartitionId, producer_id: i64) {
         if let Some(producer) = self.by_key.get_mut(&(id, producer_id)) {
-            producer.batches.iter_mut().for_each(|span| span.precedes_abort = true);
+            for span in &mut producer.batches {
+                span.precedes_abort = true;
+            }
             self.dirty.insert((id, producer_id));
         }
     }
@@ -232,13 +267,16 @@ impl Producers {
                 self.stop_awaiting(key);
             }
         }
-        (0..2).filter_map(|_| self.expire_oldest(now_ms / 1000)).max()
+        let first = self.expire_oldest(now_ms / 1000);
+        let second = self.expire_oldest(now_ms / 1000);
+        first.max(second)
     }
 
-    /// Returns the highest producer id that had state in the topic.
+    /// Drops all states in a topic, and returns the highest producer id among them.
     pub(super) fn delete_topic(&mut self, topic: u64) -> Option<i64> {
         let ids = PartitionId::all_of(topic);
-        let (mut highest, count) = (None, self.len());
+        let count = self.len();
+        let mut highest = None;
         for (key, producer) in self.by_key.extract_if((ids.start, 0)..(ids.end, 0), |_, _| true) {
             self.by_age.remove(&(producer.used_secs, key));
             self.dirty.insert(key);
@@ -262,6 +300,7 @@ impl Producers {
         }
     }
 
+    /// Drops the oldest state if it has been idle for too long, and returns its producer id.
     fn expire_oldest(&mut self, now_secs: u64) -> Option<i64> {
         let (used_secs, key) = *self.by_age.first()?;
         if now_secs.saturating_sub(used_secs) <= IDLE_SECS_MAX {
@@ -287,10 +326,10 @@ const fn advance(sequence: i32, by: i32) -> i32 {
 /// An idempotent producer has at most this many requests in flight.
 const BATCHES_MAX: usize = 5;
 
-/// The default of Kafka's `producer.id.expiration.ms`.
+/// How long a state outlives its last append: the default of Kafka's `producer.id.expiration.ms`.
 const IDLE_SECS_MAX: u64 = 24 * 60 * 60;
 
-/// Far longer than a request can be on its way.
+/// How long a refusal is remembered: far longer than a request can be on its way.
 const AWAITED_SECS_MAX: u64 = 15 * 60;
-/// Bounds their memory at roughly 20 MB.
+/// The most refusals that are remembered. They take roughly 20 MB.
 const AWAITED_MAX: usize = 100_000;

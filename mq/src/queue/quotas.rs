@@ -8,16 +8,16 @@ use std::sync::Arc;
 use prost::Message;
 use triune_storage::{StoreError, StoreView};
 
-use super::rows;
+use super::rows::{self, Malformed};
 use crate::tables;
 
 /// Whom a quota applies to. An empty name is the default, which applies to each name separately.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Message)]
 pub struct Entity {
-    /// With `None`, all users share the quota.
+    /// The user's name. With `None`, all users share the quota.
     #[prost(string, optional, tag = "1")]
     pub user: Option<String>,
-    /// With `None`, all client ids share the quota.
+    /// The client id. With `None`, all client ids share the quota.
     #[prost(string, optional, tag = "2")]
     pub client_id: Option<String>,
 }
@@ -25,10 +25,10 @@ pub struct Entity {
 /// An entity and a direction of its traffic.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Message)]
 pub struct QuotaKey {
-    /// It has at least one of its two parts.
+    /// Whose traffic it is. At least one of the two parts is set.
     #[prost(message, required, tag = "1")]
     pub entity: Entity,
-    /// False for produced records.
+    /// True for fetched records, and false for produced ones.
     #[prost(bool, tag = "2")]
     pub consumes: bool,
 }
@@ -36,10 +36,10 @@ pub struct QuotaKey {
 /// Sets or removes one quota.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct QuotaChange {
-    /// The caller limits the length of its names.
+    /// The quota to change. The caller limits the length of its names.
     #[prost(message, required, tag = "1")]
     pub key: QuotaKey,
-    /// 0 removes the quota.
+    /// The new rate. 0 removes the quota.
     #[prost(uint64, tag = "2")]
     pub bytes_per_second: u64,
 }
@@ -49,7 +49,7 @@ pub struct QuotaChange {
 pub struct Quotas(pub(super) Arc<BTreeMap<QuotaKey, u64>>);
 
 impl Quotas {
-    /// Lists them by entity.
+    /// Lists the quotas by entity.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (&QuotaKey, &u64)> {
         self.0.iter()
     }
@@ -65,8 +65,11 @@ impl Quotas {
     pub(super) fn load(view: &dyn StoreView) -> Result<Self, StoreError> {
         let mut all = BTreeMap::new();
         rows::load(view, tables::QUOTAS, |key, rate: u64| {
-            all.insert(QuotaKey::decode(key).ok()?, rate);
-            (rate > 0).then_some(())
+            if rate == 0 {
+                return Err(Malformed);
+            }
+            all.insert(QuotaKey::decode(key).or(Err(Malformed))?, rate);
+            Ok(())
         })?;
         Ok(Self(all.into()))
     }

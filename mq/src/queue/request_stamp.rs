@@ -2,8 +2,8 @@
 //!
 //! In Kafka only the coordinator serves a request, so one that is stuck at a former coordinator fails. Here any member
 //! forwards it, however late. So requests name their *subjects*, such as one producer's transaction, and leave numbered
-//! *marks* on them. A request also says how many marks existed at some moment before its client can have given up on it.
-//! Whatever that client did next has a higher number, and the request is refused if it finds such a mark.
+//! *marks* on them. A request also says how many marks existed at some moment before its client can have given up on
+//! it. Whatever that client did next has a higher number, and the request is refused if it finds such a mark.
 //!
 //! ```text
 //! member A:  sees 7 marks ─ abort arrives ─ paused ······················ forwards it: mark 9 > 7, refused
@@ -26,16 +26,17 @@ use crate::tables;
 /// Accompanies a client's request through the log. Subjects are hashes that the caller chooses.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct RequestStamp {
-    /// [`Queue::marks`] at a moment when the client had not given up on the request.
+    /// The number of marks at a moment when the client had not given up on the request.
     #[prost(uint64, tag = "1")]
     pub seen: u64,
-    /// A random number. Requests may share it only if each was applied or refused before the next was sent.
+    /// A random number for the client's connection. Requests may share it only if each was applied or refused before
+    /// the next was sent.
     #[prost(fixed64, tag = "2")]
     pub connection: u64,
     /// The request is refused if one of these subjects has a mark that it has not seen.
     #[prost(fixed64, repeated, tag = "3")]
     pub checked: Vec<u64>,
-    /// Otherwise it marks these, whatever its result.
+    /// The subjects that the request marks unless it is refused, whatever its result.
     #[prost(fixed64, repeated, tag = "4")]
     pub marked: Vec<u64>,
 }
@@ -44,6 +45,7 @@ pub struct RequestStamp {
 #[derive(Debug, Default)]
 pub(super) struct Marks {
     by_subject: BTreeMap<u64, Mark>,
+    /// The subject of each mark, oldest first.
     by_number: BTreeMap<u64, u64>,
     dirty: BTreeSet<u64>,
 }
@@ -62,9 +64,10 @@ impl Queue {
         self.marks.by_number.last_key_value().map_or(0, |(number, _)| *number)
     }
 
-    /// Returns whether the request must be refused.
+    /// Returns whether the request must be refused, because a later one may have been applied.
     pub fn is_overtaken(&self, stamp: &RequestStamp) -> bool {
         let Marks { by_subject, by_number, .. } = &self.marks;
+        // Only a full table has forgotten marks. They all had lower numbers than its oldest one.
         let oldest = by_number.keys().next().filter(|_| by_number.len() >= MARKS_MAX);
         stamp.checked.iter().any(|subject| match by_subject.get(subject) {
             Some(mark) => mark.number > stamp.seen && mark.connection != stamp.connection,
@@ -95,13 +98,17 @@ impl Queue {
 
 impl Marks {
     pub(super) fn load(view: &dyn StoreView) -> Result<Self, StoreError> {
-        let (mut all, mut valid) = (Self::default(), true);
+        let mut all = Self::default();
+        let mut valid = true;
         view.scan(tables::TOTALS, (Included(&[KEY_PREFIX]), Excluded(&[KEY_PREFIX + 1])), false, &mut |key, row| {
             let subject = key.last_chunk().copied().map(u64::from_be_bytes);
-            let found = subject.zip(Mark::decode(row).ok()).filter(|(_, mark)| mark.number > 0);
-            all.by_subject.extend(found);
-            all.by_number.extend(found.map(|(subject, mark)| (mark.number, subject)));
-            valid = found.is_some();
+            match subject.zip(Mark::decode(row).ok()) {
+                Some((subject, mark)) if mark.number > 0 => {
+                    all.by_subject.insert(subject, mark);
+                    all.by_number.insert(mark.number, subject);
+                }
+                _ => valid = false,
+            }
             valid
         })?;
         if valid { Ok(all) } else { Err(rows::corrupt(tables::TOTALS)) }
@@ -116,7 +123,8 @@ impl Marks {
 }
 
 const KEY_PREFIX: u8 = b'm';
-/// About 5 MB. It decides the result of entries, so it is part of the log's format.
+/// The most marks that are remembered, in about 5 MB. It decides the result of entries, so it is part of the log's
+/// format.
 const MARKS_MAX: usize = 1 << 16;
 
 #[cfg(test)]

@@ -1,4 +1,6 @@
-//! Keys and helpers for the rows described in [`crate::tables`].
+//! The keys of the queue's rows, and helpers to read and write the rows. [`crate::tables`] lists the tables.
+//!
+//! Most keys begin with a [`PartitionId`], so that the rows of a partition, and those of a topic, are adjacent.
 
 use std::ops::{Bound, Range};
 
@@ -9,11 +11,13 @@ use triune_storage::{KeyRange, StoreError, StoreView, Table};
 /// Names a partition for all time: a topic that is deleted and created again has a new number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct PartitionId {
+    /// The topic's number.
     pub(super) topic: u64,
     pub(super) index: i32,
 }
 
 impl PartitionId {
+    /// Returns a range with all partitions of a topic.
     pub(super) const fn all_of(topic: u64) -> Range<Self> {
         Self { topic, index: 0 }..Self { topic, index: i32::MAX }
     }
@@ -27,7 +31,8 @@ impl PartitionId {
         [&self.topic.to_be_bytes()[..], &self.index.to_be_bytes()].concat().into()
     }
 
-    /// Appends an offset, timestamp or producer id. Its sign bit is flipped so that negative numbers sort first.
+    /// Returns the key followed by an offset, a timestamp or a producer id. The number's sign bit is flipped, so that
+    /// negative ones sort first.
     pub(super) fn key_with(self, number: i64) -> Bytes {
         [&self.topic.to_be_bytes()[..], &self.index.to_be_bytes(), &(number ^ i64::MIN).to_be_bytes()].concat().into()
     }
@@ -36,26 +41,35 @@ impl PartitionId {
         Some(Self { topic: key.try_get_u64().ok()?, index: key.try_get_i32().ok()? })
     }
 
+    /// Reverses [`Self::key_with`].
     pub(super) fn from_key_with(key: &[u8]) -> Option<(Self, i64)> {
         let (id, number) = key.split_last_chunk()?;
         Some((Self::from_key(id)?, i64::from_be_bytes(*number) ^ i64::MIN))
     }
 }
 
-/// Passes every row of `table` to `visit`, which returns `None` if the row is malformed.
+/// A row or its key cannot have been written by this code.
+#[derive(Debug)]
+pub(super) struct Malformed;
+
+/// Decodes every row of `table`, and passes it to `visit` with its key.
 pub(super) fn load<M: Message + Default>(
     view: &dyn StoreView,
     table: Table,
-    mut visit: impl FnMut(&[u8], M) -> Option<()>,
+    mut visit: impl FnMut(&[u8], M) -> Result<(), Malformed>,
 ) -> Result<(), StoreError> {
-    let mut valid = true;
+    let mut result = Ok(());
     view.scan(table, (Bound::Unbounded, Bound::Unbounded), false, &mut |key, value| {
-        valid = M::decode(value).ok().and_then(|row| visit(key, row)).is_some();
-        valid
+        result = match M::decode(value) {
+            Ok(row) => visit(key, row),
+            Err(_) => Err(Malformed),
+        };
+        result.is_ok()
     })?;
-    if valid { Ok(()) } else { Err(corrupt(table)) }
+    result.map_err(|Malformed| corrupt(table))
 }
 
+/// Returns the offset in a row of [`crate::tables::TIMES`].
 pub(super) fn time_index_offset(mut row: &[u8]) -> i64 {
     row.try_get_i64().unwrap_or(0)
 }
@@ -72,7 +86,7 @@ pub(super) const fn corrupt(table: Table) -> StoreError {
     StoreError::Corrupt { table: table.0 }
 }
 
-/// Describes all records below an offset.
+/// Describes all records of a partition below an offset: their size and their highest timestamp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Prefix {
     pub(super) end_offset: i64,

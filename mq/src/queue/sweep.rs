@@ -1,4 +1,7 @@
-//! The sweep removes the rows of records that are gone. It is local to a replica, because the chunks are.
+//! The sweep removes the rows of records that are gone: deleted, expired, compacted or left to the bucket.
+//!
+//! A cleanup only moves a partition's bounds. `Queue::sweep` later adds the removals to a checkpoint, a bounded number
+//! at a time. This is local to a replica, because replicas end their chunks at different offsets.
 
 use bytes::Bytes;
 use triune_storage::{StoreBatch, StoreError, StoreView, Table};
@@ -7,22 +10,28 @@ use super::partition::Partition;
 use super::rows::{self, PartitionId};
 use crate::tables::{ORDER, RECORDS, TIMES};
 
+/// One sweep. Its methods return false if the budget ran out, so that the next sweep must continue.
 pub(super) struct Sweep<'a> {
     pub(super) view: Box<dyn StoreView>,
     pub(super) batch: &'a mut StoreBatch,
-    /// Each scan and each row costs 1.
+    /// The work that is left. Each scan and each row costs 1.
     pub(super) budget: usize,
 }
 
-/// Each method returns false if the budget ran out.
 impl Sweep<'_> {
+    /// Removes the rows of a deleted topic.
     pub(super) fn topic(&mut self, topic: u64) -> Result<bool, StoreError> {
-        let (from, below) = (topic.to_be_bytes(), (topic + 1).to_be_bytes());
-        Ok(self.range(RECORDS, &from, &below)?
-            && self.range(TIMES, &from, &below)?
-            && self.range(ORDER, &from, &below)?)
+        let from = topic.to_be_bytes();
+        let below = (topic + 1).to_be_bytes();
+        for table in [RECORDS, TIMES, ORDER] {
+            if !self.range(table, &from, &below)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
+    /// Removes the rows that a partition no longer needs.
     pub(super) fn partition(&mut self, id: PartitionId, partition: &Partition) -> Result<bool, StoreError> {
         let trimmed_end = partition.progress().trimmed_end;
         // A full disk may commit these removals alone, so the compacted chunks must be in the store already.
@@ -56,11 +65,12 @@ impl Sweep<'_> {
     }
 }
 
+/// Adds the removal of one row, and returns whether the budget allows more.
 fn remove(table: Table, key: &[u8], batch: &mut StoreBatch, budget: &mut usize) -> bool {
     batch.ops.push((table, Bytes::copy_from_slice(key), None));
     *budget = budget.saturating_sub(1);
     *budget > 0
 }
 
-/// Bounds the time that a sweep takes on the thread that owns the queue.
+/// The least budget of a sweep. It bounds the time that a sweep takes on the thread that owns the queue.
 pub(super) const SWEEP_ROWS: usize = 4096;

@@ -32,9 +32,9 @@ pub(super) fn take(queue: &mut Queue) -> StoreBatch {
 
 pub(super) fn restart(queue: &mut Queue) {
     let rows = take(queue);
-    queue.store.0.commit(rows).unwrap();
+    queue.store.rows.commit(rows).unwrap();
     queue.rows_done(0);
-    let loaded = Queue::load(Arc::clone(&queue.store.0)).unwrap();
+    let loaded = Queue::load(Arc::clone(&queue.store.rows)).unwrap();
     assert_eq!((loaded.digest(), loaded.stats()), (queue.digest(), queue.stats()));
     *queue = loaded;
 }
@@ -355,7 +355,7 @@ fn a_deleted_topic_frees_its_space_across_restarts_and_rejected_rows() {
     append(&mut queue, 0, &[record(1)]);
     queue.delete_topic("t").unwrap();
     let rows = rejected.followed_by(take(&mut queue));
-    queue.store.0.commit(rows).unwrap();
+    queue.store.rows.commit(rows).unwrap();
     restart(&mut queue);
     assert_eq!((queue.needs_sweep(), disk.used(), queue.stats().stored_bytes), (false, 0, 0));
 }
@@ -392,7 +392,7 @@ fn reads_match_a_list_of_records_wherever_the_records_are() {
             match rng.below(40) {
                 0..4 => in_flight = in_flight.followed_by(take(&mut queue)),
                 choice @ 4..8 => {
-                    queue.store.0.commit(std::mem::take(&mut in_flight)).unwrap();
+                    queue.store.rows.commit(std::mem::take(&mut in_flight)).unwrap();
                     queue.rows_done(rng.below(900_000) as usize);
                     if choice == 4 {
                         restart(&mut queue);

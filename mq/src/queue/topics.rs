@@ -1,4 +1,7 @@
-//! The list of topics: names, ids, numbers of partitions and settings.
+//! The topic table: names, ids, numbers of partitions and settings.
+//!
+//! Group 0 changes the table, and every other group has a copy. A topic's *number* is never reused, and is in the key
+//! of every row of its partitions. So a deleted topic frees its name at once, while its rows wait for the sweep.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -8,7 +11,7 @@ use prost::Message;
 use triune_storage::{OrderedStore, StoreBatch, StoreError, StoreView};
 
 use super::Totals;
-use super::rows::{self, PartitionId};
+use super::rows::{self, Malformed, PartitionId};
 use crate::batch::BatchView;
 use crate::names::check_topic_name;
 use crate::sizes::TOPIC_PARTITIONS_MAX;
@@ -23,7 +26,7 @@ pub struct NewTopic {
     /// From 1 to [`TOPIC_PARTITIONS_MAX`].
     #[prost(int32, tag = "2")]
     pub partitions: i32,
-    /// [`Queue::alter_topic`](crate::Queue::alter_topic) can change them later.
+    /// The topic's settings, which can be changed later.
     #[prost(message, required, tag = "3")]
     pub settings: Settings,
 }
@@ -41,10 +44,10 @@ pub struct TopicChange {
     /// The name of an existing topic.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// The new number, which must be higher.
+    /// The new number of partitions, which must be higher.
     #[prost(int32, optional, tag = "2")]
     pub partitions: Option<i32>,
-    /// They are made in this order.
+    /// Changes of settings, which are made in this order.
     #[prost(message, repeated, tag = "3")]
     pub edits: Vec<SettingEdit>,
 }
@@ -52,15 +55,15 @@ pub struct TopicChange {
 /// What clients know of a topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicDescription {
-    /// Unique among the existing topics.
+    /// The name, which is unique among the existing topics.
     pub name: String,
     /// A UUID that never changes. A later topic of the same name has another.
     pub id: [u8; 16],
-    /// Their indexes start at 0.
+    /// The number of partitions. Their indexes start at 0.
     pub partitions: i32,
-    /// They apply to all its partitions.
+    /// The settings, which apply to all partitions.
     pub settings: Settings,
-    /// It never changes.
+    /// The groups of the partitions. They never change.
     pub placement: Placement,
 }
 
@@ -87,6 +90,7 @@ pub(crate) struct Topic {
     pub(super) number: u64,
     #[prost(string, tag = "2")]
     pub(super) name: String,
+    /// The random half of the topic's id.
     #[prost(fixed64, tag = "3")]
     seed: u64,
     #[prost(int32, tag = "4")]
@@ -110,8 +114,11 @@ pub(crate) struct Topic {
 }
 
 impl Topic {
+    /// Checks a batch against the topic's settings. `now_ms` is the time of day.
     pub(super) fn check_batch(&self, batch: BatchView<'_>, now_ms: u64) -> Result<(), QueueError> {
-        batch.rejection().map_or(Ok(()), |reason| Err(reason.error()))?;
+        if let Some(reason) = batch.rejection() {
+            return Err(reason.error());
+        }
         self.check_content(batch)?;
         self.settings.timestamp_fault(batch.max_timestamp_ms(), now_ms).map_or(Ok(()), Err)
     }
@@ -127,6 +134,7 @@ impl Topic {
         }
     }
 
+    /// Returns the id of a partition, if it exists and is in this group.
     pub(super) fn partition(&self, index: i32) -> Result<PartitionId, QueueError> {
         if !(0..self.partitions).contains(&index) {
             Err(QueueError::UnknownTopicOrPartition)
@@ -139,7 +147,8 @@ impl Topic {
 
     pub(super) fn describe(&self) -> TopicDescription {
         // Version 8 and the variant bits of RFC 9562. They also rule out 0 and 1, which Kafka reserves.
-        let (high, low) = ((self.seed & !0xf000) | 0x8000, self.number | (1 << 63));
+        let high = (self.seed & !0xf000) | 0x8000;
+        let low = self.number | (1 << 63);
         let id = ((u128::from(high) << 64) | u128::from(low)).to_be_bytes();
         TopicDescription {
             name: self.name.clone(),
@@ -151,15 +160,19 @@ impl Topic {
     }
 }
 
+/// The topic table of one group.
 #[derive(Debug, Default)]
 pub(super) struct Topics {
     by_name: BTreeMap<String, Topic>,
     names_by_number: BTreeMap<u64, String>,
+    /// The names of the delay topics.
     delay_names: BTreeSet<String>,
     pub(super) limits: SharedLimits,
-    /// These three count by the family of the name.
+    /// The partitions of all topics, by the family of the topic's name.
     partitions: UsageByFamily,
+    /// The partitions of the delay topics, by family.
     pub(super) delay_partitions: UsageByFamily,
+    /// The topics, by family.
     pub(super) count: UsageByFamily,
     /// Deleted topics whose records may still be in the store.
     deleted: BTreeSet<u64>,
@@ -170,13 +183,14 @@ impl Topics {
     pub(super) fn load(view: &dyn StoreView) -> Result<Self, StoreError> {
         let mut topics = Self::default();
         rows::load(view, tables::TOPICS, |key, topic: Topic| {
+            // The row of a deleted topic is empty until its records are swept.
             if topic == Topic::default() {
-                topics.deleted.insert(u64::from_be_bytes(key.try_into().ok()?));
+                topics.deleted.insert(u64::from_be_bytes(key.try_into().or(Err(Malformed))?));
             } else {
-                topics.check_name(&topic.name).and(check_count(topic.partitions)).ok()?;
+                topics.check_name(&topic.name).and(check_count(topic.partitions)).or(Err(Malformed))?;
                 topics.insert(topic);
             }
-            Some(())
+            Ok(())
         })?;
         Ok(topics)
     }
@@ -214,7 +228,7 @@ impl Topics {
         self.get(name).ok_or(QueueError::UnknownTopicOrPartition)?.partition(index)
     }
 
-    /// `reserved` counts the partitions of other topics that will be created first.
+    /// Checks that a topic can be created. `reserved` counts the partitions of other topics that will be created first.
     pub(super) fn check_new(&self, name: &str, partitions: i32, reserved: i32) -> Result<(), QueueError> {
         self.check_name(name)?;
         check_count(partitions)?;
@@ -232,7 +246,8 @@ impl Topics {
     }
 
     pub(super) fn create(&mut self, new: TopicDescription, totals: &Totals, seed: u64) -> TopicDescription {
-        let (number, remembered_from) = (totals.next_topic, totals.undeleted_from);
+        let number = totals.next_topic;
+        let remembered_from = totals.undeleted_from;
         let TopicDescription { name, partitions, settings, placement, .. } = new;
         self.put(Topic { number, name, seed, partitions, remembered_from, settings, placement, ..Topic::default() })
     }
@@ -255,6 +270,7 @@ impl Topics {
         };
         let settings = match (old.settings.delay_target(), settings.delay_target()) {
             (before, after) if before == after => settings,
+            // As above, a reset keeps the setting.
             (Some(target), None) => settings.delayed_to(target),
             _ => return Err(QueueError::DelayTargetFixed),
         };
@@ -301,7 +317,7 @@ impl Topics {
         self.deleted.first().copied()
     }
 
-    /// `batch` removes the last records of a deleted topic.
+    /// Forgets a deleted topic. `batch` must remove its last records.
     pub(super) fn swept(&mut self, number: u64, batch: &mut StoreBatch) {
         self.deleted.remove(&number);
         batch.ops.push((tables::TOPICS, key(number), None));
@@ -309,16 +325,19 @@ impl Topics {
 
     fn insert(&mut self, topic: Topic) {
         self.names_by_number.insert(topic.number, topic.name.clone());
-        self.delay_names.extend(topic.settings.delay_target().map(|_| topic.name.clone()));
+        if topic.settings.delay_target().is_some() {
+            self.delay_names.insert(topic.name.clone());
+        }
         self.account(&topic, 0, 1);
         if let Some(old) = self.by_name.insert(topic.name.clone(), topic) {
             self.account(&old, 1, 0);
         }
     }
 
-    /// The topic was counted `old` times, and is counted `new` times from now on.
+    /// Updates the use of the limits. The topic was counted `old` times, and is counted `new` times from now on.
     fn account(&mut self, topic: &Topic, old: usize, new: usize) {
-        let (taker, partitions) = (family(&topic.name), topic.partitions as usize);
+        let taker = family(&topic.name);
+        let partitions = topic.partitions as usize;
         self.count.resize(taker, old, new);
         self.partitions.resize(taker, old * partitions, new * partitions);
         if topic.settings.delay_target().is_some() {
@@ -329,9 +348,10 @@ impl Topics {
 
 /// Checks the settings that a topic is to get. The rules are Kafka's, except that it has no delay topics.
 pub(super) fn check_tiering(old: Option<&Settings>, new: &Settings) -> Result<(), QueueError> {
+    let stops_tiering = old.is_some_and(Settings::is_tiered) && !new.is_tiered();
     if new.is_tiered() && (new.compacts() || new.delay_target().is_some()) {
         Err(QueueError::CannotBeTiered)
-    } else if old.is_some_and(Settings::is_tiered) && !new.is_tiered() && new.get(Setting::RemoteDeleteOnDisable) == 0 {
+    } else if stops_tiering && new.get(Setting::RemoteDeleteOnDisable) == 0 {
         Err(QueueError::StillTiered)
     } else {
         Ok(())

@@ -1,4 +1,10 @@
-//! Connects the consumer group coordinator (`crate::consumer_group`) to the member.
+//! Connects the coordinator of consumer groups (`crate::consumer_group`) to the member.
+//!
+//! Every replica applies the operations, and keeps its own clients' requests that wait for a rebalance. Only the leader
+//! has timers: it gets the classic heartbeats, which are not logged, and proposes the removal of silent consumers.
+//!
+//! A store has one `LeaderState`, so this file also drives the timers of Kafka transactions, and receives the
+//! questions of `remote`.
 
 use std::collections::BTreeSet;
 
@@ -15,15 +21,17 @@ pub(super) use crate::tables::load;
 use crate::wire::{ErrorCode, HeartbeatRequest};
 use crate::{Queue, tables, transaction};
 
+/// The consumer groups that one group coordinates.
 #[derive(Debug, Default)]
 pub(super) struct ConsumerGroups {
     pub(super) coordinator: Coordinator,
+    /// The JoinGroup and SyncGroup requests of this member's clients that wait for other consumers.
     waiters: Waiters<Ticket>,
     /// Set while this member leads.
     timers: Option<Timers>,
 }
 
-/// A consumer's heartbeat on its way to the leader, or a question for a data group's.
+/// A request to a group's leader: a consumer's heartbeat, or a question from a member without a replica.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Request {
     #[prost(string, tag = "1")]
@@ -34,14 +42,21 @@ pub struct Request {
     member_id: String,
     #[prost(string, optional, tag = "4")]
     group_instance_id: Option<String>,
+    /// If it is set, the other fields are unused.
     #[prost(oneof = "Question", tags = "5, 6")]
     question: Option<Question>,
 }
 
 /// The Kafka error code for a heartbeat, or the answer to a question.
 #[derive(prost::Message)]
-pub struct Response(#[prost(int32, tag = "1")] i32, #[prost(oneof = "Answer", tags = "2, 3")] Option<Answer>);
+pub struct Response {
+    #[prost(int32, tag = "1")]
+    error_code: i32,
+    #[prost(oneof = "Answer", tags = "2, 3")]
+    answer: Option<Answer>,
+}
 
+/// Refuses an encoded operation of any coordinator if it is too large.
 pub(super) const fn admit(op: &[u8]) -> Result<(), Refusal> {
     let bytes = op.len();
     if bytes > OP_BYTES_MAX { Err(Refusal::TooLarge { bytes, bytes_max: OP_BYTES_MAX }) } else { Ok(()) }
@@ -52,12 +67,16 @@ impl ConsumerGroups {
         Self { coordinator, ..Self::default() }
     }
 
+    /// Replaces the state with that of a snapshot.
     pub(super) fn install(&mut self, cx: &mut Context<MqStore>, coordinator: Coordinator) {
         self.coordinator = coordinator;
-        self.timers = self.timers.take().map(|_| Timers::new(cx.now, &self.coordinator));
+        if self.timers.is_some() {
+            self.timers = Some(Timers::new(cx.now, &self.coordinator));
+        }
         self.waiters.wake_all(&self.coordinator, |ticket, answer| cx.answer(ticket, Ok(answer.into())));
     }
 
+    /// Applies a logged operation, and answers the requests that have waited for it.
     pub(super) fn apply(
         &mut self,
         cx: &mut Context<MqStore>,
@@ -75,7 +94,7 @@ impl ConsumerGroups {
             },
         };
         let mut answer = self.coordinator.apply(entry, op);
-        // A consumer that waits for partitions keeps its shorter interval.
+        // The consumer group may have set its own interval. A consumer that waits for partitions keeps its shorter one.
         if let consumer_group::ConsumerGroupReply::Heartbeat(response) = &mut answer
             && response.heartbeat_interval_ms == consumer_group::HEARTBEAT_INTERVAL_MS
         {
@@ -88,6 +107,7 @@ impl ConsumerGroups {
         answer.into()
     }
 
+    /// Answers a query, or returns `None` and answers the ticket when the rebalance has moved on.
     pub(super) fn read(&mut self, ticket: Ticket, query: consumer_group::Query) -> Option<QueueReply> {
         match self.coordinator.read(query) {
             consumer_group::ConsumerGroupReply::Wait(wait) => {
@@ -102,6 +122,7 @@ impl ConsumerGroups {
         self.waiters.cancel(|ticket| tickets.contains(ticket));
     }
 
+    /// Extends all sessions by a time in which this member could not receive heartbeats.
     pub(super) fn stalled(&mut self, now: Nanos, span: Nanos) {
         if let Some(timers) = &mut self.timers {
             timers.extend(now, span);
@@ -132,23 +153,21 @@ impl LeaderState for MqStore {
         let Some(timers) = &mut self.consumer_groups.timers else { return LeaderReply::Retry };
         let Request { group_id, generation_id, member_id, group_instance_id, question } = request;
         if let Some(question) = question {
-            return self.answer(question).map_or(LeaderReply::Retry, |it| LeaderReply::Now(Response(0, Some(it))));
+            return match self.answer(question) {
+                Some(answer) => LeaderReply::Now(Response { error_code: 0, answer: Some(answer) }),
+                None => LeaderReply::Retry,
+            };
         }
+
         let heartbeat = HeartbeatRequest { group_id, generation_id, member_id, group_instance_id };
-        LeaderReply::Now(Response(
-            timers.heartbeat(cx.now, &self.consumer_groups.coordinator, &heartbeat).0.into(),
-            None,
-        ))
+        let code = timers.heartbeat(cx.now, &self.consumer_groups.coordinator, &heartbeat);
+        LeaderReply::Now(Response { error_code: code.0.into(), answer: None })
     }
 
     fn next_tick(&self) -> Option<Nanos> {
-        self.consumer_groups
-            .timers
-            .as_ref()?
-            .next_tick()
-            .into_iter()
-            .chain(self.transactions.timers.as_ref()?.next_tick())
-            .min()
+        let consumer_groups = self.consumer_groups.timers.as_ref()?.next_tick();
+        let transactions = self.transactions.timers.as_ref()?.next_tick();
+        [consumer_groups, transactions].into_iter().flatten().min()
     }
 
     fn tick(&mut self, cx: &mut Context<Self>) {
@@ -177,8 +196,8 @@ impl From<Question> for Request {
 }
 
 impl From<Response> for QueueReply {
-    fn from(Response(code, answer): Response) -> Self {
-        let code = code.try_into().map_or(ErrorCode::UNKNOWN_SERVER_ERROR, ErrorCode);
+    fn from(Response { error_code, answer }: Response) -> Self {
+        let code = error_code.try_into().map_or(ErrorCode::UNKNOWN_SERVER_ERROR, ErrorCode);
         answer.map_or_else(|| consumer_group::ConsumerGroupReply::Code(code).into(), Self::from)
     }
 }
@@ -195,5 +214,5 @@ impl From<consumer_group::Op> for Op {
     }
 }
 
-/// Enough to assign or commit the largest allowed number of partitions.
+/// The size limit of a coordinator's operation. It is enough to assign or commit the most partitions allowed.
 const OP_BYTES_MAX: usize = 4 << 20;

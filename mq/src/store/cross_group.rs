@@ -1,4 +1,10 @@
-//! The store as one group among several: the operations that must wait, and the answers that wait for other groups.
+//! What a store does because the queue has other groups: operations that must wait, and answers that wait.
+//!
+//! An operation can *send* messages to other groups through the queue's outbox, and `relay` carries them. *Receipts*
+//! say how many of them the other groups have applied. A client must find the effect of its request in every group, so
+//! its answer waits here until the receipts cover what was sent.
+//!
+//! Nothing in this file is replicated. The tickets belong to this member's own clients.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,29 +19,34 @@ use crate::queue::groups::outbox::TOPICS;
 use crate::transaction::{Action, Participants};
 use crate::{Delivery, GLOBAL_GROUPS_MAX, GroupLayout, Positions, consumer_group};
 
+/// The place of one store among the groups, and its answers that wait for other groups.
 #[derive(Debug)]
 pub(super) struct CrossGroup {
+    /// Whether this is group 0, which alone changes topics.
     pub(super) is_first: bool,
+    /// Whether this is a data group, which has partitions but no coordinators.
     pub(super) is_data: bool,
-    /// Not in the global groups beyond [`GLOBAL_GROUPS_MAX`].
+    /// False in the global groups beyond [`GLOBAL_GROUPS_MAX`], which the queue does not use.
     pub(super) has_queue: bool,
     /// How many data groups share this member's memory with this one, including itself.
     pub(super) hosted: usize,
-    /// What the cluster's number of groups asks for. The queue learns it through the log.
+    /// The number of global groups that the queue should use. The queue learns it through the log.
     pub(super) count: u32,
-    /// Each answer with what had been sent when its operation was applied.
+    /// Each waiting answer, with what had been sent when its operation was applied.
     undelivered: BTreeMap<Ticket, (Positions, QueueReply)>,
-    /// The changes of topics among them, in a queue with data groups.
+    /// The tickets in `undelivered` that have changed topics, if the queue has data groups.
     topic_changes: BTreeMap<Ticket, TopicWait>,
     /// The position that each [`Query::Arrival`](super::Query::Arrival) waits for.
     arrivals: BTreeMap<Ticket, u64>,
 }
 
-/// A data group without a quorum must hold up only the changes of the topics that it has.
+/// Lets a change of topics be answered before all groups have it. A data group without a quorum must delay only the
+/// changes of its own topics.
 #[derive(Debug)]
 struct TopicWait {
-    /// Until then, the answer waits for all groups. Any of them may have to send dead letters to the topic.
+    /// Until this time, the answer waits for all groups. Any of them may have to send dead letters to the topic.
     all_until: Option<Nanos>,
+    /// The groups that it waits for in any case: the global ones, and those with a partition of the topics.
     concerned: BTreeSet<u32>,
 }
 
@@ -65,7 +76,7 @@ impl CrossGroup {
 }
 
 impl MqStore {
-    /// Returns `None` until the queue knows of the other groups.
+    /// Returns the queue's layout, or `None` until the queue knows of the other groups.
     pub(crate) fn layout(&self) -> Option<GroupLayout> {
         Some(self.queue.layout()).filter(|layout| layout.count == self.cross_group.count)
     }
@@ -79,21 +90,30 @@ impl MqStore {
         self.cross_group.topic_changes.values().flat_map(|wait| wait.concerned.iter().copied())
     }
 
+    /// Sends the answers whose messages have arrived.
+    ///
     /// `topics` tells how many changes of topics each [concerned group](Self::concerned_groups) has received.
     pub(crate) fn on_receipts(&mut self, cx: &mut Context<Self>, receipts: &Positions, topics: &BTreeMap<u32, u64>) {
-        let (CrossGroup { undelivered, topic_changes, .. }, now) = (&mut self.cross_group, cx.now);
-        topic_changes.values_mut().for_each(|wait| _ = wait.all_until.take_if(|until| *until <= now));
+        let CrossGroup { undelivered, topic_changes, .. } = &mut self.cross_group;
+        for wait in topic_changes.values_mut() {
+            if wait.all_until.is_some_and(|until| until <= cx.now) {
+                wait.all_until = None;
+            }
+        }
+
         let is_due = |ticket: &Ticket, (sent, _): &mut (Positions, QueueReply)| {
             let has_arrived = |group: &u32| topics.get(group).is_some_and(|count| *count >= sent.get(TOPICS));
             let is_enough = |wait: &TopicWait| wait.all_until.is_none() && wait.concerned.iter().all(has_arrived);
             receipts.cover(sent) || topic_changes.get(ticket).is_some_and(is_enough)
         };
-        for (ticket, (_, answer)) in Vec::from_iter(undelivered.extract_if(.., is_due)) {
+        let due: Vec<_> = undelivered.extract_if(.., is_due).collect();
+        for (ticket, (_, answer)) in due {
             topic_changes.remove(&ticket);
             cx.answer(ticket, Ok(answer));
         }
     }
 
+    /// Answers a query that waits for the messages up to `sent`, or returns `None` and answers it later.
     pub(super) fn await_receipts(&mut self, ticket: Ticket, sent: Positions) -> Option<QueueReply> {
         if !self.queue.has_messages() {
             return Some(QueueReply::Flushed);
@@ -102,6 +122,7 @@ impl MqStore {
         None
     }
 
+    /// Answers a query for the subtransaction at `position`, or returns `None` and answers it later.
     pub(super) fn await_arrival(&mut self, ticket: Ticket, position: u64) -> Option<QueueReply> {
         let offsets = self.queue.arrival(position);
         if offsets.is_none() {
@@ -110,28 +131,34 @@ impl MqStore {
         offsets.map(QueueReply::Arrival)
     }
 
+    /// Answers the queries whose subtransactions have arrived by now.
     pub(super) fn answer_arrivals(&mut self, cx: &mut Context<Self>) {
         self.cross_group.arrivals.retain(|ticket, position| {
-            self.queue.arrival(*position).map(|offsets| cx.answer(*ticket, Ok(QueueReply::Arrival(offsets)))).is_none()
+            let Some(offsets) = self.queue.arrival(*position) else { return true };
+            cx.answer(*ticket, Ok(QueueReply::Arrival(offsets)));
+            false
         });
     }
 
-    /// This member was made a cluster of its own, so its groups may lack different entries.
+    /// Makes the groups agree again after this member was made a cluster of its own. They may lack different entries.
     pub(crate) fn on_forced_recovery(&mut self, stamp_ms: u64) {
         let mut all =
             Participants { queue: &mut self.queue, consumer_groups: &mut self.consumer_groups.coordinator, stamp_ms };
         all.resynchronize(&mut self.transactions.coordinator);
     }
 
+    /// Does the same for one data group that was recovered by force.
     pub(super) fn on_group_recovered(&mut self, group: u32, stamp_ms: u64) {
         let mut all =
             Participants { queue: &mut self.queue, consumer_groups: &mut self.consumer_groups.coordinator, stamp_ms };
         all.resynchronize_data_group(&mut self.transactions.coordinator, group);
     }
 
-    /// The Kafka API repeats an operation that is refused as `Busy`.
+    /// Checks that this group can apply the operation now. The Kafka API repeats one that is refused as `Busy`.
     pub(super) fn check_in_group(&self, origin: &Origin, op: &Op) -> Result<(), Refusal> {
-        let (queue, is_first) = (&self.queue, self.cross_group.is_first);
+        let queue = &self.queue;
+        let is_first = self.cross_group.is_first;
+        // The order of the arms matters: each exempts its operations from the waits below it.
         let must_wait = match op {
             Op::CreateTopics(_)
             | Op::AlterTopics(_)
@@ -143,12 +170,14 @@ impl MqStore {
             {
                 return Err(Refusal::Invalid("only group 0 changes topics".into()));
             }
-            // `check_txn` decides for a transaction, because it depends on the branch.
+            // These go on during a backup. `check_txn` decides for a transaction, because it depends on the branch.
             Op::Produce(_) | Op::ProduceAs(..) | Op::Txn(_) | Op::Clean(_) | Op::Freeze { .. } => false,
             Op::Tier(_) => false,
             _ if queue.is_frozen(origin.stamp_ms) => true,
+            // A group learns its place from its first delivery, and waits for that.
             Op::Deliver(_) => false,
             _ if !is_first && !queue.is_spread() => true,
+            // The remaining operations wait only if they would add to a full outbox.
             Op::CreateTopics(topics) => queue.outbox_is_full() || queue.is_deleting(topics),
             Op::AlterTopics(_) | Op::DeleteTopics(_) | Op::Release(_) => queue.outbox_is_full(),
             Op::Share(op) => queue.outbox_is_full() && op.may_send(),
@@ -163,7 +192,7 @@ impl MqStore {
         if must_wait { Err(Refusal::Busy) } else { Ok(()) }
     }
 
-    /// Holds the answer until the other groups have applied all messages so far. Earlier messages count too, because
+    /// Delays the answer until the other groups have applied all messages so far. Earlier messages count too, because
     /// the operation may repeat one whose answer was lost.
     pub(super) fn after_delivery(&mut self, origin: &Origin, answer: QueueReply) -> Step<QueueReply> {
         self.after_receipts(origin, self.queue.sent(), answer)
@@ -182,16 +211,18 @@ impl MqStore {
             && layout.data_count > 0
             && self.queue.has_messages()
         {
-            let topics = results.iter().flatten().cloned().chain(names.iter().filter_map(|it| self.queue.topic(it)));
-            let concerned =
-                topics.flat_map(|topic| topic.groups()).chain(0..layout.count).filter(|it| *it != 0).collect();
+            // A deleted topic is only in the results, and one whose change has failed is only in the queue.
+            let existing = names.iter().filter_map(|name| self.queue.topic(name));
+            let topics = results.iter().flatten().cloned().chain(existing);
+            let groups = topics.flat_map(|topic| topic.groups()).chain(0..layout.count);
+            let concerned = groups.filter(|group| *group != 0).collect();
             let all_until = Some(now.after(UNCONCERNED_WAIT_MAX));
             self.cross_group.topic_changes.insert(ticket, TopicWait { all_until, concerned });
         }
         self.after_delivery(origin, answer)
     }
 
-    /// Holds the answer until the other groups have applied these messages.
+    /// Delays the answer until the other groups have applied these messages.
     pub(super) fn after_receipts(&mut self, origin: &Origin, sent: Positions, answer: QueueReply) -> Step<QueueReply> {
         let Some(ticket) = origin.ticket.filter(|_| !sent.is_empty()) else { return Step::Done(answer) };
         self.cross_group.undelivered.insert(ticket, (sent, answer));
@@ -205,16 +236,23 @@ impl MqStore {
         }
     }
 
+    /// Applies [`Op::Spread`].
     pub(super) fn spread(&mut self, count: u32, seed: u64) -> QueueReply {
-        let has_names = self.consumer_groups.coordinator.digest() != 0 || self.transactions.coordinator.digest() != 0;
-        self.queue.spread(count, has_names || self.queue.has_shares(), seed);
+        // A coordinator's state cannot move to the group of its name, so group 0 then keeps all names.
+        let has_names = self.consumer_groups.coordinator.digest() != 0
+            || self.transactions.coordinator.digest() != 0
+            || self.queue.has_shares();
+        self.queue.spread(count, has_names, seed);
         QueueReply::Layout(self.layout())
     }
 
     pub(super) fn deliver(&mut self, delivery: &Delivery, stamp_ms: u64) -> QueueReply {
         let mut all =
             Participants { queue: &mut self.queue, consumer_groups: &mut self.consumer_groups.coordinator, stamp_ms };
-        delivery.apply(&mut all, &mut self.transactions.coordinator).iter().for_each(|topic| self.topic_deleted(topic));
+        let deleted_topics = delivery.apply(&mut all, &mut self.transactions.coordinator);
+        for topic in &deleted_topics {
+            self.topic_deleted(topic);
+        }
         QueueReply::Layout(self.layout())
     }
 
@@ -224,5 +262,6 @@ impl MqStore {
     }
 }
 
-/// Far longer than a delivery to a group that has a leader.
+/// How long a change of topics waits for the groups that it does not concern. A delivery to a group that has a leader
+/// takes far less.
 const UNCONCERNED_WAIT_MAX: Nanos = Nanos::from_secs(1);

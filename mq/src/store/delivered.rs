@@ -1,4 +1,8 @@
-//! The other groups' steps of a transaction across stores: the check before its decision, and the wait after it.
+//! What the caller of a transaction across stores does for the queue's other groups.
+//!
+//! Group 0 decides the transaction, and sends each other group its steps as a message, which that group cannot refuse.
+//! So the caller runs [`check_room`] before the commit, and [`delivered`] after it. Both are asynchronous, and reach
+//! the member through its `Bridge`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,7 +16,7 @@ use triune_transport::GroupId;
 
 use super::remote::Question;
 use super::{MqStore, Query, QueueReply};
-use crate::{DATA_GROUPS_MAX, Decided, Published, Step, Txn, partition_for_key};
+use crate::{DATA_GROUPS_MAX, Decided, Publish, Published, Step, TopicDescription, Txn, partition_for_key};
 
 /// Checks that the other groups can take the records and new offsets of both branches.
 ///
@@ -24,8 +28,7 @@ use crate::{DATA_GROUPS_MAX, Decided, Published, Step, Txn, partition_for_key};
 /// records, [`Refusal::NoLeader`] if it has no leader for 8 s, or the refusal of a read. Nothing has changed.
 pub async fn check_room(bridge: &Bridge, txn: &Txn) -> Result<(), Refusal> {
     check_data_groups(bridge, txn).await?;
-    let steps = txn.success.iter().chain(&txn.failure);
-    let offsets = Vec::from_iter(steps.filter_map(|step| if let Step::Commit(it) = step { Some(it) } else { None }));
+    let offsets: Vec<_> = txn.all_steps().filter_map(Step::as_commit).collect();
     if offsets.is_empty() {
         return Ok(());
     }
@@ -36,35 +39,60 @@ pub async fn check_room(bridge: &Bridge, txn: &Txn) -> Result<(), Refusal> {
     for offset in offsets {
         by_group.entry(layout.of_name(&offset.consumer_group)).or_default().push(offset.clone());
     }
-    for (index, offsets) in by_group.split_off(&1) {
+    // Group 0 checks its own offsets when it applies the transaction.
+    by_group.remove(&0);
+    for (index, offsets) in by_group {
         bridge.ask(Call::read::<MqStore>(Query::Room(offsets), false).in_group(GroupId(index))).await?;
     }
     Ok(())
 }
 
+/// Waits until the data groups that may get a record have a leader, and checks that they have disk space.
+///
 /// Records for a group without a leader would fill the outbox of group 0, which all transactions share.
 async fn check_data_groups(bridge: &Bridge, txn: &Txn) -> Result<(), Refusal> {
     let mut topology = bridge.topology();
-    let is_led = |topology: &Topology, group| !is_data_group(group) || topology.leader_of(group).is_some();
-    let is_well = |it: &Topology| it.short.is_empty() && it.placement.data_rows().all(|(group, _)| is_led(it, group));
-    if is_well(&topology.borrow()) {
+    if are_all_ready(&topology.borrow()) {
         return Ok(());
     }
-    let steps = txn.success.iter().chain(&txn.failure);
-    let records = Vec::from_iter(steps.filter_map(|step| if let Step::Publish(it) = step { Some(it) } else { None }));
-    let names = Query::Topics(Some(records.iter().map(|record| record.topic.clone()).collect()));
-    let reply = bridge.ask(Call::read::<MqStore>(names, false)).await?;
+
+    let records: Vec<_> = txn.all_steps().filter_map(Step::as_publish).collect();
+    let query = Query::Topics(Some(records.iter().map(|record| record.topic.clone()).collect()));
+    let reply = bridge.ask(Call::read::<MqStore>(query, false)).await?;
     let Some(QueueReply::Topics(topics)) = reply.answer() else { return Ok(()) };
     let mut groups = BTreeSet::new();
-    for (record, topic) in records.into_iter().zip(topics).filter_map(|(record, topic)| Some((record, topic.ok()?))) {
-        let by_key = || record.key.as_ref().map(|key| partition_for_key(key, topic.partitions));
-        let partitions = record.partition.or_else(by_key).map_or(0..=topic.partitions - 1, |one| one..=one);
-        let partitions = partitions.filter(|index| *index >= 0).take(DATA_GROUPS_MAX as usize);
-        groups.extend(partitions.map(|index| GroupId(topic.placement.group_of(index))));
+    for (record, topic) in records.into_iter().zip(topics) {
+        // The groups of a topic that the transaction creates are not known yet.
+        let Ok(topic) = topic else { continue };
+        groups.extend(possible_groups(record, &topic));
     }
-    let led = topology.wait_for(|topology| groups.iter().all(|group| is_led(topology, *group)));
-    let led = timeout(Duration::from_nanos(MqStore::WAIT_MAX.0), led).await.or(Err(Refusal::NoLeader))?;
-    if led.or(Err(Refusal::Stopped))?.short.is_disjoint(&groups) { Ok(()) } else { Err(Refusal::NoSpace) }
+
+    let all_led = topology.wait_for(|topology| groups.iter().all(|group| is_led(topology, *group)));
+    let waited = timeout(Duration::from_nanos(MqStore::WAIT_MAX.0), all_led).await.or(Err(Refusal::NoLeader))?;
+    let has_space = waited.or(Err(Refusal::Stopped))?.short.is_disjoint(&groups);
+    if has_space { Ok(()) } else { Err(Refusal::NoSpace) }
+}
+
+/// Whether every data group has a leader and disk space. The usual transaction then needs no look at its topics.
+fn are_all_ready(topology: &Topology) -> bool {
+    topology.short.is_empty() && topology.placement.data_rows().all(|(group, _)| is_led(topology, group))
+}
+
+/// Whether the group has a leader. A global group always passes.
+fn is_led(topology: &Topology, group: GroupId) -> bool {
+    !is_data_group(group) || topology.leader_of(group).is_some()
+}
+
+/// Lists the groups that can get the record. Without a partition or a key, it can go to any partition.
+fn possible_groups(record: &Publish, topic: &TopicDescription) -> impl Iterator<Item = GroupId> {
+    let by_key = || record.key.as_ref().map(|key| partition_for_key(key, topic.partitions));
+    let partitions = match record.partition.or_else(by_key) {
+        Some(index) => index..=index,
+        None => 0..=topic.partitions - 1,
+    };
+    // Partitions go round the groups, so further ones add no group.
+    let partitions = partitions.filter(|index| *index >= 0).take(DATA_GROUPS_MAX as usize);
+    partitions.map(|index| GroupId(topic.placement.group_of(index)))
 }
 
 /// Waits until every client can read the records and offsets of a committed transaction. Returns one result for each
@@ -94,6 +122,7 @@ pub fn remote_arrival(group: u32, position: u64) -> [Call; 2] {
     [Call::read::<MqStore>(Query::Receipt { group, position }, false), ask]
 }
 
+/// Waits until `group` has applied the subtransaction at `position`, and returns the offsets of its records.
 async fn arrival(bridge: &Bridge, group: u32, position: u64) -> Result<Reply, Refusal> {
     // The local replica is enough: it applies only what is committed.
     match bridge.ask(Call::read::<MqStore>(Query::Arrival(position), false).in_group(GroupId(group))).await {

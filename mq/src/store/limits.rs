@@ -1,4 +1,9 @@
-//! The limits that all clients of the queue share. Their numbers are 40 to 59.
+//! The table of the limits that all clients of the queue share. The member makes a setting, metrics and a warning of
+//! each row.
+//!
+//! A row has a constant, the key in the configuration file, the flag, the default and the help text. A limit with a
+//! number in brackets decides the results of entries, so the leader logs its value under that number. The queue has the
+//! numbers 40 to 59. A limit with empty brackets is local to each member.
 
 triune_member::limits! {
     CONNECTIONS [] "kafka.connections_max" "kafka-connections-max" 10_000, "Maximum number of client connections";

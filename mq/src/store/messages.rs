@@ -1,4 +1,8 @@
-//! What an API sends to the queue and gets back. Lists of results are in the order of the request.
+//! The queries that an API sends to [`MqStore`](super::MqStore), the store's replies and events, and its local
+//! settings.
+//!
+//! Writes are in [`Op`](super::Op). A list of results is in the order of the request. A *plan* is a read whose records
+//! may still be on disk: the caller finishes it on another thread.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -36,9 +40,9 @@ pub enum Query {
     ValidateChanges(Vec<TopicChange>),
     /// Finds work for retention and compaction.
     Cleaner {
-        /// Earlier names are skipped.
+        /// The topic to begin with. Earlier names are skipped.
         first_topic: String,
-        /// The present.
+        /// The current log time and time of day.
         time: Time,
     },
     /// Finds the delayed records that are new or due.
@@ -73,79 +77,81 @@ pub enum Query {
     Arrival(u64),
     /// Waits until the other groups have applied all that this one has sent so far, without a time limit.
     Flush,
-    /// The same for one message, for a member that has no replica of the group to ask for its arrival.
+    /// Like [`Query::Flush`], for one message. It serves a member that has no replica of the receiving group.
     Receipt {
-        /// As in [`Decided::awaited`].
+        /// The receiver, from [`Decided::awaited`].
         group: u32,
-        /// The same.
+        /// The position of the message, from [`Decided::awaited`].
         position: u64,
     },
-    /// Is refused if one of these offsets is new and this group has no room for it.
+    /// Checks that this group has room for those of the offsets that are new. Otherwise it is refused.
     Room(Vec<CommitOffset>),
 }
 
 /// The result of an operation or a query.
 #[derive(Clone, Debug, PartialEq)]
 pub enum QueueReply {
-    /// `None` until this group knows of the others. Afterwards only its number of data groups changes.
+    /// The queue's groups, or `None` until this group knows of the others. Later only the number of data groups
+    /// changes.
     Layout(Option<GroupLayout>),
-    /// Whether the hold began, or had lasted until it was ended.
+    /// Whether the freeze began, or had lasted until it was ended.
     Frozen(bool),
-    /// Each batch succeeds or fails on its own.
+    /// One result for each batch. Each succeeds or fails on its own.
     Produce(Vec<Result<Appended, QueueError>>),
     /// The topics that were described, validated, created, changed or deleted.
     Topics(Vec<Result<TopicDescription, QueueError>>),
     /// Where each partition begins after its records were deleted.
     StartOffsets(Vec<Result<i64, QueueError>>),
-    /// The caller runs it and logs its steps.
+    /// The work for retention and compaction. The caller runs it and logs its steps.
     Cleaner(Box<Cleaner>),
-    /// Whether the cleaner may continue.
+    /// Whether all cleanups were applied, so that the cleaner may continue.
     Cleaned(bool),
-    /// The caller passes it to a scheduler and logs the releases.
+    /// The delayed records that are new or due. The caller passes them to a scheduler and logs the releases.
     Due(Box<Due>),
     /// Each release was applied, or skipped as outdated.
     Released,
-    /// The caller does it and logs its steps.
+    /// The work for tiered storage. The caller does it and logs its steps.
     TierWork(tier::Work),
-    /// See [`tier::apply`].
+    /// The key that a step of tiered storage has reserved or put into use. See
+    /// [`Queue::apply_tier`](crate::Queue::apply_tier).
     Tiered(Option<String>),
-    /// The API finishes the plan.
+    /// The plan that finds the total order.
     Order(Result<OrderPlan, QueueError>),
-    /// As this member sees it.
+    /// The offsets of topics and consumer groups, as this member sees them.
     Lag(Box<consumer_group::LagReport>),
     /// For each topic, the bytes of each partition.
     Sizes(Vec<Vec<u64>>),
-    /// Only the topics with a partition in this group.
+    /// The offsets of the topics that have a partition in this group.
     Ranges(Vec<TopicRanges>),
-    /// Also the answer to a change, which gets `None` if there would be too many.
+    /// All client quotas, after a read or a change. `None` if the change would have made too many.
     Quotas(Option<Quotas>),
-    /// Also the answer to a change.
+    /// The settings of brokers, after a read or a change.
     BrokerSettings(Box<BrokerSettings>),
     /// A new producer id.
     Producer(i64),
-    /// It does not wait for other groups.
+    /// The result of a transaction across stores. Its steps for other groups may still be on their way.
     Txn(Decided),
-    /// For [`Decided::arrived`].
+    /// The offsets that the records of a subtransaction got. Pass them to [`Decided::arrived`].
     Arrival(Vec<Option<i64>>),
     /// Answers [`Query::Flush`] and [`Query::Receipt`].
     Flushed,
     /// Answers [`Query::Room`].
     HasRoom,
-    /// The API finishes the plan, so that the member never reads segment files.
+    /// The plan of a fetch. The API finishes it, so that the member never reads segment files.
     Fetch(FetchPlan),
-    /// The API finishes this plan too.
+    /// The plan of a search for offsets.
     Offsets(OffsetsPlan),
-    /// Also the answer to a heartbeat.
+    /// The result of an operation, a query or a heartbeat of a consumer group.
     ConsumerGroup(Box<consumer_group::ConsumerGroupReply>),
-    /// For an operation on a share group, or [`ShareQuery::State`].
+    /// The result of an operation on a share group, or of [`ShareQuery::State`].
     Share(Box<share::ShareReply>),
-    /// For [`ShareQuery::Outlook`].
+    /// Answers [`ShareQuery::Outlook`].
     Outlook(Box<share::Outlook>),
-    /// For [`ShareQuery::Copies`].
+    /// Answers [`ShareQuery::Copies`].
     Copies(share::CopyPlan),
-    /// From the coordinator of Kafka transactions.
+    /// The result of an operation or a query of a Kafka transaction.
     Transaction(transaction::TransactionReply),
-    /// For [`Query::Producers`].
+    /// Answers [`Query::Producers`].
     Producers(Vec<TopicProducers>),
 }
 
@@ -155,7 +161,8 @@ pub type Input = Infallible;
 /// A one-way message from the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// The new value of [`Queue::marks`](crate::Queue::marks). It precedes the answers that depend on it.
+    /// The new number of marks, for each [`RequestStamp`](crate::RequestStamp). It precedes the answers that depend on
+    /// it.
     Marked(u64),
     /// The settings of a topic may have changed, or it may be gone. It precedes the answers that depend on it.
     TopicsChanged,
@@ -168,7 +175,7 @@ pub struct Limits {
     pub partitions_default: i32,
     /// Whether a transaction across stores creates the topics that it lacks. Default true.
     pub auto_create_topics: bool,
-    /// For new topics. By default there are no limits.
+    /// The retention and the timestamp limit of new topics. By default there are none.
     pub topic_defaults: TopicDefaults,
     /// While more records than this wait for a flush, producers wait for their answers. Default 64 MiB.
     pub unwritten_bytes_max: usize,
@@ -181,14 +188,17 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// Divides the memory. One busy group keeps enough to fill a flush; the flusher bounds what waits in all of them.
+    /// Returns the settings for one of `groups` groups that share the memory.
+    ///
+    /// One busy group keeps enough to fill a flush. The member's flusher bounds what waits in all of them.
     pub(super) fn shared_by(mut self, groups: usize) -> Self {
         self.unwritten_bytes_max /= groups.min(4);
         self.recent_bytes_max /= groups;
         self
     }
 
-    /// The defaults travel in the log entry, so that members with different settings create the same topic.
+    /// Completes new topics with this member's defaults. They travel in the log entry, so that members with different
+    /// settings create the same topic.
     pub(super) fn fill_in_defaults(&self, topics: &mut [NewTopic]) {
         for topic in topics {
             // Kafka's value for "the broker's default".

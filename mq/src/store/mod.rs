@@ -1,10 +1,16 @@
-//! Connects the queue to the member.
+//! [`MqStore`]: the queue as a replicated store of the member.
+//!
+//! The member keeps one `MqStore` for each group, and calls it through the traits `Engine` and `LeaderState`. An API
+//! sends it an [`Op`] through the log or a [`Query`] directly, and gets a [`QueueReply`]. The store passes them on to
+//! the [`Queue`] and to the coordinators of consumer groups and of Kafka transactions, which know nothing of the
+//! member.
 //!
 //! The log makes a record durable, and applying it makes it readable. The group's flush is the queue's checkpoint.
+//! A *ticket* identifies a request of this member's own clients, so that it can be answered later.
 //!
 //! 1. Only applied records are served, so no consumer sees a record that a new leader could drop.
-//! 2. While too many records wait for a flush, answers to producers are held back. An API has one produce operation
-//!    per connection in flight, so this stops the producers and nobody else.
+//! 2. While too many records wait for a flush, answers to producers are *throttled*: they wait too. An API has one
+//!    produce operation per connection in flight, so this stops the producers and nobody else.
 
 mod consumer_groups;
 mod cross_group;
@@ -53,7 +59,6 @@ use crate::consumer_group::Coordinator;
 use crate::transaction::{self, Participants};
 use crate::{
     Polls, Positions, Queue, QueueError, QueueStats, SegmentStore, SharedLimits, TopicDescription, TxnError, tables,
-    tier,
 };
 
 /// The queue as a store of a member. Add it with [`crate::tasks::add_store`].
@@ -63,18 +68,21 @@ pub struct MqStore {
     consumer_groups: ConsumerGroups,
     transactions: Transactions,
     cross_group: CrossGroup,
-    /// Used only in group 0.
+    /// What this member has proposed to carry messages between groups. Only the store of group 0 uses it.
     relay: Relay,
+    /// This member's settings, with this group's part of the memory.
     limits: Limits,
+    /// The limits that decide results. They come through the log.
     shared_limits: SharedLimits,
+    /// The fetches that wait for records.
     polls: Polls<Ticket>,
     /// Answers to producers that wait for a flush.
     throttled: BTreeMap<Ticket, QueueReply>,
-    /// They are released at this time at the latest. A timeout would make producers repeat records that are stored.
+    /// When the throttled answers are sent at the latest. A timeout would make producers repeat stored records.
     release_at: Option<Nanos>,
-    /// `take_rows` cannot fail, so the next turn reports this.
+    /// A failure of the last sweep. `take_rows` cannot return it, so the next turn does.
     sweep_error: Option<StoreError>,
-    /// As of the last [`Event::Marked`].
+    /// The number of marks in the last [`Event::Marked`].
     marks_reported: u64,
 }
 
@@ -135,16 +143,12 @@ impl Engine for MqStore {
     fn new((mut queue, coordinator, transactions): Self::Stored, limits: &Limits, setup: &Setup) -> Self {
         queue.set_bucket(limits.bucket.clone());
         let cross_group = CrossGroup::new(setup);
-        let consumer_groups = ConsumerGroups::new(coordinator);
+        let sharing_groups = if cross_group.is_data { DATA_GROUPS_EXPECTED } else { cross_group.count as usize };
         Self {
             queue,
-            consumer_groups,
+            consumer_groups: ConsumerGroups::new(coordinator),
             transactions: Transactions { coordinator: transactions, timers: None },
-            limits: limits.clone().shared_by(if cross_group.is_data {
-                DATA_GROUPS_EXPECTED
-            } else {
-                cross_group.count as usize
-            }),
+            limits: limits.clone().shared_by(sharing_groups),
             shared_limits: SharedLimits::default(),
             cross_group,
             relay: Relay::default(),
@@ -162,13 +166,16 @@ impl Engine for MqStore {
         cx.emit(Event::TopicsChanged);
         self.consumer_groups.install(cx, coordinator);
         self.transactions.install(cx.now, transactions);
+        // The snapshot may contain whatever these requests wait for.
         self.wake_polls(cx, Nanos::MAX);
         self.answer_arrivals(cx);
         self.release_producers(cx);
     }
 
     fn set_limits(&mut self, limits: &LimitValues) {
-        rows_of(&mut self.shared_limits).into_iter().for_each(|(limit, max)| *max = limits.len(limit));
+        for (limit, max) in rows_of(&mut self.shared_limits) {
+            *max = limits.len(limit);
+        }
         self.shared_limits.apply(
             &mut self.queue,
             &mut self.consumer_groups.coordinator,
@@ -196,6 +203,7 @@ impl Engine for MqStore {
             Op::ConsumerGroup(op) => consumer_groups::admit(&op.to_bytes())?,
             Op::Share(op) => consumer_groups::admit(&op.to_bytes())?,
             Op::Transaction(op) => consumer_groups::admit(&op.to_bytes())?,
+            // These settings travel in the entry, so that members with other settings get the same result.
             Op::Txn(txn) => {
                 txn.requires_topics = !limits.auto_create_topics;
                 txn.partitions_default = limits.partitions_default;
@@ -209,13 +217,16 @@ impl Engine for MqStore {
     /// The Kafka API checks rights itself. Only a transaction across stores names its user.
     fn may_apply(&self, account: &Account, op: &Op) -> Result<(), Refusal> {
         let Op::Txn(txn) = op else { return Err(AuthError::PermissionDenied.into()) };
-        txn.all_steps().try_for_each(|step| match step {
-            crate::Step::Publish(step) => rights::require(account, Need::Write, Target::Topic, &step.topic),
-            crate::Step::Commit(step) => {
-                rights::require(account, Need::Read, Target::Group, &step.consumer_group)?;
-                rights::require(account, Need::Read, Target::Topic, &step.topic)
+        for step in txn.all_steps() {
+            match step {
+                crate::Step::Publish(step) => rights::require(account, Need::Write, Target::Topic, &step.topic)?,
+                crate::Step::Commit(step) => {
+                    rights::require(account, Need::Read, Target::Group, &step.consumer_group)?;
+                    rights::require(account, Need::Read, Target::Topic, &step.topic)?;
+                }
             }
-        })
+        }
+        Ok(())
     }
 
     fn check(&self, origin: &Origin, op: &Op, branch: Branch) -> Result<(), Failure> {
@@ -232,11 +243,15 @@ impl Engine for MqStore {
     }
 
     fn execute(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op, branch: Branch) -> Outcome<QueueReply> {
-        let (queue, Origin { stamp_ms, seed, .. }) = (&mut self.queue, *origin);
-        let (awaits_delivery, changed_topics) = (op.awaits_delivery(), op.changed_topics());
+        let queue = &mut self.queue;
+        let Origin { stamp_ms, seed, .. } = *origin;
+        let awaits_delivery = op.awaits_delivery();
+        let changed_topics = op.changed_topics();
         if matches!(op, Op::AlterTopics(_) | Op::DeleteTopics(_)) {
             cx.emit(Event::TopicsChanged);
         }
+
+        // An arm that returns may answer later. The others yield an answer that only a change of topics delays.
         let answer = match op {
             Op::Stamped(stamped) => {
                 let (stamp, op) = *stamped;
@@ -268,10 +283,13 @@ impl Engine for MqStore {
             }
             Op::DeleteTopics(names) => {
                 let deleted: Vec<_> = names.iter().map(|name| queue.delete_topic(name)).collect();
-                deleted.iter().flatten().for_each(|topic| self.topic_deleted(topic));
+                for topic in deleted.iter().flatten() {
+                    self.topic_deleted(topic);
+                }
                 QueueReply::Topics(deleted)
             }
             Op::Share(op) => return Ok(self.apply_share(cx, origin, &op)),
+            // Both kinds of groups share one namespace, and clients delete a share group with the same request.
             Op::ConsumerGroup(op)
                 if queue.has_share_group(op.group_id())
                     && !self.consumer_groups.coordinator.has_consumer_group(op.group_id()) =>
@@ -309,12 +327,15 @@ impl Engine for MqStore {
                 }
                 answer
             }
-            Op::AlterQuotas(changes) => QueueReply::Quotas(queue.alter_quotas(changes).then(|| queue.quotas())),
+            Op::AlterQuotas(changes) => {
+                let is_changed = queue.alter_quotas(changes);
+                QueueReply::Quotas(is_changed.then(|| queue.quotas()))
+            }
             Op::AlterBrokers(change) => {
                 queue.alter_brokers(change);
                 QueueReply::BrokerSettings(queue.broker_settings().clone().into())
             }
-            Op::Tier(op) => QueueReply::Tiered(tier::apply(queue, &op, stamp_ms, seed)),
+            Op::Tier(op) => QueueReply::Tiered(queue.apply_tier(&op, stamp_ms, seed)),
             Op::InitProducer => QueueReply::Producer(queue.init_producer()),
             Op::Txn(txn) => QueueReply::Txn(queue.execute_txn(
                 &mut self.consumer_groups.coordinator,
@@ -358,33 +379,26 @@ impl Engine for MqStore {
                 QueueReply::Cleaner(queue.cleaner(&first_topic, time.log_ms, time.day_ms()).into())
             }
             Query::Due { now_ms } => QueueReply::Due(queue.due(now_ms).into()),
-            Query::Tier { now_ms, delete_delay_ms } => QueueReply::TierWork(tier::work(queue, now_ms, delete_delay_ms)),
+            Query::Tier { now_ms, delete_delay_ms } => QueueReply::TierWork(queue.tier_work(now_ms, delete_delay_ms)),
             Query::Order(queries) => QueueReply::Order(queue.total_order(&queries)),
-            Query::Lag => QueueReply::Lag(
-                self.consumer_groups
-                    .coordinator
-                    .lag(
-                        queue.topics().map(|it| (it.name, it.partitions)),
-                        |topic, index| queue.offsets(topic, index),
-                        LAG_ROWS_MAX,
-                    )
-                    .into(),
-            ),
+            Query::Lag => {
+                let topics = queue.topics().map(|topic| (topic.name, topic.partitions));
+                let offsets = |topic: &str, index| queue.offsets(topic, index);
+                QueueReply::Lag(self.consumer_groups.coordinator.lag(topics, offsets, LAG_ROWS_MAX).into())
+            }
             Query::Fetch(fetch) => return Ok(self.polls.fetch(queue, cx.now, ticket, fetch).map(QueueReply::Fetch)),
             Query::Flush => return Ok(self.await_receipts(ticket, self.queue.sent())),
             Query::Receipt { group, position } => {
                 return Ok(self.await_receipts(ticket, Positions::after(group, position)));
             }
             Query::Room(offsets) => {
-                match offsets
-                    .into_iter()
-                    .find(|it| !self.consumer_groups.coordinator.has_room(&it.consumer_group, &it.topic, it.partition))
-                {
-                    Some(offset) => {
+                let coordinator = &self.consumer_groups.coordinator;
+                for offset in offsets {
+                    if !coordinator.has_room(&offset.consumer_group, &offset.topic, offset.partition) {
                         return Err(refusal(TxnError::TooManyOffsets { consumer_group: offset.consumer_group }).into());
                     }
-                    None => QueueReply::HasRoom,
                 }
+                QueueReply::HasRoom
             }
             Query::Arrival(position) => return Ok(self.await_arrival(ticket, position)),
             Query::ConsumerGroup(query) => return Ok(self.consumer_groups.read(ticket, *query)),
@@ -426,15 +440,15 @@ impl Engine for MqStore {
     }
 
     fn next_turn(&self) -> Option<Nanos> {
-        let unreported = (self.marks_reported != self.queue.marks()).then_some(Nanos::ZERO);
-        self.polls
-            .next_deadline()
-            .into_iter()
-            .chain(self.release_at)
-            .chain(unreported)
-            .chain(self.cross_group.next_deadline())
-            .chain(self.relay.next_deadline())
-            .min()
+        let has_unreported_marks = self.marks_reported != self.queue.marks();
+        let deadlines = [
+            self.polls.next_deadline(),
+            self.release_at,
+            has_unreported_marks.then_some(Nanos::ZERO),
+            self.cross_group.next_deadline(),
+            self.relay.next_deadline(),
+        ];
+        deadlines.into_iter().flatten().min()
     }
 
     fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
@@ -446,9 +460,9 @@ impl Engine for MqStore {
 
     fn rows_done(&mut self, cx: &mut Context<Self>, durable: bool) {
         if durable {
-            self.queue.rows_done(
-                self.limits.recent_bytes_max / self.cross_group.hosted.div_ceil(DATA_GROUPS_EXPECTED).max(1),
-            );
+            // The limit was divided for the expected number of data groups. More of them get less each.
+            let crowding = self.cross_group.hosted.div_ceil(DATA_GROUPS_EXPECTED).max(1);
+            self.queue.rows_done(self.limits.recent_bytes_max / crowding);
         }
         // On a full disk the NOSPACE alarm stops the producers. They must still learn what was stored.
         if !durable || !self.is_backlogged() {
@@ -471,9 +485,12 @@ impl Engine for MqStore {
     }
 
     fn report(&self, status: &mut Status) {
-        let (all, own) = (status.reports.entry::<QueueStats>(), self.queue.stats());
+        let all = status.reports.entry::<QueueStats>();
+        let own = self.queue.stats();
+        // Every group has a copy of the topic table, so only one of them counts it.
         if self.cross_group.is_first {
-            (all.topics, all.partitions) = (own.topics, own.partitions);
+            all.topics = own.topics;
+            all.partitions = own.partitions;
         }
         all.producers += own.producers;
         all.records_total = all.records_total.wrapping_add(own.records_total);
@@ -481,9 +498,10 @@ impl Engine for MqStore {
         all.tiered_bytes += own.tiered_bytes;
         all.objects += own.objects;
         all.unwritten_bytes += own.unwritten_bytes;
+        let mut limits = self.shared_limits;
         let mut used =
             SharedLimits::used(&self.queue, &self.consumer_groups.coordinator, &self.transactions.coordinator);
-        for ((limit, used), (_, max)) in rows_of(&mut used).into_iter().zip(rows_of(&mut { self.shared_limits })) {
+        for ((limit, used), (_, max)) in rows_of(&mut used).into_iter().zip(rows_of(&mut limits)) {
             status.usage.record(limit.setting, *used as u64, *max as u64);
         }
     }
@@ -492,8 +510,10 @@ impl Engine for MqStore {
         self.queue.stats().stored_bytes
     }
 
-    fn on_gossip(&mut self, group: GroupId, news: Bytes) {
-        self.relay.heard.extend(prost::Message::decode(news).map(|received| (group, received)));
+    fn on_gossip(&mut self, group: GroupId, gossip: Bytes) {
+        if let Ok(received) = prost::Message::decode(gossip) {
+            self.relay.heard.insert(group, received);
+        }
     }
 
     fn is_full<'a>(groups: impl Iterator<Item = &'a Self>) -> bool {
@@ -508,9 +528,12 @@ impl Engine for MqStore {
 }
 
 impl MqStore {
+    /// Tells the API the number of marks if it has changed. The API needs it for each [`crate::RequestStamp`].
     fn report_marks(&mut self, cx: &mut Context<Self>) {
-        if std::mem::replace(&mut self.marks_reported, self.queue.marks()) != self.marks_reported {
-            cx.emit(Event::Marked(self.marks_reported));
+        let marks = self.queue.marks();
+        if self.marks_reported != marks {
+            self.marks_reported = marks;
+            cx.emit(Event::Marked(marks));
         }
     }
 
@@ -518,6 +541,7 @@ impl MqStore {
         self.consumer_groups.coordinator.topic_deleted(&topic.name);
     }
 
+    /// Answers an operation that has appended records: at once, or after a flush if too many records wait for one.
     fn throttle(&mut self, cx: &mut Context<Self>, origin: &Origin, answer: QueueReply) -> Step<QueueReply> {
         let Some(ticket) = origin.ticket.filter(|_| self.is_backlogged()) else { return Step::Done(answer) };
         self.throttled.insert(ticket, answer);
@@ -526,10 +550,12 @@ impl MqStore {
         Step::Deferred
     }
 
+    /// Whether too many records wait for a flush.
     const fn is_backlogged(&self) -> bool {
         self.queue.unwritten_bytes() > self.limits.unwritten_bytes_max
     }
 
+    /// Sends all throttled answers.
     fn release_producers(&mut self, cx: &mut Context<Self>) {
         self.release_at = None;
         for (ticket, answer) in std::mem::take(&mut self.throttled) {
@@ -537,6 +563,7 @@ impl MqStore {
         }
     }
 
+    /// Answers the fetches that have enough records, or a deadline of at most `deadline_max`.
     fn wake_polls(&mut self, cx: &mut Context<Self>, deadline_max: Nanos) {
         self.polls.wake(&mut self.queue, deadline_max, |ticket, plan| cx.answer(ticket, Ok(QueueReply::Fetch(plan))));
     }
@@ -557,7 +584,7 @@ const fn rows_of(amounts: &mut SharedLimits) -> [(Limit, &mut usize); 9] {
     ]
 }
 
-/// `Invalid` tells the caller that a retry cannot help.
+/// Translates a failed check of a transaction across stores. `Invalid` tells the caller that a retry cannot help.
 fn refusal(failed: TxnError) -> Refusal {
     match failed {
         TxnError::Paused => Refusal::Busy,
@@ -571,10 +598,11 @@ fn refusal(failed: TxnError) -> Refusal {
 #[cfg(test)]
 mod tests;
 
-/// Keeps a scrape to a few milliseconds of the member's thread.
+/// The most rows in a report of the lag. It keeps a scrape to a few milliseconds of the member's thread.
 const LAG_ROWS_MAX: usize = 20_000;
+/// The longest delay of a throttled answer. It is half of the time that a request may wait.
 const THROTTLE_MAX: Nanos = Nanos::from_secs(4);
-/// Each deleted topic visits every consumer group.
+/// The most topics that one request deletes. Each deleted topic visits every consumer group.
 const DELETIONS_MAX: usize = 1_000;
 /// A member has about this many data groups, and they share its memory.
 const DATA_GROUPS_EXPECTED: usize = 8;

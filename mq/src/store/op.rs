@@ -1,4 +1,7 @@
-//! The queue's operations, and their encoding in the log.
+//! [`Op`]: the queue's operations, and their encoding in the log.
+//!
+//! An entry has a *head*, which is one protobuf field with the number of the operation, and any number of payload
+//! *sections*. The small messages in this file exist only to give a list or a pair its protobuf tags.
 //!
 //! A produce operation lists its destinations in the head. Its batches follow in the same order as payload sections.
 //! A large batch is a section of its own and is not copied. Consecutive small ones are copied into one section, because
@@ -20,9 +23,10 @@ use crate::{
 /// A change to the queue.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Op {
-    /// Makes this many groups the groups of the queue. The leader of group 0 proposes it once.
+    /// Spreads the queue over this many global groups. The leader of group 0 proposes it once.
     Spread(u32),
-    /// Makes this many data groups groups of the queue. The leader of group 0 proposes it when the cluster has them.
+    /// Raises the number of data groups that the queue uses. The leader of group 0 proposes it when the cluster has
+    /// them.
     Grow(u32),
     /// Applies messages from another group.
     Deliver(Delivery),
@@ -37,7 +41,7 @@ pub enum Op {
     },
     /// Appends batches in this order. A partition may repeat.
     Produce(Vec<Append>),
-    /// A topic with -1 partitions gets the default of the member that the client called.
+    /// Creates topics. One with -1 partitions gets the default of the member that the client called.
     CreateTopics(Vec<NewTopic>),
     /// Deletes topics and their records. It is accepted on a full disk.
     DeleteTopics(Vec<String>),
@@ -57,7 +61,8 @@ pub enum Op {
     Tier(tier::Op),
     /// Issues an id for an idempotent producer.
     InitProducer,
-    /// The only operation that may share an entry with other stores. The member fills in the defaults for new topics.
+    /// The queue's part of a transaction across stores. It is the only operation that may share an entry with other
+    /// stores. The member fills in the defaults for new topics.
     Txn(Txn),
     /// Changes a consumer group. It is accepted on a full disk, so that consumers continue.
     ConsumerGroup(Box<consumer_group::Op>),
@@ -67,7 +72,7 @@ pub enum Op {
     ProduceAs(Box<Sender>, Vec<Append>),
     /// Changes a Kafka transaction. It can end on a full disk, because an open transaction holds consumers back.
     Transaction(Box<transaction::Op>),
-    /// A client's request with its [`Op::stamp`]. It fails with `Refusal::Late` if it may come too late.
+    /// A client's request with its stamp. It fails with `Refusal::Late` if a later request may have overtaken it.
     Stamped(Box<(RequestStamp, Self)>),
 }
 
@@ -75,6 +80,7 @@ pub enum Op {
 #[derive(Message)]
 struct Stamped(#[prost(message, required, tag = "1")] RequestStamp, #[prost(bytes = "bytes", tag = "2")] Bytes);
 
+/// The head of a produce operation.
 #[derive(Message)]
 struct Destinations(#[prost(message, repeated, tag = "1")] Vec<Destination>);
 
@@ -108,6 +114,7 @@ struct Cleanups(#[prost(message, repeated, tag = "1")] Vec<Cleanup>);
 #[derive(Message)]
 struct Releases(#[prost(message, repeated, tag = "1")] Vec<Release>);
 
+/// The `id` and the `ms` of [`Op::Freeze`].
 #[derive(Message)]
 struct Freeze(#[prost(uint64, tag = "1")] u64, #[prost(uint64, tag = "2")] u64);
 
@@ -207,50 +214,45 @@ impl Operation for Op {
             STAMPED => {
                 let Stamped(stamp, mut head) = Stamped::decode(field)?;
                 match take_field(&mut head)? {
+                    // Nested stamps would allow a recursion of any depth.
                     (STAMPED, _) => return Err(CommandError::Malformed),
                     (number, field) => Self::Stamped((stamp, Self::decode(number, field, payload)?).into()),
                 }
             }
             GROW => Self::Grow(u32::decode(field)?),
             SPREAD => Self::Spread(u32::decode(field)?),
-            DELIVER => {
-                let delivery = payload.next().and_then(|bytes| Delivery::from_bytes(bytes).ok());
-                Self::Deliver(delivery.ok_or(CommandError::Malformed)?)
-            }
+            DELIVER => Self::Deliver(Delivery::from_bytes(next_section(payload)?).or(Err(CommandError::Malformed))?),
             TRIM => Self::Trim(Positions::decode(field)?),
             FREEZE => Freeze::decode(field).map(|Freeze(id, ms)| Self::Freeze { id, ms })?,
             PRODUCE => Self::Produce(decode_produce(field, payload)?),
             PRODUCE_AS => {
-                let sender = Sender::decode(payload.next().ok_or(CommandError::Malformed)?)?;
+                let sender = Sender::decode(next_section(payload)?)?;
                 Self::ProduceAs(sender.into(), decode_produce(field, payload)?)
             }
             TRANSACTION => {
-                let op = payload.next().and_then(|op| transaction::Op::from_bytes(op).ok());
-                Self::Transaction(op.ok_or(CommandError::Malformed)?.into())
+                let op = transaction::Op::from_bytes(next_section(payload)?).or(Err(CommandError::Malformed))?;
+                Self::Transaction(op.into())
             }
             CREATE_TOPICS => Self::CreateTopics(NewTopics::decode(field)?.0),
             DELETE_TOPICS => Self::DeleteTopics(Names::decode(field)?.0),
             ALTER_TOPICS => Self::AlterTopics(Changes::decode(field)?.0),
             DELETE_RECORDS => Self::DeleteRecords(Deletions::decode(field)?.0),
-            CLEAN => Self::Clean(Cleanups::decode(payload.next().ok_or(CommandError::Malformed)?)?.0),
-            RELEASE => Self::Release(Releases::decode(payload.next().ok_or(CommandError::Malformed)?)?.0),
-            TIER => Self::Tier(payload.next().and_then(tier::Op::from_bytes).ok_or(CommandError::Malformed)?),
+            CLEAN => Self::Clean(Cleanups::decode(next_section(payload)?)?.0),
+            RELEASE => Self::Release(Releases::decode(next_section(payload)?)?.0),
+            TIER => Self::Tier(tier::Op::from_bytes(next_section(payload)?).ok_or(CommandError::Malformed)?),
             ALTER_QUOTAS => Self::AlterQuotas(QuotaChanges::decode(field)?.0),
             ALTER_BROKERS => Self::AlterBrokers(BrokerChange::decode(field)?),
             INIT_PRODUCER => Self::InitProducer,
             TXN => Self::Txn(LoggedTxn::decode(field)?.into_txn()),
-            CONSUMER_GROUP => payload
-                .next()
-                .and_then(|op| consumer_group::Op::from_bytes(op).ok())
-                .ok_or(CommandError::Malformed)?
-                .into(),
-            SHARE => {
-                payload.next().and_then(|op| share::Op::from_bytes(op).ok()).ok_or(CommandError::Malformed)?.into()
+            CONSUMER_GROUP => {
+                consumer_group::Op::from_bytes(next_section(payload)?).or(Err(CommandError::Malformed))?.into()
             }
+            SHARE => share::Op::from_bytes(next_section(payload)?).or(Err(CommandError::Malformed))?.into(),
             op => return Err(CommandError::Unknown { op }),
         })
     }
 
+    /// Tells the member which alarms refuse the operation. A full disk refuses only the growing ones.
     fn weight(&self) -> Weight {
         match self {
             Self::Stamped(stamped) => stamped.1.weight(),
@@ -272,6 +274,10 @@ impl Operation for Op {
     fn space(&self) -> Space {
         if self.appends_records() { Space::Spare } else { Space::Any }
     }
+}
+
+fn next_section(payload: &mut Payload) -> Result<Bytes, CommandError> {
+    payload.next().ok_or(CommandError::Malformed)
 }
 
 fn encode_produce(number: u32, appends: &[Append], body: &mut Body) {
@@ -301,14 +307,15 @@ fn decode_produce(field: Bytes, payload: &mut Payload) -> Result<Vec<Append>, Co
     Ok(appends)
 }
 
-/// A smaller batch is copied even if it is alone. In the log's cache it would keep its whole read buffer alive.
+/// The size from which a batch is a section of its own. A smaller one is copied even if it is alone, because in the
+/// log's cache it would keep its whole read buffer alive.
 const SHARED_BYTES_MIN: usize = 16 << 10;
 
+// The numbers of the operations in the log.
 const PRODUCE: u32 = 96;
 const CREATE_TOPICS: u32 = 97;
 const DELETE_TOPICS: u32 = 98;
 const INIT_PRODUCER: u32 = 99;
-
 const ALTER_TOPICS: u32 = 101;
 const DELETE_RECORDS: u32 = 102;
 const CLEAN: u32 = 103;
@@ -324,7 +331,6 @@ const TRANSACTION: u32 = 113;
 const PRODUCE_AS: u32 = 114;
 const SHARE: u32 = 115;
 const STAMPED: u32 = 116;
-
 const ALTER_BROKERS: u32 = 118;
 const GROW: u32 = 119;
 const TIER: u32 = 126;

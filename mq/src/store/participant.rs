@@ -1,4 +1,7 @@
-//! This store's part in a transaction across stores.
+//! Lets a [`Txn`] take part in a transaction across stores.
+//!
+//! The coordinator in `triune_txn::global` knows each store only through the trait `Participant`. It uses it to add
+//! steps to either branch, to put them into the log entry, and to take the queue's results out of the reply.
 
 use triune_member::store::{self, Reply};
 use triune_txn::global::{Branch, Participant};
@@ -6,7 +9,8 @@ use triune_txn::global::{Branch, Participant};
 use super::{Op, QueueReply};
 use crate::{Decided, Step, Txn};
 
-/// Pass it to [`check_room`](super::check_room) first, and the results to [`delivered`](super::delivered()).
+/// Pass the transaction to [`check_room`](super::check_room) first, and the results to
+/// [`delivered`](super::delivered()).
 impl Participant for Txn {
     type Step = Step;
     type Results = Decided;

@@ -7,6 +7,9 @@
 //! Every member has the global groups, so B's leader finds their messages in its own memory. The leader of a data group
 //! offers its messages to B's leader instead, and publishes what it has received, because few members can see that.
 //!
+//! The member calls [`run`] with the stores of all its groups. A *stream* is the sequence of messages from one group to
+//! another, and `TOPICS` is the stream of topic changes from group 0 to all others.
+//!
 //! Nothing here is durable: after a crash or an election, the next leader finds the same messages.
 
 use std::collections::BTreeMap;
@@ -22,71 +25,83 @@ use crate::{GLOBAL_GROUPS_MAX, Positions};
 
 const _: () = assert!(FIRST_DATA_GROUP.0 == crate::FIRST_DATA_GROUP && DATA_GROUPS_MAX == crate::DATA_GROUPS_MAX);
 
+/// What this member remembers between two rounds. The store of group 0 keeps it.
 #[derive(Debug, Default)]
 pub(super) struct Relay {
-    /// By sender and receiver: the time for another proposal, unless the receiver's count of messages changes first.
-    /// A group's proposals about its own outbox have its number twice.
-    proposed: BTreeMap<(GroupId, GroupId), (Nanos, u64)>,
+    /// The recent proposals, which are not repeated yet.
+    proposed: BTreeMap<Route, Attempt>,
     /// What each data group has received, according to its leader.
     pub(super) heard: BTreeMap<GroupId, Positions>,
 }
 
+/// A sender and a receiver. A group's proposals about its own outbox have its number twice.
+type Route = (GroupId, GroupId);
+
+/// The last proposal on a route.
+#[derive(Clone, Copy, Debug)]
+struct Attempt {
+    /// The time for another proposal, unless `progress` changes first.
+    again_at: Nanos,
+    /// How many messages the receiver had when it was made.
+    progress: u64,
+}
+
+/// One call of [`run`] while it reads the stores. It collects what must be done afterwards.
+struct Round<'a, G> {
+    groups: &'a G,
+    relay: &'a Relay,
+    now: Nanos,
+    findings: Findings,
+}
+
+#[derive(Default)]
+struct Findings {
+    /// Each operation with the group whose log it is for.
+    proposals: Vec<(GroupId, Op)>,
+    attempts: BTreeMap<Route, Attempt>,
+    receipts: Vec<Receipts>,
+}
+
+/// How far the messages of a group have arrived, for its answers that wait.
+struct Receipts {
+    sender: GroupId,
+    positions: Positions,
+    /// How many changes of topics each concerned group has received.
+    topics: BTreeMap<u32, u64>,
+}
+
 impl Relay {
     pub(super) fn next_deadline(&self) -> Option<Nanos> {
-        self.proposed.values().map(|(again_at, _)| *again_at).min()
+        self.proposed.values().map(|attempt| attempt.again_at).min()
     }
 }
 
 /// Proposes what this member can for each outbox, and answers the clients whose messages have arrived.
 pub(super) fn run(groups: &mut impl Groups<MqStore>) {
     let Some(first) = groups.get(FIRST_GROUP) else { return };
-    let (now, count, data_count) = (groups.now(), groups.count().min(GLOBAL_GROUPS_MAX), groups.data_groups());
-    // A local replica of a data group may be far behind, but a leader's is never.
-    let received = |group: u32, stream| {
-        let heard = first.relay.heard.get(&GroupId(group)).filter(|_| !groups.leads(GroupId(group)));
-        let own = groups.get(GroupId(group)).map_or(0, |store| store.queue.received(stream));
-        own.max(heard.map_or(0, |heard| heard.get(stream)))
-    };
-    let (mut proposals, mut awaited, mut sent) = (Vec::new(), Vec::new(), BTreeMap::new());
-    let mut propose = |from: GroupId, to: GroupId, op: &dyn Fn() -> Option<Op>| {
-        let progress = received(to.0, from.0) + if from == to { 0 } else { received(to.0, TOPICS) };
-        let earlier = || first.relay.proposed.get(&(from, to)).filter(|(again_at, _)| *again_at > now);
-        if sent.get(&(from, to)).or_else(earlier).is_none_or(|(_, before)| *before != progress)
-            && let Some(op) = op()
-        {
-            sent.insert((from, to), (now.after(PROPOSE_EVERY), progress));
-            proposals.push((to, op));
-        }
-    };
+    let now = groups.now();
+    let global_count = groups.count().min(GLOBAL_GROUPS_MAX);
+    let hosted: Vec<_> = groups.hosted_data_groups().collect();
+
+    let mut round = Round { groups: &*groups, relay: &first.relay, now, findings: Findings::default() };
     if groups.leads(FIRST_GROUP) {
-        if count > 1 && first.layout().is_none() {
-            propose(FIRST_GROUP, FIRST_GROUP, &|| Some(Op::Spread(count)));
-        } else if first.queue.can_grow_to(data_count) {
-            propose(FIRST_GROUP, FIRST_GROUP, &|| Some(Op::Grow(data_count)));
+        round.add_groups(first, global_count);
+    }
+    for sender in (0..global_count).map(GroupId).chain(hosted.iter().copied()) {
+        if let Some(store) = groups.get(sender) {
+            round.visit_outbox(sender, store);
         }
     }
-    let hosted = Vec::from_iter(groups.hosted_data_groups());
-    let stores = (0..count).map(GroupId).chain(hosted.iter().copied()).filter_map(|id| Some((id, groups.get(id)?)));
-    for (from, store) in stores.filter(|(_, store)| store.queue.has_messages() || store.awaits_receipts()) {
-        let sender = &store.queue;
-        for to in sender.layout().others().map(GroupId).filter(|to| sender.has_messages_for(to.0)) {
-            if groups.leads(if is_data_group(from) { from } else { to }) {
-                propose(from, to, &|| sender.delivery_for(to.0, |stream| received(to.0, stream)).map(Op::Deliver));
-            }
-        }
-        let receipts = sender.receipts(received);
-        if groups.leads(from) {
-            propose(from, from, &|| sender.can_trim(&receipts).then(|| Op::Trim(receipts.clone())));
-        }
-        let topics = BTreeMap::from_iter(store.concerned_groups().map(|group| (group, received(group, TOPICS))));
-        awaited.extend(store.awaits_receipts().then_some((from, receipts, topics)));
-    }
-    if !sent.is_empty() || first.relay.next_deadline().is_some_and(|again_at| again_at <= now) {
+    let Findings { proposals, attempts, receipts } = round.findings;
+
+    let has_expired_attempts = first.relay.next_deadline().is_some_and(|again_at| again_at <= now);
+    if !attempts.is_empty() || has_expired_attempts {
         groups.update(FIRST_GROUP, |first, _| {
-            first.relay.proposed.retain(|_, (again_at, _)| *again_at > now);
-            first.relay.proposed.extend(sent);
+            first.relay.proposed.retain(|_, attempt| attempt.again_at > now);
+            first.relay.proposed.extend(attempts);
         });
     }
+    // The data groups of a member share its memory, and no store can count them by itself.
     for &group in &hosted {
         if groups.get(group).is_some_and(|store| store.cross_group.hosted != hosted.len()) {
             groups.update(group, |store, _| store.cross_group.hosted = hosted.len());
@@ -95,9 +110,73 @@ pub(super) fn run(groups: &mut impl Groups<MqStore>) {
     for (group, op) in proposals {
         if groups.leads(group) { groups.propose(group, op) } else { groups.offer(group, op) }
     }
-    awaited.into_iter().for_each(|(group, receipts, topics)| {
-        groups.update(group, |store, cx| store.on_receipts(cx, &receipts, &topics))
-    });
+    for Receipts { sender, positions, topics } in receipts {
+        groups.update(sender, |store, cx| store.on_receipts(cx, &positions, &topics));
+    }
+}
+
+impl<G: Groups<MqStore>> Round<'_, G> {
+    /// Proposes that the queue uses the groups that the cluster has: first the global ones, then the data groups.
+    fn add_groups(&mut self, first: &MqStore, global_count: u32) {
+        let data_count = self.groups.data_groups();
+        if global_count > 1 && first.layout().is_none() {
+            self.propose(FIRST_GROUP, FIRST_GROUP, |_| Some(Op::Spread(global_count)));
+        } else if first.queue.can_grow_to(data_count) {
+            self.propose(FIRST_GROUP, FIRST_GROUP, |_| Some(Op::Grow(data_count)));
+        }
+    }
+
+    /// Proposes the deliveries and the trim of one group's outbox, as far as this member is responsible for them.
+    fn visit_outbox(&mut self, from: GroupId, store: &MqStore) {
+        let sender = &store.queue;
+        if !sender.has_messages() && !store.awaits_receipts() {
+            return;
+        }
+
+        for to in sender.layout().others().map(GroupId) {
+            // The receiver's leader may have no replica of a data group, so the sender's leader carries its messages.
+            let carrier = if is_data_group(from) { from } else { to };
+            if sender.has_messages_for(to.0) && self.groups.leads(carrier) {
+                self.propose(from, to, |round| {
+                    sender.delivery_for(to.0, |stream| round.received(to.0, stream)).map(Op::Deliver)
+                });
+            }
+        }
+
+        let positions = sender.receipts(|group, stream| self.received(group, stream));
+        if self.groups.leads(from) {
+            self.propose(from, from, |_| sender.can_trim(&positions).then(|| Op::Trim(positions.clone())));
+        }
+        if store.awaits_receipts() {
+            let topics = store.concerned_groups().map(|group| (group, self.received(group, TOPICS))).collect();
+            self.findings.receipts.push(Receipts { sender: from, positions, topics });
+        }
+    }
+
+    /// Adds the operation that `make` returns, unless an earlier proposal on this route may still be on its way.
+    fn propose(&mut self, from: GroupId, to: GroupId, make: impl FnOnce(&Self) -> Option<Op>) {
+        let route = (from, to);
+        let topic_changes = if from == to { 0 } else { self.received(to.0, TOPICS) };
+        let progress = self.received(to.0, from.0) + topic_changes;
+        let earlier = || self.relay.proposed.get(&route).filter(|attempt| attempt.again_at > self.now);
+        let last = self.findings.attempts.get(&route).or_else(earlier);
+        if last.is_some_and(|attempt| attempt.progress == progress) {
+            return;
+        }
+
+        let Some(op) = make(self) else { return };
+        self.findings.attempts.insert(route, Attempt { again_at: self.now.after(PROPOSE_EVERY), progress });
+        self.findings.proposals.push((to, op));
+    }
+
+    /// Returns how many messages of a stream `group` has applied, as far as this member knows.
+    fn received(&self, group: u32, stream: u32) -> u64 {
+        let group = GroupId(group);
+        // A local replica of a data group may be far behind, but a leader's is never.
+        let heard = self.relay.heard.get(&group).filter(|_| !self.groups.leads(group));
+        let own = self.groups.get(group).map_or(0, |store| store.queue.received(stream));
+        own.max(heard.map_or(0, |heard| heard.get(stream)))
+    }
 }
 
 /// The time after which a delivery counts as lost, and between two trims.

@@ -1,4 +1,8 @@
-//! What a member asks the leader of a data group, because it has no replica to read. A question changes nothing.
+//! What a member asks about a data group of which it has no replica. Asking changes nothing.
+//!
+//! A [`Question`] travels to the group's leader in a [`Request`](super::Request), and its [`Answer`] comes back in a
+//! [`Response`](super::Response). The protobuf tags continue those of these two messages. [`TopicRanges`] is what
+//! monitoring gets from any voter of the group.
 
 use std::ops::Range;
 
@@ -9,16 +13,18 @@ use crate::TopicDescription;
 use crate::share::{self, ShareReply};
 use crate::wire::{ErrorCode, from_stored, to_stored};
 
+/// A read that the leader of a data group does for another member.
 #[derive(Clone, PartialEq, Eq, prost::Oneof)]
 pub(crate) enum Question {
-    /// As [`Query::Arrival`](super::Query::Arrival). It is repeated until the steps have arrived.
+    /// Like [`Query::Arrival`](super::Query::Arrival). It is repeated until the steps have arrived.
     #[prost(uint64, tag = "5")]
     Arrival(u64),
-    /// As [`share::Query::Offsets`].
+    /// Like [`share::Query::Offsets`], for the share group with this id.
     #[prost(string, tag = "6")]
     ShareOffsets(String),
 }
 
+/// The answer to the [`Question`] of the same name.
 #[derive(Clone, PartialEq, Eq, prost::Oneof)]
 pub(crate) enum Answer {
     #[prost(message, tag = "2")]
@@ -28,14 +34,14 @@ pub(crate) enum Answer {
     ShareOffsets(Bytes),
 }
 
-/// -1 stands for a record that has no offset.
+/// The offsets of a subtransaction's records. -1 stands for a record that has none.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(crate) struct Offsets(#[prost(sint64, repeated, tag = "1")] Vec<i64>);
 
 /// The offsets that one group holds of a topic's partitions.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct TopicRanges {
-    /// The topic.
+    /// The name of the topic.
     #[prost(string, tag = "1")]
     pub name: String,
     #[prost(message, repeated, tag = "2")]
@@ -56,35 +62,48 @@ impl TopicRanges {
     /// Replaces the group's partitions in a list of all partitions of the topic.
     pub fn copy_to(&self, all: &mut [Range<i64>]) {
         for PartitionRange { index, start, end } in &self.partitions {
-            all.get_mut(*index as usize).into_iter().for_each(|offsets| *offsets = *start..*end);
+            if let Some(offsets) = all.get_mut(*index as usize) {
+                *offsets = *start..*end;
+            }
         }
     }
 }
 
 impl MqStore {
+    /// Lists the offsets of this group's partitions, for one topic or for all.
     pub(super) fn ranges(&self, topic: Option<&str>) -> Vec<TopicRanges> {
-        let own = self.queue.layout().index;
-        let ranges_of = |TopicDescription { name, partitions, placement, .. }| {
-            let range = |index| {
-                self.queue.offsets(&name, index).map(|it| PartitionRange { index, start: it.start, end: it.end })
-            };
-            let partitions: Vec<_> =
-                (0..partitions).filter(|it| placement.group_of(*it) == own).filter_map(range).collect();
-            (!partitions.is_empty()).then_some(TopicRanges { name, partitions })
-        };
         if let Some(name) = topic {
-            return self.queue.topic(name).and_then(ranges_of).into_iter().collect();
+            return self.queue.topic(name).and_then(|topic| self.ranges_of(topic)).into_iter().collect();
         }
-        // These are the topics that a report of the lag lists.
+
+        // A report of the lag stops at the same topic.
+        let mut listed = Vec::new();
         let mut rows = 0;
-        let listed = self.queue.topics().take_while(|topic| {
+        for topic in self.queue.topics() {
             rows += topic.partitions as usize;
-            rows <= LAG_ROWS_MAX
-        });
-        listed.filter_map(ranges_of).collect()
+            if rows > LAG_ROWS_MAX {
+                break;
+            }
+            if let Some(ranges) = self.ranges_of(topic) {
+                listed.push(ranges);
+            }
+        }
+        listed
     }
 
-    /// Returns `None` if the question must be repeated.
+    /// Returns `None` if this group has no partition of the topic.
+    fn ranges_of(&self, TopicDescription { name, partitions, placement, .. }: TopicDescription) -> Option<TopicRanges> {
+        let own_group = self.queue.layout().index;
+        let range_of = |index| {
+            let Range { start, end } = self.queue.offsets(&name, index)?;
+            Some(PartitionRange { index, start, end })
+        };
+        let own_indexes = (0..partitions).filter(|index| placement.group_of(*index) == own_group);
+        let partitions: Vec<_> = own_indexes.filter_map(range_of).collect();
+        (!partitions.is_empty()).then_some(TopicRanges { name, partitions })
+    }
+
+    /// Answers another member's question. Returns `None` if the question must be repeated.
     pub(super) fn answer(&self, question: Question) -> Option<Answer> {
         Some(match question {
             Question::Arrival(position) => {

@@ -1,4 +1,7 @@
-//! What a user may do in the queue. A role grants it in either of two ways:
+//! What a user may do in the queue. The Kafka API asks for each request, and the store for a transaction across stores.
+//!
+//! A user's roles hold permissions to read or write keys. Those below `.triune/` stand for rights in the queue, in
+//! either of two ways:
 //!
 //! | key of the permission                     | grants                                                    |
 //! |-------------------------------------------|-----------------------------------------------------------|
@@ -10,16 +13,17 @@
 use triune_member::api::Refusal;
 use triune_member::users::{Access, Account, Resource};
 
-/// Kafka's resource types, with their numbers.
+/// What a right is about: Kafka's resource types, with their numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Target {
     Topic = 2,
+    /// A consumer group or a share group.
     Group = 3,
     Cluster = 4,
     TransactionalId = 5,
 }
 
-/// Kafka's operations, with their numbers.
+/// What a request needs to be allowed: Kafka's operations, with their numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Need {
     All = 2,
@@ -45,6 +49,7 @@ pub(crate) struct Acl {
 }
 
 impl Target {
+    /// Each target with its word in the key of an ACL.
     pub(crate) const ALL: [(Self, &str); 4] = [
         (Self::Topic, "topic"),
         (Self::Group, "group"),
@@ -52,7 +57,8 @@ impl Target {
         (Self::TransactionalId, "transaction"),
     ];
 
-    /// Only root and ACLs have rights to the cluster.
+    /// Returns the target's namespace in the first form of key. The cluster has none: only root and ACLs have rights to
+    /// it.
     pub(crate) const fn namespace(self) -> Option<&'static str> {
         match self {
             Self::Topic => Some("mq"),
@@ -62,7 +68,8 @@ impl Target {
         }
     }
 
-    /// Whether an ACL can allow it. Changing the cluster includes changing rights, which only root may do.
+    /// Whether an ACL can allow the operation on this target. Changing the cluster includes changing rights, which only
+    /// root may do.
     pub(crate) const fn takes(self, need: Need) -> bool {
         !matches!(self, Self::Cluster)
             || matches!(need, Need::Create | Need::Describe | Need::DescribeConfigs | Need::IdempotentWrite)
@@ -74,13 +81,14 @@ impl Target {
             (_, Need::Describe | Need::DescribeConfigs) => has(Access::Read) || has(Access::Write),
             (_, Need::Read) => has(Access::Read),
             (_, Need::Write | Need::Create) | (Self::Group, Need::Delete) => has(Access::Write),
-            // So a producer cannot destroy the records of others.
+            // All else needs both rights, so that a producer cannot destroy the records of others.
             _ => has(Access::Read) && has(Access::Write),
         }
     }
 }
 
 impl Need {
+    /// Each operation with its word in the key of an ACL.
     pub(crate) const ALL: [(Self, &str); 11] = [
         (Self::All, "all"),
         (Self::Read, "read"),
@@ -95,6 +103,7 @@ impl Need {
         (Self::IdempotentWrite, "idempotent-write"),
     ];
 
+    /// Whether an ACL for this operation also allows `other`, by Kafka's rules.
     fn implies(self, other: Self) -> bool {
         match (self, other) {
             (Self::All, _) | (Self::AlterConfigs, Self::DescribeConfigs) => true,
@@ -107,11 +116,11 @@ impl Need {
 impl Acl {
     /// Reads the part of a permission's key behind `.triune/acl/`.
     pub(crate) fn parse(key: &[u8], is_prefix: bool) -> Option<Self> {
-        let mut parts = str::from_utf8(key).ok()?.splitn(3, '/');
-        let (target, need, name) = (parts.next()?, parts.next()?, parts.next()?.to_owned());
-        let target = Target::ALL.into_iter().find(|(_, word)| *word == target)?.0;
-        let need = Need::ALL.into_iter().find(|(_, word)| *word == need)?.0;
-        target.takes(need).then_some(Self { target, name, is_prefix, need })
+        let (target, rest) = str::from_utf8(key).ok()?.split_once('/')?;
+        let (need, name) = rest.split_once('/')?;
+        let (target, _) = Target::ALL.into_iter().find(|(_, word)| *word == target)?;
+        let (need, _) = Need::ALL.into_iter().find(|(_, word)| *word == need)?;
+        target.takes(need).then(|| Self { target, name: name.to_owned(), is_prefix, need })
     }
 
     pub(crate) fn covers(&self, name: &str) -> bool {
@@ -127,6 +136,7 @@ pub(crate) fn acls(account: &Account, need: Need, target: Target) -> impl Iterat
     all.iter().filter(move |acl| acl.target == target && acl.need.implies(need))
 }
 
+/// Whether the user may do the operation on this name, by either form of key.
 pub(crate) fn allows(account: &Account, need: Need, target: Target, name: &str) -> bool {
     let has = |access| target.namespace().is_some_and(|space| account.allows(access, Resource::Named(space, name)));
     target.follows_from(need, has) || acls(account, need, target).any(|acl| acl.covers(name))

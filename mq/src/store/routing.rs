@@ -1,7 +1,9 @@
-//! Finds the group for a call, and leads a transactional write into a group other than its coordinator's.
+//! Finds the group for a call, and leads a transactional write into a group other than its coordinator's. The Kafka API
+//! and the simulator make the calls; this file only decides them.
 //!
-//! That group accepts batches and offsets only after they have joined the transaction. Older clients ask the coordinator
-//! for that themselves. In version 2 of the protocol (KIP-890) the member does it, as a Kafka broker does.
+//! Such a group is a *branch* of the Kafka transaction. It accepts batches and offsets only after they have *joined*
+//! the transaction. Older clients ask the coordinator for that themselves. In version 2 of the protocol (KIP-890) the
+//! member does it, as a Kafka broker does.
 //!
 //! ```text
 //! joined already? (local read) ─ no ─▶ join at the coordinator ─▶ write ─ NOT_JOINED ─▶ ask the coordinator why
@@ -32,7 +34,9 @@ pub fn group_of(layout: GroupLayout, call: &Call) -> GroupId {
 pub struct Join {
     branch: GroupId,
     coordinator: GroupId,
+    /// The operation that joins the partitions or the consumer group.
     op: transaction::Op,
+    /// Whether `op` was sent to the coordinator. Before that, an answer is that of the local read.
     is_logged: bool,
 }
 
@@ -41,7 +45,7 @@ pub struct Join {
 pub enum JoinStep {
     /// Make this call in this group, and pass its result to [`Join::answered`].
     Ask(GroupId, Call),
-    /// Write. If that fails with [`NOT_JOINED`], [`Join::explain`] it.
+    /// The write may go ahead. If it fails with [`NOT_JOINED`], find the reason with [`Join::explain`].
     Joined,
     /// Nothing has joined, because these partitions do not exist. The others can join without them.
     Unknown(BTreeSet<(String, i32)>),
@@ -52,7 +56,7 @@ pub enum JoinStep {
 }
 
 impl Join {
-    /// For batches that all belong to `branch`. `None` if none of them is transactional.
+    /// Makes the join for batches that all belong to `branch`. Returns `None` if none of them is transactional.
     pub fn of_appends(layout: GroupLayout, branch: GroupId, sender: &Sender, appends: &[Append]) -> Option<Self> {
         let producer = appends.iter().find_map(|append| Producer::of(&append.batch))?;
         let action = Action::AddPartitions(by_topic(appends, |it| (&it.topic, it.partition)));
@@ -60,13 +64,14 @@ impl Join {
         Some(Self::new(layout, branch, transaction::Op { transactional_id, producer, v2: sender.v2, action }))
     }
 
-    /// `None` if `op` goes to its coordinator's group, as all but offsets do.
+    /// Makes the join for a commit of offsets. Returns `None` if `op` goes to its coordinator's group, as all others
+    /// do.
     pub fn of_op(layout: GroupLayout, op: &transaction::Op) -> Option<Self> {
-        let (transactional_id, action) =
-            (op.transactional_id.clone(), Action::AddConsumerGroup(op.routing_name().into()));
+        let transactional_id = op.transactional_id.clone();
+        let action = Action::AddConsumerGroup(op.routing_name().into());
         let branch = GroupId(layout.of_name(op.routing_name()));
-        Some(Self::new(layout, branch, transaction::Op { transactional_id, action, ..*op }))
-            .filter(|join| join.branch != join.coordinator)
+        let join = Self::new(layout, branch, transaction::Op { transactional_id, action, ..*op });
+        (join.branch != join.coordinator).then_some(join)
     }
 
     fn new(layout: GroupLayout, branch: GroupId, op: transaction::Op) -> Self {
@@ -84,11 +89,13 @@ impl Join {
         JoinStep::Ask(self.branch, Call::read::<MqStore>(query, false))
     }
 
-    /// Returns the next step.
+    /// Takes the result of the last [`JoinStep::Ask`], and returns the next step.
     pub fn answered(&mut self, result: Result<QueueReply, Refusal>) -> JoinStep {
         match result {
             Ok(QueueReply::Transaction(transaction::TransactionReply::Producer(_))) => JoinStep::Joined,
-            _ if !std::mem::replace(&mut self.is_logged, true) => {
+            // Whatever else the local read has returned, the coordinator decides.
+            _ if !self.is_logged => {
+                self.is_logged = true;
                 JoinStep::Ask(self.coordinator, Call::write(Op::Transaction(self.op.clone().into())))
             }
             Ok(QueueReply::Transaction(transaction::TransactionReply::Failed(code))) => JoinStep::Failed(code),
@@ -119,6 +126,7 @@ pub(crate) fn by_topic<T>(items: &[T], partition_of: fn(&T) -> (&str, i32)) -> V
     topics.collect()
 }
 
+/// Returns the consumer group or the transactional id that decides the call's group, if it has one.
 fn name_of(call: &Call) -> Option<&str> {
     match call {
         Call::Write { ops: Ops::One(op), .. } => match op.get()? {

@@ -1,4 +1,7 @@
-//! Connects share groups (`crate::share`) to the member. They have one namespace with consumer groups.
+//! Connects share groups (`crate::share`) to the member.
+//!
+//! Share groups and consumer groups have one namespace, but separate state. So this file refuses an operation of one
+//! kind on an id that the other kind uses, with Kafka's error codes.
 
 use std::ops::Range;
 
@@ -24,13 +27,14 @@ impl ShareQuery {
     pub(super) fn read(&self, queue: &Queue) -> QueueReply {
         match self {
             Self::State(query) => QueueReply::Share(queue.read_share(query).into()),
-            Self::Outlook(poll) => QueueReply::Outlook(share::outlook(queue, poll).into()),
-            Self::Copies(partition, offsets) => QueueReply::Copies(share::copies(queue, *partition, offsets)),
+            Self::Outlook(poll) => QueueReply::Outlook(queue.share_outlook(poll).into()),
+            Self::Copies(partition, offsets) => QueueReply::Copies(queue.share_copies(*partition, offsets)),
         }
     }
 }
 
 impl MqStore {
+    /// Applies a logged operation on a share group.
     pub(super) fn apply_share(&mut self, cx: &mut Context<Self>, origin: &Origin, op: &share::Op) -> Step<QueueReply> {
         let may_create = matches!(op, share::Op::Heartbeat(_) | share::Op::Reset(_));
         let is_taken = self.consumer_groups.coordinator.has_consumer_group(op.group_id())
@@ -42,6 +46,8 @@ impl MqStore {
         };
         let answer = QueueReply::Share(answer.into());
         match op {
+            // The new start offsets travel to the groups of their partitions, and the client expects to find them
+            // there.
             share::Op::Reset(_) => self.after_delivery(origin, answer),
             _ if op.may_append() => self.throttle(cx, origin, answer),
             _ => Step::Done(answer),

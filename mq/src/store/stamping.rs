@@ -1,6 +1,11 @@
-//! Gives each write of a connection its [`RequestStamp`].
+//! Gives each write of a client connection its [`RequestStamp`], so that the write is refused if it comes too late. The
+//! Kafka API and the simulator keep a [`Connection`] for each connection, and one [`Progress`] for the member.
 //!
-//! The stamp needs the number of marks at a moment when the client had not given up on the request. There are two:
+//! A request that is applied leaves numbered *marks*. A later request is refused if it finds a mark that it has not
+//! *seen*.
+//!
+//! The stamp needs the number of marks at a moment when the client had not given up on the request. Two such moments
+//! exist:
 //!
 //! - **Before the last response**, if the client had sent nothing else by then. This holds wherever the request was
 //!   delayed afterwards, but it also misses what the client has done through its other connections in the meantime.
@@ -20,6 +25,7 @@ use crate::RequestStamp;
 #[derive(Clone, Debug, Default)]
 pub struct Progress(Arc<BTreeMap<GroupId, Position>>);
 
+/// The term of one group, and its number of marks.
 #[derive(Clone, Copy, Debug, Default)]
 struct Position {
     epoch: u64,
@@ -52,11 +58,13 @@ impl Progress {
 /// What the writes of one client connection have in common.
 #[derive(Clone, Debug)]
 pub struct Connection {
+    /// The stamp's `connection`. Writes with the same id do not refuse each other.
     id: u64,
+    /// The progress before the last response, or when the connection was accepted.
     before: Progress,
-    /// `before` was taken while the client waited for a response, and not just when the connection was accepted.
+    /// Whether `before` was taken while the client waited for a response.
     is_answered: bool,
-    /// Taken when the next request had not arrived here, but may have been on its way.
+    /// The progress at a moment when the next request had not arrived here, but may have been on its way.
     idle: Progress,
 }
 
@@ -69,22 +77,27 @@ impl Connection {
     /// Call it before a response is written. `is_quiet` tells whether no further request has arrived.
     pub fn before_response(&mut self, now: Progress, is_quiet: impl FnOnce() -> bool) {
         // Asking the socket costs a system call, which is needless if nothing has changed.
-        if !(self.is_answered && Arc::ptr_eq(&now.0, &self.before.0)) && is_quiet() {
-            (self.idle, self.before, self.is_answered) = (now.clone(), now, true);
+        let is_unchanged = self.is_answered && Arc::ptr_eq(&now.0, &self.before.0);
+        if !is_unchanged && is_quiet() {
+            self.idle = now.clone();
+            self.before = now;
+            self.is_answered = true;
         }
     }
 
-    /// No request had arrived after `now` was taken.
+    /// Notes that no request had arrived when `now` was taken.
     pub fn still_idle(&mut self, now: Progress) {
         self.idle = now;
     }
 
-    /// Has the current EndTxn refused if its producer has used another connection since `then`.
+    /// Goes back to an earlier moment, so that the current EndTxn is refused if its producer has used another
+    /// connection since.
     pub fn rewind(&mut self, then: Progress) {
         self.before = then;
     }
 
-    /// A write with an unknown outcome may still be on its way, and the client's next one must be able to overtake it.
+    /// Takes a new id after a write with an unknown outcome. That write may still be on its way, and the client's next
+    /// one must be able to overtake it.
     pub fn after_failure(&mut self, refusal: &Refusal, random: impl FnOnce() -> u64) {
         if matches!(refusal, Refusal::TimedOut | Refusal::Unknown) {
             self.id = random();
@@ -104,6 +117,7 @@ impl Connection {
         stamp.seen = match has_hung_up {
             // The connection may have waited in the listener's queue for any time.
             true if !self.is_answered => 0,
+            // The client still waits, and no election has passed since the request can have been sent.
             false if now.epoch == self.idle.of(group).epoch && !op.has_one_connection() => now.marks,
             _ => self.before.of(group).marks,
         };

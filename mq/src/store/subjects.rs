@@ -1,4 +1,7 @@
-//! Says which requests of Kafka clients must not overtake each other. [`crate::RequestStamp`] explains the method.
+//! Says which requests of Kafka clients must not overtake each other. [`RequestStamp`] explains the method.
+//!
+//! A *subject* is the hash of a [`Kind`] and a name. A request *checks* some subjects: it is refused if a later request
+//! has *marked* one. Requests that both check and mark a subject stay in order.
 //!
 //! Some requests need no subject, because the protocol fences them: the batches of an idempotent producer by their
 //! sequence numbers, version 2 of transactions by its epochs, SyncGroup by the generation, and the acknowledgements of
@@ -16,27 +19,33 @@ use crate::{RequestStamp, consumer_group, share};
 /// The kinds of subjects. Their order is part of the hashes.
 #[derive(Clone, Copy, Hash)]
 enum Kind {
-    /// Who holds a transactional id.
+    /// The producer that has a transactional id.
     Holder,
     /// The beginning and the end of one producer's transactions.
     Transaction,
-    /// The abort of one of them.
+    /// The abort of one producer's transaction.
     Abort,
-    /// The offsets in them.
+    /// The offsets that one producer commits for a consumer group in its transactions.
     PendingOffsets,
-    /// A member of a consumer group or share group, by its id or its instance id.
+    /// A member of a consumer group or share group, by its member id.
     Member,
+    /// A member of a consumer group, by its instance id.
     Instance,
-    /// The offset that a consumer outside the group commits for one partition.
+    /// The offsets that one member commits, or that a consumer outside the consumer group commits for one partition.
     Offset,
-    /// All offsets of a group, as administrators change them.
+    /// All offsets of a consumer group or share group, as administrators change them.
     Offsets,
+    /// The settings of a share group or consumer group.
     ShareSettings,
     /// The creation or deletion of a topic.
     Topic,
+    /// The deletion of a topic.
     Deletion,
+    /// The settings of a topic, or those of the brokers.
     TopicSettings,
+    /// The deletion of all records of a partition.
     Records,
+    /// One client quota.
     Quota,
 }
 
@@ -65,21 +74,29 @@ impl Op {
                 stamp.marked.extend(topics.iter().map(|topic| subject(Kind::Topic, &topic.name)));
             }
             Self::DeleteTopics(names) => {
-                names.iter().for_each(|name| order(&mut stamp, Kind::Topic, name));
+                for name in names {
+                    order(&mut stamp, Kind::Topic, name);
+                }
                 stamp.marked.extend(names.iter().map(|name| subject(Kind::Deletion, name)));
             }
             Self::AlterTopics(changes) => {
-                changes.iter().for_each(|change| order(&mut stamp, Kind::TopicSettings, &change.name));
+                for change in changes {
+                    order(&mut stamp, Kind::TopicSettings, &change.name);
+                }
                 stamp.checked.extend(changes.iter().map(|change| subject(Kind::Deletion, &change.name)));
             }
             Self::DeleteRecords(deletions) => {
-                let to_the_end = deletions.iter().filter(|it| it.below.is_none());
-                to_the_end.for_each(|it| order(&mut stamp, Kind::Records, (&it.topic, it.partition)));
+                // A deletion below an offset has the same effect whenever it arrives.
+                for deletion in deletions.iter().filter(|deletion| deletion.below.is_none()) {
+                    order(&mut stamp, Kind::Records, (&deletion.topic, deletion.partition));
+                }
             }
             // No topic has this name.
             Self::AlterBrokers(_) => order(&mut stamp, Kind::TopicSettings, ""),
             Self::AlterQuotas(changes) => {
-                changes.iter().for_each(|it| order(&mut stamp, Kind::Quota, prost::Message::encode_to_vec(&it.key)));
+                for change in changes {
+                    order(&mut stamp, Kind::Quota, prost::Message::encode_to_vec(&change.key));
+                }
             }
             _ => {}
         }
@@ -94,39 +111,56 @@ impl Op {
     }
 }
 
-/// With the epoch in the subjects, a fenced producer cannot delay its successor, and learns that it is fenced.
+/// Adds the subjects of a Kafka transaction's operation. They include the epoch, so a fenced producer cannot delay its
+/// successor, and learns that it is fenced.
 fn of_transaction(stamp: &mut RequestStamp, op: &transaction::Op) {
     let producer = (&op.transactional_id, op.producer.id, op.producer.epoch);
     match &op.action {
         Action::Init { .. } => order(stamp, Kind::Holder, &op.transactional_id),
         Action::CommitOffsets(request) => {
             order(stamp, Kind::PendingOffsets, (producer, &request.group_id));
-            stamp.checked.extend((!op.v2).then(|| subject(Kind::Abort, producer)));
+            if !op.v2 {
+                stamp.checked.push(subject(Kind::Abort, producer));
+            }
         }
         _ if op.v2 => {}
         _ => {
             order(stamp, Kind::Transaction, producer);
             // Before a commit, the client has waited for all its batches and offsets.
-            stamp.marked.extend(op.aborts().then(|| subject(Kind::Abort, producer)));
+            if op.aborts() {
+                stamp.marked.push(subject(Kind::Abort, producer));
+            }
         }
     }
 }
 
+/// Adds the subjects of a consumer group's operation.
 fn of_consumer_group(stamp: &mut RequestStamp, op: &consumer_group::Op) {
     let id = op.group_id();
-    let mut member = |member_id: &str, instance_id: Option<&str>| {
-        let names = [(Kind::Member, member_id), (Kind::Instance, instance_id.unwrap_or_default())];
-        names.into_iter().filter(|(_, name)| !name.is_empty()).for_each(|(kind, name)| order(stamp, kind, (id, name)));
-    };
     match op {
-        consumer_group::Op::Join(it) => member(&it.request.member_id, it.request.group_instance_id.as_deref()),
-        consumer_group::Op::Heartbeat(it) => member(&it.request.member_id, it.request.instance_id.as_deref()),
-        consumer_group::Op::Leave(it) => {
-            it.members.iter().for_each(|it| member(&it.member_id, it.group_instance_id.as_deref()))
+        consumer_group::Op::Join(join) => {
+            of_member(stamp, id, &join.request.member_id, join.request.group_instance_id.as_deref());
+        }
+        consumer_group::Op::Heartbeat(heartbeat) => {
+            of_member(stamp, id, &heartbeat.request.member_id, heartbeat.request.instance_id.as_deref());
+        }
+        consumer_group::Op::Leave(request) => {
+            for member in &request.members {
+                of_member(stamp, id, &member.member_id, member.group_instance_id.as_deref());
+            }
         }
         consumer_group::Op::Commit(request) => of_commit(stamp, request),
         consumer_group::Op::Delete(_) | consumer_group::Op::DeleteOffsets(_) => order(stamp, Kind::Offsets, id),
         _ => {}
+    }
+}
+
+/// Keeps the requests of one consumer in order, by whichever of its two ids it has.
+fn of_member(stamp: &mut RequestStamp, consumer_group: &str, member_id: &str, instance_id: Option<&str>) {
+    for (kind, name) in [(Kind::Member, member_id), (Kind::Instance, instance_id.unwrap_or_default())] {
+        if !name.is_empty() {
+            order(stamp, kind, (consumer_group, name));
+        }
     }
 }
 
@@ -139,7 +173,9 @@ fn of_commit(stamp: &mut RequestStamp, OffsetCommitRequest { group_id, member_id
     for topic in topics {
         // A name is hashed once, however many partitions follow it.
         let name = subject(Kind::Offset, (group_id, &topic.name));
-        topic.partitions.iter().for_each(|it| order(stamp, Kind::Offset, (name, it.partition_index)));
+        for partition in &topic.partitions {
+            order(stamp, Kind::Offset, (name, partition.partition_index));
+        }
     }
 }
 
@@ -150,13 +186,15 @@ fn order(stamp: &mut RequestStamp, kind: Kind, name: impl Hash) {
     stamp.marked.push(subject);
 }
 
-/// The hash is cryptographic, so that no client can choose a name that delays another client.
+/// Returns the subject for a name. The hash is cryptographic, so that no client can choose a name that delays another
+/// client.
 fn subject(kind: Kind, name: impl Hash) -> u64 {
     let mut hasher = Sha256(Context::new(&SHA256));
     (kind, name).hash(&mut hasher);
     hasher.finish()
 }
 
+/// Feeds anything that implements [`Hash`] into SHA-256.
 struct Sha256(Context);
 
 impl Hasher for Sha256 {
@@ -169,5 +207,6 @@ impl Hasher for Sha256 {
     }
 }
 
-/// One request must not displace the marks of all other clients. This covers the largest deletion of topics.
+/// The most marks of one request, which must not displace those of all other clients. It covers the largest deletion of
+/// topics.
 const MARKED_MAX: usize = 2048;

@@ -1,4 +1,7 @@
 //! Connects the coordinator of Kafka transactions (`crate::transaction`) to the member.
+//!
+//! Every replica applies the operations. Only the leader has timers, and proposes the abort of a transaction that has
+//! timed out. `Participants` lends the coordinator the queue and the consumer groups, in which it writes its markers.
 
 use triune_member::store::Context;
 use triune_storage::StoreBatch;
@@ -8,6 +11,7 @@ use super::{MqStore, Op, QueueReply};
 use crate::transaction::{self, Coordinator, Participants, Sender, Timers};
 use crate::{Append, tables};
 
+/// The transactional ids that one group coordinates.
 #[derive(Debug)]
 pub(super) struct Transactions {
     pub(super) coordinator: Coordinator,
@@ -16,8 +20,11 @@ pub(super) struct Transactions {
 }
 
 impl Transactions {
+    /// Replaces the state with that of a snapshot.
     pub(super) fn install(&mut self, now: Nanos, coordinator: Coordinator) {
-        self.timers = self.timers.take().map(|_| Timers::new(now, &coordinator));
+        if self.timers.is_some() {
+            self.timers = Some(Timers::new(now, &coordinator));
+        }
         self.coordinator = coordinator;
     }
 
@@ -27,6 +34,7 @@ impl Transactions {
         QueueReply::Transaction(answer)
     }
 
+    /// Appends the batches of a producer that has a transactional id. This can begin a transaction.
     pub(super) fn produce(
         &mut self,
         now: Nanos,
@@ -39,6 +47,7 @@ impl Transactions {
         QueueReply::Produce(results)
     }
 
+    /// Proposes the abort of each transaction that has timed out.
     pub(super) fn tick(&mut self, cx: &mut Context<MqStore>) {
         let Some(timers) = &mut self.timers else { return };
         timers.tick(cx.now, |op| {
@@ -51,6 +60,7 @@ impl Transactions {
         batch.ops.extend(self.coordinator.take_rows().map(|(key, value)| (tables::TRANSACTIONS, key, value)));
     }
 
+    /// Starts or stops the timer of a transactional id whose state may have changed.
     fn follow(&mut self, now: Nanos, id: &str) {
         if let Some(timers) = &mut self.timers {
             timers.follow(now, &self.coordinator, id);

@@ -123,7 +123,6 @@ impl Wire for Action {
             5 => Self::End { commit: reader.read()? },
             6 => Self::Expire { number: reader.read()? },
             7 => Self::Cancel,
-
             _ => return Err(DecodeError::Malformed("unknown transaction operation")),
         })
     }

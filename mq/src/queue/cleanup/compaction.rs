@@ -3,14 +3,17 @@
 //! ```text
 //! Mapping: the last offset of each key above compacted_end ─▶ Rewriting: from the start, a chunk per step ─▶ Done
 //! ```
+//! The cleaner makes a [`Pass`] for a partition whose [`Job`] needs compaction, and logs each rewritten chunk as a
+//! [`Cleanup`]. The records above `compacted_end` are *dirty*.
+//!
 //! 1. Records keep their offsets, their order and their bytes. The newest record of a pass always stays.
 //! 2. Rewriting goes from the oldest record to the newest. So wherever a pass is abandoned, no record below
 //!    `compacted_end` has an older one with its key, and removing a tombstone there brings no value back.
 //! 3. A compacted chunk keeps its last batch, if need be without records, so that consumers reach its end.
 //! 4. A compressed batch that loses records is compressed again. It is skipped if it cannot be decoded or would grow
 //!    too much. The tombstones after a skipped batch stay.
-//! 5. Aborted records replace nothing and are removed, as are commit markers. Abort markers stay: without one, a consumer
-//!    would skip the producer's later transactions too.
+//! 5. Aborted records replace nothing and are removed, as are commit markers. Abort markers stay: without one, a
+//!    consumer would skip the producer's later transactions too.
 //!
 //! Source: Apache Kafka's documentation, "Log Compaction".
 
@@ -21,18 +24,26 @@ use crate::batch::BatchView;
 use crate::batch::record::RecordView;
 use crate::{BATCH_BYTES_DEFAULT, Batch, Compression, QueueError, Setting};
 
+/// One compaction of one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Pass {
     job: Job,
     phase: Phase,
+    /// The offset of the newest dirty record of each key.
     last_offsets: BTreeMap<Vec<u8>, i64>,
     /// An estimate of the memory of `last_offsets`.
     map_bytes: usize,
+    /// Where mapping has come. The pass ends there.
     mapped_end: i64,
+    /// The size of the dirty batches that were mapped.
     mapped_bytes: u64,
+    /// Where rewriting has come.
     rewritten_end: i64,
+    /// The end of the last batch that this or an earlier pass has skipped.
     skipped_end: i64,
+    /// Whether rewriting has passed a batch that may still have replaced records. Later tombstones must then stay.
     passed_skipped: bool,
+    /// Whether a tombstone was kept, and waits for a later pass.
     kept_tombstone: bool,
 }
 
@@ -49,31 +60,40 @@ struct Rewrite {
     chunk: Vec<u8>,
     /// Where the last batch begins, if it has no records or is a commit marker.
     empty_tail: Option<usize>,
+    /// The end offsets of the compacted chunks that were read, and that `chunk` replaces.
     replaced: Vec<i64>,
     read_bytes: usize,
     /// The part of `read_bytes` that was compacted before.
     reread_bytes: usize,
     /// `read_bytes` after decompression.
     inflated_bytes: usize,
+    /// Whether a batch has lost records.
     has_changed: bool,
 }
 
 impl Job {
+    /// Whether the topic is compacted, and the partition has enough dirty records, overdue ones or expired tombstones.
     pub(super) fn needs_compaction(&self) -> bool {
-        let (progress, settings) = (&self.progress, self.settings());
+        let progress = &self.progress;
+        let settings = self.settings();
+        // Compaction would change records that the bucket has.
+        if !settings.compacts() || !self.extents.is_empty() {
+            return false;
+        }
+
         let dirty_bytes = self.total_bytes().saturating_sub(progress.removed_bytes + progress.compacted_bytes);
-        let has_waited =
-            dirty_bytes.cast_signed() >= settings.get(Setting::SegmentBytes) || self.has_waited(Setting::SegmentMs);
-        let is_dirty = has_waited && settings.is_dirty_enough(dirty_bytes, progress.compacted_bytes);
-        settings.compacts()
-            && self.extents.is_empty()
-            && (is_dirty || self.is_overdue(dirty_bytes) || self.are_tombstones_due())
+        let fills_segment = dirty_bytes.cast_signed() >= settings.get(Setting::SegmentBytes);
+        let is_dirty = (fills_segment || self.has_waited(Setting::SegmentMs))
+            && settings.is_dirty_enough(dirty_bytes, progress.compacted_bytes);
+        is_dirty || self.is_overdue(dirty_bytes) || self.are_tombstones_due()
     }
 
     fn is_overdue(&self, dirty_bytes: u64) -> bool {
         dirty_bytes > 0 && self.has_waited(Setting::MaxCompactionLagMs)
     }
 
+    /// Whether the time in `setting` has passed since the last compaction, or since the oldest record if there was
+    /// none.
     fn has_waited(&self, setting: Setting) -> bool {
         self.progress
             .compacted_ms
@@ -85,11 +105,13 @@ impl Job {
         self.expired_tombstones_end() > 0 && self.progress.compacted_bytes > 0
     }
 
+    /// Returns the offset below which tombstones may be removed now, or 0.
     fn expired_tombstones_end(&self) -> i64 {
         let Progress { tombstones_end, tombstones_ms, .. } = self.progress;
         if self.has_elapsed(Setting::DeleteRetentionMs, tombstones_ms) { tombstones_end } else { 0 }
     }
 
+    /// Whether the batch is older than `min.compaction.lag.ms`, and below every open transaction.
     fn may_compact(&self, batch: BatchView<'_>) -> bool {
         let lag = Setting::MinCompactionLagMs;
         let is_old =
@@ -118,19 +140,31 @@ impl Pass {
         self.phase == Phase::Done
     }
 
+    /// Reads a bounded amount, and returns a cleanup if it has rewritten a chunk.
     pub(super) fn step(&mut self) -> Result<Option<Cleanup>, QueueError> {
-        if self.phase == Phase::Mapping { self.map().map(|()| None) } else { self.rewrite() }
+        if self.phase == Phase::Mapping {
+            self.map()?;
+            return Ok(None);
+        }
+        self.rewrite()
     }
 
     fn map(&mut self) -> Result<(), QueueError> {
-        let (mut read_bytes, mut ended) = (0, false);
+        let mut read_bytes = 0;
+        let mut ended = false;
         self.job.store.clone().read(self.job.id, self.mapped_end, &mut |chunk| {
-            BatchView::all(chunk).any(|batch| {
+            for batch in BatchView::all(chunk) {
                 ended = !self.map_batch(batch, &mut read_bytes);
-                ended || read_bytes >= STEP_READ_BYTES
-            })
+                if ended || read_bytes >= STEP_READ_BYTES {
+                    return true;
+                }
+            }
+            false
         })?;
-        if ended || read_bytes < STEP_READ_BYTES {
+
+        let has_read_all = read_bytes < STEP_READ_BYTES;
+        if ended || has_read_all {
+            // Mapping may have covered far less than the dirty bytes, so the decision is made again.
             let is_worthwhile = self.is_map_full()
                 || self.job.is_overdue(self.mapped_bytes)
                 || self.job.settings().is_dirty_enough(self.mapped_bytes, self.job.progress.compacted_bytes)
@@ -140,7 +174,7 @@ impl Pass {
         Ok(())
     }
 
-    /// Returns false if the pass must end before this batch.
+    /// Notes the keys of a batch. Returns false if the pass must end before this batch.
     fn map_batch(&mut self, batch: BatchView<'_>, read_bytes: &mut usize) -> bool {
         if self.is_map_full() || !self.job.may_compact(batch) {
             return false;
@@ -166,8 +200,11 @@ impl Pass {
         self.map_bytes >= MAP_BYTES_MAX
     }
 
+    /// Rewrites the next chunks into one. Returns no cleanup if that would replace a chunk with itself.
     fn rewrite(&mut self) -> Result<Option<Cleanup>, QueueError> {
-        let (mut step, mut next, end) = (Rewrite::default(), self.job.progress, self.mapped_end);
+        let mut step = Rewrite::default();
+        let mut next = self.job.progress;
+        let end = self.mapped_end;
         self.job.store.clone().read_until(self.job.id, self.rewritten_end, |chunk| {
             for batch in BatchView::all(chunk).take_while(|batch| batch.end_offset() <= end) {
                 self.rewrite_batch(batch, &mut step);
@@ -183,9 +220,13 @@ impl Pass {
         if step.chunk.is_empty() {
             // Another cleaner has removed the batch at which this pass ends.
             return Err(QueueError::Storage);
-        } else if self.rewritten_end >= end {
+        }
+
+        let is_same_chunk =
+            step.replaced == [self.rewritten_end] && step.chunk.len() == step.read_bytes && !step.has_changed;
+        if self.rewritten_end >= end {
             self.finish(&mut next);
-        } else if step.replaced == [self.rewritten_end] && step.chunk.len() == step.read_bytes && !step.has_changed {
+        } else if is_same_chunk {
             return Ok(None);
         }
         next.compacted_end = next.compacted_end.max(self.rewritten_end);
@@ -193,11 +234,14 @@ impl Pass {
         next.removed_bytes += step.read_bytes.saturating_sub(step.chunk.len()) as u64;
         next.grown_bytes += step.chunk.len().saturating_sub(step.read_bytes) as u64;
         next.skipped_end = self.skipped_end;
-        (next.oldest_ms, next.first_bytes) = (None, 0);
+        // The first batch may be another one now, so retention must look again.
+        next.oldest_ms = None;
+        next.first_bytes = 0;
         Ok(Some(Cleanup { replaced: step.replaced, chunk: step.chunk.into(), ..self.job.advance(next) }))
     }
 
     fn rewrite_batch(&mut self, batch: BatchView<'_>, step: &mut Rewrite) {
+        // A batch without records is kept only while it is the last of its chunk.
         let start = step.empty_tail.take().unwrap_or(step.chunk.len());
         step.chunk.truncate(start);
         step.read_bytes += batch.len();
@@ -210,15 +254,17 @@ impl Pass {
             step.has_changed |= kept.view().count() != batch.count();
             step.empty_tail = (kept.view().count() == 0).then_some(start);
         } else {
-            (self.passed_skipped, self.skipped_end) = (true, self.skipped_end.max(batch.end_offset()));
+            self.passed_skipped = true;
+            self.skipped_end = self.skipped_end.max(batch.end_offset());
             batch.stamp(batch.base_offset(), &mut step.chunk);
         }
     }
 
-    /// Returns `None` if the batch must be skipped.
+    /// Returns the batch without its replaced records, or `None` if it must be skipped.
     fn filter(&mut self, batch: BatchView<'_>, step: &mut Rewrite) -> Option<Batch> {
         self.passed_skipped |= batch.compression() != Compression::None && batch.base_offset() < self.skipped_end;
-        let (inflated, is_aborted) = (batch.inflate().ok()?, self.job.aborted.contain(batch));
+        let inflated = batch.inflate().ok()?;
+        let is_aborted = self.job.aborted.contain(batch);
         step.inflated_bytes += inflated.len();
         let kept = inflated.filter(&mut |record| !is_aborted && self.keeps(record));
         let bytes_max =
@@ -226,7 +272,7 @@ impl Pass {
         (kept.bytes().len() <= bytes_max.min(GROWTH_MAX * batch.len())).then_some(kept)
     }
 
-    /// As in Kafka, records without a key, from before the topic was compacted, are dropped.
+    /// Whether a record stays. As in Kafka, records without a key, from before the topic was compacted, are dropped.
     fn keeps(&mut self, record: &RecordView<'_>) -> bool {
         let is_last =
             record.key.is_some_and(|key| self.last_offsets.get(key).is_none_or(|last| *last <= record.offset));
@@ -235,11 +281,13 @@ impl Pass {
         if !is_last || record.value.is_some() {
             return is_last || is_newest;
         }
+        // This is a tombstone, and the last record of its key.
         let keeps = self.passed_skipped || record.offset >= self.job.expired_tombstones_end();
         self.kept_tombstone |= keeps;
         keeps || is_newest
     }
 
+    /// Ends the pass, and notes in `next` when the next one is due.
     fn finish(&mut self, next: &mut Progress) {
         self.phase = Phase::Done;
         if !self.is_map_full() {
@@ -253,6 +301,7 @@ impl Pass {
     }
 }
 
+/// The memory for the keys of one pass. The records beyond it wait for the next pass.
 const MAP_BYTES_MAX: usize = if cfg!(test) { 1 << 10 } else { 128 << 20 };
 /// A rewritten batch is at most this many times as large, so that a chunk fits into a log entry.
 const GROWTH_MAX: usize = 8;

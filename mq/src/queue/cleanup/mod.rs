@@ -59,18 +59,19 @@ pub struct Cleanup {
     topic_version: u64,
     #[prost(int32, tag = "4")]
     partition: i32,
+    /// The partition's progress after this step.
     #[prost(message, required, tag = "5")]
     pub(super) progress: Progress,
     /// The end offsets of the compacted chunks that `chunk` replaces.
     #[prost(int64, repeated, tag = "6")]
     pub(super) replaced: Vec<i64>,
-    /// Empty for retention.
+    /// The compacted chunk. It is empty for retention.
     #[prost(bytes = "bytes", tag = "7")]
     pub(super) chunk: Bytes,
 }
 
 impl Cleanup {
-    /// Returns whether it needs disk space before it frees any.
+    /// Returns whether the cleanup needs disk space before it frees any.
     pub const fn writes_records(&self) -> bool {
         !self.chunk.is_empty()
     }
@@ -82,16 +83,19 @@ pub(super) struct Progress {
     /// Counts the partition's cleanups.
     #[prost(uint64, tag = "1")]
     version: u64,
+    /// The lowest offset that consumers see.
     #[prost(int64, tag = "2")]
     pub(super) start_offset: i64,
+    /// The records below this offset are removed.
     #[prost(int64, tag = "3")]
     pub(super) trimmed_end: i64,
-    /// Of all bytes that were ever appended, and of `grown_bytes`.
+    /// How much is gone of all bytes that were ever appended, and of `grown_bytes`.
     #[prost(uint64, tag = "4")]
     pub(super) removed_bytes: u64,
     /// The time of the first remaining batch, if known. It saves reading partitions in which nothing has expired.
     #[prost(int64, optional, tag = "5")]
     oldest_ms: Option<i64>,
+    /// The records below this offset are compacted.
     #[prost(int64, tag = "6")]
     pub(super) compacted_end: i64,
     /// The size of the batches from `trimmed_end` to `compacted_end`.
@@ -117,7 +121,7 @@ pub(super) struct Progress {
     /// The records below this offset have no local copy. It was the end of an extent.
     #[prost(int64, tag = "14")]
     pub(super) local_start: i64,
-    /// What `removed_bytes` would be at that offset.
+    /// What `removed_bytes` would be if all records below `local_start` were removed.
     #[prost(uint64, tag = "15")]
     pub(super) local_start_bytes: u64,
 }
@@ -135,8 +139,10 @@ impl Progress {
 /// Works out the cleanups of some topics. It does not borrow the queue, and belongs on a thread that may block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cleaner {
+    /// The partitions that wait for retention. Each may go on to `to_compact`.
     to_trim: VecDeque<Job>,
     to_compact: VecDeque<Job>,
+    /// The compaction that is under way.
     pass: Option<Pass>,
     next_topic: Option<String>,
 }
@@ -151,9 +157,10 @@ struct Job {
     /// All bytes that were ever appended.
     appended_bytes: u64,
     stable_end: i64,
-    /// Those that compaction has not passed yet.
+    /// The aborted transactions that compaction has not passed yet.
     aborted: AbortedRanges,
     extents: Extents,
+    /// The log time.
     now_ms: i64,
     /// The time of day, which is compared with the records' timestamps.
     day_ms: i64,
@@ -183,7 +190,9 @@ impl Queue {
     ///
     /// The age of a record is measured by the time of day, `day_ms`, and the time since a compaction by `now_ms`.
     pub fn cleaner(&self, first_topic: &str, now_ms: u64, day_ms: u64) -> Cleaner {
-        let (mut topics, mut visited, mut to_trim) = (self.topics.iter_from(first_topic), 0, VecDeque::new());
+        let mut topics = self.topics.iter_from(first_topic);
+        let mut visited = 0;
+        let mut to_trim = VecDeque::new();
         while visited < PARTITIONS_PER_CLEANER
             && let Some(topic) = topics.next()
         {
@@ -197,22 +206,34 @@ impl Queue {
 
     /// Applies the result of a [`Cleaner::step`]. Returns false if a part was outdated and skipped.
     pub fn clean(&mut self, cleanups: &[Cleanup]) -> bool {
-        cleanups.iter().filter_map(|cleanup| self.clean_partition(cleanup)).count() == cleanups.len()
+        let mut are_all_applied = true;
+        for cleanup in cleanups {
+            are_all_applied &= self.clean_partition(cleanup);
+        }
+        are_all_applied
     }
 
-    fn clean_partition(&mut self, cleanup: &Cleanup) -> Option<()> {
-        let (topic, progress) = (self.topics.get(&cleanup.topic)?, cleanup.progress);
-        let id = topic.partition(cleanup.partition).ok()?;
-        let current = (topic.number, topic.version, self.partitions.get(id).progress().version + 1);
+    /// Applies one cleanup, or returns false if the topic or the partition has changed since it was made.
+    fn clean_partition(&mut self, cleanup: &Cleanup) -> bool {
+        let progress = cleanup.progress;
+        let Some(topic) = self.topics.get(&cleanup.topic) else { return false };
+        let Ok(id) = topic.partition(cleanup.partition) else { return false };
+        let is_same_topic = topic.number == cleanup.topic_number && topic.version == cleanup.topic_version;
+        let is_next_step = progress.version == self.partitions.get(id).progress().version + 1;
+        if !is_same_topic || !is_next_step {
+            return false;
+        }
+
+        // After tiering is turned off, all extents go as soon as every remaining record has a local copy.
         let is_detached = !topic.settings.is_tiered() && progress.trimmed_end >= progress.local_start;
-        (current == (cleanup.topic_number, cleanup.topic_version, progress.version)).then(|| {
-            self.partitions.clean(id, cleanup);
-            self.manifest.trim(id, if is_detached { i64::MAX } else { progress.trimmed_end });
-            self.isolation.forget_aborted((id, i64::MIN)..(id, progress.trimmed_end));
-            self.chain([id.topic, id.index as u64, progress.removed_bytes, crc32c::crc32c(&cleanup.chunk).into()]);
-        })
+        self.partitions.clean(id, cleanup);
+        self.manifest.trim(id, if is_detached { i64::MAX } else { progress.trimmed_end });
+        self.isolation.forget_aborted((id, i64::MIN)..(id, progress.trimmed_end));
+        self.chain([id.topic, id.index as u64, progress.removed_bytes, crc32c::crc32c(&cleanup.chunk).into()]);
+        true
     }
 
+    /// Returns the work for one partition, if it has any.
     fn job(&self, topic: &Topic, id: PartitionId, now_ms: i64, day_ms: i64) -> Option<Job> {
         let partition = self.partitions.get(id);
         // The cleaner would count the bytes of chunks that are already replaced.
@@ -231,12 +252,13 @@ impl Queue {
             now_ms,
             day_ms,
         };
-        (job.needs_trim() || job.needs_compaction()).then(|| {
-            if topic.settings.compacts() {
-                job.aborted = self.isolation.aborted_from(id, job.progress.compacted_end);
-            }
-            job
-        })
+        if !job.needs_trim() && !job.needs_compaction() {
+            return None;
+        }
+        if topic.settings.compacts() {
+            job.aborted = self.isolation.aborted_from(id, job.progress.compacted_end);
+        }
+        Some(job)
     }
 }
 
@@ -249,7 +271,10 @@ impl Cleaner {
         if !self.to_trim.is_empty() {
             return Some(self.trim());
         }
-        let mut pass = self.pass.take().or_else(|| self.to_compact.pop_front().map(Pass::new))?;
+        let mut pass = match self.pass.take() {
+            Some(pass) => pass,
+            None => Pass::new(self.to_compact.pop_front()?),
+        };
         let Ok(cleanup) = pass.step() else { return Some(Vec::new()) };
         self.pass = (!pass.is_done()).then_some(pass);
         Some(cleanup.into_iter().collect())
@@ -265,15 +290,21 @@ impl Cleaner {
         self.next_topic.as_deref()
     }
 
+    /// Does one step of retention, in as many partitions as it can.
     fn trim(&mut self) -> Vec<Cleanup> {
-        let (mut cleanups, mut read_bytes) = (Vec::new(), 0);
+        let mut cleanups = Vec::new();
+        let mut read_bytes = 0;
         while read_bytes < STEP_READ_BYTES
             && cleanups.len() < STEP_CLEANUPS_MAX
             && let Some(mut job) = self.to_trim.pop_front()
         {
             let trimmed_end = job.progress.trimmed_end;
             let Ok(cleanup) = job.trim(&mut read_bytes) else { continue };
-            cleanups.extend(cleanup);
+            if let Some(cleanup) = cleanup {
+                cleanups.push(cleanup);
+            }
+            // A job that has not advanced is not repeated, or the cleaner would never end.
+
             if job.progress.trimmed_end > trimmed_end && job.needs_trim() {
                 self.to_trim.push_back(job);
             } else if job.needs_compaction() {
@@ -304,7 +335,7 @@ impl Job {
         self.now_ms.saturating_sub(since_ms) >= self.settings().get(setting)
     }
 
-    /// Continues as if the returned cleanup were applied.
+    /// Returns the cleanup that sets `progress`, and continues as if it were applied.
     fn advance(&mut self, progress: Progress) -> Cleanup {
         self.progress = Progress { version: self.progress.version + 1, ..progress };
         Cleanup {

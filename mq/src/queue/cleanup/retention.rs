@@ -1,6 +1,9 @@
 //! Retention: finds the batches at the front of a partition that are too old, too many, or deleted by a client.
 //!
-//! The time index skips most of them, so about 1 MiB is read however much is removed. A batch without a timestamp
+//! The cleaner calls [`Job::trim`] for each partition. It advances `trimmed_end` in three stages: over whole extents in
+//! the bucket, over rows of the time index, and then batch by batch.
+//!
+//! The time index skips most batches, so about 1 MiB is read however much is removed. A batch without a timestamp
 //! expires with the next batch that has one.
 
 use super::{Cleanup, Job, Progress, STEP_READ_BYTES};
@@ -9,16 +12,30 @@ use crate::queue::rows::Prefix;
 use crate::queue::tier::Extents;
 use crate::{QueueError, Setting};
 
+impl Progress {
+    /// Counts all records of `prefix` as removed.
+    const fn remove(&mut self, prefix: Prefix) {
+        self.trimmed_end = prefix.end_offset;
+        self.removed_bytes = prefix.bytes;
+    }
+}
+
 impl Job {
+    /// Whether retention may find something to remove, judged without a read.
     pub(super) fn needs_trim(&self) -> bool {
-        let Progress { start_offset, trimmed_end, removed_bytes, oldest_ms, .. } = self.progress;
-        let needs_age = self.settings().compacts() || self.settings().retention(Setting::RetentionMs).is_some();
-        start_offset > trimmed_end
-            || self.must_leave_bucket()
-            || self.leaves_enough(removed_bytes + self.progress.first_bytes.max(1))
-            || oldest_ms.map_or(needs_age, |oldest_ms| self.is_expired(oldest_ms))
+        let Progress { start_offset, trimmed_end, removed_bytes, oldest_ms, first_bytes, .. } = self.progress;
+        let has_deleted_records = start_offset > trimmed_end;
+        let is_too_large = self.leaves_enough(removed_bytes + first_bytes.max(1));
+        let may_be_too_old = match oldest_ms {
+            Some(oldest_ms) => self.is_expired(oldest_ms),
+            // A read must find the age, which compaction needs too.
+            None => self.settings().compacts() || self.settings().retention(Setting::RetentionMs).is_some(),
+        };
+        has_deleted_records || self.must_leave_bucket() || is_too_large || may_be_too_old
     }
 
+    /// Finds how much can be removed, and returns the cleanup if anything changes. It adds what it reads to
+    /// `read_bytes`.
     pub(super) fn trim(&mut self, read_bytes: &mut usize) -> Result<Option<Cleanup>, QueueError> {
         if !self.needs_trim() {
             return Ok(None);
@@ -27,13 +44,20 @@ impl Job {
         self.skip_extents(&mut next);
         if next.trimmed_end >= next.local_start {
             self.skip_by_index(&mut next)?;
-            let (mut bytes, read_bytes_max) = (next.removed_bytes, *read_bytes + STEP_READ_BYTES);
+            let mut bytes = next.removed_bytes;
+            let read_bytes_max = *read_bytes + STEP_READ_BYTES;
             self.store.read(self.id, next.trimmed_end, &mut |chunk| {
                 *read_bytes += chunk.len();
-                BatchView::all(chunk).any(|batch| self.visit(batch, &mut bytes, &mut next))
-                    || *read_bytes >= read_bytes_max
+                for batch in BatchView::all(chunk) {
+                    let is_over = self.visit(batch, &mut bytes, &mut next);
+                    if is_over {
+                        return true;
+                    }
+                }
+                *read_bytes >= read_bytes_max
             })?;
         }
+        // A size means that the search has found a batch that stays.
         if next.first_bytes > 0 {
             // If no timestamp was found, look again after the retention time.
             next.oldest_ms.get_or_insert(self.day_ms);
@@ -46,27 +70,36 @@ impl Job {
         if leaves_bucket {
             self.extents = Extents::default();
         }
-        Ok((next != self.progress || leaves_bucket).then(|| self.advance(next)))
+        if next == self.progress && !leaves_bucket {
+            return Ok(None);
+        }
+        Ok(Some(self.advance(next)))
     }
 
-    /// Tiered storage was turned off. Any cleanup then drops the extents.
+    /// Whether the partition has extents although tiered storage was turned off. Any cleanup then drops them.
     fn must_leave_bucket(&self) -> bool {
         !self.extents.is_empty() && !self.settings().is_tiered()
     }
 
-    /// Passes the records that have no local copy.
+    /// Advances `next` over the removable extents whose records have no local copy.
     fn skip_extents(&self, next: &mut Progress) {
         let local_start = next.local_start;
         for extent in self.extents.above(next.trimmed_end).take_while(|extent| extent.end_offset() <= local_start) {
-            let (end_offset, bytes, max_timestamp_ms) = (extent.end_offset(), extent.end_bytes, Some(extent.time_ms));
-            if !self.must_leave_bucket() && !self.is_removable(Prefix { end_offset, bytes, max_timestamp_ms }) {
-                (next.first_bytes, next.oldest_ms) = (bytes - next.removed_bytes, max_timestamp_ms);
+            let prefix = Prefix {
+                end_offset: extent.end_offset(),
+                bytes: extent.end_bytes,
+                max_timestamp_ms: Some(extent.time_ms),
+            };
+            if !self.must_leave_bucket() && !self.is_removable(prefix) {
+                next.first_bytes = prefix.bytes - next.removed_bytes;
+                next.oldest_ms = prefix.max_timestamp_ms;
                 return;
             }
-            (next.trimmed_end, next.removed_bytes) = (end_offset, bytes);
+            next.remove(prefix);
         }
     }
 
+    /// Advances `next` over the rows of the time index whose records are all removable.
     fn skip_by_index(&self, next: &mut Progress) -> Result<(), QueueError> {
         self.store.scan_time_index(self.id, &mut |prefix| {
             // The index counts appended bytes. They tell what remains only above the compacted part.
@@ -76,18 +109,20 @@ impl Job {
             let prefix = Prefix { bytes: prefix.bytes + next.grown_bytes, ..prefix };
             let removable = self.is_removable(prefix);
             if removable {
-                (next.trimmed_end, next.removed_bytes) = (prefix.end_offset, prefix.bytes);
+                next.remove(prefix);
             }
             removable
         })
     }
 
-    /// `bytes` counts all that precedes the batch. Returns whether the search is over.
+    /// Advances `next` over a batch if it is removable, and returns whether the search is over. `bytes` counts all that
+    /// precedes the batch.
     fn visit(&self, batch: BatchView<'_>, bytes: &mut u64, next: &mut Progress) -> bool {
         *bytes += batch.len() as u64;
         let prefix = Prefix { end_offset: batch.end_offset(), bytes: *bytes, max_timestamp_ms: batch.time_ms() };
         if self.is_removable(prefix) {
-            (next.trimmed_end, next.removed_bytes, next.first_bytes) = (prefix.end_offset, prefix.bytes, 0);
+            next.remove(prefix);
+            next.first_bytes = 0;
             return false;
         }
         if next.first_bytes == 0 {
@@ -97,11 +132,13 @@ impl Job {
         next.oldest_ms.is_some()
     }
 
+    /// Whether a client has deleted these records, or they are beyond a limit and in no open transaction.
     fn is_removable(&self, prefix: Prefix) -> bool {
         let is_due = self.leaves_enough(prefix.bytes) || prefix.max_timestamp_ms.is_some_and(|ms| self.is_expired(ms));
         prefix.end_offset <= self.progress.start_offset || (is_due && prefix.end_offset <= self.stable_end)
     }
 
+    /// Whether `retention.bytes` would remain after removing this much.
     fn leaves_enough(&self, removed_bytes: u64) -> bool {
         let limit = self.settings().retention(Setting::RetentionBytes);
         limit.is_some_and(|limit| removed_bytes + limit.cast_unsigned() <= self.total_bytes())

@@ -144,7 +144,7 @@ fn deleting_records_makes_room_on_a_full_disk_in_the_topic_that_filled_it() {
     disk.set_capacity(Some(disk.used()));
     append_at(&mut queue, [4], 100_000);
     let refused = take(&mut queue);
-    assert!(queue.store.0.commit(refused.clone()).is_err());
+    assert!(queue.store.rows.commit(refused.clone()).is_err());
     delete(&mut queue, Some(2)).unwrap();
     run_cleaner(&mut queue, 0);
     assert_eq!(clean_after(&mut queue, refused), [2, 3]);
@@ -152,7 +152,7 @@ fn deleting_records_makes_room_on_a_full_disk_in_the_topic_that_filled_it() {
 
 fn clean_after(queue: &mut Queue, uncommitted: StoreBatch) -> Vec<i64> {
     let rows = uncommitted.followed_by(take(queue));
-    queue.store.0.commit(rows).unwrap();
+    queue.store.rows.commit(rows).unwrap();
     clean(queue, 0)
 }
 
@@ -322,7 +322,7 @@ fn competing_cleaners_keep_every_last_value_on_every_replica() {
                 choice @ 11..20 => {
                     let (queue, mut rows) = (&mut replicas[at].0, std::mem::take(&mut in_flight[at]));
                     if choice > 12 {
-                        queue.store.0.commit(std::mem::take(&mut rows)).unwrap();
+                        queue.store.rows.commit(std::mem::take(&mut rows)).unwrap();
                         queue.rows_done(rng.below(9_000) as usize);
                     }
                     if choice == 13 {

@@ -30,7 +30,7 @@ use super::rows::PartitionId;
 use super::topics::{Topic, Topics};
 use crate::{Batch, NewTopic, QueueError, Setting, Settings, family};
 
-/// The partitions that have new or due records. It does not borrow the queue.
+/// The partitions of delay topics that have new or due records. It does not borrow the queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Due {
     now_ms: i64,
@@ -50,11 +50,13 @@ pub struct Release {
     partition: i32,
     #[prost(uint64, tag = "4")]
     target_number: u64,
+    /// The schedule that the step was made from.
     #[prost(message, required, tag = "5")]
     before: Schedule,
     #[prost(message, required, tag = "6")]
     after: Schedule,
-    /// A client that has deleted records meanwhile expects that they are not delivered.
+    /// The start offset that the step was made from. A client that has deleted records since then expects that they are
+    /// not delivered.
     #[prost(int64, tag = "7")]
     start_before: i64,
     #[prost(int64, tag = "8")]
@@ -63,6 +65,7 @@ pub struct Release {
     batches: Vec<TargetBatch>,
 }
 
+/// Moved records for one partition of the target topic.
 #[derive(Clone, PartialEq, Eq, Message)]
 struct TargetBatch {
     #[prost(int32, tag = "1")]
@@ -74,8 +77,10 @@ struct TargetBatch {
 /// Which records of a partition have been moved. It is part of the partition's row.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(super) struct Schedule {
+    /// The scheduler has seen all records below this offset.
     #[prost(int64, tag = "1")]
     scanned_end: i64,
+    /// The slot of the last record that was moved in its turn.
     #[prost(message, optional, tag = "2")]
     released: Option<Slot>,
     /// The earliest time among the scanned records that wait. Until then, a new leader need not read them.
@@ -83,6 +88,7 @@ pub(super) struct Schedule {
     next_due_ms: Option<i64>,
 }
 
+/// The place of a record in the order in which records leave.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
 struct Slot {
     #[prost(int64, tag = "1")]
@@ -130,7 +136,9 @@ impl Queue {
         for topic in self.topics.delay_topics() {
             for id in (0..topic.partitions).filter_map(|index| topic.partition(index).ok()) {
                 due.partitions.insert(id);
-                due.jobs.extend(self.delay_job(topic, id, due.now_ms));
+                if let Some(job) = self.delay_job(topic, id, due.now_ms) {
+                    due.jobs.push(job);
+                }
             }
         }
         due
@@ -138,23 +146,32 @@ impl Queue {
 
     /// Applies the result of a [`Scheduler::step`], and skips the parts that are outdated.
     ///
-    /// Do not call it while [`Queue::outbox_is_full`].
+    /// Do not call it while the outbox is full.
     pub fn release(&mut self, releases: &[Release]) {
-        releases.iter().for_each(|release| _ = self.release_partition(release));
+        for release in releases {
+            self.release_partition(release);
+        }
     }
 
-    fn release_partition(&mut self, release: &Release) -> Option<()> {
-        let topic = self.topics.get(&release.topic)?;
-        let (id, target) = (topic.partition(release.partition).ok()?, self.topics.target_of(topic)?);
+    /// Applies one release, unless the topics or the partition have changed since it was made.
+    fn release_partition(&mut self, release: &Release) {
+        let Some(topic) = self.topics.get(&release.topic) else { return };
+        let Ok(id) = topic.partition(release.partition) else { return };
+        let Some(target) = self.topics.target_of(topic) else { return };
         let partition = self.partitions.get(id);
-        let current = (id.topic, target.number, partition.schedule(), partition.start_offset());
-        if current != (release.topic_number, release.target_number, release.before, release.start_before) {
-            return None;
+        let are_same_topics = id.topic == release.topic_number && target.number == release.target_number;
+        let is_same_state = partition.schedule() == release.before && partition.start_offset() == release.start_before;
+        if !are_same_topics || !is_same_state {
+            return;
         }
-        let (target, progress) = (target.name.clone(), partition.progress());
+
+        let target = target.name.clone();
+        let progress = partition.progress();
         for TargetBatch { partition, batch } in &release.batches {
-            // A scheduler names only existing partitions, and a topic never loses any.
-            Batch::split(batch.clone()).for_each(|batch| _ = self.forward_unchecked(&target, *partition, batch));
+            for batch in Batch::split(batch.clone()) {
+                // This cannot fail: a scheduler names only existing partitions, and a topic never loses any.
+                let _ = self.forward_unchecked(&target, *partition, batch);
+            }
         }
         self.partitions.set_schedule(id, release.after);
         if release.start_after > release.start_before {
@@ -162,12 +179,14 @@ impl Queue {
         }
         let released = release.after.released.map_or(-1, |slot| slot.offset);
         self.chain([id.topic, id.index as u64, release.after.scanned_end.cast_unsigned(), released.cast_unsigned()]);
-        Some(())
     }
 
+    /// Returns the work for one partition, if it has new or due records and its target exists.
     fn delay_job(&self, topic: &Topic, id: PartitionId, now_ms: i64) -> Option<Job> {
-        let (partition, stable_end) = (self.partitions.get(id), self.last_stable_offset(id));
-        let (schedule, start_offset) = (partition.schedule(), partition.start_offset());
+        let partition = self.partitions.get(id);
+        let stable_end = self.last_stable_offset(id);
+        let schedule = partition.schedule();
+        let start_offset = partition.start_offset();
         let has_work = schedule.scanned_end < stable_end || schedule.next_due_ms.is_some_and(|due_ms| due_ms <= now_ms);
         let target = self.topics.target_of(topic).filter(|_| has_work)?;
         Some(Job {
@@ -186,7 +205,8 @@ impl Queue {
 }
 
 impl Topics {
-    /// A delay topic is never a target, so no record travels in a circle.
+    /// Returns the target of a delay topic, if it exists. A delay topic is never a target, so no record travels in a
+    /// circle.
     pub(super) fn target_of(&self, topic: &Topic) -> Option<&Topic> {
         self.usable_target(topic.settings.delay_target()?)
     }
@@ -201,12 +221,13 @@ impl Topics {
         self.check_delay_topic(name, settings, *partitions)
     }
 
-    /// Accepts any topic that is not a delay topic.
+    /// Checks the settings of a delay topic, and the room for `added` more partitions. Any other topic passes.
     pub(super) fn check_delay_topic(&self, name: &str, settings: &Settings, added: i32) -> Result<(), QueueError> {
-        let has_retention = [Setting::RetentionMs, Setting::RetentionBytes].map(|limit| settings.retention(limit));
+        let has_retention =
+            settings.retention(Setting::RetentionMs).is_some() || settings.retention(Setting::RetentionBytes).is_some();
         if settings.delay_target().is_none() {
             Ok(())
-        } else if settings.compacts() || has_retention != [None; 2] {
+        } else if settings.compacts() || has_retention {
             Err(QueueError::DelayWithCleanup)
         } else if added > 0
             && !self.delay_partitions.has_room(family(name), added as usize, self.limits.delay_partitions)

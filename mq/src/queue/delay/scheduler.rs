@@ -1,4 +1,12 @@
 //! Reads delay topics and decides which records move next.
+//!
+//! A record's *slot* is its due time and its offset. A partition's [`Schedule`] says which records have moved: those
+//! below `scanned_end` whose slot is at most `released`. For each partition with work, a step does three things:
+//!
+//! 1. It *scans* the records that its [`Index`] does not cover yet. After a restart or an election, that is all of
+//!    them.
+//! 2. It takes the due records out of the index, and reads them again for their contents.
+//! 3. It returns a [`Release`] with the new schedule and the batches for the target. The caller logs that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -29,8 +37,10 @@ struct Waiting {
     /// The state that `index` describes. It is ahead of the queue until the last release is applied.
     schedule: Schedule,
     index: Index,
-    /// Below `schedule.scanned_end` while the index is being rebuilt.
+    /// The index covers the records below this offset. It is below `schedule.scanned_end` while the index is being
+    /// rebuilt.
     indexed_end: i64,
+    /// After a failed read, the partition is skipped until this time.
     retry_at_ms: i64,
 }
 
@@ -40,7 +50,7 @@ struct Step {
     index_len_max: usize,
     read_bytes: usize,
     moved_bytes: usize,
-    /// A limit has left work for the next step.
+    /// Whether a limit has left work for the next step.
     is_behind: bool,
 }
 
@@ -69,7 +79,8 @@ impl Scheduler {
             self.last_served = Some(job.id);
             let waiting = self.partitions.entry(job.id).or_default();
             match waiting.advance(&job, &mut step) {
-                Ok(release) => releases.extend(release),
+                Ok(Some(release)) => releases.push(release),
+                Ok(None) => {}
                 Err(_) => *waiting = Waiting { retry_at_ms: now_ms.saturating_add(RETRY_MS), ..Waiting::default() },
             }
         }
@@ -84,17 +95,20 @@ impl Scheduler {
 }
 
 impl Waiting {
+    /// Does one step in one partition, and returns the release if its schedule changes.
     fn advance(&mut self, job: &Job, step: &mut Step) -> Result<Option<Release>, QueueError> {
         // The time of day may have been set back since the failure.
         if (self.retry_at_ms - RETRY_MS..self.retry_at_ms).contains(&step.now_ms) {
             return Ok(None);
         }
         let has_deleted_records = self.index.lowest_offset().is_some_and(|offset| offset < job.start_offset);
+        // The index is rebuilt if the last release was not applied, or if it lacks records or lists deleted ones.
         if self.schedule != job.schedule || self.index.is_exhausted() || has_deleted_records {
             *self = Self { schedule: job.schedule, ..Self::default() };
         }
         let mut moved = Vec::new();
         self.scan(job, step, &mut moved)?;
+        // An index that is only partly rebuilt could release a record before an earlier one.
         if self.indexed_end < self.schedule.scanned_end {
             return Ok(None);
         }
@@ -144,24 +158,29 @@ impl Waiting {
         Ok(())
     }
 
-    /// Has limits of its own, so that a flood of new records does not hold up the due ones.
+    /// Moves the indexed records that are due. It has limits of its own, so that a flood of new records does not delay
+    /// them.
     fn take_due(&mut self, job: &Job, step: &mut Step, moved: &mut Vec<Moved>) -> Result<(), QueueError> {
-        let (mut slots, mut bytes) = (Vec::new(), 0);
+        let mut offsets = Vec::new();
+        let mut bytes = 0;
         // One record can have 32 MiB, and two of them would not fit into a log entry.
         while bytes < MOVED_BYTES_MAX
             && step.moved_bytes < 2 * MOVED_BYTES_MAX
-            && slots.len() < TAKEN_MAX
+            && offsets.len() < TAKEN_MAX
             && let Some((slot, size)) = self.index.pop_due(step.now_ms)
         {
             self.schedule.released = Some(slot);
-            slots.push(slot.offset);
+            offsets.push(slot.offset);
             bytes += size + RECORD_OVERHEAD_BYTES;
         }
         step.moved_bytes += bytes;
         step.is_behind |= self.index.next_due_ms().is_some_and(|due_ms| due_ms <= step.now_ms);
 
-        let (wanted, mut found) = (BTreeSet::from_iter(slots.iter().copied()), BTreeMap::new());
-        let (mut next, end) = (job.start_offset, wanted.last().map_or(0, |last| last + 1));
+        // The records are read in the order of their offsets, and moved in the order of their slots.
+        let wanted: BTreeSet<_> = offsets.iter().copied().collect();
+        let end = wanted.last().map_or(0, |last| last + 1);
+        let mut found = BTreeMap::new();
+        let mut next = job.start_offset;
         while let Some(&first) = wanted.range(next..).next() {
             let (chunk_end, read_bytes) = job.visit_chunk(first..end, &mut |codec, record| {
                 if wanted.contains(&record.offset) {
@@ -172,12 +191,17 @@ impl Waiting {
             step.read_bytes += read_bytes;
             next = chunk_end;
         }
-        moved.extend(slots.iter().filter_map(|offset| found.remove(offset)));
+        for offset in &offsets {
+            if let Some(record) = found.remove(offset) {
+                moved.push(record);
+            }
+        }
         Ok(())
     }
 }
 
 impl Step {
+    /// Whether the step has reached a limit. Only a caller with more work asks, so a yes also sets `is_behind`.
     const fn is_full(&mut self) -> bool {
         let is_full = self.read_bytes >= READ_BYTES_MAX || self.moved_bytes >= MOVED_BYTES_MAX;
         self.is_behind |= is_full;
@@ -186,14 +210,16 @@ impl Step {
 }
 
 impl Job {
-    /// Visits committed records of `offsets` until `visit` returns false, or about one chunk is read. Returns the offset
-    /// that it has reached, and the uncompressed size.
+    /// Visits committed records of `offsets` until `visit` returns false, or about one chunk is read. Returns the
+    /// offset that it has reached, and the uncompressed size.
     fn visit_chunk(
         &self,
         offsets: Range<i64>,
         visit: &mut dyn FnMut(Compression, &RecordView<'_>) -> bool,
     ) -> Result<(i64, usize), QueueError> {
-        let (chunk, mut end, mut read_bytes) = (self.chunk_at(offsets.start)?, offsets.start, 0);
+        let chunk = self.chunk_at(offsets.start)?;
+        let mut end = offsets.start;
+        let mut read_bytes = 0;
         for batch in BatchView::all(&chunk).filter(|batch| batch.end_offset() > offsets.start) {
             if end >= offsets.end || read_bytes >= READ_BYTES_MAX {
                 break;
@@ -206,14 +232,16 @@ impl Job {
             // The batch was decompressed before it was accepted, so a failure now means damage.
             let inflated = batch.inflate().or(Err(QueueError::Storage))?;
             read_bytes += inflated.len();
-            let mut records = inflated.records().flatten().filter(|record| offsets.contains(&record.offset));
-            if !records.all(|record| visit(batch.compression(), &record)) {
-                break;
+            for record in inflated.records().flatten().filter(|record| offsets.contains(&record.offset)) {
+                if !visit(batch.compression(), &record) {
+                    return Ok((end, read_bytes));
+                }
             }
         }
         if end > offsets.start { Ok((end, read_bytes)) } else { Err(QueueError::Storage) }
     }
 
+    /// Returns the chunk with this offset, from memory or from the store.
     fn chunk_at(&self, offset: i64) -> Result<Bytes, QueueError> {
         if offset >= self.evicted_end {
             let at = self.in_memory.partition_point(|(end, _)| *end <= offset);
@@ -227,6 +255,7 @@ impl Job {
         Ok(found)
     }
 
+    /// Copies a record, and chooses its partition in the target: by its key, or else by the index of its own partition.
     fn route(&self, codec: Compression, record: &RecordView<'_>) -> Moved {
         let count = self.target.partitions;
         let partition = record.key.map_or(self.id.index % count, |key| partition_for_key(key, count));
@@ -234,12 +263,16 @@ impl Job {
     }
 }
 
+/// Packs the moved records into batches for the target.
+///
 /// The records get the time of the move. With their old one, the target's retention could remove them at once.
 ///
 /// Only a batch of one record can exceed `bytes_max`, if it compresses worse than it did for its producer.
 fn into_batches(mut moved: Vec<Moved>, bytes_max: usize, now_ms: i64) -> Vec<TargetBatch> {
     moved.sort_by_key(|record| record.partition);
-    let (mut bytes, size) = (0, |record: &Moved| record.content.len() + RECORD_OVERHEAD_BYTES);
+    let size = |record: &Moved| record.content.len() + RECORD_OVERHEAD_BYTES;
+    // The size of the current batch before its last record.
+    let mut bytes = 0;
     let joins_batch = |last: &Moved, next: &Moved| {
         let joins = (last.partition, last.codec) == (next.partition, next.codec)
             && bytes + size(last) + size(next) <= bytes_max;
@@ -254,13 +287,13 @@ fn into_batches(mut moved: Vec<Moved>, bytes_max: usize, now_ms: i64) -> Vec<Tar
     batches.collect()
 }
 
-/// For all partitions together.
+/// The most records in the indexes of all partitions together.
 const INDEXED_MAX: usize = if cfg!(test) { 16 } else { 1_000_000 };
 const READ_BYTES_MAX: usize = if cfg!(test) { 1 << 10 } else { 32 << 20 };
 /// A step moves at most three times as much, and one more record.
 const MOVED_BYTES_MAX: usize = if cfg!(test) { 400 } else { 512 << 10 };
-/// Each due record may lie in another chunk.
+/// The most due records in one step of a partition. Each may lie in another chunk.
 const TAKEN_MAX: usize = 2048;
-/// Covers a batch header, because each record may go to another partition.
+/// What a moved record costs beyond its content. It covers a batch header, because each may go to another partition.
 const RECORD_OVERHEAD_BYTES: usize = 80;
 const RETRY_MS: i64 = 1_000;

@@ -237,7 +237,7 @@ impl Run {
                 let cleanups = self.queue.cleaner("", now_ms, now_ms).step().unwrap_or_default();
                 self.queue.clean(&cleanups);
                 let rows = take(&mut self.queue);
-                self.queue.store.0.commit(rows).unwrap();
+                self.queue.store.rows.commit(rows).unwrap();
                 self.queue.rows_done(500);
             }
             9 => self.views.push(self.queue.due(now_ms + 40)),

@@ -1,4 +1,8 @@
 //! What groups send each other, and what the receiver does with it.
+//!
+//! The sender's outbox keeps each [`Message`] in encoded form. A [`Delivery`] carries some of them through the
+//! receiver's log. The messages about topics and records are applied here. Those that need a coordinator go back to the
+//! caller, which is `Delivery::apply` in `crate::transaction`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,19 +17,22 @@ use crate::sizes::{DATA_GROUPS_MAX, GLOBAL_GROUPS_MAX};
 use crate::wire::{DecodeError, Reader, Wire, Writer, from_stored, messages};
 use crate::{Append, Batch, Marker, Queue, TOPIC_PARTITIONS_MAX, TopicDescription};
 
+/// One message from a group to another.
 pub(crate) enum Message {
-    /// The first message to every group. Lower producer ids are taken.
+    /// The first message to every group. Producer ids below `next_producer_id` are taken.
     Open {
         layout: GroupLayout,
         next_producer_id: i64,
     },
+    /// Creates or changes the receiver's copy of a topic.
     PutTopic(Topic),
     DeleteTopic(String),
-    /// Deletes the topics with other numbers.
+    /// Deletes all topics whose numbers are not listed.
     KeepTopics(BTreeSet<u64>),
     /// Aborts all transactions that the sender coordinates.
     AbortAll,
-    /// This data group, or [`ALL_GROUPS`], may have lost any of its entries. It follows the topics, which are sent again.
+    /// This data group, or [`ALL_GROUPS`], may have lost any of its entries. It follows the topics, which are sent
+    /// again.
     Recovered(u32),
     /// These participants have joined the transaction of this transactional id.
     Join(String, Branch),
@@ -33,7 +40,7 @@ pub(crate) enum Message {
     End(String, Marker),
     /// Marks the subjects of a request that the sender has applied.
     Mark(Vec<u64>),
-    /// For the topic with this number, and not for a later one of the same name.
+    /// Appends a batch to the topic with this number, and not to a later one of the same name.
     Append(u64, Append),
     /// The steps of a transaction across stores that concern the receiver.
     Subtransaction(Subtransaction),
@@ -46,16 +53,18 @@ pub(crate) enum Message {
 /// Consecutive messages of one stream, to be logged by their receiver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delivery {
+    /// The number of the sending group, or that of the stream of topics.
     pub(super) stream: u32,
+    /// The receiving group.
     pub(super) to: u32,
     /// The position of the first message in its stream.
     pub(super) first: u64,
-    /// Each is a valid [`Message`].
+    /// The encoded messages. Each is a valid [`Message`].
     pub(super) messages: Vec<Bytes>,
 }
 
 impl Delivery {
-    /// The group that has sent it, unless it is about topics.
+    /// Returns the group that has sent the messages, unless they are about topics.
     pub(crate) const fn sender(&self) -> u32 {
         self.stream
     }
@@ -65,7 +74,10 @@ impl Delivery {
         (self.first..u64::MAX).zip(&self.messages)
     }
 
-    /// Takes one of them into `queue`, if it is new there. Returns it if it needs more than the queue's topics.
+    /// Applies one of the [messages](Self::messages) to `queue`, unless it was received before. Deleted topics are
+    /// added to `deleted`.
+    ///
+    /// Returns the message if the caller must apply it, because it concerns a coordinator or a share group.
     pub(crate) fn receive(
         &self,
         queue: &mut Queue,
@@ -82,7 +94,11 @@ impl Delivery {
                 queue.totals.next_producer_id = queue.totals.next_producer_id.max(next_producer_id);
             }
             Message::PutTopic(topic) => queue.copy_topic(topic),
-            Message::DeleteTopic(name) => deleted.extend(queue.delete_topic(&name)),
+            Message::DeleteTopic(name) => {
+                if let Ok(topic) = queue.delete_topic(&name) {
+                    deleted.push(topic);
+                }
+            }
             Message::Append(number, Append { topic, partition, batch }) => {
                 if let Ok(id) = queue.topics.partition(&topic, partition)
                     && id.topic == number
@@ -93,7 +109,11 @@ impl Delivery {
             Message::KeepTopics(numbers) => {
                 let others = queue.topics.iter().filter(|topic| !numbers.contains(&topic.number));
                 let names: Vec<_> = others.map(|topic| topic.name.clone()).collect();
-                deleted.extend(names.iter().flat_map(|name| queue.delete_topic(name)));
+                for name in &names {
+                    if let Ok(topic) = queue.delete_topic(name) {
+                        deleted.push(topic);
+                    }
+                }
             }
             Message::Mark(subjects) => queue.mark(&subjects, 0),
             other @ (Message::ResetShare(_)
@@ -107,7 +127,7 @@ impl Delivery {
         None
     }
 
-    /// Encodes it for the log.
+    /// Encodes the delivery for the log.
     pub fn to_bytes(&self) -> Bytes {
         crate::wire::to_stored(self)
     }
@@ -123,9 +143,16 @@ impl Delivery {
 
 impl Wire for Delivery {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let (stream, to) = (reader.read::<i32>()?.cast_unsigned(), reader.read::<i32>()?.cast_unsigned());
-        let delivery = Self { stream, to, first: reader.read()?, messages: reader.read()? };
-        delivery.messages.iter().try_for_each(|bytes| from_stored::<Message>(bytes.clone()).map(drop))?;
+        let delivery = Self {
+            stream: reader.read::<i32>()?.cast_unsigned(),
+            to: reader.read::<i32>()?.cast_unsigned(),
+            first: reader.read()?,
+            messages: reader.read()?,
+        };
+        // Applying a delivery cannot fail, so its messages are checked now.
+        for bytes in &delivery.messages {
+            from_stored::<Message>(bytes.clone())?;
+        }
         Ok(delivery)
     }
 
@@ -140,33 +167,35 @@ impl Wire for Delivery {
 impl Wire for Message {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         Ok(match reader.read::<i8>()? {
-            1 => Self::Open {
+            OPEN => Self::Open {
                 layout: read_row(reader, |layout: &GroupLayout| {
                     (1..=GLOBAL_GROUPS_MAX).contains(&layout.count) && layout.data_count <= DATA_GROUPS_MAX
                 })?,
                 next_producer_id: reader.read()?,
             },
-            2 => Self::PutTopic(read_row(reader, |it: &Topic| (1..=TOPIC_PARTITIONS_MAX).contains(&it.partitions))?),
-            3 => Self::DeleteTopic(reader.read()?),
+            PUT_TOPIC => {
+                Self::PutTopic(read_row(reader, |it: &Topic| (1..=TOPIC_PARTITIONS_MAX).contains(&it.partitions))?)
+            }
+            DELETE_TOPIC => Self::DeleteTopic(reader.read()?),
             JOIN => Self::Join(reader.read()?, reader.read()?),
             END => Self::End(
                 reader.read()?,
                 Marker { producer_id: reader.read()?, epoch: reader.read()?, commit: reader.read()? },
             ),
-            6 => {
-                let (number, topic, partition) = (reader.read()?, reader.read()?, reader.read()?);
-                Self::Append(
-                    number,
-                    Append { topic, partition, batch: Batch::split(reader.read()?).next().ok_or(MALFORMED)? },
-                )
+            APPEND => {
+                let number = reader.read()?;
+                let topic = reader.read()?;
+                let partition = reader.read()?;
+                let batch = Batch::split(reader.read()?).next().ok_or(MALFORMED)?;
+                Self::Append(number, Append { topic, partition, batch })
             }
-            7 => Self::KeepTopics(reader.read()?),
-            8 => Self::AbortAll,
-            9 => Self::Mark(reader.read()?),
+            KEEP_TOPICS => Self::KeepTopics(reader.read()?),
+            ABORT_ALL => Self::AbortAll,
+            MARK => Self::Mark(reader.read()?),
             SUBTRANSACTION => Self::Subtransaction(reader.read()?),
-            11 => Self::Recovered(reader.read::<i32>()?.cast_unsigned()),
-            20 => Self::ResetShare(reader.read()?),
-            21 => Self::DeleteShare(reader.read()?),
+            RECOVERED => Self::Recovered(reader.read::<i32>()?.cast_unsigned()),
+            RESET_SHARE => Self::ResetShare(reader.read()?),
+            DELETE_SHARE => Self::DeleteShare(reader.read()?),
             _ => return Err(MALFORMED),
         })
     }
@@ -174,18 +203,18 @@ impl Wire for Message {
     fn encode(&self, writer: &mut Writer) {
         match self {
             Self::Open { layout, next_producer_id } => {
-                writer.variant(1, &rows::encode(layout));
+                writer.variant(OPEN, &rows::encode(layout));
                 next_producer_id.encode(writer);
             }
-            Self::PutTopic(topic) => writer.variant(2, &rows::encode(topic)),
-            Self::DeleteTopic(name) => writer.variant(3, name),
-            Self::KeepTopics(numbers) => writer.variant(7, numbers),
-            Self::ResetShare(reset) => writer.variant(20, reset),
-            Self::DeleteShare(id) => writer.variant(21, id),
-            Self::Mark(subjects) => writer.variant(9, subjects),
+            Self::PutTopic(topic) => writer.variant(PUT_TOPIC, &rows::encode(topic)),
+            Self::DeleteTopic(name) => writer.variant(DELETE_TOPIC, name),
+            Self::KeepTopics(numbers) => writer.variant(KEEP_TOPICS, numbers),
+            Self::ResetShare(reset) => writer.variant(RESET_SHARE, reset),
+            Self::DeleteShare(id) => writer.variant(DELETE_SHARE, id),
+            Self::Mark(subjects) => writer.variant(MARK, subjects),
             Self::Subtransaction(subtransaction) => writer.variant(SUBTRANSACTION, subtransaction),
-            Self::AbortAll => 8_i8.encode(writer),
-            Self::Recovered(group) => writer.variant(11, &group.cast_signed()),
+            Self::AbortAll => ABORT_ALL.encode(writer),
+            Self::Recovered(group) => writer.variant(RECOVERED, &group.cast_signed()),
             Self::Join(id, branch) => {
                 writer.variant(JOIN, id);
                 branch.encode(writer);
@@ -197,7 +226,7 @@ impl Wire for Message {
                 commit.encode(writer);
             }
             Self::Append(number, Append { topic, partition, batch }) => {
-                writer.variant(6, number);
+                writer.variant(APPEND, number);
                 topic.encode(writer);
                 partition.encode(writer);
                 batch.bytes().encode(writer);
@@ -220,6 +249,7 @@ fn kind_of(message: &[u8]) -> (i8, &[u8]) {
     }
 }
 
+/// Reads a field that is a protobuf message, and rejects it unless `is_valid`.
 fn read_row<M: prost::Message + Default>(reader: &mut Reader, is_valid: fn(&M) -> bool) -> Result<M, DecodeError> {
     M::decode(reader.read::<Bytes>()?).ok().filter(is_valid).ok_or(MALFORMED)
 }
@@ -227,18 +257,33 @@ fn read_row<M: prost::Message + Default>(reader: &mut Reader, is_valid: fn(&M) -
 const MALFORMED: DecodeError = DecodeError::Malformed("invalid message between groups");
 
 messages! {
-    /// Forgets all locks and delivery counts of the partitions that it names.
+    /// Sets start offsets of a share group. It forgets all locks and delivery counts of the partitions that it names.
     pub struct Reset {
         group_id: String,
+        /// The new start offsets, by topic id and index.
         starts: BTreeMap<(u128, i32), i64>,
-        /// The ids of the topics that the group stops tracking.
+        /// The ids of the topics that the share group stops tracking.
         forgotten: Vec<u128>,
     }
 }
 
+/// Stands for every group in [`Message::Recovered`].
 pub(crate) const ALL_GROUPS: u32 = u32::MAX;
+
+// The first byte of each kind of message.
+const OPEN: i8 = 1;
+const PUT_TOPIC: i8 = 2;
+const DELETE_TOPIC: i8 = 3;
 const JOIN: i8 = 4;
 const END: i8 = 5;
+const APPEND: i8 = 6;
+const KEEP_TOPICS: i8 = 7;
+const ABORT_ALL: i8 = 8;
+const MARK: i8 = 9;
 const SUBTRANSACTION: i8 = 10;
-/// What [`to_stored`](crate::wire::to_stored) puts first.
+const RECOVERED: i8 = 11;
+const RESET_SHARE: i8 = 20;
+const DELETE_SHARE: i8 = 21;
+
+/// The size of the version that [`to_stored`](crate::wire::to_stored) puts before a message.
 const VERSION_BYTES: usize = 2;

@@ -1,11 +1,12 @@
-//! Several queues that act as one. Each *group* has its own log, and holds some partitions and some coordinators.
+//! Several queues that act as one. Each *group* is a replicated log with its own [`Queue`], which has some of the
+//! partitions and some of the coordinators. Groups talk through *messages*, in one ordered *stream* for each receiver.
 //!
 //! ```text
 //! group 0: the topic table ── one stream to all ──▶ every other group: a copy of the table
 //! group 0: a transaction across stores ── one stream to each ─▶ the groups of its steps: a subtransaction
 //! any group: a coordinator ── one stream to each ─▶ the groups of its transaction: joins, then a marker
 //! ```
-//! 1. Only group 0 changes topics. A partition and a name stay in their group.
+//! 1. Only group 0 changes topics. A partition, a consumer group and a transactional id never change their group.
 //! 2. The entry that causes a message also puts it into the outbox, so no crash separates the two.
 //! 3. A group applies each message of a stream once and in order, however often it is delivered.
 //! 4. A group gets a message only after all changes of topics that its sender knew.
@@ -29,20 +30,21 @@ use super::topics::{NewTopic, Topic};
 use crate::sizes::{DATA_GROUPS_MAX, FIRST_DATA_GROUP, GLOBAL_GROUPS_MAX};
 use crate::{Append, Batch, QueueError, Setting, family, partition_for_key};
 
-/// One queue's place among all groups.
+/// Which groups the queue has, and which of them this one is.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct GroupLayout {
-    /// Counted from 0.
+    /// The number of this group.
     #[prost(uint32, tag = "1")]
     pub index: u32,
-    /// The groups that have coordinators. From 1 to [`GLOBAL_GROUPS_MAX`].
+    /// The number of global groups, which have coordinators. From 1 to [`GLOBAL_GROUPS_MAX`].
     #[prost(uint32, tag = "2", default = "1")]
     pub count: u32,
     /// Whether group 0 coordinates every consumer group, share group and transactional id. It is set if some existed
     /// before the queue was spread, as in the backup of a cluster with one group. Coordinators never move.
     #[prost(bool, tag = "3")]
     pub first_coordinates_all: bool,
-    /// The data groups, which are numbered from [`FIRST_DATA_GROUP`] on. If there are any, they get the new topics.
+    /// The number of data groups, which are numbered from [`FIRST_DATA_GROUP`] on. If there are any, they get the new
+    /// topics.
     #[prost(uint32, tag = "4")]
     pub data_count: u32,
 }
@@ -72,12 +74,13 @@ impl GroupLayout {
 }
 
 impl Queue {
-    /// A queue is the only group until [`Queue::spread`], or until its first delivery.
+    /// Returns this queue's place among the groups. It is the only group until it is spread, or gets its first
+    /// delivery.
     pub fn layout(&self) -> GroupLayout {
         self.totals.layout.unwrap_or_default()
     }
 
-    /// Makes this queue group 0 of `count`, unless it is a group already. Existing topics stay here.
+    /// Makes this queue group 0 of `count`, unless it is spread already. Existing topics stay here.
     ///
     /// The random `seed` selects where producer ids continue. The group that issues an id does not see the batches of
     /// the others, so it could not avoid an id that a producer has brought from another cluster.
@@ -94,44 +97,49 @@ impl Queue {
         }
     }
 
-    /// A new group begins with the oldest change of topics that is kept, so the others must have applied them all.
+    /// Whether the number of data groups can rise to `data_count` now. A new group begins with the oldest change of
+    /// topics that is kept, so the others must have applied them all.
     pub fn can_grow_to(&self, data_count: u32) -> bool {
         (self.layout().data_count + 1..=DATA_GROUPS_MAX).contains(&data_count) && !self.outbox.keeps(outbox::TOPICS)
     }
 
-    /// Whether it knows of other groups.
+    /// Whether the queue knows of other groups.
     pub const fn is_spread(&self) -> bool {
         self.totals.layout.is_some()
     }
 
+    /// Takes the layout as group 0, and sends it to all groups together with the topics.
     fn become_first(&mut self, layout: GroupLayout, seed: u64) {
-        if self.totals.layout.replace(layout).is_none() {
+        if !self.is_spread() {
             // Far above the ids of a queue that counts from 0, and exact in a client's floating-point numbers.
             let first_id = (1 << 40) + (seed >> 12).cast_signed();
             self.totals.next_producer_id = self.totals.next_producer_id.max(first_id);
         }
+        self.totals.layout = Some(layout);
         self.announce_all();
     }
 
-    /// Starts a hold of `span_ms`, or ends it if that is 0. Returns false if another holds, or this one has run out.
+    /// Freezes the queue for `span_ms` on behalf of the backup `id`, or ends its freeze if that is 0. Returns false if
+    /// another backup has frozen it, or if the freeze to end has run out.
     ///
-    /// While all groups are held, checkpoints from different moments fit together. See [`Queue::is_frozen`].
+    /// While all groups are frozen, checkpoints from different moments fit together.
     pub fn freeze(&mut self, id: u64, span_ms: u64, now_ms: u64) -> bool {
         let is_allowed = if self.is_frozen(now_ms) { self.totals.freeze_id == id } else { span_ms > 0 };
         if is_allowed {
-            (self.totals.freeze_id, self.totals.frozen_until_ms) = (id, now_ms.saturating_add(span_ms));
+            self.totals.freeze_id = id;
+            self.totals.frozen_until_ms = now_ms.saturating_add(span_ms);
             self.chain([id, span_ms]);
         }
         is_allowed
     }
 
-    /// While this is true, the embedder must refuse all changes except appends.
+    /// Whether a backup has frozen the queue. The embedder must then refuse all changes except appends.
     pub const fn is_frozen(&self, now_ms: u64) -> bool {
         now_ms < self.totals.frozen_until_ms
     }
 
-    /// Appends a batch without a producer id to a partition of any group. Another group stores it once, and soon, unless
-    /// the topic is deleted first. Do not call it while [`Queue::outbox_is_full`].
+    /// Appends a batch without a producer id to a partition of any group. Another group stores it once, and soon,
+    /// unless the topic is deleted first. Do not call it while the outbox is full.
     ///
     /// # Errors
     /// If the partition does not exist, or the batch is against the topic's settings.
@@ -149,22 +157,27 @@ impl Queue {
                 let message = Message::Append(found.number, Append { topic: topic.into(), partition, batch });
                 self.send(found.placement.group_of(partition), &message);
             }
-            id => _ = self.push(id?, batch.view()),
+            Err(error) => return Err(error),
+            Ok(id) => {
+                self.push(id, batch.view());
+            }
         }
         Ok(())
     }
 
-    /// Returns `None` if the partition does not exist.
+    /// Returns the group that has a partition, or `None` if the partition does not exist.
     pub(crate) fn group_of(&self, topic: &str, partition: i32) -> Option<u32> {
         let topic = self.topics.get(topic).filter(|topic| (0..topic.partitions).contains(&partition))?;
         Some(topic.placement.group_of(partition))
     }
 
-    /// Each topic continues where the last one ended, so that small topics are spread too.
+    /// Chooses the groups of a new topic. Each topic continues where the last one ended, so that small topics are
+    /// spread too.
     pub(super) fn place(&self, topic: &NewTopic) -> Result<Placement, QueueError> {
         let layout = self.layout();
         let (base, cycle) =
             if layout.data_count > 0 { (FIRST_DATA_GROUP, layout.data_count) } else { (0, layout.count) };
+        // The setting is -1 unless the topic is pinned to one group.
         match u32::try_from(topic.settings.get(Setting::Group)) {
             Ok(first) if layout.all().any(|index| index == first) => Ok(Placement { first, ..Placement::default() }),
             Ok(_) => Err(QueueError::NoSuchGroup),
@@ -180,20 +193,24 @@ impl Queue {
         if fits { Ok(()) } else { Err(QueueError::TooManyTopics) }
     }
 
-    /// Sends a topic's row to the other groups.
+    /// Sends a topic's row to the other groups, or its deletion if it does not exist.
     pub(super) fn announce(&mut self, name: &str) {
         let message =
             self.topics.get(name).cloned().map_or_else(|| Message::DeleteTopic(name.into()), Message::PutTopic);
         self.broadcast(&message);
     }
 
+    /// Sends the layout and the whole topic table to the other groups.
     fn announce_all(&mut self) {
         let topics: BTreeMap<_, _> = self.topics.iter().map(|topic| (topic.number, topic.clone())).collect();
         self.broadcast(&Message::Open { layout: self.layout(), next_producer_id: self.totals.next_producer_id });
         self.broadcast(&Message::KeepTopics(topics.keys().copied().collect()));
-        topics.into_values().for_each(|topic| self.broadcast(&Message::PutTopic(topic)));
+        for topic in topics.into_values() {
+            self.broadcast(&Message::PutTopic(topic));
+        }
     }
 
+    /// Takes a topic's row that group 0 has sent.
     fn copy_topic(&mut self, mut copy: Topic) {
         let known = self.topics.get(&copy.name).map(|old| old.remembered_from);
         // Group 0 has lost the topic's deletion in a forced recovery. The sweep relies on numbers never returning.
@@ -207,5 +224,5 @@ impl Queue {
     }
 }
 
-/// The counters of one queue's groups are closer than this.
+/// The next producer ids of one queue's groups are closer to each other than this.
 pub(super) const PRODUCER_IDS_APART_MAX: i64 = 1 << 36;

@@ -1,7 +1,12 @@
-//! The messages that a group has sent and must still keep, and how many it has received.
+//! The outbox: the messages that a group has sent and must still keep, and how many it has received.
 //!
-//! A stream has the number of the group at its other end, or [`TOPICS`]. Its messages have rising positions,
-//! with gaps only after a forced recovery.
+//! ```text
+//! send ─▶ kept ─ delivery_for, through the receiver's log ─▶ receive ─ receipts, through the sender's log ─▶ trim
+//! ```
+//! A *stream* has the number of the group at its other end, or [`TOPICS`]. Its messages have rising *positions*.
+//!
+//! A forced recovery can lose entries, so a group may have sent more than its state shows. It then *skips* far ahead in
+//! each stream, so that no receiver takes a new message for one that it already has. Positions have no other gaps.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,10 +14,11 @@ use bytes::{Buf, Bytes};
 use triune_storage::{StoreBatch, StoreError, StoreView};
 
 use super::message::{ALL_GROUPS, Delivery, Message, is_about_transaction};
-use crate::queue::rows;
+use crate::queue::rows::{self, Malformed};
 use crate::wire::{from_stored, to_stored};
 use crate::{FIRST_DATA_GROUP, NewTopic, Queue, tables};
 
+/// The streams of one group.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     streams: BTreeMap<u32, Stream>,
@@ -21,10 +27,12 @@ pub(crate) struct Outbox {
     changed_rows: BTreeMap<Bytes, Option<Bytes>>,
 }
 
+/// Both directions between this group and one other.
 #[derive(Debug, Default)]
 struct Stream {
     /// The position of the next message.
     end: u64,
+    /// The encoded messages that the other end may still lack, by position.
     kept: BTreeMap<u64, Bytes>,
     /// The position after the last message that came from the other end.
     received: u64,
@@ -46,17 +54,17 @@ struct Row {
 pub struct Positions(#[prost(btree_map = "uint32, uint64", tag = "1")] BTreeMap<u32, u64>);
 
 impl Positions {
-    /// Those after one message.
+    /// Returns the positions that follow one message.
     pub fn after(stream: u32, position: u64) -> Self {
         Self([(stream, position.saturating_add(1))].into())
     }
 
-    /// Returns 0 for a stream that it lacks.
+    /// Returns the position in a stream, or 0 if the stream is not listed.
     pub fn get(&self, stream: u32) -> u64 {
         self.0.get(&stream).copied().unwrap_or(0)
     }
 
-    /// Whether it has no stream.
+    /// Whether no stream is listed.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -73,7 +81,8 @@ impl Queue {
         self.outbox.bytes > 0
     }
 
-    /// While this is true, the embedder must not change topics or add participants to transactions.
+    /// Whether too many messages are kept. The embedder must then not change topics or add participants to
+    /// transactions.
     pub const fn outbox_is_full(&self) -> bool {
         self.outbox.bytes > OUTBOX_BYTES_MAX
     }
@@ -87,12 +96,13 @@ impl Queue {
         stream.kept.values().any(|message| deletions.contains(message))
     }
 
-    /// Returns the ends of the streams.
+    /// Returns the ends of the streams that keep messages.
     pub fn sent(&self) -> Positions {
         Positions(self.outbox.active().map(|(number, stream)| (number, stream.end)).collect())
     }
 
-    /// Like [`Queue::sent`], for the streams that have grown since `before` or keep messages about this transactional id.
+    /// Like [`Queue::sent`], for the streams that have grown since `before` or keep messages about this transactional
+    /// id.
     pub fn sent_for_transaction(&self, id: &str, before: &Positions) -> Positions {
         let is_about = is_about_transaction(id);
         let concerned = self.outbox.active().filter(|(number, stream)| {
@@ -112,25 +122,33 @@ impl Queue {
         Positions(all.filter(|(_, count)| *count > 0).collect())
     }
 
-    /// Whether messages for this group wait for [`Queue::trim`].
+    /// Whether messages for the group `to` wait for [`Queue::trim`].
     pub fn has_messages_for(&self, to: u32) -> bool {
         self.outbox.keeps(to) || self.outbox.keeps(TOPICS)
     }
 
-    /// Returns the next messages for another group. `received` is its [`Queue::received`], and may be out of date.
+    /// Returns the next messages for the group `to`. `received` says how many of a stream that group has, and may be
+    /// out of date.
     pub fn delivery_for(&self, to: u32, received: impl Fn(u32) -> u64) -> Option<Delivery> {
+        // Topics go first, so that no message arrives before the topic that it is about.
         let lacks_topics = received(TOPICS) < self.outbox.topics_version();
-        let (outgoing, stream) = if lacks_topics { (TOPICS, TOPICS) } else { (to, self.layout().index) };
-        let (source, received) = (self.outbox.streams.get(&outgoing)?, received(stream));
-        let mut bytes = 0;
+        // Each end names a stream after the other one.
+        let outgoing = if lacks_topics { TOPICS } else { to };
+        let stream = if lacks_topics { TOPICS } else { self.layout().index };
+        let kept = &self.outbox.streams.get(&outgoing)?.kept;
         // If this replica of the target is behind the kept messages, its log has the trimmed ones.
-        let first = *source.kept.range(received..).next()?.0;
-        let wanted = (first..).map_while(|position| source.kept.get(&position)).take(DELIVERY_MESSAGES_MAX);
-        let fitting = wanted.take_while(|message| {
+        let (&first, _) = kept.range(received(stream)..).next()?;
+
+        let mut messages = Vec::new();
+        let mut bytes = 0;
+        for message in (first..).map_while(|position| kept.get(&position)).take(DELIVERY_MESSAGES_MAX) {
             bytes += message.len();
-            bytes == message.len() || bytes <= DELIVERY_BYTES_MAX
-        });
-        Some(Delivery { stream, to, first, messages: fitting.cloned().collect() })
+            if bytes > DELIVERY_BYTES_MAX && !messages.is_empty() {
+                break;
+            }
+            messages.push(message.clone());
+        }
+        Some(Delivery { stream, to, first, messages })
     }
 
     /// Returns how far the streams have arrived. `received` takes a group and the argument for its [`Queue::received`].
@@ -158,7 +176,7 @@ impl Queue {
         }
     }
 
-    /// Returns the message's position in its stream.
+    /// Puts a message for the group `to` into the outbox, and returns its position in the stream.
     pub(crate) fn send(&mut self, to: u32, message: &Message) -> u64 {
         let message = to_stored(message);
         self.chain([to.into(), crc32c::crc32c(&message).into()]);
@@ -188,18 +206,31 @@ impl Queue {
 
     /// Replaces the changes of topics that are on their way with the whole table. Call it in group 0.
     pub(crate) fn announce_again(&mut self, recovered: u32) {
-        // The table cannot replace these. A deletion keeps its name from being used again.
+        // The table cannot replace deletions and recoveries. A deletion keeps its name from being used again.
         let kept = self.outbox.streams.get(&TOPICS).filter(|_| self.layout().data_count > 0).map(|it| it.kept.values());
         let kept = kept.into_iter().flatten().filter_map(|message| from_stored(message.clone()).ok());
-        let (deletions, mut recoveries): (Vec<_>, Vec<_>) = kept
-            .filter(|it| matches!(it, Message::DeleteTopic(_) | Message::Recovered(_)))
-            .partition(|it| matches!(it, Message::DeleteTopic(_)));
+        let mut deletions = Vec::new();
+        let mut recoveries = Vec::new();
+        for message in kept {
+            match message {
+                Message::DeleteTopic(_) => deletions.push(message),
+                Message::Recovered(_) => recoveries.push(message),
+                _ => {}
+            }
+        }
+        if self.layout().data_count > 0 {
+            recoveries.push(Message::Recovered(recovered));
+        }
+
         self.outbox.trim(TOPICS, u64::MAX);
         self.outbox.skip_ahead(TOPICS);
-        deletions.iter().for_each(|deletion| self.broadcast(deletion));
+        for deletion in &deletions {
+            self.broadcast(deletion);
+        }
         self.announce_all();
-        recoveries.extend((self.layout().data_count > 0).then_some(Message::Recovered(recovered)));
-        recoveries.iter().for_each(|recovery| self.broadcast(recovery));
+        for recovery in &recoveries {
+            self.broadcast(recovery);
+        }
     }
 
     /// This group's part in [`Message::Recovered`], once it has aborted the transactions that it coordinates.
@@ -207,9 +238,13 @@ impl Queue {
         let layout = self.layout();
         if layout.index < FIRST_DATA_GROUP {
             // The data group may have lost the end of an earlier transaction.
-            let data_groups = layout.all().filter(|other| *other >= FIRST_DATA_GROUP);
-            return data_groups.for_each(|other| _ = self.send(other, &Message::AbortAll));
+            for data_group in layout.all().filter(|other| *other >= FIRST_DATA_GROUP) {
+                self.send(data_group, &Message::AbortAll);
+            }
+            return;
         }
+
+        // Any producer may have had state in the lost entries.
         self.totals.remembered_from = self.totals.remembered_from.max(self.totals.next_producer_id);
         // An emptied group has forgotten its earlier skips. The stream of topics has made as many.
         let skipped = self.outbox.received(TOPICS);
@@ -220,7 +255,7 @@ impl Queue {
         }
     }
 
-    /// Does nothing unless this is the first of several groups.
+    /// Sends a message on the stream of topics. It does nothing unless this is the first of several groups.
     pub(super) fn broadcast(&mut self, message: &Message) {
         if self.totals.layout.is_some_and(|layout| layout.index == 0) {
             self.send(TOPICS, message);
@@ -232,22 +267,28 @@ impl Outbox {
     pub(crate) fn load(view: &dyn StoreView) -> Result<Self, StoreError> {
         let mut outbox = Self::default();
         rows::load(view, tables::OUTBOX, |mut key, Row { end, received, message }| {
-            let number = key.try_get_u32().ok()?;
+            let number = key.try_get_u32().or(Err(Malformed))?;
+            // The counters of a stream have the shorter key, so they come before its messages.
             if key.is_empty() {
                 outbox.streams.insert(number, Stream { end, kept: BTreeMap::new(), received });
-                return Some(());
+                return Ok(());
             }
-            from_stored::<Message>(message.clone()).ok()?;
-            let position = key.try_get_u64().ok()?;
-            (position < outbox.streams.get(&number)?.end).then(|| outbox.keep(number, position, message))
+
+            from_stored::<Message>(message.clone()).or(Err(Malformed))?;
+            let position = key.try_get_u64().or(Err(Malformed))?;
+            if position >= outbox.streams.get(&number).ok_or(Malformed)?.end {
+                return Err(Malformed);
+            }
+            outbox.keep(number, position, message);
+            Ok(())
         })?;
         Ok(outbox)
     }
 
     pub(crate) fn take_rows(&mut self, batch: &mut StoreBatch) {
-        batch
-            .ops
-            .extend(std::mem::take(&mut self.changed_rows).into_iter().map(|(key, row)| (tables::OUTBOX, key, row)));
+        for (key, row) in std::mem::take(&mut self.changed_rows) {
+            batch.ops.push((tables::OUTBOX, key, row));
+        }
     }
 
     pub(crate) fn check_invariants(&self) {
@@ -287,10 +328,12 @@ impl Outbox {
         self.streams.entry(number).or_default().kept.insert(position, message);
     }
 
+    /// Whether the stream keeps any message.
     pub(super) fn keeps(&self, number: u32) -> bool {
         self.streams.get(&number).is_some_and(|stream| !stream.kept.is_empty())
     }
 
+    /// Lists the streams that keep messages.
     fn active(&self) -> impl Iterator<Item = (u32, &Stream)> {
         self.streams.iter().filter(|(_, stream)| !stream.kept.is_empty()).map(|(number, stream)| (*number, stream))
     }
@@ -299,17 +342,20 @@ impl Outbox {
         self.streams.get(&number).map_or(0, |stream| stream.received)
     }
 
-    /// Group 0 only sends on this stream, and the others only receive.
+    /// Returns how many changes of topics this group knows. Group 0 only sends on that stream, and the others only
+    /// receive.
     fn topics_version(&self) -> u64 {
         self.streams.get(&TOPICS).map_or(0, |stream| stream.end.max(stream.received))
     }
 }
 
 impl Stream {
+    /// Returns the position of the oldest kept message, or the end if there is none.
     fn first(&self) -> u64 {
         self.kept.keys().next().copied().unwrap_or(self.end)
     }
 
+    /// Returns the key and the row of the stream's counters.
     fn row(&self, number: u32) -> (Bytes, Option<Bytes>) {
         let row = Row { end: self.end, received: self.received, message: Bytes::new() };
         (Bytes::copy_from_slice(&number.to_be_bytes()), Some(rows::encode(&row)))
@@ -322,7 +368,7 @@ fn message_key(stream: u32, position: u64) -> Bytes {
 
 /// The stream from group 0 to all others.
 pub(crate) const TOPICS: u32 = u32::MAX;
-/// More messages and topics than lost entries can have made.
+/// How far a recovery skips ahead: more messages and topics than lost entries can have made.
 const SKIP: u64 = 1 << 32;
 const OUTBOX_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 16 << 20 };
 const MESSAGE_OVERHEAD_BYTES: usize = 256;

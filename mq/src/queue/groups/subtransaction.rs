@@ -1,4 +1,8 @@
-//! What a transaction across stores has decided for one group. The group applies it in one entry, and cannot refuse it.
+//! A *subtransaction*: what a transaction across stores has decided for one group. The group applies it in one entry,
+//! and cannot refuse it.
+//!
+//! Group 0 builds it with a [`Packer`], and applies it at once or sends it as a message. The receiver keeps the
+//! resulting offsets in [`Arrivals`], where the waiting client finds them.
 //!
 //! A topic is named by its number, so that nothing reaches a later topic of the same name.
 
@@ -9,6 +13,7 @@ use crate::consumer_group::Coordinator;
 use crate::wire::{DecodeError, Reader, Wire, Writer, messages};
 use crate::{Batch, Queue, Record};
 
+/// The records and the committed offsets for one group.
 #[derive(Default)]
 pub(crate) struct Subtransaction {
     appends: Vec<Append>,
@@ -22,6 +27,7 @@ struct Append {
 }
 
 messages! {
+    /// One offset of a consumer group.
     pub(crate) struct Commit {
         consumer_group: String,
         topic: u64,
@@ -31,15 +37,20 @@ messages! {
 }
 
 impl Subtransaction {
-    /// Returns the offset of each record, or `None` if its topic is gone.
+    /// Appends the records and commits the offsets. Returns the offset of each record, or `None` if its topic is gone.
     pub(crate) fn apply(self, queue: &mut Queue, consumer_groups: &mut Coordinator, now_ms: u64) -> Vec<Option<i64>> {
         let mut offsets = Vec::new();
         for Append { topic, partition, batch } in self.appends {
-            let place = queue.topics.by_number(topic).and_then(|topic| {
-                Some((topic.partition(partition).ok()?, topic.settings.append_time(queue.day_ms(now_ms))))
-            });
-            let base = place.map(|(id, append_time_ms)| queue.push_at(id, batch.view(), append_time_ms).base_offset);
-            offsets.extend((0..=batch.view().last_offset_delta()).map(|delta| Some(base? + i64::from(delta))));
+            let deltas = 0..=batch.view().last_offset_delta();
+            if let Some(topic) = queue.topics.by_number(topic)
+                && let Ok(id) = topic.partition(partition)
+            {
+                let append_time_ms = topic.settings.append_time(queue.day_ms(now_ms));
+                let base_offset = queue.push_at(id, batch.view(), append_time_ms).base_offset;
+                offsets.extend(deltas.map(|delta| Some(base_offset + i64::from(delta))));
+            } else {
+                offsets.extend(deltas.map(|_| None));
+            }
         }
         for Commit { consumer_group, topic, partition, offset } in self.commits {
             if let Some(topic) = queue.topics.by_number(topic) {
@@ -64,9 +75,9 @@ pub(crate) struct Packer {
     subtransaction: Subtransaction,
     /// The topic and partition of `records`.
     target: (u64, i32),
-    /// They have one timestamp.
+    /// The records of the next batch. They have one timestamp.
     records: Vec<Record>,
-    /// At least their encoded size.
+    /// An upper bound on the encoded size of `records`.
     bytes: usize,
 }
 
@@ -76,7 +87,8 @@ impl Packer {
         if target != self.target || HEADER_BYTES + self.bytes + bytes > batch_bytes_max {
             self.end_batch();
         }
-        (self.target, self.bytes) = (target, self.bytes + bytes);
+        self.target = target;
+        self.bytes += bytes;
         self.records.push(record);
     }
 
@@ -101,7 +113,8 @@ impl Packer {
 
 /// The offsets that the records of the newest subtransactions got, by position. It is no part of the replicated state.
 ///
-/// A replica cannot keep only what its own clients wait for: it may apply a subtransaction before the entry that sent it.
+/// A replica cannot keep only what its own clients wait for: it may apply a subtransaction before the entry that sent
+/// it.
 #[derive(Debug, Default)]
 pub(crate) struct Arrivals {
     offsets: BTreeMap<u64, Vec<Option<i64>>>,
@@ -115,7 +128,9 @@ impl Arrivals {
 
     fn remember(&mut self, position: u64, offsets: Vec<Option<i64>>) {
         self.records += offsets.len();
-        self.offsets.extend((!offsets.is_empty()).then_some((position, offsets)));
+        if !offsets.is_empty() {
+            self.offsets.insert(position, offsets);
+        }
         while (self.records > ARRIVED_RECORDS_MAX || self.offsets.len() > ARRIVED_SUBTRANSACTIONS_MAX)
             && let Some((_, oldest)) = self.offsets.pop_first()
         {
@@ -137,7 +152,8 @@ impl Wire for Subtransaction {
 
 impl Wire for Append {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let (topic, partition) = (reader.read()?, reader.read()?);
+        let topic = reader.read()?;
+        let partition = reader.read()?;
         let batch = Batch::split(reader.read()?)
             .next()
             .ok_or(DecodeError::Malformed("a subtransaction has a truncated batch"))?;
@@ -153,6 +169,6 @@ impl Wire for Append {
 
 /// What a record can take in addition if it is not the first of its batch.
 const OFFSET_DELTA_BYTES_MAX: usize = 5;
-/// Together about 2 MiB. A client asks within milliseconds.
+/// With the next limit, it keeps [`Arrivals`] at about 2 MiB. A client asks within milliseconds.
 const ARRIVED_RECORDS_MAX: usize = 64 << 10;
 const ARRIVED_SUBTRANSACTIONS_MAX: usize = 8 << 10;

@@ -32,8 +32,8 @@ impl Replica {
         };
         let (result, mut batch) = (step(all, &mut self.transactions), StoreBatch::default());
         self.queue.take_rows(&mut batch);
-        self.queue.store.0.commit(batch).unwrap();
-        self.queue = Queue::load(self.queue.store.0.clone()).unwrap();
+        self.queue.store.rows.commit(batch).unwrap();
+        self.queue = Queue::load(self.queue.store.rows.clone()).unwrap();
         self.rows.extend(std::mem::take(&mut self.transactions).take_rows());
         for (key, row) in &self.rows {
             row.iter().for_each(|row| self.transactions.load_row(key, row).unwrap());

@@ -8,8 +8,8 @@
 //!               │                               ├─ reject, or release of the last delivery ─▶ done, and a dead letter
 //!               └─ marker, aborted, gone ─▶ done └─ the last lock ends ─▶ exhausted ─────────▶ done, and a dead letter
 //! ```
-//! The state is part of the [`Queue`](crate::Queue). A group's members and settings are in the group of its name, and
-//! its progress in a partition is in the group of that partition.
+//! The state is part of the [`Queue`](crate::Queue). With several groups, a share group's members and settings are in
+//! the group that its name selects. Its progress in a partition, a *window*, is in the group of that partition.
 //!
 //! 1. The state depends only on the [`Op`]s and their log times. Locks end by log time, so no timer is needed.
 //! 2. A record has at most one lock that has not ended, and only its holder can acknowledge the record.
@@ -17,9 +17,9 @@
 //! 4. Applying reads no records. The proposer reads them, and logs what it has found.
 //! 5. Every member gets every partition of its topics, so membership has no effect on records.
 //!
-//! To serve a consumer, the embedder asks for an [`outlook`], which changes nothing.
+//! To serve a consumer, the embedder asks for an [`Outlook`], which changes nothing.
 //! It logs the [`Claim`]s that result, and sends the records that [`Op::Acquire`] has locked. It logs acknowledgements
-//! as [`Op::Settle`], and repeats that with [`copies`] until no [`Rest`] is left.
+//! as [`Op::Settle`], and repeats that with [`Copies`] until no [`Rest`] is left.
 
 mod members;
 mod offer;
@@ -34,7 +34,7 @@ mod window;
 use std::collections::BTreeSet;
 
 pub use self::members::are_valid_ids;
-pub use self::offer::{CopyPlan, Offer, OfferPlan, Outlook, Poll, copies, outlook};
+pub use self::offer::{CopyPlan, Offer, OfferPlan, Outlook, Poll};
 pub use self::op::{
     Ack, Acquire, Claim, Configure, Copies, Heartbeat, Holder, Op, Partition, Piece, Query, Rest, Settle, Settlement,
     ShareReply, Start, Verdict,
@@ -58,15 +58,13 @@ impl Queue {
         }
         self.shares.expire_members(now_ms);
         match op {
-            Op::Heartbeat(heartbeat) => {
-                members::share_heartbeat(self, heartbeat, now_ms).unwrap_or_else(ShareReply::Code)
-            }
+            Op::Heartbeat(heartbeat) => self.share_heartbeat(heartbeat, now_ms).unwrap_or_else(ShareReply::Code),
             Op::Configure(configure) => ShareReply::Code(self.shares.configure(configure).into()),
             Op::Reset(reset) => ShareReply::Code(self.reset_share(reset).into()),
             Op::Delete(id) => ShareReply::Code(self.delete_share(id).into()),
             Op::Start(start) => ShareReply::Code(self.start_share(start).into()),
-            Op::Acquire(acquire) => ShareReply::Acquired(settle::acquire(self, acquire, now_ms)),
-            Op::Settle(settle) => ShareReply::Settled(settle::settle(self, settle, now_ms)),
+            Op::Acquire(acquire) => ShareReply::Acquired(self.acquire_records(acquire, now_ms)),
+            Op::Settle(settle) => ShareReply::Settled(self.settle_records(settle, now_ms)),
         }
     }
 
@@ -77,7 +75,8 @@ impl Queue {
             Query::Settings(id) => {
                 ShareReply::Settings(settings.get(id).cloned().unwrap_or_default(), share_groups.contains_key(id))
             }
-            Query::Describe(id, now_ms) => members::describe_share(self, id, *now_ms)
+            Query::Describe(id, now_ms) => self
+                .describe_share(id, *now_ms)
                 .map_or(ShareReply::Code(ErrorCode::GROUP_ID_NOT_FOUND), ShareReply::Described),
             Query::List(now_ms) => {
                 let listed = share_groups.iter().map(|(id, share_group)| ListedGroup {
@@ -118,11 +117,13 @@ impl Queue {
         }
     }
 
+    /// Looks up a partition. Returns `None` unless it exists and is in this group.
     fn place_of(&self, (topic_id, index): Partition) -> Option<Place> {
         let name = self.topic_by_id(topic_id)?.name;
         Some(Place { offsets: self.offsets(&name, index)?, name: (name, index) })
     }
 
+    /// Gives the share group a window in each of the partitions in which it has none.
     fn start_share(&mut self, Start { group_id, starts }: &Start) -> Result<(), ErrorCode> {
         for (partition, offset) in starts {
             let new = self.place_of(*partition).filter(|place| self.shares.window(group_id, place).is_none());
@@ -135,8 +136,9 @@ impl Queue {
         Ok(())
     }
 
+    /// Sets the start offsets here, and sends them to the other groups.
     fn reset_share(&mut self, reset: &Reset) -> Result<(), ErrorCode> {
-        // As in Kafka, setting offsets creates the group.
+        // As in Kafka, setting offsets creates the share group.
         if !reset.starts.is_empty() {
             self.shares.create(&reset.group_id)?;
         }
@@ -146,6 +148,7 @@ impl Queue {
         Ok(())
     }
 
+    /// Removes a share group without members here, and tells the other groups.
     fn delete_share(&mut self, id: &str) -> Result<(), ErrorCode> {
         self.shares.check_empty(id)?;
         self.shares.share_groups.remove(id);
@@ -156,9 +159,12 @@ impl Queue {
     }
 
     fn send_to_others(&mut self, message: &Message) {
-        self.layout().others().for_each(|other| _ = self.send(other, message));
+        for other in self.layout().others() {
+            self.send(other, message);
+        }
     }
 
+    /// Lists the share group's start offset and lag in each of this group's partitions.
     fn share_offsets(&self, group_id: &str) -> Vec<ShareOffsetsTopic> {
         let mut topics = Vec::<ShareOffsetsTopic>::new();
         for ((name, index), window) in self.shares.windows.get(group_id).into_iter().flatten() {

@@ -1,6 +1,10 @@
-//! What a proposer reads before it logs an operation: records to acquire, and copies for dead letters.
+//! What a member reads before it logs an operation of a share group: records to acquire, and copies for dead letters.
 //!
-//! Any replica can do this. One that lags only proposes what has no effect.
+//! ```text
+//! Poll ─ share_outlook ─▶ Outlook ─ finish its plan ─▶ Offer: batches, and a Claim for the log
+//! ```
+//! Applying an operation reads no records, so the claim says which offsets have some. A *vacancy* is a range of offsets
+//! that are available for delivery. Any replica can do these reads. One that lags only proposes what has no effect.
 
 use std::ops::Range;
 
@@ -8,7 +12,7 @@ use bytes::Bytes;
 
 use super::op::{Claim, Copies, Partition, Piece};
 use super::settings::Rules;
-use super::settle::{LETTERS_MAX, dead_letter_partitions};
+use super::settle::LETTERS_MAX;
 use super::state::Place;
 use super::window::{State, Window};
 use crate::wire::AcquiredRecords;
@@ -22,15 +26,15 @@ use crate::{
 pub struct Poll {
     /// The share group.
     pub group_id: String,
-    /// The group's settings.
+    /// The share group's settings.
     pub rules: Rules,
-    /// They use up the limits in this order. Those that the group does not hold are ignored.
+    /// The partitions, which use up the limits in this order. Those of other groups are ignored.
     pub partitions: Vec<Partition>,
-    /// For all partitions together.
+    /// The most records, for all partitions together.
     pub records_max: usize,
     /// Whether `records_max` may be exceeded to finish a batch.
     pub whole_batches: bool,
-    /// For all partitions together. The first batch may exceed it.
+    /// The size limit for all partitions together. The first batch may exceed it.
     pub bytes_max: usize,
     /// An estimate of the log time.
     pub now_ms: u64,
@@ -39,9 +43,9 @@ pub struct Poll {
 /// What a [`Poll`] finds. If `plan` is empty and nothing is unstarted or exhausted, there is nothing to log.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Outlook {
-    /// These need an [`Op::Start`](super::Op::Start).
+    /// The partitions that need an [`Op::Start`](super::Op::Start).
     pub unstarted: Vec<Partition>,
-    /// These need an [`Op::Settle`](super::Op::Settle) without acknowledgements.
+    /// The partitions that need an [`Op::Settle`](super::Op::Settle) without acknowledgements.
     pub exhausted: Vec<Partition>,
     /// The ends of the partitions in which a new record could be delivered at once.
     pub idle: Vec<FetchPartition>,
@@ -63,7 +67,7 @@ pub struct OfferPlan {
 /// Records that a consumer can get.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Offer {
-    /// It has no pieces if earlier partitions have used up the limits.
+    /// What to log. It has no pieces if earlier partitions have used up the limits.
     pub claim: Claim,
     batches: Vec<Batch>,
 }
@@ -79,58 +83,78 @@ pub struct CopyPlan {
 #[derive(Clone, Debug, PartialEq)]
 struct Vacancies {
     partition: Partition,
-    /// In ascending order, each with whether its records must be delivered one at a time.
+    /// The vacancies in ascending order, each with whether its records must be delivered one at a time.
     ranges: Vec<(Range<i64>, bool)>,
 }
 
-/// Finds what a consumer can get now, in time linear in the number of partitions and spans.
-pub fn outlook(queue: &Queue, poll: &Poll) -> Outlook {
-    let Poll { group_id, rules, now_ms, records_max, .. } = poll;
-    let (mut unstarted, mut exhausted, mut idle, mut vacancies) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-    let mut fetch = Fetch { bytes_max: poll.bytes_max, read_committed: rules.read_committed, ..Fetch::default() };
-    let can_settle = rules.dead_letter_topic.is_empty() || dead_letter_partitions(queue, rules).is_some();
-    let (mut next_expiry_ms, mut wanted) = (None, *records_max as i64);
-    for &partition in &poll.partitions {
-        let Some(place) = queue.place_of(partition) else { continue };
-        let Some(window) = queue.shares.window(group_id, &place) else {
-            unstarted.push(partition);
-            continue;
-        };
-        let with = |state| window.stored().filter(move |(_, span)| span.state(rules, *now_ms) == state);
-        next_expiry_ms = with(State::Locked).map(|(_, span)| span.locked_until_ms).chain(next_expiry_ms).min();
-        exhausted.extend(with(State::Exhausted).next().filter(|_| can_settle).map(|_| partition));
-        let Place { name: (topic, index), offsets } = &place;
-        let (stable_offset, record_bytes) = queue.stable_offset_and_record_bytes(topic, *index);
-        let end = if rules.read_committed { stable_offset } else { offsets.end };
-        let limit = window.limit(rules, queue.shares.has_room(group_id));
-        let at = |offset, bytes_max| FetchPartition { topic: topic.clone(), partition: *index, offset, bytes_max };
-        let ranges = available(window, end, poll);
-        match ranges.first().map(|(first, _)| first.start) {
-            Some(first) if first < limit && wanted > 0 => {
-                let count = ranges.iter().map(|(it, _)| (it.end.min(limit) - it.start).max(0)).sum::<i64>();
-                let bytes = record_bytes.saturating_mul(2 * count.min(wanted) as usize).max(READ_BYTES_MIN);
-                fetch.partitions.push(at(first.max(offsets.start), bytes));
-                vacancies.push(Vacancies { partition, ranges });
-                wanted -= count;
+impl Queue {
+    /// Finds what a consumer of a share group can get now, in time linear in the number of partitions and spans.
+    pub(crate) fn share_outlook(&self, poll: &Poll) -> Outlook {
+        let Poll { group_id, rules, now_ms, .. } = poll;
+        let can_settle = rules.dead_letter_topic.is_empty() || self.dead_letter_partitions(rules).is_some();
+        let mut unstarted = Vec::new();
+        let mut exhausted = Vec::new();
+        let mut idle = Vec::new();
+        let mut vacancies = Vec::new();
+        let mut next_expiry_ms = None;
+        let mut fetch = Fetch { bytes_max: poll.bytes_max, read_committed: rules.read_committed, ..Fetch::default() };
+        let mut wanted = poll.records_max as i64;
+
+        for &partition in &poll.partitions {
+            let Some(place) = self.place_of(partition) else { continue };
+            let Some(window) = self.shares.window(group_id, &place) else {
+                unstarted.push(partition);
+                continue;
+            };
+            let with = |state| window.stored().filter(move |(_, span)| span.state(rules, *now_ms) == state);
+            next_expiry_ms = with(State::Locked).map(|(_, span)| span.locked_until_ms).chain(next_expiry_ms).min();
+            // Without a usable dead-letter topic, each poll would log a settlement that fails.
+            if can_settle && with(State::Exhausted).next().is_some() {
+                exhausted.push(partition);
             }
-            None if end < limit => idle.push(at(end, 0)),
-            _ => {}
+
+            let Place { name: (topic, index), offsets } = &place;
+            let (stable_offset, record_bytes) = self.stable_offset_and_record_bytes(topic, *index);
+            let end = if rules.read_committed { stable_offset } else { offsets.end };
+            let limit = window.limit(rules, self.shares.has_room(group_id));
+            let at = |offset, bytes_max| FetchPartition { topic: topic.clone(), partition: *index, offset, bytes_max };
+            let ranges = available(window, end, poll);
+            match ranges.first().map(|(first, _)| first.start) {
+                Some(first) if first < limit && wanted > 0 => {
+                    let count = ranges.iter().map(|(it, _)| (it.end.min(limit) - it.start).max(0)).sum::<i64>();
+                    let bytes = record_bytes.saturating_mul(2 * count.min(wanted) as usize).max(READ_BYTES_MIN);
+                    fetch.partitions.push(at(first.max(offsets.start), bytes));
+                    vacancies.push(Vacancies { partition, ranges });
+                    wanted -= count;
+                }
+                None if end < limit => idle.push(at(end, 0)),
+                // The window is full, or earlier partitions have enough records.
+                _ => {}
+            }
         }
+
+        let plan = OfferPlan {
+            fetch: self.fetch(&fetch),
+            vacancies,
+            records_max: poll.records_max,
+            whole_batches: poll.whole_batches,
+        };
+        Outlook { unstarted, exhausted, idle, next_expiry_ms, plan }
     }
-    let (fetch, records_max, whole_batches) = (queue.fetch(&fetch), *records_max, poll.whole_batches);
-    let plan = OfferPlan { fetch, vacancies, records_max, whole_batches };
-    Outlook { unstarted, exhausted, idle, next_expiry_ms, plan }
+
+    /// Reads records for the [`Rest`](super::Rest) of a settlement.
+    pub(crate) fn share_copies(&self, partition: Partition, offsets: &[Range<i64>]) -> CopyPlan {
+        let wanted: Vec<_> = offsets.iter().cloned().flatten().take(LETTERS_MAX).collect();
+        // For an unknown partition the name is empty, so the fetch has the error.
+        let Place { name: (topic, index), offsets } = self.place_of(partition).unwrap_or_default();
+        let offset = wanted.first().map_or(offsets.start, |first| offsets.start.max(*first));
+        let partitions = vec![FetchPartition { topic, partition: index, offset, bytes_max: COPIES_BYTES_MAX }];
+        CopyPlan { fetch: self.fetch(&Fetch { partitions, bytes_max: COPIES_BYTES_MAX, ..Fetch::default() }), wanted }
+    }
 }
 
-/// Reads records for the [`Rest`](super::Rest) of a settlement.
-pub fn copies(queue: &Queue, partition: Partition, offsets: &[Range<i64>]) -> CopyPlan {
-    let wanted: Vec<_> = offsets.iter().cloned().flatten().take(LETTERS_MAX).collect();
-    let ((topic, index), start) = queue.place_of(partition).map(|it| (it.name, it.offsets.start)).unwrap_or_default();
-    let offset = wanted.first().map_or(start, |first| start.max(*first));
-    let partitions = vec![FetchPartition { topic, partition: index, offset, bytes_max: COPIES_BYTES_MAX }];
-    CopyPlan { fetch: queue.fetch(&Fetch { partitions, bytes_max: COPIES_BYTES_MAX, ..Fetch::default() }), wanted }
-}
-
+/// Lists the vacancies below `end`, each with whether its records must be delivered one at a time.
+///
 /// As in Kafka, a record is alone in its last delivery, so that it does not fail for another record's fault.
 fn available(window: &Window, end: i64, Poll { rules, now_ms, .. }: &Poll) -> Vec<(Range<i64>, bool)> {
     let spans = window.spans(0..end).filter(|(_, span)| span.state(rules, *now_ms) == State::Available);
@@ -169,16 +193,19 @@ impl Vacancies {
         let mut offer = Offer { claim: Claim { partition: self.partition, pieces: Vec::new() }, batches: Vec::new() };
         let mut filter = CommittedFilter::new(fetched.aborted.iter().map(|it| (it.producer_id, it.first_offset)));
         let mut offset = fetched.log_start_offset;
-        self.within(0..offset).for_each(|(offsets, _)| offer.push(offsets, false));
+        self.claim_gap(0..offset, &mut offer);
         // The fetch began at the first vacancy, so whatever is missing before a batch is a gap.
         for batch in fetched.batches() {
             if *left <= 0 || offer.claim.pieces.len() >= PIECES_MAX {
                 break;
             }
-            let (runs, end) = (if filter.accepts(&batch) { runs(&batch) } else { Vec::new() }, batch.end_offset());
+            // Markers and aborted batches have nothing to deliver.
+            let runs = if filter.accepts(&batch) { runs(&batch) } else { Vec::new() };
+            let end = batch.end_offset();
             offer.batches.push(batch);
+            // The empty run at the end claims the gap after the last record.
             for run in runs.into_iter().chain(std::iter::once(end..end)) {
-                self.within(offset..run.start).for_each(|(offsets, _)| offer.push(offsets, false));
+                self.claim_gap(offset..run.start, &mut offer);
                 for (offsets, is_alone) in self.within(run.start.max(offset)..run.end) {
                     let has_records = offer.claim.pieces.iter().any(|piece| piece.has_records);
                     if (is_alone && has_records) || offer.claim.pieces.len() >= PIECES_MAX {
@@ -198,6 +225,14 @@ impl Vacancies {
         offer
     }
 
+    /// Claims the available ones among offsets without records, so that they become done.
+    fn claim_gap(&self, gap: Range<i64>, offer: &mut Offer) {
+        for (offsets, _) in self.within(gap) {
+            offer.push(offsets, false);
+        }
+    }
+
+    /// Lists the parts of the vacancies that lie in `offsets`.
     fn within(&self, offsets: Range<i64>) -> impl Iterator<Item = (Range<i64>, bool)> {
         let later = self.ranges.iter().skip(self.ranges.partition_point(|(range, _)| range.end <= offsets.start));
         let clipped =
@@ -210,13 +245,16 @@ impl Vacancies {
 fn runs(batch: &Batch) -> Vec<Range<i64>> {
     let whole = batch.base_offset()..batch.end_offset();
     let is_compacted = i64::from(batch.view().count()) < whole.end - whole.start;
-    let Some(Ok(inflated)) = is_compacted.then(|| batch.view().inflate()) else { return vec![whole] };
+    if !is_compacted {
+        return vec![whole];
+    }
+    let Ok(inflated) = batch.view().inflate() else { return vec![whole] };
     let runs = inflated.records().map(|record| record.map(|it| it.offset..it.offset + 1));
     runs.collect::<Result<_, _>>().unwrap_or_else(|_| vec![whole])
 }
 
 impl Offer {
-    /// Returns the size of the batches that it keeps in memory.
+    /// Returns the size of the batches that the offer keeps in memory.
     pub fn bytes(&self) -> usize {
         self.batches.iter().map(|batch| batch.bytes().len()).sum()
     }
@@ -230,6 +268,7 @@ impl Offer {
         self.batches.iter().filter(is_needed).map(|batch| batch.bytes().clone()).collect()
     }
 
+    /// Adds offsets to the claim, and joins them with the last piece if it is of the same kind.
     fn push(&mut self, offsets: Range<i64>, has_records: bool) {
         let pieces = &mut self.claim.pieces;
         match pieces.last_mut().filter(|last| last.offsets.end == offsets.start && last.has_records == has_records) {
@@ -256,8 +295,11 @@ impl Plan for CopyPlan {
     }
 }
 
+/// Copies the wanted records, each into a batch of its own. A record that is gone or too large gets an empty copy.
 fn copy(fetched: &Fetched, wanted: &[i64]) -> Result<Copies, QueueError> {
-    let (mut copies, mut bytes, mut wanted) = (Copies::new(), 0, wanted.iter().copied().peekable());
+    let mut copies = Copies::new();
+    let mut bytes = 0;
+    let mut wanted = wanted.iter().copied().peekable();
     while let Some(offset) = wanted.next_if(|offset| *offset < fetched.log_start_offset) {
         copies.insert(offset, Bytes::new());
     }
@@ -289,5 +331,5 @@ fn copy(fetched: &Fetched, wanted: &[i64]) -> Result<Copies, QueueError> {
 const READ_BYTES_MIN: usize = 64 << 10;
 /// Bounds the size of a claim.
 const PIECES_MAX: usize = 1_000;
-/// One more record may follow, so an entry has at most 2 MiB of copies.
+/// Copying stops at this size. One more record may follow, so an entry has at most 2 MiB of copies.
 const COPIES_BYTES_MAX: usize = 1 << 20;

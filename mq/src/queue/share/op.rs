@@ -1,4 +1,8 @@
-//! What share groups are asked and what they answer.
+//! The operations and queries of share groups, their replies, and their encoding in the log.
+//!
+//! A consumer *acquires* records, which locks them, and *settles* them with a verdict. A record that is rejected or has
+//! used up its deliveries *fails*, and may get a *dead letter* in another topic. `group_id` always names the share
+//! group.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -16,17 +20,20 @@ use crate::wire::{
 pub type Partition = (u128, i32);
 
 /// A change of one share group. It goes through the log.
+///
+/// The first four belong in the group that the share group's name selects, and the others in the group of their
+/// partitions.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Op {
-    /// Joins, leaves or continues. Like the next three, it belongs in the group of the group's name.
+    /// Joins, leaves or continues.
     Heartbeat(Heartbeat),
-    /// Changes settings. The group need not exist.
+    /// Changes settings. The share group need not exist.
     Configure(Configure),
-    /// Sets or removes start offsets of a group without members, in all groups.
+    /// Sets or removes start offsets of a share group without members, in all groups.
     Reset(Reset),
-    /// Removes a group without members, and its progress in all groups. Its settings stay.
+    /// Removes a share group without members, and its progress in all groups. Its settings stay.
     Delete(String),
-    /// Begins to consume partitions. Like the next two, it belongs in the group of its partitions.
+    /// Begins to consume partitions.
     Start(Start),
     /// Locks records for a consumer.
     Acquire(Acquire),
@@ -48,10 +55,10 @@ messages! {
         edits: BTreeMap<String, Option<String>>,
     }
 
-    /// It has no effect on a partition that has a start offset.
+    /// The offsets at which a share group begins. It has no effect on a partition that has a start offset.
     pub struct Start {
         group_id: String,
-        /// -1 is the end of the partition.
+        /// The offset for each partition. -1 is the end of the partition.
         starts: BTreeMap<Partition, i64>,
     }
 
@@ -83,10 +90,10 @@ messages! {
         ends_session: bool,
         settlements: Vec<Settlement>,
     }
-    /// Without acknowledgements, it settles the partition's exhausted records.
+    /// The acknowledgements for one partition. Without any, it settles the partition's exhausted records.
     pub struct Settlement {
         partition: Partition,
-        /// In ascending order. If the holder lacks one of the locks, none has an effect.
+        /// The verdicts in ascending order. If the holder lacks one of the locks, none has an effect.
         acks: Vec<Ack>,
         copies: Copies,
     }
@@ -108,12 +115,12 @@ pub struct Holder {
 /// What a consumer says about a record. The numbers are the protocol's.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Verdict {
-    /// It is processed.
+    /// The record is processed.
     #[default]
     Accept = 1,
-    /// It may be delivered again.
+    /// The record may be delivered again.
     Release = 2,
-    /// It cannot be processed.
+    /// The record cannot be processed.
     Reject = 3,
     /// The lock starts again.
     Renew = 4,
@@ -131,15 +138,15 @@ pub struct Rest {
 /// A question that any replica answers from its own state.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Query {
-    /// The settings of a group.
+    /// The settings of a share group or consumer group.
     Settings(String),
-    /// The members of a group at this time, in ms since 1970.
+    /// The members of a share group at this log time.
     Describe(String, u64),
-    /// This group's groups at this time.
+    /// The share groups that this group coordinates, with their states at this log time.
     List(u64),
-    /// The names of this group's groups that exist or have settings.
+    /// The ids for which this group has a share group or settings.
     Names,
-    /// The start offsets and lags of a group in this group's partitions.
+    /// The start offsets and lags of a share group in this group's partitions.
     Offsets(String),
 }
 
@@ -155,20 +162,20 @@ pub enum ShareReply {
     /// One result for each settlement. `INVALID_CONFIG` means that the dead-letter topic has refused a record, which
     /// keeps its lock. The other acknowledgements have taken effect then.
     Settled(Vec<Result<Rest, ErrorCode>>),
-    /// With whether the group exists.
+    /// The settings, and whether the share group exists.
     Settings(GroupSettings, bool),
-    /// For [`Query::Describe`].
+    /// Answers [`Query::Describe`].
     Described(DescribedShareGroup),
-    /// Sorted by id.
+    /// The share groups, sorted by id.
     Listed(Vec<ListedGroup>),
-    /// Sorted.
+    /// The ids, sorted.
     Names(Vec<String>),
-    /// Sorted by name and index.
+    /// The offsets, sorted by topic and index.
     Offsets(Vec<ShareOffsetsTopic>),
 }
 
 impl Op {
-    /// Returns the group that the operation changes.
+    /// Returns the id of the share group that the operation changes.
     pub fn group_id(&self) -> &str {
         match self {
             Self::Heartbeat(Heartbeat { request: ShareGroupHeartbeatRequest { group_id, .. }, .. })
@@ -181,7 +188,7 @@ impl Op {
         }
     }
 
-    /// Returns whether it can send messages to other groups. Do not apply it while the outbox is full.
+    /// Returns whether the operation can send messages to other groups. Do not apply it while the outbox is full.
     pub const fn may_send(&self) -> bool {
         match self {
             Self::Settle(settle) => !settle.rules.dead_letter_topic.is_empty(),
@@ -189,7 +196,7 @@ impl Op {
         }
     }
 
-    /// Returns whether it can append dead letters.
+    /// Returns whether the operation can append dead letters.
     pub fn may_append(&self) -> bool {
         let Self::Settle(Settle { rules, settlements, .. }) = self else { return false };
         let is_ready = |it: &Settlement| !rules.copies_records || !it.copies.is_empty();
@@ -211,16 +218,16 @@ impl Op {
 }
 
 impl Settlement {
-    /// Returns whether it can make a record fail. A release does that after the last delivery.
+    /// Returns whether the settlement can make a record fail. A release does that after the last delivery.
     pub fn may_fail(&self) -> bool {
         self.acks.is_empty() || self.acks.iter().any(|ack| matches!(ack.verdict, Verdict::Release | Verdict::Reject))
     }
 }
 
 impl Holder {
-    /// `session` is a random number that the member keeps until it loses its connection.
+    /// Identifies a member in one session. `session` is a random number that it keeps until it loses its connection.
     pub fn new(member_id: &str, session: u64) -> Self {
-        // FNV-1a. Members of one group can use each other's ids anyway, so a chosen collision gains nothing.
+        // FNV-1a. Members of one share group can use each other's ids anyway, so a chosen collision gains nothing.
         let step = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
         Self { member: member_id.bytes().fold(0xcbf2_9ce4_8422_2325, step), session }
     }
@@ -234,8 +241,10 @@ impl Ack {
     pub fn parse(batches: &[AcknowledgementBatch]) -> Result<Vec<Self>, ErrorCode> {
         let mut acks = Vec::<Self>::new();
         for AcknowledgementBatch { first_offset, last_offset, acknowledge_types: types } in batches {
-            let (mut first, end) = (*first_offset, last_offset.saturating_add(1));
+            let mut first = *first_offset;
+            let end = last_offset.saturating_add(1);
             let is_ordered = (acks.last().map_or(0, |last| last.offsets.end)..end).contains(&first);
+            // One type covers the whole batch. Otherwise each offset has its own.
             if !is_ordered || (types.len() != 1 && types.len() as i64 != end - first) {
                 return Err(ErrorCode::INVALID_REQUEST);
             }
@@ -324,7 +333,7 @@ impl<A: Wire, B: Wire> Wire for (A, B) {
     }
 }
 
-/// The consumer has found no record at the offset.
+/// The type that a consumer sends if it has found no record at the offset.
 const GAP: i8 = 0;
 
 /// Records by their offsets, each as an uncompressed batch. One that is gone or too large is empty.

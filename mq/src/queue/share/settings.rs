@@ -1,4 +1,7 @@
 //! The settings of a share group or a consumer group, with Kafka's names, notation and defaults.
+//!
+//! Both kinds share one namespace and one list of settings, which the queue keeps with the share groups. Only overrides
+//! are stored, as text. [`Rules`] are the parsed settings that an operation on records needs.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -13,13 +16,13 @@ pub enum GroupSetting {
     CopiesRecords,
     /// Where failed records go. If it is empty, they are dropped.
     DeadLetterTopic,
-    /// Where the group begins in a partition: `earliest`, `latest`, or `by_duration:` and an ISO 8601 duration.
+    /// Where the share group begins in a partition: `earliest`, `latest`, or `by_duration:` and an ISO 8601 duration.
     OffsetReset,
     /// A record fails after this many deliveries.
     DeliveriesMax,
     /// How often members send a heartbeat.
     HeartbeatMs,
-    /// `read_uncommitted` or `read_committed`.
+    /// Whether aborted records are delivered: `read_uncommitted` or `read_committed`.
     Isolation,
     /// How far deliveries can be ahead of a partition's oldest unfinished record.
     WindowMax,
@@ -31,18 +34,18 @@ pub enum GroupSetting {
     SessionMs,
     /// Like `HeartbeatMs`, for a consumer group with `group.protocol=consumer`.
     ConsumerHeartbeatMs,
-    /// Like `SessionMs`, for the same.
+    /// Like `SessionMs`, for a consumer group with `group.protocol=consumer`.
     ConsumerSessionMs,
-    /// It tunes a part of Kafka that the queue does not have. It is stored and has no effect.
+    /// A setting for a part of Kafka that the queue does not have. It is stored and has no effect.
     Stored {
-        /// See [`GroupSetting::name`].
+        /// Kafka's name for the setting.
         name: &'static str,
         /// A setting whose default is a number takes only numbers.
         default: &'static str,
     },
 }
 
-/// What a group overrides, by name.
+/// The settings that one share group or consumer group overrides, by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupSettings(pub(super) BTreeMap<String, String>);
 
@@ -60,7 +63,7 @@ messages! {
 }
 
 impl GroupSetting {
-    /// Ordered by name.
+    /// All settings, ordered by name.
     pub const ALL: [Self; 21] = [
         Self::Stored { name: "consumer.assignment.interval.ms", default: "1000" },
         Self::ConsumerHeartbeatMs,
@@ -127,7 +130,7 @@ impl GroupSetting {
         value.ok_or_else(|| SettingError { name: self.name(), expected: expected.into() })
     }
 
-    /// Replicas must agree on the defaults, so they never change.
+    /// Returns Kafka's name and default. Replicas must agree on the defaults, so they never change.
     const fn name_and_default(self) -> (&'static str, &'static str) {
         match self {
             Self::CopiesRecords => ("errors.deadletterqueue.copy.record.enable", "false"),
@@ -171,7 +174,7 @@ impl GroupSettings {
         }
     }
 
-    /// Returns where the group begins in a new partition.
+    /// Returns where the share group begins in a new partition.
     pub fn first_record(&self, now_ms: u64) -> crate::OffsetTarget {
         let text = self.text(GroupSetting::OffsetReset);
         match duration_ms(text) {
@@ -187,7 +190,8 @@ impl GroupSettings {
 }
 
 impl crate::Queue {
-    /// Returns a setting that is a number. The group that coordinates the group has it.
+    /// Returns a numeric setting of a share group or consumer group. Only the group that coordinates it has its
+    /// overrides.
     pub fn group_setting(&self, group_id: &str, setting: GroupSetting) -> i32 {
         self.shares.settings.get(group_id).unwrap_or(&GroupSettings::default()).number(setting)
     }
@@ -216,7 +220,9 @@ fn duration_ms(text: &str) -> Option<u64> {
             seconds += unit * number.parse::<f64>().ok().filter(|_| is_decimal)?;
             rest = after;
         }
-        rest.is_empty().then_some(())?;
+        if !rest.is_empty() {
+            return None;
+        }
     }
     Some((seconds * 1_000.0) as u64)
 }

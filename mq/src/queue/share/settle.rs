@@ -1,4 +1,8 @@
-//! Locks records, ends their locks, and moves the failed ones to the dead-letter topic.
+//! Applies the two operations of a share group on records: `Acquire` locks them, and `Settle` ends their locks.
+//!
+//! Each changes a copy of the partition's [`Window`] and then stores it. A record that *fails*, because it is rejected
+//! or has had its last delivery, becomes done in the entry that appends its dead letter. If the letter needs a copy of
+//! the record that the operation lacks, the record stays as it is. The reply's [`Rest`] then names it for another try.
 
 use std::ops::Range;
 
@@ -11,7 +15,7 @@ use super::window::{Span, State, Window};
 use crate::wire::{AcquiredRecords, ErrorCode};
 use crate::{Batch, Compression, Queue, QueueError, Record, Setting};
 
-/// One partition during an [`Op::Settle`](super::Op::Settle).
+/// The settlement of one partition while it is applied.
 struct Turn<'a> {
     op: &'a Settle,
     settlement: &'a Settlement,
@@ -19,81 +23,128 @@ struct Turn<'a> {
     place: Place,
     window: Window,
     rest: Rest,
-    /// The dead-letter topic has refused a record.
+    /// Whether the dead-letter topic has refused a record.
     is_refused: bool,
+    /// How many more dead letters the entry may append.
     letters_left: &'a mut usize,
 }
 
-pub(super) fn acquire(queue: &mut Queue, op: &Acquire, now_ms: u64) -> Vec<Vec<AcquiredRecords>> {
-    op.claims.iter().map(|claim| acquire_claim(queue, op, claim, now_ms).unwrap_or_default()).collect()
-}
+impl Queue {
+    /// Applies an [`Acquire`], and returns the locked records of each claim.
+    pub(super) fn acquire_records(&mut self, op: &Acquire, now_ms: u64) -> Vec<Vec<AcquiredRecords>> {
+        op.claims.iter().map(|claim| self.acquire_claim(op, claim, now_ms)).collect()
+    }
 
-pub(super) fn settle(queue: &mut Queue, op: &Settle, now_ms: u64) -> Vec<Result<Rest, ErrorCode>> {
-    let mut letters_left = LETTERS_MAX;
-    let results = op.settlements.iter().map(|settlement| {
-        let place = queue.place_of(settlement.partition).ok_or(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION)?;
-        let window = queue.shares.window(&op.group_id, &place).ok_or(ErrorCode::INVALID_RECORD_STATE)?.clone();
-        let (rest, letters_left) = (Rest::default(), &mut letters_left);
+    /// Applies a [`Settle`], and returns the result of each settlement.
+    pub(super) fn settle_records(&mut self, op: &Settle, now_ms: u64) -> Vec<Result<Rest, ErrorCode>> {
+        let mut letters_left = LETTERS_MAX;
+        let mut results = Vec::with_capacity(op.settlements.len());
+        for settlement in &op.settlements {
+            results.push(self.settle_partition(op, settlement, now_ms, &mut letters_left));
+        }
+        results
+    }
+
+    /// Returns the number of partitions of the dead-letter topic, if it exists and takes dead letters.
+    pub(super) fn dead_letter_partitions(&self, rules: &Rules) -> Option<i32> {
+        let topic = self.topic(&rules.dead_letter_topic)?;
+        // Compaction would remove letters, and refuse those without a key. So could the target of a delay topic.
+        let keeps_letters = !topic.settings.compacts() && topic.settings.delay_target().is_none();
+        (topic.settings.get(Setting::TakesDeadLetters) != 0 && keeps_letters).then_some(topic.partitions)
+    }
+
+    fn settle_partition(
+        &mut self,
+        op: &Settle,
+        settlement: &Settlement,
+        now_ms: u64,
+        letters_left: &mut usize,
+    ) -> Result<Rest, ErrorCode> {
+        let place = self.place_of(settlement.partition).ok_or(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION)?;
+        let window = self.shares.window(&op.group_id, &place).ok_or(ErrorCode::INVALID_RECORD_STATE)?.clone();
+        let rest = Rest::default();
         let mut turn = Turn { op, settlement, now_ms, place, window, rest, is_refused: false, letters_left };
         if settlement.acks.is_empty() {
-            turn.settle_exhausted(queue);
+            turn.settle_exhausted(self);
         } else {
             turn.check_acks()?;
-            settlement.acks.iter().for_each(|ack| turn.acknowledge(queue, ack));
+            for ack in &settlement.acks {
+                turn.acknowledge(self, ack);
+            }
         }
-        queue.shares.put_window(&op.group_id, turn.place.name, turn.window);
+
+        self.shares.put_window(&op.group_id, turn.place.name, turn.window);
         if turn.is_refused { Err(ErrorCode::INVALID_CONFIG) } else { Ok(turn.rest) }
-    });
-    results.collect()
-}
-
-/// Returns the number of partitions of the dead-letter topic, if it exists and takes dead letters.
-pub(super) fn dead_letter_partitions(queue: &Queue, rules: &Rules) -> Option<i32> {
-    let topic = queue.topic(&rules.dead_letter_topic)?;
-    // Compaction would remove letters, and refuse those without a key. So could the target of a delay topic.
-    let keeps_letters = !topic.settings.compacts() && topic.settings.delay_target().is_none();
-    (topic.settings.get(Setting::TakesDeadLetters) != 0 && keeps_letters).then_some(topic.partitions)
-}
-
-fn acquire_claim(queue: &mut Queue, op: &Acquire, claim: &Claim, now_ms: u64) -> Option<Vec<AcquiredRecords>> {
-    let (place, has_room) = (queue.place_of(claim.partition)?, queue.shares.has_room(&op.group_id));
-    let (mut window, mut acquired) = (queue.shares.window(&op.group_id, &place)?.clone(), Vec::new());
-    let locked_until_ms = now_ms.saturating_add_signed(op.rules.lock_ms.into());
-    let mut limit = window.limit(&op.rules, has_room);
-    for piece in &claim.pieces {
-        // Another consumer may have taken some of the records since the proposer saw them.
-        let spans = window.spans(piece.offsets.start..piece.offsets.end.min(place.offsets.end));
-        let spans: Vec<_> = spans.filter(|(_, span)| span.state(&op.rules, now_ms) == State::Available).collect();
-        for (offsets, span) in spans {
-            if offsets.start >= limit {
-                break;
-            }
-            if !piece.has_records {
-                limit += if has_room { offsets.end - offsets.start } else { 0 };
-                window.set(offsets, Span::DONE);
-                continue;
-            }
-            let (first_offset, end, deliveries) = (offsets.start, offsets.end.min(limit), span.deliveries + 1);
-            window.set(first_offset..end, Span { is_done: false, deliveries, holder: op.holder, locked_until_ms });
-            acquired.push(AcquiredRecords { first_offset, last_offset: end - 1, delivery_count: deliveries });
-        }
     }
-    queue.shares.put_window(&op.group_id, place.name, window);
-    Some(acquired)
+
+    /// Locks the available records of a claim, as far as the window allows.
+    fn acquire_claim(&mut self, op: &Acquire, claim: &Claim, now_ms: u64) -> Vec<AcquiredRecords> {
+        let Some(place) = self.place_of(claim.partition) else { return Vec::new() };
+        let Some(mut window) = self.shares.window(&op.group_id, &place).cloned() else { return Vec::new() };
+        let has_room = self.shares.has_room(&op.group_id);
+        let mut acquired = Vec::new();
+        let locked_until_ms = now_ms.saturating_add_signed(op.rules.lock_ms.into());
+        let mut limit = window.limit(&op.rules, has_room);
+        for piece in &claim.pieces {
+            // Another consumer may have taken some of the records since the proposer saw them.
+            let spans = window.spans(piece.offsets.start..piece.offsets.end.min(place.offsets.end));
+            let spans: Vec<_> = spans.filter(|(_, span)| span.state(&op.rules, now_ms) == State::Available).collect();
+            for (offsets, span) in spans {
+                if offsets.start >= limit {
+                    break;
+                }
+                if !piece.has_records {
+                    // Offsets that are done do not count against the window.
+                    if has_room {
+                        limit += offsets.end - offsets.start;
+                    }
+                    window.set(offsets, Span::DONE);
+                    continue;
+                }
+                let first_offset = offsets.start;
+                let end = offsets.end.min(limit);
+                let deliveries = span.deliveries + 1;
+                window.set(first_offset..end, Span { is_done: false, deliveries, holder: op.holder, locked_until_ms });
+                acquired.push(AcquiredRecords { first_offset, last_offset: end - 1, delivery_count: deliveries });
+            }
+        }
+        self.shares.put_window(&op.group_id, place.name, window);
+        acquired
+    }
+
+    /// Appends a dead letter with the content of `copy`. If that is too large, the headers must do: they name the
+    /// record.
+    fn post_letter(&mut self, topic: &str, index: i32, letter: Record, copy: Option<&Bytes>) -> Result<(), QueueError> {
+        let batch = copy.cloned().and_then(|bytes| Batch::split(bytes).next());
+        // The state machine must not decompress, and a proper copy is never compressed.
+        let original = batch.filter(|it| it.compression() == Compression::None).and_then(|it| it.records().ok()?.pop());
+        if let Some(Record { key, value, mut headers, .. }) = original {
+            headers.extend(letter.headers.iter().cloned());
+            match self.forward(topic, index, Batch::build(&[Record { key, value, headers, ..letter }], None)) {
+                Err(QueueError::RecordTooLarge) => {}
+                outcome => return outcome,
+            }
+        }
+        self.forward(topic, index, Batch::build(&[letter], None))
+    }
 }
 
 impl Turn<'_> {
+    /// Checks that the acknowledgements ascend, and that the member has the lock of every record in them.
     fn check_acks(&self) -> Result<(), ErrorCode> {
         let Settle { rules, holder, .. } = self.op;
-        let holds = |span: Span| span.state(rules, self.now_ms) == State::Locked && span.holder.member == holder.member;
+        let is_own =
+            |span: Span| span.state(rules, self.now_ms) == State::Locked && span.holder.member == holder.member;
         let mut lowest = self.window.start();
-        let is_valid = self.settlement.acks.iter().all(|Ack { offsets, verdict }| {
-            offsets.start >= std::mem::replace(&mut lowest, offsets.end)
-                && !offsets.is_empty()
-                && (rules.renews || *verdict != Verdict::Renew)
-                && self.window.spans(offsets.clone()).all(|(_, span)| holds(span))
-        });
-        if is_valid { Ok(()) } else { Err(ErrorCode::INVALID_RECORD_STATE) }
+        for Ack { offsets, verdict } in &self.settlement.acks {
+            let is_in_order = offsets.start >= lowest && !offsets.is_empty();
+            let is_allowed = rules.renews || *verdict != Verdict::Renew;
+            if !is_in_order || !is_allowed || !self.window.spans(offsets.clone()).all(|(_, span)| is_own(span)) {
+                return Err(ErrorCode::INVALID_RECORD_STATE);
+            }
+            lowest = offsets.end;
+        }
+        Ok(())
     }
 
     fn acknowledge(&mut self, queue: &mut Queue, ack: &Ack) {
@@ -115,6 +166,7 @@ impl Turn<'_> {
         }
     }
 
+    /// Fails the records whose last lock has ended. If the session ends, it first releases that session's locks.
     fn settle_exhausted(&mut self, queue: &mut Queue) {
         for (offsets, mut span) in self.window.stored().collect::<Vec<_>>() {
             if self.op.ends_session && span.locked_until_ms != 0 && span.holder == self.op.holder {
@@ -134,7 +186,7 @@ impl Turn<'_> {
             self.window.set(offsets, Span::DONE);
             return Vec::new();
         }
-        let Some(partitions) = dead_letter_partitions(queue, rules) else {
+        let Some(partitions) = queue.dead_letter_partitions(rules) else {
             self.is_refused = true;
             return vec![offsets];
         };
@@ -145,7 +197,8 @@ impl Turn<'_> {
             if is_ready {
                 *self.letters_left -= 1;
                 let letter = self.letter(offset, span, cause, queue.day_ms(self.now_ms));
-                if post(queue, &rules.dead_letter_topic, self.place.name.1 % partitions, letter, copy).is_ok() {
+                let posted = queue.post_letter(&rules.dead_letter_topic, self.place.name.1 % partitions, letter, copy);
+                if posted.is_ok() {
                     self.window.set(offset..offset + 1, Span::DONE);
                     continue;
                 }
@@ -158,7 +211,7 @@ impl Turn<'_> {
         left
     }
 
-    /// The headers and their texts are Kafka's.
+    /// Makes a dead letter without the record's content. The headers and their texts are Kafka's.
     fn letter(&self, offset: i64, span: Span, cause: &str, day_ms: u64) -> Record {
         let headers = [
             ("__dlq.errors.topic", self.place.name.0.clone()),
@@ -173,20 +226,7 @@ impl Turn<'_> {
     }
 }
 
-/// Appends a dead letter with the content of `copy`. If that is too large, the headers must do: they name the record.
-fn post(queue: &mut Queue, topic: &str, index: i32, letter: Record, copy: Option<&Bytes>) -> Result<(), QueueError> {
-    let batch = copy.cloned().and_then(|bytes| Batch::split(bytes).next());
-    let original = batch.filter(|it| it.compression() == Compression::None).and_then(|it| it.records().ok()?.pop());
-    if let Some(Record { key, value, mut headers, .. }) = original {
-        headers.extend(letter.headers.iter().cloned());
-        match queue.forward(topic, index, Batch::build(&[Record { key, value, headers, ..letter }], None)) {
-            Err(QueueError::RecordTooLarge) => {}
-            outcome => return outcome,
-        }
-    }
-    queue.forward(topic, index, Batch::build(&[letter], None))
-}
-
+/// Adds an offset to ascending ranges.
 fn extend(ranges: &mut Vec<Range<i64>>, offset: i64) {
     match ranges.last_mut().filter(|last| last.end == offset) {
         Some(last) => last.end += 1,
@@ -194,7 +234,7 @@ fn extend(ranges: &mut Vec<Range<i64>>, offset: i64) {
     }
 }
 
-/// Bounds the time that one entry takes, and what it adds to the outbox.
+/// The most dead letters of one entry. It bounds the time that the entry takes, and what it adds to the outbox.
 pub(super) const LETTERS_MAX: usize = if cfg!(test) { 4 } else { 1_000 };
 const REJECTED: &str = "Offset rejected by client.";
 const EXHAUSTED: &str = "Offset delivery count exceeded the threshold.";

@@ -1,4 +1,9 @@
-//! The share groups of one group: their members, their progress, and their rows.
+//! The state of share groups in one group: members, settings and windows, and their rows.
+//!
+//! A *window* is a share group's progress in one partition. The members and settings are in the group that coordinates
+//! the share group, and each window is in the group of its partition. So a window can be here without its share group.
+//!
+//! Every change also goes to [`Rows`], which keeps the changed rows, the digest and the use of the memory limits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Range};
@@ -15,12 +20,12 @@ use crate::wire::{DecodeError, ErrorCode, from_stored, messages};
 
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Shares {
-    /// The groups that this group coordinates.
+    /// The share groups that this group coordinates.
     pub(super) share_groups: BTreeMap<String, ShareGroup>,
-    /// The log time at which each member is removed, with its group and its id.
+    /// The log time at which each member is removed, with its share group and its id.
     pub(super) expiries: BTreeSet<(u64, String, String)>,
     pub(super) settings: BTreeMap<String, GroupSettings>,
-    /// By group, topic and index, for the partitions of this group.
+    /// The windows in this group's partitions, by share group, topic and index.
     pub(super) windows: BTreeMap<String, BTreeMap<(String, i32), Window>>,
     pub(crate) rows: Rows,
 }
@@ -32,7 +37,8 @@ pub(super) struct ShareGroup {
     pub(super) members: BTreeMap<String, Member>,
 }
 
-/// A partition that this group holds.
+/// A partition of this group.
+#[derive(Default)]
 pub(super) struct Place {
     /// The topic's name and the index.
     pub(super) name: (String, i32),
@@ -42,7 +48,8 @@ pub(super) struct Place {
 
 impl Shares {
     pub(crate) fn load(view: &dyn StoreView) -> Result<Self, StoreError> {
-        let (mut shares, mut intact) = (Self::default(), true);
+        let mut shares = Self::default();
+        let mut intact = true;
         view.scan(tables::SHARES, (Bound::Unbounded, Bound::Unbounded), false, &mut |key, value| {
             intact = shares.load_row(key, Bytes::copy_from_slice(value)).is_ok();
             intact
@@ -60,7 +67,7 @@ impl Shares {
         self.rows.digest
     }
 
-    /// A later topic of the same name is consumed as a new one.
+    /// Removes all windows in a topic. A later topic of the same name is consumed as a new one.
     pub(crate) fn delete_topic(&mut self, name: &str) {
         let all = (name.to_owned(), 0)..(name.to_owned(), i32::MAX);
         self.windows.retain(|group_id, windows| {
@@ -71,7 +78,7 @@ impl Shares {
         });
     }
 
-    /// Removes the group's progress in the selected topics.
+    /// Removes the share group's windows in the selected topics.
     pub(crate) fn forget(&mut self, group_id: &str, selects: impl Fn(&str) -> bool) {
         let Some(windows) = self.windows.get_mut(group_id) else { return };
         for ((topic, index), _) in windows.extract_if(.., |(topic, _), _| selects(topic)) {
@@ -86,18 +93,20 @@ impl Shares {
         self.windows.get(group_id)?.get(&place.name)
     }
 
+    /// Stores a window. It reserves the most memory that acknowledgements can need, so that none of them must be
+    /// refused.
     pub(super) fn put_window(&mut self, group_id: &str, name: (String, i32), mut window: Window) {
         window.merge();
         self.rows.put_reserving(group_id, Key::Offset(&name.0, name.1), &window, window.bytes_max());
         self.windows.entry(group_id.into()).or_default().insert(name, window);
     }
 
-    /// Whether the group may track more partitions or records.
+    /// Whether the share group may track more partitions or records.
     pub(super) fn has_room(&self, group_id: &str) -> bool {
         !self.rows.are_full(group_id, Budget::Offsets)
     }
 
-    /// Has no effect if the group exists.
+    /// Creates a share group without members, unless it exists.
     pub(super) fn create(&mut self, id: &str) -> Result<(), ErrorCode> {
         if !self.share_groups.contains_key(id) {
             self.check_room(id)?;
@@ -107,7 +116,8 @@ impl Shares {
         Ok(())
     }
 
-    /// Members, settings and the groups themselves share one budget.
+    /// Checks that the share group may take more memory. Members, settings and the share groups themselves have one
+    /// budget.
     pub(super) fn check_room(&self, id: &str) -> Result<(), ErrorCode> {
         self.rows.check_room(id, Budget::Members, ErrorCode::GROUP_MAX_SIZE_REACHED)
     }
@@ -117,6 +127,7 @@ impl Shares {
         if share_group.members.is_empty() { Ok(()) } else { Err(ErrorCode::NON_EMPTY_GROUP) }
     }
 
+    /// Makes all edits of the settings, or none.
     pub(super) fn configure(&mut self, Configure { group_id, edits }: &Configure) -> Result<(), ErrorCode> {
         let mut settings = self.settings.get(group_id).cloned().unwrap_or_default();
         for (name, value) in edits {
@@ -144,7 +155,9 @@ impl Shares {
         self.rows.count(id, key, &value);
         match key {
             Key::Header => self.share_groups.entry(id.into()).or_default().epoch = from_stored(value)?,
-            Key::Settings => drop(self.settings.insert(id.into(), from_stored(value)?)),
+            Key::Settings => {
+                self.settings.insert(id.into(), from_stored(value)?);
+            }
             Key::Member(member_id) => {
                 let member: Member = from_stored(value)?;
                 self.expiries.insert((member.expires_ms, id.into(), member_id.into()));
@@ -159,7 +172,7 @@ impl Shares {
 
 messages! {
     pub(super) struct Member {
-        /// The group's epoch when the member's assignment last changed.
+        /// The share group's epoch when the member's assignment last changed.
         epoch: i32,
         expires_ms: u64,
         /// A checksum of the assignment that the member has for its epoch.

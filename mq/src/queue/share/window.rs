@@ -4,6 +4,8 @@
 //!          start                                  end                   limit
 //! ── done ───┼─ locked ─┬─ done ─┬─ available ─┬─ locked ─┼── never delivered ──┼──▶ offsets
 //! ```
+//! A *span* is a run of records in the same state.
+//!
 //! 1. Spans cover the offsets from the start to the end without gaps, and the first one is not done.
 //! 2. A lock that has ended stays in its span. The time decides how the span is read.
 //! 3. At most `window_max` records below the limit are not done. Kafka counts the done ones too, which lets the slowest
@@ -18,8 +20,9 @@ use crate::wire::{DecodeError, Reader, Wire, Writer};
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Window {
+    /// All records below this offset are done.
     start: i64,
-    /// By the offset after the span.
+    /// The spans, each by the offset after it.
     spans: BTreeMap<i64, Span>,
 }
 
@@ -29,7 +32,7 @@ pub(super) struct Span {
     pub(super) is_done: bool,
     pub(super) deliveries: i16,
     pub(super) holder: Holder,
-    /// In log time. It is 0 without a lock.
+    /// The log time at which the lock ends, or 0 without a lock.
     pub(super) locked_until_ms: u64,
 }
 
@@ -58,6 +61,7 @@ impl Span {
         }
     }
 
+    /// Returns the span without its lock.
     pub(super) fn released(self) -> Self {
         Self { deliveries: self.deliveries, ..Self::default() }
     }
@@ -101,8 +105,10 @@ impl Window {
         self.spans(self.start..self.end())
     }
 
-    /// `offsets` must come from [`Window::spans`].
+    /// Gives `offsets` the state `span`, and moves the start past what is done. `offsets` must come from
+    /// [`Window::spans`].
     pub(super) fn set(&mut self, offsets: Range<i64>, span: Span) {
+        // The span that contains the first offset is split there.
         if offsets.start > self.start {
             let before = self.spans.range(offsets.start..).next().map(|(_, span)| *span).unwrap_or_default();
             self.spans.insert(offsets.start, before);
@@ -118,10 +124,12 @@ impl Window {
     pub(super) fn merge(&mut self) {
         let pairs = self.spans.iter().zip(self.spans.values().skip(1));
         let redundant: Vec<_> = pairs.filter(|((_, span), next)| span == next).map(|((end, _), _)| *end).collect();
-        redundant.iter().for_each(|end| _ = self.spans.remove(end));
+        for end in &redundant {
+            self.spans.remove(end);
+        }
     }
 
-    /// Returns the most memory that acknowledgements can make it take, by giving each record a span.
+    /// Returns the most memory that acknowledgements can make the window take, by giving each record a span.
     pub(super) fn bytes_max(&self) -> usize {
         let spans = self.stored().map(|(offsets, span)| if span.is_done { 1 } else { offsets.end - offsets.start });
         (spans.sum::<i64>() as usize).saturating_mul(SPAN_BYTES)
@@ -153,7 +161,7 @@ impl Wire for Span {
     }
 }
 
-/// No partition accepts records beyond it.
+/// No partition accepts records beyond this offset.
 const OFFSET_MAX: i64 = i64::MAX / 2;
 /// An estimate of one entry in the map.
 const SPAN_BYTES: usize = 64;

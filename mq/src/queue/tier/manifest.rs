@@ -1,4 +1,8 @@
-//! The rows that say which objects exist, and which records they hold.
+//! The manifest: the rows that say which objects the bucket has, and which records they hold.
+//!
+//! An *object* has batches of one topic. An *extent* is its part for one partition, and consists of *blocks*, which are
+//! read and verified one at a time. An object is *reserved* before its upload, *in use* while it has extents, and
+//! *retired* when it may be deleted. A retired object never gets an extent.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -8,9 +12,10 @@ use prost::Message;
 use triune_storage::{StoreBatch, StoreError, StoreView, Table};
 
 use crate::Block;
-use crate::queue::rows::{self, PartitionId};
+use crate::queue::rows::{self, Malformed, PartitionId};
 use crate::tables::{EXTENTS, OBJECTS};
 
+/// The objects and extents of one group.
 #[derive(Debug, Default)]
 pub(in crate::queue) struct Manifest {
     extents: BTreeMap<PartitionId, Extents>,
@@ -29,6 +34,7 @@ pub(in crate::queue) struct Extents(Arc<VecDeque<Arc<Extent>>>);
 /// The batches that one object holds of one partition. A row of [`EXTENTS`].
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(in crate::queue) struct Extent {
+    /// The key of the object.
     #[prost(string, tag = "1")]
     pub(super) key: String,
     #[prost(int32, tag = "2")]
@@ -36,7 +42,7 @@ pub(in crate::queue) struct Extent {
     /// Where the first block begins in the object.
     #[prost(uint64, tag = "3")]
     pub(super) position: u64,
-    /// It may lie inside the first batch.
+    /// The first offset that the extent serves. It may lie inside the first batch.
     #[prost(int64, tag = "4")]
     pub(super) start_offset: i64,
     /// What the partition counts as removed once this extent is gone.
@@ -49,6 +55,7 @@ pub(in crate::queue) struct Extent {
     pub(super) blocks: Vec<BlockRow>,
 }
 
+/// One block of an extent. It begins where the one before it ends.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(super) struct BlockRow {
     #[prost(int64, tag = "1")]
@@ -64,7 +71,7 @@ pub(super) struct BlockRow {
 struct Object {
     #[prost(uint32, tag = "1")]
     extents: u32,
-    /// In log time.
+    /// The log time at which the object was retired.
     #[prost(uint64, optional, tag = "2")]
     retired_ms: Option<u64>,
 }
@@ -73,10 +80,14 @@ impl Manifest {
     pub(in crate::queue) fn load(view: &dyn StoreView) -> Result<Self, StoreError> {
         let mut all = Self::default();
         rows::load(view, OBJECTS, |key, object: Object| {
-            all.put_object(str::from_utf8(key).ok()?, Object { extents: 0, ..object });
-            Some(())
+            all.put_object(str::from_utf8(key).or(Err(Malformed))?, Object { extents: 0, ..object });
+            Ok(())
         })?;
-        rows::load(view, EXTENTS, |key, extent: Extent| all.add(PartitionId::from_key(key)?, extent))?;
+        rows::load(view, EXTENTS, |key, extent: Extent| {
+            let id = PartitionId::from_key(key).ok_or(Malformed)?;
+            let is_added = all.add(id, extent);
+            if is_added { Ok(()) } else { Err(Malformed) }
+        })?;
         all.changed_rows.clear();
         Ok(all)
     }
@@ -103,7 +114,7 @@ impl Manifest {
         self.unused.iter().filter_map(|key| Some((key, self.objects.get(key)?.retired_ms)))
     }
 
-    /// Returns false if the key is taken.
+    /// Makes the row for a new object. Returns false if the key is taken.
     pub(super) fn reserve(&mut self, key: &str) -> bool {
         let is_free = !self.objects.contains_key(key);
         if is_free {
@@ -112,14 +123,16 @@ impl Manifest {
         is_free
     }
 
-    /// Returns `None` if the object is retired or unknown.
-    pub(super) fn add(&mut self, id: PartitionId, extent: Extent) -> Option<()> {
-        let object = *self.objects.get(&extent.key).filter(|object| object.retired_ms.is_none())?;
+    /// Appends an extent to a partition. Returns false, and does nothing, if its object is retired or unknown.
+    pub(super) fn add(&mut self, id: PartitionId, extent: Extent) -> bool {
+        let Some(&object) = self.objects.get(&extent.key).filter(|object| object.retired_ms.is_none()) else {
+            return false;
+        };
         self.put_object(&extent.key, Object { extents: object.extents + 1, ..object });
         self.bytes += extent.bytes();
         self.changed_rows.insert((EXTENTS, id.key_with(extent.end_offset())), Some(rows::encode(&extent)));
         Arc::make_mut(&mut self.extents.entry(id).or_default().0).push_back(extent.into());
-        Some(())
+        true
     }
 
     /// Drops the extents that end at or below `offset`.
@@ -131,20 +144,26 @@ impl Manifest {
             self.bytes -= extent.bytes();
             self.changed_rows.insert((EXTENTS, id.key_with(extent.end_offset())), None);
         }
-        self.extents.extend((!extents.is_empty()).then_some((id, Extents(extents))));
+        if !extents.is_empty() {
+            self.extents.insert(id, Extents(extents));
+        }
     }
 
     pub(in crate::queue) fn delete_topic(&mut self, topic: u64) {
         let ids: Vec<_> = self.extents.range(PartitionId::all_of(topic)).map(|(id, _)| *id).collect();
-        ids.into_iter().for_each(|id| self.trim(id, i64::MAX));
+        for id in ids {
+            self.trim(id, i64::MAX);
+        }
     }
 
     pub(super) fn retire_unused(&mut self, now_ms: u64) {
         let keys: Vec<_> = self.unused().filter(|(_, ms)| ms.is_none()).map(|(key, _)| key.clone()).collect();
-        keys.iter().for_each(|key| self.put_object(key, Object { extents: 0, retired_ms: Some(now_ms) }));
+        for key in &keys {
+            self.put_object(key, Object { extents: 0, retired_ms: Some(now_ms) });
+        }
     }
 
-    /// Has no effect unless the object is retired.
+    /// Removes the row of an object, if it is retired.
     pub(super) fn forget(&mut self, key: &str) {
         if self.objects.get(key).is_some_and(|object| object.retired_ms.is_some()) {
             self.objects.remove(key);
@@ -154,9 +173,9 @@ impl Manifest {
     }
 
     pub(in crate::queue) fn take_rows(&mut self, batch: &mut StoreBatch) {
-        batch
-            .ops
-            .extend(std::mem::take(&mut self.changed_rows).into_iter().map(|((table, key), row)| (table, key, row)));
+        for ((table, key), row) in std::mem::take(&mut self.changed_rows) {
+            batch.ops.push((table, key, row));
+        }
     }
 
     pub(super) fn check_invariants(&self) {
@@ -164,7 +183,9 @@ impl Manifest {
         for Extents(extents) in self.extents.values() {
             let mut pairs = extents.iter().zip(extents.iter().skip(1));
             assert!(pairs.all(|(a, b)| a.end_offset() == b.start_offset), "the extents have a gap");
-            extents.iter().for_each(|extent| *counts.entry(&extent.key).or_default() += 1);
+            for extent in extents.iter() {
+                *counts.entry(&extent.key).or_default() += 1;
+            }
         }
         for (key, object) in &self.objects {
             assert_eq!(counts.remove(key).unwrap_or(0), object.extents, "the extents of an object are miscounted");
@@ -175,7 +196,11 @@ impl Manifest {
     }
 
     fn put_object(&mut self, key: &str, object: Object) {
-        _ = if object.extents == 0 { self.unused.insert(key.into()) } else { self.unused.remove(key) };
+        if object.extents == 0 {
+            self.unused.insert(key.into());
+        } else {
+            self.unused.remove(key);
+        }
         self.objects.insert(key.into(), object);
         self.changed_rows.insert((OBJECTS, key.to_owned().into()), Some(rows::encode(&object)));
     }

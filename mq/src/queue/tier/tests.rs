@@ -62,17 +62,17 @@ fn settle(queue: &mut Queue, bucket: &Arc<MemBucket>, now_ms: u64) {
         let mut cleaner = queue.cleaner("", now_ms, now_ms);
         std::iter::from_fn(|| cleaner.step()).for_each(|cleanups| assert!(queue.clean(&cleanups)));
         reload(queue, bucket);
-        let Work { uploads, needs_expire, garbage } = work(queue, now_ms, DELAY_MS);
+        let Work { uploads, needs_expire, garbage } = queue.tier_work(now_ms, DELAY_MS);
         if uploads.is_empty() && !needs_expire && garbage.is_empty() {
             return (0..2).for_each(|_| reload(queue, bucket));
         }
         for (object, mut uploaded) in uploads.iter().map(|upload| upload.build().unwrap()) {
-            uploaded.key = apply(queue, &Op::Reserve("p/".into()), now_ms, queue.digest()).unwrap();
+            uploaded.key = queue.apply_tier(&Op::Reserve("p/".into()), now_ms, queue.digest()).unwrap();
             bucket.objects.lock().unwrap().insert(uploaded.key.clone(), object);
-            apply(queue, &Op::Commit(uploaded), now_ms, 0).unwrap();
+            queue.apply_tier(&Op::Commit(uploaded), now_ms, 0).unwrap();
         }
         garbage.iter().for_each(|key| _ = bucket.objects.lock().unwrap().remove(key));
-        [Op::Expire(()), Op::Forget(Keys(garbage))].iter().for_each(|op| _ = apply(queue, op, now_ms, 0));
+        [Op::Expire(()), Op::Forget(Keys(garbage))].iter().for_each(|op| _ = queue.apply_tier(op, now_ms, 0));
         queue.check_invariants();
     }
 }
@@ -138,7 +138,7 @@ fn records_wait_until_they_fill_an_object_or_are_old_enough() {
     }
     queue.alter_topic(&change(&[(RemoteCopyDisable, "true")])).unwrap();
     append(&mut queue, 0, &[record(900)]);
-    assert_eq!(work(&queue, 1_000, 0).uploads, []);
+    assert_eq!(queue.tier_work(1_000, 0).uploads, []);
 }
 
 #[test]
@@ -211,7 +211,7 @@ impl World {
 
     fn log_op(&mut self, op: &Op) -> Option<String> {
         let (op, now_ms, seed) = (Op::from_bytes(op.to_bytes()).unwrap(), self.now_ms, self.rng.below(u64::MAX));
-        self.log(move |queue| apply(queue, &op, now_ms, seed))
+        self.log(move |queue| queue.apply_tier(&op, now_ms, seed))
     }
 
     fn alter(&mut self, settings: &[(Setting, &str)]) {
@@ -278,7 +278,7 @@ impl World {
 
     fn begin_round(&mut self, replica: usize) {
         let queue = &self.replicas[replica];
-        let Work { uploads, needs_expire, garbage } = work(queue, self.now_ms, DELAY_MS);
+        let Work { uploads, needs_expire, garbage } = queue.tier_work(self.now_ms, DELAY_MS);
         self.steps
             .extend(uploads.iter().filter_map(Upload::build).map(|(object, uploaded)| Step::Reserve(object, uploaded)));
         self.steps.extend((needs_expire && self.rng.coin()).then_some(Step::Log(Op::Expire(()))));

@@ -1,4 +1,7 @@
-//! Decides when a topic gets its next object, and builds it. An object is nothing but batches, back to back.
+//! Decides when a tiered topic gets its next object, and builds it.
+//!
+//! An object is nothing but batches, back to back. It takes the *tail* of each partition, which is what the bucket does
+//! not have yet, and that part becomes an *extent*. The caller puts the object into the bucket, and logs [`Uploaded`].
 
 use std::cmp::Reverse;
 
@@ -25,14 +28,14 @@ pub struct Upload {
 /// What an object holds.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Uploaded {
-    /// Set it to the result of [`Op::Reserve`](super::Op::Reserve).
+    /// The key of the object. Set it to the result of [`Op::Reserve`](super::Op::Reserve).
     #[prost(string, tag = "1")]
     pub key: String,
     #[prost(uint64, tag = "2")]
     pub(super) topic_number: u64,
     #[prost(uint64, tag = "3")]
     pub(super) topic_version: u64,
-    /// Without their key.
+    /// The parts of the object. Their own keys are empty.
     #[prost(message, repeated, tag = "4")]
     pub(super) extents: Vec<Extent>,
 }
@@ -42,14 +45,17 @@ pub struct Uploaded {
 struct Tail {
     id: PartitionId,
     start_offset: i64,
+    /// The size of all that precedes the tail.
     start_bytes: u64,
     stable_end: i64,
     bytes: u64,
+    /// Whether the tail should be uploaded even if the object stays small.
     is_overdue: bool,
 }
 
 impl Upload {
-    /// Each object costs a request and rows, so records wait until they fill one or until their local copy should go.
+    /// Returns the topic's next upload, if it is due. Each object costs a request and rows, so records wait until they
+    /// fill one or until their local copy should go.
     pub(super) fn if_due(queue: &Queue, topic: &Topic, day_ms: i64) -> Option<Self> {
         let settings = &topic.settings;
         if !settings.is_tiered() || settings.get(Setting::RemoteCopyDisable) != 0 {
@@ -79,33 +85,45 @@ impl Upload {
     pub fn build(&self) -> Option<(Bytes, Uploaded)> {
         let bytes = self.tails.iter().map(|tail| tail.bytes).sum::<u64>().min(OBJECT_BYTES as u64);
         let mut object = Vec::with_capacity(bytes as usize);
-        let extents: Vec<_> = self.tails.iter().filter_map(|tail| self.append(tail, &mut object)).collect();
+        let mut extents = Vec::new();
+        for tail in &self.tails {
+            if let Some(extent) = self.append(tail, &mut object) {
+                extents.push(extent);
+            }
+        }
         let Topic { number: topic_number, version: topic_version, .. } = self.topic;
         (!extents.is_empty())
             .then(|| (object.into(), Uploaded { key: String::new(), topic_number, topic_version, extents }))
     }
 
+    /// Appends as much of a tail to the object as fits, and returns its extent unless that is empty.
     fn append(&self, tail: &Tail, object: &mut Vec<u8>) -> Option<Extent> {
         // Near the end, each further partition would cost a read and add only a few batches.
         if object.len() + BLOCK_BYTES > OBJECT_BYTES {
             return None;
         }
-        let (position, start_offset) = (object.len() as u64, tail.start_offset);
+        let position = object.len() as u64;
+        let start_offset = tail.start_offset;
         let mut extent = Extent { partition: tail.id.index, position, start_offset, ..Extent::default() };
         let _logged = self.store.read(tail.id, start_offset, &mut |chunk| {
-            BatchView::all(chunk).any(|batch| {
+            for batch in BatchView::all(chunk) {
                 let is_full = !object.is_empty() && object.len() + batch.len() > OBJECT_BYTES;
                 if is_full || batch.end_offset() > tail.stable_end {
                     return true;
                 }
                 object.extend_from_slice(batch.bytes());
                 extent.time_ms = extent.time_ms.max(batch.time_ms().unwrap_or(self.day_ms));
+
+                // The batch joins the last block if it fits, and otherwise begins a new one.
                 let open = extent.blocks.pop_if(|block| block.len as usize + batch.len() <= BLOCK_BYTES);
                 let BlockRow { len, crc, .. } = open.unwrap_or_default();
-                let (len, crc) = (len + batch.len() as u32, crc32c::crc32c_append(crc, batch.bytes()));
-                extent.blocks.push(BlockRow { end_offset: batch.end_offset(), len, crc });
-                false
-            })
+                extent.blocks.push(BlockRow {
+                    end_offset: batch.end_offset(),
+                    len: len + batch.len() as u32,
+                    crc: crc32c::crc32c_append(crc, batch.bytes()),
+                });
+            }
+            false
         });
         extent.end_bytes = tail.start_bytes + extent.bytes();
         (!extent.blocks.is_empty()).then_some(extent)
@@ -113,23 +131,30 @@ impl Upload {
 }
 
 impl Tail {
+    /// Returns the tail of a partition of this group, if it has records that can be uploaded now.
     fn of(queue: &Queue, topic: &Topic, index: i32, day_ms: i64) -> Option<Self> {
         // The store would still have chunks that are replaced.
         let id = topic.partition(index).ok().filter(|id| !queue.partitions.has_uncommitted_compaction(*id))?;
-        let (partition, last, settings) = (queue.partitions.get(id), queue.manifest.last(id), &topic.settings);
+        let partition = queue.partitions.get(id);
+        let last = queue.manifest.last(id);
+        let settings = &topic.settings;
         let start_offset = last.map_or(partition.progress().trimmed_end, Extent::end_offset);
         let start_bytes = last.map_or(partition.progress().removed_bytes, |last| last.end_bytes);
-        let (stable_end, bytes) = (queue.last_stable_offset(id), partition.total_bytes().saturating_sub(start_bytes));
+        let stable_end = queue.last_stable_offset(id);
+        let bytes = partition.total_bytes().saturating_sub(start_bytes);
+
         let local_ms = settings.local_retention(Setting::LocalRetentionMs).unwrap_or(i64::MAX);
+        let wait_ms_max = local_ms.min(settings.get(Setting::SegmentMs));
         // The rows do not have the age of the tail, but it is younger than the last extent.
-        let is_overdue = last
-            .is_none_or(|last| day_ms.saturating_sub(last.time_ms) >= local_ms.min(settings.get(Setting::SegmentMs)))
-            || settings.local_retention(Setting::LocalRetentionBytes).is_some_and(|max| bytes > max.cast_unsigned());
+        let may_be_old = last.is_none_or(|last| day_ms.saturating_sub(last.time_ms) >= wait_ms_max);
+        let local_bytes_max = settings.local_retention(Setting::LocalRetentionBytes);
+        let is_overdue = may_be_old || local_bytes_max.is_some_and(|max| bytes > max.cast_unsigned());
         (start_offset < stable_end).then_some(Self { id, start_offset, start_bytes, stable_end, bytes, is_overdue })
     }
 }
 
 /// The size limit of an object with more than one batch. It is built in memory, and put with one request.
 const OBJECT_BYTES: usize = if cfg!(test) { 4 << 10 } else { 64 << 20 };
-/// The same for a block. It is what consumers fetch from a partition by default, and costs 16 bytes of memory.
+/// The size limit of a block with more than one batch. Consumers fetch this much from a partition by default, and each
+/// block costs 16 bytes of memory.
 const BLOCK_BYTES: usize = if cfg!(test) { 512 } else { 1 << 20 };

@@ -27,31 +27,31 @@ use crate::{NewTopic, QueueError, Record, Setting, Settings, TopicDefaults, TxnE
 /// Two lists of steps, of which the transaction's compares select one. The member fills in the other fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Txn {
-    /// They run if the compares hold.
+    /// The steps that run if the compares hold.
     pub success: Vec<Step>,
-    /// They run otherwise.
+    /// The steps that run otherwise.
     pub failure: Vec<Step>,
     /// Whether a record for a missing topic is refused. Otherwise it creates the topic.
     pub requires_topics: bool,
     /// The number of partitions for each topic that the transaction creates.
     pub partitions_default: i32,
-    /// For the same topics.
+    /// The settings of each topic that the transaction creates.
     pub topic_defaults: TopicDefaults,
 }
 
 /// One change of a [`Txn`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Needs the right to write the topic.
+    /// Appends a record. It needs the right to write the topic.
     Publish(Publish),
-    /// Needs the rights to read the consumer group and the topic, like Kafka's OffsetCommit.
+    /// Commits an offset. It needs the rights to read the consumer group and the topic, like Kafka's OffsetCommit.
     Commit(CommitOffset),
 }
 
 /// Appends one record. Its key, value and headers must fit into one batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Publish {
-    /// See [`Txn::requires_topics`].
+    /// The name of the topic. See [`Txn::requires_topics`] if it is missing.
     pub topic: String,
     /// If `None`, the key's hash decides, and records without a key take turns.
     pub partition: Option<i32>,
@@ -68,9 +68,9 @@ pub struct Publish {
 /// It names no generation, so it does not fence a consumer that has lost its partition. A compare must do that.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CommitOffset {
-    /// It is created if it does not exist.
+    /// The name of the consumer group. It is created if it does not exist.
     pub consumer_group: String,
-    /// It must exist.
+    /// The name of an existing topic.
     pub topic: String,
     /// Counted from 0.
     pub partition: i32,
@@ -89,7 +89,7 @@ pub struct Decided {
 /// Where a record of a [`Txn`] is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Published {
-    /// As requested, or as chosen.
+    /// The index of the partition, as requested or as chosen.
     pub partition: i32,
     /// `None` until the record has arrived, if its topic was deleted first, or if [`Queue::arrival`] cannot tell.
     pub offset: Option<i64>,
@@ -125,12 +125,19 @@ impl Decided {
 }
 
 impl Queue {
-    /// Checks that the branch selected by `held` can run. `groups` are the consumer groups of this group.
+    /// Checks that the branch selected by `is_success` can run. `consumer_groups` are those of this group.
     ///
     /// # Errors
     /// For the first step that cannot run.
-    pub fn check_txn(&self, consumer_groups: &Coordinator, txn: &Txn, held: bool, now_ms: u64) -> Result<(), TxnError> {
-        let (steps, mut created) = (txn.branch(held), BTreeSet::new());
+    pub fn check_txn(
+        &self,
+        consumer_groups: &Coordinator,
+        txn: &Txn,
+        is_success: bool,
+        now_ms: u64,
+    ) -> Result<(), TxnError> {
+        let steps = txn.branch(is_success);
+        let mut created = BTreeSet::new();
         for step in steps {
             match step {
                 Step::Publish(step) if txn.requires_topics && self.topics.get(&step.topic).is_none() => {
@@ -140,11 +147,8 @@ impl Queue {
                     .check_publish(step, txn, &mut created)
                     .map_err(|error| TxnError::Publish { topic: step.topic.clone(), error })?,
                 Step::Commit(step) => {
-                    self.check_commit(
-                        consumer_groups,
-                        step,
-                        created.contains(&*step.topic).then_some(txn.partitions_default),
-                    )?;
+                    let new_partitions = created.contains(&*step.topic).then_some(txn.partitions_default);
+                    self.check_commit(consumer_groups, step, new_partitions)?;
                 }
             }
         }
@@ -152,9 +156,11 @@ impl Queue {
         let created: Vec<_> = created.into_iter().map(|name| NewTopic::new(name, txn.partitions_default)).collect();
         // A backup could otherwise have an offset without the records before it, if those are in another group.
         let awaits_backup = self.is_frozen(now_ms) && steps.iter().any(|step| matches!(step, Step::Commit(_)));
-        if awaits_backup || (!created.is_empty() && self.is_deleting(&created)) {
+        let awaits_deletion = !created.is_empty() && self.is_deleting(&created);
+        let sends_messages = || !created.is_empty() || steps.iter().any(|step| self.may_send(step));
+        if awaits_backup || awaits_deletion {
             Err(TxnError::Paused)
-        } else if self.outbox_is_full() && (!created.is_empty() || steps.iter().any(|step| self.may_send(step))) {
+        } else if self.outbox_is_full() && sends_messages() {
             Err(TxnError::OutboxFull)
         } else {
             Ok(())
@@ -169,12 +175,13 @@ impl Queue {
         &mut self,
         consumer_groups: &mut Coordinator,
         txn: &Txn,
-        held: bool,
+        is_success: bool,
         now_ms: u64,
         seed: u64,
     ) -> Decided {
         let mut decided = Decided::default();
-        for steps in txn.branch(held).chunks(SUBTRANSACTION_STEPS_MAX) {
+        for steps in txn.branch(is_success).chunks(SUBTRANSACTION_STEPS_MAX) {
+            // For each group: its steps, and the indexes of its records in `decided`.
             let mut subtransactions = BTreeMap::<u32, (Packer, Vec<usize>)>::new();
             for step in steps {
                 match step {
@@ -195,13 +202,15 @@ impl Queue {
                             partition: *partition,
                             offset: *offset,
                         };
-                        subtransactions.entry(self.layout().of_name(consumer_group)).or_default().0.add_commit(commit);
+                        let (packer, _) = subtransactions.entry(self.layout().of_name(consumer_group)).or_default();
+                        packer.add_commit(commit);
                     }
                 }
             }
             for (group, (packer, records)) in subtransactions {
                 if group == self.layout().index {
-                    decided.set_offsets(&records, &packer.finish().apply(self, consumer_groups, now_ms));
+                    let offsets = packer.finish().apply(self, consumer_groups, now_ms);
+                    decided.set_offsets(&records, &offsets);
                 } else {
                     let position = self.send(group, &Message::Subtransaction(packer.finish()));
                     decided.sent.push(Sent { group, position, records });
@@ -218,6 +227,7 @@ impl Queue {
         (position < self.outbox.received(0)).then(|| self.arrivals.get(position))
     }
 
+    /// Checks one record. `created` collects the topics that the transaction must create.
     fn check_publish<'a>(
         &self,
         step: &'a Publish,
@@ -229,6 +239,7 @@ impl Queue {
             Some(topic) => &topic.settings,
             None => &self.broker_settings.for_new_topic(Settings::default()),
         };
+        // A record for a delay topic must also suit its target.
         let target = topic.and_then(|topic| self.topics.target_of(topic));
         let settings = [settings, target.map_or(settings, |target| &target.settings)];
         let bytes = (HEADER_BYTES + step.record(0).encoded_len()) as i64;
@@ -249,7 +260,7 @@ impl Queue {
         }
     }
 
-    /// `created` is the number of partitions, if an earlier step creates the topic.
+    /// Checks one offset. `created` is the number of partitions, if an earlier step creates the topic.
     fn check_commit(
         &self,
         consumer_groups: &Coordinator,
@@ -274,21 +285,23 @@ impl Queue {
         }
     }
 
+    /// Whether the step can cause a message to another group.
     fn may_send(&self, step: &Step) -> bool {
         match step {
-            Step::Publish(step) => !self.holds(step),
+            Step::Publish(step) => !self.is_local(step),
             Step::Commit(step) => self.layout().of_name(&step.consumer_group) != self.layout().index,
         }
     }
 
-    /// A step without a partition needs all of them, so that success does not depend on its key.
-    fn holds(&self, step: &Publish) -> bool {
+    /// Whether the record stays in this group. A step without a partition needs all partitions here, so that success
+    /// does not depend on its key.
+    fn is_local(&self, step: &Publish) -> bool {
         // The first two partitions of a spread topic are in different groups.
         let partitions = step.partition.map_or([0, 1], |index| [index; 2]);
         partitions.iter().all(|index| self.check_local(&step.topic, *index) != Err(QueueError::OtherGroup))
     }
 
-    /// Creates the topic if it is missing.
+    /// Returns the partition for a record, and creates the topic if it is missing.
     fn choose_partition(&mut self, step: &Publish, txn: &Txn, seed: u64) -> Result<i32, QueueError> {
         if self.topics.get(&step.topic).is_none() {
             let mut topic = NewTopic::new(&step.topic, txn.partitions_default);
@@ -296,10 +309,13 @@ impl Queue {
 
             self.create_topic(&topic, seed)?;
         }
-        step.partition.map_or_else(|| self.topics.choose_partition(&step.topic, step.key.as_deref()), Ok)
+        match step.partition {
+            Some(index) => Ok(index),
+            None => self.topics.choose_partition(&step.topic, step.key.as_deref()),
+        }
     }
 
-    /// The batches of a delay topic must also fit its target.
+    /// Returns the size limit of a batch. The batches of a delay topic must also fit its target.
     fn batch_bytes_max(&self, topic: &Topic) -> usize {
         let max = |topic: &Topic| topic.settings.get(Setting::MaxMessageBytes) as usize;
         max(topic).min(self.topics.target_of(topic).map_or(usize::MAX, max))
@@ -312,8 +328,18 @@ impl Txn {
         self.success.iter().chain(&self.failure)
     }
 
-    fn branch(&self, held: bool) -> &[Step] {
-        if held { &self.success } else { &self.failure }
+    fn branch(&self, is_success: bool) -> &[Step] {
+        if is_success { &self.success } else { &self.failure }
+    }
+}
+
+impl Step {
+    pub(crate) const fn as_publish(&self) -> Option<&Publish> {
+        if let Self::Publish(step) = self { Some(step) } else { None }
+    }
+
+    pub(crate) const fn as_commit(&self) -> Option<&CommitOffset> {
+        if let Self::Commit(step) = self { Some(step) } else { None }
     }
 }
 
@@ -346,7 +372,8 @@ impl From<CommitOffset> for Step {
     }
 }
 
-/// A tiny record can cost a whole batch header. This keeps a subtransaction within 320 KiB of the size of its transaction.
+/// The most steps in one subtransaction. A tiny record can cost a whole batch header, and this keeps a subtransaction
+/// within 320 KiB of the size of its transaction.
 const SUBTRANSACTION_STEPS_MAX: usize = 4096;
 
 #[cfg(test)]

@@ -73,8 +73,8 @@ impl Cluster {
     fn restart(&mut self, group: usize) {
         let (queue, mut rows) = (&mut self.queues[group], StoreBatch::default());
         queue.take_rows(&mut rows);
-        queue.store.0.commit(rows).unwrap();
-        *queue = Queue::load(queue.store.0.clone()).unwrap();
+        queue.store.rows.commit(rows).unwrap();
+        *queue = Queue::load(queue.store.rows.clone()).unwrap();
     }
 
     /// Returns `None` while a subtransaction is on its way.

@@ -121,7 +121,7 @@ impl Cluster {
         let (group_id, rules, partitions) = ("g".into(), self.rules.clone(), vec![(self.topic_id, group as i32)]);
         let poll =
             Poll { group_id, rules, partitions, records_max, whole_batches, bytes_max: 999, now_ms: self.now_ms };
-        outlook(&self.queues[group], &poll)
+        self.queues[group].share_outlook(&poll)
     }
 
     fn offer(&self, group: usize, records_max: usize, whole_batches: bool) -> Option<Offer> {
@@ -161,7 +161,7 @@ impl Cluster {
     /// Returns the operation that continues `settle`.
     fn next(&self, settle: &Settle, rest: Rest) -> Settle {
         let partition = settle.settlements[0].partition;
-        let copies = copies(&self.queues[partition.1 as usize], partition, &rest.offsets).finish().remove(0);
+        let copies = self.queues[partition.1 as usize].share_copies(partition, &rest.offsets).finish().remove(0);
         let copies = if self.rules.copies_records { copies.unwrap() } else { Copies::new() };
         Settle { settlements: vec![Settlement { partition, acks: rest.acks, copies }], ..settle.clone() }
     }
@@ -266,7 +266,7 @@ fn only_the_wanted_records_are_copied_and_not_those_that_are_too_large() {
     let mut records = all.records(0, 5);
     records[2].value = Some(vec![0; crate::BATCH_BYTES_DEFAULT].into());
     all.append(0, Batch::build(&records, None).compress(Compression::Lz4).unwrap());
-    let copies = copies(&all.queues[0], (all.topic_id, 0), &[1..3, 4..5]).finish().remove(0).unwrap();
+    let copies = all.queues[0].share_copies((all.topic_id, 0), &[1..3, 4..5]).finish().remove(0).unwrap();
     let copy = |at: usize| Batch::build(&records[at..=at], None).bytes().clone();
     assert_eq!(copies, [(1, copy(1)), (2, Default::default()), (4, copy(4))].into());
 }

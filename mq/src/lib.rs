@@ -50,6 +50,8 @@
 //! ```
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(feature = "server"), allow(dead_code, unused_imports, reason = "the store and the API call the rest"))]
+#![cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "`testing` exports these items"))]
 
 #[cfg(feature = "server")]
 pub mod api;
@@ -72,9 +74,11 @@ mod settings;
 mod sizes;
 #[cfg(feature = "replicated")]
 pub mod store;
-pub mod tables;
+mod tables;
 #[cfg(feature = "replicated")]
 pub mod tasks;
+#[cfg(feature = "testing")]
+pub mod testing;
 pub mod transaction;
 mod usage;
 pub mod wire;
@@ -88,13 +92,14 @@ pub use bucket::{Block, Bucket};
 pub use error::{BatchError, QueueError, SettingError, TxnError};
 #[cfg(feature = "folder")]
 pub use folder::{Folder, FolderError};
-pub use limits::{SharedLimits, UsageByFamily, family};
+pub(crate) use limits::{SharedLimits, UsageByFamily, family};
 pub use names::check_topic_name;
 pub use partitioner::partition_for_key;
-pub use pattern::Pattern;
+pub(crate) use pattern::Pattern;
 pub use queue::cleanup::{Cleaner, Cleanup, DeleteRecords};
 pub use queue::delay::{Due, Release, Scheduler};
-pub use queue::fetch::{FETCH_BYTES_MAX, Fetch, FetchPartition, FetchPlan, Fetched, Prefetch};
+pub(crate) use queue::fetch::FETCH_BYTES_MAX;
+pub use queue::fetch::{Fetch, FetchPartition, FetchPlan, Fetched};
 pub use queue::groups::GroupLayout;
 pub use queue::groups::message::Delivery;
 pub use queue::groups::outbox::Positions;
@@ -103,7 +108,7 @@ pub use queue::offsets::{FoundOffset, OffsetQuery, OffsetTarget, OffsetsPlan};
 pub use queue::order::{OrderPlan, OrderQuery, Run};
 pub use queue::placement::Placement;
 pub use queue::plan::Plan;
-pub use queue::polls::Polls;
+pub(crate) use queue::polls::Polls;
 pub use queue::quotas::{Entity, QuotaChange, QuotaKey, Quotas};
 pub use queue::request_stamp::RequestStamp;
 pub use queue::share;

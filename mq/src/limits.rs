@@ -14,26 +14,26 @@ use std::collections::BTreeMap;
 /// An amount for each limit: the maximum, or what is in use. The limits decide results, so they must be equal on all
 /// replicas at each entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SharedLimits {
+pub(crate) struct SharedLimits {
     /// Pairs of an idempotent producer and a partition. Each takes about 300 bytes.
-    pub producer_states: usize,
+    pub(crate) producer_states: usize,
     /// Transactional ids, including those that have been idle for up to 7 days. An id counts once more for each 64
     /// bytes.
-    pub transactional_ids: usize,
+    pub(crate) transactional_ids: usize,
     /// Partitions and consumer groups in open transactions.
-    pub participants: usize,
+    pub(crate) participants: usize,
     /// Partitions of all topics.
-    pub partitions: usize,
+    pub(crate) partitions: usize,
     /// Partitions of all delay topics.
-    pub delay_partitions: usize,
+    pub(crate) delay_partitions: usize,
     /// Topics times groups, because every group has a copy of the topic table.
-    pub topic_copies: usize,
+    pub(crate) topic_copies: usize,
     /// Client quotas.
-    pub quotas: usize,
+    pub(crate) quotas: usize,
     /// Memory for the members of all consumer groups, and again for those of all share groups.
-    pub member_bytes: usize,
+    pub(crate) member_bytes: usize,
     /// Memory for the offsets of all consumer groups, and again for the unfinished records of all share groups.
-    pub offset_bytes: usize,
+    pub(crate) offset_bytes: usize,
 }
 
 impl Default for SharedLimits {
@@ -54,25 +54,25 @@ impl Default for SharedLimits {
 
 /// How much of one limit each taker uses. A taker is a [`family`] of names, or the number of a topic.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct UsageByFamily {
+pub(crate) struct UsageByFamily {
     by_taker: BTreeMap<u64, usize>,
     total: usize,
 }
 
 impl UsageByFamily {
     /// Returns the sum over all takers.
-    pub const fn total(&self) -> usize {
+    pub(crate) const fn total(&self) -> usize {
         self.total
     }
 
     /// Returns whether the taker may add `more` under the limit `max`.
-    pub fn has_room(&self, taker: u64, more: usize, max: usize) -> bool {
+    pub(crate) fn has_room(&self, taker: u64, more: usize, max: usize) -> bool {
         let Some(free) = max.checked_sub(self.total + more) else { return false };
         self.by_taker.get(&taker).is_none_or(|own| (own + more).div_ceil(SHARE) <= free.saturating_add(1))
     }
 
     /// Records that something of the taker has changed its size from `old` to `new`.
-    pub fn resize(&mut self, taker: u64, old: usize, new: usize) {
+    pub(crate) fn resize(&mut self, taker: u64, old: usize, new: usize) {
         if old == new {
             return;
         }
@@ -88,7 +88,7 @@ impl UsageByFamily {
 /// Returns the taker for a name. Names that differ only in generated parts, such as numbers and UUIDs, have the same.
 ///
 /// It decides the results of entries, so it is part of the log's format.
-pub fn family(name: &str) -> u64 {
+pub(crate) fn family(name: &str) -> u64 {
     let words = name.as_bytes().split(u8::is_ascii_punctuation).filter(|word| !is_generated(word));
     // FNV-1a.
     let letters = words.flatten().filter(|byte| !byte.is_ascii_digit());

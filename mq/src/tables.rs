@@ -13,7 +13,7 @@ use crate::wire::DecodeError;
 ///
 /// # Errors
 /// If the store fails or a row is malformed.
-pub fn load<C: Default>(
+pub(crate) fn load<C: Default>(
     rows: &dyn OrderedStore,
     table: Table,
     load_row: impl Fn(&mut C, &[u8], &[u8]) -> Result<(), DecodeError>,
@@ -54,21 +54,21 @@ pub const SEGMENTS: Table = Table(23);
 pub const CONSUMER_GROUPS: Table = Table(24);
 /// Transactional id → its producer and transaction: the rows of the [`Coordinator`](crate::transaction::Coordinator).
 /// The byte 0xff and an id → the local participants of a transaction that another group coordinates.
-pub const TRANSACTIONS: Table = Table(25);
+pub(crate) const TRANSACTIONS: Table = Table(25);
 /// Partition and producer id → the first offset of the producer's open transaction.
 pub const OPEN_TRANSACTIONS: Table = Table(26);
 /// Partition and offset of a marker → the [`Aborted`](crate::Aborted) transaction that it ends.
-pub const ABORTED_TRANSACTIONS: Table = Table(27);
+pub(crate) const ABORTED_TRANSACTIONS: Table = Table(27);
 /// Stream (4 bytes) → its counters, and stream and position (8 bytes) → a message to another
 /// [`GroupLayout`](crate::GroupLayout).
-pub const OUTBOX: Table = Table(28);
+pub(crate) const OUTBOX: Table = Table(28);
 /// The rows of [share groups](crate::share): members, settings, and the progress in each partition.
-pub const SHARES: Table = Table(29);
-/// Partition and end offset → older marks of the [total order](crate::Queue::total_order).
+pub(crate) const SHARES: Table = Table(29);
+/// Partition and end offset → older marks of the total order.
 pub const ORDER: Table = Table(30);
 /// [`QuotaKey`](crate::QuotaKey) → bytes per second.
-pub const QUOTAS: Table = Table(31);
+pub(crate) const QUOTAS: Table = Table(31);
 /// Partition and end offset → where the [bucket](crate::tier) has the batches up to that offset, and their checksums.
-pub const EXTENTS: Table = Table(38);
+pub(crate) const EXTENTS: Table = Table(38);
 /// The key of an object in the bucket → its number of extents, and when it was retired.
-pub const OBJECTS: Table = Table(39);
+pub(crate) const OBJECTS: Table = Table(39);

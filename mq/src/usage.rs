@@ -7,7 +7,7 @@ use crate::{Queue, SharedLimits, consumer_group, transaction};
 
 impl SharedLimits {
     /// Replaces the limits, which are not stored. What exceeds a lower limit stays.
-    pub fn apply(
+    pub(crate) fn apply(
         self,
         queue: &mut Queue,
         consumer_groups: &mut consumer_group::Coordinator,
@@ -19,7 +19,7 @@ impl SharedLimits {
     }
 
     /// Returns how much of each limit is in use.
-    pub fn used(
+    pub(crate) fn used(
         queue: &Queue,
         consumer_groups: &consumer_group::Coordinator,
         transactions: &transaction::Coordinator,

@@ -5,12 +5,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use triune_mq::consumer_group::{Coordinator, Entry, Heartbeat, Join, Matches, Op, Topic};
 use triune_mq::share::Ack;
+use triune_mq::testing::Pattern;
 use triune_mq::transaction::{self, Action, Participants, Producer};
 use triune_mq::wire::{
     self, Api, ApiKey, ConsumerGroupHeartbeatRequest, JoinGroupRequest, JoinGroupRequestProtocol, Request,
     SyncGroupRequest, TopicPartitions, Writer,
 };
-use triune_mq::{Batch, Delivery, NewTopic, Pattern, Queue, Record};
+use triune_mq::{Batch, Delivery, NewTopic, Queue, Record};
 use triune_storage::MemStore;
 
 use super::cap::Cap;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use triune_consensus::SnapshotMeta;
 use triune_member::format::mark::MARK_TABLE;
 use triune_member::testing::{Incoming, Outgoing, StorePair};
-use triune_mq::tables::RECORDS;
+use triune_mq::testing::tables::RECORDS;
 use triune_mq::{Append, Batch, NewTopic, Queue, Record, SegmentStore};
 use triune_node::stores::list;
 use triune_storage::{MemDisk, MemStore, OrderedStore, StoreBatch};

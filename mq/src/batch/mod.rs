@@ -55,7 +55,7 @@ impl Batch {
     ///
     /// # Errors
     /// As [`Batch::parse`], or if the batch is compressed and the budget is 0.
-    pub fn parse_within(bytes: Bytes, budget_bytes: &mut usize) -> Result<Self, BatchError> {
+    pub(crate) fn parse_within(bytes: Bytes, budget_bytes: &mut usize) -> Result<Self, BatchError> {
         if bytes.is_empty() || bytes.get(MAGIC).is_some_and(|magic| *magic < 2) {
             return Err(BatchError::Invalid("expected one batch of format version 2"));
         }
@@ -194,14 +194,14 @@ impl Batch {
 
     /// Returns the positions of the first records that `fault` objects to. It gets whether a record has a key, and its
     /// timestamp. This may decompress the records.
-    pub fn faults<E>(&self, count_max: usize, fault: impl Fn(bool, i64) -> Option<E>) -> Vec<(i32, E)> {
+    pub(crate) fn faults<E>(&self, count_max: usize, fault: impl Fn(bool, i64) -> Option<E>) -> Vec<(i32, E)> {
         let Ok(inflated) = self.view().inflate() else { return Vec::new() };
         let records = (0..).zip(inflated.records().flatten());
         records.filter_map(|(at, it)| Some((at, fault(it.key.is_some(), it.timestamp_ms)?))).take(count_max).collect()
     }
 
     /// Returns whether this is only the header of a batch that an [`Admission`](crate::Admission) has rejected.
-    pub fn is_rejected(&self) -> bool {
+    pub(crate) fn is_rejected(&self) -> bool {
         self.view().rejection().is_some()
     }
 

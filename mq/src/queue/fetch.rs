@@ -95,7 +95,7 @@ struct Part {
 
 /// The reads that a consumer of old records will probably ask for next.
 #[derive(Debug)]
-pub struct Prefetch {
+pub(crate) struct Prefetch {
     store: Store,
     reads: Vec<Read>,
     blocks: Vec<Block>,
@@ -193,12 +193,12 @@ impl Queue {
 
 impl FetchPlan {
     /// Returns the most that the records can take, apart from a first batch that exceeds the limits.
-    pub const fn bytes_max(&self) -> usize {
+    pub(crate) const fn bytes_max(&self) -> usize {
         self.bytes_max
     }
 
     /// Like [`Plan::finish`], and also returns a guess at the next fetch if this one leaves records on disk.
-    pub fn finish_with_prefetch(self) -> (Vec<Result<Fetched, QueueError>>, Option<Prefetch>) {
+    pub(crate) fn finish_with_prefetch(self) -> (Vec<Result<Fetched, QueueError>>, Option<Prefetch>) {
         // The partitions then wait for the bucket together, and not in turn.
         let first_blocks: Vec<_> = self.first_blocks().take(BLOCKS_AHEAD_MAX).collect();
         for block in &first_blocks {
@@ -264,7 +264,7 @@ impl Plan for FetchPlan {
 
 impl Prefetch {
     /// Reads into the store's bounded buffer. It waits for the disk, so run it on another thread.
-    pub fn run(self) {
+    pub(crate) fn run(self) {
         for block in &self.blocks {
             self.store.prefetch_block(block);
         }
@@ -357,7 +357,7 @@ fn size(records: &[Bytes]) -> usize {
 }
 
 /// The size limit of a fetch. It bounds the memory that one slow consumer can keep in use.
-pub const FETCH_BYTES_MAX: usize = 16 << 20;
+pub(crate) const FETCH_BYTES_MAX: usize = 16 << 20;
 
 /// A result keeps the store's buffers alive, which may hold 1 MiB more than it does. A smaller one is therefore copied.
 const SHARED_BYTES_MIN: usize = 512 << 10;

@@ -77,7 +77,7 @@ impl Queue {
     }
 
     /// Lists the idempotent and transactional producers that partitions remember. A repeated partition is left out.
-    pub fn describe_producers(&self, topics: Vec<TopicPartitions>) -> Vec<TopicProducers> {
+    pub(crate) fn describe_producers(&self, topics: Vec<TopicPartitions>) -> Vec<TopicProducers> {
         let mut described = Vec::with_capacity(topics.len());
         let mut seen = BTreeMap::<_, BTreeSet<_>>::new();
         for TopicPartitions { name, partitions: indexes } in topics {

@@ -268,7 +268,7 @@ impl Queue {
 
     /// Makes all changes, or returns false and makes none if they could exceed the
     /// [limit](crate::SharedLimits::quotas).
-    pub fn alter_quotas(&mut self, changes: Vec<QuotaChange>) -> bool {
+    pub(crate) fn alter_quotas(&mut self, changes: Vec<QuotaChange>) -> bool {
         let is_new = |change: &&QuotaChange| change.bytes_per_second > 0 && !self.quotas.0.contains_key(&change.key);
         let room = self.topics.limits.quotas.saturating_sub(self.quotas.0.len());
         if changes.iter().filter(is_new).count() > room {
@@ -293,12 +293,12 @@ impl Queue {
     }
 
     /// Returns the defaults for new topics, and the other settings of brokers. Only group 0 has them.
-    pub const fn broker_settings(&self) -> &BrokerSettings {
+    pub(crate) const fn broker_settings(&self) -> &BrokerSettings {
         &self.broker_settings
     }
 
     /// Changes the defaults for the topics that are created from now on.
-    pub fn alter_brokers(&mut self, change: BrokerChange) {
+    pub(crate) fn alter_brokers(&mut self, change: BrokerChange) {
         self.broker_settings = std::mem::take(&mut self.broker_settings).with(change);
         self.are_broker_settings_changed = true;
         self.chain([crc32c::crc32c(&rows::encode(&self.broker_settings)).into()]);
@@ -310,7 +310,7 @@ impl Queue {
     }
 
     /// Looks up the topic with this [`TopicDescription::id`].
-    pub fn topic_by_id(&self, id: u128) -> Option<TopicDescription> {
+    pub(crate) fn topic_by_id(&self, id: u128) -> Option<TopicDescription> {
         self.topics.by_id(id)
     }
 
@@ -323,7 +323,7 @@ impl Queue {
     ///
     /// # Errors
     /// As [`Queue::create_topic`].
-    pub fn validate_topic(&self, topic: &NewTopic) -> Result<TopicDescription, QueueError> {
+    pub(crate) fn validate_topic(&self, topic: &NewTopic) -> Result<TopicDescription, QueueError> {
         self.topics.check_new(&topic.name, topic.partitions, 0)?;
         self.topics.check_new_delay_topic(topic)?;
         self.check_copies(&topic.name, 1)?;
@@ -350,7 +350,7 @@ impl Queue {
     ///
     /// # Errors
     /// As [`Queue::alter_topic`].
-    pub fn validate_change(&self, change: &TopicChange) -> Result<TopicDescription, QueueError> {
+    pub(crate) fn validate_change(&self, change: &TopicChange) -> Result<TopicDescription, QueueError> {
         Ok(self.topics.changed(change)?.describe())
     }
 
@@ -413,7 +413,7 @@ impl Queue {
     ///
     /// Unless a method says otherwise, `now_ms` is log time: it measures elapsed time and never goes back. Only the
     /// timestamps that clients see or send are times of day.
-    pub const fn set_day_offset(&mut self, offset_ms: i64) {
+    pub(crate) const fn set_day_offset(&mut self, offset_ms: i64) {
         self.day_offset_ms = offset_ms;
     }
 

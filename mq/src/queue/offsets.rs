@@ -108,7 +108,7 @@ impl Queue {
     }
 
     /// Returns the local size in bytes of each partition of a topic. Those of other groups are empty.
-    pub fn sizes(&self, topic: &str) -> Vec<u64> {
+    pub(crate) fn sizes(&self, topic: &str) -> Vec<u64> {
         let Some(topic) = self.topics.get(topic) else { return Vec::new() };
         (0..topic.partitions)
             .map(|index| topic.partition(index).map_or(0, |id| self.partitions.get(id).local_bytes()))

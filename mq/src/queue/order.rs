@@ -45,7 +45,7 @@ pub struct Run {
     pub offsets: Range<i64>,
 }
 
-/// The result of [`Queue::total_order`]. It does not borrow the queue.
+/// A read of the total order, which may still need the store. It does not borrow the queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OrderPlan {
     store: Store,
@@ -83,7 +83,7 @@ impl Queue {
     ///
     /// # Errors
     /// If a partition is not in this group, or an offset is outside its partition.
-    pub fn total_order(&self, queries: &[OrderQuery]) -> Result<OrderPlan, QueueError> {
+    pub(crate) fn total_order(&self, queries: &[OrderQuery]) -> Result<OrderPlan, QueueError> {
         let mut parts = Vec::new();
         let mut seen = BTreeSet::new();
         for (query, OrderQuery { topic, partition, offset }) in queries.iter().enumerate() {

@@ -12,7 +12,7 @@ use super::rows::PartitionId;
 
 /// All waiting fetches of one [`Queue`], each under a unique ticket `T`.
 #[derive(Debug)]
-pub struct Polls<T> {
+pub(crate) struct Polls<T> {
     by_ticket: BTreeMap<T, Poll>,
     by_deadline: BTreeSet<(Nanos, T)>,
     /// The fetches that wait on each partition, with how far the partition had come when they last counted it.
@@ -39,7 +39,7 @@ struct Poll {
 
 impl<T: Copy + Ord> Polls<T> {
     /// Answers a fetch, or returns `None` and keeps it for [`Polls::wake`].
-    pub fn fetch(&mut self, queue: &Queue, now: Nanos, ticket: T, fetch: Fetch) -> Option<FetchPlan> {
+    pub(crate) fn fetch(&mut self, queue: &Queue, now: Nanos, ticket: T, fetch: Fetch) -> Option<FetchPlan> {
         let plan = queue.fetch(&fetch);
         let missing_bytes = plan.bytes_if_caught_up().map_or(0, |bytes| fetch.bytes_min.saturating_sub(bytes)) as u64;
         if missing_bytes == 0 || fetch.wait == Nanos::ZERO || fetch.partitions.is_empty() {
@@ -56,7 +56,7 @@ impl<T: Copy + Ord> Polls<T> {
 
     /// Answers the fetches that have enough records or have reached their deadline. Call it after changing the queue
     /// and at [`Polls::next_deadline`]. With [`Nanos::MAX`], or after a topic was deleted, it answers all.
-    pub fn wake(&mut self, queue: &mut Queue, now: Nanos, mut answer: impl FnMut(T, FetchPlan)) {
+    pub(crate) fn wake(&mut self, queue: &mut Queue, now: Nanos, mut answer: impl FnMut(T, FetchPlan)) {
         let (grown, topic_deleted) = queue.partitions.take_changes();
         let due = self.by_deadline.iter().take_while(|(deadline, _)| topic_deleted || *deadline <= now);
         let mut ready: Vec<T> = due.map(|(_, ticket)| *ticket).collect();
@@ -84,7 +84,7 @@ impl<T: Copy + Ord> Polls<T> {
     }
 
     /// Removes a fetch, if it is waiting.
-    pub fn cancel(&mut self, ticket: T) -> Option<Fetch> {
+    pub(crate) fn cancel(&mut self, ticket: T) -> Option<Fetch> {
         let poll = self.by_ticket.remove(&ticket)?;
         self.by_deadline.remove(&(poll.deadline, ticket));
         for id in &poll.partitions {
@@ -98,7 +98,7 @@ impl<T: Copy + Ord> Polls<T> {
     }
 
     /// Returns the earliest deadline, or `None` if no fetch is waiting.
-    pub fn next_deadline(&self) -> Option<Nanos> {
+    pub(crate) fn next_deadline(&self) -> Option<Nanos> {
         self.by_deadline.first().map(|(deadline, _)| *deadline)
     }
 }

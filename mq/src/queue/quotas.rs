@@ -55,7 +55,7 @@ impl Quotas {
     }
 
     /// Returns the most specific quota for a client. As in Kafka, the user counts before the client id.
-    pub fn find(&self, user: &str, client_id: &str, consumes: bool) -> Option<(&QuotaKey, &u64)> {
+    pub(crate) fn find(&self, user: &str, client_id: &str, consumes: bool) -> Option<(&QuotaKey, &u64)> {
         let candidates = |name| [Some(name), Some(""), None].into_iter().map(|name| name.map(String::from));
         let mut entities = candidates(user)
             .flat_map(|user| candidates(client_id).map(move |client_id| Entity { user: user.clone(), client_id }));

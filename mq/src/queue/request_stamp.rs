@@ -60,12 +60,12 @@ struct Mark {
 
 impl Queue {
     /// Counts the marks that were ever set in this group.
-    pub fn marks(&self) -> u64 {
+    pub(crate) fn marks(&self) -> u64 {
         self.marks.by_number.last_key_value().map_or(0, |(number, _)| *number)
     }
 
     /// Returns whether the request must be refused, because a later one may have been applied.
-    pub fn is_overtaken(&self, stamp: &RequestStamp) -> bool {
+    pub(crate) fn is_overtaken(&self, stamp: &RequestStamp) -> bool {
         let Marks { by_subject, by_number, .. } = &self.marks;
         // Only a full table has forgotten marks. They all had lower numbers than its oldest one.
         let oldest = by_number.keys().next().filter(|_| by_number.len() >= MARKS_MAX);
@@ -76,7 +76,7 @@ impl Queue {
     }
 
     /// Sets the marks of a request that is applied.
-    pub fn mark(&mut self, subjects: &[u64], connection: u64) {
+    pub(crate) fn mark(&mut self, subjects: &[u64], connection: u64) {
         for &subject in subjects {
             let number = self.marks() + 1;
             self.chain([subject]);

@@ -167,7 +167,7 @@ impl<S: OrderedStore> SegmentStore<S> {
     }
 
     /// Rejects all later commits. Call it before a successor takes this store's place.
-    pub fn poison(&self) {
+    pub(crate) fn poison(&self) {
         self.poisoned.store(true, Ordering::Release);
         self.pins.release_files();
     }
@@ -197,14 +197,14 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
     ///
     /// # Errors
     /// If the inner store fails.
-    pub fn locations(&self) -> Result<PinnedView, StoreError> {
+    pub(crate) fn locations(&self) -> Result<PinnedView, StoreError> {
         Ok(PinnedView { inner: self.inner.view()?, files: Arc::clone(&self.files), _pin: None })
     }
 
     /// Frees up to 32 MiB of records that were read ahead, once no consumer has read old records for 30 s.
     ///
     /// Call it every few seconds, with the time of any monotonic clock.
-    pub fn free_idle_buffer(&self, now: Nanos) {
+    pub(crate) fn free_idle_buffer(&self, now: Nanos) {
         lock(&self.files.read_ahead).free_if_idle(now);
     }
 

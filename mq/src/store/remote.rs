@@ -60,7 +60,7 @@ struct PartitionRange {
 
 impl TopicRanges {
     /// Replaces the group's partitions in a list of all partitions of the topic.
-    pub fn copy_to(&self, all: &mut [Range<i64>]) {
+    pub(crate) fn copy_to(&self, all: &mut [Range<i64>]) {
         for PartitionRange { index, start, end } in &self.partitions {
             if let Some(offsets) = all.get_mut(*index as usize) {
                 *offsets = *start..*end;

@@ -45,7 +45,7 @@ pub struct Join {
 pub enum JoinStep {
     /// Make this call in this group, and pass its result to [`Join::answered`].
     Ask(GroupId, Call),
-    /// The write may go ahead. If it fails with [`NOT_JOINED`], find the reason with [`Join::explain`].
+    /// The write may go ahead. If it fails with [`NOT_JOINED`], only the coordinator can tell why.
     Joined,
     /// Nothing has joined, because these partitions do not exist. The others can join without them.
     Unknown(BTreeSet<(String, i32)>),
@@ -111,7 +111,7 @@ impl Join {
     }
 
     /// Returns the call that fails if the producer is fenced, and succeeds if it has only failed to join.
-    pub fn explain(self) -> (GroupId, Call) {
+    pub(crate) fn explain(self) -> (GroupId, Call) {
         let check = transaction::Query::Check(self.op.transactional_id, self.op.producer);
         (self.coordinator, Call::read::<MqStore>(Query::Transaction(check), true))
     }

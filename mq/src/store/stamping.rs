@@ -86,13 +86,13 @@ impl Connection {
     }
 
     /// Notes that no request had arrived when `now` was taken.
-    pub fn still_idle(&mut self, now: Progress) {
+    pub(crate) fn still_idle(&mut self, now: Progress) {
         self.idle = now;
     }
 
     /// Goes back to an earlier moment, so that the current EndTxn is refused if its producer has used another
     /// connection since.
-    pub fn rewind(&mut self, then: Progress) {
+    pub(crate) fn rewind(&mut self, then: Progress) {
         self.before = then;
     }
 

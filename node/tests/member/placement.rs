@@ -7,7 +7,8 @@ use triune_member::ProtocolKind;
 use triune_member::api::{self, Call, Refusal, Request};
 use triune_member::placement::{FIRST_DATA_GROUP, Pace, PlacementStatus, Wait};
 use triune_member::testing::MemberLimits;
-use triune_mq::store::{Op, Query, QueueReply, remote_arrival};
+use triune_mq::store::{Op, Query, QueueReply};
+use triune_mq::testing::remote_arrival;
 use triune_mq::transaction::{self, Action, Producer};
 use triune_mq::wire::TopicPartitions;
 use triune_mq::{Append, Batch, NewTopic, OffsetQuery, OffsetTarget, Plan, Publish, Record, Txn};
@@ -254,7 +255,8 @@ fn a_lost_disk_is_replaced_in_all_its_groups() {
     assert_eq!([0, 1].map(|partition| end_offset(c, new, partition)), [1, 1]);
 }
 
-/// Returns the frames that all members send for 100 writes, and the bytes that one sends to each peer in an idle second.
+/// Returns the frames that all members send for 100 writes, and the bytes that one sends to each peer in an idle
+/// second.
 fn traffic(members: usize, data: u32) -> (usize, usize) {
     let c = &mut placed(ProtocolKind::Raft, members, 0, (1, data));
     let frames = |c: &Cluster| (0..members).map(|n| c.sent(n, Channel::Log)).sum::<usize>();

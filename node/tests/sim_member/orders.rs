@@ -110,7 +110,7 @@ impl Orders {
         let (group, position) = decided.awaited()?;
         self.open.insert(id, (order, decided, remote));
         let local = || Call::read::<mq::MqStore>(mq::Query::Arrival(position), false).in_group(GroupId(group));
-        Some(remote.map_or_else(local, |step| mq::remote_arrival(group, position)[step].clone()))
+        Some(remote.map_or_else(local, |step| triune_mq::testing::remote_arrival(group, position)[step].clone()))
     }
 
     pub fn waits_for(&self, id: RequestId) -> bool {
@@ -258,7 +258,8 @@ fn fetched(reply: Reply) -> Option<(Vec<Bytes>, usize)> {
     Some((records.map(|record| record.value.unwrap()).collect(), fetched.high_watermark as usize))
 }
 
-/// Returns whether the reply shows the order, or `None` for a fetch that fails, or stops before the end of its partition.
+/// Returns whether the reply shows the order, or `None` for a fetch that fails, or stops before the end of its
+/// partition.
 fn shows(order: u64, reply: Reply) -> Option<(&'static str, bool)> {
     match reply {
         Reply::Kv(kv::KvReply::Range(range)) => Some(("the rows", range.count == 1)),
@@ -270,7 +271,8 @@ fn shows(order: u64, reply: Reply) -> Option<(&'static str, bool)> {
     }
 }
 
-/// Reads the local state of a member that has the group. Its other effects are dropped, so the world must not run afterwards.
+/// Reads the local state of a member that has the group. Its other effects are dropped, so the world must not run
+/// afterwards.
 fn read(nodes: &mut [Node], now: Nanos, group: GroupId, query: Query) -> Reply {
     let hosts = |node: &&mut Node| node.member.iter().flat_map(Member::views).any(|(other, _)| other == group);
     let node = nodes.iter_mut().find(hosts).expect("the cluster serves");

@@ -1,8 +1,8 @@
 //! A Kafka producer that writes each number to two partitions and as a group's offset in one transaction, and the
 //! checker of the result. With several groups, each of these may be in another one than the coordinator.
 //!
-//! It repeats a request until it gets an answer, and often changes members. Its timeout is short, so leaders abort some of its
-//! transactions. Both partitions must finally show exactly the numbers whose commits were acknowledged.
+//! It repeats a request until it gets an answer, and often changes members. Its timeout is short, so leaders abort some
+//! of its transactions. Both partitions must finally show exactly the numbers whose commits were acknowledged.
 //!
 //! Some requests get stuck, as in the socket of a paused member. The producer repeats them or aborts, and they arrive
 //! during a later transaction. In version 1 of the protocol, only their stamps tell them from that transaction's own.
@@ -15,14 +15,15 @@ use std::sync::Arc;
 
 use triune_member::api::{Call, Output, Refusal, RequestId};
 use triune_member::store::Ops;
-use triune_mq::store::routing::{self, Join, JoinStep};
-use triune_mq::store::stamping::{Connection, Progress};
 use triune_mq::store::{Op, Query, QueueReply};
+use triune_mq::testing::routing::{self, Join, JoinStep};
+use triune_mq::testing::stamping::{Connection, Progress};
+use triune_mq::testing::tables;
 use triune_mq::transaction::{self, Action, Producer, Sender};
 use triune_mq::wire;
 use triune_mq::{
     Append, Batch, CommittedFilter, Fetch, FetchPartition, GroupLayout, NewTopic, Placement, Plan, Queue, QueueError,
-    Record, Sequence, consumer_group, tables,
+    Record, Sequence, consumer_group,
 };
 use triune_sim::{Counters, Rng};
 use triune_storage::OrderedStore;

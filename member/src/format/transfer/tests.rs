@@ -5,7 +5,7 @@ use std::ops::Bound::Unbounded;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use triune_mq::tables::{self, RECORDS};
+use triune_mq::testing::tables::{self, RECORDS};
 use triune_mq::{
     Append, Batch, DeleteRecords, Fetch, FetchPartition, NewTopic, Plan as _, Queue, Record, SegmentStore, Setting,
     Settings,

@@ -91,7 +91,7 @@ impl Queue {
     }
 
     /// Raises the number of data groups, if [`Queue::can_grow_to`] it. Call it in group 0, after any [`Queue::spread`].
-    pub fn grow_to(&mut self, data_count: u32, seed: u64) {
+    pub(crate) fn grow_to(&mut self, data_count: u32, seed: u64) {
         if self.can_grow_to(data_count) {
             self.become_first(GroupLayout { data_count, ..self.layout() }, seed);
         }
@@ -99,12 +99,12 @@ impl Queue {
 
     /// Whether the number of data groups can rise to `data_count` now. A new group begins with the oldest change of
     /// topics that is kept, so the others must have applied them all.
-    pub fn can_grow_to(&self, data_count: u32) -> bool {
+    pub(crate) fn can_grow_to(&self, data_count: u32) -> bool {
         (self.layout().data_count + 1..=DATA_GROUPS_MAX).contains(&data_count) && !self.outbox.keeps(outbox::TOPICS)
     }
 
     /// Whether the queue knows of other groups.
-    pub const fn is_spread(&self) -> bool {
+    pub(crate) const fn is_spread(&self) -> bool {
         self.totals.layout.is_some()
     }
 
@@ -123,7 +123,7 @@ impl Queue {
     /// another backup has frozen it, or if the freeze to end has run out.
     ///
     /// While all groups are frozen, checkpoints from different moments fit together.
-    pub fn freeze(&mut self, id: u64, span_ms: u64, now_ms: u64) -> bool {
+    pub(crate) fn freeze(&mut self, id: u64, span_ms: u64, now_ms: u64) -> bool {
         let is_allowed = if self.is_frozen(now_ms) { self.totals.freeze_id == id } else { span_ms > 0 };
         if is_allowed {
             self.totals.freeze_id = id;
@@ -134,7 +134,7 @@ impl Queue {
     }
 
     /// Whether a backup has frozen the queue. The embedder must then refuse all changes except appends.
-    pub const fn is_frozen(&self, now_ms: u64) -> bool {
+    pub(crate) const fn is_frozen(&self, now_ms: u64) -> bool {
         now_ms < self.totals.frozen_until_ms
     }
 

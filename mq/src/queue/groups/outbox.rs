@@ -55,41 +55,41 @@ pub struct Positions(#[prost(btree_map = "uint32, uint64", tag = "1")] BTreeMap<
 
 impl Positions {
     /// Returns the positions that follow one message.
-    pub fn after(stream: u32, position: u64) -> Self {
+    pub(crate) fn after(stream: u32, position: u64) -> Self {
         Self([(stream, position.saturating_add(1))].into())
     }
 
     /// Returns the position in a stream, or 0 if the stream is not listed.
-    pub fn get(&self, stream: u32) -> u64 {
+    pub(crate) fn get(&self, stream: u32) -> u64 {
         self.0.get(&stream).copied().unwrap_or(0)
     }
 
     /// Whether no stream is listed.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Returns whether these [receipts](Queue::receipts) include all that was [sent](Queue::sent) earlier.
-    pub fn cover(&self, sent: &Self) -> bool {
+    pub(crate) fn cover(&self, sent: &Self) -> bool {
         sent.0.iter().all(|(stream, end)| self.0.get(stream).is_none_or(|received| received >= end))
     }
 }
 
 impl Queue {
-    /// Returns whether any message waits for [`Queue::trim`].
+    /// Returns whether the outbox keeps any message, because its receiver may still lack it.
     pub const fn has_messages(&self) -> bool {
         self.outbox.bytes > 0
     }
 
     /// Whether too many messages are kept. The embedder must then not change topics or add participants to
     /// transactions.
-    pub const fn outbox_is_full(&self) -> bool {
+    pub(crate) const fn outbox_is_full(&self) -> bool {
         self.outbox.bytes > OUTBOX_BYTES_MAX
     }
 
     /// Returns whether a group may still have a deleted topic with one of these names. The embedder must not create
     /// them yet, or that group could acknowledge records for the new topic and then delete them with the old one.
-    pub fn is_deleting(&self, topics: &[NewTopic]) -> bool {
+    pub(crate) fn is_deleting(&self, topics: &[NewTopic]) -> bool {
         let Some(stream) = self.outbox.streams.get(&TOPICS) else { return false };
         let deletions: BTreeSet<_> =
             topics.iter().map(|new| to_stored(&Message::DeleteTopic(new.name.clone()))).collect();
@@ -97,13 +97,13 @@ impl Queue {
     }
 
     /// Returns the ends of the streams that keep messages.
-    pub fn sent(&self) -> Positions {
+    pub(crate) fn sent(&self) -> Positions {
         Positions(self.outbox.active().map(|(number, stream)| (number, stream.end)).collect())
     }
 
     /// Like [`Queue::sent`], for the streams that have grown since `before` or keep messages about this transactional
     /// id.
-    pub fn sent_for_transaction(&self, id: &str, before: &Positions) -> Positions {
+    pub(crate) fn sent_for_transaction(&self, id: &str, before: &Positions) -> Positions {
         let is_about = is_about_transaction(id);
         let concerned = self.outbox.active().filter(|(number, stream)| {
             stream.end > before.get(*number) || stream.kept.values().rev().any(|message| is_about(message))
@@ -117,13 +117,13 @@ impl Queue {
     }
 
     /// Returns [`Queue::received`] for all streams, for the senders that have no replica of this group at hand.
-    pub fn all_received(&self) -> Positions {
+    pub(crate) fn all_received(&self) -> Positions {
         let all = self.outbox.streams.keys().map(|stream| (*stream, self.received(*stream)));
         Positions(all.filter(|(_, count)| *count > 0).collect())
     }
 
     /// Whether messages for the group `to` wait for [`Queue::trim`].
-    pub fn has_messages_for(&self, to: u32) -> bool {
+    pub(crate) fn has_messages_for(&self, to: u32) -> bool {
         self.outbox.keeps(to) || self.outbox.keeps(TOPICS)
     }
 
@@ -152,7 +152,7 @@ impl Queue {
     }
 
     /// Returns how far the streams have arrived. `received` takes a group and the argument for its [`Queue::received`].
-    pub fn receipts(&self, received: impl Fn(u32, u32) -> u64) -> Positions {
+    pub(crate) fn receipts(&self, received: impl Fn(u32, u32) -> u64) -> Positions {
         let receipts = self.outbox.active().map(|(number, stream)| {
             let received = match number {
                 TOPICS => self.layout().others().map(|other| received(other, TOPICS)).min().unwrap_or(0),
@@ -164,12 +164,12 @@ impl Queue {
     }
 
     /// Returns whether [`Queue::trim`] would remove anything.
-    pub fn can_trim(&self, receipts: &Positions) -> bool {
+    pub(crate) fn can_trim(&self, receipts: &Positions) -> bool {
         self.outbox.active().any(|(number, stream)| receipts.0.get(&number) > Some(&stream.first()))
     }
 
     /// Removes the messages that have arrived.
-    pub fn trim(&mut self, receipts: &Positions) {
+    pub(crate) fn trim(&mut self, receipts: &Positions) {
         for (&number, &received) in &receipts.0 {
             self.outbox.trim(number, received);
             self.chain([number.into(), received]);

@@ -93,7 +93,7 @@ impl Queue {
 }
 
 /// Returns whether a member can have these ids.
-pub fn are_valid_ids(group_id: &str, member_id: &str) -> bool {
+pub(crate) fn are_valid_ids(group_id: &str, member_id: &str) -> bool {
     check_id(group_id).is_ok() && (1..=MEMBER_ID_BYTES_MAX).contains(&member_id.len())
 }
 

@@ -33,13 +33,14 @@ mod window;
 
 use std::collections::BTreeSet;
 
-pub use self::members::are_valid_ids;
+pub(crate) use self::members::are_valid_ids;
 pub use self::offer::{CopyPlan, Offer, OfferPlan, Outlook, Poll};
 pub use self::op::{
     Ack, Acquire, Claim, Configure, Copies, Heartbeat, Holder, Op, Partition, Piece, Query, Rest, Settle, Settlement,
     ShareReply, Start, Verdict,
 };
-pub use self::settings::{GroupSetting, GroupSettings, Rules};
+pub(crate) use self::settings::GroupSetting;
+pub use self::settings::{GroupSettings, Rules};
 use self::state::Place;
 pub(crate) use self::state::Shares;
 use self::window::Window;
@@ -96,12 +97,12 @@ impl Queue {
     }
 
     /// Returns whether this group coordinates a share group with this id. Consumer groups must not use it then.
-    pub fn has_share_group(&self, id: &str) -> bool {
+    pub(crate) fn has_share_group(&self, id: &str) -> bool {
         self.shares.share_groups.contains_key(id)
     }
 
     /// Returns whether any share group has left state here.
-    pub const fn has_shares(&self) -> bool {
+    pub(crate) const fn has_shares(&self) -> bool {
         self.shares.digest() != 0
     }
 

@@ -255,7 +255,7 @@ fn runs(batch: &Batch) -> Vec<Range<i64>> {
 
 impl Offer {
     /// Returns the size of the batches that the offer keeps in memory.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.batches.iter().map(|batch| batch.bytes().len()).sum()
     }
 

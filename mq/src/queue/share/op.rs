@@ -176,7 +176,7 @@ pub enum ShareReply {
 
 impl Op {
     /// Returns the id of the share group that the operation changes.
-    pub fn group_id(&self) -> &str {
+    pub(crate) fn group_id(&self) -> &str {
         match self {
             Self::Heartbeat(Heartbeat { request: ShareGroupHeartbeatRequest { group_id, .. }, .. })
             | Self::Configure(Configure { group_id, .. })
@@ -189,7 +189,7 @@ impl Op {
     }
 
     /// Returns whether the operation can send messages to other groups. Do not apply it while the outbox is full.
-    pub const fn may_send(&self) -> bool {
+    pub(crate) const fn may_send(&self) -> bool {
         match self {
             Self::Settle(settle) => !settle.rules.dead_letter_topic.is_empty(),
             op => matches!(op, Self::Reset(_) | Self::Delete(_)),
@@ -197,7 +197,7 @@ impl Op {
     }
 
     /// Returns whether the operation can append dead letters.
-    pub fn may_append(&self) -> bool {
+    pub(crate) fn may_append(&self) -> bool {
         let Self::Settle(Settle { rules, settlements, .. }) = self else { return false };
         let is_ready = |it: &Settlement| !rules.copies_records || !it.copies.is_empty();
         !rules.dead_letter_topic.is_empty() && settlements.iter().any(|it| it.may_fail() && is_ready(it))
@@ -219,7 +219,7 @@ impl Op {
 
 impl Settlement {
     /// Returns whether the settlement can make a record fail. A release does that after the last delivery.
-    pub fn may_fail(&self) -> bool {
+    pub(crate) fn may_fail(&self) -> bool {
         self.acks.is_empty() || self.acks.iter().any(|ack| matches!(ack.verdict, Verdict::Release | Verdict::Reject))
     }
 }

@@ -11,7 +11,7 @@ use crate::{SettingError, check_topic_name};
 
 /// A setting that a share group or a consumer group can override.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum GroupSetting {
+pub(crate) enum GroupSetting {
     /// Whether a dead letter has the record's key, value and headers.
     CopiesRecords,
     /// Where failed records go. If it is empty, they are dropped.
@@ -64,7 +64,7 @@ messages! {
 
 impl GroupSetting {
     /// All settings, ordered by name.
-    pub const ALL: [Self; 21] = [
+    pub(crate) const ALL: [Self; 21] = [
         Self::Stored { name: "consumer.assignment.interval.ms", default: "1000" },
         Self::ConsumerHeartbeatMs,
         Self::ConsumerSessionMs,
@@ -89,12 +89,12 @@ impl GroupSetting {
     ];
 
     /// Looks up a setting by [`GroupSetting::name`].
-    pub fn named(name: &str) -> Option<Self> {
+    pub(crate) fn named(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|setting| setting.name() == name)
     }
 
     /// Returns Kafka's name, such as `share.auto.offset.reset`.
-    pub const fn name(self) -> &'static str {
+    pub(crate) const fn name(self) -> &'static str {
         self.name_and_default().0
     }
 
@@ -102,7 +102,7 @@ impl GroupSetting {
     ///
     /// # Errors
     /// If `text` is not a valid value.
-    pub fn parse(self, text: &str) -> Result<String, SettingError> {
+    pub(crate) fn parse(self, text: &str) -> Result<String, SettingError> {
         let text = text.trim();
         let number = |range: RangeInclusive<i32>| Some(text.parse().ok().filter(|it| range.contains(it))?.to_string());
         let word = |words: [&str; 2]| Some(text.to_ascii_lowercase()).filter(|it| words.contains(&it.as_str()));
@@ -152,12 +152,12 @@ impl GroupSetting {
 
 impl GroupSettings {
     /// Returns the value in Kafka's notation.
-    pub fn text(&self, setting: GroupSetting) -> &str {
+    pub(crate) fn text(&self, setting: GroupSetting) -> &str {
         self.0.get(setting.name()).map_or(setting.name_and_default().1, String::as_str)
     }
 
     /// Returns false if the default applies.
-    pub fn overrides(&self, setting: GroupSetting) -> bool {
+    pub(crate) fn overrides(&self, setting: GroupSetting) -> bool {
         self.0.contains_key(setting.name())
     }
 
@@ -175,7 +175,7 @@ impl GroupSettings {
     }
 
     /// Returns where the share group begins in a new partition.
-    pub fn first_record(&self, now_ms: u64) -> crate::OffsetTarget {
+    pub(crate) fn first_record(&self, now_ms: u64) -> crate::OffsetTarget {
         let text = self.text(GroupSetting::OffsetReset);
         match duration_ms(text) {
             Some(age_ms) => crate::OffsetTarget::Time(now_ms.saturating_sub(age_ms).cast_signed()),
@@ -192,7 +192,7 @@ impl GroupSettings {
 impl crate::Queue {
     /// Returns a numeric setting of a share group or consumer group. Only the group that coordinates it has its
     /// overrides.
-    pub fn group_setting(&self, group_id: &str, setting: GroupSetting) -> i32 {
+    pub(crate) fn group_setting(&self, group_id: &str, setting: GroupSetting) -> i32 {
         self.shares.settings.get(group_id).unwrap_or(&GroupSettings::default()).number(setting)
     }
 }

@@ -70,12 +70,12 @@ pub struct Work {
 
 impl Op {
     /// Encodes the operation for the log.
-    pub fn to_bytes(&self) -> Bytes {
+    pub(crate) fn to_bytes(&self) -> Bytes {
         rows::encode(&Logged(Some(self.clone())))
     }
 
     /// Reverses [`Op::to_bytes`]. Returns `None` if the bytes are malformed.
-    pub fn from_bytes(bytes: Bytes) -> Option<Self> {
+    pub(crate) fn from_bytes(bytes: Bytes) -> Option<Self> {
         Logged::decode(bytes).ok()?.0
     }
 }

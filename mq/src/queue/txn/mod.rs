@@ -91,7 +91,7 @@ pub struct Decided {
 pub struct Published {
     /// The index of the partition, as requested or as chosen.
     pub partition: i32,
-    /// `None` until the record has arrived, if its topic was deleted first, or if [`Queue::arrival`] cannot tell.
+    /// `None` until the record has arrived, if its topic was deleted first, or if the replica no longer remembers it.
     pub offset: Option<i64>,
 }
 
@@ -105,7 +105,8 @@ struct Sent {
 }
 
 impl Decided {
-    /// Returns a group and the argument for its [`Queue::arrival`], or `None` once everything has arrived.
+    /// Returns the group and the position of a subtransaction that is on its way, or `None` once everything has
+    /// arrived.
     pub fn awaited(&self) -> Option<(u32, u64)> {
         self.sent.last().map(|sent| (sent.group, sent.position))
     }
@@ -129,7 +130,7 @@ impl Queue {
     ///
     /// # Errors
     /// For the first step that cannot run.
-    pub fn check_txn(
+    pub(crate) fn check_txn(
         &self,
         consumer_groups: &Coordinator,
         txn: &Txn,
@@ -171,7 +172,7 @@ impl Queue {
     ///
     /// # Panics
     /// May panic if [`Queue::check_txn`] rejects the branch.
-    pub fn execute_txn(
+    pub(crate) fn execute_txn(
         &mut self,
         consumer_groups: &mut Coordinator,
         txn: &Txn,
@@ -223,7 +224,7 @@ impl Queue {
     /// Returns the offsets of the records that group 0 has sent at this position, or `None` until they have arrived.
     ///
     /// Only memory holds them. The list is empty if they arrived before this replica was loaded, or long ago.
-    pub fn arrival(&self, position: u64) -> Option<Vec<Option<i64>>> {
+    pub(crate) fn arrival(&self, position: u64) -> Option<Vec<Option<i64>>> {
         (position < self.outbox.received(0)).then(|| self.arrivals.get(position))
     }
 
@@ -324,7 +325,7 @@ impl Queue {
 
 impl Txn {
     /// Iterates over the steps of both branches.
-    pub fn all_steps(&self) -> impl Iterator<Item = &Step> {
+    pub(crate) fn all_steps(&self) -> impl Iterator<Item = &Step> {
         self.success.iter().chain(&self.failure)
     }
 

@@ -1,7 +1,7 @@
 //! CreateAcls, DescribeAcls and DeleteAcls, on the users and roles that all ports share.
 //!
-//! The ACLs of `User:ann` are permissions of a role with that name, which the user `ann` holds. A description also shows
-//! what her other roles allow, but DeleteAcls cannot take that away.
+//! The ACLs of `User:ann` are the permissions of a role with that name, which is granted to the user `ann`. A
+//! description also shows what her other roles allow, but DeleteAcls cannot take that away.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,8 +9,8 @@ use std::sync::Arc;
 use triune_member::api::{AuthError, Refusal};
 use triune_member::users::{Access, Accounts, Op, Permission, Principal, Role, User};
 
-use super::configs::AdminApi;
-use super::errors::{Rejection, Results};
+use super::KafkaApi;
+use super::errors::Rejection;
 use super::rights::{CLUSTER_NAME, Need, Rights};
 use crate::store::rights::{ACL_NAMESPACE, Acl, Target};
 use crate::wire::{
@@ -23,43 +23,50 @@ use crate::wire::{
 struct Entry<'a> {
     acl: Acl,
     user: &'a str,
-    /// The role that grants it, unless that is the user's own role for ACLs.
+    /// The role that grants the ACL, unless that is the user's own role for ACLs.
     other_role: Option<&'a str>,
 }
 
-impl AdminApi<'_> {
+impl KafkaApi {
     pub(super) async fn create_acls(
-        self,
+        &self,
         rights: &Rights,
         by: &Principal,
         request: CreateAclsRequest,
     ) -> CreateAclsResponse {
         let mut by_user = BTreeMap::<&str, Vec<Permission>>::new();
-        let checks = request.creations.iter().map(|binding| {
-            self.check_access(rights, Need::Alter)?;
-            let (user, acl) = to_acl(binding).map_err(|reason| Rejection::new(ErrorCode::INVALID_REQUEST, reason))?;
-            by_user.entry(user).or_default().push(to_permission(&acl));
-            Ok(user)
-        });
-        let (checks, mut granted): (Results<_>, _) = (checks.collect(), BTreeMap::new());
-        for (user, permissions) in by_user {
-            granted.insert(user, self.grant(by, user, permissions).await.map_err(Rejection::from));
+        let mut checks = Vec::new();
+        for binding in &request.creations {
+            match self.check_new_acl(rights, binding) {
+                Ok((user, acl)) => {
+                    by_user.entry(user).or_default().push(to_permission(&acl));
+                    checks.push(Ok(user));
+                }
+                Err(rejection) => checks.push(Err(rejection)),
+            }
         }
+
+        let mut granted = BTreeMap::new();
+        for (user, permissions) in by_user {
+            granted.insert(user, self.grant_acls(by, user, permissions).await.map_err(Rejection::from));
+        }
+
         let results = checks.into_iter().map(|user| {
             let (error_code, error_message) =
-                self.kafka.outcome(user.and_then(|user| granted.get(user).cloned().unwrap_or(Ok(()))));
+                self.outcome(user.and_then(|user| granted.get(user).cloned().unwrap_or(Ok(()))));
             AclResult { error_code, error_message }
         });
         CreateAclsResponse { throttle_time_ms: 0, results: results.collect() }
     }
 
-    pub(super) async fn describe_acls(self, rights: &Rights, filter: AclFilter) -> DescribeAclsResponse {
+    pub(super) async fn describe_acls(&self, rights: &Rights, filter: AclFilter) -> DescribeAclsResponse {
         let accounts = self.read_accounts(rights, Need::Describe).await;
         let mut resources = BTreeMap::<_, BTreeSet<_>>::new();
         for entry in accounts.iter().flat_map(|accounts| find(accounts, &filter)) {
             let AclBinding { resource_type, resource_name, pattern_type, principal, operation, .. } = entry.binding();
             resources.entry((resource_type, resource_name, pattern_type)).or_default().insert((principal, operation));
         }
+
         let resources = resources.into_iter().map(|((resource_type, resource_name, pattern_type), acls)| {
             let describe = |(principal, operation)| AclDescription {
                 principal,
@@ -70,12 +77,12 @@ impl AdminApi<'_> {
             let acls = acls.into_iter().map(describe).collect();
             DescribeAclsResource { resource_type, resource_name, pattern_type, acls }
         });
-        let (error_code, error_message) = self.kafka.outcome(accounts);
+        let (error_code, error_message) = self.outcome(accounts);
         DescribeAclsResponse { throttle_time_ms: 0, error_code, error_message, resources: resources.collect() }
     }
 
     pub(super) async fn delete_acls(
-        self,
+        &self,
         rights: &Rights,
         by: &Principal,
         request: DeleteAclsRequest,
@@ -83,17 +90,20 @@ impl AdminApi<'_> {
         let accounts = self.read_accounts(rights, Need::Alter).await;
         let matching = |filter| accounts.iter().flat_map(|accounts| find(accounts, filter)).collect();
         let found: Vec<Vec<_>> = request.filters.iter().map(matching).collect();
-        let (mut by_user, mut revoked) = (BTreeMap::<_, BTreeSet<_>>::new(), BTreeMap::new());
+        let mut by_user = BTreeMap::<_, BTreeSet<_>>::new();
         for entry in found.iter().flatten().filter(|entry| entry.other_role.is_none()) {
             by_user.entry(entry.user).or_default().insert(&entry.acl);
         }
+
+        let mut revoked = BTreeMap::new();
         for (user, acls) in by_user {
             let role = Role { name: role_of(user), permissions: acls.into_iter().map(to_permission).collect() };
-            revoked
-                .insert(user, self.kafka.logins.change(by, Op::Revoke(role)).await.map(drop).map_err(Rejection::from));
+            let result = self.logins.change(by, Op::Revoke(role)).await;
+            revoked.insert(user, result.map(drop).map_err(Rejection::from));
         }
+
         let deleted = |entry: &Entry<'_>| {
-            let (error_code, error_message) = self.kafka.outcome(match entry.other_role {
+            let (error_code, error_message) = self.outcome(match entry.other_role {
                 Some(role) => Err(Rejection::new(
                     ErrorCode::INVALID_REQUEST,
                     format!("the role {role} grants this; change the role, or take it from the user"),
@@ -114,28 +124,41 @@ impl AdminApi<'_> {
                 permission_type,
             }
         };
+
         let results = found.iter().map(|entries| {
-            let (error_code, error_message) = self.kafka.outcome(accounts.clone());
+            let (error_code, error_message) = self.outcome(accounts.clone());
             DeleteAclsFilterResult { error_code, error_message, matching_acls: entries.iter().map(deleted).collect() }
         });
         DeleteAclsResponse { throttle_time_ms: 0, filter_results: results.collect() }
     }
 
-    /// Kafka gives the same answer when it has no authorizer. MirrorMaker then skips copying ACLs.
-    fn check_access(self, rights: &Rights, need: Need) -> Result<(), ErrorCode> {
+    /// Returns the user and the ACL that `binding` creates.
+    fn check_new_acl<'a>(&self, rights: &Rights, binding: &'a AclBinding) -> Result<(&'a str, Acl), Rejection> {
+        self.check_acl_access(rights, Need::Alter)?;
+        to_acl(binding).map_err(|reason| Rejection::new(ErrorCode::INVALID_REQUEST, reason))
+    }
+
+    /// Checks the right to the cluster, and that authentication is on.
+    fn check_acl_access(&self, rights: &Rights, need: Need) -> Result<(), ErrorCode> {
         rights.cluster(need)?;
-        self.kafka.logins.accounts().is_enabled().then_some(()).ok_or(ErrorCode::SECURITY_DISABLED)
+        // Kafka gives the same answer when it has no authorizer. MirrorMaker then skips copying ACLs.
+        if self.logins.accounts().is_enabled() { Ok(()) } else { Err(ErrorCode::SECURITY_DISABLED) }
     }
 
-    async fn read_accounts(self, rights: &Rights, need: Need) -> Result<Arc<Accounts>, Rejection> {
-        self.check_access(rights, need)?;
-        Ok(self.kafka.logins.read().await?.1)
+    async fn read_accounts(&self, rights: &Rights, need: Need) -> Result<Arc<Accounts>, Rejection> {
+        self.check_acl_access(rights, need)?;
+        Ok(self.logins.read().await?.1)
     }
 
-    /// Each step can be repeated. As in Kafka, an ACL may come before the user's password, so it creates the user.
-    async fn grant(self, by: &Principal, user: &str, permissions: Vec<Permission>) -> Result<(), Refusal> {
-        let (logins, name) = (&self.kafka.logins, role_of(user));
-        if !logins.read().await?.1.user(user).is_some_and(|account| account.has_role(&name)) {
+    /// Adds `permissions` to the user's role for ACLs. Each step can be repeated.
+    ///
+    /// As in Kafka, an ACL may come before the user's password, so a missing user is created.
+    async fn grant_acls(&self, by: &Principal, user: &str, permissions: Vec<Permission>) -> Result<(), Refusal> {
+        let logins = &self.logins;
+        let name = role_of(user);
+        let (_, accounts) = logins.read().await?;
+        let has_role = accounts.user(user).is_some_and(|account| account.has_role(&name));
+        if !has_role {
             match logins.change(by, Op::AddRole(name.clone())).await {
                 Ok(_) | Err(Refusal::Auth(AuthError::RoleExists)) => {}
                 Err(refusal) => return Err(refusal),
@@ -182,13 +205,13 @@ impl Entry<'_> {
     }
 }
 
-/// A role for ACLs outlives its user, as ACLs do in Kafka, so it is listed without a holder too.
+/// Lists the ACLs that match `filter`. A role for ACLs outlives its user, as ACLs do in Kafka, and is listed even then.
 fn find<'a>(accounts: &'a Accounts, filter: &AclFilter) -> BTreeSet<Entry<'a>> {
     let own = accounts.roles().filter_map(|role| Some((role.name.strip_prefix(USER)?, role)));
-    let held = accounts.users().flat_map(|account| {
+    let granted = accounts.users().flat_map(|account| {
         account.user.roles.iter().filter_map(|role| Some((account.user.name.as_str(), accounts.role(role)?)))
     });
-    let entries = own.chain(held).flat_map(|(user, role)| {
+    let entries = own.chain(granted).flat_map(|(user, role)| {
         role.permissions.iter().flat_map(move |permission| {
             let (acls, is_acl) = to_acls(permission);
             let other_role = Some(role.name.as_str()).filter(|name| !is_acl || name.strip_prefix(USER) != Some(user));
@@ -206,6 +229,7 @@ fn to_acls(Permission { kind, key, range_end }: &Permission) -> (Vec<Acl>, bool)
     if let Some(rest) = rest(ACL_NAMESPACE) {
         return (Acl::parse(rest, is_prefix).into_iter().filter(|_| has(Access::Read)).collect(), true);
     }
+
     let named = Target::ALL.into_iter().find_map(|(target, _)| Some((target, rest(target.namespace()?)?)));
     let Some((target, name)) = named else { return (Vec::new(), false) };
     let needs: &[Need] = match target {
@@ -227,6 +251,7 @@ fn to_acl(binding: &AclBinding) -> Result<(&str, Acl), &'static str> {
     let (need, _) = need.ok_or("the operation is not supported")?;
     let user = binding.principal.strip_prefix(USER).filter(|user| !user.is_empty());
     let user = user.ok_or("a principal must be User: and a name")?;
+
     let refusals = [
         (binding.permission_type != ALLOW, "only ALLOW is supported; a user has no rights but those that are allowed"),
         (binding.host != "*", "only the host * is supported, because rights do not depend on a client's address"),
@@ -240,21 +265,23 @@ fn to_acl(binding: &AclBinding) -> Result<(&str, Acl), &'static str> {
     if let Some((_, reason)) = refusals.into_iter().find(|(applies, _)| *applies) {
         return Err(reason);
     }
+
     let is_any = *pattern_type == LITERAL && name == "*";
     let name = if is_any { String::new() } else { name.clone() };
     Ok((user, Acl { target, name, is_prefix: is_any || *pattern_type == PREFIXED, need }))
 }
 
+/// Encodes an ACL as a permission on the key `.triune/<namespace>/<target>/<need>/<name>`, or on that prefix.
 fn to_permission(Acl { target, name, is_prefix, need }: &Acl) -> Permission {
     let target = Target::ALL.iter().find(|(it, _)| it == target).map_or("", |(_, word)| word);
     let need = Need::ALL.iter().find(|(it, _)| it == need).map_or("", |(_, word)| word);
     let key = format!(".triune/{ACL_NAMESPACE}/{target}/{need}/{name}").into_bytes();
-    // No byte of UTF-8 is 255.
+    // No byte of UTF-8 is 255, so the addition cannot overflow.
     let successor = key.split_last().map(|(last, rest)| [rest, &[last + 1]].concat());
     Permission { kind: Permission::READ, range_end: successor.filter(|_| *is_prefix).unwrap_or_default(), key }
 }
 
-/// It is also the user's principal.
+/// Returns the name of the user's role for ACLs, which is also the user's principal in Kafka.
 pub(super) fn role_of(user: &str) -> String {
     format!("{USER}{user}")
 }

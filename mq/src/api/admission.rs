@@ -1,7 +1,9 @@
 //! Passes produced batches through their topic's [`Admission`], and remembers the topics' settings for that.
 //!
+//! An admission checks a batch against its topic's settings, and may rewrite it, before it is logged.
+//!
 //! The settings are those of the local replica of group 0, so a change takes effect a moment later on a member that
-//! lags. But only current settings reject a batch, because producers do not repeat it then.
+//! lags. But a batch is rejected only by current settings, because producers do not send a rejected batch again.
 
 use std::collections::BTreeMap;
 
@@ -34,13 +36,15 @@ impl Observer for TopicSettings {
     fn observe(&self, output: Output) -> Option<Output> {
         if matches!(&output, Output::Store { event, .. } if event.get::<MqStore>() == Some(&Event::TopicsChanged)) {
             let known = &mut *self.0.lock();
-            *known = Known { generation: known.generation + 1, by_name: ByName::new() };
+            known.generation += 1;
+            known.by_name.clear();
         }
         Some(output)
     }
 }
 
 impl TopicSettings {
+    /// Whether the settings of all these topics are known, and none of them needs to look at its batch.
     fn are_known_not_to_concern(&self, appends: &[Append]) -> bool {
         let known = self.0.lock();
         appends.iter().all(|Append { topic, batch, .. }| {
@@ -54,7 +58,7 @@ pub(super) struct Admitter<'a> {
     kafka: &'a KafkaApi,
     topics: Vec<String>,
     settings: ByName,
-    /// A quorum has been asked for the settings.
+    /// Whether a linearizable read of the settings was tried.
     are_current: bool,
 }
 
@@ -62,23 +66,26 @@ impl Admitter<'_> {
     /// Replaces the batch with the one to log.
     pub(super) async fn admit(&mut self, append: &mut Append) {
         let mut admitted = self.admitted(append).await;
-        if admitted.is_rejected()
-            && !std::mem::replace(&mut self.are_current, true)
-            && let Some(current) = self.kafka.settings_of(&self.topics, true).await
-        {
-            self.settings = current;
-            admitted = self.admitted(append).await;
+        // This replica's settings may be old, so a rejection is confirmed once with the current ones.
+        if admitted.is_rejected() && !self.are_current {
+            self.are_current = true;
+            if let Some(current) = self.kafka.settings_of(&self.topics, true).await {
+                self.settings = current;
+                admitted = self.admitted(append).await;
+            }
         }
         append.batch = admitted;
     }
 
     async fn admitted(&self, Append { topic, batch, .. }: &Append) -> Batch {
-        let (batch, now_ms) = (batch.clone(), self.kafka.bridge.clock.now().day_ms());
+        let batch = batch.clone();
+        let now_ms = self.kafka.bridge.clock.now().day_ms();
         match self.settings.get(topic) {
             Some(settings) if (Admission { settings, now_ms }).concerns(&batch) => {
                 let settings = settings.clone();
                 blocking(&DECODERS, move || Admission { settings: &settings, now_ms }.admit(&batch)).await
             }
+            // Only a topic's settings can allow a batch above the default size.
             None if batch.bytes().len() > BATCH_BYTES_DEFAULT => batch.rejected(Rejected::NoTopic),
             _ => batch,
         }
@@ -86,7 +93,7 @@ impl Admitter<'_> {
 }
 
 impl KafkaApi {
-    /// Returns `None` if all these batches are logged as they are.
+    /// Returns the admitter for these batches, or `None` if they are all logged as they are.
     pub(super) async fn admitter(&self, appends: &[Append]) -> Option<Admitter<'_>> {
         if self.topic_settings.are_known_not_to_concern(appends) {
             return None;
@@ -96,13 +103,14 @@ impl KafkaApi {
         Some(Admitter { kafka: self, topics, settings, are_current: false })
     }
 
-    /// Leaves out the topics that do not exist.
+    /// Reads and remembers the settings of those `topics` that exist. Returns `None` if the read fails.
     async fn settings_of(&self, topics: &[String], linearizable: bool) -> Option<ByName> {
         let generation = self.topic_settings.0.lock().generation;
         let query = Query::Topics(Some(topics.to_vec()));
         let answer = self.call(Call::read::<MqStore>(query, linearizable), LEADER_WAIT_MAX).await;
         let Ok(QueueReply::Topics(topics)) = answer else { return None };
         let found: ByName = topics.into_iter().flatten().map(|topic| (topic.name, topic.settings)).collect();
+
         let mut known = self.topic_settings.0.lock();
         if known.generation == generation {
             known.by_name.extend(found.clone());

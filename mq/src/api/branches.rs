@@ -1,35 +1,41 @@
 //! Sends a transaction's batches and offsets to a group other than its coordinator's. [`Join`] decides the steps.
+//!
+//! The transaction's part in that group is its *branch*. The coordinator must first *join* the branch, and the group
+//! must have learned of that, before the group takes the transaction's writes.
 
 use triune_member::api::Refusal;
 use triune_transport::GroupId;
 
-use super::LEADER_WAIT_MAX;
 use super::errors::{Kind, Results, all_refused, merge};
-use super::transactions::{TransactionApi, transaction_answer};
+use super::transactions::transaction_answer;
+use super::{KafkaApi, LEADER_WAIT_MAX};
 use crate::store::routing::{Join, JoinStep, NOT_JOINED};
 use crate::transaction::{Op, Sender, TransactionReply};
 use crate::wire::ErrorCode;
 use crate::{Append, Appended, store as mq};
 
-impl TransactionApi<'_> {
+impl KafkaApi {
+    /// Joins the branch in `group` if necessary, and appends the batches there.
     pub(super) async fn append_to_branch(
-        self,
+        &self,
         group: GroupId,
         sender: &Sender,
         appends: Vec<Append>,
     ) -> Results<Appended> {
         // Otherwise the coordinator would log a join that is of no use here, and wait for its delivery.
-        if let Err(refusal) = self.kafka.check_data_group(group) {
+        if let Err(refusal) = self.check_data_group(group) {
             return all_refused(appends.len(), &refusal, Kind::Produce);
         }
-        let Some(mut join) = Join::of_appends(self.kafka.layout(), group, sender, &appends) else {
-            return self.kafka.append(group, None, appends).await;
+        let Some(mut join) = Join::of_appends(self.layout(), group, sender, &appends) else {
+            return self.append(group, None, appends).await;
         };
-        match self.join(&mut join).await {
+
+        match self.join_branch(&mut join).await {
             JoinStep::Joined => {}
             JoinStep::Refused(refusal @ (Refusal::NoSpace | Refusal::Corrupt)) => {
                 return all_refused(appends.len(), &refusal, Kind::Produce);
             }
+            // Only the batches for partitions that do not exist fail. The others start again.
             JoinStep::Unknown(unknown) => {
                 let is_known = |append: &Append| !unknown.contains(&(append.topic.clone(), append.partition));
                 let checks = appends.iter().map(|it| if is_known(it) { Ok(()) } else { Err(UNKNOWN.into()) }).collect();
@@ -38,43 +44,48 @@ impl TransactionApi<'_> {
             }
             failure => return vec![Err(for_produce(code_of(failure)).into()); appends.len()],
         }
-        let mut results = self.kafka.append(group, Some(sender), appends).await;
+
+        let mut results = self.append(group, Some(sender), appends).await;
         let refused = results.iter_mut().filter_map(|result| result.as_mut().err());
         let refused: Vec<_> = refused.filter(|rejection| rejection.code == NOT_JOINED).collect();
         if !refused.is_empty() {
-            let code = for_produce(self.explain(join).await);
-            refused.into_iter().for_each(|rejection| *rejection = code.into());
+            let code = for_produce(self.explain_not_joined(join).await);
+            for rejection in refused {
+                *rejection = code.into();
+            }
         }
         results
     }
 
-    pub(super) async fn write_transaction(self, op: Op) -> TransactionReply {
-        let Some(mut join) = Join::of_op(self.kafka.layout(), &op) else { return self.log(op).await };
-        match self.join(&mut join).await {
-            JoinStep::Joined => match self.log(op).await {
-                TransactionReply::Failed(NOT_JOINED) => TransactionReply::Failed(self.explain(join).await),
+    /// Logs a request of a transaction. If it writes to another group, it joins that branch first.
+    pub(super) async fn write_transaction(&self, op: Op) -> TransactionReply {
+        let Some(mut join) = Join::of_op(self.layout(), &op) else { return self.log_transaction(op).await };
+        match self.join_branch(&mut join).await {
+            JoinStep::Joined => match self.log_transaction(op).await {
+                TransactionReply::Failed(NOT_JOINED) => TransactionReply::Failed(self.explain_not_joined(join).await),
                 answer => answer,
             },
             failure => TransactionReply::Failed(code_of(failure)),
         }
     }
 
-    /// Returns the first step that is no call.
-    async fn join(self, join: &mut Join) -> JoinStep {
+    /// Makes the calls that `join` asks for, and returns its first step that is not a call.
+    async fn join_branch(&self, join: &mut Join) -> JoinStep {
         let mut step = join.start();
         while let JoinStep::Ask(group, call) = step {
-            step = join.answered(self.kafka.call_in(group, call, LEADER_WAIT_MAX).await);
+            step = join.answered(self.call_in(group, call, LEADER_WAIT_MAX).await);
         }
         step
     }
 
-    async fn explain(self, join: Join) -> ErrorCode {
+    /// Asks the coordinator why a branch that was joined has refused a write.
+    async fn explain_not_joined(&self, join: Join) -> ErrorCode {
         let (group, call) = join.explain();
-        failure_of(self.kafka.call_in(group, call, LEADER_WAIT_MAX).await)
+        failure_of(self.call_in(group, call, LEADER_WAIT_MAX).await)
     }
 
-    async fn log(self, op: Op) -> TransactionReply {
-        transaction_answer(self.kafka.write(mq::Op::Transaction(op.into())).await)
+    async fn log_transaction(&self, op: Op) -> TransactionReply {
+        transaction_answer(self.write(mq::Op::Transaction(op.into())).await)
     }
 }
 

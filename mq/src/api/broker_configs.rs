@@ -1,27 +1,38 @@
 //! The settings of brokers. There are three kinds:
 //!
 //! - The defaults for new topics can be changed for all brokers together.
-//! - The [`STORED`] ones tune parts of Kafka that do not exist here. They can be changed for all brokers or for one.
+//! - The [`STORED`] ones tune parts of Kafka that do not exist here. They can be changed for all brokers or for one,
+//!   and have no effect.
 //! - The others show a member's flags, and are read-only.
 
 use triune_member::placement::FIRST_DATA_GROUP;
 use triune_storage::layout;
 
-use super::configs::{AdminApi, Described, Source, Type, check_request, describe_setting, described, edit};
-use super::errors::Rejection;
+use super::configs::{Described, Omitted, Source, Type, check_request, describe_setting, described, edit};
+use super::errors::{Rejection, Results};
 use super::rights::{Need, Rights};
-use super::unexpected;
+use super::{KafkaApi, unexpected};
 use crate::store::{Op, Query, QueueReply, limits};
 use crate::wire::{AlterableConfig, ErrorCode, IncrementalAlterConfigsResource};
-use crate::{BrokerChange, BrokerSettings, Setting, Settings};
+use crate::{BrokerChange, BrokerSettings, NewTopic, Setting, Settings};
 
-impl AdminApi<'_> {
-    /// The empty name asks for what was changed for all brokers.
-    pub(super) async fn describe_broker(self, rights: &Rights, broker: &str) -> Result<Vec<Described>, Rejection> {
+/// A read-only setting of a broker.
+struct Flag {
+    name: &'static str,
+    kind: Type,
+    value: Option<String>,
+    /// What to do instead of changing the setting.
+    advice: &'static str,
+}
+
+impl KafkaApi {
+    /// Describes the settings of `broker`. The empty name asks for what was changed for all brokers.
+    pub(super) async fn describe_broker(&self, rights: &Rights, broker: &str) -> Result<Vec<Described>, Rejection> {
         rights.cluster(Need::DescribeConfigs)?;
         self.check_broker(broker)?;
         let all = self.broker_settings().await?;
-        let of_new_topic = &all.for_new_topic(Settings::default().with_defaults(self.kafka.settings.topic_defaults()));
+
+        let of_new_topic = &all.for_new_topic(Settings::default().with_defaults(self.settings.topic_defaults()));
         let defaults =
             Setting::ALL.iter().filter_map(|it| Some(describe_setting(it.broker_name()?, *it, of_new_topic)));
         let stored = STORED.iter().map(|&(name, kind, default)| {
@@ -30,73 +41,95 @@ impl AdminApi<'_> {
             let values = [own, find("", Source::AllBrokers), Some((name, Source::Default, default.into()))];
             described(name, kind, values.into_iter().flatten())
         });
-        let read_only = self.flags(broker).map(|(name, kind, value, _)| Described {
+        let read_only = self.broker_flags(broker).map(|Flag { name, kind, value, .. }| Described {
             read_only: true,
             ..described(name, kind, value.map(|value| (name, Source::Flag, value)))
         });
+
         let configs = defaults.chain(stored).chain(read_only);
         Ok(configs.filter(|config| !broker.is_empty() || config.config_source == Source::AllBrokers as i8).collect())
     }
 
-    /// Returns the change to log. With `replaces`, the settings that are left out return to their defaults.
+    /// Checks a request to change a broker's settings, and returns the change to log.
     pub(super) fn broker_change(
-        self,
+        &self,
         rights: &Rights,
         resource: &IncrementalAlterConfigsResource,
-        replaces: bool,
+        omitted: Omitted,
     ) -> Result<BrokerChange, Rejection> {
-        let (broker, mut change) = (&resource.resource_name, BrokerChange::default());
+        let broker = &resource.resource_name;
         rights.cluster(Need::AlterConfigs)?;
         self.check_broker(broker)?;
         check_request(&resource.configs)?;
-        if replaces {
+
+        let mut change = BrokerChange::default();
+        if omitted == Omitted::Reset {
             change.stored.extend(STORED.iter().map(|(name, ..)| (key(broker, name), String::new())));
-            change.topic_defaults.extend(Setting::ALL.iter().filter(|_| broker.is_empty()).map(|it| it.reset()));
+            if broker.is_empty() {
+                change.topic_defaults.extend(Setting::ALL.iter().map(|setting| setting.reset()));
+            }
         }
         for config in &resource.configs {
-            let added = self.add_edit(broker, config, &mut change);
-            added
-                .map_err(|fault| Rejection::new(ErrorCode::INVALID_REQUEST, format!("{:.200} {fault}", config.name)))?;
+            if let Err(fault) = self.add_broker_edit(broker, config, &mut change) {
+                return Err(Rejection::new(ErrorCode::INVALID_REQUEST, format!("{:.200} {fault}", config.name)));
+            }
         }
         Ok(change)
     }
 
-    pub(super) async fn alter_brokers(self, change: BrokerChange, validate_only: bool) -> Result<(), Rejection> {
+    /// Logs `change`, if the defaults for new topics still fit together with it.
+    pub(super) async fn alter_brokers(&self, change: BrokerChange, validate_only: bool) -> Result<(), Rejection> {
         let of_new_topic = self.broker_settings().await?.with(change.clone()).for_new_topic(Settings::default());
         of_new_topic.check().map_err(|error| Rejection::new(ErrorCode::INVALID_REQUEST, error))?;
         if !validate_only {
-            self.kafka.write(Op::AlterBrokers(change)).await?;
+            self.write(Op::AlterBrokers(change)).await?;
         }
         Ok(())
     }
 
-    /// The local retention of a tiered topic must also fit a total that comes from the defaults.
-    pub(super) async fn check_new_topic(self, settings: &Settings) -> Result<(), Rejection> {
-        if settings.is_tiered() {
-            self.check_bucket(true)?;
-            let settings = settings.clone().with_defaults(self.kafka.settings.topic_defaults());
-            self.broker_settings().await?.for_new_topic(settings).check()?;
+    /// Rejects the tiered ones of these new topics if there is no bucket, or if their settings do not fit the defaults.
+    ///
+    /// The local retention of a tiered topic must fit its total retention, which may come from the defaults.
+    pub(super) async fn check_tiered_topics(&self, topics: &mut Results<NewTopic>) {
+        if !topics.iter().flatten().any(|topic| topic.settings.is_tiered()) {
+            return;
         }
-        Ok(())
+        let brokers = match self.require_bucket() {
+            Ok(()) => self.broker_settings().await,
+            Err(rejection) => Err(rejection),
+        };
+
+        for result in topics {
+            let Some(topic) = result.as_ref().ok().filter(|topic| topic.settings.is_tiered()) else { continue };
+            let settings = topic.settings.clone().with_defaults(self.settings.topic_defaults());
+            let checked = match &brokers {
+                Ok(brokers) => brokers.for_new_topic(settings).check().map_err(Rejection::from),
+                Err(rejection) => Err(rejection.clone()),
+            };
+            if let Err(rejection) = checked {
+                *result = Err(rejection);
+            }
+        }
     }
 
-    async fn broker_settings(self) -> Result<BrokerSettings, Rejection> {
-        match self.kafka.read(Query::BrokerSettings).await? {
+    async fn broker_settings(&self) -> Result<BrokerSettings, Rejection> {
+        match self.read(Query::BrokerSettings).await? {
             QueueReply::BrokerSettings(all) => Ok(*all),
             other => unexpected(&other),
         }
     }
 
-    /// The error follows the setting's name.
-    fn add_edit(self, broker: &str, config: &AlterableConfig, change: &mut BrokerChange) -> Result<(), String> {
-        let (name, deletes) = (config.name.as_str(), config.config_operation == AlterableConfig::DELETE);
+    /// Adds the edit of one setting to `change`. The text of an error continues a sentence that starts with its name.
+    fn add_broker_edit(&self, broker: &str, config: &AlterableConfig, change: &mut BrokerChange) -> Result<(), String> {
+        let name = config.name.as_str();
+        let deletes = config.config_operation == AlterableConfig::DELETE;
         let for_topics = Setting::ALL.iter().find(|setting| setting.broker_name() == Some(name));
         if let Some(setting) = for_topics.filter(|_| broker.is_empty()) {
-            change.topic_defaults.push(edit(*setting, config, self.kafka.majority())?);
+            change.topic_defaults.push(edit(*setting, config, self.majority())?);
         } else if let Some((_, kind, _)) = STORED.iter().find(|(stored, ..)| *stored == name) {
             change.stored.insert(key(broker, name), if deletes { String::new() } else { stored_value(*kind, config)? });
         } else if !deletes {
-            let advice = self.flags(broker).into_iter().find(|(flag, ..)| *flag == name).map(|(.., advice)| advice);
+            let advice = self.broker_flags(broker).into_iter().find(|flag| flag.name == name).map(|flag| flag.advice);
             return Err(match (for_topics, advice) {
                 (Some(_), _) => "is a default for topics, which belong to no broker; set it for all brokers".into(),
                 (_, Some(advice)) => format!("cannot be changed here; {advice}"),
@@ -106,27 +139,30 @@ impl AdminApi<'_> {
         Ok(())
     }
 
-    fn check_broker(self, broker: &str) -> Result<(), Rejection> {
-        let topology = self.kafka.bridge.topology();
+    fn check_broker(&self, broker: &str) -> Result<(), Rejection> {
+        let topology = self.bridge.topology();
         let is_known = broker.is_empty() || topology.borrow().members.iter().any(|it| it.ordinal.to_string() == broker);
-        let unknown = || Rejection::new(ErrorCode::INVALID_REQUEST, "the name must be the id of a broker, or empty");
-        is_known.then_some(()).ok_or_else(unknown)
+        if !is_known {
+            return Err(Rejection::new(ErrorCode::INVALID_REQUEST, "the name must be the id of a broker, or empty"));
+        }
+        Ok(())
     }
 
-    /// Lists each read-only setting with its type, its value and what to do instead of changing it. Clients ask the
-    /// broker that they name, so these are this member's flags.
-    fn flags(self, broker: &str) -> [(&'static str, Type, Option<String>, &'static str); 16] {
+    /// Lists the read-only settings. Clients ask the broker that they name, so the values are this member's flags.
+    fn broker_flags(&self, broker: &str) -> [Flag; 16] {
         use Type::{Boolean, Int, List, Long};
         fn text(value: impl ToString) -> Option<String> {
             Some(value.to_string())
         }
-        let (kafka, own) = (self.kafka, &self.kafka.settings);
-        let (copies, fixed) = (kafka.replication_factor(FIRST_DATA_GROUP), "it is fixed");
+        let own = &self.settings;
+        let copies = self.replication_factor(FIRST_DATA_GROUP);
+        let fixed = "it is fixed";
         let retention_hours = own.retention_ms.map_or(-1, |ms| ms.saturating_add(3_599_999) / 3_600_000);
-        let (delay_ms, timeout_ms) = (own.initial_rebalance_delay_ms, own.transaction_timeout_ms_max);
-        let connections = kafka.bridge.gauges().max(limits::CONNECTIONS);
+        let delay_ms = own.initial_rebalance_delay_ms;
+        let timeout_ms = own.transaction_timeout_ms_max;
+        let connections = self.bridge.gauges().max(limits::CONNECTIONS);
         [
-            ("advertised.listeners", List, text(format!("CLIENT://{}", kafka.advertise)), "use --kafka-advertise"),
+            ("advertised.listeners", List, text(format!("CLIENT://{}", self.advertise)), "use --kafka-advertise"),
             ("auto.create.topics.enable", Boolean, text(own.auto_create_topics), "use --mq-auto-create-topics"),
             ("broker.rack", Type::String, own.rack.clone(), "use --mq-rack"),
             ("default.replication.factor", Int, text(copies), "the cluster places the records itself"),
@@ -143,9 +179,11 @@ impl AdminApi<'_> {
             ("remote.log.storage.system.enable", Boolean, text(own.bucket.is_some()), "use --mq-bucket"),
             ("transaction.max.timeout.ms", Int, text(timeout_ms), "use --mq-transaction-timeout-ms-max"),
         ]
+        .map(|(name, kind, value, advice)| Flag { name, kind, value, advice })
     }
 }
 
+/// Returns the key under which a [`STORED`] setting of `broker` is kept.
 fn key(broker: &str, name: &str) -> String {
     format!("{broker}/{name}")
 }
@@ -167,7 +205,7 @@ fn stored_value(kind: Type, config: &AlterableConfig) -> Result<String, &'static
 
 const UNLIMITED: &str = "9223372036854775807";
 
-/// Each with its type and Kafka's default.
+/// The settings that are only stored, each with its type and Kafka's default.
 const STORED: &[(&str, Type, &str)] = &[
     ("background.threads", Type::Int, "10"),
     ("follower.fetch.last.tiered.offset.enable", Type::Boolean, "false"),

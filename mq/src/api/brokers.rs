@@ -1,4 +1,8 @@
 //! Presents the members as brokers and chooses the one that clients should use. Serves FindCoordinator.
+//!
+//! A broker's id is its member's ordinal. Any member can serve a global group, so naming its leader only saves a hop.
+//! If the leader is unknown or silent, this member names a *substitute*: itself, or the members in turn while it is cut
+//! off from the leaders.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,13 +27,14 @@ use crate::wire::{
     MetadataResponseBroker,
 };
 
+/// The brokers as this member sees them at one moment.
 pub(super) struct Brokers {
     pub(super) cluster_id: String,
     /// The living members with an open Kafka port.
     pub(super) all: Vec<MetadataResponseBroker>,
     /// The other members with a Kafka port.
     pub(super) dead: Vec<MetadataResponseBroker>,
-    /// Named as controller.
+    /// The broker that is named for group 0, and as the controller.
     pub(super) preferred: MetadataResponseBroker,
     /// The broker to name for each global group.
     leaders: Vec<MetadataResponseBroker>,
@@ -52,7 +57,7 @@ impl Brokers {
 }
 
 impl KafkaApi {
-    /// The port opens before the member runs and knows the users. Requests that arrive in between are held here.
+    /// Waits until the member runs and knows the users, the queue's groups and itself. The port opens before that.
     pub(super) async fn wait_for_cluster(&self) -> Result<(), Closed> {
         let has_joined = |topology: &Topology| topology.members.iter().any(|member| member.node() == topology.node);
         timeout(LEADER_WAIT_MAX, self.logins.ready()).await.or(Err(Closed::NoCluster))?;
@@ -63,7 +68,7 @@ impl KafkaApi {
         }
     }
 
-    /// Returns `None` if this member was removed from the cluster.
+    /// Lists the brokers, and chooses one for each group. Returns `None` if this member was removed from the cluster.
     pub(super) async fn brokers(&self) -> Option<Brokers> {
         let answers = self.probe_leaders().await;
         let topology = self.bridge.topology();
@@ -71,20 +76,22 @@ impl KafkaApi {
         let mut all: Vec<_> = topology.members.iter().filter_map(|member| self.broker(&topology, member)).collect();
         // Like Kafka, leave out dead brokers. If most seem dead, this member is more likely the one that is cut off.
         let sees_most = 2 * all.iter().filter(|(node, _)| self.reaches(&topology, *node)).count() > all.len();
-        let dead = all
-            .extract_if(.., |(node, _)| sees_most && !self.reaches(&topology, *node))
-            .map(|(_, broker)| broker)
-            .collect();
+        let is_dead = |node| sees_most && !self.reaches(&topology, node);
+        let dead = all.extract_if(.., |(node, _)| is_dead(*node)).map(|(_, broker)| broker).collect();
+
         let find = |wanted| all.iter().find(|(node, _)| *node == wanted);
         let own = find(topology.node)?;
         let mut others = all.iter().filter(|(node, _)| !topology.stuck.contains(node)).cycle();
         let turn = self.opened.elapsed().as_secs() as usize % all.len();
         let substitute = if self.is_cut_off() { others.nth(turn).unwrap_or(own) } else { own };
+
+        // A leader that was probed is named if it has answered. In a group where this member may lag, none is probed.
         let is_named = |group, node| {
             answers.get(&node).copied().unwrap_or_else(|| self.may_lag_in(group) && self.reaches(&topology, node))
         };
         let leaders = self.global_groups().map(|group| topology.leader_of(group).filter(|node| is_named(group, *node)));
         let leaders: Vec<_> = leaders.map(|leader| leader.and_then(find).unwrap_or(substitute).1.clone()).collect();
+
         let listed = all.iter().map(|(node, broker)| (*node, broker.node_id)).collect();
         let data_groups = topology.placement.data_rows().map(|it| (it.0, self.replicas_of(&topology, it, &listed)));
         Some(Brokers {
@@ -103,27 +110,33 @@ impl KafkaApi {
     /// librdkafka waits forever for a coordinator that disappears from the metadata (its issue 5511). It follows this
     /// address instead, and there its first TxnOffsetCommit makes it look for the real coordinator.
     pub(super) async fn removed_brokers(&self, brokers: &Brokers) -> Vec<MetadataResponseBroker> {
-        // The preferred one answers lists, and would be asked for them twice.
+        // The preferred broker answers the requests for lists, and would be asked for them twice.
         let other = brokers.all.iter().find(|broker| broker.node_id != brokers.preferred.node_id);
         let alias = |node_id| MetadataResponseBroker { node_id, ..other.unwrap_or(&brokers.preferred).clone() };
         self.removed_lately().await.into_iter().map(alias).collect()
     }
 
+    /// Lists the ids of the brokers whose removal this member learned of within [`REMOVED_LISTED_FOR`].
     pub(super) async fn removed_lately(&self) -> Vec<i32> {
-        let ids = match self
-            .bridge
-            .ask(Call::read::<system::SystemStore>(system::Query::RemovedOrdinals, false))
-            .await
-            .map(Reply::answer)
-        {
-            Ok(Some(system::MembershipReply::Ordinals(ordinals))) => ordinals.into_iter().map(u32::cast_signed),
-            _ => return Vec::new(),
+        let call = Call::read::<system::SystemStore>(system::Query::RemovedOrdinals, false);
+        let Ok(Some(system::MembershipReply::Ordinals(ordinals))) = self.bridge.ask(call).await.map(Reply::answer)
+        else {
+            return Vec::new();
         };
+
         let mut removed = self.removed.lock();
-        ids.filter(|id| removed.entry(*id).or_insert_with(Instant::now).elapsed() < REMOVED_LISTED_FOR).collect()
+        let mut ids = Vec::new();
+        for id in ordinals.into_iter().map(u32::cast_signed) {
+            let since = removed.entry(id).or_insert_with(Instant::now);
+            if since.elapsed() < REMOVED_LISTED_FOR {
+                ids.push(id);
+            }
+        }
+        ids
     }
 
-    /// Clients ask every broker for its groups or transactions and concatenate the answers, so only one may list them.
+    /// Whether this is the one member that lists consumer groups and transactions. Clients ask every broker and
+    /// concatenate the answers, so the others must answer with empty lists.
     pub(super) async fn answers_lists(&self) -> bool {
         self.brokers().await.is_none_or(|brokers| brokers.preferred.node_id == brokers.own_id)
     }
@@ -135,7 +148,7 @@ impl KafkaApi {
         topology.leader_of(group).filter(|leader| self.reaches(&topology, *leader))
     }
 
-    /// Returns a living voter of the group in this rack.
+    /// Returns the id of a living voter of `group` in `rack`.
     pub(super) fn voter_in_rack(&self, group: GroupId, rack: &str) -> Option<i32> {
         let topology = self.bridge.topology();
         let topology = topology.borrow();
@@ -151,7 +164,8 @@ impl KafkaApi {
         let topology = self.bridge.topology();
         let topology = topology.borrow();
         let voters = topology.members.iter().filter(|member| !member.learner).count();
-        (if topology.placement.is_used() { voters.min(DATA_VOTERS) } else { voters }) / 2 + 1
+        let replicas = if topology.placement.is_used() { voters.min(DATA_VOTERS) } else { voters };
+        replicas / 2 + 1
     }
 
     /// The number of members that store the group's records.
@@ -176,6 +190,7 @@ impl KafkaApi {
         }
     }
 
+    /// Lists the started members that this one does not [reach](Self::reaches).
     pub(super) fn members_down(&self) -> Vec<NodeId> {
         let topology = self.bridge.topology();
         let topology = topology.borrow();
@@ -191,11 +206,12 @@ impl KafkaApi {
         let brokers = self.brokers().await;
         let broker = |key: &str| {
             match request.key_type {
-                GROUP => rights.group(Need::Describe, key)?,
+                CONSUMER_GROUP => rights.consumer_group(Need::Describe, key)?,
                 TRANSACTION => rights.transactional_id(Need::Describe, key)?,
                 _ => return Err(ErrorCode::INVALID_REQUEST.into()),
             }
-            Ok(brokers.as_ref().ok_or(ErrorCode::COORDINATOR_NOT_AVAILABLE)?.leader_of(self.group_of_name(key)).clone())
+            let brokers = brokers.as_ref().ok_or(ErrorCode::COORDINATOR_NOT_AVAILABLE)?;
+            Ok(brokers.leader_of(self.group_of_name(key)).clone())
         };
         let find = |key: String| match broker(&key) {
             Ok(MetadataResponseBroker { node_id, host, port, .. }) => {
@@ -210,6 +226,7 @@ impl KafkaApi {
                 ..Default::default()
             },
         };
+
         // The version decides whether the list or the single fields are sent.
         let coordinators: Vec<_> = request.coordinator_keys.into_iter().map(find).collect();
         let single = coordinators.first().cloned().unwrap_or_else(|| find(request.key));
@@ -217,36 +234,43 @@ impl KafkaApi {
         FindCoordinatorResponse { throttle_time_ms: 0, error_code, error_message, node_id, host, port, coordinators }
     }
 
-    /// A dead leader is only replaced after an election timeout. A read shows sooner whether it still answers. Each
-    /// leader is asked in its first group only, so that the others stay asleep.
+    /// Returns, for each leader of a global group, whether it answers a read.
+    ///
+    /// A dead leader is only replaced after an election timeout, and a read shows its death sooner. Each leader is
+    /// asked in its first group only, so that its other groups stay asleep.
     async fn probe_leaders(&self) -> BTreeMap<NodeId, bool> {
         let mut first_groups = BTreeMap::new();
         for group in self.global_groups().filter(|group| !self.may_lag_in(*group)) {
             first_groups.entry(self.known_leader(group)).or_insert(group);
         }
         let probes = first_groups.into_iter().map(|(leader, group)| async move {
-            let (leader, probe) = (leader?, Call::read::<MqStore>(Query::Layout, true));
+            let leader = leader?;
+            let probe = Call::read::<MqStore>(Query::Layout, true);
             Some((leader, self.call_in(group, probe, LEADER_ANSWERS_WITHIN).await.is_ok()))
         });
         join_all(probes).await.into_iter().flatten().collect()
     }
 
-    /// There a read fails even if the leader answers, and this member is a poor substitute.
+    /// Whether this member may lag in `group`. A read then fails even if the leader answers, and this member is a poor
+    /// substitute for the leader.
     pub(super) fn may_lag_in(&self, group: GroupId) -> bool {
         self.bridge.may_lag_in(group)
     }
 
+    /// Whether `node` is this member, or is connected and not stuck on a full disk.
     pub(super) fn reaches(&self, topology: &Topology, node: NodeId) -> bool {
         let is_connected = || self.bridge.transport().is_some_and(|peers| peers.is_connected(node));
         node == topology.node || (is_connected() && !topology.stuck.contains(&node))
     }
 
+    /// Describes a member as a broker. Returns `None` if it has no Kafka port.
     fn broker(&self, topology: &Topology, member: &MemberRecord) -> Option<(NodeId, MetadataResponseBroker)> {
         // Just after a start, the table does not have this member's address yet.
         let is_own = member.node() == topology.node;
         let addr: HostPort =
             if is_own { self.advertise.clone() } else { member.addrs.as_ref()?.get(ADDRESS)?.parse().ok()? };
-        let (host, port) = (addr.host().trim_matches(['[', ']']).into(), addr.port().into());
+        let host = addr.host().trim_matches(['[', ']']).into();
+        let port = addr.port().into();
         let rack = if is_own { self.settings.rack.clone() } else { member.zone().map(str::to_owned) };
         Some((member.node(), MetadataResponseBroker { node_id: member.ordinal as i32, host, port, rack }))
     }
@@ -256,11 +280,12 @@ fn cluster_id(topology: &Topology) -> String {
     format!("{:016x}", topology.cluster_id)
 }
 
-/// After this time, a member names itself instead of the leader. A mistake only costs the client a hop.
+/// How long a probe waits before this member names itself instead of the leader. A mistake only costs the client a hop.
 const LEADER_ANSWERS_WITHIN: Duration = Duration::from_millis(300);
-/// By default, librdkafka forgets a coordinator that it has not used for 15 minutes.
+/// How long a removed broker is listed. By default, librdkafka forgets a coordinator that is unused for 15 minutes.
 const REMOVED_LISTED_FOR: Duration = Duration::from_secs(20 * 60);
-const GROUP: i8 = 0;
+// The key types of FindCoordinator.
+const CONSUMER_GROUP: i8 = 0;
 const TRANSACTION: i8 = 1;
 
 /// The number of a broker's address in the member table.

@@ -1,6 +1,6 @@
 //! DescribeConfigs, AlterConfigs and IncrementalAlterConfigs, and the settings of topics in them.
 //!
-//! `broker_configs.rs` has the settings of brokers, and `share/settings.rs` those of groups.
+//! `broker_configs.rs` has the settings of brokers, and `share/settings.rs` those of share groups.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,7 @@ use crate::wire::{
 };
 use crate::{QueueError, Setting, SettingEdit, Settings, TopicChange, TopicDescription, check_topic_name, settings};
 
-/// The numbers are the protocol's.
+/// The type of a setting's value. The numbers are the protocol's.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Type {
     Boolean = 1,
@@ -40,35 +40,41 @@ pub(super) enum Source {
     Group = 8,
 }
 
+/// One setting in a DescribeConfigs response.
 pub(super) type Described = DescribeConfigsResourceResult;
 
-/// The requests with which tools describe and configure the cluster.
-#[derive(Clone, Copy)]
-pub(super) struct AdminApi<'a> {
-    pub(super) kafka: &'a KafkaApi,
+/// What becomes of the settings that a request leaves out.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Omitted {
+    /// They keep their values, as in IncrementalAlterConfigs.
+    Kept,
+    /// They return to their defaults, as in AlterConfigs.
+    Reset,
 }
 
-impl AdminApi<'_> {
+impl KafkaApi {
     pub(super) async fn describe_configs(
-        self,
+        &self,
         rights: &Rights,
         mut request: DescribeConfigsRequest,
     ) -> DescribeConfigsResponse {
         // A repeated resource would let a small request cause a huge response.
         let mut seen = BTreeSet::new();
         request.resources.retain(|resource| seen.insert((resource.resource_type, resource.resource_name.clone())));
+
         let names = request.resources.iter().map(|resource| lookup_name(&resource.resource_name).into()).collect();
-        let topics =
-            topics_of(self.kafka.read(Query::Topics(Some(names))).await, request.resources.len(), Kind::Metadata);
-        let (resources, synonyms) = (request.resources.into_iter().zip(topics), request.include_synonyms);
+        let topics = topics_of(self.read(Query::Topics(Some(names))).await, request.resources.len(), Kind::Metadata);
+
+        let resources = request.resources.into_iter().zip(topics);
+        let synonyms = request.include_synonyms;
         let results: Vec<_> =
             resources.map(|(it, topic)| self.describe_resource(rights, it, topic, synonyms)).collect();
         let results = stream::iter(results).buffered(READS_AT_ONCE).collect().await;
         DescribeConfigsResponse { throttle_time_ms: 0, results }
     }
 
-    /// The settings that the request leaves out return to their defaults.
-    pub(super) async fn replace_configs(self, rights: &Rights, request: AlterConfigsRequest) -> AlterConfigsResponse {
+    /// Serves AlterConfigs. The settings that the request leaves out return to their defaults.
+    pub(super) async fn replace_configs(&self, rights: &Rights, request: AlterConfigsRequest) -> AlterConfigsResponse {
         let resources = request.resources.into_iter().map(|resource| IncrementalAlterConfigsResource {
             resource_type: resource.resource_type,
             resource_name: resource.resource_name,
@@ -76,31 +82,33 @@ impl AdminApi<'_> {
         });
         let request =
             IncrementalAlterConfigsRequest { resources: resources.collect(), validate_only: request.validate_only };
-        self.alter_configs(rights, request, true).await
+        self.alter_configs(rights, request, Omitted::Reset).await
     }
 
     pub(super) async fn alter_configs(
-        self,
+        &self,
         rights: &Rights,
         request: IncrementalAlterConfigsRequest,
-        replaces: bool,
+        omitted: Omitted,
     ) -> AlterConfigsResponse {
-        let changes = request.resources.iter().map(|resource| self.topic_change(rights, resource, replaces)).collect();
-        let topics = self.alter_topics(changes, request.validate_only).await;
-        let (share_api, mut responses) = (self.kafka.share_api(), Vec::new());
+        // The topics are changed together, in one entry. The other resources get a result here too, which is ignored.
+        let changes = request.resources.iter().map(|resource| self.topic_change(rights, resource, omitted)).collect();
+        let topics = self.alter_topic_settings(changes, request.validate_only).await;
+
+        let mut responses = Vec::new();
         for (resource, topic) in request.resources.into_iter().zip(topics) {
             let result = match resource.resource_type {
-                RESOURCE_GROUP => match share_api.check_group_configs(rights, &resource, replaces) {
-                    Ok(configure) if !request.validate_only => share_api.configure_group(configure).await,
+                RESOURCE_GROUP => match self.check_group_configs(rights, &resource, omitted) {
+                    Ok(configure) if !request.validate_only => self.configure_group(configure).await,
                     checked => checked.map(drop),
                 },
-                RESOURCE_BROKER => match self.broker_change(rights, &resource, replaces) {
+                RESOURCE_BROKER => match self.broker_change(rights, &resource, omitted) {
                     Ok(change) => self.alter_brokers(change, request.validate_only).await,
                     Err(rejection) => Err(rejection),
                 },
                 _ => topic.map(drop),
             };
-            let (error_code, error_message) = self.kafka.outcome(result);
+            let (error_code, error_message) = self.outcome(result);
             let IncrementalAlterConfigsResource { resource_type, resource_name, .. } = resource;
             responses.push(AlterConfigsResourceResponse { error_code, error_message, resource_type, resource_name });
         }
@@ -108,55 +116,72 @@ impl AdminApi<'_> {
     }
 
     async fn describe_resource(
-        self,
+        &self,
         rights: &Rights,
         resource: DescribeConfigsResource,
         topic: Result<TopicDescription, Rejection>,
         synonyms: bool,
     ) -> DescribeConfigsResult {
         let DescribeConfigsResource { resource_type, resource_name, configuration_keys } = resource;
-        let mut found = match resource_type {
+        let found = match resource_type {
             RESOURCE_TOPIC => {
                 check_topic(rights, Need::DescribeConfigs, &resource_name).and(topic).map(|it| describe(&it.settings))
             }
-            RESOURCE_GROUP => Box::pin(self.kafka.share_api().describe_group_configs(rights, &resource_name)).await,
+            RESOURCE_GROUP => Box::pin(self.describe_group_configs(rights, &resource_name)).await,
             RESOURCE_BROKER => Box::pin(self.describe_broker(rights, &resource_name)).await,
             _ => Err(no_settings()),
         };
-        let mut configs = found.as_mut().map(std::mem::take).unwrap_or_default();
+        let (mut configs, result) = match found {
+            Ok(configs) => (configs, Ok(())),
+            Err(rejection) => (Vec::new(), Err(rejection)),
+        };
+
         let wanted = configuration_keys.unwrap_or_default();
         configs.retain(|config| wanted.is_empty() || wanted.contains(&config.name));
-        configs.iter_mut().filter(|_| !synonyms).for_each(|config| config.synonyms = Vec::new());
-        let (error_code, error_message) = self.kafka.outcome(found);
+        if !synonyms {
+            for config in &mut configs {
+                config.synonyms = Vec::new();
+            }
+        }
+        let (error_code, error_message) = self.outcome(result);
         DescribeConfigsResult { error_code, error_message, resource_type, resource_name, configs }
     }
 
     fn topic_change(
-        self,
+        &self,
         rights: &Rights,
         resource: &IncrementalAlterConfigsResource,
-        replaces: bool,
+        omitted: Omitted,
     ) -> Result<TopicChange, Rejection> {
         if resource.resource_type != RESOURCE_TOPIC {
             return Err(no_settings());
         }
         check_topic(rights, Need::AlterConfigs, &resource.resource_name)?;
         check_request(&resource.configs)?;
-        let mut all: Vec<_> = Setting::ALL.iter().filter(|_| replaces).map(|setting| setting.reset()).collect();
-        all.extend(edits(&resource.configs, self.kafka.majority())?);
-        self.check_bucket(all.iter().any(SettingEdit::enables_tiering))?;
+        let mut all = Vec::new();
+        if omitted == Omitted::Reset {
+            all.extend(Setting::ALL.iter().map(|setting| setting.reset()));
+        }
+        all.extend(edits(&resource.configs, self.majority())?);
+        if all.iter().any(SettingEdit::enables_tiering) {
+            self.require_bucket()?;
+        }
         Ok(TopicChange { name: resource.resource_name.clone(), partitions: None, edits: all })
     }
 
-    /// The bucket is a setting of this member, so the queue cannot check it when it applies the change.
-    pub(super) fn check_bucket(self, is_needed: bool) -> Result<(), Rejection> {
-        if is_needed && self.kafka.settings.bucket.is_none() { Err(QueueError::NoBucket.into()) } else { Ok(()) }
+    /// Fails if this member has no bucket. That is a local setting, so the queue cannot check it when it applies a change.
+    pub(super) fn require_bucket(&self) -> Result<(), Rejection> {
+        if self.settings.bucket.is_none() { Err(QueueError::NoBucket.into()) } else { Ok(()) }
     }
 
-    /// Tries the changes first, because only their results show whether the values fit together.
-    async fn alter_topics(self, changes: Results<TopicChange>, validate_only: bool) -> Results<TopicDescription> {
+    /// Changes topics' settings. It tries the changes first, because only the results show whether the values fit.
+    async fn alter_topic_settings(
+        &self,
+        changes: Results<TopicChange>,
+        validate_only: bool,
+    ) -> Results<TopicDescription> {
         let check = |topic: TopicDescription| Ok(topic.settings.check().map(|()| topic)?);
-        let tried = self.kafka.alter_topics(changes.clone(), true).await.into_iter().map(|it| it.and_then(check));
+        let tried = self.alter_topics(changes.clone(), true).await.into_iter().map(|it| it.and_then(check));
         if validate_only {
             return tried.collect();
         }
@@ -164,11 +189,11 @@ impl AdminApi<'_> {
         if valid.iter().all(Result::is_err) {
             return valid.into_iter().filter_map(Result::err).map(Err).collect();
         }
-        self.kafka.alter_topics(valid, false).await
+        self.alter_topics(valid, false).await
     }
 }
 
-/// As in Kafka, the last value of a repeated name counts.
+/// Parses the settings of a new topic. As in Kafka, the last value of a repeated name counts.
 pub(super) fn parse(configs: &[CreatableTopicConfig], majority: usize) -> Result<Settings, Rejection> {
     let by_name: BTreeMap<_, _> = configs.iter().map(|config| (&config.name, config)).collect();
     let configs: Vec<_> = by_name.into_values().cloned().map(Into::into).collect();
@@ -176,6 +201,7 @@ pub(super) fn parse(configs: &[CreatableTopicConfig], majority: usize) -> Result
     Ok(settings.check().map(|()| settings)?)
 }
 
+/// Lists the settings for a CreateTopics response.
 pub(super) fn of_new_topic(settings: &Settings) -> Vec<CreatableTopicConfigs> {
     let configs = describe(settings).into_iter().map(|Described { name, value, read_only, config_source, .. }| {
         CreatableTopicConfigs { name, value, read_only, config_source, is_sensitive: false }
@@ -183,14 +209,13 @@ pub(super) fn of_new_topic(settings: &Settings) -> Vec<CreatableTopicConfigs> {
     configs.collect()
 }
 
-/// The rules for a change of any resource.
+/// Checks the rules that apply to a change of any resource.
 pub(super) fn check_request(configs: &[AlterableConfig]) -> Result<(), Rejection> {
-    let fault = if configs.iter().map(|config| &config.name).collect::<BTreeSet<_>>().len() < configs.len() {
+    let names: BTreeSet<_> = configs.iter().map(|config| &config.name).collect();
+    let operations = AlterableConfig::SET..=AlterableConfig::SUBTRACT;
+    let fault = if names.len() < configs.len() {
         "the request names a setting twice"
-    } else if configs
-        .iter()
-        .any(|it| !(AlterableConfig::SET..=AlterableConfig::SUBTRACT).contains(&it.config_operation))
-    {
+    } else if configs.iter().any(|it| !operations.contains(&it.config_operation)) {
         "unknown operation on a setting"
     } else if configs.iter().any(|it| it.value.is_none() && it.config_operation != AlterableConfig::DELETE) {
         "a setting needs a value, unless it is deleted"
@@ -200,7 +225,9 @@ pub(super) fn check_request(configs: &[AlterableConfig]) -> Result<(), Rejection
     Err(Rejection::new(ErrorCode::INVALID_REQUEST, fault))
 }
 
-/// Refuses only a value that would promise something false. The error follows the setting's name.
+/// Parses the change of one setting. The text of an error continues a sentence that starts with the setting's name.
+///
+/// `majority` is the number of replicas that acknowledge a record, so `min.insync.replicas` cannot promise more.
 pub(super) fn edit(setting: Setting, config: &AlterableConfig, majority: usize) -> Result<SettingEdit, String> {
     let edit = match (config.config_operation, &config.value) {
         (AlterableConfig::DELETE, _) => return Ok(setting.reset()),
@@ -217,7 +244,7 @@ pub(super) fn edit(setting: Setting, config: &AlterableConfig, majority: usize) 
     edit.map_err(|error| format!("must be {}", error.expected))
 }
 
-/// `values` lists what applies first, then each value that it hides, under their own names.
+/// Describes one setting. `values` has the value that applies, and then each one that it hides, under their own names.
 pub(super) fn described<'a>(
     name: &str,
     kind: Type,
@@ -238,9 +265,8 @@ pub(super) fn described<'a>(
 pub(super) fn describe_setting(name: &str, setting: Setting, settings: &Settings) -> Described {
     let own = settings.overrides(setting).then(|| (name, Source::Topic, settings.text(setting)));
     let source = if settings.inherits(setting) { Source::AllBrokers } else { Source::Default };
-    let default = own
-        .as_ref()
-        .map_or_else(|| settings.text(setting), |_| settings.clone().with(&[setting.reset()]).text(setting));
+    let default =
+        if own.is_some() { settings.clone().with(&[setting.reset()]).text(setting) } else { settings.text(setting) };
     let kind = match setting.kind() {
         settings::Kind::Int(..) => Type::Int,
         settings::Kind::Long(_) => Type::Long,
@@ -261,7 +287,9 @@ fn check_topic(rights: &Rights, need: Need, name: &str) -> Result<(), Rejection>
     Ok(check_topic_name(name)?)
 }
 
-/// MirrorMaker deletes every setting that its source has and does not override, so an unknown one may be deleted.
+/// Parses the changes of a topic's settings.
+///
+/// Deleting an unknown setting is allowed: MirrorMaker deletes every one that its source has and does not override.
 fn edits(configs: &[AlterableConfig], majority: usize) -> Result<Vec<SettingEdit>, Rejection> {
     let edits = configs.iter().filter_map(|config| {
         let edit = match Setting::named(&config.name) {
@@ -278,5 +306,5 @@ fn no_settings() -> Rejection {
     Rejection::new(ErrorCode::INVALID_REQUEST, "only topics, groups and brokers have settings")
 }
 
-/// The settings of each group and each broker take a linearizable read.
+/// The most resources that are described at once. Each share group and each broker takes a linearizable read.
 const READS_AT_ONCE: usize = 64;

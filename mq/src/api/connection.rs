@@ -3,6 +3,11 @@
 //! As in Kafka, requests run one after the other, so their effects and responses keep their order. The exception is a
 //! run of Produce requests: all that have arrived share one log entry and one write to the socket. The next run is
 //! read while that entry is synced.
+//!
+//! ```text
+//! run ─▶ serve_next ─▶ handle ─▶ handle_decoded ─▶ handle_protected ─┬─▶ produce
+//!        one frame     decodes   needs no login    rights and quotas └─▶ dispatch ─▶ a method of KafkaApi
+//! ```
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -16,6 +21,7 @@ use triune_listener::{Client, Place};
 use triune_member::Presence;
 use triune_transport::NodeId;
 
+use super::configs::Omitted;
 use super::errors::without_storage_error;
 use super::frames::{Closed, Frames, frame_bytes_max};
 use super::rights::Rights;
@@ -29,15 +35,17 @@ use crate::wire::{
     ProduceRequest, Request, RequestHeader, SaslAuthenticateResponse, ShareFetchRequest, ShareFetchResponse, Writer,
 };
 
+/// The state of one client's connection.
 pub(super) struct Connection<'a, S> {
     kafka: &'a Arc<KafkaApi>,
     session: Session<'a>,
     frames: Frames<'a, S>,
     output: Output<'a>,
+    /// The connection's slot in the listener, which is told when the client has logged in.
     place: Place,
     /// The members that were down at the last Fetch. `None` after any request other than a Fetch or a login.
     members_down: Option<Vec<NodeId>>,
-    /// The current request is large, so it has waited for its quota before it was read.
+    /// The current request's turn under its quota. A large request waits for it before it is read.
     turn: Option<Turn>,
     stop: watch::Receiver<bool>,
 }
@@ -46,7 +54,7 @@ pub(super) struct Connection<'a, S> {
 #[derive(Default)]
 struct Output<'a> {
     writer: Writer,
-    /// Their share of the budget for fetched records.
+    /// The responses' share of the budget for fetched records.
     room: Option<SemaphorePermit<'a>>,
 }
 
@@ -66,9 +74,11 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         }
     }
 
+    /// Serves requests until the connection ends, and returns why it ended.
     pub(super) async fn run(mut self) -> Closed {
         let Err(reason) = self.serve().await;
-        Box::pin(Presence::default().scope(self.kafka.share_api().close_share_sessions(self.session.connection))).await;
+        // The client has gone, so the release of its locks must not run as one of its calls.
+        Box::pin(Presence::default().scope(self.kafka.close_share_sessions(self.session.connection))).await;
         self.frames.close().await;
         reason
     }
@@ -81,10 +91,12 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
                 self.log_in().await?;
                 self.place.log_in();
             }
-            self.serve_next(frame_bytes_max(self.kafka.bridge.gauges().max(limits::LARGE_REQUEST_BYTES))).await?;
+            let bytes_max = frame_bytes_max(self.kafka.bridge.gauges().max(limits::LARGE_REQUEST_BYTES));
+            self.serve_next(bytes_max).await?;
         }
     }
 
+    /// Serves small requests, for a limited time, until the client has logged in.
     async fn log_in(&mut self) -> Result<(), Closed> {
         let exchange = async {
             while self.session.rights().is_none() {
@@ -95,9 +107,10 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         timeout(LOGIN_TIME_MAX, exchange).await?
     }
 
+    /// Reads one request of at most `bytes_max` bytes, runs it and writes the response.
     async fn serve_next(&mut self, bytes_max: usize) -> Result<(), Closed> {
         let next = async {
-            // A request that waits for its quota must not hold memory that other clients need.
+            // A request that waits for its quota must not occupy memory that other clients need.
             if let Some(header) = self.frames.peek_large(bytes_max).await?.and_then(RequestHeader::peek) {
                 self.turn = Some(wait_for_turn(self.kafka, &self.session.principal.name, &header).await?);
             }
@@ -112,12 +125,14 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         if !self.place.has_logged_in() && self.session.rights().is_some() {
             self.place.log_in();
         }
+
         // Requests that precede a bad one are still answered.
         let outcome = self.handle(frame).await;
         self.turn = None;
         request_stamp::update(|connection| {
             connection.before_response(request_stamp::now(self.kafka), || self.frames.is_quiet())
         });
+
         let sent = self.frames.write(&self.output.writer, self.output.room.take()).await?;
         self.kafka.metrics.sent_bytes.inc_by(sent as u64);
         self.output.writer.clear();
@@ -126,10 +141,9 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
 
     async fn handle(&mut self, frame: Bytes) -> Result<(), Closed> {
         if self.session.expects_raw_token() {
-            let token = self.session.authenticate(&frame).await;
-            return token
-                .map(|token| self.output.writer.raw_token(&token))
-                .map_err(|error| Closed::LoginFailed(error.code));
+            let token = self.session.authenticate(&frame).await.map_err(|error| Closed::LoginFailed(error.code))?;
+            self.output.writer.raw_token(&token);
+            return Ok(());
         }
         match self.decode(frame) {
             Ok((header, request)) => self.handle_decoded(header, request).await,
@@ -146,7 +160,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
 
     /// Serves the three APIs that need no login, and passes the others on.
     async fn handle_decoded(&mut self, header: RequestHeader, request: Request) -> Result<(), Closed> {
-        let (began, out) = (Instant::now(), &mut self.output.writer);
+        let began = Instant::now();
+        let out = &mut self.output.writer;
         let code = match request {
             Request::ApiVersions(request) => {
                 let code = self.kafka.metrics.count(self.kafka.check_identity(&request));
@@ -167,7 +182,10 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
                 let mut response = SaslAuthenticateResponse::default();
                 match self.session.authenticate(&request.auth_bytes).await {
                     Ok(token) => response.auth_bytes = token,
-                    Err(error) => (response.error_code, response.error_message) = (error.code, Some(error.message)),
+                    Err(error) => {
+                        response.error_code = error.code;
+                        response.error_message = Some(error.message);
+                    }
                 }
                 out.response(&header, &response);
                 response.error_code
@@ -180,18 +198,23 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
                 return self.handle_protected(header, request).await;
             }
         };
+
         self.kafka.metrics.served(header.key, 1, began);
         self.kafka.metrics.count(code).into_result().map_err(Closed::LoginFailed)
     }
 
+    /// Serves a request that needs a login, once its quota allows that.
     async fn handle_protected(&mut self, header: RequestHeader, request: Request) -> Result<(), Closed> {
         let has_lost_member = self.update_members_down(header.key);
         let bucket = self.kafka.throttle.bucket(&self.session.principal.name, &header);
         if bucket.is_some() && self.turn.is_none() {
             self.turn = Some(self.wait_for_quota(&header, &request).await?);
         }
-        // A Fetch is charged at its end, and its long poll must not hold up the others.
-        self.turn.take_if(|_| header.key != ApiKey::Produce);
+        // A Fetch is charged at its end, and its long poll must not block the others in its bucket.
+        if header.key != ApiKey::Produce {
+            self.turn = None;
+        }
+
         match request {
             Request::Produce(request) => self.produce(header, request, bucket).await,
             // After a broker's death, kafkajs fetches from another one but keeps calling the dead coordinator, until its
@@ -217,7 +240,11 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
 
     /// Returns whether a member has gone down since the last Fetch, on a connection that has had only Fetches.
     fn update_members_down(&mut self, key: ApiKey) -> bool {
-        let (Some(before), ApiKey::Fetch) = (self.members_down.take(), key) else { return false };
+        // Any other request leaves `None` here for good.
+        let Some(before) = self.members_down.take() else { return false };
+        if key != ApiKey::Fetch {
+            return false;
+        }
         let down = self.kafka.members_down();
         let has_lost_member = down.iter().any(|member| !before.contains(member));
         self.members_down = Some(down);
@@ -235,34 +262,35 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         }
     }
 
+    /// Serves a Produce request, together with those that have already arrived behind it.
     async fn produce(
         &mut self,
         header: RequestHeader,
         request: ProduceRequest,
         bucket: Option<Bucket>,
     ) -> Result<(), Closed> {
-        let (began, rights) = (Instant::now(), authorize(&mut self.session, header.key)?);
+        let began = Instant::now();
+        let rights = authorize(&mut self.session, header.key)?;
         let is_produce = |frame: &[u8]| frame.starts_with(&(ApiKey::Produce as i16).to_be_bytes());
-        let charge = |request: &ProduceRequest| {
-            let bytes =
-                || request.topic_data.iter().flat_map(|topic| &topic.partition_data).map(|it| it.records.len()).sum();
-            bucket.clone().map_or(0, |bucket| self.kafka.charge(bucket, bytes()))
-        };
-        let mut throttle_time_ms = charge(&request);
-        let (mut run, mut decoded) = (vec![(header, request)], Ok(()));
-        while decoded.is_ok()
-            && throttle_time_ms == 0
-            && run.len() < RUN_REQUESTS_MAX
-            && let Some(frame) = self.frames.next_buffered(is_produce)
-        {
-            decoded = self.decode(frame).map(|next| match next {
-                (header, Request::Produce(request)) => {
-                    throttle_time_ms = charge(&request);
+        let mut throttle_time_ms = self.charge_produce(bucket.as_ref(), &request);
+        let mut run = vec![(header, request)];
+        let mut decode_error = None;
+        while throttle_time_ms == 0 && run.len() < RUN_REQUESTS_MAX {
+            let Some(frame) = self.frames.next_buffered(is_produce) else { break };
+            match self.decode(frame) {
+                Ok((header, Request::Produce(request))) => {
+                    throttle_time_ms = self.charge_produce(bucket.as_ref(), &request);
                     run.push((header, request));
                 }
-                _ => unreachable!("the frame starts with the key of Produce"),
-            });
+                Ok(_) => unreachable!("the frame starts with the key of Produce"),
+                // The requests before the bad one are still served.
+                Err(error) => {
+                    decode_error = Some(error);
+                    break;
+                }
+            }
         }
+
         self.turn = None;
         let count = run.len();
         // A producer that wanted responses and has gone sends its batches again, and then newer ones, to another member.
@@ -270,13 +298,22 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         if client.has_hung_up() {
             return Err(Closed::ByClient);
         }
+
         let outcome = tokio::select! {
             biased;
             outcome = client.scope(self.kafka.produce(&rights, run, throttle_time_ms, &mut self.output.writer)) => outcome,
             never = self.frames.read_ahead() => match never {},
         };
         self.kafka.metrics.served(ApiKey::Produce, count, began);
-        outcome.and(decoded.map_err(Closed::from))
+        outcome?;
+        decode_error.map_or(Ok(()), |error| Err(error.into()))
+    }
+
+    /// Counts a request's records against its quota, if it has one. Returns the pause that the client owes, in ms.
+    fn charge_produce(&self, bucket: Option<&Bucket>, request: &ProduceRequest) -> i32 {
+        let Some(bucket) = bucket else { return 0 };
+        let partitions = request.topic_data.iter().flat_map(|topic| &topic.partition_data);
+        self.kafka.charge(bucket.clone(), partitions.map(|partition| partition.records.len()).sum())
     }
 
     fn decode(&self, frame: Bytes) -> Result<(RequestHeader, Request), DecodeError> {
@@ -285,12 +322,14 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
     }
 }
 
+/// Waits until the quota of `user` lets this request pass.
 async fn wait_for_turn(kafka: &KafkaApi, user: &[u8], header: &RequestHeader) -> Result<Turn, Closed> {
     let Some(bucket) = kafka.throttle.bucket(user, header) else { return Ok(Turn::default()) };
     let applies = || kafka.throttle.bucket(user, header).as_ref() == Some(&bucket);
     timeout(WAIT_MAX, kafka.throttle.wait(&bucket, applies)).await.or(Err(Closed::OverQuota))
 }
 
+/// Runs one request, other than a Produce or a login, and writes its response.
 async fn dispatch<'a>(
     kafka: &'a Arc<KafkaApi>,
     session: &mut Session<'_>,
@@ -298,17 +337,18 @@ async fn dispatch<'a>(
     request: Request,
     Output { writer: out, room }: &mut Output<'a>,
 ) -> Result<(), Closed> {
-    let (began, version) = (Instant::now(), header.version);
+    let began = Instant::now();
+    let version = header.version;
     let rights = &authorize(session, header.key)?;
     match request {
         Request::Produce(_) | Request::ApiVersions(_) | Request::SaslHandshake(_) | Request::SaslAuthenticate(_) => {
             unreachable!("the connection serves these itself")
         }
         Request::DescribeUserScramCredentials(request) => {
-            out.response(header, &kafka.admin_api().describe_credentials(rights, request).await)
+            out.response(header, &kafka.describe_credentials(rights, request).await)
         }
         Request::AlterUserScramCredentials(request) => {
-            out.response(header, &kafka.admin_api().alter_credentials(rights, &session.principal, request).await)
+            out.response(header, &kafka.alter_credentials(rights, &session.principal, request).await)
         }
         Request::Metadata(request) => out.response(header, &kafka.metadata(rights, request, version, session).await?),
         Request::FindCoordinator(request) => out.response(header, &kafka.find_coordinator(rights, request).await),
@@ -317,79 +357,65 @@ async fn dispatch<'a>(
         Request::CreatePartitions(request) => out.response(header, &kafka.create_partitions(rights, request).await),
         Request::DeleteRecords(request) => out.response(header, &kafka.delete_records(rights, request).await),
         Request::OffsetForLeaderEpoch(request) => out.response(header, &kafka.epoch_ends(rights, request).await),
-        Request::AlterConfigs(request) => {
-            out.response(header, &kafka.admin_api().replace_configs(rights, request).await)
-        }
+        Request::AlterConfigs(request) => out.response(header, &kafka.replace_configs(rights, request).await),
         Request::IncrementalAlterConfigs(request) => {
-            out.response(header, &kafka.admin_api().alter_configs(rights, request, false).await)
+            out.response(header, &kafka.alter_configs(rights, request, Omitted::Kept).await)
         }
-        Request::DescribeConfigs(request) => {
-            out.response(header, &kafka.admin_api().describe_configs(rights, request).await)
-        }
+        Request::DescribeConfigs(request) => out.response(header, &kafka.describe_configs(rights, request).await),
         Request::AddPartitionsToTxn(request) => {
-            let response = kafka.transaction_api().add_partitions_to_txn(rights, request, version).await;
+            let response = kafka.add_partitions_to_txn(rights, request, version).await;
             let mut results = response.topics.iter().flat_map(|topic| &topic.partitions);
             let has_failed = results.any(|result| result.error_code != ErrorCode::NONE);
             session.failed_to_add = has_failed.then(|| request_stamp::now(kafka));
             out.response(header, &response)
         }
         Request::AddOffsetsToTxn(request) => {
-            out.response(header, &kafka.transaction_api().add_offsets_to_txn(rights, request, version).await)
+            out.response(header, &kafka.add_offsets_to_txn(rights, request, version).await)
         }
         Request::TxnOffsetCommit(request) => {
-            let is_first = !std::mem::replace(&mut session.has_sent_offsets, true);
+            // This may be librdkafka at the address of a removed coordinator: see `KafkaApi::removed_brokers`.
+            let is_first = !session.has_sent_offsets;
+            session.has_sent_offsets = true;
             let redirects = is_first && session.is_librdkafka && !kafka.removed_lately().await.is_empty();
-            out.response(header, &kafka.transaction_api().txn_offset_commit(rights, request, version, redirects).await)
+            out.response(header, &kafka.txn_offset_commit(rights, request, version, redirects).await)
         }
         Request::EndTxn(request) => {
+            // An abort after a failed AddPartitionsToTxn has no transaction to end: see `KafkaApi::end_txn`.
             let failure = session.failed_to_add.take().filter(|_| !request.committed && !session.is_librdkafka);
             let may_cancel = failure.is_some() || session.is_librdkafka;
             if let Some(moment) = failure {
                 // The producer may have committed elsewhere since. It then repeats this request, as a plain abort.
                 request_stamp::update(|connection| connection.rewind(moment));
             }
-            out.response(header, &kafka.transaction_api().end_txn(rights, request, version, may_cancel).await)
+            out.response(header, &kafka.end_txn(rights, request, version, may_cancel).await)
         }
         Request::DescribeTransactions(request) => {
-            out.response(header, &kafka.transaction_api().describe_transactions(rights, request).await)
+            out.response(header, &kafka.describe_transactions(rights, request).await)
         }
-        Request::ListTransactions(request) => {
-            out.response(header, &kafka.transaction_api().list_transactions(rights, request).await)
-        }
-        Request::DescribeProducers(request) => {
-            out.response(header, &kafka.transaction_api().describe_producers(rights, request).await)
-        }
+        Request::ListTransactions(request) => out.response(header, &kafka.list_transactions(rights, request).await),
+        Request::DescribeProducers(request) => out.response(header, &kafka.describe_producers(rights, request).await),
         Request::InitProducerId(request) if request.transactional_id.is_some() => {
-            out.response(header, &kafka.transaction_api().init_transactions(rights, request, version).await)
+            out.response(header, &kafka.init_transactions(rights, request, version).await)
         }
         Request::InitProducerId(_) => out.response(header, &kafka.init_producer_id(rights).await),
         Request::Fetch(request) => out.response(header, &fetch(kafka, session, header, request, room).await?),
         Request::FetchOrder(request) => out.response(header, &kafka.fetch_order(rights, request).await),
         Request::ListOffsets(request) => out.response(header, &kafka.list_offsets(rights, request).await),
         Request::JoinGroup(request) => {
-            out.response(header, &kafka.consumer_group_api().join_group(rights, request, header, session.address).await)
+            out.response(header, &kafka.join_group(rights, request, header, session.address).await)
         }
-        Request::ConsumerGroupHeartbeat(request) => out.response(
-            header,
-            &kafka.consumer_group_api().consumer_heartbeat(rights, request, header, session.address).await,
-        ),
+        Request::ConsumerGroupHeartbeat(request) => {
+            out.response(header, &kafka.consumer_heartbeat(rights, request, header, session.address).await)
+        }
         Request::ConsumerGroupDescribe(request) => {
-            out.response(header, &kafka.consumer_group_api().describe_consumers(rights, request).await)
+            out.response(header, &kafka.describe_consumers(rights, request).await)
         }
-        Request::SyncGroup(request) => {
-            out.response(header, &kafka.consumer_group_api().sync_group(rights, request).await)
-        }
-        Request::Heartbeat(request) => {
-            out.response(header, &kafka.consumer_group_api().heartbeat(rights, request).await)
-        }
-        Request::LeaveGroup(request) => {
-            out.response(header, &kafka.consumer_group_api().leave_group(rights, request, version).await)
-        }
-        Request::OffsetCommit(request) => {
-            out.response(header, &kafka.consumer_group_api().offset_commit(rights, request).await)
-        }
+        Request::SyncGroup(request) => out.response(header, &kafka.sync_group(rights, request).await),
+        Request::Heartbeat(request) => out.response(header, &kafka.heartbeat(rights, request).await),
+        Request::LeaveGroup(request) => out.response(header, &kafka.leave_group(rights, request, version).await),
+        Request::OffsetCommit(request) => out.response(header, &kafka.offset_commit(rights, request).await),
         Request::OffsetFetch(request) => {
-            let mut response = kafka.consumer_group_api().offset_fetch(rights, request, version).await;
+            let mut response = kafka.offset_fetch(rights, request, version).await;
             // After NOT_COORDINATOR, librdkafka never starts to read these partitions. After this code it asks again,
             // and follows the coordinator when a heartbeat fails or the connection ends.
             for code in response.groups.iter_mut().map(|it| &mut it.error_code).chain([&mut response.error_code]) {
@@ -399,71 +425,58 @@ async fn dispatch<'a>(
             }
             out.response(header, &response)
         }
-        Request::OffsetDelete(request) => {
-            out.response(header, &kafka.consumer_group_api().offset_delete(rights, request).await)
-        }
-        Request::ListGroups(request) => {
-            out.response(header, &kafka.consumer_group_api().list_groups(rights, request).await)
-        }
+        Request::OffsetDelete(request) => out.response(header, &kafka.offset_delete(rights, request).await),
+        Request::ListGroups(request) => out.response(header, &kafka.list_groups(rights, request).await),
         Request::DescribeGroups(request) => {
-            out.response(header, &kafka.consumer_group_api().describe_groups(rights, request, version).await)
+            out.response(header, &kafka.describe_groups(rights, request, version).await)
         }
         Request::DescribeClientQuotas(request) => out.response(header, &kafka.describe_quotas(rights, request).await),
         Request::AlterClientQuotas(request) => out.response(header, &kafka.alter_quotas(rights, request).await),
-        Request::DescribeCluster(request) => {
-            out.response(header, &kafka.admin_api().describe_cluster(rights, request).await?)
-        }
+        Request::DescribeCluster(request) => out.response(header, &kafka.describe_cluster(rights, request).await?),
         Request::DescribeTopicPartitions(request) => {
-            out.response(header, &kafka.admin_api().describe_partitions(rights, request).await?)
+            out.response(header, &kafka.describe_partitions(rights, request).await?)
         }
-        Request::DescribeLogDirs(request) => {
-            out.response(header, &kafka.admin_api().describe_log_dirs(rights, request).await?)
-        }
-        Request::ElectLeaders(request) => out.response(header, &kafka.admin_api().elect_leaders(rights, request).await),
+        Request::DescribeLogDirs(request) => out.response(header, &kafka.describe_log_dirs(rights, request).await?),
+        Request::ElectLeaders(request) => out.response(header, &kafka.elect_leaders(rights, request).await),
         Request::ListConfigResources(request) => {
-            out.response(header, &kafka.admin_api().list_config_resources(rights, request, version).await?)
+            out.response(header, &kafka.list_config_resources(rights, request, version).await?)
         }
-        Request::ListPartitionReassignments(_) => out.response(header, &kafka.admin_api().list_reassignments(rights)),
-        Request::DescribeQuorum(request) => {
-            out.response(header, &kafka.admin_api().describe_quorum(rights, request).await)
-        }
-        Request::DescribeAcls(filter) => out.response(header, &kafka.admin_api().describe_acls(rights, filter).await),
+        Request::ListPartitionReassignments(_) => out.response(header, &kafka.list_reassignments(rights)),
+        Request::DescribeQuorum(request) => out.response(header, &kafka.describe_quorum(rights, request).await),
+        Request::DescribeAcls(filter) => out.response(header, &kafka.describe_acls(rights, filter).await),
         Request::CreateAcls(request) => {
-            out.response(header, &kafka.admin_api().create_acls(rights, &session.principal, request).await)
+            out.response(header, &kafka.create_acls(rights, &session.principal, request).await)
         }
         Request::DeleteAcls(request) => {
-            out.response(header, &kafka.admin_api().delete_acls(rights, &session.principal, request).await)
+            out.response(header, &kafka.delete_acls(rights, &session.principal, request).await)
         }
-        Request::DeleteGroups(request) => {
-            out.response(header, &kafka.consumer_group_api().delete_groups(rights, request).await)
-        }
+        Request::DeleteGroups(request) => out.response(header, &kafka.delete_groups(rights, request).await),
         Request::ShareGroupHeartbeat(request) => {
-            out.response(header, &kafka.share_api().share_heartbeat(rights, request, header, session.address).await)
+            out.response(header, &kafka.share_heartbeat(rights, request, header, session.address).await)
         }
-        Request::ShareGroupDescribe(request) => {
-            out.response(header, &kafka.share_api().describe_shares(rights, request).await)
-        }
+        Request::ShareGroupDescribe(request) => out.response(header, &kafka.describe_shares(rights, request).await),
         // These two are large, and every connection has room for its largest request.
         Request::ShareFetch(request) => {
             out.response(header, &Box::pin(share_fetch(kafka, session, header, request, room)).await)
         }
         Request::ShareAcknowledge(request) => {
-            out.response(header, &Box::pin(kafka.share_api().share_acknowledge(rights, request)).await)
+            out.response(header, &Box::pin(kafka.share_acknowledge(rights, request)).await)
         }
         Request::DescribeShareGroupOffsets(request) => {
-            out.response(header, &kafka.share_api().describe_share_offsets(rights, request).await)
+            out.response(header, &kafka.describe_share_offsets(rights, request).await)
         }
         Request::AlterShareGroupOffsets(request) => {
-            out.response(header, &kafka.share_api().alter_share_offsets(rights, request).await)
+            out.response(header, &kafka.alter_share_offsets(rights, request).await)
         }
         Request::DeleteShareGroupOffsets(request) => {
-            out.response(header, &kafka.share_api().delete_share_offsets(rights, request).await)
+            out.response(header, &kafka.delete_share_offsets(rights, request).await)
         }
     }
     kafka.metrics.served(header.key, 1, began);
     Ok(())
 }
 
+/// Serves a Fetch within its quota. The rights are checked again after the long poll, in case they were revoked.
 async fn fetch<'a>(
     kafka: &'a KafkaApi,
     session: &mut Session<'_>,
@@ -476,13 +489,16 @@ async fn fetch<'a>(
         // A larger response would be followed by a long pause.
         request.max_bytes = request.max_bytes.min(bucket.bytes_per_second.try_into().unwrap_or(i32::MAX));
     }
+
     let ids = kafka.name_topics(unnamed(request.topics.iter_mut().map(|it| (it.topic_id, &mut it.topic)))).await;
     let response = kafka.fetch(&authorize(session, header.key)?, request, room).await;
     let mut response = kafka.without_revoked(&authorize(session, header.key)?, response);
     ids.restore_fetched(&mut response);
+
     if header.version < 6 {
-        let partitions = response.responses.iter_mut().flat_map(|topic| &mut topic.partitions);
-        partitions.for_each(|partition| partition.error_code = without_storage_error(partition.error_code));
+        for partition in response.responses.iter_mut().flat_map(|topic| &mut topic.partitions) {
+            partition.error_code = without_storage_error(partition.error_code);
+        }
     }
     if let Some(bucket) = bucket {
         let records = response.responses.iter().flat_map(|topic| &topic.partitions).flat_map(|it| &it.records.0);
@@ -498,7 +514,7 @@ async fn share_fetch<'a>(
     request: ShareFetchRequest,
     room: &mut Option<SemaphorePermit<'a>>,
 ) -> ShareFetchResponse {
-    let mut response = kafka.share_api().share_fetch(session, request, room).await;
+    let mut response = kafka.share_fetch(session, request, room).await;
     if let Some(bucket) = kafka.throttle.bucket(&session.principal.name, header) {
         let records = response.responses.iter().flat_map(|topic| &topic.partitions).flat_map(|it| &it.records.0);
         response.throttle_time_ms = kafka.charge(bucket, records.map(Bytes::len).sum());
@@ -506,13 +522,16 @@ async fn share_fetch<'a>(
     response
 }
 
-/// A binding of librdkafka sends a version such as `2.3.0-rdkafka-2.3.0`.
+/// Whether librdkafka is older than 2.10. A binding of it sends a version such as `2.3.0-rdkafka-2.3.0`.
 fn is_before_2_10(version: &str) -> bool {
     let version = version.rsplit("rdkafka-").next().unwrap_or(version).trim_start_matches('v');
     let mut numbers = version.split('.').map(|number| number.parse::<u32>().ok());
-    numbers.next().flatten().zip(numbers.next().flatten()).is_some_and(|release| release < (2, 10))
+    let major = numbers.next().flatten();
+    let minor = numbers.next().flatten();
+    major.zip(minor).is_some_and(|release| release < (2, 10))
 }
 
+/// Returns the session's rights, or closes the connection if they do not cover `api`.
 fn authorize(session: &mut Session<'_>, api: ApiKey) -> Result<Rights, Closed> {
     session.rights().filter(|rights| rights.may_call(api)).cloned().ok_or(Closed::Unauthorized(api))
 }
@@ -525,6 +544,7 @@ fn api_versions(error_code: ErrorCode) -> ApiVersionsResponse {
         min_version: if key == ApiKey::Produce { 0 } else { *key.versions().start() },
         max_version: *key.versions().end(),
     });
+
     // Tools derive the release from `metadata.version`. These are the levels of Kafka 4.4.
     let features =
         [("group.version", 0, 1), ("metadata.version", 7, 33), ("share.version", 0, 2), ("transaction.version", 0, 2)];
@@ -533,9 +553,9 @@ fn api_versions(error_code: ErrorCode) -> ApiVersionsResponse {
     ApiVersionsResponse { error_code, api_keys: api_keys.collect(), supported_features }
 }
 
-/// Bounds the time for which one connection occupies the thread.
+/// The most Produce requests in one run. It bounds the time for which one connection occupies the thread.
 const RUN_REQUESTS_MAX: usize = 1024;
-/// For the whole login, including the delay after wrong passwords.
+/// The time limit of the whole login, including the delay after wrong passwords.
 const LOGIN_TIME_MAX: Duration = Duration::from_secs(30);
 const LOGIN_FRAME_BYTES_MAX: usize = 16 << 10;
 
@@ -573,12 +593,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_large_request_waits_for_its_quota_without_shared_memory() {
-        let ((kafka, client), mut writer) = (kafka_and_client(AuthSettings::default()), Writer::default());
+        let (kafka, client) = kafka_and_client(AuthSettings::default());
+        let mut writer = Writer::default();
         kafka.throttle.charge(limited(&kafka.throttle, 0), 1_000_000);
         let partition_data = vec![PartitionProduceData { index: 0, records: vec![0; 6 << 20].into() }];
         let topic_data = vec![TopicProduceData { partition_data, ..Default::default() }];
         writer.request(9, 0, "0", &ProduceRequest { topic_data, ..Default::default() });
-        let ((mut sender, stream), (_running, stop)) = (tokio::io::duplex(64 << 10), watch::channel(false));
+        let (mut sender, stream) = tokio::io::duplex(64 << 10);
+        let (_running, stop) = watch::channel(false);
         tokio::spawn(async move { sender.write_all(&writer.to_bytes()).await.map(|()| sender) });
         let mut connection = Connection::new(&kafka, stream, &client, stop);
         let mut serving = std::pin::pin!(connection.serve_next(FRAME_BYTES_MAX));
@@ -589,13 +611,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_next_requests_are_read_while_a_produce_waits() {
-        let ((kafka, client), mut writer) = (kafka_and_client(AuthSettings::default()), Writer::default());
+        let (kafka, client) = kafka_and_client(AuthSettings::default());
+        let mut writer = Writer::default();
         kafka.bridge.connect(Box::new(NeverAnswers));
         let batch = crate::Batch::build(&[crate::Record::new(vec![0; 200_000])], None);
         let partition_data = vec![PartitionProduceData { index: 0, records: batch.bytes().clone() }];
         let topic_data = vec![TopicProduceData { name: "t".into(), partition_data, ..Default::default() }];
         writer.request(9, 0, "0", &ProduceRequest { topic_data, acks: -1, ..Default::default() });
-        let (requests, (_running, stop)) = (writer.to_bytes().repeat(5), watch::channel(false));
+        let requests = writer.to_bytes().repeat(5);
+        let (_running, stop) = watch::channel(false);
         let (mut sender, stream) = tokio::io::duplex(64 << 10);
         let mut connection = Connection::new(&kafka, stream, &client, stop);
         let serving = request_stamp::scope(&kafka, connection.serve_next(FRAME_BYTES_MAX));
@@ -610,7 +634,8 @@ mod tests {
     async fn a_client_that_does_not_log_in_is_disconnected() {
         let (kafka, client) =
             kafka_and_client(AuthSettings { root_password: Some(Default::default()), ..Default::default() });
-        let ((_client, stream), (_running, stop)) = (tokio::io::duplex(64), watch::channel(false));
+        let (_client, stream) = tokio::io::duplex(64);
+        let (_running, stop) = watch::channel(false);
         let outcome = timeout(2 * LOGIN_TIME_MAX, Connection::new(&kafka, stream, &client, stop).log_in()).await;
         assert!(matches!(outcome, Ok(Err(Closed::TimedOut(_)))));
     }

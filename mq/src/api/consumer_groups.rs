@@ -1,4 +1,7 @@
-//! Consumer groups and committed offsets. The rules are in [`crate::consumer_group`].
+//! The requests of consumer groups, and their committed offsets. The rules are in [`crate::consumer_group`].
+//!
+//! A consumer group's state is in the global group that its id hashes to. The handlers here check the rights, log or
+//! read there, and adapt the reply to the request's version.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -26,15 +29,9 @@ use crate::wire::{
     TopicPartitions,
 };
 
-/// The requests of consumer groups.
-#[derive(Clone, Copy)]
-pub(super) struct ConsumerGroupApi<'a> {
-    pub(super) kafka: &'a KafkaApi,
-}
-
-impl ConsumerGroupApi<'_> {
+impl KafkaApi {
     pub(super) async fn join_group(
-        self,
+        &self,
         rights: &Rights,
         request: JoinGroupRequest,
         header: &RequestHeader,
@@ -47,41 +44,40 @@ impl ConsumerGroupApi<'_> {
             client_id: String::from_utf8_lossy(&header.client_id).into(),
             client_host: format!("/{address}"),
             two_steps: header.version >= 4,
-            initial_delay_ms: self.kafka.settings.initial_rebalance_delay_ms.into(),
+            initial_delay_ms: self.settings.initial_rebalance_delay_ms.into(),
             can_skip_assignment: header.version >= 9,
         };
-        match self.change_group(rights, Op::Join(join)).await {
+        match self.change_consumer_group(rights, Op::Join(join)).await {
             ConsumerGroupReply::Joined(response) => response,
-            other => JoinGroupResponse { error_code: self.code(&other), member_id, ..Default::default() },
+            other => JoinGroupResponse { error_code: self.count_reply_code(&other), member_id, ..Default::default() },
         }
     }
 
-    pub(super) async fn sync_group(self, rights: &Rights, request: SyncGroupRequest) -> SyncGroupResponse {
-        match self.change_group(rights, Op::Sync(request)).await {
+    pub(super) async fn sync_group(&self, rights: &Rights, request: SyncGroupRequest) -> SyncGroupResponse {
+        match self.change_consumer_group(rights, Op::Sync(request)).await {
             ConsumerGroupReply::Synced(response) => response,
-            other => SyncGroupResponse { error_code: self.code(&other), ..Default::default() },
+            other => SyncGroupResponse { error_code: self.count_reply_code(&other), ..Default::default() },
         }
     }
 
-    /// Success without a leader is safe: the next leader restarts the session, and commits are fenced by the log.
-    pub(super) async fn heartbeat(self, rights: &Rights, request: HeartbeatRequest) -> HeartbeatResponse {
-        let error_code = if let Err(code) = rights.group(Need::Read, &request.group_id) {
-            self.kafka.metrics.count(code)
-        } else if self.kafka.known_leader(self.kafka.group_of_name(&request.group_id)).is_some() {
+    /// Passes a classic heartbeat to the leader, without logging it.
+    ///
+    /// Success without a leader is safe: the next leader restarts the session, and the log checks each commit's generation.
+    pub(super) async fn heartbeat(&self, rights: &Rights, request: HeartbeatRequest) -> HeartbeatResponse {
+        let group = self.group_of_name(&request.group_id);
+        let error_code = if let Err(code) = rights.consumer_group(Need::Read, &request.group_id) {
+            self.metrics.count(code)
+        } else if self.known_leader(group).is_some() {
             // A task of its own, so that a slow leader still gets the heartbeat after the client has its response.
-            let (bridge, group) = (Arc::clone(&self.kafka.bridge), self.kafka.group_of_name(&request.group_id));
+            let bridge = Arc::clone(&self.bridge);
             let call = Call::ask::<MqStore>(&request.into());
-            match timeout(
-                HEARTBEAT_WAIT_MAX,
-                tokio::spawn(async move { super::call_patiently(&bridge, group, call, LEADER_WAIT_MAX).await }),
-            )
-            .await
-            {
-                Ok(Ok(answer)) => self.code(&consumer_group_answer(answer)),
+            let task = tokio::spawn(async move { super::call_patiently(&bridge, group, call, LEADER_WAIT_MAX).await });
+            match timeout(HEARTBEAT_WAIT_MAX, task).await {
+                Ok(Ok(answer)) => self.count_reply_code(&consumer_group_answer(answer)),
                 _ => ErrorCode::NONE,
             }
-        } else if self.kafka.is_cut_off() {
-            self.kafka.metrics.count(UNAVAILABLE)
+        } else if self.is_cut_off() {
+            self.metrics.count(UNAVAILABLE)
         } else {
             ErrorCode::NONE
         };
@@ -89,22 +85,23 @@ impl ConsumerGroupApi<'_> {
     }
 
     pub(super) async fn consumer_heartbeat(
-        self,
+        &self,
         rights: &Rights,
         request: ConsumerGroupHeartbeatRequest,
         header: &RequestHeader,
         address: IpAddr,
     ) -> ConsumerGroupHeartbeatResponse {
-        let (client_id, client_host) = (String::from_utf8_lossy(&header.client_id).into(), format!("/{address}"));
+        let client_id = String::from_utf8_lossy(&header.client_id).into();
+        let client_host = format!("/{address}");
         let error_code = match self.subscription(rights, &request).await {
             Ok(matches) => {
                 let heartbeat = Heartbeat { request, client_id, client_host, matches };
-                match self.change_group(rights, Op::Heartbeat(heartbeat)).await {
+                match self.change_consumer_group(rights, Op::Heartbeat(heartbeat)).await {
                     ConsumerGroupReply::Heartbeat(response) => return response,
-                    other => self.code(&other),
+                    other => self.count_reply_code(&other),
                 }
             }
-            Err(code) => self.kafka.metrics.count(code),
+            Err(code) => self.metrics.count(code),
         };
         let message = match error_code {
             ErrorCode::GROUP_ID_NOT_FOUND => {
@@ -116,12 +113,12 @@ impl ConsumerGroupApi<'_> {
     }
 
     pub(super) async fn describe_consumers(
-        self,
+        &self,
         rights: &Rights,
         request: ConsumerGroupDescribeRequest,
     ) -> ConsumerGroupDescribeResponse {
-        let answers = self.for_each_group(request.group_ids, |id| {
-            rights.group(Need::Describe, &id)?;
+        let answers = self.for_each_consumer_group(request.group_ids, |id| {
+            rights.consumer_group(Need::Describe, &id)?;
             Ok(Call::read::<MqStore>(mq::Query::ConsumerGroup(Query::DescribeConsumers(id).into()), true))
         });
         let groups = answers.await.into_iter().map(|(group_id, answer)| {
@@ -130,6 +127,7 @@ impl ConsumerGroupApi<'_> {
                     if request.include_authorized_operations {
                         group.authorized_operations = rights.group_operations(&group_id);
                     }
+                    // The description names topics, so the user needs the right to describe each of them.
                     let assignments = group.members.iter().flat_map(|it| [&it.assignment, &it.target_assignment]);
                     let assigned = assignments.flat_map(|it| &it.topic_partitions).map(|topic| &topic.topic_name);
                     let named = group.members.iter().flat_map(|it| &it.subscribed_topic_names);
@@ -137,9 +135,9 @@ impl ConsumerGroupApi<'_> {
                     let Err(code) = allowed else {
                         return group;
                     };
-                    self.kafka.metrics.count(code)
+                    self.metrics.count(code)
                 }
-                other => self.code(&other),
+                other => self.count_reply_code(&other),
             };
             DescribedConsumerGroup { group_id, error_code, ..Default::default() }
         });
@@ -147,7 +145,7 @@ impl ConsumerGroupApi<'_> {
     }
 
     pub(super) async fn leave_group(
-        self,
+        &self,
         rights: &Rights,
         mut request: LeaveGroupRequest,
         version: i16,
@@ -158,22 +156,25 @@ impl ConsumerGroupApi<'_> {
         }
         let reason = request.members.first().and_then(|member| member.reason.as_deref());
         log_reason("a consumer asks to leave its group", &request.group_id, reason);
-        match self.change_group(rights, Op::Leave(request)).await {
+        match self.change_consumer_group(rights, Op::Leave(request)).await {
             ConsumerGroupReply::Left(members) => {
                 let error_code = members.first().filter(|_| is_single).map_or(ErrorCode::NONE, |only| only.error_code);
                 LeaveGroupResponse { throttle_time_ms: 0, error_code, members }
             }
-            other => LeaveGroupResponse { error_code: self.code(&other), ..Default::default() },
+            other => LeaveGroupResponse { error_code: self.count_reply_code(&other), ..Default::default() },
         }
     }
 
-    pub(super) async fn offset_commit(self, rights: &Rights, mut request: OffsetCommitRequest) -> OffsetCommitResponse {
-        let ids =
-            self.kafka.name_topics(unnamed(request.topics.iter_mut().map(|it| (it.topic_id, &mut it.name)))).await;
+    pub(super) async fn offset_commit(
+        &self,
+        rights: &Rights,
+        mut request: OffsetCommitRequest,
+    ) -> OffsetCommitResponse {
+        let ids = self.name_topics(unnamed(request.topics.iter_mut().map(|it| (it.topic_id, &mut it.name)))).await;
         let denied = self.take_denied(rights, &mut request);
-        let mut topics = match self.change_group(rights, Op::Commit(request.clone())).await {
+        let mut topics = match self.change_consumer_group(rights, Op::Commit(request.clone())).await {
             ConsumerGroupReply::Committed(topics) => topics,
-            other => request.results(|_, _| self.code(&other)),
+            other => request.results(|_, _| self.count_reply_code(&other)),
         };
         topics.extend(denied);
         ids.restore_committed(&mut topics);
@@ -182,19 +183,19 @@ impl ConsumerGroupApi<'_> {
 
     /// Removes the topics whose offsets the user must not commit, and returns their results.
     pub(super) fn take_denied(
-        self,
+        &self,
         rights: &Rights,
         request: &mut OffsetCommitRequest,
     ) -> Vec<OffsetCommitResponseTopic> {
-        let group = rights.group(Need::Read, &request.group_id);
+        let group = rights.consumer_group(Need::Read, &request.group_id);
         let topics = request.topics.extract_if(.., |topic| rights.topic(Need::Read, &topic.name).is_err()).collect();
         let code = group.err().unwrap_or(ErrorCode::TOPIC_AUTHORIZATION_FAILED);
-        OffsetCommitRequest { topics, ..Default::default() }.results(|_, _| self.kafka.metrics.count(code))
+        OffsetCommitRequest { topics, ..Default::default() }.results(|_, _| self.metrics.count(code))
     }
 
-    /// From version 8 on, a request covers several groups. Each is answered once.
+    /// Serves OffsetFetch. From version 8 on, a request covers several consumer groups, and each is answered once.
     pub(super) async fn offset_fetch(
-        self,
+        &self,
         rights: &Rights,
         request: OffsetFetchRequest,
         version: i16,
@@ -202,7 +203,9 @@ impl ConsumerGroupApi<'_> {
         if version < 8 {
             return self.offsets_of(rights, request).await;
         }
-        let (mut groups, mut seen) = (Vec::<OffsetFetchResponseGroup>::new(), BTreeSet::new());
+
+        let mut groups = Vec::<OffsetFetchResponseGroup>::new();
+        let mut seen = BTreeSet::new();
         for mut asked in request.groups {
             let group_id = asked.group_id.clone();
             if !seen.insert(group_id.clone()) {
@@ -215,6 +218,7 @@ impl ConsumerGroupApi<'_> {
                 require_stable: request.require_stable,
             };
             let OffsetFetchResponse { topics, error_code, .. } = match groups.last() {
+                // Without a leader, each further read would wait as long again.
                 Some(last) if last.error_code == UNAVAILABLE => {
                     OffsetFetchResponse { error_code: UNAVAILABLE, ..Default::default() }
                 }
@@ -226,18 +230,20 @@ impl ConsumerGroupApi<'_> {
         OffsetFetchResponse { groups, ..Default::default() }
     }
 
-    async fn offsets_by_id(self, rights: &Rights, mut request: OffsetFetchRequest) -> OffsetFetchResponse {
+    /// Like [`Self::offsets_of`], for the versions that identify topics by id.
+    async fn offsets_by_id(&self, rights: &Rights, mut request: OffsetFetchRequest) -> OffsetFetchResponse {
         let wanted = unnamed(request.topics.iter_mut().flatten().map(|it| (it.topic_id, &mut it.name)));
-        let (ids, wants_all) = (self.kafka.name_topics(wanted).await, request.topics.is_none());
+        let ids = self.name_topics(wanted).await;
+        let wants_all = request.topics.is_none();
         let mut response = self.offsets_of(rights, request).await;
         for topic in &mut response.topics {
             topic.topic_id = ids.restore(&topic.name, topic.partitions.iter_mut().map(|it| &mut it.error_code));
         }
+
         if wants_all {
             let names: Vec<_> = response.topics.iter().map(|topic| topic.name.clone()).collect();
-            for (found, topic) in
-                self.kafka.find_topics(rights, &names, false).await.into_iter().zip(&mut response.topics)
-            {
+            let found = self.find_topics(rights, &names).await;
+            for (found, topic) in found.into_iter().zip(&mut response.topics) {
                 topic.topic_id = found.map_or(0, |found| u128::from_be_bytes(found.id));
             }
             response.topics.retain(|topic| topic.topic_id != 0);
@@ -245,18 +251,20 @@ impl ConsumerGroupApi<'_> {
         response
     }
 
-    async fn offsets_of(self, rights: &Rights, request: OffsetFetchRequest) -> OffsetFetchResponse {
-        let answer = match rights.group(Need::Describe, &request.group_id) {
-            Ok(()) => self.read_group(Query::Offsets(request.clone())).await,
+    /// Reads the committed offsets of one consumer group.
+    async fn offsets_of(&self, rights: &Rights, request: OffsetFetchRequest) -> OffsetFetchResponse {
+        let answer = match rights.consumer_group(Need::Describe, &request.group_id) {
+            Ok(()) => self.read_consumer_group(Query::Offsets(request.clone())).await,
             Err(code) => ConsumerGroupReply::Code(code),
         };
         let (mut topics, error_code) = match answer {
             ConsumerGroupReply::Offsets(topics) => (topics, ErrorCode::NONE),
-            other => (Vec::new(), self.code(&other)),
+            other => (Vec::new(), self.count_reply_code(&other)),
         };
         topics.retain(|topic| rights.topic(Need::Describe, &topic.name).is_ok());
+
         for topic in request.topics.into_iter().flatten() {
-            // Version 1 has only the codes of the partitions.
+            // Version 1 has no code for the whole response, so an error is repeated for each partition.
             let Err(error_code) = error_code.into_result().and(rights.topic(Need::Describe, &topic.name)) else {
                 continue;
             };
@@ -272,38 +280,43 @@ impl ConsumerGroupApi<'_> {
         OffsetFetchResponse { topics, error_code, ..Default::default() }
     }
 
-    pub(super) async fn offset_delete(self, rights: &Rights, mut request: OffsetDeleteRequest) -> OffsetDeleteResponse {
+    pub(super) async fn offset_delete(
+        &self,
+        rights: &Rights,
+        mut request: OffsetDeleteRequest,
+    ) -> OffsetDeleteResponse {
         let denied: Vec<_> =
             request.topics.extract_if(.., |topic| rights.topic(Need::Read, &topic.name).is_err()).collect();
-        let answer = match rights.group(Need::Delete, &request.group_id) {
-            Ok(()) => consumer_group_answer(self.kafka.write(Op::DeleteOffsets(request).into()).await),
+        let answer = match rights.consumer_group(Need::Delete, &request.group_id) {
+            Ok(()) => consumer_group_answer(self.write(Op::DeleteOffsets(request).into()).await),
             Err(code) => ConsumerGroupReply::Code(code),
         };
         let ConsumerGroupReply::Committed(mut topics) = answer else {
-            return OffsetDeleteResponse { error_code: self.code(&answer), ..Default::default() };
+            return OffsetDeleteResponse { error_code: self.count_reply_code(&answer), ..Default::default() };
         };
         topics.extend(TopicPartitions::results(&denied, |_, _| {
-            self.kafka.metrics.count(ErrorCode::TOPIC_AUTHORIZATION_FAILED)
+            self.metrics.count(ErrorCode::TOPIC_AUTHORIZATION_FAILED)
         }));
         OffsetDeleteResponse { topics, ..Default::default() }
     }
 
-    pub(super) async fn list_groups(self, rights: &Rights, request: ListGroupsRequest) -> ListGroupsResponse {
-        let mut groups =
-            match consumer_group_answer(self.kafka.read_all(|_| mq::Query::ConsumerGroup(Query::List.into())).await) {
-                ConsumerGroupReply::Listed(groups) => groups,
-                other => return ListGroupsResponse { error_code: self.code(&other), ..Default::default() },
-            };
-        match self.kafka.share_api().list_shares().await {
+    pub(super) async fn list_groups(&self, rights: &Rights, request: ListGroupsRequest) -> ListGroupsResponse {
+        let answer = self.read_all(|_| mq::Query::ConsumerGroup(Query::List.into())).await;
+        let mut groups = match consumer_group_answer(answer) {
+            ConsumerGroupReply::Listed(groups) => groups,
+            other => return ListGroupsResponse { error_code: self.count_reply_code(&other), ..Default::default() },
+        };
+        match self.list_shares().await {
             Ok(shares) => groups.extend(shares),
             Err(code) => {
-                return ListGroupsResponse { error_code: self.kafka.metrics.count(code), ..Default::default() };
+                return ListGroupsResponse { error_code: self.metrics.count(code), ..Default::default() };
             }
         }
-        if !self.kafka.answers_lists().await {
+
+        if !self.answers_lists().await {
             groups.clear();
         }
-        groups.retain(|group| rights.group(Need::Describe, &group.group_id).is_ok());
+        groups.retain(|group| rights.consumer_group(Need::Describe, &group.group_id).is_ok());
         let states: BTreeSet<_> = request.states_filter.iter().map(|state| state.to_lowercase()).collect();
         groups.retain(|group| states.is_empty() || states.contains(&group.group_state.to_lowercase()));
         let types: BTreeSet<_> = request.types_filter.iter().map(|name| name.to_lowercase()).collect();
@@ -312,13 +325,13 @@ impl ConsumerGroupApi<'_> {
     }
 
     pub(super) async fn describe_groups(
-        self,
+        &self,
         rights: &Rights,
         request: DescribeGroupsRequest,
         version: i16,
     ) -> DescribeGroupsResponse {
-        let answers = self.for_each_group(request.groups, |id| {
-            rights.group(Need::Describe, &id)?;
+        let answers = self.for_each_consumer_group(request.groups, |id| {
+            rights.consumer_group(Need::Describe, &id)?;
             Ok(Call::read::<MqStore>(mq::Query::ConsumerGroup(Query::Describe(id).into()), true))
         });
         let groups = answers.await.into_iter().map(|(group_id, answer)| match answer {
@@ -330,32 +343,33 @@ impl ConsumerGroupApi<'_> {
                 DescribedGroup { authorized_operations: rights.group_operations(&group_id), ..group }
             }
             ConsumerGroupReply::Described(group) => group,
-            other => DescribedGroup { group_id, error_code: self.code(&other), ..Default::default() },
+            other => DescribedGroup { group_id, error_code: self.count_reply_code(&other), ..Default::default() },
         });
         DescribeGroupsResponse { throttle_time_ms: 0, groups: groups.collect() }
     }
 
-    pub(super) async fn delete_groups(self, rights: &Rights, request: DeleteGroupsRequest) -> DeleteGroupsResponse {
-        let answers = self.for_each_group(request.groups_names, |id| {
-            rights.group(Need::Delete, &id)?;
+    pub(super) async fn delete_groups(&self, rights: &Rights, request: DeleteGroupsRequest) -> DeleteGroupsResponse {
+        let answers = self.for_each_consumer_group(request.groups_names, |id| {
+            rights.consumer_group(Need::Delete, &id)?;
             Ok(Call::write(mq::Op::from(Op::Delete(id))))
         });
-        let result = |(group_id, answer)| DeletableGroupResult { group_id, error_code: self.code(&answer) };
+        let result = |(group_id, answer)| DeletableGroupResult { group_id, error_code: self.count_reply_code(&answer) };
         DeleteGroupsResponse { throttle_time_ms: 0, results: answers.await.into_iter().map(result).collect() }
     }
 
-    /// Logs the operation. If it has to wait for other members of the group, it waits at this replica.
-    async fn change_group(self, rights: &Rights, op: Op) -> ConsumerGroupReply {
-        if let Err(code) = rights.group(Need::Read, op.group_id()) {
+    /// Logs the operation. If it has to wait for other members of the consumer group, it waits at this replica.
+    async fn change_consumer_group(&self, rights: &Rights, op: Op) -> ConsumerGroupReply {
+        if let Err(code) = rights.consumer_group(Need::Read, op.group_id()) {
             return ConsumerGroupReply::Code(code);
         }
-        let group = self.kafka.group_of_name(op.group_id());
-        let wait = match consumer_group_answer(self.kafka.write(op.into()).await) {
+        let group = self.group_of_name(op.group_id());
+        let wait = match consumer_group_answer(self.write(op.into()).await) {
             ConsumerGroupReply::Wait(wait) => mq::Query::ConsumerGroup(Query::Wait(wait).into()),
             answer => return answer,
         };
-        let mut outcome = std::pin::pin!(self.kafka.read_local(wait));
-        while !self.kafka.is_cut_off() || self.kafka.known_leader(group).is_some() {
+        // A member that is cut off would never see the end of the rebalance, so it checks that now and then.
+        let mut outcome = std::pin::pin!(self.read_local(wait));
+        while !self.is_cut_off() || self.known_leader(group).is_some() {
             if let Ok(answer) = timeout(LEADER_WAIT_MAX, &mut outcome).await {
                 return consumer_group_answer(answer);
             }
@@ -363,13 +377,13 @@ impl ConsumerGroupApi<'_> {
         ConsumerGroupReply::Code(UNAVAILABLE)
     }
 
-    async fn read_group(self, query: Query) -> ConsumerGroupReply {
-        consumer_group_answer(self.kafka.read(mq::Query::ConsumerGroup(query.into())).await)
+    async fn read_consumer_group(&self, query: Query) -> ConsumerGroupReply {
+        consumer_group_answer(self.read(mq::Query::ConsumerGroup(query.into())).await)
     }
 
-    /// Makes one call per group, until one finds no leader.
-    async fn for_each_group(
-        self,
+    /// Makes one call for each consumer group. After one that finds no leader, the others fail without a call.
+    async fn for_each_consumer_group(
+        &self,
         ids: Vec<String>,
         call: impl Fn(String) -> Result<Call, ErrorCode>,
     ) -> Vec<(String, ConsumerGroupReply)> {
@@ -378,7 +392,7 @@ impl ConsumerGroupApi<'_> {
             let answer = match answers.last() {
                 Some((_, ConsumerGroupReply::Code(UNAVAILABLE))) => ConsumerGroupReply::Code(UNAVAILABLE),
                 _ => match call(id.clone()) {
-                    Ok(call) => consumer_group_answer(self.kafka.call(call, LEADER_WAIT_MAX).await),
+                    Ok(call) => consumer_group_answer(self.call(call, LEADER_WAIT_MAX).await),
                     Err(code) => ConsumerGroupReply::Code(code),
                 },
             };
@@ -387,15 +401,16 @@ impl ConsumerGroupApi<'_> {
         answers
     }
 
-    fn code(self, answer: &ConsumerGroupReply) -> ErrorCode {
+    /// Returns and counts the code of a reply that has nothing else.
+    fn count_reply_code(&self, answer: &ConsumerGroupReply) -> ErrorCode {
         match answer {
-            ConsumerGroupReply::Code(code) => self.kafka.metrics.count(*code),
+            ConsumerGroupReply::Code(code) => self.metrics.count(*code),
             other => unexpected(other),
         }
     }
 }
 
-/// Clients explain their rebalances for the broker's log (KIP-800).
+/// Logs the reason that a client gives for a rebalance (KIP-800).
 fn log_reason(what: &str, group: &str, reason: Option<&str>) {
     if let Some(reason) = reason.filter(|reason| !reason.is_empty()) {
         tracing::debug!(group, reason, "{what}");
@@ -410,7 +425,8 @@ pub(super) fn consumer_group_answer(answer: Result<mq::QueueReply, Refusal>) -> 
     }
 }
 
-/// Some consumers stop reading while a heartbeat is held. It must exceed two round trips between members, or a
-/// consumer never learns of a rebalance.
+/// How long a heartbeat waits for the leader. Some consumers stop reading meanwhile. It must exceed two round trips
+/// between members, or a consumer never learns of a rebalance.
 const HEARTBEAT_WAIT_MAX: Duration = Duration::from_secs(1);
+/// The code for "no leader".
 const UNAVAILABLE: ErrorCode = ErrorCode::NOT_COORDINATOR;

@@ -1,4 +1,4 @@
-//! The calls with which administrative tools look at brokers, partitions and disks.
+//! The requests with which administrative tools look at brokers, partitions and disks.
 //!
 //! A partition stays in its group, and the groups elect their own leaders. So no partition is ever reassigned.
 
@@ -8,11 +8,10 @@ use triune_member::api::{Call, Refusal};
 use triune_storage::layout;
 use triune_transport::GroupId;
 
-use super::configs::AdminApi;
 use super::frames::Closed;
 use super::rights::{Need, Rights};
 use super::topics::describe;
-use super::{LEADER_WAIT_MAX, unexpected};
+use super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
 use crate::TopicDescription;
 use crate::store::{MqStore, Query, QueueReply};
 use crate::wire::{
@@ -25,19 +24,19 @@ use crate::wire::{
     RESOURCE_TOPIC, ReplicaState, TopicElection,
 };
 
-impl AdminApi<'_> {
+impl KafkaApi {
     pub(super) async fn describe_cluster(
-        self,
+        &self,
         rights: &Rights,
         request: DescribeClusterRequest,
     ) -> Result<DescribeClusterResponse, Closed> {
         let mut response = DescribeClusterResponse::default();
         if request.endpoint_type != response.endpoint_type {
-            (response.error_code, response.error_message) =
-                self.kafka.outcome::<()>(Err(ErrorCode::MISMATCHED_ENDPOINT_TYPE.into()));
-            return Ok(response);
+            let (error_code, error_message) = self.outcome::<()>(Err(ErrorCode::MISMATCHED_ENDPOINT_TYPE.into()));
+            return Ok(DescribeClusterResponse { error_code, error_message, ..response });
         }
-        let brokers = self.kafka.brokers().await.ok_or(Closed::NoCluster)?;
+
+        let brokers = self.brokers().await.ok_or(Closed::NoCluster)?;
         let with = |is_fenced| {
             move |MetadataResponseBroker { node_id, host, port, rack }| DescribeClusterBroker {
                 broker_id: node_id,
@@ -63,22 +62,22 @@ impl AdminApi<'_> {
 
     /// Returns one page of partitions, ordered by the names of their topics (KIP-966).
     pub(super) async fn describe_partitions(
-        self,
+        &self,
         rights: &Rights,
         request: DescribeTopicPartitionsRequest,
     ) -> Result<DescribeTopicPartitionsResponse, Closed> {
-        let (brokers, cursor) =
-            (self.kafka.brokers().await.ok_or(Closed::NoCluster)?, request.cursor.unwrap_or_default());
+        let brokers = self.brokers().await.ok_or(Closed::NoCluster)?;
+        let cursor = request.cursor.unwrap_or_default();
         let mut names: BTreeSet<_> = request.topics.into_iter().map(|topic| topic.name).collect();
         if names.is_empty() {
             names.extend(self.topic_names(rights).await?);
         }
         let names = Vec::from_iter(names.split_off(&cursor.topic_name));
-        let (mut response, mut left) = (
-            DescribeTopicPartitionsResponse::default(),
-            request.response_partition_limit.clamp(1, PAGE_PARTITIONS_MAX),
-        );
-        for (found, name) in self.kafka.find_topics(rights, &names, false).await.into_iter().zip(names) {
+
+        let mut response = DescribeTopicPartitionsResponse::default();
+        let mut left = request.response_partition_limit.clamp(1, PAGE_PARTITIONS_MAX);
+        let found = self.find_topics(rights, &names).await;
+        for (found, name) in found.into_iter().zip(names) {
             let mut described = DescribedTopic {
                 name: Some(name.clone()),
                 topic_authorized_operations: rights.topic_operations(&name),
@@ -92,14 +91,15 @@ impl AdminApi<'_> {
                 Ok(topic) => {
                     let first =
                         if name == cursor.topic_name { cursor.partition_index.clamp(0, topic.partitions) } else { 0 };
-                    let (end, mut all) = (topic.partitions.min(first + left), describe(&topic, &brokers));
+                    let end = topic.partitions.min(first + left);
+                    let mut all = describe(&topic, &brokers);
                     described.topic_id = all.topic_id;
                     described.partitions.extend(all.partitions.drain(first as usize..end as usize).map(to_described));
                     left -= end - first;
                     response.next_cursor =
                         (end < topic.partitions).then_some(PartitionCursor { topic_name: name, partition_index: end });
                 }
-                Err(rejection) => described.error_code = self.kafka.metrics.count(rejection.code),
+                Err(rejection) => described.error_code = self.metrics.count(rejection.code),
             }
             response.topics.push(described);
             if response.next_cursor.is_some() {
@@ -110,128 +110,131 @@ impl AdminApi<'_> {
     }
 
     pub(super) async fn describe_log_dirs(
-        self,
+        &self,
         rights: &Rights,
         request: DescribeLogDirsRequest,
     ) -> Result<DescribeLogDirsResponse, Closed> {
         if let Err(code) = rights.cluster(Need::Describe) {
-            return Ok(DescribeLogDirsResponse { error_code: self.kafka.metrics.count(code), ..Default::default() });
+            return Ok(DescribeLogDirsResponse { error_code: self.metrics.count(code), ..Default::default() });
         }
+
         let wanted: Option<BTreeMap<_, _>> = request
             .topics
             .map(|topics| topics.into_iter().map(|it| (it.name, BTreeSet::from_iter(it.partitions))).collect());
-        let mut topics = self.kafka.all_topics(rights).await?;
+        let mut topics = self.all_topics(rights).await?;
         topics.retain(|topic| wanted.as_ref().is_none_or(|wanted| wanted.contains_key(&topic.name)));
-        let topics =
-            self.sizes(&topics).await?.into_iter().zip(topics).map(|(sizes, TopicDescription { name, .. })| {
-                let indexes = wanted.as_ref().and_then(|wanted| wanted.get(&name));
-                let sizes =
-                    sizes.into_iter().filter(|(index, _)| indexes.is_none_or(|indexes| indexes.contains(index)));
-                let partitions = sizes.map(|(partition_index, partition_size)| LogDirPartition {
-                    partition_index,
-                    partition_size,
-                    ..Default::default()
-                });
-                LogDirTopic { name, partitions: partitions.collect() }
+        let sizes = self.partition_sizes(&topics).await?;
+        let mut dir = LogDir { log_dir: layout::MQ.into(), ..Default::default() };
+        for (TopicDescription { name, .. }, sizes) in topics.into_iter().zip(sizes) {
+            let indexes = wanted.as_ref().and_then(|wanted| wanted.get(&name));
+            let sizes = sizes.into_iter().filter(|(index, _)| indexes.is_none_or(|indexes| indexes.contains(index)));
+            let partitions = sizes.map(|(partition_index, partition_size)| LogDirPartition {
+                partition_index,
+                partition_size,
+                ..Default::default()
             });
-        let mut dir = LogDir { log_dir: layout::MQ.into(), topics: topics.collect(), ..Default::default() };
-        if let Some(space) = self.kafka.disk.as_ref().and_then(|disk| disk.upgrade()?.space().ok()?) {
-            (dir.total_bytes, dir.usable_bytes) = (space.total.cast_signed(), space.free.cast_signed());
+            dir.topics.push(LogDirTopic { name, partitions: partitions.collect() });
+        }
+        if let Some(space) = self.disk.as_ref().and_then(|disk| disk.upgrade()?.space().ok()?) {
+            dir.total_bytes = space.total.cast_signed();
+            dir.usable_bytes = space.free.cast_signed();
         }
         Ok(DescribeLogDirsResponse { results: vec![dir], ..Default::default() })
     }
 
-    /// As in Kafka, a request for all partitions leaves out those that need no election.
-    pub(super) async fn elect_leaders(self, rights: &Rights, request: ElectLeadersRequest) -> ElectLeadersResponse {
+    /// Answers that no partition needs an election. As in Kafka, a request for all partitions leaves those out.
+    pub(super) async fn elect_leaders(&self, rights: &Rights, request: ElectLeadersRequest) -> ElectLeadersResponse {
         if let Err(code) = rights.cluster(Need::Alter) {
-            return ElectLeadersResponse { error_code: self.kafka.metrics.count(code), ..Default::default() };
+            return ElectLeadersResponse { error_code: self.metrics.count(code), ..Default::default() };
         }
         let topics = request.topic_partitions.unwrap_or_default();
         let names: Vec<_> = topics.iter().map(|topic| topic.name.clone()).collect();
-        let results =
-            self.kafka.find_topics(rights, &names, false).await.into_iter().zip(topics).map(|(found, topic)| {
-                let partitions = topic.partitions.into_iter().map(|partition_id| {
-                    let error_code = match &found {
-                        Ok(found) if (0..found.partitions).contains(&partition_id) => ErrorCode::ELECTION_NOT_NEEDED,
-                        Ok(_) => ErrorCode::UNKNOWN_TOPIC_OR_PARTITION,
-                        Err(rejection) => rejection.code,
-                    };
-                    PartitionElection { partition_id, error_code, error_message: None }
-                });
-                TopicElection { topic: topic.name, partition_result: partitions.collect() }
+        let found = self.find_topics(rights, &names).await;
+        let results = found.into_iter().zip(topics).map(|(found, topic)| {
+            let partitions = topic.partitions.into_iter().map(|partition_id| {
+                let error_code = match &found {
+                    Ok(found) if (0..found.partitions).contains(&partition_id) => ErrorCode::ELECTION_NOT_NEEDED,
+                    Ok(_) => ErrorCode::UNKNOWN_TOPIC_OR_PARTITION,
+                    Err(rejection) => rejection.code,
+                };
+                PartitionElection { partition_id, error_code, error_message: None }
             });
+            TopicElection { topic: topic.name, partition_result: partitions.collect() }
+        });
         ElectLeadersResponse { replica_election_results: results.collect(), ..Default::default() }
     }
 
-    /// Version 0 lists only subscriptions to clients' metrics, and there are none.
+    /// Lists what has settings. Version 0 lists only subscriptions to clients' metrics, and there are none.
     pub(super) async fn list_config_resources(
-        self,
+        &self,
         rights: &Rights,
         request: ListConfigResourcesRequest,
         version: i16,
     ) -> Result<ListConfigResourcesResponse, Closed> {
         let mut response = ListConfigResourcesResponse {
-            error_code: self.kafka.metrics.count(rights.cluster(Need::DescribeConfigs).into()),
+            error_code: self.metrics.count(rights.cluster(Need::DescribeConfigs).into()),
             ..Default::default()
         };
-        if version > 0 && response.error_code == ErrorCode::NONE {
-            let brokers = self
-                .kafka
-                .brokers()
-                .await
-                .ok_or(Closed::NoCluster)?
-                .all
-                .iter()
-                .map(|broker| broker.node_id.to_string())
-                .collect();
-            let groups = self.kafka.share_api().group_config_names().await.unwrap_or_else(|code| {
-                response.error_code = self.kafka.metrics.count(code);
+        if version == 0 || response.error_code != ErrorCode::NONE {
+            return Ok(response);
+        }
+
+        let brokers = self.brokers().await.ok_or(Closed::NoCluster)?;
+        let brokers: Vec<_> = brokers.all.iter().map(|broker| broker.node_id.to_string()).collect();
+        let share_groups = match self.group_config_names().await {
+            Ok(names) => names,
+            Err(code) => {
+                response.error_code = self.metrics.count(code);
                 Vec::new()
-            });
-            for (resource_type, names) in [
-                (RESOURCE_BROKER, brokers),
-                (RESOURCE_TOPIC, self.topic_names(rights).await?),
-                (RESOURCE_GROUP, groups),
-            ] {
-                if request.resource_types.is_empty() || request.resource_types.contains(&resource_type) {
-                    response.config_resources.extend(
-                        Vec::into_iter(names).map(|resource_name| ConfigResource { resource_name, resource_type }),
-                    );
-                }
+            }
+        };
+        let topics = self.topic_names(rights).await?;
+
+        for (resource_type, names) in
+            [(RESOURCE_BROKER, brokers), (RESOURCE_TOPIC, topics), (RESOURCE_GROUP, share_groups)]
+        {
+            if request.resource_types.is_empty() || request.resource_types.contains(&resource_type) {
+                let resources = names.into_iter().map(|resource_name| ConfigResource { resource_name, resource_type });
+                response.config_resources.extend(resources);
             }
         }
         Ok(response)
     }
 
-    pub(super) fn list_reassignments(self, rights: &Rights) -> ListPartitionReassignmentsResponse {
+    pub(super) fn list_reassignments(&self, rights: &Rights) -> ListPartitionReassignmentsResponse {
         ListPartitionReassignmentsResponse {
-            error_code: self.kafka.metrics.count(rights.cluster(Need::Describe).into()),
+            error_code: self.metrics.count(rights.cluster(Need::Describe).into()),
             ..Default::default()
         }
     }
 
-    /// Describes the log of group 0, which holds the topics. Only the leader knows how far the other members are.
+    /// Describes the log of group 0, which has the topics. Only the leader knows how far the other members are.
     pub(super) async fn describe_quorum(
-        self,
+        &self,
         rights: &Rights,
         request: DescribeQuorumRequest,
     ) -> DescribeQuorumResponse {
         let is_known = matches!(&request.topics[..], [topic] if topic.topic_name == METADATA_TOPIC
             && topic.partitions == [QuorumRequestPartition::default()]);
-        let allowed =
-            rights.cluster(Need::Describe).and(is_known.then_some(()).ok_or(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION));
-        let status = if allowed.is_ok() { self.kafka.bridge.status().await } else { None };
+        let known = if is_known { Ok(()) } else { Err(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION) };
+        let allowed = rights.cluster(Need::Describe).and(known);
+        let status = if allowed.is_ok() { self.bridge.status().await } else { None };
         let Some((header, status)) = status.filter(|(_, status)| status.has_leader) else {
             let code = allowed.err().unwrap_or(ErrorCode::LEADER_NOT_AVAILABLE);
-            return DescribeQuorumResponse { error_code: self.kafka.metrics.count(code), topics: Vec::new() };
+            return DescribeQuorumResponse { error_code: self.metrics.count(code), topics: Vec::new() };
         };
-        let (topology, high_watermark) = (self.kafka.bridge.topology().borrow().clone(), status.commit.cast_signed());
+
+        let topology = self.bridge.topology().borrow().clone();
+        let high_watermark = status.commit.cast_signed();
         let leader_epoch = header.raft_term.try_into().unwrap_or(i32::MAX);
         let mut quorum = QuorumPartition { leader_epoch, high_watermark, ..Default::default() };
         for member in &topology.members {
-            let (replica_id, leads) = (member.ordinal.cast_signed(), topology.leader == Some(member.node()));
+            let replica_id = member.ordinal.cast_signed();
+            let leads = topology.leader == Some(member.node());
             let log_end_offset = if leads || member.node() == topology.node { high_watermark } else { -1 };
-            quorum.leader_id = if leads { replica_id } else { quorum.leader_id };
+            if leads {
+                quorum.leader_id = replica_id;
+            }
             let list = if member.learner { &mut quorum.observers } else { &mut quorum.current_voters };
             list.push(ReplicaState { replica_id, log_end_offset, ..Default::default() });
         }
@@ -239,17 +242,18 @@ impl AdminApi<'_> {
         DescribeQuorumResponse { error_code: ErrorCode::NONE, topics }
     }
 
-    async fn topic_names(self, rights: &Rights) -> Result<Vec<String>, Closed> {
-        Ok(self.kafka.all_topics(rights).await?.into_iter().map(|topic| topic.name).collect())
+    async fn topic_names(&self, rights: &Rights) -> Result<Vec<String>, Closed> {
+        Ok(self.all_topics(rights).await?.into_iter().map(|topic| topic.name).collect())
     }
 
     /// Returns the sizes of each topic's partitions, for those that have a replica here.
-    async fn sizes(self, topics: &[TopicDescription]) -> Result<Vec<BTreeMap<i32, u64>>, Closed> {
-        let (mut all, names) = (vec![BTreeMap::new(); topics.len()], topics.iter().map(|topic| topic.name.clone()));
+    async fn partition_sizes(&self, topics: &[TopicDescription]) -> Result<Vec<BTreeMap<i32, u64>>, Closed> {
+        let mut all = vec![BTreeMap::new(); topics.len()];
+        let names = topics.iter().map(|topic| topic.name.clone());
         let groups: BTreeSet<_> = topics.iter().flat_map(TopicDescription::groups).map(GroupId).collect();
-        for group in groups.into_iter().filter(|group| self.kafka.hosts(*group)) {
+        for group in groups.into_iter().filter(|group| self.hosts(*group)) {
             let call = Call::read::<MqStore>(Query::Sizes(names.clone().collect()), false);
-            let found = match self.kafka.call_in(group, call, LEADER_WAIT_MAX).await {
+            let found = match self.call_in(group, call, LEADER_WAIT_MAX).await {
                 Ok(QueueReply::Sizes(found)) => found,
                 Ok(other) => unexpected(&other),
                 Err(Refusal::NotHosted(_)) => continue,

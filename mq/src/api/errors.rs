@@ -1,4 +1,7 @@
 //! Maps the errors of the member and of the queue to Kafka's codes.
+//!
+//! Most requests name many topics or partitions, and each gets a result of its own. A handler first makes its own
+//! checks, passes the remaining items to the store, and then [`merge`]s both lists.
 
 use triune_member::api::Refusal;
 
@@ -14,7 +17,7 @@ pub(super) struct Rejection {
     pub(super) message: String,
 }
 
-/// Clients treat the same code differently in different responses.
+/// The kind of request that has failed. Clients treat the same code differently in different responses.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Kind {
     Produce,
@@ -22,12 +25,12 @@ pub(super) enum Kind {
     Read,
     Metadata,
     Admin,
-    /// All requests to a coordinator are safe to repeat.
+    /// A request to a coordinator. All of them are safe to repeat.
     ConsumerGroup,
     ProducerId,
 }
 
-/// An unknown outcome never becomes a code that tells the client that nothing happened.
+/// Returns the code for a refusal. An unknown outcome never becomes a code that says that nothing happened.
 pub(super) const fn code_of(refusal: &Refusal, kind: Kind) -> ErrorCode {
     use Refusal::{
         Busy, Corrupt, Exhausted, Invalid, Late, NeverProposed, NoLeader, NoSpace, NotHosted, NotLeader, Stopped,
@@ -53,7 +56,7 @@ pub(super) const fn code_of(refusal: &Refusal, kind: Kind) -> ErrorCode {
     }
 }
 
-/// A client from before `KAFKA_STORAGE_ERROR` existed would not retry it.
+/// Replaces `KAFKA_STORAGE_ERROR` for a client from before that code existed, which would not retry it.
 pub(super) fn without_storage_error(code: ErrorCode) -> ErrorCode {
     if code == ErrorCode::KAFKA_STORAGE_ERROR { ErrorCode::NOT_LEADER_OR_FOLLOWER } else { code }
 }
@@ -65,6 +68,12 @@ impl Rejection {
 
     pub(super) fn refused(refusal: &Refusal, kind: Kind) -> Self {
         Self::new(code_of(refusal, kind), refusal)
+    }
+}
+
+impl From<Refusal> for Rejection {
+    fn from(refusal: Refusal) -> Self {
+        Self::refused(&refusal, Kind::Admin)
     }
 }
 
@@ -129,6 +138,7 @@ impl From<QueueError> for Rejection {
 /// One result for each topic or partition of a call, in order.
 pub(super) type Results<T> = Vec<Result<T, Rejection>>;
 
+/// Converts the queue's errors.
 pub(super) fn each<T>(results: Vec<Result<T, QueueError>>) -> Results<T> {
     results.into_iter().map(|result| Ok(result?)).collect()
 }
@@ -137,17 +147,35 @@ pub(super) fn all_refused<T: Clone>(count: usize, refusal: &Refusal, kind: Kind)
     vec![Err(Rejection::refused(refusal, kind)); count]
 }
 
+/// Separates the items that have passed the API's own checks. [`merge`] puts their results back in place.
+pub(super) fn passed<T>(items: Results<T>) -> (Results<()>, Vec<T>) {
+    let mut checks = Vec::with_capacity(items.len());
+    let mut valid = Vec::new();
+    for item in items {
+        match item {
+            Ok(item) => {
+                checks.push(Ok(()));
+                valid.push(item);
+            }
+            Err(rejection) => checks.push(Err(rejection)),
+        }
+    }
+    (checks, valid)
+}
+
 /// Combines the API's own checks with the results of the items that passed them.
 pub(super) fn merge<T>(checks: Results<()>, results: Results<T>) -> impl Iterator<Item = Result<T, Rejection>> {
     let mut results = results.into_iter();
     checks.into_iter().map(move |check| check.and_then(|()| results.next().expect("the store answers every item")))
 }
 
-/// Returns the name to look up. A name is copied for each partition, so one that is too long to exist is not.
+/// Returns the name to look up: an empty one for a name that cannot exist. A name is copied for each partition, so
+/// a very long one would multiply the size of a request.
 pub(super) fn lookup_name(topic: &str) -> &str {
     if crate::check_topic_name(topic).is_ok() { topic } else { "" }
 }
 
+/// Unpacks the answer to a call about `count` topics.
 pub(super) fn topics_of(answer: Result<QueueReply, Refusal>, count: usize, kind: Kind) -> Results<TopicDescription> {
     match answer {
         Ok(QueueReply::Topics(topics)) => each(topics),

@@ -4,8 +4,9 @@
 //! sessions.
 //!
 //! 1. A large request waits for room in a shared budget, and then waits only briefly for records.
-//! 2. A large response holds room in another budget until it is written. Without room, the response is made smaller, so
-//!    a client that does not read holds up only the batches that exceed the default limit.
+//! 2. A large response keeps its *room* in another budget until it is written. Without room, the response is made
+//!    smaller, so a client that does not read blocks only the batches that exceed the default limit.
+//! 3. An error that may come from lag is confirmed with a linearizable read before the client sees it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -32,7 +33,7 @@ use crate::{
 };
 
 impl KafkaApi {
-    /// The caller keeps `room` until the response is written.
+    /// Serves a Fetch. The caller keeps `room` until the response is written.
     pub(super) async fn fetch<'a>(
         &'a self,
         rights: &Rights,
@@ -43,18 +44,23 @@ impl KafkaApi {
             let error_code = self.metrics.count(ErrorCode::FETCH_SESSION_ID_NOT_FOUND);
             return FetchResponse { error_code, ..Default::default() };
         }
+
         drop_repeats(&mut request);
         let denied: Vec<_> =
             request.topics.extract_if(.., |topic| rights.topic(Need::Read, &topic.topic).is_err()).collect();
         if request.topics.is_empty() && !denied.is_empty() {
             tokio::time::sleep(ERROR_DELAY).await;
         }
+
         // A consumer gets only the offsets of the partitions that it should read elsewhere.
         let nearer = self.nearer_brokers(&request).await;
         if nearer.iter().any(Option::is_some) {
             request.max_wait_ms = 0;
-            request.max_bytes = if nearer.contains(&None) { request.max_bytes } else { 0 };
+            if !nearer.contains(&None) {
+                request.max_bytes = 0;
+            }
         }
+
         let bytes = memory_bytes(&request);
         let _request_room = if bytes > SMALL_BYTES_MAX {
             request.max_wait_ms = request.max_wait_ms.min(LARGE_WAIT_MS_MAX);
@@ -63,24 +69,30 @@ impl KafkaApi {
         } else {
             None
         };
+
         let mut results = self.fetch_partitions(&request, room).await;
         if !self.reserve_after_read(results.iter().flatten().map(size).sum(), room) {
-            // The consumer asks again.
-            results.iter_mut().flatten().max_by_key(|fetched| size(fetched)).into_iter().for_each(drop_records);
+            // There is no room for the largest batch. The consumer asks for it again.
+            if let Some(largest) = results.iter_mut().flatten().max_by_key(|fetched| size(fetched)) {
+                drop_records(largest);
+            }
             tokio::time::sleep(ERROR_DELAY).await;
         }
+
         request.topics.extend(denied);
         let denials = std::iter::repeat_with(|| Err(ErrorCode::TOPIC_AUTHORIZATION_FAILED.into()));
         let mut response = self.fetch_response(request, results.into_iter().chain(denials));
         for (partition, broker) in response.responses.iter_mut().flat_map(|topic| &mut topic.partitions).zip(nearer) {
             if let Some(broker) = broker.filter(|_| partition.error_code == ErrorCode::NONE) {
-                (partition.preferred_read_replica, partition.records) = (broker, Records::default());
+                partition.preferred_read_replica = broker;
+                partition.records = Records::default();
             }
         }
         response
     }
 
-    /// A long poll must not deliver records that were written after its user lost the right to them.
+    /// Removes the topics' records that `rights` no longer cover. A long poll must not deliver what was written after its
+    /// user lost the right to it.
     pub(super) fn without_revoked(&self, rights: &Rights, mut response: FetchResponse) -> FetchResponse {
         for topic in &mut response.responses {
             let Err(code) = rights.topic(Need::Read, &topic.topic) else { continue };
@@ -91,14 +103,16 @@ impl KafkaApi {
         response
     }
 
-    /// Tells the client to refresh what it knows about the cluster.
+    /// Fails all partitions with a code that makes the client refresh what it knows about the cluster.
     pub(super) async fn refuse_fetch(&self, request: FetchRequest) -> FetchResponse {
         tokio::time::sleep(ERROR_DELAY).await;
         self.fetch_response(request, std::iter::repeat(Err(ErrorCode::NOT_LEADER_OR_FOLLOWER.into())))
     }
 
     pub(super) async fn list_offsets(&self, rights: &Rights, request: ListOffsetsRequest) -> ListOffsetsResponse {
-        let (mut queries, mut checks, mut seen) = (Vec::new(), Vec::new(), BTreeSet::new());
+        let mut queries = Vec::new();
+        let mut checks = Vec::new();
+        let mut seen = BTreeSet::new();
         for topic in &request.topics {
             if let Err(code) = rights.topic(Need::Describe, &topic.name) {
                 checks.resize(checks.len() + topic.partitions.len(), Err(code.into()));
@@ -111,11 +125,16 @@ impl KafkaApi {
                     checks.push(Err(ErrorCode::INVALID_REQUEST.into()));
                     continue;
                 }
-                let query = |target| OffsetQuery { topic: name.into(), partition: wanted.partition_index, target };
-                let target = check_epoch(wanted.current_leader_epoch).and(target(wanted.timestamp));
-                checks.push(target.map(|target| queries.push(query(target))));
+                match check_epoch(wanted.current_leader_epoch).and(target(wanted.timestamp)) {
+                    Ok(target) => {
+                        queries.push(OffsetQuery { topic: name.into(), partition: wanted.partition_index, target });
+                        checks.push(Ok(()));
+                    }
+                    Err(rejection) => checks.push(Err(rejection)),
+                }
             }
         }
+
         let find = |group, queries| self.find_offsets(group, queries, request.isolation_level == READ_COMMITTED);
         let mut results = merge(checks, self.scatter(queries, |it| (&it.topic, it.partition), find).await);
         let topics = request.topics.into_iter().map(|topic| {
@@ -124,7 +143,8 @@ impl KafkaApi {
                     ListOffsetsPartitionResponse { partition_index: wanted.partition_index, ..Default::default() };
                 match result {
                     Ok(FoundOffset { offset, timestamp_ms }) => {
-                        (response.offset, response.timestamp) = (offset, timestamp_ms);
+                        response.offset = offset;
+                        response.timestamp = timestamp_ms;
                         response.leader_epoch = if offset < 0 { -1 } else { 0 };
                     }
                     Err(rejection) => response.error_code = self.metrics.count(rejection.code),
@@ -136,7 +156,7 @@ impl KafkaApi {
         ListOffsetsResponse { throttle_time_ms: 0, topics: topics.collect() }
     }
 
-    /// With `read_committed`, a partition ends at its last stable offset.
+    /// Looks up offsets in `group`. With `read_committed`, a partition ends at its last stable offset.
     pub(super) async fn find_offsets(
         &self,
         group: GroupId,
@@ -145,8 +165,11 @@ impl KafkaApi {
     ) -> Results<FoundOffset> {
         let count = queries.len();
         if read_committed {
+            // The same read also gets each partition's end, as a second query.
             queries.extend_from_within(..);
-            queries.iter_mut().skip(count).for_each(|query| query.target = OffsetTarget::LastStable);
+            for query in queries.iter_mut().skip(count) {
+                query.target = OffsetTarget::LastStable;
+            }
         }
         let mut found =
             match self.call_in(group, Call::read::<MqStore>(Query::Offsets(queries), true), LEADER_WAIT_MAX).await {
@@ -154,7 +177,9 @@ impl KafkaApi {
                 Ok(other) => unexpected(&other),
                 Err(refusal) => all_refused(count, &refusal, Kind::Read),
             };
-        for (end, found) in found.split_off(count).into_iter().zip(&mut found) {
+        // An offset at or after the end becomes the end, or "not found" if it belongs to a record.
+        let ends = found.split_off(count);
+        for (end, found) in ends.into_iter().zip(&mut found) {
             if let (Ok(end), Ok(found)) = (end, found)
                 && found.offset >= end.offset
             {
@@ -175,12 +200,14 @@ impl KafkaApi {
         found.into_iter().map(Result::unwrap_or_default).collect()
     }
 
+    /// Reads the partitions from the local replicas, and waits for records if the request asks for that.
     async fn fetch_partitions<'a>(
         &'a self,
         request: &FetchRequest,
         room: &mut Option<SemaphorePermit<'a>>,
     ) -> Results<Fetched> {
-        let (fetch, began) = (to_fetch(request), Instant::now());
+        let fetch = to_fetch(request);
+        let began = Instant::now();
         let (mut results, cut_off) = if self.is_spread() {
             Box::pin(self.fetch_from_groups(fetch, room)).await
         } else {
@@ -188,16 +215,19 @@ impl KafkaApi {
             let cut_off = if self.is_cut_off() { (0..results.len()).collect() } else { Vec::new() };
             (results, cut_off)
         };
+
         if results.iter().any(may_be_lag) {
             self.confirm_errors(request, &mut results).await;
         }
         check_epochs(request, &mut results);
+        // "Nothing new" would keep a consumer at a member that is cut off, so it becomes an error.
         for place in cut_off {
             let result = results.get_mut(place).expect("each place has a result");
             if result.as_ref().map_or(0, size) == 0 {
                 *result = Err(Rejection::refused(&Refusal::NoLeader, Kind::Read));
             }
         }
+
         if !has_records(&results) && results.iter().any(Result::is_err) {
             sleep_until(began + ERROR_DELAY).await;
         }
@@ -237,16 +267,23 @@ impl KafkaApi {
             // The consumer must learn soon that it is at the wrong member. The other partitions use that time to wait.
             fetch.wait = fetch.wait.min(ERROR_DELAY.into());
         }
+
         let of = |part: &Part<FetchPartition>| Fetch { partitions: part.items.clone(), ..fetch.clone() };
         let cut_off =
             || Vec::from_iter(parts.iter().filter(|it| self.is_cut_off_in(it.group)).flat_map(|it| it.places.clone()));
         match parts.as_slice() {
             [only] => return (self.fetch_in(only.group, of(only), || of(only), room).await, cut_off()),
             _ if hosted.is_empty() => {}
-            _ => drop(select_all(hosted.iter().map(|part| Box::pin(self.plan(part.group, of(part))))).await),
+            // This only waits. The plans are made again below, within the limit that is left for each.
+            _ => {
+                let _ = select_all(hosted.iter().map(|part| Box::pin(self.plan(part.group, of(part))))).await;
+            }
         }
-        let (mut bytes_max, mut used, mut all) =
-            (fetch.bytes_max.min(FETCH_BYTES_MAX), 0, Vec::<Results<Fetched>>::new());
+
+        let mut bytes_max = fetch.bytes_max.min(FETCH_BYTES_MAX);
+        let mut used = 0;
+        let mut all = Vec::<Results<Fetched>>::new();
+        // The earliest place in the request that has records so far.
         let mut first_served = usize::MAX;
         for part in &parts {
             let rest =
@@ -258,6 +295,7 @@ impl KafkaApi {
                 bytes_max = bytes_max.min(SMALL_BYTES_MAX);
                 answer = self.plan(part.group, rest(bytes_max)).await;
             }
+
             let mut results = finished(part.items.len(), answer).await;
             for ((wanted, place), result) in part.items.iter().zip(&part.places).zip(&mut results) {
                 let Some(fetched) = result.as_mut().ok().filter(|fetched| size(fetched) > 0) else { continue };
@@ -268,16 +306,20 @@ impl KafkaApi {
                     drop_records(fetched);
                     continue;
                 } else if exceeds {
-                    all.iter_mut().flatten().flatten().for_each(drop_records);
+                    for earlier in all.iter_mut().flatten().flatten() {
+                        drop_records(earlier);
+                    }
                     used = 0;
                 }
-                (used, first_served) = (used + size(fetched), first_served.min(*place));
+                used += size(fetched);
+                first_served = first_served.min(*place);
             }
             all.push(results);
         }
         (in_request_order(parts.iter().flat_map(|part| part.places.clone()).collect(), all), cut_off())
     }
 
+    /// Asks the local replica of `group` for the plan of a fetch. It waits as long as `fetch` says.
     pub(super) async fn plan(&self, group: GroupId, fetch: Fetch) -> Result<QueueReply, Refusal> {
         self.call_in(group, Call::read::<MqStore>(Query::Fetch(fetch), false), LEADER_WAIT_MAX).await
     }
@@ -292,36 +334,46 @@ impl KafkaApi {
             self.metrics.shortened_fetches.inc();
             return false;
         };
-        room.take().into_iter().for_each(|held| more.merge(held));
+        if let Some(reserved) = room.take() {
+            more.merge(reserved);
+        }
         *room = Some(more);
         true
     }
 
-    /// A first batch may exceed all limits, so its size is known only once it is read. Returns whether there is room.
+    /// Grows `room` for the `bytes` that were really read, and returns whether there is room. A first batch may exceed
+    /// all limits, so its size is known only once it is read.
     pub(super) fn reserve_after_read<'a>(&'a self, bytes: usize, room: &mut Option<SemaphorePermit<'a>>) -> bool {
         let reserved = room.as_ref().map_or(SMALL_BYTES_MAX, SemaphorePermit::num_permits);
         let budget = self.bridge.gauges().max(limits::FETCH_RESPONSE_BYTES);
         bytes <= reserved + BATCH_BYTES_DEFAULT || self.reserve(bytes.min(budget), room)
     }
 
-    /// This replica may lag behind the one that the client used before. A wrong OFFSET_OUT_OF_RANGE would make the client
-    /// reset its position, and skip or repeat records.
+    /// Repeats, as a linearizable read, the partitions whose error may come from lag.
+    ///
+    /// This replica may lag behind the one that the client used before. A wrong OFFSET_OUT_OF_RANGE would make the
+    /// client reset its position, and skip or repeat records.
     async fn confirm_errors(&self, request: &FetchRequest, results: &mut Results<Fetched>) {
         let mut fetch = Fetch { bytes_max: 0, wait: Nanos::ZERO, ..to_fetch(request) };
-        let mut doubts = results.iter().map(may_be_lag);
-        fetch.partitions.retain(|_| doubts.next() == Some(true));
-        let partitions = std::mem::take(&mut fetch.partitions);
+        let wanted = std::mem::take(&mut fetch.partitions).into_iter().zip(results.iter());
+        let partitions: Vec<_> = wanted.filter(|(_, result)| may_be_lag(result)).map(|(wanted, _)| wanted).collect();
         let wait_max = if results.iter().any(Result::is_ok) { CONFIRM_WAIT_MAX } else { LEADER_WAIT_MAX };
         let confirm = |group, partitions: Vec<_>| {
-            let (count, query) = (partitions.len(), Query::Fetch(Fetch { partitions, ..fetch.clone() }));
+            let count = partitions.len();
+            let query = Query::Fetch(Fetch { partitions, ..fetch.clone() });
             async move { finished(count, self.call_in(group, Call::read::<MqStore>(query, true), wait_max).await).await }
         };
+
         let mut confirmed = self.scatter(partitions, |it| (&it.topic, it.partition), confirm).await;
         if has_records(results) || self.is_spread() {
             // The other partitions or groups may have used up the request's limit.
-            confirmed.iter_mut().flatten().for_each(|fetched| fetched.records.clear());
+            for fetched in confirmed.iter_mut().flatten() {
+                fetched.records.clear();
+            }
         }
-        results.iter_mut().filter(|result| may_be_lag(result)).zip(confirmed).for_each(|(slot, new)| *slot = new);
+        for (slot, result) in results.iter_mut().filter(|result| may_be_lag(result)).zip(confirmed) {
+            *slot = result;
+        }
     }
 
     fn fetch_response(
@@ -361,7 +413,8 @@ impl KafkaApi {
     }
 }
 
-/// Every partition stays in leader epoch 0, and -1 stands for any. A client with another one has it from another cluster.
+/// Checks a client's leader epoch. Every partition stays in epoch 0, and -1 stands for any, so a client with another
+/// epoch has it from another cluster.
 fn check_epoch(current_leader_epoch: i32) -> Result<(), Rejection> {
     match current_leader_epoch {
         -1 | 0 => Ok(()),
@@ -370,7 +423,7 @@ fn check_epoch(current_leader_epoch: i32) -> Result<(), Rejection> {
     }
 }
 
-/// Like Kafka, it ignores negative epochs.
+/// Fails the partitions for which the client names a leader epoch above 0. Like Kafka, it ignores negative epochs.
 fn check_epochs(request: &FetchRequest, results: &mut Results<Fetched>) {
     let wanted = request.topics.iter().flat_map(|topic| &topic.partitions);
     for (wanted, result) in wanted.zip(results).filter(|(_, result)| result.is_ok()) {
@@ -382,7 +435,7 @@ fn check_epochs(request: &FetchRequest, results: &mut Results<Fetched>) {
     }
 }
 
-/// Like Kafka, answers a partition once.
+/// Removes the repetitions of a partition. Like Kafka, the port answers each partition once.
 fn drop_repeats(request: &mut FetchRequest) {
     let mut seen = BTreeMap::<&str, BTreeSet<i32>>::new();
     for topic in &mut request.topics {
@@ -409,7 +462,8 @@ fn size(fetched: &Fetched) -> usize {
 }
 
 fn drop_records(fetched: &mut Fetched) {
-    (fetched.records, fetched.aborted) = Default::default();
+    fetched.records = Vec::new();
+    fetched.aborted = Vec::new();
 }
 
 fn has_records(results: &Results<Fetched>) -> bool {
@@ -436,6 +490,7 @@ fn to_fetch(request: &FetchRequest) -> Fetch {
     }
 }
 
+/// Carries out the plan in `answer`, which may read segment files. A refusal fails all `count` partitions.
 async fn finished(count: usize, answer: Result<QueueReply, Refusal>) -> Results<Fetched> {
     match answer {
         Ok(QueueReply::Fetch(plan)) => each(finish_fetch(plan).await),
@@ -444,6 +499,7 @@ async fn finished(count: usize, answer: Result<QueueReply, Refusal>) -> Results<
     }
 }
 
+/// Decodes the timestamp of ListOffsets, whose negative values name special offsets.
 fn target(timestamp: i64) -> Result<OffsetTarget, Rejection> {
     match timestamp {
         0.. => Ok(OffsetTarget::Time(timestamp)),
@@ -458,13 +514,13 @@ fn target(timestamp: i64) -> Result<OffsetTarget, Rejection> {
 }
 
 const READ_COMMITTED: i8 = 1;
-/// Consumers repeat a failed fetch at once.
+/// The least time before a Fetch fails. Consumers repeat a failed one at once.
 const ERROR_DELAY: Duration = Duration::from_millis(100);
-/// Bounds how long a consumer stays at a member that is cut off.
+/// The longest poll. It bounds how long a consumer stays at a member that is cut off.
 const WAIT_MAX: Duration = Duration::from_secs(300);
 /// How long healthy partitions wait while the error of another one is confirmed.
 const CONFIRM_WAIT_MAX: Duration = Duration::from_millis(300);
 /// Up to this size, a request or a response needs no room in the budget. By default, one batch can be as large.
 const SMALL_BYTES_MAX: usize = 1 << 20;
-/// The default of `fetch.max.wait.ms`. Other large requests may be waiting for the room.
+/// The longest poll of a large request, for whose room others may be waiting. It is Kafka's default for any poll.
 const LARGE_WAIT_MS_MAX: i32 = 500;

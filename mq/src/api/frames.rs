@@ -1,5 +1,7 @@
 //! Splits a byte stream into frames and writes responses to it, within limits of memory and time.
 //!
+//! A *frame* is a 32-bit size followed by one request. Each `Connection` has one [`Frames`].
+//!
 //! 1. The buffer grows with the bytes that have arrived, never with the size that a frame announces.
 //! 2. Beyond [`READ_AHEAD_BYTES`], a frame needs room in a budget that all connections share.
 //! 3. A client that does not read its responses stops being read.
@@ -59,18 +61,21 @@ impl Closed {
     }
 }
 
+/// One client's stream, with the bytes that were read from it but not yet handled.
 pub(super) struct Frames<'a, S> {
     stream: S,
     /// Whole frames that were read ahead. They precede the buffer, and are not copied when it grows.
     ahead: VecDeque<Bytes>,
     buffer: BytesMut,
-    /// What has ended the stream behind the buffer.
+    /// The error that ended the stream while reading ahead. It is reported after the buffered frames.
     ended: Option<Closed>,
     /// The room to offer the next read. It follows the traffic, so that quiet connections stay small.
     read_bytes: usize,
     /// The size of the last frame, as a guess at the next one.
     frame_bytes: usize,
+    /// The memory that all connections share for large frames. A permit is a byte.
     budget: &'a Semaphore,
+    /// This connection's share of `budget`, while it has a large frame.
     reserved: Option<SemaphorePermit<'a>>,
 }
 
@@ -100,7 +105,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
 
     /// Reads as much of the next frame as needs no room in the budget. Returns that part unless it is all.
     pub(super) async fn peek_large(&mut self, bytes_max: usize) -> Result<Option<&[u8]>, Closed> {
-        if self.reserved.take().is_some() {
+        if self.reserved.is_some() {
+            self.reserved = None;
             // Frees the allocation of the previous, large frame.
             self.buffer = BytesMut::from(self.buffer.as_ref());
         }
@@ -113,14 +119,16 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
             } else if self.buffer.len() >= READ_AHEAD_BYTES {
                 return Ok(self.buffer.get(SIZE_BYTES..));
             }
-            timeout(if self.buffer.is_empty() { IDLE_MAX } else { STALL_MAX }, self.read()).await??;
+            let patience = if self.buffer.is_empty() { IDLE_MAX } else { STALL_MAX };
+            timeout(patience, self.read()).await??;
         }
     }
 
     /// Returns the next frame if it has arrived completely and `wanted` accepts it.
     pub(super) fn next_buffered(&mut self, wanted: impl FnOnce(&[u8]) -> bool) -> Option<Bytes> {
         match self.ahead.front() {
-            Some(frame) => wanted(frame).then(|| self.ahead.pop_front())?,
+            Some(frame) if wanted(frame) => self.ahead.pop_front(),
+            Some(_) => None,
             None => self.split_frame(wanted),
         }
     }
@@ -144,12 +152,13 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
 
     /// Whether all bytes that have arrived belong to frames that were returned.
     pub(super) fn is_quiet(&mut self) -> bool {
-        // TLS may hold decrypted bytes, which only a read shows.
-        self.ahead.is_empty()
-            && self.buffer.is_empty()
-            && self.ended.is_none()
-            && Presence::current().unread() == Unread::Nothing
-            && unconstrained(self.stream.read_buf(&mut self.buffer)).now_or_never().is_none()
+        let has_no_input = self.ahead.is_empty() && self.buffer.is_empty() && self.ended.is_none();
+        if !has_no_input || Presence::current().unread() != Unread::Nothing {
+            return false;
+        }
+        // TLS may have decrypted bytes, which only a read shows.
+        let read = unconstrained(self.stream.read_buf(&mut self.buffer)).now_or_never();
+        read.is_none()
     }
 
     /// Reads ahead and returns if the client disconnects. Cancel safe.
@@ -162,11 +171,12 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
         elapsed.into()
     }
 
-    /// Returns the number of bytes written. A response that holds `room` in a shared budget times out sooner.
+    /// Writes `output`, and returns its size. A response that occupies `room` in a shared budget times out sooner.
     pub(super) async fn write(&mut self, output: &Writer, room: Option<SemaphorePermit<'_>>) -> Result<usize, Closed> {
         let patience = if room.is_some() { STALL_MAX } else { IDLE_MAX };
         let mut slices: Vec<_> = output.slices().into_iter().map(IoSlice::new).collect();
-        let (mut rest, mut total) = (slices.as_mut_slice(), 0);
+        let mut rest = slices.as_mut_slice();
+        let mut total = 0;
         while !rest.is_empty() {
             let written = timeout(patience, self.stream.write_vectored(rest)).await??;
             if written == 0 {
@@ -186,18 +196,20 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
 
     fn split_frame(&mut self, wanted: impl FnOnce(&[u8]) -> bool) -> Option<Bytes> {
         let size = self.announced()?;
-        wanted(self.buffer.get(SIZE_BYTES..)?.get(..size)?).then(|| {
-            self.frame_bytes = SIZE_BYTES + size;
-            self.buffer.advance(SIZE_BYTES);
-            self.buffer.split_to(size).freeze()
-        })
+        let frame = self.buffer.get(SIZE_BYTES..)?.get(..size)?;
+        if !wanted(frame) {
+            return None;
+        }
+        self.frame_bytes = SIZE_BYTES + size;
+        self.buffer.advance(SIZE_BYTES);
+        Some(self.buffer.split_to(size).freeze())
     }
 
     fn ahead_bytes(&self) -> usize {
         self.ahead.iter().map(Bytes::len).sum()
     }
 
-    /// A negative size reads as a huge one.
+    /// Returns the size that the buffer's first frame announces. A negative size reads as a huge one.
     fn announced(&self) -> Option<usize> {
         self.buffer.first_chunk().map(|size| u32::from_be_bytes(*size) as usize)
     }
@@ -209,6 +221,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
         Ok(())
     }
 
+    /// Reads from the stream once.
     async fn read(&mut self) -> Result<(), Closed> {
         if let Some(closed) = self.ended.take() {
             return Err(closed);
@@ -216,14 +229,18 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
         if self.buffer.capacity() - self.buffer.len() < self.room_needed().min(self.read_bytes) {
             self.buffer.reserve(self.read_bytes);
         }
+
         // If the next large frame began far into the buffer, it would not fit, and its beginning would be copied.
         let is_large = self.frame_bytes.max(self.announced().unwrap_or(0)) >= LARGE_FRAME_BYTES_MIN;
         let limit = if is_large && self.missing() > 0 { self.missing() + READ_BYTES_MIN } else { usize::MAX };
         let count = self.stream.read_buf(&mut (&mut self.buffer).limit(limit)).await?;
+        // The next read gets four times the room that this one used. That room shrinks by at most an eighth each time.
         self.read_bytes = (4 * count).max(self.read_bytes / 8 * 7).clamp(READ_BYTES_MIN, READ_AHEAD_BYTES / 2);
         if count == 0 { Err(Closed::ByClient) } else { Ok(()) }
     }
 
+    /// Returns the free room that the next read should find in the buffer.
+    ///
     /// Growing the buffer copies it. So it grows before a large frame begins, and afterwards only if that does not fit.
     fn room_needed(&self) -> usize {
         match self.missing() {
@@ -248,9 +265,9 @@ pub(super) fn frame_bytes_max(budget_bytes: usize) -> usize {
 const SIZE_BYTES: usize = 4;
 /// Kafka's default for `socket.request.max.bytes`.
 pub(super) const FRAME_BYTES_MAX: usize = 100 << 20;
-/// Most clients limit their requests to 1 MiB, so they never wait for the shared budget.
+/// The most bytes that need no room in the shared budget. Most clients limit their requests to 1 MiB.
 const READ_AHEAD_BYTES: usize = 2 << 20;
-/// A tiny frame takes more memory in the list than on the wire.
+/// The most frames that are read ahead. A tiny frame takes more memory in the list than on the wire.
 const AHEAD_FRAMES_MAX: usize = 1024;
 const READ_BYTES_MIN: usize = 4 << 10;
 /// From this size on, a system call for each frame costs less than copying.
@@ -269,7 +286,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_unread_response_gives_its_room_back() {
-        let (budget, (_client, server), mut output) = (Semaphore::new(1), duplex(1), Writer::default());
+        let budget = Semaphore::new(1);
+        let (_client, server) = duplex(1);
+        let mut output = Writer::default();
         crate::wire::Wire::encode(&0_i32, &mut output);
         let mut frames = Frames::new(server, &budget);
         let written = timeout(2 * STALL_MAX, frames.write(&output, budget.try_acquire().ok())).await;
@@ -278,7 +297,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_half_sent_frame_times_out_and_takes_only_the_memory_that_arrived() {
-        let (budget, (mut client, server)) = (Semaphore::new(0), duplex(64));
+        let budget = Semaphore::new(0);
+        let (mut client, server) = duplex(64);
         client.write_all(&(FRAME_BYTES_MAX as u32).to_be_bytes()).await.unwrap();
         let mut frames = Frames::new(server, &budget);
         assert!(matches!(timeout(2 * STALL_MAX, frames.next(FRAME_BYTES_MAX)).await, Ok(Err(Closed::TimedOut(_)))));
@@ -288,9 +308,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_frames_of_a_busy_producer_stay_where_they_arrive() {
         const SIZE: usize = 900_000;
-        let (budget, (mut client, server)) = (Semaphore::new(0), duplex(2 * SIZE));
+        let budget = Semaphore::new(0);
+        let (mut client, server) = duplex(2 * SIZE);
         let wire = [&(SIZE as u32).to_be_bytes()[..], &vec![0; SIZE]].concat();
-        let (mut frames, mut logged) = (Frames::new(server, &budget), Vec::new());
+        let mut frames = Frames::new(server, &budget);
+        let mut logged = Vec::new();
         for round in 0..4 {
             let (start, rest) = wire.split_at(SIZE / 4);
             client.write_all(start).await.unwrap();
@@ -309,11 +331,15 @@ mod tests {
     async fn little_of_a_stream_of_large_frames_is_copied() {
         for size in [20_000, 150_000, 600_000, 1_000_000] {
             let wire = [&(size as u32).to_be_bytes()[..], &vec![0; size]].concat().repeat(20_000_000 / size);
-            let (budget, (mut client, server)) = (Semaphore::new(0), duplex(wire.len()));
+            let budget = Semaphore::new(0);
+            let (mut client, server) = duplex(wire.len());
             client.write_all(&wire).await.unwrap();
-            let (mut frames, mut logged, mut copied) = (Frames::new(server, &budget), Vec::new(), 0);
+            let mut frames = Frames::new(server, &budget);
+            let mut logged = Vec::new();
+            let mut copied = 0;
             while logged.len() < wire.len() / (SIZE_BYTES + size) {
-                let (address, len) = (frames.buffer.as_ptr(), frames.buffer.len());
+                let address = frames.buffer.as_ptr();
+                let len = frames.buffer.len();
                 frames.read().await.unwrap();
                 copied += if frames.buffer.as_ptr() == address { 0 } else { len };
                 logged.extend(std::iter::from_fn(|| frames.next_buffered(|_| true)));
@@ -325,7 +351,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn reading_ahead_is_bounded_and_keeps_the_order_of_frames_and_of_the_end() {
         for (size, count) in [(300_000, 20), (2, 5_000), (100, 3)] {
-            let (budget, (mut client, server)) = (Semaphore::new(0), duplex(64 << 10));
+            let budget = Semaphore::new(0);
+            let (mut client, server) = duplex(64 << 10);
             let body = move |number: usize| vec![number as u8; size];
             let wire: Vec<_> = (0..count).map(|n| [&(size as u32).to_be_bytes()[..], &body(n)].concat()).collect();
             tokio::spawn(async move { client.write_all(&wire.concat()).await });
@@ -346,7 +373,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_large_frame_waits_for_the_budget_and_gives_it_back() {
         const SIZE: usize = 3 * READ_AHEAD_BYTES;
-        let (budget, (mut client, server)) = (Semaphore::new(SIZE - 1), duplex(64 << 10));
+        let budget = Semaphore::new(SIZE - 1);
+        let (mut client, server) = duplex(64 << 10);
         let wire = [&(SIZE as u32).to_be_bytes()[..], &vec![0; SIZE], b"\0\0\0\x01x"].concat();
         tokio::spawn(async move { client.write_all(&wire).await });
         let mut frames = Frames::new(server, &budget);

@@ -1,4 +1,4 @@
-//! Shows the queue to a person, with the rights of the Kafka port.
+//! Shows the queue to a person, with the rights of the Kafka port. The web console uses it.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use crate::{Batch, BatchError, CommittedFilter, QueueError, Record, TopicDescrip
 #[derive(Debug)]
 pub struct Inspector {
     monitor: Monitor,
-    /// A report takes milliseconds of the member's turn, so all users share one for a while.
+    /// The last report and its time. A report takes milliseconds of the member's turn, so all users share one.
     last_report: Mutex<Option<(Instant, Arc<LagReport>)>>,
 }
 
@@ -56,8 +56,9 @@ impl Inspector {
     /// The most headers that [`Self::records`] returns of each record.
     pub const HEADERS_MAX: usize = 20;
 
-    /// Every member needs one, because it answers those of the others. The member must have the queue. Call the methods
-    /// only while its [users are current](triune_listener::login::Logins::is_ready).
+    /// Adds an inspector to `host`, which must have the queue. Every member needs one, because it answers the others.
+    ///
+    /// Call the methods only while the member's [users are current](triune_listener::login::Logins::is_ready).
     pub fn add(host: &mut Host) -> Self {
         Self { monitor: Monitor::add(host, SERVICE), last_report: Mutex::default() }
     }
@@ -67,21 +68,22 @@ impl Inspector {
     /// # Errors
     /// [`InspectError::Unavailable`].
     pub async fn lag(&self, visitor: &Visitor) -> Result<LagReport, InspectError> {
-        let (all, rights) = (self.shared_report().await?, rights_to_describe(visitor));
+        let all = self.shared_report().await?;
+        let rights = rights_to_describe(visitor);
         let filter = move || {
-            let (mut report, is_visible) = ((*all).clone(), |topic: &str| rights.topic(Need::Describe, topic).is_ok());
+            let mut report = (*all).clone();
+            let is_visible = |topic: &str| rights.topic(Need::Describe, topic).is_ok();
             report.topics.retain(|(topic, _)| is_visible(topic));
-            report.groups.retain(|consumer_group| rights.group(Need::Describe, &consumer_group.id).is_ok());
-            report
-                .groups
-                .iter_mut()
-                .for_each(|consumer_group| consumer_group.topics.retain(|(topic, _)| is_visible(topic)));
+            report.groups.retain(|consumer_group| rights.consumer_group(Need::Describe, &consumer_group.id).is_ok());
+            for consumer_group in &mut report.groups {
+                consumer_group.topics.retain(|(topic, _)| is_visible(topic));
+            }
             report
         };
         Ok(blocking(&THREADS, filter).await)
     }
 
-    /// Describes a topic, and returns the offsets that each of its partitions holds.
+    /// Describes a topic, and returns the range of offsets in each of its partitions.
     ///
     /// # Errors
     /// If the topic does not exist, or the user may not describe it.
@@ -96,9 +98,12 @@ impl Inspector {
             return Err(InspectError::Unavailable);
         };
         let topic = topics.pop().ok_or(InspectError::Unavailable)??;
+
         let mut offsets = vec![0..0; topic.partitions as usize];
         for answer in join_all(topic.groups().map(|group| self.monitor.ranges(group, Some(name.into())))).await {
-            answer.ok_or(InspectError::NoReplica)?.iter().for_each(|found| found.copy_to(&mut offsets));
+            for found in answer.ok_or(InspectError::NoReplica)? {
+                found.copy_to(&mut offsets);
+            }
         }
         Ok((topic, offsets))
     }
@@ -106,7 +111,7 @@ impl Inspector {
     /// Returns committed records with these offsets, and the offset to continue at. It ends early after about 1 MiB.
     ///
     /// # Errors
-    /// If the partition does not hold the first offset, or the user may not read the topic.
+    /// If the partition does not have the first offset, or the user may not read the topic.
     pub async fn records(
         &self,
         visitor: &Visitor,
@@ -142,9 +147,12 @@ fn rights_to_describe(visitor: &Visitor) -> Rights {
     if visitor.may_monitor() { Rights::All } else { rights(visitor) }
 }
 
+/// Returns the committed records with `offsets` in `fetched`, and the offset to continue at.
 fn decode(fetched: Response, offsets: Range<i64>) -> Result<(Vec<Record>, i64), BatchError> {
-    let mut filter = CommittedFilter::new(fetched.aborted.iter().map(|it| (it.0, it.1)));
-    let (mut records, mut next, mut bytes) = (Vec::new(), offsets.start, 0);
+    let mut filter = CommittedFilter::new(fetched.aborted.iter().map(|it| (it.producer_id, it.first_offset)));
+    let mut records = Vec::new();
+    let mut next = offsets.start;
+    let mut bytes = 0;
     for batch in fetched.records.into_iter().flat_map(Batch::split) {
         // A record keeps its whole batch in memory, and a compressed one may be far larger than it was in the fetch.
         if next >= offsets.end || bytes >= RECORD_BYTES_MAX {
@@ -160,8 +168,8 @@ fn decode(fetched: Response, offsets: Range<i64>) -> Result<(Vec<Record>, i64), 
     Ok((records, next))
 }
 
-/// People wait for these reads, so one at a time is enough.
+/// Limits the threads for decoding and filtering. Only people wait for this work, so one is enough.
 static THREADS: Semaphore = Semaphore::const_new(1);
-/// One batch can have 32 MiB.
+/// The service between inspectors. It uses the bulk channel because one batch can have 32 MiB.
 const SERVICE: ServiceId = ServiceId { number: 0x111, channel: Channel::Bulk };
 const SHARED_FOR: Duration = Duration::from_secs(1);

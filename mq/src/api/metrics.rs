@@ -1,4 +1,4 @@
-//! What the Kafka port counts.
+//! The metrics of the Kafka port: connections, bytes, latencies and error codes. `queue_metrics.rs` has the queue's own.
 
 use std::collections::BTreeMap;
 
@@ -15,26 +15,31 @@ use crate::wire::{ApiKey, ErrorCode};
 
 /// The figures of one member's Kafka port.
 #[derive(Debug, Default)]
-pub(crate) struct KafkaMetrics {
-    pub(crate) connections: Gauge,
-    pub(crate) bad_requests: Counter,
-    pub(crate) received_bytes: Counter,
-    pub(crate) sent_bytes: Counter,
-    pub(crate) throttled_requests: Counter,
-    pub(crate) shortened_fetches: Counter,
-    pub(crate) seconds: Mutex<BTreeMap<ApiKey, Histogram>>,
+pub(super) struct KafkaMetrics {
+    pub(super) connections: Gauge,
+    pub(super) bad_requests: Counter,
+    pub(super) received_bytes: Counter,
+    pub(super) sent_bytes: Counter,
+    pub(super) throttled_requests: Counter,
+    pub(super) shortened_fetches: Counter,
+    /// The latency of each kind of request.
+    pub(super) seconds: Mutex<BTreeMap<ApiKey, Histogram>>,
     produce: Timer,
-    pub(crate) errors: Mutex<BTreeMap<ErrorCode, Counter>>,
+    pub(super) errors: Mutex<BTreeMap<ErrorCode, Counter>>,
 }
 
 impl KafkaMetrics {
+    /// Records that `requests` requests, which started together at `began`, are answered.
     pub(super) fn served(&self, api: ApiKey, requests: usize, began: Instant) {
-        let (elapsed, mut seconds) = (began.elapsed(), self.seconds.lock());
+        let elapsed = began.elapsed();
+        let mut seconds = self.seconds.lock();
         if api == ApiKey::Produce {
             self.produce.add(requests as u64, elapsed);
         }
         let histogram = seconds.entry(api).or_insert_with(|| Histogram::new(exponential_buckets(0.000_25, 2.0, 17)));
-        (0..requests).for_each(|_| histogram.observe(elapsed.as_secs_f64()));
+        for _ in 0..requests {
+            histogram.observe(elapsed.as_secs_f64());
+        }
     }
 
     /// Counts the code if it is an error, and returns it.
@@ -44,9 +49,6 @@ impl KafkaMetrics {
         }
         code
     }
-}
-
-impl KafkaMetrics {
     /// Adds these figures to a scrape.
     fn export(&self, page: &mut Page) {
         let Self {
@@ -85,7 +87,7 @@ impl Collector for KafkaMetrics {
         self.export(page);
     }
 
-    /// Only Produce counts. A fetch waits as long as its client wants.
+    /// Returns the totals of Produce only, because a fetch waits as long as its client wants.
     fn requests(&self) -> Option<(&'static str, Totals)> {
         Some(("mq", self.produce.totals()))
     }

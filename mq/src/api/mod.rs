@@ -8,9 +8,12 @@
 //! | Metadata, FindCoordinator | names this member             | names the members in turn          |
 //! | Fetch                     | served from the local replica | an error instead of "nothing new"  |
 //! | Heartbeat                 | answered with success         | an error                           |
-//! | all others                | held                          | an error                           |
+//! | all others                | wait for a leader             | an error                           |
 //!
 //! The last column moves clients away from a member that is cut off from the others. For data groups, see `replicas`.
+//!
+//! `connection.rs` reads the requests of one client, and passes each to a method of `KafkaApi`. Those methods are in one
+//! file for each family of requests. A *group* is one replicated log, and `routing.rs` finds the one for each call.
 
 mod acls;
 mod admission;
@@ -37,7 +40,11 @@ mod replicas;
 mod request_stamp;
 mod rights;
 mod routing;
+#[cfg(feature = "testing")]
 pub mod sasl;
+#[cfg(not(feature = "testing"))]
+#[allow(unreachable_pub, reason = "only the fuzzer needs its parsers from outside")]
+mod sasl;
 mod session;
 mod share;
 mod throttle;
@@ -66,17 +73,13 @@ use triune_storage::Disk;
 use triune_transport::GroupId;
 
 use self::admission::TopicSettings;
-use self::configs::AdminApi;
 use self::connection::Connection;
-use self::consumer_groups::ConsumerGroupApi;
 pub use self::inspector::{InspectError, Inspector};
 use self::metrics::KafkaMetrics;
 use self::monitor::Monitor;
 use self::queue_metrics::QueueMetrics;
 use self::request_stamp::SharedProgress;
-use self::share::ShareApi;
 use self::throttle::Throttle;
-use self::transactions::TransactionApi;
 use crate::config::Settings;
 use crate::store::{MqStore, Op, Query, QueueReply, limits};
 use crate::{GroupLayout, tasks};
@@ -121,13 +124,17 @@ pub async fn listen(
     Ok(())
 }
 
-/// Not part of [`listen`], whose future is compiled in each crate that calls it, with all that it spawns.
+/// Starts serving the clients of `acceptor`.
+///
+/// This is not part of [`listen`], whose future is compiled in each crate that calls it, with all that it spawns.
 fn accept(host: &mut Host, listeners: &Listeners, acceptor: Acceptor, kafka: KafkaApi) {
-    let (kafka, closing) = (Arc::new(KafkaApi { disk: Some(Arc::downgrade(host.disk())), ..kafka }), host.closing());
+    let kafka = Arc::new(KafkaApi { disk: Some(Arc::downgrade(host.disk())), ..kafka });
+    let closing = host.closing();
     host.client_addrs.set(brokers::ADDRESS, kafka.advertise.to_string());
     listeners.collectors().add(kafka.metrics.clone());
     host.serve(async move {
-        let (server, stop) = (Arc::clone(&kafka), closing.clone());
+        let server = Arc::clone(&kafka);
+        let stop = closing.clone();
         tokio::select! {
             () = acceptor.serve(closing, move |stream, client| server.serve(stream, client, stop)) => {}
             () = kafka.watch() => {}
@@ -135,38 +142,43 @@ fn accept(host: &mut Host, listeners: &Listeners, acceptor: Acceptor, kafka: Kaf
     });
 }
 
-/// What all Kafka connections of one member share.
+/// The state that all Kafka connections of one member share. Its methods are the handlers of the requests.
 #[derive(Debug)]
-pub(crate) struct KafkaApi {
+struct KafkaApi {
     bridge: Arc<Bridge>,
     logins: Logins,
+    /// How far the member has come in each group, for the stamps of requests.
     progress: Arc<SharedProgress>,
     advertise: HostPort,
     settings: Settings,
     topic_settings: Arc<TopicSettings>,
-    /// Weak, because it holds the lock of the data directory.
+    /// The data directory, for DescribeLogDirs. It is weak because the disk keeps the directory locked.
     disk: Option<Weak<dyn Disk>>,
     metrics: Arc<KafkaMetrics>,
-    /// The memory that all connections share for large requests, large fetches and their responses. A permit is a byte.
+    /// The memory that all connections share for large requests. A permit is a byte.
     large_frames: Semaphore,
+    /// The same kind of budget, for large Fetch requests while they wait.
     fetch_requests: Semaphore,
+    /// The same kind of budget, for large Fetch responses until they are written.
     fetch_responses: Semaphore,
     throttle: Throttle,
     share_sessions: share::Sessions,
-    /// Its `data_count` is out of date. The placement table has the data groups.
+    /// The queue's groups. Its `data_count` may be out of date: the placement table has the data groups.
     layout: OnceLock<GroupLayout>,
-    /// Some global group has been without a known leader for [`LEADER_WAIT_MAX`].
+    /// Whether a global group has had no known leader for [`LEADER_WAIT_MAX`], or this member's disk is full.
     cut_off: AtomicBool,
     /// The data groups without a known leader, and since when.
     leaderless: Mutex<BTreeMap<GroupId, Instant>>,
     /// The ids of removed brokers, and when this API learned of each.
     removed: Mutex<BTreeMap<i32, Instant>>,
+    /// When the port was opened. Without a leader, the members are named in turn by the seconds since then.
     opened: Instant,
 }
 
 impl KafkaApi {
     fn new(logins: Logins, advertise: HostPort, settings: Settings) -> Self {
-        let (bridge, progress) = (Arc::clone(logins.bridge()), Arc::new(SharedProgress::default()));
+        let bridge = Arc::clone(logins.bridge());
+        let progress = Arc::new(SharedProgress::default());
         let topic_settings = Arc::new(TopicSettings::default());
         bridge.observe(progress.clone());
         bridge.observe(topic_settings.clone());
@@ -193,24 +205,8 @@ impl KafkaApi {
         }
     }
 
-    const fn share_api(&self) -> ShareApi<'_> {
-        ShareApi { kafka: self }
-    }
-
-    const fn consumer_group_api(&self) -> ConsumerGroupApi<'_> {
-        ConsumerGroupApi { kafka: self }
-    }
-
-    const fn transaction_api(&self) -> TransactionApi<'_> {
-        TransactionApi { kafka: self }
-    }
-
-    const fn admin_api(&self) -> AdminApi<'_> {
-        AdminApi { kafka: self }
-    }
-
     /// Serves one connection until it ends. After `stop` it finishes the current request, unless that is a long wait.
-    pub(crate) async fn serve<S>(self: Arc<Self>, stream: S, client: Client, stop: watch::Receiver<bool>)
+    async fn serve<S>(self: Arc<Self>, stream: S, client: Client, stop: watch::Receiver<bool>)
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
@@ -224,7 +220,7 @@ impl KafkaApi {
     }
 
     /// Follows the leaders and the quotas. Run it as long as connections are served.
-    pub(crate) async fn watch(self: &Arc<Self>) {
+    async fn watch(self: &Arc<Self>) {
         self.report_limits();
         tokio::select! {
             () = self.watch_leader() => {}
@@ -233,9 +229,11 @@ impl KafkaApi {
         }
     }
 
+    /// Tells the member's gauges how to measure the use of each limit of this port.
     fn report_limits(self: &Arc<Self>) {
         let measure = |limit, used: fn(&Self, usize) -> usize| {
-            let (kafka, max) = (Arc::downgrade(self), permits(&self.bridge, limit));
+            let kafka = Arc::downgrade(self);
+            let max = permits(&self.bridge, limit);
             self.bridge.gauges().measure(limit, move || kafka.upgrade().map_or(0, |kafka| used(&kafka, max) as u64));
         };
         measure(limits::LARGE_REQUEST_BYTES, |kafka, max| max - kafka.large_frames.available_permits());
@@ -252,12 +250,14 @@ impl KafkaApi {
         let is_led = |topology: &Topology| self.global_groups().all(|group| topology.leader_of(group).is_some());
         let is_stuck = |topology: &Topology| topology.stuck.contains(&topology.node);
         let serves = |topology: &Topology| is_led(topology) && !is_stuck(topology);
+
         while topology.wait_for(|topology| !serves(topology)).await.is_ok() {
             // An election is worth waiting for, but a full disk is not.
-            let _expired =
-                timeout(LEADER_WAIT_MAX, topology.wait_for(|now| serves(now) || is_stuck(now))).await.map(drop);
+            let _ = timeout(LEADER_WAIT_MAX, topology.wait_for(|now| serves(now) || is_stuck(now))).await;
             self.cut_off.store(!serves(&topology.borrow()), Ordering::Relaxed);
-            let _closed = topology.wait_for(serves).await.map(drop);
+
+            // This fails only when the member has ended, and the loop then ends too.
+            let _ = topology.wait_for(serves).await;
             self.cut_off.store(false, Ordering::Relaxed);
         }
     }
@@ -266,31 +266,36 @@ impl KafkaApi {
         self.cut_off.load(Ordering::Relaxed)
     }
 
+    /// Logs `op` in the group that [`Self::call`] chooses.
     async fn write(&self, op: Op) -> Result<QueueReply, Refusal> {
         self.call(Call::write(op), LEADER_WAIT_MAX).await
     }
 
-    /// Sees every write that was acknowledged before.
+    /// Makes a linearizable read, which sees every write that was acknowledged before.
     async fn read(&self, query: Query) -> Result<QueueReply, Refusal> {
         self.call(Call::read::<MqStore>(query, true), LEADER_WAIT_MAX).await
     }
 
-    /// Needs no leader and may see old state. It waits as long as the query asks for.
+    /// Reads this member's replica. The read needs no leader, may see old state, and waits as long as the query asks for.
     async fn read_local(&self, query: Query) -> Result<QueueReply, Refusal> {
         self.call(Call::read::<MqStore>(query, false), LEADER_WAIT_MAX).await
     }
 
-    /// Waits up to `wait_max` for a leader. A busy member is asked again: Kafka slows clients down instead of failing them.
+    /// Makes a call in `group`, and waits up to `wait_max` for a leader. A write gets its connection's stamp.
     async fn call_in(&self, group: GroupId, call: Call, wait_max: Duration) -> Result<QueueReply, Refusal> {
         if !is_local(&call) && self.is_leaderless(group) {
             return Err(Refusal::NoLeader);
         }
-        call_patiently(&self.bridge, group, request_stamp::add(self, group, call), wait_max)
-            .await
-            .inspect_err(request_stamp::after_failure)
+        let call = request_stamp::add(self, group, call);
+        let result = call_patiently(&self.bridge, group, call, wait_max).await;
+        if let Err(refusal) = &result {
+            request_stamp::after_failure(refusal);
+        }
+        result
     }
 }
 
+/// Makes a call, and repeats it while the member is busy: Kafka slows clients down instead of failing them.
 async fn call_patiently(
     bridge: &Bridge,
     group: GroupId,
@@ -317,12 +322,13 @@ fn permits(bridge: &Bridge, limit: Limit) -> usize {
     bridge.gauges().max(limit).min(Semaphore::MAX_PERMITS)
 }
 
-/// Each kind of call has one kind of answer, so any other is a bug in the store.
+/// Panics on an answer of the wrong kind. Each kind of call has one kind of answer, so any other is a bug in the store.
 #[track_caller]
 fn unexpected(answer: &dyn std::fmt::Debug) -> ! {
     unreachable!("the answer does not match the call: {answer:?}")
 }
 
-/// Longer than an election, and shorter than the request timeout of common clients.
+/// How long a request waits for a leader: longer than an election, and shorter than the timeout of common clients.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(10);
+/// The pause before a busy member is asked again.
 const BUSY_PAUSE: Duration = Duration::from_millis(10);

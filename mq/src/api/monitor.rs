@@ -1,6 +1,7 @@
 //! Reads offsets and records of any group for people and for metrics, from this member's replica or from another's.
 //!
-//! These reads pass beside the log and need no leader. So they wake no group, and may see old state.
+//! The inspector and the queue's metrics each have a [`Monitor`]. Its reads bypass the log and need no leader. So they
+//! wake no group, and may see old state. For a data group without a local replica, it asks that group's voters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,17 +21,19 @@ use crate::store::{MqStore, Query, QueueReply, TopicRanges};
 use crate::tasks::reads::finish;
 use crate::{FIRST_DATA_GROUP, Fetch, FetchPartition};
 
+/// Reads any group, and answers the monitors of other members.
 #[derive(Debug)]
 pub(super) struct Monitor {
     bridge: Arc<Bridge>,
     relay: Arc<Relay>,
 }
 
+/// What one monitor asks another.
 #[derive(Clone, Message)]
 struct Request {
     #[prost(uint32, tag = "1")]
     group: u32,
-    /// `None` stands for all.
+    /// The topic to read. `None` asks for the ranges of all topics.
     #[prost(string, optional, tag = "2")]
     topic: Option<String>,
     /// Asks for the records of this partition from `offset` on, instead of the ranges.
@@ -47,7 +50,7 @@ pub(super) struct Response {
     is_served: bool,
     #[prost(message, repeated, tag = "2")]
     ranges: Vec<TopicRanges>,
-    /// As in [`Fetched`](crate::Fetched).
+    /// The record batches, as in [`Fetched`](crate::Fetched).
     #[prost(bytes = "bytes", repeated, tag = "3")]
     pub(super) records: Vec<Bytes>,
     /// The producer and the first offset of each aborted transaction.
@@ -59,12 +62,18 @@ pub(super) struct Response {
 }
 
 #[derive(Clone, Message)]
-pub(super) struct Aborted(#[prost(int64, tag = "1")] pub(super) i64, #[prost(int64, tag = "2")] pub(super) i64);
+pub(super) struct Aborted {
+    #[prost(int64, tag = "1")]
+    pub(super) producer_id: i64,
+    #[prost(int64, tag = "2")]
+    pub(super) first_offset: i64,
+}
 
 impl Monitor {
-    /// Also answers the monitors that other members have added with this `service`.
+    /// Adds a monitor to `host`. It also answers those that other members have added with the same `service`.
     pub(super) fn add(host: &mut Host, service: ServiceId) -> Self {
-        let (bridge, relay) = (Arc::clone(host.bridge()), Relay::add(host, service));
+        let bridge = Arc::clone(host.bridge());
+        let relay = Relay::add(host, service);
         let shared = Arc::clone(&bridge);
         host.spawn(Arc::clone(&relay).serve(move |body| serve(Arc::clone(&shared), body)));
         Self { bridge, relay }
@@ -83,13 +92,17 @@ impl Monitor {
             let QueueReply::Lag(report) = ask(&self.bridge, group, Query::Lag).await? else { return None };
             reports.push(*report);
         }
+        // The data groups have no consumer groups. They only add the offsets of their partitions to group 0's report.
         let groups = FIRST_DATA_GROUP..FIRST_DATA_GROUP + layout.data_count;
         let answers = join_all(groups.clone().map(|group| self.ranges(group, None))).await;
         let silent: BTreeSet<_> = groups.zip(&answers).filter(|(_, it)| it.is_none()).map(|(group, _)| group).collect();
         let mut topics: BTreeMap<_, _> = reports.first_mut()?.topics.iter_mut().map(|it| (&it.0, &mut it.1)).collect();
         for found in answers.into_iter().flatten().flatten() {
-            topics.get_mut(&found.name).into_iter().for_each(|offsets| found.copy_to(offsets));
+            if let Some(offsets) = topics.get_mut(&found.name) {
+                found.copy_to(offsets);
+            }
         }
+        // A topic with unknown offsets would show a wrong lag, so it is left out.
         if !silent.is_empty() {
             let QueueReply::Topics(topics) = self.ask_first(Query::Topics(None)).await? else { return None };
             let unknown = topics.into_iter().flatten().filter(|it| it.groups().any(|group| silent.contains(&group)));
@@ -102,7 +115,7 @@ impl Monitor {
         Some(reports)
     }
 
-    /// Returns the offsets that a group holds of one topic, or of all.
+    /// Returns the offsets that `group` has of one topic, or of all.
     pub(super) async fn ranges(&self, group: u32, topic: Option<String>) -> Option<Vec<TopicRanges>> {
         Some(self.read(Request { group, topic, ..Request::default() }).await?.ranges)
     }
@@ -117,6 +130,7 @@ impl Monitor {
         if self.bridge.topology().borrow().hosts(group) {
             return respond(&self.bridge, request).await;
         }
+        // The voters are asked one after the other, without cancelling the earlier ones. The first answer wins.
         let body = &Bytes::from(request.encode_to_vec());
         let attempts = (0..).zip(self.running_voters(group)).map(|(place, voter)| {
             Box::pin(async move {
@@ -124,29 +138,34 @@ impl Monitor {
                 Response::decode(self.relay.ask(voter, body.clone()).await).ok().filter(|it| it.is_served).ok_or(())
             })
         });
-        let attempts = Some(Vec::from_iter(attempts)).filter(|attempts| !attempts.is_empty())?;
-        Some(timeout(READ_TIMEOUT, select_ok(attempts)).await.ok()?.ok()?.0)
+        let attempts = Vec::from_iter(attempts);
+        if attempts.is_empty() {
+            return None;
+        }
+        let (response, _) = timeout(READ_TIMEOUT, select_ok(attempts)).await.ok()?.ok()?;
+        Some(response)
     }
 
-    /// The leader comes first, because it does not lag.
+    /// Lists the connected voters of `group`. The leader comes first, because it does not lag.
     fn running_voters(&self, group: GroupId) -> Vec<NodeId> {
-        let (topology, transport) = (self.bridge.topology(), self.bridge.transport());
+        let topology = self.bridge.topology();
+        let transport = self.bridge.transport();
         let topology = topology.borrow();
-        let (leader, row) = (topology.leader_of(group), topology.placement.rows.get(&group));
+        let leader = topology.leader_of(group);
+        let row = topology.placement.rows.get(&group);
         let others = row.into_iter().flat_map(|row| row.voters()).filter(|voter| Some(*voter) != leader);
-        leader
-            .into_iter()
-            .chain(others)
-            .filter(|it| transport.as_ref().is_some_and(|all| all.is_connected(*it)))
-            .collect()
+        let is_connected = |node: &NodeId| transport.as_ref().is_some_and(|peers| peers.is_connected(*node));
+        leader.into_iter().chain(others).filter(is_connected).collect()
     }
 }
 
+/// Answers another member's monitor.
 async fn serve(bridge: Arc<Bridge>, body: Bytes) -> Bytes {
     let response = async { respond(&bridge, Request::decode(body).ok()?).await };
     response.await.unwrap_or_default().encode_to_vec().into()
 }
 
+/// Serves a request from this member's replica.
 async fn respond(bridge: &Bridge, Request { group, topic, partition, offset }: Request) -> Option<Response> {
     let served = Response { is_served: true, ..Response::default() };
     let Some(partition) = partition else {
@@ -158,7 +177,9 @@ async fn respond(bridge: &Bridge, Request { group, topic, partition, offset }: R
     let QueueReply::Fetch(plan) = ask(bridge, group, Query::Fetch(fetch)).await? else { return None };
     Some(match finish(plan).await.pop()? {
         Ok(fetched) => {
-            let aborted = fetched.aborted.iter().map(|it| Aborted(it.producer_id, it.first_offset)).collect();
+            let aborted = fetched.aborted.iter();
+            let aborted =
+                aborted.map(|it| Aborted { producer_id: it.producer_id, first_offset: it.first_offset }).collect();
             Response { records: fetched.records, aborted, ..served }
         }
         Err(error) => Response { failure: Some(error.to_string()), ..served },
@@ -168,11 +189,12 @@ async fn respond(bridge: &Bridge, Request { group, topic, partition, offset }: R
 async fn ask(bridge: &Bridge, group: u32, query: Query) -> Option<QueueReply> {
     let call =
         bridge.call(Call::read::<MqStore>(query, false).in_group(GroupId(group)), Some(READ_TIMEOUT.into()), false);
-    timeout(READ_TIMEOUT, call).await.ok()?.ok()?.1.answer()
+    let (_, reply) = timeout(READ_TIMEOUT, call).await.ok()?.ok()?;
+    reply.answer()
 }
 
 pub(super) const RECORD_BYTES_MAX: usize = 1 << 20;
-/// A scrape is answered without the lag after this.
+/// The time limit of a read. After it, a scrape is answered without the lag.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
-/// A voter can be connected and still not answer.
+/// When the next voter is asked too. A voter can be connected and still not answer.
 const NEXT_VOTER_AFTER: Duration = Duration::from_millis(300);

@@ -1,4 +1,7 @@
-//! FetchOrder: the total order of the partitions in one group.
+//! FetchOrder, a request that only Triune has: it returns the total order of the records in several partitions.
+//!
+//! The partitions must be in one group, whose log defines the order. The response is a list of *runs*: consecutive
+//! records of one partition. The client reads the records themselves with Fetch.
 
 use tokio::sync::Semaphore;
 use triune_member::api::Call;
@@ -26,6 +29,7 @@ impl KafkaApi {
             return Err(Rejection::new(ErrorCode::INVALID_REQUEST, message));
         }
         wanted.iter().try_for_each(|partition| rights.topic(Need::Read, &partition.topic))?;
+
         let queries =
             wanted.into_iter().map(|it| OrderQuery { topic: it.topic, partition: it.partition, offset: it.offset });
         let mut parts = self.split(queries.collect(), |query| (&query.topic, query.partition)).await;
@@ -33,6 +37,7 @@ impl KafkaApi {
         if !parts.is_empty() {
             return Err(Rejection::new(ErrorCode::INVALID_REQUEST, SEVERAL_GROUPS));
         }
+
         // A replica that lags would take the consumer's offsets for out of range.
         let answer =
             self.call_in(part.group, Call::read::<MqStore>(Query::Order(part.items), true), LEADER_WAIT_MAX).await;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use triune_member::api::Call;
 use triune_transport::GroupId;
 
-use super::errors::{Kind, Rejection, Results, all_refused, each, lookup_name, merge, topics_of};
+use super::errors::{Kind, Rejection, Results, all_refused, each, lookup_name, merge, passed, topics_of};
 use super::rights::{Need, Rights};
 use super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
 use crate::store::{Op, Query, QueueReply};
@@ -18,7 +18,7 @@ use crate::wire::{
 use crate::{DeleteRecords, TopicChange, TopicDescription};
 
 impl KafkaApi {
-    /// The cluster places the partitions itself, so assignments are ignored.
+    /// Serves CreatePartitions. The cluster places the partitions itself, so assignments are ignored.
     pub(super) async fn create_partitions(
         &self,
         rights: &Rights,
@@ -37,21 +37,27 @@ impl KafkaApi {
     }
 
     pub(super) async fn delete_records(&self, rights: &Rights, request: DeleteRecordsRequest) -> DeleteRecordsResponse {
-        let (mut allowed, mut checks) = (Vec::new(), Vec::new());
+        let mut deletions = Vec::new();
         for topic in &request.topics {
-            let (name, right) = (lookup_name(&topic.name), rights.topic(Need::Delete, &topic.name));
+            let name = lookup_name(&topic.name);
+            let right = rights.topic(Need::Delete, &topic.name);
             for wanted in &topic.partitions {
-                let (partition, below) = (wanted.partition_index, Some(wanted.offset).filter(|offset| *offset != END));
-                let check = right.map(|()| allowed.push(DeleteRecords { topic: name.into(), partition, below }));
-                checks.push(check.map_err(Rejection::from));
+                let below = Some(wanted.offset).filter(|offset| *offset != END);
+                deletions.push(match right {
+                    Ok(()) => Ok(DeleteRecords { topic: name.into(), partition: wanted.partition_index, below }),
+                    Err(code) => Err(code.into()),
+                });
             }
         }
+        let (checks, allowed) = passed(deletions);
+
         let log = |group, deletions| self.log_deletions(group, deletions);
         let results = if allowed.is_empty() {
             Vec::new()
         } else {
             self.scatter(allowed, |it| (&it.topic, it.partition), log).await
         };
+
         let mut results = merge(checks, results);
         let topics = request.topics.into_iter().map(|topic| {
             let partitions =
@@ -65,7 +71,8 @@ impl KafkaApi {
         DeleteRecordsResponse { throttle_time_ms: 0, topics: topics.collect() }
     }
 
-    /// All records have epoch 0, which ends at the high watermark. As in Kafka, an unknown epoch has no end.
+    /// Serves OffsetForLeaderEpoch. All records have epoch 0, which ends at the high watermark. As in Kafka, an unknown
+    /// epoch has no end.
     pub(super) async fn epoch_ends(
         &self,
         rights: &Rights,
@@ -82,6 +89,7 @@ impl KafkaApi {
         });
         let ends =
             self.list_offsets(rights, ListOffsetsRequest { topics: topics.collect(), ..Default::default() }).await;
+
         let topics = request.topics.into_iter().zip(ends.topics).map(|(topic, ends)| {
             let partitions = topic.partitions.iter().zip(ends.partitions).map(|(wanted, end)| {
                 let is_known = wanted.leader_epoch == 0 && end.error_code == ErrorCode::NONE;
@@ -99,19 +107,22 @@ impl KafkaApi {
         changes: Results<TopicChange>,
         validate_only: bool,
     ) -> Results<TopicDescription> {
-        let (mut seen, mut valid) = (BTreeSet::new(), Vec::new());
-        let names = changes.iter().flatten().map(|change| &change.name);
-        let repeated: BTreeSet<_> = names.filter(|name| !name.is_empty() && !seen.insert(*name)).cloned().collect();
-        let checks = changes.into_iter().map(|change| match change? {
+        let mut seen = BTreeSet::new();
+        let mut repeated = BTreeSet::new();
+        for TopicChange { name, .. } in changes.iter().flatten().filter(|change| !change.name.is_empty()) {
+            if !seen.insert(name) {
+                repeated.insert(name.clone());
+            }
+        }
+        let changes = changes.into_iter().map(|change| match change? {
             change if repeated.contains(&change.name) => {
                 Err(Rejection::new(ErrorCode::INVALID_REQUEST, "the request names this topic twice"))
             }
-            change => {
-                valid.push(change);
-                Ok(())
-            }
+            change => Ok(change),
         });
-        let (checks, count) = (checks.collect(), valid.len());
+        let (checks, valid) = passed(changes.collect());
+
+        let count = valid.len();
         let answer = if validate_only || count == 0 {
             self.read(Query::ValidateChanges(valid)).await
         } else {
@@ -122,7 +133,10 @@ impl KafkaApi {
 
     /// Counts an error, and returns it as the two fields of a response.
     pub(super) fn outcome<T>(&self, result: Result<T, Rejection>) -> (ErrorCode, Option<String>) {
-        result.err().map(|error| (self.metrics.count(error.code), Some(error.message))).unwrap_or_default()
+        match result {
+            Ok(_) => (ErrorCode::NONE, None),
+            Err(Rejection { code, message }) => (self.metrics.count(code), Some(message)),
+        }
     }
 
     async fn log_deletions(&self, group: GroupId, deletions: Vec<DeleteRecords>) -> Results<i64> {

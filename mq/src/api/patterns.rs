@@ -7,52 +7,56 @@ use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::consumer_groups::{ConsumerGroupApi, consumer_group_answer};
+use super::KafkaApi;
+use super::consumer_groups::consumer_group_answer;
 use super::rights::{Need, Rights};
 use crate::consumer_group::{ConsumerGroupReply, Matches, Query};
 use crate::tasks::reads::blocking;
 use crate::wire::{ConsumerGroupHeartbeatRequest, ErrorCode};
 use crate::{Pattern, store as mq};
 
-impl ConsumerGroupApi<'_> {
-    /// Checks the rights for a heartbeat. Returns what its pattern matches, or nothing if the coordinator knows that.
+impl KafkaApi {
+    /// Checks the rights for a heartbeat, and returns the topics that the consumer's pattern matches.
+    ///
+    /// The result is empty if the consumer has no pattern, or if the coordinator already knows these matches.
     pub(super) async fn subscription(
-        self,
+        &self,
         rights: &Rights,
         request: &ConsumerGroupHeartbeatRequest,
     ) -> Result<Matches, ErrorCode> {
-        rights.group(Need::Read, &request.group_id)?;
+        rights.consumer_group(Need::Read, &request.group_id)?;
         request.subscribed_topic_names.iter().flatten().try_for_each(|name| rights.topic(Need::Describe, name))?;
         if let Some(pattern) = &request.subscribed_topic_regex {
             return self.match_topics(rights, pattern).await;
         }
         let query = Query::Matches(request.group_id.clone(), request.member_id.clone());
         let ConsumerGroupReply::Matches(known) =
-            consumer_group_answer(self.kafka.read_local(mq::Query::ConsumerGroup(query.into())).await)
+            consumer_group_answer(self.read_local(mq::Query::ConsumerGroup(query.into())).await)
         else {
             return Err(ErrorCode::NOT_COORDINATOR);
         };
         Ok(if_changed(&known, self.match_topics(rights, &known.pattern)).await)
     }
 
-    async fn match_topics(self, rights: &Rights, pattern: &str) -> Result<Matches, ErrorCode> {
+    async fn match_topics(&self, rights: &Rights, pattern: &str) -> Result<Matches, ErrorCode> {
         if pattern.is_empty() {
             return Ok(Matches::default());
         }
-        let all = self.kafka.all_topics(rights).await.or(Err(ErrorCode::NOT_COORDINATOR))?;
+        let all = self.all_topics(rights).await.or(Err(ErrorCode::NOT_COORDINATOR))?;
         let topics = select(pattern.into(), all, |topic| &topic.name).await?;
         Ok(Matches { pattern: pattern.into(), topics: topics.into_iter().map(|topic| topic.name).collect() })
     }
 }
 
-/// Keeps the items whose names match.
+/// Keeps the items whose names match `pattern`. It fails if that takes longer than [`MATCH_TIME_MAX`].
 pub(super) async fn select<T: Send + 'static>(
     pattern: String,
     mut items: Vec<T>,
     name: fn(&T) -> &str,
 ) -> Result<Vec<T>, ErrorCode> {
     let work = move || {
-        let (pattern, began) = (Pattern::new(&pattern)?, Instant::now());
+        let pattern = Pattern::new(&pattern)?;
+        let began = Instant::now();
         let has_time = || began.elapsed() < MATCH_TIME_MAX;
         items.retain(|item| has_time() && pattern.matches(name(item)));
         if has_time() { Ok(items) } else { Err(ErrorCode::COORDINATOR_LOAD_IN_PROGRESS) }
@@ -60,6 +64,8 @@ pub(super) async fn select<T: Send + 'static>(
     blocking(&MATCHERS, work).await
 }
 
+/// Returns the new matches if they differ from `known` and are found in time, and otherwise empty ones.
+///
 /// The limit includes the wait for a thread, so that the patterns of other clients cannot make a session expire.
 async fn if_changed(known: &Matches, matching: impl Future<Output = Result<Matches, ErrorCode>>) -> Matches {
     match timeout(MATCH_TIME_MAX, matching).await {

@@ -3,6 +3,8 @@
 //! Whatever `acks` says, a request ends when a quorum has synced its batches. Only one entry per connection and
 //! group is in flight, because two could change places when they are sent again after an election. Meanwhile the
 //! connection reads the requests for the next entry.
+//!
+//! A *run* is the Produce requests that one connection has sent without waiting for a response.
 
 use bytes::Bytes;
 use tokio::sync::Semaphore;
@@ -37,22 +39,29 @@ impl KafkaApi {
         );
         let ids = self.name_topics(by_id).await;
         let mut results = Vec::with_capacity(run.len());
-        for requests in
-            run.chunk_by(|a, b| (a.0.version, &a.1.transactional_id) == (b.0.version, &b.1.transactional_id))
-        {
+        // An entry names one sender, and the version tells which transaction protocol that sender uses.
+        let is_same_sender = |(a, first): &(RequestHeader, ProduceRequest),
+                              (b, second): &(RequestHeader, ProduceRequest)| {
+            a.version == b.version && first.transactional_id == second.transactional_id
+        };
+        for requests in run.chunk_by(is_same_sender) {
             results.extend(self.produce_as_one_sender(rights, requests).await);
         }
+
         let mut results = results.into_iter();
-        let (mut outcome, mut errors_left) = (Ok(()), RECORD_ERRORS_MAX);
+        let mut outcome = Ok(());
+        let mut errors_left = RECORD_ERRORS_MAX;
         for (header, request) in run {
-            let (mut failed, mut responses) = (false, Vec::with_capacity(request.topic_data.len()));
+            let mut failed = false;
+            let mut responses = Vec::with_capacity(request.topic_data.len());
             for topic in request.topic_data {
                 let mut partition_responses = Vec::with_capacity(topic.partition_data.len());
                 for (partition, result) in topic.partition_data.into_iter().zip(&mut results) {
                     failed |= result.is_err();
                     let lacks_keys = result.as_ref().is_err_and(|error| *error == QueueError::KeyRequired.into());
                     let mut response = self.partition_response(partition.index, result);
-                    if (lacks_keys || response.error_code == ErrorCode::INVALID_TIMESTAMP) && errors_left > 0 {
+                    let blames_records = lacks_keys || response.error_code == ErrorCode::INVALID_TIMESTAMP;
+                    if blames_records && errors_left > 0 {
                         response.record_errors =
                             Box::pin(self.record_errors(&topic.name, partition.records, lacks_keys, errors_left)).await;
                         errors_left -= response.record_errors.len();
@@ -75,6 +84,7 @@ impl KafkaApi {
         outcome
     }
 
+    /// Gives an idempotent producer without transactions its id.
     pub(super) async fn init_producer_id(&self, rights: &Rights) -> InitProducerIdResponse {
         let code = if let Err(code) = rights.producer_id() {
             code
@@ -90,6 +100,7 @@ impl KafkaApi {
         InitProducerIdResponse { error_code: self.metrics.count(code), producer_epoch: -1, ..Default::default() }
     }
 
+    /// Checks and appends the batches of requests that have the same transactional id and version.
     async fn produce_as_one_sender(
         &self,
         rights: &Rights,
@@ -100,9 +111,10 @@ impl KafkaApi {
         });
         // No transaction has an empty id.
         let sender = sender.filter(|sender| !sender.transactional_id.is_empty());
-        let may_send =
-            sender.iter().try_for_each(|sender| rights.transactional_id(Need::Write, &sender.transactional_id));
-        let (mut appends, mut checks) = (Vec::with_capacity(run.len()), Vec::with_capacity(run.len()));
+        let may_send = sender.as_ref().map_or(Ok(()), |it| rights.transactional_id(Need::Write, &it.transactional_id));
+
+        let mut appends = Vec::with_capacity(run.len());
+        let mut checks = Vec::with_capacity(run.len());
         for (header, request) in run {
             let mut budget_bytes = REQUEST_INFLATED_BYTES_MAX;
             for topic in &request.topic_data {
@@ -112,19 +124,25 @@ impl KafkaApi {
                         Ok(()) => parse(&partition.records, &mut budget_bytes).await.map_err(Rejection::from),
                         Err(rejection) => Err(rejection),
                     };
-                    let batch = batch.and_then(|batch| check_as_sent(batch, header.version));
-                    let append = |batch| Append { topic: topic.name.clone(), partition: partition.index, batch };
-                    checks.push(batch.map(|batch| appends.push(append(batch))));
+                    match batch.and_then(|batch| check_as_sent(batch, header.version)) {
+                        Ok(batch) => {
+                            appends.push(Append { topic: topic.name.clone(), partition: partition.index, batch });
+                            checks.push(Ok(()));
+                        }
+                        Err(rejection) => checks.push(Err(rejection)),
+                    }
                     if partition.records.len() > YIELD_AFTER_BYTES {
                         tokio::task::yield_now().await;
                     }
                 }
             }
         }
+
         let sender = sender.as_ref();
         let append = |group, appends| async move {
+            // A transaction's batches for a group other than its coordinator's go to its branch there.
             match sender.filter(|sender| self.group_of_name(&sender.transactional_id) != group) {
-                Some(sender) => Box::pin(self.transaction_api().append_to_branch(group, sender, appends)).await,
+                Some(sender) => Box::pin(self.append_to_branch(group, sender, appends)).await,
                 None => self.append(group, sender, appends).await,
             }
         };
@@ -138,22 +156,28 @@ impl KafkaApi {
         sender: Option<&Sender>,
         appends: Vec<Append>,
     ) -> Results<Appended> {
-        let (total, mut admitter) = (appends.len(), self.admitter(&appends).await);
-        let (mut results, mut appends, mut next) = (Vec::with_capacity(total), appends.into_iter(), None);
+        let total = appends.len();
+        let mut admitter = self.admitter(&appends).await;
+        let mut results = Vec::with_capacity(total);
+        let mut appends = appends.into_iter();
+        // The batch that did not fit into the previous entry. It is already admitted.
+        let mut overflow = None;
         while results.len() < total {
-            let mut entry = Vec::from_iter(next.take());
+            let mut entry = Vec::from_iter(overflow.take());
             let mut bytes = entry.first().map_or(0, |append: &Append| append.batch.bytes().len());
             for mut append in appends.by_ref() {
                 if let Some(admitter) = &mut admitter {
                     Box::pin(admitter.admit(&mut append)).await;
                 }
                 bytes += append.batch.bytes().len();
-                if entry.len() == ENTRY_BATCHES_MAX || (bytes > ENTRY_BYTES_MAX && !entry.is_empty()) {
-                    next = Some(append);
+                let is_full = entry.len() == ENTRY_BATCHES_MAX || (bytes > ENTRY_BYTES_MAX && !entry.is_empty());
+                if is_full {
+                    overflow = Some(append);
                     break;
                 }
                 entry.push(append);
             }
+
             let count = entry.len();
             let op = match sender.cloned() {
                 Some(sender) => Op::ProduceAs(sender.into(), entry),
@@ -179,9 +203,10 @@ impl KafkaApi {
         lacks_keys: bool,
         count_max: usize,
     ) -> Vec<BatchIndexAndErrorMessage> {
-        let Some(Ok(topic)) = self.find_topics(&Rights::All, &[topic.into()], false).await.pop() else {
+        let Some(Ok(topic)) = self.find_topics(&Rights::All, &[topic.into()]).await.pop() else {
             return Vec::new();
         };
+
         let now_ms = self.bridge.clock.now().day_ms();
         let fault = move |has_key: bool, timestamp_ms| {
             let key_fault = (lacks_keys && !has_key).then_some(QueueError::KeyRequired);
@@ -229,18 +254,24 @@ fn validate(request: &ProduceRequest, topic: &str) -> Result<(), Rejection> {
     Ok(())
 }
 
+/// Validates a batch. One that is slow to parse runs on another thread, and its inflated size counts against
+/// `budget_bytes`.
 async fn parse(records: &Bytes, budget_bytes: &mut usize) -> Result<Batch, BatchError> {
-    let (records, mut left) = (records.clone(), *budget_bytes);
-    if Batch::is_slow_to_parse(&records) {
-        let batch;
-        (batch, *budget_bytes) = blocking(&DECODERS, move || (Batch::parse_within(records, &mut left), left)).await;
-        batch
-    } else {
-        Batch::parse(records)
+    let records = records.clone();
+    if !Batch::is_slow_to_parse(&records) {
+        return Batch::parse(records);
     }
+    let mut left = *budget_bytes;
+    let work = move || {
+        let batch = Batch::parse_within(records, &mut left);
+        (batch, left)
+    };
+    let (batch, left) = blocking(&DECODERS, work).await;
+    *budget_bytes = left;
+    batch
 }
 
-/// Applies the rules that hold for a producer's batch, but not for a stored one.
+/// Checks the rules that apply to a producer's batch, but not to a stored one.
 fn check_as_sent(batch: Batch, version: i16) -> Result<Batch, Rejection> {
     if batch.compression() == Compression::Zstd && version < 7 {
         Err(ErrorCode::UNSUPPORTED_COMPRESSION_TYPE.into())
@@ -255,10 +286,10 @@ fn check_as_sent(batch: Batch, version: i16) -> Result<Batch, Rejection> {
 pub(super) static DECODERS: Semaphore = Semaphore::const_new(4);
 /// Bounds the decoders' work for one request. Most clients limit a request to 1 MiB before decompression.
 const REQUEST_INFLATED_BYTES_MAX: usize = 512 << 20;
-/// For all responses of one run of requests.
+/// The most single records that are blamed in all responses of one run.
 const RECORD_ERRORS_MAX: usize = 10_000;
-/// Larger entries would delay the other clients of the log. A larger batch has an entry of its own.
+/// The most bytes of batches in an entry, so that it does not delay other clients. A larger batch goes alone.
 const ENTRY_BYTES_MAX: usize = 2 * crate::BATCH_BYTES_DEFAULT;
 const ENTRY_BATCHES_MAX: usize = 4096;
-/// Checking a batch reads all its bytes, and a request may hold 100 MiB.
+/// The task yields after a batch of this size. Checking a batch reads all its bytes, and a request may have 100 MiB.
 const YIELD_AFTER_BYTES: usize = 128 << 10;

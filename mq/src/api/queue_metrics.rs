@@ -13,6 +13,7 @@ use crate::consumer_group::{LagReport, PartitionLag};
 use crate::tasks::{BucketStats, Tasks};
 use crate::{QueueStats, RepairStats};
 
+/// Adds the queue's figures to each scrape.
 pub(super) struct QueueMetrics {
     pub(super) monitor: Monitor,
     pub(super) tasks: Tasks,
@@ -71,7 +72,9 @@ fn export_repair(page: &mut Page, stats: RepairStats) {
 
 fn export_lag(page: &mut Page, report: &LagReport) {
     page.gauge("triune_mq_lag_truncated", "Whether some topics or groups are left out", u64::from(report.is_truncated));
-    let [mut partitions, mut oldest, mut newest] = [const { Vec::new() }; 3];
+    let mut partitions = Vec::new();
+    let mut oldest = Vec::new();
+    let mut newest = Vec::new();
     for (topic, offsets) in &report.topics {
         partitions.push(series(&[("topic", topic)], offsets.len() as i64));
         for (index, offsets) in offsets.iter().enumerate() {
@@ -80,6 +83,7 @@ fn export_lag(page: &mut Page, report: &LagReport) {
             newest.push(series(&labels, offsets.end));
         }
     }
+
     page.family("kafka_topic_partitions", "Partitions of a topic", partitions);
     page.family("kafka_topic_partition_oldest_offset", "The first offset of a partition", oldest);
     page.family("kafka_topic_partition_current_offset", "The next offset of a partition", newest);
@@ -87,7 +91,11 @@ fn export_lag(page: &mut Page, report: &LagReport) {
 }
 
 fn export_consumer_groups(page: &mut Page, report: &LagReport) {
-    let [mut members, mut offsets, mut offset_sums, mut lags, mut lag_sums] = [const { Vec::new() }; 5];
+    let mut members = Vec::new();
+    let mut offsets = Vec::new();
+    let mut offset_sums = Vec::new();
+    let mut lags = Vec::new();
+    let mut lag_sums = Vec::new();
     for consumer_group in &report.groups {
         let id = ("consumergroup", &consumer_group.id);
         members.push(series(&[id], consumer_group.members as i64));
@@ -102,6 +110,7 @@ fn export_consumer_groups(page: &mut Page, report: &LagReport) {
             lag_sums.push(series(&[id, ("topic", topic)], sum(|partition| partition.lag)));
         }
     }
+
     page.family("kafka_consumergroup_members", "Members of a consumer group", members);
     page.family("kafka_consumergroup_current_offset", "The committed offset in a partition", offsets);
     page.family("kafka_consumergroup_current_offset_sum", "The committed offsets in a topic, added up", offset_sums);

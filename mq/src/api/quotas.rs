@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::errors::{Rejection, Results};
+use super::errors::{Rejection, passed};
 use super::rights::{Need, Rights};
 use super::throttle::{Bucket, NAME_BYTES_MAX, REFRESH_INTERVAL};
 use super::{KafkaApi, unexpected};
@@ -34,7 +34,9 @@ impl KafkaApi {
     /// Counts bytes against a quota, and returns the response's `throttle_time_ms`.
     pub(super) fn charge(&self, bucket: Bucket, bytes: usize) -> i32 {
         let pause_ms = self.throttle.charge(bucket, bytes);
-        self.metrics.throttled_requests.inc_by((pause_ms > 0).into());
+        if pause_ms > 0 {
+            self.metrics.throttled_requests.inc();
+        }
         pause_ms
     }
 
@@ -53,9 +55,8 @@ impl KafkaApi {
         rights: &Rights,
         request: AlterClientQuotasRequest,
     ) -> AlterClientQuotasResponse {
-        let mut all = Vec::new();
-        let checks: Results<()> =
-            request.entries.iter().map(|entry| changes(rights, entry).map(|changes| all.extend(changes))).collect();
+        let (checks, changes) = passed(request.entries.iter().map(|entry| changes(rights, entry)).collect());
+        let all: Vec<_> = changes.into_iter().flatten().collect();
         let stored = if request.validate_only || all.is_empty() { Ok(()) } else { self.store_quotas(all).await };
         let entries = request.entries.into_iter().zip(checks).map(|(entry, check)| {
             let (error_code, error_message) = self.outcome(check.and(stored.clone()));
@@ -71,7 +72,8 @@ impl KafkaApi {
                 format!("one request changes at most {CHANGES_MAX} quotas"),
             ));
         }
-        self.throttle.set_quotas(quotas_of(self.write(Op::AlterQuotas(changes)).await?)?);
+        let answer = self.write(Op::AlterQuotas(changes)).await?;
+        self.throttle.set_quotas(quotas_of(answer)?);
         Ok(())
     }
 
@@ -85,7 +87,8 @@ impl KafkaApi {
         if filters.len() > 2 || filters.iter().any(|filter| !(EXACT..=ANY).contains(&filter.match_type)) {
             return Err(invalid("a filter has at most two components, each with a known match type"));
         }
-        let (quotas, mut by_entity) = (quotas_of(self.read(Query::Quotas).await?)?, BTreeMap::<_, Vec<_>>::new());
+        let quotas = quotas_of(self.read(Query::Quotas).await?)?;
+        let mut by_entity = BTreeMap::<_, Vec<_>>::new();
         for (QuotaKey { entity, consumes }, rate) in quotas.iter() {
             let key = if *consumes { CONSUMER_RATE } else { PRODUCER_RATE }.into();
             by_entity.entry(entity).or_default().push(QuotaValue { key, value_bits: (*rate as f64).to_bits() });
@@ -106,6 +109,7 @@ fn quotas_of(answer: QueueReply) -> Result<Quotas, Rejection> {
     }
 }
 
+/// Checks the changes for one entity, and returns them as the queue logs them.
 fn changes(rights: &Rights, entry: &QuotaAlteration) -> Result<Vec<QuotaChange>, Rejection> {
     rights.cluster(Need::AlterConfigs)?;
     let entity = from_wire(&entry.entity).ok_or_else(|| {
@@ -125,6 +129,7 @@ fn changes(rights: &Rights, entry: &QuotaAlteration) -> Result<Vec<QuotaChange>,
     entry.ops.iter().map(change).collect()
 }
 
+/// Returns `None` if the entity is invalid. A part without a name stands for the default, and gets the empty name.
 fn from_wire(parts: &[QuotaEntity]) -> Option<Entity> {
     let mut entity = Entity::default();
     for QuotaEntity { entity_type, entity_name } in parts {
@@ -135,7 +140,10 @@ fn from_wire(parts: &[QuotaEntity]) -> Option<Entity> {
         };
         let is_valid =
             slot.is_none() && entity_name.as_ref().is_none_or(|name| (1..=NAME_BYTES_MAX).contains(&name.len()));
-        *slot = Some(is_valid.then(|| entity_name.clone().unwrap_or_default())?);
+        if !is_valid {
+            return None;
+        }
+        *slot = Some(entity_name.clone().unwrap_or_default());
     }
     (!parts.is_empty()).then_some(entity)
 }
@@ -150,7 +158,7 @@ fn to_wire(entity: &Entity) -> Vec<QuotaEntity> {
         .collect()
 }
 
-/// A filter for the default has no name, like the default itself.
+/// Whether `filter` accepts this part of an entity. A filter for the default has no name, like the default itself.
 fn matches(filter: &QuotaFilter, part: &QuotaEntity) -> bool {
     filter.entity_type == part.entity_type && (filter.match_type == ANY || filter.name == part.entity_name)
 }
@@ -173,5 +181,5 @@ const CONSUMER_RATE: &str = "consumer_byte_rate";
 // The first and the last match type of a filter.
 const EXACT: i8 = 0;
 const ANY: i8 = 2;
-/// Bounds the size of the log entry.
+/// The most quotas in one request, which bounds the size of its log entry.
 const CHANGES_MAX: usize = 10_000;

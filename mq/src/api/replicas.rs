@@ -1,6 +1,7 @@
 //! Tells clients where a data group is, and refuses what this member cannot do in it.
 //!
-//! Each data group is judged alone, from the placement table and the news of its leader. Nothing here wakes one.
+//! A *data group* has only partitions, and only its voters have a replica. Each is judged alone, from the placement
+//! table and the gossip of its leader. Nothing here wakes a sleeping group.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,7 +24,7 @@ pub(super) struct Replicas {
 }
 
 impl KafkaApi {
-    /// `listed` has the brokers that Metadata lists.
+    /// Returns the brokers of a data group, whose placement is `row`. `listed` has the brokers that Metadata lists.
     pub(super) fn replicas_of(
         &self,
         topology: &Topology,
@@ -35,6 +36,8 @@ impl KafkaApi {
         // A new voter can lead before the table has the end of its move.
         let newcomer = leader.filter(|leader| row.voters().all(|voter| voter != *leader));
         let (running, offline): (Vec<_>, Vec<_>) = row.voters().chain(newcomer).partition(|it| listed.contains_key(it));
+        // Without a leader, prefer a reachable voter, and among those this member. If that lasts, name the voters in
+        // turn, so that clients try each of them.
         let substitute = || {
             if self.is_leaderless(group) {
                 return running.iter().cycle().nth(self.opened.elapsed().as_secs() as usize % DATA_VOTERS).copied();
@@ -50,8 +53,8 @@ impl KafkaApi {
         }
     }
 
-    /// Refuses at once what would need a replica or a leader that a data group lacks. A request that waited would hold
-    /// up its other partitions, and the rest of its connection.
+    /// Refuses at once what would need a replica or a leader that a data group lacks. A request that waited would
+    /// delay its other partitions, and the rest of its connection.
     pub(super) fn check_data_group(&self, group: GroupId) -> Result<(), Refusal> {
         if !self.hosts(group) {
             Err(Refusal::NotHosted(group))
@@ -62,6 +65,7 @@ impl KafkaApi {
         }
     }
 
+    /// Whether this member has a replica of `group`.
     pub(super) fn hosts(&self, group: GroupId) -> bool {
         !is_data_group(group) || self.bridge.topology().borrow().hosts(group)
     }
@@ -99,4 +103,5 @@ impl KafkaApi {
     }
 }
 
+/// How long a data group may be without a leader before its requests are refused at once.
 const ELECTION_MAX: Duration = Duration::from_secs(5);

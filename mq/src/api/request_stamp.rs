@@ -1,4 +1,8 @@
-//! Keeps the [stamping state](crate::store::stamping) of each connection in its task, and looks at its socket for it.
+//! Stamps each write with what its connection knew, so that the queue can refuse one that comes too late.
+//!
+//! A client that has given up on a member goes on at another. A request that it left behind must not take effect after
+//! its newer ones. [`crate::store::stamping`] has the rules. This file keeps their state in each connection's task, and
+//! looks at the socket for them.
 
 use std::cell::RefCell;
 use std::convert::Infallible;
@@ -30,9 +34,11 @@ impl Observer for SharedProgress {
 }
 
 tokio::task_local! {
+    /// The stamping state of the connection that this task serves.
     static CONNECTION: RefCell<Connection>;
 }
 
+/// Returns the member's current progress.
 pub(super) fn now(kafka: &KafkaApi) -> Progress {
     kafka.progress.0.lock().clone()
 }
@@ -42,12 +48,13 @@ pub(super) fn scope<F: Future>(kafka: &KafkaApi, serve: F) -> impl Future<Output
     CONNECTION.scope(Connection::new(u64::from_le_bytes(random()), now(kafka)).into(), serve)
 }
 
-/// Does nothing outside the task of a connection.
+/// Changes the state of the current connection. It does nothing outside the task of a connection.
 pub(super) fn update(change: impl FnOnce(&mut Connection)) {
     _ = CONNECTION.try_with(|connection| change(&mut connection.borrow_mut()));
 }
 
-/// Run it while the connection waits for a request, so that one which arrives after an election counts as prompt.
+/// Keeps an idle connection's state current. Run it while the connection waits for a request, so that one which
+/// arrives after an election counts as prompt.
 pub(super) async fn follow_terms(kafka: &KafkaApi) -> Infallible {
     let mut topology = kafka.bridge.topology();
     while topology.changed().await.is_ok() {
@@ -65,10 +72,12 @@ pub(super) fn add(kafka: &KafkaApi, group: GroupId, call: Call) -> Call {
     let op: Op = op.take().expect("the Kafka API writes only to the queue");
     let Some(stamp) = op.stamp() else { return Call::write(op) };
     // The socket is looked at last: the client must still have been there when these marks were known.
-    let (now, has_hung_up) = (now(kafka), Presence::current().has_hung_up());
+    let now = now(kafka);
+    let has_hung_up = Presence::current().has_hung_up();
     Call::write(CONNECTION.with(|connection| connection.borrow().stamped((stamp, op), group, &now, has_hung_up)))
 }
 
+/// Tells the current connection's state that a call has failed.
 pub(super) fn after_failure(refusal: &Refusal) {
     update(|connection| connection.after_failure(refusal, || u64::from_le_bytes(random())));
 }

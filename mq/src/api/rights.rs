@@ -1,4 +1,4 @@
-//! What the user of a request may do with topics, groups and transactional ids.
+//! What the user of a request may do with topics, consumer groups and transactional ids.
 //!
 //! Each handler checks a name before it looks the name up, so a refusal does not tell whether the resource exists.
 
@@ -10,15 +10,17 @@ pub(super) use crate::store::rights::Need;
 use crate::store::rights::{self, Target};
 use crate::wire::{ApiKey, ErrorCode};
 
+/// The rights of one request. Each check fails with the code that Kafka uses for its kind of resource.
 #[derive(Clone, Debug)]
 pub(super) enum Rights {
     /// Authentication is off, or the user has the role `root`.
     All,
+    /// The rights of this user's roles.
     Of(Arc<Account>),
 }
 
 impl Rights {
-    /// An API is listed here once its handler checks rights. Until then it needs the role `root`.
+    /// Whether the user may send `api`. An API is listed once its handler checks rights. Until then it needs `root`.
     pub(super) const fn may_call(&self, api: ApiKey) -> bool {
         use ApiKey::*;
         matches!(self, Self::All)
@@ -42,26 +44,27 @@ impl Rights {
             || matches!(api, DescribeUserScramCredentials | AlterUserScramCredentials)
     }
 
-    /// The right to create on the cluster covers every topic.
+    /// Checks a right to a topic. The right to create on the cluster covers every topic.
     pub(super) fn topic(&self, need: Need, name: &str) -> Result<(), ErrorCode> {
         let allowed = self.allows(need, Target::Topic, name) || (need == Need::Create && self.cluster(need).is_ok());
-        allowed.then_some(()).ok_or(ErrorCode::TOPIC_AUTHORIZATION_FAILED)
+        require(allowed, ErrorCode::TOPIC_AUTHORIZATION_FAILED)
     }
 
-    pub(super) fn group(&self, need: Need, id: &str) -> Result<(), ErrorCode> {
-        self.allows(need, Target::Group, id).then_some(()).ok_or(ErrorCode::GROUP_AUTHORIZATION_FAILED)
+    /// Checks a right to a consumer group or a share group.
+    pub(super) fn consumer_group(&self, need: Need, id: &str) -> Result<(), ErrorCode> {
+        require(self.allows(need, Target::Group, id), ErrorCode::GROUP_AUTHORIZATION_FAILED)
     }
 
     pub(super) fn transactional_id(&self, need: Need, id: &str) -> Result<(), ErrorCode> {
         let allowed = self.allows(need, Target::TransactionalId, id);
-        allowed.then_some(()).ok_or(ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
+        require(allowed, ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
     }
 
     pub(super) fn cluster(&self, need: Need) -> Result<(), ErrorCode> {
-        self.allows(need, Target::Cluster, CLUSTER_NAME).then_some(()).ok_or(ErrorCode::CLUSTER_AUTHORIZATION_FAILED)
+        require(self.allows(need, Target::Cluster, CLUSTER_NAME), ErrorCode::CLUSTER_AUTHORIZATION_FAILED)
     }
 
-    /// An idempotent producer needs the right to write to some topic (KIP-679).
+    /// Checks the right to get a producer id, which follows from the right to write to any topic (KIP-679).
     pub(super) fn producer_id(&self) -> Result<(), ErrorCode> {
         let Self::Of(account) = self else { return Ok(()) };
         let has_names = Target::Topic.namespace().is_some_and(|it| account.names(Access::Write, it).next().is_some());
@@ -79,7 +82,7 @@ impl Rights {
 
     pub(super) fn group_operations(&self, id: &str) -> i32 {
         use Need::*;
-        bits([Read, Delete, Describe, DescribeConfigs, AlterConfigs], |need| self.group(need, id))
+        bits([Read, Delete, Describe, DescribeConfigs, AlterConfigs], |need| self.consumer_group(need, id))
     }
 
     pub(super) fn cluster_operations(&self) -> i32 {
@@ -94,6 +97,10 @@ impl Rights {
             Self::Of(account) => rights::allows(account, need, target, name),
         }
     }
+}
+
+const fn require(is_allowed: bool, denial: ErrorCode) -> Result<(), ErrorCode> {
+    if is_allowed { Ok(()) } else { Err(denial) }
 }
 
 fn bits<const N: usize>(needs: [Need; N], check: impl Fn(Need) -> Result<(), ErrorCode>) -> i32 {

@@ -1,4 +1,6 @@
-//! Finds the group for each call. Only the partitions of a data group can be elsewhere; the member refuses those.
+//! Finds the group, that is the replicated log, for each call.
+//!
+//! Every member has every global group. Only the partitions of a data group can be elsewhere; the member refuses those.
 //!
 //! | about | group |
 //! |---|---|
@@ -24,7 +26,7 @@ use crate::{GroupLayout, consumer_group, transaction};
 /// The items of a request that belong to one group.
 pub(super) struct Part<T> {
     pub(super) group: GroupId,
-    /// Where each item stands in the request.
+    /// The position of each item in the request.
     pub(super) places: Vec<usize>,
     pub(super) items: Vec<T>,
 }
@@ -33,11 +35,14 @@ pub(super) struct Part<T> {
 type PartitionOf<T> = fn(&T) -> (&str, i32);
 
 impl KafkaApi {
-    /// A new cluster spreads the queue just after it has formed. No request is served before that.
+    /// Waits until the queue's groups are known. A new cluster chooses them just after it has formed.
     pub(super) async fn learn_layout(&self) {
         while self.layout.get().is_none() {
             match self.call_in(FIRST_GROUP, Call::read::<MqStore>(Query::Layout, false), LEADER_WAIT_MAX).await {
-                Ok(QueueReply::Layout(Some(layout))) => _ = self.layout.set(layout),
+                Ok(QueueReply::Layout(Some(layout))) => {
+                    // Another connection may have been faster, with the same layout.
+                    let _ = self.layout.set(layout);
+                }
                 _ => sleep(BUSY_PAUSE).await,
             }
         }
@@ -48,15 +53,17 @@ impl KafkaApi {
         (0..self.layout().count).map(GroupId)
     }
 
+    /// Whether the queue uses more groups than group 0.
     pub(super) fn is_spread(&self) -> bool {
         self.layout().count > 1 || self.bridge.topology().borrow().placement.is_used()
     }
 
+    /// Returns the global group that coordinates this consumer group or transactional id.
     pub(super) fn group_of_name(&self, name: &str) -> GroupId {
         GroupId(self.layout().of_name(name))
     }
 
-    /// Like `call_in`, for any call that is not about partitions.
+    /// Makes a call that is not about partitions, in the group that the table above names.
     pub(super) async fn call(&self, call: Call, wait_max: Duration) -> Result<QueueReply, Refusal> {
         self.call_in(group_of(self.layout(), &call), call, wait_max).await
     }
@@ -84,8 +91,9 @@ impl KafkaApi {
         in_request_order(places.concat(), join_all(calls).await)
     }
 
-    /// Returns the parts in the order of their first items. Topics that this member does not know go to group 0, which
-    /// can say whether they exist.
+    /// Divides `items` by group, and returns the parts in the order of their first items.
+    ///
+    /// Topics that this member does not know go to group 0, which can say whether they exist.
     pub(super) async fn split<T>(&self, items: Vec<T>, partition_of: PartitionOf<T>) -> Vec<Part<T>> {
         let mut names: Vec<_> = items.iter().map(|item| partition_of(item).0).collect();
         names.dedup();
@@ -94,6 +102,7 @@ impl KafkaApi {
             Ok(QueueReply::Topics(topics)) => topics.into_iter().flatten().map(|it| (it.name, it.placement)).collect(),
             _ => BTreeMap::new(),
         };
+
         let mut parts = Vec::<Part<T>>::new();
         for (place, item) in items.into_iter().enumerate() {
             let (topic, partition) = partition_of(&item);
@@ -123,6 +132,7 @@ pub(super) fn in_request_order<R>(places: Vec<usize>, results: Vec<Vec<R>>) -> V
     slots.into_iter().map(|slot| slot.expect("the store answers every item")).collect()
 }
 
+/// Appends the list in `next` to the one in `all`.
 fn combine(mut all: QueueReply, next: QueueReply) -> QueueReply {
     use transaction::TransactionReply::{Described, Listed};
     match (&mut all, next) {

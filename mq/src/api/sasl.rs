@@ -15,7 +15,9 @@ use triune_member::users::{Password, Scram};
 /// Returns the name and the password in a PLAIN token. A client cannot ask to act as another user.
 pub fn plain(token: &[u8]) -> Option<(&[u8], &[u8])> {
     let mut parts = token.splitn(3, |byte| *byte == 0);
-    let (acts_as, name, password) = (parts.next()?, parts.next()?, parts.next()?);
+    let acts_as = parts.next()?;
+    let name = parts.next()?;
+    let password = parts.next()?;
     (acts_as.is_empty() || acts_as == name).then_some((name, password))
 }
 
@@ -23,7 +25,9 @@ pub fn plain(token: &[u8]) -> Option<(&[u8], &[u8])> {
 #[derive(Debug)]
 pub struct ClientFirst<'a> {
     pub(super) name: String,
+    /// The GS2 header, up to the second comma.
     header: &'a str,
+    /// The rest of the message.
     bare: &'a str,
     nonce: &'a str,
 }
@@ -45,19 +49,24 @@ impl<'a> ClientFirst<'a> {
         let text = str::from_utf8(token).ok()?;
         let (acts_as, bare) = text.strip_prefix(['n', 'y'])?.strip_prefix(',')?.split_once(',')?;
         let mut fields = bare.split(',');
-        let (name, nonce) = (fields.next()?.strip_prefix("n=")?, fields.next()?.strip_prefix("r=")?);
-        let valid = (acts_as.is_empty() || acts_as.strip_prefix("a=") == Some(name))
-            && name.split('=').skip(1).all(|escape| escape.starts_with("2C") || escape.starts_with("3D"))
-            && !nonce.is_empty();
+        let name = fields.next()?.strip_prefix("n=")?;
+        let nonce = fields.next()?.strip_prefix("r=")?;
+        let acts_as_itself = acts_as.is_empty() || acts_as.strip_prefix("a=") == Some(name);
+        let has_valid_escapes =
+            name.split('=').skip(1).all(|escape| escape.starts_with("2C") || escape.starts_with("3D"));
+        if !acts_as_itself || !has_valid_escapes || nonce.is_empty() {
+            return None;
+        }
         let header = text.strip_suffix(bare)?;
-        valid.then(|| Self { name: name.replace("=2C", ",").replace("=3D", "="), header, bare, nonce })
+        Some(Self { name: name.replace("=2C", ",").replace("=3D", "="), header, bare, nonce })
     }
 
     /// Returns the server's first message. `server_nonce` must be unpredictable and free of commas.
     pub fn answer(&self, mechanism: Mechanism, verifier: &Scram, server_nonce: &str) -> (Exchange, String) {
         let nonce = [self.nonce, server_nonce].concat();
         let answer = format!("r={nonce},s={},i={}", BASE64_STANDARD.encode(&verifier.salt), verifier.iterations);
-        let (binding, transcript) = (BASE64_STANDARD.encode(self.header), [self.bare, &answer].join(","));
+        let binding = BASE64_STANDARD.encode(self.header);
+        let transcript = [self.bare, &answer].join(",");
         (Exchange { mechanism, verifier: verifier.clone(), binding, nonce, transcript }, answer)
     }
 }
@@ -67,21 +76,31 @@ impl Exchange {
     pub fn finish(&self, token: &[u8]) -> Option<String> {
         let (unproven, proof) = str::from_utf8(token).ok()?.rsplit_once(",p=")?;
         let mut fields = unproven.split(',');
-        let (binding, nonce) = (fields.next()?.strip_prefix("c=")?, fields.next()?.strip_prefix("r=")?);
-        let (algorithm, signed) = (self.mechanism.hmac(), [&self.transcript, unproven].join(","));
+        let binding = fields.next()?.strip_prefix("c=")?;
+        let nonce = fields.next()?.strip_prefix("r=")?;
+
+        let algorithm = self.mechanism.hmac();
+        let signed = [&self.transcript, unproven].join(",");
         let sign = |key: &[u8]| hmac::sign(&hmac::Key::new(algorithm, key), signed.as_bytes());
-        let (mut client_key, signature) = (BASE64_STANDARD.decode(proof).ok()?, sign(&self.verifier.stored_key));
-        client_key.iter_mut().zip(signature.as_ref()).for_each(|(byte, mask)| *byte ^= mask);
+        // The proof is the client's key, masked with its signature.
+        let mut client_key = BASE64_STANDARD.decode(proof).ok()?;
+        let signature = sign(&self.verifier.stored_key);
+        for (byte, mask) in client_key.iter_mut().zip(signature.as_ref()) {
+            *byte ^= mask;
+        }
         // Equal keys give equal signatures, and `verify` compares those in constant time.
         let claimed = hmac::Key::new(algorithm, digest::digest(algorithm.digest_algorithm(), &client_key).as_ref());
         hmac::verify(&claimed, signed.as_bytes(), signature.as_ref()).ok()?;
         // librdkafka before 2.6.1 sends its own part of the nonce twice.
-        (binding == self.binding && nonce.ends_with(&self.nonce))
-            .then(|| format!("v={}", BASE64_STANDARD.encode(sign(&self.verifier.server_key))))
+        if binding != self.binding || !nonce.ends_with(&self.nonce) {
+            return None;
+        }
+        Some(format!("v={}", BASE64_STANDARD.encode(sign(&self.verifier.server_key))))
     }
 }
 
-/// An exchange has one salt, so only the newest password with a verifier for the mechanism can be used.
+/// Returns the verifier of the newest password that has one for `mechanism`. An exchange has one salt, so it cannot
+/// try several.
 pub(super) fn verifier(passwords: &[Password], mechanism: Mechanism) -> Option<&Scram> {
     passwords.iter().rev().find_map(|password| match mechanism {
         Mechanism::Sha256 => password.scram_sha256.as_ref(),
@@ -94,6 +113,7 @@ pub(super) fn decoy(mechanism: Mechanism, secret: u64, name: &str) -> Scram {
     let draw = |algorithm| hmac::sign(&hmac::Key::new(algorithm, &secret.to_be_bytes()), name.as_bytes());
     let random = draw(mechanism.hmac());
     let random = random.as_ref().iter().copied();
+    // Real salts have one of two forms. Half of the decoys take each, so that the form does not reveal a user.
     let salt = if draw(hmac::HMAC_SHA384).as_ref().first() < Some(&128) {
         random.take(SALT_BYTES).collect()
     } else {

@@ -23,17 +23,19 @@ use super::rights::Rights;
 use super::sasl::{self, ClientFirst, Exchange};
 use crate::wire::{ErrorCode, SaslHandshakeResponse};
 
+/// What the port knows about the client of one connection.
 pub(super) struct Session<'a> {
     pub(super) address: IpAddr,
     pub(super) connection: ConnectionId,
     pub(super) principal: Principal,
-    /// As the client says in ApiVersions.
+    /// Whether the client has named itself as librdkafka in ApiVersions.
     pub(super) is_librdkafka: bool,
-    /// librdkafka before 2.10 takes two brokers with one address for one. It also keeps brokers that have disappeared.
+    /// Whether the client is librdkafka before 2.10, which takes two brokers with one address for one. It also keeps
+    /// brokers that have disappeared.
     pub(super) merges_brokers: bool,
-    /// When its last AddPartitionsToTxn failed, if no EndTxn has followed.
+    /// The member's progress when the last AddPartitionsToTxn failed, if no EndTxn has followed.
     pub(super) failed_to_add: Option<crate::store::stamping::Progress>,
-    /// It has sent a TxnOffsetCommit.
+    /// Whether the client has sent a TxnOffsetCommit.
     pub(super) has_sent_offsets: bool,
     logins: &'a Logins,
     accounts: watch::Receiver<Arc<Accounts>>,
@@ -42,11 +44,12 @@ pub(super) struct Session<'a> {
     handshake_version: i16,
 }
 
+/// The step of the SASL exchange that comes next.
 enum Step {
     Start,
     Plain,
     ScramFirst(Mechanism),
-    /// With the login that a valid proof establishes.
+    /// The proof, with the login that a valid one establishes.
     ScramFinal(Box<Exchange>, Principal),
     Done,
     Failed,
@@ -58,7 +61,8 @@ impl<'a> Session<'a> {
             User::Anonymous => Principal::default(),
             User::Certificate(name) => Principal::of_certificate(name),
         };
-        let (address, mut accounts) = (client.remote.ip(), logins.subscribe());
+        let address = client.remote.ip();
+        let mut accounts = logins.subscribe();
         accounts.mark_changed();
         Self {
             address,
@@ -76,7 +80,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Returns `None` unless the client has a valid login or needs none.
+    /// Returns the client's current rights, or `None` unless it has a valid login or needs none.
     pub(super) fn rights(&mut self) -> Option<&Rights> {
         if self.accounts.has_changed().unwrap_or(true) {
             let accounts = self.accounts.borrow_and_update();
@@ -89,7 +93,7 @@ impl<'a> Session<'a> {
         self.rights.as_ref().filter(|_| !self.is_logging_in())
     }
 
-    /// After a handshake in version 0, tokens are sent as frames without a header.
+    /// Whether the next frame is a token without a header, as it is after a handshake in version 0.
     pub(super) const fn expects_raw_token(&self) -> bool {
         self.is_logging_in() && self.handshake_version == 0
     }
@@ -106,7 +110,8 @@ impl<'a> Session<'a> {
             (Step::Start, None) => (Step::Failed, ErrorCode::UNSUPPORTED_SASL_MECHANISM),
             _ => (Step::Failed, ErrorCode::ILLEGAL_SASL_STATE),
         };
-        (self.step, self.handshake_version) = (step, version);
+        self.step = step;
+        self.handshake_version = version;
         SaslHandshakeResponse { error_code, mechanisms }
     }
 
@@ -133,7 +138,8 @@ impl<'a> Session<'a> {
 
     async fn plain(&mut self, token: &[u8]) -> Option<String> {
         let (name, password) = sasl::plain(token)?;
-        self.log_in(self.logins.login(self.address, name, password).await.ok()?);
+        let principal = self.logins.login(self.address, name, password).await.ok()?;
+        self.log_in(principal);
         Some(String::new())
     }
 
@@ -156,7 +162,8 @@ impl<'a> Session<'a> {
     }
 
     fn log_in(&mut self, principal: Principal) {
-        (self.principal, self.step) = (principal, Step::Done);
+        self.principal = principal;
+        self.step = Step::Done;
         self.accounts.mark_changed();
     }
 

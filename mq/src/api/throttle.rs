@@ -1,4 +1,6 @@
-//! Holds this member's clients to their quotas.
+//! Limits this member's clients to their quotas.
+//!
+//! The clients that share a quota are one [`Bucket`]. A connection waits for its [`Turn`], and then charges the request.
 //!
 //! Each bucket has a debt in bytes, which shrinks at the quota's rate. A debt of up to one second is free. Beyond that, the
 //! response tells the client how long to pause (KIP-219), and its next request waits that long on any connection.
@@ -15,26 +17,28 @@ use tokio::time::{Instant, sleep_until};
 use crate::wire::{ApiKey, RequestHeader};
 use crate::{Entity, QuotaKey, Quotas};
 
+/// The quotas, and the debts of the clients that have used theirs.
 #[derive(Debug)]
 pub(super) struct Throttle {
     buckets_max: usize,
     has_quotas: AtomicBool,
     quotas: Mutex<Quotas>,
-    /// A new rate starts a new bucket.
+    /// The debt of each bucket. A new rate starts a new bucket.
     buckets: Mutex<BTreeMap<Bucket, Debt>>,
 }
 
 #[derive(Debug)]
 struct Debt {
+    /// When the debt will be paid.
     paid: Instant,
-    /// The requests that wait. Only the first watches the time.
-    line: Arc<tokio::sync::Mutex<()>>,
+    /// The requests that wait, in order. Only the first watches the time.
+    queue: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// Keeps the next request of the bucket waiting. Drop it when this request is charged.
 #[derive(Default)]
 pub(super) struct Turn {
-    _first_in_line: Option<OwnedMutexGuard<()>>,
+    _first_in_queue: Option<OwnedMutexGuard<()>>,
 }
 
 /// The clients that share a quota.
@@ -53,7 +57,7 @@ impl Throttle {
         self.buckets.lock().len()
     }
 
-    /// Also forgets the buckets without debt.
+    /// Replaces the quotas, and forgets the buckets without debt.
     pub(super) fn set_quotas(&self, quotas: Quotas) {
         let now = Instant::now();
         self.has_quotas.store(quotas.iter().next().is_some(), Ordering::Relaxed);
@@ -61,22 +65,25 @@ impl Throttle {
         self.buckets.lock().retain(|_, debt| debt.paid > now);
     }
 
-    /// Returns `None` if no quota applies to the request.
+    /// Returns the bucket of a request, or `None` if no quota applies to it.
     pub(super) fn bucket(&self, user: &[u8], header: &RequestHeader) -> Option<Bucket> {
-        if !self.has_quotas.load(Ordering::Relaxed)
-            || !matches!(header.key, ApiKey::Produce | ApiKey::Fetch | ApiKey::ShareFetch)
-        {
+        let has_byte_rate = matches!(header.key, ApiKey::Produce | ApiKey::Fetch | ApiKey::ShareFetch);
+        if !self.has_quotas.load(Ordering::Relaxed) || !has_byte_rate {
             return None;
         }
+
         let user = String::from_utf8_lossy(if user.is_empty() { b"ANONYMOUS" } else { user });
         let client_id = String::from_utf8_lossy(header.client_id.get(..NAME_BYTES_MAX).unwrap_or(&header.client_id));
-        let (quotas, consumes) = (self.quotas.lock().clone(), header.key != ApiKey::Produce);
+        let quotas = self.quotas.lock().clone();
+        let consumes = header.key != ApiKey::Produce;
         let (key, &bytes_per_second) = quotas.find(&user, &client_id, consumes)?;
         let entity = Entity {
             user: key.entity.user.as_ref().map(|_| user.into()),
             client_id: key.entity.client_id.as_ref().map(|_| client_id.into()),
         };
-        let (own, buckets) = (Bucket { key: QuotaKey { entity, consumes }, bytes_per_second }, self.buckets.lock());
+        let own = Bucket { key: QuotaKey { entity, consumes }, bytes_per_second };
+
+        let buckets = self.buckets.lock();
         // Without room, the clients of a default quota share one bucket.
         let has_room = buckets.len() < self.buckets_max || buckets.contains_key(&own);
         Some(if has_room { own } else { Bucket { key: key.clone(), bytes_per_second } })
@@ -84,24 +91,26 @@ impl Throttle {
 
     /// Waits until the debt is paid, or `applies` says that the quota has changed. Requests pass in order of arrival.
     pub(super) async fn wait(&self, bucket: &Bucket, applies: impl Fn() -> bool) -> Turn {
-        let Some(line) = self.buckets.lock().get(bucket).map(|debt| Arc::clone(&debt.line)) else {
+        let Some(queue) = self.buckets.lock().get(bucket).map(|debt| Arc::clone(&debt.queue)) else {
             return Turn::default();
         };
-        let (first_in_line, mut has_waited) = (line.lock_owned().await, false);
+        let first_in_queue = queue.lock_owned().await;
+        let mut has_waited = false;
         let paid = || self.buckets.lock().get(bucket).map(|debt| debt.paid);
         while let Some(paid) = paid().filter(|paid| Instant::now() + BURST < *paid && applies()) {
             has_waited = true;
             sleep_until((paid - BURST).min(Instant::now() + REFRESH_INTERVAL)).await;
         }
         // Clients within their rate must not wait for each other's uploads.
-        Turn { _first_in_line: has_waited.then_some(first_in_line) }
+        Turn { _first_in_queue: has_waited.then_some(first_in_queue) }
     }
 
-    /// Returns the pause in ms that the client owes now.
+    /// Adds `bytes` to the bucket's debt, and returns the pause in ms that the client owes now.
     pub(super) fn charge(&self, bucket: Bucket, bytes: usize) -> i32 {
         let cost = Duration::from_secs_f64(bytes as f64 / bucket.bytes_per_second as f64);
-        let (now, mut buckets) = (Instant::now(), self.buckets.lock());
-        let debt = buckets.entry(bucket).or_insert_with(|| Debt { paid: now, line: Arc::default() });
+        let now = Instant::now();
+        let mut buckets = self.buckets.lock();
+        let debt = buckets.entry(bucket).or_insert_with(|| Debt { paid: now, queue: Arc::default() });
         debt.paid = debt.paid.max(now) + cost;
         (debt.paid - now).min(WAIT_MAX).saturating_sub(BURST).as_millis() as i32
     }
@@ -110,8 +119,9 @@ impl Throttle {
 /// How often a member with clients reads the quotas.
 pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const NAME_BYTES_MAX: usize = 255;
+/// The debt that needs no pause.
 const BURST: Duration = Duration::from_secs(1);
-/// Bounds a response's pause, and how long a request holds its connection. The debt itself has no bound.
+/// Bounds a response's pause, and how long a request blocks its connection. The debt itself has no bound.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(300);
 
 #[cfg(test)]
@@ -137,7 +147,8 @@ pub(super) mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn more_connections_do_not_raise_the_rate() {
-        let (throttle, began) = (Throttle::new(BUCKETS_MAX), Instant::now());
+        let throttle = Throttle::new(BUCKETS_MAX);
+        let began = Instant::now();
         let bucket = limited(&throttle, 0);
         throttle.charge(bucket.clone(), 401_000);
         let produce = async |_| {
@@ -152,7 +163,8 @@ pub(super) mod tests {
     #[tokio::test(start_paused = true)]
     async fn each_client_keeps_its_rate_and_the_buckets_are_bounded() {
         let throttle = Throttle::new(BUCKETS_MAX);
-        let (bucket, began) = (|id| limited(&throttle, id), Instant::now());
+        let bucket = |id| limited(&throttle, id);
+        let began = Instant::now();
         for _ in 0..10 {
             throttle.charge(bucket(0), 500);
             throttle.wait(&bucket(0), || true).await;

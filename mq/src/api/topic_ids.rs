@@ -26,7 +26,9 @@ impl TopicIds {
     pub(super) fn restore<'a>(&self, name: &str, codes: impl Iterator<Item = &'a mut ErrorCode>) -> u128 {
         let Some(id) = self.0.get(name) else { return 0 };
         if name.starts_with(UNKNOWN) {
-            codes.for_each(|code| *code = ErrorCode::UNKNOWN_TOPIC_ID);
+            for code in codes {
+                *code = ErrorCode::UNKNOWN_TOPIC_ID;
+            }
         }
         *id
     }
@@ -51,11 +53,12 @@ impl KafkaApi {
             return TopicIds::default();
         }
         let found = self.topics_by_id(&topics.iter().map(|(id, _)| *id).collect::<Vec<_>>()).await;
-        let named = topics.into_iter().zip(found).map(|((id, name), found)| {
+        let mut ids = BTreeMap::new();
+        for ((id, name), found) in topics.into_iter().zip(found) {
             *name = found.map_or_else(|_| format!("{UNKNOWN}{id:x}"), |topic| topic.name);
-            (name.clone(), id)
-        });
-        TopicIds(named.collect())
+            ids.insert(name.clone(), id);
+        }
+        TopicIds(ids)
     }
 
     pub(super) async fn topics_by_id(&self, ids: &[u128]) -> Results<TopicDescription> {
@@ -70,38 +73,41 @@ impl KafkaApi {
         found
     }
 
-    /// From version 6 on, DeleteTopics gives a name or an id for each topic.
+    /// Serves DeleteTopics. From version 6 on, it gives a name or an id for each topic.
     pub(super) async fn delete_topics(&self, rights: &Rights, request: DeleteTopicsRequest) -> DeleteTopicsResponse {
-        let (mut names, mut ids, mut failures) = (request.topic_names, Vec::new(), Vec::new());
-        let mut fail = |name, topic_id, code| {
-            failures.push(DeletableTopicResult {
-                name,
-                topic_id,
-                error_code: self.metrics.count(code),
-                error_message: None,
-            })
+        let mut names = request.topic_names;
+        let mut ids = Vec::new();
+        let mut failures = Vec::new();
+        let failure = |name, topic_id, code| DeletableTopicResult {
+            name,
+            topic_id,
+            error_code: self.metrics.count(code),
+            error_message: None,
         };
         for topic in request.topics {
             match (topic.name, topic.topic_id) {
                 (Some(name), 0) => names.push(name),
                 (None, id @ 1..) => ids.push(id),
-                (name, id) => fail(name, id, ErrorCode::INVALID_REQUEST),
+                (name, id) => failures.push(failure(name, id, ErrorCode::INVALID_REQUEST)),
             }
         }
+
         let mut by_name = BTreeMap::new();
         if !ids.is_empty() {
-            for (found, id) in
-                topics_of(self.read(Query::TopicsById(ids.clone())).await, ids.len(), Kind::Admin).into_iter().zip(ids)
-            {
+            let answer = self.read(Query::TopicsById(ids.clone())).await;
+            for (found, id) in topics_of(answer, ids.len(), Kind::Admin).into_iter().zip(ids) {
                 match found.and_then(|topic| Ok(rights.topic(Need::Delete, &topic.name).and(Ok(topic.name))?)) {
-                    Ok(name) => _ = by_name.insert(name, id),
-                    Err(Rejection { code: ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, .. }) => {
-                        fail(None, id, ErrorCode::UNKNOWN_TOPIC_ID)
+                    Ok(name) => {
+                        by_name.insert(name, id);
                     }
-                    Err(Rejection { code, .. }) => fail(None, id, code),
+                    Err(Rejection { code: ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, .. }) => {
+                        failures.push(failure(None, id, ErrorCode::UNKNOWN_TOPIC_ID));
+                    }
+                    Err(Rejection { code, .. }) => failures.push(failure(None, id, code)),
                 }
             }
         }
+
         names.extend(by_name.keys().cloned());
         let mut responses = self.delete_named(rights, names).await;
         for result in &mut responses {
@@ -117,5 +123,7 @@ pub(super) fn unnamed<'a>(topics: impl Iterator<Item = (u128, &'a mut String)>) 
     topics.filter(|(id, _)| *id != 0).collect()
 }
 
+/// Starts the name that stands for an unknown id. No topic's name can contain it.
 const UNKNOWN: char = '#';
+/// How long a request waits for the leader to confirm that an id is unknown.
 const CONFIRM_WAIT_MAX: Duration = Duration::from_millis(300);

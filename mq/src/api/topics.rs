@@ -1,11 +1,13 @@
-//! Metadata, CreateTopics and DeleteTopics.
+//! Metadata, CreateTopics and DeleteTopics, and the lookup of topics for the other handlers.
+//!
+//! The topics are in group 0. `topic_ids.rs` resolves the ids in DeleteTopics, and `brokers.rs` chooses the leaders.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use triune_transport::GroupId;
 
 use super::brokers::Brokers;
-use super::errors::{Kind, Rejection, Results, lookup_name, merge, topics_of};
+use super::errors::{Kind, Rejection, Results, lookup_name, merge, passed, topics_of};
 use super::frames::Closed;
 use super::replicas::Replicas;
 use super::rights::{Need, Rights};
@@ -28,12 +30,14 @@ impl KafkaApi {
     ) -> Result<MetadataResponse, Closed> {
         // If the leader answers, this also brings the local replica up to date.
         let brokers = self.brokers().await.ok_or(Closed::NoCluster)?;
+
         // librdkafka looks for a new coordinator for a transaction's offsets only while it still knows the old one.
         // Requests without topics get only the living brokers, because administrative clients go on to ask each of them.
         let keeps_dead = is_librdkafka && request.topics.as_ref().is_some_and(|topics| !topics.is_empty());
-        // It sends such a request itself when its new coordinator is a broker that it does not know yet.
+        // librdkafka asks with an empty list of topics when its new coordinator is a broker that it does not know yet.
         let keeps_removed = keeps_dead || (is_librdkafka && request.topics.is_some() && brokers.all.len() > 1);
         let removed = if keeps_removed && !merges_brokers { self.removed_brokers(&brokers).await } else { Vec::new() };
+
         let describe = |topic: &TopicDescription| MetadataResponseTopic {
             topic_authorized_operations: if request.include_topic_authorized_operations {
                 rights.topic_operations(&topic.name)
@@ -48,6 +52,7 @@ impl KafkaApi {
             topic_id,
             ..Default::default()
         };
+
         // Version 0 has no null, and uses the empty list for "all topics".
         let topics = match request.topics.filter(|topics| version > 0 || !topics.is_empty()) {
             None => self.all_topics(rights).await?.iter().map(describe).collect(),
@@ -60,7 +65,7 @@ impl KafkaApi {
             }
             Some(topics) => {
                 let names = distinct(topics.into_iter().filter_map(|topic| topic.name));
-                let found = self.find_topics(rights, &names, request.allow_auto_topic_creation).await;
+                let found = self.find_or_create_topics(rights, &names, request.allow_auto_topic_creation).await;
                 let topics = names.into_iter().zip(found).map(|(name, found)| match found {
                     Ok(topic) => describe(&topic),
                     Err(rejection) => failed(Some(name), 0, rejection.code),
@@ -68,6 +73,7 @@ impl KafkaApi {
                 topics.collect()
             }
         };
+
         Ok(MetadataResponse {
             controller_id: brokers.preferred.node_id,
             cluster_id: Some(brokers.cluster_id),
@@ -85,20 +91,17 @@ impl KafkaApi {
     pub(super) async fn create_topics(&self, rights: &Rights, request: CreateTopicsRequest) -> CreateTopicsResponse {
         let mut by_name = BTreeMap::new();
         for topic in &request.topics {
-            let twice = || Err(Rejection::new(ErrorCode::INVALID_REQUEST, "the request names this topic twice"));
-            by_name
-                .entry(&topic.name)
-                .and_modify(|found| *found = twice())
-                .or_insert_with(|| validate(rights, topic, self.majority()));
+            let checked = if by_name.contains_key(&topic.name) {
+                Err(Rejection::new(ErrorCode::INVALID_REQUEST, "the request names this topic twice"))
+            } else {
+                validate(rights, topic, self.majority())
+            };
+            by_name.insert(topic.name.clone(), checked);
         }
-        let (mut names, mut checks, mut valid) = (Vec::new(), Vec::new(), Vec::new());
-        for (name, topic) in by_name {
-            names.push(name.clone());
-            checks.push(match topic {
-                Ok(new) => self.admin_api().check_new_topic(&new.settings).await.map(|()| valid.push(new)),
-                Err(rejection) => Err(rejection),
-            });
-        }
+        let (names, mut topics): (Vec<_>, Vec<_>) = by_name.into_iter().unzip();
+        self.check_tiered_topics(&mut topics).await;
+        let (checks, valid) = passed(topics);
+
         let answer = if request.validate_only {
             self.read(Query::ValidateTopics(valid)).await
         } else {
@@ -106,6 +109,7 @@ impl KafkaApi {
         };
         let mut results: Vec<_> = merge(checks, topics_of(answer, names.len(), Kind::Admin)).collect();
         self.prefer_already_exists(&names, &mut results).await;
+
         let topics = names.into_iter().zip(results).map(|(name, result)| match result {
             Ok(topic) => CreatableTopicResult {
                 name,
@@ -128,27 +132,35 @@ impl KafkaApi {
         CreateTopicsResponse { throttle_time_ms: 0, topics: topics.collect() }
     }
 
-    /// Programs create their topics at each start, and ignore only this error.
+    /// Replaces "invalid settings" by "already exists" for the topics that do exist. Programs create their topics at each
+    /// start, and ignore only that error.
     async fn prefer_already_exists(&self, names: &[String], results: &mut Results<TopicDescription>) {
         let is_invalid =
             |result: &Result<_, Rejection>| result.as_ref().is_err_and(|it| it.code == ErrorCode::INVALID_CONFIG);
         let invalid = names.iter().zip(results).filter(|(_, result)| is_invalid(result));
         let (names, slots): (Vec<_>, Vec<_>) = invalid.map(|(name, slot)| (name.clone(), slot)).unzip();
         if !names.is_empty() {
-            let found = self.find_topics(&Rights::All, &names, false).await;
-            let existing = slots.into_iter().zip(found).filter(|(_, found)| found.is_ok());
-            existing.for_each(|(slot, _)| *slot = Err(QueueError::TopicExists.into()));
+            let found = self.find_topics(&Rights::All, &names).await;
+            for (slot, found) in slots.into_iter().zip(found) {
+                if found.is_ok() {
+                    *slot = Err(QueueError::TopicExists.into());
+                }
+            }
         }
     }
 
     pub(super) async fn delete_named(&self, rights: &Rights, names: Vec<String>) -> Vec<DeletableTopicResult> {
         let names = distinct(names);
-        let mut allowed: Vec<String> = Vec::new();
-        let mut check = |name| rights.topic(Need::Delete, name).map(|()| allowed.push(lookup_name(name).into()));
-        let checks = names.iter().map(|name| Ok(check(name)?)).collect();
+        let check = |name: &String| -> Result<String, Rejection> {
+            rights.topic(Need::Delete, name)?;
+            Ok(lookup_name(name).into())
+        };
+        let (checks, allowed) = passed(names.iter().map(check).collect());
+
         let mut deleted = Vec::new();
         for part in allowed.chunks(DELETIONS_PER_ENTRY) {
-            deleted.extend(topics_of(self.write(Op::DeleteTopics(part.to_vec())).await, part.len(), Kind::Admin));
+            let answer = self.write(Op::DeleteTopics(part.to_vec())).await;
+            deleted.extend(topics_of(answer, part.len(), Kind::Admin));
         }
         let results = merge(checks, deleted);
         let responses = names.into_iter().zip(results).map(|(name, result)| {
@@ -159,7 +171,12 @@ impl KafkaApi {
     }
 
     /// Looks topics up locally. It takes a quorum to say that one does not exist, because this replica may lag.
-    pub(super) async fn find_topics(
+    pub(super) async fn find_topics(&self, rights: &Rights, names: &[String]) -> Results<TopicDescription> {
+        self.find_or_create_topics(rights, names, false).await
+    }
+
+    /// Like [`Self::find_topics`]. With `create`, it creates the missing topics, if this member's settings allow that.
+    async fn find_or_create_topics(
         &self,
         rights: &Rights,
         names: &[String],
@@ -167,7 +184,8 @@ impl KafkaApi {
     ) -> Results<TopicDescription> {
         let query = |names: &[String]| Query::Topics(Some(names.to_vec()));
         let mut results = topics_of(self.read_local(query(names)).await, names.len(), Kind::Metadata);
-        let (mut missing, mut slots) = (Vec::new(), Vec::new());
+        let mut missing = Vec::new();
+        let mut slots = Vec::new();
         for (name, result) in names.iter().zip(&mut results) {
             if let Err(code) = rights.topic(Need::Describe, name) {
                 *result = Err(code.into());
@@ -178,30 +196,34 @@ impl KafkaApi {
                 slots.push(result);
             }
         }
+
         if missing.is_empty() {
             return results;
         }
         let found = if create && self.settings.auto_create_topics {
-            let mut new = Vec::new();
-            let checks = missing.iter().map(|name| {
+            let to_new = |name: &String| -> Result<NewTopic, Rejection> {
                 rights.topic(Need::Create, name)?;
-                new.push(NewTopic::new(name, DEFAULT));
-                Ok(())
-            });
-            let checks = checks.collect();
-            let created =
-                merge(checks, topics_of(self.write(Op::CreateTopics(new)).await, missing.len(), Kind::Metadata));
+                Ok(NewTopic::new(name, DEFAULT))
+            };
+            let (checks, new) = passed(missing.iter().map(to_new).collect());
+            let answer = self.write(Op::CreateTopics(new)).await;
+            let created = merge(checks, topics_of(answer, missing.len(), Kind::Metadata));
             // Another client may have created a topic first.
             let found = topics_of(self.read_local(query(&missing)).await, missing.len(), Kind::Metadata);
             found.into_iter().zip(created).map(|(found, created)| found.or(created)).collect()
         } else {
             topics_of(self.read(query(&missing)).await, missing.len(), Kind::Metadata)
         };
-        slots.into_iter().zip(found).for_each(|(slot, found)| *slot = found);
+        for (slot, found) in slots.into_iter().zip(found) {
+            *slot = found;
+        }
         results
     }
 
-    /// The response has no place for an error here, and an empty list would tell clients that their topics are gone.
+    /// Lists the topics that the user may describe.
+    ///
+    /// A failure closes the connection. Metadata has no place for that error, and an empty list would tell clients that
+    /// their topics are gone.
     pub(super) async fn all_topics(&self, rights: &Rights) -> Result<Vec<TopicDescription>, Closed> {
         match self.read_local(Query::Topics(None)).await.map_err(Closed::Refused)? {
             QueueReply::Topics(topics) => Ok(topics
@@ -220,7 +242,8 @@ pub(super) fn distinct(names: impl IntoIterator<Item = String>) -> Vec<String> {
     names.into_iter().filter(|name| seen.insert(name.clone())).collect()
 }
 
-/// The leader epoch stays -1. Clients use it to detect truncation, and records that were served are never truncated.
+/// Describes a topic for Metadata. The leader epoch stays -1: clients use it to detect truncation, and records that
+/// were served are never truncated.
 pub(super) fn describe(topic: &TopicDescription, brokers: &Brokers) -> MetadataResponseTopic {
     let partitions = (0..topic.partitions).map(|partition_index| {
         let Replicas { leader, mut running, offline } =
@@ -245,18 +268,20 @@ pub(super) fn describe(topic: &TopicDescription, brokers: &Brokers) -> MetadataR
     }
 }
 
-/// The cluster places the partitions itself, so any replication factor and any choice of brokers is accepted.
+/// Checks one topic of CreateTopics. The cluster places the partitions itself, so any replication factor and any choice
+/// of brokers is accepted.
 fn validate(rights: &Rights, topic: &CreatableTopic, majority: usize) -> Result<NewTopic, Rejection> {
     rights.topic(Need::Create, &topic.name)?;
     check_topic_name(&topic.name)?;
     let settings = configs::parse(&topic.configs, majority)?;
     if let Some(target) = settings.delay_target() {
-        // Its creator chooses where its records go, so the right to create a name must not be enough to read them.
+        // The creator of a delay topic chooses where its records go, so the right to create must not be enough.
         rights.topic(Need::Read, &topic.name).and(rights.topic(Need::Write, target))?;
     }
     if settings.overrides(Setting::DelayTarget) && settings.delay_target().is_none() {
         return Err(QueueError::NoDelayTarget.into());
     }
+
     let replicas = i32::from(topic.replication_factor);
     if replicas < 1 && replicas != DEFAULT {
         return Err(ErrorCode::INVALID_REPLICATION_FACTOR.into());
@@ -277,7 +302,7 @@ fn validate(rights: &Rights, topic: &CreatableTopic, majority: usize) -> Result<
     })
 }
 
-/// Leaves a number to the broker.
+/// The value with which a client leaves a number to the broker.
 const DEFAULT: i32 = -1;
-/// Each deleted topic visits every consumer group, and the log waits meanwhile.
+/// The most topics that one entry deletes. Each visits every consumer group, and the log waits meanwhile.
 const DELETIONS_PER_ENTRY: usize = 32;

@@ -1,4 +1,6 @@
 //! The requests of transactional producers, and those that describe them. The rules are in [`crate::transaction`].
+//!
+//! A transaction's coordinator is the global group that its id hashes to. `branches.rs` writes to the other groups.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,31 +26,26 @@ use crate::wire::{
     TxnOffsetCommitResponseTopic, TxnPartitionsResponse,
 };
 
-/// The requests of transactional producers, and those that describe them.
-#[derive(Clone, Copy)]
-pub(super) struct TransactionApi<'a> {
-    pub(super) kafka: &'a KafkaApi,
-}
-
-impl TransactionApi<'_> {
+impl KafkaApi {
     pub(super) async fn init_transactions(
-        self,
+        &self,
         rights: &Rights,
         request: InitProducerIdRequest,
         version: i16,
     ) -> InitProducerIdResponse {
         let InitProducerIdRequest { transactional_id, transaction_timeout_ms: timeout_ms, producer_id, producer_epoch } =
             request;
-        // The coordinator refuses 0, after the rights are checked.
-        let is_allowed = timeout_ms.unsigned_abs() <= self.kafka.settings.transaction_timeout_ms_max;
+        // A timeout above the limit becomes 0, which the coordinator refuses. So the rights are checked first.
+        let is_allowed = timeout_ms.unsigned_abs() <= self.settings.transaction_timeout_ms_max;
         let timeout_ms = if is_allowed { timeout_ms } else { 0 };
         let op = op(transactional_id.unwrap_or_default(), producer_id, producer_epoch, Action::Init { timeout_ms });
-        let (error_code, next) = self.code_and_producer(&self.change_transaction(rights, op).await, version >= 4);
+        let answer = self.change_transaction(rights, op).await;
+        let (error_code, next) = self.code_and_producer(&answer, version >= 4);
         InitProducerIdResponse { throttle_time_ms: 0, error_code, producer_id: next.id, producer_epoch: next.epoch }
     }
 
     pub(super) async fn add_partitions_to_txn(
-        self,
+        &self,
         rights: &Rights,
         request: AddPartitionsToTxnRequest,
         version: i16,
@@ -69,7 +66,7 @@ impl TransactionApi<'_> {
     }
 
     pub(super) async fn add_offsets_to_txn(
-        self,
+        &self,
         rights: &Rights,
         request: AddOffsetsToTxnRequest,
         version: i16,
@@ -80,22 +77,23 @@ impl TransactionApi<'_> {
             request.producer_epoch,
             Action::AddConsumerGroup(request.group_id),
         );
-        let (error_code, _) = self.code_and_producer(&self.change_transaction(rights, op).await, version >= 2);
+        let answer = self.change_transaction(rights, op).await;
+        let (error_code, _) = self.code_and_producer(&answer, version >= 2);
         AddOffsetsToTxnResponse { throttle_time_ms: 0, error_code }
     }
 
-    /// With `redirects`, the client may have come here for a [removed broker](Self::removed_brokers).
+    /// Commits offsets in a transaction. With `redirects`, the client may have come here for a
+    /// [removed broker](Self::removed_brokers), and is told to look for the coordinator.
     pub(super) async fn txn_offset_commit(
-        self,
+        &self,
         rights: &Rights,
         mut request: TxnOffsetCommitRequest,
         version: i16,
         redirects: bool,
     ) -> TxnOffsetCommitResponse {
-        let ids =
-            self.kafka.name_topics(unnamed(request.topics.iter_mut().map(|it| (it.topic_id, &mut it.name)))).await;
+        let ids = self.name_topics(unnamed(request.topics.iter_mut().map(|it| (it.topic_id, &mut it.name)))).await;
         let mut commit = to_commit(request.clone());
-        let denied = self.kafka.consumer_group_api().take_denied(rights, &mut commit);
+        let denied = self.take_denied(rights, &mut commit);
         let action = Action::CommitOffsets(commit.clone());
         let op = op(request.transactional_id, request.producer_id, request.producer_epoch, action);
         let answer = if redirects {
@@ -107,6 +105,7 @@ impl TransactionApi<'_> {
             TransactionReply::Partitions(topics) => topics,
             other => commit.results(|_, _| self.code_and_producer(&other, false).0),
         };
+
         // Version 6 added this error (KIP-1319).
         for result in topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
             if version < 6 && result.error_code == ErrorCode::STALE_MEMBER_EPOCH {
@@ -123,10 +122,12 @@ impl TransactionApi<'_> {
         TxnOffsetCommitResponse { throttle_time_ms: 0, topics: topics.collect() }
     }
 
+    /// Commits or aborts a transaction. With `may_cancel`, an abort also succeeds if no transaction is open.
+    ///
     /// librdkafka aborts even if it could not add a partition, and gives up for good if that fails. Other clients abort
-    /// after a commit with an unknown outcome, and must not be told that this worked. `may_cancel` rules that out.
+    /// after a commit with an unknown outcome, and must not be told that this worked.
     pub(super) async fn end_txn(
-        self,
+        &self,
         rights: &Rights,
         request: EndTxnRequest,
         version: i16,
@@ -136,45 +137,47 @@ impl TransactionApi<'_> {
         let v2 = version >= 5;
         let action = if may_cancel && !commit && !v2 { Action::Cancel } else { Action::End { commit } };
         let op = Op { v2, ..op(transactional_id, producer_id, producer_epoch, action) };
-        let (error_code, next) = self.code_and_producer(&self.change_transaction(rights, op).await, version >= 2);
+        let answer = self.change_transaction(rights, op).await;
+        let (error_code, next) = self.code_and_producer(&answer, version >= 2);
         EndTxnResponse { throttle_time_ms: 0, error_code, producer_id: next.id, producer_epoch: next.epoch }
     }
 
     pub(super) async fn describe_transactions(
-        self,
+        &self,
         rights: &Rights,
         request: DescribeTransactionsRequest,
     ) -> DescribeTransactionsResponse {
         let failed =
             |transactional_id, error_code| DescribedTransaction { transactional_id, error_code, ..Default::default() };
         let ids = distinct(request.transactional_ids);
-        let ids_in = |group| ids.iter().filter(|id| self.kafka.group_of_name(id) == group).cloned().collect();
+        let ids_in = |group| ids.iter().filter(|id| self.group_of_name(id) == group).cloned().collect();
         let mut transaction_states = match self.read_transactions(|group| Query::Describe(ids_in(group))).await {
             TransactionReply::Described(states) => states,
             other => ids.into_iter().map(|id| failed(id, self.code_and_producer(&other, true).0)).collect(),
         };
-        let day_offset_ms = self.kafka.bridge.clock.now().day_offset_ms;
+        // The coordinator keeps log time, and clients expect the time of day.
+        let day_offset_ms = self.bridge.clock.now().day_offset_ms;
         for state in &mut transaction_states {
             if state.transaction_start_time_ms > 0 {
                 state.transaction_start_time_ms += day_offset_ms;
             }
             match rights.transactional_id(Need::Describe, &state.transactional_id) {
                 Ok(()) => state.topics.retain(|topic| rights.topic(Need::Describe, &topic.name).is_ok()),
-                Err(code) => *state = failed(state.transactional_id.clone(), self.kafka.metrics.count(code)),
+                Err(code) => *state = failed(state.transactional_id.clone(), self.metrics.count(code)),
             }
         }
         DescribeTransactionsResponse { throttle_time_ms: 0, transaction_states }
     }
 
     pub(super) async fn list_transactions(
-        self,
+        &self,
         rights: &Rights,
         request: ListTransactionsRequest,
     ) -> ListTransactionsResponse {
-        let now_ms = self.kafka.bridge.clock.now().log_ms.cast_signed();
+        let now_ms = self.bridge.clock.now().log_ms.cast_signed();
         let before_ms = if request.duration_filter < 0 { i64::MAX } else { now_ms - request.duration_filter };
         let mut transaction_states = match self.read_transactions(|_| Query::List(before_ms)).await {
-            TransactionReply::Listed(states) if self.kafka.answers_lists().await => states,
+            TransactionReply::Listed(states) if self.answers_lists().await => states,
             TransactionReply::Listed(_) => Vec::new(),
             other => {
                 return ListTransactionsResponse {
@@ -183,8 +186,9 @@ impl TransactionApi<'_> {
                 };
             }
         };
-        let (states, producers) =
-            (BTreeSet::from_iter(request.state_filters), BTreeSet::from_iter(request.producer_id_filters));
+
+        let states = BTreeSet::from_iter(request.state_filters);
+        let producers = BTreeSet::from_iter(request.producer_id_filters);
         transaction_states.retain(|found| {
             (states.is_empty() || states.contains(&found.transaction_state))
                 && (producers.is_empty() || producers.contains(&found.producer_id))
@@ -201,16 +205,17 @@ impl TransactionApi<'_> {
     }
 
     pub(super) async fn describe_producers(
-        self,
+        &self,
         rights: &Rights,
         request: DescribeProducersRequest,
     ) -> DescribeProducersResponse {
         let failed = |partition_index, code| PartitionProducers {
             partition_index,
-            error_code: self.kafka.metrics.count(code),
+            error_code: self.metrics.count(code),
             ..Default::default()
         };
-        let (mut wanted, mut topics) = (BTreeMap::<_, BTreeSet<_>>::new(), Vec::new());
+        let mut wanted = BTreeMap::<_, BTreeSet<_>>::new();
+        let mut topics = Vec::new();
         for TopicPartitions { name, partitions } in request.topics {
             let is_valid = check_topic_name(&name).or(Err(ErrorCode::INVALID_TOPIC_EXCEPTION));
             if let Err(code) = is_valid.and_then(|()| rights.topic(Need::Read, &name)) {
@@ -220,9 +225,10 @@ impl TransactionApi<'_> {
                 wanted.entry(name).or_default().extend(partitions);
             }
         }
+
         let items = wanted.iter().flat_map(|(name, indexes)| indexes.iter().map(move |index| (name.clone(), *index)));
         let read = |group, items| self.read_producers(group, items);
-        let mut results = self.kafka.scatter(items.collect(), |it| (&it.0, it.1), read).await.into_iter();
+        let mut results = self.scatter(items.collect(), |it| (&it.0, it.1), read).await.into_iter();
         for (name, indexes) in wanted {
             let found = indexes.into_iter().zip(&mut results);
             let partitions = found.map(|(index, result)| result.unwrap_or_else(|error| failed(index, error.code)));
@@ -231,20 +237,21 @@ impl TransactionApi<'_> {
         DescribeProducersResponse { throttle_time_ms: 0, topics }
     }
 
-    /// The partitions must be distinct.
-    async fn read_producers(self, group: GroupId, partitions: Vec<(String, i32)>) -> Results<PartitionProducers> {
+    /// Describes the producers of `partitions`, which must be distinct.
+    async fn read_producers(&self, group: GroupId, partitions: Vec<(String, i32)>) -> Results<PartitionProducers> {
         let query = mq::Query::Producers(by_topic(&partitions, |it| (&it.0, it.1)));
-        match self.kafka.call_in(group, Call::read::<MqStore>(query, true), LEADER_WAIT_MAX).await {
+        match self.call_in(group, Call::read::<MqStore>(query, true), LEADER_WAIT_MAX).await {
             Ok(mq::QueueReply::Producers(topics)) => topics.into_iter().flat_map(|it| it.partitions).map(Ok).collect(),
             Ok(other) => unexpected(&other),
             Err(refusal) => all_refused(partitions.len(), &refusal, Kind::Read),
         }
     }
 
-    async fn change_transaction(self, rights: &Rights, op: Op) -> TransactionReply {
+    /// Checks the rights to the transactional id, and to the consumer group if `op` names one. Then logs `op`.
+    async fn change_transaction(&self, rights: &Rights, op: Op) -> TransactionReply {
         let group = match &op.action {
             Action::AddConsumerGroup(group_id) | Action::CommitOffsets(OffsetCommitRequest { group_id, .. }) => {
-                rights.group(Need::Read, group_id)
+                rights.consumer_group(Need::Read, group_id)
             }
             _ => Ok(()),
         };
@@ -254,19 +261,19 @@ impl TransactionApi<'_> {
         }
     }
 
-    async fn read_transactions(self, query: impl Fn(GroupId) -> Query) -> TransactionReply {
-        transaction_answer(self.kafka.read_all(|group| mq::Query::Transaction(query(group))).await)
+    async fn read_transactions(&self, query: impl Fn(GroupId) -> Query) -> TransactionReply {
+        transaction_answer(self.read_all(|group| mq::Query::Transaction(query(group))).await)
     }
 
-    /// Versions from before KIP-588 do not know PRODUCER_FENCED.
-    fn code_and_producer(self, answer: &TransactionReply, knows_fenced: bool) -> (ErrorCode, Producer) {
+    /// Unpacks a reply, and counts its error. Versions from before KIP-588 do not know PRODUCER_FENCED.
+    fn code_and_producer(&self, answer: &TransactionReply, knows_fenced: bool) -> (ErrorCode, Producer) {
         let code = match answer {
             TransactionReply::Producer(producer) => return (ErrorCode::NONE, *producer),
             TransactionReply::Failed(ErrorCode::PRODUCER_FENCED) if !knows_fenced => ErrorCode::INVALID_PRODUCER_EPOCH,
             TransactionReply::Failed(code) => *code,
             other => unexpected(other),
         };
-        (self.kafka.metrics.count(code), Producer::default())
+        (self.metrics.count(code), Producer::default())
     }
 }
 

@@ -7,11 +7,10 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use triune_listener::login::Mechanism;
-use triune_member::api::Refusal;
 use triune_member::users::{Accounts, Password, Principal, User};
 
+use super::KafkaApi;
 use super::acls::role_of;
-use super::configs::AdminApi;
 use super::errors::{Kind, Rejection, code_of};
 use super::rights::{Need, Rights};
 use super::sasl::verifier;
@@ -25,15 +24,15 @@ use crate::wire::{
 /// The number of a mechanism, and the new credential or `None` to delete it.
 type Change<'a> = (i8, Option<&'a ScramCredentialUpsertion>);
 
-impl AdminApi<'_> {
+impl KafkaApi {
     pub(super) async fn describe_credentials(
-        self,
+        &self,
         rights: &Rights,
         request: DescribeUserScramCredentialsRequest,
     ) -> DescribeUserScramCredentialsResponse {
         let read = async {
             rights.cluster(Need::Describe)?;
-            self.kafka.logins.read().await.map_err(|refusal| code_of(&refusal, Kind::Admin))
+            self.logins.read().await.map_err(|refusal| code_of(&refusal, Kind::Admin))
         };
         let mut response = DescribeUserScramCredentialsResponse::default();
         let names = distinct(request.users.into_iter().flatten().map(|user| user.name));
@@ -43,46 +42,43 @@ impl AdminApi<'_> {
                 response.results.extend(all.filter(|user| user.error_code == ErrorCode::NONE));
             }
             Ok((_, accounts)) => response.results.extend(names.into_iter().map(|name| describe(&accounts, name))),
-            Err(code) => response.error_code = self.kafka.metrics.count(code),
+            Err(code) => response.error_code = self.metrics.count(code),
         }
         response
     }
 
     pub(super) async fn alter_credentials(
-        self,
+        &self,
         rights: &Rights,
         by: &Principal,
         request: AlterUserScramCredentialsRequest,
     ) -> AlterUserScramCredentialsResponse {
         let mut by_user = BTreeMap::<_, Vec<Change<'_>>>::new();
-        request.deletions.iter().for_each(|old| by_user.entry(&old.name).or_default().push((old.mechanism, None)));
-        request
-            .upsertions
-            .iter()
-            .for_each(|new| by_user.entry(&new.name).or_default().push((new.mechanism, Some(new))));
+        for old in &request.deletions {
+            by_user.entry(&old.name).or_default().push((old.mechanism, None));
+        }
+        for new in &request.upsertions {
+            by_user.entry(&new.name).or_default().push((new.mechanism, Some(new)));
+        }
+
         let mut results = Vec::new();
         for (name, changes) in by_user {
             let edit = |user: &mut User| {
                 // As in Kafka, the ACLs of a deleted user apply to a new one with its name.
-                let has_acls = user.revision == 0 && self.kafka.logins.accounts().role(&role_of(name)).is_some();
-                user.roles.extend(has_acls.then(|| role_of(name)));
+                let has_acls = user.revision == 0 && self.logins.accounts().role(&role_of(name)).is_some();
+                if has_acls {
+                    user.roles.push(role_of(name));
+                }
                 Ok(alter(&mut user.passwords, &changes)?)
             };
             let edited = match rights.cluster(Need::Alter) {
-                Ok(()) => self.kafka.logins.edit_user(by, name, edit).await,
+                Ok(()) => self.logins.edit_user(by, name, edit).await,
                 Err(code) => Err(Rejection::from(code)),
             };
-            let (code, error_message) = edited.err().map(|error| (error.code, error.message)).unzip();
-            let error_code = self.kafka.metrics.count(code.unwrap_or_default());
+            let (error_code, error_message) = self.outcome(edited);
             results.push(AlterUserScramCredentialsResult { user: name.clone(), error_code, error_message });
         }
         AlterUserScramCredentialsResponse { throttle_time_ms: 0, results }
-    }
-}
-
-impl From<Refusal> for Rejection {
-    fn from(refusal: Refusal) -> Self {
-        Self::refused(&refusal, Kind::Admin)
     }
 }
 
@@ -96,6 +92,7 @@ fn describe(accounts: &Accounts, user: String) -> DescribeUserScramCredentialsRe
     DescribeUserScramCredentialsResult { user, error_code, error_message: None, credential_infos }
 }
 
+/// Applies the changes of one user to that user's passwords.
 fn alter(passwords: &mut Vec<Password>, changes: &[Change<'_>]) -> Result<(), ErrorCode> {
     let before = passwords.clone();
     let has = |password: &Password, mechanism| verifier(std::slice::from_ref(password), mechanism).is_some();
@@ -117,19 +114,24 @@ fn alter(passwords: &mut Vec<Password>, changes: &[Change<'_>]) -> Result<(), Er
     Ok(())
 }
 
+/// Returns `None` if the credential is unacceptable.
 fn to_password(mechanism: Mechanism, new: &ScramCredentialUpsertion) -> Option<Password> {
     let valid = !new.name.is_empty()
         && ITERATIONS.contains(&new.iterations)
         && SALT_BYTES.contains(&new.salt.len())
         && new.salted_password.len() == mechanism.hmac().digest_algorithm().output_len();
-    let scram = valid.then(|| mechanism.verifier(&new.salted_password, &new.salt, new.iterations.cast_unsigned()))?;
+    if !valid {
+        return None;
+    }
+    let scram = mechanism.verifier(&new.salted_password, &new.salt, new.iterations.cast_unsigned());
     Some(match mechanism {
         Mechanism::Sha256 => Password { scram_sha256: Some(scram), ..Password::default() },
         Mechanism::Sha512 => Password { scram_sha512: Some(scram), ..Password::default() },
     })
 }
 
+/// The mechanisms, by their numbers in the protocol.
 const MECHANISMS: [(i8, Mechanism); 2] = [(1, Mechanism::Sha256), (2, Mechanism::Sha512)];
-/// Kafka's bounds.
+/// The iterations that Kafka accepts.
 const ITERATIONS: RangeInclusive<i32> = 4_096..=16_384;
 const SALT_BYTES: RangeInclusive<usize> = 1..=1_024;

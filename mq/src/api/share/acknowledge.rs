@@ -1,4 +1,7 @@
 //! ShareAcknowledge, the acknowledgements in a ShareFetch, and the end of a session.
+//!
+//! To *settle* is to log the acknowledgements in their partition's group, which ends the records' locks. A record that
+//! has failed for good goes to the dead-letter topic. What one entry could not finish comes back as the *rest*.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,8 +14,9 @@ use triune_transport::GroupId;
 use super::super::errors::{Kind, Rejection, Results, all_refused};
 use super::super::rights::{Need, Rights};
 use super::super::unexpected;
-use super::ShareApi;
+use super::Freshness;
 use super::sessions::{CLOSE, Change, Consumer, Name, OPEN};
+use crate::api::KafkaApi;
 use crate::api::session::ConnectionId;
 use crate::share::{Ack, Copies, Op, Partition, Rest, Rules, Settle, Settlement, ShareReply};
 use crate::store::{self as mq, ShareQuery};
@@ -22,6 +26,13 @@ use crate::wire::{
     ShareTopic,
 };
 use crate::{QueueError, TopicDescription};
+
+/// Whether a consumer's session goes on after a settlement. The end of a session releases its remaining locks.
+#[derive(Clone, Copy, PartialEq)]
+enum SessionState {
+    Open,
+    Ended,
+}
 
 /// The topics of one request by their ids.
 pub(super) struct Topics(BTreeMap<u128, Result<TopicDescription, ErrorCode>>);
@@ -41,23 +52,28 @@ impl Topics {
     }
 }
 
-impl ShareApi<'_> {
+impl KafkaApi {
     pub(in crate::api) async fn share_acknowledge(
-        self,
+        &self,
         rights: &Rights,
         request: ShareAcknowledgeRequest,
     ) -> ShareAcknowledgeResponse {
         self.try_share_acknowledge(rights, request).await.unwrap_or_else(|code| ShareAcknowledgeResponse {
-            error_code: self.kafka.metrics.count(code),
+            error_code: self.metrics.count(code),
             error_message: Some(code.to_string()),
             ..Default::default()
         })
     }
 
     /// Ends the share sessions of a connection that has closed. A lock that is not released in time ends by itself.
-    pub(in crate::api) async fn close_share_sessions(self, connection: ConnectionId) {
-        let names = self.kafka.share_sessions.of_connection(connection).into_iter();
-        let consumers: Vec<_> = names.filter_map(|name| self.kafka.share_sessions.close(name)).collect();
+    pub(in crate::api) async fn close_share_sessions(&self, connection: ConnectionId) {
+        let names = self.share_sessions.of_connection(connection);
+        let mut consumers = Vec::new();
+        for name in names {
+            if let Some(consumer) = self.share_sessions.close(name) {
+                consumers.push(consumer);
+            }
+        }
         let release = async {
             for consumer in &consumers {
                 self.release_locks(consumer).await;
@@ -66,23 +82,24 @@ impl ShareApi<'_> {
         _ = timeout(RELEASE_WAIT_MAX, release).await;
     }
 
-    pub(super) async fn close_share_session(self, name: Name) {
-        if let Some(consumer) = self.kafka.share_sessions.close(name) {
+    pub(super) async fn close_share_session(&self, name: Name) {
+        if let Some(consumer) = self.share_sessions.close(name) {
             self.release_locks(&consumer).await;
         }
     }
 
-    pub(super) async fn share_topics(self, ids: impl Iterator<Item = u128>) -> Topics {
+    /// Looks up the topics with these ids, which may repeat.
+    pub(super) async fn share_topics(&self, ids: impl Iterator<Item = u128>) -> Topics {
         let mut ids: Vec<_> = ids.collect();
         ids.sort_unstable();
         ids.dedup();
-        let found = self.kafka.topics_by_id(&ids).await.into_iter().map(|it| it.or(Err(ErrorCode::UNKNOWN_TOPIC_ID)));
+        let found = self.topics_by_id(&ids).await.into_iter().map(|it| it.or(Err(ErrorCode::UNKNOWN_TOPIC_ID)));
         Topics(ids.into_iter().zip(found).collect())
     }
 
-    /// Returns a result for each partition that has acknowledgements.
+    /// Settles the acknowledgements in `topics`, and returns a result for each partition that has any.
     pub(super) async fn acknowledge(
-        self,
+        &self,
         consumer: &Consumer,
         group_of: impl Fn(Partition) -> Result<GroupId, ErrorCode>,
         topics: Vec<ShareTopic>,
@@ -93,47 +110,54 @@ impl ShareApi<'_> {
                 batches.entry((topic_id, it.partition_index)).or_default().extend(it.acknowledgement_batches);
             }
         }
-        let (mut results, mut parts) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
+        let mut results = BTreeMap::new();
+        let mut parts = BTreeMap::<_, Vec<_>>::new();
         for (partition, batches) in batches {
             match group_of(partition).and_then(|group| Ok((group, Ack::parse(&batches)?))) {
                 Ok((group, acks)) => {
                     parts.entry(group).or_default().push(Settlement { partition, acks, copies: Copies::new() })
                 }
-                Err(code) => _ = results.insert(partition, Err(code.into())),
+                Err(code) => {
+                    results.insert(partition, Err(code.into()));
+                }
             }
         }
+
         let calls = parts.into_iter().map(|(group, settlements)| async move {
             let partitions: Vec<_> = settlements.iter().map(|it| it.partition).collect();
-            partitions.into_iter().zip(self.settle(consumer, group, settlements, false).await)
+            partitions.into_iter().zip(self.settle(consumer, group, settlements, SessionState::Open).await)
         });
         results.extend(join_all(calls).await.into_iter().flatten());
         results
     }
 
     /// Moves exhausted records to the dead-letter topic. After a failure, the next fetch finds them again.
-    pub(super) async fn settle_exhausted(self, consumer: &Consumer, group: GroupId, partitions: Vec<Partition>) {
-        self.settle(consumer, group, without_acks(partitions), false).await;
+    pub(super) async fn settle_exhausted(&self, consumer: &Consumer, group: GroupId, partitions: Vec<Partition>) {
+        self.settle(consumer, group, without_acks(partitions), SessionState::Open).await;
     }
 
     async fn try_share_acknowledge(
-        self,
+        &self,
         rights: &Rights,
         request: ShareAcknowledgeRequest,
     ) -> Result<ShareAcknowledgeResponse, ErrorCode> {
-        let (name, epoch) = (name_of(rights, request.group_id, request.member_id)?, request.share_session_epoch);
+        let name = name_of(rights, request.group_id, request.member_id)?;
+        let epoch = request.share_session_epoch;
         if epoch == OPEN {
             return Err(ErrorCode::INVALID_SHARE_SESSION_EPOCH);
         }
-        let consumer = self.kafka.share_sessions.advance(name, Change { epoch, ..Change::default() })?;
+        let consumer = self.share_sessions.advance(name, Change { epoch, ..Change::default() })?;
+
         let known = self.share_topics(request.topics.iter().map(|topic| topic.topic_id)).await;
         let mut results: BTreeMap<_, _> = partitions_of(&request.topics).into_iter().map(|it| (it, Ok(()))).collect();
         results.extend(self.acknowledge(&consumer, |it| known.group_of(rights, it), request.topics).await);
-        let settings = self.share_settings(&consumer.name.0, false).await.unwrap_or_default().0;
+        let (settings, _) = self.share_settings(&consumer.name.0, Freshness::Local).await.unwrap_or_default();
         if epoch == CLOSE {
             self.close_share_session(consumer.name).await;
         }
+
         let results = results.into_iter().map(|((topic_id, partition_index), result)| {
-            let (error_code, error_message) = self.kafka.outcome(result);
+            let (error_code, error_message) = self.outcome(result);
             (topic_id, ShareAcknowledgedPartition { partition_index, error_code, error_message, ..Default::default() })
         });
         let responses = by_topic(results).map(|(topic_id, partitions)| ShareAcknowledgedTopic { topic_id, partitions });
@@ -144,7 +168,8 @@ impl ShareApi<'_> {
         })
     }
 
-    async fn release_locks(self, consumer: &Consumer) {
+    /// Releases the locks that a consumer has left when its session has ended.
+    async fn release_locks(&self, consumer: &Consumer) {
         let known = self.share_topics(consumer.partitions.iter().map(|(id, _)| *id)).await;
         let mut parts = BTreeMap::<_, Vec<_>>::new();
         for partition in &consumer.partitions {
@@ -152,27 +177,33 @@ impl ShareApi<'_> {
                 parts.entry(group).or_default().push(*partition);
             }
         }
-        join_all(parts.into_iter().map(|(group, all)| self.settle(consumer, group, without_acks(all), true))).await;
+        let release = |(group, all)| self.settle(consumer, group, without_acks(all), SessionState::Ended);
+        join_all(parts.into_iter().map(release)).await;
     }
 
+    /// Logs the settlements in `group`, finishes their rests, and wakes the consumers that wait for records.
     async fn settle(
-        self,
+        &self,
         consumer: &Consumer,
         group: GroupId,
         settlements: Vec<Settlement>,
-        ends_session: bool,
+        session: SessionState,
     ) -> Results<()> {
         // With old settings, a failed record could miss a dead-letter topic that was just configured.
         let may_fail = settlements.iter().any(Settlement::may_fail);
-        let rules = match self.share_settings(&consumer.name.0, may_fail).await {
+        let rules = match self.share_settings(&consumer.name.0, Freshness::current_if(may_fail)).await {
             Ok((settings, _)) if may_fail => settings.rules(),
             // Without the topic, a full outbox does not delay the operation.
             Ok((settings, _)) => Rules { dead_letter_topic: String::new(), ..settings.rules() },
             Err(refusal) => return all_refused(settlements.len(), &refusal, Kind::Read),
         };
-        let (group_id, holder) = (consumer.name.0.clone(), consumer.holder);
+
+        let group_id = consumer.name.0.clone();
+        let holder = consumer.holder;
+        let ends_session = session == SessionState::Ended;
         let blank = Settle { group_id, holder, rules, ends_session, settlements: Vec::new() };
-        let (partitions, mut results) = (settlements.iter().map(|it| it.partition).collect::<Vec<_>>(), Vec::new());
+        let partitions = settlements.iter().map(|it| it.partition).collect::<Vec<_>>();
+        let mut results = Vec::new();
         let rests = self.log_settle(group, Settle { settlements, ..blank.clone() }).await;
         for (partition, rest) in partitions.into_iter().zip(rests) {
             results.push(match rest {
@@ -186,17 +217,21 @@ impl ShareApi<'_> {
 
     /// Logs the rest again, with copies of its records if the dead letters need them.
     async fn settle_rest(
-        self,
+        &self,
         group: GroupId,
         blank: &Settle,
         partition: Partition,
         mut rest: Rest,
     ) -> Result<(), Rejection> {
         while !rest.offsets.is_empty() {
-            let copies =
-                if blank.rules.copies_records { self.copies(group, partition, &rest).await? } else { Copies::new() };
+            let copies = if blank.rules.copies_records {
+                self.read_copies(group, partition, &rest).await?
+            } else {
+                Copies::new()
+            };
             let settlements = vec![Settlement { partition, acks: rest.acks.clone(), copies }];
             let next = self.log_settle(group, Settle { settlements, ..blank.clone() }).await.remove(0)?;
+            // Without progress, this loop would never end.
             if next == rest {
                 return Err(QueueError::Storage.into());
             }
@@ -205,16 +240,17 @@ impl ShareApi<'_> {
         Ok(())
     }
 
-    async fn copies(self, group: GroupId, partition: Partition, rest: &Rest) -> Result<Copies, Rejection> {
-        match self.read_share(group, ShareQuery::Copies(partition, rest.offsets.clone()), false).await {
+    async fn read_copies(&self, group: GroupId, partition: Partition, rest: &Rest) -> Result<Copies, Rejection> {
+        match self.read_share(group, ShareQuery::Copies(partition, rest.offsets.clone()), Freshness::Local).await {
             Ok(mq::QueueReply::Copies(plan)) => Ok(finish(plan).await.remove(0)?),
             Ok(other) => unexpected(&other),
             Err(refusal) => Err(Rejection::refused(&refusal, Kind::Read)),
         }
     }
 
-    async fn log_settle(self, group: GroupId, settle: Settle) -> Results<Rest> {
-        let (count, group_id) = (settle.settlements.len(), settle.group_id.clone());
+    async fn log_settle(&self, group: GroupId, settle: Settle) -> Results<Rest> {
+        let count = settle.settlements.len();
+        let group_id = settle.group_id.clone();
         let topic = settle.rules.dead_letter_topic.clone();
         let explain = |code| {
             if code != ErrorCode::INVALID_CONFIG {
@@ -223,6 +259,7 @@ impl ShareApi<'_> {
             tracing::warn!(group = group_id, topic, "{UNUSABLE}");
             Rejection::new(code, format!("{topic}: {UNUSABLE}"))
         };
+
         let fallback = (!settle.rules.copies_records).then(|| settle.clone());
         let mut outcome = self.write_share(group, Op::Settle(settle)).await;
         if let (Err(Refusal::NoSpace), Some(mut settle)) = (&outcome, fallback) {
@@ -230,8 +267,9 @@ impl ShareApi<'_> {
             settle.rules.copies_records = true;
             outcome = self.write_share(group, Op::Settle(settle)).await;
             if let Ok(ShareReply::Settled(rests)) = &mut outcome {
-                let waiting = rests.iter_mut().filter(|rest| rest.as_ref().is_ok_and(|it| !it.offsets.is_empty()));
-                waiting.for_each(|rest| *rest = Err(ErrorCode::KAFKA_STORAGE_ERROR));
+                for rest in rests.iter_mut().filter(|rest| rest.as_ref().is_ok_and(|it| !it.offsets.is_empty())) {
+                    *rest = Err(ErrorCode::KAFKA_STORAGE_ERROR);
+                }
             }
         }
         match outcome {
@@ -242,10 +280,10 @@ impl ShareApi<'_> {
     }
 }
 
-/// Checks the two ids of a request, and the right to its group.
+/// Checks the two ids of a request, and the right to its share group.
 pub(super) fn name_of(rights: &Rights, group_id: Option<String>, member_id: Option<String>) -> Result<Name, ErrorCode> {
     let name = group_id.zip(member_id).ok_or(ErrorCode::INVALID_REQUEST)?;
-    rights.group(Need::Read, &name.0)?;
+    rights.consumer_group(Need::Read, &name.0)?;
     if crate::share::are_valid_ids(&name.0, &name.1) { Ok(name) } else { Err(ErrorCode::INVALID_REQUEST) }
 }
 
@@ -255,7 +293,9 @@ pub(super) fn partitions_of(topics: &[ShareTopic]) -> Vec<Partition> {
 
 pub(super) fn by_topic<T>(items: impl Iterator<Item = (u128, T)>) -> impl Iterator<Item = (u128, Vec<T>)> {
     let mut topics = BTreeMap::<_, Vec<_>>::new();
-    items.for_each(|(topic_id, item)| topics.entry(topic_id).or_default().push(item));
+    for (topic_id, item) in items {
+        topics.entry(topic_id).or_default().push(item);
+    }
     topics.into_iter()
 }
 
@@ -263,7 +303,7 @@ fn without_acks(partitions: Vec<Partition>) -> Vec<Settlement> {
     partitions.into_iter().map(|partition| Settlement { partition, ..Default::default() }).collect()
 }
 
-/// A member that stops waits for its connections.
+/// The time limit for releasing a closed connection's locks. It is short, because a stopping member waits for it.
 const RELEASE_WAIT_MAX: Duration = Duration::from_secs(2);
 const UNUSABLE: &str = "the dead-letter topic cannot take a failed record; it must exist, have \
     errors.deadletterqueue.group.enable=true, and not be compacted";

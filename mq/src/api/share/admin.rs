@@ -1,4 +1,7 @@
-//! The members and start offsets of share groups.
+//! The requests about the members and the start offsets of share groups.
+//!
+//! The members are in the global group that the share group's id hashes to. Each start offset is in the group of its
+//! partition, so a description of the offsets asks all groups.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,8 +12,8 @@ use triune_member::api::Call;
 use super::super::errors::{Kind, Rejection, Results, code_of};
 use super::super::rights::{Need, Rights};
 use super::super::topics::distinct;
-use super::super::{LEADER_WAIT_MAX, unexpected};
-use super::{ShareApi, code_in, share_answer};
+use super::super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
+use super::{Freshness, code_in, share_answer};
 use crate::TopicDescription;
 use crate::share::{Heartbeat, Op, Partition, Query, Reset, ShareReply};
 use crate::store::{MqStore, Question, ShareQuery};
@@ -22,17 +25,18 @@ use crate::wire::{
     ShareOffsetsGroup, ShareOffsetsOfGroup, ShareOffsetsPartition, ShareOffsetsTopic,
 };
 
-impl ShareApi<'_> {
+impl KafkaApi {
     pub(in crate::api) async fn share_heartbeat(
-        self,
+        &self,
         rights: &Rights,
         request: ShareGroupHeartbeatRequest,
         header: &RequestHeader,
         address: IpAddr,
     ) -> ConsumerGroupHeartbeatResponse {
-        let (client_id, client_host) = (String::from_utf8_lossy(&header.client_id).into(), format!("/{address}"));
+        let client_id = String::from_utf8_lossy(&header.client_id).into();
+        let client_host = format!("/{address}");
         let mut names = request.subscribed_topic_names.iter().flatten();
-        let allowed = rights.group(Need::Read, &request.group_id);
+        let allowed = rights.consumer_group(Need::Read, &request.group_id);
         let code = match allowed.and_then(|()| names.try_for_each(|name| rights.topic(Need::Describe, name))) {
             Ok(()) => match self.coordinate(Op::Heartbeat(Heartbeat { request, client_id, client_host })).await {
                 ShareReply::Heartbeat(response) => return response,
@@ -44,18 +48,19 @@ impl ShareApi<'_> {
             ErrorCode::GROUP_ID_NOT_FOUND => "this id belongs to a consumer group; choose another one".into(),
             code => code.to_string(),
         };
-        let error_code = self.kafka.metrics.count(code);
+        let error_code = self.metrics.count(code);
         ConsumerGroupHeartbeatResponse { error_code, error_message: Some(message), ..Default::default() }
     }
 
     pub(in crate::api) async fn describe_shares(
-        self,
+        &self,
         rights: &Rights,
         request: ShareGroupDescribeRequest,
     ) -> ShareGroupDescribeResponse {
         let mut groups = Vec::<DescribedShareGroup>::new();
         for group_id in distinct(request.group_ids) {
             let described = match groups.last() {
+                // Without a leader, each further read would wait as long again.
                 Some(last) if last.error_code == UNAVAILABLE => Err(UNAVAILABLE),
                 _ => self.describe_share(rights, &group_id).await,
             };
@@ -65,7 +70,7 @@ impl ShareApi<'_> {
                 }
                 Ok(group) => group,
                 Err(code) => {
-                    let (error_code, error_message) = self.kafka.outcome(Err::<(), _>(code.into()));
+                    let (error_code, error_message) = self.outcome(Err::<(), _>(code.into()));
                     DescribedShareGroup { group_id, error_code, error_message, ..Default::default() }
                 }
             });
@@ -73,19 +78,17 @@ impl ShareApi<'_> {
         ShareGroupDescribeResponse { throttle_time_ms: 0, groups }
     }
 
-    pub(in crate::api) async fn list_shares(self) -> Result<Vec<ListedGroup>, ErrorCode> {
-        let lists =
-            self.read_all_shares(Query::List(self.kafka.bridge.clock.now().log_ms)).await?.into_iter().map(|answer| {
-                match answer {
-                    ShareReply::Listed(groups) => groups,
-                    other => unexpected(&other),
-                }
-            });
+    pub(in crate::api) async fn list_shares(&self) -> Result<Vec<ListedGroup>, ErrorCode> {
+        let answers = self.read_all_shares(Query::List(self.bridge.clock.now().log_ms)).await?;
+        let lists = answers.into_iter().map(|answer| match answer {
+            ShareReply::Listed(groups) => groups,
+            other => unexpected(&other),
+        });
         Ok(lists.flatten().collect())
     }
 
     pub(in crate::api) async fn describe_share_offsets(
-        self,
+        &self,
         rights: &Rights,
         mut request: DescribeShareGroupOffsetsRequest,
     ) -> DescribeShareGroupOffsetsResponse {
@@ -97,57 +100,61 @@ impl ShareApi<'_> {
                 Some(last) if last.error_code == UNAVAILABLE => Err(UNAVAILABLE),
                 _ => self.offsets_of_share(rights, &wanted).await,
             };
-            let (error_code, error_message) = self.kafka.outcome(found.as_ref().map_err(|code| (*code).into()));
-            let (group_id, topics) = (wanted.group_id, found.unwrap_or_default());
+            let (error_code, error_message) = self.outcome(found.as_ref().map_err(|code| (*code).into()));
+            let group_id = wanted.group_id;
+            let topics = found.unwrap_or_default();
             groups.push(ShareOffsetsGroup { group_id, topics, error_code, error_message });
         }
         DescribeShareGroupOffsetsResponse { throttle_time_ms: 0, groups }
     }
 
     pub(in crate::api) async fn alter_share_offsets(
-        self,
+        &self,
         rights: &Rights,
         request: AlterShareGroupOffsetsRequest,
     ) -> AlterShareGroupOffsetsResponse {
         let altered = self.try_alter_share_offsets(rights, request).await;
-        let (error_code, error_message) = self.kafka.outcome(altered.as_ref().map_err(|code| (*code).into()));
+        let (error_code, error_message) = self.outcome(altered.as_ref().map_err(|code| (*code).into()));
         let responses = altered.unwrap_or_default();
         AlterShareGroupOffsetsResponse { throttle_time_ms: 0, error_code, error_message, responses }
     }
 
     pub(in crate::api) async fn delete_share_offsets(
-        self,
+        &self,
         rights: &Rights,
         request: DeleteShareGroupOffsetsRequest,
     ) -> DeleteShareGroupOffsetsResponse {
-        let (group_id, names) = (request.group_id, distinct(request.topics.into_iter().map(|it| it.topic_name)));
+        let group_id = request.group_id;
+        let names = distinct(request.topics.into_iter().map(|it| it.topic_name));
         let topics = self.readable_topics(rights, &names).await;
         let forgotten = topics.iter().flatten().map(id_of).collect();
-        let code = match rights.group(Need::Delete, &group_id) {
+        let code = match rights.consumer_group(Need::Delete, &group_id) {
             Ok(()) => code_in(&self.coordinate(Op::Reset(Reset { group_id, forgotten, ..Reset::default() })).await),
             Err(code) => code,
         };
+
         let results = names.into_iter().zip(topics).filter(|_| code == ErrorCode::NONE).map(|(topic_name, topic)| {
-            let (topic_id, (error_code, error_message)) = (topic.as_ref().map_or(0, id_of), self.kafka.outcome(topic));
+            let topic_id = topic.as_ref().map_or(0, id_of);
+            let (error_code, error_message) = self.outcome(topic);
             DeletedShareTopic { topic_name, topic_id, error_code, error_message }
         });
-        let (error_code, error_message) = self.kafka.outcome(code.into_result().map_err(Rejection::from));
+        let (error_code, error_message) = self.outcome(code.into_result().map_err(Rejection::from));
         DeleteShareGroupOffsetsResponse { throttle_time_ms: 0, error_code, error_message, responses: results.collect() }
     }
 
     /// Makes one linearizable read in each global group.
-    pub(super) async fn read_all_shares(self, query: Query) -> Result<Vec<ShareReply>, ErrorCode> {
-        let read = |group| self.read_share(group, ShareQuery::State(query.clone()), true);
-        let answers = join_all(self.kafka.global_groups().map(read)).await.into_iter();
+    pub(super) async fn read_all_shares(&self, query: Query) -> Result<Vec<ShareReply>, ErrorCode> {
+        let read = |group| self.read_share(group, ShareQuery::State(query.clone()), Freshness::Current);
+        let answers = join_all(self.global_groups().map(read)).await.into_iter();
         answers
             .map(|answer| answer.map(share_answer).map_err(|refusal| code_of(&refusal, Kind::ConsumerGroup)))
             .collect()
     }
 
-    async fn describe_share(self, rights: &Rights, id: &str) -> Result<DescribedShareGroup, ErrorCode> {
-        rights.group(Need::Describe, id)?;
-        let query = ShareQuery::State(Query::Describe(id.into(), self.kafka.bridge.clock.now().log_ms));
-        let answer = self.read_share(self.kafka.group_of_name(id), query, true).await;
+    async fn describe_share(&self, rights: &Rights, id: &str) -> Result<DescribedShareGroup, ErrorCode> {
+        rights.consumer_group(Need::Describe, id)?;
+        let query = ShareQuery::State(Query::Describe(id.into(), self.bridge.clock.now().log_ms));
+        let answer = self.read_share(self.group_of_name(id), query, Freshness::Current).await;
         match share_answer(answer.map_err(|refusal| code_of(&refusal, Kind::ConsumerGroup))?) {
             ShareReply::Described(group) => {
                 let mut names = group.members.iter().flat_map(|member| &member.subscribed_topic_names);
@@ -158,23 +165,25 @@ impl ShareApi<'_> {
         }
     }
 
-    /// Returns all start offsets of a group, by the names of their topics.
-    async fn share_offsets(self, id: &str) -> Result<BTreeMap<String, ShareOffsetsTopic>, ErrorCode> {
-        let mut all = BTreeMap::<_, ShareOffsetsTopic>::new();
+    /// Returns all start offsets of a share group, by the names of their topics.
+    async fn share_offsets(&self, id: &str) -> Result<BTreeMap<String, ShareOffsetsTopic>, ErrorCode> {
         let global = self.read_all_shares(Query::Offsets(id.into())).await?;
-        let table = self.kafka.bridge.topology().borrow().placement.clone();
+        // This member may lack a replica of a data group, so it asks their leaders.
+        let table = self.bridge.topology().borrow().placement.clone();
         let question = Call::ask::<MqStore>(&Question::ShareOffsets(id.into()).into());
-        let questions =
-            table.data_rows().map(|(group, _)| self.kafka.call_in(group, question.clone(), LEADER_WAIT_MAX));
+        let questions = table.data_rows().map(|(group, _)| self.call_in(group, question.clone(), LEADER_WAIT_MAX));
         let placed =
             try_join_all(Vec::from_iter(questions)).await.map_err(|refusal| code_of(&refusal, Kind::ConsumerGroup))?;
+        let mut all = BTreeMap::<_, ShareOffsetsTopic>::new();
         for answer in global.into_iter().chain(placed.into_iter().map(share_answer)) {
             if let ShareReply::Code(code) = answer {
                 return Err(code);
             }
             let ShareReply::Offsets(topics) = answer else { unexpected(&answer) };
             for mut topic in topics {
-                topic.partitions.extend(all.remove(&topic.topic_name).into_iter().flat_map(|old| old.partitions));
+                if let Some(earlier) = all.remove(&topic.topic_name) {
+                    topic.partitions.extend(earlier.partitions);
+                }
                 topic.partitions.sort_by_key(|partition| partition.partition_index);
                 all.insert(topic.topic_name.clone(), topic);
             }
@@ -183,16 +192,17 @@ impl ShareApi<'_> {
     }
 
     async fn offsets_of_share(
-        self,
+        &self,
         rights: &Rights,
         wanted: &ShareOffsetsOfGroup,
     ) -> Result<Vec<ShareOffsetsTopic>, ErrorCode> {
-        rights.group(Need::Describe, &wanted.group_id)?;
+        rights.consumer_group(Need::Describe, &wanted.group_id)?;
         let mut all = self.share_offsets(&wanted.group_id).await?;
         all.retain(|name, _| rights.topic(Need::Describe, name).is_ok());
         let Some(topics) = &wanted.topics else { return Ok(all.into_values().collect()) };
         let topics = topics.iter().map(|topic| {
-            let (known, error_code) = (all.get(&topic.name), rights.topic(Need::Describe, &topic.name).into());
+            let known = all.get(&topic.name);
+            let error_code = rights.topic(Need::Describe, &topic.name).into();
             let partitions = topic.partitions.iter().map(|&partition_index| {
                 let blank = ShareOffsetsPartition { partition_index, error_code, ..Default::default() };
                 find(known, partition_index).cloned().unwrap_or(blank)
@@ -204,11 +214,11 @@ impl ShareApi<'_> {
     }
 
     async fn try_alter_share_offsets(
-        self,
+        &self,
         rights: &Rights,
         AlterShareGroupOffsetsRequest { group_id, topics }: AlterShareGroupOffsetsRequest,
     ) -> Result<Vec<AlteredShareTopic>, ErrorCode> {
-        rights.group(Need::Read, &group_id)?;
+        rights.consumer_group(Need::Read, &group_id)?;
         let names: Vec<_> = topics.iter().map(|topic| topic.topic_name.clone()).collect();
         let found = self.readable_topics(rights, &names).await;
         let check = |found: &Result<TopicDescription, Rejection>, index, offset: i64| -> Result<Partition, ErrorCode> {
@@ -219,6 +229,7 @@ impl ShareApi<'_> {
                 Err(rejection) => Err(rejection.code),
             }
         };
+
         let wanted =
             topics.iter().zip(&found).flat_map(|(topic, found)| topic.partitions.iter().map(move |it| (found, it)));
         let starts = wanted
@@ -227,14 +238,15 @@ impl ShareApi<'_> {
         if !reset.starts.is_empty() {
             code_in(&self.coordinate(Op::Reset(reset)).await).into_result()?;
         }
-        // A replicated group that has no room for another partition cannot tell the coordinator.
+
+        // The result is read back, because a group without room for another partition cannot tell the coordinator.
         let stored = self.share_offsets(&group_id).await?;
         let results = topics.into_iter().zip(&found).map(|(topic, found)| {
             let partitions = topic.partitions.iter().map(|it| {
                 let is_stored =
                     find(stored.get(&topic.topic_name), it.partition_index).ok_or(ErrorCode::POLICY_VIOLATION);
                 let result = check(found, it.partition_index, it.start_offset).and(is_stored);
-                let (error_code, error_message) = self.kafka.outcome(result.map_err(Rejection::from));
+                let (error_code, error_message) = self.outcome(result.map_err(Rejection::from));
                 AlteredSharePartition { partition_index: it.partition_index, error_code, error_message }
             });
             let topic_id = found.as_ref().map_or(0, id_of);
@@ -243,8 +255,8 @@ impl ShareApi<'_> {
         Ok(results.collect())
     }
 
-    async fn readable_topics(self, rights: &Rights, names: &[String]) -> Results<TopicDescription> {
-        let found = self.kafka.find_topics(rights, names, false).await.into_iter().zip(names);
+    async fn readable_topics(&self, rights: &Rights, names: &[String]) -> Results<TopicDescription> {
+        let found = self.find_topics(rights, names).await.into_iter().zip(names);
         found.map(|(topic, name)| rights.topic(Need::Read, name).map_err(Rejection::from).and(topic)).collect()
     }
 }
@@ -258,4 +270,5 @@ const fn id_of(topic: &TopicDescription) -> u128 {
     u128::from_be_bytes(topic.id)
 }
 
+/// The code for "no leader".
 const UNAVAILABLE: ErrorCode = ErrorCode::NOT_COORDINATOR;

@@ -1,5 +1,8 @@
 //! ShareFetch: applies the acknowledgements, then acquires records or waits for them.
 //!
+//! Each round of the search takes an *outlook* of a group: a local read of what is available. It then reads the records
+//! as an *offer*, and logs a *claim* that locks them for this consumer. Only the records that it got are returned.
+//!
 //! 1. A poll that finds nothing reads only the local replica, and logs nothing.
 //! 2. A response has the records of one replicated group, and at most 1 MiB of them beyond its first batch.
 
@@ -15,10 +18,10 @@ use triune_transport::GroupId;
 use super::super::errors::{Kind, Rejection, code_of};
 use super::super::rights::Rights;
 use super::super::session::Session;
-use super::super::unexpected;
+use super::super::{KafkaApi, unexpected};
 use super::acknowledge::{Topics, by_topic, name_of, partitions_of};
 use super::sessions::{CLOSE, Change, Consumer, Name, OPEN};
-use super::{ShareApi, code_in};
+use super::{Freshness, code_in};
 use crate::share::{Acquire, Offer, OfferPlan, Op, Outlook, Partition, Poll, ShareReply, Start};
 use crate::store::{self as mq, ShareQuery};
 use crate::tasks::reads::finish;
@@ -29,7 +32,18 @@ use crate::{Fetch, OffsetQuery};
 
 /// The partitions of a response, and the memory reserved for them.
 #[derive(Default)]
-struct Found<'k>(BTreeMap<Partition, ShareFetchedPartition>, Option<SemaphorePermit<'k>>);
+struct Found<'k> {
+    partitions: BTreeMap<Partition, ShareFetchedPartition>,
+    room: Option<SemaphorePermit<'k>>,
+}
+
+/// The result of one attempt to acquire records in a group.
+enum Acquisition {
+    /// The records are in [`Search::found`].
+    Records,
+    /// There were none. `fetch` waits for new records, and locks may have ended after `retry`.
+    Nothing { fetch: Fetch, retry: Duration },
+}
 
 /// One ShareFetch while it looks for records.
 struct Search<'a, 'k> {
@@ -37,48 +51,55 @@ struct Search<'a, 'k> {
     topics: &'a Topics,
     /// A poll for each replicated group, in the order in which they are tried.
     polls: Vec<(GroupId, Poll)>,
-    /// Exhausted records are settled once, because the dead-letter topic may refuse them again.
+    /// The groups whose exhausted records were settled. That happens once, as the dead-letter topic may refuse them.
     has_settled: Vec<GroupId>,
     found: &'a mut Found<'k>,
 }
 
-impl<'k> ShareApi<'k> {
-    /// The caller keeps `room` until the response is written.
-    pub(in crate::api) async fn share_fetch(
-        self,
+impl KafkaApi {
+    /// Serves a ShareFetch. The caller keeps `room` until the response is written.
+    pub(in crate::api) async fn share_fetch<'k>(
+        &'k self,
         session: &mut Session<'_>,
         request: ShareFetchRequest,
         room: &mut Option<SemaphorePermit<'k>>,
     ) -> ShareFetchResponse {
         self.try_share_fetch(session, request, room).await.unwrap_or_else(|code| ShareFetchResponse {
-            error_code: self.kafka.metrics.count(code),
+            error_code: self.metrics.count(code),
             error_message: Some(code.to_string()),
             ..Default::default()
         })
     }
 
-    async fn try_share_fetch(
-        self,
+    async fn try_share_fetch<'k>(
+        &'k self,
         session: &mut Session<'_>,
         mut request: ShareFetchRequest,
         room: &mut Option<SemaphorePermit<'k>>,
     ) -> Result<ShareFetchResponse, ErrorCode> {
         let rights = &session.rights().cloned().ok_or(ErrorCode::GROUP_AUTHORIZATION_FAILED)?;
-        let (named, epoch) = (partitions_of(&request.topics), request.share_session_epoch);
+        let named = partitions_of(&request.topics);
+        let epoch = request.share_session_epoch;
         let name = name_of(rights, request.group_id.take(), request.member_id.take())?;
         let known = self.share_topics(named.iter().map(|(id, _)| *id)).await;
         let unusable = named.iter().copied().filter(|it| known.group_of(rights, *it).is_err()).collect();
         let consumer = self.enter_session(name, session, &request, unusable)?;
         let topics = self.share_topics(consumer.partitions.iter().chain(&named).map(|(id, _)| *id)).await;
+        // Each partition that the request names gets an entry in the response.
         let mut found = Found::default();
-        named.into_iter().for_each(|partition| _ = found.at(partition));
+        for partition in named {
+            found.at(partition);
+        }
         let acks = std::mem::take(&mut request.topics);
         for (partition, result) in self.acknowledge(&consumer, |it| topics.group_of(rights, it), acks).await {
             let slot = found.at(partition);
-            (slot.acknowledge_error_code, slot.acknowledge_error_message) = self.kafka.outcome(result);
+            let (error_code, error_message) = self.outcome(result);
+            slot.acknowledge_error_code = error_code;
+            slot.acknowledge_error_message = error_message;
         }
+
         // A new consumer must see the settings that were made before it started.
-        let settings = self.share_settings(&consumer.name.0, epoch == OPEN).await;
+        let settings = self.share_settings(&consumer.name.0, Freshness::current_if(epoch == OPEN)).await;
         let is_unavailable = settings.is_err();
         let rules = settings.unwrap_or_default().0.rules();
         let acquisition_lock_timeout_ms = rules.lock_ms;
@@ -97,89 +118,98 @@ impl<'k> ShareApi<'k> {
                 now_ms: 0,
             };
             let wait = Duration::from_millis(request.max_wait_ms.max(0) as u64).min(WAIT_MAX);
-            self.search(Search::new(rights, &consumer, &topics, &poll, &mut found), Instant::now() + wait).await;
+            self.search_records(Search::new(rights, &consumer, &topics, &poll, &mut found), Instant::now() + wait)
+                .await;
         }
+
         // A long poll must not deliver records that were written after its user lost the right to them.
         let rights = session.rights().ok_or(ErrorCode::GROUP_AUTHORIZATION_FAILED)?;
-        *room = found.1;
-        let partitions = found.0.into_iter().map(|(partition, mut slot)| {
-            if let Err(code) = topics.group_of(rights, partition) {
-                (slot.error_code, slot.records, slot.acquired_records) = (code, Records::default(), Vec::new());
+        *room = found.room;
+        for (partition, slot) in &mut found.partitions {
+            if let Err(code) = topics.group_of(rights, *partition) {
+                slot.error_code = code;
+                slot.records = Records::default();
+                slot.acquired_records = Vec::new();
             }
-            self.kafka.metrics.count(slot.error_code);
-            (partition.0, slot)
-        });
+            self.metrics.count(slot.error_code);
+        }
+        let partitions = found.partitions.into_iter().map(|((topic_id, _), slot)| (topic_id, slot));
         let responses = by_topic(partitions).map(|(topic_id, partitions)| ShareFetchedTopic { topic_id, partitions });
         Ok(ShareFetchResponse { acquisition_lock_timeout_ms, responses: responses.collect(), ..Default::default() })
     }
 
+    /// Opens or continues the request's share session, and applies its changes of the partitions.
     fn enter_session(
-        self,
+        &self,
         name: Name,
         session: &Session<'_>,
         request: &ShareFetchRequest,
         unusable: Vec<Partition>,
     ) -> Result<Consumer, ErrorCode> {
-        let (epoch, mut partitions) =
-            (request.share_session_epoch, request.topics.iter().flat_map(|it| &it.partitions));
+        let epoch = request.share_session_epoch;
+        let mut partitions = request.topics.iter().flat_map(|it| &it.partitions);
         if epoch == OPEN {
             if partitions.any(|partition| !partition.acknowledgement_batches.is_empty()) {
                 return Err(ErrorCode::INVALID_REQUEST);
             }
-            self.kafka.share_sessions.open(&name, session.connection)?;
+            self.share_sessions.open(&name, session.connection)?;
         }
         let forgotten = request.forgotten_topics_data.iter();
         let forgotten = forgotten.flat_map(|it| it.partitions.iter().map(|index| (it.topic_id, *index))).collect();
-        self.kafka
-            .share_sessions
-            .advance(name, Change { epoch, added: partitions_of(&request.topics), unusable, forgotten })
+        self.share_sessions.advance(name, Change { epoch, added: partitions_of(&request.topics), unusable, forgotten })
     }
 
-    async fn search(self, mut search: Search<'_, 'k>, deadline: Instant) {
+    /// Tries each group until one has records, a partition fails, or `deadline` passes.
+    async fn search_records<'k>(&'k self, mut search: Search<'_, 'k>, deadline: Instant) {
         loop {
-            // It is created first, so that it sees the acknowledgements that come during the reads.
+            // This future is created first, so that it sees the acknowledgements that come during the reads.
             let settled = search.consumer.peers.settled.notified();
-            let (mut pause, mut idle) = (PAUSE_MAX, Vec::new());
+            let mut pause = PAUSE_MAX;
+            let mut idle = Vec::new();
             for (group, poll) in search.polls.clone() {
-                match self.acquire(&mut search, group, poll.clone()).await {
-                    Ok(None) => return,
-                    Ok(Some((partitions, retry))) => {
+                match self.acquire_records(&mut search, group, poll.clone()).await {
+                    Ok(Acquisition::Records) => return,
+                    Ok(Acquisition::Nothing { fetch, retry }) => {
                         pause = pause.min(retry);
-                        idle.push((group, Fetch { read_committed: poll.rules.read_committed, ..partitions }));
+                        idle.push((group, Fetch { read_committed: poll.rules.read_committed, ..fetch }));
                     }
                     Err(code) => search.found.fail(&poll.partitions, code),
                 }
             }
-            for (_, poll) in search.polls.iter().filter(|(group, _)| self.kafka.is_cut_off_in(*group)) {
+
+            for (_, poll) in search.polls.iter().filter(|(group, _)| self.is_cut_off_in(*group)) {
                 search.found.fail(&poll.partitions, unavailable(Refusal::NoLeader));
             }
-            if search.found.0.values().any(|slot| slot.error_code != ErrorCode::NONE) {
-                return sleep(ERROR_DELAY).await;
+            if search.found.partitions.values().any(|slot| slot.error_code != ErrorCode::NONE) {
+                sleep(ERROR_DELAY).await;
+                return;
             }
+
             let wait = pause.min(deadline.saturating_duration_since(Instant::now()));
             if wait.is_zero() {
                 return;
             }
+            // Look again after an append, after an acknowledgement at this member, or after the pause.
             let appends = idle.into_iter().filter(|(_, fetch)| !fetch.partitions.is_empty());
             let appends =
-                appends.map(|(group, it)| self.kafka.plan(group, Fetch { wait: wait.into(), ..it }).map(drop).boxed());
+                appends.map(|(group, it)| self.plan(group, Fetch { wait: wait.into(), ..it }).map(drop).boxed());
             select_all(appends.chain([sleep(wait).boxed(), settled.boxed()])).await;
         }
     }
 
-    /// Returns `None` if it got records. Otherwise returns a fetch that waits for new ones, and when to look again.
-    async fn acquire(
-        self,
+    /// Tries once to acquire records in `group`.
+    async fn acquire_records<'k>(
+        &'k self,
         search: &mut Search<'_, 'k>,
         group: GroupId,
         poll: Poll,
-    ) -> Result<Option<(Fetch, Duration)>, ErrorCode> {
+    ) -> Result<Acquisition, ErrorCode> {
         let consumer = search.consumer;
         let _turn = consumer.peers.turn_in(group).lock_owned().await;
         let mut outlook = self.outlook(group, &poll).await?;
         let settles = !outlook.exhausted.is_empty() && !search.has_settled.contains(&group);
         if settles || !outlook.unstarted.is_empty() {
-            if let Err(code) = self.start(search, group, &outlook.unstarted).await {
+            if let Err(code) = self.start_partitions(search, group, &outlook.unstarted).await {
                 search.found.fail(&outlook.unstarted, code);
             }
             if settles {
@@ -188,42 +218,49 @@ impl<'k> ShareApi<'k> {
             }
             outlook = self.outlook(group, &poll).await?;
         }
+
         let Outlook { idle, next_expiry_ms, plan, .. } = outlook;
         let mut retry = next_expiry_ms
-            .map_or(PAUSE_MAX, |at| Duration::from_millis(at.saturating_sub(self.kafka.bridge.clock.now().log_ms) + 1));
+            .map_or(PAUSE_MAX, |at| Duration::from_millis(at.saturating_sub(self.bridge.clock.now().log_ms) + 1));
         if !plan.partitions().is_empty() {
-            if self.claim(search, group, &poll, plan).await? {
-                return Ok(None);
+            if self.claim_records(search, group, &poll, plan).await? {
+                return Ok(Acquisition::Records);
             }
             // The offsets had no records, another member was faster, or the leader's clock is behind this one.
             retry = CLAIM_PAUSE;
         }
-        Ok(Some((Fetch { partitions: idle, bytes_min: 1, ..Fetch::default() }, retry)))
+        Ok(Acquisition::Nothing { fetch: Fetch { partitions: idle, bytes_min: 1, ..Fetch::default() }, retry })
     }
 
-    async fn outlook(self, group: GroupId, poll: &Poll) -> Result<Outlook, ErrorCode> {
-        let query = ShareQuery::Outlook(Poll { now_ms: self.kafka.bridge.clock.now().log_ms, ..poll.clone() });
-        match self.read_share(group, query, false).await.map_err(unavailable)? {
+    async fn outlook(&self, group: GroupId, poll: &Poll) -> Result<Outlook, ErrorCode> {
+        let query = ShareQuery::Outlook(Poll { now_ms: self.bridge.clock.now().log_ms, ..poll.clone() });
+        match self.read_share(group, query, Freshness::Local).await.map_err(unavailable)? {
             mq::QueueReply::Outlook(outlook) => Ok(*outlook),
             other => unexpected(&other),
         }
     }
 
-    /// Sets the start offsets of partitions that the group has not consumed before.
-    async fn start(self, search: &Search<'_, 'k>, group: GroupId, partitions: &[Partition]) -> Result<(), ErrorCode> {
+    /// Sets the start offsets of partitions that the share group has not consumed before.
+    async fn start_partitions(
+        &self,
+        search: &Search<'_, '_>,
+        group: GroupId,
+        partitions: &[Partition],
+    ) -> Result<(), ErrorCode> {
         if partitions.is_empty() {
             return Ok(());
         }
         let group_id = search.consumer.name.0.clone();
-        let (settings, exists) = self.share_settings(&group_id, true).await.map_err(unavailable)?;
-        // Nobody could delete the offsets of a group that does not exist. The consumer's next heartbeat creates it.
+        let (settings, exists) = self.share_settings(&group_id, Freshness::Current).await.map_err(unavailable)?;
+        // Offsets of a share group that does not exist could never be deleted. The consumer's next heartbeat creates it.
         if !exists {
             return Ok(());
         }
+
         let mut starts = BTreeMap::new();
-        let target = settings.first_record(self.kafka.bridge.clock.now().day_ms());
+        let target = settings.first_record(self.bridge.clock.now().day_ms());
         let query = |it: &Partition| OffsetQuery { topic: search.topics.name(it.0).into(), partition: it.1, target };
-        let found = self.kafka.find_offsets(group, partitions.iter().map(query).collect(), false).await;
+        let found = self.find_offsets(group, partitions.iter().map(query).collect(), false).await;
         for (partition, found) in partitions.iter().zip(found) {
             let offset = found.map_err(|Rejection { code, .. }| code)?.offset;
             starts.insert(*partition, offset);
@@ -234,8 +271,8 @@ impl<'k> ShareApi<'k> {
     }
 
     /// Reads the records and locks them. Returns whether it got any.
-    async fn claim(
-        self,
+    async fn claim_records<'k>(
+        &'k self,
         search: &mut Search<'_, 'k>,
         group: GroupId,
         poll: &Poll,
@@ -244,30 +281,35 @@ impl<'k> ShareApi<'k> {
         let mut offers = Vec::new();
         for (partition, offer) in plan.partitions().into_iter().zip(finish(plan).await) {
             match offer {
-                Ok(offer) => offers.extend(Some(offer).filter(|offer| !offer.claim.pieces.is_empty())),
+                Ok(offer) if offer.claim.pieces.is_empty() => {}
+                Ok(offer) => offers.push(offer),
                 Err(error) => search.found.at(partition).error_code = Rejection::from(error).code,
             }
         }
         if offers.is_empty() {
             return Ok(false);
         }
-        // Once the records are locked, they must be sent.
-        if !self.kafka.reserve_after_read(offers.iter().map(Offer::bytes).max().unwrap_or(0), &mut search.found.1) {
+
+        // Once the records are locked they must be sent, so their room is reserved first.
+        if !self.reserve_after_read(offers.iter().map(Offer::bytes).max().unwrap_or(0), &mut search.found.room) {
             sleep(ERROR_DELAY).await;
             return Ok(false);
         }
         let Consumer { name, holder, .. } = search.consumer;
-        self.kafka.share_sessions.will_lock(name, offers.iter().map(|offer| offer.claim.partition));
+        self.share_sessions.will_lock(name, offers.iter().map(|offer| offer.claim.partition));
         let claims = offers.iter().map(|offer| offer.claim.clone()).collect();
         let acquire = Acquire { group_id: name.0.clone(), holder: *holder, rules: poll.rules.clone(), claims };
         let acquired = match self.write_share(group, Op::Acquire(acquire)).await.map_err(unavailable)? {
             ShareReply::Acquired(acquired) => acquired,
             other => return Err(code_in(&other)),
         };
+
         let mut has_records = false;
         for (offer, acquired) in offers.iter().zip(acquired).filter(|(_, acquired)| !acquired.is_empty()) {
             let slot = search.found.at(offer.claim.partition);
-            (slot.records, slot.acquired_records, has_records) = (Records(offer.records(&acquired)), acquired, true);
+            slot.records = Records(offer.records(&acquired));
+            slot.acquired_records = acquired;
+            has_records = true;
         }
         Ok(has_records)
     }
@@ -291,12 +333,15 @@ impl<'a, 'k> Search<'a, 'k> {
 
 impl Found<'_> {
     fn fail(&mut self, partitions: &[Partition], code: ErrorCode) {
-        partitions.iter().for_each(|partition| self.at(*partition).error_code = code);
+        for partition in partitions {
+            self.at(*partition).error_code = code;
+        }
     }
 
+    /// Returns a partition's entry, and adds it if necessary.
     fn at(&mut self, partition: Partition) -> &mut ShareFetchedPartition {
         let blank = || ShareFetchedPartition { partition_index: partition.1, ..Default::default() };
-        self.0.entry(partition).or_insert_with(blank)
+        self.partitions.entry(partition).or_insert_with(blank)
     }
 }
 
@@ -306,10 +351,11 @@ fn unavailable(refusal: Refusal) -> ErrorCode {
 
 /// Up to this size, a response needs no room in the budget of fetches. Only its first batch can exceed it.
 const BYTES_MAX: i32 = 1 << 20;
-/// Bounds how long a poll runs with the settings and topics that it has read.
+/// The longest poll. It bounds how long a poll runs with the settings and topics that it has read.
 const WAIT_MAX: Duration = Duration::from_secs(10);
-/// A poll notices after this time that another member has released records.
+/// The longest pause between two looks. A poll notices within it that another member has released records.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
+/// The pause after a claim that got nothing.
 const CLAIM_PAUSE: Duration = Duration::from_millis(10);
-/// Consumers repeat a failed fetch at once.
+/// The delay before a ShareFetch fails. Consumers repeat a failed one at once.
 const ERROR_DELAY: Duration = Duration::from_millis(100);

@@ -1,7 +1,8 @@
-//! Share groups. The rules are in [`crate::share`].
+//! The requests of share groups. The rules are in [`crate::share`].
 //!
-//! A group's members and settings are in the group of its name, and its locks are with each partition. A member that
-//! serves the partition has both, so it reads the settings and puts them into each operation on records.
+//! A share group's members and settings are in the global group that its id hashes to. Its locks on records are in the
+//! group of each partition. A member that serves the partition has both, so it reads the settings and puts them into
+//! each operation on records.
 
 mod acknowledge;
 mod admin;
@@ -19,33 +20,41 @@ use crate::share::{self, GroupSettings};
 use crate::store::{MqStore, Op, Query, QueueReply, ShareQuery};
 use crate::wire::ErrorCode;
 
-/// The requests of share groups.
-#[derive(Clone, Copy)]
-pub(super) struct ShareApi<'a> {
-    pub(super) kafka: &'a KafkaApi,
+/// How recent the state must be that a read sees.
+#[derive(Clone, Copy, PartialEq)]
+enum Freshness {
+    /// This member's replica is enough, although it may lag.
+    Local,
+    /// The read is linearizable.
+    Current,
 }
 
-impl ShareApi<'_> {
-    async fn write_share(self, group: GroupId, op: share::Op) -> Result<share::ShareReply, Refusal> {
-        self.kafka.call_in(group, Call::write(Op::from(op)), LEADER_WAIT_MAX).await.map(share_answer)
+impl Freshness {
+    const fn current_if(is_needed: bool) -> Self {
+        if is_needed { Self::Current } else { Self::Local }
+    }
+}
+
+impl KafkaApi {
+    async fn write_share(&self, group: GroupId, op: share::Op) -> Result<share::ShareReply, Refusal> {
+        self.call_in(group, Call::write(Op::from(op)), LEADER_WAIT_MAX).await.map(share_answer)
     }
 
     /// Logs an operation in the group that coordinates the share group.
-    async fn coordinate(self, op: share::Op) -> share::ShareReply {
-        let outcome = self.write_share(self.kafka.group_of_name(op.group_id()), op).await;
+    async fn coordinate(&self, op: share::Op) -> share::ShareReply {
+        let outcome = self.write_share(self.group_of_name(op.group_id()), op).await;
         outcome.unwrap_or_else(|refusal| share::ShareReply::Code(code_of(&refusal, Kind::ConsumerGroup)))
     }
 
-    async fn read_share(self, group: GroupId, query: ShareQuery, linearizable: bool) -> Result<QueueReply, Refusal> {
-        self.kafka
-            .call_in(group, Call::read::<MqStore>(Query::Share(query.into()), linearizable), LEADER_WAIT_MAX)
-            .await
+    async fn read_share(&self, group: GroupId, query: ShareQuery, freshness: Freshness) -> Result<QueueReply, Refusal> {
+        let call = Call::read::<MqStore>(Query::Share(query.into()), freshness == Freshness::Current);
+        self.call_in(group, call, LEADER_WAIT_MAX).await
     }
 
-    /// Also returns whether the group exists.
-    async fn share_settings(self, id: &str, linearizable: bool) -> Result<(GroupSettings, bool), Refusal> {
+    /// Returns the settings of a share group, and whether it exists.
+    async fn share_settings(&self, id: &str, freshness: Freshness) -> Result<(GroupSettings, bool), Refusal> {
         let query = ShareQuery::State(share::Query::Settings(id.into()));
-        match share_answer(self.read_share(self.kafka.group_of_name(id), query, linearizable).await?) {
+        match share_answer(self.read_share(self.group_of_name(id), query, freshness).await?) {
             share::ShareReply::Settings(settings, exists) => Ok((settings, exists)),
             other => unexpected(&other),
         }

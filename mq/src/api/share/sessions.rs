@@ -17,17 +17,18 @@ use crate::share::{Holder, Partition};
 use crate::wire::ErrorCode;
 use crate::{UsageByFamily, family};
 
+/// All share sessions of this member.
 #[derive(Debug)]
 pub(in crate::api) struct Sessions(Mutex<Table>);
 
-/// A group id and a member id.
+/// The id of a share group, and the id of its member.
 pub(super) type Name = (String, String);
 
 /// What a request needs of its session.
 pub(super) struct Consumer {
     pub(super) name: Name,
     pub(super) holder: Holder,
-    /// Each request starts at another one, so that all get their turn.
+    /// The session's partitions. Each request starts at another one, so that all get their turn.
     pub(super) partitions: Vec<Partition>,
     pub(super) peers: Arc<Peers>,
 }
@@ -35,9 +36,9 @@ pub(super) struct Consumer {
 /// What the consumers of one share group have in common at this member.
 #[derive(Debug, Default)]
 pub(super) struct Peers {
-    /// One for each replicated group. Without them, all waiting consumers would read and claim the same new record.
+    /// A lock for each group. Without it, all waiting consumers would read and claim the same new record.
     turns: Mutex<BTreeMap<GroupId, Arc<tokio::sync::Mutex<()>>>>,
-    /// An acknowledgement may have made records available.
+    /// Signals that an acknowledgement may have made records available.
     pub(super) settled: Notify,
 }
 
@@ -52,7 +53,7 @@ impl Peers {
 pub(super) struct Change {
     pub(super) epoch: i32,
     pub(super) added: Vec<Partition>,
-    /// Those of `added` that do not exist or that the user may not read.
+    /// The partitions of `added` that do not exist or that the user may not read.
     pub(super) unusable: Vec<Partition>,
     pub(super) forgotten: Vec<Partition>,
 }
@@ -61,7 +62,7 @@ pub(super) struct Change {
 struct Table {
     by_name: BTreeMap<Name, Session>,
     by_connection: BTreeSet<(ConnectionId, Name)>,
-    /// The sums of [`Session::size`], by the family of the group's id.
+    /// The sums of [`Session::size`], by the family of the share group's id.
     sizes: UsageByFamily,
     size_max: usize,
 }
@@ -69,13 +70,14 @@ struct Table {
 #[derive(Debug)]
 struct Session {
     connection: ConnectionId,
+    /// Identifies this session in the replicated locks.
     holder: Holder,
     next_epoch: i32,
     wanted: BTreeSet<Partition>,
-    /// Those of `wanted` that were unusable when they were added. A client names a partition only once, so it would
-    /// never get the records of one that was dropped because this replica lagged.
+    /// The partitions of `wanted` that were unusable when they were added. They stay wanted: a client names a partition
+    /// only once, so it would never get the records of one that was dropped because this replica lagged.
     unusable: BTreeSet<Partition>,
-    /// The session may hold locks in these.
+    /// The partitions in which the session may have locks.
     used: BTreeSet<Partition>,
     peers: Arc<Peers>,
 }
@@ -102,10 +104,18 @@ impl Sessions {
             }
             None => (Holder::new(&name.1, u64::from_le_bytes(random())), BTreeSet::new()),
         };
+        // The sessions of one share group have the same `Peers`.
         let other = table.by_name.range((name.0.clone(), String::new())..).next().filter(|(it, _)| it.0 == name.0);
         let peers = other.map(|(_, session)| Arc::clone(&session.peers)).unwrap_or_default();
-        let (wanted, unusable) = Default::default();
-        let session = Session { connection, holder, next_epoch: OPEN, wanted, unusable, used, peers };
+        let session = Session {
+            connection,
+            holder,
+            next_epoch: OPEN,
+            wanted: BTreeSet::new(),
+            unusable: BTreeSet::new(),
+            used,
+            peers,
+        };
         table.sizes.resize(family(&name.0), 0, session.size());
         table.by_connection.insert((connection, name.clone()));
         table.by_name.insert(name.clone(), session);
@@ -119,17 +129,19 @@ impl Sessions {
         if ![session.next_epoch, CLOSE].contains(&change.epoch) {
             return Err(ErrorCode::INVALID_SHARE_SESSION_EPOCH);
         }
+
         let added: Vec<_> = change.added.into_iter().filter(|it| !session.wanted.contains(it)).collect();
-        let (taker, old_size) = (family(&name.0), session.size());
-        if !added.is_empty()
-            && (!sizes.has_room(taker, added.len(), *size_max) || old_size + added.len() > SESSION_SIZE_MAX)
-        {
+        let taker = family(&name.0);
+        let old_size = session.size();
+        let fits = sizes.has_room(taker, added.len(), *size_max) && old_size + added.len() <= SESSION_SIZE_MAX;
+        if !added.is_empty() && !fits {
             return Err(ErrorCode::SHARE_SESSION_LIMIT_REACHED);
         }
         let unusable: Vec<_> = change.unusable.into_iter().filter(|it| !session.wanted.contains(it)).collect();
         if session.unusable.len() + unusable.len() > UNUSABLE_MAX {
             return Err(ErrorCode::SHARE_SESSION_LIMIT_REACHED);
         }
+
         session.wanted.extend(added);
         session.unusable.extend(unusable);
         for partition in &change.forgotten {
@@ -138,6 +150,7 @@ impl Sessions {
         }
         sizes.resize(taker, old_size, session.size());
         session.next_epoch = session.next_epoch.checked_add(1).unwrap_or(1);
+
         let mut partitions: Vec<_> = session.wanted.iter().copied().collect();
         partitions.rotate_left(session.next_epoch as usize % session.wanted.len().max(1));
         Ok(Consumer { name, holder: session.holder, partitions, peers: Arc::clone(&session.peers) })
@@ -146,15 +159,19 @@ impl Sessions {
     /// Remembers where locks must be released when the session ends. Without room, they are left to time out.
     pub(super) fn will_lock(&self, name: &Name, partitions: impl Iterator<Item = Partition>) {
         let Table { by_name, sizes, size_max, .. } = &mut *self.0.lock();
-        let (Some(session), taker) = (by_name.get_mut(name), family(&name.0)) else { return };
+        let Some(session) = by_name.get_mut(name) else { return };
+        let taker = family(&name.0);
         for partition in partitions {
-            if sizes.has_room(taker, 1, *size_max) && session.used.insert(partition) {
+            if !sizes.has_room(taker, 1, *size_max) {
+                continue;
+            }
+            if session.used.insert(partition) {
                 sizes.resize(taker, 0, 1);
             }
         }
     }
 
-    /// Returns the consumer with the partitions in which it may hold locks.
+    /// Ends a session, and returns its consumer with the partitions in which it may have locks.
     pub(super) fn close(&self, name: Name) -> Option<Consumer> {
         let Session { holder, used, peers, .. } = self.0.lock().remove(&name)?;
         Some(Consumer { name, holder, partitions: used.into_iter().collect(), peers })
@@ -180,18 +197,20 @@ impl Table {
 }
 
 impl Session {
-    /// Counted in partitions.
+    /// Returns the session's memory, in units of [`PARTITION_BYTES`].
     fn size(&self) -> usize {
         EMPTY_SIZE + self.wanted.len() + self.used.len()
     }
 }
 
+/// The epoch of the request that opens a session.
 pub(super) const OPEN: i32 = 0;
+/// The epoch of the request that closes a session.
 pub(super) const CLOSE: i32 = -1;
 const PARTITION_BYTES: usize = 50;
 const EMPTY_SIZE: usize = 100;
 const SESSION_SIZE_MAX: usize = 50_000;
-/// A consumer needs one.
+/// The most sessions of one connection. A consumer needs one.
 const CONNECTION_SESSIONS_MAX: usize = 4;
 const UNUSABLE_MAX: usize = 100;
 
@@ -207,7 +226,9 @@ mod tests {
 
     #[test]
     fn a_connection_owns_few_sessions() {
-        let (sessions, greedy, other) = (Sessions::new(1 << 20), ConnectionId::new(), ConnectionId::new());
+        let sessions = Sessions::new(1 << 20);
+        let greedy = ConnectionId::new();
+        let other = ConnectionId::new();
         let open = |member, connection| sessions.open(&name(member), connection);
         (0..CONNECTION_SESSIONS_MAX).for_each(|member| open(member, greedy).unwrap());
         assert_eq!([open(99, greedy), open(0, greedy)], [REFUSED, Ok(())]);

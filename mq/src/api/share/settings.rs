@@ -1,24 +1,24 @@
-//! The settings of groups in DescribeConfigs, AlterConfigs and IncrementalAlterConfigs.
+//! The settings of share groups in DescribeConfigs, AlterConfigs and IncrementalAlterConfigs.
 
 use std::collections::BTreeMap;
 
-use super::super::configs::{Described, Source, Type, check_request, described};
+use super::super::configs::{Described, Omitted, Source, Type, check_request, described};
 use super::super::errors::{Kind, Rejection};
 use super::super::rights::{Need, Rights};
-use super::super::unexpected;
-use super::{ShareApi, code_in};
+use super::super::{KafkaApi, unexpected};
+use super::{Freshness, code_in};
 use crate::consumer_group::check_id;
 use crate::share::{Configure, GroupSetting, Op, Query, ShareReply};
 use crate::wire::{AlterableConfig, ErrorCode, IncrementalAlterConfigsResource};
 
-impl ShareApi<'_> {
+impl KafkaApi {
     pub(in crate::api) async fn describe_group_configs(
-        self,
+        &self,
         rights: &Rights,
         id: &str,
     ) -> Result<Vec<Described>, Rejection> {
         check_group(rights, Need::DescribeConfigs, id)?;
-        let found = self.share_settings(id, true).await;
+        let found = self.share_settings(id, Freshness::Current).await;
         let (settings, _) = found.map_err(|refusal| Rejection::refused(&refusal, Kind::Metadata))?;
         let configs = GroupSetting::ALL.into_iter().map(|setting| {
             let source = if settings.overrides(setting) { Source::Group } else { Source::Default };
@@ -27,34 +27,38 @@ impl ShareApi<'_> {
         Ok(configs.collect())
     }
 
-    /// Returns the change to log. With `replaces`, the settings that are left out return to their defaults.
+    /// Checks a request to change a share group's settings, and returns the change to log.
     pub(in crate::api) fn check_group_configs(
-        self,
+        &self,
         rights: &Rights,
         resource: &IncrementalAlterConfigsResource,
-        replaces: bool,
+        omitted: Omitted,
     ) -> Result<Configure, Rejection> {
         check_group(rights, Need::AlterConfigs, &resource.resource_name)?;
         check_request(&resource.configs)?;
         let mut edits = BTreeMap::new();
         for config in &resource.configs {
+            // As for topics, deleting an unknown setting is allowed.
             if config.config_operation != AlterableConfig::DELETE || GroupSetting::named(&config.name).is_some() {
                 edits.insert(config.name.clone(), edit(rights, config)?);
             }
         }
-        for setting in GroupSetting::ALL.into_iter().filter(|_| replaces) {
-            edits.entry(setting.name().into()).or_default();
+        if omitted == Omitted::Reset {
+            for setting in GroupSetting::ALL {
+                edits.entry(setting.name().into()).or_default();
+            }
         }
         Ok(Configure { group_id: resource.resource_name.clone(), edits })
     }
 
-    pub(in crate::api) async fn configure_group(self, configure: Configure) -> Result<(), Rejection> {
-        let outcome = self.write_share(self.kafka.group_of_name(&configure.group_id), Op::Configure(configure)).await;
-        Ok(code_in(&outcome.map_err(|refusal| Rejection::refused(&refusal, Kind::Admin))?).into_result()?)
+    pub(in crate::api) async fn configure_group(&self, configure: Configure) -> Result<(), Rejection> {
+        let outcome = self.write_share(self.group_of_name(&configure.group_id), Op::Configure(configure)).await;
+        let answer = outcome.map_err(|refusal| Rejection::refused(&refusal, Kind::Admin))?;
+        Ok(code_in(&answer).into_result()?)
     }
 
     /// Lists the share groups, and the names that only have settings.
-    pub(in crate::api) async fn group_config_names(self) -> Result<Vec<String>, ErrorCode> {
+    pub(in crate::api) async fn group_config_names(&self) -> Result<Vec<String>, ErrorCode> {
         let lists = self.read_all_shares(Query::Names).await?.into_iter().map(|answer| match answer {
             ShareReply::Names(names) => names,
             other => unexpected(&other),
@@ -64,12 +68,14 @@ impl ShareApi<'_> {
 }
 
 fn check_group(rights: &Rights, need: Need, id: &str) -> Result<(), Rejection> {
-    rights.group(need, id)?;
+    rights.consumer_group(need, id)?;
     check_id(id).map_err(|code| Rejection::new(ErrorCode::INVALID_REQUEST, code))
 }
 
+/// Returns the new value of a setting, or `None` to delete it.
 fn edit(rights: &Rights, config: &AlterableConfig) -> Result<Option<String>, Rejection> {
-    let (name, invalid) = (&config.name, |message: String| Rejection::new(ErrorCode::INVALID_CONFIG, message));
+    let name = &config.name;
+    let invalid = |message: String| Rejection::new(ErrorCode::INVALID_CONFIG, message);
     let setting = GroupSetting::named(name);
     let setting = setting.ok_or_else(|| invalid(format!("{name:.200} is not a setting of a group")))?;
     let value = match (config.config_operation, &config.value) {
@@ -77,7 +83,7 @@ fn edit(rights: &Rights, config: &AlterableConfig) -> Result<Option<String>, Rej
         (AlterableConfig::SET, Some(text)) => setting.parse(text).map_err(|error| invalid(error.to_string()))?,
         _ => return Err(invalid(format!("{name} can only be set to a value or deleted"))),
     };
-    // The group's consumers will append to the topic with this user's authority.
+    // The share group's consumers will append to the topic with this user's authority.
     if setting == GroupSetting::DeadLetterTopic && !value.is_empty() {
         rights.topic(Need::Write, &value)?;
     }

@@ -1,4 +1,5 @@
-//! Divides partitions among the consumers of a group (KIP-848). Consumers are numbered from 0.
+//! Divides partitions among the consumers of a consumer group (KIP-848). `consumer.rs` calls it for each new epoch,
+//! and numbers the consumers from 0.
 //!
 //! `uniform` evens out the number of partitions per consumer and moves few of them. `range` gives a consumer the same
 //! partition numbers in each topic, which joins across topics need.
@@ -8,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::wire::messages;
 
 messages! {
-    /// What a group needs to know about a topic.
+    /// What a consumer group needs to know about a topic.
     #[derive(Copy)]
     pub struct Topic {
         id: u128,
@@ -29,6 +30,7 @@ pub(super) type Subscription = (Topic, Vec<usize>);
 pub(super) const UNIFORM: &str = "uniform";
 pub(super) const RANGE: &str = "range";
 
+/// Returns the owner of each partition. Each topic is cut into consecutive ranges whose sizes differ by at most one.
 pub(super) fn range(topics: &[Subscription]) -> BTreeMap<Partition, usize> {
     let mut owners = BTreeMap::new();
     for (topic, consumers) in topics {
@@ -41,20 +43,27 @@ pub(super) fn range(topics: &[Subscription]) -> BTreeMap<Partition, usize> {
     owners
 }
 
+/// Returns the owner of each partition. A partition stays with its owner in `before` unless the balance needs it.
 pub(super) fn uniform(topics: &[Subscription], before: &BTreeMap<Partition, usize>) -> BTreeMap<Partition, usize> {
     let mut plan = Plan::default();
     for (topic, consumers) in topics {
-        consumers.iter().for_each(|consumer| _ = plan.loads.entry(*consumer).or_default());
-        let owned = topic.all().filter_map(|partition| Some((partition, *before.get(&partition)?)));
-        owned
-            .filter(|(_, owner)| consumers.binary_search(owner).is_ok())
-            .for_each(|(partition, owner)| plan.give(partition, owner));
+        for consumer in consumers {
+            plan.loads.entry(*consumer).or_default();
+        }
+        for partition in topic.all() {
+            if let Some(owner) = before.get(&partition).filter(|owner| consumers.binary_search(owner).is_ok()) {
+                plan.give(partition, *owner);
+            }
+        }
     }
+
     let total: usize = topics.iter().map(|(topic, _)| topic.all().len()).sum();
     let average = total / plan.loads.len().max(1);
     // First place the free partitions, then take only the surplus. With equal subscriptions, that is the whole work.
     for load_kept in [usize::MAX, average + 1, average, 0, 0] {
-        topics.iter().for_each(|subscription| plan.level(subscription, load_kept));
+        for subscription in topics {
+            plan.level(subscription, load_kept);
+        }
     }
     plan.owners
 }
@@ -65,9 +74,11 @@ impl Topic {
     }
 }
 
+/// An assignment while it is being balanced.
 #[derive(Default)]
 struct Plan {
     owners: BTreeMap<Partition, usize>,
+    /// The number of partitions of each consumer.
     loads: BTreeMap<usize, usize>,
 }
 
@@ -81,6 +92,7 @@ impl Plan {
             let owner = self.owners.get(&partition).map(|owner| self.ranked(*owner));
             if owner.is_none_or(|(load, _)| load > load_kept.max(least + 1)) {
                 self.give(partition, receiver);
+                // Both the old owner and the receiver have a new load.
                 for before @ (_, consumer) in owner.into_iter().chain([(least, receiver)]) {
                     by_load.remove(&before);
                     by_load.insert(self.ranked(consumer));
@@ -96,6 +108,7 @@ impl Plan {
         }
     }
 
+    /// Returns the consumer's load and its number, which sort the least loaded consumer first.
     fn ranked(&self, consumer: usize) -> (usize, usize) {
         (self.loads.get(&consumer).copied().unwrap_or(0), consumer)
     }
@@ -112,14 +125,17 @@ mod tests {
     #[test]
     fn uniform_is_even_and_moves_only_the_partitions_of_the_consumer_that_joins_or_leaves() {
         for sizes in [&[1; 23][..], &[40], &[3, 17, 1, 8]] {
-            let (mut before, mut count_before) = (BTreeMap::new(), 0);
+            let mut before = BTreeMap::new();
+            let mut count_before = 0;
             for count in (1..30).chain((1..29).rev()) {
-                let (after, changed) = (uniform(&topics(sizes, count), &before), count.max(count_before) - 1);
+                let after = uniform(&topics(sizes, count), &before);
+                let changed = count.max(count_before) - 1;
                 let total = sizes.iter().sum::<i32>() as usize;
                 let load = |consumer| after.values().filter(|owner| **owner == consumer).count();
                 assert!(after.len() == total && (0..count).all(|at| load(at) - total / count <= 1));
                 assert!(before.iter().all(|(at, old)| after[at] == *old || [after[at], *old].contains(&changed)));
-                (before, count_before) = (after, count);
+                before = after;
+                count_before = count;
             }
         }
     }

@@ -1,4 +1,7 @@
-//! The membership of one group under the classic protocol.
+//! The membership of one consumer group under the classic protocol. `coordinator.rs` passes the operations here.
+//!
+//! A *member* is a consumer, and the *leader* is the member that computes the assignment. A *static* member has an
+//! instance id, which lets it restart without a rebalance. A *stage* is a generation together with a phase.
 //!
 //! ```text
 //!         join                        all have joined                        the group leader syncs
@@ -24,22 +27,25 @@ use crate::wire::{
     messages,
 };
 
-/// Methods write the rows of the members that they change. The caller writes the header's row.
+/// One consumer group. It has either classic `members`, or `consumers` under KIP-848.
+///
+/// Its methods write the rows of the members that they change. The caller writes the header's row.
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct Group {
+pub(super) struct ConsumerGroup {
     pub(super) id: String,
     pub(super) header: Header,
     pub(super) members: BTreeMap<String, Member>,
     pub(super) offsets: Offsets,
     /// The members under KIP-848; see `consumer.rs`.
     pub(super) consumers: BTreeMap<String, Consumer>,
-    /// The existing topics that they subscribe to. `None` in a classic group.
+    /// The existing topics that the `consumers` subscribe to. `None` under the classic protocol.
     pub(super) topics: Option<BTreeMap<String, Topic>>,
     /// Set while the first rebalance waits for more members. An [`Expire`] ends the wait.
     pub(super) delay_ms: Option<i32>,
 }
 
 messages! {
+    /// The row of the consumer group itself.
     pub(super) struct Header {
         generation: i32,
         phase: Phase,
@@ -52,18 +58,19 @@ messages! {
         retention_ms: u64,
     }
 
+    /// The row of a classic member.
     pub(super) struct Member {
         instance_id: Option<String>,
         client_id: String,
         client_host: String,
         session_timeout_ms: i32,
         rebalance_timeout_ms: i32,
-        /// In order of preference. Empty for a pending member: it has an id and has not joined with it yet.
+        /// The member's offers, in order of preference. Empty for a *pending* member, which has an id but has not joined.
         protocols: Vec<JoinGroupRequestProtocol>,
         assignment: Bytes,
-        /// The last generation that it asked to join.
+        /// The last generation that the member asked to join.
         joined: i32,
-        /// The last generation whose assignment it waited for.
+        /// The last generation whose assignment the member waited for.
         synced: i32,
     }
 }
@@ -78,7 +85,7 @@ impl Member {
     }
 }
 
-impl Group {
+impl ConsumerGroup {
     pub(super) fn new(id: &str) -> Self {
         Self { id: id.to_owned(), ..Self::default() }
     }
@@ -91,7 +98,7 @@ impl Group {
         (self.header.generation, self.header.phase)
     }
 
-    /// Whether the group holds a request of the member. It cannot send heartbeats meanwhile.
+    /// Whether a JoinGroup or SyncGroup of the member waits for the others. The member sends no heartbeats meanwhile.
     pub(super) const fn is_waiting(&self, member: &Member) -> bool {
         match self.header.phase {
             Phase::PreparingRebalance => member.joined == self.next_generation(),
@@ -100,6 +107,7 @@ impl Group {
         }
     }
 
+    /// Applies a JoinGroup. It answers at once if the generation can stay, and otherwise starts or joins a rebalance.
     pub(super) fn join(
         &mut self,
         rows: &mut Rows,
@@ -112,6 +120,7 @@ impl Group {
         } else if !self.consumers.is_empty() {
             return self.join_consumers(rows, join, entry);
         }
+
         let previous_id = self.admit(rows, request)?;
         if self.topics.take().is_some() {
             rows.delete(&self.id, Key::Topics);
@@ -120,6 +129,7 @@ impl Group {
         let id = if is_new { member_id(&join.client_id, entry.unique) } else { request.member_id.clone() };
         let mut member = previous_id.as_ref().and_then(|id| self.remove(rows, id)).unwrap_or_default();
         member.session_timeout_ms = request.session_timeout_ms;
+        // KIP-394: the first step only hands out an id, so that a lost response leaves no member that others wait for.
         if is_new && join.two_steps && request.group_instance_id.is_none() {
             self.insert(rows, &id, member);
             let error_code = ErrorCode::MEMBER_ID_REQUIRED;
@@ -142,13 +152,16 @@ impl Group {
                 Phase::CompletingRebalance => !is_new && member.protocols == request.protocols,
                 Phase::Empty | Phase::PreparingRebalance => false,
             };
+
         update(&mut member, join);
         member.joined = if keeps_generation { self.header.generation } else { self.next_generation() };
         let delay_ms = join.initial_delay_ms.min(member.rebalance_timeout_ms);
         if self.header.phase == Phase::Empty && delay_ms > 0 {
-            rows.put(&self.id, Key::Delay, self.delay_ms.insert(delay_ms));
+            self.delay_ms = Some(delay_ms);
+            rows.put(&self.id, Key::Delay, &delay_ms);
         }
         self.insert(rows, &id, member);
+
         if keeps_generation {
             // A restarted leader must not compute an assignment, but must know that it leads: in the Java client, only
             // the leader watches for new partitions. Older versions cannot say both, so they name the old id as leader.
@@ -173,6 +186,7 @@ impl Group {
         self.outcome(&wait).unwrap_or(ConsumerGroupReply::Wait(wait))
     }
 
+    /// Applies a SyncGroup. The leader's brings the assignment, and the others wait for that.
     pub(super) fn sync(
         &mut self,
         rows: &mut Rows,
@@ -185,11 +199,13 @@ impl Group {
         if self.header.phase == Phase::PreparingRebalance {
             // After a downgrade the group has no protocol yet, and clients do not retry the error below.
             return Ok(ConsumerGroupReply::Code(ErrorCode::REBALANCE_IN_PROGRESS));
-        } else if request.protocol_type.as_ref().is_some_and(|kind| *kind != self.header.protocol_type)
-            || request.protocol_name.as_ref().is_some_and(|name| *name != self.header.protocol)
-        {
+        }
+        let has_other_type = request.protocol_type.as_ref().is_some_and(|kind| *kind != self.header.protocol_type);
+        let has_other_protocol = request.protocol_name.as_ref().is_some_and(|name| *name != self.header.protocol);
+        if has_other_type || has_other_protocol {
             return Err(ErrorCode::INCONSISTENT_GROUP_PROTOCOL);
         }
+
         if self.header.phase == Phase::CompletingRebalance {
             if request.member_id == self.header.leader {
                 self.assign(rows, request)?;
@@ -210,23 +226,28 @@ impl Group {
         if leaving.len() > MEMBERS_MAX {
             return Err(ErrorCode::INVALID_REQUEST);
         }
-        let (mut ids, mut results) = (Vec::new(), Vec::new());
+        let mut ids = Vec::new();
+        let mut results = Vec::new();
         for MemberIdentity { member_id, group_instance_id, .. } in leaving.iter().cloned() {
             let instance_id = group_instance_id.as_deref();
             // An administrator names a static member by its instance id alone.
-            let id = self.holder_of(instance_id).filter(|_| member_id.is_empty()).unwrap_or(&member_id);
+            let id = self.member_with_instance(instance_id).filter(|_| member_id.is_empty()).unwrap_or(&member_id);
             let found = match self.find_consumer(id, instance_id) {
-                Some((holder, _)) if id.is_empty() || id == holder => Ok(holder),
+                Some((owner, _)) if id.is_empty() || id == owner => Ok(owner),
                 Some(_) => Err(ErrorCode::FENCED_INSTANCE_ID),
                 None => self.member(id, instance_id).map(|_| id),
             };
-            let error_code = found.map(|id| ids.push(id.clone())).into();
+            if let Ok(id) = found {
+                ids.push(id.clone());
+            }
+            let error_code = found.err().unwrap_or(ErrorCode::NONE);
             results.push(MemberResponse { member_id, group_instance_id, error_code });
         }
         self.evict(rows, &ids);
         Ok(ConsumerGroupReply::Left(results))
     }
 
+    /// Removes the members that have timed out, unless the stage has changed since the leader saw that.
     pub(super) fn expire(&mut self, rows: &mut Rows, expire: &Expire) {
         if self.stage() == (expire.generation, expire.phase) {
             // A member's request may have entered the log just before this operation.
@@ -278,6 +299,7 @@ impl Group {
         }
     }
 
+    /// Checks whether the sender of an OffsetCommit may commit.
     pub(super) fn check_commit(&self, request: &OffsetCommitRequest) -> Result<(), ErrorCode> {
         // A consumer that assigns partitions by hand uses the group only to store offsets.
         if request.generation_id < 0 && self.header.phase == Phase::Empty {
@@ -335,18 +357,17 @@ impl Group {
     fn admit(&self, rows: &Rows, request: &JoinGroupRequest) -> Result<Option<String>, ErrorCode> {
         let instance_id = request.group_instance_id.as_deref();
         let previous_id = match request.member_id.as_str() {
-            "" => self.holder_of(instance_id),
+            "" => self.member_with_instance(instance_id),
             id => self.member(id, instance_id).map(|_| Some(&request.member_id))?,
         };
         let others = || self.active().filter(|(id, _)| Some(*id) != previous_id);
         let is_common = |name| others().all(|(_, other)| other.metadata(name).is_some());
-        if !is_well_formed(request)
-            || !self.consumers.is_empty()
-            || (others().next().is_some() && request.protocol_type != self.header.protocol_type)
-            || !request.protocols.iter().any(|offer| is_common(&offer.name))
-        {
+        let has_other_type = others().next().is_some() && request.protocol_type != self.header.protocol_type;
+        let has_common_protocol = || request.protocols.iter().any(|offer| is_common(&offer.name));
+        if !is_well_formed(request) || !self.consumers.is_empty() || has_other_type || !has_common_protocol() {
             return Err(ErrorCode::INCONSISTENT_GROUP_PROTOCOL);
         }
+        // A known member whose row does not grow needs no room, so it can rejoin when the budget is used up.
         let size = |offers: &[JoinGroupRequestProtocol]| -> usize {
             offers.iter().map(|offer| offer.name.len() + offer.metadata.len()).sum()
         };
@@ -367,18 +388,25 @@ impl Group {
         }
     }
 
-    /// The leader is a member that has joined, and the same as before if possible.
+    /// Starts the next generation. Its leader is a member that has joined, and the same as before if possible.
     fn form_generation(&mut self) {
         let joined = || self.active().filter(|(_, member)| self.is_waiting(member));
         let leader = joined().find(|(id, _)| **id == self.header.leader).or_else(|| joined().next());
-        (self.header.phase, self.header.leader, self.header.protocol) = match leader {
-            Some((id, leader)) => (Phase::CompletingRebalance, id.clone(), self.choose_protocol(leader)),
-            None => Default::default(),
-        };
+        if let Some((id, leader)) = leader {
+            let id = id.clone();
+            self.header.protocol = self.choose_protocol(leader);
+            self.header.leader = id;
+            self.header.phase = Phase::CompletingRebalance;
+        } else {
+            self.header.protocol = String::new();
+            self.header.leader = String::new();
+            self.header.phase = Phase::Empty;
+        }
         self.header.generation = self.next_generation();
     }
 
-    /// Each member votes for its first choice among the protocols that all support. The leader's order breaks ties.
+    /// Chooses the generation's protocol. Each member votes for its first choice among those that all support, and the
+    /// leader's order breaks ties.
     fn choose_protocol(&self, leader: &Member) -> String {
         let mut common: Vec<_> = leader.protocols.iter().map(|offer| &offer.name).collect();
         common.retain(|name| self.active().all(|(_, member)| member.metadata(name).is_some()));
@@ -390,6 +418,7 @@ impl Group {
         common.into_iter().rev().max_by_key(count).cloned().unwrap_or_default()
     }
 
+    /// Stores the leader's assignment, which makes the consumer group stable.
     fn assign(&mut self, rows: &mut Rows, request: &SyncGroupRequest) -> Result<(), ErrorCode> {
         let shares: BTreeMap<_, _> =
             request.assignments.iter().map(|share| (&share.member_id, share.assignment.as_ref())).collect();
@@ -405,11 +434,13 @@ impl Group {
         Ok(())
     }
 
+    /// Removes these members of either protocol, and rebalances the rest.
     fn evict(&mut self, rows: &mut Rows, ids: &[String]) {
         self.remove_consumers(rows, ids);
         let mut shrunk = false;
         for id in ids {
-            shrunk |= self.remove(rows, id).is_some_and(|member| !member.is_pending());
+            let removed = self.remove(rows, id);
+            shrunk |= removed.is_some_and(|member| !member.is_pending());
         }
         if shrunk {
             self.rebalance();
@@ -420,12 +451,14 @@ impl Group {
     }
 
     fn end_delay(&mut self, rows: &mut Rows) {
-        if self.delay_ms.take().is_some() {
+        if self.delay_ms.is_some() {
+            self.delay_ms = None;
             rows.delete(&self.id, Key::Delay);
             self.rebalance();
         }
     }
 
+    /// Builds the JoinGroup response for member `id`. Only the leader gets the list of members.
     fn joined(&self, id: &str) -> JoinGroupResponse {
         let Header { generation, protocol_type, protocol, leader, .. } = self.header.clone();
         let members = self.members.iter().filter_map(|(id, member)| {
@@ -449,19 +482,21 @@ impl Group {
         Wait { group_id: self.id.clone(), member_id: member_id.to_owned(), instance_id, stage }
     }
 
+    /// Finds a member. If another one has taken over `instance_id`, the sender is told that it is fenced.
     fn member(&self, id: &str, instance_id: Option<&str>) -> Result<&Member, ErrorCode> {
         match self.members.get(id) {
             Some(member) if instance_id.is_none() || member.instance_id.as_deref() == instance_id => Ok(member),
-            _ if self.holder_of(instance_id).is_some() => Err(ErrorCode::FENCED_INSTANCE_ID),
+            _ if self.member_with_instance(instance_id).is_some() => Err(ErrorCode::FENCED_INSTANCE_ID),
             _ => Err(ErrorCode::UNKNOWN_MEMBER_ID),
         }
     }
 
-    fn holder_of(&self, instance_id: Option<&str>) -> Option<&String> {
+    fn member_with_instance(&self, instance_id: Option<&str>) -> Option<&String> {
         let wanted = instance_id?;
         self.members.iter().find(|(_, member)| member.instance_id.as_deref() == Some(wanted)).map(|(id, _)| id)
     }
 
+    /// Lists the members that are not pending.
     pub(super) fn active(&self) -> impl Iterator<Item = (&String, &Member)> {
         self.members.iter().filter(|(_, member)| !member.is_pending())
     }
@@ -493,6 +528,7 @@ pub(super) fn is_well_formed(request: &JoinGroupRequest) -> bool {
         && names.all(|name| name.len() <= NAME_BYTES_MAX)
 }
 
+/// Copies what a JoinGroup says about its sender into `member`.
 pub(super) fn update(member: &mut Member, join: &Join) {
     let request = &join.request;
     member.instance_id.clone_from(&request.group_instance_id);
@@ -508,14 +544,16 @@ pub(super) fn update(member: &mut Member, join: &Join) {
     }
 }
 
+/// Makes a new member's id. `unique` comes from the log entry, so all replicas make the same.
 pub(super) fn member_id(client_id: &str, unique: u128) -> String {
     format!("{}-{unique:032x}", shortened(client_id))
 }
 
 /// Kafka's defaults for `group.min.session.timeout.ms` and `group.max.session.timeout.ms`.
 const SESSION_TIMEOUT_MS: RangeInclusive<i32> = 6_000..=1_800_000;
-/// A join costs time in proportion to the members and their protocols.
+/// The most members of one consumer group. A join costs time in proportion to the members and their protocols.
 pub(super) const MEMBERS_MAX: usize = 1_000;
 const PROTOCOLS_MAX: usize = 16;
-/// For protocols and instance ids, which are compared with those of all members. Kafka's client has the same limit for ids.
+/// The longest protocol name or instance id, which is compared with those of all members. Kafka's client has the same
+/// limit for ids.
 pub(super) const NAME_BYTES_MAX: usize = 249;

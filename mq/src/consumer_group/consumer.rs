@@ -1,4 +1,4 @@
-//! The membership of one group under the consumer protocol (KIP-848).
+//! The membership of one consumer group under the consumer protocol (KIP-848), in which the coordinator assigns.
 //!
 //! Each change of members, subscriptions or topics starts a group epoch with a new target assignment. Each consumer
 //! moves towards its target in its own heartbeats, and keeps reading the partitions that stay with it:
@@ -13,7 +13,7 @@
 use std::collections::BTreeMap;
 
 use super::assignor::{self, Partition, Partitions, RANGE, Subscription, UNIFORM};
-use super::classic::{Group, MEMBERS_MAX, NAME_BYTES_MAX, member_id};
+use super::classic::{ConsumerGroup, MEMBERS_MAX, NAME_BYTES_MAX, member_id};
 use super::consumer_state::{Consumer, JOIN, LEAVE, RESTART, has_subscription};
 use super::op::{ConsumerGroupReply, Entry, Heartbeat, Phase};
 use super::rows::{Budget, Key, Rows};
@@ -22,7 +22,8 @@ use crate::wire::{
     DescribedAssignedTopic, DescribedAssignment, DescribedConsumer, DescribedConsumerGroup, ErrorCode,
 };
 
-impl Group {
+impl ConsumerGroup {
+    /// Applies a ConsumerGroupHeartbeat. If the members are classic ones, it first converts them: see `migration.rs`.
     pub(super) fn heartbeat(
         &mut self,
         rows: &mut Rows,
@@ -40,6 +41,7 @@ impl Group {
         Ok(answer)
     }
 
+    /// Lets the sender leave, or updates its subscription and moves it towards its target.
     fn serve_consumer(
         &mut self,
         rows: &mut Rows,
@@ -64,6 +66,7 @@ impl Group {
             let assignment = || Assignment { topic_partitions: by_topic(&consumer.assigned).collect() };
             (consumer.epoch, (is_full || has_changed).then(assignment))
         };
+
         let is_settled = self.consumers.get(&id).is_none_or(|consumer| consumer.is_at(self.header.generation));
         let heartbeat_interval_ms = if is_settled { HEARTBEAT_INTERVAL_MS } else { RECONCILING_INTERVAL_MS };
         Ok(ConsumerGroupReply::Heartbeat(Response {
@@ -77,22 +80,26 @@ impl Group {
 
     pub(super) fn remove_consumers(&mut self, rows: &mut Rows, ids: &[String]) {
         let count = self.consumers.len();
-        ids.iter().for_each(|id| self.drop_consumer(rows, id));
-        if self.consumers.len() < count && !self.downgrade(rows) {
-            self.retarget(rows);
+        for id in ids {
+            self.drop_consumer(rows, id);
+        }
+        if self.consumers.len() < count {
+            let is_downgraded = self.downgrade(rows);
+            if !is_downgraded {
+                self.retarget(rows);
+            }
         }
     }
 
+    /// Checks the epoch of a commit or an OffsetFetch. An older one passes if the consumer has lost no partition since.
     pub(super) fn check_consumer_epoch(&self, id: &str, epoch: i32) -> Result<(), ErrorCode> {
         let consumer = self.consumers.get(id).ok_or(ErrorCode::UNKNOWN_MEMBER_ID)?;
         if epoch == consumer.epoch || (consumer.revoked_epoch < epoch && epoch < consumer.epoch) {
             Ok(())
+        } else if consumer.classic().is_some() {
+            Err(ErrorCode::ILLEGAL_GENERATION)
         } else {
-            Err(if consumer.classic().is_some() {
-                ErrorCode::ILLEGAL_GENERATION
-            } else {
-                ErrorCode::STALE_MEMBER_EPOCH
-            })
+            Err(ErrorCode::STALE_MEMBER_EPOCH)
         }
     }
 
@@ -104,6 +111,7 @@ impl Group {
         }
     }
 
+    /// Returns the state as clients see it.
     pub(super) fn state(&self) -> String {
         let is_settled = self.consumers.values().all(|consumer| consumer.is_at(self.header.generation));
         if is_settled { format!("{:?}", self.header.phase) } else { "Reconciling".into() }
@@ -113,7 +121,7 @@ impl Group {
         self.topics.iter().flatten().map(|(name, topic)| (topic.id, name)).collect()
     }
 
-    /// Returns `None` for a classic group.
+    /// Describes the consumers. Returns `None` under the classic protocol.
     pub(super) fn describe_consumers(&self) -> Option<DescribedConsumerGroup> {
         let names = self.topics.is_some().then(|| self.topic_names())?;
         let describe = |partitions| {
@@ -153,6 +161,7 @@ impl Group {
             return if is_new { Ok(None) } else { Err(ErrorCode::UNKNOWN_MEMBER_ID) };
         };
         let is_other = *id != request.member_id;
+        let claims_only_own = || owned(request).is_some_and(|owned| owned.iter().all(|it| consumer.owns(it)));
         match request.member_epoch {
             JOIN if is_other && (!consumer.is_replaceable() || self.consumers.contains_key(&request.member_id)) => {
                 return Err(ErrorCode::UNRELEASED_INSTANCE_ID);
@@ -161,19 +170,20 @@ impl Group {
             _ if is_other => return Err(ErrorCode::FENCED_INSTANCE_ID),
             _ if consumer.classic().is_some() => return Err(ErrorCode::UNKNOWN_MEMBER_ID),
             epoch if epoch < JOIN || epoch == consumer.epoch => {}
-            epoch
-                if epoch == consumer.known_epoch
-                    && owned(request).is_some_and(|owned| owned.iter().all(|partition| consumer.holds(partition))) => {}
+            // The consumer has missed the response with its new epoch.
+            epoch if epoch == consumer.known_epoch && claims_only_own() => {}
             _ => return Err(ErrorCode::FENCED_MEMBER_EPOCH),
         }
         Ok(Some(id.clone()))
     }
 
-    /// A static member that restarts keeps its partitions until its session ends.
+    /// Lets a consumer leave. A static one that restarts keeps its partitions until its session ends.
     fn depart(&mut self, rows: &mut Rows, id: &str, epoch: i32) {
         match self.consumers.get_mut(id) {
             Some(consumer) if epoch == RESTART => {
-                (consumer.epoch, consumer.known_epoch, consumer.revoking) = (RESTART, RESTART, Partitions::new());
+                consumer.epoch = RESTART;
+                consumer.known_epoch = RESTART;
+                consumer.revoking = Partitions::new();
                 rows.put(&self.id, Key::Consumer(id), consumer);
             }
             _ => self.remove_consumers(rows, &[id.to_owned()]),
@@ -192,7 +202,8 @@ impl Group {
         if old == Some(&new) && known_id == Some(id) {
             return Ok(false);
         }
-        if old.is_none_or(|old| !new.topics.is_subset(&old.topics) || new.extra_bytes() > old.extra_bytes()) {
+        let grows = old.is_none_or(|old| !new.topics.is_subset(&old.topics) || new.extra_bytes() > old.extra_bytes());
+        if grows {
             let others = || self.consumers.iter().filter(|(id, _)| Some(id.as_str()) != known_id);
             let subscriptions = new.topics.len() + others().map(|(_, other)| other.topics.len()).sum::<usize>();
             if others().count() >= MEMBERS_MAX || subscriptions > SUBSCRIPTIONS_MAX {
@@ -200,6 +211,7 @@ impl Group {
             }
             rows.check_room(&self.id, Budget::Members, ErrorCode::GROUP_MAX_SIZE_REACHED)?;
         }
+
         let resubscribed = old.is_none_or(|old| (&old.topics, &old.assignor) != (&new.topics, &new.assignor));
         self.drop_consumer(rows, known_id.unwrap_or(id));
         rows.put(&self.id, Key::Consumer(id), &new);
@@ -207,33 +219,37 @@ impl Group {
         Ok(resubscribed)
     }
 
+    /// Starts a new epoch if the subscription of consumer `id` has changed, or one of its topics has.
     pub(super) fn update_target(&mut self, rows: &mut Rows, entry: Entry<'_>, id: &str, resubscribed: bool) {
         // New partitions enlarge the stored assignments, so they wait until there is room.
         let has_room = resubscribed || !rows.are_full(&self.id, Budget::Members);
-        if (has_room && self.refresh_topics(entry, id)) || resubscribed {
+        let topics_changed = if has_room { self.refresh_topics(entry, id) } else { false };
+        if topics_changed || resubscribed {
             self.retarget(rows);
         }
     }
 
-    /// Returns whether one of the consumer's topics was created, deleted or enlarged.
+    /// Looks the consumer's topics up again, and returns whether one was created, deleted or enlarged.
     fn refresh_topics(&mut self, entry: Entry<'_>, id: &str) -> bool {
-        let (topics, mut changed) = (self.topics.get_or_insert_default(), false);
+        let topics = self.topics.get_or_insert_default();
+        let mut changed = false;
         // Classic heartbeats are not logged, so the first of the other consumers looks after their topics.
         let is_first =
             self.consumers.iter().find(|(_, it)| it.classic().is_none()).is_some_and(|(first, _)| first == id);
         let classic = self.consumers.values().take_while(|_| is_first).filter(|it| it.classic().is_some());
-        for name in self.consumers.get(id).into_iter().chain(classic).flat_map(|consumer| &consumer.topics) {
+        let consumers = self.consumers.get(id).into_iter().chain(classic);
+        for name in consumers.flat_map(|consumer| &consumer.topics) {
             let current = (entry.topic)(name);
-            changed |= current
-                != match current {
-                    Some(topic) => topics.insert(name.clone(), topic),
-                    None => topics.remove(name),
-                };
+            let previous = match current {
+                Some(topic) => topics.insert(name.clone(), topic),
+                None => topics.remove(name),
+            };
+            changed |= current != previous;
         }
         changed
     }
 
-    /// Starts the next group epoch.
+    /// Starts the next group epoch, with a new target for each consumer.
     fn retarget(&mut self, rows: &mut Rows) {
         let votes = |name| self.consumers.values().filter(|it| it.assignor.as_deref() == Some(name)).count();
         self.header.protocol = if votes(RANGE) > votes(UNIFORM) { RANGE } else { UNIFORM }.into();
@@ -244,11 +260,15 @@ impl Group {
         // Static members keep their places when their member ids change.
         let mut consumers: Vec<_> = self.consumers.iter_mut().collect();
         consumers.sort_by(|(_, a), (_, b)| a.instance_id.cmp(&b.instance_id));
-        let (mut subscribers, mut before) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
+        let mut subscribers = BTreeMap::<_, Vec<_>>::new();
+        let mut before = BTreeMap::new();
         for (number, (_, consumer)) in consumers.iter().enumerate() {
-            consumer.topics.iter().for_each(|name| subscribers.entry(name).or_default().push(number));
+            for name in &consumer.topics {
+                subscribers.entry(name).or_default().push(number);
+            }
             before.extend(consumer.target.iter().map(|partition| (*partition, number)));
         }
+
         let topics = self.topics.get_or_insert_default();
         topics.retain(|name, _| subscribers.contains_key(name));
         rows.put(&self.id, Key::Topics, topics);
@@ -258,9 +278,13 @@ impl Group {
         let owners =
             if self.header.protocol == RANGE { assignor::range(&topics) } else { assignor::uniform(&topics, &before) };
         let mut targets = BTreeMap::<_, Partitions>::new();
-        owners.into_iter().for_each(|(partition, owner)| _ = targets.entry(owner).or_default().insert(partition));
+        for (partition, owner) in owners {
+            targets.entry(owner).or_default().insert(partition);
+        }
         for (number, (id, consumer)) in consumers.into_iter().enumerate() {
-            if std::mem::replace(&mut consumer.target, targets.remove(&number).unwrap_or_default()) != consumer.target {
+            let target = targets.remove(&number).unwrap_or_default();
+            if target != consumer.target {
+                consumer.target = target;
                 rows.put(&self.id, Key::Consumer(id), consumer);
             }
         }
@@ -277,7 +301,8 @@ impl Group {
         let mut has_changed = false;
         if !consumer.is_at(self.header.generation) {
             let before = consumer.clone();
-            if consumer.revoke(owned) {
+            let has_released_all = consumer.revoke(owned);
+            if has_released_all {
                 consumer.assigned.extend(self.free_for(&consumer));
                 consumer.epoch = self.header.generation;
             }
@@ -289,12 +314,13 @@ impl Group {
         Ok((self.consumers.entry(id).or_insert(consumer), has_changed))
     }
 
-    /// The partitions of a consumer's target that nobody holds.
+    /// Returns the partitions of a consumer's target that no consumer has assigned or is revoking.
     pub(super) fn free_for(&self, consumer: &Consumer) -> Partitions {
         let mut free = &consumer.target - &consumer.assigned;
         if !free.is_empty() {
-            let held = self.consumers.values().flat_map(|other| other.assigned.iter().chain(&other.revoking));
-            held.for_each(|partition| _ = free.remove(partition));
+            for partition in self.consumers.values().flat_map(|other| other.assigned.iter().chain(&other.revoking)) {
+                free.remove(partition);
+            }
         }
         free
     }
@@ -327,6 +353,7 @@ fn validate(Heartbeat { request, .. }: &Heartbeat) -> Result<(), ErrorCode> {
     if is_complete && names.all(|name| name.len() <= NAME_BYTES_MAX) { Ok(()) } else { Err(ErrorCode::INVALID_REQUEST) }
 }
 
+/// Returns the partitions that the client says it owns, or `None` if the request leaves them out.
 fn owned(request: &Request) -> Option<Partitions> {
     let topics = request.topic_partitions.as_ref()?.iter();
     Some(topics.flat_map(|it| it.partitions.iter().map(|&index| Partition { topic_id: it.topic_id, index })).collect())
@@ -334,15 +361,17 @@ fn owned(request: &Request) -> Option<Partitions> {
 
 pub(super) fn by_topic(partitions: &Partitions) -> impl Iterator<Item = AssignedTopic> {
     let mut topics = BTreeMap::<_, Vec<_>>::new();
-    partitions.iter().for_each(|partition| topics.entry(partition.topic_id).or_default().push(partition.index));
+    for partition in partitions {
+        topics.entry(partition.topic_id).or_default().push(partition.index);
+    }
     topics.into_iter().map(|(topic_id, partitions)| AssignedTopic { topic_id, partitions })
 }
 
 /// Kafka's default for `group.consumer.session.timeout.ms`.
 pub(super) const SESSION_TIMEOUT_MS: i32 = 45_000;
 /// Kafka's default for `group.consumer.heartbeat.interval.ms`.
-pub const HEARTBEAT_INTERVAL_MS: i32 = 5_000;
-/// Nobody reads a released partition until its next owner asks.
+pub(crate) const HEARTBEAT_INTERVAL_MS: i32 = 5_000;
+/// The interval of a consumer that has not reached its target. A released partition is unread until its next owner asks.
 const RECONCILING_INTERVAL_MS: i32 = 1_000;
-/// Pairs of a consumer and a topic in one group. Each new target costs time in proportion to them.
+/// The most pairs of a consumer and a topic in one consumer group. Each new target costs time in proportion to them.
 pub(super) const SUBSCRIPTIONS_MAX: usize = 100_000;

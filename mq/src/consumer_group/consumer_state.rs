@@ -1,4 +1,7 @@
-//! One member of a consumer group under KIP-848.
+//! One member of a consumer group under KIP-848. `consumer.rs` moves it towards its target assignment.
+//!
+//! A partition is in the consumer's `target` when the assignor has chosen it, `assigned` once the consumer was told to
+//! read it, and `revoking` from when the consumer was told to stop until it confirms that.
 
 use std::collections::BTreeSet;
 
@@ -9,19 +12,20 @@ use crate::wire::{
 };
 
 messages! {
+    /// The row of one consumer.
     pub(super) struct Consumer {
         instance_id: Option<String>,
         rack_id: Option<String>,
         client_id: String,
         client_host: String,
         rebalance_timeout_ms: i32,
-        /// By name or by pattern.
+        /// The topics that the consumer subscribes to, by name or by pattern.
         topics: BTreeSet<String>,
         assignor: Option<String>,
         epoch: i32,
-        /// The epoch in its last request. It sends that one again if the response was lost.
+        /// The epoch in the consumer's last request. It sends that one again if the response was lost.
         known_epoch: i32,
-        /// It has lost no partition since the end of this epoch, so commits of all later epochs are safe.
+        /// The consumer has lost no partition since the end of this epoch, so commits of all later epochs are safe.
         revoked_epoch: i32,
         target: Partitions,
         assigned: Partitions,
@@ -31,12 +35,12 @@ messages! {
 }
 
 messages! {
-    /// For a consumer with a pattern, or one that speaks the classic protocol.
+    /// The additional state of a consumer that has a pattern, or that speaks the classic protocol.
     pub(super) struct Extras {
-        /// The topics that it names beside its pattern.
+        /// The topics that the consumer names beside its pattern.
         named: BTreeSet<String>,
         matches: Matches,
-        /// Empty unless it speaks the classic protocol.
+        /// The offers of the consumer's JoinGroup. Empty unless it speaks the classic protocol.
         protocols: Vec<JoinGroupRequestProtocol>,
         session_timeout_ms: i32,
     }
@@ -85,22 +89,27 @@ impl Consumer {
         })
     }
 
+    /// Whether the consumer has reached this epoch and its whole target.
     pub(super) fn is_at(&self, group_epoch: i32) -> bool {
         self.epoch == group_epoch && self.assigned.len() == self.target.len()
     }
 
-    pub(super) fn holds(&self, partition: &Partition) -> bool {
+    pub(super) fn owns(&self, partition: &Partition) -> bool {
         self.assigned.contains(partition) || self.revoking.contains(partition)
     }
 
+    /// Returns the consumer after a heartbeat. A field that the request leaves out keeps its value.
     pub(super) fn updated(
         mut self,
         Heartbeat { request, client_id, client_host, matches }: &Heartbeat,
         group_epoch: i32,
     ) -> Self {
         if request.member_epoch == JOIN {
-            (self.epoch, self.revoked_epoch, self.assignor) = (JOIN, group_epoch, None);
-            (self.client_id, self.client_host) = (shortened(client_id).into(), client_host.clone());
+            self.epoch = JOIN;
+            self.revoked_epoch = group_epoch;
+            self.assignor = None;
+            self.client_id = shortened(client_id).into();
+            self.client_host = client_host.clone();
             self.instance_id.clone_from(&request.instance_id);
             (self.topics, self.extras) = Default::default();
         }
@@ -110,11 +119,12 @@ impl Consumer {
         if has_subscription(request) || self.with_pattern().is_some() {
             self.subscribe(request, matches);
         }
-        let (rack_id, assignor) =
-            (request.rack_id.clone().or(self.rack_id), request.server_assignor.clone().or(self.assignor));
+        let rack_id = request.rack_id.clone().or(self.rack_id);
+        let assignor = request.server_assignor.clone().or(self.assignor);
         Self { rack_id, assignor, known_epoch: request.member_epoch, ..self }
     }
 
+    /// Recomputes `topics` from the names and the pattern's matches. `found` has the matches that the broker has sent.
     fn subscribe(&mut self, request: &Request, found: &Matches) {
         let named = request
             .subscribed_topic_names
@@ -150,11 +160,11 @@ impl Consumer {
     }
 }
 
-// Epochs with a special meaning in a request.
+/// The epoch in a request with which a consumer joins.
 pub(super) const JOIN: i32 = 0;
-
+/// The epoch in a request with which a consumer leaves.
 pub(super) const LEAVE: i32 = -1;
-
+/// The epoch in a request with which a static consumer leaves in order to come back.
 pub(super) const RESTART: i32 = -2;
 
 pub(super) const fn has_subscription(request: &Request) -> bool {

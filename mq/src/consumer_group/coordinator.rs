@@ -1,10 +1,13 @@
-//! The replicated state of all consumer groups: creates groups, passes operations to them, and removes unused ones.
+//! The replicated state of all consumer groups: creates them, passes operations to them, and removes unused ones.
+//!
+//! The queue's store calls it for each log entry and each read. Here a *group* is always a consumer group. Every change
+//! also goes into [`Rows`], from which the store flushes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::classic::Group;
+use super::classic::ConsumerGroup;
 use super::op::{ConsumerGroupReply, Entry, Op, Query, Wait};
 use super::rows::{Budget, Key, Rows};
 use crate::Marker;
@@ -13,21 +16,30 @@ use crate::wire::{
     TopicPartitions, from_stored,
 };
 
-/// Holds the groups. Replicas that apply the same operations in the same order are equal.
+/// All consumer groups of one log. Replicas that apply the same operations in the same order are equal.
 #[derive(Debug, Default, PartialEq)]
 pub struct Coordinator {
-    pub(super) groups: BTreeMap<String, Group>,
+    pub(super) groups: BTreeMap<String, ConsumerGroup>,
     /// The groups without members, by the log time at which they are removed.
     unused: BTreeSet<(u64, String)>,
     pub(crate) rows: Rows,
+}
+
+/// What the debug log says about a group. Each step of a rebalance changes one of these.
+#[derive(PartialEq)]
+struct Summary {
+    state: String,
+    generation: i32,
+    members: usize,
 }
 
 impl Coordinator {
     /// Applies a logged operation. Then call [`Waiters::wake`](super::Waiters::wake) and, at the leader,
     /// [`Timers::applied`](super::Timers::applied).
     pub fn apply(&mut self, entry: Entry<'_>, op: &Op) -> ConsumerGroupReply {
-        let (id, stamp_ms) = (op.group_id(), entry.stamp_ms);
-        let before = tracing::enabled!(tracing::Level::DEBUG).then(|| self.standing(id));
+        let id = op.group_id();
+        let stamp_ms = entry.stamp_ms;
+        let before = tracing::enabled!(tracing::Level::DEBUG).then(|| self.summary(id));
         let answer = match op {
             Op::Delete(id) => self.delete(id).map(|()| DONE),
             Op::Join(join) => self.change(id, stamp_ms, |group, rows| group.join(rows, join, entry)),
@@ -51,20 +63,29 @@ impl Coordinator {
                 Ok(DONE)
             }),
         };
-        if let Some(before) = before
-            && let now @ Some((state, generation, members)) = &self.standing(id)
-            && *now != before
-        {
-            tracing::debug!(group = id, state, generation, members, cause = cause(op), "a consumer group has changed");
+
+        if let Some(before) = before {
+            self.log_change(op, before);
         }
         self.remove_one_unused(stamp_ms);
         answer.unwrap_or_else(ConsumerGroupReply::Code)
     }
 
-    /// The state, the generation and the number of members. Each step of a rebalance changes one of them.
-    fn standing(&self, id: &str) -> Option<(String, i32, usize)> {
+    /// Logs a step of a rebalance, if `op` has caused one.
+    fn log_change(&self, op: &Op, before: Option<Summary>) {
+        let id = op.group_id();
+        let now = self.summary(id);
+        if now != before
+            && let Some(Summary { state, generation, members }) = now
+        {
+            tracing::debug!(group = id, state, generation, members, cause = cause(op), "a consumer group has changed");
+        }
+    }
+
+    fn summary(&self, id: &str) -> Option<Summary> {
         let group = self.groups.get(id)?;
-        Some((group.state(), group.header.generation, group.members.len() + group.consumers.len()))
+        let members = group.members.len() + group.consumers.len();
+        Some(Summary { state: group.state(), generation: group.header.generation, members })
     }
 
     /// Removes all offsets for a deleted topic, so that a new topic of that name is read from its start.
@@ -78,7 +99,7 @@ impl Coordinator {
     pub fn read(&self, query: Query) -> ConsumerGroupReply {
         match query {
             Query::Offsets(request) => {
-                let unknown = Group::default();
+                let unknown = ConsumerGroup::default();
                 let group = self.groups.get(&request.group_id).unwrap_or(&unknown);
                 // Tools, and consumers that assign partitions by hand, have no epoch.
                 if let Some(asker) = request.groups.first().filter(|it| it.member_epoch > 0 && group.topics.is_some())
@@ -103,7 +124,7 @@ impl Coordinator {
                 None => DescribedGroup { group_id, group_state: "Dead".into(), ..Default::default() },
             }),
             Query::DescribeConsumers(id) => {
-                let described = self.groups.get(&id).and_then(Group::describe_consumers);
+                let described = self.groups.get(&id).and_then(ConsumerGroup::describe_consumers);
                 described.map_or(ConsumerGroupReply::Code(ErrorCode::GROUP_ID_NOT_FOUND), ConsumerGroupReply::Consumers)
             }
             Query::Matches(group_id, id) => {
@@ -126,9 +147,10 @@ impl Coordinator {
     /// # Errors
     /// If the row is damaged or was written by a newer version.
     pub fn load_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), DecodeError> {
-        let ((id, key), value) = (Key::decode(key)?, Bytes::copy_from_slice(value));
+        let (id, key) = Key::decode(key)?;
+        let value = Bytes::copy_from_slice(value);
         self.rows.count(id, key, &value);
-        let group = self.groups.entry(id.to_owned()).or_insert_with(|| Group::new(id));
+        let group = self.groups.entry(id.to_owned()).or_insert_with(|| ConsumerGroup::new(id));
         match key {
             Key::Header => {
                 group.header = from_stored(value)?;
@@ -139,10 +161,14 @@ impl Coordinator {
             Key::Settings => return Err(DecodeError::Malformed("a consumer group has no settings")),
             Key::Delay => group.delay_ms = Some(from_stored(value)?),
             Key::Topics => group.topics = Some(from_stored(value)?),
-            Key::Consumer(id) => drop(group.consumers.insert(id.to_owned(), from_stored(value)?)),
-            Key::Member(id) => drop(group.members.insert(id.to_owned(), from_stored(value)?)),
+            Key::Consumer(id) => {
+                group.consumers.insert(id.to_owned(), from_stored(value)?);
+            }
+            Key::Member(id) => {
+                group.members.insert(id.to_owned(), from_stored(value)?);
+            }
             Key::Pending(topic, index) => {
-                drop(group.offsets.pending.insert((topic.into(), index), from_stored(value)?))
+                group.offsets.pending.insert((topic.into(), index), from_stored(value)?);
             }
             Key::Offset(topic, partition) => group.offsets.insert(topic, partition, from_stored(value)?),
         }
@@ -194,6 +220,7 @@ impl Coordinator {
         self.groups.get(id).is_some_and(|group| group.offsets.get(topic, partition).is_some())
     }
 
+    /// Commits or drops the pending offsets of the marker's transaction.
     pub(crate) fn write_marker(&mut self, id: &str, marker: Marker) {
         if let Some(group) = self.groups.get_mut(id) {
             group.offsets.write_marker(&mut self.rows, id, marker);
@@ -205,16 +232,17 @@ impl Coordinator {
         self.groups.get(&wait.group_id).map_or(gone, |group| group.outcome(wait))
     }
 
-    /// Runs `change` on a group. A missing group is created only if that leaves something in it.
+    /// Runs `change` on a group, and then updates its header and its time of removal. A missing group is created only if
+    /// `change` leaves something in it.
     fn change<T>(
         &mut self,
         id: &str,
         stamp_ms: u64,
-        change: impl FnOnce(&mut Group, &mut Rows) -> Result<T, ErrorCode>,
+        change: impl FnOnce(&mut ConsumerGroup, &mut Rows) -> Result<T, ErrorCode>,
     ) -> Result<T, ErrorCode> {
         check_id(id)?;
         let is_new = !self.groups.contains_key(id);
-        let group = self.groups.entry(id.to_owned()).or_insert_with(|| Group::new(id));
+        let group = self.groups.entry(id.to_owned()).or_insert_with(|| ConsumerGroup::new(id));
         let before = group.header.clone();
         let answer = change(group, &mut self.rows);
         if is_new && group.is_empty() && group.offsets.is_empty() {
@@ -222,6 +250,7 @@ impl Coordinator {
             return answer;
         }
         let answer = answer?;
+
         self.unused.remove(&(before.expires_ms, id.to_owned()));
         group.header.expires_ms = 0;
         if group.is_empty() {
@@ -244,7 +273,7 @@ impl Coordinator {
         Ok(())
     }
 
-    /// An operation creates at most one group, so removing one keeps up, and retention needs no timer.
+    /// Removes one group whose retention has passed. An operation creates at most one, so this keeps up without a timer.
     fn remove_one_unused(&mut self, stamp_ms: u64) {
         if let Some((_, id)) = self.unused.first().filter(|(expires_ms, _)| *expires_ms <= stamp_ms).cloned() {
             self.remove(&id);
@@ -265,7 +294,7 @@ pub(crate) fn check_id(id: &str) -> Result<(), ErrorCode> {
 }
 
 const DONE: ConsumerGroupReply = ConsumerGroupReply::Code(ErrorCode::NONE);
-/// The id is part of the key of each of the group's rows.
+/// The longest id. It is part of the key of each of the group's rows.
 const GROUP_ID_BYTES_MAX: usize = 1024;
 /// Kafka's default for `offsets.retention.minutes`.
 pub(super) const OFFSETS_RETENTION_MS: u64 = 7 * 24 * 3_600_000;
@@ -284,7 +313,8 @@ fn cause(op: &Op) -> String {
     }
 }
 
-impl Group {
+impl ConsumerGroup {
+    /// Deletes committed offsets, except in the topics that a member subscribes to.
     pub(super) fn delete_offsets(
         &mut self,
         rows: &mut Rows,

@@ -1,9 +1,9 @@
-//! Groups with members of both protocols, so that an application can switch in a rolling restart.
+//! Consumer groups with members of both protocols, so that an application can switch in a rolling restart.
 //!
 //! ```text
-//! classic group ── a consumer joins a stable group ─▶ consumer group ── only classic members remain ─▶ classic group
+//! classic protocol ── a consumer joins a stable group ─▶ KIP-848 ── only classic members remain ─▶ classic protocol
 //! ```
-//! In a consumer group, the coordinator assigns partitions to the classic members too, and none of them leads:
+//! Under KIP-848, the coordinator assigns partitions to the classic members too, and none of them leads:
 //!
 //! | request   | meaning                                                                             |
 //! |-----------|-------------------------------------------------------------------------------------|
@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::assignor::{Partition, Partitions};
-use super::classic::{Group, MEMBERS_MAX, Member, is_well_formed, member_id, update};
+use super::classic::{ConsumerGroup, MEMBERS_MAX, Member, is_well_formed, member_id, update};
 use super::consumer::{SUBSCRIPTIONS_MAX, by_topic};
 use super::consumer_state::{Consumer, Extras, JOIN};
 use super::op::{ConsumerGroupReply, Entry, Heartbeat, Join, Phase};
@@ -42,7 +42,7 @@ messages! {
     }
 }
 
-impl Group {
+impl ConsumerGroup {
     /// Turns the classic members into consumers that keep their partitions. After an error, nothing has changed.
     pub(super) fn upgrade(
         &mut self,
@@ -58,6 +58,7 @@ impl Group {
         } else if !self.is_readable() || !ASSIGNORS.contains(&&*self.header.protocol) {
             return Err(ErrorCode::GROUP_ID_NOT_FOUND);
         }
+
         let consumers = self.active().map(|(id, member)| Some((id.clone(), self.to_consumer(member, entry)?)));
         let consumers: BTreeMap<_, _> = consumers.collect::<Option<_>>().ok_or(ErrorCode::GROUP_ID_NOT_FOUND)?;
         let subscriptions: usize = consumers.values().map(|consumer| consumer.topics.len()).sum();
@@ -65,11 +66,17 @@ impl Group {
             return Err(ErrorCode::GROUP_MAX_SIZE_REACHED);
         }
         rows.check_room(&self.id, Budget::Members, ErrorCode::GROUP_MAX_SIZE_REACHED)?;
-        std::mem::take(&mut self.members).keys().for_each(|id| rows.delete(&self.id, Key::Member(id)));
-        consumers.iter().for_each(|(id, consumer)| rows.put(&self.id, Key::Consumer(id), consumer));
+        for id in std::mem::take(&mut self.members).keys() {
+            rows.delete(&self.id, Key::Member(id));
+        }
+        for (id, consumer) in &consumers {
+            rows.put(&self.id, Key::Consumer(id), consumer);
+        }
         // The new consumer's heartbeat looks the topics up, and so starts the next epoch.
-        rows.put(&self.id, Key::Topics, self.topics.insert(BTreeMap::new()));
-        (self.consumers, self.header.leader) = (consumers, String::new());
+        let topics = self.topics.insert(BTreeMap::new());
+        rows.put(&self.id, Key::Topics, topics);
+        self.consumers = consumers;
+        self.header.leader = String::new();
         Ok(())
     }
 
@@ -86,20 +93,24 @@ impl Group {
             self.insert(rows, &id, Member { session_timeout_ms, rebalance_timeout_ms, ..member });
         }
         rows.delete(&self.id, Key::Topics);
-        (self.topics, self.header.phase) = (None, Phase::PreparingRebalance);
+        self.topics = None;
+        self.header.phase = Phase::PreparingRebalance;
         true
     }
 
+    /// Applies a classic JoinGroup to a consumer group that runs under KIP-848.
     pub(super) fn join_consumers(
         &mut self,
         rows: &mut Rows,
         join: &Join,
         entry: Entry<'_>,
     ) -> Result<ConsumerGroupReply, ErrorCode> {
-        let (request, is_new) = (&join.request, join.request.member_id.is_empty());
+        let request = &join.request;
+        let is_new = join.request.member_id.is_empty();
         let (known_id, old) = self.find_joining(join)?.map(|(id, old)| (id.clone(), old.clone())).unzip();
         let subscription =
             self.subscription_of(request, known_id.as_ref()).ok_or(ErrorCode::INCONSISTENT_GROUP_PROTOCOL)?;
+
         let id = if is_new { member_id(&join.client_id, entry.unique) } else { request.member_id.clone() };
         if is_new && join.two_steps && request.group_instance_id.is_none() {
             let error_code = ErrorCode::MEMBER_ID_REQUIRED;
@@ -109,13 +120,16 @@ impl Group {
                 ..Default::default()
             }));
         }
+
         let mut member = Member { session_timeout_ms: request.session_timeout_ms, ..Member::default() };
         update(&mut member, join);
         let old = old.unwrap_or_else(|| Consumer { revoked_epoch: self.header.generation, ..Consumer::default() });
         let resubscribed =
             self.update_consumer(rows, known_id.as_deref(), &id, old.with_member(member, subscription.topics))?;
         self.update_target(rows, entry, &id, resubscribed);
-        let generation_id = self.reconcile(rows, &id, Some(&partitions(&subscription.owned, entry)))?.0.epoch;
+        let (consumer, _) = self.reconcile(rows, &id, Some(&partitions(&subscription.owned, entry)))?;
+        let generation_id = consumer.epoch;
+
         // A static member may have replaced the last consumer. The group then needs a leader, and its assignment.
         if self.downgrade(rows)
             && let Some(member) = self.members.remove(&id)
@@ -132,6 +146,7 @@ impl Group {
         }))
     }
 
+    /// Answers a classic SyncGroup with the assignment that the coordinator has made.
     pub(super) fn sync_with_consumers(&self, request: &SyncGroupRequest) -> Result<ConsumerGroupReply, ErrorCode> {
         let consumer =
             self.classic_consumer(&request.member_id, request.group_instance_id.as_deref(), request.generation_id)?;
@@ -154,19 +169,24 @@ impl Group {
         epoch: i32,
     ) -> Result<&Consumer, ErrorCode> {
         match self.find_consumer(id, instance_id) {
-            Some((holder, _)) if holder != id => Err(ErrorCode::FENCED_INSTANCE_ID),
+            Some((owner, _)) if owner != id => Err(ErrorCode::FENCED_INSTANCE_ID),
             Some((_, it)) if it.classic().is_some() => {
-                (it.epoch == epoch).then_some(it).ok_or(ErrorCode::ILLEGAL_GENERATION)
+                if it.epoch == epoch {
+                    Ok(it)
+                } else {
+                    Err(ErrorCode::ILLEGAL_GENERATION)
+                }
             }
             _ => Err(ErrorCode::UNKNOWN_MEMBER_ID),
         }
     }
 
+    /// Whether a JoinGroup would move this classic member towards its target.
     pub(super) fn must_join(&self, consumer: &Consumer) -> bool {
         consumer.epoch != self.header.generation || !self.free_for(consumer).is_empty()
     }
 
-    /// Returns `None` if the subscription of some member cannot be read.
+    /// Lists the topics of all members. Returns `None` if the subscription of one cannot be read.
     pub(super) fn subscribed_topics(&self) -> Option<BTreeSet<String>> {
         let mut topics: BTreeSet<_> = self.consumers.values().flat_map(|it| &it.topics).cloned().collect();
         let is_readable = self.is_readable();
@@ -191,7 +211,8 @@ impl Group {
         } else {
             from_versioned(&member.assignment)?
         };
-        let (assigned, epoch) = (partitions(&assignment.assigned, entry), self.header.generation);
+        let assigned = partitions(&assignment.assigned, entry);
+        let epoch = self.header.generation;
         // A cooperative member releases partitions only after the rebalance that took them away.
         let revoking = &partitions(&subscription.owned, entry) - &assigned;
         let consumer = Consumer {
@@ -205,23 +226,26 @@ impl Group {
         Some(consumer.with_member(member.clone(), subscription.topics))
     }
 
-    /// An unknown member id counts as new, because the first step of a join stores nothing.
+    /// Finds the consumer that a JoinGroup comes from or replaces. An unknown member id counts as new, because the first
+    /// step of a join stores nothing.
     fn find_joining(&self, join: &Join) -> Result<Option<(&String, &Consumer)>, ErrorCode> {
-        let (id, instance_id) = (&join.request.member_id, join.request.group_instance_id.as_deref());
+        let id = &join.request.member_id;
+        let instance_id = join.request.group_instance_id.as_deref();
         match self.find_consumer(id, instance_id) {
-            // In the classic protocol the newer holder of an instance id always wins, as after a crash.
+            // In the classic protocol the newer owner of an instance id always wins, as after a crash.
             found if id.is_empty() => Ok(found),
             None if id.len() > MEMBER_ID_BYTES_MAX || (instance_id.is_some() && !id.is_empty()) => {
                 Err(ErrorCode::UNKNOWN_MEMBER_ID)
             }
-            Some((holder, it)) if !it.is_replaceable() || (holder != id && !id.is_empty()) => {
+            Some((owner, it)) if !it.is_replaceable() || (owner != id && !id.is_empty()) => {
                 Err(ErrorCode::FENCED_INSTANCE_ID)
             }
             found => Ok(found),
         }
     }
 
-    /// The classic members must keep an assignor in common, for the time when they are alone again.
+    /// Decodes the subscription of a JoinGroup, or returns `None` if the member does not fit. The classic members must
+    /// keep an assignor in common, for the time when they are alone again.
     fn subscription_of(&self, request: &JoinGroupRequest, known_id: Option<&String>) -> Option<ClassicSubscription> {
         let others =
             || self.consumers.iter().filter(|(id, _)| Some(*id) != known_id).filter_map(|(_, it)| it.classic());
@@ -229,9 +253,8 @@ impl Group {
         let is_valid = is_well_formed(request)
             && request.protocol_type == CONSUMER
             && request.protocols.iter().any(|offer| is_common(&offer.name));
-        from_versioned(
-            &request.protocols.first().filter(|offer| is_valid && ASSIGNORS.contains(&&*offer.name))?.metadata,
-        )
+        let offer = request.protocols.first().filter(|offer| is_valid && ASSIGNORS.contains(&&*offer.name))?;
+        from_versioned(&offer.metadata)
     }
 }
 
@@ -258,8 +281,8 @@ fn partitions(topics: &[TopicPartitions], entry: Entry<'_>) -> Partitions {
 }
 
 const CONSUMER: &str = "consumer";
-/// Those of the stock clients. Others, such as that of Kafka Streams, need data that only their own leader provides.
+/// The assignors of the stock clients. Others, such as that of Kafka Streams, need data that only their leader has.
 const ASSIGNORS: [&str; 5] = ["range", "roundrobin", "sticky", "cooperative-sticky", "RoundRobinAssigner"];
 const READABLE_BYTES_MAX: usize = 4 << 20;
-/// More than any id that the coordinator issues.
+/// The longest member id that is accepted. It is longer than any that the coordinator issues.
 const MEMBER_ID_BYTES_MAX: usize = 512;

@@ -1,15 +1,17 @@
 //! Coordinates consumer groups with Kafka's classic protocol or that of KIP-848, and stores their committed offsets.
 //!
-//! Unlike in Kafka, every step of a rebalance is a log entry. Any replica can therefore hold a client's JoinGroup or
-//! SyncGroup, and a rebalance continues through a change of leader. There are three parts:
+//! In this module a *group* is always a consumer group, and a *member* is one of its consumers.
 //!
-//! | part            | lives at      | holds                                                  |
-//! |-----------------|---------------|--------------------------------------------------------|
-//! | [`Coordinator`] | every replica | generations, members, assignments and offsets          |
-//! | [`Waiters`]     | every replica | its own clients' requests that wait for other members  |
-//! | [`Timers`]      | the leader    | session and rebalance timeouts, restarted in each term |
+//! Unlike in Kafka, every step of a rebalance is a log entry. A client's JoinGroup or SyncGroup can therefore wait at
+//! any replica, and a rebalance continues through a change of leader. There are three parts:
 //!
-//! 1. The coordinator's state depends only on the [`Op`]s and their [`Entry`]s. Its rows are the whole state.
+//! | part          | lives at      | has                                                    |
+//! |---------------|---------------|--------------------------------------------------------|
+//! | `Coordinator` | every replica | generations, members, assignments and offsets          |
+//! | `Waiters`     | every replica | its own clients' requests that wait for other members  |
+//! | `Timers`      | the leader    | session and rebalance timeouts, restarted in each term |
+//!
+//! 1. The coordinator's state depends only on the [`Op`]s and their log entries. Its rows are the whole state.
 //! 2. A generation has one set of members, one group leader and one assignment.
 //! 3. While a group has members, only members of its current generation and transactions commit offsets.
 //! 4. A member expires only after one leader has not heard from it for a whole timeout.
@@ -34,10 +36,10 @@ mod waiters;
 
 pub use self::op::Entry;
 pub use assignor::Topic;
-pub use consumer::HEARTBEAT_INTERVAL_MS;
+pub(crate) use consumer::HEARTBEAT_INTERVAL_MS;
 pub use coordinator::Coordinator;
 pub(crate) use coordinator::check_id;
 pub use lag::{ConsumerGroupLag, LagReport, PartitionLag};
 pub use op::{ConsumerGroupReply, Expire, Heartbeat, Join, Matches, Op, Phase, Query, Wait};
-pub use timers::Timers;
-pub use waiters::Waiters;
+pub(crate) use timers::Timers;
+pub(crate) use waiters::Waiters;

@@ -1,4 +1,4 @@
-//! The committed offsets of one group. The group decides who may commit.
+//! The committed offsets of one consumer group. `classic.rs` and `consumer.rs` decide who may commit.
 //!
 //! An offset that is sent in a transaction is pending until the transaction's marker. As in Kafka, the offset that was
 //! sent last wins, whichever transaction commits last.
@@ -14,11 +14,11 @@ use crate::wire::{
     messages,
 };
 
-/// By topic and partition.
+/// The offsets of one consumer group, by topic and partition.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Offsets {
     committed: BTreeMap<String, BTreeMap<i32, Committed>>,
-    /// Oldest first, and all newer than the committed offset.
+    /// The offsets of open transactions, oldest first. All are newer than the committed offset.
     pub(super) pending: BTreeMap<(String, i32), Vec<Pending>>,
 }
 
@@ -57,7 +57,7 @@ impl Offsets {
         self.committed.is_empty() && self.pending.is_empty()
     }
 
-    /// With a `producer_id`, the offsets become pending.
+    /// Stores the offsets of `request`, and returns a result for each. With a `producer_id`, they become pending.
     pub(super) fn commit(
         &mut self,
         rows: &mut Rows,
@@ -67,7 +67,8 @@ impl Offsets {
     ) -> Vec<OffsetCommitResponseTopic> {
         let mut seen = BTreeSet::new();
         request.results(|topic, new| {
-            let (partition, metadata) = (new.partition_index, new.committed_metadata.clone().unwrap_or_default());
+            let partition = new.partition_index;
+            let metadata = new.committed_metadata.clone().unwrap_or_default();
             if !exists(topic, partition) {
                 return ErrorCode::UNKNOWN_TOPIC_OR_PARTITION;
             }
@@ -79,6 +80,7 @@ impl Offsets {
             if producer_id.is_some() && !seen.insert(key.clone()) {
                 return ErrorCode::INVALID_REQUEST;
             }
+            // A plain commit replaces all pending offsets. A transaction replaces only its own.
             let mut pending = self.pending.get(&key).filter(|_| producer_id.is_some()).cloned().unwrap_or_default();
             pending.retain(|other| Some(other.producer_id) != producer_id);
             let grows =
@@ -89,6 +91,7 @@ impl Offsets {
             } else if grows && let Err(code) = rows.check_room(&request.group_id, Budget::Offsets, too_large) {
                 return code;
             }
+
             let new = Committed { offset: new.committed_offset, leader_epoch: new.committed_leader_epoch, metadata };
             match producer_id {
                 Some(producer_id) => pending.push(Pending { producer_id, offset: new }),
@@ -105,6 +108,7 @@ impl Offsets {
         self.set_pending(rows, group_id, key, Vec::new());
     }
 
+    /// Ends the pending offsets of the marker's transaction. A commit also drops the older ones of other transactions.
     pub(super) fn write_marker(&mut self, rows: &mut Rows, group_id: &str, marker: Marker) {
         let position = |pending: &[Pending]| pending.iter().position(|sent| sent.producer_id == marker.producer_id);
         let affected =
@@ -119,7 +123,9 @@ impl Offsets {
         }
     }
 
-    /// `None` selects all partitions with an offset. A partition that is named twice is answered once.
+    /// Answers an OffsetFetch. `None` selects all partitions with an offset, and a repeated one is answered once.
+    ///
+    /// With `require_stable`, a partition that has a pending offset gets an error instead.
     pub(super) fn fetch(
         &self,
         topics: Option<&[OffsetFetchRequestTopic]>,
@@ -214,7 +220,7 @@ fn all_of(topic: &str) -> RangeInclusive<(String, i32)> {
     (topic.to_owned(), 0)..=(topic.to_owned(), i32::MAX)
 }
 
-/// Open transactions with an offset for the same partition. More than one is unusual.
+/// The most open transactions with an offset for the same partition. More than one is unusual.
 const PENDING_MAX: usize = 16;
 /// Kafka's default for `offset.metadata.max.bytes`.
 const METADATA_BYTES_MAX: usize = 4096;

@@ -1,4 +1,4 @@
-//! What the coordinator is asked and what it answers.
+//! The operations, queries and replies of the coordinator of consumer groups, and the encoding of the operations.
 
 use bytes::Bytes;
 
@@ -10,12 +10,12 @@ use crate::wire::{
     Reader, SyncGroupRequest, SyncGroupResponse, Wire, Writer, from_stored, messages, to_stored,
 };
 
-/// A change of one group. It goes through the log.
+/// A change of one consumer group. It goes through the log.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Op {
-    /// Answered with [`ConsumerGroupReply::Joined`] or [`ConsumerGroupReply::Wait`].
+    /// Applies a JoinGroup. Answered with [`ConsumerGroupReply::Joined`] or [`ConsumerGroupReply::Wait`].
     Join(Join),
-    /// Answered with [`ConsumerGroupReply::Synced`] or [`ConsumerGroupReply::Wait`].
+    /// Applies a SyncGroup. Answered with [`ConsumerGroupReply::Synced`] or [`ConsumerGroupReply::Wait`].
     Sync(SyncGroupRequest),
     /// Removes the request's `members`. Its `member_id`, which old versions use instead, is not logged.
     Leave(LeaveGroupRequest),
@@ -23,7 +23,7 @@ pub enum Op {
     Commit(OffsetCommitRequest),
     /// Removes a group without members, and its offsets.
     Delete(String),
-    /// Proposed by [`Timers`](super::Timers).
+    /// Removes members that have timed out. The leader's timers propose it.
     Expire(Expire),
     /// Joins, leaves or continues under the protocol of KIP-848.
     Heartbeat(Heartbeat),
@@ -56,7 +56,7 @@ messages! {
 
     /// The topics that a pattern selects. The broker finds them, because that is slow and depends on the user's rights.
     pub struct Matches {
-        /// The topics are ignored unless this is the consumer's pattern.
+        /// The pattern that was matched. The topics are ignored unless it is the consumer's current one.
         pattern: String,
         topics: Vec<String>,
     }
@@ -95,7 +95,7 @@ pub struct Wait {
     pub(super) group_id: String,
     pub(super) member_id: String,
     pub(super) instance_id: Option<String>,
-    /// It waits until the group leaves this generation and phase.
+    /// The generation and the phase that the group must leave before the request is answered.
     pub(super) stage: (i32, Phase),
 }
 
@@ -114,15 +114,15 @@ pub enum ConsumerGroupReply {
     Left(Vec<MemberResponse>),
     /// One result for each partition in the request.
     Committed(Vec<OffsetCommitResponseTopic>),
-    /// For [`Query::Offsets`].
+    /// The committed offsets, for [`Query::Offsets`].
     Offsets(Vec<OffsetFetchResponseTopic>),
-    /// Sorted by id.
+    /// All consumer groups, sorted by id.
     Listed(Vec<ListedGroup>),
-    /// An unknown group has the state `Dead`.
+    /// One consumer group. An unknown one has the state `Dead`.
     Described(DescribedGroup),
-    /// For [`Query::DescribeConsumers`].
+    /// One consumer group under KIP-848, for [`Query::DescribeConsumers`].
     Consumers(DescribedConsumerGroup),
-    /// The pattern is empty if the consumer has none.
+    /// A consumer's pattern and its matches. The pattern is empty if the consumer has none.
     Matches(Matches),
     /// The consumer's epoch and assignment.
     Heartbeat(ConsumerGroupHeartbeatResponse),
@@ -134,17 +134,17 @@ pub enum Phase {
     /// The group has no members, but may have offsets.
     #[default]
     Empty = 0,
-    /// It waits for every member's JoinGroup.
+    /// The group waits for every member's JoinGroup.
     PreparingRebalance = 1,
-    /// It waits for the group leader's assignment.
+    /// The group waits for its leader's assignment.
     CompletingRebalance = 2,
     /// Every member has an assignment.
     Stable = 3,
 }
 
 impl Query {
-    /// Returns `None` if the query concerns all groups.
-    pub fn group_id(&self) -> Option<&str> {
+    /// Returns the consumer group that is asked about, or `None` if the query concerns all of them.
+    pub(crate) fn group_id(&self) -> Option<&str> {
         match self {
             Self::Offsets(OffsetFetchRequest { group_id, .. }) | Self::Wait(Wait { group_id, .. }) => Some(group_id),
             Self::Describe(id) | Self::DescribeConsumers(id) | Self::Matches(id, _) => Some(id),
@@ -241,6 +241,7 @@ pub struct Entry<'a> {
     pub topic: &'a dyn Fn(&str) -> Option<Topic>,
 }
 
+/// Cuts a client id to 255 bytes, because it is stored with each member and becomes part of its id.
 pub(super) fn shortened(client_id: &str) -> &str {
     client_id.split_at(client_id.floor_char_boundary(255)).0
 }

@@ -1,5 +1,7 @@
 //! The coordinator's rows: their keys, the changes that are not stored yet, their total size and their digest.
-//! Share groups keep rows of the same form in a table of their own.
+//! Here a *group* is a consumer group. Share groups keep rows of the same form in a table of their own.
+//!
+//! The limits on bytes are shared among *families* of ids (see [`family`]), so that one application cannot take them all.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +17,7 @@ pub(crate) enum Key<'a> {
     Member(&'a str),
     Topics,
     Delay,
-    /// Only of a share group.
+    /// The settings, which only a share group has.
     Settings,
     Consumer(&'a str),
     Offset(&'a str, i32),
@@ -65,7 +67,7 @@ impl<'a> Key<'a> {
 /// Rows count against one of two limits, so that stored offsets cannot keep consumers from joining.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Budget {
-    /// Includes the groups' headers.
+    /// The rows of members, including the groups' headers.
     Members,
     Offsets,
 }
@@ -77,10 +79,18 @@ struct Usage {
     offsets: usize,
 }
 
+/// What one row adds to the digest and to its budget.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+struct Share {
+    hash: u64,
+    bytes: usize,
+}
+
+/// The accounts of all rows. The values themselves are kept only until they are stored.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Rows {
-    /// What each row adds to the digest and the sizes.
-    shares: BTreeMap<Bytes, (u64, usize)>,
+    shares: BTreeMap<Bytes, Share>,
+    /// The rows that the next flush writes, or deletes for `None`.
     pub(crate) changed: BTreeMap<Bytes, Option<Bytes>>,
     pub(crate) digest: u64,
     pub(crate) limits: SharedLimits,
@@ -95,7 +105,7 @@ impl Rows {
         self.put_reserving(group_id, key, value, 0);
     }
 
-    /// The row counts as at least `bytes_min`, so that it can grow to that size when the budget is used up.
+    /// Writes a row that counts as at least `bytes_min`, so that it can grow to that size when the budget is used up.
     pub(crate) fn put_reserving(&mut self, group_id: &str, key: Key<'_>, value: &impl Wire, bytes_min: usize) {
         let value = to_stored(value);
         let key = self.count_as(group_id, key, &value, value.len().max(bytes_min));
@@ -105,7 +115,7 @@ impl Rows {
     pub(crate) fn delete(&mut self, group_id: &str, key: Key<'_>) {
         let encoded = key.encode(group_id);
         if let Some(share) = self.shares.remove(&encoded) {
-            self.replace(group_id, key, share, (0, 0));
+            self.replace(group_id, key, share, Share::default());
             self.changed.insert(encoded, None);
         }
     }
@@ -118,7 +128,7 @@ impl Rows {
     fn count_as(&mut self, group_id: &str, key: Key<'_>, value: &[u8], bytes: usize) -> Bytes {
         let encoded = key.encode(group_id);
         let hash = crc32c::crc32c_append(crc32c::crc32c(&encoded), value).into();
-        let share = (hash, encoded.len() + bytes + ROW_OVERHEAD_BYTES);
+        let share = Share { hash, bytes: encoded.len() + bytes + ROW_OVERHEAD_BYTES };
         let previous = self.shares.insert(encoded.clone(), share).unwrap_or_default();
         self.replace(group_id, key, previous, share);
         encoded
@@ -131,9 +141,10 @@ impl Rows {
 
     /// Fails with `too_large` if the group has reached its own limit. At the shared limit, clients retry the error.
     pub(crate) fn check_room(&self, group_id: &str, budget: Budget, too_large: ErrorCode) -> Result<(), ErrorCode> {
-        let (own, taker) = (self.by_group.get(group_id).copied().unwrap_or_default(), family(group_id));
+        let own = self.by_group.get(group_id).copied().unwrap_or_default();
+        let taker = family(group_id);
 
-        // A small group that is at work does not wait for the rest of its family.
+        // A small group that has committed offsets is at work, and does not wait for the rest of its family.
         let has_room = |usage: &UsageByFamily, bytes, max| {
             usage.has_room(taker, 1, max) || (own.offsets > 0 && bytes < SMALL_GROUP_BYTES && usage.total() < max)
         };
@@ -143,10 +154,8 @@ impl Rows {
             Budget::Offsets => {
                 // A new group also needs a header.
                 let has_header = own.members > 0 || fits_members;
-                (
-                    own.offsets >= GROUP_OFFSET_BYTES_MAX,
-                    has_header && has_room(&self.offsets, own.offsets, self.limits.offset_bytes),
-                )
+                let fits_offsets = has_room(&self.offsets, own.offsets, self.limits.offset_bytes);
+                (own.offsets >= GROUP_OFFSET_BYTES_MAX, has_header && fits_offsets)
             }
         };
         match (is_too_large, fits) {
@@ -156,9 +165,10 @@ impl Rows {
         }
     }
 
-    fn replace(&mut self, group_id: &str, key: Key<'_>, old: (u64, usize), new: (u64, usize)) {
-        self.digest = self.digest.wrapping_sub(old.0).wrapping_add(new.0);
-        if old.1 == new.1 {
+    /// Updates the digest and the sizes for a row that changes from `old` to `new`.
+    fn replace(&mut self, group_id: &str, key: Key<'_>, old: Share, new: Share) {
+        self.digest = self.digest.wrapping_sub(old.hash).wrapping_add(new.hash);
+        if old.bytes == new.bytes {
             return;
         }
         let group = self.by_group.entry(group_id.to_owned()).or_default();
@@ -166,17 +176,17 @@ impl Rows {
             Key::Offset(..) | Key::Pending(..) => (&mut group.offsets, &mut self.offsets),
             _ => (&mut group.members, &mut self.members),
         };
-        *bytes = *bytes + new.1 - old.1;
-        usage.resize(family(group_id), old.1, new.1);
+        *bytes = *bytes + new.bytes - old.bytes;
+        usage.resize(family(group_id), old.bytes, new.bytes);
         if *group == Usage::default() {
             self.by_group.remove(group_id);
         }
     }
 }
 
-/// About 200 offsets or 100 members.
+/// The size below which a group counts as small: about 200 offsets or 100 members.
 const SMALL_GROUP_BYTES: usize = 64 << 10;
-/// These two bound the work and the response of a request that concerns one group.
+/// The limits of one group. They bound the work and the response of a request that concerns it.
 const GROUP_MEMBER_BYTES_MAX: usize = 64 << 20;
 const GROUP_OFFSET_BYTES_MAX: usize = 32 << 20;
 /// An estimate of the map entries that hold a row in memory.

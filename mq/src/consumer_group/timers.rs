@@ -1,11 +1,14 @@
-//! Session and rebalance timeouts. Only the leader keeps them, so classic heartbeats never reach the log.
+//! The session and rebalance timeouts of consumer groups.
+//!
+//! Only the leader of the log keeps them, so classic heartbeats never reach the log. When one runs out, the leader
+//! proposes an [`Expire`]. A *stage* is a consumer group's generation together with its phase.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use triune_transport::Nanos;
 
 use super::assignor::Partitions;
-use super::classic::Group;
+use super::classic::ConsumerGroup;
 use super::consumer::SESSION_TIMEOUT_MS;
 use super::coordinator::Coordinator;
 use super::op::{Expire, Op, Phase};
@@ -13,21 +16,24 @@ use crate::wire::{ErrorCode, HeartbeatRequest};
 
 /// Decides when members have timed out. Create it when a term begins and drop it when the term ends.
 #[derive(Debug)]
-pub struct Timers {
+pub(crate) struct Timers {
     clocks: BTreeMap<String, Clock>,
     /// When to look at each group next. Heartbeats do not move these times, so they may be early.
     checks: BTreeSet<(Nanos, String)>,
 }
 
+/// The timeouts of one consumer group that has members.
 #[derive(Debug, Default)]
 struct Clock {
     stage: (i32, Phase),
     stage_began: Nanos,
+    /// When each member was last heard from. A member whose request waits is not listed.
     heard: BTreeMap<String, Nanos>,
     /// What each consumer is revoking, and since when (KIP-848).
     revoking: BTreeMap<String, (Partitions, Nanos)>,
-    /// Since when each classic member of a consumer group has been asked to join.
+    /// Since when each classic member under KIP-848 has been asked to join.
     asked: BTreeMap<String, Nanos>,
+    /// The time of this clock's entry in [`Timers::checks`].
     check_at: Nanos,
     /// The group's `consumer.session.timeout.ms`. Until the first check, the lowest value that it can have applies.
     session_ms: Option<i32>,
@@ -35,14 +41,16 @@ struct Clock {
 
 impl Timers {
     /// Starts all timeouts in full, because the previous leader may just have heard from every member.
-    pub fn new(now: Nanos, coordinator: &Coordinator) -> Self {
+    pub(crate) fn new(now: Nanos, coordinator: &Coordinator) -> Self {
         let mut timers = Self { clocks: BTreeMap::new(), checks: BTreeSet::new() };
-        coordinator.groups.values().for_each(|group| timers.follow(now, group));
+        for group in coordinator.groups.values() {
+            timers.follow(now, group);
+        }
         timers
     }
 
     /// Restarts the member's session and returns the code for the response.
-    pub fn heartbeat(&mut self, now: Nanos, coordinator: &Coordinator, request: &HeartbeatRequest) -> ErrorCode {
+    pub(crate) fn heartbeat(&mut self, now: Nanos, coordinator: &Coordinator, request: &HeartbeatRequest) -> ErrorCode {
         let HeartbeatRequest { group_id, generation_id, member_id, group_instance_id } = request;
         let Some(group) = coordinator.groups.get(group_id) else { return ErrorCode::UNKNOWN_MEMBER_ID };
         if !group.consumers.is_empty() {
@@ -56,9 +64,13 @@ impl Timers {
     }
 
     /// Follows an operation that the coordinator has applied. A member's request counts as a heartbeat.
-    pub fn applied(&mut self, now: Nanos, coordinator: &Coordinator, op: &Op) {
+    pub(crate) fn applied(&mut self, now: Nanos, coordinator: &Coordinator, op: &Op) {
         match op {
-            Op::Commit(request) => return self.hear(now, op.group_id(), &request.member_id),
+            // A commit changes neither the members nor the stage.
+            Op::Commit(request) => {
+                self.hear(now, op.group_id(), &request.member_id);
+                return;
+            }
             Op::Join(join) => {
                 self.hear(now, op.group_id(), &join.request.member_id);
                 if let Some(clock) = self.clocks.get_mut(op.group_id()) {
@@ -67,13 +79,12 @@ impl Timers {
             }
             Op::Sync(request) => self.hear(now, op.group_id(), &request.member_id),
             Op::Heartbeat(heartbeat) => {
-                let (group_id, id) = (op.group_id(), &heartbeat.request.member_id);
+                let group_id = op.group_id();
+                let id = &heartbeat.request.member_id;
                 self.hear(now, group_id, id);
-                if self
-                    .clocks
-                    .get(group_id)
-                    .zip(coordinator.groups.get(group_id))
-                    .is_some_and(|(clock, group)| clock.follows(group, id))
+                if let Some(clock) = self.clocks.get(group_id)
+                    && let Some(group) = coordinator.groups.get(group_id)
+                    && clock.follows(group, id)
                 {
                     return;
                 }
@@ -86,7 +97,7 @@ impl Timers {
     }
 
     /// Extends all timeouts by a time during which the leader could not serve requests.
-    pub fn extend(&mut self, now: Nanos, span: Nanos) {
+    pub(crate) fn extend(&mut self, now: Nanos, span: Nanos) {
         for clock in self.clocks.values_mut() {
             for time in clock.heard.values_mut().chain([&mut clock.stage_began]) {
                 *time = time.after(span).min(now);
@@ -95,13 +106,13 @@ impl Timers {
     }
 
     /// Returns when [`Timers::tick`] must run next.
-    pub fn next_tick(&self) -> Option<Nanos> {
+    pub(crate) fn next_tick(&self) -> Option<Nanos> {
         self.checks.first().map(|(time, _)| *time)
     }
 
     /// Passes the operations that remove timed-out members to `propose`. They must be logged in this term or not at
     /// all. One that is lost is proposed again. `session_ms` returns a group's `consumer.session.timeout.ms`.
-    pub fn tick(
+    pub(crate) fn tick(
         &mut self,
         now: Nanos,
         coordinator: &Coordinator,
@@ -128,13 +139,21 @@ impl Timers {
         }
     }
 
-    /// A classic member that ignores the request to join for a whole rebalance timeout lets its session run out.
-    fn mixed_heartbeat(&mut self, now: Nanos, group: &Group, request: &HeartbeatRequest) -> Result<(), ErrorCode> {
+    /// Handles the heartbeat of a classic member under KIP-848. One that ignores the request to join for a whole
+    /// rebalance timeout lets its session run out.
+    fn mixed_heartbeat(
+        &mut self,
+        now: Nanos,
+        group: &ConsumerGroup,
+        request: &HeartbeatRequest,
+    ) -> Result<(), ErrorCode> {
         let id = &request.member_id;
         let consumer = group.classic_consumer(id, request.group_instance_id.as_deref(), request.generation_id)?;
         let must_join = group.must_join(consumer);
-        let clock = self.clocks.get_mut(&group.id).filter(|_| must_join);
-        let asked = clock.map_or(now, |clock| *clock.asked.entry(id.clone()).or_insert(now));
+        let asked = match self.clocks.get_mut(&group.id) {
+            Some(clock) if must_join => *clock.asked.entry(id.clone()).or_insert(now),
+            _ => now,
+        };
         if now <= asked.after(span(consumer.rebalance_timeout_ms)) {
             self.hear(now, &group.id, id);
         }
@@ -148,15 +167,17 @@ impl Timers {
     }
 
     /// Brings the group's clock in line with its members and its stage.
-    fn follow(&mut self, now: Nanos, group: &Group) {
+    fn follow(&mut self, now: Nanos, group: &ConsumerGroup) {
         let mut clock = self.clocks.remove(&group.id).unwrap_or_default();
         self.checks.remove(&(clock.check_at, group.id.clone()));
         if group.is_empty() {
             return;
         }
         if clock.stage != group.stage() {
-            (clock.stage, clock.stage_began) = (group.stage(), now);
+            clock.stage = group.stage();
+            clock.stage_began = now;
         }
+
         // A waiting member has no session. It gets a full one when its request is answered.
         clock.heard.retain(|id, _| {
             group.consumers.contains_key(id) || group.members.get(id).is_some_and(|member| !group.is_waiting(member))
@@ -166,6 +187,7 @@ impl Timers {
                 clock.heard.insert(id.clone(), now);
             }
         }
+
         clock
             .revoking
             .retain(|id, (partitions, _)| group.consumers.get(id).is_some_and(|it| it.revoking == *partitions));
@@ -174,6 +196,7 @@ impl Timers {
             clock.heard.entry(id.clone()).or_insert(now);
             clock.revoking.entry(id.clone()).or_insert_with(|| (consumer.revoking.clone(), now));
         }
+
         clock.check_at = clock.first_deadline(group);
         self.checks.insert((clock.check_at, group.id.clone()));
         self.clocks.insert(group.id.clone(), clock);
@@ -182,15 +205,15 @@ impl Timers {
 
 impl Clock {
     /// Whether the consumer's timeouts are current, so that its heartbeat need not visit the other members.
-    fn follows(&self, group: &Group, id: &str) -> bool {
-        self.revoking
-            .get(id)
-            .zip(group.consumers.get(id))
-            .is_some_and(|((partitions, _), it)| *partitions == it.revoking)
+    fn follows(&self, group: &ConsumerGroup, id: &str) -> bool {
+        let (Some((partitions, _)), Some(consumer)) = (self.revoking.get(id), group.consumers.get(id)) else {
+            return false;
+        };
+        *partitions == consumer.revoking
     }
 
     /// When a rebalance stops waiting for the members' requests.
-    fn stage_ends(&self, group: &Group) -> Nanos {
+    fn stage_ends(&self, group: &ConsumerGroup) -> Nanos {
         let longest_ms = group.members.values().map(|member| member.rebalance_timeout_ms).max().unwrap_or(0);
         match group.header.phase {
             Phase::PreparingRebalance | Phase::CompletingRebalance => self.stage_began.after(span(longest_ms)),
@@ -199,8 +222,9 @@ impl Clock {
     }
 
     /// When each member times out: at the end of its session, or when a rebalance cannot go on with it.
-    fn deadlines<'a>(&'a self, group: &'a Group) -> impl Iterator<Item = (Nanos, &'a String)> {
-        let (stage_ends, is_preparing) = (self.stage_ends(group), group.header.phase == Phase::PreparingRebalance);
+    fn deadlines<'a>(&'a self, group: &'a ConsumerGroup) -> impl Iterator<Item = (Nanos, &'a String)> {
+        let stage_ends = self.stage_ends(group);
+        let is_preparing = group.header.phase == Phase::PreparingRebalance;
         let consumers = group.consumers.iter().filter_map(move |(id, consumer)| {
             let own_ms = consumer.classic().map(|extras| extras.session_timeout_ms);
             let session_ms = own_ms.or(self.session_ms).unwrap_or(SESSION_TIMEOUT_MS);
@@ -215,10 +239,11 @@ impl Clock {
         }))
     }
 
-    fn first_deadline(&self, group: &Group) -> Nanos {
+    /// When the next member times out, or the waiting joins must be answered.
+    fn first_deadline(&self, group: &ConsumerGroup) -> Nanos {
         let delay_ends = group.delay_ms.map(|ms| self.stage_began.after(span(ms)));
-        let holds_joins = group.header.phase == Phase::PreparingRebalance && group.has_waiting_member();
-        let wait_ends = delay_ends.or_else(|| holds_joins.then(|| self.stage_ends(group)));
+        let joins_wait = group.header.phase == Phase::PreparingRebalance && group.has_waiting_member();
+        let wait_ends = delay_ends.or_else(|| joins_wait.then(|| self.stage_ends(group)));
         self.deadlines(group).map(|(deadline, _)| deadline).chain(wait_ends).min().unwrap_or(Nanos::MAX)
     }
 }
@@ -228,5 +253,5 @@ fn span(ms: i32) -> Nanos {
 }
 
 const PROPOSE_AGAIN_AFTER: Nanos = Nanos::from_secs(1);
-/// Groups per tick. After an election, all groups are due at the same time.
+/// The most consumer groups that one tick checks. After an election, all are due at the same time.
 const CHECKS_MAX: usize = 128;

@@ -1,4 +1,6 @@
-//! The settings that take too long to apply in the state machine, because they decompress records or compress them.
+//! Applies the topic settings that take too long for the state machine, because they decompress or compress records.
+//!
+//! The Kafka port does this on another thread, before it logs a producer's batch.
 
 use super::{Setting, Settings};
 use crate::batch::Rejected;
@@ -9,7 +11,7 @@ use crate::{Batch, Compression, INFLATED_BYTES_MAX};
 /// [`Queue::append`](crate::Queue::append) applies the other settings. It never looks inside a compressed batch.
 #[derive(Clone, Copy, Debug)]
 pub struct Admission<'a> {
-    /// Those of the batch's topic.
+    /// The settings of the batch's topic.
     pub settings: &'a Settings,
     /// The time of day.
     pub now_ms: u64,
@@ -36,7 +38,8 @@ impl Admission<'_> {
         } else if codec.is_none() && !self.limits_records(batch) {
             return Ok(batch.clone());
         }
-        // Parsing has decompressed it before, so only the size can be the reason.
+
+        // Parsing has decompressed the batch before, so only its size can make this fail.
         let inflated = batch.view().inflate().or(Err(Rejected::TooLarge))?;
         for record in inflated.records().flatten() {
             if record.encoded.len() > self.record_bytes_max(batch) {
@@ -46,20 +49,23 @@ impl Admission<'_> {
                 return Err(Rejected::TooOld);
             }
         }
+
         let batch = codec.map_or_else(|| batch.clone(), |codec| inflated.recompress(codec, self.level(codec)));
         if self.is_too_large(&batch) { Err(Rejected::TooLarge) } else { Ok(batch) }
     }
 
-    /// The queue checks this too, but a large batch should not pass through the log only to be rejected.
+    /// Whether the batch exceeds `max.message.bytes`. The queue checks that too, but only after the batch is in the log.
     fn is_too_large(self, batch: &Batch) -> bool {
         batch.bytes().len() as i64 > self.settings.get(Setting::MaxMessageBytes)
     }
 
+    /// Returns the codec that the topic demands, unless the batch has it. The setting's value 0 keeps the producer's.
     fn other_codec(self, batch: &Batch) -> Option<Compression> {
         let index = self.settings.get(Setting::CompressionType);
         Compression::ALL.into_iter().find(|codec| *codec as i64 + 1 == index && *codec != batch.compression())
     }
 
+    /// Whether a setting can reject a single record, so that the records must be read.
     fn limits_records(self, batch: &Batch) -> bool {
         self.settings.get(Setting::TimestampBeforeMaxMs) < i64::MAX || self.record_bytes_max(batch) < INFLATED_BYTES_MAX
     }
@@ -71,6 +77,7 @@ impl Admission<'_> {
         }
     }
 
+    /// Returns the level of compression, or `None` for the codec's default.
     fn level(self, codec: Compression) -> Option<i32> {
         match codec {
             Compression::Gzip => Some(self.settings.get(Setting::GzipLevel) as i32).filter(|level| *level > 0),
@@ -137,7 +144,8 @@ mod tests {
     #[test]
     fn sizes_are_limited_before_and_after_compression() {
         let outcome = |values: &[(Setting, &str)], codec| append(&settings(values), [(batch(0, 5, codec), 0)])[0];
-        let (small, too_large) = ((Setting::MaxMessageBytes, "1000"), Err(QueueError::RecordTooLarge));
+        let small = (Setting::MaxMessageBytes, "1000");
+        let too_large = Err(QueueError::RecordTooLarge);
         assert_eq!(outcome(&[small], Compression::Gzip), Ok(0));
         let changes =
             [[small, (Setting::CompressionType, "uncompressed")], [small, (Setting::CompressionType, "gzip")]];

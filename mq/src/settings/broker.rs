@@ -1,4 +1,4 @@
-//! The settings of brokers that can be changed while the cluster runs.
+//! The settings of brokers that can be changed while the cluster runs. They are replicated with the topics.
 
 use std::collections::BTreeMap;
 
@@ -18,16 +18,16 @@ pub struct BrokerSettings {
 /// A change of the [`BrokerSettings`].
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct BrokerChange {
-    /// Each must be for a setting that has a [broker name](crate::Setting::broker_name).
+    /// The changes of the defaults for new topics. Each must be for a setting that has a name for brokers.
     #[prost(message, repeated, tag = "1")]
     pub topic_defaults: Vec<SettingEdit>,
-    /// New values for [`BrokerSettings::stored`]. An empty one removes its key. The caller must bound the keys.
+    /// New values of the settings that are only stored. An empty one removes its key. The caller must bound the keys.
     #[prost(btree_map = "string, string", tag = "2")]
     pub stored: BTreeMap<String, String>,
 }
 
 impl BrokerSettings {
-    /// Returns the settings that a topic has if it is created now with these.
+    /// Returns `settings` with the defaults that a topic gets if it is created now.
     pub fn for_new_topic(&self, settings: Settings) -> Settings {
         Settings { broker_defaults: self.topic_defaults.overrides.clone(), ..settings }
     }

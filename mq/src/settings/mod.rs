@@ -27,14 +27,18 @@ use crate::{QueueError, SettingError};
 /// What a topic overrides, and the defaults that it was created with.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Settings {
+    /// The topic's own values, by the number of their [`Setting`].
     #[prost(btree_map = "uint32, sint64", tag = "1")]
     overrides: BTreeMap<u32, i64>,
+    /// The value of [`Setting::DelayTarget`], or empty.
     #[prost(string, tag = "2")]
     delay_target: String,
+    /// This field and the next are the [`TopicDefaults`] at the topic's creation.
     #[prost(sint64, optional, tag = "3")]
     retention_ms_default: Option<i64>,
     #[prost(sint64, optional, tag = "4")]
     timestamp_after_max_ms_default: Option<i64>,
+    /// The defaults of the [`BrokerSettings`] at the topic's creation.
     #[prost(btree_map = "uint32, sint64", tag = "5")]
     broker_defaults: BTreeMap<u32, i64>,
     /// The values of [`Kind::Replicas`].
@@ -45,9 +49,9 @@ pub struct Settings {
 /// The defaults that a member gives a new topic. `None` means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TopicDefaults {
-    /// For [`Setting::RetentionMs`].
+    /// The default of [`Setting::RetentionMs`].
     pub retention_ms: Option<i64>,
-    /// For [`Setting::TimestampAfterMaxMs`].
+    /// The default of [`Setting::TimestampAfterMaxMs`].
     pub timestamp_after_max_ms: Option<i64>,
 }
 
@@ -56,7 +60,7 @@ pub struct TopicDefaults {
 pub struct SettingEdit {
     #[prost(uint32, tag = "1")]
     setting: u32,
-    /// `None` restores the default.
+    /// The new value. `None` restores the default.
     #[prost(sint64, optional, tag = "2")]
     value: Option<i64>,
     /// The bits of the old value that remain. A list of policies has one bit for each element.
@@ -115,7 +119,7 @@ impl Setting {
 }
 
 impl SettingEdit {
-    /// Returns whether it sets `remote.storage.enable=true`.
+    /// Returns whether the edit sets `remote.storage.enable=true`.
     pub fn enables_tiering(&self) -> bool {
         (self.setting, self.value) == (Setting::RemoteStorageEnable as u32, Some(1))
     }
@@ -124,9 +128,12 @@ impl SettingEdit {
     fn edited_list(&self, old: &str) -> String {
         let old = old.split(',').filter(|_| self.kept != 0);
         let mut left_out: BTreeSet<_> = self.removed.split(',').map(str::trim).chain([""]).collect();
-        let (mut elements, mut bytes) = (Vec::new(), 0);
+        let mut elements = Vec::new();
+        let mut bytes = 0;
         for element in old.chain(self.text.split(',')).map(str::trim) {
-            if left_out.insert(element) && bytes + element.len() <= REPLICAS_BYTES_MAX {
+            // `left_out` also collects the elements so far, which removes repetitions.
+            let is_new = left_out.insert(element);
+            if is_new && bytes + element.len() <= REPLICAS_BYTES_MAX {
                 bytes += element.len() + 1;
                 elements.push(element);
             }
@@ -144,12 +151,12 @@ impl Settings {
         })
     }
 
-    /// Returns false if the default applies.
+    /// Returns whether the topic has its own value for `setting`.
     pub fn overrides(&self, setting: Setting) -> bool {
         self.overrides.contains_key(&(setting as u32))
     }
 
-    /// Returns whether its default comes from the [`BrokerSettings`].
+    /// Returns whether the default of `setting` comes from the [`BrokerSettings`].
     pub fn inherits(&self, setting: Setting) -> bool {
         self.broker_defaults.contains_key(&(setting as u32)) && !self.is_spared(setting)
     }
@@ -163,8 +170,11 @@ impl Settings {
             match known.map(|setting| setting.kind()) {
                 Some(Kind::Topic) => self.delay_target.clone_from(&edit.text),
                 Some(Kind::Replicas) => {
-                    let list = edit.edited_list(&self.lists.remove(&edit.setting).unwrap_or_default());
-                    self.lists.extend((!list.is_empty()).then_some((edit.setting, list)));
+                    let old = self.lists.remove(&edit.setting).unwrap_or_default();
+                    let list = edit.edited_list(&old);
+                    if !list.is_empty() {
+                        self.lists.insert(edit.setting, list);
+                    }
                 }
                 _ => {}
             }
@@ -197,7 +207,7 @@ impl Settings {
         for (local, total) in
             [(Setting::LocalRetentionBytes, Setting::RetentionBytes), (Setting::LocalRetentionMs, Setting::RetentionMs)]
         {
-            // -1 is no limit, and -2 the total's.
+            // A local limit of -1 is no limit, and -2 stands for the total one.
             let exceeds = |max| self.get(local) == -1 || self.get(local) > max;
             if self.is_tiered() && self.retention(total).is_some_and(exceeds) {
                 return Err(local.expects(format!("a limit of at most {}", total.name())));
@@ -206,7 +216,7 @@ impl Settings {
         Ok(())
     }
 
-    /// Returns `None` unless these are the settings of a delay topic.
+    /// Returns the topic to which a delay topic moves its records, or `None` for any other topic.
     pub fn delay_target(&self) -> Option<&str> {
         Some(self.delay_target.as_str()).filter(|target| !target.is_empty())
     }
@@ -214,14 +224,16 @@ impl Settings {
     /// Returns why the topic rejects a record with this timestamp, if it does. `now_ms` is the time of day.
     pub fn timestamp_fault(&self, timestamp_ms: i64, now_ms: u64) -> Option<QueueError> {
         let ahead_ms = timestamp_ms.saturating_sub_unsigned(now_ms);
+        // -1 means that the record has no timestamp.
+        let is_too_old = timestamp_ms != -1 && ahead_ms.saturating_neg() > self.get(Setting::TimestampBeforeMaxMs);
         let fault = if ahead_ms > self.get(Setting::TimestampAfterMaxMs) {
             QueueError::TimestampTooNew
-        // -1 means that the record has no timestamp.
-        } else if timestamp_ms != -1 && ahead_ms.saturating_neg() > self.get(Setting::TimestampBeforeMaxMs) {
+        } else if is_too_old {
             QueueError::TimestampTooOld
         } else {
             return None;
         };
+        // A topic that replaces the producer's timestamps accepts any.
         self.append_time(now_ms).is_none().then_some(fault)
     }
 
@@ -235,6 +247,7 @@ impl Settings {
         self
     }
 
+    /// Returns the value that applies, as the integer that [`Kind`] describes.
     pub(crate) fn get(&self, setting: Setting) -> i64 {
         let of_member = match setting {
             Setting::RetentionMs => self.retention_ms_default,
@@ -247,7 +260,7 @@ impl Settings {
         self.overrides.get(&number).copied().or_else(inherited).unwrap_or(setting.default_value())
     }
 
-    /// See [`Settings::with_defaults`].
+    /// Whether `setting` ignores the inherited defaults, because they could remove delayed records or dead letters.
     fn is_spared(&self, setting: Setting) -> bool {
         matches!(setting, Setting::CleanupPolicy | Setting::RetentionBytes | Setting::RetentionMs)
             && (!self.delay_target.is_empty() || self.get(Setting::TakesDeadLetters) != 0)
@@ -266,7 +279,7 @@ impl Settings {
         self.get(Setting::CleanupPolicy) & DELETE != 0
     }
 
-    /// One of the two limits of retention, if it applies.
+    /// Returns the value of `retention.ms` or `retention.bytes`, whichever `limit` names, if it applies.
     pub(crate) fn retention(&self, limit: Setting) -> Option<i64> {
         Some(self.get(limit)).filter(|limit| *limit >= 0 && self.deletes())
     }
@@ -275,13 +288,15 @@ impl Settings {
         self.get(Setting::RemoteStorageEnable) != 0
     }
 
-    /// One of the two limits of local retention, if it applies.
+    /// Returns the value of `local.retention.ms` or `local.retention.bytes`, whichever `limit` names, if it applies.
     pub(crate) fn local_retention(&self, limit: Setting) -> Option<i64> {
         Some(self.get(limit)).filter(|limit| *limit >= 0 && self.is_tiered())
     }
 
+    /// Whether the new bytes of a partition have reached `min.cleanable.dirty.ratio`.
     pub(crate) fn is_dirty_enough(&self, dirty_bytes: u64, compacted_bytes: u64) -> bool {
-        let (dirty, ratio) = (i128::from(dirty_bytes), i128::from(self.get(Setting::MinCleanableDirtyRatio)));
+        let dirty = i128::from(dirty_bytes);
+        let ratio = i128::from(self.get(Setting::MinCleanableDirtyRatio));
         dirty > 0 && dirty * i128::from(RATIO_ONE) >= (dirty + i128::from(compacted_bytes)) * ratio
     }
 }

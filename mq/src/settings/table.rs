@@ -1,4 +1,6 @@
 //! The table of topic settings: their names, notation and defaults.
+//!
+//! Every value is stored as an integer, in a way that its [`Kind`] defines. Two kinds keep a text beside that.
 
 use crate::sizes::{BATCH_BYTES_DEFAULT, BATCH_BYTES_MAX, DATA_GROUPS_MAX, FIRST_DATA_GROUP};
 use crate::{SettingError, check_topic_name};
@@ -16,7 +18,7 @@ macro_rules! table {
         }
 
         impl Setting {
-            /// Ordered by name.
+            /// All settings, ordered by name.
             pub const ALL: &[Self] = &[$(Self::$variant,)*];
 
             /// Returns Kafka's name, such as `retention.ms`.
@@ -26,7 +28,7 @@ macro_rules! table {
                 }
             }
 
-            /// Returns the name of the broker setting that holds its default, if there is one.
+            /// Returns the name of the broker setting that is the default of this one, if there is one.
             pub fn broker_name(self) -> Option<&'static str> {
                 Some(match self { $(Self::$variant => $broker,)* }).filter(|name| !name.is_empty())
             }
@@ -38,7 +40,8 @@ macro_rules! table {
                 }
             }
 
-            /// Mostly Kafka's. Replicas must agree on these, so they never change. A topic stores any newer default.
+            /// Returns the default, which is mostly Kafka's. Replicas must agree on these values, so they never change.
+            /// A topic stores any newer default.
             pub(super) const fn default_value(self) -> i64 {
                 match self {
                     $(Self::$variant => $default,)*
@@ -51,19 +54,19 @@ macro_rules! table {
 table! {
     /// A list of `delete`, which enables retention, and `compact`.
     CleanupPolicy = 1, "cleanup.policy", "log.cleanup.policy", Policies, DELETE;
-    /// For [`Setting::CompressionType`]. -1 selects 6.
+    /// The level for [`Setting::CompressionType`] gzip. -1 selects 6.
     GzipLevel = 17, "compression.gzip.level", "compression.gzip.level", Int(-1, 9), -1;
     Lz4Level = 18, "compression.lz4.level", "compression.lz4.level", Int(1, 17), 9;
     /// The codec with which batches are stored. `producer` keeps theirs.
     CompressionType = 19, "compression.type", "compression.type", Choice(&CODECS), 0;
-    /// For [`Setting::CompressionType`]. Levels above 12 act as 12, because they take seconds for a large batch.
+    /// The level for [`Setting::CompressionType`] zstd. Levels above 12 act as 12, as they take seconds for a large batch.
     ZstdLevel = 20, "compression.zstd.level", "compression.zstd.level", Int(-131_072, 22), 3;
     /// How long a tombstone stays after it was first compacted.
     DeleteRetentionMs = 2, "delete.retention.ms", "log.cleaner.delete.retention.ms", Long(0), DAY_MS;
     /// Whether share groups may use the topic for dead letters.
     TakesDeadLetters = 29, "errors.deadletterqueue.group.enable", "", Boolean, 0;
     FileDeleteDelayMs = 16, "file.delete.delay.ms", "log.segment.delete.delay.ms", Long(0), 0;
-    /// The most acknowledged records that are not synced. There are none, so every value holds.
+    /// The most acknowledged records that are not synced. There are none, so every value is met.
     FlushMessages = 14, "flush.messages", "log.flush.interval.messages", Long(1), 1;
     /// Like [`Setting::FlushMessages`], as a time.
     FlushMs = 15, "flush.ms", "log.flush.interval.ms", Long(0), 0;
@@ -72,7 +75,7 @@ table! {
     ThrottledLeaders = 23, "leader.replication.throttled.replicas", "", Replicas, 0;
     /// Like [`Setting::RetentionBytes`], for the local copy of records that are in the bucket. A negative value keeps all.
     LocalRetentionBytes = 24, "local.retention.bytes", "log.local.retention.bytes", Long(-2), -2;
-    /// The same by time.
+    /// Like [`Setting::RetentionMs`], for the local copy of records that are in the bucket. A negative value keeps all.
     LocalRetentionMs = 25, "local.retention.ms", "log.local.retention.ms", Long(-2), -2;
     /// New records are compacted after this time, however few they are.
     MaxCompactionLagMs = 10, "max.compaction.lag.ms", "log.cleaner.max.compaction.lag.ms", Long(1), i64::MAX;
@@ -118,7 +121,7 @@ table! {
     /// The topic to which a [`Scheduler`](crate::Scheduler) moves each record when it is due, or empty. It is fixed when
     /// the topic is created.
     DelayTarget = 41, "triune.delay.target", "", Topic, 0;
-    /// The [`GroupLayout`](crate::GroupLayout) of all partitions. -1 spreads them. It is fixed when the topic is created.
+    /// The group, that is the replicated log, of all partitions. -1 spreads them. It is fixed when the topic is created.
     Group = 40, "triune.group", "", Int(-1, (FIRST_DATA_GROUP + DATA_GROUPS_MAX) as i32 - 1), -1;
     UncleanLeaderElection = 37, "unclean.leader.election.enable", "unclean.leader.election.enable", Boolean, 0;
 }
@@ -126,9 +129,9 @@ table! {
 /// The values that a setting takes, and how they are stored in an integer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// With the lowest and the highest value.
+    /// A 32-bit integer, with its lowest and its highest value.
     Int(i32, i32),
-    /// With the lowest value.
+    /// A 64-bit integer, with its lowest value.
     Long(i64),
     /// From 0 to 1, in parts of [`RATIO_ONE`].
     Ratio,
@@ -137,7 +140,7 @@ pub(crate) enum Kind {
     Choice(&'static [&'static str]),
     /// One bit for each of [`POLICIES`].
     Policies,
-    /// Stored as text.
+    /// The name of a topic. Stored as text.
     Topic,
     /// `*`, or a list of `partition:broker`. Stored as text.
     Replicas,
@@ -149,7 +152,7 @@ impl Setting {
         Self::ALL.iter().copied().find(|setting| setting.name() == name)
     }
 
-    /// Returns 0 for a valid text of a kind that is stored as text.
+    /// Parses a value into its integer. A valid value of a kind that is stored as text gives 0.
     pub(super) fn parse(self, text: &str) -> Result<i64, SettingError> {
         let integer = |min: i64, max: i64| text.parse().ok().filter(|value| (min..=max).contains(value));
         let value = match self.kind() {
@@ -220,9 +223,9 @@ fn are_replicas(text: &str) -> bool {
 pub(super) const DELETE: i64 = 1;
 pub(super) const COMPACT: i64 = 2;
 const POLICIES: [(&str, i64); 2] = [("compact", COMPACT), ("delete", DELETE)];
-/// After the first, in the order of [`Compression`](crate::Compression).
+/// The values of `compression.type`. After the first, they have the order of [`Compression`](crate::Compression).
 const CODECS: [&str; 6] = ["producer", "uncompressed", "gzip", "snappy", "lz4", "zstd"];
 pub(super) const RATIO_ONE: i64 = 1_000_000_000;
-/// Every member keeps every topic's settings in memory.
+/// The longest list of replicas. Every member keeps every topic's settings in memory.
 pub(super) const REPLICAS_BYTES_MAX: usize = 1024;
 const DAY_MS: i64 = 24 * 3_600_000;

@@ -1,4 +1,4 @@
-//! The parts of transactions that other groups coordinate.
+//! The *branches* of one group: its parts of the transactions that other groups coordinate.
 //!
 //! A branch exists from the coordinator's first join to its marker, and only then does this group accept batches and
 //! offsets for it. Both arrive in one ordered stream, so a marker follows everything that was accepted. The
@@ -13,14 +13,16 @@ use crate::Marker;
 use crate::branch::{Branch, Participant, Producer};
 use crate::wire::{DecodeError, ErrorCode, from_stored, to_stored};
 
-/// The messages that change them enter the queue's digest.
+/// The branches of this group, by transactional id. They need no digest: the messages that change them have one.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Branches {
     by_id: BTreeMap<String, Branch>,
+    /// The ids whose rows the next flush writes or deletes.
     dirty: BTreeSet<String>,
 }
 
 impl Branches {
+    /// Adds the participants of `new` to the branch of `id`, and creates that branch if necessary.
     pub(crate) fn join(&mut self, id: String, new: Branch) {
         let branch = self.by_id.entry(id.clone()).or_default();
         branch.producer = new.producer;
@@ -28,11 +30,14 @@ impl Branches {
         self.dirty.insert(id);
     }
 
+    /// Removes the branch of `id`, and writes the marker to its participants.
     pub(crate) fn end(&mut self, all: &mut Participants<'_>, id: String, marker: Marker) {
-        all.write_markers(&id, marker, self.by_id.remove(&id).unwrap_or_default().participants);
+        let branch = self.by_id.remove(&id).unwrap_or_default();
+        all.write_markers(&id, marker, branch.participants);
         self.dirty.insert(id);
     }
 
+    /// Aborts the branches of all transactions that the group `coordinator` coordinates.
     pub(crate) fn abort_all(&mut self, all: &mut Participants<'_>, coordinator: u32) {
         let selected = self.by_id.iter().filter(|(id, _)| all.queue.layout().of_name(id) == coordinator);
         for (id, producer) in selected.map(|(id, branch)| (id.clone(), branch.producer)).collect::<Vec<_>>() {
@@ -40,6 +45,8 @@ impl Branches {
         }
     }
 
+    /// Checks that `sender` has a branch here with all of `wanted`.
+    ///
     /// Only the coordinator can tell whether a refused producer is fenced: see [`Query::Check`](super::Query::Check).
     pub(super) fn check(&self, id: &str, sender: Producer, wanted: &[Participant]) -> Result<(), ErrorCode> {
         let branch = self.by_id.get(id).filter(|branch| branch.producer == sender);
@@ -58,5 +65,5 @@ impl Branches {
     }
 }
 
-/// No transactional id starts with it, because it is not UTF-8.
+/// Starts the key of a branch's row. No transactional id starts with it, because it is not UTF-8.
 pub(super) const KEY_PREFIX: &[u8] = b"\xff";

@@ -1,4 +1,8 @@
 //! The replicated state of all transactional ids: checks requests, keeps the limits, and removes unused ids.
+//!
+//! Each id is coordinated by the *group*, that is the replicated log, that it hashes to. `state.rs` has the rules for one
+//! id. The *participants* of a transaction are its partitions, its consumer groups, and the other groups that have some
+//! of those. Such a group accepts the transaction's writes through a *branch* (`branches.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +20,7 @@ use crate::wire::{
 };
 use crate::{Append, Appended, Queue, QueueError, SharedLimits, UsageByFamily, consumer_group, family};
 
-/// Holds the transactions. Replicas that apply the same operations in the same order are equal.
+/// The transactions of one group. Replicas that apply the same operations in the same order are equal.
 #[derive(Debug, Default, PartialEq)]
 pub struct Coordinator {
     pub(super) by_id: BTreeMap<String, Transaction>,
@@ -24,15 +28,17 @@ pub struct Coordinator {
     /// The ids without an ongoing transaction, by the time of their last use.
     idle: BTreeSet<(u64, String)>,
     pub(crate) limits: SharedLimits,
-    /// These two count by the family of the id.
+    /// The weight of the ids, by their family.
     pub(crate) ids: UsageByFamily,
+    /// The number of participants, by the family of their transactional id.
     pub(crate) participants: UsageByFamily,
     digest: u64,
+    /// The ids whose rows the next flush writes or deletes.
     dirty: BTreeSet<String>,
 }
 
 impl Coordinator {
-    /// Applies a logged operation. At the leader, call [`Timers::follow`](super::Timers::follow) afterwards.
+    /// Applies a logged operation. The leader's timers must follow it afterwards.
     pub fn apply(&mut self, all: &mut Participants<'_>, op: &Op) -> TransactionReply {
         self.try_apply(all, op).unwrap_or_else(TransactionReply::Failed)
     }
@@ -49,13 +55,16 @@ impl Coordinator {
     ) -> Result<Appended, QueueError> {
         let Some(producer) = Producer::of(&append.batch) else { return all.queue.append(append, all.stamp_ms) };
         all.queue.check_local(&append.topic, append.partition)?;
-        let (id, partition) =
-            (&sender.transactional_id, Participant::Partition(append.topic.clone(), append.partition));
+
+        let id = &sender.transactional_id;
+        let partition = Participant::Partition(append.topic.clone(), append.partition);
         let admitted = if all.coordinates(id) {
             self.check(id, producer).and_then(|()| self.include(id, vec![partition], sender.v2, all.stamp_ms))
         } else {
             self.branches.check(id, producer, &[partition])
         };
+
+        // The producer retries this batch, and its later batches must not overtake it.
         if admitted == Err(NO_ROOM) {
             all.queue.await_retry(append, all.stamp_ms);
         }
@@ -67,8 +76,8 @@ impl Coordinator {
         all.queue.append_admitted(append, all.stamp_ms)
     }
 
-    /// Before an abort, repeats its [marks](crate::RequestStamp) in the other groups of the transaction. A batch or an offset
-    /// that is still on its way there could otherwise enter the next transaction.
+    /// Before an abort, repeats the marks of its request stamp in the other groups of the transaction. A batch or an
+    /// offset that is still on its way there could otherwise enter the next transaction.
     pub fn mark_branches(&self, queue: &mut Queue, op: &Op, subjects: &[u64]) {
         let aborted = self.by_id.get(&op.transactional_id).filter(|it| op.aborts() && it.producer == op.producer);
         for participant in aborted.into_iter().flat_map(|it| it.participants.range(Participant::Group(0)..)) {
@@ -78,7 +87,7 @@ impl Coordinator {
         }
     }
 
-    /// Takes time in proportion to the answer, or to all ids for [`Query::List`].
+    /// Answers a query. It takes time in proportion to the answer, or to all ids for [`Query::List`].
     pub fn read(&self, query: Query) -> TransactionReply {
         match query {
             Query::Check(id, sender) => {
@@ -127,7 +136,8 @@ impl Coordinator {
     /// # Errors
     /// If the row is damaged or was written by a newer version.
     pub fn load_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), DecodeError> {
-        let (branch, value) = (key.strip_prefix(branches::KEY_PREFIX), Bytes::copy_from_slice(value));
+        let branch = key.strip_prefix(branches::KEY_PREFIX);
+        let value = Bytes::copy_from_slice(value);
         let id = str::from_utf8(branch.unwrap_or(key)).or(Err(DecodeError::Malformed("not a transactional id")))?;
         if branch.is_some() {
             return self.branches.load_row(id, value);
@@ -141,6 +151,7 @@ impl Coordinator {
         self.digest
     }
 
+    /// Aborts every ongoing transaction, as if it had timed out.
     pub(crate) fn abort_all(&mut self, all: &mut Participants<'_>) {
         let ongoing = self.by_id.iter().filter(|(_, transaction)| transaction.is_ongoing());
         for (transactional_id, number) in ongoing.map(|(id, it)| (id.clone(), it.number)).collect::<Vec<_>>() {
@@ -148,8 +159,10 @@ impl Coordinator {
         }
     }
 
-    /// Other groups may have batches of epochs that this one has lost. Issuing such an epoch again would make new
-    /// batches pass for duplicates. No transaction may be ongoing.
+    /// Gives every id a new producer id, after this group has lost entries. No transaction may be ongoing.
+    ///
+    /// Other groups may have batches of the lost epochs. Issuing such an epoch again would make new batches pass for
+    /// duplicates.
     pub(crate) fn replace_producers(&mut self, all: &mut Participants<'_>) {
         for id in self.by_id.keys().cloned().collect::<Vec<_>>() {
             let producer = Producer { id: all.queue.init_producer(), epoch: 0 };
@@ -162,7 +175,9 @@ impl Coordinator {
     }
 
     fn try_apply(&mut self, all: &mut Participants<'_>, op: &Op) -> Result<TransactionReply, ErrorCode> {
-        let (id, sender, stamp_ms) = (&op.transactional_id, op.producer, all.stamp_ms);
+        let id = &op.transactional_id;
+        let sender = op.producer;
+        let stamp_ms = all.stamp_ms;
         if !all.coordinates(op.routing_name()) {
             return Err(ErrorCode::NOT_COORDINATOR);
         }
@@ -175,8 +190,8 @@ impl Coordinator {
             Action::AddPartitions(topics) => self.add_partitions(all, op, topics),
             Action::AddConsumerGroup(group_id) => {
                 consumer_group::check_id(group_id)?;
-                self.add(all, op, vec![Participant::ConsumerGroup(group_id.clone())])
-                    .map(|()| TransactionReply::Producer(sender))
+                self.add(all, op, vec![Participant::ConsumerGroup(group_id.clone())])?;
+                Ok(TransactionReply::Producer(sender))
             }
             Action::CommitOffsets(request) => self.commit_offsets(all, op, request),
             Action::End { commit } => {
@@ -235,7 +250,8 @@ impl Coordinator {
         request: &OffsetCommitRequest,
     ) -> Result<TransactionReply, ErrorCode> {
         consumer_group::check_id(&request.group_id)?;
-        let (id, consumer_group) = (&op.transactional_id, vec![Participant::ConsumerGroup(request.group_id.clone())]);
+        let id = &op.transactional_id;
+        let consumer_group = vec![Participant::ConsumerGroup(request.group_id.clone())];
         if all.coordinates(id) {
             self.check(id, op.producer)?;
             self.include(id, consumer_group, op.v2, all.stamp_ms)?;
@@ -243,24 +259,25 @@ impl Coordinator {
             self.branches.check(id, op.producer, &consumer_group)?;
         }
         let exists = |topic: &str, index| all.queue.has_partition(topic, index);
-        Ok(TransactionReply::Partitions(all.consumer_groups.commit_pending(
-            all.stamp_ms,
-            request,
-            op.producer.id,
-            &exists,
-        )))
+        let results = all.consumer_groups.commit_pending(all.stamp_ms, request, op.producer.id, &exists);
+        Ok(TransactionReply::Partitions(results))
     }
 
-    /// Other groups get a join even for known participants: a topic may have been created again in other groups.
+    /// Adds participants to the transaction, and sends a join to the other groups that have some of them.
+    ///
+    /// A join is sent even for known participants, because a topic may have been created again in other groups.
     fn add(&mut self, all: &mut Participants<'_>, op: &Op, mut wanted: Vec<Participant>) -> Result<(), ErrorCode> {
-        let (id, producer) = (&op.transactional_id, op.producer);
+        let id = &op.transactional_id;
+        let producer = op.producer;
         self.check(id, producer)?;
+
         let mut joins = BTreeMap::<_, BTreeSet<_>>::new();
         for participant in &wanted {
             if let Some(group) = all.other_group(participant) {
                 joins.entry(group).or_default().insert(participant.clone());
             }
         }
+
         wanted.extend(joins.keys().copied().map(Participant::Group));
         self.include(id, wanted, true, all.stamp_ms)?;
         for (group, participants) in joins {
@@ -269,7 +286,7 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Succeeds if all of `wanted` are participants afterwards.
+    /// Succeeds if all of `wanted` are participants afterwards. Missing ones are added only with `may_add`.
     fn include(
         &mut self,
         id: &str,
@@ -289,7 +306,9 @@ impl Coordinator {
             return Err(NO_ROOM);
         }
         let add = |transaction: &mut Transaction| {
-            wanted.into_iter().for_each(|participant| transaction.add(participant, stamp_ms));
+            for participant in wanted {
+                transaction.add(participant, stamp_ms);
+            }
             Ok(())
         };
         self.change(id, stamp_ms, add).map(drop)
@@ -299,6 +318,7 @@ impl Coordinator {
         self.by_id.get(id).ok_or(UNKNOWN_ID)?.check(sender)
     }
 
+    /// Runs `change` on a transaction, and keeps the digest, the counts and the list of idle ids in step with it.
     fn change(
         &mut self,
         id: &str,
@@ -335,16 +355,16 @@ impl Coordinator {
     }
 }
 
-/// A long id counts as several, so that the limit bounds the memory.
+/// Returns how much an id counts against the limit. A long one counts as several, so that the limit bounds the memory.
 const fn weight(id: &str) -> usize {
     1 + id.len() / 64
 }
 
-/// At a shared limit. Producers retry it.
+/// The code at a shared limit. Producers retry it.
 const NO_ROOM: ErrorCode = ErrorCode::COORDINATOR_LOAD_IN_PROGRESS;
 const UNKNOWN_ID: ErrorCode = ErrorCode::INVALID_PRODUCER_ID_MAPPING;
 /// Kafka's default for `transactional.id.expiration.ms`.
 pub(super) const IDLE_MS_MAX: u64 = 7 * 24 * 3_600_000;
 const ID_BYTES_MAX: usize = 1024;
-/// One entry writes all markers of a transaction.
+/// The most participants of one transaction. One entry writes all their markers.
 const PARTICIPANTS_MAX: usize = 10_000;

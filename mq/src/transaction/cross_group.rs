@@ -1,8 +1,9 @@
-//! Applies what other groups send, and makes the groups agree again after a forced recovery.
+//! Applies what other groups send, and makes the groups agree again after a forced recovery. A *group* is one replicated
+//! log, and each sends the others an ordered stream of messages through its outbox.
 //!
-//! Each has then lost the end of its log, at a different point. A receiver may lack messages that its sender has trimmed,
-//! or have messages that its sender has forgotten. So every stream skips ahead, and continues with messages that do not
-//! depend on earlier ones.
+//! After a forced recovery, each group has lost the end of its log, at a different point. A receiver may lack messages
+//! that its sender has trimmed, or have messages that its sender has forgotten. So every stream skips ahead, and
+//! continues with messages that do not depend on earlier ones.
 //!
 //! A data group can also be recovered alone, or lose everything. So it learns of either kind of recovery from group 0.
 
@@ -24,10 +25,12 @@ impl Delivery {
                 }
                 Some(Message::AbortAll) => transactions.branches.abort_all(all, self.sender()),
                 Some(Message::Recovered(lost)) => {
-                    // It may have lost an abort. The next commit of that producer must not close the same branch.
+                    // This data group may have lost an abort. The producer's next commit must not close the same branch.
                     let layout = all.queue.layout();
                     if layout.index >= FIRST_DATA_GROUP && [layout.index, ALL_GROUPS].contains(&lost) {
-                        (0..layout.count).for_each(|coordinator| transactions.branches.abort_all(all, coordinator));
+                        for coordinator in 0..layout.count {
+                            transactions.branches.abort_all(all, coordinator);
+                        }
                     }
                     all.on_recovered(transactions);
                 }
@@ -42,18 +45,20 @@ impl Delivery {
 }
 
 impl Participants<'_> {
-    /// Call it in every group but the data groups, at the first entry after the loss.
+    /// Makes this group agree with the others after a forced recovery. Call it in every group but the data groups, at the
+    /// first entry after the loss.
     ///
     /// Open transactions are aborted, because they may lack records. Group 0's topic table replaces the copies. A queue
     /// without other groups only skips producer ids.
     pub fn resynchronize(&mut self, transactions: &mut Coordinator) {
-        if self.queue.skip_ahead() {
+        let has_other_groups = self.queue.skip_ahead();
+        if has_other_groups {
             transactions.abort_all(self);
             transactions.replace_producers(self);
         }
     }
 
-    /// Call it in group 0 when a data group has lost entries, before that group gets another message.
+    /// Tells a data group that has lost entries what it needs. Call it in group 0, before that group gets another message.
     pub fn resynchronize_data_group(&mut self, transactions: &mut Coordinator, group: u32) {
         if self.queue.layout().data_count > 0 {
             self.queue.announce_again(group);

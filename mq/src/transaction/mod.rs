@@ -1,15 +1,15 @@
 //! Kafka transactions: one producer writes to several partitions and commits offsets, all or nothing (KIP-98).
 //!
 //! ```text
-//!        Init           a partition or group is added            End
+//!        Init                a participant is added              End
 //! ─────────────▶ Empty ───────────────────────────────▶ Ongoing ─────▶ CompleteCommit or CompleteAbort
 //!                  ▲                                     │   ▲  Expire               │
 //!                  └──────────── Init aborts ────────────┘   └─ the next transaction ┘
 //! ```
 //!
-//! 1. A transactional id has one current [`Producer`]. Requests of any other change nothing.
+//! 1. A transactional id has one current producer. Requests of any other change nothing.
 //! 2. A batch or an offset is accepted only as part of an ongoing transaction, so each one gets a marker.
-//! 3. The [`Coordinator`] decides. The [`Participants`] learn the decision only through markers.
+//! 3. The coordinator decides. The partitions and consumer groups learn the decision only through markers.
 //! 4. With [`Op::v2`], each transaction has its own epoch, so a delayed request cannot enter the next one (KIP-890).
 //!
 //! The entry that decides also writes the markers of its own [group](crate::GroupLayout), and puts those for other groups into
@@ -31,4 +31,4 @@ pub use crate::branch::Producer;
 pub use coordinator::Coordinator;
 pub use op::{Action, Op, Query, Sender, TransactionReply};
 pub use participants::Participants;
-pub use timers::Timers;
+pub(crate) use timers::Timers;

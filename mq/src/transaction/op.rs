@@ -1,4 +1,4 @@
-//! What the transaction coordinator is asked and what it answers.
+//! The operations, queries and replies of the transaction coordinator, and the encoding of the operations.
 
 use bytes::Bytes;
 
@@ -13,11 +13,10 @@ messages! {
     pub struct Op {
         transactional_id: String,
         producer: Producer,
-        /// Version 2 of the protocol (KIP-890): groups are added when they are used, and the end raises the epoch.
+        /// Version 2 of the protocol (KIP-890): participants are added when they are used, and the end raises the epoch.
         v2: bool,
         action: Action = Action::End { commit: false },
     }
-
 }
 
 /// What an [`Op`] does. The answer is [`TransactionReply::Producer`] unless the variant names another.
@@ -25,7 +24,7 @@ messages! {
 pub enum Action {
     /// Fences earlier producers and aborts their transaction.
     Init {
-        /// For each transaction of the new producer.
+        /// The timeout of each transaction of the new producer.
         timeout_ms: i32,
     },
     /// Adds all partitions or none. Answered with [`TransactionReply::Partitions`].
@@ -36,15 +35,15 @@ pub enum Action {
     CommitOffsets(OffsetCommitRequest),
     /// Decides the transaction. It is safe to repeat.
     End {
-        /// Otherwise it aborts.
+        /// True to commit, false to abort.
         commit: bool,
     },
     /// Aborts in version 1 of the protocol, and also succeeds if the transaction never began here or has timed out. It is
     /// only for a producer that does not abort after a commit with an unknown outcome.
     Cancel,
-    /// Aborts a transaction that has timed out. Proposed by [`Timers`](super::Timers).
+    /// Aborts a transaction that has timed out. The leader's timers propose it.
     Expire {
-        /// Tells it from later transactions in the same epoch.
+        /// The transaction's number, which tells it from later ones in the same epoch.
         number: u64,
     },
 }
@@ -52,7 +51,7 @@ pub enum Action {
 /// What a Produce request says about the transaction of its batches.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Sender {
-    /// The batches must come from its current producer.
+    /// The id whose current producer must have sent the batches.
     #[prost(string, tag = "1")]
     pub transactional_id: String,
     /// Version 2 of the protocol (KIP-890): partitions are added when they are used.
@@ -82,15 +81,15 @@ pub enum TransactionReply {
     Producer(Producer),
     /// One result for each partition in the request.
     Partitions(Vec<OffsetCommitResponseTopic>),
-    /// In the order of the request.
+    /// The transactions of [`Query::Describe`], in the order of the request.
     Described(Vec<DescribedTransaction>),
-    /// Sorted by id.
+    /// The transactions of [`Query::List`], sorted by id.
     Listed(Vec<ListedTransaction>),
 }
 
 impl Op {
     /// Returns the name whose [group](crate::GroupLayout::of_name) must apply the operation.
-    pub fn routing_name(&self) -> &str {
+    pub(crate) fn routing_name(&self) -> &str {
         if let Action::CommitOffsets(request) = &self.action { &request.group_id } else { &self.transactional_id }
     }
 

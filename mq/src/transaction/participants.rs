@@ -1,4 +1,6 @@
 //! Carries a decision to the partitions and consumer groups of its transaction.
+//!
+//! Those in this group, that is this replicated log, get their marker at once. Other groups get a message.
 
 use std::collections::BTreeSet;
 
@@ -18,11 +20,12 @@ pub struct Participants<'a> {
 }
 
 impl Participants<'_> {
+    /// Whether this group coordinates the transactional id or consumer group with this name.
     pub(super) fn coordinates(&self, id: &str) -> bool {
         self.queue.layout().of_name(id) == self.queue.layout().index
     }
 
-    /// Returns the group that holds the participant, unless that is this one.
+    /// Returns the group that has the participant, unless that is this one.
     pub(super) fn other_group(&self, participant: &Participant) -> Option<u32> {
         let group = match participant {
             Participant::Partition(topic, index) => self.queue.group_of(topic, *index)?,
@@ -32,13 +35,16 @@ impl Participants<'_> {
         (group != self.queue.layout().index).then_some(group)
     }
 
-    /// Partitions and groups that are not held here are skipped. Their groups are recipients too.
+    /// Writes the marker to each recipient. Partitions and consumer groups that are elsewhere are skipped, because their
+    /// groups are recipients too.
     pub(super) fn write_markers(&mut self, transactional_id: &str, marker: Marker, recipients: BTreeSet<Participant>) {
         for recipient in recipients {
             match recipient {
                 Participant::Partition(topic, index) => self.queue.write_marker(&topic, index, marker, self.stamp_ms),
                 Participant::ConsumerGroup(id) => self.consumer_groups.write_marker(&id, marker),
-                Participant::Group(group) => _ = self.queue.send(group, &Message::End(transactional_id.into(), marker)),
+                Participant::Group(group) => {
+                    self.queue.send(group, &Message::End(transactional_id.into(), marker));
+                }
             }
         }
     }

@@ -1,4 +1,7 @@
 //! One transactional id: its producer, and that producer's current or last transaction.
+//!
+//! `mod.rs` draws the states. A producer is an id with an epoch, and raising the epoch *fences* the requests that still
+//! have the old one. `v2` is version 2 of the protocol (KIP-890), in which every transaction raises it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +11,7 @@ use crate::branch::{Participant, Producer};
 use crate::wire::{DecodeError, DescribedTransaction, ErrorCode, Reader, TopicPartitions, Wire, Writer, messages};
 
 messages! {
-    /// A row of [`crate::tables::TRANSACTIONS`].
+    /// The row of one transactional id.
     pub(super) struct Transaction {
         producer: Producer,
         /// The same client's identity before the last new epoch, as long as it may not have learned of that epoch.
@@ -17,6 +20,7 @@ messages! {
         timeout_ms: i32,
         /// Counts the transactions of this id.
         number: u64,
+        /// The log time of the last change. An id that is unused for long is removed.
         started_ms: i64 = -1,
         used_ms: u64,
         /// Empty unless the transaction is ongoing.
@@ -30,7 +34,7 @@ pub(super) struct Scope<'a, 'b> {
     pub(super) participants: &'a mut Participants<'b>,
 }
 
-/// Clients see the names of the variants, which are Kafka's.
+/// The state of a transaction. Clients see the names of the variants, which are Kafka's.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum State {
     #[default]
@@ -38,6 +42,13 @@ pub(super) enum State {
     Ongoing = 1,
     CompleteCommit = 2,
     CompleteAbort = 3,
+}
+
+/// What the end of a transaction does to the producer's epoch.
+#[derive(Clone, Copy, PartialEq)]
+enum Epoch {
+    Kept,
+    Raised,
 }
 
 impl State {
@@ -61,6 +72,8 @@ impl Transaction {
         }
     }
 
+    /// Aborts any open transaction and fences its producer.
+    ///
     /// A new client sends no identity. A running one sends its own to recover from an error (KIP-360).
     pub(super) fn init(
         &mut self,
@@ -68,27 +81,32 @@ impl Transaction {
         sender: Producer,
         timeout_ms: i32,
     ) -> Result<(), ErrorCode> {
+        // The previous identity means that this request is repeated, or that the transaction has timed out.
         if !self.is_previous(sender) {
             if sender.id >= 0 && self.producer.id >= 0 && sender != self.producer {
                 return Err(ErrorCode::PRODUCER_FENCED);
             }
-            self.decide(scope, false, true);
+            self.decide(scope, false, Epoch::Raised);
             self.previous = sender;
         }
-        (self.state, self.timeout_ms, self.started_ms) = (State::Empty, timeout_ms, -1);
+        self.state = State::Empty;
+        self.timeout_ms = timeout_ms;
+        self.started_ms = -1;
         Ok(())
     }
 
-    /// The first participant begins a transaction.
+    /// Adds a participant. The first one begins a transaction.
     pub(super) fn add(&mut self, participant: Participant, stamp_ms: u64) {
         if !self.is_ongoing() {
-            (self.state, self.started_ms, self.previous) =
-                (State::Ongoing, stamp_ms.cast_signed(), Producer::default());
+            self.state = State::Ongoing;
+            self.started_ms = stamp_ms.cast_signed();
+            self.previous = Producer::default();
             self.number += 1;
         }
         self.participants.insert(participant);
     }
 
+    /// Commits or aborts. A repeated request succeeds if it asks for the same outcome.
     pub(super) fn end(
         &mut self,
         scope: &mut Scope<'_, '_>,
@@ -96,11 +114,12 @@ impl Transaction {
         commit: bool,
         v2: bool,
     ) -> Result<(), ErrorCode> {
-        if !(v2 && self.is_previous(sender)) {
+        let is_repeated = v2 && self.is_previous(sender);
+        if !is_repeated {
             self.check(sender)?;
             // In version 2, the client cannot know whether a Produce that failed has begun the transaction.
             if self.is_ongoing() || (v2 && !commit) {
-                self.decide(scope, commit, v2);
+                self.decide(scope, commit, if v2 { Epoch::Raised } else { Epoch::Kept });
             } else if v2 {
                 return Err(ErrorCode::INVALID_TXN_STATE);
             }
@@ -108,21 +127,24 @@ impl Transaction {
         if self.state == State::complete(commit) { Ok(()) } else { Err(ErrorCode::INVALID_TXN_STATE) }
     }
 
+    /// Aborts, and also succeeds if no transaction is ongoing or if it has timed out.
     pub(super) fn cancel(&mut self, scope: &mut Scope<'_, '_>, sender: Producer) -> Result<(), ErrorCode> {
         // After a timeout, the producer asks for the new epoch with `init`.
-        if !(self.is_previous(sender) && self.state == State::CompleteAbort) {
+        let has_timed_out = self.is_previous(sender) && self.state == State::CompleteAbort;
+        if !has_timed_out {
             self.check(sender)?;
-            self.decide(scope, false, false);
+            self.decide(scope, false, Epoch::Kept);
         }
         Ok(())
     }
 
-    /// The new epoch keeps the producer from committing the rest of the transaction as a new one.
+    /// Aborts the transaction `number` after its timeout. The new epoch keeps the producer from committing the rest of it
+    /// as a new one.
     pub(super) fn expire(&mut self, scope: &mut Scope<'_, '_>, number: u64) -> Result<(), ErrorCode> {
         if !self.is_ongoing() || number != self.number {
             return Err(ErrorCode::INVALID_TXN_STATE);
         }
-        self.decide(scope, false, true);
+        self.decide(scope, false, Epoch::Raised);
         Ok(())
     }
 
@@ -148,7 +170,8 @@ impl Transaction {
         }
     }
 
-    /// Participants are only counted, to take constant time. Their markers enter the queue's digest.
+    /// Returns the row's part of the digest. Participants are only counted, to take constant time: their markers enter
+    /// the queue's digest.
     pub(super) fn hash(&self, id: &str) -> u64 {
         let Producer { id: producer_id, epoch } = self.producer;
         let words = [
@@ -166,14 +189,16 @@ impl Transaction {
         sender.id >= 0 && sender == self.previous
     }
 
-    fn decide(&mut self, scope: &mut Scope<'_, '_>, commit: bool, new_epoch: bool) {
+    /// Ends the transaction, and writes the marker to all its participants.
+    fn decide(&mut self, scope: &mut Scope<'_, '_>, commit: bool, epoch: Epoch) {
         self.state = State::complete(commit);
-        if new_epoch {
+        if epoch == Epoch::Raised {
             self.previous = self.producer;
             self.producer.epoch += 1;
         }
         let marker = Marker { producer_id: self.producer.id, epoch: self.producer.epoch, commit };
         scope.participants.write_markers(scope.id, marker, std::mem::take(&mut self.participants));
+
         // The highest epoch is reserved for the last marker of a producer id.
         if self.producer.id < 0 || self.producer.epoch == i16::MAX {
             self.producer = Producer { id: scope.participants.queue.init_producer(), epoch: 0 };

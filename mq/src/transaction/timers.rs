@@ -1,4 +1,6 @@
-//! Transaction timeouts. Only the leader keeps them, on its monotonic clock.
+//! Transaction timeouts. Only the leader of the log keeps them, on its monotonic clock.
+//!
+//! When one runs out, the leader proposes [`Action::Expire`], and all replicas abort the transaction at that entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +11,7 @@ use super::op::{Action, Op};
 
 /// Decides when transactions have timed out. Create it when a term begins and drop it when the term ends.
 #[derive(Debug)]
-pub struct Timers {
+pub(crate) struct Timers {
     /// The deadline and the number of each ongoing transaction.
     by_id: BTreeMap<String, (Nanos, u64)>,
     by_deadline: BTreeSet<(Nanos, String)>,
@@ -17,15 +19,17 @@ pub struct Timers {
 
 impl Timers {
     /// Starts all timeouts in full, so that an election aborts no transaction.
-    pub fn new(now: Nanos, coordinator: &Coordinator) -> Self {
+    pub(crate) fn new(now: Nanos, coordinator: &Coordinator) -> Self {
         let mut timers = Self { by_id: BTreeMap::new(), by_deadline: BTreeSet::new() };
         let ongoing = coordinator.by_id.iter().filter(|(_, transaction)| transaction.is_ongoing());
-        ongoing.for_each(|(id, _)| timers.follow(now, coordinator, id));
+        for (id, _) in ongoing {
+            timers.follow(now, coordinator, id);
+        }
         timers
     }
 
     /// Starts or stops the timeout of a transactional id. Call it after each operation or append of that id.
-    pub fn follow(&mut self, now: Nanos, coordinator: &Coordinator, id: &str) {
+    pub(crate) fn follow(&mut self, now: Nanos, coordinator: &Coordinator, id: &str) {
         match coordinator.by_id.get(id).filter(|transaction| transaction.is_ongoing()) {
             Some(_) if self.by_id.contains_key(id) => {}
             Some(transaction) => {
@@ -39,12 +43,12 @@ impl Timers {
     }
 
     /// Returns when [`Timers::tick`] must run next.
-    pub fn next_tick(&self) -> Option<Nanos> {
+    pub(crate) fn next_tick(&self) -> Option<Nanos> {
         self.by_deadline.first().map(|(deadline, _)| *deadline)
     }
 
     /// Passes the operations that abort timed-out transactions to `propose`. One that is lost is proposed again.
-    pub fn tick(&mut self, now: Nanos, mut propose: impl FnMut(Op)) {
+    pub(crate) fn tick(&mut self, now: Nanos, mut propose: impl FnMut(Op)) {
         let due = self.by_deadline.iter().take_while(|(deadline, _)| *deadline <= now).take(ABORTS_PER_TICK);
         for (_, transactional_id) in due.cloned().collect::<Vec<_>>() {
             let number = self.stop(&transactional_id).expect("both indexes hold the same ids");
@@ -58,6 +62,7 @@ impl Timers {
         self.by_deadline.insert((deadline, id.to_owned()));
     }
 
+    /// Stops the timeout of `id`, and returns the number of its transaction.
     fn stop(&mut self, id: &str) -> Option<u64> {
         let (id, (deadline, number)) = self.by_id.remove_entry(id)?;
         self.by_deadline.remove(&(deadline, id));

@@ -1,13 +1,14 @@
 //! Messages about access control lists.
 
-use super::codec::messages;
+use super::codec::broker_messages;
 use super::error_code::ErrorCode;
 
-messages! {
-    pub struct CreateAclsRequest {
+broker_messages! {
+    struct CreateAclsRequest {
         creations: Vec<AclBinding>,
     }
-    pub struct AclBinding {
+
+    struct AclBinding {
         resource_type: i8,
         resource_name: String,
         pattern_type: i8,
@@ -17,19 +18,20 @@ messages! {
         permission_type: i8,
     }
 
-    pub struct CreateAclsResponse {
+    struct CreateAclsResponse {
         throttle_time_ms: i32,
         results: Vec<AclResult>,
     }
-    pub struct AclResult {
+
+    struct AclResult {
         error_code: ErrorCode,
         error_message: Option<String>,
     }
 }
 
-messages! {
+broker_messages! {
     /// Also the request of DescribeAcls. The default matches everything.
-    pub struct AclFilter {
+    struct AclFilter {
         resource_type: i8 = 1,
         resource_name: Option<String>,
         pattern_type: i8 = 1,
@@ -39,19 +41,21 @@ messages! {
         permission_type: i8 = 1,
     }
 
-    pub struct DescribeAclsResponse {
+    struct DescribeAclsResponse {
         throttle_time_ms: i32,
         error_code: ErrorCode,
         error_message: Option<String>,
         resources: Vec<DescribeAclsResource>,
     }
-    pub struct DescribeAclsResource {
+
+    struct DescribeAclsResource {
         resource_type: i8,
         resource_name: String,
         pattern_type: i8,
         acls: Vec<AclDescription>,
     }
-    pub struct AclDescription {
+
+    struct AclDescription {
         principal: String,
         host: String,
         operation: i8,
@@ -59,21 +63,23 @@ messages! {
     }
 }
 
-messages! {
-    pub struct DeleteAclsRequest {
+broker_messages! {
+    struct DeleteAclsRequest {
         filters: Vec<AclFilter>,
     }
 
-    pub struct DeleteAclsResponse {
+    struct DeleteAclsResponse {
         throttle_time_ms: i32,
         filter_results: Vec<DeleteAclsFilterResult>,
     }
-    pub struct DeleteAclsFilterResult {
+
+    struct DeleteAclsFilterResult {
         error_code: ErrorCode,
         error_message: Option<String>,
         matching_acls: Vec<DeletedAcl>,
     }
-    pub struct DeletedAcl {
+
+    struct DeletedAcl {
         error_code: ErrorCode,
         error_message: Option<String>,
         resource_type: i8,

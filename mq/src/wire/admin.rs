@@ -1,29 +1,21 @@
 //! Messages that change existing topics, and OffsetForLeaderEpoch.
 
 use super::cluster::CreatableTopicConfig;
-use super::codec::messages;
+use super::codec::{broker_messages, messages};
 use super::error_code::ErrorCode;
 
 messages! {
-    pub struct AlterConfigsRequest {
-        resources: Vec<AlterConfigsResource>,
-        validate_only: bool,
-    }
-    pub struct AlterConfigsResource {
-        resource_type: i8,
-        resource_name: String,
-        configs: Vec<CreatableTopicConfig>,
-    }
-
     pub struct IncrementalAlterConfigsRequest {
         resources: Vec<IncrementalAlterConfigsResource>,
         validate_only: bool,
     }
+
     pub struct IncrementalAlterConfigsResource {
         resource_type: i8,
         resource_name: String,
         configs: Vec<AlterableConfig>,
     }
+
     pub struct AlterableConfig {
         name: String,
         config_operation: i8,
@@ -34,11 +26,25 @@ messages! {
         throttle_time_ms: i32,
         responses: Vec<AlterConfigsResourceResponse>,
     }
+
     pub struct AlterConfigsResourceResponse {
         error_code: ErrorCode,
         error_message: Option<String>,
         resource_type: i8,
         resource_name: String,
+    }
+}
+
+broker_messages! {
+    struct AlterConfigsRequest {
+        resources: Vec<AlterConfigsResource>,
+        validate_only: bool,
+    }
+
+    struct AlterConfigsResource {
+        resource_type: i8,
+        resource_name: String,
+        configs: Vec<CreatableTopicConfig>,
     }
 }
 
@@ -72,11 +78,13 @@ messages! {
         timeout_ms: i32,
         validate_only: bool,
     }
+
     pub struct CreatePartitionsTopic {
         name: String,
         count: i32,
         assignments: Option<Vec<CreatePartitionsAssignment>>,
     }
+
     pub struct CreatePartitionsAssignment {
         broker_ids: Vec<i32>,
     }
@@ -85,6 +93,7 @@ messages! {
         throttle_time_ms: i32,
         results: Vec<CreatePartitionsTopicResult>,
     }
+
     pub struct CreatePartitionsTopicResult {
         name: String,
         error_code: ErrorCode,
@@ -92,59 +101,67 @@ messages! {
     }
 }
 
-messages! {
-    pub struct DeleteRecordsRequest {
+broker_messages! {
+    struct DeleteRecordsRequest {
         topics: Vec<DeleteRecordsTopic>,
         timeout_ms: i32,
     }
-    pub struct DeleteRecordsTopic {
+
+    struct DeleteRecordsTopic {
         name: String,
         partitions: Vec<DeleteRecordsPartition>,
     }
-    pub struct DeleteRecordsPartition {
+
+    struct DeleteRecordsPartition {
         partition_index: i32,
         offset: i64,
     }
 
-    pub struct DeleteRecordsResponse {
+    struct DeleteRecordsResponse {
         throttle_time_ms: i32,
         topics: Vec<DeleteRecordsTopicResult>,
     }
-    pub struct DeleteRecordsTopicResult {
+
+    struct DeleteRecordsTopicResult {
         name: String,
         partitions: Vec<DeleteRecordsPartitionResult>,
     }
-    pub struct DeleteRecordsPartitionResult {
+
+    struct DeleteRecordsPartitionResult {
         partition_index: i32,
         low_watermark: i64,
         error_code: ErrorCode,
     }
 }
 
-messages! {
-    pub struct OffsetForLeaderEpochRequest {
+broker_messages! {
+    struct OffsetForLeaderEpochRequest {
         replica_id [3..]: i32 = -2,
         topics: Vec<OffsetForLeaderTopic>,
     }
-    pub struct OffsetForLeaderTopic {
+
+    struct OffsetForLeaderTopic {
         topic: String,
         partitions: Vec<OffsetForLeaderPartition>,
     }
-    pub struct OffsetForLeaderPartition {
+
+    struct OffsetForLeaderPartition {
         partition: i32,
         current_leader_epoch: i32 = -1,
         leader_epoch: i32,
     }
 
-    pub struct OffsetForLeaderEpochResponse {
+    struct OffsetForLeaderEpochResponse {
         throttle_time_ms: i32,
         topics: Vec<OffsetForLeaderTopicResult>,
     }
-    pub struct OffsetForLeaderTopicResult {
+
+    struct OffsetForLeaderTopicResult {
         topic: String,
         partitions: Vec<EpochEndOffset>,
     }
-    pub struct EpochEndOffset {
+
+    struct EpochEndOffset {
         error_code: ErrorCode,
         partition: i32,
         leader_epoch: i32,

@@ -20,7 +20,7 @@ use super::transactions::*;
 
 /// Ties the body of a request to its API.
 pub trait Api: Wire {
-    /// Goes into the request's header.
+    /// The API's key, which goes into the request's header.
     const KEY: ApiKey;
     /// What the broker answers.
     type Response: Wire;
@@ -36,7 +36,7 @@ macro_rules! apis {
         }
 
         impl ApiKey {
-            /// In ascending order.
+            /// All supported APIs, in the order of their keys.
             pub const ALL: &[Self] = &[$(Self::$name,)*];
 
             /// Returns the versions that this codec reads and writes.
@@ -147,7 +147,7 @@ apis! {
 }
 
 impl ApiKey {
-    /// Returns the newest version in which a client names its topics, and asks for the offsets of one group.
+    /// Returns the newest version in which a client names its topics, and asks for the offsets of one consumer group.
     pub const fn version_by_name(self) -> i16 {
         match self {
             Self::Produce | Self::Fetch => 12,
@@ -162,25 +162,27 @@ impl ApiKey {
 /// What precedes the body of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RequestHeader {
-    /// Selects the body's type.
+    /// The API, which selects the body's type.
     pub key: ApiKey,
-    /// Applies to the response too.
+    /// The version of the request and of its response.
     pub version: i16,
-    /// Repeated in the response.
+    /// The client's number for the request, which the response repeats.
     pub correlation_id: i32,
     /// The client's name for itself. Empty if null; not checked for UTF-8.
     pub client_id: Bytes,
 }
 
 impl RequestHeader {
-    /// Reads it from the start of a frame without its size. Returns `None` if [`Request::decode`] would fail there.
-    pub fn peek(start: &[u8]) -> Option<Self> {
+    /// Reads the header from the start of a frame without its size. Returns `None` if [`Request::decode`] would fail there.
+    pub(crate) fn peek(start: &[u8]) -> Option<Self> {
         const BYTES_MAX: usize = 10 + i16::MAX as usize;
         Self::read(&mut Reader::new(Bytes::copy_from_slice(start.get(..BYTES_MAX).unwrap_or(start)))).ok()
     }
 
     fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let (key, version, correlation_id) = (reader.read()?, reader.read()?, reader.read()?);
+        let key = reader.read()?;
+        let version = reader.read()?;
+        let correlation_id = reader.read()?;
         let supported = ApiKey::ALL.iter().find(|api| **api as i16 == key && api.versions().contains(&version));
         let key = *supported.ok_or(DecodeError::Unsupported { key, version, correlation_id })?;
         // The client id has a classic length in flexible versions too.
@@ -190,7 +192,7 @@ impl RequestHeader {
 
 impl Request {
     /// The most array elements in one request. It bounds the work and the response that a request can cause.
-    pub const ELEMENTS_MAX: usize = 100_000;
+    pub(crate) const ELEMENTS_MAX: usize = 100_000;
 
     /// Decodes a frame without its size prefix. Like Kafka, it ignores bytes after the body.
     ///
@@ -200,7 +202,8 @@ impl Request {
         let mut reader = Reader::new(frame);
         reader.elements_left = Self::ELEMENTS_MAX;
         let header = RequestHeader::read(&mut reader)?;
-        (reader.version, reader.flexible) = (header.version, header.key.is_flexible(header.version));
+        reader.version = header.version;
+        reader.flexible = header.key.is_flexible(header.version);
         reader.skip_tags()?;
         Self::decode_body(header.key, &mut reader).map(|request| (header, request))
     }
@@ -218,14 +221,15 @@ impl Writer {
             correlation_id.encode(writer);
             writer.flexible = false;
             writer.string(client_id);
-            (writer.version, writer.flexible) = (version, A::KEY.is_flexible(version));
+            writer.version = version;
+            writer.flexible = A::KEY.is_flexible(version);
             writer.empty_tags();
             body.encode(writer);
         });
     }
 
     /// Appends a frame without a header. SASL tokens have this form after a version 0 handshake.
-    pub fn raw_token(&mut self, token: &Bytes) {
+    pub(crate) fn raw_token(&mut self, token: &Bytes) {
         self.flexible = false;
         token.encode(self);
     }
@@ -235,7 +239,8 @@ impl Writer {
     /// # Panics
     /// If the frame exceeds 2 GiB.
     pub fn response(&mut self, request: &RequestHeader, body: &impl Wire) {
-        (self.version, self.flexible) = (request.version, request.key.is_flexible(request.version));
+        self.version = request.version;
+        self.flexible = request.key.is_flexible(request.version);
         self.frame(|writer| {
             request.correlation_id.encode(writer);
             // A client reads this one header before it knows the broker's versions, so it never has tags.
@@ -253,7 +258,8 @@ impl Writer {
 /// If the frame is malformed.
 pub fn decode_response<A: Api>(frame: Bytes, version: i16) -> Result<(i32, A::Response), DecodeError> {
     let mut reader = Reader::new(frame);
-    (reader.version, reader.flexible) = (version, A::KEY.is_flexible(version));
+    reader.version = version;
+    reader.flexible = A::KEY.is_flexible(version);
     let correlation_id = reader.read()?;
     if A::KEY != ApiKey::ApiVersions {
         reader.skip_tags()?;

@@ -1,6 +1,6 @@
 //! Messages about brokers, topics and their settings.
 
-use super::codec::{DecodeError, Reader, Wire, Writer, messages};
+use super::codec::{DecodeError, Reader, Wire, Writer, broker_messages, messages};
 use super::error_code::ErrorCode;
 
 messages! {
@@ -16,6 +16,7 @@ messages! {
         min_version: i16,
         max_version: i16,
     }
+
     pub struct Feature {
         name: String,
         min_version: i16,
@@ -38,7 +39,8 @@ impl Wire for ApiVersionsResponse {
     }
 
     fn encode(&self, writer: &mut Writer) {
-        let (throttle_time_ms, features_epoch) = (0_i32, 1_i64);
+        let throttle_time_ms = 0_i32;
+        let features_epoch = 1_i64;
         self.error_code.encode(writer);
         self.api_keys.encode(writer);
         if writer.version >= 1 {
@@ -63,6 +65,7 @@ messages! {
         include_cluster_authorized_operations [8..=10]: bool,
         include_topic_authorized_operations [8..]: bool,
     }
+
     pub struct MetadataRequestTopic {
         topic_id [10..]: u128,
         name: Option<String>,
@@ -77,12 +80,14 @@ messages! {
         cluster_authorized_operations [8..=10]: i32 = i32::MIN,
         error_code [13..]: ErrorCode,
     }
+
     pub struct MetadataResponseBroker {
         node_id: i32,
         host: String,
         port: i32,
         rack [1..]: Option<String>,
     }
+
     pub struct MetadataResponseTopic {
         error_code: ErrorCode,
         name: Option<String>,
@@ -91,6 +96,7 @@ messages! {
         partitions: Vec<MetadataResponsePartition>,
         topic_authorized_operations [8..]: i32 = i32::MIN,
     }
+
     pub struct MetadataResponsePartition {
         error_code: ErrorCode,
         partition_index: i32,
@@ -102,14 +108,14 @@ messages! {
     }
 }
 
-messages! {
-    pub struct FindCoordinatorRequest {
+broker_messages! {
+    struct FindCoordinatorRequest {
         key [0..=3]: String,
         key_type [1..]: i8,
         coordinator_keys [4..]: Vec<String>,
     }
 
-    pub struct FindCoordinatorResponse {
+    struct FindCoordinatorResponse {
         throttle_time_ms [1..]: i32,
         error_code [0..=3]: ErrorCode,
         error_message [1..=3]: Option<String>,
@@ -118,7 +124,8 @@ messages! {
         port [0..=3]: i32,
         coordinators [4..]: Vec<FoundCoordinator>,
     }
-    pub struct FoundCoordinator {
+
+    struct FoundCoordinator {
         key: String,
         node_id: i32,
         host: String,
@@ -134,6 +141,7 @@ messages! {
         timeout_ms: i32 = 60_000,
         validate_only: bool,
     }
+
     pub struct CreatableTopic {
         name: String,
         num_partitions: i32,
@@ -141,10 +149,12 @@ messages! {
         assignments: Vec<CreatableReplicaAssignment>,
         configs: Vec<CreatableTopicConfig>,
     }
+
     pub struct CreatableReplicaAssignment {
         partition_index: i32,
         broker_ids: Vec<i32>,
     }
+
     pub struct CreatableTopicConfig {
         name: String,
         value: Option<String>,
@@ -154,6 +164,7 @@ messages! {
         throttle_time_ms: i32,
         topics: Vec<CreatableTopicResult>,
     }
+
     pub struct CreatableTopicResult {
         name: String,
         topic_id [7..]: u128,
@@ -163,6 +174,7 @@ messages! {
         replication_factor [5..]: i16 = -1,
         configs [5..]: Option<Vec<CreatableTopicConfigs>>,
     }
+
     pub struct CreatableTopicConfigs {
         name: String,
         value: Option<String>,
@@ -178,6 +190,7 @@ messages! {
         topic_names [0..=5]: Vec<String>,
         timeout_ms: i32,
     }
+
     pub struct DeleteTopicState {
         name: Option<String>,
         topic_id: u128,
@@ -187,6 +200,7 @@ messages! {
         throttle_time_ms: i32,
         responses: Vec<DeletableTopicResult>,
     }
+
     pub struct DeletableTopicResult {
         name: Option<String>,
         topic_id [6..]: u128,
@@ -201,6 +215,7 @@ messages! {
         include_synonyms: bool,
         include_documentation [3..]: bool,
     }
+
     pub struct DescribeConfigsResource {
         resource_type: i8,
         resource_name: String,
@@ -211,6 +226,7 @@ messages! {
         throttle_time_ms: i32,
         results: Vec<DescribeConfigsResult>,
     }
+
     pub struct DescribeConfigsResult {
         error_code: ErrorCode,
         error_message: Option<String>,
@@ -218,6 +234,7 @@ messages! {
         resource_name: String,
         configs: Vec<DescribeConfigsResourceResult>,
     }
+
     pub struct DescribeConfigsResourceResult {
         name: String,
         value: Option<String>,
@@ -228,6 +245,7 @@ messages! {
         config_type [3..]: i8,
         documentation [3..]: Option<String>,
     }
+
     pub struct DescribeConfigsSynonym {
         name: String,
         value: Option<String>,

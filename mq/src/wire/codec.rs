@@ -36,7 +36,7 @@ pub enum DecodeError {
     Unsupported {
         /// The API's number, which may be unknown.
         key: i16,
-        /// As requested.
+        /// The version that the client has asked for.
         version: i16,
         /// Identifies the request in the answer.
         correlation_id: i32,
@@ -49,7 +49,9 @@ pub struct Reader {
     input: Bytes,
     pub(crate) version: i16,
     pub(super) flexible: bool,
+    /// How much more memory the decoded values may take.
     heap_bytes_left: usize,
+    /// How many more array elements and tagged fields may follow.
     pub(super) elements_left: usize,
 }
 
@@ -67,7 +69,8 @@ impl Reader {
         if self.flexible {
             for _ in 0..self.varint()? {
                 self.charge(1, 0)?;
-                let (_tag, len) = (self.varint()?, self.varint()?);
+                let _tag = self.varint()?;
+                let len = self.varint()?;
                 self.take(len as usize)?;
             }
         }
@@ -110,9 +113,13 @@ impl Reader {
         }
     }
 
+    /// Counts elements and bytes of memory against the limits, before they are allocated.
     fn charge(&mut self, elements: usize, bytes: usize) -> Result<(), DecodeError> {
-        let left = self.elements_left.checked_sub(elements).zip(self.heap_bytes_left.checked_sub(bytes));
-        (self.elements_left, self.heap_bytes_left) = left.ok_or(DecodeError::TooManyElements)?;
+        if elements > self.elements_left || bytes > self.heap_bytes_left {
+            return Err(DecodeError::TooManyElements);
+        }
+        self.elements_left -= elements;
+        self.heap_bytes_left -= bytes;
         Ok(())
     }
 
@@ -137,13 +144,15 @@ pub struct Writer {
 
 impl Writer {
     /// Returns the output in order. No slice is empty.
-    pub fn slices(&self) -> Vec<&[u8]> {
+    pub(crate) fn slices(&self) -> Vec<&[u8]> {
         let mut slices = Vec::with_capacity(2 * self.shared.len() + 1);
-        let (mut rest, mut taken) = (self.buffer.as_slice(), 0);
+        let mut rest = self.buffer.as_slice();
+        let mut taken = 0;
         for (position, value) in &self.shared {
             let (before, after) = rest.split_at(position - taken);
             slices.extend([before, value]);
-            (rest, taken) = (after, *position);
+            rest = after;
+            taken = *position;
         }
         slices.push(rest);
         slices.retain(|slice| !slice.is_empty());
@@ -159,13 +168,15 @@ impl Writer {
     pub fn clear(&mut self) {
         self.buffer.clear();
         self.buffer.shrink_to(16 << 10);
-        (self.shared, self.shared_bytes) = (Vec::new(), 0);
+        self.shared = Vec::new();
+        self.shared_bytes = 0;
     }
 
     /// Prefixes what `content` writes with its size.
     pub(super) fn frame(&mut self, content: impl FnOnce(&mut Self)) {
         0_i32.encode(self);
-        let (start, shared_before) = (self.buffer.len(), self.shared_bytes);
+        let start = self.buffer.len();
+        let shared_before = self.shared_bytes;
         content(self);
         let size = self.buffer.len() - start + self.shared_bytes - shared_before;
         let size = i32::try_from(size).expect("callers keep a frame below 2 GiB");
@@ -219,6 +230,7 @@ impl Writer {
         self.buffer.extend_from_slice(text.as_bytes());
     }
 
+    /// Appends `value`. A large one is not copied, but becomes a slice of its own.
     fn share(&mut self, value: &Bytes) {
         if value.len() < SHARED_BYTES_MIN {
             self.buffer.extend_from_slice(value);
@@ -257,7 +269,7 @@ macro_rules! messages {
 
         impl Default for $name {
             fn default() -> Self {
-                Self { $($field: messages!(@default $($default)?),)* }
+                Self { $($field: $crate::wire::messages!(@default $($default)?),)* }
             }
         }
 
@@ -284,6 +296,17 @@ macro_rules! messages {
 }
 pub(crate) use messages;
 
+/// Like [`messages!`], for the messages that only the Kafka port uses. They are public only with the feature `testing`.
+macro_rules! broker_messages {
+    ($($(#[$doc:meta])* struct $name:ident $fields:tt)*) => {
+        #[cfg(feature = "testing")]
+        $crate::wire::messages! { $($(#[$doc])* pub struct $name $fields)* }
+        #[cfg(not(feature = "testing"))]
+        $crate::wire::messages! { $($(#[$doc])* pub(crate) struct $name $fields)* }
+    };
+}
+pub(super) use broker_messages;
+
 /// Encodes a value for the log or a row: a version, then the classic encoding in that version.
 ///
 /// No type takes more than 12 times its classic encoding in memory, so the allocation limit never rejects the result.
@@ -306,6 +329,7 @@ pub(crate) fn from_versioned<T: Wire>(bytes: &Bytes) -> Option<T> {
     reader.read().ok()
 }
 
+/// Reverses [`to_stored`].
 pub(crate) fn from_stored<T: Wire>(bytes: Bytes) -> Result<T, DecodeError> {
     let mut reader = Reader::new(bytes);
     reader.version = reader.read()?;
@@ -389,7 +413,9 @@ impl Wire for Records {
 
     fn encode(&self, writer: &mut Writer) {
         writer.length(Width::Long, Some(self.0.iter().map(Bytes::len).sum()));
-        self.0.iter().for_each(|piece| writer.share(piece));
+        for piece in &self.0 {
+            writer.share(piece);
+        }
     }
 }
 
@@ -433,14 +459,23 @@ impl<T: Wire + Ord> Wire for BTreeSet<T> {
 
     fn encode(&self, writer: &mut Writer) {
         writer.length(Width::Long, Some(self.len()));
-        self.iter().for_each(|element| element.encode(writer));
+        for element in self {
+            element.encode(writer);
+        }
     }
 }
 
-/// Only for stored values, like the set.
+/// Only for stored values: the allocation limit does not count the tree.
 impl<K: Wire + Ord, V: Wire> Wire for BTreeMap<K, V> {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        (0..reader.length(Width::Long)?.ok_or(UNEXPECTED_NULL)?).map(|_| Ok((reader.read()?, reader.read()?))).collect()
+        let count = reader.length(Width::Long)?.ok_or(UNEXPECTED_NULL)?;
+        let mut map = Self::new();
+        for _ in 0..count {
+            let key = reader.read()?;
+            let value = reader.read()?;
+            map.insert(key, value);
+        }
+        Ok(map)
     }
 
     fn encode(&self, writer: &mut Writer) {
@@ -456,5 +491,6 @@ const UNEXPECTED_NULL: DecodeError = DecodeError::Malformed("a required field is
 const STRING_BYTES_MAX: usize = i16::MAX as usize;
 /// Below this size, a copy is cheaper than two more slices in the write.
 const SHARED_BYTES_MIN: usize = 2 << 10;
-/// The log holds group requests as clients send them, so this is a version in which they have all their fields.
+/// The version of stored values. The log has requests of consumer groups as clients send them, and in this version they
+/// have all their fields.
 const STORED_VERSION: i16 = 9;

@@ -1,6 +1,6 @@
 //! Messages of the consumer group protocol of KIP-848.
 
-use super::codec::{DecodeError, Reader, Wire, Writer, messages};
+use super::codec::{DecodeError, Reader, Wire, Writer, broker_messages, messages};
 use super::error_code::ErrorCode;
 
 messages! {
@@ -17,6 +17,7 @@ messages! {
         server_assignor: Option<String>,
         topic_partitions: Option<Vec<AssignedTopic>>,
     }
+
     pub struct AssignedTopic {
         topic_id: u128,
         partitions: Vec<i32>,
@@ -31,6 +32,7 @@ messages! {
         heartbeat_interval_ms: i32,
         assignment: Option<Assignment>,
     }
+
     pub struct Assignment {
         topic_partitions: Vec<AssignedTopic>,
     }
@@ -50,15 +52,6 @@ impl Wire for Option<Assignment> {
 }
 
 messages! {
-    pub struct ConsumerGroupDescribeRequest {
-        group_ids: Vec<String>,
-        include_authorized_operations: bool,
-    }
-
-    pub struct ConsumerGroupDescribeResponse {
-        throttle_time_ms: i32,
-        groups: Vec<DescribedConsumerGroup>,
-    }
     pub struct DescribedConsumerGroup {
         error_code: ErrorCode,
         error_message: Option<String>,
@@ -70,6 +63,7 @@ messages! {
         members: Vec<DescribedConsumer>,
         authorized_operations: i32 = i32::MIN,
     }
+
     pub struct DescribedConsumer {
         member_id: String,
         instance_id: Option<String>,
@@ -84,12 +78,26 @@ messages! {
         /// 1 is a member that uses this protocol.
         member_type [1..]: i8 = 1,
     }
+
     pub struct DescribedAssignment {
         topic_partitions: Vec<DescribedAssignedTopic>,
     }
+
     pub struct DescribedAssignedTopic {
         topic_id: u128,
         topic_name: String,
         partitions: Vec<i32>,
+    }
+}
+
+broker_messages! {
+    struct ConsumerGroupDescribeRequest {
+        group_ids: Vec<String>,
+        include_authorized_operations: bool,
+    }
+
+    struct ConsumerGroupDescribeResponse {
+        throttle_time_ms: i32,
+        groups: Vec<DescribedConsumerGroup>,
     }
 }

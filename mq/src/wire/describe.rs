@@ -1,17 +1,17 @@
 //! Messages with which administrative tools look at a cluster.
 
-use super::codec::{DecodeError, Reader, Wire, Writer, messages};
+use super::codec::{DecodeError, Reader, Wire, Writer, broker_messages};
 use super::error_code::ErrorCode;
 use super::groups::TopicPartitions;
 
-messages! {
-    pub struct DescribeClusterRequest {
+broker_messages! {
+    struct DescribeClusterRequest {
         include_cluster_authorized_operations: bool,
         endpoint_type [1..]: i8 = 1,
         include_fenced_brokers [2..]: bool,
     }
 
-    pub struct DescribeClusterResponse {
+    struct DescribeClusterResponse {
         throttle_time_ms: i32,
         error_code: ErrorCode,
         error_message: Option<String>,
@@ -21,7 +21,8 @@ messages! {
         brokers: Vec<DescribeClusterBroker>,
         cluster_authorized_operations: i32 = i32::MIN,
     }
-    pub struct DescribeClusterBroker {
+
+    struct DescribeClusterBroker {
         broker_id: i32,
         host: String,
         port: i32,
@@ -30,26 +31,29 @@ messages! {
     }
 }
 
-messages! {
-    pub struct DescribeTopicPartitionsRequest {
+broker_messages! {
+    struct DescribeTopicPartitionsRequest {
         topics: Vec<TopicName>,
         response_partition_limit: i32 = 2_000,
         cursor: Option<PartitionCursor>,
     }
-    pub struct TopicName {
+
+    struct TopicName {
         name: String,
     }
-    pub struct PartitionCursor {
+
+    struct PartitionCursor {
         topic_name: String,
         partition_index: i32,
     }
 
-    pub struct DescribeTopicPartitionsResponse {
+    struct DescribeTopicPartitionsResponse {
         throttle_time_ms: i32,
         topics: Vec<DescribedTopic>,
         next_cursor: Option<PartitionCursor>,
     }
-    pub struct DescribedTopic {
+
+    struct DescribedTopic {
         error_code: ErrorCode,
         name: Option<String>,
         topic_id: u128,
@@ -57,7 +61,8 @@ messages! {
         partitions: Vec<DescribedPartition>,
         topic_authorized_operations: i32 = i32::MIN,
     }
-    pub struct DescribedPartition {
+
+    struct DescribedPartition {
         error_code: ErrorCode,
         partition_index: i32,
         leader_id: i32,
@@ -83,17 +88,18 @@ impl Wire for Option<PartitionCursor> {
     }
 }
 
-messages! {
-    pub struct DescribeLogDirsRequest {
+broker_messages! {
+    struct DescribeLogDirsRequest {
         topics: Option<Vec<TopicPartitions>>,
     }
 
-    pub struct DescribeLogDirsResponse {
+    struct DescribeLogDirsResponse {
         throttle_time_ms: i32,
         error_code [3..]: ErrorCode,
         results: Vec<LogDir>,
     }
-    pub struct LogDir {
+
+    struct LogDir {
         error_code: ErrorCode,
         log_dir: String,
         topics: Vec<LogDirTopic>,
@@ -101,11 +107,13 @@ messages! {
         usable_bytes [4..]: i64 = -1,
         is_cordoned [5..]: bool,
     }
-    pub struct LogDirTopic {
+
+    struct LogDirTopic {
         name: String,
         partitions: Vec<LogDirPartition>,
     }
-    pub struct LogDirPartition {
+
+    struct LogDirPartition {
         partition_index: i32,
         partition_size: u64,
         offset_lag: i64,
@@ -113,52 +121,55 @@ messages! {
     }
 }
 
-messages! {
-    pub struct ElectLeadersRequest {
+broker_messages! {
+    struct ElectLeadersRequest {
         election_type [1..]: i8,
         topic_partitions: Option<Vec<TopicPartitions>>,
         timeout_ms: i32,
     }
 
-    pub struct ElectLeadersResponse {
+    struct ElectLeadersResponse {
         throttle_time_ms: i32,
         error_code [1..]: ErrorCode,
         replica_election_results: Vec<TopicElection>,
     }
-    pub struct TopicElection {
+
+    struct TopicElection {
         topic: String,
         partition_result: Vec<PartitionElection>,
     }
-    pub struct PartitionElection {
+
+    struct PartitionElection {
         partition_id: i32,
         error_code: ErrorCode,
         error_message: Option<String>,
     }
 }
 
-messages! {
-    pub struct ListConfigResourcesRequest {
+broker_messages! {
+    struct ListConfigResourcesRequest {
         resource_types [1..]: Vec<i8>,
     }
 
-    pub struct ListConfigResourcesResponse {
+    struct ListConfigResourcesResponse {
         throttle_time_ms: i32,
         error_code: ErrorCode,
         config_resources: Vec<ConfigResource>,
     }
-    pub struct ConfigResource {
+
+    struct ConfigResource {
         resource_name: String,
         resource_type [1..]: i8,
     }
 }
 
-messages! {
-    pub struct ListPartitionReassignmentsRequest {
+broker_messages! {
+    struct ListPartitionReassignmentsRequest {
         timeout_ms: i32,
         topics: Option<Vec<TopicPartitions>>,
     }
 
-    pub struct ListPartitionReassignmentsResponse {
+    struct ListPartitionReassignmentsResponse {
         throttle_time_ms: i32,
         error_code: ErrorCode,
         error_message: Option<String>,
@@ -167,27 +178,31 @@ messages! {
     }
 }
 
-messages! {
-    pub struct DescribeQuorumRequest {
+broker_messages! {
+    struct DescribeQuorumRequest {
         topics: Vec<QuorumRequestTopic>,
     }
-    pub struct QuorumRequestTopic {
+
+    struct QuorumRequestTopic {
         topic_name: String,
         partitions: Vec<QuorumRequestPartition>,
     }
-    pub struct QuorumRequestPartition {
+
+    struct QuorumRequestPartition {
         partition_index: i32,
     }
 
-    pub struct DescribeQuorumResponse {
+    struct DescribeQuorumResponse {
         error_code: ErrorCode,
         topics: Vec<QuorumTopic>,
     }
-    pub struct QuorumTopic {
+
+    struct QuorumTopic {
         topic_name: String,
         partitions: Vec<QuorumPartition>,
     }
-    pub struct QuorumPartition {
+
+    struct QuorumPartition {
         partition_index: i32,
         error_code: ErrorCode,
         leader_id: i32 = -1,
@@ -196,7 +211,8 @@ messages! {
         current_voters: Vec<ReplicaState>,
         observers: Vec<ReplicaState>,
     }
-    pub struct ReplicaState {
+
+    struct ReplicaState {
         replica_id: i32,
         log_end_offset: i64 = -1,
         last_fetch_timestamp [1..]: i64 = -1,

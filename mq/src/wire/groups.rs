@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::codec::messages;
+use super::codec::{broker_messages, messages};
 use super::error_code::ErrorCode;
 
 messages! {
@@ -16,6 +16,7 @@ messages! {
         protocols: Vec<JoinGroupRequestProtocol>,
         reason [8..]: Option<String>,
     }
+
     pub struct JoinGroupRequestProtocol {
         name: String,
         metadata: Bytes,
@@ -26,13 +27,14 @@ messages! {
         error_code: ErrorCode,
         generation_id: i32 = -1,
         protocol_type [7..]: Option<String>,
-        /// It may be null from version 7 on.
+        /// The chosen protocol. It may be null from version 7 on.
         protocol_name: Option<String> = Some(String::new()),
         leader: String,
         skip_assignment [9..]: bool,
         member_id: String,
         members: Vec<JoinGroupResponseMember>,
     }
+
     pub struct JoinGroupResponseMember {
         member_id: String,
         group_instance_id [5..]: Option<String>,
@@ -50,6 +52,7 @@ messages! {
         protocol_name [5..]: Option<String>,
         assignments: Vec<SyncGroupRequestAssignment>,
     }
+
     pub struct SyncGroupRequestAssignment {
         member_id: String,
         assignment: Bytes,
@@ -84,6 +87,7 @@ messages! {
         member_id [0..=2]: String,
         members [3..]: Vec<MemberIdentity>,
     }
+
     pub struct MemberIdentity {
         member_id: String,
         group_instance_id: Option<String>,
@@ -95,6 +99,7 @@ messages! {
         error_code: ErrorCode,
         members [3..]: Vec<MemberResponse>,
     }
+
     pub struct MemberResponse {
         member_id: String,
         group_instance_id: Option<String>,
@@ -111,11 +116,13 @@ messages! {
         retention_time_ms [0..=4]: i64 = -1,
         topics: Vec<OffsetCommitRequestTopic>,
     }
+
     pub struct OffsetCommitRequestTopic {
         name [0..=9]: String,
         topic_id [10..]: u128,
         partitions: Vec<OffsetCommitRequestPartition>,
     }
+
     pub struct OffsetCommitRequestPartition {
         partition_index: i32,
         committed_offset: i64,
@@ -127,11 +134,13 @@ messages! {
         throttle_time_ms [3..]: i32,
         topics: Vec<OffsetCommitResponseTopic>,
     }
+
     pub struct OffsetCommitResponseTopic {
         name [0..=9]: String,
         topic_id [10..]: u128,
         partitions: Vec<OffsetCommitResponsePartition>,
     }
+
     pub struct OffsetCommitResponsePartition {
         partition_index: i32,
         error_code: ErrorCode,
@@ -145,12 +154,14 @@ messages! {
         groups [8..]: Vec<OffsetFetchRequestGroup>,
         require_stable [7..]: bool,
     }
+
     pub struct OffsetFetchRequestGroup {
         group_id: String,
         member_id [9..]: Option<String>,
         member_epoch [9..]: i32 = -1,
         topics: Option<Vec<OffsetFetchRequestTopic>>,
     }
+
     pub struct OffsetFetchRequestTopic {
         name [0..=9]: String,
         topic_id [10..]: u128,
@@ -163,16 +174,19 @@ messages! {
         error_code [2..=7]: ErrorCode,
         groups [8..]: Vec<OffsetFetchResponseGroup>,
     }
+
     pub struct OffsetFetchResponseGroup {
         group_id: String,
         topics: Vec<OffsetFetchResponseTopic>,
         error_code: ErrorCode,
     }
+
     pub struct OffsetFetchResponseTopic {
         name [0..=9]: String,
         topic_id [10..]: u128,
         partitions: Vec<OffsetFetchResponsePartition>,
     }
+
     pub struct OffsetFetchResponsePartition {
         partition_index: i32,
         committed_offset: i64,
@@ -193,6 +207,7 @@ messages! {
         error_code: ErrorCode,
         groups: Vec<ListedGroup>,
     }
+
     pub struct ListedGroup {
         group_id: String,
         protocol_type: String,
@@ -211,6 +226,7 @@ messages! {
         throttle_time_ms [1..]: i32,
         groups: Vec<DescribedGroup>,
     }
+
     pub struct DescribedGroup {
         error_code: ErrorCode,
         error_message [6..]: Option<String>,
@@ -221,6 +237,7 @@ messages! {
         members: Vec<DescribedGroupMember>,
         authorized_operations [3..]: i32 = i32::MIN,
     }
+
     pub struct DescribedGroupMember {
         member_id: String,
         group_instance_id [4..]: Option<String>,
@@ -231,16 +248,17 @@ messages! {
     }
 }
 
-messages! {
-    pub struct DeleteGroupsRequest {
+broker_messages! {
+    struct DeleteGroupsRequest {
         groups_names: Vec<String>,
     }
 
-    pub struct DeleteGroupsResponse {
+    struct DeleteGroupsResponse {
         throttle_time_ms: i32,
         results: Vec<DeletableGroupResult>,
     }
-    pub struct DeletableGroupResult {
+
+    struct DeletableGroupResult {
         group_id: String,
         error_code: ErrorCode,
     }

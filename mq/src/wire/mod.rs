@@ -12,19 +12,24 @@
 //! Messages and fields have the names of Apache Kafka's protocol guide, which describes them. To add an API, declare
 //! its two messages and add a line to the table in `api.rs`.
 //!
-//! ```
-//! use triune_mq::wire::{HeartbeatRequest, Request, Writer};
+//! The messages that a simple client needs are public. The feature `testing` adds all others, and the broker's decoder.
 //!
-//! let heartbeat = HeartbeatRequest { group_id: "billing".into(), generation_id: 3, ..Default::default() };
-//! let mut writer = Writer::default();
-//! writer.request(4, 17, "example", &heartbeat);
-//! let (header, request) = Request::decode(writer.to_bytes().slice(4..))?;
-//! assert_eq!((header.correlation_id, request), (17, Request::Heartbeat(heartbeat)));
-//! # Ok::<(), triune_mq::wire::DecodeError>(())
 //! ```
+//! use triune_mq::wire::{ApiVersionsRequest, Writer};
+//!
+//! let mut writer = Writer::default();
+//! writer.request(0, 17, "me", &ApiVersionsRequest::default());
+//! assert_eq!(writer.to_bytes(), &b"\0\0\0\x0c\0\x12\0\0\0\0\0\x11\0\x02me"[..]);
+//! ```
+
+#![cfg_attr(
+    not(feature = "testing"),
+    allow(dead_code, unused_imports, reason = "the tests and the Kafka port each use a part of the messages")
+)]
 
 mod acls;
 mod admin;
+#[cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "only that feature exports `Request`"))]
 mod api;
 mod cluster;
 mod codec;
@@ -43,7 +48,11 @@ mod transactions;
 
 pub use acls::*;
 pub use admin::*;
-pub use api::{Api, ApiKey, Request, RequestHeader, decode_response};
+#[cfg(feature = "testing")]
+pub use api::Request;
+#[cfg(not(feature = "testing"))]
+pub(crate) use api::Request;
+pub use api::{Api, ApiKey, RequestHeader, decode_response};
 pub use cluster::*;
 pub use codec::{DecodeError, Reader, Records, Wire, Writer};
 pub(crate) use codec::{from_stored, from_versioned, messages, to_stored, to_versioned};

@@ -7,6 +7,7 @@ messages! {
     pub struct FetchOrderRequest {
         partitions: Vec<FetchOrderPartition>,
     }
+
     pub struct FetchOrderPartition {
         topic: String,
         partition: i32,
@@ -19,6 +20,7 @@ messages! {
         error_message: Option<String>,
         runs: Vec<FetchOrderRun>,
     }
+
     pub struct FetchOrderRun {
         /// A place in the request's list, counted from 0.
         index: i32,

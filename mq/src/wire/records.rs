@@ -28,11 +28,13 @@ messages! {
         timeout_ms: i32,
         topic_data: Vec<TopicProduceData>,
     }
+
     pub struct TopicProduceData {
         name [0..=12]: String,
         topic_id [13..]: u128,
         partition_data: Vec<PartitionProduceData>,
     }
+
     pub struct PartitionProduceData {
         index: i32,
         records: Bytes,
@@ -42,11 +44,13 @@ messages! {
         responses: Vec<TopicProduceResponse>,
         throttle_time_ms: i32,
     }
+
     pub struct TopicProduceResponse {
         name [0..=12]: String,
         topic_id [13..]: u128,
         partition_responses: Vec<PartitionProduceResponse>,
     }
+
     pub struct PartitionProduceResponse {
         index: i32,
         error_code: ErrorCode,
@@ -56,6 +60,7 @@ messages! {
         record_errors [8..]: Vec<BatchIndexAndErrorMessage>,
         error_message [8..]: Option<String>,
     }
+
     pub struct BatchIndexAndErrorMessage {
         batch_index: i32,
         batch_index_error_message: Option<String>,
@@ -75,11 +80,13 @@ messages! {
         forgotten_topics_data [7..]: Vec<ForgottenTopic>,
         rack_id [11..]: String,
     }
+
     pub struct FetchTopic {
         topic [0..=12]: String,
         topic_id [13..]: u128,
         partitions: Vec<FetchPartition>,
     }
+
     pub struct FetchPartition {
         partition: i32,
         current_leader_epoch [9..]: i32 = -1,
@@ -88,6 +95,7 @@ messages! {
         log_start_offset [5..]: i64 = -1,
         partition_max_bytes: i32,
     }
+
     pub struct ForgottenTopic {
         topic [0..=12]: String,
         topic_id [13..]: u128,
@@ -100,11 +108,13 @@ messages! {
         session_id [7..]: i32,
         responses: Vec<FetchableTopicResponse>,
     }
+
     pub struct FetchableTopicResponse {
         topic [0..=12]: String,
         topic_id [13..]: u128,
         partitions: Vec<FetchPartitionResponse>,
     }
+
     pub struct FetchPartitionResponse {
         partition_index: i32,
         error_code: ErrorCode,
@@ -115,6 +125,7 @@ messages! {
         preferred_read_replica [11..]: i32 = -1,
         records: Records,
     }
+
     pub struct AbortedTransaction {
         producer_id: i64,
         first_offset: i64,
@@ -128,10 +139,12 @@ messages! {
         topics: Vec<ListOffsetsTopic>,
         timeout_ms [10..]: i32,
     }
+
     pub struct ListOffsetsTopic {
         name: String,
         partitions: Vec<ListOffsetsPartition>,
     }
+
     pub struct ListOffsetsPartition {
         partition_index: i32,
         current_leader_epoch [4..]: i32 = -1,
@@ -142,10 +155,12 @@ messages! {
         throttle_time_ms [2..]: i32,
         topics: Vec<ListOffsetsTopicResponse>,
     }
+
     pub struct ListOffsetsTopicResponse {
         name: String,
         partitions: Vec<ListOffsetsPartitionResponse>,
     }
+
     pub struct ListOffsetsPartitionResponse {
         partition_index: i32,
         error_code: ErrorCode,

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::codec::messages;
+use super::codec::{broker_messages, messages};
 use super::error_code::ErrorCode;
 
 messages! {
@@ -29,42 +29,47 @@ messages! {
     }
 }
 
-messages! {
-    pub struct DescribeUserScramCredentialsRequest {
+broker_messages! {
+    struct DescribeUserScramCredentialsRequest {
         users: Option<Vec<UserName>>,
     }
-    pub struct UserName {
+
+    struct UserName {
         name: String,
     }
 
-    pub struct DescribeUserScramCredentialsResponse {
+    struct DescribeUserScramCredentialsResponse {
         throttle_time_ms: i32,
         error_code: ErrorCode,
         error_message: Option<String>,
         results: Vec<DescribeUserScramCredentialsResult>,
     }
-    pub struct DescribeUserScramCredentialsResult {
+
+    struct DescribeUserScramCredentialsResult {
         user: String,
         error_code: ErrorCode,
         error_message: Option<String>,
         credential_infos: Vec<CredentialInfo>,
     }
-    pub struct CredentialInfo {
+
+    struct CredentialInfo {
         mechanism: i8,
         iterations: i32,
     }
 }
 
-messages! {
-    pub struct AlterUserScramCredentialsRequest {
+broker_messages! {
+    struct AlterUserScramCredentialsRequest {
         deletions: Vec<ScramCredentialDeletion>,
         upsertions: Vec<ScramCredentialUpsertion>,
     }
-    pub struct ScramCredentialDeletion {
+
+    struct ScramCredentialDeletion {
         name: String,
         mechanism: i8,
     }
-    pub struct ScramCredentialUpsertion {
+
+    struct ScramCredentialUpsertion {
         name: String,
         mechanism: i8,
         iterations: i32,
@@ -72,11 +77,12 @@ messages! {
         salted_password: Bytes,
     }
 
-    pub struct AlterUserScramCredentialsResponse {
+    struct AlterUserScramCredentialsResponse {
         throttle_time_ms: i32,
         results: Vec<AlterUserScramCredentialsResult>,
     }
-    pub struct AlterUserScramCredentialsResult {
+
+    struct AlterUserScramCredentialsResult {
         user: String,
         error_code: ErrorCode,
         error_message: Option<String>,

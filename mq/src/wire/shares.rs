@@ -1,6 +1,6 @@
 //! Messages of share groups (KIP-932), with the additions of KIP-1206, KIP-1222 and KIP-1226.
 
-use super::codec::{Records, messages};
+use super::codec::{Records, broker_messages, messages};
 use super::consumers::{AssignedTopic, DescribedAssignment};
 use super::error_code::ErrorCode;
 use super::groups::TopicPartitions;
@@ -24,6 +24,7 @@ messages! {
         throttle_time_ms: i32,
         groups: Vec<DescribedShareGroup>,
     }
+
     pub struct DescribedShareGroup {
         error_code: ErrorCode,
         error_message: Option<String>,
@@ -35,6 +36,7 @@ messages! {
         members: Vec<DescribedShareMember>,
         authorized_operations: i32 = i32::MIN,
     }
+
     pub struct DescribedShareMember {
         member_id: String,
         rack_id: Option<String>,
@@ -47,7 +49,22 @@ messages! {
 }
 
 messages! {
-    pub struct ShareFetchRequest {
+    pub struct AcknowledgementBatch {
+        first_offset: i64,
+        last_offset: i64,
+        /// One for all offsets, or one for each.
+        acknowledge_types: Vec<i8>,
+    }
+
+    pub struct AcquiredRecords {
+        first_offset: i64,
+        last_offset: i64,
+        delivery_count: i16,
+    }
+}
+
+broker_messages! {
+    struct ShareFetchRequest {
         group_id: Option<String>,
         member_id: Option<String>,
         /// 0 opens a session and -1 closes it.
@@ -63,22 +80,18 @@ messages! {
         topics: Vec<ShareTopic>,
         forgotten_topics_data: Vec<AssignedTopic>,
     }
-    pub struct ShareTopic {
+
+    struct ShareTopic {
         topic_id: u128,
         partitions: Vec<SharePartition>,
     }
-    pub struct SharePartition {
+
+    struct SharePartition {
         partition_index: i32,
         acknowledgement_batches: Vec<AcknowledgementBatch>,
     }
-    pub struct AcknowledgementBatch {
-        first_offset: i64,
-        last_offset: i64,
-        /// One for all offsets, or one for each.
-        acknowledge_types: Vec<i8>,
-    }
 
-    pub struct ShareFetchResponse {
+    struct ShareFetchResponse {
         throttle_time_ms: i32,
         error_code: ErrorCode,
         error_message: Option<String>,
@@ -86,11 +99,13 @@ messages! {
         responses: Vec<ShareFetchedTopic>,
         node_endpoints: Vec<NodeEndpoint>,
     }
-    pub struct ShareFetchedTopic {
+
+    struct ShareFetchedTopic {
         topic_id: u128,
         partitions: Vec<ShareFetchedPartition>,
     }
-    pub struct ShareFetchedPartition {
+
+    struct ShareFetchedPartition {
         partition_index: i32,
         error_code: ErrorCode,
         error_message: Option<String>,
@@ -100,23 +115,20 @@ messages! {
         records: Records,
         acquired_records: Vec<AcquiredRecords>,
     }
-    pub struct LeaderIdAndEpoch {
+
+    struct LeaderIdAndEpoch {
         leader_id: i32 = -1,
         leader_epoch: i32 = -1,
     }
-    pub struct AcquiredRecords {
-        first_offset: i64,
-        last_offset: i64,
-        delivery_count: i16,
-    }
-    pub struct NodeEndpoint {
+
+    struct NodeEndpoint {
         node_id: i32,
         host: String,
         port: i32,
         rack: Option<String>,
     }
 
-    pub struct ShareAcknowledgeRequest {
+    struct ShareAcknowledgeRequest {
         group_id: Option<String>,
         member_id: Option<String>,
         share_session_epoch: i32,
@@ -124,7 +136,7 @@ messages! {
         topics: Vec<ShareTopic>,
     }
 
-    pub struct ShareAcknowledgeResponse {
+    struct ShareAcknowledgeResponse {
         throttle_time_ms: i32,
         error_code: ErrorCode,
         error_message: Option<String>,
@@ -132,11 +144,13 @@ messages! {
         responses: Vec<ShareAcknowledgedTopic>,
         node_endpoints: Vec<NodeEndpoint>,
     }
-    pub struct ShareAcknowledgedTopic {
+
+    struct ShareAcknowledgedTopic {
         topic_id: u128,
         partitions: Vec<ShareAcknowledgedPartition>,
     }
-    pub struct ShareAcknowledgedPartition {
+
+    struct ShareAcknowledgedPartition {
         partition_index: i32,
         error_code: ErrorCode,
         error_message: Option<String>,
@@ -145,30 +159,12 @@ messages! {
 }
 
 messages! {
-    pub struct DescribeShareGroupOffsetsRequest {
-        groups: Vec<ShareOffsetsOfGroup>,
-    }
-    pub struct ShareOffsetsOfGroup {
-        group_id: String,
-        /// Null asks for all.
-        topics: Option<Vec<TopicPartitions>>,
-    }
-
-    pub struct DescribeShareGroupOffsetsResponse {
-        throttle_time_ms: i32,
-        groups: Vec<ShareOffsetsGroup>,
-    }
-    pub struct ShareOffsetsGroup {
-        group_id: String,
-        topics: Vec<ShareOffsetsTopic>,
-        error_code: ErrorCode,
-        error_message: Option<String>,
-    }
     pub struct ShareOffsetsTopic {
         topic_name: String,
         topic_id: u128,
         partitions: Vec<ShareOffsetsPartition>,
     }
+
     pub struct ShareOffsetsPartition {
         partition_index: i32,
         start_offset: i64 = -1,
@@ -177,52 +173,82 @@ messages! {
         error_code: ErrorCode,
         error_message: Option<String>,
     }
+}
 
-    pub struct AlterShareGroupOffsetsRequest {
+broker_messages! {
+    struct DescribeShareGroupOffsetsRequest {
+        groups: Vec<ShareOffsetsOfGroup>,
+    }
+
+    struct ShareOffsetsOfGroup {
+        group_id: String,
+        /// Null asks for all.
+        topics: Option<Vec<TopicPartitions>>,
+    }
+
+    struct DescribeShareGroupOffsetsResponse {
+        throttle_time_ms: i32,
+        groups: Vec<ShareOffsetsGroup>,
+    }
+
+    struct ShareOffsetsGroup {
+        group_id: String,
+        topics: Vec<ShareOffsetsTopic>,
+        error_code: ErrorCode,
+        error_message: Option<String>,
+    }
+
+    struct AlterShareGroupOffsetsRequest {
         group_id: String,
         topics: Vec<ShareStartsTopic>,
     }
-    pub struct ShareStartsTopic {
+
+    struct ShareStartsTopic {
         topic_name: String,
         partitions: Vec<ShareStart>,
     }
-    pub struct ShareStart {
+
+    struct ShareStart {
         partition_index: i32,
         start_offset: i64,
     }
 
-    pub struct AlterShareGroupOffsetsResponse {
+    struct AlterShareGroupOffsetsResponse {
         throttle_time_ms: i32,
         error_code: ErrorCode,
         error_message: Option<String>,
         responses: Vec<AlteredShareTopic>,
     }
-    pub struct AlteredShareTopic {
+
+    struct AlteredShareTopic {
         topic_name: String,
         topic_id: u128,
         partitions: Vec<AlteredSharePartition>,
     }
-    pub struct AlteredSharePartition {
+
+    struct AlteredSharePartition {
         partition_index: i32,
         error_code: ErrorCode,
         error_message: Option<String>,
     }
 
-    pub struct DeleteShareGroupOffsetsRequest {
+    struct DeleteShareGroupOffsetsRequest {
         group_id: String,
         topics: Vec<ShareTopicName>,
     }
-    pub struct ShareTopicName {
+
+    struct ShareTopicName {
         topic_name: String,
     }
 
-    pub struct DeleteShareGroupOffsetsResponse {
+    struct DeleteShareGroupOffsetsResponse {
         throttle_time_ms: i32,
         error_code: ErrorCode,
         error_message: Option<String>,
         responses: Vec<DeletedShareTopic>,
     }
-    pub struct DeletedShareTopic {
+
+    struct DeletedShareTopic {
         topic_name: String,
         topic_id: u128,
         error_code: ErrorCode,

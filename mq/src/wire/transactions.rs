@@ -1,39 +1,40 @@
 //! Messages of transactional producers, and those that describe them.
 
-use super::codec::messages;
+use super::codec::{broker_messages, messages};
 use super::error_code::ErrorCode;
 use super::groups::{OffsetCommitResponsePartition, OffsetCommitResponseTopic, TopicPartitions};
 
-messages! {
-    pub struct AddPartitionsToTxnRequest {
+broker_messages! {
+    struct AddPartitionsToTxnRequest {
         transactional_id: String,
         producer_id: i64,
         producer_epoch: i16,
         topics: Vec<TopicPartitions>,
     }
+
     /// The response to AddPartitionsToTxn.
-    pub struct TxnPartitionsResponse {
+    struct TxnPartitionsResponse {
         throttle_time_ms: i32,
         topics: Vec<OffsetCommitResponseTopic>,
     }
 }
 
-messages! {
-    pub struct AddOffsetsToTxnRequest {
+broker_messages! {
+    struct AddOffsetsToTxnRequest {
         transactional_id: String,
         producer_id: i64,
         producer_epoch: i16,
         group_id: String,
     }
 
-    pub struct AddOffsetsToTxnResponse {
+    struct AddOffsetsToTxnResponse {
         throttle_time_ms: i32,
         error_code: ErrorCode,
     }
 }
 
-messages! {
-    pub struct TxnOffsetCommitRequest {
+broker_messages! {
+    struct TxnOffsetCommitRequest {
         transactional_id: String,
         group_id: String,
         producer_id: i64,
@@ -43,38 +44,41 @@ messages! {
         group_instance_id [3..]: Option<String>,
         topics: Vec<TxnOffsetCommitRequestTopic>,
     }
-    pub struct TxnOffsetCommitRequestTopic {
+
+    struct TxnOffsetCommitRequestTopic {
         name [0..=5]: String,
         topic_id [6..]: u128,
         partitions: Vec<TxnOffsetCommitRequestPartition>,
     }
-    pub struct TxnOffsetCommitRequestPartition {
+
+    struct TxnOffsetCommitRequestPartition {
         partition_index: i32,
         committed_offset: i64,
         committed_leader_epoch [2..]: i32 = -1,
         committed_metadata: Option<String>,
     }
 
-    pub struct TxnOffsetCommitResponse {
+    struct TxnOffsetCommitResponse {
         throttle_time_ms: i32,
         topics: Vec<TxnOffsetCommitResponseTopic>,
     }
-    pub struct TxnOffsetCommitResponseTopic {
+
+    struct TxnOffsetCommitResponseTopic {
         name [0..=5]: String,
         topic_id [6..]: u128,
         partitions: Vec<OffsetCommitResponsePartition>,
     }
 }
 
-messages! {
-    pub struct EndTxnRequest {
+broker_messages! {
+    struct EndTxnRequest {
         transactional_id: String,
         producer_id: i64,
         producer_epoch: i16,
         committed: bool,
     }
 
-    pub struct EndTxnResponse {
+    struct EndTxnResponse {
         throttle_time_ms: i32,
         error_code: ErrorCode,
         producer_id [5..]: i64 = -1,
@@ -83,14 +87,6 @@ messages! {
 }
 
 messages! {
-    pub struct DescribeTransactionsRequest {
-        transactional_ids: Vec<String>,
-    }
-
-    pub struct DescribeTransactionsResponse {
-        throttle_time_ms: i32,
-        transaction_states: Vec<DescribedTransaction>,
-    }
     pub struct DescribedTransaction {
         error_code: ErrorCode,
         transactional_id: String,
@@ -103,20 +99,18 @@ messages! {
     }
 }
 
-messages! {
-    pub struct ListTransactionsRequest {
-        state_filters: Vec<String>,
-        producer_id_filters: Vec<i64>,
-        duration_filter [1..]: i64 = -1,
-        transactional_id_pattern [2..]: Option<String>,
+broker_messages! {
+    struct DescribeTransactionsRequest {
+        transactional_ids: Vec<String>,
     }
 
-    pub struct ListTransactionsResponse {
+    struct DescribeTransactionsResponse {
         throttle_time_ms: i32,
-        error_code: ErrorCode,
-        unknown_state_filters: Vec<String>,
-        transaction_states: Vec<ListedTransaction>,
+        transaction_states: Vec<DescribedTransaction>,
     }
+}
+
+messages! {
     pub struct ListedTransaction {
         transactional_id: String,
         producer_id: i64,
@@ -124,25 +118,35 @@ messages! {
     }
 }
 
-messages! {
-    pub struct DescribeProducersRequest {
-        topics: Vec<TopicPartitions>,
+broker_messages! {
+    struct ListTransactionsRequest {
+        state_filters: Vec<String>,
+        producer_id_filters: Vec<i64>,
+        duration_filter [1..]: i64 = -1,
+        transactional_id_pattern [2..]: Option<String>,
     }
 
-    pub struct DescribeProducersResponse {
+    struct ListTransactionsResponse {
         throttle_time_ms: i32,
-        topics: Vec<TopicProducers>,
+        error_code: ErrorCode,
+        unknown_state_filters: Vec<String>,
+        transaction_states: Vec<ListedTransaction>,
     }
+}
+
+messages! {
     pub struct TopicProducers {
         name: String,
         partitions: Vec<PartitionProducers>,
     }
+
     pub struct PartitionProducers {
         partition_index: i32,
         error_code: ErrorCode,
         error_message: Option<String>,
         active_producers: Vec<ProducerState>,
     }
+
     pub struct ProducerState {
         producer_id: i64,
         producer_epoch: i32,
@@ -150,5 +154,16 @@ messages! {
         last_timestamp: i64,
         coordinator_epoch: i32,
         current_txn_start_offset: i64 = -1,
+    }
+}
+
+broker_messages! {
+    struct DescribeProducersRequest {
+        topics: Vec<TopicPartitions>,
+    }
+
+    struct DescribeProducersResponse {
+        throttle_time_ms: i32,
+        topics: Vec<TopicProducers>,
     }
 }

@@ -126,11 +126,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
 
     /// Returns the next frame if it has arrived completely and `wanted` accepts it.
     pub(super) fn next_buffered(&mut self, wanted: impl FnOnce(&[u8]) -> bool) -> Option<Bytes> {
-        match self.ahead.front() {
-            Some(frame) if wanted(frame) => self.ahead.pop_front(),
-            Some(_) => None,
-            None => self.split_frame(wanted),
-        }
+        let Some(frame) = self.ahead.front() else { return self.split_frame(wanted) };
+        if wanted(frame) { self.ahead.pop_front() } else { None }
     }
 
     /// Reads the next frames while the caller waits for something else. Cancel safe.

@@ -34,8 +34,7 @@ struct Summary {
 }
 
 impl Coordinator {
-    /// Applies a logged operation. Then call [`Waiters::wake`](super::Waiters::wake) and, at the leader,
-    /// [`Timers::applied`](super::Timers::applied).
+    /// Applies a logged operation. The store then wakes the waiters and, at the leader, updates the timers.
     pub fn apply(&mut self, entry: Entry<'_>, op: &Op) -> ConsumerGroupReply {
         let id = op.group_id();
         let stamp_ms = entry.stamp_ms;
@@ -89,13 +88,13 @@ impl Coordinator {
     }
 
     /// Removes all offsets for a deleted topic, so that a new topic of that name is read from its start.
-    pub fn topic_deleted(&mut self, topic: &str) {
+    pub(crate) fn topic_deleted(&mut self, topic: &str) {
         for (id, group) in &mut self.groups {
             group.offsets.remove_topic(&mut self.rows, id, topic);
         }
     }
 
-    /// Answers a query. If the answer is [`ConsumerGroupReply::Wait`], pass it to [`Waiters::park`](super::Waiters::park).
+    /// Answers a query. After [`ConsumerGroupReply::Wait`], the store keeps the request among its waiters.
     pub fn read(&self, query: Query) -> ConsumerGroupReply {
         match query {
             Query::Offsets(request) => {
@@ -176,7 +175,7 @@ impl Coordinator {
     }
 
     /// Returns whether a consumer group has this id. A share group must not use it then.
-    pub fn has_consumer_group(&self, id: &str) -> bool {
+    pub(crate) fn has_consumer_group(&self, id: &str) -> bool {
         self.groups.contains_key(id)
     }
 

@@ -28,18 +28,18 @@ pub struct BrokerChange {
 
 impl BrokerSettings {
     /// Returns `settings` with the defaults that a topic gets if it is created now.
-    pub fn for_new_topic(&self, settings: Settings) -> Settings {
+    pub(crate) fn for_new_topic(&self, settings: Settings) -> Settings {
         Settings { broker_defaults: self.topic_defaults.overrides.clone(), ..settings }
     }
 
     /// Returns a value that the queue does not interpret.
-    pub fn stored(&self, key: &str) -> Option<&str> {
+    pub(crate) fn stored(&self, key: &str) -> Option<&str> {
         self.stored.get(key).map(String::as_str)
     }
 
     /// Returns the settings after the change.
     #[must_use]
-    pub fn with(mut self, change: BrokerChange) -> Self {
+    pub(crate) fn with(mut self, change: BrokerChange) -> Self {
         self.stored.extend(change.stored);
         self.stored.retain(|_, value| !value.is_empty());
         Self { topic_defaults: self.topic_defaults.with(&change.topic_defaults), ..self }

@@ -120,7 +120,7 @@ impl Setting {
 
 impl SettingEdit {
     /// Returns whether the edit sets `remote.storage.enable=true`.
-    pub fn enables_tiering(&self) -> bool {
+    pub(crate) fn enables_tiering(&self) -> bool {
         (self.setting, self.value) == (Setting::RemoteStorageEnable as u32, Some(1))
     }
 
@@ -157,7 +157,7 @@ impl Settings {
     }
 
     /// Returns whether the default of `setting` comes from the [`BrokerSettings`].
-    pub fn inherits(&self, setting: Setting) -> bool {
+    pub(crate) fn inherits(&self, setting: Setting) -> bool {
         self.broker_defaults.contains_key(&(setting as u32)) && !self.is_spared(setting)
     }
 
@@ -222,7 +222,7 @@ impl Settings {
     }
 
     /// Returns why the topic rejects a record with this timestamp, if it does. `now_ms` is the time of day.
-    pub fn timestamp_fault(&self, timestamp_ms: i64, now_ms: u64) -> Option<QueueError> {
+    pub(crate) fn timestamp_fault(&self, timestamp_ms: i64, now_ms: u64) -> Option<QueueError> {
         let ahead_ms = timestamp_ms.saturating_sub_unsigned(now_ms);
         // -1 means that the record has no timestamp.
         let is_too_old = timestamp_ms != -1 && ahead_ms.saturating_neg() > self.get(Setting::TimestampBeforeMaxMs);

@@ -29,7 +29,7 @@ macro_rules! table {
             }
 
             /// Returns the name of the broker setting that is the default of this one, if there is one.
-            pub fn broker_name(self) -> Option<&'static str> {
+            pub(crate) fn broker_name(self) -> Option<&'static str> {
                 Some(match self { $(Self::$variant => $broker,)* }).filter(|name| !name.is_empty())
             }
 

@@ -78,7 +78,7 @@ impl Coordinator {
 
     /// Before an abort, repeats the marks of its request stamp in the other groups of the transaction. A batch or an
     /// offset that is still on its way there could otherwise enter the next transaction.
-    pub fn mark_branches(&self, queue: &mut Queue, op: &Op, subjects: &[u64]) {
+    pub(crate) fn mark_branches(&self, queue: &mut Queue, op: &Op, subjects: &[u64]) {
         let aborted = self.by_id.get(&op.transactional_id).filter(|it| op.aborts() && it.producer == op.producer);
         for participant in aborted.into_iter().flat_map(|it| it.participants.range(Participant::Group(0)..)) {
             if let Participant::Group(group) = participant {

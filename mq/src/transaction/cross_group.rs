@@ -50,7 +50,7 @@ impl Participants<'_> {
     ///
     /// Open transactions are aborted, because they may lack records. Group 0's topic table replaces the copies. A queue
     /// without other groups only skips producer ids.
-    pub fn resynchronize(&mut self, transactions: &mut Coordinator) {
+    pub(crate) fn resynchronize(&mut self, transactions: &mut Coordinator) {
         let has_other_groups = self.queue.skip_ahead();
         if has_other_groups {
             transactions.abort_all(self);
@@ -59,7 +59,7 @@ impl Participants<'_> {
     }
 
     /// Tells a data group that has lost entries what it needs. Call it in group 0, before that group gets another message.
-    pub fn resynchronize_data_group(&mut self, transactions: &mut Coordinator, group: u32) {
+    pub(crate) fn resynchronize_data_group(&mut self, transactions: &mut Coordinator, group: u32) {
         if self.queue.layout().data_count > 0 {
             self.queue.announce_again(group);
             self.on_recovered(transactions);

@@ -24,12 +24,11 @@
 
 #![cfg_attr(
     not(feature = "testing"),
-    allow(dead_code, unused_imports, reason = "the tests and the Kafka port each use a part of the messages")
+    allow(dead_code, unreachable_pub, unused_imports, reason = "only that feature exports the messages of the broker")
 )]
 
 mod acls;
 mod admin;
-#[cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "only that feature exports `Request`"))]
 mod api;
 mod cluster;
 mod codec;

@@ -48,7 +48,8 @@ triune_member::settings! {
 pub enum BucketUrl {
     /// A folder that exists, and is the same for all members.
     Folder(PathBuf),
-    /// It needs the feature `s3`. The server and the credentials come from AWS's variables and files.
+    /// A service that speaks S3, which needs the feature `s3`. The server and the credentials come from AWS's variables
+    /// and files.
     S3 {
         /// The name of a bucket that exists.
         name: String,

@@ -44,7 +44,7 @@ type Key = (PartitionId, i64);
 pub(super) struct Isolation {
     /// The first offsets of open transactions, by producer id.
     open: BTreeMap<Key, i64>,
-    /// The same offsets in their order, to find the oldest open transaction.
+    /// The first offsets of open transactions in their order, to find the oldest one.
     first_offsets: BTreeSet<Key>,
     /// The aborted transactions, by the offset of their marker.
     aborted: BTreeMap<Key, Aborted>,

@@ -86,7 +86,7 @@ pub struct Queue {
     arrivals: Arrivals,
     /// What is needed to refuse late requests.
     marks: Marks,
-    /// See [`Queue::set_day_offset`].
+    /// The time of day minus the log time.
     day_offset_ms: i64,
 }
 
@@ -132,7 +132,7 @@ pub struct QueueStats {
     pub tiered_bytes: u64,
     /// The objects in the bucket, including those that are being uploaded or wait for their deletion.
     pub objects: u64,
-    /// See [`Queue::unwritten_bytes`].
+    /// The size of the batches that no finished checkpoint contains.
     pub unwritten_bytes: u64,
 }
 

@@ -32,7 +32,7 @@ pub struct OrderQuery {
     pub topic: String,
     /// Counted from 0.
     pub partition: i32,
-    /// The offset of that record. It may equal the high watermark.
+    /// The offset of the record. It may equal the high watermark.
     pub offset: i64,
 }
 

@@ -48,7 +48,7 @@ impl PartitionId {
     }
 }
 
-/// A row or its key cannot have been written by this code.
+/// The error for a row or a key that this code cannot have written.
 #[derive(Debug)]
 pub(super) struct Malformed;
 

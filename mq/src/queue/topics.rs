@@ -20,7 +20,7 @@ use crate::{Placement, QueueError, Setting, SettingEdit, Settings, SharedLimits,
 /// A topic to create.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct NewTopic {
-    /// See [`check_topic_name`].
+    /// A name that [`check_topic_name`] accepts.
     #[prost(string, tag = "1")]
     pub name: String,
     /// From 1 to [`TOPIC_PARTITIONS_MAX`].

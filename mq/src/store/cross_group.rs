@@ -147,7 +147,7 @@ impl MqStore {
         all.resynchronize(&mut self.transactions.coordinator);
     }
 
-    /// Does the same for one data group that was recovered by force.
+    /// Makes a data group agree with the others again after it was recovered by force, and may have lost entries.
     pub(super) fn on_group_recovered(&mut self, group: u32, stamp_ms: u64) {
         let mut all =
             Participants { queue: &mut self.queue, consumer_groups: &mut self.consumer_groups.coordinator, stamp_ms };

@@ -119,7 +119,7 @@ pub enum QueueReply {
     Order(Result<OrderPlan, QueueError>),
     /// The offsets of topics and consumer groups, as this member sees them.
     Lag(Box<consumer_group::LagReport>),
-    /// For each topic, the bytes of each partition.
+    /// The size in bytes of each partition of each topic.
     Sizes(Vec<Vec<u64>>),
     /// The offsets of the topics that have a partition in this group.
     Ranges(Vec<TopicRanges>),

@@ -69,12 +69,12 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Call it when the connection is accepted. `id` is a random number.
+    /// Makes the state of a connection that has just been accepted. `id` is a random number.
     pub fn new(id: u64, now: Progress) -> Self {
         Self { id, idle: now.clone(), before: now, is_answered: false }
     }
 
-    /// Call it before a response is written. `is_quiet` tells whether no further request has arrived.
+    /// Notes the progress just before a response is written. `is_quiet` tells whether no further request has arrived.
     pub fn before_response(&mut self, now: Progress, is_quiet: impl FnOnce() -> bool) {
         // Asking the socket costs a system call, which is needless if nothing has changed.
         let is_unchanged = self.is_answered && Arc::ptr_eq(&now.0, &self.before.0);

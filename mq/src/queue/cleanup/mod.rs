@@ -304,7 +304,6 @@ impl Cleaner {
                 cleanups.push(cleanup);
             }
             // A job that has not advanced is not repeated, or the cleaner would never end.
-
             if job.progress.trimmed_end > trimmed_end && job.needs_trim() {
                 self.to_trim.push_back(job);
             } else if job.needs_compaction() {
@@ -349,8 +348,8 @@ impl Job {
     }
 }
 
-/// For the key of an original chunk, returns the offsets from where cleanups have stopped to the chunk's end. Returns
-/// `None` if the partition was never cleaned, and for a compacted chunk.
+/// Returns the offsets that an original chunk must still supply: from where cleanups have stopped to its end. Returns
+/// `None` if the partition was never cleaned, and for the key of a compacted chunk.
 pub(crate) fn needed_offsets(view: &dyn StoreView, key: &[u8]) -> Result<Option<Range<i64>>, StoreError> {
     let Some((id, end_offset)) = PartitionId::from_key_with(key) else { return Ok(None) };
     let Some(row) = view.get(CLEANUPS, &id.key())? else { return Ok(None) };

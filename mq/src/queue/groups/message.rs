@@ -34,9 +34,9 @@ pub(crate) enum Message {
     /// This data group, or [`ALL_GROUPS`], may have lost any of its entries. It follows the topics, which are sent
     /// again.
     Recovered(u32),
-    /// These participants have joined the transaction of this transactional id.
+    /// Adds the branch's participants to the transaction of this transactional id.
     Join(String, Branch),
-    /// The transaction of this id is decided.
+    /// Ends the transaction of this transactional id with the marker.
     End(String, Marker),
     /// Marks the subjects of a request that the sender has applied.
     Mark(Vec<u64>),

@@ -171,7 +171,7 @@ impl OfferPlan {
 impl Plan for OfferPlan {
     type Item = Offer;
 
-    /// Only compacted batches are decoded, and those are always in the store.
+    /// Whether the fetch is slow. The offer itself decodes only compacted batches, and those are always in the store.
     fn is_slow(&self) -> bool {
         self.fetch.is_slow()
     }
@@ -281,7 +281,7 @@ impl Offer {
 impl Plan for CopyPlan {
     type Item = Copies;
 
-    /// It may have to decompress batches.
+    /// Always true, because copying may have to decompress batches.
     fn is_slow(&self) -> bool {
         true
     }

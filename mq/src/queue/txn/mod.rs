@@ -59,7 +59,7 @@ pub struct Publish {
     pub key: Option<Bytes>,
     /// `None` is a tombstone.
     pub value: Option<Bytes>,
-    /// As [`Record::headers`].
+    /// The names and values of the record's headers, in order. A name may repeat.
     pub headers: Vec<(Bytes, Option<Bytes>)>,
 }
 

@@ -106,7 +106,7 @@ fn of_event(group: GroupId, event: cache::Event) -> Input {
         cache::Event::Prepare(id, txn) => Input::Prepare(id, txn),
         cache::Event::RestoreLocks(epoch, id, txn) => Input::RestoreLocks(epoch, id, txn),
         cache::Event::Released => Input::DurableReleased(group),
-        cache::Event::Conclude(id, held) => Input::Conclude(id, held),
+        cache::Event::Conclude(id, succeeded) => Input::Conclude(id, succeeded),
     }
 }
 

@@ -254,6 +254,7 @@ impl Server {
     ///
     /// # Panics
     /// If an invariant is broken, which is a bug in this crate.
+    #[cfg(feature = "testing")]
     pub fn check_invariants(&self) {
         self.clients.check_invariants();
         self.clients.router.check_invariants();

@@ -200,20 +200,17 @@ impl EtcdApi {
     }
 
     /// Calls the member with the options of a request, on behalf of its caller.
-    ///
-    /// A timeout with an unknown outcome is `UNAVAILABLE`, unless the client's own deadline has passed.
-    ///
-    /// # Errors
-    /// The member's refusal, as etcd would report it.
-    pub async fn ask(&self, options: &CallOptions, call: Call) -> Result<(Header, Reply), tonic::Status> {
+    async fn ask(&self, options: &CallOptions, call: Call) -> Result<(Header, Reply), tonic::Status> {
         let start = Instant::now();
         self.call_member(options, call).await.map_err(|refusal| options.status(start, &refusal))
     }
 
-    /// Like [`Self::ask`], for a call that a store answers with an `A`.
+    /// Calls a store that answers with an `A`, with the options of a request and on behalf of its caller.
+    ///
+    /// A timeout with an unknown outcome is `UNAVAILABLE`, unless the client's own deadline has passed.
     ///
     /// # Errors
-    /// The member's refusal, or an internal error if the reply has another type.
+    /// The member's refusal as etcd would report it, or an internal error if the reply has another type.
     pub async fn ask_store<A: Message>(&self, options: &CallOptions, call: Call) -> Result<(Header, A), tonic::Status> {
         let (header, reply) = self.ask(options, call).await?;
         Ok((header, reply.answer().ok_or_else(mismatch)?))

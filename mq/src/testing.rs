@@ -13,6 +13,15 @@ pub mod tables {
     };
 }
 
+/// The state machines of the background work, for a simulator that performs their actions itself.
+#[cfg(feature = "replicated")]
+pub mod tasks {
+    pub use crate::tasks::cleaner::CleanerVisit;
+    pub use crate::tasks::scheduler::SchedulerTask;
+    pub use crate::tasks::task::{Next, Now, Outcome, Task, TaskError};
+    pub use crate::tasks::tier::TierVisit;
+}
+
 /// How the Kafka API finds the group for a call, and joins a group to a Kafka transaction.
 #[cfg(feature = "replicated")]
 pub mod routing {

@@ -57,6 +57,8 @@ mod tier;
 mod transactions;
 #[path = "sim_member/typed.rs"]
 mod typed;
+#[path = "sim_member/worker.rs"]
+mod worker;
 #[path = "sim_member/world/mod.rs"]
 mod world;
 

@@ -1,56 +1,123 @@
-//! Runs the queue's retention and compaction in the groups that this member leads: reads on a blocking thread, and
-//! logs each step.
+//! The task that runs retention and compaction in one group. `shell.rs` starts one visit in each round.
+//!
+//! The queue hands out a [`Cleaner`] for a *page* of topics at a time. The visit lets it read records, and logs each
+//! step that it returns.
+//!
+//! ```text
+//! Start ──▶ Asking ──▶ Reading ◀──▶ Logging
+//!            ▲  │         │ page done  │ page done, or failed
+//!            │  ▼         ▼            ▼
+//!            │ Ended ◀── next page? ◀──╯
+//!            ╰────────────╯ yes
+//! ```
+//!
+//! A step builds on the one before it. So after a step that was not confirmed, the visit gives up the rest of the page.
+//! The queue skips outdated steps, which makes it safe to run several visits at once, even on followers.
 
-use std::sync::Arc;
-use std::time::Duration;
-
-use triune_member::Bridge;
 use triune_member::api::Call;
 use triune_transport::GroupId;
 
-use crate::Cleaner;
+use super::task::{Next, Now, Outcome, Task, TaskError};
 use crate::store::{MqStore, Op, Query, QueueReply};
+use crate::{Cleaner, Cleanup};
 
-/// Visits all topics, pauses for `interval`, and repeats until it is dropped.
-pub(super) async fn run(bridge: Arc<Bridge>, interval: Duration) {
-    loop {
-        tokio::time::sleep(interval).await;
-        let led = bridge.topology().borrow().led();
-        for group in led {
-            visit_topics(&bridge, group).await;
+/// One pass of retention and compaction over all topics of a group.
+#[derive(Debug)]
+pub struct CleanerVisit {
+    group: GroupId,
+    /// The first topic of the next page, or `None` after the last page.
+    next_topic: Option<String>,
+    state: State,
+}
+
+#[derive(Debug)]
+enum State {
+    Start,
+    /// Waits for the cleaner of a page.
+    Asking,
+    /// Waits for [`Task::read`], which fills `cleanups`.
+    Reading {
+        cleaner: Box<Cleaner>,
+        cleanups: Vec<Cleanup>,
+    },
+    /// Waits until the cleaner's last step has been applied.
+    Logging(Box<Cleaner>),
+    Ended,
+}
+
+impl CleanerVisit {
+    /// Creates a visit that begins with the group's first topic.
+    pub const fn new(group: GroupId) -> Self {
+        Self { group, next_topic: Some(String::new()), state: State::Start }
+    }
+
+    fn advance(&mut self, now: Now, outcome: Outcome) -> Result<Next, TaskError> {
+        match std::mem::replace(&mut self.state, State::Ended) {
+            State::Start => self.ask_for_page(now),
+            State::Asking => {
+                let Some(QueueReply::Cleaner(cleaner)) = outcome? else { return Err(TaskError::UnexpectedReply) };
+                self.next_topic = cleaner.next_topic().map(str::to_owned);
+                self.continue_page(now, cleaner)
+            }
+            State::Reading { cleaner, cleanups } => {
+                outcome?;
+                if cleanups.is_empty() {
+                    return self.continue_page(now, cleaner);
+                }
+                self.state = State::Logging(cleaner);
+                now.call_as_leader(self.group, Call::write(Op::Clean(cleanups)))
+            }
+            State::Logging(cleaner) => match outcome? {
+                Some(QueueReply::Cleaned(true)) => self.continue_page(now, cleaner),
+                Some(QueueReply::Cleaned(false)) => Err(TaskError::Outdated),
+                _ => Err(TaskError::UnexpectedReply),
+            },
+            State::Ended => panic!("the visit has ended"),
         }
     }
-}
 
-async fn visit_topics(bridge: &Bridge, group: GroupId) {
-    let mut next_topic = Some(String::new());
-    while let (Some(first_topic), Some(time)) = (next_topic, bridge.clock.known()) {
-        let query = Call::read::<MqStore>(Query::Cleaner { first_topic, time }, false);
-        let Some(QueueReply::Cleaner(cleaner)) = call_if_leader(bridge, group, query).await else { break };
-        next_topic = cleaner.next_topic().map(str::to_owned);
-        clean(bridge, group, cleaner).await;
-    }
-}
-
-async fn clean(bridge: &Bridge, group: GroupId, mut cleaner: Box<Cleaner>) {
-    while !cleaner.is_done() {
-        let step = tokio::task::spawn_blocking(move || (cleaner.step(), cleaner));
-        let Ok((Some(cleanups), rest)) = step.await else { return };
-        if !cleanups.is_empty() {
-            let Some(QueueReply::Cleaned(true)) = call_if_leader(bridge, group, Call::write(Op::Clean(cleanups))).await
-            else {
-                return tracing::debug!("a cleanup of the queue was not confirmed; the next round starts over");
-            };
+    fn continue_page(&mut self, now: Now, cleaner: Box<Cleaner>) -> Result<Next, TaskError> {
+        if cleaner.is_done() {
+            return self.ask_for_page(now);
         }
-        cleaner = rest;
+        self.state = State::Reading { cleaner, cleanups: Vec::new() };
+        Ok(Next::Read)
+    }
+
+    /// Asks for the next page, or ends the visit. The page is used up even if that fails, and only the reply names
+    /// another one, so a failure here ends the visit.
+    fn ask_for_page(&mut self, now: Now) -> Result<Next, TaskError> {
+        let Some(first_topic) = self.next_topic.take() else {
+            self.state = State::Ended;
+            return Ok(Next::Done { has_backlog: false });
+        };
+        let query = Query::Cleaner { first_topic, time: now.known_time()? };
+        self.state = State::Asking;
+        now.call_as_leader(self.group, Call::read::<MqStore>(query, false))
     }
 }
 
-pub(super) async fn call_if_leader(bridge: &Bridge, group: GroupId, call: Call) -> Option<QueueReply> {
-    let node = bridge.topology().borrow().node;
-    if bridge.topology().borrow().leader_of(group) != Some(node) {
-        return None;
+impl Task for CleanerVisit {
+    fn step(&mut self, now: Now, outcome: Outcome) -> Next {
+        let mut result = self.advance(now, outcome);
+        loop {
+            match result {
+                Ok(next) => return next,
+                Err(TaskError::Refused(reason)) => {
+                    tracing::warn!(%reason, "cannot clean the queue; it will be retried");
+                }
+                Err(reason) => {
+                    tracing::debug!(%reason, "a cleanup of the queue was not confirmed; the next round starts over");
+                }
+            }
+            // One page that keeps failing must not keep the later ones from being cleaned.
+            result = self.ask_for_page(now);
+        }
     }
-    let result = bridge.ask(call.in_group(group)).await;
-    result.inspect_err(|reason| tracing::warn!(%reason, "cannot clean the queue; it will be retried")).ok()?.answer()
+
+    fn read(&mut self) {
+        if let State::Reading { cleaner, cleanups } = &mut self.state {
+            *cleanups = cleaner.step().unwrap_or_default();
+        }
+    }
 }

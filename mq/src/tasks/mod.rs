@@ -1,11 +1,23 @@
-//! The queue's work beside the member: retention, compaction, delayed records, tiered storage, repair, and reads from segment files.
+//! The queue's work beside the member, which [`add_store`] starts.
+//!
+//! | work | decisions | I/O |
+//! |---|---|---|
+//! | retention and compaction | `cleaner.rs` | `shell.rs` |
+//! | delayed records | `scheduler.rs` | `shell.rs` |
+//! | tiered storage | `tier.rs` | `shell.rs`, `bucket/` |
+//! | repair of damaged records | `segments/repair` | `repair.rs` |
+//! | reads from segment files and the bucket | the queue's plans | [`reads`] |
+//!
+//! The first three are pure state machines (see `task.rs`), which the simulator runs too.
 
 mod bucket;
-mod cleaner;
+pub(crate) mod cleaner;
 pub mod reads;
 mod repair;
-mod scheduler;
-mod tier;
+pub(crate) mod scheduler;
+mod shell;
+pub(crate) mod task;
+pub(crate) mod tier;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +29,7 @@ use triune_member::system::ClientAddrs;
 pub use self::bucket::BucketStats;
 use self::bucket::Client;
 use self::repair::Repair;
+use self::shell::Shell;
 use crate::RepairStats;
 use crate::config::Settings;
 use crate::store::{Limits, MqStore};
@@ -34,7 +47,7 @@ impl Tasks {
         self.repair.stats()
     }
 
-    /// Returns its traffic with the bucket so far.
+    /// Returns the member's traffic with the bucket so far.
     pub fn bucket_stats(&self) -> BucketStats {
         self.bucket.stats()
     }
@@ -43,14 +56,19 @@ impl Tasks {
 /// Adds the queue and its background work to `host`.
 pub fn add_store(host: &mut Host, settings: &Settings) -> (Handle<MqStore>, Tasks) {
     host.free_bytes_min = settings.disk_free_bytes_min;
-    let (interval, bucket) =
-        (Duration::from_millis(settings.cleanup_interval_ms.into()), Client::new(settings.bucket.as_ref()));
-    host.spawn(cleaner::run(Arc::clone(host.bridge()), interval));
-    host.spawn(tier::run(Arc::clone(host.bridge()), bucket.clone(), interval, settings.bucket_delete_delay_ms));
-    host.spawn(tier::report_failures(Arc::clone(host.bridge()), bucket.clone()));
-    host.spawn(scheduler::run(Arc::clone(host.bridge())));
-    settings.rack.iter().for_each(|rack| host.client_addrs.set(ClientAddrs::ZONE, rack.clone()));
-    let scrub_interval = Some(Duration::from_millis(settings.scrub_interval_ms)).filter(|it| !it.is_zero());
+    let interval = Duration::from_millis(settings.cleanup_interval_ms.into());
+    let bucket = Client::new(settings.bucket.as_ref());
+
+    let shell = Shell { bridge: Arc::clone(host.bridge()), bucket: bucket.clone() };
+    host.spawn(shell.clone().run_cleaner(interval));
+    host.spawn(shell.clone().run_tiering(interval, settings.bucket_delete_delay_ms));
+    host.spawn(shell.clone().run_bucket_monitor());
+    host.spawn(shell.run_schedulers());
+
+    if let Some(rack) = &settings.rack {
+        host.client_addrs.set(ClientAddrs::ZONE, rack.clone());
+    }
     let queue = host.add_store(Limits { bucket: Some(Arc::new(bucket.clone())), ..settings.limits() });
+    let scrub_interval = Some(Duration::from_millis(settings.scrub_interval_ms)).filter(|it| !it.is_zero());
     (queue, Tasks { repair: Repair::start(host, scrub_interval), bucket })
 }

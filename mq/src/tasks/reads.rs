@@ -1,4 +1,7 @@
-//! Finishes the queue's reads. Those that need segment files run on a thread that may block.
+//! Finishes the queue's reads for the API.
+//!
+//! The member answers a read with a [`Plan`]. A plan that needs segment files or the bucket runs on a thread that may
+//! block, and semaphores bound the number of these threads.
 
 use tokio::sync::Semaphore;
 
@@ -6,9 +9,9 @@ use crate::{FetchPlan, Fetched, Plan, QueueError};
 
 /// Bounds the threads and open files that consumers of old records take in this process.
 static READERS: Semaphore = Semaphore::const_new(8);
-/// The same for the bucket, so that a slow one holds up no local read.
+/// Bounds the reads from the bucket separately, so that a slow bucket holds up no local read.
 static BUCKET_READERS: Semaphore = Semaphore::const_new(32);
-/// The same for reading ahead, which is skipped when all are busy.
+/// Bounds the threads that read ahead. Reading ahead is skipped when all are busy.
 static PREFETCHERS: Semaphore = Semaphore::const_new(4);
 
 /// Returns the plan's results, without yielding if they are all in memory.

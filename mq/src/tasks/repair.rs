@@ -1,6 +1,7 @@
-//! Connects the [`Repairer`] to the other members. It runs on the member's store thread, between flushes.
+//! Connects the [`Repairer`], which finds damaged records and fetches good copies, to a timer and to the other members.
 //!
-//! Its frames bypass the log, because a repair changes no replicated state. They share the connection of snapshots.
+//! The repairer runs on the member's store thread, between flushes. Its frames bypass the log, because a repair changes
+//! no replicated state. They share the connection of snapshots.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -19,13 +20,15 @@ use crate::{AnySegmentStore, GLOBAL_GROUPS_MAX, GroupStores, RepairMessage, Repa
 /// The repair of one member's damaged records. A clone shares it.
 #[derive(Clone, Debug)]
 pub(super) struct Repair {
-    /// Locked only on the store thread.
+    /// The state machine. It is locked only on the store thread.
     repairer: Arc<Mutex<Repairer>>,
+    /// A copy of the repairer's counters, so that reading them never waits for the disk.
     stats: Arc<Mutex<RepairStats>>,
     bridge: Weak<Bridge>,
 }
 
 impl Repair {
+    /// Registers for the frames of other members, and starts the timer.
     pub(super) fn start(host: &mut Host, scrub_interval: Option<Duration>) -> Self {
         let repairer = Arc::new(Mutex::new(Repairer::new(scrub_interval.map(Into::into))));
         let repair = Self { repairer, stats: Arc::default(), bridge: Arc::downgrade(host.bridge()) };
@@ -34,7 +37,7 @@ impl Repair {
         repair
     }
 
-    /// Returns what it has found and repaired so far.
+    /// Returns the damage that was found and repaired so far.
     pub(super) fn stats(&self) -> RepairStats {
         *self.stats.lock()
     }
@@ -53,19 +56,27 @@ impl Repair {
         }
     }
 
+    /// Lets the repairer do a step, and sends its requests. It runs on the store thread.
     fn tick(&self, started: Instant, stores: &GroupStores<'_>) {
         let Some(bridge) = self.bridge.upgrade() else { return };
         let Some(transport) = bridge.transport() else { return };
         let table = Arc::clone(&bridge.topology().borrow().placement);
+        // Every member has a global group, but only the members in its row have a data group.
         let peers = |group| {
             let row = table.rows.get(&GroupId(group)).filter(|_| is_data_group(GroupId(group)));
             let connected = transport.peers().into_iter().filter(|it| it.connected).map(|it| it.peer);
             connected.filter(|peer| row.is_none_or(|row| row.names(*peer))).collect()
         };
-        let (mut repairer, now) = (self.repairer.lock(), started.elapsed().into());
-        repairer.tick(now, stores, peers).iter().for_each(|(peer, request)| self.send(*peer, request));
+
+        let mut repairer = self.repairer.lock();
+        let now = started.elapsed().into();
+        for (peer, request) in repairer.tick(now, stores, peers) {
+            self.send(peer, &request);
+        }
         *self.stats.lock() = repairer.stats();
-        stores.values().for_each(|store| store.free_idle_buffer(now));
+        for store in stores.values() {
+            store.free_idle_buffer(now);
+        }
     }
 
     fn send(&self, peer: NodeId, message: &RepairMessage) {
@@ -75,8 +86,10 @@ impl Repair {
         }
     }
 
+    /// Runs `work` on the store thread, with the segment store of each group that has a part of the queue.
     fn with_stores(&self, work: impl FnOnce(&Self, &GroupStores<'_>) + Send + 'static) {
-        let (this, Some(bridge)) = (self.clone(), self.bridge.upgrade()) else { return };
+        let Some(bridge) = self.bridge.upgrade() else { return };
+        let this = self.clone();
         bridge.with_files(move |files| {
             let stores = files.iter().filter(|(group, _)| group.0 < GLOBAL_GROUPS_MAX || is_data_group(**group));
             let stores =
@@ -92,7 +105,9 @@ impl Service for Repair {
             let Ok(message) = RepairMessage::decode(body) else {
                 return tracing::warn!(%peer, "dropped a repair message that cannot be decoded");
             };
-            this.repairer.lock().receive(stores, message).inspect(|answer| this.send(peer, answer));
+            if let Some(answer) = this.repairer.lock().receive(stores, message) {
+                this.send(peer, &answer);
+            }
         });
     }
 }

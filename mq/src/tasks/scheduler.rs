@@ -1,70 +1,127 @@
-//! Moves the due records of delay topics in the groups that this member leads: reads on a blocking thread, and logs
-//! each step.
+//! The task that moves the due records of one group's delay topics. `shell.rs` runs it while this member leads.
+//!
+//! The task asks the queue what is due, lets a [`Scheduler`] read those records, and logs the resulting *releases*,
+//! which append them to their target topic. It never ends by itself.
+//!
+//! ```text
+//! Idle ──▶ Asking ──▶ Reading ──▶ Logging ◀──▶ Retrying
+//!  ▲         │           │           │
+//!  ╰─ pause ─┴───────────┴───────────╯     no pause while the scheduler is behind
+//! ```
+//!
+//! A release that is repeated, or logged by a former leader, moves no record twice.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
-use tokio::time::sleep;
-use triune_member::Bridge;
-use triune_member::api::{Call, Refusal, Reply};
+use triune_member::api::{Call, Refusal};
 use triune_transport::GroupId;
 
+use super::task::{Next, Now, Outcome, Task, TaskError};
 use crate::store::{MqStore, Op, Query, QueueReply};
-use crate::{DATA_GROUPS_MAX, GLOBAL_GROUPS_MAX, GroupLayout, Release, Scheduler};
+use crate::{Due, Release, Scheduler};
 
-/// Runs until it is dropped.
-pub(super) async fn run(bridge: Arc<Bridge>) {
-    let possible = GroupLayout { count: GLOBAL_GROUPS_MAX, data_count: DATA_GROUPS_MAX, ..GroupLayout::default() };
-    join_all(possible.all().map(|group| follow_leadership(&bridge, GroupId(group)))).await;
+/// Moves the due records of one group, for as long as it is stepped.
+#[derive(Debug)]
+pub struct SchedulerTask {
+    group: GroupId,
+    scheduler: Scheduler,
+    /// The releases that were read and are not confirmed yet.
+    releases: Vec<Release>,
+    /// Whether a failure to log `releases` was reported. One warning is enough for all attempts.
+    has_warned: bool,
+    state: State,
 }
 
-async fn follow_leadership(bridge: &Bridge, group: GroupId) {
-    let mut topology = bridge.topology();
-    while topology.wait_for(|topology| topology.leader_of(group) == Some(topology.node)).await.is_ok() {
-        tokio::select! {
-            () = Box::pin(schedule(bridge, group)) => {}
-            _ = topology.wait_for(|topology| topology.leader_of(group) != Some(topology.node)) => {}
+#[derive(Debug)]
+enum State {
+    /// At the start, or in the pause between two rounds.
+    Idle,
+    /// Waits to learn what is due.
+    Asking,
+    /// Waits for [`Task::read`], which turns the due work into releases.
+    Reading(Option<Box<Due>>),
+    /// Waits until the releases have been applied.
+    Logging,
+    /// Pauses before it logs the same releases again.
+    Retrying,
+}
+
+impl SchedulerTask {
+    /// Creates a task that has read nothing yet.
+    pub fn new(group: GroupId) -> Self {
+        Self { group, scheduler: Scheduler::default(), releases: Vec::new(), has_warned: false, state: State::Idle }
+    }
+
+    fn ask(&mut self, now: Now) -> Next {
+        let Some(time) = now.time else { return self.start_over(INTERVAL) };
+        self.state = State::Asking;
+        Next::Call(Call::read::<MqStore>(Query::Due { now_ms: time.day_ms() }, false).in_group(self.group))
+    }
+
+    fn read_if_due(&mut self, due: Box<Due>) -> Next {
+        if !due.has_work() {
+            return self.pause(INTERVAL);
+        }
+        self.state = State::Reading(Some(due));
+        Next::Read
+    }
+
+    fn log_releases(&mut self) -> Next {
+        self.state = State::Logging;
+        Next::Call(Call::write(Op::Release(self.releases.clone())).in_group(self.group))
+    }
+
+    /// Keeps the releases: repeating them is safe, and cheaper than reading their partitions again.
+    fn retry_later(&mut self, reason: &TaskError) -> Next {
+        if *reason != TaskError::Refused(Refusal::Busy) && !self.has_warned {
+            self.has_warned = true;
+            tracing::warn!(group = self.group.0, %reason, "cannot move delayed records; it will be retried");
+        }
+        self.state = State::Retrying;
+        Next::Pause(IDLE_INTERVAL)
+    }
+
+    fn end_round(&mut self, now: Now) -> Next {
+        self.releases = Vec::new();
+        self.has_warned = false;
+        if self.scheduler.is_behind() { self.ask(now) } else { self.pause(INTERVAL) }
+    }
+
+    /// Drops what the scheduler has read, and pauses.
+    fn start_over(&mut self, pause: Duration) -> Next {
+        *self = Self::new(self.group);
+        self.pause(pause)
+    }
+
+    fn pause(&mut self, pause: Duration) -> Next {
+        self.state = State::Idle;
+        Next::Pause(pause)
+    }
+}
+
+impl Task for SchedulerTask {
+    fn step(&mut self, now: Now, outcome: Outcome) -> Next {
+        match (&self.state, outcome) {
+            (State::Idle, _) => self.ask(now),
+            (State::Asking, Ok(Some(QueueReply::Due(due)))) if due.has_delay_topics() => self.read_if_due(due),
+            (State::Asking, _) | (State::Reading(_), Err(_)) => self.start_over(IDLE_INTERVAL),
+            (State::Reading(_), Ok(_)) if self.releases.is_empty() => self.end_round(now),
+            (State::Reading(_), Ok(_)) | (State::Retrying, _) => self.log_releases(),
+            (State::Logging, Ok(_)) => self.end_round(now),
+            (State::Logging, Err(reason)) => self.retry_later(&reason),
+        }
+    }
+
+    fn read(&mut self) {
+        if let State::Reading(due) = &mut self.state
+            && let Some(due) = due.take()
+        {
+            self.releases = self.scheduler.step(*due);
         }
     }
 }
 
-async fn schedule(bridge: &Bridge, group: GroupId) {
-    let mut scheduler = Scheduler::default();
-    loop {
-        let Some(time) = bridge.clock.known() else { return sleep(INTERVAL).await };
-        let query = Query::Due { now_ms: time.day_ms() };
-        let due = match bridge.ask(Call::read::<MqStore>(query, false).in_group(group)).await.map(Reply::answer) {
-            Ok(Some(QueueReply::Due(due))) if due.has_delay_topics() => due,
-            _ => return sleep(IDLE_INTERVAL).await,
-        };
-        if due.has_work() {
-            let step = tokio::task::spawn_blocking(move || (scheduler.step(*due), scheduler));
-            let Ok((releases, rest)) = step.await else { return sleep(IDLE_INTERVAL).await };
-            scheduler = rest;
-            log(bridge, group, releases).await;
-            if scheduler.is_behind() {
-                continue;
-            }
-        }
-        sleep(INTERVAL).await;
-    }
-}
-
-/// Repeating a release is safe, and cheaper than reading its partition again.
-async fn log(bridge: &Bridge, group: GroupId, releases: Vec<Release>) {
-    let mut has_warned = false;
-    while !releases.is_empty()
-        && let Err(reason) = bridge.ask(Call::write(Op::Release(releases.clone())).in_group(group)).await
-    {
-        if reason != Refusal::Busy && !std::mem::replace(&mut has_warned, true) {
-            tracing::warn!(group = group.0, %reason, "cannot move delayed records; it will be retried");
-        }
-        sleep(IDLE_INTERVAL).await;
-    }
-}
-
-/// A record is at most this late, plus one write to the log.
+/// The pause between two rounds. A record is at most this late, plus one write to the log.
 const INTERVAL: Duration = Duration::from_millis(50);
-/// Without delay topics, and after a failure.
+/// The pause in a group without delay topics, and after a failure.
 const IDLE_INTERVAL: Duration = Duration::from_millis(500);

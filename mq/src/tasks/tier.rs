@@ -1,118 +1,254 @@
-//! Does the [work of tiered storage](crate::tier) in the groups that this member leads.
+//! The task that does the work of tiered storage in one group. `shell.rs` starts one visit in each round.
+//!
+//! The queue says what has to be done, and its module `tier` has the rules. A visit has three phases:
+//!
+//! ```text
+//! upload   for each topic that is due:  build the object ─▶ log Reserve ─▶ put it ─▶ log Commit
+//! expire   log Expire, which drops local copies and retires the objects that are not in use
+//! delete   for each retired object:  delete it;  then log Forget for all that are gone
+//! ```
+//!
+//! 1. An object is put only after its key is reserved, and committed only after its put has succeeded.
+//! 2. A key is forgotten only after its object was deleted, or if the object belongs to another cluster.
+//! 3. The first failed request ends its phase, so a bucket that hangs costs one timeout for all uploads.
+//! 4. The later phases run after a failed upload too, because they empty a bucket that is full.
 
-use std::sync::Arc;
-use std::time::Duration;
+use std::collections::VecDeque;
 
-use futures_util::stream::{self, StreamExt as _};
-use triune_member::Bridge;
+use bytes::Bytes;
 use triune_member::api::Call;
 use triune_transport::GroupId;
 
-use super::bucket::Client;
-use super::cleaner::call_if_leader;
+use super::task::{Next, Now, Outcome, Task, TaskError};
 use crate::store::{MqStore, Op, Query, QueueReply};
-use crate::tier::{self, Keys, Upload, Work};
+use crate::tier::{self, Keys, Upload, Uploaded, Work};
 
-/// One visit to one group. Each method returns `None` after a failure, which is logged; the next round starts over.
-struct Visit<'a> {
-    bridge: &'a Bridge,
-    bucket: &'a Client,
+/// One round of uploads, local expiry and deletions in one group.
+#[derive(Debug)]
+pub struct TierVisit {
     group: GroupId,
+    /// The start of the keys of this cluster's and this group's objects.
+    own_prefix: String,
+    /// How long a retired object stays in the bucket.
     delete_delay_ms: u64,
+    /// The uploads that have not ended, with the current one first.
+    uploads: VecDeque<Upload>,
+    /// Whether an upload has succeeded and left records for another one.
+    has_backlog: bool,
+    state: State,
 }
 
-/// Visits them until it is dropped, and pauses for `interval` whenever none of them has a backlog.
-pub(super) async fn run(bridge: Arc<Bridge>, bucket: Client, interval: Duration, delete_delay_ms: u64) {
-    loop {
-        let led = bridge.topology().borrow().led();
-        let visits =
-            led.into_iter().map(|group| Visit { bridge: &bridge, bucket: &bucket, group, delete_delay_ms }.run());
-        let backlogs: Vec<_> = stream::iter(Vec::from_iter(visits)).buffer_unordered(GROUPS_AT_ONCE).collect().await;
-        bucket.free_idle_blocks();
-        if !backlogs.contains(&Some(true)) {
-            tokio::time::sleep(interval).await;
+/// What the visit waits for.
+#[derive(Debug)]
+enum State {
+    Start,
+    /// The queue's work, for its uploads.
+    FindingUploads,
+    Uploading(UploadStage),
+    /// The queue's work again, because the uploads have changed what can expire.
+    FindingRest,
+    /// The answer to `Expire`. The keys of the retired objects are for the next phase.
+    Expiring {
+        garbage: Vec<String>,
+    },
+    /// The deletion of `garbage[done]`.
+    Deleting {
+        garbage: Vec<String>,
+        done: usize,
+    },
+    /// The answer to `Forget`. The queue lists only some of the garbage, so after all of it there may be more.
+    Forgetting {
+        has_deleted_all: bool,
+    },
+    Ended,
+}
+
+/// What the current upload waits for.
+#[derive(Debug)]
+enum UploadStage {
+    /// [`Task::read`], which builds the object and its description. It finds none if the records are not flushed yet.
+    Building(Option<(Bytes, Uploaded)>),
+    Reserving(Bytes, Uploaded),
+    Putting(Uploaded),
+    Committing,
+}
+
+impl TierVisit {
+    /// Creates a visit that deletes objects `delete_delay_ms` after they were retired.
+    pub fn new(cluster_id: u64, group: GroupId, delete_delay_ms: u64) -> Self {
+        Self {
+            group,
+            own_prefix: format!("{cluster_id:016x}/{}/", group.0),
+            delete_delay_ms,
+            uploads: VecDeque::new(),
+            has_backlog: false,
+            state: State::Start,
         }
     }
-}
 
-/// Shows the bucket's failures in the cluster's status, until it is dropped.
-pub(super) async fn report_failures(bridge: Arc<Bridge>, bucket: Client) {
-    loop {
-        let before = bucket.stats();
-        tokio::time::sleep(Duration::from_secs(1)).await;
-        let after = bucket.stats();
-        if after.errors > before.errors {
-            bridge.note_failure("The bucket fails, or --mq-bucket is missing");
-        }
-        if after.lost_reads > before.lost_reads {
-            bridge.note_failure("An object in the bucket is missing or damaged");
-        }
-    }
-}
-
-impl Visit<'_> {
-    /// Returns whether work is left that need not wait.
-    async fn run(self) -> Option<bool> {
-        let (mut work, mut has_backlog) = (self.find_work().await?, false);
-        if !work.uploads.is_empty() {
-            for upload in work.uploads {
-                let leaves_records = upload.leaves_records();
-                let Some(is_used) = self.upload(upload).await else { break };
-                has_backlog |= is_used && leaves_records;
+    /// Returns the next action. An error ends the visit.
+    fn advance(&mut self, now: Now, outcome: Outcome) -> Result<Next, TaskError> {
+        match std::mem::replace(&mut self.state, State::Ended) {
+            State::Start => self.find_work(now, State::FindingUploads),
+            State::FindingUploads => {
+                let work = work_in(outcome)?;
+                if work.uploads.is_empty() {
+                    return self.expire(now, work);
+                }
+                self.uploads = work.uploads.into();
+                self.begin_upload(now)
             }
-            work = self.find_work().await?;
-        }
-        // The steps below go on while uploads fail, because they empty a bucket that is full.
-        if work.needs_expire {
-            self.log(tier::Op::Expire(())).await?;
-        }
-        let may_have_more_garbage = !work.garbage.is_empty() && self.delete(work.garbage).await.is_some();
-        Some(has_backlog || may_have_more_garbage)
-    }
-
-    async fn find_work(&self) -> Option<Work> {
-        let query = Query::Tier { now_ms: self.bridge.clock.known()?.log_ms, delete_delay_ms: self.delete_delay_ms };
-        let reply = call_if_leader(self.bridge, self.group, Call::read::<MqStore>(query, false)).await?;
-        if let QueueReply::TierWork(work) = reply { Some(work) } else { None }
-    }
-
-    /// Returns whether an object has come into use.
-    async fn upload(&self, upload: Upload) -> Option<bool> {
-        let prefix = format!("{}{}/", self.own_prefix(), upload.topic());
-        let Some((object, mut uploaded)) = tokio::task::spawn_blocking(move || upload.build()).await.ok()? else {
-            return Some(false);
-        };
-        uploaded.key = self.log(tier::Op::Reserve(prefix)).await??;
-        self.bucket.put(uploaded.key.clone(), object).await?;
-        Some(self.log(tier::Op::Commit(uploaded)).await?.is_some())
-    }
-
-    /// A cluster that was restored or recovered has a new id. The objects from before belong to the old cluster, which
-    /// may still run, and to its backups.
-    async fn delete(&self, keys: Vec<String>) -> Option<()> {
-        let (own_prefix, count, mut done) = (self.own_prefix(), keys.len(), Vec::new());
-        for key in keys {
-            if key.starts_with(&own_prefix) && self.bucket.delete(key.clone()).await.is_none() {
-                break;
+            State::Uploading(stage) => self.continue_upload(now, stage, outcome).or_else(|error| {
+                report(&error, "cannot upload records to the bucket");
+                self.uploads.clear();
+                self.find_work(now, State::FindingRest)
+            }),
+            State::FindingRest => self.expire(now, work_in(outcome)?),
+            State::Expiring { garbage } => {
+                key_in(outcome)?;
+                self.delete_from(now, garbage, 0)
             }
-            done.push(key);
+            State::Deleting { garbage, done } if outcome.is_ok() => self.delete_from(now, garbage, done + 1),
+            State::Deleting { garbage, done } => self.forget(now, garbage, done),
+            State::Forgetting { has_deleted_all } => {
+                if let Err(error) = key_in(outcome) {
+                    report(&error, "cannot record that objects were deleted from the bucket");
+                    return Ok(Next::Done { has_backlog: self.has_backlog });
+                }
+                Ok(Next::Done { has_backlog: self.has_backlog || has_deleted_all })
+            }
+            State::Ended => panic!("the visit has ended"),
         }
-        let is_complete = done.len() == count;
-        if !done.is_empty() {
-            self.log(tier::Op::Forget(Keys(done))).await?;
-        }
-        is_complete.then_some(())
     }
 
-    async fn log(&self, op: tier::Op) -> Option<Option<String>> {
-        let reply = call_if_leader(self.bridge, self.group, Call::write(Op::Tier(op))).await?;
-        if let QueueReply::Tiered(key) = reply { Some(key) } else { None }
+    /// Asks the queue for its work, and waits for it in the state `waiting`.
+    fn find_work(&mut self, now: Now, waiting: State) -> Result<Next, TaskError> {
+        let query = Query::Tier { now_ms: now.known_time()?.log_ms, delete_delay_ms: self.delete_delay_ms };
+        self.state = waiting;
+        now.call_as_leader(self.group, Call::read::<MqStore>(query, false))
     }
 
-    fn own_prefix(&self) -> String {
-        format!("{:016x}/{}/", self.bridge.topology().borrow().cluster_id, self.group.0)
+    /// Begins the first of the remaining uploads, or ends their phase.
+    fn begin_upload(&mut self, now: Now) -> Result<Next, TaskError> {
+        if self.uploads.is_empty() {
+            return self.find_work(now, State::FindingRest);
+        }
+        self.state = State::Uploading(UploadStage::Building(None));
+        Ok(Next::Read)
+    }
+
+    fn continue_upload(&mut self, now: Now, stage: UploadStage, outcome: Outcome) -> Result<Next, TaskError> {
+        let upload = self.uploads.front().expect("an upload is listed until it ends");
+        match stage {
+            UploadStage::Building(built) => {
+                outcome?;
+                let Some((object, uploaded)) = built else { return self.end_upload(now) };
+                let prefix = format!("{}{}/", self.own_prefix, upload.topic());
+                self.state = State::Uploading(UploadStage::Reserving(object, uploaded));
+                self.log(now, tier::Op::Reserve(prefix))
+            }
+            UploadStage::Reserving(object, mut uploaded) => {
+                let key = key_in(outcome)?.ok_or(TaskError::Outdated)?;
+                uploaded.key = key.clone();
+                self.state = State::Uploading(UploadStage::Putting(uploaded));
+                Ok(Next::Put { key, object })
+            }
+            UploadStage::Putting(uploaded) => {
+                // After a failure the object may exist or not. It is never committed, so `Expire` retires it.
+                outcome?;
+                self.state = State::Uploading(UploadStage::Committing);
+                self.log(now, tier::Op::Commit(uploaded))
+            }
+            UploadStage::Committing => {
+                let is_in_use = key_in(outcome)?.is_some();
+                if is_in_use && upload.leaves_records() {
+                    self.has_backlog = true;
+                }
+                self.end_upload(now)
+            }
+        }
+    }
+
+    fn end_upload(&mut self, now: Now) -> Result<Next, TaskError> {
+        self.uploads.pop_front();
+        self.begin_upload(now)
+    }
+
+    fn expire(&mut self, now: Now, work: Work) -> Result<Next, TaskError> {
+        if !work.needs_expire {
+            return self.delete_from(now, work.garbage, 0);
+        }
+        self.state = State::Expiring { garbage: work.garbage };
+        self.log(now, tier::Op::Expire(()))
+    }
+
+    /// Deletes the next own object in `garbage`, of which the first `done` keys are finished.
+    fn delete_from(&mut self, now: Now, garbage: Vec<String>, mut done: usize) -> Result<Next, TaskError> {
+        while let Some(key) = garbage.get(done) {
+            // A cluster that was restored or recovered has a new ID. The objects from before belong to the old
+            // cluster, which may still run, and to its backups. They are forgotten, but not deleted.
+            if key.starts_with(&self.own_prefix) {
+                let next = Next::Delete(key.clone());
+                self.state = State::Deleting { garbage, done };
+                return Ok(next);
+            }
+            done += 1;
+        }
+        self.forget(now, garbage, done)
+    }
+
+    /// Removes the rows of the first `done` keys of `garbage`.
+    fn forget(&mut self, now: Now, mut garbage: Vec<String>, done: usize) -> Result<Next, TaskError> {
+        if done == 0 {
+            return Ok(Next::Done { has_backlog: self.has_backlog });
+        }
+        self.state = State::Forgetting { has_deleted_all: done == garbage.len() };
+        garbage.truncate(done);
+        self.log(now, tier::Op::Forget(Keys(garbage)))
+    }
+
+    fn log(&self, now: Now, op: tier::Op) -> Result<Next, TaskError> {
+        now.call_as_leader(self.group, Call::write(Op::Tier(op)))
     }
 }
 
-/// Each holds one object in memory.
-const GROUPS_AT_ONCE: usize = 2;
+impl Task for TierVisit {
+    fn step(&mut self, now: Now, outcome: Outcome) -> Next {
+        self.advance(now, outcome).unwrap_or_else(|error| {
+            report(&error, "cannot update the state of tiered storage");
+            self.state = State::Ended;
+            Next::Done { has_backlog: false }
+        })
+    }
+
+    fn read(&mut self) {
+        if let (State::Uploading(UploadStage::Building(built)), Some(upload)) = (&mut self.state, self.uploads.front())
+        {
+            *built = upload.build();
+        }
+    }
+}
+
+/// Takes the work from the outcome of [`Query::Tier`].
+fn work_in(outcome: Outcome) -> Result<Work, TaskError> {
+    match outcome? {
+        Some(QueueReply::TierWork(work)) => Ok(work),
+        _ => Err(TaskError::UnexpectedReply),
+    }
+}
+
+/// Takes the key from the outcome of a logged operation: a reserved key, or that of an object that is now in use.
+fn key_in(outcome: Outcome) -> Result<Option<String>, TaskError> {
+    match outcome? {
+        Some(QueueReply::Tiered(key)) => Ok(key),
+        _ => Err(TaskError::UnexpectedReply),
+    }
+}
+
+/// Logs a failure. Only a refusal is a warning: the other errors are routine, or were logged where they happened.
+fn report(error: &TaskError, what: &str) {
+    match error {
+        TaskError::Refused(reason) => tracing::warn!(%reason, "{what}; it will be retried"),
+        reason => tracing::debug!(%reason, "{what}; it will be retried"),
+    }
+}

@@ -1,4 +1,5 @@
-//! A topic with retention and compaction: a writer, a client that deletes records, and two cleaners at random members.
+//! A topic with retention and compaction: a writer, a client that deletes records, and two of the server's cleaners.
+//! Each call goes to a random member.
 //!
 //! 1. In the end all members hold the same records, and each is one that was written at its offset.
 //! 2. The start offset is at least what a deletion confirmed, and at most what deletions and retention allow.
@@ -12,16 +13,18 @@ use std::sync::Arc;
 
 use triune_member::api::{Call, Refusal, RequestId, Time};
 use triune_mq::Setting::*;
-use triune_mq::store::{Op, Query, QueueReply};
+use triune_mq::store::{Op, QueueReply};
+use triune_mq::testing::tasks::{CleanerVisit, Next};
 use triune_mq::{
-    Append, Batch, Cleaner, Cleanup, DeleteRecords, Fetch, FetchPartition, NewTopic, Plan, Queue, Record, Sequence,
-    Settings, TopicChange,
+    Append, Batch, Cleanup, DeleteRecords, Fetch, FetchPartition, NewTopic, Plan, Queue, Record, Sequence, Settings,
+    TopicChange,
 };
 use triune_sim::{Counters, Rng};
 use triune_storage::OrderedStore;
 use triune_transport::GroupId;
 
-use crate::typed::{Reply, read_call};
+use crate::typed::Reply;
+use crate::worker::{Worker, op_in};
 
 /// What many seeds together must have seen.
 pub const SOMETIMES: [&str; 4] = ["partition trimmed", "partition compacted", "cleanup outdated", "records deleted"];
@@ -48,8 +51,8 @@ pub struct CleanupClients {
 enum Role {
     Writer,
     Admin,
-    /// With the counter for its cleanup in flight.
-    Cleaner(Option<Box<Cleaner>>, &'static str),
+    /// With its current visit, and the counter for its cleanup in flight.
+    Cleaner(Option<Worker<CleanerVisit>>, &'static str),
 }
 
 impl CleanupClients {
@@ -71,7 +74,10 @@ impl CleanupClients {
     pub fn call(&mut self, id: RequestId, members: &[usize]) -> Option<(usize, Call)> {
         let member = *self.rng.pick(members)?;
         let mut role = self.idle.swap_remove(self.rng.index(self.idle.len())?);
-        let call = self.next_call(&mut role).in_group(if self.has_topic { self.group } else { GroupId(0) });
+        let Some(call) = self.next_call(&mut role) else {
+            self.idle.push(role);
+            return None;
+        };
         self.open.insert(id, (member, role));
         Some((member, call))
     }
@@ -95,13 +101,25 @@ impl CleanupClients {
         counters: &mut Counters,
     ) -> Result<(), String> {
         let (_, mut role) = self.open.remove(&id).expect("the caller checked");
-        let Ok(Reply::Mq(answer)) = result else {
-            self.idle.push(role.restarted());
-            return Ok(());
+        let answer = match result {
+            Ok(Reply::Mq(answer)) => Ok(answer),
+            Ok(other) => return Err(format!("cleanup: unexpected {other:?}")),
+            Err(refusal) => Err(refusal),
         };
-        match (answer, &mut role) {
+        if let Ok(answer) = &answer {
+            self.observe(answer, &role, counters)?;
+        }
+        if let Role::Cleaner(Some(visit), _) = &mut role {
+            visit.answered(answer);
+        }
+        self.idle.push(role);
+        Ok(())
+    }
+
+    fn observe(&mut self, answer: &QueueReply, role: &Role, counters: &mut Counters) -> Result<(), String> {
+        match (answer, role) {
             (QueueReply::Topics(_), _) => self.has_topic = true,
-            (QueueReply::Producer(id), _) => self.producer_id = Some(id),
+            (QueueReply::Producer(id), _) => self.producer_id = Some(*id),
             (QueueReply::Produce(results), _)
                 if results[0].is_ok_and(|at| at.base_offset == self.acknowledged as i64) =>
             {
@@ -111,15 +129,11 @@ impl CleanupClients {
                 counters.hit("records deleted");
                 self.deleted.start = results[0].unwrap();
             }
-            (QueueReply::Cleaner(new), Role::Cleaner(cleaner, _)) => *cleaner = Some(new),
+            (QueueReply::Cleaner(_), Role::Cleaner(..)) => {}
             (QueueReply::Cleaned(true), Role::Cleaner(_, counter)) => counters.hit(counter),
-            (QueueReply::Cleaned(false), Role::Cleaner(cleaner, _)) => {
-                counters.hit("cleanup outdated");
-                *cleaner = None;
-            }
+            (QueueReply::Cleaned(false), Role::Cleaner(..)) => counters.hit("cleanup outdated"),
             (other, _) => return Err(format!("cleanup: unexpected {other:?}")),
         }
-        self.idle.push(role);
         Ok(())
     }
 
@@ -139,14 +153,15 @@ impl CleanupClients {
         Ok(())
     }
 
-    fn next_call(&mut self, role: &mut Role) -> Call {
+    fn next_call(&mut self, role: &mut Role) -> Option<Call> {
         if !self.has_topic {
             let texts = [(CleanupPolicy, "compact,delete"), (SegmentBytes, "1"), (DeleteRetentionMs, "5")];
             let settings = Settings::default().with(&texts.map(|(setting, text)| setting.set(text).unwrap()));
             let settings = settings.with(&[Group.set(&self.group.0.to_string()).unwrap()]);
-            return Call::write(Op::CreateTopics(vec![NewTopic { settings, ..NewTopic::new(TOPIC, 1) }]));
+            let create = Call::write(Op::CreateTopics(vec![NewTopic { settings, ..NewTopic::new(TOPIC, 1) }]));
+            return Some(create.in_group(GroupId(0)));
         }
-        Call::write(match role {
+        let op = match role {
             Role::Writer => self.producer_id.map_or(Op::InitProducer, |id| self.produce(id)),
             Role::Admin if self.rng.below(5) == 0 => {
                 let edit = RetentionMs.set(&(RETENTION_MS_MIN << self.rng.below(3)).to_string()).unwrap();
@@ -158,22 +173,29 @@ impl CleanupClients {
                 self.deleted.end = self.deleted.end.max(below);
                 Op::DeleteRecords(vec![DeleteRecords { topic: TOPIC.into(), partition: 0, below: Some(below) }])
             }
-            Role::Cleaner(cleaner, counter) => {
-                let Some(cleanups) = std::iter::from_fn(|| cleaner.as_mut()?.step()).find(|step| !step.is_empty())
-                else {
-                    return read_call(
-                        Query::Cleaner {
-                            first_topic: String::new(),
-                            time: Time { log_ms: self.acknowledged as u64, day_offset_ms: 0 },
-                        },
-                        false,
-                    );
-                };
-                let compacts = cleanups.iter().any(Cleanup::writes_records);
-                *counter = if compacts { "partition compacted" } else { "partition trimmed" };
-                Op::Clean(cleanups)
+            Role::Cleaner(visit, counter) => {
+                let call = self.clean(visit)?;
+                if let Some(Op::Clean(cleanups)) = op_in(&call) {
+                    let compacts = cleanups.iter().any(Cleanup::writes_records);
+                    *counter = if compacts { "partition compacted" } else { "partition trimmed" };
+                }
+                return Some(call);
             }
-        })
+        };
+        Some(Call::write(op).in_group(self.group))
+    }
+
+    /// Runs a cleaner up to its next call, and begins a new visit whenever one ends.
+    fn clean(&mut self, visit: &mut Option<Worker<CleanerVisit>>) -> Option<Call> {
+        let time = Time { log_ms: self.acknowledged as u64, day_offset_ms: 0 };
+        loop {
+            let worker = visit.get_or_insert_with(|| Worker::new(CleanerVisit::new(self.group)));
+            match worker.advance(Some(time), &mut self.rng)? {
+                Next::Call(call) => return Some(call),
+                Next::Done { .. } => *visit = None,
+                other => panic!("cleanup: unexpected {other:?}"),
+            }
+        }
     }
 
     fn produce(&mut self, producer_id: i64) -> Op {
@@ -190,7 +212,7 @@ impl CleanupClients {
 }
 
 impl Role {
-    /// After an unknown outcome, a cleaner must start over.
+    /// A visit dies with the member that it has called.
     fn restarted(self) -> Self {
         if matches!(self, Self::Cleaner(..)) { Self::Cleaner(None, "") } else { self }
     }

@@ -1,4 +1,4 @@
-//! A delay topic: a producer, a scheduler on the leader of each of its groups, and a consumer of the target.
+//! A delay topic: a producer, the server's scheduler on the leader of each of its groups, and a consumer of the target.
 //!
 //! 1. Each acknowledged record reaches the target exactly once, unchanged and in the partition of its key. No other record
 //!    reaches it twice.
@@ -12,11 +12,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use triune_member::api::{Call, Refusal, RequestId, Time};
-use triune_mq::store::{Op, Query, QueueReply};
-use triune_mq::{
-    DELIVER_AT_HEADER, Due, NewTopic, Plan, QueueError, Record, Release, Scheduler, Setting, Settings,
-    partition_for_key,
-};
+use triune_mq::store::{Query, QueueReply};
+use triune_mq::testing::tasks::{Next, SchedulerTask};
+use triune_mq::{DELIVER_AT_HEADER, NewTopic, Plan, QueueError, Record, Setting, Settings, partition_for_key};
 use triune_sim::{Counters, Rng};
 use triune_transport::GroupId;
 
@@ -25,6 +23,7 @@ use crate::pipeline::{
     Pipeline, Place, RowsByGroup, SOURCE_PARTITIONS, answer_in, fetch, group_of, number_in, records_in,
 };
 use crate::typed::{Reply, read_call};
+use crate::worker::{Worker, op_in};
 
 /// What many seeds together must have seen.
 pub const SOMETIMES: [&str; 5] = [
@@ -59,13 +58,9 @@ pub struct DelayClients {
     waited: BTreeSet<Place>,
 }
 
-#[derive(Default)]
 struct Leader {
-    scheduler: Scheduler,
+    worker: Worker<SchedulerTask>,
     open: Option<RequestId>,
-    /// The scheduler reads the records in its next turn, so the store may have changed by then.
-    due: Option<Box<Due>>,
-    releases: Vec<Release>,
     is_deposed: bool,
 }
 
@@ -128,7 +123,8 @@ impl DelayClients {
 
     pub fn role_changed(&mut self, member: usize, group: GroupId, is_leader: bool) {
         if is_leader {
-            self.schedulers.entry((member, group)).or_default().is_deposed = false;
+            let new = || Leader { worker: Worker::new(SchedulerTask::new(group)), open: None, is_deposed: false };
+            self.schedulers.entry((member, group)).or_insert_with(new).is_deposed = false;
             let waiting = self.pipeline.acknowledged.iter().filter(|(_, record)| due_ms(record) > self.latest_ms);
             let places = waiting.map(|(place, _)| *place);
             self.waited.extend(places.filter(|(partition, _)| group_of(self.pipeline.source(), *partition) == group));
@@ -154,7 +150,7 @@ impl DelayClients {
         } else if let Some((_, _, partition)) = self.fetching.take_if(|(open, ..)| *open == id) {
             answer_in(result).and_then(|answer| self.consumed(partition, answer))
         } else {
-            answer_in(result).and_then(|answer| self.scheduled(id, answer, counters))
+            self.scheduled(id, result, counters)
         };
         checked.map_err(|what| format!("delays: {what}"))
     }
@@ -224,37 +220,42 @@ impl DelayClients {
         let holds =
             |group| (0..SOURCE_PARTITIONS).any(|partition| group_of(self.pipeline.source(), partition) == group);
         let mut idle: Vec<_> = self.schedulers.iter_mut().filter(|(at, it)| it.open.is_none() && holds(at.1)).collect();
-        let (&(member, group), leader) = idle.swap_remove(self.rng.index(idle.len())?);
-        if let Some(due) = leader.due.take() {
-            leader.releases = leader.scheduler.step(*due);
+        let (&(member, _), leader) = idle.swap_remove(self.rng.index(idle.len())?);
+        // A clock that was set back would hold the records for up to an hour.
+        let true_time = Time { log_ms: clocks.true_ms() + self.ahead_ms, day_offset_ms: 0 };
+        let time = if self.is_finishing { Some(true_time) } else { clocks.time(member) };
+        let next = leader.worker.advance(time, &mut self.rng)?;
+        let Next::Call(call) = next else { panic!("delays: unexpected {next:?}") };
+        if op_in(&call).is_none() {
+            self.latest_ms = self.latest_ms.max(time.map_or(0, Time::day_ms));
         }
-        let call = if leader.releases.is_empty() {
-            // A clock that was set back would hold the records for up to an hour.
-            let day_ms = clocks.time(member).map_or(0, Time::day_ms);
-            let now_ms = if self.is_finishing { clocks.true_ms() + self.ahead_ms } else { day_ms };
-            self.latest_ms = self.latest_ms.max(now_ms);
-            read_call(Query::Due { now_ms }, false)
-        } else {
-            Call::write(Op::Release(leader.releases.clone()))
-        };
         leader.open = Some(id);
-        Some((member, call.in_group(group)))
+        Some((member, call))
     }
 
-    fn scheduled(&mut self, id: RequestId, answer: Option<QueueReply>, counters: &mut Counters) -> Result<(), String> {
+    fn scheduled(
+        &mut self,
+        id: RequestId,
+        result: Result<Reply, Refusal>,
+        counters: &mut Counters,
+    ) -> Result<(), String> {
         let (&at, leader) = self.schedulers.iter_mut().find(|(_, it)| it.open == Some(id)).expect("the caller checked");
         leader.open = None;
-        match answer {
-            Some(QueueReply::Due(due)) => leader.due = Some(due).filter(|due| due.has_work()),
-            // As if the answer had been a timeout.
-            Some(QueueReply::Released) if self.rng.below(8) == 0 => counters.hit("release repeated"),
+        let refusal = result.as_ref().err().cloned();
+        let answer = match answer_in(result)? {
+            Some(due @ QueueReply::Due(_)) => Ok(due),
+            Some(QueueReply::Released) if self.rng.below(8) == 0 => {
+                counters.hit("release repeated");
+                Err(Refusal::TimedOut)
+            }
             Some(QueueReply::Released) => {
                 counters.add("release by a former leader", leader.is_deposed.into());
-                leader.releases.clear();
+                Ok(QueueReply::Released)
             }
             Some(other) => return Err(format!("unexpected {other:?}")),
-            None => {}
-        }
+            None => Err(refusal.expect("only a refusal has no answer")),
+        };
+        leader.worker.answered(answer);
         if leader.is_deposed && self.rng.below(8) == 0 {
             self.schedulers.remove(&at);
         }

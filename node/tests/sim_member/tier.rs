@@ -1,18 +1,21 @@
-//! A tiered topic: a writer, a reader, and two workers at random members that share a bucket which loses requests.
+//! A tiered topic: a writer, a reader, and two of the server's visits at a time.
+//! Each call goes to a random member, and the bucket fails requests before or after they take effect.
 //!
 //! 1. Every fetch returns the records that were written at its offsets, wherever the member finds them.
 //! 2. In the end each member has all acknowledged records.
+//! 3. No key is put twice.
 //!
-//! The workers delete retired objects without a delay, so an object that is retired too early is missed at once.
+//! The visits delete retired objects without a delay, so an object that is retired too early is missed at once.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use triune_member::api::{Call, Refusal, RequestId};
+use triune_member::api::{Call, Refusal, RequestId, Time};
 use triune_mq::Setting::{Group, LocalRetentionBytes, RemoteStorageEnable};
 use triune_mq::store::{Op, Query, QueueReply};
-use triune_mq::tier::{self, Keys, Uploaded};
+use triune_mq::testing::tasks::{Next, TierVisit};
+use triune_mq::tier;
 use triune_mq::{
     Append, Batch, Block, Bucket, Fetch, FetchPartition, FetchPlan, NewTopic, Plan, Queue, QueueError, Record,
     Sequence, Settings,
@@ -22,6 +25,7 @@ use triune_storage::OrderedStore;
 use triune_transport::GroupId;
 
 use crate::typed::{Reply, read_call};
+use crate::worker::{Worker, op_in};
 
 /// What many seeds together must have seen.
 pub const SOMETIMES: [&str; 3] = ["bucket read", "upload outdated", "object deleted"];
@@ -40,6 +44,9 @@ pub struct TierClients {
     producer_id: Option<i64>,
     /// Each is a batch of one record.
     acknowledged: i64,
+    put_keys: BTreeSet<String>,
+    /// The objects that were deleted since the last answer, which brings the counters.
+    deleted: u64,
 }
 
 #[derive(Debug, Default)]
@@ -48,11 +55,14 @@ pub struct MemBucket(Mutex<BTreeMap<String, Bytes>>);
 enum Role {
     Writer,
     Reader,
-    /// With its next operation, and the object that waits for its key.
-    Worker(Option<tier::Op>, Option<(Bytes, Uploaded)>),
+    Worker {
+        visit: Option<Box<Worker<TierVisit>>>,
+        /// Whether its call in flight commits an object.
+        is_committing: bool,
+    },
 }
 
-const IDLE_WORKER: Role = Role::Worker(None, None);
+const IDLE_WORKER: Role = Role::Worker { visit: None, is_committing: false };
 
 impl Bucket for MemBucket {
     fn read(&self, block: &Block) -> Result<Bytes, QueueError> {
@@ -76,14 +86,19 @@ impl TierClients {
             has_topic: false,
             producer_id: None,
             acknowledged: 0,
+            put_keys: BTreeSet::new(),
+            deleted: 0,
         }
     }
 
     /// Lets an idle client call one of the `members`.
     pub fn call(&mut self, id: RequestId, members: &[usize]) -> Option<(usize, Call)> {
         let member = *self.rng.pick(members)?;
-        let role = self.idle.swap_remove(self.rng.index(self.idle.len())?);
-        let call = self.next_call(&role).in_group(if self.has_topic { self.group } else { GroupId(0) });
+        let mut role = self.idle.swap_remove(self.rng.index(self.idle.len())?);
+        let Some(call) = self.next_call(&mut role) else {
+            self.idle.push(role);
+            return None;
+        };
         self.open.insert(id, (member, role));
         Some((member, call))
     }
@@ -106,27 +121,23 @@ impl TierClients {
         result: Result<Reply, Refusal>,
         counters: &mut Counters,
     ) -> Result<(), String> {
-        let (_, role) = self.open.remove(&id).expect("the caller checked");
-        let Ok(Reply::Mq(answer)) = result else {
-            self.idle.push(role.restarted());
-            return Ok(());
+        counters.add("object deleted", std::mem::take(&mut self.deleted));
+        let (_, mut role) = self.open.remove(&id).expect("the caller checked");
+        let answer = match result {
+            Ok(Reply::Mq(answer)) => Ok(answer),
+            Ok(other) => return Err(format!("tier: unexpected {other:?}")),
+            Err(refusal) => Err(refusal),
         };
-        let role = match (answer, role) {
-            (QueueReply::TierWork(work), _) => self.begin(work, counters),
-            (QueueReply::Tiered(Some(key)), Role::Worker(_, Some((object, mut uploaded)))) if self.rng.below(5) > 0 => {
-                self.bucket.0.lock().unwrap().insert(key.clone(), object);
-                uploaded.key = key;
-                Role::Worker(Some(tier::Op::Commit(uploaded)), None)
+        if let Role::Worker { visit: Some(visit), is_committing } = &mut role {
+            match &answer {
+                Ok(QueueReply::Tiered(None)) if *is_committing => counters.hit("upload outdated"),
+                Ok(QueueReply::Tiered(_) | QueueReply::TierWork(_)) | Err(_) => {}
+                Ok(other) => return Err(format!("tier: unexpected {other:?}")),
             }
-            (QueueReply::Tiered(None), Role::Worker(Some(tier::Op::Commit(_)), _)) => {
-                counters.hit("upload outdated");
-                IDLE_WORKER
-            }
-            (answer, role) => {
-                self.observe(answer, counters)?;
-                role.restarted()
-            }
-        };
+            visit.answered(answer);
+        } else if let Ok(answer) = answer {
+            self.observe(answer, counters)?;
+        }
         self.idle.push(role);
         Ok(())
     }
@@ -164,48 +175,73 @@ impl TierClients {
                     Err(error) => return Err(format!("tier: {error}")),
                 }
             }
-            QueueReply::Tiered(_) => {}
             other => return Err(format!("tier: unexpected {other:?}")),
         }
         Ok(())
     }
 
-    fn begin(&mut self, work: tier::Work, counters: &mut Counters) -> Role {
-        if !work.garbage.is_empty() {
-            let mut objects = self.bucket.0.lock().unwrap();
-            work.garbage.iter().filter_map(|key| objects.remove(key)).for_each(|_| counters.hit("object deleted"));
-            Role::Worker(Some(tier::Op::Forget(Keys(work.garbage))), None)
-        } else if work.needs_expire && self.rng.coin() {
-            Role::Worker(Some(tier::Op::Expire(())), None)
-        } else {
-            let built = work.uploads.first().and_then(tier::Upload::build);
-            Role::Worker(built.is_some().then(|| tier::Op::Reserve("sim/".into())), built)
+    /// Runs a worker up to its next call, and begins a new visit whenever one ends.
+    fn work(&mut self, visit: &mut Option<Box<Worker<TierVisit>>>) -> Option<Call> {
+        // So late that every retired object may be deleted.
+        let time = Time { log_ms: u64::MAX / 4, day_offset_ms: 0 };
+        loop {
+            let worker = visit.get_or_insert_with(|| Box::new(Worker::new(TierVisit::new(1, self.group, 0))));
+            match worker.advance(Some(time), &mut self.rng)? {
+                Next::Call(call) => return Some(call),
+                Next::Done { .. } => *visit = None,
+                request => {
+                    let fails = self.rng.below(5) == 0;
+                    if !fails || self.rng.below(4) == 0 {
+                        self.change_bucket(request);
+                    }
+                    if fails {
+                        worker.bucket_failed();
+                    }
+                }
+            }
         }
     }
 
-    fn next_call(&mut self, role: &Role) -> Call {
+    fn change_bucket(&mut self, request: Next) {
+        let mut objects = self.bucket.0.lock().unwrap();
+        match request {
+            Next::Put { key, object } => {
+                assert!(self.put_keys.insert(key.clone()), "tier: {key} is put twice");
+                objects.insert(key, object);
+            }
+            Next::Delete(key) => self.deleted += u64::from(objects.remove(&key).is_some()),
+            other => panic!("tier: unexpected {other:?}"),
+        }
+    }
+
+    fn next_call(&mut self, role: &mut Role) -> Option<Call> {
         if !self.has_topic {
             let texts = [(RemoteStorageEnable, "true"), (LocalRetentionBytes, "0"), (Group, &self.group.0.to_string())];
             let settings = Settings::default().with(&texts.map(|(setting, text)| setting.set(text).unwrap()));
-            return Call::write(Op::CreateTopics(vec![NewTopic { settings, ..NewTopic::new(TOPIC, 1) }]));
+            let create = Call::write(Op::CreateTopics(vec![NewTopic { settings, ..NewTopic::new(TOPIC, 1) }]));
+            return Some(create.in_group(GroupId(0)));
         }
-        match role {
+        let call = match role {
             Role::Writer => Call::write(self.producer_id.map_or(Op::InitProducer, |producer_id| {
                 let sequence = Sequence { producer_id, epoch: 0, first: self.acknowledged as i32 };
                 let batch = Batch::build(&[record(self.acknowledged)], Some(sequence));
                 Op::Produce(vec![Append { topic: TOPIC.into(), partition: 0, batch }])
             })),
             Role::Reader => read_call(Query::Fetch(fetch(self.rng.below(self.acknowledged as u64 + 1) as i64)), false),
-            Role::Worker(Some(op), _) => Call::write(Op::Tier(op.clone())),
-            Role::Worker(None, _) => read_call(Query::Tier { now_ms: u64::MAX / 4, delete_delay_ms: 0 }, false),
-        }
+            Role::Worker { visit, is_committing } => {
+                let call = self.work(visit)?;
+                *is_committing = matches!(op_in(&call), Some(Op::Tier(tier::Op::Commit(_))));
+                return Some(call);
+            }
+        };
+        Some(call.in_group(self.group))
     }
 }
 
 impl Role {
-    /// After an unknown outcome, a worker starts over.
+    /// A visit dies with the member that it has called.
     fn restarted(self) -> Self {
-        if matches!(self, Self::Worker(..)) { IDLE_WORKER } else { self }
+        if matches!(self, Self::Worker { .. }) { IDLE_WORKER } else { self }
     }
 }
 

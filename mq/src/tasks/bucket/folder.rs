@@ -1,4 +1,4 @@
-//! A folder as the bucket. A key is a path in it.
+//! The backend of the bucket's client for a local or mounted folder. An object is a file, and its key is the path.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Write as _};
@@ -13,7 +13,8 @@ use super::{Backend, Fault};
 pub(super) struct Folder(pub(super) PathBuf);
 
 impl Folder {
-    /// The folder itself is never created. If it is missing, its volume may not be mounted.
+    /// Runs `action` on the path of `key`, and translates its error. The folder itself is never created: if it is
+    /// missing, its volume may not be mounted.
     fn with_path<T>(&self, key: &str, action: impl FnOnce(&Path) -> io::Result<T>) -> Result<T, Fault> {
         let root = self.0.display();
         if !self.0.is_dir() {
@@ -31,7 +32,7 @@ impl Folder {
 }
 
 impl Backend for Folder {
-    /// No one reads an object before it is committed, so it needs no temporary name.
+    /// Writes and syncs the file. Nobody reads an object before it is committed, so it needs no temporary name.
     fn put(&self, key: &str, object: Bytes) -> Result<(), Fault> {
         self.with_path(key, |path| {
             DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(&self.0))?;
@@ -40,8 +41,11 @@ impl Backend for Folder {
                 let _deleted_later = fs::remove_file(path);
                 return Err(error);
             }
-            let mut parents = path.ancestors().skip(1).take_while(|dir| dir.starts_with(&self.0));
-            parents.try_for_each(|dir| File::open(dir)?.sync_all())
+            // Any of the directories may be new.
+            for dir in path.ancestors().skip(1).take_while(|dir| dir.starts_with(&self.0)) {
+                File::open(dir)?.sync_all()?;
+            }
+            Ok(())
         })
     }
 

@@ -1,4 +1,7 @@
-//! One member's access to the bucket: a cache of blocks, the counters, and the log messages.
+//! One member's access to the bucket of tiered storage: requests, a cache of blocks, counters and log messages.
+//!
+//! The tiering task puts and deletes objects through [`Client`]. The queue's fetch plans read *blocks*, which are byte
+//! ranges of objects, through the trait [`Bucket`]. A [`Backend`] makes the requests, to a folder or to S3.
 //!
 //! Requests run on a separate pool of threads. So a bucket that hangs holds up neither the member's runtime nor its
 //! shutdown, and a download continues after its reader has given up.
@@ -17,15 +20,16 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use tokio::runtime::{Builder, Runtime};
 
+use super::task::TaskError;
 use crate::config::BucketUrl;
 use crate::{Block, Bucket, QueueError};
 
 /// One member's traffic with the bucket since it started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BucketStats {
-    /// The size of the objects that it has put.
+    /// The total size of the objects that the member has put.
     pub uploaded_bytes: u64,
-    /// The size of the blocks that it has read.
+    /// The total size of the blocks that the member has downloaded.
     pub downloaded_bytes: u64,
     /// Requests that have failed, and reads that were too slow.
     pub errors: u64,
@@ -33,42 +37,46 @@ pub struct BucketStats {
     pub lost_reads: u64,
 }
 
-/// A clone shares everything.
+/// The member's connection to its bucket. Clones share the backend, the cache and the counters.
 #[derive(Clone)]
 pub(super) struct Client(Arc<Shared>);
 
 struct Shared {
-    /// Without one, every request fails with this text.
+    /// The backend, or the reason why there is none. Every request then fails with that text.
     backend: Result<Box<dyn Backend>, String>,
     state: Mutex<State>,
+    /// Wakes the readers whenever a download ends.
     downloaded: Condvar,
 }
 
 #[derive(Default)]
 struct State {
-    /// By key and position.
+    /// The cache: running and finished downloads, by the object's key and the block's offset.
     blocks: BTreeMap<(String, u64), Download>,
     stats: BucketStats,
     /// When each kind of message was last logged.
     logged: BTreeMap<&'static str, Instant>,
 }
 
+/// One block in the cache.
 struct Download {
     size: usize,
-    /// When it began. Once it has a result, when it ended or was last read.
+    /// When the download began. Once it has a result, when it ended or was last read.
     at: Instant,
+    /// `None` while the download runs.
     result: Option<Result<Bytes, QueueError>>,
     was_read: bool,
 }
 
-/// Makes requests, and waits for their results.
+/// A kind of bucket. Each method makes one request, and blocks until it has ended.
 trait Backend: Send + Sync {
-    /// The object is durable when it returns.
+    /// Stores an object, which is durable when this returns.
     fn put(&self, key: &str, object: Bytes) -> Result<(), Fault>;
     fn get(&self, key: &str, range: Range<u64>) -> Result<Bytes, Fault>;
     fn delete(&self, key: &str) -> Result<(), Fault>;
 }
 
+/// Why a request to a backend failed.
 enum Fault {
     /// The object does not exist, or is too short.
     Missing,
@@ -96,17 +104,17 @@ impl Client {
         self.0.state.lock().stats
     }
 
-    /// Returns `None` after a failure, which is logged. The object may then exist or not.
-    pub(super) async fn put(&self, key: String, object: Bytes) -> Option<()> {
+    /// Stores an object. A failure is counted and logged here, and the object may then exist or not.
+    pub(super) async fn put(&self, key: String, object: Bytes) -> Result<(), TaskError> {
         const FAILED: &str = "cannot upload records to the bucket; they stay on the members' disks";
         let bytes = object.len() as u64;
         self.request(FAILED, key, |backend, key| backend.put(key, object)).await?;
         self.0.state.lock().stats.uploaded_bytes += bytes;
-        Some(())
+        Ok(())
     }
 
-    /// Like [`Self::put`]. The object need not exist.
-    pub(super) async fn delete(&self, key: String) -> Option<()> {
+    /// Deletes an object, which need not exist. A failure is counted and logged here.
+    pub(super) async fn delete(&self, key: String) -> Result<(), TaskError> {
         let delete = |backend: &dyn Backend, key: &str| match backend.delete(key) {
             Err(Fault::Missing) => Ok(()),
             result => result,
@@ -114,56 +122,65 @@ impl Client {
         self.request("cannot delete an object from the bucket; it will be retried", key, delete).await
     }
 
+    /// Drops the cached blocks that nobody has read for a while.
     pub(super) fn free_idle_blocks(&self) {
         self.0.state.lock().blocks.retain(|_, download| download.result.is_none() || download.at.elapsed() < IDLE_MAX);
     }
 
+    /// Runs `request` on the pool, and logs `message` if it fails.
     async fn request(
         &self,
         message: &'static str,
         key: String,
         request: impl FnOnce(&dyn Backend, &str) -> Result<(), Fault> + Send + 'static,
-    ) -> Option<()> {
+    ) -> Result<(), TaskError> {
         let shared = Arc::clone(&self.0);
         let task = POOL.spawn_blocking(move || {
-            let result = shared.backend().and_then(|backend| request(backend, &key));
-            result.map_err(|fault| shared.state.lock().fail(message, &key, &fault)).ok()
+            if let Err(fault) = shared.backend().and_then(|backend| request(backend, &key)) {
+                shared.state.lock().fail(message, &key, &fault);
+                return Err(TaskError::Bucket);
+            }
+            Ok(())
         });
-        task.await.ok()?
+        task.await.unwrap_or(Err(TaskError::Bucket))
     }
 
     /// Starts a download, unless the block has one or too many are under way.
     fn download(&self, state: &mut State, block: &Block, downloads_max: usize) {
         let is_usable = |it: &Download| !matches!(it.result, Some(Err(_))) || it.at.elapsed() < RETRY_PAUSE;
         let under_way = || state.blocks.values().filter(|it| it.result.is_none()).count();
-        if state.blocks.get(&place(block)).is_some_and(is_usable) || under_way() >= downloads_max {
+        if state.blocks.get(&cache_key(block)).is_some_and(is_usable) || under_way() >= downloads_max {
             return;
         }
         state.make_room(block.size());
-        let (shared, wanted) = (Arc::clone(&self.0), block.clone());
+
+        let shared = Arc::clone(&self.0);
+        let wanted = block.clone();
         POOL.spawn_blocking(move || {
             let result = shared.backend().and_then(|backend| backend.get(&wanted.key, wanted.bytes.clone()));
             shared.state.lock().finish(&wanted, result);
             shared.downloaded.notify_all();
         });
         let download = Download { size: block.size(), at: Instant::now(), result: None, was_read: false };
-        state.blocks.insert(place(block), download);
+        state.blocks.insert(cache_key(block), download);
     }
 }
 
 impl Bucket for Client {
     fn read(&self, block: &Block) -> Result<Bytes, QueueError> {
-        let (mut state, mut deadline) = (self.0.state.lock(), Instant::now() + READ_WAIT_MAX);
+        let mut state = self.0.state.lock();
+        let mut deadline = Instant::now() + READ_WAIT_MAX;
         loop {
             self.download(&mut state, block, DOWNLOADS_MAX);
             // One request may read many blocks in turn, and must not wait for each.
             if state.blocks.values().any(Download::is_overdue) {
                 deadline = Instant::now();
             }
-            match state.blocks.get_mut(&place(block)) {
+            match state.blocks.get_mut(&cache_key(block)) {
                 Some(Download { result: Some(Err(error)), .. }) => return Err(*error),
                 Some(Download { result: Some(Ok(bytes)), at, was_read, .. }) => {
-                    (*at, *was_read) = (Instant::now(), true);
+                    *at = Instant::now();
+                    *was_read = true;
                     return Ok(bytes.clone());
                 }
                 // A consumer that comes back does not wait again, so its other partitions continue.
@@ -185,7 +202,9 @@ impl Bucket for Client {
     fn reject(&self, block: &Block) {
         let mut state = self.0.state.lock();
         let error = state.lose(block, "an object in the bucket is damaged");
-        state.blocks.entry(place(block)).and_modify(|download| download.result = Some(Err(error)));
+        if let Some(download) = state.blocks.get_mut(&cache_key(block)) {
+            download.result = Some(Err(error));
+        }
     }
 }
 
@@ -202,7 +221,7 @@ impl Shared {
 }
 
 impl State {
-    /// Blocks that were read go before those that wait for their reader.
+    /// Evicts finished downloads until `size` more bytes fit. Blocks that still wait for their reader go last.
     fn make_room(&mut self, size: usize) {
         while self.blocks.len() >= CACHE_BLOCKS_MAX
             || self.blocks.values().map(|it| it.size).sum::<usize>() + size > CACHE_BYTES
@@ -214,18 +233,26 @@ impl State {
         }
     }
 
+    /// Stores the result of a download.
     fn finish(&mut self, block: &Block, result: Result<Bytes, Fault>) {
-        self.stats.downloaded_bytes += result.as_ref().map_or(0, Bytes::len) as u64;
-        let result = result.map_err(|fault| match fault {
-            Fault::Missing => self.lose(block, "an object is missing from the bucket, or too short"),
-            Fault::Failed(_) => {
-                self.fail(READ_FAILED, &block.key, &fault);
-                QueueError::BucketUnavailable
+        let result = match result {
+            Ok(bytes) => {
+                self.stats.downloaded_bytes += bytes.len() as u64;
+                Ok(bytes)
             }
-        });
-        self.blocks.entry(place(block)).and_modify(|it| (it.at, it.result) = (Instant::now(), Some(result)));
+            Err(Fault::Missing) => Err(self.lose(block, "an object is missing from the bucket, or too short")),
+            Err(fault @ Fault::Failed(_)) => {
+                self.fail(READ_FAILED, &block.key, &fault);
+                Err(QueueError::BucketUnavailable)
+            }
+        };
+        if let Some(download) = self.blocks.get_mut(&cache_key(block)) {
+            download.at = Instant::now();
+            download.result = Some(result);
+        }
     }
 
+    /// Counts and logs a failed request.
     fn fail(&mut self, message: &'static str, key: &str, fault: &Fault) {
         self.stats.errors += 1;
         let cause = if let Fault::Failed(cause) = fault { cause } else { "not found; check --mq-bucket" };
@@ -234,6 +261,7 @@ impl State {
         }
     }
 
+    /// Counts and logs an object that is missing or damaged, and returns the error for its reader.
     fn lose(&mut self, Block { key, partition, object_end_offset, .. }: &Block, message: &'static str) -> QueueError {
         self.stats.lost_reads += 1;
         if self.may_log(message) {
@@ -246,10 +274,12 @@ impl State {
         QueueError::ObjectLost
     }
 
-    /// Consumers retry several times a second.
+    /// Whether `message` is due again. Consumers retry several times a second, which would flood the log.
     fn may_log(&mut self, message: &'static str) -> bool {
         let is_due = self.logged.get(message).is_none_or(|at| at.elapsed() >= LOG_PAUSE);
-        self.logged.extend(is_due.then(|| (message, Instant::now())));
+        if is_due {
+            self.logged.insert(message, Instant::now());
+        }
         is_due
     }
 }
@@ -260,23 +290,24 @@ impl Download {
     }
 }
 
-fn place(block: &Block) -> (String, u64) {
+fn cache_key(block: &Block) -> (String, u64) {
     (block.key.clone(), block.bytes.start)
 }
 
-/// Only its blocking threads are used. They are reused, because a backlog takes hundreds of requests a second.
+/// The threads for requests. Only the runtime's blocking threads are used. They are reused, because a backlog takes
+/// hundreds of requests a second.
 static POOL: LazyLock<Runtime> = LazyLock::new(|| {
     Builder::new_current_thread().thread_name("bucket").build().expect("only an I/O driver can fail to build")
 });
 
 const READ_FAILED: &str = "cannot read records from the bucket; consumers will retry";
-/// Far below the request timeout of common clients.
+/// How long a read waits for its download. This is far below the request timeout of common clients.
 const READ_WAIT_MAX: Duration = Duration::from_secs(5);
 /// A failed download answers the reads of its block for this long.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const LOG_PAUSE: Duration = Duration::from_secs(10);
 const DOWNLOADS_MAX: usize = 32;
 const CACHE_BYTES: usize = 128 << 20;
-/// Each new download visits them all.
+/// Bounds the number of cached blocks, because each new download visits them all.
 const CACHE_BLOCKS_MAX: usize = 512;
 const IDLE_MAX: Duration = Duration::from_secs(30);

@@ -1,4 +1,4 @@
-//! A bucket on a service that speaks S3.
+//! The backend of the bucket's client for a service that speaks S3. It is configured like AWS's own tools.
 //!
 //! It uses only PutObject, GetObject with a range, and DeleteObject. The servers disagree on conditional puts, multipart
 //! uploads and the order of listings.
@@ -30,15 +30,16 @@ static RUNTIME: LazyLock<io::Result<Runtime>> = LazyLock::new(|| {
 });
 
 impl S3 {
-    /// Makes no request. The error says what is wrong with the configuration.
+    /// Creates the client without making a request. The error says what is wrong with the configuration.
     pub(super) fn new(name: &str, prefix: &str) -> Result<Self, String> {
         #[allow(deprecated, reason = "ring lacks post-quantum key exchange, but builds much faster than aws-lc")]
         let _already_installed = rustls::crypto::ring::default_provider().install_default();
         let build = |options: ClientOptions| {
-            let builder =
-                AmazonS3Builder::new().with_client_options(options.with_allow_http(true).with_timeout(PUT_TIMEOUT));
-            let builder =
-                configuration().into_iter().fold(builder, |builder, (key, value)| builder.with_config(key, value));
+            let options = options.with_allow_http(true).with_timeout(PUT_TIMEOUT);
+            let mut builder = AmazonS3Builder::new().with_client_options(options);
+            for (key, value) in configuration() {
+                builder = builder.with_config(key, value);
+            }
             let retry = RetryConfig { max_retries: 2, retry_timeout: GET_TIMEOUT, ..RetryConfig::default() };
             builder.with_bucket_name(name).with_disable_bulk_delete(true).with_retry(retry).build()
         };
@@ -50,6 +51,7 @@ impl S3 {
         Ok(Self { store, prefix: prefix.into() })
     }
 
+    /// Runs `request` for the object `key` on the runtime of the connections, and blocks until it ends.
     fn request<T>(
         &self,
         key: &str,
@@ -74,7 +76,8 @@ impl Backend for S3 {
         self.request(key, GET_TIMEOUT, async |path| {
             // The body arrives in many pieces, and each would wake this thread. A task collects them beside the
             // connection instead. The set aborts it after a timeout.
-            let (store, path) = (self.store.clone(), path.clone());
+            let store = self.store.clone();
+            let path = path.clone();
             JoinSet::from_iter([async move { store.get_range(&path, range).await }]).join_all().await.remove(0)
         })
     }
@@ -98,6 +101,7 @@ fn configuration() -> Vec<(Key, String)> {
     merge(texts.iter().flat_map(|text| profile_in(text, &profile)), variables)
 }
 
+/// Joins the settings of the files and of the variables, and drops those that are unknown or empty.
 fn merge(
     of_files: impl Iterator<Item = (String, String)>,
     variables: impl Iterator<Item = (String, String)>,
@@ -111,8 +115,10 @@ fn merge(
     of_files.filter_map(parse).filter(|(key, _)| !is_replaced(key)).chain(variables).collect()
 }
 
+/// Returns the names and values in the section of `profile`, from a file in AWS's INI format.
 fn profile_in(text: &str, profile: &str) -> Vec<(String, String)> {
-    let (mut is_inside, mut found) = (false, Vec::new());
+    let mut is_inside = false;
+    let mut found = Vec::new();
     for line in text.lines().map(str::trim) {
         if let Some((section, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
             is_inside = section.trim_start_matches("profile ").trim() == profile;
@@ -123,13 +129,15 @@ fn profile_in(text: &str, profile: &str) -> Vec<(String, String)> {
     found
 }
 
-/// The text of an error has the server's response, which can repeat the access key and the session token. So only its
-/// status and its code are kept.
+/// Turns an error into advice. Its text has the server's response, which can repeat the access key and the session
+/// token, so only the status and the code are kept.
 fn fault(error: &object_store::Error) -> Fault {
     let text = error.to_string();
     let between = |before, after| Some(text.split_once(before)?.1.split_once(after)?.0);
     let code = between("<Code>", "</Code>").filter(|code| code.bytes().all(|byte| byte.is_ascii_alphabetic()));
-    let (status, code) = (between("status code: ", " ").and_then(|it| it.parse::<u16>().ok()), code.unwrap_or(""));
+    let code = code.unwrap_or("");
+    let status = between("status code: ", " ").and_then(|it| it.parse::<u16>().ok());
+
     let advice = match (status, code) {
         (_, "NoSuchBucket" | "InvalidBucketName") => "create the bucket, or correct --mq-bucket",
         (Some(404 | 416), _) => return Fault::Missing,
@@ -152,7 +160,7 @@ fn fault(error: &object_store::Error) -> Fault {
 }
 
 const CHECK_SERVER: &str = "check the server, AWS_ENDPOINT_URL and the network";
-/// It lets the largest object pass at 2 Mbit/s.
+/// Long enough for the largest object at 2 Mbit/s.
 const PUT_TIMEOUT: Duration = Duration::from_secs(300);
 const GET_TIMEOUT: Duration = Duration::from_secs(30);
 

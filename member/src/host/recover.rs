@@ -391,6 +391,7 @@ mod tests {
     fn every_group_is_forced_from_its_own_state() {
         let disk = survivor_with::<Raft>(&[FIRST_GROUP, GroupId(1), GroupId(2)]);
         let mark = SnapshotMark { position: Position::new(1, 20), ..SnapshotMark::default() };
+        disk.create_dir_all(layout::GROUPS).unwrap();
         let shared: Arc<dyn triune_storage::OrderedStore> =
             super::super::state_files::open_rows(&dyn_disk(&disk), &StoreList::default(), layout::SHARED_STATE)
                 .unwrap();

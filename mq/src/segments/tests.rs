@@ -61,6 +61,9 @@ fn remove_files(disk: &MemDisk) {
 /// Commits as a flush does, after writing the chunks to this file of a log, with other heads.
 fn commit_logged(store: &Store, disk: &MemDisk, path: &str, batch: StoreBatch) -> Result<(), StoreError> {
     let log = |chunk: &&Bytes| {
+        if disk.list("wal").ok()?.is_empty() {
+            disk.create_dir_all("wal").and_then(|()| disk.sync_dir("")).ok()?;
+        }
         let file = disk.open(path, OpenMode::Create).ok()?;
         let position = file.len().ok()?;
         file.write_vectored_at(position, &[&[0; CHUNK_HEAD_BYTES], chunk.get(CHUNK_HEAD_BYTES..)?]).ok()?;

@@ -156,6 +156,7 @@ impl Files {
             (chunk.get(CHUNK_HEAD_BYTES..).filter(|_| count.is_multiple_of(2))?, format!("wal/{:08}", count / 32));
         if disk.open(&path, OpenMode::Read).is_err() {
             disk.remove_dir_all("wal").unwrap();
+            disk.create_dir_all("wal").unwrap();
         }
         let file = disk.open(&path, OpenMode::Create).unwrap();
         let position = file.len().unwrap();

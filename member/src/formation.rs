@@ -22,37 +22,37 @@ use triune_storage::{Identity, ListedMember};
 
 /// A member's saved identity, as exchanged during formation.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct Announcement {
+pub(crate) struct Announcement {
     /// The sender's `--name`.
     #[prost(string, tag = "1")]
-    pub name: String,
+    pub(crate) name: String,
     /// The ID of the sender's data directory.
     #[prost(uint64, tag = "2")]
-    pub disk: u64,
+    pub(crate) disk: u64,
     /// Hash of the `--initial-cluster` it was started with, and of the backup it was restored from.
     #[prost(uint64, tag = "3")]
-    pub initial_cluster: u64,
+    pub(crate) initial_cluster: u64,
     /// L, if the sender has saved it. A formed member sends the current members instead.
     #[prost(message, repeated, tag = "4")]
-    pub listed: Vec<ListedMember>,
+    pub(crate) listed: Vec<ListedMember>,
     /// Whether the sender already belongs to a cluster.
     #[prost(bool, tag = "5")]
-    pub formed: bool,
-    /// Its cluster, if formed: the hash of the L it was formed from.
+    pub(crate) formed: bool,
+    /// The sender's cluster, if it has formed: the hash of the L that it was formed from.
     #[prost(uint64, tag = "6")]
-    pub cluster: u64,
+    pub(crate) cluster: u64,
     /// The sender's `--protocol`.
     #[prost(string, tag = "7")]
-    pub protocols: String,
+    pub(crate) protocols: String,
     /// The sender's `--groups`.
     #[prost(uint32, tag = "8")]
-    pub groups: u32,
+    pub(crate) groups: u32,
     /// The ids of the sender's stores. Empty if unknown.
     #[prost(uint32, repeated, tag = "9")]
-    pub stores: Vec<u32>,
+    pub(crate) stores: Vec<u32>,
     /// From a formed member: the peer addresses of the members that were added and have not started.
     #[prost(string, repeated, tag = "10")]
-    pub awaited: Vec<String>,
+    pub(crate) awaited: Vec<String>,
 }
 
 impl Announcement {
@@ -65,8 +65,7 @@ impl Announcement {
 /// Why formation cannot continue. The member exits, and the message tells the operator what to do.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-#[allow(missing_docs, reason = "each message shows what its fields mean")]
-pub enum FormationError {
+pub(crate) enum FormationError {
     /// Start all members with the same list.
     #[error(
         "member {peer} has a different --initial-cluster or different restored data; use the same list on all members, \
@@ -92,8 +91,7 @@ pub enum FormationError {
 
 /// What the host must do next.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "each variant describes its field")]
-pub enum Step {
+pub(crate) enum Step {
     /// Save this identity durably, then call [`Formation::saved`].
     Save(Identity),
     /// Formed: the member may start.
@@ -106,7 +104,7 @@ pub enum Step {
 
 /// The formation of one member.
 #[derive(Clone, Debug)]
-pub struct Formation {
+pub(crate) struct Formation {
     /// Invariant: durable.
     identity: Identity,
     /// Names of all members of the list, this one included.
@@ -124,7 +122,7 @@ impl Formation {
     ///
     /// # Panics
     /// If `names` does not include this member. The configuration rules that out.
-    pub fn new(identity: Identity, names: impl IntoIterator<Item = String>) -> Self {
+    pub(crate) fn new(identity: Identity, names: impl IntoIterator<Item = String>) -> Self {
         let names: Vec<String> = names.into_iter().collect();
         assert!(names.contains(&identity.name), "a member forms a cluster it is listed in");
         assert!(identity.disk != 0, "the disk ID is generated before formation");
@@ -132,7 +130,7 @@ impl Formation {
     }
 
     /// The message to send to the other members.
-    pub fn announcement(&self) -> Announcement {
+    pub(crate) fn announcement(&self) -> Announcement {
         announcement(&self.identity)
     }
 
@@ -140,7 +138,7 @@ impl Formation {
     ///
     /// # Errors
     /// If the two members cannot belong to one cluster.
-    pub fn receive(&mut self, remote: Announcement) -> Result<(), FormationError> {
+    pub(crate) fn receive(&mut self, remote: Announcement) -> Result<(), FormationError> {
         if remote.name == self.identity.name {
             if remote.disk == self.identity.disk {
                 return Ok(());
@@ -193,7 +191,7 @@ impl Formation {
     }
 
     /// Returns the next action. Call it again after each announcement or save.
-    pub fn step(&self) -> Step {
+    pub(crate) fn step(&self) -> Step {
         if self.identity.formed {
             return Step::Formed(self.identity.clone());
         }
@@ -221,7 +219,7 @@ impl Formation {
     }
 
     /// Notes that the identity of the last [`Step::Save`] is durable.
-    pub fn saved(&mut self, identity: Identity) {
+    pub(crate) fn saved(&mut self, identity: Identity) {
         assert_eq!(identity.disk, self.identity.disk, "a disk id never changes");
         if !self.identity.listed.is_empty() {
             assert_eq!(identity.listed, self.identity.listed, "a saved list never changes");
@@ -240,7 +238,7 @@ impl Formation {
 }
 
 /// Builds the announcement for a saved identity.
-pub fn announcement(identity: &Identity) -> Announcement {
+pub(crate) fn announcement(identity: &Identity) -> Announcement {
     Announcement {
         name: identity.name.clone(),
         disk: identity.disk,
@@ -287,15 +285,15 @@ fn stable_hash(parts: impl IntoIterator<Item = Vec<u8>>) -> u64 {
 
 /// A request that is sent to a peer address, outside any link of the cluster.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct RequestFrame {
+pub(crate) struct RequestFrame {
     /// `None` if the sender is a newer version with an unknown request.
     #[prost(oneof = "Request", tags = "1, 2, 3")]
-    pub request: Option<Request>,
+    pub(crate) request: Option<Request>,
 }
 
 /// What a member that is not yet part of the cluster can request.
 #[derive(Clone, PartialEq, Eq, prost::Oneof)]
-pub enum Request {
+pub(crate) enum Request {
     /// Exchanges announcements.
     #[prost(message, tag = "1")]
     Formation(Announcement),
@@ -309,46 +307,46 @@ pub enum Request {
 
 /// Sent by a member that lost its data.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct Replace {
+pub(crate) struct Replace {
     /// The sender's `--name`.
     #[prost(string, tag = "1")]
-    pub name: String,
+    pub(crate) name: String,
     /// The ID of the empty directory.
     #[prost(uint64, tag = "2")]
-    pub disk: u64,
+    pub(crate) disk: u64,
     /// The sender's `--peer-advertise`.
     #[prost(string, tag = "3")]
-    pub peer_addr: String,
+    pub(crate) peer_addr: String,
     /// The cluster ID from the announcement that the sender received.
     #[prost(uint64, tag = "4")]
-    pub cluster: u64,
+    pub(crate) cluster: u64,
 }
 
 /// Sent by a new member. It is matched to an added member by peer address, or else by name.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct Join {
+pub(crate) struct Join {
     /// The sender's `--name`.
     #[prost(string, tag = "1")]
-    pub name: String,
+    pub(crate) name: String,
     /// The ID of the sender's data directory.
     #[prost(uint64, tag = "2")]
-    pub disk: u64,
+    pub(crate) disk: u64,
     /// The sender's `--peer-advertise`.
     #[prost(string, tag = "3")]
-    pub peer_addr: String,
+    pub(crate) peer_addr: String,
 }
 
 /// The answer to a [`RequestFrame`].
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct ResponseFrame {
+pub(crate) struct ResponseFrame {
     /// `None` if the sender is a newer version with an unknown response.
     #[prost(oneof = "Response", tags = "1, 2, 3, 4")]
-    pub response: Option<Response>,
+    pub(crate) response: Option<Response>,
 }
 
 /// The result of a [`Request`].
 #[derive(Clone, PartialEq, Eq, prost::Oneof)]
-pub enum Response {
+pub(crate) enum Response {
     /// To [`Request::Formation`].
     #[prost(message, tag = "1")]
     Formation(Announcement),
@@ -365,13 +363,13 @@ pub enum Response {
 
 /// What an accepted member needs in order to connect.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct Members {
+pub(crate) struct Members {
     /// The current member table.
     #[prost(message, repeated, tag = "1")]
-    pub members: Vec<crate::system::MemberRecord>,
+    pub(crate) members: Vec<crate::system::MemberRecord>,
     /// The cluster ID, which a joining member does not know yet.
     #[prost(uint64, tag = "2")]
-    pub cluster: u64,
+    pub(crate) cluster: u64,
 }
 
 #[cfg(test)]

@@ -23,7 +23,6 @@ mod accounts;
 pub mod api;
 mod error;
 pub mod format;
-#[cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "`testing` exports it"))]
 mod formation;
 mod handle;
 pub mod host;

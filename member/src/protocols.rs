@@ -81,7 +81,7 @@ impl ProtocolKind {
 pub struct Protocols {
     /// The protocol of groups without an exception.
     rest: ProtocolKind,
-    /// Never contains `rest`, so that equal values have the same text.
+    /// The exceptions. None of them has the protocol `rest`, so that equal values have the same text.
     named: BTreeMap<GroupId, ProtocolKind>,
 }
 
@@ -108,7 +108,10 @@ impl From<ProtocolKind> for Protocols {
 impl fmt::Display for Protocols {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.rest.name())?;
-        self.named.iter().try_for_each(|(group, kind)| write!(f, ",{}={}", group.0, kind.name()))
+        for (group, kind) in &self.named {
+            write!(f, ",{}={}", group.0, kind.name())?;
+        }
+        Ok(())
     }
 }
 

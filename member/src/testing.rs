@@ -5,19 +5,18 @@
 
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
+use triune_storage::Identity;
 use triune_transport::{GroupId, NodeId};
 
 use crate::format::command::{Command, ControlOp, Envelope, Probe};
-pub use crate::format::shared::{GroupRows, commit as commit_shared};
+pub use crate::format::shared::GroupRows;
 pub use crate::format::transfer::{Incoming, Outgoing, ReceiveError, Received, StorePair};
-pub use crate::formation::{
-    Announcement, Formation, FormationError, Join, Members, Replace, Request, RequestFrame, Response, ResponseFrame,
-    Step, announcement,
-};
+use crate::formation::{Formation, Members, Request, RequestFrame, Response, ResponseFrame, announcement};
 use crate::ids::CommandId;
 use crate::list::StoreList;
 use crate::machine::forward::{self, Forward, Rejection};
 pub use crate::machine::{FirstGroup, Member, MemberConfig, MemberError, MemberLimits, OtherGroups, Part};
+use crate::system::MemberRecord;
 use crate::system::op::ConfigContext;
 
 /// Returns whether a frame of the forward channel decodes.
@@ -34,6 +33,30 @@ pub fn command(stores: &StoreList, mut head: Bytes, sections: Vec<Bytes>) -> boo
 /// Returns whether the context of a configuration entry decodes.
 pub fn config_context(context: Bytes) -> bool {
     ConfigContext::decode(context).is_ok()
+}
+
+/// Returns whether the request of a member that forms or joins a cluster decodes, and is accepted by another founder.
+pub fn bootstrap_request(frame: Bytes) -> bool {
+    let Ok(RequestFrame { request }) = RequestFrame::decode(frame) else { return false };
+    let Some(Request::Formation(remote)) = request else { return true };
+    let mut formation = Formation::new(Identity::blank("a", 1), ["a", "b"].map(String::from));
+    if formation.receive(remote).is_err() {
+        return false;
+    }
+    let _must_not_panic = formation.step();
+    true
+}
+
+/// Returns whether the response to a member that forms or joins a cluster decodes.
+pub fn bootstrap_response(frame: Bytes) -> bool {
+    ResponseFrame::decode(frame).is_ok()
+}
+
+/// Returns a request that [`bootstrap_request`] accepts, and a response that lists `member`.
+pub fn bootstrap_frames(member: MemberRecord) -> (Vec<u8>, Vec<u8>) {
+    let request = Some(Request::Formation(announcement(&Identity::blank("b", 2))));
+    let response = Some(Response::Members(Members { members: vec![member], cluster: 1 }));
+    (RequestFrame { request }.encode_to_vec(), ResponseFrame { response }.encode_to_vec())
 }
 
 /// Returns a valid envelope, to put in front of the operations of a command.

@@ -12,10 +12,10 @@ use triune_member::StoredState;
 use triune_member::format::mark::{MARK_TABLE, SESSION_TABLE};
 use triune_member::format::snapshot::{self, ReadError};
 use triune_member::system::MemberRecord;
-use triune_member::testing::{self, Formation, Members, Request, RequestFrame, Response, ResponseFrame};
+use triune_member::testing;
 use triune_mq::{Append, Batch, NewTopic, Queue, Record, Sequence};
 use triune_node::stores::list;
-use triune_storage::{Identity, Index, MemStore, OrderedStore as _, StoreBatch};
+use triune_storage::{Index, MemStore, OrderedStore as _, StoreBatch};
 use triune_transport::GroupId;
 
 use super::cap::Cap;
@@ -29,8 +29,8 @@ pub(super) fn message(input: &[u8]) -> bool {
         (0, body) => Cap::BINARY.check(len, || testing::forward(stores, body)),
         (1, body) => Cap::REPEATED.check(len, || testing::command(stores, body, Vec::new())),
         (2, body) => Cap::BINARY.check(len, || testing::config_context(body)),
-        (3, body) => Cap::REPEATED.check(len, || question(body)),
-        (4, body) => Cap::REPEATED.check(len, || ResponseFrame::decode(body).is_ok()),
+        (3, body) => Cap::REPEATED.check(len, || testing::bootstrap_request(body)),
+        (4, body) => Cap::REPEATED.check(len, || testing::bootstrap_response(body)),
         (6, body) => {
             let mut parts = split(&body).into_iter();
             let (head, sections) = (parts.next().unwrap_or_default(), parts.collect());
@@ -40,24 +40,16 @@ pub(super) fn message(input: &[u8]) -> bool {
     }
 }
 
-fn question(body: Bytes) -> bool {
-    let Ok(question) = RequestFrame::decode(body) else { return false };
-    let Some(Request::Formation(announcement)) = question.request else { return true };
-    let mut formation = Formation::new(Identity::blank("a", 1), ["a", "b"].map(String::from));
-    formation.receive(announcement).map(|()| formation.step()).is_ok()
-}
-
 pub(super) fn message_seeds() -> Vec<Vec<u8>> {
     let command = |op, body: &[u8]| with_selector(1, [testing::envelope(), field(op, body)].concat());
-    let request = Some(Request::Formation(testing::announcement(&Identity::blank("b", 2))));
-    let response = Some(Response::Members(Members { members: vec![record()], cluster: 1 }));
+    let (request, response) = testing::bootstrap_frames(record());
     let mut seeds = vec![
         with_selector(0, [&[1, 0, 1][..], &[0; 5], &testing::envelope(), &[3, 0, 0, 0, 0x82, 2], &[0; 5]].concat()), // An empty put.
         command(17, &field(1, record().encode_to_vec())),
         command(34, &txn()),
         with_selector(2, testing::forced_context(PAYLOAD)),
-        with_selector(3, RequestFrame { request }.encode_to_vec()),
-        with_selector(4, ResponseFrame { response }.encode_to_vec()),
+        with_selector(3, request),
+        with_selector(4, response),
         with_selector(4, field(2, field(1, "").repeat(1025))), // The largest repeated element.
     ];
     seeds.extend((0..16).filter_map(|kind| zero_filled(&[0, 1, 0, kind], message)));

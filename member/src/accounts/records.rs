@@ -41,10 +41,10 @@ pub struct Password {
     /// The bcrypt hash in the modular crypt format, or empty.
     #[prost(string, tag = "1")]
     pub bcrypt: String,
-    /// For SCRAM-SHA-256.
+    /// The verifier for SCRAM-SHA-256.
     #[prost(message, optional, tag = "2")]
     pub scram_sha256: Option<Scram>,
-    /// For SCRAM-SHA-512.
+    /// The verifier for SCRAM-SHA-512.
     #[prost(message, optional, tag = "3")]
     pub scram_sha512: Option<Scram>,
     /// A SCRAM-SHA-256 verifier of the password's SHA-256 digest, for clients that set a password by its digest.

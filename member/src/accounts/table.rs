@@ -306,7 +306,10 @@ impl Accounts {
     }
 
     fn grant(&mut self, added: Role) -> Result<Changes, Refusal> {
-        added.permissions.iter().try_for_each(|permission| Names::of(permission).map(drop))?;
+        for permission in &added.permissions {
+            // Only to validate it.
+            Names::of(permission)?;
+        }
         let mut role = self.role(&added.name).ok_or(AuthError::RoleNotFound)?.clone();
         for permission in added.permissions {
             role.permissions.retain(|old| !is_same_range(old, &permission));

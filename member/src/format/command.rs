@@ -29,7 +29,7 @@ pub(crate) struct Command {
     pub(crate) envelope: Envelope,
     /// The encoded operations.
     pub(crate) head: Bytes,
-    /// Their large values, which are never copied into the head.
+    /// The operations' large values, which are never copied into the head.
     pub(crate) sections: Vec<Bytes>,
 }
 

@@ -93,7 +93,7 @@ impl OrderedStore for GroupRows {
 ///
 /// # Errors
 /// If the file cannot be read or written. Nothing is committed then.
-pub fn commit(file: &dyn OrderedStore, batches: &[(GroupId, StoreBatch)]) -> Result<(), StoreError> {
+pub(crate) fn commit(file: &dyn OrderedStore, batches: &[(GroupId, StoreBatch)]) -> Result<(), StoreError> {
     let view = file.view()?;
     let mut ops = Vec::new();
     for (group, batch) in batches {

@@ -123,7 +123,7 @@ impl std::fmt::Debug for Stream {
 }
 
 impl Stream {
-    /// For the snapshot that [`write()`] makes of these `tables`.
+    /// Starts the snapshot that [`write()`] would make of these `tables`.
     pub const fn new(tables: BTreeSet<Table>) -> Self {
         Self { tables, recent: VecDeque::new(), restarts: BTreeMap::new() }
     }

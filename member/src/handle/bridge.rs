@@ -100,7 +100,7 @@ type CallResult = (Header, Result<Reply, Refusal>);
 /// The cluster as this member sees it. It is blank until the member runs.
 #[derive(Clone, Debug, Default)]
 pub struct Topology {
-    /// As in [`Header::cluster_id`].
+    /// A hash of the member list that the cluster was formed from.
     pub cluster_id: u64,
     /// This member's disk id.
     pub node: NodeId,

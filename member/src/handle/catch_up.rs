@@ -55,7 +55,9 @@ impl Bridge {
             while !self.has_caught_up(group).await {
                 sleep(RETRY_INTERVAL).await;
             }
-            behind.send_modify(|behind| _ = behind.remove(&group));
+            behind.send_modify(|behind| {
+                behind.remove(&group);
+            });
         };
         let placed = behind.borrow().clone();
         join_all(placed.into_iter().map(follow)).await;

@@ -65,7 +65,7 @@ struct Losses {
 }
 
 impl Responder {
-    /// Also returns the announcements that arrive before this member is formed.
+    /// Returns a responder, and the channel of the announcements that it receives before this member is formed.
     pub(super) fn new(identity: &Identity, bridge: Arc<Bridge>) -> (Arc<Self>, mpsc::Receiver<Announcement>) {
         let (received, announcements) = mpsc::channel(ANNOUNCEMENTS_MAX);
         let responder = Self {

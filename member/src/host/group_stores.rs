@@ -39,7 +39,9 @@ impl GroupStores {
         count: u32,
     ) -> Result<Self, StoreError> {
         let mut all = Self { file, by_group: BTreeMap::new() };
-        (1..count).try_for_each(|group| all.add(disk, stores, GroupId(group)))?;
+        for group in (1..count).map(GroupId) {
+            all.add(disk, stores, group)?;
+        }
         // A state file makes only the name of its own directory durable, not that of the directory above.
         disk.sync_dir("")?;
         Ok(all)

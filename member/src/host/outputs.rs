@@ -62,7 +62,9 @@ impl OutputSink<Output> for Outputs {
             Output::DeleteGroup(group) => self.jobs.push(Job::Delete(group)),
             Output::Placement(table) => self.bridge.update_topology(|topology| topology.placement = table),
             Output::Leader { group, leader } => {
-                self.bridge.update_topology(|topology| _ = topology.heard_leaders.insert(group, leader));
+                self.bridge.update_topology(|topology| {
+                    topology.heard_leaders.insert(group, leader);
+                });
             }
             Output::Hosting { group, is_hosted } => {
                 tracing::info!(%group, is_hosted, "this member's part in a data group has changed");
@@ -76,7 +78,9 @@ impl OutputSink<Output> for Outputs {
             }
             Output::Role { group, role, leader, epoch } if group != FIRST_GROUP => {
                 tracing::debug!(%group, ?role, leader = leader.map(tracing::field::display), epoch, "role changed");
-                self.bridge.update_topology(|topology| _ = topology.other_leaders.insert(group, leader));
+                self.bridge.update_topology(|topology| {
+                    topology.other_leaders.insert(group, leader);
+                });
             }
             Output::Role { group, role, leader, epoch } => {
                 tracing::info!(%group, ?role, leader = leader.map(tracing::field::display), epoch, "role changed");

@@ -20,7 +20,10 @@ impl Host {
         let bridge = Arc::clone(self.bridge());
         let (stop, stopped) = watch::channel(false);
         let (ready, is_ready) = watch::channel(false);
-        let task = tokio::spawn(async move { self.run(&network, stopped, move |_| _ = ready.send(true)).await });
+        let on_ready = move |_| {
+            let _nobody_waits = ready.send(true);
+        };
+        let task = tokio::spawn(async move { self.run(&network, stopped, on_ready).await });
         Running { bridge, stop, is_ready, task }
     }
 

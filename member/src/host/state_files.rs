@@ -119,8 +119,12 @@ impl StateFiles {
     pub(super) fn commit(&self, flush: &Flush, in_log: &mut FindInLog<'_>) -> Result<(), StoreError> {
         match flush.file {
             StoreFile::First => {
-                let commit_rows =
-                    |rows: Vec<_>| rows.into_iter().try_for_each(|(_, rows)| self.first_rows.commit(rows));
+                let commit_rows = |batches: Vec<_>| {
+                    for (_, rows) in batches {
+                        self.first_rows.commit(rows)?;
+                    }
+                    Ok(())
+                };
                 commit_together(&flush.batches, in_log, |_| &*self.first, commit_rows)
             }
             StoreFile::Shared => self.shared().commit(&flush.batches, in_log),

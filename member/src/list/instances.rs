@@ -1,7 +1,7 @@
 //! The stores of one group, as the group calls them.
 //!
 //! A call with a message, such as `apply` or `read`, goes to the store that the message names. Any other goes to all
-//! stores in the order of their ids. The methods have the names of those in `Engine` and `LeaderState`, which document them.
+//! stores in the order of their ids. `Engine` and `LeaderState` document the methods under the same names.
 
 use std::any::Any;
 use std::collections::BTreeSet;
@@ -137,7 +137,10 @@ impl Stores {
     }
 
     pub(crate) fn turn(&mut self, outbox: &mut Outbox) -> Result<(), StoreError> {
-        self.all_mut().try_for_each(|store| store.turn(outbox))
+        for store in self.all_mut() {
+            store.turn(outbox)?;
+        }
+        Ok(())
     }
 
     pub(crate) fn awaits_input(&self) -> bool {
@@ -165,7 +168,9 @@ impl Stores {
     }
 
     pub(crate) fn check_invariants(&self) {
-        self.all().for_each(Instance::check_invariants);
+        for store in self.all() {
+            store.check_invariants();
+        }
     }
 
     pub(crate) fn report(&self, status: &mut Status) {

@@ -132,12 +132,17 @@ impl StoreList {
 
     /// Lets each store validate and complete its operation. See `Engine::admit`.
     pub(crate) fn admit(&self, ops: &mut Ops, rng: &mut Rng) -> Result<(), Refusal> {
-        let mut admit = |op: &mut Op| self.kind(op.store())?.admit(op, rng);
-        match ops {
-            Ops::One(op) => admit(op),
-            Ops::All(ops) if !ops.is_empty() && are_of_distinct_stores(ops) => ops.iter_mut().try_for_each(admit),
-            Ops::All(_) => Err(Refusal::Invalid("a commit takes one operation each of one or more stores".into())),
+        let ops = match ops {
+            Ops::One(op) => std::slice::from_mut(op),
+            Ops::All(ops) => ops,
+        };
+        if ops.is_empty() || !are_of_distinct_stores(ops) {
+            return Err(Refusal::Invalid("a commit takes one operation each of one or more stores".into()));
         }
+        for op in ops {
+            self.kind(op.store())?.admit(op, rng)?;
+        }
+        Ok(())
     }
 
     pub(crate) fn admit_query(&self, query: &Query, corrupt: bool) -> Result<(), Refusal> {

@@ -474,7 +474,9 @@ fn route_frame(turn: &mut Turn<'_>, state: &mut State, link: (NodeId, LinkSessio
                 turn.push_replica(group, ToReplica::Propose { from: Some(from), commands });
             }
         }
-        Forward::Version(version) => _ = state.stop_unless_understood(version),
+        Forward::Version(version) => {
+            state.stop_unless_understood(version);
+        }
         Forward::Rejected(commands) => turn.push_lane(group, ToLane::Rejected(commands)),
         Forward::Question { req, question } => turn.push_lane(group, ToLane::Question { from, req, question }),
         Forward::Response { req, response } => turn.push_lane(group, ToLane::Response { req, response }),

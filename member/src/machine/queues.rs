@@ -151,7 +151,7 @@ pub(super) enum ToClock {
     Logged { group: GroupId, time: Time, is_end: bool },
 }
 
-/// For the order machine, about one group. `from` is `None` for this member's own commands.
+/// A message for the order machine, about one group. `from` is `None` for this member's own commands.
 #[derive(Debug)]
 pub(super) enum ToReplica {
     /// The replica's writes up to this one are durable.
@@ -242,7 +242,7 @@ pub(super) enum ToState {
     Drain,
 }
 
-/// For the state machine, about one group.
+/// A message for the state machine, about one group.
 #[derive(Debug)]
 pub(super) enum ToGroup {
     /// The role of the local replica has changed.
@@ -325,7 +325,7 @@ pub(super) enum Fact {
     Published(Bytes),
 }
 
-/// For the edge machine, about one group.
+/// A message for the edge machine, about one group.
 #[derive(Debug)]
 pub(super) enum ToLane {
     Role(RoleState),

@@ -380,14 +380,14 @@ pub enum Notice {
     ClusterVersion(ClusterVersion),
     /// This member was made a cluster of its own, so its groups may lack different entries. Equal on all members.
     ForcedRecovery {
-        /// As in [`Origin`].
+        /// The log time of the entry that records the recovery.
         stamp_ms: u64,
     },
     /// A data group was recovered by force, so it may have lost any of its entries. In group 0, and equal on all members.
     GroupRecovered {
         /// The data group.
         group: GroupId,
-        /// As in [`Origin`].
+        /// The log time of the entry that records the recovery.
         stamp_ms: u64,
     },
 }

@@ -55,7 +55,7 @@ pub enum Query {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum MembershipReply {
-    /// For operations without a result.
+    /// The operation is applied, and has no result.
     Done,
     /// All members, by ordinal.
     MemberList(Vec<MemberRecord>),

@@ -205,7 +205,7 @@ pub(crate) enum Intent {
 /// One member of the list a cluster was formed from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FormedMember {
-    /// As listed in `--initial-cluster`.
+    /// The member's name in `--initial-cluster`.
     pub name: String,
     /// The disk ID that the member had at formation.
     pub disk: NodeId,

@@ -327,7 +327,9 @@ impl Lane {
         let Pending { waiter, deadline, .. } = self.window.take(seq)?;
         match waiter {
             Waiter::Call(id) => return Some(WaitingCall { id, deadline }),
-            Waiter::Duty(duty) => _ = self.duties.remove(&duty),
+            Waiter::Duty(duty) => {
+                self.duties.remove(&duty);
+            }
             Waiter::Nobody => {}
         }
         None

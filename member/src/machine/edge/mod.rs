@@ -155,7 +155,9 @@ impl Edge {
                 }
             }
             ToEdge::Lane(group, message) => self.step_lane(turn, group, message),
-            ToEdge::Cancel(id) => _ = self.cancelled.insert(Ticket::Call(id)),
+            ToEdge::Cancel(id) => {
+                self.cancelled.insert(Ticket::Call(id));
+            }
             ToEdge::Progress(progress) => {
                 // The state machine rebuilds the member table whenever any system table changes, also the placement.
                 let is_rebuilt = !Arc::ptr_eq(&progress.members, &self.state.members);
@@ -249,7 +251,11 @@ impl Edge {
             ToLane::Answered { id, header, result } => lane.on_answer(turn, id, header, result),
             ToLane::Deferred(id) => lane.on_deferred(turn, id),
             ToLane::Reading(id) => lane.on_reading(turn, id),
-            ToLane::Rejected(commands) => commands.into_iter().for_each(|(id, why)| lane.on_rejected(turn, id, why)),
+            ToLane::Rejected(commands) => {
+                for (id, why) in commands {
+                    lane.on_rejected(turn, id, why);
+                }
+            }
             ToLane::Resend(resend) => lane.on_resend(&resend),
             ToLane::Role(role) => lane.on_role(turn, role),
             ToLane::Session(session) => lane.on_session(turn, session),
@@ -315,9 +321,10 @@ impl Edge {
 
     /// Runs the tick, if it is due.
     fn on_timeout(&mut self, turn: &mut Turn<'_>) {
-        if self.tick_at.take_if(|at| *at <= turn.now).is_none() {
+        if self.tick_at.is_none_or(|at| turn.now < at) {
             return;
         }
+        self.tick_at = None;
         self.each_busy_lane(|lane| lane.tick(turn));
         let is_late = |wait: &AdminWait| matches!(wait, AdminWait::Move { deadline, .. } if *deadline <= turn.now);
         let late: Vec<_> = self.admin.iter().filter(|(_, wait)| is_late(wait)).map(|(id, _)| *id).collect();

@@ -100,6 +100,7 @@ impl Edge {
             return;
         }
 
+        // `waiting` gets the steps that the other groups are not ready for, as far as the local replicas show.
         let is_placed = self.state.placement.is_used();
         let seems_done =
             |step: &Step| if is_placed { !self.awaits_drain(step) } else { step.is_done_in(self.state.others.iter()) };
@@ -128,12 +129,12 @@ impl Edge {
         step.context.removes && member.flat_map(MemberRecord::peers).any(|(disk, _)| self.state.placement.names(disk))
     }
 
-    /// Drops the steps that the other groups have not confirmed. `is_all` tells whether no further step waits for them.
-    fn keep_confirmed(&mut self, turn: &mut Turn<'_>, steps: &mut Vec<Step>, is_all: bool) {
+    /// Drops the steps that the other groups have not confirmed. `none_waits` says that no further step waits for them.
+    fn keep_confirmed(&mut self, turn: &mut Turn<'_>, steps: &mut Vec<Step>, none_waits: bool) {
         let changes_voters = steps.iter().any(Step::changes_voters);
         let is_polled = if changes_voters { self.poll() } else { false };
         let awaits_poll = changes_voters && !is_polled;
-        if is_all && !awaits_poll {
+        if none_waits && !awaits_poll {
             self.steps.behind_since = None;
         } else {
             // This member may be cut off from a group, so let another member take over.
@@ -170,6 +171,7 @@ impl Edge {
         for intent in blocked {
             refused_since.entry(intent).or_insert(now);
         }
+
         let given_up = |(member, intent): (u64, Intent), since: Nanos| {
             let patience = if intent == Intent::Promote { PROMOTE_PATIENCE } else { self.config.election_max };
             (now >= since.after(patience)).then_some(MemberChange { member, intent: intent.into() })
@@ -204,6 +206,7 @@ impl Edge {
         let is_current = |poll: &ConfigPoll| {
             Arc::ptr_eq(&poll.members, &self.state.members) && Arc::ptr_eq(&poll.config, &self.state.config)
         };
+        // The answers of the first pass are kept for the second. Any other new pass starts from nothing.
         let (is_second, found) = match &mut self.steps.poll {
             Some(poll) if !is_current(poll) => (false, Vec::new()),
             Some(poll) if !poll.open.is_empty() => return false,

@@ -31,7 +31,7 @@ pub(super) struct Pending {
     pub(super) sent_at: Nanos,
     /// The number of copies sent.
     pub(super) tries: u32,
-    /// The last copy was rejected, or held back. Another is due at the next tick.
+    /// The last copy was rejected, or awaits its client's confirmation. Another is due at the next tick.
     pub(super) rejected: bool,
     /// The client is known to wait, so one copy may go to the leader of this epoch.
     pub(super) wanted_in: Option<Epoch>,

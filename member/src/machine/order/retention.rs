@@ -24,7 +24,7 @@ pub(super) struct Retention {
 struct History {
     /// How far the group's state is durable now, and how far it was at each earlier step.
     durable: [Index; CATCH_UP_STEPS],
-    /// For this many more steps, a follower counts as catching up.
+    /// The number of further steps for which a follower counts as catching up.
     catch_up_steps: usize,
 }
 
@@ -69,9 +69,9 @@ impl Retention {
 
 /// The age at which entries are released.
 const STEPS: usize = 8;
-/// The same while a follower catches up.
+/// The age at which entries are released while a follower catches up.
 const CATCH_UP_STEPS: usize = 4 * STEPS;
-/// For a replica that bounds only the number of its entries.
+/// The log's size limit if the replicas bound only the number of their entries.
 const KEEP_BYTES_DEFAULT: u64 = 512 << 20;
 
 #[cfg(test)]

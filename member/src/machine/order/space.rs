@@ -112,9 +112,10 @@ impl Space {
 impl Order {
     /// Runs after a change, and then regularly while any member is short of space.
     pub(super) fn review_space(&mut self, turn: &mut Turn<'_>) {
-        if self.space.review_at.take_if(|at| *at <= turn.now).is_none() {
+        if self.space.review_at.is_none_or(|at| turn.now < at) {
             return;
         }
+        self.space.review_at = None;
         self.space.peers.retain(|_, (_, until)| *until > turn.now);
         let own = self.own_level(turn.now);
         let room = Room { own, quorum: self.slots.get(&FIRST_GROUP).map_or(own, |slot| self.quorum_level(slot, own)) };

@@ -6,8 +6,8 @@
 //! - **Spread.** A leader hands over to the first fit member of its row. Without rows, a member that leads two more groups
 //!   than another hands some over. Group 0 counts, but is not moved. At shutdown a member hands over all.
 //! - **Outdated tables.** Before group 0 removes a disk, its leader writes its applied index into every other group's log,
-//! as `table_index_min`. A leader that has applied less of group 0 does not change the configuration, so an outdated member table cannot make
-//!   that disk a voter again.
+//! as `table_index_min`. A leader that has applied less of group 0 does not change the configuration, so an outdated
+//!   member table cannot make that disk a voter again.
 //!
 //! A *review* compares each group that this member leads with its goal, and requests the next step. It runs only after a
 //! change and while work remains, so an idle cluster has no timer here.
@@ -176,9 +176,10 @@ impl Order {
 
     /// Runs a review, if one is due.
     pub(crate) fn review_placement(&mut self, turn: &mut Turn<'_>) {
-        if self.placement.review_at.take_if(|at| *at <= turn.now).is_none() {
+        if self.placement.review_at.is_none_or(|at| turn.now < at) {
             return;
         }
+        self.placement.review_at = None;
         let led: Vec<_> = self.other_slots().filter(|(_, slot)| slot.role.leads()).map(|(group, _)| *group).collect();
         let mut unfinished = self.placement.draining && !led.is_empty();
         for group in &led {

@@ -19,7 +19,10 @@ impl Group {
     /// Answers `reads` if `index` is applied. Otherwise they wait for it, as far as there is room.
     pub(super) fn on_reads(&mut self, turn: &mut Turn<'_>, index: Index, mut reads: Vec<Read>) -> Result<(), Fatal> {
         if index <= self.mark.position.index {
-            return reads.into_iter().try_for_each(|read| self.read(turn, read));
+            for read in reads {
+                self.read(turn, read)?;
+            }
+            return Ok(());
         }
         let room = self.local.waiting_max.saturating_sub(self.reads.values().map(Vec::len).sum());
         for read in reads.split_off(room.min(reads.len())) {
@@ -32,7 +35,9 @@ impl Group {
 
     pub(super) fn answer_ready_reads(&mut self, turn: &mut Turn<'_>) -> Result<(), Fatal> {
         while let Some(first) = self.reads.first_entry().filter(|first| *first.key() <= self.mark.position.index) {
-            first.remove().into_iter().try_for_each(|read| self.read(turn, read))?;
+            for read in first.remove() {
+                self.read(turn, read)?;
+            }
         }
         Ok(())
     }
@@ -108,7 +113,9 @@ impl Group {
         match read.kind {
             ReadKind::Query(query, _) => match self.stores.read(&mut self.outbox, ticket, query) {
                 Ok(Some(reply)) => self.answer(turn, ticket, Ok(reply)),
-                Ok(None) => _ = self.deferred.insert(ticket),
+                Ok(None) => {
+                    self.deferred.insert(ticket);
+                }
                 Err(Failure::Refused(refusal)) => self.answer(turn, ticket, Err(refusal)),
                 Err(Failure::Store(error)) => return Err(Fatal::of_store(&error, self.id)),
             },

@@ -51,7 +51,7 @@ struct GroupsRow {
 /// | `pace` | [`Pace`]; absent: the default |
 /// | `place/` group u32 be | the group's [`Row`] of the placement table |
 /// | `ordinal` | the greatest ordinal ever given, u32 be |
-/// | `gone/` log index u64 be | `GoneRow` of the member whose removal took effect there, the last [`GONE_MAX`] |
+/// | `gone/` log index u64 be | `GoneRow` of the member whose removal took effect there, the last 256 |
 ///
 /// Everything here changes by applied entries alone, and is equal on every member at equal index.
 #[derive(Clone, Debug, Default)]

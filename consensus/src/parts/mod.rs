@@ -8,7 +8,7 @@
 //! | `log`, `configs` | the epochs of all entries, the recent entries, and the configurations among them |
 //! | `io` | what a step must make durable, and which write covers which index |
 //! | `progress` | what a leader knows of a peer's log, and flow control towards that peer |
-//! | `answer` | append responses and their effect on `progress` |
+//! | `append_outcome` | append responses and their effect on `progress` |
 //! | `uncommitted` | the limit on bytes that are proposed and not yet committed |
 //! | `apply` | passing committed entries to the state machine |
 //! | `reads` | linearizable reads: heartbeat rounds and leases |
@@ -27,7 +27,7 @@
 //! Labels such as G7, R9, P5 and Z4 name the invariants that the module `invariants` checks in simulations.
 
 #[cfg(any(feature = "raft", feature = "paxos"))]
-mod answer;
+mod append_outcome;
 mod apply;
 mod bugs;
 mod configs;
@@ -52,7 +52,7 @@ mod uncommitted;
 mod wire;
 
 #[cfg(any(feature = "raft", feature = "paxos"))]
-pub use answer::{AppendOutcome, PeerDetail};
+pub use append_outcome::{AppendOutcome, PeerDetail};
 pub(crate) use apply::{Applying, Fetched};
 pub(crate) use bugs::has_bug;
 pub(crate) use configs::{ConfigStack, release};

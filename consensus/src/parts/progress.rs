@@ -1,7 +1,7 @@
 //! What a leader knows of one peer's log, and how much it may have in flight to that peer (Raft thesis 3.5, 10.2.1).
 //!
 //! A leader has one [`Progress`] per peer, as in etcd's Raft library. [`Progress::send_appends`] sends the entries, and
-//! `answer` handles the responses.
+//! `append_outcome` handles the responses.
 //!
 //! ```text
 //!             rejected, stalled, new link

@@ -4,10 +4,10 @@
 //! |--|--|--|
 //! | `election` | leader election | 3.4, 3.6.1, 6.2, 9.6 |
 //! | `replication` | log replication and commitment | 3.5, 3.6.2, 10.2.1 |
-//! | `read` | which reads are linearizable | 6.4 |
+//! | `reads` | which reads are linearizable | 6.4 |
 //! | `membership` | configuration changes | 4 |
 //! | `snapshot` | how a replica far behind catches up | 5 |
-//! | `handover` | how a candidate with an older log pulls the newer one | - |
+//! | `pull` | how a candidate with an older log pulls the newer one | - |
 //! | `repair` | how a damaged log is repaired | - |
 //! | `transfer` | leadership transfer | 3.10 |
 //! | `force` | a new cluster of one when the majority is lost | - |
@@ -33,10 +33,10 @@ mod election;
 #[cfg(feature = "check")]
 mod fingerprint;
 mod force;
-mod handover;
 mod hard_state;
 mod membership;
-mod read;
+mod pull;
+mod reads;
 mod repair;
 mod replication;
 mod sleep;
@@ -57,10 +57,10 @@ pub(crate) use self::check::{hard_state_of, repair_target_of};
 #[cfg(feature = "check")]
 pub(crate) use self::fingerprint::hash_hard_state;
 pub use self::force::force_sole_voter;
-use self::handover::{Suffix, SuffixFetch};
 use self::hard_state::HardState;
 #[cfg(feature = "check")]
 pub(crate) use self::hard_state::PROTOCOL_TAG;
+use self::pull::{Suffix, SuffixFetch};
 pub use self::status::RaftDetail;
 pub use self::wire::RaftMsg;
 pub use crate::parts::{AppendOutcome, PeerDetail};

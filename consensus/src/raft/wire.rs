@@ -9,7 +9,7 @@
 //! | `Append` | log | figure 2 | carries the leader's match index, to detect a disk that lost data |
 //! | `Heartbeat` | heartbeat | thesis 6.4 | separate from `Append`, so that it does not wait behind entries |
 //! | `ReadIndex` | heartbeat | thesis 6.4 | |
-//! | `Suffix`, `SuffixAsk` | log | none (`handover`, `repair`) | |
+//! | `Suffix`, `SuffixAsk` | log | none (`pull`, `repair`) | |
 //! | `Offer`, `Chunk` | bulk | figure 5.3 | the receiver chooses the offset |
 //!
 //! All protocols share the field encodings in `parts::wire`.

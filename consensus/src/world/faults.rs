@@ -5,7 +5,7 @@
 use triune_sim::Fault;
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use super::{Event, Member, World, talk};
+use super::{Event, Member, World, trace};
 use crate::heartbeat::HeartbeatBatcher;
 use crate::invariants::{Image, Model, Subject};
 use crate::{Config, Configuration, Index};
@@ -18,7 +18,7 @@ impl<S: Subject> World<S> {
     pub(super) fn on_fault(&mut self, fault: Fault) {
         self.trace.event(self.now, NodeId(0), "fault", &fault);
         if let Some(trace_sink) = &mut self.trace_sink {
-            trace_sink(talk::fault(self.now, &fault));
+            trace_sink(trace::fault(self.now, &fault));
         }
 
         let mut deliveries = Vec::new();

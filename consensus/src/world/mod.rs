@@ -16,7 +16,7 @@
 //! | `sleep` | node heartbeats for sleeping groups |
 //! | `settle` | the end of a run: progress without faults |
 //! | `lab` | recovery time under partial partitions |
-//! | `talk` | a readable trace |
+//! | `trace` | a readable trace |
 //!
 //! 1. A run is a function of its seed and its [`Plan`]: equal ones give equal traces, on any machine.
 //! 2. Links behave like the transport: frames of one session and channel arrive once and in order, and a loss ends the
@@ -32,7 +32,7 @@ mod settle;
 mod setup;
 mod sleep;
 mod step;
-mod talk;
+mod trace;
 
 use std::collections::BTreeMap;
 
@@ -47,7 +47,7 @@ pub use lab::{Outage, Shape, outage};
 pub use node::{Node, Notification, Output};
 pub use registers::{KEYS, Registers, put, value_of};
 use setup::Setup;
-pub use talk::TraceEvent;
+pub use trace::TraceEvent;
 
 use crate::heartbeat::HeartbeatBatcher;
 use crate::invariants::{Cluster, Image, Observer, Subject};

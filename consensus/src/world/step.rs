@@ -8,7 +8,7 @@ use triune_sim::Refused;
 use triune_sim::checker::register::{RegisterOp, RegisterRet, Seen};
 use triune_transport::{Nanos, NodeId};
 
-use super::{Call, Event, Frame, Notification, World, talk, value_of};
+use super::{Call, Event, Frame, Notification, World, trace, value_of};
 use crate::invariants::{Cluster, Model, Subject};
 use crate::{
     AdminError, AdminId, AdminOp, Entry, Input, IoSeq, ProposalId, ProposeOutcome, Role, SnapshotMark, Wake, Wire,
@@ -25,7 +25,7 @@ impl<S: Subject> World<S> {
         let kind = kind_of(&input);
         let woken_by = woken_by(&input);
         if let Some(trace_sink) = &mut self.trace_sink {
-            trace_sink(talk::taken(self.now, id, kind, &input));
+            trace_sink(trace::taken(self.now, id, kind, &input));
         }
 
         let before = member.node.up().state();
@@ -35,7 +35,7 @@ impl<S: Subject> World<S> {
         let after = replica.state();
         self.trace.event(self.now, id, kind, &(after.epoch, after.last, after.commit, after.applied));
         if let Some(trace_sink) = &mut self.trace_sink {
-            for event in talk::trace_outputs(self.now, id, &out) {
+            for event in trace::trace_outputs(self.now, id, &out) {
                 trace_sink(event);
             }
         }

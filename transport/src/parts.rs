@@ -50,7 +50,8 @@ impl FrameParts {
     }
 
     /// Passes the same slices as [`Self::slices`] to `take`, which may keep them.
-    pub fn split(self, mut take: impl FnMut(Bytes)) {
+    #[cfg(feature = "tcp")]
+    pub(crate) fn split(self, mut take: impl FnMut(Bytes)) {
         let Self { mut own, shared } = self;
         let mut taken = 0;
         for (at, payload) in shared {

@@ -62,8 +62,8 @@ use self::outbound::{LaneControl, LaneTask, Peer, Stop, set_tcp_timeouts};
 use self::queue::LaneQueue;
 use self::stats::Counters;
 use crate::{
-    Channel, ClusterId, Event, Exchange, ExchangeError, FrameParts, Lane, NodeId, PeerStatus, SendError, Transport,
-    TransportStats,
+    Channel, ClusterId, Event, EventSink, Exchange, ExchangeError, FrameParts, Lane, NodeId, PeerStatus, SendError,
+    Transport, TransportStats,
 };
 
 pub(crate) mod carrier;
@@ -80,7 +80,7 @@ mod socket;
 mod stats;
 mod stream;
 
-pub use self::config::{ConfigError, EventSink, TcpConfig};
+pub use self::config::{ConfigError, TcpConfig};
 pub use self::dial::{DialError, exchange};
 pub use self::hello::{HELLO_PAYLOAD_BYTES_MAX, HELLO_TEXT_BYTES_MAX, Hello, HelloError, Refusal};
 pub use self::network::TcpNetwork;

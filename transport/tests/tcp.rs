@@ -16,9 +16,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
 use triune_transport::tcp::codec::{HELLO_HEADER_BYTES, HelloHeader, HelloKind, Open, encode_header};
 use triune_transport::tcp::{
-    BindError, DialError, EventSink, Hello, HelloError, Refusal, Security, TcpConfig, TcpTransport, exchange,
+    BindError, DialError, Hello, HelloError, Refusal, Security, TcpConfig, TcpTransport, exchange,
 };
-use triune_transport::{Channel, ClusterId, Event, Lane, LinkSession, NodeId, SendError, Transport};
+use triune_transport::{Channel, ClusterId, Event, EventSink, Lane, LinkSession, NodeId, SendError, Transport};
 
 const LOCAL: NodeId = NodeId(1);
 const PEER: NodeId = NodeId(2);

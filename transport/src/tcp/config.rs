@@ -8,8 +8,7 @@ use bytes::Bytes;
 
 use super::Security;
 use super::hello::Hello;
-pub use crate::EventSink;
-use crate::{ClusterId, NodeId};
+use crate::{ClusterId, EventSink, NodeId};
 
 /// Identity, limits and timings. Start from [`TcpConfig::new`].
 #[derive(Clone)]

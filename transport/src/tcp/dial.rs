@@ -56,7 +56,7 @@ pub enum DialError {
 
 impl DialError {
     /// A short, stable label for metrics and for detecting repeated failures.
-    pub const fn label(&self) -> &'static str {
+    pub(super) const fn label(&self) -> &'static str {
         match self {
             Self::Resolve(_) => "resolve",
             Self::Connect(_) => "connect",

@@ -94,7 +94,7 @@ impl Refusal {
     ];
 
     /// A short, stable label for metrics.
-    pub const fn label(self) -> &'static str {
+    pub(super) const fn label(self) -> &'static str {
         match self {
             Self::WrongCluster => "wrong_cluster",
             Self::WrongNode => "wrong_node",
@@ -216,7 +216,13 @@ impl Hello {
     ///
     /// # Errors
     /// The [`Refusal`] to send back.
-    pub fn judge(&self, open: Open, local: NodeId, cluster: ClusterId, require_cluster: bool) -> Result<(), Refusal> {
+    pub(super) fn judge(
+        &self,
+        open: Open,
+        local: NodeId,
+        cluster: ClusterId,
+        require_cluster: bool,
+    ) -> Result<(), Refusal> {
         let formed = self.cluster != ClusterId(0) && cluster != ClusterId(0);
         if formed && self.cluster != cluster {
             return Err(Refusal::WrongCluster);

@@ -10,8 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::Notify;
 
-use super::config::EventSink;
-use crate::Event;
+use crate::{Event, EventSink};
 
 pub(super) struct Inbox {
     state: Mutex<State>,

@@ -119,11 +119,6 @@ impl<M> Gate<M> {
         let queues = self.queues.iter().map(|(_, queue)| queue).filter(|queue| !queue.is_empty());
         queues.map(|queue| queue.iter().map(|(after, effect)| (*after, effect)))
     }
-
-    /// How many effects wait.
-    pub const fn waiting(&self) -> usize {
-        self.waiting
-    }
 }
 
 /// The queue of an effect and the write that it waits for. `None` for effects that never wait.
@@ -156,7 +151,7 @@ mod tests {
         let beat = send(2, Channel::Heartbeat, 7, 0);
         let released = admit(&mut gate, vec![send(2, Channel::Vote, 1, 1), beat.clone()]);
         assert_eq!(released, vec![beat]);
-        assert_eq!(gate.waiting(), 1);
+        assert_eq!(gate.waiting, 1);
     }
 
     #[test]
@@ -166,7 +161,7 @@ mod tests {
         let mut released = Vec::new();
         gate.persisted(IoSeq(1), &mut released);
         assert_eq!(released, vec![send(2, Channel::Log, 1, 1), send(2, Channel::Log, 2, 0)]);
-        assert_eq!(gate.waiting(), 0);
+        assert_eq!(gate.waiting, 0);
     }
 
     #[test]
@@ -176,6 +171,6 @@ mod tests {
         let mut released = Vec::new();
         gate.persisted(IoSeq(2), &mut released);
         assert_eq!(released.len(), 2);
-        assert_eq!(gate.waiting(), 1);
+        assert_eq!(gate.waiting, 1);
     }
 }

@@ -21,7 +21,7 @@ pub struct Ledger {
 
 impl Ledger {
     /// The leader of `epoch`, if it had one.
-    pub fn leader_of(&self, epoch: Epoch) -> Option<NodeId> {
+    pub(super) fn leader_of(&self, epoch: Epoch) -> Option<NodeId> {
         self.leaders.get(&epoch).copied()
     }
 

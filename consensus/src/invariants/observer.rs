@@ -55,11 +55,6 @@ impl<S: Subject> Observer<S> {
         Self::default()
     }
 
-    /// The history recorded so far.
-    pub const fn ledger(&self) -> &Ledger {
-        &self.ledger
-    }
-
     /// The highest index that any replica applied.
     pub fn applied_max(&self) -> Index {
         Index(self.ledger.applied.len() as u64)
@@ -161,7 +156,7 @@ impl<S: Subject> Observer<S> {
                 let epoch = replica.epoch_at(index).expect("a leader knows what it commits");
                 let position = Position { epoch, index };
                 let has_stored =
-                    |peer: NodeId| cluster.image(peer).is_some_and(|image| answers_for::<S>(image, position));
+                    |peer: NodeId| cluster.image(peer).is_some_and(|image| has_or_repairs::<S>(image, position));
                 let config = replica.configuration().1;
                 let enough = replica.commits(index, has_stored);
                 assert!(enough, "G5: {position:?} committed without a durable quorum of {config:?}");
@@ -230,7 +225,8 @@ impl<S: Subject> Observer<S> {
         let Some((Index::ZERO, config)) = config else { return };
         for (index, (epoch, _)) in (1..).zip(&self.ledger.committed) {
             let position = Position { epoch: *epoch, index: Index(index) };
-            let has_stored = |peer: NodeId| cluster.image(peer).is_some_and(|image| answers_for::<S>(image, position));
+            let has_stored =
+                |peer: NodeId| cluster.image(peer).is_some_and(|image| has_or_repairs::<S>(image, position));
             assert!(
                 config.is_commit_quorum(has_stored),
                 "G3: {position:?} is committed and not on the disks of a quorum any more"
@@ -282,7 +278,7 @@ fn epoch_before<S: Subject>(replica: &S, entry: &Entry, batch: &StreamBatch) -> 
 }
 
 /// Whether this disk contains a committed position, or records that it must repair it.
-pub(super) fn answers_for<S: Subject>(image: &Image, position: Position) -> bool {
+pub(super) fn has_or_repairs<S: Subject>(image: &Image, position: Position) -> bool {
     image.contains(position) || image.state.as_ref().is_some_and(|state| S::repairing(state) >= position.index)
 }
 

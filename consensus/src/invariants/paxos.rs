@@ -19,7 +19,7 @@ use bytes::Bytes;
 use triune_storage::{Entry, Epoch, Index, IoSeq, Position, StreamBatch};
 use triune_transport::NodeId;
 
-use super::{Claim, Cluster, Image, Ledger, PaxosModel, State, Subject, Watch, observer::answers_for};
+use super::{Claim, Cluster, Image, Ledger, PaxosModel, State, Subject, Watch, observer::has_or_repairs};
 use crate::paxos::{AcceptOutcome, Paxos, PaxosMsg, PaxosState, config_of, hard_state_of, repair_target_of};
 use crate::{Configuration, EntryKind, Protocol, Role, StateHash};
 
@@ -150,7 +150,7 @@ impl Watch<Paxos> for PaxosWatch {
             let Some(image) = cluster.image(peer.node).filter(|_| peer.matched > Index::ZERO) else { continue };
             let durable = image.state.as_ref().map_or(Epoch::ZERO, Paxos::durable_epoch);
             let stored = replica.epoch_at(peer.matched).map(|epoch| Position { epoch, index: peer.matched });
-            let kept = durable > ballot || stored.is_none_or(|stored| answers_for::<Paxos>(image, stored));
+            let kept = durable > ballot || stored.is_none_or(|stored| has_or_repairs::<Paxos>(image, stored));
             assert!(kept, "P5: {node} believes that {} holds {stored:?}, its disk does not", peer.node);
         }
     }

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use triune_storage::{Epoch, Index, IoSeq, Position, StreamBatch};
 use triune_transport::NodeId;
 
-use super::{Claim, Cluster, Image, Ledger, RaftModel, State, Subject, Watch, observer::answers_for};
+use super::{Claim, Cluster, Image, Ledger, RaftModel, State, Subject, Watch, observer::has_or_repairs};
 use crate::raft::{AppendOutcome, Raft, RaftMsg, RaftState, hard_state_of, repair_target_of};
 use crate::{Configuration, Protocol, Role, StateHash};
 
@@ -146,7 +146,7 @@ impl Watch<Raft> for RaftWatch {
             let Some(image) = cluster.image(peer.node).filter(|_| peer.matched > Index::ZERO) else { continue };
             let durable = image.state.as_ref().map_or(Epoch::ZERO, Raft::durable_epoch);
             let stored = replica.epoch_at(peer.matched).map(|epoch| Position { epoch, index: peer.matched });
-            let kept = durable > term || stored.is_none_or(|stored| answers_for::<Raft>(image, stored));
+            let kept = durable > term || stored.is_none_or(|stored| has_or_repairs::<Raft>(image, stored));
             assert!(kept, "R9: {node} believes that {} holds {stored:?}, its disk does not", peer.node);
         }
     }

@@ -20,7 +20,7 @@ use triune_storage::{Epoch, Index, IoSeq, Position, StreamBatch};
 use triune_transport::NodeId;
 
 use super::zab_model::Model;
-use super::{Claim, Cluster, Image, Ledger, State, Subject, Watch, observer::answers_for};
+use super::{Claim, Cluster, Image, Ledger, State, Subject, Watch, observer::has_or_repairs};
 use crate::zab::{SyncId, Zab, ZabMsg, ZabState, hard_state_of, repair_target_of};
 use crate::{Config, Configuration, Entry, Protocol, Role, StateHash};
 
@@ -228,7 +228,7 @@ impl Watch<Zab> for ZabWatch {
             let Some((accepted, _, current)) = image.state.as_ref().and_then(hard_state_of) else { continue };
             assert!(current >= epoch, "Z4: {node} believes that {} took its history, its disk did not", peer.node);
             let stored = replica.epoch_at(peer.matched).map(|epoch| Position { epoch, index: peer.matched });
-            let kept = accepted > epoch || stored.is_none_or(|stored| answers_for::<Zab>(image, stored));
+            let kept = accepted > epoch || stored.is_none_or(|stored| has_or_repairs::<Zab>(image, stored));
             assert!(kept, "Z10: {node} believes that {} holds {stored:?}, its disk does not", peer.node);
         }
     }

@@ -82,11 +82,6 @@ impl<'a> StateHash<'a> {
         self.number(name);
     }
 
-    /// Adds a replica as of its last step.
-    pub fn replica(&mut self, replica: &impl Hashed) {
-        self.replica_at(replica, Nanos::ZERO);
-    }
-
     /// Adds a replica as of time `now`.
     pub fn replica_at(&mut self, replica: &impl Hashed, now: Nanos) {
         self.now = now;

@@ -160,7 +160,7 @@ impl Log {
     }
 
     /// The greatest index after which at least `bytes` were appended, to within [`MARK_BYTES`]. 0 if there is none.
-    pub(crate) fn behind(&self, bytes: u64) -> Index {
+    pub(crate) fn index_bytes_back(&self, bytes: u64) -> Index {
         let far_enough = self.marks.partition_point(|(_, appended)| self.appended - appended >= bytes);
         let newest = far_enough.checked_sub(1).and_then(|at| self.marks.get(at));
         newest.map_or(Index::ZERO, |(index, _)| *index)
@@ -260,7 +260,7 @@ impl Log {
     }
 
     /// Counts the leading `entries` that this log already contains.
-    pub(crate) fn known(&self, entries: &[Entry]) -> usize {
+    pub(crate) fn known_count(&self, entries: &[Entry]) -> usize {
         entries.iter().position(|entry| !self.matches(entry.position)).unwrap_or(entries.len())
     }
 
@@ -278,7 +278,7 @@ impl Log {
         let entries_max = cfg.keep_entries.max(RETAINED_ENTRIES_MIN).saturating_mul(8);
         let mut oldest = self.base.index.max(Index(upto.0.saturating_sub(entries_max)));
         if cfg.keep_bytes > 0 {
-            oldest = oldest.max(self.behind(cfg.keep_bytes.saturating_mul(4)));
+            oldest = oldest.max(self.index_bytes_back(cfg.keep_bytes.saturating_mul(4)));
         }
         // An index below `oldest` is given up, so that one slow peer cannot fill the disk.
         let target = retained.filter(|index| *index >= oldest).fold(self.beyond_keep(cfg, upto), Index::min);
@@ -301,7 +301,7 @@ impl Log {
     /// The newest index ≤ `upto` that lies outside `keep_entries` or `keep_bytes`.
     fn beyond_keep(&self, cfg: &Config, upto: Index) -> Index {
         let beyond = Index(upto.0.saturating_sub(cfg.keep_entries));
-        if cfg.keep_bytes == 0 { beyond } else { beyond.max(self.behind(cfg.keep_bytes).min(upto)) }
+        if cfg.keep_bytes == 0 { beyond } else { beyond.max(self.index_bytes_back(cfg.keep_bytes).min(upto)) }
     }
 
     #[cfg(feature = "check")]
@@ -436,15 +436,18 @@ mod tests {
         let mut log = log(&[]);
         (1..=10).for_each(|index| log.append(heavy(index)));
         log.evict(Index(10), 0);
-        assert_eq!((log.behind(0), log.behind(3 << 20), log.behind(100 << 20)), (Index(10), Index(7), Index::ZERO));
+        assert_eq!(
+            (log.index_bytes_back(0), log.index_bytes_back(3 << 20), log.index_bytes_back(100 << 20)),
+            (Index(10), Index(7), Index::ZERO)
+        );
         log.truncate_from(Index(9));
         log.append(entry(2, 9));
-        assert!(log.behind(3 << 20) <= Index(7), "what was cut may weigh, what is there must");
+        assert!(log.index_bytes_back(3 << 20) <= Index(7), "what was cut may weigh, what is there must");
         log.release(Index(6));
         assert_eq!(log.marks.front().map(|(at, _)| *at), Some(Index(6)), "what is released weighs nothing more");
         log.check_invariants();
         let recovered = Log::recover(Position::ZERO, vec![Run { epoch: Epoch(1), first: Index(1), last: Index(9) }]);
-        assert_eq!(recovered.expect("whole").behind(0), Index::ZERO, "earlier entries are not counted");
+        assert_eq!(recovered.expect("whole").index_bytes_back(0), Index::ZERO, "earlier entries are not counted");
     }
 
     #[test]

@@ -8,9 +8,9 @@ use triune_transport::NodeId;
 
 use crate::{AdminError, ConfigChange, Configuration, Quorums};
 
-/// Returns the configuration after `change`. It is joint if a single step is unsafe ([`Configuration::settled`]), and
-/// the protocol decides when to leave it. `caught_up` and `alive` are the leader's view of each member.
-pub(crate) fn changed(
+/// Returns the configuration after `change`. It is joint if a single step is unsafe ([`Configuration::transition_to`]),
+/// and the protocol decides when to leave it. `caught_up` and `alive` are the leader's view of each member.
+pub(crate) fn config_after(
     config: &Configuration,
     change: &ConfigChange,
     caught_up: impl Fn(NodeId) -> bool,
@@ -57,7 +57,7 @@ pub(crate) fn changed(
         ConfigChange::Quorums(system) => next.quorums = Quorums::of((**system).clone()),
     }
 
-    let next = config.settled(next)?;
+    let next = config.transition_to(next)?;
     let changes_quorums = match change {
         ConfigChange::Remove(node) => config.voters.contains(node),
         ConfigChange::Quorums(_) => true,

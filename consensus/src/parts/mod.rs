@@ -65,7 +65,7 @@ pub(crate) use hard_state::StateFormat;
 pub use hash::{Hashed, StateHash};
 pub(crate) use io::{Batch, Fetches, Io};
 pub(crate) use log::{Log, cost};
-pub(crate) use membership::changed;
+pub(crate) use membership::config_after;
 pub(crate) use progress::{Progress, Sending, State};
 pub(crate) use reads::{ReadMsg, ReadRole, Reads, Rounds, ServesReads, lease_until};
 pub(crate) use recovery::{recover_applied, recover_configs, recover_log};

@@ -45,9 +45,9 @@ pub(crate) struct Sending {
     pub(crate) kept: Option<u64>,
     /// The offset of the next chunk to send.
     pub(crate) sent: u64,
-    /// The last chunk was short, so the next one waits for its reply.
+    /// Whether the last chunk was short, so that the next one waits for its reply.
     pub(crate) ends_section: bool,
-    /// The chunk being read from our disk.
+    /// The pending disk read of the next chunk.
     pub(crate) reading: Option<FetchId>,
     /// When the peer last made progress. The offer is repeated after a timeout.
     pub(crate) moved_at: Nanos,
@@ -321,7 +321,7 @@ impl Progress {
     }
 
     /// The matched index, if the peer is keeping up.
-    pub(crate) fn in_step(&self) -> Option<Index> {
+    pub(crate) fn matched_if_replicating(&self) -> Option<Index> {
         (self.state == State::Replicate).then_some(self.matched)
     }
 

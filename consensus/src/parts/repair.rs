@@ -101,7 +101,7 @@ impl Repair {
 
     /// Returns the repair for a log that ends at `last`, from newly `lost` entries or an unfinished repair `marked` in
     /// the hard state.
-    pub(crate) fn found(lost: Option<(Index, Index)>, marked: Index, last: Index) -> Option<Self> {
+    pub(crate) fn from_recovery(lost: Option<(Index, Index)>, marked: Index, last: Index) -> Option<Self> {
         let upto = lost.map_or(marked, |(_, upto)| upto.max(marked));
         (upto > last).then(|| Self::new(upto, lost.map(|(first, _)| first)))
     }
@@ -126,7 +126,7 @@ impl Repair {
     /// Returns whether to send a request to the leader now, and if so records it. A request is repeated after
     /// `timeout`.
     #[cfg(any(feature = "raft", feature = "paxos"))]
-    pub(crate) fn ask(&mut self, now: Nanos, timeout: Nanos) -> bool {
+    pub(crate) fn try_begin_request(&mut self, now: Nanos, timeout: Nanos) -> bool {
         let due = self.asked_at.is_none_or(|at| now.since(at) >= timeout);
         if due {
             self.asked_at = Some(now);
@@ -136,7 +136,7 @@ impl Repair {
 
     /// Allows the next request, after a response or a leader change.
     #[cfg(any(feature = "raft", feature = "paxos"))]
-    pub(crate) const fn answered(&mut self) {
+    pub(crate) const fn allow_next_request(&mut self) {
         self.asked_at = None;
     }
 
@@ -174,8 +174,8 @@ mod tests {
         };
         let (base, runs, lost) = expected;
         let lost = lost.map(|(first, last)| (Index(first), Index(last)));
-        let found = intact(&from);
-        assert_eq!((found.base.index, &found.runs[..], found.lost), (Index(base), runs, lost));
+        let from_recovery = intact(&from);
+        assert_eq!((from_recovery.base.index, &from_recovery.runs[..], from_recovery.lost), (Index(base), runs, lost));
     }
 
     #[test]

@@ -325,7 +325,7 @@ impl Receiver {
     }
 
     /// Answers a repeated offer of the current snapshot. Returns whether it was one.
-    pub(crate) fn answer<M: SnapshotMsg>(
+    pub(crate) fn answer_repeated_offer<M: SnapshotMsg>(
         &self,
         send_context: &SendContext<'_>,
         from: NodeId,

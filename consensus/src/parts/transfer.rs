@@ -93,7 +93,7 @@ impl Transfer {
     }
 
     /// Reports the result once a leader is known or this replica stops.
-    pub(crate) fn settle<M>(&mut self, leader: Option<NodeId>, out: &mut Effects<M>) {
+    pub(crate) fn finish<M>(&mut self, leader: Option<NodeId>, out: &mut Effects<M>) {
         if let Some(Request { id, target, .. }) = self.0.take() {
             let outcome = if leader == Some(target) { Ok(()) } else { Err(AdminError::Unknown) };
             out.push(Effect::Admin { id, outcome });

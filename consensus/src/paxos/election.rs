@@ -114,20 +114,20 @@ impl Connectivity {
     }
 
     /// Restarts the priority delay, because there is a leader or a candidate that will retry.
-    pub(super) const fn wait_again(&mut self) {
+    pub(super) const fn restart_priority_delay(&mut self) {
         self.vacant_since = None;
     }
 
-    pub(super) fn knows(&self, node: NodeId) -> bool {
+    pub(super) fn knows_config(&self, node: NodeId) -> bool {
         self.knows.contains(&node)
     }
 
-    pub(super) fn note_knows(&mut self, node: NodeId) {
+    pub(super) fn note_knows_config(&mut self, node: NodeId) {
         self.knows.insert(node);
     }
 
     /// Forgets which peers know the configuration, because a new one has begun.
-    pub(super) fn forget_knows(&mut self) {
+    pub(super) fn forget_who_knows_config(&mut self) {
         self.knows.clear();
     }
 
@@ -185,7 +185,7 @@ impl Paxos {
     }
 
     /// Whether a recent message from a leader prevents voting for another.
-    pub(super) fn is_led(&self) -> bool {
+    pub(super) fn hears_leader(&self) -> bool {
         self.role == Role::Leader
             || self.now < self.no_promise_before
             || self.leader_heard.is_some_and(|(_, at)| self.now.since(at) < self.cfg.election_min)
@@ -211,7 +211,7 @@ impl Paxos {
 
     pub(super) fn on_beat_request(&self, from: NodeId, round: RoundId, out: &mut Effects<PaxosMsg>) {
         let ballot = self.connectivity.ballot;
-        let led = self.is_led();
+        let led = self.hears_leader();
         let connected = self.connectivity.connected && self.may_campaign();
         let msg = PaxosMsg::BeatReply { round, ballot, connected, led };
         self.send(from, Channel::Heartbeat, msg, IoSeq::NONE, out);
@@ -247,7 +247,7 @@ impl Paxos {
 
     fn log_disconnected(&self) {
         // A learner is never quorum-connected. That matters only while it has no leader.
-        if !tracing::enabled!(tracing::Level::DEBUG) || (self.role == Role::Follower && self.is_led()) {
+        if !tracing::enabled!(tracing::Level::DEBUG) || (self.role == Role::Follower && self.hears_leader()) {
             return;
         }
         let silent = explain::voters(self.config(), |node| node != self.cfg.node && !self.hears(node));
@@ -266,10 +266,10 @@ impl Paxos {
 
     /// Steps down, or forgets a silent leader, after losing the quorum.
     pub(super) fn lose_quorum(&mut self, out: &mut Effects<PaxosMsg>) {
-        self.connectivity.wait_again();
+        self.connectivity.restart_priority_delay();
         if self.role != Role::Follower {
             self.become_follower(self.promised, None, out);
-        } else if !self.is_led() {
+        } else if !self.hears_leader() {
             self.leader = None;
         }
     }
@@ -280,8 +280,8 @@ impl Paxos {
         let me = self.cfg.node;
         let now = self.now;
         let timeout = self.cfg.election_min;
-        if self.is_led() {
-            self.connectivity.wait_again();
+        if self.hears_leader() {
+            self.connectivity.restart_priority_delay();
             return;
         }
 
@@ -294,7 +294,7 @@ impl Paxos {
                 reason = "other voters heard from a leader, or restarted, within the election timeout",
                 "not campaigning"
             );
-            self.connectivity.wait_again();
+            self.connectivity.restart_priority_delay();
             return;
         }
 

@@ -146,7 +146,7 @@ impl Paxos {
             entry.kind != EntryKind::Config as u8
                 || ConfigEntry::decode(entry.head.clone()).is_ok_and(|e| !e.config.voters.is_empty())
         };
-        let new = self.log.known(&entries);
+        let new = self.log.known_count(&entries);
         let Some(first) = entries.get(new).map(|entry| entry.position.index) else {
             return true;
         };
@@ -276,7 +276,7 @@ impl Paxos {
         let upto = upto.min(self.apply.applied()).min(self.io.durable_last());
         let peers = self.lead.iter().flat_map(|lead| lead.peers.values());
         let heard = peers.filter(|peer| self.now.since(peer.heard_at) < self.cfg.election_max);
-        let target = self.log.squeeze_target(&self.cfg, upto, heard.filter_map(Progress::in_step));
+        let target = self.log.squeeze_target(&self.cfg, upto, heard.filter_map(Progress::matched_if_replicating));
         release(&mut self.log, &mut self.configs, target, out);
     }
 

@@ -54,18 +54,18 @@ impl SnapshotHandover {
 impl Paxos {
     /// The position of the last decided stop-sign, or the log's base if it was released. Everything up to it is
     /// decided.
-    pub(super) fn stopped(&self) -> Position {
+    pub(super) fn last_stop_sign(&self) -> Position {
         let index = self.configs.at(self.decided).0;
         self.log.position_at(index).unwrap_or(self.log.base())
     }
 
     /// Handles a peer's stop-sign position. Returns whether it is ahead of what is decided here.
-    pub(super) fn learn_stopped(&mut self, from: NodeId, stopped: Position, out: &mut Effects<PaxosMsg>) -> bool {
+    pub(super) fn learn_stop_sign(&mut self, from: NodeId, stopped: Position, out: &mut Effects<PaxosMsg>) -> bool {
         if stopped.index <= self.decided || self.receiver.is_installing() || self.amnesia {
             return false;
         }
         // A peer that is ahead needs no announcement. Each further one would make a removed replica fetch a snapshot.
-        self.connectivity.note_knows(from);
+        self.connectivity.note_knows_config(from);
         if self.role != Role::Follower {
             tracing::debug!(peer = %from, ?stopped, "stepping down: a peer knows a newer configuration");
             self.become_follower(self.promised, None, out);
@@ -82,8 +82,8 @@ impl Paxos {
     /// round.
     pub(super) fn announce_stop_sign(&self, out: &mut Effects<PaxosMsg>) {
         let config = self.config();
-        let knows = |node: NodeId| self.connectivity.knows(node);
-        if config.voters.contains(&self.cfg.node) || self.is_led() || config.is_election_quorum(knows) {
+        let knows = |node: NodeId| self.connectivity.knows_config(node);
+        if config.voters.contains(&self.cfg.node) || self.hears_leader() || config.is_election_quorum(knows) {
             return;
         }
         for &node in config.voters.iter().filter(|node| !knows(**node)) {
@@ -92,10 +92,10 @@ impl Paxos {
     }
 
     /// Records that a peer knows the configuration, and acknowledges a non-voter's announcement.
-    pub(super) fn note_stopped(&mut self, from: NodeId, stopped: Position, out: &mut Effects<PaxosMsg>) {
-        let own = self.stopped().index;
+    pub(super) fn note_peer_stop_sign(&mut self, from: NodeId, stopped: Position, out: &mut Effects<PaxosMsg>) {
+        let own = self.last_stop_sign().index;
         if stopped.index >= own {
-            self.connectivity.note_knows(from);
+            self.connectivity.note_knows_config(from);
         }
         let config = self.config();
         if config.voters.contains(&self.cfg.node) && !config.voters.contains(&from) && stopped.index <= own {

@@ -145,7 +145,7 @@ impl Paxos {
         if let Some((id, _)) = self.change.take_if(|(_, at)| is_replaced(*at)) {
             out.push(Effect::Admin { id, outcome: Err(AdminError::Unknown) });
         }
-        self.transfer.settle(self.leader, out);
+        self.transfer.finish(self.leader, out);
         self.reads.requeue();
         self.broadcast_heartbeat(out);
         self.advance_decided(out);
@@ -153,19 +153,19 @@ impl Paxos {
     }
 
     /// Whether the adopted log is decided, so that this leader knows all decisions.
-    pub(super) fn is_ready(&self) -> bool {
+    pub(super) fn knows_all_decisions(&self) -> bool {
         self.lead.as_ref().is_some_and(|lead| self.decided >= lead.synced)
     }
 
     /// Whether the log contains an undecided stop-sign.
-    pub(super) fn is_stopping(&self) -> bool {
+    pub(super) fn has_undecided_stop_sign(&self) -> bool {
         self.configs.latest().0 > self.decided && !has_bug!(self.cfg, ProposeBehindStopSign)
     }
 
     pub(super) fn on_propose(&mut self, mut proposals: Vec<Proposal>, out: &mut Effects<PaxosMsg>) {
         let is_renewing = self.prepare.as_ref().is_some_and(|prepare| prepare.campaign == Campaign::Renewal);
         // New proposals also queue behind pending ones, to keep their order.
-        let must_wait = self.role == Role::Leader && (self.is_stopping() || !self.pending.is_empty());
+        let must_wait = self.role == Role::Leader && (self.has_undecided_stop_sign() || !self.pending.is_empty());
         if self.role == Role::Leader && self.transfer.is_under_way() {
             refuse(&mut proposals, &ProposeError::Transferring, out);
         } else if is_renewing || must_wait {
@@ -194,7 +194,7 @@ impl Paxos {
 
     /// Proposes the pending proposals, unless a stop-sign is undecided.
     pub(super) fn propose_pending(&mut self, out: &mut Effects<PaxosMsg>) {
-        if self.role == Role::Leader && !self.is_stopping() && !self.pending.is_empty() {
+        if self.role == Role::Leader && !self.has_undecided_stop_sign() && !self.pending.is_empty() {
             let mut proposals = out.spare_proposals();
             self.pending.take(&mut proposals);
             self.propose(&mut proposals, out);
@@ -236,7 +236,7 @@ impl Paxos {
                 let append = |peer: &mut Progress, prev, entries| self.accept_msg(peer, synced, prev, entries, false);
                 peer.send_appends(node, &send_context, &self.log, &mut fetches, append, out);
             } else {
-                self.sync_empty(node, peer, synced, out);
+                self.send_empty_sync(node, peer, synced, out);
             }
             self.send_decide(node, peer, synced, out);
             snapshots.drive(&send_context, node, peer, base, &mut fetches, out);
@@ -246,7 +246,7 @@ impl Paxos {
     }
 
     /// Sends an empty `AcceptSync`, because an up-to-date peer must still accept the ballot.
-    fn sync_empty(&self, node: NodeId, peer: &mut Progress, synced: Index, out: &mut Effects<PaxosMsg>) {
+    fn send_empty_sync(&self, node: NodeId, peer: &mut Progress, synced: Index, out: &mut Effects<PaxosMsg>) {
         if peer.state == State::Probe
             && peer.may_send(&self.cfg)
             && let Some(prev) = self.log.position_at(peer.next.prev())

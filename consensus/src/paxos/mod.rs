@@ -198,7 +198,7 @@ impl Protocol for Paxos {
             state.promised = ceiling(state.promised);
         }
 
-        let repair = Repair::found(lost, state.repair, log.last().index);
+        let repair = Repair::from_recovery(lost, state.repair, log.last().index);
         if let Some((first, last)) = lost {
             // If every quorum needs this replica, no peer may know its last decision or a configuration that began
             // there.
@@ -400,7 +400,7 @@ impl Paxos {
         self.batch = Batch::default();
         self.become_follower(self.promised, None, out);
         self.leader = None;
-        self.transfer.settle(None, out);
+        self.transfer.finish(None, out);
         self.reads.abandon(out);
         self.report_role(out);
     }
@@ -479,7 +479,7 @@ impl Paxos {
 
         if leader.is_some() && self.leader != leader {
             self.leader = leader;
-            self.transfer.settle(leader, out);
+            self.transfer.finish(leader, out);
             self.reroute_reads(out);
         }
     }

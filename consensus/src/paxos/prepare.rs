@@ -289,11 +289,11 @@ impl Paxos {
         stopped: Position,
         out: &mut Effects<PaxosMsg>,
     ) {
-        if self.learn_stopped(from, stopped, out) {
+        if self.learn_stop_sign(from, stopped, out) {
             return;
         }
 
-        self.note_stopped(from, stopped, out);
+        self.note_peer_stop_sign(from, stopped, out);
         let source = self.prepare.as_ref().and_then(|prepare| prepare.source);
         if promised == self.promised && source.is_some_and(|(node, _)| node == from) {
             self.drop_source(from, out);
@@ -342,7 +342,7 @@ impl Paxos {
         }
         if ballot < self.promised {
             log_refusal("this replica already promised a higher ballot");
-            self.connectivity.wait_again();
+            self.connectivity.restart_priority_delay();
             self.refuse_ballot(from, out);
             return;
         }
@@ -364,7 +364,7 @@ impl Paxos {
         let renews = self.role == Role::Follower && self.leader_heard.is_some_and(|(leader, _)| leader == from);
         // A leader can give up only its own lease. Its request may arrive after a later leader was elected.
         let lifted = transfer.is_some_and(|requester| self.promised <= requester);
-        if ballot > self.promised && self.is_led() && !lifted && !renews {
+        if ballot > self.promised && self.hears_leader() && !lifted && !renews {
             log_refusal(explain::LEADER_ACTIVE);
             return;
         }
@@ -389,7 +389,7 @@ impl Paxos {
     pub(super) fn refuse_ballot(&self, to: NodeId, out: &mut Effects<PaxosMsg>) {
         let promised = self.promised;
         let led = self.leader.is_some();
-        let stopped = self.stopped();
+        let stopped = self.last_stop_sign();
         let msg = PaxosMsg::NotAccepted { promised, led, stopped };
         self.send(to, Channel::Vote, msg, self.after_hard_state(), out);
     }

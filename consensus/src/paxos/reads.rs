@@ -29,7 +29,7 @@ impl ServesReads for Paxos {
 
     fn read_role(&self) -> ReadRole {
         match (self.role, self.leader) {
-            (Role::Leader, _) if self.is_ready() => {
+            (Role::Leader, _) if self.knows_all_decisions() => {
                 ReadRole::Leader { commit: self.decided, at_once: self.may_read_at_once() }
             }
             (Role::Follower, Some(leader)) => ReadRole::Follower(leader),
@@ -69,7 +69,7 @@ impl Paxos {
     fn may_read_at_once(&self) -> bool {
         let alone = self.config().is_read_quorum(|node| node == self.cfg.node);
         let leased = self.cfg.read == ReadMode::Lease && self.lease_end().is_some_and(|until| self.now < until);
-        self.is_ready() && (alone || leased)
+        self.knows_all_decisions() && (alone || leased)
     }
 
     /// The end of this leader's lease, by its own clock. No quorum can promise another ballot before then.

@@ -48,7 +48,7 @@ impl Paxos {
         let Some(repair) = &mut self.repair else {
             return;
         };
-        let is_due = repair.ask(self.now, timeout);
+        let is_due = repair.try_begin_request(self.now, timeout);
         if is_due {
             self.ask_leader_after(self.log.last(), out);
         }
@@ -82,7 +82,7 @@ impl Paxos {
         if !self.batch.entries.is_empty()
             && let Some(repair) = &mut self.repair
         {
-            repair.answered();
+            repair.allow_next_request();
         }
         self.drive_repair(out);
     }

@@ -69,7 +69,7 @@ impl Paxos {
         if ballot > Epoch::ZERO {
             return self.hear_leader(from, ballot, Index::ZERO, out);
         }
-        !self.is_led() && !self.amnesia
+        !self.hears_leader() && !self.amnesia
     }
 
     /// Accepts or declines a snapshot, and remembers its sender.
@@ -95,7 +95,7 @@ impl Paxos {
 
         let send_context =
             SendContext { cfg: &self.cfg, now: self.now, epoch: ballot, after: self.io.after_hard_state(&self.batch) };
-        let is_repeated = self.receiver.answer(&send_context, from, &meta, out);
+        let is_repeated = self.receiver.answer_repeated_offer(&send_context, from, &meta, out);
         if !is_repeated {
             self.receiver.accept(&send_context, from, meta, out);
         }
@@ -185,7 +185,7 @@ impl Paxos {
         self.io.reset(position.index);
         tracing::debug!(index = ?mark.config_index, config = ?mark.config, "configuration restored from a snapshot");
         if mark.config_index > self.configuration().0 {
-            self.connectivity.forget_knows();
+            self.connectivity.forget_who_knows_config();
         }
 
         self.configs = ConfigStack::new(mark.config_index, mark.config.clone());

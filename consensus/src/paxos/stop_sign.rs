@@ -26,7 +26,7 @@ use triune_storage::{Entry, Index, Position};
 use triune_transport::{Channel, NodeId};
 
 use super::{Paxos, ballot, wire::PaxosMsg};
-use crate::parts::{Progress, changed, has_bug};
+use crate::parts::{Progress, config_after, has_bug};
 use crate::{AdminError, AdminId, ConfigChange, ConfigEntry, Configuration, Effect, Effects, EntryKind, Role};
 
 impl Paxos {
@@ -85,7 +85,7 @@ impl Paxos {
         let Some(lead) = self.lead.as_ref() else {
             return Err(AdminError::NotLeader { leader: self.leader });
         };
-        if !self.is_ready() {
+        if !self.knows_all_decisions() {
             return Err(AdminError::NotReady);
         }
         if self.configs.latest().0 > self.decided || self.change.is_some() || self.transfer.is_under_way() {
@@ -95,7 +95,7 @@ impl Paxos {
         let caught_up = |node| peer(node).is_some_and(|peer| peer.is_caught_up(self.decided, self.now, &self.cfg));
         let alive = |node| node == self.cfg.node || peer(node).is_some_and(|peer| peer.is_alive(self.now, &self.cfg));
         // The stop-sign separates the two configurations, so no joint step is needed.
-        let next = changed(self.config(), change, caught_up, alive)?.left();
+        let next = config_after(self.config(), change, caught_up, alive)?.left();
         next.refuse_witnesses()?;
         Ok(next)
     }
@@ -130,7 +130,7 @@ impl Paxos {
             _ => {}
         }
         self.accept_ground_ballot();
-        self.connectivity.forget_knows();
+        self.connectivity.forget_who_knows_config();
         if self.role != Role::Leader {
             return;
         }

@@ -174,7 +174,7 @@ impl Configuration {
     ///
     /// # Errors
     /// If `next` is invalid or changes a member's witness status.
-    pub fn settled(&self, mut next: Self) -> Result<Self, QuorumError> {
+    pub fn transition_to(&self, mut next: Self) -> Result<Self, QuorumError> {
         debug_assert!(!self.is_joint(), "a joint configuration is left before the next change");
         let mut system = next.quorums.incoming().clone();
         // Settings of unknown nodes stay, so that `validate` reports them.

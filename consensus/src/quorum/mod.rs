@@ -30,7 +30,7 @@
 //! 2. A superset of a quorum is a quorum.
 //! 3. A single-step change preserves invariant 1 across both configurations. It is used only between plain majorities
 //!    that differ by one voter, or if counting is unchanged. All other changes use joint consensus
-//!    ([`Configuration::settled`]).
+//!    ([`Configuration::transition_to`]).
 //! 4. A member never changes between witness and full replica. An entry's payload is withheld exactly if the preceding
 //!    configuration lists the replica as a witness. A witness's id is never reused for a full replica, because its disk
 //!    lacks payloads.

@@ -131,7 +131,7 @@ proptest! {
         let from = from.left();
         prop_assume!(from.validate().is_ok());
         let next = Configuration { outgoing: BTreeSet::new(), ..to };
-        let Ok(next) = from.settled(next) else { return Ok(()) };
+        let Ok(next) = from.transition_to(next) else { return Ok(()) };
         let mut steps = vec![from.clone(), next.clone()];
         if next.is_joint() {
             steps.push(next.left());
@@ -252,14 +252,14 @@ fn witnesses_alone_commit_nothing() {
 #[test]
 fn only_majorities_change_in_single_steps() {
     let four = Configuration { voters: nodes(1..=4), ..five(QuorumSystem::default()) };
-    assert!(!five(QuorumSystem::default()).settled(four.clone()).unwrap().is_joint());
+    assert!(!five(QuorumSystem::default()).transition_to(four.clone()).unwrap().is_joint());
     let flexible = five(sized(4, 2));
-    let settled = flexible.settled(Configuration { voters: four.voters, ..flexible.clone() }).unwrap();
-    assert_eq!((settled.outgoing.len(), settled.quorums.outgoing()), (5, &sized(4, 2)));
-    let counted = five(QuorumSystem::default()).settled(flexible.clone()).unwrap();
+    let transition_to = flexible.transition_to(Configuration { voters: four.voters, ..flexible.clone() }).unwrap();
+    assert_eq!((transition_to.outgoing.len(), transition_to.quorums.outgoing()), (5, &sized(4, 2)));
+    let counted = five(QuorumSystem::default()).transition_to(flexible.clone()).unwrap();
     assert_eq!((&counted.outgoing, counted.left()), (&counted.voters, flexible.clone()));
     let learner = Configuration { learners: nodes([9]), ..flexible.clone() };
-    assert!(!flexible.settled(learner).unwrap().is_joint(), "a learner changes no quorum");
+    assert!(!flexible.transition_to(learner).unwrap().is_joint(), "a learner changes no quorum");
 }
 
 #[test]
@@ -271,7 +271,7 @@ fn a_removed_voter_is_forgotten_and_a_replacement_inherits_its_settings() {
         ..QuorumSystem::default()
     };
     let before = Configuration { learners: nodes([6]), ..five(system) };
-    let removed = before.settled(Configuration { voters: nodes(1..=4), ..before.clone() }).unwrap();
+    let removed = before.transition_to(Configuration { voters: nodes(1..=4), ..before.clone() }).unwrap();
     assert!(removed.left().quorums.are_majorities());
     let replaced = Configuration {
         voters: nodes([1, 2, 3, 4, 6]),
@@ -279,7 +279,7 @@ fn a_removed_voter_is_forgotten_and_a_replacement_inherits_its_settings() {
         quorums: Quorums::of(before.quorums.incoming().replaced(NodeId(5), NodeId(6))),
         ..before.clone()
     };
-    let replaced = before.settled(replaced).unwrap();
+    let replaced = before.transition_to(replaced).unwrap();
     assert!(replaced.is_joint());
     let system = replaced.left().quorums.incoming().clone();
     assert_eq!(system.weights, [(NodeId(6), 2)].into());
@@ -291,8 +291,8 @@ fn a_witness_stays_one_and_a_voter_never_becomes_one() {
     let witness = |ids: &[u64]| QuorumSystem { witnesses: nodes(ids.iter().copied()), ..QuorumSystem::default() };
     let with = |ids: &[u64]| Configuration { learners: nodes([6]), ..five(witness(ids)) };
     let fixed = |node| Err(QuorumError::WitnessFixed { node: NodeId(node) });
-    assert_eq!(with(&[]).settled(with(&[2])), fixed(2));
-    assert_eq!(with(&[2]).settled(with(&[])), fixed(2));
-    assert_eq!(with(&[6]).settled(with(&[])), fixed(6));
-    assert!(with(&[]).settled(with(&[6])).is_ok(), "a learner may: what is withheld stands above this entry");
+    assert_eq!(with(&[]).transition_to(with(&[2])), fixed(2));
+    assert_eq!(with(&[2]).transition_to(with(&[])), fixed(2));
+    assert_eq!(with(&[6]).transition_to(with(&[])), fixed(6));
+    assert!(with(&[]).transition_to(with(&[6])).is_ok(), "a learner may: what is withheld stands above this entry");
 }

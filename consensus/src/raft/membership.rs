@@ -15,7 +15,7 @@ use triune_storage::{Entry, Index, IoSeq, Position};
 use triune_transport::{Channel, NodeId};
 
 use super::{Raft, wire::RaftMsg};
-use crate::parts::{Progress, changed, has_bug};
+use crate::parts::{Progress, config_after, has_bug};
 use crate::{AdminError, AdminId, ConfigChange, ConfigEntry, Configuration, Effect, Effects, EntryKind, Role};
 
 impl Raft {
@@ -28,7 +28,7 @@ impl Raft {
     }
 
     pub(super) fn on_change(&mut self, id: AdminId, change: &ConfigChange, context: Bytes, out: &mut Effects<RaftMsg>) {
-        match self.changed(change) {
+        match self.next_config(change) {
             Ok(config) => {
                 let index = self.append_config(config, context);
                 if let Some(lead) = self.lead.as_mut() {
@@ -41,7 +41,7 @@ impl Raft {
     }
 
     /// The configuration after `change`, if it may be made now.
-    fn changed(&self, change: &ConfigChange) -> Result<Configuration, AdminError> {
+    fn next_config(&self, change: &ConfigChange) -> Result<Configuration, AdminError> {
         let Some(lead) = self.lead.as_ref() else {
             return Err(AdminError::NotLeader { leader: self.leader });
         };
@@ -55,7 +55,7 @@ impl Raft {
         let peer = |node: NodeId| lead.peers.get(&node);
         let caught_up = |node| peer(node).is_some_and(|peer| peer.is_caught_up(self.commit, self.now, &self.cfg));
         let alive = |node| node == self.cfg.node || peer(node).is_some_and(|peer| peer.is_alive(self.now, &self.cfg));
-        changed(config, change, caught_up, alive)
+        config_after(config, change, caught_up, alive)
     }
 
     fn append_config(&mut self, config: Configuration, context: Bytes) -> Index {

@@ -183,7 +183,7 @@ impl Protocol for Raft {
 
         let HardState { term, vote, commit: hint, vote_delay, repair, configs: stack } = state.unwrap_or_default();
         let (mut configs, batch) = recover_configs(&from, &mut log, stack)?;
-        let repair = Repair::found(lost, repair, log.last().index);
+        let repair = Repair::from_recovery(lost, repair, log.last().index);
         if let Some((first, last)) = lost {
             // Only a leader can repair the log, and this replica does not vote until then. So the others must be
             // able to elect one without it.
@@ -447,7 +447,7 @@ impl Raft {
         }
         self.role = Role::Follower;
         self.leader = None;
-        self.transfer.settle(self.leader, out);
+        self.transfer.finish(self.leader, out);
         self.reads.abandon(out);
         self.report_role(out);
     }
@@ -501,7 +501,7 @@ impl Raft {
 
     /// Ends any transfer and redirects reads, once the leader of this term is known.
     fn on_new_leader(&mut self, out: &mut Effects<RaftMsg>) {
-        self.transfer.settle(self.leader, out);
+        self.transfer.finish(self.leader, out);
         self.reroute_reads(out);
     }
 

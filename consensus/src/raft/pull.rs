@@ -188,7 +188,7 @@ impl Raft {
             return;
         }
 
-        let new = self.log.known(&entries);
+        let new = self.log.known_count(&entries);
         let truncates = entries.get(new).is_some_and(|entry| entry.position.index <= self.log.last().index);
         // A truncation needs a new term (invariant 4).
         let term = if truncates { self.term.next() } else { self.term };

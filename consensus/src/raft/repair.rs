@@ -26,7 +26,7 @@ impl Raft {
         let Some(repair) = &mut self.repair else {
             return;
         };
-        let is_due = repair.ask(self.now, timeout);
+        let is_due = repair.try_begin_request(self.now, timeout);
         if is_due {
             self.ask_for_suffix(leader, self.log.last(), self.cfg.boot, out);
         }
@@ -70,7 +70,7 @@ impl Raft {
         if !self.batch.entries.is_empty()
             && let Some(repair) = &mut self.repair
         {
-            repair.answered();
+            repair.allow_next_request();
         }
         self.drive_repair(out);
     }
@@ -98,7 +98,7 @@ impl Raft {
         let Some(repair) = &mut self.repair else {
             return;
         };
-        repair.answered();
+        repair.allow_next_request();
         if index >= repair.upto() {
             self.repair = None;
         }

@@ -314,7 +314,7 @@ impl Raft {
             entry.kind != EntryKind::Config as u8
                 || ConfigEntry::decode(entry.head.clone()).is_ok_and(|e| e.config.validate().is_ok())
         };
-        let new = self.log.known(&entries);
+        let new = self.log.known_count(&entries);
         let Some(first) = entries.get(new).map(|entry| entry.position.index) else {
             return true;
         };
@@ -436,7 +436,7 @@ impl Raft {
         let upto = upto.min(self.apply.applied()).min(self.io.durable_last());
         let peers = self.lead.iter().flat_map(|lead| lead.peers.values());
         let heard = peers.filter(|peer| self.now.since(peer.heard_at) < self.cfg.election_max);
-        let in_step = heard.filter_map(Progress::in_step);
+        let in_step = heard.filter_map(Progress::matched_if_replicating);
         let target = self.log.squeeze_target(&self.cfg, upto, in_step);
         release(&mut self.log, &mut self.configs, target, out);
     }

@@ -61,7 +61,7 @@ impl Raft {
         if !is_following {
             return;
         }
-        let is_repeated = self.receiver.answer(&self.send_context(), from, &meta, out);
+        let is_repeated = self.receiver.answer_repeated_offer(&self.send_context(), from, &meta, out);
         if is_repeated || self.receiver.is_installing() {
             return;
         }

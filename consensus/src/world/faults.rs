@@ -71,7 +71,7 @@ impl<S: Subject> World<S> {
             let first = self.rng.range(base + 1, last);
             let upto = self.rng.range(first, last.min(first + 5));
             member.node.image.damage(Index(first), Index(upto));
-            if member.node.found(member.clock.now_at(self.now)).is_ok() {
+            if member.node.recover_replica(member.clock.now_at(self.now)).is_ok() {
                 self.counters.hit("logs damaged");
             } else {
                 // Its own older configuration has no quorum without it, or its protocol has no repair.
@@ -97,7 +97,7 @@ impl<S: Subject> World<S> {
         };
         let of = |member: &Member<S>| match &member.node.replica {
             Some(replica) => Some(known(replica)),
-            None => member.node.found(member.clock.now_at(self.now)).ok().as_ref().map(known),
+            None => member.node.recover_replica(member.clock.now_at(self.now)).ok().as_ref().map(known),
         };
         self.members.0.values().filter_map(of).max()
     }

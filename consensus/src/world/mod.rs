@@ -45,7 +45,8 @@ use triune_transport::{Lane, Nanos, NodeId};
 
 pub use lab::{Outage, Shape, outage};
 pub use node::{Node, Notification, Output};
-pub use registers::{KEYS, Registers, put, value_of};
+use registers::KEYS;
+pub use registers::{Registers, put, value_of};
 use setup::Setup;
 pub use trace::TraceEvent;
 

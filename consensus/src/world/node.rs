@@ -157,7 +157,7 @@ impl<S: Subject> Node<S> {
         assert!(self.replica.is_none(), "a member runs once");
         self.cfg.boot = boot;
         self.gate = Gate::new(self.image.seq);
-        self.replica = Some(self.found(now)?);
+        self.replica = Some(self.recover_replica(now)?);
         Ok(())
     }
 
@@ -165,7 +165,7 @@ impl<S: Subject> Node<S> {
     ///
     /// # Errors
     /// As [`crate::Protocol::recover`].
-    pub fn found(&self, now: Nanos) -> Result<S, RecoverError> {
+    pub(super) fn recover_replica(&self, now: Nanos) -> Result<S, RecoverError> {
         let applied = (self.machine.mark.position != Position::ZERO).then(|| self.machine.mark.clone());
         S::recover(self.cfg.clone(), now, self.image.recovered(applied, self.formed.clone()))
     }

@@ -8,7 +8,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use crate::{ConfigEntry, Configuration, Entry, EntryKind, SnapshotMark};
 
 /// How many registers there are.
-pub const KEYS: usize = 4;
+pub(super) const KEYS: usize = 4;
 
 /// A command's length: key and value.
 const COMMAND_BYTES: usize = 16;
@@ -28,7 +28,7 @@ pub struct Registers {
 
 impl Registers {
     /// The registers of a member that begins under this configuration.
-    pub fn formed(config: Option<Configuration>) -> Self {
+    pub(super) fn formed(config: Option<Configuration>) -> Self {
         let mark = SnapshotMark { config: config.unwrap_or_default(), ..SnapshotMark::default() };
         Self { mark, ..Self::default() }
     }
@@ -83,7 +83,7 @@ impl Registers {
     ///
     /// # Panics
     /// If the snapshot is truncated.
-    pub fn decode(mark: SnapshotMark, mut bytes: Bytes) -> Self {
+    pub(super) fn decode(mark: SnapshotMark, mut bytes: Bytes) -> Self {
         let mut registers = Self { mark, ..Self::default() };
         for value in &mut registers.values {
             *value = bytes.get_u64_le();

@@ -479,7 +479,7 @@ impl Zab {
         }
         if let Some(follow) = self.follow.as_mut().filter(|follow| follow.is(from, epoch)) {
             follow.leader_phase = follow.leader_phase.max(leader_phase);
-            self.hear(from);
+            self.note_leader_contact(from);
             return true;
         }
         if leader_phase == LeaderPhase::Prospective || self.receiver.is_installing() {
@@ -522,7 +522,7 @@ impl Zab {
         self.look = None;
         self.stop_following(out);
         self.follow = Some(Following { leader_phase, ..Following::new(from, epoch, self.now) });
-        self.hear(from);
+        self.note_leader_contact(from);
         self.ask_to_follow(from, out);
     }
 
@@ -556,7 +556,7 @@ impl Zab {
             let decodes = || ConfigEntry::decode(entry.head.clone()).is_ok_and(|e| e.config.validate().is_ok());
             entry.position.epoch <= self.accepted && (!config || decodes())
         };
-        let known = self.log.known(&entries);
+        let known = self.log.known_count(&entries);
         if !entries.iter().skip(known).all(is_valid) {
             tracing::error!("rejected invalid entries from the leader");
             return false;

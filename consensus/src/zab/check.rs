@@ -48,7 +48,7 @@ impl Zab {
     pub(crate) fn check_invariants(&self) {
         self.log.check_invariants();
         self.reads.check_invariants();
-        self.applying.check_invariants(&self.log, self.commit);
+        self.apply.check_invariants(&self.log, self.commit);
         assert!(self.batch.is_empty() || self.io.last() == self.io.durable(), "a step left its write behind");
         assert!(self.current <= self.accepted, "Z2: f.a beyond f.p");
         assert!(self.log.last().epoch <= self.accepted, "an entry of a later epoch");
@@ -95,7 +95,7 @@ impl Zab {
             leader: self.leader(),
             last: self.log.last(),
             commit: self.commit,
-            applied: self.applying.applied(),
+            applied: self.apply.applied(),
             base: self.log.base().index,
             config_index: self.configs.at(self.commit).0,
         }
@@ -145,7 +145,7 @@ impl Zab {
             name(self.leader()),
             self.log.last(),
             self.commit.0,
-            self.applying.applied().0
+            self.apply.applied().0
         )
     }
 }

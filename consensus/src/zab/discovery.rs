@@ -177,7 +177,7 @@ impl Zab {
         let promised: BTreeMap<NodeId, &Claim> =
             lead.claims.iter().filter(|(_, c)| c.promised).map(|(node, c)| (*node, &c.claim)).collect();
         // The best intact history of a follower, if it is better than this replica's own (invariants 2 and 4).
-        let intact = promised.iter().filter(|(node, _)| self.repairing_of(**node) == Index::ZERO);
+        let intact = promised.iter().filter(|(node, _)| self.repair_target_of_peer(**node) == Index::ZERO);
         let best = intact.max_by_key(|(node, claim)| (rank(claim), **node));
         let best = best.filter(|(_, claim)| rank(claim) > rank(&own)).map(|(node, claim)| (*node, *claim));
         let history = best.map_or(&own, |(_, claim)| claim);
@@ -193,13 +193,13 @@ impl Zab {
         let has_promised = |node: NodeId| node == me || promised.contains_key(&node);
         let suffices = |(index, config): &(Index, Configuration)| {
             // Histories that this replica has not seen must be unable to have committed anything alone (invariant 4).
-            let is_unknown = |node| !has_promised(node) || self.repairing_of(node) >= (*index).max(Index(1));
+            let is_unknown = |node| !has_promised(node) || self.repair_target_of_peer(node) >= (*index).max(Index(1));
             config.is_election_quorum(has_promised) && !config.is_commit_quorum(is_unknown)
         };
         if !needed.iter().all(suffices) {
             let voters: BTreeSet<NodeId> =
                 needed.iter().flat_map(|(_, config)| &config.voters).copied().filter(|node| *node != me).collect();
-            self.ask_more(&voters, out);
+            self.ask_new_voters(&voters, out);
             return;
         }
 
@@ -210,13 +210,13 @@ impl Zab {
     }
 
     /// The follower's repair target, or zero if its history is intact.
-    fn repairing_of(&self, node: NodeId) -> Index {
+    fn repair_target_of_peer(&self, node: NodeId) -> Index {
         let lead = self.lead.as_ref().filter(|_| !has_bug!(self.cfg, ZabHoleCounts));
         lead.and_then(|lead| lead.claims.get(&node)).map_or(Index::ZERO, |claimed| claimed.repairing)
     }
 
     /// Requests promises from the voters of configurations that were learned from the responses.
-    fn ask_more(&mut self, voters: &BTreeSet<NodeId>, out: &mut Effects<ZabMsg>) {
+    fn ask_new_voters(&mut self, voters: &BTreeSet<NodeId>, out: &mut Effects<ZabMsg>) {
         let known = self.possible_voters();
         let Some(lead) = self.lead.as_mut() else {
             return;
@@ -342,7 +342,7 @@ impl Zab {
         match self.follow.as_ref().filter(|follow| follow.is(from, epoch)) {
             // The answer was lost or is late. A repeat that waited for a write could name entries that TRUNC removes
             // meanwhile.
-            Some(follow) if follow.stage == Stage::Promised && self.io.durable() == self.after_all() => {
+            Some(follow) if follow.stage == Stage::Promised && self.io.durable() == self.after_all_writes() => {
                 self.ack_epoch(out);
             }
             Some(follow) if follow.stage == Stage::Asked => self.become_follower(from, epoch, out),
@@ -385,7 +385,7 @@ impl Zab {
         self.role = Role::Follower;
         self.look = None;
         let sync = SyncId(self.next_round());
-        self.hear(leader);
+        self.note_leader_contact(leader);
         let leader_phase =
             self.follow.as_ref().filter(|f| f.leader == leader && f.epoch == epoch).map(|f| f.leader_phase);
         let leader_phase = leader_phase.unwrap_or(LeaderPhase::Prospective);
@@ -402,7 +402,7 @@ impl Zab {
         let promised = self.promised == Some(leader) || has_bug!(self.cfg, ZabPromiseTwice);
         let repairing = self.repair.as_ref().map_or(Index::ZERO, Repair::upto);
         let msg = ZabMsg::AckEpoch { epoch, sync, promised, repairing, claim: Box::new(self.claim()) };
-        self.send(leader, Channel::Vote, msg, self.after_all(), out);
+        self.send(leader, Channel::Vote, msg, self.after_all_writes(), out);
     }
 
     /// Summarizes this replica's history for ACK-E.

@@ -270,7 +270,7 @@ impl Zab {
     }
 
     /// Reports the result of a transfer once a leader is known.
-    pub(super) fn settle_transfer(&mut self, out: &mut Effects<ZabMsg>) {
-        self.transfer.settle(self.leader(), out);
+    pub(super) fn finish_transfer(&mut self, out: &mut Effects<ZabMsg>) {
+        self.transfer.finish(self.leader(), out);
     }
 }

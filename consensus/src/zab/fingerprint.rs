@@ -33,7 +33,7 @@ impl Hashed for Zab {
             log,
             configs,
             commit,
-            applying,
+            apply,
             unapplied_removal,
             io,
             batch,
@@ -65,7 +65,7 @@ impl Hashed for Zab {
         log.hash_into(hash);
         configs.hash_into(hash);
         hash.index(*commit);
-        applying.hash_into(hash);
+        apply.hash_into(hash);
         hash.option(*unapplied_removal, StateHash::index);
         io.hash_into(hash);
         batch.hash_into(hash);

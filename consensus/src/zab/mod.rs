@@ -123,7 +123,7 @@ pub struct Zab {
     log: Log,
     configs: ConfigStack,
     commit: Index,
-    applying: Applying,
+    apply: Applying,
     /// The index of this replica's committed removal, which is not applied until the new voters know it (`reconfig`,
     /// invariant 7).
     unapplied_removal: Option<Index>,
@@ -181,7 +181,7 @@ impl Protocol for Zab {
             configs.truncate_damaged(first)?;
         }
 
-        let repair = Repair::found(lost, state.repair, log.last().index);
+        let repair = Repair::from_recovery(lost, state.repair, log.last().index);
         // Clear a repair target that has been reached. After a truncation it would wrongly indicate damage.
         if repair.is_none() && state.repair > Index::ZERO {
             batch.hard_state_changed = true;
@@ -215,7 +215,7 @@ impl Protocol for Zab {
             log,
             configs,
             commit,
-            applying: Applying::new(applied),
+            apply: Applying::new(applied),
             unapplied_removal: None,
             batch,
             fetches: Fetches::default(),
@@ -252,7 +252,7 @@ impl Protocol for Zab {
             Input::Read(ids) => self.on_read(ids, out),
             Input::Admin { id, op } => self.on_admin(id, op, out),
             Input::Persisted(seq) => self.on_persisted(seq, out),
-            Input::Applied { upto } => self.applying.on_applied(upto),
+            Input::Applied { upto } => self.apply.on_applied(upto),
             Input::Compact { upto } => self.on_compact(upto, out),
             Input::Squeeze { upto } => self.on_squeeze(upto, out),
             Input::Entries { req, entries } => self.on_entries(req, entries, out),
@@ -296,7 +296,7 @@ impl Protocol for Zab {
             epoch: self.accepted,
             last: self.log.last(),
             commit: self.commit,
-            applied: self.applying.applied(),
+            applied: self.apply.applied(),
             base: self.log.base(),
             config: self.config().clone(),
             lease: self.lease(),
@@ -443,7 +443,7 @@ impl Zab {
         self.role = Role::Follower;
         self.look = None;
         self.stop_following(out);
-        self.settle_transfer(out);
+        self.finish_transfer(out);
         self.reads.abandon(out);
         self.report_role(out);
     }
@@ -451,7 +451,7 @@ impl Zab {
     /// Releases the log after the state machine has durably applied everything ≤ `upto`. Keeps the entries that lagging
     /// followers are likely to need.
     fn on_compact(&mut self, upto: Index, out: &mut Effects<ZabMsg>) {
-        let upto = upto.min(self.applying.applied()).min(self.io.durable_last());
+        let upto = upto.min(self.apply.applied()).min(self.io.durable_last());
         let peers = self.lead.iter().flat_map(|lead| lead.peers.values());
         let retained = peers.filter_map(|peer| peer.progress.retained_index(self.now, &self.cfg));
         let upload = self.upload.iter().filter_map(|upload| Some(upload.sending_position()?.index));
@@ -461,11 +461,12 @@ impl Zab {
 
     /// Releases more of the log, because the disk is full.
     fn on_squeeze(&mut self, upto: Index, out: &mut Effects<ZabMsg>) {
-        let upto = upto.min(self.applying.applied()).min(self.io.durable_last());
+        let upto = upto.min(self.apply.applied()).min(self.io.durable_last());
         let peers = self.lead.iter().flat_map(|lead| lead.peers.values()).map(|peer| &peer.progress);
         let heard = peers.filter(|progress| self.now.since(progress.heard_at) < self.cfg.election_max);
         let upload = self.upload.iter().filter_map(|upload| upload.sending_position());
-        let in_step = heard.filter_map(|progress| progress.in_step()).chain(upload.map(|position| position.index));
+        let in_step =
+            heard.filter_map(|progress| progress.matched_if_replicating()).chain(upload.map(|position| position.index));
         let target = self.log.squeeze_target(&self.cfg, upto, in_step);
         release(&mut self.log, &mut self.configs, target, out);
     }
@@ -477,7 +478,7 @@ impl Zab {
         self.drive_install(out);
         if !self.receiver.is_installing() {
             let upto = self.unapplied_removal.map_or(self.commit, |removal| self.commit.min(removal.prev()));
-            self.applying.emit(&self.log, &self.io, upto, &mut self.fetches, false, out);
+            self.apply.emit(&self.log, &self.io, upto, &mut self.fetches, false, out);
         }
         self.drive_repair();
         self.flush(out);
@@ -485,7 +486,7 @@ impl Zab {
         let durable = self.io.durable_last();
         let evictable = if self.lead.is_some() { self.commit.min(durable) } else { durable };
         let matched = self.lead.iter().flat_map(|lead| lead.peers.values()).map(|peer| peer.progress.matched);
-        self.log.trim(&self.cfg, evictable, matched.fold(self.applying.applied(), Index::min));
+        self.log.trim(&self.cfg, evictable, matched.fold(self.apply.applied(), Index::min));
         self.report_role(out);
     }
 
@@ -542,12 +543,12 @@ impl Zab {
 
     /// Ends any transfer, and directs reads to the established leader.
     fn on_leader_known(&mut self, out: &mut Effects<ZabMsg>) {
-        self.settle_transfer(out);
+        self.finish_transfer(out);
         self.drive_reads(out);
     }
 
     /// Records a leader contact, which delays votes for others.
-    fn hear(&mut self, leader: NodeId) {
+    fn note_leader_contact(&mut self, leader: NodeId) {
         self.heard = Some((leader, self.now));
         self.timer.restart(self.now, &self.cfg);
     }
@@ -592,7 +593,7 @@ impl Zab {
     }
 
     /// The newest write, including this step's.
-    fn after_all(&self) -> IoSeq {
+    fn after_all_writes(&self) -> IoSeq {
         if self.batch.is_empty() { self.io.last() } else { self.io.next() }
     }
 
@@ -603,7 +604,7 @@ impl Zab {
     }
 
     /// Records that the synchronization has made progress, which postpones its timeout.
-    fn note_moved(&mut self) {
+    fn note_sync_progress(&mut self) {
         let now = self.now;
         if let Some(follow) = self.follow.as_mut() {
             follow.moved_at = now;

@@ -30,7 +30,7 @@ use triune_storage::{Entry, Index, IoSeq, Position};
 use triune_transport::{Channel, NodeId};
 
 use super::{Zab, peer::Peer, wire::ZabMsg};
-use crate::parts::changed;
+use crate::parts::config_after;
 use crate::{AdminError, AdminId, ConfigChange, ConfigEntry, Configuration, Effect, Effects, EntryKind, Role};
 
 impl Zab {
@@ -62,7 +62,7 @@ impl Zab {
     }
 
     pub(super) fn on_change(&mut self, id: AdminId, change: &ConfigChange, context: Bytes, out: &mut Effects<ZabMsg>) {
-        match self.changed(change) {
+        match self.next_config(change) {
             Ok(config) => {
                 let index = self.log.last().index.next();
                 let head = ConfigEntry { config, context }.encode();
@@ -78,7 +78,7 @@ impl Zab {
     }
 
     /// The configuration after `change`, if it may be proposed now.
-    fn changed(&self, change: &ConfigChange) -> Result<Configuration, AdminError> {
+    fn next_config(&self, change: &ConfigChange) -> Result<Configuration, AdminError> {
         let Some(lead) = self.lead.as_ref().filter(|_| self.role == Role::Leader) else {
             return Err(AdminError::NotLeader { leader: self.leader() });
         };
@@ -98,7 +98,7 @@ impl Zab {
         let alive = |node: NodeId| node == cfg.node || lead.peers.get(&node).is_some_and(answers);
         let near = |peer: &Peer| answers(peer) && peer.progress.matched.0 + cfg.promote_lag_max >= commit.0;
         let caught_up = |node: NodeId| lead.peers.get(&node).is_some_and(near);
-        let next = changed(self.config(), change, caught_up, alive)?;
+        let next = config_after(self.config(), change, caught_up, alive)?;
         // The change's own transaction is the joint step (invariant 2).
         let next = if next.is_joint() { next.left() } else { next };
         next.refuse_witnesses()?;
@@ -162,7 +162,7 @@ impl Zab {
     /// Delays applying a configuration that removes this replica.
     pub(super) fn delay_own_removal(&mut self) {
         let (index, config) = self.configs.at(self.commit);
-        let removed = !config.contains(self.cfg.node) && *index > self.applying.applied();
+        let removed = !config.contains(self.cfg.node) && *index > self.apply.applied();
         self.unapplied_removal = removed.then_some(*index);
     }
 

@@ -144,7 +144,7 @@ impl Zab {
 // The receiver: a follower, or a prospective leader that pulls.
 impl Zab {
     /// Whether `from` may send a snapshot now.
-    fn takes_snapshot_of(&self, from: NodeId, epoch: Epoch) -> bool {
+    fn accepts_snapshot_from(&self, from: NodeId, epoch: Epoch) -> bool {
         let behind =
             self.follow.as_ref().is_some_and(|follow| follow.is(from, epoch) && follow.stage == Stage::Promised);
         epoch == self.accepted && (behind || self.pulls_from() == Some(from))
@@ -159,12 +159,12 @@ impl Zab {
     }
 
     pub(super) fn on_offer(&mut self, from: NodeId, epoch: Epoch, meta: SnapshotMeta, out: &mut Effects<ZabMsg>) {
-        if !self.takes_snapshot_of(from, epoch) {
+        if !self.accepts_snapshot_from(from, epoch) {
             return;
         }
-        self.note_moved();
+        self.note_sync_progress();
         let send_context = self.send_context(epoch);
-        let is_repeated = self.receiver.answer(&send_context, from, &meta, out);
+        let is_repeated = self.receiver.answer_repeated_offer(&send_context, from, &meta, out);
         if is_repeated || self.receiver.is_installing() {
             return;
         }
@@ -202,15 +202,15 @@ impl Zab {
         data: Bytes,
         out: &mut Effects<ZabMsg>,
     ) {
-        if self.takes_snapshot_of(from, epoch) {
-            self.note_moved();
+        if self.accepts_snapshot_from(from, epoch) {
+            self.note_sync_progress();
             self.receiver.on_chunk(position, offset, data, out);
         }
     }
 
     /// Installs a complete snapshot once no apply is in progress.
     pub(super) fn drive_install(&mut self, out: &mut Effects<ZabMsg>) {
-        let Some(meta) = self.receiver.complete().filter(|_| self.applying.is_idle()) else {
+        let Some(meta) = self.receiver.complete().filter(|_| self.apply.is_idle()) else {
             return;
         };
         // The log may have caught up while the chunks arrived.
@@ -221,7 +221,7 @@ impl Zab {
         }
         // A prospective leader's requests for promises are based on its current history.
         if self.role == Role::Follower || self.pulls_from().is_some() {
-            self.applying.forget_fetch();
+            self.apply.forget_fetch();
             self.receiver.install(out);
         }
     }
@@ -233,7 +233,7 @@ impl Zab {
         assert!(mark.position.index > self.commit, "a snapshot at or below the commit was installed");
         self.rebase(mark);
         if self.follow.as_ref().is_some_and(|follow| follow.stage == Stage::Promised) {
-            self.note_moved();
+            self.note_sync_progress();
             self.acknowledge(out);
         }
         self.pull_next(out);
@@ -247,7 +247,7 @@ impl Zab {
         tracing::debug!(index = ?mark.config_index, config = ?mark.config, "configuration restored from a snapshot");
         self.configs = ConfigStack::new(mark.config_index, mark.config.clone());
         self.commit = position.index;
-        self.applying = Applying::new(position.index);
+        self.apply = Applying::new(position.index);
         self.unapplied_removal = None;
         assert!(self.batch.entries.is_empty(), "a step resets the history before it appends");
         self.batch = Batch { reset: Some(position), hard_state_changed: true, ..Batch::default() };
@@ -273,7 +273,7 @@ impl Zab {
 impl Zab {
     /// Routes fetched entries to the state machine, a prospective leader or a follower.
     pub(super) fn on_entries(&mut self, req: FetchId, entries: Option<Vec<Entry>>, out: &mut Effects<ZabMsg>) {
-        let mut entries = match self.applying.on_entries(req, entries, &self.log, &self.io, self.commit, false, out) {
+        let mut entries = match self.apply.on_entries(req, entries, &self.log, &self.io, self.commit, false, out) {
             Fetched::Taken => return,
             Fetched::Gone => {
                 self.on_io_failed(out);

@@ -226,7 +226,7 @@ impl Zab {
         for node in observers {
             self.synchronize_with(node, out);
         }
-        self.settle_transfer(out);
+        self.finish_transfer(out);
         self.reads.requeue();
         self.broadcast_ping(out);
     }
@@ -272,7 +272,7 @@ impl Zab {
         if !self.is_receiving_history(from, epoch, sync) {
             return;
         }
-        self.note_moved();
+        self.note_sync_progress();
         let cuts_committed = to.index < self.commit && !has_bug!(self.cfg, ZabTruncCommitted);
         if cuts_committed || !self.log.matches(to) {
             tracing::error!(peer = %from, ?to, commit = ?self.commit, "Z8: the leader requested truncation at a committed or unknown position");
@@ -292,7 +292,7 @@ impl Zab {
         out: &mut Effects<ZabMsg>,
     ) {
         if self.is_receiving_history(from, epoch, sync) {
-            self.note_moved();
+            self.note_sync_progress();
             self.accept(prev, entries, out);
         }
     }
@@ -301,7 +301,7 @@ impl Zab {
     /// leave a gap or are invalid.
     pub(super) fn accept(&mut self, prev: Position, entries: Vec<Entry>, out: &mut Effects<ZabMsg>) -> bool {
         // Known entries are skipped. The rest must continue the history exactly, because only TRUNC may truncate it.
-        let known = self.log.known(&entries);
+        let known = self.log.known_count(&entries);
         let before_new = known.checked_sub(1).and_then(|at| entries.get(at)).map_or(prev, |entry| entry.position);
         let are_all_known = known == entries.len() && self.log.matches(before_new);
         let fits = are_all_known || before_new == self.log.last();
@@ -335,13 +335,13 @@ impl Zab {
         self.drop_upload(out);
         self.current = epoch;
         self.batch.hard_state_changed = true;
-        self.note_moved();
+        self.note_sync_progress();
         if let Some(follow) = self.follow.as_mut() {
             follow.stage = Stage::Synced;
             follow.round = round;
             follow.leader_phase = follow.leader_phase.max(LeaderPhase::Elected);
         }
-        let after = if has_bug!(self.cfg, ZabAckBeforeHistory) { IoSeq::NONE } else { self.after_all() };
+        let after = if has_bug!(self.cfg, ZabAckBeforeHistory) { IoSeq::NONE } else { self.after_all_writes() };
         self.send(from, Channel::Log, ZabMsg::AckLeader { epoch, sync, last: last.index }, after, out);
     }
 

@@ -2,6 +2,8 @@
 //!
 //! In a large keyspace a lookup misses the processor's caches twice, at the slot and at the string. One after the
 //! other, those misses take more time than all the rest of a `GET`.
+//!
+//! The caller passes the input that it has not run yet, and calls again once it has run the commands that were covered.
 
 use crate::model::command::Command;
 use crate::model::keyspace::Keyspace;

@@ -93,7 +93,7 @@ impl<Id: Copy + Ord> Waiters<Id> {
     }
 
     /// Returns the queues at this key that have waiters.
-    pub(crate) fn lines(&self, key: &Key) -> Vec<WaitQueue> {
+    pub(crate) fn queues_at(&self, key: &Key) -> Vec<WaitQueue> {
         // Jump from each queue to the next one. `Pops("")` sorts before all other rivals.
         let next = |after: (WaitQueue, u64)| self.queues.range(after..).next().map(|((queue, _), _)| queue);
         let queues =
@@ -101,7 +101,7 @@ impl<Id: Copy + Ord> Waiters<Id> {
         queues.take_while(|queue| queue.0 == *key).cloned().collect()
     }
 
-    pub(crate) fn all_lines(&self) -> Vec<WaitQueue> {
+    pub(crate) fn all_queues(&self) -> Vec<WaitQueue> {
         let mut queues: Vec<_> = self.queues.keys().map(|(queue, _)| queue.clone()).collect();
         queues.dedup();
         queues
@@ -120,7 +120,7 @@ impl<Id: Copy + Ord> Waiters<Id> {
             .entries
             .iter()
             .flat_map(|(id, entry)| entry.queues.iter().map(|queue| ((queue.clone(), entry.arrival), *id)));
-        assert!(places.collect::<BTreeMap<_, _>>() == self.queues, "the lines differ from the waiters");
+        assert!(places.collect::<BTreeMap<_, _>>() == self.queues, "the queues differ from the waiters");
         for (deadline, id) in &self.deadlines {
             assert!(self.entries.get(id).is_some_and(|entry| entry.deadline == *deadline), "a deadline has no waiter");
         }
@@ -144,7 +144,7 @@ impl<Id: Copy + Ord> Waiters<Id> {
 }
 
 /// The queues in which a blocking command waits. The destination of a move has none.
-pub(crate) fn lines_of(db: u8, command: &Command, args: &[&[u8]]) -> Vec<WaitQueue> {
+pub(crate) fn queues_of(db: u8, command: &Command, args: &[&[u8]]) -> Vec<WaitQueue> {
     let rivals = match command.stream_read(args).map(|read| read.group) {
         None if command.name == "fill.get" => Rivals::Fills,
         None => Rivals::Pops(command.group()),

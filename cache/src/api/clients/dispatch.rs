@@ -24,7 +24,7 @@ use super::sharing::{BATCH_BYTES_MAX, Sharing};
 use crate::memory::messages::{Clock, FIRST, Flow, Mode, OUTPUT_PAUSE_BYTES, Reading, Reply};
 use crate::memory::router::Node;
 use crate::model::partition::SlotMap;
-use crate::model::waiters::lines_of;
+use crate::model::waiters::queues_of;
 use crate::{Batch, Call, Class, Command, Flags, Parser, encode_request};
 
 impl Clients {
@@ -275,7 +275,7 @@ impl Clients {
                 pipeline.commands.clone_from(rewritten);
             }
             if class == Class::Durable {
-                self.durable_waiters.insert(conn.id, lines_of(conn.db, command, args));
+                self.durable_waiters.insert(conn.id, queues_of(conn.db, command, args));
             }
         } else if self.may_extend_pipeline(conn) {
             pipeline.extend(&self.router.layout.map, conn, class, later_input);

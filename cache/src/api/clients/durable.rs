@@ -87,7 +87,7 @@ impl Clients {
     /// Signals the commands that are blocked at `keys`, or all of them for `None`.
     pub(crate) fn on_durable_ready(&mut self, keys: Option<Vec<Key>>) {
         let Some(keys) = keys else { return self.signal(self.durable_waiters.all()) };
-        self.signal_first(keys.iter().flat_map(|key| self.durable_waiters.lines(key)).collect());
+        self.signal_first(keys.iter().flat_map(|key| self.durable_waiters.queues_at(key)).collect());
     }
 
     /// Whether a blocked pop for one of the command's keys is on its way through the log.
@@ -97,13 +97,13 @@ impl Clients {
     pub(super) fn would_overtake_waiter(&self, db: u8, command: &Command, args: &[&[u8]]) -> bool {
         let waiters = &self.durable_waiters;
         let keys = command.keys(args).take_while(|_| !waiters.is_empty());
-        keys.flat_map(|key| waiters.lines(&(db, Bytes::copy_from_slice(key))))
-            .filter_map(|line| self.connections.get(&waiters.first(&line)?)?.as_ref())
+        keys.flat_map(|key| waiters.queues_at(&(db, Bytes::copy_from_slice(key))))
+            .filter_map(|queue| self.connections.get(&waiters.first(&queue)?)?.as_ref())
             .any(|first| first.pending.has_blocked() && matches!(first.progress, Progress::InLog(sent) if sent.writes))
     }
 
-    fn signal_first(&mut self, lines: Vec<WaitQueue>) {
-        self.signal(lines.iter().filter_map(|line| self.durable_waiters.first(line)).collect());
+    fn signal_first(&mut self, queues: Vec<WaitQueue>) {
+        self.signal(queues.iter().filter_map(|queue| self.durable_waiters.first(queue)).collect());
     }
 
     /// Makes these blocked commands try again.
@@ -121,8 +121,8 @@ impl Clients {
     }
 
     pub(super) fn remove_durable_waiter(&mut self, id: ConnectionId) {
-        let lines = self.durable_waiters.remove(id);
-        self.signal_first(lines);
+        let queues = self.durable_waiters.remove(id);
+        self.signal_first(queues);
     }
 
     pub(super) fn expire_durable_waiters(&mut self) {

@@ -54,7 +54,7 @@ use crate::memory::messages::{
     TxnId, for_each_command,
 };
 use crate::model::partition::SlotMap;
-use crate::model::waiters::{WaitQueue, Waiters, lines_of};
+use crate::model::waiters::{WaitQueue, Waiters, queues_of};
 use crate::store::txn::Txn;
 use crate::{Batch, Call, Class, Command, DATABASES, Error, Flags, Keyspace, Outcome, Protocol, Watch, Writer};
 
@@ -123,7 +123,7 @@ enum Attempt {
     Done(Reply),
     /// The command has found nothing, and waits for an element.
     Blocked {
-        lines: Vec<WaitQueue>,
+        queues: Vec<WaitQueue>,
         timeout_ms: u64,
     },
     /// The job cannot run yet.
@@ -442,8 +442,8 @@ impl Owner {
         };
         match attempt {
             Attempt::Done(reply) => self.reply(caller, reply),
-            Attempt::Blocked { lines, timeout_ms } => {
-                self.waiters.insert(caller, lines);
+            Attempt::Blocked { queues, timeout_ms } => {
+                self.waiters.insert(caller, queues);
                 self.waiters.set_timeout(caller, arrived.since(Nanos::from_millis(job.waited_ms)), timeout_ms);
                 job.batch.has_blocked = true;
                 self.blocked.insert(caller, (arrived, job));
@@ -523,7 +523,7 @@ impl Owner {
                 db = database(crate::parse_int(index).unwrap_or_default());
                 out.ok();
             } else if let Outcome::Blocked { timeout_ms } = self.execute(call, batch, &mut out) {
-                return ControlFlow::Break(Attempt::Blocked { lines: lines_of(db, command, args), timeout_ms });
+                return ControlFlow::Break(Attempt::Blocked { queues: queues_of(db, command, args), timeout_ms });
             }
             self.drain_changes(batch.tracker);
 
@@ -586,20 +586,20 @@ impl Owner {
     /// Gives new elements to blocked commands, oldest first. A `BLMOVE` can make further keys ready.
     fn serve_waiters(&mut self, time: &Reading) {
         while !self.blocked.is_empty() {
-            let lines = match self.keyspace.take_ready() {
+            let queues = match self.keyspace.take_ready() {
                 Some(keys) if keys.is_empty() => return,
-                Some(keys) => keys.iter().flat_map(|key| self.waiters.lines(key)).collect(),
-                None => self.waiters.all_lines(),
+                Some(keys) => keys.iter().flat_map(|key| self.waiters.queues_at(key)).collect(),
+                None => self.waiters.all_queues(),
             };
-            for line in lines {
-                self.serve_waiters_of(time, &line);
+            for queue in queues {
+                self.serve_waiters_of(time, &queue);
             }
         }
     }
 
     /// Serves the commands that are blocked at one key, until nobody waits or nothing is left.
-    fn serve_waiters_of(&mut self, time: &Reading, line: &WaitQueue) {
-        while let Some(caller) = self.waiters.first(line)
+    fn serve_waiters_of(&mut self, time: &Reading, queue: &WaitQueue) {
+        while let Some(caller) = self.waiters.first(queue)
             && let Some((arrived, job)) = self.blocked.get(&caller).cloned()
         {
             // A read takes nothing away, so one element can cause any number of replies.

@@ -8,41 +8,39 @@
 pub struct Flags(pub(crate) u32);
 
 impl Flags {
-    /// The command  may change data.
+    /// The command may change data.
     pub const WRITE: Self = Self(1 << 0);
-    /// The command  reads data and changes none.
+    /// The command reads data and changes none.
     pub const READONLY: Self = Self(1 << 1);
-    /// The command  may add data, so it is refused above `maxmemory`.
+    /// The command may add data, so it is refused above `maxmemory`.
     pub const DENYOOM: Self = Self(1 << 2);
-    /// The command  is meant for operators.
+    /// The command is meant for operators.
     pub const ADMIN: Self = Self(1 << 3);
-    /// The command  concerns channels.
+    /// The command concerns channels.
     pub(crate) const PUBSUB: Self = Self(1 << 4);
     /// A script may not call it.
     pub(crate) const NOSCRIPT: Self = Self(1 << 5);
-    /// The command  may wait for another client.
+    /// The command may wait for another client.
     pub const BLOCKING: Self = Self(1 << 6);
-    /// The command  is allowed while data is loading.
+    /// The command is allowed while data is loading.
     pub(crate) const LOADING: Self = Self(1 << 7);
-    /// The command  is allowed on a replica with stale data.
+    /// The command is allowed on a replica with stale data.
     pub(crate) const STALE: Self = Self(1 << 8);
     /// `MONITOR` does not show it.
     pub(crate) const SKIP_MONITOR: Self = Self(1 << 9);
     /// `SLOWLOG` does not record it.
     pub(crate) const SKIP_SLOWLOG: Self = Self(1 << 10);
-    /// The command  takes constant or logarithmic time per argument.
+    /// The command takes constant or logarithmic time per argument.
     pub(crate) const FAST: Self = Self(1 << 11);
-    /// The command  is allowed before `AUTH`.
+    /// The command is allowed before `AUTH`.
     pub(crate) const NO_AUTH: Self = Self(1 << 12);
-    /// The command  takes keys, but also runs without any.
+    /// The command takes keys, but also runs without any.
     pub(crate) const NO_MANDATORY_KEYS: Self = Self(1 << 13);
-    /// The command  is refused while a replica loads in the background.
-    pub(crate) const NO_ASYNC_LOADING: Self = Self(1 << 14);
-    /// The command  is refused inside `MULTI`.
+    /// The command is refused inside `MULTI`.
     pub(crate) const NO_MULTI: Self = Self(1 << 15);
     /// The positions of its keys depend on its arguments.
     pub const MOVABLEKEYS: Self = Self(1 << 16);
-    /// The command  is allowed while a script runs too long.
+    /// The command is allowed while a script runs too long.
     pub(crate) const ALLOW_BUSY: Self = Self(1 << 17);
     /// The command is in the ACL category `@keyspace`, although its group and other flags do not imply that.
     pub(crate) const KEYSPACE: Self = Self(1 << 18);

@@ -1,4 +1,6 @@
 //! Commands that treat a string as a number. They keep the key's expiry.
+//!
+//! Each function gets the arguments after the command's name. A missing key counts as 0.
 
 use super::args::{exactly, int};
 use super::{Args, Context};
@@ -6,6 +8,7 @@ use crate::model::error::{Error, Result};
 use crate::model::keyspace::View;
 use crate::model::number::{Digits, Operand};
 
+/// `INCR` and `DECR`, and the work of `INCRBY` and `DECRBY`.
 pub(crate) fn step(cx: &mut Context, args: Args, increment: i64) -> Result {
     let [key] = exactly(args)?;
     let (text, deadline) = current(&mut cx.db, key)?;
@@ -35,6 +38,7 @@ pub(crate) fn incrbyfloat(cx: &mut Context, args: Args) -> Result {
     Ok(())
 }
 
+/// Returns the key's string and its deadline.
 fn current<'a>(db: &'a mut View, key: &[u8]) -> Result<(&'a [u8], Option<u64>)> {
     db.entry(key).map_or(Ok((b"0", None)), |entry| Ok((entry.string()?, entry.deadline())))
 }

@@ -1,4 +1,6 @@
 //! The Redis serialization protocol, versions 2 and 3, as a server needs it: requests in, replies out.
+//!
+//! `parser.rs` reads requests, `inline.rs` splits those that are typed by hand, and `writer.rs` writes replies.
 
 pub(crate) mod inline;
 mod parser;

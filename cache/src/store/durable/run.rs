@@ -131,7 +131,7 @@ impl Run {
     }
 
     /// The estimate of a write, as far as it has run.
-    pub fn work(&self) -> u64 {
+    pub(crate) fn work(&self) -> u64 {
         self.work
     }
 

@@ -1,4 +1,8 @@
 //! The limits that all clients of the cache share. Their numbers are 20 to 39.
+//!
+//! Each row has the constant, its number, the names of the setting and of the flag, the default and the help text. Only
+//! a limit that decides the result of a log entry has a number: it is replicated, so that all replicas apply the same
+//! value.
 
 triune_member::limits! {
     WORK [30] "cache.work_max" "cache-work-max" 500_000,

@@ -42,7 +42,7 @@ impl Commit {
     }
 
     /// The estimate of the commands, in the unit of [`Budget`].
-    pub fn work(&self) -> u64 {
+    pub(crate) fn work(&self) -> u64 {
         self.commands.as_ref().map_or(0, |commands| commands.run.work())
     }
 

@@ -4,8 +4,8 @@
 //! a group's row:   its table │ group u32 │ generation u32 │ its key       big-endian
 //! table 7:         group u32 → current generation u32; absent: 0
 //! ```
-//! A group's rows exist in up to two *generations*. A snapshot is imported under the one that is not in use, and one row then
-//! makes it the group's state. Functions that commit are for the host's store thread, never for the member's turn.
+//! A group's rows exist in up to two *generations*. A snapshot is imported under the one that is not in use. One row
+//! then makes it the group's state. Functions that commit are for the host's store thread, never for the member's turn.
 
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Included, Unbounded};

@@ -66,7 +66,7 @@ pub(super) enum Job {
 /// Owns the store thread and the snapshot thread.
 #[derive(Debug)]
 pub(super) struct StoreThread {
-    /// `None` after [`Self::stop`].
+    /// The queues of the threads, or `None` after [`Self::stop`].
     jobs: Option<Arc<Jobs>>,
     /// Makes the store thread end without doing the jobs that wait.
     abandon: Arc<AtomicBool>,

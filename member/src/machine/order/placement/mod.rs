@@ -6,7 +6,7 @@
 //! - **Spread.** A leader hands over to the first fit member of its row. Without rows, a member that leads two more groups
 //!   than another hands some over. Group 0 counts, but is not moved. At shutdown a member hands over all.
 //! - **Outdated tables.** Before group 0 removes a disk, its leader writes its applied index into every other group's log,
-//! as `table_index_min`. A leader that has applied less of group 0 does not change the configuration, so an outdated
+//!   as `table_index_min`. A leader that has applied less of group 0 does not change the configuration, so an outdated
 //!   member table cannot make that disk a voter again.
 //!
 //! A *review* compares each group that this member leads with its goal, and requests the next step. It runs only after a

@@ -54,11 +54,11 @@ pub(crate) enum Opening {
 /// What the state machine must do for a group.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Action {
-    /// Read its rows.
+    /// Read the group's rows.
     Open,
-    /// Stop its replica, and keep its log and rows.
+    /// Stop the group's replica, and keep its log and rows.
     Close,
-    /// Stop its replica, and delete its log and rows.
+    /// Stop the group's replica, and delete its log and rows.
     Erase,
 }
 

@@ -1,4 +1,6 @@
-//! The SHA-256 trailer that ends every backup.
+//! The trailer that ends both kinds of backup: the SHA-256 of all earlier bytes.
+//!
+//! [`ChecksumWriter`] appends it while a member sends a file. [`Verifier`] checks it, on a download or before a restore.
 
 use std::fmt;
 use std::io::{self, Write};
@@ -8,20 +10,20 @@ use ring::digest::{Context, Digest, SHA256};
 use super::Error;
 
 /// The length of the digest at the end of a file.
-pub const TRAILER_BYTES: usize = 32;
+pub(crate) const TRAILER_BYTES: usize = 32;
 
 /// The digest of a whole file. It is displayed as `sha256sum` prints it.
 #[derive(Clone, Copy, Debug)]
-pub struct Checksum(Digest);
+pub(crate) struct Checksum(Digest);
 
 /// Passes bytes on, and computes their trailer.
-pub struct ChecksumWriter<'a> {
+pub(crate) struct ChecksumWriter<'a> {
     out: &'a mut dyn Write,
     hash: Context,
 }
 
 /// Checks the trailer of a file that is written to it in pieces of any size.
-pub struct Verifier {
+pub(crate) struct Verifier {
     hash: Context,
     /// The last bytes, which are the trailer unless more follow.
     tail: Vec<u8>,
@@ -29,15 +31,12 @@ pub struct Verifier {
 
 impl<'a> ChecksumWriter<'a> {
     /// Begins a file.
-    pub fn new(out: &'a mut dyn Write) -> Self {
+    pub(crate) fn new(out: &'a mut dyn Write) -> Self {
         Self { out, hash: Context::new(&SHA256) }
     }
 
     /// Writes the trailer between two flushes, because etcd sends it as a message of its own.
-    ///
-    /// # Errors
-    /// If the output fails.
-    pub fn finish(self) -> io::Result<()> {
+    pub(crate) fn finish(self) -> io::Result<()> {
         self.out.flush()?;
         self.out.write_all(self.hash.finish().as_ref())?;
         self.out.flush()
@@ -45,11 +44,8 @@ impl<'a> ChecksumWriter<'a> {
 }
 
 impl Verifier {
-    /// Ends the file.
-    ///
-    /// # Errors
-    /// If the trailer does not match.
-    pub fn finish(mut self) -> Result<Checksum, Error> {
+    /// Ends the file, and fails if its trailer does not match.
+    pub(crate) fn finish(mut self) -> Result<Checksum, Error> {
         if self.hash.clone().finish().as_ref() != self.tail {
             return Err(Error::Damaged("its checksum does not match"));
         }
@@ -78,7 +74,8 @@ impl Default for Verifier {
 impl Write for Verifier {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.tail.extend_from_slice(bytes);
-        self.hash.update(self.tail.drain(..self.tail.len().saturating_sub(TRAILER_BYTES)).as_slice());
+        let before_trailer = self.tail.drain(..self.tail.len().saturating_sub(TRAILER_BYTES));
+        self.hash.update(before_trailer.as_slice());
         Ok(bytes.len())
     }
 
@@ -89,6 +86,9 @@ impl Write for Verifier {
 
 impl fmt::Display for Checksum {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.as_ref().iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        for byte in self.0.as_ref() {
+            write!(f, "{byte:02x}")?;
+        }
+        Ok(())
     }
 }

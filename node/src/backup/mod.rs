@@ -1,16 +1,16 @@
-//! The two kinds of backup file: Triune's own, which holds every store, and etcd's snapshot.
+//! Backups, in two kinds of file: Triune's own ([`native`]), which holds every store, and etcd's snapshot ([`etcd`]).
 //!
-//! This module converts between files and rows. The etcd port serves the files, and [`restore`] makes a data
-//! directory from one. `docs/internals/formats-backup.md` describes the bytes.
+//! Those two modules convert between files and rows. [`serve`] streams a file from a running member, and [`restore`]
+//! makes a data directory from one. `docs/internals/formats-backup.md` describes the bytes.
 //!
-//! 1. Both kinds end with the SHA-256 of all earlier bytes. No row is imported before that has been checked.
+//! 1. Both kinds end with a *trailer*, the SHA-256 of all earlier bytes. No row is imported before that has been checked.
 //! 2. Memory use depends on the largest row and on the user table, not on the size of the file.
 
-pub mod bbolt;
+pub(crate) mod bbolt;
 mod checksum;
-pub mod etcd;
-pub mod native;
-pub mod restore;
+pub(crate) mod etcd;
+pub(crate) mod native;
+pub(crate) mod restore;
 pub(crate) mod serve;
 #[cfg(test)]
 mod tests;
@@ -25,27 +25,32 @@ use triune_member::store::StateError;
 use triune_storage::{OrderedStore, StoreBatch, StoreError, StoreView, Table};
 use triune_transport::GroupId;
 
-pub use checksum::{Checksum, ChecksumWriter, TRAILER_BYTES, Verifier};
+pub(crate) use checksum::{Checksum, ChecksumWriter, TRAILER_BYTES, Verifier};
 
 /// Why a backup cannot be written or read.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum Error {
+pub(crate) enum Error {
     /// The file or the connection failed. Remove the cause and try again.
     #[error(transparent)]
     Io(#[from] io::Error),
     /// The rows cannot be read or written. Use another member or another disk.
     #[error(transparent)]
     State(#[from] StateError),
-    /// Check the file's name.
+    /// The file is not a backup. Check its name.
     #[error("the file is neither a Triune backup nor an etcd snapshot")]
     Unrecognized,
+    /// The file has a format from before the oldest that this build reads.
+    #[error(
+        "the backup was written by an earlier build of Triune, in a format that this build cannot read; it was not \
+         changed. Restore it with that build, export the data, and import it into a new cluster"
+    )]
+    Older,
     /// The file is intact, but this release cannot restore it.
     #[error("{0}")]
     Unsupported(String),
     /// Copy the file again, or use another backup.
     #[error("the file is incomplete: it has {found} of {expected} bytes")]
-    #[expect(missing_docs, reason = "the message explains the fields")]
     Incomplete { found: u64, expected: u64 },
     /// Use another backup.
     #[error("the file is damaged: {0}")]
@@ -53,29 +58,28 @@ pub enum Error {
 }
 
 /// A file that can be read more than once.
-pub trait Source: Read + Seek {}
+pub(crate) trait ReadSeek: Read + Seek {}
 
-impl<T: Read + Seek> Source for T {}
+impl<T: Read + Seek> ReadSeek for T {}
 
 /// A file whose checksum matches.
 #[derive(Clone, Copy, Debug)]
-pub struct Verified {
-    /// `None` for an etcd snapshot.
-    pub header: Option<native::Header>,
-    /// Covers the whole file, including its trailer.
-    pub checksum: Checksum,
+pub(crate) struct Verified {
+    /// The header of Triune's backup, or `None` for an etcd snapshot.
+    pub(crate) header: Option<native::Header>,
+    /// The digest of the whole file, including its trailer.
+    pub(crate) checksum: Checksum,
 }
 
 impl Verified {
-    /// Reads the whole file once.
-    ///
-    /// # Errors
-    /// If it is not a complete and intact backup.
-    pub fn check(file: &mut dyn Source) -> Result<Self, Error> {
+    /// Reads the whole file once, and fails unless it is a complete and intact backup.
+    pub(crate) fn check(file: &mut dyn ReadSeek) -> Result<Self, Error> {
         let mut start = Vec::new();
         file.rewind()?;
         file.take(native::HEADER_BYTES as u64).read_to_end(&mut start)?;
         let header = if bbolt::has_magic(&start) { None } else { Some(native::Header::decode(&start)?) };
+
+        // A cut download would fail the checksum too, but the lengths tell the operator what happened.
         let expected = match header {
             Some(header) => header.file_bytes,
             None => bbolt::stated_len(file)?.saturating_add(TRAILER_BYTES as u64),
@@ -84,6 +88,7 @@ impl Verified {
         if found < expected {
             return Err(Error::Incomplete { found, expected });
         }
+
         file.rewind()?;
         let mut verifier = Verifier::default();
         io::copy(&mut io::BufReader::with_capacity(READ_BYTES, file), &mut verifier)?;
@@ -91,20 +96,23 @@ impl Verified {
     }
 
     /// Returns how many global groups the file holds.
-    pub fn groups(&self) -> u32 {
+    pub(crate) fn groups(&self) -> u32 {
         self.header.map_or(1, |header| header.groups)
     }
 
-    /// Lists its data groups.
-    pub fn data_groups(&self) -> impl Iterator<Item = GroupId> + use<> {
+    /// Lists the data groups that the file holds.
+    pub(crate) fn data_groups(&self) -> impl Iterator<Item = GroupId> + use<> {
         self.header.into_iter().flat_map(native::Header::all_groups).filter(|group| is_data_group(*group))
     }
 
-    /// Writes the rows of one of these groups to an empty store. [`restore::detach`] is the next step.
-    ///
-    /// # Errors
-    /// If the contents are malformed or the store fails. Discard the store then.
-    pub fn import(&self, file: &mut dyn Source, group: GroupId, store: &dyn OrderedStore) -> Result<(), Error> {
+    /// Writes the rows of one group to an empty store. [`restore::detach`] is the next step. After a failure, discard the
+    /// store.
+    pub(crate) fn import(
+        &self,
+        file: &mut dyn ReadSeek,
+        group: GroupId,
+        store: &dyn OrderedStore,
+    ) -> Result<(), Error> {
         match &self.header {
             Some(header) => native::import(header, file, group, store),
             None => etcd::import(file, store),
@@ -124,6 +132,7 @@ struct Importer<'a> {
     bytes: usize,
 }
 
+/// A table, a key, and its value.
 type Row = (Table, Bytes, Option<Bytes>);
 
 impl<'a> Importer<'a> {
@@ -157,7 +166,10 @@ impl From<prost::DecodeError> for Error {
 
 impl From<snapshot::ReadError> for Error {
     fn from(error: snapshot::ReadError) -> Self {
-        Self::Unsupported(format!("{error}; a newer release may have written the file"))
+        match error {
+            snapshot::ReadError::Older(_) => Self::Older,
+            _ => Self::Unsupported(format!("{error}; a newer release may have written the file")),
+        }
     }
 }
 

@@ -1,7 +1,10 @@
-//! Triune's backup file: a header, the [snapshot] of each group, and the trailer.
+//! Triune's own backup file, which holds every store.
 //!
-//! Version 1 has only group 0. Version 2 adds the number of groups to the header, and its length to each snapshot.
-//! Version 3 adds the data groups, which follow the global ones.
+//! ```text
+//! │ header │ snapshot of group 0 │ its length │ … other global groups … │ … data groups … │ SHA-256 │
+//! ```
+//! A [snapshot] is the stream of rows that also brings a lagging member up to date. Each length follows its snapshot, so
+//! a reader finds a group by stepping back from the end. `docs/internals/formats-backup.md` describes the bytes.
 
 use std::fmt;
 use std::io::{BufRead as _, BufReader, Read as _, SeekFrom, Write};
@@ -14,86 +17,85 @@ use triune_mq::GLOBAL_GROUPS_MAX;
 use triune_storage::{OrderedStore, StateView, StoreBatch, StoreView};
 use triune_transport::{ClusterId, GroupId};
 
-use super::{Error, Importer, READ_BYTES, Source, TRAILER_BYTES};
-use crate::backup::kv_mark;
+use super::{Error, Importer, READ_BYTES, ReadSeek, TRAILER_BYTES, kv_mark};
 use crate::stores;
 
-/// Enough for [`Header::decode`]. In version 1, the last eight belong to the snapshot.
-pub const HEADER_BYTES: usize = 48;
-
-/// Describes a backup without reading its rows.
+/// The first [`HEADER_BYTES`] of a backup. They describe it without reading its rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Header {
-    /// Includes this header and the trailer.
-    pub file_bytes: u64,
+pub(crate) struct Header {
+    /// The length of the file, including this header and the trailer.
+    pub(crate) file_bytes: u64,
     /// The cluster that the backup was taken from.
-    pub cluster: ClusterId,
+    pub(crate) cluster: ClusterId,
     /// The last entry of group 0's log that the rows include.
-    pub index: u64,
-    /// The key-value store's revision at that entry.
-    pub revision: i64,
-    /// The global groups, from 1 to [`GLOBAL_GROUPS_MAX`]. Further ones hold no data.
-    pub groups: u32,
-    /// At most [`DATA_GROUPS_MAX`].
-    pub data_groups: u32,
+    pub(crate) index: u64,
+    /// The key-value store's revision at `index`.
+    pub(crate) revision: i64,
+    /// The number of global groups, from 1 to [`GLOBAL_GROUPS_MAX`]. Further ones hold no data.
+    pub(crate) groups: u32,
+    /// The number of data groups, at most [`DATA_GROUPS_MAX`].
+    pub(crate) data_groups: u32,
 }
 
 impl Header {
     /// Measures the backup of these global groups, and of data groups whose snapshots have `data_bytes`. It visits
     /// every row, but reads no segment file.
-    ///
-    /// # Errors
-    /// If the rows cannot be read.
-    ///
-    /// # Panics
-    /// If there is no group.
-    pub fn of(views: &[&dyn StateView], data_bytes: &[u64], cluster: ClusterId) -> Result<Self, Error> {
-        let (mark, groups) = (kv_mark(*views.first().expect("a backup has group 0"))?, views.len() as u32);
-        let count = views.len() + data_bytes.len();
-        let framing_bytes = if count == 1 { SINGLE_HEADER_BYTES } else { HEADER_BYTES + count * LENGTH_BYTES };
+    pub(crate) fn of(views: &[&dyn StateView], data_bytes: &[u64], cluster: ClusterId) -> Result<Self, Error> {
+        let mark = kv_mark(*views.first().expect("a backup has group 0"))?;
         let tables = stores::list().state_tables();
-        let snapshot_bytes: u64 = views.iter().map(|view| snapshot::length(*view, &tables)).sum::<Result<_, _>>()?;
-        let file_bytes = snapshot_bytes + data_bytes.iter().sum::<u64>() + (framing_bytes + TRAILER_BYTES) as u64;
-        let data_groups = data_bytes.len() as u32;
-        Ok(Self { file_bytes, cluster, index: mark.applied, revision: mark.revision, groups, data_groups })
+        let global_bytes: u64 = views.iter().map(|view| snapshot::length(*view, &tables)).sum::<Result<_, _>>()?;
+        let framing_bytes = HEADER_BYTES + (views.len() + data_bytes.len()) * LENGTH_BYTES + TRAILER_BYTES;
+        Ok(Self {
+            file_bytes: global_bytes + data_bytes.iter().sum::<u64>() + framing_bytes as u64,
+            cluster,
+            index: mark.applied,
+            revision: mark.revision,
+            groups: views.len() as u32,
+            data_groups: data_bytes.len() as u32,
+        })
     }
 
     /// Lists the groups in the order of the file.
-    pub fn all_groups(self) -> impl Iterator<Item = GroupId> {
+    pub(crate) fn all_groups(self) -> impl Iterator<Item = GroupId> {
         (0..self.groups).chain(FIRST_DATA_GROUP.0..FIRST_DATA_GROUP.0 + self.data_groups).map(GroupId)
     }
 
-    const fn version(&self) -> u8 {
-        match (self.groups, self.data_groups) {
-            (1, 0) => b'1',
-            (_, 0) => b'2',
-            _ => b'3',
+    /// Decodes the first bytes of a file.
+    pub(crate) fn decode(start: &[u8]) -> Result<Self, Error> {
+        let fields = start.get(..HEADER_BYTES).and_then(|header| header.strip_prefix(MAGIC));
+        let mut fields = fields.ok_or(Error::Unrecognized)?;
+        match fields.get_u8() {
+            VERSION => {}
+            b'1'..VERSION => return Err(Error::Older),
+            _ => return Err(Error::Unsupported("the file has an unknown format version; use a newer release".into())),
         }
+
+        let header = Self {
+            file_bytes: fields.get_u64_le(),
+            cluster: ClusterId(fields.get_u64_le()),
+            index: fields.get_u64_le(),
+            revision: fields.get_i64_le(),
+            groups: fields.get_u32_le(),
+            data_groups: fields.get_u32_le(),
+        };
+        if !(1..=GLOBAL_GROUPS_MAX).contains(&header.groups) || header.data_groups > DATA_GROUPS_MAX {
+            return Err(Error::Damaged("its number of groups is impossible"));
+        }
+        Ok(header)
     }
 
-    /// Decodes the first bytes of a file.
-    ///
-    /// # Errors
-    /// If they are not a header of a known version.
-    pub fn decode(start: &[u8]) -> Result<Self, Error> {
-        let mut fields =
-            start.get(..HEADER_BYTES).and_then(|all| all.strip_prefix(MAGIC)).ok_or(Error::Unrecognized)?;
-        let version = fields.get_u8();
-        let [file_bytes, cluster, index, revision] = [(); 4].map(|()| fields.get_u64_le());
-        let (groups, data_groups) = match (version, fields.get_u32_le(), fields.get_u32_le()) {
-            (b'1', ..) => (1, 0),
-            (b'2', groups @ 2..=GLOBAL_GROUPS_MAX, 0) => (groups, 0),
-            (b'3', groups @ 1..=GLOBAL_GROUPS_MAX, data_groups @ 1..=DATA_GROUPS_MAX) => (groups, data_groups),
-            _ => return Err(Error::Unsupported("the file has an unknown format version; use a newer release".into())),
-        };
-        Ok(Self {
-            file_bytes,
-            cluster: ClusterId(cluster),
-            index,
-            revision: revision.cast_signed(),
-            groups,
-            data_groups,
-        })
+    fn encode(&self) -> Vec<u8> {
+        let fields: [&[u8]; _] = [
+            MAGIC,
+            &[VERSION],
+            &self.file_bytes.to_le_bytes(),
+            &self.cluster.0.to_le_bytes(),
+            &self.index.to_le_bytes(),
+            &self.revision.to_le_bytes(),
+            &self.groups.to_le_bytes(),
+            &self.data_groups.to_le_bytes(),
+        ];
+        fields.concat()
     }
 }
 
@@ -109,76 +111,73 @@ impl fmt::Display for Header {
 }
 
 /// Writes the file up to the end of its global groups. Each data group must follow, and then its [`length_field`].
-///
-/// # Errors
-/// If the rows cannot be read, or the output fails.
-pub fn write<'a>(
+pub(crate) fn write<'a>(
     header: &Header,
     views: impl IntoIterator<Item = &'a dyn StoreView>,
     out: &mut dyn Write,
 ) -> Result<(), Error> {
-    let (is_single, revision) = (header.version() == b'1', header.revision.cast_unsigned());
-    let counts = u64::from(header.groups) | u64::from(header.data_groups) << 32;
-    let fields = [header.file_bytes, header.cluster.0, header.index, revision, counts];
-    let mut start = [MAGIC, &[header.version()], fields.map(u64::to_le_bytes).as_flattened()].concat();
-    start.truncate(if is_single { SINGLE_HEADER_BYTES } else { HEADER_BYTES });
-    out.write_all(&start)?;
+    out.write_all(&header.encode())?;
+    let tables = stores::list().state_tables();
     for view in views {
-        let written =
-            snapshot::write(view, &stores::list().state_tables(), |piece| out.write_all(&piece)).map_err(|error| {
-                match error {
-                    WriteError::State(error) => error.into(),
-                    WriteError::Sink(error) => error.into(),
-                    WriteError::Blank => Error::Unsupported(error.to_string()),
-                }
-            })?;
-        if !is_single {
-            out.write_all(&length_field(written.bytes))?;
-        }
+        let written = snapshot::write(view, &tables, |piece| out.write_all(&piece)).map_err(|error| match error {
+            WriteError::State(error) => error.into(),
+            WriteError::Sink(error) => error.into(),
+            WriteError::Blank => Error::Unsupported(error.to_string()),
+        })?;
+        out.write_all(&length_field(written.bytes))?;
     }
     Ok(())
 }
 
 /// Returns what follows a snapshot of this length.
-pub const fn length_field(bytes: u64) -> [u8; LENGTH_BYTES] {
+pub(crate) const fn length_field(bytes: u64) -> [u8; LENGTH_BYTES] {
     bytes.to_le_bytes()
 }
 
+/// Writes the rows of one group to `store`.
 pub(super) fn import(
     header: &Header,
-    file: &mut dyn Source,
+    file: &mut dyn ReadSeek,
     group: GroupId,
     store: &dyn OrderedStore,
 ) -> Result<(), Error> {
-    let bytes = locate(header, file, group)?;
-    file.seek(SeekFrom::Start(bytes.start))?;
-    let mut pieces = BufReader::with_capacity(READ_BYTES, file.take(bytes.end.saturating_sub(bytes.start)));
-    let (mut reader, mut rows, mut importer) =
-        (snapshot::Reader::new(stores::list().state_tables()), StoreBatch::default(), Importer::new(store));
+    let place = locate(header, file, group)?;
+    file.seek(SeekFrom::Start(place.start))?;
+    let mut pieces = BufReader::with_capacity(READ_BYTES, file.take(place.end.saturating_sub(place.start)));
+
+    let mut reader = snapshot::Reader::new(stores::list().state_tables());
+    let mut rows = StoreBatch::default();
+    let mut importer = Importer::new(store);
     while let len @ 1.. = pieces.fill_buf()?.len() {
         reader.push(pieces.buffer(), &mut rows)?;
         pieces.consume(len);
-        rows.ops.drain(..).try_for_each(|row| importer.push(row))?;
+        for row in rows.ops.drain(..) {
+            importer.push(row)?;
+        }
     }
     reader.finish()?;
     importer.commit()
 }
 
-/// Finds a group's snapshot. Each is followed by its length, so the search begins at the end.
-fn locate(header: &Header, file: &mut dyn Source, group: GroupId) -> Result<Range<u64>, Error> {
-    let end = file.seek(SeekFrom::End(0))?.saturating_sub(TRAILER_BYTES as u64);
-    if header.version() == b'1' {
-        return Ok(SINGLE_HEADER_BYTES as u64..end);
-    }
-    header.all_groups().filter(|other| *other >= group).try_fold(end..end, |later, _| {
-        let (end, mut length) = (later.start.saturating_sub(LENGTH_BYTES as u64), [0; LENGTH_BYTES]);
+/// Returns the offsets of a group's snapshot in the file.
+fn locate(header: &Header, file: &mut dyn ReadSeek, group: GroupId) -> Result<Range<u64>, Error> {
+    let trailer_at = file.seek(SeekFrom::End(0))?.saturating_sub(TRAILER_BYTES as u64);
+    let steps_back = header.all_groups().filter(|other| *other >= group).count();
+
+    let mut snapshot = trailer_at..trailer_at;
+    for _ in 0..steps_back {
+        let end = snapshot.start.saturating_sub(LENGTH_BYTES as u64);
+        let mut length = [0; LENGTH_BYTES];
         file.seek(SeekFrom::Start(end))?;
         file.read_exact(&mut length)?;
         let start = end.checked_sub(u64::from_le_bytes(length)).filter(|start| *start >= HEADER_BYTES as u64);
-        Ok(start.ok_or(Error::Damaged("the length of a group is wrong"))?..end)
-    })
+        snapshot = start.ok_or(Error::Damaged("the length of a group is wrong"))?..end;
+    }
+    Ok(snapshot)
 }
 
+pub(crate) const HEADER_BYTES: usize = 48;
 pub(crate) const MAGIC: &[u8] = b"TRIUNEB";
-const SINGLE_HEADER_BYTES: usize = 40;
+/// The character after [`MAGIC`]. A file with a lower digit is refused.
+const VERSION: u8 = b'4';
 const LENGTH_BYTES: usize = 8;

@@ -1,4 +1,7 @@
-//! Fills an empty data directory from a backup. [`triune_member::host::restore`] says how it then forms a cluster.
+//! Fills an empty data directory from a backup, for `triune restore`.
+//!
+//! Each group's rows are imported, and then *detached* from their old cluster. [`triune_member::host::restore`] says how
+//! the directories of several members then form a new one.
 
 use std::path::Path;
 
@@ -13,22 +16,23 @@ use triune_mq::{GLOBAL_GROUPS_MAX, Queue};
 use triune_storage::OrderedStore;
 use triune_transport::GroupId;
 
-use super::{Source, Verified, kv_mark};
+use super::{ReadSeek, Verified, kv_mark};
 use crate::stores;
 
-/// Returns the restored revision. A `revision_bump` above 0 is added to it, and compacts all history. With a `share`,
-/// only its data groups are imported.
+/// Restores `backup` into the empty directory `dir`, and returns the revision. A failed attempt removes what it wrote.
 ///
-/// # Errors
-/// If the directory holds data, or the file's contents are malformed. A failed attempt removes what it wrote.
-pub fn run(
-    file: &mut dyn Source,
+/// A `revision_bump` above 0 is added to the revision, and compacts all history. With a `share`, only the data groups
+/// that this founder will vote in are imported.
+pub(crate) fn run(
+    file: &mut dyn ReadSeek,
     backup: Verified,
     revision_bump: i64,
     share: Option<Share>,
     dir: &Path,
 ) -> anyhow::Result<i64> {
-    let (stores, groups, mut revision) = (stores::list(), backup.groups(), 0);
+    let stores = stores::list();
+    let groups = backup.groups();
+    let mut revision = 0;
     let data_groups = backup.data_groups().count();
     host::restore::restore(dir, &stores, groups, share.filter(|_| data_groups > 0), |files| {
         for group in backup.data_groups().filter(|group| share.is_none_or(|share| share.has(*group))) {
@@ -43,6 +47,8 @@ pub fn run(
             }
             StoredState::read(&stores, group, rows.clone()).context("the backup's rows cannot be loaded")?;
         }
+
+        // The directory keeps this line until its first start, where `check_groups` reads it.
         let data = if data_groups > 0 { format!("{DATA_LABEL}{data_groups}") } else { String::new() };
         Ok(format!("sha256 {} revision {revision}{data}{GROUPS_LABEL}{groups}", backup.checksum))
     })?;
@@ -50,13 +56,10 @@ pub fn run(
 }
 
 /// Removes what ties imported rows to their old cluster: its members, alarms, sessions and producer ids.
-///
-/// # Errors
-/// If the store fails or a mark is invalid.
-pub fn detach(group: GroupId, rows: &dyn OrderedStore, revision_bump: i64) -> Result<(), StateError> {
+pub(crate) fn detach(group: GroupId, rows: &dyn OrderedStore, revision_bump: i64) -> Result<(), StateError> {
     let view = rows.view()?;
     // An etcd snapshot has only the key-value store's mark.
-    let mark = (group == FIRST_GROUP).then(|| kv_mark(&*view)).transpose()?;
+    let mark = if group == FIRST_GROUP { Some(kv_mark(&*view)?) } else { None };
     let mut batch = restore::detach(&*view, mark.as_ref().map(|mark| mark.applied))?;
     Queue::skip_producer_ids(&*view, &mut batch)?;
     if let Some(mut mark) = mark {
@@ -70,16 +73,19 @@ pub fn detach(group: GroupId, rows: &dyn OrderedStore, revision_bump: i64) -> Re
     Ok(rows.commit(batch)?)
 }
 
-/// Partitions never move, so a backup of several groups needs as many again. `backup` is the line that [`run`] wrote.
+/// Fails if the restored data does not fit the `configured` number of groups. `backup` is the line that [`run`] wrote.
+///
+/// Partitions never change their group, so a backup of several groups needs as many again.
 pub(crate) fn check_groups(backup: &str, configured: u32) -> Result<(), End> {
-    match backup.rsplit_once(GROUPS_LABEL).and_then(|(_, groups)| groups.trim().parse::<u32>().ok()) {
-        Some(groups) if (groups > 1 || backup.contains(DATA_LABEL)) && groups != configured.min(GLOBAL_GROUPS_MAX) => {
-            Err(End::refused(format!(
-                "this data directory was restored from a backup with {groups} groups; start it with --groups {groups}"
-            )))
-        }
-        _ => Ok(()),
+    let groups = backup.rsplit_once(GROUPS_LABEL).and_then(|(_, groups)| groups.trim().parse::<u32>().ok());
+    let Some(groups) = groups else { return Ok(()) };
+    let is_spread = groups > 1 || backup.contains(DATA_LABEL);
+    if is_spread && groups != configured.min(GLOBAL_GROUPS_MAX) {
+        return Err(End::refused(format!(
+            "this data directory was restored from a backup with {groups} groups; start it with --groups {groups}"
+        )));
     }
+    Ok(())
 }
 
 const DATA_LABEL: &str = " data ";

@@ -61,6 +61,16 @@ fn an_unfinished_compaction_is_kept_and_a_disabled_user_does_not_reach_etcd() {
     }
 }
 
+#[test]
+fn a_backup_of_an_earlier_format_is_refused_with_advice() {
+    let [mut file, _] = files();
+    for version in *b"123" {
+        file[native::MAGIC.len()] = version;
+        let error = Verified::check(&mut Cursor::new(&file)).unwrap_err().to_string();
+        assert!(error.contains("earlier build") && error.contains("export the data"), "{error}");
+    }
+}
+
 fn pairs(count: usize) -> Vec<(Bytes, Bytes)> {
     (0..count).map(|n| (format!("{n:04}").into(), vec![1; n * n % 300].into())).collect()
 }

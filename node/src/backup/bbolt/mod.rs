@@ -21,13 +21,13 @@ use std::io::SeekFrom;
 
 use bytes::{Buf as _, BufMut as _};
 
-use super::{Error, Source};
-pub use read::{Bucket, Reader, Visit};
-pub use write::Writer;
+use super::{Error, ReadSeek};
+pub(crate) use read::Reader;
+pub(crate) use write::Writer;
 
 /// The contents of a meta page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Meta {
+pub(crate) struct Meta {
     page_bytes: u32,
     root: u64,
     pages: u64,
@@ -36,18 +36,18 @@ pub struct Meta {
 
 impl Meta {
     /// The length of the file that this page describes.
-    pub const fn file_bytes(&self) -> u64 {
+    pub(crate) const fn file_bytes(&self) -> u64 {
         self.pages.saturating_mul(self.page_bytes as u64)
     }
 
     /// Returns the newer of the two pages. A snapshot is not written in place, so both must be valid.
-    fn read(file: &mut dyn Source) -> Result<Self, Error> {
+    fn read(file: &mut dyn ReadSeek) -> Result<Self, Error> {
         let first = Self::read_at(file, 0)?;
         let second = Self::read_at(file, first.page_bytes.into())?;
         Ok(if second.transaction > first.transaction { second } else { first })
     }
 
-    fn read_at(file: &mut dyn Source, offset: u64) -> Result<Self, Error> {
+    fn read_at(file: &mut dyn ReadSeek, offset: u64) -> Result<Self, Error> {
         let mut page = [0; 64];
         file.seek(SeekFrom::Start(offset + HEADER_BYTES as u64))?;
         file.read_exact(&mut page).map_err(|error| match error.kind() {
@@ -56,8 +56,15 @@ impl Meta {
         })?;
         let (mut fields, mut checksum) = page.split_at(56);
         let is_intact = fnv1a(fields) == checksum.get_u64_le();
-        let [magic, version, page_bytes, _flags] = [(); 4].map(|()| fields.get_u32_le());
-        let [root, _sequence, _free_list, pages, transaction] = [(); 5].map(|()| fields.get_u64_le());
+        let magic = fields.get_u32_le();
+        let version = fields.get_u32_le();
+        let page_bytes = fields.get_u32_le();
+        let _flags = fields.get_u32_le();
+        let root = fields.get_u64_le();
+        let _sequence = fields.get_u64_le();
+        let _free_list = fields.get_u64_le();
+        let pages = fields.get_u64_le();
+        let transaction = fields.get_u64_le();
         if !is_intact || (magic, version) != (MAGIC, VERSION) || page_bytes < PAGE_BYTES_MIN {
             return Err(Error::Damaged("a meta page is invalid"));
         }
@@ -72,21 +79,23 @@ impl Meta {
     }
 }
 
+/// Whether a file that begins with these bytes claims to be a bbolt file.
 pub(super) fn has_magic(start: &[u8]) -> bool {
     start.get(HEADER_BYTES..).is_some_and(|meta| meta.starts_with(&MAGIC.to_le_bytes()))
 }
 
-pub(super) fn stated_len(file: &mut dyn Source) -> Result<u64, Error> {
+/// Returns the length that the file should have, according to its meta page.
+pub(super) fn stated_len(file: &mut dyn ReadSeek) -> Result<u64, Error> {
     Ok(Meta::read(file)?.file_bytes())
 }
 
 /// The checksum of a meta page.
-pub fn fnv1a(bytes: &[u8]) -> u64 {
+pub(crate) fn fnv1a(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
 /// The smallest page that holds a [`Meta`]. Tests use it to get deep trees from few keys.
-pub const PAGE_BYTES_MIN: u32 = 128;
+pub(crate) const PAGE_BYTES_MIN: u32 = 128;
 
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;

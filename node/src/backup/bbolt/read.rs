@@ -9,21 +9,22 @@ use bytes::{Buf as _, Bytes};
 use triune_member::format::snapshot::ROW_BYTES_MAX;
 
 use super::{BRANCH, ELEMENT_BYTES, HEADER_BYTES, IS_BUCKET, LEAF, Meta};
-use crate::backup::{Error, Source};
+use crate::backup::{Error, ReadSeek};
 
 /// An open file. Each bucket can be scanned once.
-pub struct Reader<'a> {
-    file: &'a mut dyn Source,
+pub(crate) struct Reader<'a> {
+    file: &'a mut dyn ReadSeek,
     meta: Meta,
+    /// How many more pages may be read. Only a file that uses a page twice runs out.
     pages_left: u64,
 }
 
 /// The location of a bucket, or a small bucket itself.
 #[derive(Debug)]
-pub struct Bucket(Bytes);
+pub(crate) struct Bucket(Bytes);
 
 /// Receives a key and its value.
-pub type Visit<'a> = &'a mut dyn FnMut(Bytes, Bytes) -> Result<(), Error>;
+pub(crate) type Visit<'a> = &'a mut dyn FnMut(Bytes, Bytes) -> Result<(), Error>;
 
 /// The state of one scan.
 struct Scan<'a> {
@@ -35,13 +36,11 @@ struct Scan<'a> {
 
 impl<'a> Reader<'a> {
     /// Returns the reader, and the buckets with their names.
-    ///
-    /// # Errors
-    /// If the file cannot be read or is malformed.
-    pub fn open(file: &'a mut dyn Source) -> Result<(Self, Vec<(Bytes, Bucket)>), Error> {
+    pub(crate) fn open(file: &'a mut dyn ReadSeek) -> Result<(Self, Vec<(Bytes, Bucket)>), Error> {
         let meta = Meta::read(file)?;
         require(meta.file_bytes() <= file.seek(SeekFrom::End(0))?, "pages are missing")?;
-        let (mut reader, mut buckets) = (Self { file, meta, pages_left: meta.pages }, Vec::new());
+        let mut reader = Self { file, meta, pages_left: meta.pages };
+        let mut buckets = Vec::new();
         let visit = &mut |name, value| {
             buckets.push((name, Bucket(value)));
             require(buckets.len() <= BUCKETS_MAX, "it has too many buckets")
@@ -52,21 +51,24 @@ impl<'a> Reader<'a> {
     }
 
     /// Visits the pairs of a bucket in ascending order.
-    ///
-    /// # Errors
-    /// If the file cannot be read or is malformed, or `visit` fails.
-    pub fn scan(&mut self, Bucket(mut bucket): Bucket, visit: Visit<'_>) -> Result<(), Error> {
+    pub(crate) fn scan(&mut self, Bucket(mut bucket): Bucket, visit: Visit<'_>) -> Result<(), Error> {
         require(bucket.len() >= 16, "a bucket is too short")?;
-        let (root, _sequence) = (bucket.get_u64_le(), bucket.get_u64_le());
+        let root = bucket.get_u64_le();
+        let _sequence = bucket.get_u64_le();
+        // A small bucket has no page of its own. Its only leaf follows here.
         let root = if root == 0 { bucket } else { self.read_node(root)? };
         self.walk(&root, 0, &mut Scan { flags: 0, previous_key: Bytes::new(), visit })
     }
 
+    /// Visits the pairs in and below `node`.
     fn walk(&mut self, node: &Bytes, depth: usize, scan: &mut Scan<'_>) -> Result<(), Error> {
         require(depth < DEPTH_MAX, "a tree is too deep")?;
         let mut header = part(node, 8, 4)?;
-        let (kind, count) = (header.get_u16_le(), usize::from(header.get_u16_le()));
+        let kind = header.get_u16_le();
+        let count = usize::from(header.get_u16_le());
         require(kind == BRANCH || kind == LEAF, "a tree contains a page of another kind")?;
+
+        // Each pair must begin after the previous one, so that a small node cannot yield the same bytes many times.
         let mut used = HEADER_BYTES + count * ELEMENT_BYTES;
         for at in (HEADER_BYTES..).step_by(ELEMENT_BYTES).take(count) {
             if kind == BRANCH {
@@ -76,16 +78,20 @@ impl<'a> Reader<'a> {
             }
             let mut element = part(node, at, ELEMENT_BYTES)?;
             require(element.get_u32_le() == scan.flags, "a bucket or a key is at the wrong level")?;
-            let [offset, key_len, value_len] = [(); 3].map(|()| element.get_u32_le() as usize);
-            let key_at = at.saturating_add(offset);
-            let (key, value) = (part(node, key_at, key_len)?, part(node, key_at + key_len, value_len)?);
+            let key_at = at.saturating_add(element.get_u32_le() as usize);
+            let key_len = element.get_u32_le() as usize;
+            let value_len = element.get_u32_le() as usize;
+            let key = part(node, key_at, key_len)?;
+            let value = part(node, key_at + key_len, value_len)?;
             require(key_at >= used && key > scan.previous_key, "keys are out of order")?;
-            (used, scan.previous_key) = (key_at + key_len + value_len, key.clone());
+            used = key_at + key_len + value_len;
+            scan.previous_key = key.clone();
             (scan.visit)(key, value)?;
         }
         Ok(())
     }
 
+    /// Reads the node that begins at this page, with its further pages.
     fn read_node(&mut self, page: u64) -> Result<Bytes, Error> {
         require(page < self.meta.pages, "a page is outside the file")?;
         let page_bytes = u64::from(self.meta.page_bytes);
@@ -93,11 +99,13 @@ impl<'a> Reader<'a> {
         self.file.seek(SeekFrom::Start(page * page_bytes))?;
         self.file.read_exact(&mut header)?;
         let mut fields = header.as_slice();
-        let (number, _kind_and_count) = (fields.get_u64_le(), fields.get_u32_le());
+        let number = fields.get_u64_le();
+        let _kind_and_count = fields.get_u32_le();
         let pages = u64::from(fields.get_u32_le()) + 1;
         require(number == page, "a page has the wrong number")?;
         require(pages <= self.meta.pages - page && pages * page_bytes <= NODE_BYTES_MAX, "a page is too long")?;
         self.pages_left = self.pages_left.checked_sub(pages).ok_or(Error::Damaged("a page is used twice"))?;
+
         let mut node = vec![0; (pages * page_bytes) as usize];
         let (start, rest) = node.split_at_mut(HEADER_BYTES);
         start.copy_from_slice(&header);
@@ -107,14 +115,15 @@ impl<'a> Reader<'a> {
 }
 
 fn part(node: &Bytes, at: usize, len: usize) -> Result<Bytes, Error> {
-    require(at.saturating_add(len) <= node.len(), "an element is outside its page").map(|()| node.slice(at..at + len))
+    require(at.saturating_add(len) <= node.len(), "an element is outside its page")?;
+    Ok(node.slice(at..at + len))
 }
 
 const fn require(holds: bool, problem: &'static str) -> Result<(), Error> {
     if holds { Ok(()) } else { Err(Error::Damaged(problem)) }
 }
 
-/// etcd has ten.
+/// An etcd snapshot has ten buckets.
 const BUCKETS_MAX: usize = 64;
 const DEPTH_MAX: usize = 32;
 /// bbolt does not split a node of four pairs, however large they are.

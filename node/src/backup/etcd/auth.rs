@@ -1,4 +1,6 @@
-//! Converts users and roles to and from etcd's three buckets.
+//! Converts Triune's users and roles to and from the buckets `auth`, `authUsers` and `authRoles` of an etcd snapshot.
+//!
+//! etcd knows only bcrypt hashes, so a user's other verifiers are left out. A role has the same encoding in both.
 
 use prost::Message;
 use triune_listener::login::Verifiers as _;
@@ -36,7 +38,8 @@ pub(super) fn write_buckets(accounts: &Accounts, file: &mut Writer<'_>) -> std::
     file.put(ENABLED, &[accounts.is_enabled().into()])?;
     file.put(REVISION, &accounts.revision().to_be_bytes())?;
     file.end_bucket(AUTH)?;
-    // etcd cannot disable a user.
+
+    // etcd cannot disable a user, so a disabled one is left out.
     for User { name, passwords, roles, .. } in accounts.users().map(|account| &account.user).filter(|u| !u.disabled) {
         let bcrypt = passwords.iter().map(|password| password.bcrypt.clone()).rfind(|hash| !hash.is_empty());
         let no_password = Some(bcrypt.is_none());
@@ -45,12 +48,15 @@ pub(super) fn write_buckets(accounts: &Accounts, file: &mut Writer<'_>) -> std::
         file.put(name.as_bytes(), &user.encode_to_vec())?;
     }
     file.end_bucket(USERS)?;
-    accounts.roles().try_for_each(|role| file.put(role.name.as_bytes(), &role.encode_to_vec()))?;
+
+    for role in accounts.roles() {
+        file.put(role.name.as_bytes(), &role.encode_to_vec())?;
+    }
     file.end_bucket(ROLES)
 }
 
 impl Import {
-    /// Ignores the pairs of other buckets.
+    /// Takes in one pair of the snapshot. Ignores the pairs of other buckets.
     pub(super) fn add(&mut self, bucket: &str, key: &[u8], value: &[u8]) -> Result<(), Error> {
         match (bucket, key) {
             (AUTH, ENABLED) => self.enabled = value == [1],
@@ -65,7 +71,10 @@ impl Import {
     pub(super) fn into_rows(mut self) -> StoreBatch {
         // etcd accepts no token from before its last change, so none of those may become valid again.
         let revision = self.revision.max(1);
-        self.users.iter_mut().for_each(|user| (user.revision, user.logins_since) = (revision, revision));
+        for user in &mut self.users {
+            user.revision = revision;
+            user.logins_since = revision;
+        }
         let mut rows = StoreBatch::default();
         Accounts::new(self.enabled, revision, self.users, self.roles).write(&mut rows);
         rows

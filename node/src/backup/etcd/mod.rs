@@ -18,11 +18,11 @@ use triune_member::users::Accounts;
 use triune_storage::{OrderedStore, StoreView, Table};
 
 use super::bbolt::{self, Meta, Writer};
-use super::{Error, Importer, Source};
+use super::{Error, Importer, ReadSeek};
 use crate::backup::kv_mark;
 
 /// The page size that etcd uses on most machines. It can read any other.
-pub const PAGE_BYTES: u32 = 4096;
+pub(crate) const PAGE_BYTES: u32 = 4096;
 
 /// `leasepb.Lease`.
 #[derive(Message)]
@@ -36,21 +36,15 @@ struct Lease {
 }
 
 /// Reads all rows once, to find the length and the root of the file.
-///
-/// # Errors
-/// If the rows cannot be read.
-pub fn measure(view: &dyn StoreView, page_bytes: u32) -> Result<Meta, Error> {
+pub(crate) fn measure(view: &dyn StoreView, page_bytes: u32) -> Result<Meta, Error> {
     write_buckets(view, Writer::measure(page_bytes))
 }
 
 /// Writes the file up to its trailer.
 ///
-/// # Errors
-/// If the rows cannot be read, or the output fails.
-///
 /// # Panics
 /// If `meta` was measured on other rows.
-pub fn write(meta: Meta, view: &dyn StoreView, out: &mut dyn Write) -> Result<(), Error> {
+pub(crate) fn write(meta: Meta, view: &dyn StoreView, out: &mut dyn Write) -> Result<(), Error> {
     assert_eq!(write_buckets(view, Writer::new(meta, out)?)?, meta, "a view does not change between the passes");
     Ok(())
 }
@@ -75,16 +69,21 @@ fn write_buckets(view: &dyn StoreView, mut file: Writer<'_>) -> Result<Meta, Err
     file.end_bucket(META)?;
 
     auth::write_buckets(&Accounts::read(view)?, &mut file)?;
-    ["alarm", "cluster", "members", "members_removed"].into_iter().try_for_each(|empty| file.end_bucket(empty))?;
+    for empty in ["alarm", "cluster", "members", "members_removed"] {
+        file.end_bucket(empty)?;
+    }
     Ok(file.finish()?)
 }
 
-pub(super) fn import(file: &mut dyn Source, store: &dyn OrderedStore) -> Result<(), Error> {
+/// Writes the snapshot's keys, leases and users to `store`, as the rows of group 0.
+pub(super) fn import(file: &mut dyn ReadSeek, store: &dyn OrderedStore) -> Result<(), Error> {
     let (mut reader, buckets) = bbolt::Reader::open(file)?;
     if ![KEY, META].iter().all(|required| buckets.iter().any(|(name, _)| name == required)) {
         return Err(Error::Unrecognized);
     }
-    let (mut rows, mut accounts) = (Importer::new(store), auth::Import::default());
+
+    let mut rows = Importer::new(store);
+    let mut accounts = auth::Import::default();
     let mut mark = MarkRow { applied: IMPORT_INDEX, ..MarkRow::BLANK };
     for (name, bucket) in buckets {
         let name = String::from_utf8_lossy(&name);
@@ -104,10 +103,14 @@ pub(super) fn import(file: &mut dyn Source, store: &dyn OrderedStore) -> Result<
     }
     // etcd does not store its revision, and a compaction may have removed the last change.
     mark.revision = mark.revision.max(mark.compacted);
-    accounts.into_rows().ops.into_iter().chain([mark.row(TABLES)]).try_for_each(|row| rows.push(row))?;
+    for row in accounts.into_rows().ops {
+        rows.push(row)?;
+    }
+    rows.push(mark.row(TABLES))?;
     rows.commit()
 }
 
+/// Imports one change of the history. They come in the order of their revisions, so `revision` ends as the last one.
 fn import_change(rows: &mut Importer<'_>, revision: &mut Revision, key: Bytes, value: Bytes) -> Result<(), Error> {
     *revision = leading_number(&key)?;
     match value.len() {
@@ -131,6 +134,7 @@ fn scan(
     result
 }
 
+/// Reads the big-endian number at the start of a key or value.
 fn leading_number(mut bytes: &[u8]) -> Result<i64, Error> {
     bytes.try_get_i64().map_err(|_| Error::Damaged("a number is too short"))
 }

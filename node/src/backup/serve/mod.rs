@@ -1,13 +1,15 @@
-//! `Maintenance.Snapshot`: streams etcd's snapshot, or Triune's backup if the request has [`BACKUP_HEADER`].
+//! Serves etcd's call `Maintenance.Snapshot`: streams etcd's snapshot, or Triune's backup if the request has
+//! [`BACKUP_HEADER`]. The file is encoded from *views*, which are unchanging reads of each group's rows.
 //!
 //! ```text
 //! linearizable read ─ wait for the flush of that index ─ view ─► encoding thread ─► this task ─► client
 //! ```
 //! 1. A backup makes no copy on the member, and neither the member nor its store thread ever waits for one. With several
-//!    groups, `pause` stops some of the queue's calls until it has the views.
+//!    groups, `pause.rs` stops some of the queue's calls until it has the views.
 //! 2. The store cannot reuse space while the view exists. So the backup ends if its client stops reading, or if half of
 //!    the disk's free space is gone.
-//! 3. The data groups are `parts` that their voters `loan` to the backup. They follow the global groups in the file.
+//! 3. The data groups follow the global groups in the file. `parts.rs` fetches each from one of its voters, where
+//!    `source.rs` answers.
 
 mod parts;
 mod pause;
@@ -39,19 +41,20 @@ use crate::backup::{self, ChecksumWriter, TRAILER_BYTES, etcd, native};
 pub(crate) const BACKUP_HEADER: &str = "triune-backup";
 
 /// Backups that one member sends at the same time.
-pub(crate) const BACKUPS_MAX: usize = 4;
+const BACKUPS_MAX: usize = 4;
 
 /// What the backups of one member share.
 #[derive(Clone, Debug)]
 pub(crate) struct Backups {
-    /// One for each backup that may be sent.
+    /// One permit for each backup that may be sent.
     permits: Arc<Semaphore>,
+    /// Carries the requests for the data groups of other members.
     relay: Arc<Relay>,
 }
 
 impl Backups {
     pub(crate) fn add(host: &mut Host) -> Self {
-        Self { permits: Arc::new(Semaphore::new(BACKUPS_MAX)), relay: source::lend(host) }
+        Self { permits: Arc::new(Semaphore::new(BACKUPS_MAX)), relay: source::add(host) }
     }
 }
 
@@ -61,14 +64,17 @@ enum Format {
     Triune,
 }
 
+/// One client's request for a file.
 struct Backup {
     logins: Logins,
     shared: Backups,
     principal: Principal,
     format: Format,
+    /// Whether a file without the latest writes is acceptable, as from a member without a quorum.
     allow_stale: bool,
 }
 
+/// Begins a backup in a task of its own, and returns the stream of its chunks.
 pub(crate) fn start(
     logins: Logins,
     shared: Backups,
@@ -83,7 +89,11 @@ pub(crate) fn start(
     };
     let backup = Backup { logins, shared, principal: CallOptions::of(request).principal, format, allow_stale };
     Ok(spawn_stream(1, |responder| async move {
-        backup.run(&responder).await.inspect_err(|status| tracing::warn!(reason = status.message(), "backup failed"))
+        let result = backup.run(&responder).await;
+        if let Err(status) = &result {
+            tracing::warn!(reason = status.message(), "backup failed");
+        }
+        result
     }))
 }
 
@@ -95,28 +105,38 @@ impl Backup {
         // The request may have been admitted before this member had the user table.
         self.check_rights()?;
         tokio::select! {
-            result = self.send(responder, (groups, &parts), cluster, permit) => result,
+            result = self.send(responder, groups, &parts, cluster, permit) => result,
             result = self.supervise(&*disk) => result,
             result = parts.keep_alive() => result,
         }
     }
 
+    /// Encodes the file on another thread, feeds that thread the data groups, and passes its chunks to the client.
     async fn send(
         &self,
         responder: &Responder<SnapshotResponse>,
-        (groups, parts): (Vec<Box<dyn StateView>>, &Parts),
+        groups: Vec<Box<dyn StateView>>,
+        parts: &Parts,
         cluster: ClusterId,
         permit: OwnedSemaphorePermit,
     ) -> Result<(), Status> {
-        let (format, began, (sender, chunks)) = (self.format, Instant::now(), mpsc::channel(2));
-        let (lengths, (fetched, pieces)) = (parts.measure().await?, mpsc::channel(2));
+        let format = self.format;
+        let began = Instant::now();
+        let lengths = parts.measure().await?;
+        let (sender, chunks) = mpsc::channel(2);
+        let (fetched, pieces) = mpsc::channel(2);
         let data = DataGroups { lengths: lengths.clone(), pieces };
+
         tracing::info!(?format, "backup started");
         // The thread ends at its next chunk after `chunks` is dropped.
         let encoding = tokio::task::spawn_blocking(move || {
             let _permit = permit;
-            encode(format, &groups.iter().map(|rows| &**rows).collect::<Vec<_>>(), data, cluster, sender)
-                .inspect_err(|error| tracing::info!(%error, "backup stopped"))
+            let views = Vec::from_iter(groups.iter().map(|rows| &**rows));
+            let result = encode(format, &views, data, cluster, sender);
+            if let Err(error) = &result {
+                tracing::info!(%error, "backup stopped");
+            }
+            result
         });
         tokio::try_join!(parts.fetch(&lengths, fetched), forward(chunks, responder))?;
         let bytes = encoding.await.map_err(failed)?.map_err(failed)?;
@@ -132,22 +152,26 @@ impl Backup {
             Err(_) if self.allow_stale => tracing::warn!("cannot reach a quorum; this backup may lack recent writes"),
             Err(error) => return Err(status_of(&error.refusal)),
         }
-        match bridge.call(Call::Status, None, false).await.map_err(|error| status_of(&error.refusal))? {
-            (_, Reply::Status(status)) if status.applied == 0 => Err(failed("this member has no data yet")),
-            (_, Reply::Status(status))
-                if !self.allow_stale && status.alarms.iter().any(|(_, kind)| *kind == AlarmKind::Corrupt) =>
-            {
-                Err(status_of(&Refusal::Corrupt))
-            }
-            (header, Reply::Status(status)) => Ok((ClusterId(header.cluster_id), status.applied)),
-            _ => Err(mismatch()),
+
+        let (header, reply) =
+            bridge.call(Call::Status, None, false).await.map_err(|error| status_of(&error.refusal))?;
+        let Reply::Status(status) = reply else { return Err(mismatch()) };
+        if status.applied == 0 {
+            return Err(failed("this member has no data yet"));
         }
+        let is_corrupt = status.alarms.iter().any(|(_, kind)| *kind == AlarmKind::Corrupt);
+        if is_corrupt && !self.allow_stale {
+            return Err(status_of(&Refusal::Corrupt));
+        }
+        Ok((ClusterId(header.cluster_id), status.applied))
     }
 
-    /// Returns the groups that the format needs. Group 0 has reached `index`.
+    /// Returns views of the groups that the format needs. Group 0's view has reached `index`.
     async fn view_from(&self, index: u64) -> Result<(View, Parts), Status> {
-        let (bridge, is_etcd) = (self.logins.bridge(), matches!(self.format, Format::Etcd));
+        let bridge = self.logins.bridge();
+        let is_etcd = matches!(self.format, Format::Etcd);
         let global = views::global_groups(bridge).await?;
+        // One group is consistent by itself, and needs no pause.
         if is_etcd || global.len() == 1 {
             let view = timeout(FLUSH_TIMEOUT, views::flushed(bridge, &[(FIRST_GROUP, index)].into())).await;
             let view = view.map_err(|_| status_of(&Refusal::TimedOut))??;
@@ -165,7 +189,7 @@ impl Backup {
         views.map_err(|_| failed("cache slots keep moving, or a disk is too slow; try again later"))?
     }
 
-    /// Returns only when the backup must end.
+    /// Returns only when the backup must end, because the disk fills up or the client has lost its rights.
     async fn supervise(&self, disk: &dyn Disk) -> Result<(), Status> {
         let free = || free_bytes(disk);
         let free_min = free().unwrap_or(0) / 2;
@@ -176,12 +200,14 @@ impl Backup {
         Err(Status::resource_exhausted("etcdserver: backup cancelled because the member's disk is filling up"))
     }
 
+    /// Fails unless the client has the role `root`, or authentication is off.
     fn check_rights(&self) -> Result<(), Status> {
         let accounts = self.logins.accounts();
         accounts.authorize(&self.principal, |_| false).map_err(|error| status_of(&error.into()))
     }
 }
 
+/// Passes the encoder's chunks to the client. Fails if the client stops reading.
 async fn forward(
     mut chunks: mpsc::Receiver<SnapshotResponse>,
     responder: &Responder<SnapshotResponse>,
@@ -201,7 +227,7 @@ struct DataGroups {
     pieces: mpsc::Receiver<Bytes>,
 }
 
-/// Sends the file and returns its length.
+/// Encodes the file into `sender`, and returns its length. It blocks its thread.
 fn encode(
     format: Format,
     groups: &[&dyn StateView],
@@ -240,10 +266,10 @@ fn encode(
     }
 }
 
-/// Makes a response of each write.
+/// A writer that turns each write into a response of at most [`CHUNK_BYTES`].
 struct Chunks {
     sender: mpsc::Sender<SnapshotResponse>,
-    /// As in etcd, this does not count the trailer.
+    /// What is left of the file. As in etcd, this does not count the trailer.
     remaining_bytes: u64,
 }
 
@@ -251,9 +277,10 @@ impl Write for Chunks {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let bytes = bytes.get(..CHUNK_BYTES).unwrap_or(bytes);
         self.remaining_bytes = self.remaining_bytes.saturating_sub(bytes.len() as u64);
-        let (blob, remaining_bytes) = (Bytes::copy_from_slice(bytes), self.remaining_bytes);
-        let sent = self.sender.blocking_send(SnapshotResponse { remaining_bytes, blob, ..SnapshotResponse::default() });
-        sent.map(|()| bytes.len()).map_err(|_| io::Error::other("the call has ended"))
+        let blob = Bytes::copy_from_slice(bytes);
+        let chunk = SnapshotResponse { remaining_bytes: self.remaining_bytes, blob, ..SnapshotResponse::default() };
+        self.sender.blocking_send(chunk).map_err(|_| io::Error::other("the call has ended"))?;
+        Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -265,17 +292,18 @@ fn free_bytes(disk: &dyn Disk) -> Option<u64> {
     disk.space().ok().flatten().map(|space| space.free)
 }
 
-pub(crate) fn failed(reason: impl std::fmt::Display) -> Status {
+fn failed(reason: impl std::fmt::Display) -> Status {
     Status::failed_precondition(format!("etcdserver: cannot back up this member: {reason}"))
 }
 
 const CHUNK_BYTES: usize = 128 << 10;
-/// Long enough for an election.
+/// How long a backup that may be stale waits for a quorum: long enough for an election.
 const QUORUM_TIMEOUT: Nanos = Nanos::from_secs(3);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the client, or a member that serves a data group, may be silent.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Half the time between two flushes.
-pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[cfg(test)]
 mod tests {

@@ -1,4 +1,7 @@
-//! The data groups of a backup. Each is borrowed from one of its voters, and passes through this member.
+//! The data groups of a backup, on the member that writes the file.
+//!
+//! A data group is stored only on its voters. This module chooses one voter for each group, and sends it the steps that
+//! `source.rs` answers. A *part* is all the groups that come from one member.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,43 +20,47 @@ use triune_member::system::MemberRecord;
 use triune_member::{Bridge, Topology};
 use triune_transport::{GroupId, NodeId};
 
-use super::source::{Loan, READ_BYTES, Request, Response, Step};
+use super::source::{BackupSource, READ_BYTES, Request, Response, Step};
 use super::{STALL_TIMEOUT, failed};
 use crate::backup::native::length_field;
 
-/// Dropping it ends the loans.
+/// All parts of one attempt. Dropping it closes their sources.
 #[derive(Default)]
 pub(super) struct Parts(Vec<Arc<Part>>);
 
-/// The groups that one member lends.
+/// The groups that come from one member.
 struct Part {
+    /// Identifies the attempt.
     id: u64,
+    /// The member's name, for errors.
     name: String,
     groups: Vec<u32>,
     source: Source,
 }
 
 enum Source {
-    Here(Box<Loan>),
+    Here(Box<BackupSource>),
     Peer(Arc<Relay>, NodeId),
 }
 
 impl Parts {
-    /// Chooses a voter for each of the first `count` data groups. It waits for elections, and holds nothing yet.
+    /// Chooses a voter for each of the first `count` data groups. It waits for elections, and freezes nothing yet.
     pub(super) async fn choose(bridge: &Arc<Bridge>, relay: &Arc<Relay>, id: u64, count: u32) -> Result<Self, Status> {
         let groups = || (FIRST_DATA_GROUP.0..FIRST_DATA_GROUP.0 + count).map(GroupId);
         let mut watched = bridge.topology();
-        let is_led = |topology: &Topology| groups().all(|group| lender_of(bridge, topology, group).is_some());
+        let is_led = |topology: &Topology| groups().all(|group| best_voter(bridge, topology, group).is_some());
         let _reported_below = timeout(ELECTION_TIMEOUT, watched.wait_for(is_led)).await.is_ok();
-        let (topology, mut parts) = (watched.borrow().clone(), BTreeMap::new());
+
+        let topology = watched.borrow().clone();
+        let mut parts = BTreeMap::new();
         for group in groups() {
-            let member = lender_of(bridge, &topology, group).ok_or_else(|| no_quorum(&topology, group))?;
+            let member = best_voter(bridge, &topology, group).ok_or_else(|| no_quorum(&topology, group))?;
             parts.entry((member.node(), &member.name)).or_insert_with(Vec::new).push(group.0);
         }
         let part = |((disk, name), groups): ((NodeId, &String), Vec<u32>)| {
             let is_here = disk == topology.node;
             let source = if is_here {
-                Source::Here(Loan::new(bridge, &groups).into())
+                Source::Here(BackupSource::new(bridge, &groups).into())
             } else {
                 Source::Peer(Arc::clone(relay), disk)
             };
@@ -62,10 +69,14 @@ impl Parts {
         Ok(Self(parts.into_iter().map(part).collect()))
     }
 
-    /// Takes a step of the pause at all members. Returns whether all of them report their holds.
+    /// Takes a step of the pause at all members. Returns whether all of them report their groups as frozen.
     pub(super) async fn step(&self, step: Step) -> Result<bool, Status> {
         let answers = join_all(self.0.iter().map(|part| part.ask(step, STEP_TIMEOUT))).await;
-        answers.into_iter().try_fold(true, |all, answer| Ok(all & answer?.is_held))
+        let mut are_all_frozen = true;
+        for answer in answers {
+            are_all_frozen &= answer?.is_frozen;
+        }
+        Ok(are_all_frozen)
     }
 
     /// Returns the length of each group's snapshot, in the order of the groups.
@@ -93,7 +104,7 @@ impl Parts {
         Ok(())
     }
 
-    /// Returns only when a loan has ended.
+    /// Keeps the sources from expiring while other groups are sent. Returns only when one of them has ended.
     pub(super) async fn keep_alive(&self) -> Result<(), Status> {
         loop {
             try_join_all(self.0.iter().map(|part| part.ask(Step::KeepAlive, STEP_TIMEOUT))).await?;
@@ -115,11 +126,12 @@ impl Part {
         self.send(Request { id: self.id, step: step.into(), groups: self.groups.clone(), offset: 0 }, limit).await
     }
 
+    /// Sends a request, and names the member and the groups in any error.
     async fn send(&self, request: Request, limit: Duration) -> Result<Response, Status> {
         let groups = Vec::from_iter(request.groups.iter().map(u32::to_string)).join(", ");
         let answer = async {
             match &self.source {
-                Source::Here(loan) => Some(loan.serve(request).await),
+                Source::Here(source) => Some(source.serve(request).await),
                 Source::Peer(relay, disk) => {
                     Response::decode(relay.ask_patiently(*disk, request.encode_to_vec().into(), limit / 8).await).ok()
                 }
@@ -130,21 +142,26 @@ impl Part {
             Some(response) => return Ok(response),
             None => "no answer".into(),
         };
-        let (name, reason) = (&self.name, reason.trim_start_matches("etcdserver: "));
+        let name = &self.name;
+        let reason = reason.trim_start_matches("etcdserver: ");
         Err(Status::unavailable(format!("etcdserver: cannot get group {groups} from {name}: {reason}")))
     }
 }
 
-/// The best voter is one that stays. Among those it is this member, which needs no network, and then the leader.
-fn lender_of<'a>(bridge: &Bridge, topology: &'a Topology, group: GroupId) -> Option<&'a MemberRecord> {
-    let (row, leader) = (topology.placement.rows.get(&group)?, topology.leader_of(group)?);
-    let is_able = |disk| match disk == topology.node {
-        true => topology.hosts(group),
-        false => {
-            (disk == leader || row.voters().any(|voter| voter == disk))
-                && !topology.stuck.contains(&disk)
-                && bridge.transport().is_some_and(|transport| transport.is_connected(disk))
+/// Chooses the member from which to read a group, or `None` if the group has no leader or no usable voter.
+///
+/// The best voter is one that keeps the group. Among those it is this member, which needs no network, and then the leader.
+fn best_voter<'a>(bridge: &Bridge, topology: &'a Topology, group: GroupId) -> Option<&'a MemberRecord> {
+    let row = topology.placement.rows.get(&group)?;
+    let leader = topology.leader_of(group)?;
+    let is_able = |disk| {
+        if disk == topology.node {
+            return topology.hosts(group);
         }
+        let has_replica = disk == leader || row.voters().any(|voter| voter == disk);
+        // A member that is stuck has a full disk, and drops behind.
+        let keeps_up = !topology.stuck.contains(&disk);
+        has_replica && keeps_up && bridge.transport().is_some_and(|transport| transport.is_connected(disk))
     };
     topology.members.iter().filter(|member| is_able(member.node())).max_by_key(|member| {
         let disk = member.node();

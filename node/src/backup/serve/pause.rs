@@ -1,15 +1,16 @@
-//! Takes views of several groups that fit together, although their logs have no common position.
+//! Takes views of several groups that fit together, although their logs have no common position. A backup of a cluster
+//! with more than one group needs this. A *view* is an unchanging read of a group's rows.
 //!
 //! ```text
-//! slots at rest ─ hold each group ─ read index of each ─ flushes ─ views ─ end the holds ─ slots still at rest
+//! slots at rest ─ freeze each group ─ read index of each ─ flushes ─ views ─ release ─ slots still at rest
 //! ```
-//! 1. A held group accepts records, but no decision, offset or message of another group. So each view has every record
+//! 1. A frozen group accepts records, but no decision, offset or message of another group. So each view has every record
 //!    that a decision or an offset in any other view refers to, and no view has a message that its sender's lacks.
 //! 2. Group 0 decides and forgets no transaction across groups meanwhile. So each one that it has decided is prepared
 //!    or finished in every view, and no other has committed in any. After a restore, recovery finishes them.
-//! 3. The views are used only if every hold has lasted, and no cache slot has moved. Otherwise the attempt is repeated.
-//! 4. A hold ends by itself, so a member that dies here pauses the consumers only briefly.
-//! 5. A data group is held and viewed by one of its voters, in step with the others. Its bytes travel after the holds.
+//! 3. The views are used only if every freeze has lasted, and no cache slot has moved. Otherwise the attempt is repeated.
+//! 4. A freeze ends by itself, so a member that dies here pauses the consumers only briefly.
+//! 5. A data group is frozen and viewed by one of its voters, in step with the others. Its bytes travel after the release.
 
 use std::sync::Arc;
 
@@ -28,7 +29,7 @@ use triune_txn::global::DecisionOp;
 use super::POLL_INTERVAL;
 use super::parts::Parts;
 use super::source::Step;
-use super::views::{HOLD_MS, call, current, data_groups, hold, hold_all};
+use super::views::{FREEZE_MS, Freeze, call, current, data_groups};
 
 /// Returns views of the `global` groups and of all data groups, with every write that was acknowledged before the call.
 pub(super) async fn consistent(
@@ -38,17 +39,22 @@ pub(super) async fn consistent(
 ) -> Result<(View, Parts), Status> {
     let mut failures = 0;
     loop {
-        let (id, slots) = (u64::from_le_bytes(random()), slot_layout(bridge).await?);
+        let freeze = Freeze { bridge, id: u64::from_le_bytes(random()) };
+        let slots = slot_layout(bridge).await?;
         let count = data_groups(bridge).await?;
-        let parts = Parts::choose(bridge, relay, id, count).await?;
-        // Group 0 is held first and released last, so that two backups take turns.
-        if slots.phase() == Phase::Settled && hold(bridge, FIRST_GROUP, id, HOLD_MS).await? {
+        let parts = Parts::choose(bridge, relay, freeze.id, count).await?;
+
+        // Group 0 is frozen first and released last, so that two backups take turns.
+        if slots.phase() == Phase::Settled && freeze.begin(&[FIRST_GROUP]).await? {
+            // While group 0 has all slots, no transaction spans groups.
             let has_decisions = slots.map.sole_group() != Some(FIRST_GROUP);
-            let view = while_held(bridge, id, global, &parts, has_decisions).await;
-            let first_lasted = hold(bridge, FIRST_GROUP, id, 0).await;
+            let view = while_frozen(freeze, global, &parts, has_decisions).await;
+            let first_lasted = freeze.end(&[FIRST_GROUP]).await;
             match view {
                 Ok(Some(view)) => {
-                    if first_lasted? && slot_layout(bridge).await? == slots && data_groups(bridge).await? == count {
+                    let is_consistent =
+                        first_lasted? && slot_layout(bridge).await? == slots && data_groups(bridge).await? == count;
+                    if is_consistent {
                         return Ok((view, parts));
                     }
                 }
@@ -62,30 +68,38 @@ pub(super) async fn consistent(
     }
 }
 
-/// Holds all groups but 0 while it takes the views. Returns `None` unless the holds have lasted.
-async fn while_held(
-    bridge: &Bridge,
-    id: u64,
+/// Freezes all groups but 0 while it takes the views. Returns `None` unless every freeze has begun and lasted.
+async fn while_frozen(
+    freeze: Freeze<'_>,
     global: &[GroupId],
     parts: &Parts,
     has_decisions: bool,
 ) -> Result<Option<View>, Status> {
     let others = global.get(1..).unwrap_or_default();
-    let hold = async |ms, step| {
-        let (global, data) = tokio::join!(hold_all(bridge, others, id, ms), parts.step(step));
-        Ok::<_, Status>(global? & data?)
+    let take_views = async {
+        let (view, _) = tokio::try_join!(current(freeze.bridge, global), parts.step(Step::View))?;
+        Ok::<_, Status>(view)
     };
-    let views = async { Ok::<_, Status>(tokio::try_join!(current(bridge, global), parts.step(Step::View))?.0) };
-    let view = match hold(HOLD_MS, Step::Hold).await {
-        Ok(true) if has_decisions => without_decisions(bridge, id, views).await,
-        Ok(true) => views.await.map(Some),
-        other => other.map(|_| None),
+    let view = match both(tokio::join!(freeze.begin(others), parts.step(Step::Freeze))) {
+        Ok(true) if has_decisions => without_decisions(freeze.bridge, freeze.id, take_views).await,
+        Ok(true) => take_views.await.map(Some),
+        Ok(false) => Ok(None),
+        Err(status) => Err(status),
     };
-    let has_lasted = hold(0, Step::Release).await;
-    Ok(if let Some(view) = view? { has_lasted?.then_some(view) } else { None })
+
+    // Release also after a failure, because some of the groups may be frozen.
+    let has_lasted = both(tokio::join!(freeze.end(others), parts.step(Step::Release)));
+    let Some(view) = view? else { return Ok(None) };
+    Ok(has_lasted?.then_some(view))
 }
 
-/// Returns `None` unless the pause has lasted until the views were there.
+/// Combines the answers of the global groups and of the data groups.
+fn both((global, data): (Result<bool, Status>, Result<bool, Status>)) -> Result<bool, Status> {
+    Ok(global? & data?)
+}
+
+/// Pauses group 0's decisions on transactions across groups while it awaits `views`. Returns `None` unless the pause has
+/// begun and lasted.
 async fn without_decisions(
     bridge: &Bridge,
     id: u64,
@@ -95,10 +109,11 @@ async fn without_decisions(
         let reply = call(bridge, FIRST_GROUP, Call::write(DecisionOp::Pause { id, ms })).await?;
         reply.answer::<bool>().ok_or_else(mismatch)
     };
-    if !pause(HOLD_MS).await? {
+    if !pause(FREEZE_MS).await? {
         return Ok(None);
     }
-    let (view, has_lasted) = (views.await, pause(0).await);
+    let view = views.await;
+    let has_lasted = pause(0).await;
     Ok(has_lasted?.then_some(view?))
 }
 
@@ -109,5 +124,5 @@ async fn slot_layout(bridge: &Bridge) -> Result<Layout, Status> {
     }
 }
 
-/// Each attempt pauses the consumers.
+/// How often a failed attempt is repeated. It is few, because each attempt pauses the consumers.
 const RETRIES_MAX: u32 = 2;

@@ -1,11 +1,14 @@
-//! What one member does for one backup: it holds some data groups, takes their views, and serves their bytes.
+//! What a voter does for one backup: it freezes some data groups, takes their views, and serves their bytes.
+//!
+//! A data group is stored only on its voters, so the member that writes a backup may not have it. `parts.rs` on that
+//! member sends these steps to a [`BackupSource`], through the *relay* between members or, for its own groups, directly:
 //!
 //! ```text
-//! hold ─ view ─ release ─ measure ─ read … read ─ close
+//! freeze ─ view ─ release ─ measure ─ read … read ─ close
 //! ```
-//! 1. The relay repeats requests, so each step up to `measure` runs once and keeps its answer. A repeated hold would
+//! 1. The relay repeats requests, so each step up to `measure` runs once and keeps its answer. A repeated freeze would
 //!    hide that the first one had run out.
-//! 2. A loan ends when its backup falls silent, or when half of the disk's free space is gone.
+//! 2. A source for another member ends when its backup falls silent, or when half of the disk's free space is gone.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,20 +26,21 @@ use triune_member::{Bridge, View};
 use triune_storage::Disk;
 use triune_transport::{Channel, GroupId, ServiceId};
 
-use super::views::{HOLD_MS, current, hold_all};
+use super::views::{Freeze, current};
 use super::{STALL_TIMEOUT, failed, free_bytes};
 use crate::stores;
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct Request {
-    /// Names the backup's attempt, and its holds.
+    /// Identifies the backup's attempt, and its [`Freeze`].
     #[prost(fixed64, tag = "1")]
     pub(super) id: u64,
     #[prost(enumeration = "Step", tag = "2")]
     pub(super) step: i32,
-    /// All of the loan, or the one to read.
+    /// For [`Step::Read`] the one group to read, and otherwise all groups of the source.
     #[prost(uint32, repeated, tag = "3")]
     pub(super) groups: Vec<u32>,
+    /// Where in the group's snapshot a read begins.
     #[prost(uint64, tag = "4")]
     pub(super) offset: u64,
 }
@@ -44,7 +48,7 @@ pub(super) struct Request {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
 pub(super) enum Step {
     KeepAlive = 0,
-    Hold = 1,
+    Freeze = 1,
     View = 2,
     Release = 3,
     Measure = 4,
@@ -56,59 +60,73 @@ pub(super) enum Step {
 pub(super) struct Response {
     #[prost(string, optional, tag = "1")]
     pub(super) error: Option<String>,
-    /// Whether all holds began, or had lasted.
+    /// For [`Step::Freeze`], whether all groups are now frozen. For [`Step::Release`], whether all had stayed frozen.
     #[prost(bool, tag = "2")]
-    pub(super) is_held: bool,
-    /// The length of each group's snapshot.
+    pub(super) is_frozen: bool,
+    /// For [`Step::Measure`], the length of each group's snapshot.
     #[prost(uint64, repeated, tag = "3")]
     pub(super) lengths: Vec<u64>,
-    /// [`READ_BYTES`] of a snapshot, or its rest.
+    /// For [`Step::Read`], the next [`READ_BYTES`] of a snapshot, or its rest.
     #[prost(bytes = "bytes", tag = "4")]
     pub(super) bytes: Bytes,
 }
 
-pub(super) struct Loan {
+/// Some data groups of this member, made available to one attempt of one backup.
+pub(super) struct BackupSource {
     bridge: Arc<Bridge>,
     groups: Vec<GroupId>,
-    /// Those of the hold, the view, the release and the measurement.
-    answers: [OnceCell<Response>; 4],
-    /// Reads run on other threads.
+    answers: FirstAnswers,
+    /// Exists from the view to the close. It is shared because reads run on other threads.
     reader: Arc<Mutex<Option<Reader>>>,
 }
 
-struct Reader {
-    view: View,
-    /// For the group at this position. It keeps some megabytes, so there is only one.
-    stream: (usize, Stream),
+/// The first answer to each step, kept because the relay may repeat a request.
+#[derive(Default)]
+struct FirstAnswers {
+    freeze: OnceCell<Response>,
+    view: OnceCell<Response>,
+    release: OnceCell<Response>,
+    measure: OnceCell<Response>,
 }
 
-impl Loan {
+/// Encodes the views as snapshots.
+struct Reader {
+    view: View,
+    /// The encoder of one group. It keeps some megabytes, so the groups take turns.
+    stream: Stream,
+    /// The position in `view` of the group that `stream` encodes.
+    stream_position: usize,
+}
+
+impl BackupSource {
     pub(super) fn new(bridge: &Arc<Bridge>, groups: &[u32]) -> Self {
         let groups = groups.iter().copied().map(GroupId).collect();
-        Self { bridge: Arc::clone(bridge), groups, answers: Default::default(), reader: Arc::default() }
+        Self { bridge: Arc::clone(bridge), groups, answers: FirstAnswers::default(), reader: Arc::default() }
     }
 
     pub(super) async fn serve(&self, request: Request) -> Response {
-        let [held, viewed, released, measured] = &self.answers;
-        let hold = async |ms| {
-            let is_held = hold_all(&self.bridge, &self.groups, request.id, ms).await;
-            response(is_held.map(|is_held| Response { is_held, ..Response::default() }))
-        };
+        let answers = &self.answers;
+        let freeze = Freeze { bridge: &self.bridge, id: request.id };
+        let report = |result: Result<bool, Status>| response(result.map(Response::of_freeze));
         match request.step() {
             Step::KeepAlive => Response::default(),
-            Step::Hold => held.get_or_init(|| hold(HOLD_MS)).await.clone(),
-            Step::View => viewed.get_or_init(|| async { response(self.view().await) }).await.clone(),
-            Step::Release => {
-                // No hold may begin after this.
-                held.get_or_init(|| async { Response::default() }).await;
-                released.get_or_init(|| hold(0)).await.clone()
+            Step::Freeze => {
+                answers.freeze.get_or_init(|| async { report(freeze.begin(&self.groups).await) }).await.clone()
             }
-            Step::Measure => measured.get_or_init(|| self.with_reader(Reader::measure)).await.clone(),
+            Step::View => answers.view.get_or_init(|| async { response(self.view().await) }).await.clone(),
+            Step::Release => {
+                // A request to freeze may still be on its way. It must not begin a freeze that nobody ends.
+                answers.freeze.get_or_init(|| async { Response::default() }).await;
+                answers.release.get_or_init(|| async { report(freeze.end(&self.groups).await) }).await.clone()
+            }
+            Step::Measure => answers.measure.get_or_init(|| self.with_reader(Reader::measure)).await.clone(),
             Step::Read => {
-                let at = self.groups.iter().position(|group| request.groups == [group.0]).unwrap_or(usize::MAX);
-                self.with_reader(move |reader| reader.read(at, request.offset)).await
+                // The reader refuses the position of an unknown group.
+                let position = self.groups.iter().position(|group| request.groups == [group.0]).unwrap_or(usize::MAX);
+                self.with_reader(move |reader| reader.read(position, request.offset)).await
             }
             Step::Close => {
+                // A read may still have the lock, so this waits on another thread.
                 let reader = Arc::clone(&self.reader);
                 let _closed = spawn_blocking(move || *reader.lock() = None).await;
                 Response::default()
@@ -119,10 +137,11 @@ impl Loan {
     async fn view(&self) -> Result<Response, Status> {
         let view = timeout(STALL_TIMEOUT, current(&self.bridge, &self.groups)).await;
         let view = view.map_err(|_| failed("the disk is too slow"))??;
-        *self.reader.lock() = Some(Reader { view, stream: (0, new_stream()) });
+        *self.reader.lock() = Some(Reader { view, stream: new_stream(), stream_position: 0 });
         Ok(Response::default())
     }
 
+    /// Runs `work` on a thread that may block.
     async fn with_reader(
         &self,
         work: impl FnOnce(&mut Reader) -> Result<Response, Status> + Send + 'static,
@@ -133,6 +152,12 @@ impl Loan {
     }
 }
 
+impl Response {
+    fn of_freeze(is_frozen: bool) -> Self {
+        Self { is_frozen, ..Self::default() }
+    }
+}
+
 impl Reader {
     fn measure(&mut self) -> Result<Response, Status> {
         let tables = stores::list().state_tables();
@@ -140,75 +165,86 @@ impl Reader {
         Ok(Response { lengths: lengths.map_err(failed)?, ..Response::default() })
     }
 
-    fn read(&mut self, at: usize, offset: u64) -> Result<Response, Status> {
-        let view = self.view.groups.get(at).ok_or_else(|| failed(ENDED))?;
-        if self.stream.0 != at {
-            self.stream = (at, new_stream());
+    fn read(&mut self, position: usize, offset: u64) -> Result<Response, Status> {
+        let view = self.view.groups.get(position).ok_or_else(|| failed(ENDED))?;
+        if self.stream_position != position {
+            self.stream = new_stream();
+            self.stream_position = position;
         }
+
         let mut bytes = BytesMut::new();
         while bytes.len() < READ_BYTES {
-            let piece =
-                self.stream.1.read(&**view, offset.saturating_add(bytes.len() as u64), READ_BYTES - bytes.len());
-            match piece.map_err(failed)? {
-                piece if piece.is_empty() => break,
-                piece => bytes.extend_from_slice(&piece),
+            let next_offset = offset.saturating_add(bytes.len() as u64);
+            let piece = self.stream.read(&**view, next_offset, READ_BYTES - bytes.len()).map_err(failed)?;
+            if piece.is_empty() {
+                break;
             }
+            bytes.extend_from_slice(&piece);
         }
         Ok(Response { bytes: bytes.freeze(), ..Response::default() })
     }
 }
 
-/// The loans to the backups of other members.
-struct Lender {
+/// The sources that this member keeps for the backups of other members.
+struct OpenSources {
     bridge: Arc<Bridge>,
     disk: Arc<dyn Disk>,
-    loans: Mutex<BTreeMap<u64, Lent>>,
+    by_id: Mutex<BTreeMap<u64, OpenSource>>,
 }
 
-struct Lent {
-    loan: Arc<Loan>,
+struct OpenSource {
+    source: Arc<BackupSource>,
     used_at: Instant,
+    /// The source ends below this much free space, because its views keep the store from reusing any.
     free_bytes_min: u64,
 }
 
-/// Makes the member serve the backups of others. Returns the way to ask them in turn.
-pub(super) fn lend(host: &mut Host) -> Arc<Relay> {
-    let (relay, bridge, disk) = (Relay::add(host, SERVICE), Arc::clone(host.bridge()), Arc::clone(host.disk()));
-    let lender = Arc::new(Lender { bridge, disk, loans: Mutex::default() });
-    host.spawn(Arc::clone(&lender).expire());
+/// Makes the member serve the backups of others. Returns the relay through which its own backups ask them.
+pub(super) fn add(host: &mut Host) -> Arc<Relay> {
+    let relay = Relay::add(host, SERVICE);
+    let sources = Arc::new(OpenSources {
+        bridge: Arc::clone(host.bridge()),
+        disk: Arc::clone(host.disk()),
+        by_id: Mutex::default(),
+    });
+    host.spawn(Arc::clone(&sources).expire());
     host.spawn(Arc::clone(&relay).serve(move |request| {
-        let lender = Arc::clone(&lender);
-        async move { response(lender.serve(request).await).encode_to_vec().into() }
+        let sources = Arc::clone(&sources);
+        async move { response(sources.serve(request).await).encode_to_vec().into() }
     }));
     relay
 }
 
-impl Lender {
+impl OpenSources {
     async fn serve(&self, request: Bytes) -> Result<Response, Status> {
         let request = Request::decode(request).map_err(failed)?;
-        Ok(self.loan_for(&request).ok_or_else(|| failed(ENDED))?.serve(request).await)
+        let source = self.source_for(&request).ok_or_else(|| failed(ENDED))?;
+        Ok(source.serve(request).await)
     }
 
-    fn loan_for(&self, request: &Request) -> Option<Arc<Loan>> {
-        let (mut loans, now) = (self.loans.lock(), Instant::now());
-        if matches!(request.step(), Step::Hold | Step::Release) {
-            loans.entry(request.id).or_insert_with(|| Lent {
-                loan: Arc::new(Loan::new(&self.bridge, &request.groups)),
+    /// Returns `None` if the source has expired, or this member has restarted.
+    fn source_for(&self, request: &Request) -> Option<Arc<BackupSource>> {
+        let mut by_id = self.by_id.lock();
+        let now = Instant::now();
+        // A release opens a source too: it can overtake its freeze, and must leave the answer that stops that one.
+        if matches!(request.step(), Step::Freeze | Step::Release) {
+            by_id.entry(request.id).or_insert_with(|| OpenSource {
+                source: Arc::new(BackupSource::new(&self.bridge, &request.groups)),
                 used_at: now,
                 free_bytes_min: free_bytes(&*self.disk).unwrap_or(0) / 2,
             });
         }
-        let lent = loans.get_mut(&request.id)?;
-        lent.used_at = now;
-        Some(Arc::clone(&lent.loan))
+        let open = by_id.get_mut(&request.id)?;
+        open.used_at = now;
+        Some(Arc::clone(&open.source))
     }
 
     async fn expire(self: Arc<Self>) {
         loop {
             sleep(STALL_TIMEOUT / 30).await;
-            self.loans.lock().retain(|_, lent| {
-                let has_room = free_bytes(&*self.disk).is_none_or(|free| free >= lent.free_bytes_min);
-                has_room && lent.used_at.elapsed() < STALL_TIMEOUT
+            self.by_id.lock().retain(|_, open| {
+                let has_room = free_bytes(&*self.disk).is_none_or(|free| free >= open.free_bytes_min);
+                has_room && open.used_at.elapsed() < STALL_TIMEOUT
             });
         }
     }
@@ -224,4 +260,5 @@ fn new_stream() -> Stream {
 
 pub(super) const READ_BYTES: usize = 256 << 10;
 const SERVICE: ServiceId = ServiceId { number: 0x108, channel: Channel::Bulk };
+/// Why a member no longer has a source. The backup's error puts the member's name before it.
 const ENDED: &str = "it has restarted, or its disk is filling up";

@@ -1,4 +1,7 @@
-//! Holds the groups that this member hosts, and takes their views.
+//! The calls that a backup makes to the groups of its own member: taking their views, and freezing them.
+//!
+//! A *view* is an unchanging read of a group's rows in the state file. That file lags behind the log, so a view first
+//! waits for a flush. A *frozen* group accepts only appended records; `pause.rs` explains why a backup needs that.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +30,7 @@ pub(super) async fn data_groups(bridge: &Bridge) -> Result<u32, Status> {
     }
 }
 
-/// Waits until the flushes of these groups have reached these indexes.
+/// Returns views of these groups, once their flushes have reached these indexes.
 pub(super) async fn flushed(bridge: &Bridge, indexes: &BTreeMap<GroupId, u64>) -> Result<View, Status> {
     loop {
         let view = bridge
@@ -48,7 +51,10 @@ pub(super) async fn flushed(bridge: &Bridge, indexes: &BTreeMap<GroupId, u64>) -
 /// Returns views with all that these groups have committed. The groups must be in the order of their numbers.
 pub(super) async fn current(bridge: &Bridge, groups: &[GroupId]) -> Result<View, Status> {
     let reads = groups.iter().map(|group| call(bridge, *group, Call::read::<mq::MqStore>(mq::Query::Layout, true)));
-    join_all(reads).await.into_iter().try_for_each(|reply| reply.map(drop))?;
+    // The answers do not matter. After a linearizable read, this member has applied all that was committed before.
+    for reply in join_all(reads).await {
+        reply?;
+    }
     let applied = applied_indexes(bridge).await?;
     let indexes: Option<_> = groups.iter().map(|group| Some((*group, *applied.get(group)?))).collect();
     flushed(bridge, &indexes.ok_or_else(|| failed("a data group has moved away"))?).await
@@ -59,17 +65,38 @@ async fn applied_indexes(bridge: &Bridge) -> Result<BTreeMap<GroupId, u64>, Stat
     Ok(groups.iter().map(|group| (GroupId(group.group), group.applied)).collect())
 }
 
-/// Like [`hold`], and true only if that is true of all.
-pub(super) async fn hold_all(bridge: &Bridge, groups: &[GroupId], id: u64, ms: u64) -> Result<bool, Status> {
-    let results = join_all(groups.iter().map(|group| hold(bridge, *group, id, ms))).await;
-    results.into_iter().try_fold(true, |all, result| Ok(all & result?))
+/// The freeze of one attempt of a backup. A group that is not released thaws by itself after [`FREEZE_MS`].
+#[derive(Clone, Copy)]
+pub(super) struct Freeze<'a> {
+    pub(super) bridge: &'a Bridge,
+    /// A random number that tells this attempt from all others.
+    pub(super) id: u64,
 }
 
-/// Begins a hold, or ends it with 0. Returns false if another backup holds the group, or this hold has run out.
-pub(super) async fn hold(bridge: &Bridge, group: GroupId, id: u64, ms: u64) -> Result<bool, Status> {
-    match call(bridge, group, Call::write(mq::Op::Freeze { id, ms })).await?.answer() {
-        Some(mq::QueueReply::Frozen(held)) => Ok(held),
-        _ => Err(mismatch()),
+impl Freeze<'_> {
+    /// Freezes the groups. Returns false if another backup has frozen one of them.
+    pub(super) async fn begin(self, groups: &[GroupId]) -> Result<bool, Status> {
+        self.set_all(groups, FREEZE_MS).await
+    }
+
+    /// Releases the groups. Returns false if one of them has not stayed frozen since [`Self::begin`].
+    pub(super) async fn end(self, groups: &[GroupId]) -> Result<bool, Status> {
+        self.set_all(groups, 0).await
+    }
+
+    async fn set_all(self, groups: &[GroupId], ms: u64) -> Result<bool, Status> {
+        let mut are_all_frozen = true;
+        for is_frozen in join_all(groups.iter().map(|group| self.set(*group, ms))).await {
+            are_all_frozen &= is_frozen?;
+        }
+        Ok(are_all_frozen)
+    }
+
+    async fn set(self, group: GroupId, ms: u64) -> Result<bool, Status> {
+        match call(self.bridge, group, Call::write(mq::Op::Freeze { id: self.id, ms })).await?.answer() {
+            Some(mq::QueueReply::Frozen(is_frozen)) => Ok(is_frozen),
+            _ => Err(mismatch()),
+        }
     }
 }
 
@@ -77,5 +104,5 @@ pub(super) async fn call(bridge: &Bridge, group: GroupId, call: Call) -> Result<
     bridge.ask(call.in_group(group)).await.map_err(|refusal| status_of(&refusal))
 }
 
-/// Shorter than the time for which the Kafka port repeats a call that a hold refuses.
-pub(super) const HOLD_MS: u64 = 8_000;
+/// How long a freeze lasts at most. The Kafka port repeats a refused call for longer, so its clients see no error.
+pub(super) const FREEZE_MS: u64 = 8_000;

@@ -1,4 +1,6 @@
-//! `triune restore`: checks a backup, and fills a data directory from it.
+//! `triune restore`: checks a backup, and fills a data directory from it. It needs no running member.
+//!
+//! The file is read twice: first for its checksum, so that no row of a damaged file is written, and then for its rows.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -10,7 +12,7 @@ use clap::Args;
 use indicatif::ProgressBar;
 use triune_member::system::founding::Share;
 
-use crate::backup::{Source, Verified, restore};
+use crate::backup::{ReadSeek, Verified, restore};
 use crate::cli::output::print_line;
 use crate::progress::{self, Unit};
 
@@ -38,7 +40,9 @@ pub(crate) struct Options {
 pub(crate) fn run(options: &Options) -> anyhow::Result<ExitCode> {
     let founders = options.initial_cluster.iter().filter_map(|member| member.split('=').next()).map(str::trim);
     let share_of = |name: &String| Share::of(name, founders).with_context(|| format!("--initial-cluster lacks {name}"));
-    let (name, share) = (options.file.display(), options.name.as_ref().map(share_of).transpose()?);
+    let share = options.name.as_ref().map(share_of).transpose()?;
+
+    let name = options.file.display();
     let file = File::open(&options.file).with_context(|| format!("cannot open {name}"))?;
     let checked = with_progress("checking", &file, |file| Ok(Verified::check(file)?));
     let backup = checked.with_context(|| format!("cannot use {name}"))?;
@@ -59,10 +63,11 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Runs one pass over the file, with a bar that follows its reads.
 fn with_progress<T>(
     label: &'static str,
     file: &File,
-    read: impl FnOnce(&mut dyn Source) -> anyhow::Result<T>,
+    read: impl FnOnce(&mut dyn ReadSeek) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
     let total_bytes = file.metadata()?.len();
     read(&mut TrackedFile { file, total_bytes, bar: progress::bar(label, Unit::Bytes, Some(total_bytes)) })

@@ -13,9 +13,9 @@ use tonic::{Request, Streaming};
 use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use triune_kv::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 
-use crate::backup::Verifier;
-use crate::backup::native::{HEADER_BYTES, Header, MAGIC};
+use crate::backup::native::{Header, MAGIC};
 use crate::backup::serve::BACKUP_HEADER;
+use crate::backup::{Error, Verifier};
 use crate::cli::client::{Target, refused};
 use crate::cli::output::print_line;
 use crate::cli::part_file::PartFile;
@@ -35,6 +35,7 @@ pub(crate) struct Options {
 
 pub(crate) async fn run(options: Options) -> anyhow::Result<ExitCode> {
     let mut stop = on_signals()?;
+    // A signal drops the download, and with it the temporary file.
     let result = tokio::select! {
         result = save(&options) => result,
         _ = stop.wait_for(|stop| *stop) => Err(anyhow::anyhow!("interrupted")),
@@ -44,23 +45,23 @@ pub(crate) async fn run(options: Options) -> anyhow::Result<ExitCode> {
 
 async fn save(options: &Options) -> anyhow::Result<()> {
     let mut part = PartFile::create(&options.file, "a backup", &[MAGIC])?;
-    let (mut download, mut first) = match Download::from_any(options, "linearizable").await {
+    let (mut download, first) = match Download::from_any(options, "linearizable").await {
         Err(error) if options.allow_stale => {
             eprintln!("warning: this backup may lack recent writes: {error}");
             Download::from_any(options, "allow-stale").await?
         }
         result => result?,
     };
-    // The header of version 1 is shorter, and comes alone if a large piece follows it.
-    while first.len() < HEADER_BYTES
-        && let Some(more) = download.next().await?
-    {
-        first = [first, more].concat().into();
-    }
-    let header = Header::decode(&first).ok().with_context(|| {
-        format!("{} did not send a Triune backup; for an etcd server, use `etcdctl snapshot save`", download.endpoint)
-    })?;
-    let (mut verifier, bar) = (Verifier::default(), progress::bar("saving", Unit::Bytes, Some(header.file_bytes)));
+    let header = match Header::decode(&first) {
+        Ok(header) => header,
+        Err(Error::Unrecognized) => {
+            bail!("{} did not send a Triune backup; for an etcd server, use `etcdctl snapshot save`", download.endpoint)
+        }
+        Err(_) => bail!("{} sends another format of backup; use the binary that it runs", download.endpoint),
+    };
+
+    let mut verifier = Verifier::default();
+    let bar = progress::bar("saving", Unit::Bytes, Some(header.file_bytes));
     let mut next = Some(first);
     while let Some(chunk) = next {
         part.file.write_all(&chunk)?;
@@ -68,6 +69,7 @@ async fn save(options: &Options) -> anyhow::Result<()> {
         bar.inc(chunk.len() as u64);
         next = download.next().await?;
     }
+
     let checksum = verifier.finish()?;
     part.rename(&options.file)?;
     drop(bar);
@@ -75,6 +77,7 @@ async fn save(options: &Options) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// The stream of one member's answer to etcd's call `Maintenance.Snapshot`.
 struct Download<'a> {
     endpoint: &'a str,
     responses: Streaming<SnapshotResponse>,
@@ -82,7 +85,7 @@ struct Download<'a> {
 }
 
 impl<'a> Download<'a> {
-    /// Tries the endpoints in order, until one sends its first chunk.
+    /// Tries the endpoints in order, until one sends its first chunk, which has the header. Returns that chunk too.
     async fn from_any(options: &'a Options, consistency: &str) -> anyhow::Result<(Self, Bytes)> {
         let mut errors = Vec::new();
         for endpoint in options.target.endpoints() {
@@ -113,5 +116,5 @@ impl<'a> Download<'a> {
     }
 }
 
-/// The member reads its state file once before it sends the first byte.
+/// The least time to wait for a chunk. The member reads its state file once before it sends the first byte.
 const PREPARATION_MAX: Duration = Duration::from_secs(120);

@@ -1,4 +1,6 @@
-//! Accepts TCP connections for a port. It knows nothing about the protocol.
+//! Accepts TCP connections for a port, within its limits and with its TLS. It knows nothing about the protocol.
+//!
+//! A store's crate gets an [`Acceptor`] from [`Listeners::bind`](crate::Listeners::bind), and passes it a handler.
 //!
 //! 1. A connection that `connections.rs` refuses is closed at once.
 //! 2. No connection is accepted after the stop signal.
@@ -36,6 +38,7 @@ pub struct Connection {
     socket: TcpStream,
     client: Client,
     tls: Option<Arc<PortTls>>,
+    /// Fires if a newer connection takes this one's place before it has logged in.
     replaced: AbortRegistration,
 }
 
@@ -44,6 +47,7 @@ impl Connection {
     /// are dropped if the connection is replaced before it has logged in.
     pub async fn serve<F: Future<Output = ()>>(self, handle: impl FnOnce(ClientStream, Client) -> F) {
         let Self { socket, mut client, tls, replaced } = self;
+        // The handler may drop its client early, but the socket counts against the limit until the end.
         let _place = client.place.clone();
         let serving = async {
             let stream = match tls {
@@ -120,6 +124,7 @@ impl Acceptor {
         }
     }
 
+    /// Returns `None` if the connection was refused for lack of room.
     async fn try_accept(&self) -> io::Result<Option<Connection>> {
         let (stream, remote) = self.listener.accept().await?;
         let Some((place, replaced)) = self.limit.admit(remote.ip()) else {
@@ -145,7 +150,7 @@ impl Acceptor {
     }
 }
 
-/// Redis' default `tcp-keepalive`.
+/// The idle time before the first TCP keepalive: Redis' default `tcp-keepalive`.
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(300);
 /// Prevents a busy loop while the process is out of file descriptors.
 const RETRY_DELAY: Duration = Duration::from_millis(50);

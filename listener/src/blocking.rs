@@ -16,7 +16,7 @@ use crate::http::HANDSHAKE_TIMEOUT;
 pub struct Endpoint {
     /// The host and the port. With TLS, the server's certificate must name this host.
     pub addr: String,
-    /// `None` connects without encryption.
+    /// The TLS settings. `None` connects without encryption.
     pub tls: Option<Arc<ClientConfig>>,
 }
 
@@ -35,12 +35,16 @@ impl Endpoint {
     pub fn connect(&self, timeout: Duration) -> io::Result<Stream> {
         let mut socket = Err(io::ErrorKind::AddrNotAvailable.into());
         for resolved in self.addr.to_socket_addrs()? {
-            socket = socket.or_else(|_| TcpStream::connect_timeout(&resolved, timeout));
+            socket = TcpStream::connect_timeout(&resolved, timeout);
+            if socket.is_ok() {
+                break;
+            }
         }
         let mut socket = socket?;
         socket.set_nodelay(true)?;
         socket.set_read_timeout(Some(timeout))?;
         socket.set_write_timeout(Some(timeout))?;
+
         let Some(config) = self.tls.clone() else { return Ok(Stream { socket, session: None }) };
         let mut session = ClientConnection::new(config, server_name(&self.addr)?).map_err(io::Error::other)?;
         // A plain Redis port never answers a handshake.
@@ -55,7 +59,7 @@ impl Endpoint {
 }
 
 impl Stream {
-    /// A read that waits longer fails with `WouldBlock`, and can be repeated.
+    /// Changes the time limit of reads. A read that waits longer fails with `WouldBlock`, and can be repeated.
     ///
     /// # Errors
     /// If `timeout` is zero.

@@ -14,7 +14,7 @@ pub struct Client {
     pub remote: SocketAddr,
     /// The address that the client connected to.
     pub local: SocketAddr,
-    /// The port reports the login here.
+    /// The connection's entry in the limits. Report a login to it, so that the connection is not replaced.
     pub place: Place,
 }
 

@@ -27,6 +27,7 @@ pub struct Connections(Arc<Mutex<Table>>);
 #[derive(Debug, Clone)]
 pub struct ConnectionLimit {
     connections: Connections,
+    /// The index in [`Table::ports`].
     port: usize,
     pub(crate) rejection: &'static [u8],
     rejected: Arc<AtomicU64>,
@@ -39,25 +40,38 @@ pub struct Place(Option<Arc<Entry>>);
 #[derive(Debug)]
 struct Entry {
     connections: Connections,
-    taker: Taker,
+    origin: Origin,
+    /// Counts the member's connections in the order of their arrival.
     number: u64,
     has_logged_in: AtomicBool,
 }
 
-/// A port and the network address of a client.
-type Taker = (usize, u128);
+/// One client address on one port. Shares are counted for each.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Origin {
+    port: usize,
+    /// The client's address, as [`network`] returns it.
+    network: u128,
+}
 
 #[derive(Debug, Default)]
 struct Table {
     files_max: usize,
-    /// The open connections of each port, and their maximum.
-    ports: Vec<(usize, usize)>,
-    open: HashMap<Taker, usize>,
-    /// By their number, which is their age. No inner map is empty.
-    anonymous: HashMap<Taker, BTreeMap<u64, AbortHandle>>,
+    /// One for each [`ConnectionLimit`].
+    ports: Vec<PortCount>,
+    /// The number of open connections of each origin, anonymous or not.
+    open: HashMap<Origin, usize>,
+    /// The anonymous connections of each origin by their number, so the oldest is first. No inner map is empty.
+    anonymous: HashMap<Origin, BTreeMap<u64, AbortHandle>>,
     /// Connections that were replaced, and whose tasks have not closed them yet.
     closing: usize,
     last_number: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct PortCount {
+    open: usize,
+    max: usize,
 }
 
 impl Connections {
@@ -69,12 +83,12 @@ impl Connections {
     /// Adds a limit of `connections_max`. Further clients of a plain port are sent `rejection`.
     pub fn limit(&self, connections_max: usize, rejection: &'static [u8]) -> ConnectionLimit {
         let ports = &mut self.0.lock().ports;
-        ports.push((0, connections_max));
+        ports.push(PortCount { open: 0, max: connections_max });
         ConnectionLimit { connections: self.clone(), port: ports.len() - 1, rejection, rejected: Arc::default() }
     }
 
     /// Counts the connections of all ports.
-    pub fn open(&self) -> u64 {
+    pub(crate) fn open(&self) -> u64 {
         self.0.lock().total() as u64
     }
 }
@@ -82,7 +96,7 @@ impl Connections {
 impl ConnectionLimit {
     /// Counts the connections under this limit.
     pub fn open(&self) -> u64 {
-        self.connections.0.lock().port(self.port).0 as u64
+        self.connections.0.lock().port(self.port).open as u64
     }
 
     /// Counts the connections that were refused for lack of room.
@@ -92,18 +106,21 @@ impl ConnectionLimit {
 
     /// Returns the connection's place and the signal that it is replaced, or `None` if it must be refused.
     pub(crate) fn admit(&self, from: IpAddr) -> Option<(Place, AbortRegistration)> {
-        let (taker, table) = ((self.port, network(from)), &mut *self.connections.0.lock());
-        if table.make_room(taker).is_none() {
+        let origin = Origin { port: self.port, network: network(from) };
+        let mut table = self.connections.0.lock();
+        if !table.make_room(origin) {
             self.rejected.fetch_add(1, Ordering::Relaxed);
             return None;
         }
+
         let (handle, replaced) = AbortHandle::new_pair();
         table.last_number += 1;
-        table.port(self.port).0 += 1;
-        *table.open.entry(taker).or_default() += 1;
-        table.anonymous.entry(taker).or_default().insert(table.last_number, handle);
-        let (connections, number) = (self.connections.clone(), table.last_number);
-        Some((Place(Some(Arc::new(Entry { connections, taker, number, has_logged_in: false.into() }))), replaced))
+        let number = table.last_number;
+        table.port(self.port).open += 1;
+        *table.open.entry(origin).or_default() += 1;
+        table.anonymous.entry(origin).or_default().insert(number, handle);
+        let entry = Entry { connections: self.connections.clone(), origin, number, has_logged_in: false.into() };
+        Some((Place(Some(Arc::new(entry))), replaced))
     }
 }
 
@@ -115,9 +132,12 @@ impl Place {
 
     /// Keeps the connection from being replaced. Further calls cost nothing.
     pub fn log_in(&self) {
-        if let Some(entry) = self.0.as_ref().filter(|_| !self.has_logged_in()) {
+        if let Some(entry) = &self.0
+            && !self.has_logged_in()
+        {
             let mut table = entry.connections.0.lock();
-            if table.take_anonymous(entry.taker, entry.number).is_some() {
+            // A connection that was just replaced is no longer in the table, and its drop must count it as closing.
+            if table.take_anonymous(entry.origin, entry.number).is_some() {
                 entry.has_logged_in.store(true, Ordering::Relaxed);
             }
         }
@@ -127,64 +147,74 @@ impl Place {
 impl Drop for Entry {
     fn drop(&mut self) {
         let mut table = self.connections.0.lock();
-        if *self.has_logged_in.get_mut() || table.take_anonymous(self.taker, self.number).is_some() {
-            table.uncount(self.taker);
-        } else {
+        let was_replaced = !*self.has_logged_in.get_mut() && table.take_anonymous(self.origin, self.number).is_none();
+        if was_replaced {
+            // Its place has already gone to its successor.
             table.closing -= 1;
+        } else {
+            table.uncount(self.origin);
         }
     }
 }
 
 impl Table {
-    fn make_room(&mut self, taker @ (port, _): Taker) -> Option<()> {
-        let (open, max) = *self.port(port);
-        let (free_here, free_files) = (max - open, self.files_max.saturating_sub(self.total() + open / SHARE));
-        let (own, free) = (self.open.get(&taker).copied().unwrap_or(0), free_here.min(free_files));
+    /// Returns whether `origin` may open one more connection. If there is no room, it tries to replace an anonymous one.
+    fn make_room(&mut self, origin: Origin) -> bool {
+        let port = *self.port(origin.port);
+        let free_on_port = port.max - port.open;
+        // A port leaves a part of what it holds free for the other ports.
+        let free_files = self.files_max.saturating_sub(self.total() + port.open / SHARE);
+        let free = free_on_port.min(free_files);
+        let own = self.open.get(&origin).copied().unwrap_or(0);
         if own / SHARE < free {
-            return Some(());
+            return true;
         }
+
         // A connection to another port frees a file, but no place under this port's limit.
-        let helps = |other: &Taker| other.0 == port || free_files < free_here;
+        let helps = |other: &Origin| other.port == origin.port || free_files < free_on_port;
         let candidates = self.anonymous.iter().filter(|(other, _)| helps(other));
-        let (victim, theirs) = candidates.max_by_key(|(_, theirs)| theirs.len())?;
-        let logged_in = own - self.anonymous.get(&taker).map_or(0, BTreeMap::len);
-        // Otherwise a client could exceed its share by replacing others while they log in.
-        if logged_in / SHARE >= free + theirs.len() || self.closing >= CLOSING_MAX {
-            return None;
+        let Some((&victim, theirs)) = candidates.max_by_key(|(_, theirs)| theirs.len()) else { return false };
+        let logged_in = own - self.anonymous.get(&origin).map_or(0, BTreeMap::len);
+        // Without this check, a client could exceed its share by replacing others while they log in.
+        let has_its_share = logged_in / SHARE >= free + theirs.len();
+        if has_its_share || self.closing >= CLOSING_MAX {
+            return false;
         }
-        let (victim, oldest) = (*victim, *theirs.first_key_value()?.0);
-        self.take_anonymous(victim, oldest)?.abort();
+
+        let oldest = *theirs.keys().next().expect("no inner map is empty");
+        self.take_anonymous(victim, oldest).expect("it was just found").abort();
         self.uncount(victim);
         self.closing += 1;
-        Some(())
+        true
     }
 
-    fn take_anonymous(&mut self, taker: Taker, number: u64) -> Option<AbortHandle> {
-        let theirs = self.anonymous.get_mut(&taker)?;
+    /// Removes a connection from the anonymous ones, and returns the handle that would close it.
+    fn take_anonymous(&mut self, origin: Origin, number: u64) -> Option<AbortHandle> {
+        let theirs = self.anonymous.get_mut(&origin)?;
         let handle = theirs.remove(&number);
         if theirs.is_empty() {
-            self.anonymous.remove(&taker);
+            self.anonymous.remove(&origin);
         }
         handle
     }
 
-    fn uncount(&mut self, taker: Taker) {
-        self.port(taker.0).0 -= 1;
-        if let Some(own @ 2..) = self.open.remove(&taker) {
-            self.open.insert(taker, own - 1);
+    fn uncount(&mut self, origin: Origin) {
+        self.port(origin.port).open -= 1;
+        if let Some(own @ 2..) = self.open.remove(&origin) {
+            self.open.insert(origin, own - 1);
         }
     }
 
-    fn port(&mut self, port: usize) -> &mut (usize, usize) {
+    fn port(&mut self, port: usize) -> &mut PortCount {
         self.ports.get_mut(port).expect("`Connections::limit` has added it")
     }
 
     fn total(&self) -> usize {
-        self.ports.iter().map(|(open, _)| open).sum()
+        self.ports.iter().map(|port| port.open).sum()
     }
 }
 
-/// These still hold their files.
+/// The most replaced connections that may wait to be closed. They no longer count, but still have their files open.
 const CLOSING_MAX: usize = 32;
 
 #[cfg(test)]

@@ -11,21 +11,21 @@ use triune_transport::tcp::Stream;
 /// Opens connections to one endpoint, by default for HTTP/2.
 #[derive(Clone, Debug)]
 pub struct Dialer {
-    /// `host:port`.
+    /// The endpoint, as `host:port`.
     pub addr: String,
     tls: Option<Arc<ClientConfig>>,
 }
 
 impl Dialer {
-    /// `endpoint` is `host:port` or a URL. Without `tls`, connections are plain.
+    /// Makes a dialer for `endpoint`, which is `host:port` or a URL. Without `tls`, connections are plain.
     ///
     /// # Errors
     /// If the URL needs TLS, and there is none.
-    pub fn new(endpoint: &str, tls: Option<ClientConfig>) -> anyhow::Result<Self> {
-        let tls = tls.map(|mut config| {
+    pub fn new(endpoint: &str, mut tls: Option<ClientConfig>) -> anyhow::Result<Self> {
+        if let Some(config) = &mut tls {
             config.alpn_protocols = vec![b"h2".into()];
-            Arc::new(config)
-        });
+        }
+        let tls = tls.map(Arc::new);
         let secure = endpoint.strip_prefix("https://");
         ensure!(secure.is_none() || tls.is_some(), "{endpoint} uses TLS; pass its CA certificate with --cacert");
         let addr = secure.or_else(|| endpoint.strip_prefix("http://")).unwrap_or(endpoint);

@@ -1,4 +1,5 @@
-//! An address that clients or peers connect to.
+//! An address that clients or peers connect to. Unlike a `SocketAddr`, it keeps a host name, so that each connection
+//! resolves the name again and follows a change in DNS.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};

@@ -1,4 +1,4 @@
-//! The limits that all ports share. They have no numbers.
+//! The limits that all ports share. They apply to one member and are not replicated, so their rows have no numbers.
 
 triune_member::limits! {
     AUTH_TOKENS [] "auth.tokens_max" "auth-tokens-max" 100_000, "Maximum number of login tokens that a member remembers";

@@ -1,4 +1,6 @@
-//! The client ports of one member, and what they share.
+//! The client ports of one member, and what they share: logins, certificates, the limit on connections, and metrics.
+//!
+//! A program makes one [`Listeners`] for its member. Each store's crate then binds its ports through it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,7 +23,7 @@ use crate::tls::Certificates;
 pub struct Settings {
     /// How clients log in.
     pub auth: AuthSettings,
-    /// They are reloaded when their files change.
+    /// The TLS certificates. They are reloaded when their files change.
     pub certificates: Arc<Certificates>,
     /// The most connections on all ports together. Keep it well below the limit on open files. Default 500.
     pub connections_max: usize,
@@ -45,20 +47,24 @@ pub struct Listeners {
 impl Listeners {
     /// Adds the logins and the reloading of certificates to `host`.
     pub fn new(host: &mut Host, Settings { auth, certificates, connections_max }: Settings) -> Self {
-        let (logins, connections) = (Logins::new(Arc::clone(host.bridge()), auth), Connections::new(connections_max));
+        let logins = Logins::new(Arc::clone(host.bridge()), auth);
+        let connections = Connections::new(connections_max);
         let measured = connections.clone();
         host.bridge().gauges().measure_other("open_files", connections_max as u64, move || measured.open());
         host.spawn(logins.clone().run());
-        // Not only while the member runs: a certificate may have to be replaced before it can join its cluster.
-        let (watched, mut closing) = (Arc::clone(&certificates), host.closing());
+
+        // Reload from now on, not only while the member runs: it may need a new certificate to join its cluster.
+        let watched = Arc::clone(&certificates);
+        let mut closing = host.closing();
         host.serve(async move {
             tokio::select! {
                 () = watched.watch() => {}
                 _ = closing.wait_for(|closing| *closing) => {}
             }
         });
-        // A handover needs the peer's certificate for minutes after the ports have closed.
-        let (watched, mut closing) = (Arc::clone(&certificates), host.closing());
+        // A second task takes over when the ports close, because a handover needs the peer's certificate for minutes more.
+        let watched = Arc::clone(&certificates);
+        let mut closing = host.closing();
         host.spawn(async move {
             let _ended = closing.wait_for(|closing| *closing).await.is_err();
             watched.watch().await;
@@ -81,7 +87,7 @@ impl Listeners {
         if self.certificates.covers_clients() { "https" } else { "http" }
     }
 
-    /// The same for the port between members.
+    /// Returns `https` if the port between members uses TLS, and otherwise `http`.
     pub fn peer_scheme(&self) -> &'static str {
         if matches!(self.certificates.for_peers(), Security::Plain) { "http" } else { "https" }
     }
@@ -95,7 +101,7 @@ impl Listeners {
         limit
     }
 
-    /// The same without a setting and a metric.
+    /// Makes a limit on the connections of one or more ports, without a setting and a metric.
     pub fn fixed_limit(&self, connections_max: usize, protocol: Protocol) -> ConnectionLimit {
         self.connections.limit(connections_max, protocol.rejection)
     }

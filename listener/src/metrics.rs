@@ -1,4 +1,7 @@
-//! The metrics of one scrape, collected in a `prometheus_client` registry.
+//! How stores and ports contribute to `/metrics`.
+//!
+//! Each adds a [`Collector`] to the member's [`Collectors`]. A scrape makes an empty [`Page`], and every collector
+//! writes its current values to it. Nothing is global, so several members can run in one process.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,7 +20,7 @@ use triune_member::host::Totals;
 /// A store or a port that has metrics.
 #[async_trait]
 pub trait Collector: Send + Sync {
-    /// Adds them to a scrape. `member` is `None` while the member does not answer.
+    /// Adds the metrics to a scrape. `member` is `None` while the member does not answer.
     async fn collect(&self, page: &mut Page, member: Option<(&Header, &Status)>);
 
     /// Returns the name of a store and its requests on this member, if this collector times them. It must be quick.
@@ -36,14 +39,16 @@ impl Collectors {
         self.0.lock().push(collector);
     }
 
-    /// Returns [`Collector::requests`] of all.
+    /// Returns [`Collector::requests`] of every collector that times any.
     pub fn requests(&self) -> Vec<(&'static str, Totals)> {
         self.0.lock().iter().filter_map(|collector| collector.requests()).collect()
     }
 
-    /// Asks each in turn.
+    /// Asks each collector in turn, and returns the page that they have filled.
     pub async fn collect(&self, member: Option<(&Header, &Status)>) -> Page {
-        let (collectors, mut page) = (self.0.lock().clone(), Page::default());
+        // The copy releases the lock before the first await.
+        let collectors = self.0.lock().clone();
+        let mut page = Page::default();
         for collector in collectors {
             collector.collect(&mut page, member).await;
         }
@@ -105,13 +110,16 @@ impl Page {
     }
 }
 
-/// Unlike the library's `Family`, this holds metrics that are owned elsewhere and updated without a label lookup.
+/// The series of one metric, each with its labels. Unlike the library's `Family`, this holds metrics that are owned elsewhere and updated without a label lookup.
 #[derive(Debug)]
 struct Series<L, M>(Vec<(L, M)>);
 
 impl<L: EncodeLabelSet, M: EncodeMetric + TypedMetric> EncodeMetric for Series<L, M> {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|(labels, metric)| metric.encode(encoder.encode_family(labels)?))
+        for (labels, metric) in &self.0 {
+            metric.encode(encoder.encode_family(labels)?)?;
+        }
+        Ok(())
     }
 
     fn metric_type(&self) -> MetricType {

@@ -34,33 +34,49 @@ impl Audience {
         headers: &HeaderMap,
         extensions: &Extensions,
     ) -> Result<Option<Principal>, AuthError> {
-        let identify = |accounts: &Accounts| -> Result<_, AuthError> {
-            let principal = match (token(headers), client(extensions).map(|client| &client.user)) {
-                // This member may not have applied the entry that enabled authentication yet.
-                (Some(token), _) => logins.find_token(token).ok_or(AuthError::InvalidToken)?,
-                (None, Some(User::Certificate(name))) => Principal::of_certificate(name),
-                _ if accounts.is_enabled() && self != Self::Anyone => return Err(AuthError::UserEmpty),
-                _ => return Ok(None),
-            };
-            accounts.authorize(&principal, |_| self != Self::Root)?;
-            Ok(Some(principal))
-        };
-        let identify = |accounts: &Accounts| {
-            let principal = identify(accounts)?;
-            if let Some(client) = client(extensions).filter(|_| principal.is_some() || !accounts.is_enabled()) {
-                client.place.log_in();
-            }
-            Ok(principal)
-        };
-        if let Ok(principal) = identify(&logins.accounts()) {
+        if let Ok(principal) = self.identify(logins, &logins.accounts(), headers, extensions) {
             return Ok(principal);
         }
+
+        // This member's copy of the users and tokens may lag, so a refusal first waits for it to catch up.
         if let Some(_guest) = logins.admit_guest(remote_ip(extensions)) {
             // Boxed, so that the future of an ordinary request stays small.
             Box::pin(logins.catch_up()).await;
         }
         let accounts = logins.accounts();
-        identify(&accounts).or_else(|error| if accounts.is_enabled() { Err(logins.if_ready(error)) } else { Ok(None) })
+        match self.identify(logins, &accounts, headers, extensions) {
+            Ok(principal) => Ok(principal),
+            Err(error) if accounts.is_enabled() => Err(logins.if_ready(error)),
+            // Without authentication, an invalid token does no harm.
+            Err(_) => Ok(None),
+        }
+    }
+
+    /// Checks the caller against one version of the table. On success, its connection can no longer be replaced.
+    fn identify(
+        self,
+        logins: &Logins,
+        accounts: &Accounts,
+        headers: &HeaderMap,
+        extensions: &Extensions,
+    ) -> Result<Option<Principal>, AuthError> {
+        let client = client(extensions);
+        let principal = match (token(headers), client.map(|client| &client.user)) {
+            // A token counts even while authentication is off here: this member may not have applied the change yet.
+            (Some(token), _) => Some(logins.find_token(token).ok_or(AuthError::InvalidToken)?),
+            (None, Some(User::Certificate(name))) => Some(Principal::of_certificate(name)),
+            _ if accounts.is_enabled() && self != Self::Anyone => return Err(AuthError::UserEmpty),
+            _ => None,
+        };
+        if let Some(principal) = &principal {
+            accounts.authorize(principal, |_| self != Self::Root)?;
+        }
+
+        let counts_as_login = principal.is_some() || !accounts.is_enabled();
+        if counts_as_login && let Some(client) = client {
+            client.place.log_in();
+        }
+        Ok(principal)
     }
 }
 
@@ -74,6 +90,7 @@ pub fn client(extensions: &Extensions) -> Option<&Arc<Client>> {
     extensions.get()
 }
 
+/// Returns the token of a request: etcd's header `token`, or else `Authorization`, with or without `Bearer`.
 fn token(headers: &HeaderMap) -> Option<&[u8]> {
     static TOKEN: HeaderName = HeaderName::from_static("token");
     let value = headers.get(&TOKEN).or_else(|| headers.get(header::AUTHORIZATION))?.as_bytes();

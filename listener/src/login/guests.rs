@@ -1,4 +1,4 @@
-//! Limits the open HTTP calls of clients that have not logged in. One HTTP/2 connection can have 131,072 calls.
+//! Limits the open HTTP calls of *guests*, the clients that have not logged in. One HTTP/2 connection can have 131,072 calls.
 //!
 //! An address may always have [`GUARANTEED`] of them, and up to [`PER_ADDRESS_MAX`] while all addresses together have
 //! fewer than [`TOTAL_MAX`].
@@ -22,30 +22,37 @@ struct Counts {
 
 /// Counts one call until it is dropped.
 #[derive(Debug)]
-pub struct Guest(Guests, u128);
+pub struct Guest {
+    guests: Guests,
+    network: u128,
+}
 
 impl Guests {
     pub(super) fn admit(&self, from: IpAddr) -> Option<Guest> {
+        let network = network(from);
         let Counts { total, by_network } = &mut *self.0.lock();
-        let own = by_network.entry(network(from)).or_default();
-        (*own < if *total < TOTAL_MAX { PER_ADDRESS_MAX } else { GUARANTEED }).then(|| {
-            (*own, *total) = (*own + 1, *total + 1);
-            Guest(self.clone(), network(from))
-        })
+        let own = by_network.entry(network).or_default();
+        let own_max = if *total < TOTAL_MAX { PER_ADDRESS_MAX } else { GUARANTEED };
+        if *own >= own_max {
+            return None;
+        }
+        *own += 1;
+        *total += 1;
+        Some(Guest { guests: self.clone(), network })
     }
 }
 
 impl Drop for Guest {
     fn drop(&mut self) {
-        let mut counts = self.0.0.lock();
+        let mut counts = self.guests.0.lock();
         counts.total -= 1;
-        if let Some(own @ 2..) = counts.by_network.remove(&self.1) {
-            counts.by_network.insert(self.1, own - 1);
+        if let Some(own @ 2..) = counts.by_network.remove(&self.network) {
+            counts.by_network.insert(self.network, own - 1);
         }
     }
 }
 
 const GUARANTEED: usize = 4;
 const PER_ADDRESS_MAX: usize = 1_000;
-/// A health check waits in the member, which has 20,000 places by default.
+/// Well below what the member can hold: a guest's health check waits in the member, which has 20,000 places by default.
 const TOTAL_MAX: usize = 4_000;

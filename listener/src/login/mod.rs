@@ -4,6 +4,8 @@
 //! password or certificate ─ login ─▶ Principal ─ Accounts::resolve ─▶ Account ─ allows ─▶ yes or no
 //!                   token ─ lookup ─┘            again after each change of the table
 //! ```
+//! A *principal* is a user's name with the revision of its login. An *account* is that user's current roles and rights.
+//!
 //! 1. The copy follows this member's log, so it may lag. A login and a refusal first wait for it to catch up.
 //! 2. Until [`Logins::is_ready`], the copy may be arbitrarily old or empty. A port that checks rights only against the
 //!    copy must not pass requests on before then.
@@ -43,7 +45,7 @@ use tokens::Tokens;
 pub struct AuthSettings {
     /// If set, authentication is required, and this is the password that `root` gets when it is turned on.
     pub root_password: Option<Password>,
-    /// Default 5 minutes, as in etcd.
+    /// How long a token of the etcd port lasts. Default 5 minutes, as in etcd.
     pub token_ttl: Duration,
     /// If set, logins on the etcd port yield JWTs instead of simple tokens.
     pub jwt: Option<JwtKey>,
@@ -68,6 +70,7 @@ struct State {
     /// When the last completed attempt to catch up began. The lock admits one attempt at a time.
     caught_up: Mutex<Option<Instant>>,
     failures: AtomicU64,
+    /// The second in which a failed login was last logged. At most one is logged in each.
     warned_s: AtomicU64,
 }
 
@@ -94,16 +97,19 @@ impl State {
         match event {
             Event::Token(token, stamp_ms) => self.tokens.add(token, stamp_ms),
             Event::Accounts(accounts) if self.root_password.is_some() && !accounts.is_enabled() => {
+                // Nobody may get in before `run` has turned authentication on.
                 self.accounts.send_replace(Arc::new(Accounts::new(true, accounts.revision(), Vec::new(), Vec::new())));
             }
-            Event::Accounts(accounts) => _ = self.accounts.send_replace(accounts),
+            Event::Accounts(accounts) => {
+                self.accounts.send_replace(accounts);
+            }
         }
     }
 }
 
 impl Observer for State {
     fn observe(&self, output: Output) -> Option<Output> {
-        // It is passed on, because other logins of this member would otherwise believe that authentication is off.
+        // The event is passed on, because other logins of this member would otherwise believe that authentication is off.
         if let Output::Store { event, .. } = &output
             && let Some(event) = event.get::<UserStore>()
         {
@@ -134,7 +140,8 @@ impl Logins {
     /// Follows the users of the member behind `bridge`. [`Listeners`](crate::Listeners) calls this, and keeps it ready.
     pub fn new(bridge: Arc<Bridge>, settings: AuthSettings) -> Self {
         let state = Arc::new(State::new(settings, bridge.gauges().max(limits::AUTH_TOKENS)));
-        let (measured, clock) = (Arc::clone(&state), Arc::clone(&bridge.clock));
+        let measured = Arc::clone(&state);
+        let clock = Arc::clone(&bridge.clock);
         bridge.gauges().measure(limits::AUTH_TOKENS, move || measured.tokens.count(clock.now().log_ms) as u64);
         bridge.observe(state.clone());
         Self { bridge, state }
@@ -182,6 +189,7 @@ impl Logins {
     pub async fn catch_up(&self) -> Arc<Accounts> {
         let called = Instant::now();
         let mut last = self.state.caught_up.lock().await;
+        // An attempt that began after this call has done its work too.
         if last.is_none_or(|began| began <= called) {
             let began = Instant::now();
             let _no_quorum = self.bridge.call(Call::Health, Some(CATCH_UP_TIMEOUT), true).await;
@@ -195,6 +203,7 @@ impl Logins {
     /// # Errors
     /// [`AuthError::Failed`], which does not tell whether the user exists, or [`AuthError::NotReady`].
     pub async fn login(&self, from: IpAddr, name: &[u8], password: &[u8]) -> Result<Principal, AuthError> {
+        // A member that has never had the table would refuse every user.
         if self.catch_up().await.users().next().is_none() && !self.is_ready() {
             return Err(AuthError::NotReady);
         }
@@ -202,6 +211,7 @@ impl Logins {
             let accounts = self.accounts();
             let user = accounts.user(name).map(|account| &account.user);
             let user = user.filter(|user| !user.disabled && !user.passwords.is_empty());
+            // An unknown user is checked against an empty verifier, so that the time does not reveal which users exist.
             let verifiers = user.map_or_else(|| vec![Password::default()], |user| user.passwords.clone());
             let password = password.to_vec();
             // One place in the queue for each address, so that a flood delays only its sender.
@@ -212,6 +222,8 @@ impl Logins {
         self.attempt(from, name, check).await.map_err(|error| self.if_ready(error))
     }
 
+    /// Returns `refusal` if this member's table has been current, and otherwise [`AuthError::NotReady`].
+    ///
     /// Clients take a refusal as final, so a member that may have missed a change sends them elsewhere instead.
     pub fn if_ready(&self, refusal: AuthError) -> AuthError {
         if self.is_ready() { refusal } else { AuthError::NotReady }
@@ -232,25 +244,34 @@ impl Logins {
         name: &[u8],
         check: impl Future<Output = Option<T>>,
     ) -> Result<T, AuthError> {
-        let state = &self.state;
-        let attempt = state.throttle.attempt(from, Some(name)).await;
+        let attempt = self.state.throttle.attempt(from, Some(name)).await;
         let result = check.await;
         attempt.end(result.is_some());
-        result.ok_or_else(|| {
-            let (total, now_s) = (state.failures.fetch_add(1, Ordering::Relaxed) + 1, boot_time().as_millis() / 1_000);
-            if state.warned_s.swap(now_s, Ordering::Relaxed) != now_s {
-                // An unknown name may be a password that was typed into the wrong field.
-                let user = self.accounts().user(name).map_or("(unknown)".into(), |account| account.user.name.clone());
-                tracing::warn!(%from, user, total, "login failed");
-            }
-            AuthError::Failed
-        })
+        if result.is_none() {
+            self.record_failure(from, name);
+        }
+        result.ok_or(AuthError::Failed)
+    }
+
+    fn record_failure(&self, from: IpAddr, name: &[u8]) {
+        let total = self.state.failures.fetch_add(1, Ordering::Relaxed) + 1;
+        let now_s = boot_time().as_millis() / 1_000;
+        if self.state.warned_s.swap(now_s, Ordering::Relaxed) != now_s {
+            // An unknown name may be a password that was typed into the wrong field.
+            let user = self.accounts().user(name).map_or("(unknown)".into(), |account| account.user.name.clone());
+            tracing::warn!(%from, user, total, "login failed");
+        }
     }
 
     /// Runs work on passwords, such as [`Verifiers::hash`], without blocking the runtime.
     pub async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
         let permit = Arc::clone(&self.state.hashers).acquire_owned().await;
-        match tokio::task::spawn_blocking(move || (work(), permit).0).await.map_err(|error| error.try_into_panic()) {
+        // The thread keeps the permit, because it goes on hashing even if the client hangs up.
+        let work = move || {
+            let _permit = permit;
+            work()
+        };
+        match tokio::task::spawn_blocking(work).await.map_err(|error| error.try_into_panic()) {
             Ok(result) => result,
             Err(Ok(panic)) => std::panic::resume_unwind(panic),
             // The runtime is shutting down and will drop this task.
@@ -311,11 +332,11 @@ impl Logins {
             if !jwt.can_sign() {
                 return Err(Refusal::Invalid("the JWT key is verify-only; get a token from its issuer".into()));
             }
-            return Ok((
-                header,
-                jwt.sign(&principal, self.bridge.clock.now().day_ms() + tokens.ttl_ms).ok_or(Refusal::Busy)?,
-            ));
+            let expires_ms = self.bridge.clock.now().day_ms() + tokens.ttl_ms;
+            return Ok((header, jwt.sign(&principal, expires_ms).ok_or(Refusal::Busy)?));
         }
+
+        // Only the digest goes into the log, so the log holds no usable token.
         let text = BASE64_URL_SAFE_NO_PAD.encode(random::<18>());
         let token = Token { digest: passwords::sha256(text.as_bytes()).as_ref().into(), principal };
         // Without a quorum or disk space, the token works only here. An operator needs it to repair the cluster.
@@ -326,7 +347,7 @@ impl Logins {
     }
 
     /// Returns the login that a token stands for, unless the token is unknown here or has expired.
-    pub fn find_token(&self, token: &[u8]) -> Option<Principal> {
+    pub(crate) fn find_token(&self, token: &[u8]) -> Option<Principal> {
         self.state.tokens.find(token, self.bridge.clock.now())
     }
 
@@ -343,12 +364,16 @@ impl Logins {
                 );
             }
             self.state.ready.send_replace(true);
+            // An enabled table without users is the stand-in for "required, but off"; see `State::deliver`.
             let _sender_lives = accounts.wait_for(|table| table.is_enabled() && table.users().next().is_none()).await;
         }
     }
 
     async fn enable_if_required(&self) -> Result<(), Refusal> {
-        if let (false, Some(password)) = (self.read().await?.1.is_enabled(), &self.state.root_password) {
+        let (_, accounts) = self.read().await?;
+        if !accounts.is_enabled()
+            && let Some(password) = &self.state.root_password
+        {
             self.call(Call::write(Op::Bootstrap(password.clone().into()))).await?;
             tracing::info!("enabled authentication; root has the password from auth.root_password_file");
             for account in self.accounts().users().filter(|account| account.user.name != ROOT) {

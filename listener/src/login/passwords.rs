@@ -1,5 +1,7 @@
-//! Makes and checks the verifiers of passwords. A check takes milliseconds and a new password about 70, so call these
-//! functions on a blocking thread.
+//! Makes and checks the *verifiers* of passwords: the salted hashes that the user table stores. A password has one for each
+//! way to log in: bcrypt for etcd's snapshots, SCRAM for Kafka, and a salted SHA-256 digest for the rest.
+//!
+//! A check takes milliseconds and a new password about 70, so call these functions on a blocking thread.
 
 use std::num::NonZeroU32;
 
@@ -71,9 +73,10 @@ pub trait Verifiers: Sized {
 impl Verifiers for Password {
     fn hash(password: &[u8]) -> Self {
         // bcrypt ignores the rest of a longer password, so such a password gets no bcrypt verifier.
-        let bcrypt = (password.len() <= 72).then(|| bcrypt::hash_with_salt(password, BCRYPT_COST, random()).ok());
+        let bcrypt =
+            if password.len() <= 72 { bcrypt::hash_with_salt(password, BCRYPT_COST, random()).ok() } else { None };
         Self {
-            bcrypt: bcrypt.flatten().map(|parts| parts.format_for_version(bcrypt::Version::TwoA)).unwrap_or_default(),
+            bcrypt: bcrypt.map(|parts| parts.format_for_version(bcrypt::Version::TwoA)).unwrap_or_default(),
             scram_sha256: Some(Mechanism::Sha256.hash(password)),
             scram_sha512: Some(Mechanism::Sha512.hash(password)),
             ..Self::from_sha256(sha256(password).as_ref())
@@ -92,7 +95,7 @@ impl Verifiers for Password {
 
     fn matches(&self, password: &[u8]) -> bool {
         match self {
-            // First, because HMAC pads a short key and hashes a long one, so SCRAM also accepts other spellings.
+            // The digest comes first, because HMAC pads a short key and hashes a long one, so SCRAM also accepts other spellings.
             Self { digest: Some(_), .. } => self.matches_sha256(sha256(password).as_ref()),
             Self { scram_sha256: Some(scram), .. } => Mechanism::Sha256.matches(scram, password),
             Self { scram_sha512: Some(scram), .. } => Mechanism::Sha512.matches(scram, password),

@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep_until};
 #[derive(Debug, Default)]
 pub(super) struct Throttle {
     hasher: RandomState,
+    /// By a hash of the address and the user's name. A record's own lock is the turn to check a password.
     records: parking_lot::Mutex<HashMap<u64, Arc<Mutex<Record>>>>,
 }
 
@@ -41,6 +42,7 @@ impl Throttle {
 
     fn record(&self, key: u64) -> Arc<Mutex<Record>> {
         let mut records = self.records.lock();
+        // Clean up only when the map would grow, so that many attempts share the cost. Records in use stay.
         if records.len() >= RECORDS_MAX && records.len() == records.capacity() {
             records.retain(|_, record| Arc::strong_count(record) > 1);
         }
@@ -56,7 +58,7 @@ impl Attempt {
     }
 }
 
-/// One IPv6 host usually owns a whole /64.
+/// Returns the key under which limits count an address. One IPv6 host usually owns a whole /64, so that counts as one.
 pub(crate) fn network(addr: IpAddr) -> u128 {
     match addr.to_canonical() {
         IpAddr::V4(addr) => addr.to_bits().into(),

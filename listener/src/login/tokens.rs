@@ -17,8 +17,9 @@ pub(super) struct Tokens {
     pub(super) ttl_ms: u64,
     pub(super) jwt: Option<JwtKey>,
     sessions_max: usize,
-    /// By digest. A token is copied to `used` when a client first presents it here.
+    /// The tokens that any member has issued, by their digest.
     issued: Mutex<Sessions>,
+    /// The tokens that clients have presented here, by their text, so that a request needs no hashing.
     used: Mutex<Sessions>,
 }
 
@@ -27,11 +28,12 @@ type Sessions = HashMap<Box<[u8]>, Session>;
 #[derive(Clone)]
 struct Session {
     principal: Principal,
-    /// In log time.
+    /// When the token expires, in the cluster's log time.
     expires_ms: u64,
     /// How long each use keeps the token alive.
     renewal_ms: u64,
-    /// For a JWT, the offset with which its time of day was converted. After a step it is verified again.
+    /// For a JWT, the offset with which its time of day was converted. If the time of day is stepped, the JWT is
+    /// verified again.
     day_offset_ms: Option<i64>,
 }
 
@@ -59,6 +61,7 @@ impl Tokens {
         {
             return session.renew(now_ms);
         }
+
         let issued = self.issued.lock().get(sha256(token).as_ref()).cloned();
         let mut session = issued.or_else(|| {
             let (principal, expires_ms) = self.jwt.as_ref()?.verify(token)?;
@@ -86,11 +89,13 @@ impl Tokens {
 }
 
 impl Session {
+    /// Returns the login and extends its life, unless it has expired.
     fn renew(&mut self, now_ms: u64) -> Option<Principal> {
-        (now_ms < self.expires_ms).then(|| {
-            self.expires_ms = self.expires_ms.max(now_ms + self.renewal_ms);
-            self.principal.clone()
-        })
+        if now_ms >= self.expires_ms {
+            return None;
+        }
+        self.expires_ms = self.expires_ms.max(now_ms + self.renewal_ms);
+        Some(self.principal.clone())
     }
 }
 
@@ -101,15 +106,20 @@ fn evict(sessions: &mut Sessions, count: usize) {
     }
     let mut newest_first: Vec<_> = sessions.iter().collect();
     newest_first.sort_unstable_by_key(|(_, session)| Reverse(session.expires_ms));
-    let mut seen = HashMap::new();
-    let ranks = newest_first.into_iter().map(|(key, session)| {
-        let newer = seen.entry(&session.principal.name).and_modify(|newer| *newer += 1).or_insert(0_usize);
-        (Reverse(*newer), session.expires_ms, key)
-    });
-    let mut ranks: Vec<_> = ranks.collect();
+
+    // A session is evicted sooner the more newer ones its user has.
+    let mut seen_by_user = HashMap::new();
+    let mut ranks = Vec::with_capacity(newest_first.len());
+    for (key, session) in newest_first {
+        let newer: &mut usize = seen_by_user.entry(&session.principal.name).or_default();
+        ranks.push((Reverse(*newer), session.expires_ms, key));
+        *newer += 1;
+    }
     ranks.select_nth_unstable(count - 1);
     let victims: Vec<_> = ranks.into_iter().take(count).map(|(.., key)| key.clone()).collect();
-    victims.iter().for_each(|key| _ = sessions.remove(key));
+    for key in victims {
+        sessions.remove(&key);
+    }
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! TLS on the client ports.
+//! TLS on the client ports: builds their shared configuration from files, and performs each port's handshakes.
 
 use std::io;
 use std::net::SocketAddr;
@@ -33,20 +33,31 @@ impl PortTls {
         Self { config, protocol, failures, warned_at: Mutex::default() }
     }
 
-    /// Returns `None` after a failure, which is counted and logged.
+    /// Performs a handshake. Returns `None` after a failure, which is counted and logged.
     pub(crate) async fn accept(&self, socket: TcpStream, remote: SocketAddr) -> Option<Stream> {
         let Protocol { alpn, plain_reply, .. } = self.protocol;
         let mut config = self.config.current();
+        // All ports share the certificate, but each offers its own protocols.
         Arc::make_mut(&mut config).alpn_protocols = alpn.iter().map(|&name| name.into()).collect();
         let accepted = timeout(HANDSHAKE_TIMEOUT, Stream::accept_tls(socket, config, plain_reply)).await;
-        accepted.unwrap_or_else(|elapsed| Err(elapsed.into())).inspect_err(|error| self.report(remote, error)).ok()
+        match accepted.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+            Ok(stream) => Some(stream),
+            Err(error) => {
+                self.report(remote, &error);
+                None
+            }
+        }
     }
 
     fn report(&self, remote: SocketAddr, error: &io::Error) {
         // Load balancers check a port by connecting and hanging up.
         let hung_up = matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset);
-        self.failures.inc_by((!hung_up).into());
-        let (port, mut warned_at) = (self.protocol.name, self.warned_at.lock());
+        if !hung_up {
+            self.failures.inc();
+        }
+
+        let port = self.protocol.name;
+        let mut warned_at = self.warned_at.lock();
         if !hung_up && warned_at.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
             *warned_at = Some(Instant::now());
             tracing::warn!(port, %remote, %error, "TLS handshake failed");

@@ -20,7 +20,8 @@ use prometheus_client::metrics::counter::Counter;
 use triune_transport::tcp::Security;
 
 pub use self::clients::PortTls;
-pub use self::pem::{Files, client_config};
+use self::pem::Files;
+pub use self::pem::read_client_config;
 use self::reload::Reloading;
 pub use self::settings::{ClientAuth, ClientTls, PeerTls};
 pub use self::subject::common_name;
@@ -33,7 +34,7 @@ use crate::protocol::Protocol;
 pub struct Certificates {
     clients: Option<Arc<Reloading<clients::Settings>>>,
     peers: Option<Arc<Reloading<peers::Settings>>>,
-    /// Of the client ports. The transport counts those of the peer port.
+    /// Counts the failed handshakes of the client ports. The transport counts those of the peer port.
     pub failed_handshakes: Counter,
 }
 
@@ -77,8 +78,12 @@ impl Certificates {
             tokio::time::sleep(POLL_INTERVAL).await;
             let this = Arc::clone(&self);
             let polling = tokio::task::spawn_blocking(move || {
-                this.clients.iter().for_each(|clients| clients.poll());
-                this.peers.iter().for_each(|peers| peers.poll());
+                if let Some(clients) = &this.clients {
+                    clients.poll();
+                }
+                if let Some(peers) = &this.peers {
+                    peers.poll();
+                }
             });
             let _cancelled = polling.await;
         }

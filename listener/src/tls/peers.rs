@@ -1,4 +1,7 @@
-//! Mutual TLS between members.
+//! Mutual TLS between members: builds the configurations for both directions from files, and hands them to the transport.
+//!
+//! A certificate belongs to a member only if the peer CA has signed it and it contains the peer name. Without the name,
+//! any client with a certificate of the same CA could act as a member.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -39,13 +42,15 @@ impl Source for Settings {
     /// Checks this member's certificate as the others will, so that a wrong file cannot cut the member off.
     fn build(&self, files: &Files) -> anyhow::Result<Configs> {
         let settings::PeerTls { ca, cert, key, name, .. } = &self.tls;
-        let (roots, identity) = (files.roots(ca)?, files.identity(cert, key)?);
+        let roots = files.roots(ca)?;
+        let identity = files.identity(cert, key)?;
         self.exclude_clients(files, &roots)?;
         let dialers = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider()).build()?;
         let acceptors = WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), provider()).build()?;
 
         let (own, intermediates) = identity.cert.split_first().context("the certificate chain is empty")?;
-        let (host, now) = (server_name(self.advertise.as_str())?, UnixTime::now());
+        let host = server_name(self.advertise.as_str())?;
+        let now = UnixTime::now();
         let rejected = || format!("members that trust {} would reject {}", ca.display(), cert.display());
         dialers.verify_client_cert(own, intermediates, now).with_context(rejected)?;
         acceptors.verify_server_cert(own, intermediates, &host, &[], now).with_context(rejected)?;
@@ -61,7 +66,7 @@ impl Source for Settings {
 }
 
 impl Settings {
-    /// Without a name, only the CA distinguishes members from clients.
+    /// Fails if clients and members share a CA and there is no peer name, because nothing would tell them apart.
     fn exclude_clients(&self, files: &Files, members: &RootCertStore) -> anyhow::Result<()> {
         let (None, Some(client_ca)) = (&self.tls.name, &self.tls.client_ca) else { return Ok(()) };
         ensure!(

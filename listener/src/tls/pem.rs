@@ -16,20 +16,17 @@ use rustls::{CertificateError, CipherSuite, ClientConfig, Error, RootCertStore, 
 
 /// The contents of some files at one moment.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Files(BTreeMap<PathBuf, Result<Vec<u8>, String>>);
+pub(super) struct Files(BTreeMap<PathBuf, Result<Vec<u8>, String>>);
 
 impl Files {
-    /// An unreadable file is reported when it is used.
-    pub fn read(paths: Vec<&Path>) -> Self {
+    /// Reads the files. An unreadable one is reported when it is used.
+    pub(super) fn read(paths: Vec<&Path>) -> Self {
         let read = |path: &Path| (path.to_owned(), std::fs::read(path).map_err(|error| error.to_string()));
         Self(paths.into_iter().map(read).collect())
     }
 
     /// Returns the certificates in `ca`, which is one of these files.
-    ///
-    /// # Errors
-    /// If it is unreadable or holds no usable certificate.
-    pub fn roots(&self, ca: &Path) -> anyhow::Result<Arc<RootCertStore>> {
+    pub(super) fn roots(&self, ca: &Path) -> anyhow::Result<Arc<RootCertStore>> {
         let mut roots = RootCertStore::empty();
         for certificate in self.certificates(ca)? {
             roots.add(certificate).with_context(|| format!("{} contains an invalid certificate", ca.display()))?;
@@ -37,11 +34,12 @@ impl Files {
         Ok(Arc::new(roots))
     }
 
-    /// A certificate chain that is valid now, with its private key.
-    pub fn identity(&self, cert: &Path, key: &Path) -> anyhow::Result<Arc<CertifiedKey>> {
+    /// Returns the certificate chain in `cert` with its private `key`, if they match and the chain is valid now.
+    pub(super) fn identity(&self, cert: &Path, key: &Path) -> anyhow::Result<Arc<CertifiedKey>> {
         let chain = self.certificates(cert)?;
         let secret = PrivateKeyDer::from_pem_slice(self.contents(key)?).ok();
-        let (cert, key) = (cert.display(), key.display());
+        let cert = cert.display();
+        let key = key.display();
         let secret =
             secret.with_context(|| format!("{key} does not contain an unencrypted private key in PEM format"))?;
         let identity = match CertifiedKey::from_der(chain, secret, &provider()) {
@@ -65,6 +63,7 @@ impl Files {
     }
 }
 
+/// Makes the settings of a server. It never resumes a session, so each connection is checked against the current files.
 pub(super) fn server_config(
     identity: Arc<CertifiedKey>,
     clients: Arc<dyn ClientCertVerifier>,
@@ -79,11 +78,24 @@ pub(super) fn server_config(
     Ok(config)
 }
 
-/// Makes the settings of a client that trusts `roots`, and presents `identity`.
+/// Reads the settings of a client that trusts the CA certificates in `ca`. `identity` is its own certificate and key.
 ///
 /// # Errors
-/// If rustls rejects them.
-pub fn client_config(roots: Arc<RootCertStore>, identity: Option<Arc<CertifiedKey>>) -> Result<ClientConfig, Error> {
+/// If a file cannot be read or used. The error names the file.
+pub fn read_client_config(ca: &Path, identity: Option<(&Path, &Path)>) -> anyhow::Result<ClientConfig> {
+    let files = Files::read(match identity {
+        Some((cert, key)) => vec![ca, cert, key],
+        None => vec![ca],
+    });
+    let identity = identity.map(|(cert, key)| files.identity(cert, key)).transpose()?;
+    Ok(client_config(files.roots(ca)?, identity)?)
+}
+
+/// Makes the settings of a client that trusts `roots`, and presents `identity`.
+pub(super) fn client_config(
+    roots: Arc<RootCertStore>,
+    identity: Option<Arc<CertifiedKey>>,
+) -> Result<ClientConfig, Error> {
     let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
     let builder = builder.with_root_certificates(roots);
     let mut config = match identity {
@@ -102,7 +114,8 @@ pub(super) fn provider() -> Arc<CryptoProvider> {
     Arc::new(provider)
 }
 
-/// The issuer may be unknown here. Verification checks the dates before it looks for one.
+/// Fails if the certificate has expired or is not valid yet. Its issuer may be unknown here, but verification checks the
+/// dates before it looks for one.
 fn check_dates(certificate: &CertificateDer<'_>) -> anyhow::Result<()> {
     let parsed = ParsedCertificate::try_from(certificate)?;
     match verify_server_cert_signed_by_trust_anchor(&parsed, &RootCertStore::empty(), &[], UnixTime::now(), &[]) {

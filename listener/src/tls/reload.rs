@@ -22,6 +22,7 @@ pub(super) trait Source {
     fn build(&self, files: &Files) -> anyhow::Result<Self::Config>;
 }
 
+/// A configuration that follows its files. Someone must call [`Self::poll`] regularly.
 pub(super) struct Reloading<S: Source> {
     source: S,
     current: Mutex<Arc<S::Config>>,
@@ -31,7 +32,7 @@ pub(super) struct Reloading<S: Source> {
 struct State {
     in_use: Files,
     last_read: Files,
-    /// `last_read` is unusable, and that has been logged.
+    /// Whether `last_read` is unusable, and that has been logged.
     has_failed: bool,
 }
 
@@ -51,17 +52,20 @@ impl<S: Source> Reloading<S> {
         self.state.lock().has_failed
     }
 
-    /// Reads the files, which can block.
+    /// Reads the files, and rebuilds the configuration if they have changed. This can block.
     pub(super) fn poll(&self) {
         let files = Files::read(self.source.paths());
         let mut state = self.state.lock();
         if files != state.last_read {
-            (state.last_read, state.has_failed) = (files, false);
+            // The files may still be being written, so wait for the next poll.
+            state.last_read = files;
+            state.has_failed = false;
         } else if files != state.in_use {
             match self.source.build(&files) {
                 Ok(config) => {
                     *self.current.lock() = Arc::new(config);
-                    (state.in_use, state.has_failed) = (files, false);
+                    state.in_use = files;
+                    state.has_failed = false;
                     tracing::info!(ports = S::PORTS, "TLS certificates reloaded");
                 }
                 Err(_) if state.has_failed => {}

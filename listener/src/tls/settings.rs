@@ -9,7 +9,7 @@ use rustls::pki_types::ServerName;
 pub struct ClientTls {
     /// The member's certificate chain.
     pub cert: PathBuf,
-    /// Its private key.
+    /// The private key of `cert`.
     pub key: PathBuf,
     /// Whether clients present certificates.
     pub client_auth: ClientAuth,
@@ -27,11 +27,11 @@ pub enum ClientAuth {
 /// Mutual TLS between members.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerTls {
-    /// Signs the certificates of all members.
+    /// The CA that signs the certificates of all members.
     pub ca: PathBuf,
     /// This member's certificate chain.
     pub cert: PathBuf,
-    /// Its private key.
+    /// The private key of `cert`.
     pub key: PathBuf,
     /// If set, only a certificate with this DNS name belongs to a member.
     pub name: Option<ServerName<'static>>,

@@ -1,12 +1,12 @@
 //! The TLS and login options that all client commands share.
 
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use rustls::ClientConfig;
-use triune_listener::tls::{Files, client_config};
+use triune_listener::tls::read_client_config;
 
 // A doc comment here would become the description of the commands.
 #[derive(Clone, Args)]
@@ -30,27 +30,20 @@ pub(super) struct Credentials {
 }
 
 impl Credentials {
-    /// The user's name and password. As in etcdctl, a name may contain a colon if the password is given separately.
+    /// Returns the user's name and password, if there is a user. As in etcdctl, a name may contain a colon if the password is given separately.
     pub(super) fn login(&self) -> anyhow::Result<Option<(&str, &str)>> {
         let Some(user) = self.user.as_deref() else { return Ok(None) };
         let login = self.password.as_deref().map(|password| (user, password)).or_else(|| user.split_once(':'));
         login.context("--user needs a password; set TRIUNE_PASSWORD or pass --password").map(Some)
     }
 
-    /// Reads the files. Returns `None` for plain connections.
+    /// Reads the certificate files. Returns `None` for plain connections.
     pub(super) fn tls(&self) -> anyhow::Result<Option<ClientConfig>> {
         let Self { cacert, cert, key, .. } = self;
         ensure!(cert.is_some() == key.is_some(), "--cert and --key must be used together");
         ensure!(cert.is_none() || cacert.is_some(), "--cert requires --cacert");
-        cacert.as_deref().map(|ca| tls_config(ca, cert.as_deref().zip(key.as_deref()))).transpose()
+        cacert.as_deref().map(|ca| read_client_config(ca, cert.as_deref().zip(key.as_deref()))).transpose()
     }
-}
-
-/// Reads the CA certificates, and the client's certificate and key.
-pub(super) fn tls_config(ca: &Path, identity: Option<(&Path, &Path)>) -> anyhow::Result<ClientConfig> {
-    let files = Files::read([ca].into_iter().chain(identity.into_iter().flat_map(<[_; 2]>::from)).collect());
-    let identity = identity.map(|(cert, key)| files.identity(cert, key)).transpose()?;
-    Ok(client_config(files.roots(ca)?, identity)?)
 }
 
 /// Omits the password.

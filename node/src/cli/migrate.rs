@@ -1,4 +1,8 @@
-//! `triune import redis` and `triune export redis`.
+//! `triune import redis` and `triune export redis`: their options, signals and progress. [`triune_cache::migrate`] does
+//! the work, through a Redis port.
+//!
+//! An import loads an RDB file, or *follows* a running server as its replica. A signal then makes it *switch over*: it
+//! applies the last changes, and gives the keys their true deadlines.
 
 use std::fs::File;
 use std::io::{BufReader, BufWriter};
@@ -14,8 +18,9 @@ use indicatif::ProgressBar;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use triune_cache::migrate::{self, Error, Event, Existing, Import, Product, Server, Summary};
 use triune_listener::blocking::Endpoint;
+use triune_listener::tls::read_client_config;
 
-use super::credentials::{Credentials, tls_config};
+use super::credentials::Credentials;
 use super::output::print_line;
 use super::part_file::PartFile;
 use super::ports::Endpoints;
@@ -111,37 +116,48 @@ struct SourceLogin {
 #[derive(Default)]
 struct Status {
     bar: Option<ProgressBar>,
+    /// The state that was shown last, and when.
     shown: Option<(&'static str, Instant)>,
-    /// Whether the import has reached each of these points.
+    /// Whether the import has begun to copy keys.
     has_copied: bool,
+    /// Whether the import has given the keys their true deadlines.
     has_switched: bool,
 }
 
 pub(super) async fn import(ImportAction::Redis(options): ImportAction) -> anyhow::Result<ExitCode> {
-    let (began, mut status) = (Instant::now(), Status::default());
+    let began = Instant::now();
+    let mut status = Status::default();
     let ImportOptions { file, follow, database, replace, merge, target, source } = options;
     let existing = match (replace, merge) {
         (true, _) => Existing::Replace,
         (_, true) => Existing::Merge,
         _ => Existing::Refuse,
     };
+    // Finding the port starts a runtime of its own, which this thread cannot.
     let triune = tokio::task::spawn_blocking(|| target.server()).await??;
     let import = Import { triune, databases: database.iter().copied().collect(), existing };
     ensure!(import.databases.len() == database.len(), "--database names a database of the source twice");
+
     let changes = if follow.is_some() { " and the later changes" } else { "" };
-    let result = if let Some(addr) = follow {
-        let (source, switch) = (source.server(addr)?, Arc::new(AtomicBool::new(false)));
-        let signals = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
-        tokio::spawn(obey_signals(signals, Arc::clone(&switch)));
-        let follow = move || (import.follow(&source, &switch, &mut |event| status.show(&event)), status);
-        let result;
-        (result, status) = tokio::task::spawn_blocking(follow).await?;
-        result
+    let (result, mut status) = if let Some(addr) = follow {
+        let source = source.server(addr)?;
+        let switch = Arc::new(AtomicBool::new(false));
+        let interrupt = signal(SignalKind::interrupt())?;
+        let terminate = signal(SignalKind::terminate())?;
+        tokio::spawn(obey_signals(interrupt, terminate, Arc::clone(&switch)));
+        // The import blocks, and this thread must stay free for the signals.
+        let follow = move || {
+            let result = import.follow(&source, &switch, &mut |event| status.show(&event));
+            (result, status)
+        };
+        tokio::task::spawn_blocking(follow).await?
     } else {
         let path = file.unwrap_or_default();
         let file = File::open(&path).with_context(|| format!("cannot open {}", path.display()))?;
-        import.load(BufReader::with_capacity(BUFFER_BYTES, file), &mut |event| status.show(&event))
+        let result = import.load(BufReader::with_capacity(BUFFER_BYTES, file), &mut |event| status.show(&event));
+        (result, status)
     };
+
     status.bar = None;
     let Summary { keys, skipped } =
         result.map_err(|error| anyhow::anyhow!("{error}{}", status.advice(&error, existing)))?;
@@ -151,7 +167,7 @@ pub(super) async fn import(ImportAction::Redis(options): ImportAction) -> anyhow
 }
 
 /// The first signal switches over. A later Ctrl-C gives up.
-async fn obey_signals((mut interrupt, mut terminate): (Signal, Signal), switch: Arc<AtomicBool>) {
+async fn obey_signals(mut interrupt: Signal, mut terminate: Signal, switch: Arc<AtomicBool>) {
     tokio::select! {
         _ = interrupt.recv() => {}
         _ = terminate.recv() => {}
@@ -165,10 +181,13 @@ async fn obey_signals((mut interrupt, mut terminate): (Signal, Signal), switch: 
 }
 
 pub(super) fn export(ExportAction::Redis(options): ExportAction) -> anyhow::Result<ExitCode> {
-    let (ExportOptions { file, reader, target }, mut status) = (options, Status::default());
+    let ExportOptions { file, reader, target } = options;
     let product = if matches!(reader, Reader::Valkey) { Product::Valkey } else { Product::Redis };
-    let (triune, part) = (target.server()?, PartFile::create(&file, "an RDB file", &[b"REDIS00", b"VALKEY0"]));
+    let triune = target.server()?;
+    let part = PartFile::create(&file, "an RDB file", &[b"REDIS00", b"VALKEY0"]);
     let mut part = part.with_context(|| format!("cannot write {}", file.display()))?;
+
+    let mut status = Status::default();
     let output = BufWriter::with_capacity(BUFFER_BYTES, &mut part.file);
     let keys = migrate::export(&triune, product, output, &mut |event| status.show(&event));
     status.bar = None;
@@ -193,7 +212,7 @@ impl SourceLogin {
     fn server(self, addr: String) -> anyhow::Result<Server> {
         ensure!(!addr.contains(['/', '@']), "--follow takes HOST:PORT, not a URL; see --source-user and REDISCLI_AUTH");
         let identity = self.source_cert.as_deref().zip(self.source_key.as_deref());
-        let tls = self.source_cacert.as_deref().map(|ca| tls_config(ca, identity)).transpose()?.map(Arc::new);
+        let tls = self.source_cacert.as_deref().map(|ca| read_client_config(ca, identity)).transpose()?.map(Arc::new);
         let login = self.source_password.map(|password| (self.source_user, password));
         Ok(Server { endpoint: Endpoint { addr, tls }, login })
     }
@@ -220,15 +239,22 @@ impl Status {
             }
             Event::Disconnected(error) => ("reconnecting", error.to_string()),
             Event::Switching => ("switching", "keys get their true deadlines; do not start the clients yet".into()),
-            Event::Switched => return self.has_switched = true,
+            Event::Switched => {
+                self.has_switched = true;
+                return;
+            }
             Event::Skipped { database, key, reason } => {
                 let key = key.escape_ascii();
                 return progress::above(|| eprintln!("skipped \"{key}\" in database {database}: {reason}"));
             }
         };
+
+        // How long ago this same state was shown, or `None` if the state is new.
         let since = self.shown.filter(|(shown, _)| *shown == state).map(|(_, at)| at.elapsed());
         if progress::is_visible() {
-            self.bar.take_if(|_| since.is_none());
+            if since.is_none() {
+                self.bar = None;
+            }
             self.draw(state, detail, event);
         } else if since.is_none_or(|since| since >= LOG_INTERVAL) {
             eprintln!("{state}: {detail}");
@@ -250,7 +276,9 @@ impl Status {
 
     /// Says in which state an error has left Triune.
     fn advice(&self, error: &Error, existing: Existing) -> &'static str {
-        match (error, self.has_switched && !matches!(error, Error::Evicted), self.has_copied) {
+        // After an eviction, keys are missing although the import has switched over.
+        let has_whole_state = self.has_switched && !matches!(error, Error::Evicted);
+        match (error, has_whole_state, self.has_copied) {
             (Error::NotEmpty(_), _, true) => {
                 "\nThe import is incomplete. Empty the databases that it has filled, and repeat it."
             }

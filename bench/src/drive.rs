@@ -23,8 +23,9 @@ use crate::latency::{histogram, micros};
 /// Runs all phases.
 pub(super) async fn run(options: Options, access: Access<'_>) -> anyhow::Result<Report> {
     let connections = connect(&options, access).await?;
-    let before = Usage::of(&options.pids).context("--pids")?; // a wrong pid fails before the load, not after
-    drop(before);
+    // A wrong process ID should fail before the load, not after it.
+    Usage::of(&options.pids).context("--pids")?;
+
     if options.workload.reads() {
         fill(&options, &connections).await.context("cannot write the initial keys")?;
     }
@@ -33,6 +34,8 @@ pub(super) async fn run(options: Options, access: Access<'_>) -> anyhow::Result<
     if !warmup.is_zero() {
         drive(&options, &connections, Limit { ops: u64::MAX, time: warmup }, Instant::now()).await;
     }
+
+    // The watch workload measures its delays from this moment.
     let epoch = Instant::now();
     let watchers = match options.workload {
         Workload::Watch => Some(Watchers::open(&options, &connections, epoch).await.context("cannot watch")?),
@@ -41,7 +44,9 @@ pub(super) async fn run(options: Options, access: Access<'_>) -> anyhow::Result<
     let ops = if load { Some(u64::from(options.keys.div_ceil(options.txn_ops))) } else { options.ops };
     let time = if ops.is_some() { Duration::MAX } else { Duration::from_secs(options.seconds.into()) };
     let limit = Limit { ops: ops.unwrap_or(u64::MAX), time };
-    let (before, own_before) = (Usage::of(&options.pids)?, Usage::of(&[std::process::id()])?);
+
+    let server_before = Usage::of(&options.pids)?;
+    let own_before = Usage::of(&[std::process::id()])?;
     let began = Instant::now();
     let outcome = drive(&options, &connections, limit, epoch).await;
     let elapsed = began.elapsed();
@@ -49,8 +54,8 @@ pub(super) async fn run(options: Options, access: Access<'_>) -> anyhow::Result<
         Some(watchers) => Some(watchers.finish(outcome.latency.len()).await),
         None => None,
     };
-    let (after, own_after) = (Usage::of(&options.pids)?, Usage::of(&[std::process::id()])?);
-    let (server, own) = (after.since(&before), own_after.since(&own_before));
+    let server = Usage::of(&options.pids)?.since(&server_before);
+    let own = Usage::of(&[std::process::id()])?.since(&own_before);
     Ok(Report { options, elapsed, latency: outcome.latency, errors: outcome.errors, deliveries, server, own })
 }
 
@@ -71,7 +76,9 @@ struct Outcome {
 struct Shared {
     limit: Limit,
     began: Instant,
+    /// How many requests the clients have begun.
     taken: Cell<u64>,
+    /// The time between two requests in an open loop.
     gap: Option<Duration>,
     outcome: RefCell<Outcome>,
 }
@@ -95,7 +102,10 @@ async fn fill(options: &Options, connections: &[Rc<Connection>]) -> anyhow::Resu
     let value = value(options);
     let mut clients = JoinSet::new();
     for (_, connection) in (0..options.clients.min(options.keys)).zip(connections.iter().cycle()) {
-        let (next, connection, value, keys) = (Rc::clone(&next), Rc::clone(connection), value.clone(), options.keys);
+        let next = Rc::clone(&next);
+        let connection = Rc::clone(connection);
+        let value = value.clone();
+        let keys = options.keys;
         clients.spawn_local(async move {
             while next.get() < keys {
                 let number = next.replace(next.get() + 1);
@@ -110,6 +120,7 @@ async fn fill(options: &Options, connections: &[Rc<Connection>]) -> anyhow::Resu
     Ok(())
 }
 
+/// Runs one phase with all clients.
 async fn drive(options: &Options, connections: &[Rc<Connection>], limit: Limit, epoch: Instant) -> Outcome {
     let outcome = Outcome { latency: histogram(), errors: Errors::default() };
     let gap = options.rate.map(|rate| Duration::from_secs(1) / rate);
@@ -164,10 +175,12 @@ impl Shared {
             return None;
         }
         if due <= now {
-            return Some((number, due)); // every client was busy: the wait counts
+            // Every client was busy when the request was due, so that wait counts as latency.
+            return Some((number, due));
         }
         tokio::time::sleep_until(due.into()).await;
-        Some((number, Instant::now())) // the timer sleeps in whole milliseconds: what it overslept does not count
+        // The timer sleeps in whole milliseconds. What it overslept is not the server's latency.
+        Some((number, Instant::now()))
     }
 
     fn record(&self, start: Instant, answer: &Result<(), CallError>) {

@@ -23,7 +23,7 @@ use anyhow::Context as _;
 use clap::Args;
 use rustls::ClientConfig;
 
-pub use workload::Workload;
+use workload::Workload;
 
 /// The options of `triune bench etcd`.
 #[derive(Debug, Clone, Args)]
@@ -82,7 +82,7 @@ pub struct Options {
 /// How to get into the servers.
 #[derive(Clone, Copy, Default)]
 pub struct Access<'a> {
-    /// `None` for plain connections.
+    /// The TLS settings, or `None` for plain connections.
     pub tls: Option<&'a ClientConfig>,
     /// A user's name and password.
     pub login: Option<(&'a str, &'a str)>,

@@ -20,7 +20,9 @@ pub(super) struct Report {
     pub(super) latency: Histogram<u64>,
     pub(super) errors: Errors,
     pub(super) deliveries: Option<Deliveries>,
+    /// What the processes of `--pids` have used.
     pub(super) server: Used,
+    /// What the load generator itself has used.
     pub(super) own: Used,
 }
 
@@ -146,5 +148,5 @@ fn percentiles_json(latency: &Histogram<u64>) -> Value {
     })
 }
 
-/// Different reasons kept; the rest count as "other".
+/// The most reasons for failures that are listed. The rest count as "other".
 const REASONS_MAX: usize = 20;

@@ -18,9 +18,12 @@ pub(super) async fn resume(connection: &Connection, watchers: u32, keys: u32) ->
     if start_revision < 2 || watchers > keys {
         return Err(CallError::Malformed("run the load workload first, with at least as many keys as watchers"));
     }
+
+    // Each watch covers the keys from its own bound to the next watch's.
     let bound = |watcher: u32| key((u64::from(watcher) * u64::from(keys) / u64::from(watchers)) as u32);
     let creates = (0..watchers).flat_map(|watcher| {
-        let (key, range_end) = (bound(watcher), bound(watcher + 1));
+        let key = bound(watcher);
+        let range_end = bound(watcher + 1);
         let create = WatchCreateRequest { key, range_end, start_revision, ..WatchCreateRequest::default() };
         frame(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) })
     });

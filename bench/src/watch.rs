@@ -22,11 +22,11 @@ use crate::latency::{histogram, micros};
 /// What the watchers saw.
 #[derive(Debug)]
 pub(super) struct Deliveries {
-    /// From the put to the watcher, in µs.
+    /// The time from each put to each watcher, in µs.
     pub(super) latency: Histogram<u64>,
     /// Deliveries that did not come within [`DRAIN_MAX`] after the last put.
     pub(super) missing: u64,
-    /// From the first put to the last delivery.
+    /// The time from the first put to the last delivery.
     pub(super) elapsed: Duration,
 }
 
@@ -90,7 +90,8 @@ async fn watch(send: SendStream<Bytes>, mut frames: Frames, epoch: Instant, seen
             seen.latency.saturating_record(late);
         }
     }
-    drop(send); // until here it kept our half of the stream open
+    // Until here, this has kept the sending half of the stream open.
+    drop(send);
 }
 
 /// Builds a value that starts with the time of its put.

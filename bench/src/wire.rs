@@ -38,6 +38,7 @@ impl From<h2::Error> for CallError {
 pub(super) struct Connection {
     dialer: Dialer,
     token: Option<HeaderValue>,
+    /// `None` after a failure, until the next call connects again.
     sender: RefCell<Option<SendRequest<Bytes>>>,
 }
 
@@ -47,7 +48,7 @@ impl Connection {
         Ok(Self { dialer, token: None, sender: RefCell::new(Some(sender)) })
     }
 
-    /// The token is not renewed, so a JWT must outlive the run.
+    /// Logs in, and adds the token to all later calls. The token is not renewed, so a JWT must outlive the run.
     pub(super) async fn log_in(&mut self, user: &str, password: &str) -> Result<(), CallError> {
         let request = frame(&AuthenticateRequest { name: user.into(), password: password.into() });
         let response: AuthenticateResponse = self.unary("/etcdserverpb.Auth/Authenticate", request).await?;
@@ -170,6 +171,7 @@ impl Frames {
         }
     }
 
+    /// Takes the next message from the buffer, or returns `None` if it is incomplete.
     fn split(&mut self) -> Result<Option<Bytes>, CallError> {
         let Some((head, _)) = self.buffered.split_first_chunk::<HEAD_BYTES>() else { return Ok(None) };
         let [compressed, length @ ..] = *head;
@@ -209,7 +211,7 @@ fn check_status(headers: &HeaderMap) -> Result<(), CallError> {
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const WINDOW_BYTES: u32 = 8 << 20;
-/// A flag for compression and the length.
+/// The head of a gRPC frame: a flag for compression, and the length.
 const HEAD_BYTES: usize = 5;
 const MESSAGE_BYTES_MAX: usize = 2 << 30;
 

@@ -14,7 +14,7 @@ use crate::keys::{PREFIX, PREFIX_END, RANGE, key};
 
 /// The kind of load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Workload {
+pub(crate) enum Workload {
     /// Puts on random keys
     Put,
     /// Linearizable reads of random keys
@@ -106,7 +106,8 @@ impl Source {
 
     /// The puts of one request of the load workload.
     fn load(&self, number: u64) -> Call {
-        let (ops, keys) = (u64::from(self.txn_ops), u64::from(self.keys));
+        let ops = u64::from(self.txn_ops);
+        let keys = u64::from(self.keys);
         if ops == 1 {
             return self.put(key(scattered(number, self.keys)));
         }
@@ -116,6 +117,8 @@ impl Source {
         Call::Txn(frame(&TxnRequest { compare: Vec::new(), success, failure: Vec::new() }))
     }
 
+    /// Builds a transaction that puts `key`, also under the reserved prefixes of `other_stores`.
+    ///
     /// The compare always succeeds: even a missing key has a create revision (0) above -1.
     fn txn(&self, key: Bytes, other_stores: &[&str]) -> Call {
         let compare = Compare {
@@ -167,8 +170,8 @@ fn range(key: Bytes, serializable: bool) -> Call {
 
 /// Permutes `0..keys` by multiplying with a number that is coprime to `keys`.
 fn scattered(number: u64, keys: u32) -> u32 {
+    // A prime above any `keys` has no common divisor with it.
     const PRIME: u64 = 2_654_435_761;
-    // Above any `keys`, so no divisor of it.
     let at = u128::from(number) * u128::from(PRIME) % u128::from(keys);
     u32::try_from(at).expect("a remainder below a u32")
 }

@@ -1,4 +1,7 @@
-//! Combines the reports of all members into one view.
+//! Combines the reports of all members into one [`Cluster`]. The console's first page, the admin API and `triune status`
+//! all show that type.
+//!
+//! Several members usually notice the same problem or event, so each is listed once, with the names of all of them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -11,25 +14,25 @@ use crate::problems;
 use crate::report::{Event, LOG, Point, Problem, Report, Role};
 use crate::text::{count, size};
 
-/// The whole cluster, as one member has found it. Its JSON form is the output of `triune status --json`.
+/// The whole cluster, as one member has found it. Its JSON form is the answer to `GET /api/status`.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub struct Cluster {
-    /// In hexadecimal. All zeros until the member has joined a cluster.
+    /// The cluster's ID in hexadecimal. All zeros until the member has joined a cluster.
     pub id: String,
     /// What `triune cluster-name` has set, or empty.
     pub name: String,
     /// The name of the member that asked the others.
     pub seen_from: String,
-    /// When it asked, in ms since 1970.
+    /// When the members were asked, in ms since 1970.
     pub at_ms: u64,
-    /// The name of the leader of group 0, as far as that member knows.
+    /// The name of the leader of group 0, as far as `seen_from` knows.
     pub leader: Option<String>,
-    /// In the order in which they were added.
+    /// The members, in the order in which they were added.
     pub members: Vec<Member>,
-    /// Empty if all is well.
+    /// What needs attention now. Empty if all is well.
     pub problems: Vec<Problem>,
-    /// Newest first. A member remembers its last hundred until it stops.
+    /// What has happened, newest first. A member remembers its last hundred until it stops.
     pub events: Vec<Event>,
 }
 
@@ -37,13 +40,13 @@ pub struct Cluster {
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub struct Member {
-    /// Empty if it was added without a name and has not started.
+    /// The member's name. Empty if it was added without a name and has not started.
     pub name: String,
     /// The `host:port` that other members connect to.
     pub peer_addr: String,
     /// The version of Triune that it last started with.
     pub version: String,
-    /// Its part in group 0.
+    /// The member's role in group 0.
     pub role: Role,
     /// How many groups it leads.
     pub groups_led: Option<u64>,
@@ -53,7 +56,7 @@ pub struct Member {
     pub answer_ms: Option<u64>,
     /// The mean time of a sync of its log over the last minute. Also `None` if there was none.
     pub sync_ms: Option<f32>,
-    /// Of the file system of its data directory.
+    /// The free space in the file system of the member's data directory.
     pub disk_free_bytes: Option<u64>,
     /// The last five minutes of `kv`, `cache`, `mq` and `log`, oldest first. The JSON form leaves them out.
     #[serde(skip)]
@@ -63,12 +66,13 @@ pub struct Member {
 /// A member's latest report.
 pub(crate) struct Answer {
     pub(crate) report: Report,
-    /// `None` if the report is an earlier one. Only its past counts then.
+    /// How long the answer took. `None` if the member was silent: the report is then an earlier one, and only its history
+    /// counts.
     pub(crate) took: Option<Duration>,
 }
 
 impl Cluster {
-    /// `answers` are in the order of the topology's members.
+    /// Combines the answers that the member `own_name` has collected. They are in the order of the topology's members.
     pub(crate) fn new(own_name: &str, at_ms: u64, topology: &Topology, answers: &[Answer]) -> Self {
         let current = || answers.iter().filter(|answer| answer.took.is_some()).map(|answer| &answer.report);
         let members = topology.members.iter().zip(answers).map(|(record, it)| Member::new(record, it, answers, at_ms));
@@ -77,7 +81,8 @@ impl Cluster {
         let silent = members.iter().filter(|member| member.role == Role::Unreachable);
         let silent = silent.map(|member| problems::unreachable(own_name, &member.name));
         let slow = members.iter().filter(|member| member.answer_ms.is_some_and(|ms| ms >= SLOW_MS));
-        let silent = silent.chain(slow.map(|member| problems::slow(own_name, &member.name)));
+        let slow = slow.map(|member| problems::slow(own_name, &member.name));
+        let reported = current().flat_map(|report| report.problems.clone());
         let leader = topology.members.iter().find(|member| Some(member.node()) == topology.leader);
         Self {
             id: format!("{:016x}", topology.cluster_id),
@@ -85,7 +90,7 @@ impl Cluster {
             seen_from: own_name.into(),
             at_ms,
             leader: leader.map(|leader| leader.name.clone()),
-            problems: merge_problems(current().flat_map(|report| report.problems.clone()).chain(silent)),
+            problems: merge_problems(reported.chain(silent).chain(slow)),
             events: merge_events(answers.iter().flat_map(|answer| answer.report.events.clone()).collect()),
             members,
         }
@@ -108,6 +113,7 @@ impl Member {
         let report = answer.took.map(|_| &answer.report);
         // A later answer has later indexes, and would make a prompt member look behind.
         let peers = all.iter().filter(|it| it.took.zip(answer.took).is_some_and(|(it, own)| it <= own + SAME_MOMENT));
+        // A member's lag is measured against the highest commit index that any replica of the group has reported.
         let commit = |group| peers.clone().filter_map(|it| it.report.commit(group)).max();
         let lag = |report: &Report| {
             let groups = report.all_positions();
@@ -130,7 +136,7 @@ impl Member {
         }
     }
 
-    /// Returns its row in a table for people.
+    /// Returns the member's row in a table for people.
     pub fn cells(&self) -> [String; 9] {
         let text = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
         let cells = [
@@ -148,11 +154,17 @@ impl Member {
     }
 }
 
+/// Returns the mean duration of the operations since `since_ms`, or `None` if there were none.
 fn mean_ms(points: &VecDeque<Point>, since_ms: u64) -> Option<f32> {
-    let recent = points.iter().filter(|point| point.at_ms >= since_ms);
-    let (time, rate) =
-        recent.filter_map(|it| Some((it.mean_ms? * it.rate, it.rate))).reduce(|a, b| (a.0 + b.0, a.1 + b.1))?;
-    Some(time / rate)
+    let mut weighted_ms = 0.0;
+    let mut rates = 0.0;
+    for point in points.iter().filter(|point| point.at_ms >= since_ms) {
+        if let Some(mean_ms) = point.mean_ms {
+            weighted_ms += mean_ms * point.rate;
+            rates += point.rate;
+        }
+    }
+    (rates > 0.0).then(|| weighted_ms / rates)
 }
 
 fn merge_problems(problems: impl Iterator<Item = Problem>) -> Vec<Problem> {
@@ -166,6 +178,8 @@ fn merge_problems(problems: impl Iterator<Item = Problem>) -> Vec<Problem> {
     merged
 }
 
+/// Lists each event once, newest first.
+///
 /// Members notice the same thing within moments of each other. If one of them notices it twice, it has happened twice.
 fn merge_events(mut events: Vec<Event>) -> Vec<Event> {
     events.sort_by_key(|event| event.at_ms);

@@ -1,4 +1,5 @@
-//! Adds the console to a member.
+//! Adds the console to a member. [`Console`] is the crate's entry: it has the pages, and the two views that the admin API
+//! and the metrics share with them.
 
 use std::sync::Arc;
 
@@ -24,7 +25,8 @@ impl Console {
     /// Makes the member record its rates and events, and report them to the others. Every member needs this, even one that
     /// serves no pages. The member must have the key-value store and the queue.
     pub fn add(host: &mut Host, listeners: &Listeners, cache: CacheService, sources: Sources) -> Self {
-        let (recorder, queue) = (Recorder::new(host, listeners), Arc::new(Inspector::add(host)));
+        let recorder = Recorder::new(host, listeners);
+        let queue = Arc::new(Inspector::add(host));
         Self(Site {
             status_poll: Arc::new(StatusPoll::add(host, recorder)),
             logins: listeners.logins().clone(),

@@ -1,4 +1,8 @@
-//! Describes where the groups are and how they move, for the console, `triune group` and the metrics.
+//! Describes where the groups are and how they move, for the console, the admin API, `triune group` and the metrics.
+//!
+//! A *group* is one replicated log. Every member stores the *global* groups, while a *data group* holds only partitions
+//! and is stored on its voters. A *move* changes a group's voters. The member knows disks by number; this module gives
+//! them the names of their members.
 
 use serde::{Deserialize, Serialize};
 use triune_member::placement::{GroupPlacement, PlacementStatus, Wait, is_data_group};
@@ -7,19 +11,19 @@ use triune_transport::NodeId;
 
 use crate::text::{count, size};
 
-/// The places of all groups, as one member sees them. Its JSON form is the output of `triune group list --json`.
+/// The places of all groups, as one member sees them. Its JSON form is the answer to `GET /api/groups`.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub struct Groups {
-    /// In the order of their numbers.
+    /// All groups, in the order of their numbers.
     pub groups: Vec<Group>,
-    /// In the order in which they were added.
+    /// What each member stores, in the order in which the members were added.
     pub members: Vec<Share>,
     /// How many data groups get new topics. It follows moments after groups are added.
     pub data_groups_in_use: u32,
     /// The rate of each copy.
     pub bytes_per_s: u64,
-    /// Groups then move only away from members that are being removed, and from lost disks.
+    /// Whether balancing is paused. Groups then move only away from members that are being removed, and from lost disks.
     pub is_paused: bool,
     /// Whether no move and no change of a voter is in progress or planned.
     pub is_balanced: bool,
@@ -29,19 +33,19 @@ pub struct Groups {
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub struct Group {
-    /// Data groups are numbered from 2000.
+    /// The group's number. Data groups are numbered from 2000.
     pub group: u32,
     /// Whether it has only partitions, and only its voters store it.
     pub is_data: bool,
-    /// `None` if the member knows of none.
+    /// The group's leader, or `None` if the member knows of none.
     pub leader: Option<String>,
-    /// As of the end of the last move.
+    /// The voters, as of the end of the last move.
     pub voters: Vec<String>,
     /// The voters after the move that is in progress.
     pub target: Option<Vec<String>>,
     /// The size of one replica of a data group.
     pub bytes: Option<u64>,
-    /// Of the copy that its leader sends for the move.
+    /// What is left of the copy that the leader sends for the move.
     pub bytes_left: Option<u64>,
     /// Why its move has not begun or cannot go on.
     pub waits_for: Option<String>,
@@ -55,11 +59,11 @@ pub struct Group {
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub struct Share {
-    /// Its member ID, in 16 hexadecimal digits.
+    /// The member's ID, in 16 hexadecimal digits.
     pub id: String,
-    /// Empty if it was added without a name and has not started.
+    /// The member's name. Empty if it was added without a name and has not started.
     pub name: String,
-    /// Its `--mq-rack`.
+    /// The member's `--mq-rack`.
     pub zone: Option<String>,
     /// Whether its process has ever joined and announced itself. Until then it gets no groups.
     pub is_started: bool,
@@ -67,7 +71,7 @@ pub struct Share {
     pub is_leaving: bool,
     /// The data groups that it votes in.
     pub data_groups: u64,
-    /// Their size.
+    /// The size of the data groups that the member votes in.
     pub bytes: u64,
 }
 
@@ -128,7 +132,7 @@ impl Group {
     fn new(placed: &GroupPlacement, members: &[MemberRecord]) -> Self {
         let name = |disk: &NodeId| name_of(*disk, members);
         let is_intact = |disk: &NodeId| members.iter().any(|record| has_disk(record, *disk));
-        // The news of a copy may outlast its move by a second.
+        // The gossip about a copy may outlast its move by a second.
         let sent = placed.transferred.filter(|_| placed.target.is_some());
         Self {
             group: placed.group.0,
@@ -202,7 +206,7 @@ impl Share {
     }
 }
 
-/// A disk is lost once another one has asked to replace it.
+/// Whether this is the member's newest disk. A disk is lost once another one has asked to replace it.
 fn has_disk(record: &MemberRecord, disk: NodeId) -> bool {
     record.peers().last().is_some_and(|(newest, _)| newest == disk)
 }

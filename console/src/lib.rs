@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! each member:       its status, every 2 s ─▶ Recorder: five minutes of rates, and recent events ─▶ Report
-//! the member asked:  the Report of each member, over the peer network ─▶ Cluster ─▶ overview, `triune status`
+//! the member asked:  the Report of each member, over the peer network ─▶ Cluster ─▶ overview, admin API
 //!                    its own replicas ─▶ Groups, topics, consumer groups, keys
 //! ```
 //! 1. Nothing here uses the log, so the pages work without a leader. Only cache keys and sources need one.

@@ -1,4 +1,4 @@
-//! The first page: problems, members, plots and events.
+//! Renders the console's first page from a [`Cluster`]: problems, members, plots and events.
 
 use maud::{Markup, html};
 
@@ -53,6 +53,7 @@ fn members(members: &[Member]) -> Markup {
     }
 }
 
+/// The name of each series, with the captions of its two plots.
 const PLOTS: [(&str, &str, &str); 4] = [
     ("kv", "Key-value requests per second", "Mean time of a request, in ms"),
     ("cache", "Cache commands per second", "Mean time of a command, in ms"),

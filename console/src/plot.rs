@@ -9,6 +9,7 @@ use crate::report::{HISTORY_MS, INTERVAL_MS, Point};
 /// Minutes since now, and a value.
 type Line = Vec<(f32, f32)>;
 
+/// Draws one `value` of the points of one `series`, for all members.
 pub(crate) fn plot(cluster: &Cluster, caption: &str, series: &str, value: fn(&Point) -> Option<f32>) -> Markup {
     let lines = cluster.members.iter().map(|member| {
         let points = member.series.get(series).into_iter().flatten();
@@ -33,9 +34,11 @@ pub(crate) fn swatch(member: usize) -> Markup {
     html! { svg.swatch viewBox="0 0 2 2" aria-hidden="true" { circle cx="1" cy="1" r="1" fill=(format!("rgb({red},{green},{blue})")) {} } }
 }
 
+/// Returns the SVG, or `None` if the library fails.
 fn draw(lines: &[Line]) -> Option<String> {
     let highest = lines.iter().flatten().map(|(_, value)| *value).filter(|value| value.is_finite()).fold(0.0, f32::max);
-    let (mut svg, grid) = (String::new(), RGBColor(128, 128, 128).mix(0.25));
+    let grid = RGBColor(128, 128, 128).mix(0.25);
+    let mut svg = String::new();
     {
         let area = SVGBackend::with_string(&mut svg, (300, 140)).into_drawing_area();
         let mut chart = ChartBuilder::on(&area)
@@ -55,10 +58,10 @@ fn draw(lines: &[Line]) -> Option<String> {
         for (member, line) in lines.iter().enumerate() {
             // A gap means that the member did not run, or had no requests to time.
             for run in line.chunk_by(|a, b| b.0 - a.0 < minutes(3 * INTERVAL_MS)) {
-                let style = colour(member).filled().stroke_width(1 + u32::from(run.len() > 1));
-                chart
-                    .draw_series(LineSeries::new(run.iter().copied(), style).point_size(2 * u32::from(run.len() == 1)))
-                    .ok()?;
+                // A single point makes no line, so it is drawn as a dot.
+                let (stroke_width, dot_size) = if run.len() == 1 { (1, 2) } else { (2, 0) };
+                let style = colour(member).filled().stroke_width(stroke_width);
+                chart.draw_series(LineSeries::new(run.iter().copied(), style).point_size(dot_size)).ok()?;
             }
         }
         area.present().ok()?;

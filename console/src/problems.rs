@@ -1,4 +1,7 @@
-//! Turns a member's status into problems, each with what to do about it.
+//! Turns a member's status into problems, each with what to do about it. The console and `triune status` show them.
+//!
+//! A problem's text is its identity: equal texts of several members are merged, and a text that appears or disappears
+//! becomes an event. So changing figures belong in the advice.
 
 use triune_member::api::{AlarmKind, DiskLevel, Status};
 use triune_member::limits::Usage;
@@ -23,6 +26,7 @@ pub(crate) fn of_member(name: &str, status: Option<&Status>, groups: Option<&Gro
     } else if status.groups_leaderless > 0 {
         add("A group has no leader", "Its partitions and slots wait. To see which, run: triune group list");
     }
+
     let mut alarms: Vec<_> = status.alarms.iter().map(|(_, kind)| *kind).collect();
     alarms.sort();
     alarms.dedup();
@@ -42,6 +46,7 @@ pub(crate) fn of_member(name: &str, status: Option<&Status>, groups: Option<&Gro
             ),
         }
     }
+
     match status.room.own {
         DiskLevel::Ample => {}
         DiskLevel::Low | DiskLevel::Tight => add("The disk is nearly full", "Delete data, or enlarge the disk."),
@@ -59,6 +64,8 @@ pub(crate) fn of_member(name: &str, status: Option<&Status>, groups: Option<&Gro
     if status.clock_skew_ms.unsigned_abs() > CLOCK_SKEW_MS_MAX {
         add("The clock differs from the majority's", "Check the machine's time synchronization.");
     }
+
+    // A quota that has raised its alarm is already listed above.
     let has_alarm = |limit: &str| limit == QUOTA && alarms.contains(&AlarmKind::Quota);
     for (limit, level) in usage.iter().filter(|(limit, level)| level.reaches_percent(80) && !has_alarm(limit)) {
         let [used, max] = [level.used, level.max].map(|it| if limit.contains("bytes") { size(it) } else { count(it) });
@@ -101,7 +108,7 @@ fn problem(name: &str, text: &str, advice: &str) -> Problem {
     Problem { text: text.into(), advice: advice.into(), members: vec![name.into()] }
 }
 
-/// From here on, the member logs a warning too.
+/// The largest harmless difference from the majority's clock. Above it, the member logs a warning too.
 const CLOCK_SKEW_MS_MAX: u64 = 1_000;
 /// The name of the key-value store's quota among the limits.
 pub(crate) const QUOTA: &str = "etcd.quota_bytes";

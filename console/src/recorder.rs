@@ -1,4 +1,7 @@
 //! Samples one member every two seconds, and keeps its recent rates and events in memory.
+//!
+//! Every member has a [`Recorder`]. When `status_poll.rs` asks, it makes a [`Report`] of that history and of its present
+//! state. *Events* are the differences between two samples, such as a new leader or a problem that has ended.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -54,24 +57,30 @@ impl Recorder {
     /// Runs until it is dropped.
     pub(crate) async fn run(self: Arc<Self>) {
         self.note(format!("{} started, version {}", self.name, env!("CARGO_PKG_VERSION")));
-        let (mut facts, mut totals, mut sampled) = (Facts::default(), self.totals(), Instant::now());
+        let mut facts = Facts::default();
+        let mut totals = self.totals();
+        let mut sampled = Instant::now();
         loop {
             tokio::time::sleep(Duration::from_millis(INTERVAL_MS)).await;
-            let (before, elapsed) = (std::mem::replace(&mut totals, self.totals()), sampled.elapsed());
+            let before = std::mem::replace(&mut totals, self.totals());
+            let elapsed = sampled.elapsed();
             sampled += elapsed;
             for (name, now) in &totals {
                 self.add_point(name, point(self.now_ms(), before.get(name).copied().unwrap_or(*now), *now, elapsed));
             }
+
             let (status, groups) = join(self.bridge.status(), self.placed_groups()).await;
             let problems = self.problems(status.as_ref().map(|(_, status)| &**status), groups.as_ref());
             let now = Facts::new(&self.bridge.topology().borrow(), problems);
-            now.changes_since(&facts).into_iter().for_each(|text| self.note(text));
+            for text in now.changes_since(&facts) {
+                self.note(text);
+            }
             facts = now;
         }
     }
 
     pub(crate) async fn report(&self) -> Report {
-        // A stalled member enforces no deadline. Its report must still arrive before the survey gives up.
+        // A stalled member enforces no deadline. Its report must still arrive before the poll gives up.
         let calls = join3(self.bridge.status(), self.bridge.ask(Call::Groups), self.placed_groups());
         let (status, hosted, groups) = match tokio::time::timeout(ANSWER_TIMEOUT, calls).await {
             Ok((Some((_, status)), Ok(Reply::Groups(hosted)), groups)) => (Some(status), hosted, groups),
@@ -115,7 +124,7 @@ impl Recorder {
         Ok(Groups::new(&status, &members, queue.map_or(0, |it| it.data_count)))
     }
 
-    /// Without data groups, the member's own status covers all groups.
+    /// Returns the groups if the cluster has data groups. Without them, the member's own status covers all groups.
     async fn placed_groups(&self) -> Option<Groups> {
         let is_placed = self.bridge.topology().borrow().placement.is_used();
         if is_placed { self.groups().await.ok() } else { None }
@@ -128,10 +137,13 @@ impl Recorder {
 
     fn problems(&self, status: Option<&Status>, groups: Option<&Groups>) -> Vec<Problem> {
         let mut usage = status.map(|status| status.usage.clone()).unwrap_or_default();
-        status.inspect(|status| usage.record(problems::QUOTA, status.db_bytes_in_use, status.quota_bytes));
+        if let Some(status) = status {
+            usage.record(problems::QUOTA, status.db_bytes_in_use, status.quota_bytes);
+        }
         self.bridge.gauges().report(&mut usage);
         let mut problems = problems::of_member(&self.name, status, groups, &usage);
         problems.extend(self.bridge.recent_failures().into_iter().map(|what| problems::failure(&self.name, what)));
+
         let Topology { node, members, .. } = self.bridge.topology().borrow().clone();
         if let Some(transport) = self.bridge.transport() {
             let peers = members.iter().filter(|member| member.is_started() && member.node() != node);
@@ -141,6 +153,7 @@ impl Recorder {
         problems
     }
 
+    /// Returns the number and the time of all requests so far, for each store and for the log's syncs.
     fn totals(&self) -> BTreeMap<&'static str, Totals> {
         self.collectors.requests().into_iter().chain([(LOG, self.disk.wal_sync_timer.totals())]).collect()
     }
@@ -183,9 +196,10 @@ impl Facts {
     }
 }
 
-/// A client can reset the totals of the cache.
+/// Makes a point of two samples. The totals can fall, because a client can reset those of the cache.
 fn point(at_ms: u64, before: Totals, now: Totals, elapsed: Duration) -> Point {
-    let (count, micros) = (now.count.saturating_sub(before.count), now.micros.saturating_sub(before.micros));
+    let count = now.count.saturating_sub(before.count);
+    let micros = now.micros.saturating_sub(before.micros);
     let mean_ms = (count > 0).then(|| micros as f32 / 1_000.0 / count as f32);
     Point { at_ms, rate: count as f32 / elapsed.as_secs_f32(), mean_ms }
 }

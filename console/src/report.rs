@@ -12,7 +12,7 @@ pub(crate) struct Report {
     pub(crate) role: Role,
     /// For each global group, the last index that is known to be committed, and the last one applied.
     pub(crate) positions: Vec<(u64, u64)>,
-    /// The same for the data groups that it hosts, by their numbers.
+    /// The committed and the applied index of each data group that the member hosts, by the group's number.
     pub(crate) data_positions: BTreeMap<u32, (u64, u64)>,
     pub(crate) groups_led: u64,
     pub(crate) disk_free_bytes: u64,
@@ -36,24 +36,24 @@ impl Report {
 /// The points of each store and of the [`LOG`], oldest first.
 pub(crate) type Series = BTreeMap<String, VecDeque<Point>>;
 
-/// A member's part in group 0.
+/// A member's role in group 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Role {
-    /// It orders the writes.
+    /// Orders the writes.
     Leader,
-    /// It votes.
+    /// Votes, and follows the leader's log.
     Follower,
-    /// It asks for votes.
+    /// Asks for votes.
     Candidate,
-    /// It gets the log, but does not vote.
+    /// Gets the log, but does not vote.
     Learner,
-    /// It was added, but its process has never joined.
+    /// The member was added, but its process has never joined.
     Unstarted,
-    /// It has not answered within a second.
+    /// The member has not answered within a second.
     Unreachable,
-    /// Its process answers, but its replicas do not.
+    /// The member's process answers, but its replicas do not.
     #[default]
     #[serde(other)]
     Unknown,
@@ -88,7 +88,7 @@ pub struct Point {
     pub at_ms: u64,
     /// Operations per second.
     pub rate: f32,
-    /// Their mean duration. `None` if there were none.
+    /// The mean duration of an operation. `None` if there were none.
     pub mean_ms: Option<f32>,
 }
 

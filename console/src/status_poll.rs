@@ -1,4 +1,7 @@
-//! Asks all members for their reports.
+//! Asks all members for their [`Report`]s over the peer network, and combines them into a [`Cluster`].
+//!
+//! A poll happens only when someone looks, through the console or the admin API. It does not use the log, so it works
+//! without a leader. A member that does not answer within a second is shown as unreachable, with its earlier history.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,21 +24,23 @@ use crate::report::Report;
 pub(crate) struct StatusPoll {
     pub(crate) recorder: Arc<Recorder>,
     relay: Arc<Relay>,
-    /// The lock lets concurrent visitors share one survey.
+    /// The lock lets concurrent visitors share one poll.
     last: Mutex<Last>,
 }
 
 #[derive(Debug, Default)]
 struct Last {
+    /// The result of the last poll, and when it ended.
     cluster: Option<(Instant, Arc<Cluster>)>,
-    /// By name. The past of a member that has died is what an operator wants to see.
+    /// Each member's latest report, by name. The past of a member that has died is what an operator wants to see.
     reports: BTreeMap<String, Report>,
 }
 
 impl StatusPoll {
-    /// Makes the member record, and answer the surveys of others.
+    /// Makes the member record, and answer the polls of others.
     pub(crate) fn add(host: &mut Host, recorder: Recorder) -> Self {
-        let (recorder, relay) = (Arc::new(recorder), Relay::add(host, SERVICE));
+        let recorder = Arc::new(recorder);
+        let relay = Relay::add(host, SERVICE);
         host.spawn(Arc::clone(&recorder).run());
         let asked = Arc::clone(&recorder);
         host.spawn(Arc::clone(&relay).serve(move |_| respond(Arc::clone(&asked))));
@@ -47,36 +52,46 @@ impl StatusPoll {
         if let Some((_, cluster)) = last.cluster.as_ref().filter(|(at, _)| at.elapsed() < SHARED_FOR) {
             return Arc::clone(cluster);
         }
+
         let own_name = &self.recorder.name;
         let mut topology = self.recorder.bridge.topology().borrow().clone();
         // A member that has not joined a cluster yet still shows itself.
         if topology.members.iter().all(|member| member.name != *own_name) {
             let mut own = MemberRecord::default();
-            (own.name, own.version) = (own_name.clone(), env!("CARGO_PKG_VERSION").into());
+            own.name = own_name.clone();
+            own.version = env!("CARGO_PKG_VERSION").into();
             topology.members.push(own);
         }
+
         let Topology { members, .. } = &topology;
         let asked = Instant::now();
         let reports =
             join_all(members.iter().map(|member| async move { (self.ask(member).await, asked.elapsed()) })).await;
-        let answers = members.iter().zip(reports).map(|(member, (report, took))| Answer {
-            took: report.is_some().then_some(took),
-            report: report.or_else(|| last.reports.remove(&member.name)).unwrap_or_default(),
-        });
-        let answers = Vec::from_iter(answers);
+        let mut answers = Vec::new();
+        for (member, (report, took)) in members.iter().zip(reports) {
+            answers.push(match report {
+                Some(report) => Answer { report, took: Some(took) },
+                None => Answer { report: last.reports.remove(&member.name).unwrap_or_default(), took: None },
+            });
+        }
+
         let cluster = Arc::new(Cluster::new(own_name, self.recorder.now_ms(), &topology, &answers));
         last.reports = members.iter().zip(answers).map(|(member, it)| (member.name.clone(), it.report)).collect();
         last.cluster = Some((Instant::now(), Arc::clone(&cluster)));
         cluster
     }
 
+    /// Returns `None` if the member is not connected, or does not answer in time.
     async fn ask(&self, member: &MemberRecord) -> Option<Report> {
         if member.name == self.recorder.name {
             return Some(self.recorder.report().await);
         }
-        let node = Some(member.node())
-            .filter(|node| self.recorder.bridge.transport().is_some_and(|it| it.is_connected(*node)))?;
-        serde_json::from_slice(&timeout(ANSWER_TIMEOUT, self.relay.ask(node, Bytes::new())).await.ok()?).ok()
+        let node = member.node();
+        if !self.recorder.bridge.transport().is_some_and(|transport| transport.is_connected(node)) {
+            return None;
+        }
+        let json = timeout(ANSWER_TIMEOUT, self.relay.ask(node, Bytes::new())).await.ok()?;
+        serde_json::from_slice(&json).ok()
     }
 }
 
@@ -86,5 +101,5 @@ async fn respond(recorder: Arc<Recorder>) -> Bytes {
 
 const SERVICE: ServiceId = ServiceId { number: 0x103, channel: Channel::Forward };
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-/// However many people look, a member makes at most one survey in this time.
+/// However many people look, a member makes at most one poll in this time.
 const SHARED_FOR: Duration = Duration::from_secs(1);

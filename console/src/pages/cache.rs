@@ -23,14 +23,17 @@ pub(super) async fn key(visit: Visit) -> Response {
 }
 
 async fn content(visit: &Visit, database: u8) -> Result<Markup, Failure> {
-    let (key, database) = (visit.bytes("key"), database.to_string());
+    let key = visit.bytes("key");
+    let database = database.to_string();
     if key.is_empty() {
         return Ok(html! { p.dim { "Enter a key to see its type and when it expires." } });
     }
     visit.require_current_users()?;
     let commands: [[&[u8]; 2]; 3] = [[b"SELECT", database.as_bytes()], [b"TYPE", key], [b"PTTL", key]];
     // A user of database 0 may lack the right to `SELECT`.
-    let replies = timeout(TIMEOUT, call(visit, commands.split_at(usize::from(database == "0")).1)).await;
+    let [_select, without_select @ ..] = &commands;
+    let commands: &[_] = if database == "0" { without_select } else { &commands };
+    let replies = timeout(TIMEOUT, call(visit, commands)).await;
     let replies = replies.map_err(|_| Failure::unavailable("The cache does not answer. It needs a leader."))??;
     Ok(match &replies[..] {
         [.., kind, ttl_ms] if kind != "none" => html! {
@@ -47,17 +50,20 @@ async fn content(visit: &Visit, database: u8) -> Result<Markup, Failure> {
     })
 }
 
-/// Each reply must be one line. Returns them without the byte for their type.
+/// Runs commands as the visitor, on a connection within this process. Each reply must be one line, and is returned
+/// without the byte for its type.
 async fn call(visit: &Visit, commands: &[[&[u8]; 2]]) -> Result<Vec<String>, Failure> {
     // A connection with a verified name needs no password.
     let user =
         visit.visitor.account.as_ref().map_or(User::Anonymous, |it| User::Certificate(it.user.name.as_str().into()));
     let client = Client { user, place: Place::default(), ..(*visit.client).clone() };
-    let (mut stream, mut replies) = (BufReader::new(visit.site.cache.connect(client)), Vec::new());
+    let mut stream = BufReader::new(visit.site.cache.connect(client));
+    let mut replies = Vec::new();
     for command in commands {
-        let (mut request, mut line) = (Vec::new(), Vec::new());
+        let mut request = Vec::new();
         encode_request(command, &mut request);
         stream.write_all(&request).await.map_err(Failure::unavailable)?;
+        let mut line = Vec::new();
         stream.read_until(b'\n', &mut line).await.map_err(Failure::unavailable)?;
         match line.trim_ascii_end() {
             [b'+' | b':', text @ ..] => replies.push(preview(text)),

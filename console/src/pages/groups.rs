@@ -1,4 +1,4 @@
-//! Where each group lives, and each move with its progress.
+//! The page that shows where each group lives, and each move with its progress.
 
 use axum::response::Response;
 use maud::{Markup, html};

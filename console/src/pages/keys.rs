@@ -1,4 +1,5 @@
-//! The keys of the key-value store that have a prefix.
+//! The page that lists the keys of the key-value store that have a prefix. It reads this member's replica, with the
+//! visitor's rights.
 
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -20,7 +21,7 @@ pub(super) async fn keys(visit: Visit) -> Response {
 async fn content(visit: &Visit) -> Result<Markup, Failure> {
     visit.require_current_users()?;
     let prefix = visit.bytes("prefix");
-    // No key is empty.
+    // The list begins at the prefix, or after the previous page. No key is empty, so the lowest is one zero byte.
     let key = Bytes::copy_from_slice(prefix.max(visit.bytes("from")).max(&[0]));
     let range = RangeOp { key, range_end: prefix_end(prefix).into(), limit: ROWS_MAX as i64, ..RangeOp::default() };
     let call = Call::read::<KvStore>(Query::Range(range), false).by(visit.visitor.principal.clone());
@@ -54,7 +55,7 @@ async fn content(visit: &Visit) -> Result<Markup, Failure> {
     })
 }
 
-/// Without a prefix, a user with few rights gets the prefixes that it may read.
+/// Explains a refusal. Without a prefix, a user with few rights gets the prefixes that it may read.
 fn denied(visit: &Visit) -> Result<Markup, Failure> {
     if !visit.bytes("prefix").is_empty() {
         return Err(Failure(StatusCode::FORBIDDEN, "You may not read all keys with this prefix.".into()));

@@ -1,4 +1,5 @@
-//! The routes. All links are relative, so a proxy may add a prefix.
+//! The console's routes. Each page takes a [`Visit`], checks the rights that it needs, and renders its content on the
+//! server. All links are relative, so a proxy may add a prefix.
 
 mod cache;
 mod groups;

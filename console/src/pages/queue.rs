@@ -1,4 +1,6 @@
-//! Topics with their records, and consumer groups with their lag.
+//! The queue's pages: topics with their records, and consumer groups with their lag.
+//!
+//! The queue's [`Inspector`] supplies the data, and checks the visitor's rights as the Kafka port does.
 
 use std::cmp::Reverse;
 use std::ops::Range;
@@ -15,7 +17,8 @@ use crate::text::{count, preview, utc};
 
 pub(super) async fn topics(visit: Visit) -> Response {
     let content = async {
-        let (mut report, filter) = (inspector(&visit)?.lag(&visit.visitor).await?, visit.text("filter"));
+        let mut report = inspector(&visit)?.lag(&visit.visitor).await?;
+        let filter = visit.text("filter");
         report.topics.retain(|(name, _)| name.contains(&filter));
         let (topics, pager) = visit.part(&report.topics);
         Ok(html! {
@@ -40,11 +43,12 @@ pub(super) async fn topics(visit: Visit) -> Response {
 }
 
 pub(super) async fn topic(visit: Visit) -> Response {
-    let (name, partition) = (visit.text("name"), visit.number::<u16>("partition").unwrap_or(0));
+    let name = visit.text("name");
+    let partition = visit.number::<u16>("partition").unwrap_or(0);
     let content = async {
         let (topic, offsets) = inspector(&visit)?.topic(&visit.visitor, &name).await?;
-        let held = offsets.get(usize::from(partition)).cloned();
-        let records = records(&visit, &topic, partition, held).await.unwrap_or_else(|failure| failure.markup());
+        let stored = offsets.get(usize::from(partition)).cloned();
+        let records = records(&visit, &topic, partition, stored).await.unwrap_or_else(|failure| failure.markup());
         let settings = Setting::ALL.iter().filter(|setting| topic.settings.overrides(**setting));
         let offsets = Vec::from_iter(offsets.into_iter().enumerate());
         let (offsets, pager) = visit.part(&offsets);
@@ -76,14 +80,15 @@ pub(super) async fn topic(visit: Visit) -> Response {
     visit.respond(page.with_fields(fields), content.await)
 }
 
+/// Shows some records of a partition, by default the newest. `stored` has its offsets, or `None` if it does not exist.
 async fn records(
     visit: &Visit,
     topic: &TopicDescription,
     partition: u16,
-    held: Option<Range<i64>>,
+    stored: Option<Range<i64>>,
 ) -> Result<Markup, Failure> {
-    let held = held.ok_or(InspectError::Queue(QueueError::UnknownTopicOrPartition))?;
-    let first = visit.number("offset").unwrap_or(held.end - RECORDS_MAX).min(held.end).max(held.start);
+    let stored = stored.ok_or(InspectError::Queue(QueueError::UnknownTopicOrPartition))?;
+    let first = visit.number("offset").unwrap_or(stored.end - RECORDS_MAX).min(stored.end).max(stored.start);
     let (records, next) =
         inspector(visit)?.records(&visit.visitor, topic, partition.into(), first..first + RECORDS_MAX).await?;
     let nullable = |bytes: Option<&[u8]>| {
@@ -109,15 +114,16 @@ async fn records(
         }
         @if records.is_empty() { p.dim { "No committed records here." } }
         p.pager {
-            @if first > held.start { a href=(visit.link_with("offset", (first - RECORDS_MAX).max(0).to_string())) { "Earlier" } }
-            @if (first + 1..held.end).contains(&next) { a href=(visit.link_with("offset", next.to_string())) { "Later" } }
+            @if first > stored.start { a href=(visit.link_with("offset", (first - RECORDS_MAX).max(0).to_string())) { "Earlier" } }
+            @if (first + 1..stored.end).contains(&next) { a href=(visit.link_with("offset", next.to_string())) { "Later" } }
         }
     })
 }
 
 pub(super) async fn consumer_groups(visit: Visit) -> Response {
     let content = async {
-        let (mut report, filter) = (inspector(&visit)?.lag(&visit.visitor).await?, visit.text("filter"));
+        let mut report = inspector(&visit)?.lag(&visit.visitor).await?;
+        let filter = visit.text("filter");
         report.groups.retain(|group| group.id.contains(&filter));
         report.groups.sort_by_cached_key(|group| (Reverse(lag(group)), group.id.clone()));
         let (groups, pager) = visit.part(&report.groups);
@@ -156,7 +162,8 @@ pub(super) async fn consumer_group(visit: Visit) -> Response {
             table {
                 tr { th { "Topic" } th.number { "Partition" } th.number { "Committed offset" } th.number { "Lag" } }
                 @for (topic, at) in rows {
-                    @let (partition, offset) = (at.partition.to_string(), at.committed.to_string());
+                    @let partition = at.partition.to_string();
+                    @let offset = at.committed.to_string();
                     @let place = [("name", *topic), ("partition", &partition), ("offset", &offset)];
                     tr {
                         td { (topic_link(topic)) }
@@ -173,7 +180,8 @@ pub(super) async fn consumer_group(visit: Visit) -> Response {
 }
 
 fn inspector(visit: &Visit) -> Result<&Inspector, Failure> {
-    visit.require_current_users().map(|()| &*visit.site.queue)
+    visit.require_current_users()?;
+    Ok(&visit.site.queue)
 }
 
 fn lag(group: &ConsumerGroupLag) -> i128 {

@@ -1,4 +1,4 @@
-//! The SQL databases whose transactions take effect in the cluster.
+//! The page that lists the SQL databases whose transactions take effect in the cluster.
 
 use axum::response::Response;
 use maud::{Markup, html};

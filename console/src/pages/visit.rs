@@ -17,13 +17,14 @@ use triune_member::Bridge;
 use super::Site;
 use crate::text::count;
 
+/// The extractor of every page. It admits any user, and each page checks the rights that it needs.
 pub(super) struct Visit {
     pub(super) site: Site,
     pub(super) visitor: Visitor,
     pub(super) client: Arc<Client>,
-    /// Keys can be any bytes.
+    /// The parameters of the URL. Their values are bytes, because a store's keys can be any bytes.
     parameters: BTreeMap<String, Vec<u8>>,
-    /// See [`Visit::require_current_users`].
+    /// Whether the member's user table was current before the login was checked. See [`Visit::require_current_users`].
     had_current_users: bool,
 }
 
@@ -32,13 +33,13 @@ pub(super) struct Page {
     /// The link of its section in [`TABS`].
     tab: &'static str,
     title: String,
-    /// The script fetches the content again and again.
+    /// Whether the browser keeps fetching the content.
     is_live: bool,
     /// The fields of a form. They stay while the content is replaced.
     fields: Option<Markup>,
 }
 
-/// Shown in place of the content.
+/// A status and a message, shown in place of a page's content.
 pub(super) struct Failure(pub(super) StatusCode, pub(super) String);
 
 impl FromRequestParts<Site> for Visit {
@@ -64,7 +65,7 @@ impl Visit {
         self.site.logins.bridge()
     }
 
-    /// Empty if the parameter is missing.
+    /// Returns a parameter of the URL, or nothing if it is missing.
     pub(super) fn bytes(&self, name: &str) -> &[u8] {
         self.parameters.get(name).map_or(&[], Vec::as_slice)
     }
@@ -102,13 +103,15 @@ impl Visit {
 
     pub(super) fn require_monitor(&self) -> Result<(), Failure> {
         let text = "This page needs the role monitor or root. The others show what your roles allow.";
-        self.visitor.may_monitor().then_some(()).ok_or_else(|| Failure(StatusCode::FORBIDDEN, text.into()))
+        if self.visitor.may_monitor() { Ok(()) } else { Err(Failure(StatusCode::FORBIDDEN, text.into())) }
     }
 
+    /// Fails unless the rights were checked against a current user table. Pages that show stored data need this.
+    ///
     /// A member that has had no leader since its start may not know that authentication is on, or that a right is gone.
     pub(super) fn require_current_users(&self) -> Result<(), Failure> {
         let text = "This member cannot check rights until it has reached a leader. Open the console of another member.";
-        self.had_current_users.then_some(()).ok_or_else(|| Failure::unavailable(text))
+        if self.had_current_users { Ok(()) } else { Err(Failure::unavailable(text)) }
     }
 
     pub(super) fn respond(&self, page: Page, content: Result<Markup, Failure>) -> Response {
@@ -188,7 +191,7 @@ pub(super) fn link<'a>(path: &str, parameters: impl IntoIterator<Item = (&'a str
     format!("{path}?{}", Vec::from_iter(pairs).join("&"))
 }
 
-/// The member shares the runtime, so work that takes milliseconds runs beside it.
+/// Runs work that takes milliseconds on another thread, because the member shares this runtime.
 pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match tokio::task::spawn_blocking(work).await.map_err(|error| error.try_into_panic()) {
         Ok(result) => result,
@@ -207,6 +210,7 @@ const TABS: [(&str, &str); 7] = [
     ("cache", "Cache"),
     ("sources", "Sources"),
 ];
+/// The content security policy: only the console's own script and style sheet, and no frames.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 pub(super) const ROWS_MAX: usize = 100;

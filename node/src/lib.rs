@@ -1,12 +1,15 @@
-//! The parts of the `triune` binary, as a library so that tests can use them.
+//! The `triune` binary, as a library so that tests can use its parts. [`main`] runs it.
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | [`cli`], [`config`] | the command line and the settings |
-//! | [`stores`], [`run`] | which stores a member has; assembling and running it |
-//! | `across` | the requests that concern several stores: one commit, read-through, backups |
-//! | `admin` | the admin port and the metrics |
-//! | `backup` | the formats of backups |
+//! | `cli`, `config` | the command line and the settings |
+//! | `stores`, `run` | which stores a member has; assembling and running it |
+//! | `all_stores` | wires up the next four, which need all three stores |
+//! | `commit` | one transaction across the stores, from etcd clients, Redis clients and SQL sources |
+//! | `read_through` | cache keys that show keys of the key-value store |
+//! | `sources` | SQL databases whose transactions take effect here |
+//! | `backup` | the formats of backups, serving them and restoring them |
+//! | `admin` | the admin API, the health checks and the metrics |
 //!
 //! This is not a stable API. To embed a store or a protocol, use its own crate.
 
@@ -16,16 +19,20 @@ mod admin;
 #[cfg(feature = "all-stores")]
 mod all_stores;
 #[cfg(feature = "all-stores")]
-pub mod backup;
-pub mod cli;
+mod backup;
+mod cli;
 #[cfg(feature = "all-stores")]
 mod commit;
-pub mod config;
+mod config;
 mod progress;
 #[cfg(feature = "all-stores")]
 mod read_through;
-pub mod run;
+mod run;
 mod shell;
 #[cfg(feature = "all-stores")]
 mod sources;
-pub mod stores;
+mod stores;
+#[cfg(feature = "testing")]
+pub mod testing;
+
+pub use cli::main;

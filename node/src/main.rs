@@ -7,10 +7,10 @@ fn main() -> ExitCode {
     allocator::purge_regularly();
     #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
     use_builtin_resolver();
-    triune_node::cli::run()
+    triune_node::main()
 }
 
-/// A static glibc would load the modules that /etc/nsswitch.conf names, and those of another glibc can crash it.
+/// Makes name lookups use only `/etc/hosts` and DNS. A static glibc would load the modules that /etc/nsswitch.conf names, and those of another glibc can crash it.
 #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
 #[expect(unsafe_code, reason = "no crate wraps this function")]
 fn use_builtin_resolver() {
@@ -36,12 +36,14 @@ mod allocator {
         safe fn mi_collect(force: bool);
     }
 
-    /// mimalloc returns free memory to the system only when more is freed. After a burst of writes, an idle member
+    /// Starts a thread that returns free memory to the system each second.
+    ///
+    /// By itself, mimalloc returns free memory to the system only when more is freed. After a burst of writes, an idle member
     /// would keep tens of megabytes.
     pub(super) fn purge_regularly() {
         let purge = || loop {
             thread::sleep(Duration::from_secs(1));
-            // It does nothing on a thread that has never allocated.
+            // `mi_collect` does nothing on a thread that has never allocated.
             drop(std::hint::black_box(Box::new(0_u8)));
             mi_collect(false);
         };

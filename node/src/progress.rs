@@ -11,7 +11,7 @@ pub(crate) enum Unit {
     /// Only the time and the message are shown.
     None,
     Bytes,
-    /// Has a plural noun.
+    /// Things with this plural noun, such as "records".
     Count(&'static str),
 }
 
@@ -43,9 +43,10 @@ pub(crate) fn above<T>(print: impl FnOnce() -> T) -> T {
     if is_visible() { BARS.suspend(print) } else { print() }
 }
 
-/// A job in the background would draw over the shell's prompt.
+/// Whether stderr is a terminal, and this process is in its foreground. A job in the background would draw over the
+/// shell's prompt.
 static IS_VISIBLE: LazyLock<bool> = LazyLock::new(|| {
-    // A group that lies outside this PID namespace has the number 0, which rustix cannot return.
+    // This reads `/proc`, because a process group outside this PID namespace has the number 0, which rustix cannot return.
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let fields = Vec::from_iter(stat.rsplit(") ").next().unwrap_or_default().split(' '));
     matches!(fields[..], [_, _, group, _, _, foreground, ..] if group == foreground)

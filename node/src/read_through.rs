@@ -1,4 +1,9 @@
-//! Connects read-through to the key-value store: loads bound keys, and delays the acknowledgement of writes to them.
+//! Connects read-through to the key-value store. With `cache.bind`, a cache key is *bound*: it shows a key of the
+//! key-value store, and the cache keeps a copy of the value.
+//!
+//! - [`KvSource`] loads a value when the cache has no copy.
+//! - [`SourceChanges`] tells the cache which values have changed.
+//! - [`BoundKeys`] delays the acknowledgement of a write until no stale copy can be read.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +41,7 @@ impl BoundKeys {
         !self.bindings.is_empty() && ops.as_slice().iter().any(writes)
     }
 
-    /// The same for a transaction across stores. Fails if it addresses the cache's copy instead.
+    /// Whether a transaction across stores may change a key that the cache shows. Fails if it addresses the cache's copy.
     pub(crate) fn are_written_in(&self, transaction: &Transaction) -> Result<bool, Refusal> {
         if self.bindings.is_empty() {
             return Ok(false);
@@ -46,6 +51,7 @@ impl BoundKeys {
         {
             return Err(Refusal::Invalid("this cache key is bound by cache.bind; use the key that it shows".into()));
         }
+        // etcd clients send a `TxnOp`, and Redis clients a `Sequence`.
         let txn = transaction.get::<TxnOp>().or_else(|| Some(&transaction.get::<kv::Sequence>()?.0));
         Ok(txn.is_some_and(|txn| self.are_written_by_txn(txn)))
     }
@@ -73,6 +79,7 @@ pub(crate) struct KvSource;
 impl Source for KvSource {
     /// The read has no user. The binding itself grants it, and the client's ACL applies to the cache key.
     fn load(&self, bridge: Arc<Bridge>, load: &Load) -> BoxFuture<'static, Option<SourceValue>> {
+        // A load without a key asks only for the current revision, which counting any key returns.
         let key = load.source_key.clone().unwrap_or_else(|| "\0".into());
         let query = kv::Query::Range(RangeOp { key, count_only: load.source_key.is_none(), ..RangeOp::default() });
         Box::pin(async move {
@@ -83,7 +90,7 @@ impl Source for KvSource {
                 }
                 failure => {
                     tracing::debug!(error = ?failure.err(), "cannot load a bound cache key");
-                    // The owner tries again at once.
+                    // The cache tries again at once, so this pause prevents a busy loop.
                     sleep(RETRY_PAUSE).await;
                     None
                 }
@@ -98,13 +105,14 @@ pub(crate) struct SourceChanges(pub(crate) CacheService);
 impl Observer for SourceChanges {
     fn observe(&self, output: Output) -> Option<Output> {
         let Output::Store { event, .. } = &output else { return Some(output) };
-        self.0.source_event(match event.get::<KvStore>() {
+        let change = match event.get::<KvStore>() {
             Some(kv::Event::Changed { revision, changes }) => {
                 SourceEvent::Changed(revision.cast_unsigned(), changes.clone())
             }
             Some(kv::Event::AnyChanged) => SourceEvent::Reset,
             _ => return Some(output),
-        });
+        };
+        self.0.source_event(change);
         None
     }
 }

@@ -1,10 +1,11 @@
-//! The stores of the binary. Each has a Cargo feature.
+//! The stores of the binary. Each has a Cargo feature. A running member gets them in `run::assembly`; these lists serve
+//! what needs no running member, such as backups and `--help`.
 
 use triune_member::StoreList;
 use triune_member::limits::Limit;
 
-/// Returns them with default settings, which is enough to read the rows of a member that does not run.
-pub fn list() -> StoreList {
+/// Returns the stores with default settings, which is enough to read the rows of a member that does not run.
+pub(crate) fn list() -> StoreList {
     let list = StoreList::default();
     #[cfg(feature = "kv")]
     let list = list.with::<triune_kv::store::KvStore>(Default::default());
@@ -20,7 +21,7 @@ pub fn list() -> StoreList {
 }
 
 /// Returns the limits that all clients share, in the order of `--help`.
-pub fn limits() -> impl Iterator<Item = &'static Limit> {
+pub(crate) fn limits() -> impl Iterator<Item = &'static Limit> {
     let lists = [
         triune_member::limits::ALL,
         triune_listener::limits::ALL,

@@ -14,7 +14,7 @@ use triune_member::format::snapshot::{self, ReadError};
 use triune_member::system::MemberRecord;
 use triune_member::testing;
 use triune_mq::{Append, Batch, NewTopic, Queue, Record, Sequence};
-use triune_node::stores::list;
+use triune_node::testing::stores;
 use triune_storage::{Index, MemStore, OrderedStore as _, StoreBatch};
 use triune_transport::GroupId;
 
@@ -24,7 +24,7 @@ use super::etcd::{field, txn};
 use super::{PAYLOAD, crc_of, join, seal, select, split, with_selector, zero_filled};
 
 pub(super) fn message(input: &[u8]) -> bool {
-    let (len, stores) = (input.len(), &list());
+    let (len, stores) = (input.len(), &stores());
     match select(input) {
         (0, body) => Cap::BINARY.check(len, || testing::forward(stores, body)),
         (1, body) => Cap::REPEATED.check(len, || testing::command(stores, body, Vec::new())),
@@ -77,12 +77,12 @@ pub(super) fn snapshot(input: &[u8]) -> bool {
     seal(&mut stream, crc_at, crc_of(&[&body[..crc_at]]));
     let (rows, result) = Cap::RECOVERY.check(input.len(), || read_stream(&stream, usize::from(chunk_bytes) + 1));
     assert_eq!(read_stream(&stream, usize::MAX), (rows.clone(), result), "chunk boundaries changed the result");
-    let (store, stores) = (store_of(rows), list());
+    let (store, stores) = (store_of(rows), stores());
     Cap::RECOVERY.check(input.len(), || StoredState::read(&stores, GroupId(0), store)).is_ok() && result.is_ok()
 }
 
 fn read_stream(stream: &[u8], chunk_bytes: usize) -> (StoreBatch, Result<(), ReadError>) {
-    let (mut reader, mut rows) = (snapshot::Reader::new(list().state_tables()), StoreBatch::default());
+    let (mut reader, mut rows) = (snapshot::Reader::new(stores().state_tables()), StoreBatch::default());
     let pushed = stream.chunks(chunk_bytes).try_for_each(|chunk| reader.push(chunk, &mut rows));
     (rows, pushed.and_then(|()| reader.finish()))
 }
@@ -117,7 +117,7 @@ pub(super) fn snapshot_seeds() -> Vec<Vec<u8>> {
         stream.extend(piece);
         Ok::<_, Infallible>(())
     };
-    snapshot::write(&*store_of(rows).view().unwrap(), &list().state_tables(), sink).unwrap();
+    snapshot::write(&*store_of(rows).view().unwrap(), &stores().state_tables(), sink).unwrap();
     vec![with_selector(99, stream)]
 }
 

@@ -7,7 +7,7 @@ use triune_member::format::mark::MARK_TABLE;
 use triune_member::testing::{Incoming, Outgoing, StorePair};
 use triune_mq::testing::tables::RECORDS;
 use triune_mq::{Append, Batch, NewTopic, Queue, Record, SegmentStore};
-use triune_node::stores::list;
+use triune_node::testing::stores;
 use triune_storage::{MemDisk, MemStore, OrderedStore, StoreBatch};
 
 use super::cap::Cap;
@@ -19,7 +19,7 @@ pub(super) fn stream(input: &[u8]) -> bool {
     let stream = sealed(&body);
     let (successor, piece_bytes) = (old.successor(no_rows()).unwrap(), usize::from(piece_bytes) + 1);
     let meta = SnapshotMeta { bytes: stream.len() as u64, ..outgoing().meta().clone() };
-    let tables = list().state_tables();
+    let tables = stores().state_tables();
     let is_valid = Cap::RECOVERY.check(input.len(), || {
         let (mut incoming, stores) =
             (Incoming::new(meta, &old, tables, 64), StorePair { old: &old, successor: &successor });
@@ -61,7 +61,7 @@ fn sealed(body: &[u8]) -> Vec<u8> {
 }
 
 fn outgoing() -> Outgoing {
-    Outgoing::new(store(2).0.pinned_view().unwrap(), list().state_tables()).unwrap()
+    Outgoing::new(store(2).0.pinned_view().unwrap(), stores().state_tables()).unwrap()
 }
 
 /// One partition has a single batch, and the other has `batches`.

@@ -1,5 +1,11 @@
-//! The admin port: `/healthz`, `/readyz` and `/groups`, over HTTP/1. The `metrics` module adds `/metrics`, and
-//! `triune-console` its pages.
+//! The admin port's pages about this one member. The admin API, in contrast, covers the whole cluster.
+//!
+//! | path | answers | login |
+//! |---|---|---|
+//! | `GET /healthz` | whether the process runs | none, because probes cannot log in |
+//! | `GET /readyz` | whether the member serves, or why not | none |
+//! | `GET /groups` | the state of each replica here | the role `monitor` or `root` |
+//! | `POST /groups/N/probe` | whether a group's log commits | the role `root` |
 
 use std::time::Duration;
 

@@ -215,9 +215,8 @@ impl Connection<'_> {
         match Response::parse(&bytes) {
             Some(response) => Ok(response),
             None if request.path != path::LOCATION => bail!("{addr} closed the connection without an answer"),
-            None if bytes.starts_with(b"-") => bail!("{addr} speaks the Redis protocol. {WRONG_PORT}"),
             None => bail!(
-                "{addr} did not answer in HTTP; it may be a Kafka or peer port, or at its connection limit. {WRONG_PORT}"
+                "{addr} did not answer in HTTP; it may be a Redis, Kafka or peer port, or at its connection limit. {WRONG_PORT}"
             ),
         }
     }

@@ -1,4 +1,7 @@
-//! What all client commands share: connecting and errors.
+//! The commands' gRPC client of the etcd port, and what all client commands share: their [`Target`] and their runtime.
+//!
+//! A connection is first probed, so that a wrong port gets a clear error. With `--user`, it then logs in and adds the
+//! token to each call.
 
 use std::io;
 use std::process::ExitCode;
@@ -21,6 +24,7 @@ use triune_transport::tcp::Stream;
 
 use super::credentials::Credentials;
 
+/// A connection to an etcd port, with its login.
 pub(super) type Channel = InterceptedService<tonic::transport::Channel, Token>;
 
 /// Adds the result of a login to each call.
@@ -75,11 +79,13 @@ impl Target {
         Self { timeout, ..self.clone() }
     }
 
+    /// Connects to one endpoint, and logs in.
     pub(super) async fn connect(&self, endpoint: &str) -> anyhow::Result<Channel> {
         let dialer = Dialer::new(endpoint, self.credentials.tls()?)?;
         let timeout = Duration::from_secs(self.timeout.max(1));
         let built = Endpoint::from_shared(format!("{}://{}", dialer.scheme(), dialer.addr))
             .with_context(|| format!("{endpoint} is not a valid host:port"))?;
+
         let probed = tokio::time::timeout(timeout, wrong_protocol(&dialer)).await;
         match probed.ok().with_context(|| format!("{endpoint} did not answer within {timeout:?}"))? {
             Ok(None) => {}
@@ -89,6 +95,7 @@ impl Target {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => bail!("cannot connect to {endpoint}: {error}"),
             Err(error) => bail!("cannot connect to {endpoint}: {error}; check that a member is running there"),
         }
+
         let connected = built.connect_timeout(timeout).timeout(timeout).connect_with_connector(Connector(dialer)).await;
         let channel = connected.with_context(|| format!("cannot connect to {endpoint}"))?;
         let token = self.log_in(Channel::new(channel.clone(), Token(None))).await?;
@@ -162,7 +169,10 @@ async fn wrong_protocol(dialer: &Dialer) -> io::Result<Option<&'static str>> {
     const SETTINGS_FRAME: u8 = 4;
     let mut stream = dialer.dial().await?;
     // If the server has closed the connection, the read finds the reason.
-    let _closed = stream.write_all(PREFACE_AND_SETTINGS).await.and(stream.flush().await);
+    let _ = stream.write_all(PREFACE_AND_SETTINGS).await;
+    let _ = stream.flush().await;
+
+    // Four bytes reach the type of the first frame.
     let mut reply = Vec::with_capacity(256);
     while reply.len() < 4 {
         match stream.read_buf(&mut reply).await {
@@ -183,6 +193,7 @@ async fn wrong_protocol(dialer: &Dialer) -> io::Result<Option<&'static str>> {
     })
 }
 
+/// Turns the status of a failed call into an error with advice.
 pub(super) fn refused(endpoint: &str, status: &Status) -> anyhow::Error {
     let advice = match status.message() {
         text if text.ends_with("user name is empty") => "; log in with --user",

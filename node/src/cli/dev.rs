@@ -34,7 +34,9 @@ pub(super) fn run(Options { fresh, members, tls, show_settings, settings }: Opti
     let layers = settings.layers()?;
     let dev = Dev::resolve(&layers, fresh, members, tls)?;
     if show_settings {
-        dev.members.iter().for_each(print_settings);
+        for member in &dev.members {
+            print_settings(member);
+        }
     }
     if let Some(port) = port_in_use(&dev) {
         let advice = working_command(layers, members, tls).map(|command| format!(", or run:\n\n  {command}\n"));
@@ -63,7 +65,7 @@ fn print_settings(resolved: &Resolved) {
     }
 }
 
-/// Describes the first port of `dev` that another process holds.
+/// Describes the first port of `dev` that another process uses.
 fn port_in_use(dev: &Dev) -> Option<String> {
     let mut listeners = dev.members.iter().flat_map(Resolved::listeners);
     let is_in_use = |addr| TcpListener::bind(addr).is_err_and(|error| error.kind() == ErrorKind::AddrInUse);
@@ -74,11 +76,17 @@ fn port_in_use(dev: &Dev) -> Option<String> {
 /// This process's command line with the next port offset at which all ports are free.
 fn working_command(mut layers: Layers, members: u16, tls: bool) -> Option<String> {
     let current: u16 = layers.find("node.port_offset").map_or(Ok(0), |written| written.text.parse()).ok()?;
-    let (offset, dev) = (current..=u16::MAX).step_by(OFFSET_STEP).skip(1).find_map(|offset| {
+    let mut offsets = (current..=u16::MAX).step_by(OFFSET_STEP).skip(1);
+    let (offset, dev) = loop {
+        let offset = offsets.next()?;
         layers.set_flag("node.port_offset", offset.to_string());
-        let dev = Dev::resolve(&layers, false, members, tls).ok()?;
-        port_in_use(&dev).is_none().then_some((offset, dev))
-    })?;
+        if let Ok(dev) = Dev::resolve(&layers, false, members, tls)
+            && port_in_use(&dev).is_none()
+        {
+            break (offset, dev);
+        }
+    };
+
     let mut args: Vec<_> = std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()).collect();
     set_option(&mut args, "--port-offset", offset.to_string());
     // Existing data is tied to its peer ports, and may belong to the very process that holds them.
@@ -88,11 +96,14 @@ fn working_command(mut layers: Layers, members: u16, tls: bool) -> Option<String
     }
     // The URL of a source may have a password.
     for arg in &mut args {
-        arg.find("://").inspect(|at| arg.replace_range(*at.., "://..."));
+        if let Some(at) = arg.find("://") {
+            arg.replace_range(at.., "://...");
+        }
     }
     Some(args.iter().map(|arg| shell_quote(arg)).collect::<Vec<_>>().join(" "))
 }
 
+/// Replaces an option, whether it was written as `--flag=value` or as `--flag value`.
 fn set_option(args: &mut Vec<String>, flag: &str, value: String) {
     args.retain(|arg| arg.split_once('=').is_none_or(|(name, _)| name != flag));
     if let Some(index) = args.iter().position(|arg| arg == flag) {

@@ -18,7 +18,7 @@ pub(super) struct Listing<const COLUMNS: usize> {
 }
 
 impl<const COLUMNS: usize> Listing<COLUMNS> {
-    /// In JSON, the column `NEXT OFFSET` is the field `next_offset`.
+    /// Makes an empty listing with these column names. In JSON, the column `NEXT OFFSET` is the field `next_offset`.
     pub(super) const fn new(head: [&'static str; COLUMNS]) -> Self {
         Self { head, rows: Vec::new() }
     }
@@ -38,7 +38,9 @@ impl<const COLUMNS: usize> Listing<COLUMNS> {
 
     pub(super) fn to_table(&self) -> Table {
         let mut table = Table::new(&self.head);
-        self.rows.iter().for_each(|row| table.push(row.iter().map(cell).collect()));
+        for row in &self.rows {
+            table.push(row.iter().map(cell).collect());
+        }
         table
     }
 }

@@ -1,6 +1,15 @@
 //! The command line: parses the arguments and runs one command.
 //!
-//! `start` and `dev` run members. `member` and `bench etcd` work with any etcd-compatible server.
+//! | commands | work through |
+//! |---|---|
+//! | `start`, `dev` | the module `run`; they run members |
+//! | `status`, `group`, `slots`, `upgrade`, `cluster-name`, `source` | the admin API, with the client in `admin.rs` |
+//! | `member`, `user`, `backup`, `bench` | etcd's API, with the client in `client.rs` |
+//! | `topic`, `produce`, `consume`, `consumer-group` | the Kafka port |
+//! | `import`, `export` | the Redis port |
+//! | `restore`, `recover` | the data directory of a stopped member |
+//!
+//! The doc comments of the options and of their fields are the texts of `--help`.
 
 #[cfg(feature = "all-stores")]
 mod admin;
@@ -58,7 +67,7 @@ use settings::StartSettings;
 
 /// Parses the arguments of this process and runs the command.
 #[must_use]
-pub fn run() -> ExitCode {
+pub fn main() -> ExitCode {
     let action = Cli::try_parse().unwrap_or_else(|error| without_url(error).exit()).command;
     if !matches!(action, Action::Dev(_) | Action::Start(_)) {
         warn(&variables::misspelt_options());
@@ -131,7 +140,9 @@ fn usage_error(error: ConfigError) -> ExitCode {
 }
 
 fn warn(warnings: &[String]) {
-    warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    for warning in warnings {
+        eprintln!("warning: {warning}");
+    }
 }
 
 /// A key-value store (etcd), a cache (Redis) and a queue (Kafka), with one transaction across them
@@ -278,7 +289,7 @@ impl RecoverOptions {
 /// `EX_USAGE` of sysexits.
 const EXIT_USAGE: u8 = 64;
 
-/// A URL that the parser did not expect, as after `--source NAME` without `=`, may have a password.
+/// Hides a URL in a usage error. A URL that the parser did not expect, as after `--source NAME` without `=`, may have a password.
 fn without_url(mut error: clap::Error) -> clap::Error {
     use clap::error::{ContextKind::InvalidArg, ContextValue};
     if matches!(error.get(InvalidArg), Some(ContextValue::String(argument)) if argument.contains("://")) {

@@ -1,4 +1,5 @@
-//! A file that gets its name only when it is complete and synced.
+//! A file that gets its name only when it is complete and synced. `triune backup` and `triune export` write through it,
+//! so that a failure never leaves half a file, and never destroys the previous one.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -12,7 +13,8 @@ pub(super) struct PartFile {
 }
 
 impl PartFile {
-    /// Only a file of the same `kind` is replaced. Such a file begins with one of `magics`.
+    /// Creates the temporary file. Fails if `destination` exists and is not of the same `kind`, which means that it
+    /// begins with one of `magics`.
     pub(super) fn create(destination: &Path, kind: &str, magics: &[&[u8]]) -> io::Result<Self> {
         // Renaming would replace a device or a link such as /dev/stdout.
         if destination.symlink_metadata().is_ok_and(|existing| !existing.is_file()) {
@@ -20,7 +22,9 @@ impl PartFile {
         }
         let mut start = Vec::new();
         let _missing = File::open(destination).and_then(|old| old.take(64).read_to_end(&mut start));
-        if !magics.iter().any(|magic| start.iter().zip(*magic).all(|(a, b)| a == b)) {
+        // Only the bytes that exist are compared, so a missing or empty file passes.
+        let may_replace = magics.iter().any(|magic| start.iter().zip(*magic).all(|(a, b)| a == b));
+        if !may_replace {
             return Err(io::Error::other(format!("it exists and is not {kind}; remove it, or choose another name")));
         }
         // Process IDs repeat in containers, so the time makes the name unique.
@@ -29,6 +33,7 @@ impl PartFile {
         Ok(Self { file: File::options().write(true).create_new(true).mode(0o600).open(&path)?, path })
     }
 
+    /// Gives the file its name, durably.
     pub(super) fn rename(self, destination: &Path) -> io::Result<()> {
         self.file.sync_all()?;
         fs::rename(&self.path, destination)?;

@@ -39,8 +39,10 @@ impl Endpoints {
     }
 }
 
+/// Asks one endpoint for its other port. It lists its ports in the metadata of its answer to `MemberList`.
 async fn ask(target: &Target, endpoint: &str, port: Listener) -> anyhow::Result<HostPort> {
-    let (mut client, name) = (ClusterClient::new(target.connect(endpoint).await?), port.name());
+    let name = port.name();
+    let mut client = ClusterClient::new(target.connect(endpoint).await?);
     let response = client.member_list(MemberListRequest { linearizable: false }).await;
     let response = response.map_err(|status| refused(endpoint, &status))?;
     let mut ports = response.metadata().get_all(PORT_HEADER).iter().filter_map(|it| it.to_str().ok()?.split_once('='));

@@ -22,6 +22,7 @@ pub(super) struct Settings<const IS_START: bool> {
 }
 
 impl<const IS_START: bool> Settings<IS_START> {
+    /// Merges the flags with the environment and the file.
     pub(super) fn layers(self) -> Result<Layers, ConfigError> {
         let environment = std::env::vars_os()
             .filter_map(|(name, text)| Some((name.into_string().ok()?, text.to_string_lossy().into_owned())));
@@ -60,6 +61,7 @@ impl<const IS_START: bool> Args for Settings<IS_START> {
             };
             let applies = IS_START || !key.is_per_member;
             let arg = Arg::new(key.path).long(key.flag).help(help).help_heading(heading(key)).hide(!applies);
+            // A switch takes a value only after `=`, so that it cannot swallow the next argument.
             command = command.arg(if key.default == "false" {
                 arg.num_args(0..=1).require_equals(true).default_missing_value("true").value_name(value_name(key))
             } else if key.flag == "source" {

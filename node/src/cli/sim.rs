@@ -74,7 +74,8 @@ fn run_protocol<S: Subject>(options: &Options) -> ExitCode {
 
 /// Runs one seed and prints each step.
 fn trace_one<S: Subject>(options: &Options) -> Summary {
-    let (plan, json) = (options.plan(), options.json);
+    let plan = options.plan();
+    let json = options.json;
     options.seeds_plan().run(|seed| {
         world::watch::<S>(seed, &plan, move |line: TraceEvent| {
             print(&if json { line.json() } else { line.to_string() });
@@ -140,6 +141,7 @@ fn name_of(class: FaultClass) -> String {
     name
 }
 
+/// Parses one value of `--faults`. [`NONE`] yields `None`.
 fn fault(name: &str) -> Result<Option<FaultClass>, String> {
     if name == NONE {
         return Ok(None);

@@ -1,4 +1,7 @@
 //! The `triune start` command that `triune member add` prints. It must run unchanged on the new member's machine.
+//!
+//! The cluster reports its `settings` as texts: `key=value` for each setting that all members share, and `exposed=PORT`
+//! for each port that other machines can reach. The new member copies the first, and opens the same ports.
 
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -31,7 +34,7 @@ pub(super) struct NewMember {
     /// Its address for Kafka clients [default: port 9092, shifted in the same way]
     #[arg(long, value_name = "HOST:PORT", value_parser = connectable)]
     kafka_addr: Option<HostPort>,
-    /// Its address for the console, metrics and health checks [default: 127.0.0.1:8379, shifted in the same way]
+    /// Its address for the admin API, the console, metrics and health checks [default: 127.0.0.1:8379, shifted in the same way]
     #[arg(long, value_name = "HOST:PORT", value_parser = connectable)]
     admin_addr: Option<HostPort>,
     /// Its rack or zone. The voters of a data group are in different ones
@@ -41,6 +44,7 @@ pub(super) struct NewMember {
 
 /// Displays as one line for a POSIX shell.
 pub(super) struct StartCommand {
+    /// Each flag without its dashes, and its value.
     flags: Vec<(String, String)>,
     /// Whether the member will open an unprotected port to other machines.
     pub(super) insecure: bool,
@@ -56,11 +60,14 @@ impl StartCommand {
             vec![("name".to_owned(), new.name.clone()), ("data-dir".to_owned(), format!("./triune-data/{}", new.name))];
         flags.extend(addrs.iter().map(|(listener, addr)| (format!("{}-addr", listener.name()), addr.to_string())));
         flags.push(("join".to_owned(), join.join(",")));
-        flags.extend(new.mq_rack.clone().map(|zone| ("mq-rack".to_owned(), zone)));
-        flags.extend(settings.iter().filter_map(|setting| {
-            let (path, value) = setting.split_once('=')?;
-            Some((keys::find(path).filter(|key| key.is_shared)?.flag.to_owned(), value.to_owned()))
-        }));
+        if let Some(zone) = &new.mq_rack {
+            flags.push(("mq-rack".to_owned(), zone.clone()));
+        }
+        for (path, value) in settings.iter().filter_map(|setting| setting.split_once('=')) {
+            if let Some(key) = keys::find(path).filter(|key| key.is_shared) {
+                flags.push((key.flag.to_owned(), value.to_owned()));
+            }
+        }
         Self {
             flags,
             insecure: addrs.iter().any(|(listener, addr)| !addr.is_loopback() && !is_protected(*listener, settings)),
@@ -88,7 +95,8 @@ impl NewMember {
         let peer = &self.peer_addr;
         let loopback = HostPort::from(SocketAddr::from((Ipv4Addr::LOCALHOST, peer.port())));
         let shift = i32::from(peer.port()) - i32::from(Listener::Peer.default_port());
-        let (is_local, mut taken) = (can_listen(peer), self.known_ports(members));
+        let is_local = can_listen(peer);
+        let mut taken = self.known_ports(members);
         let mut choose = |listener: Listener| {
             // Adding a member must not open a port to the network that the cluster keeps on loopback.
             let is_exposed = settings.iter().any(|setting| setting.strip_prefix("exposed=") == Some(listener.name()));
@@ -103,11 +111,16 @@ impl NewMember {
         let listeners = settings.iter().find_map(|setting| setting.strip_prefix("node.listeners="));
         let listeners = Api::parse_list(listeners.unwrap_or(&Api::built())).ok();
         let is_open = |listener: Listener| listeners.as_ref().is_none_or(|open| listener.is_open(open));
-        let addr = |listener| {
-            let addr = self.given(listener).cloned().or_else(|| is_open(listener).then(|| choose(listener)))?;
-            Some((listener, addr))
-        };
-        Listener::ALL.into_iter().filter_map(addr).collect()
+
+        let mut addrs = Vec::new();
+        for listener in Listener::ALL {
+            if let Some(given) = self.given(listener) {
+                addrs.push((listener, given.clone()));
+            } else if is_open(listener) {
+                addrs.push((listener, choose(listener)));
+            }
+        }
+        addrs
     }
 
     fn given(&self, listener: Listener) -> Option<&HostPort> {
@@ -132,7 +145,9 @@ impl NewMember {
     }
 }
 
+/// Whether the settings give the port what `triune start` requires before other machines may reach it.
 fn is_protected(listener: Listener, settings: &[&str]) -> bool {
+    // `None` if the setting is missing, and false if it is empty. An empty `tls.peer_ca` turns off what `tls.ca` implies.
     let is_set = |key: &str| Some(!settings.iter().find_map(|setting| setting.strip_prefix(key))?.is_empty());
     match listener {
         Listener::Peer => is_set("tls.peer_ca=").or_else(|| is_set("tls.ca=")) == Some(true),
@@ -143,6 +158,8 @@ fn is_protected(listener: Listener, settings: &[&str]) -> bool {
 fn can_listen(addr: &HostPort) -> bool {
     parse_bind(addr.as_str()).is_ok_and(|addr| TcpListener::bind(addr).is_ok())
 }
+
+/// Removes the scheme and a final slash from a URL.
 pub(super) fn host_port(url: &str) -> String {
     url.split_once("://").map_or(url, |(_, rest)| rest).trim_end_matches('/').to_owned()
 }

@@ -19,7 +19,7 @@ impl Table {
         Self { rows: [head.map(str::to_uppercase)].into_iter().chain(rows).map(Vec::from).collect() }
     }
 
-    /// A row with fewer cells than the header is a remark and does not widen the columns.
+    /// Adds a row. One with fewer cells than the header is a remark and does not widen the columns.
     pub(super) fn push(&mut self, row: Vec<String>) {
         self.rows.push(row);
     }

@@ -1,6 +1,8 @@
 //! Translates an etcd transaction with reserved keys to a [`Transaction`], and its results to etcd's responses.
 //!
-//! `keys.rs` decides what each reserved key means.
+//! A *reserved key*, such as `.triune/mq/orders//`, addresses the cache or the queue; `keys.rs` decides what each means.
+//! [`split`] gives each store its steps, and notes their order in a [`Layout`]. After the commit, [`Layout::merge`] puts
+//! the stores' results back into that order.
 
 use std::collections::BTreeMap;
 
@@ -47,6 +49,7 @@ pub(super) struct Layout {
     failure: Vec<Source>,
 }
 
+/// The store that answers one step, and what its response needs from the request.
 #[derive(Debug)]
 enum Source {
     Kv,
@@ -64,7 +67,7 @@ enum Source {
     CacheCommand {
         key: Bytes,
     },
-    /// With the key that a `prev_kv` repeats.
+    /// A record of the queue. If the client asked for `prev_kv`, `shown` is the key under which it gets the record's place.
     Record {
         is_tombstone: bool,
         shown: Option<Bytes>,
@@ -72,6 +75,7 @@ enum Source {
     Offset,
 }
 
+/// Divides the compares and steps among the stores.
 pub(super) fn split(txn: TxnOp, ttls: &TtlsMs) -> Result<(Transaction, Layout), Refusal> {
     check_compares(&txn)?;
     let mut transaction = Transaction::default();
@@ -86,24 +90,31 @@ pub(super) fn split(txn: TxnOp, ttls: &TtlsMs) -> Result<(Transaction, Layout), 
             }
         }
     }
-    let mut add_all = |branch, steps: Vec<RequestOp>| -> Result<_, Refusal> {
-        steps.into_iter().map(|step| add(&mut transaction, branch, step, ttls)).collect()
-    };
-    let layout =
-        Layout { success: add_all(Branch::Success, txn.success)?, failure: add_all(Branch::Failure, txn.failure)? };
+
+    let mut layout = Layout { success: Vec::new(), failure: Vec::new() };
+    for step in txn.success {
+        layout.success.push(add(&mut transaction, Branch::Success, step, ttls)?);
+    }
+    for step in txn.failure {
+        layout.failure.push(add(&mut transaction, Branch::Failure, step, ttls)?);
+    }
     Ok((transaction, layout))
 }
 
-/// The compares of a commit are evaluated in one piece, so one over a large range would stall the member.
+/// Refuses a compare of a range, at any depth. The compares of a commit are evaluated in one piece, so one over a large range would stall the member.
 fn check_compares(txn: &TxnOp) -> Result<(), Refusal> {
     if let Some(compare) = txn.compares.iter().find(|compare| !compare.range_end.is_empty()) {
         return Err(invalid(&compare.key, "a transaction over several stores compares single keys, not ranges"));
     }
-    steps(txn).try_for_each(|step| {
-        if let Some(Request::Txn(nested)) = &step.request { check_compares(nested) } else { Ok(()) }
-    })
+    for step in steps(txn) {
+        if let Some(Request::Txn(nested)) = &step.request {
+            check_compares(nested)?;
+        }
+    }
+    Ok(())
 }
 
+/// Adds a step to the store that its key addresses.
 fn add(to: &mut Transaction, branch: Branch, step: RequestOp, ttls: &TtlsMs) -> Result<Source, Refusal> {
     let key = key_of(&step).cloned().unwrap_or_default();
     Ok(match (Address::parse(&key)?, step.request) {
@@ -147,16 +158,19 @@ fn add(to: &mut Transaction, branch: Branch, step: RequestOp, ttls: &TtlsMs) -> 
 }
 
 impl Layout {
-    /// Returns `None` if the replies do not match the operations that `split` made.
+    /// Builds etcd's response from the stores' results. Returns `None` if they do not match the operations that `split` made.
     pub(super) fn merge(self, mut committed: Committed, records: Vec<Published>) -> Option<TxnResult> {
         let TxnResult { revision, succeeded, responses } = committed.take::<TxnOp>()?;
-        let cached = committed.take::<cache_txn::Txn>().unwrap_or_default();
-        let (mut responses, mut cached, mut records) = (responses.into_iter(), cached.into_iter(), records.into_iter());
+        let mut responses = responses.into_iter();
+        let mut cached = committed.take::<cache_txn::Txn>().unwrap_or_default().into_iter();
+        let mut records = records.into_iter();
+
         // A cache key has no revisions. Version 1 tells clients that it exists.
         let pair =
             |key, value: Option<Bytes>| value.map(|value| KeyValue { key, value, version: 1, ..KeyValue::default() });
-        let respond = |source| {
-            Some(match source {
+        let mut merged = Vec::new();
+        for source in if succeeded { self.success } else { self.failure } {
+            merged.push(match source {
                 Source::Kv => responses.next()?,
                 Source::Offset => OpResult::Put(PutResult { revision, prev_kv: None }),
                 Source::Record { is_tombstone, shown } => {
@@ -173,7 +187,7 @@ impl Layout {
                         OpResult::Put(PutResult { revision, prev_kv })
                     }
                 }
-                // Always shown, because it may be an error.
+                // The command's reply is shown even without `prev_kv`, because it may be an error.
                 Source::CacheCommand { key } => {
                     OpResult::Put(PutResult { revision, prev_kv: pair(key, Some(cached.next()?.reply)) })
                 }
@@ -191,10 +205,9 @@ impl Layout {
                     let kvs = Vec::from_iter(pair(key, value));
                     OpResult::Range(RangeResult { revision, kvs, more: false, count: existed.into() })
                 }
-            })
-        };
-        let sources = if succeeded { self.success } else { self.failure };
-        Some(TxnResult { revision, succeeded, responses: sources.into_iter().map(respond).collect::<Option<_>>()? })
+            });
+        }
+        Some(TxnResult { revision, succeeded, responses: merged })
     }
 }
 

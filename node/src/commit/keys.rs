@@ -1,4 +1,5 @@
-//! The syntax of reserved keys, and what etcd's compares and steps mean for them.
+//! The syntax of *reserved keys*, with which an etcd transaction addresses the cache and the queue. `etcd.rs` parses each
+//! key here, and has its compare or step translated for that store.
 //!
 //! ```text
 //! .triune/cache/<db>[;ex=<seconds> | ;px=<ms> | ;command=<name>]/<key>
@@ -82,7 +83,7 @@ impl CacheKey {
         Some(Self { db: decimal(db).filter(|db| *db < DATABASES)?, key: path.slice_ref(key), parameter })
     }
 
-    /// etcd's clients test for existence by comparing a version or a revision with 0.
+    /// Translates a compare. etcd's clients test for existence by comparing a version or a revision with 0.
     pub(super) fn compare(self, compare: Compare) -> Result<cache_txn::Compare, Refusal> {
         use CompareOperand::{CreateRevision, ModRevision, Value, Version};
         use CompareResult::{Equal, Greater, Less, NotEqual};
@@ -114,6 +115,7 @@ impl CacheKey {
         Ok(Step::get(self.db, self.key))
     }
 
+    /// Translates a put. `lease_ms` is the granted time of its lease, which becomes the key's expiry.
     pub(super) fn set(self, lease_ms: Option<u64>, op: PutOp) -> Result<Step, Refusal> {
         require(
             !op.ignore_value && !op.ignore_lease,
@@ -169,8 +171,10 @@ impl OffsetKey {
     /// Parses from the end, because only the name of a consumer group can contain slashes.
     fn parse(path: &[u8]) -> Option<Self> {
         let mut parts = str::from_utf8(path).ok()?.rsplitn(3, '/');
-        let (partition, topic, group) = (decimal(parts.next()?)?, parts.next()?.into(), parts.next()?.into());
-        Some(Self(CommitOffset { consumer_group: group, topic, partition, offset: 0 }))
+        let partition = decimal(parts.next()?)?;
+        let topic = parts.next()?.into();
+        let consumer_group = parts.next()?.into();
+        Some(Self(CommitOffset { consumer_group, topic, partition, offset: 0 }))
     }
 
     pub(super) fn commit(self, op: &PutOp) -> Result<mq::Step, Refusal> {
@@ -215,6 +219,7 @@ fn parameters(segment: &str) -> Option<(&str, Parameters)> {
     Some((parts.next()?, parts.map(parameter).collect::<Option<_>>()?))
 }
 
+/// Parses a number that has only digits, so no sign.
 fn decimal<T: FromStr>(text: &str) -> Option<T> {
     text.parse().ok().filter(|_| text.bytes().all(|byte| byte.is_ascii_digit()))
 }
@@ -226,5 +231,5 @@ const QUEUE_SYNTAX: &str = "expected .triune/mq/<topic>/<partition>/<key>; parti
 const OFFSET_SYNTAX: &str = "expected .triune/group/<consumer group>/<topic>/<partition>";
 const ONLY_PUTS: &str = "only a put can have a parameter after the database";
 const NO_RANGES: &str = "the cache is addressed one key at a time; use SCAN with a Redis client";
-/// The error travels in an HTTP/2 header, whose size clients limit.
+/// The most bytes of a key that an error repeats. The error travels in an HTTP/2 header, whose size clients limit.
 const SHOWN_BYTES_MAX: usize = 200;

@@ -5,6 +5,8 @@
 //! MULTI … EXEC ──────────────────┬─ redis.rs ───────┴─▶ Transaction ─▶ Commits::commit ─▶ each grammar's replies
 //! the calls of a SQL source ─────┘
 //! ```
+//! A *reserved key*, such as `.triune/cache/0/a`, lets an etcd client address another store. [`triune_txn::global`]
+//! makes the transaction atomic; this module only translates, and waits until the result is visible everywhere.
 
 mod etcd;
 mod keys;
@@ -35,9 +37,9 @@ use crate::read_through::BoundKeys;
 pub(crate) struct Commits {
     pub(crate) bridge: Arc<Bridge>,
     pub(crate) bound_keys: BoundKeys,
-    /// etcd's limit. It applies only to etcd's clients.
+    /// The most compares, and steps of a branch, in a transaction of an etcd client.
     pub(crate) txn_ops_max: usize,
-    /// For `SOURCE.WAIT`.
+    /// The SQL sources, for the command `SOURCE.WAIT`.
     pub(crate) sources: Sources,
 }
 
@@ -60,12 +62,14 @@ impl Commits {
         options: &CallOptions,
         txn: TxnOp,
     ) -> Result<(Header, TxnResult), Status> {
-        let (start, max) = (Instant::now(), self.txn_ops_max);
+        let start = Instant::now();
+        let max = self.txn_ops_max;
         if [txn.compares.len(), txn.success.len(), txn.failure.len()].into_iter().any(|len| len > max) {
             return Err(status(KvError::TooManyOps { max }));
         }
         let ttls = etcd::granted_ttls(api, options, &txn).await?;
         let (transaction, layout) = etcd::split(txn, &ttls).map_err(status)?;
+
         let CallOptions { principal, within, needs_leader } = options.clone();
         let result = self.commit(transaction, Options { principal: Some(principal), within, needs_leader }).await;
         let (committed, records) = result.map_err(|error| match error.into() {
@@ -105,6 +109,7 @@ impl Commits {
         if let Some(queue) = transaction.get::<triune_mq::Txn>() {
             triune_mq::store::check_room(&self.bridge, queue).await.map_err(Error::Refused)?;
         }
+
         let mut committed = transaction.commit_with(&self.bridge, options).await?;
         // It is committed, so whatever fails from here on must not look like a refusal.
         let decided = committed.take::<triune_mq::Txn>().unwrap_or_default();

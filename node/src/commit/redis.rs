@@ -11,7 +11,7 @@ use triune_cache::service::Exec;
 use triune_cache::txn as cache_txn;
 use triune_cache::{Protocol, Writer};
 use triune_kv::mvcc::{
-    Compare, CompareOperand, CompareResult, CompareTarget, DeleteRangeOp, OpResult, PutOp, RangeOp, Request,
+    Compare, CompareOperand, CompareResult, CompareTarget, DeleteRangeOp, KeyValue, OpResult, PutOp, RangeOp, Request,
 };
 use triune_kv::store::Sequence;
 use triune_mq::{CommitOffset, Publish, Published};
@@ -25,32 +25,47 @@ pub(super) struct Layout {
     replies: Vec<Reply>,
 }
 
+/// Where the reply to one command comes from.
 #[derive(Clone, Copy, Debug)]
 enum Reply {
+    /// `+OK`, without a result of any store.
     Ok,
+    /// The cache's next reply, as it is.
     Cache,
+    /// The key-value store's next result.
     Kv { with_revision: bool },
+    /// The partition and the offset of the next record.
     Record,
+    /// `+OK`, for a step that has moved a cursor. A *cursor* is a named number that makes a transaction idempotent.
     Advanced,
+    /// The value of a cursor.
     Cursor,
+    /// Whether a deleted cursor had a value.
     Forgotten,
 }
 
 /// Adds the commands to `transaction`. The error is a Redis client's reply.
 pub(super) fn translate(transaction: &mut Transaction, exec: Exec) -> Result<Layout, String> {
     let Exec { resp3, watches, tracker, commands, .. } = exec;
-    let replies = commands.iter().map(|(db, args)| add(transaction, *db, args)).collect::<Result<_, _>>()?;
+    let mut replies = Vec::with_capacity(commands.len());
+    for (db, args) in &commands {
+        replies.push(add(transaction, *db, args)?);
+    }
     if !watches.is_empty() || transaction.get::<cache_txn::Txn>().is_some() {
         let cache = transaction.part::<cache_txn::Txn>();
-        (cache.resp3, cache.watches, cache.tracker) = (resp3, watches, tracker);
+        cache.resp3 = resp3;
+        cache.watches = watches;
+        cache.tracker = tracker;
     }
     Ok(Layout { protocol: if resp3 { Protocol::Resp3 } else { Protocol::Resp2 }, replies })
 }
 
 /// Runs `SOURCE.WAIT name timeout-ms`, which commits nothing and is never part of a transaction.
 pub(super) async fn wait(sources: &Sources, args: &[Bytes]) -> Result<Bytes, String> {
-    let (mut args, invalid) = (Args(args), |reason| format!("ERR SOURCE.WAIT: {reason}"));
-    let (name, timeout_ms) = (args.text("name").map_err(invalid)?, args.number("timeout").map_err(invalid)?);
+    let invalid = |reason| format!("ERR SOURCE.WAIT: {reason}");
+    let mut args = Args(args);
+    let name = args.text("name").map_err(invalid)?;
+    let timeout_ms = args.number("timeout").map_err(invalid)?;
     // The leader keeps a wait until its time is over, even if the client has gone.
     if !(1..=WAIT_MS_MAX).contains(&timeout_ms) {
         return Err(invalid(format!("the timeout must be from 1 to {WAIT_MS_MAX} ms")));
@@ -62,6 +77,7 @@ pub(super) async fn wait(sources: &Sources, args: &[Bytes]) -> Result<Bytes, Str
     }
 }
 
+/// Adds one command to the store that its name selects.
 fn add(to: &mut Transaction, db: u8, args: &[Bytes]) -> Result<Reply, String> {
     let name = args.first().map(|name| name.to_ascii_uppercase()).unwrap_or_default();
     let rest = &mut Args(args.get(1..).unwrap_or_default());
@@ -74,8 +90,8 @@ fn add(to: &mut Transaction, db: u8, args: &[Bytes]) -> Result<Reply, String> {
         b"MQ.COMMIT" => commit_offset(to, rest),
         b"TXN.ONCE" => once(to, rest),
         b"TXN.ADVANCE" => advance(to, rest),
-        b"TXN.CURSOR" => rest.text("name").map(|name| cursor(to, name, None, Reply::Cursor)),
-        b"TXN.FORGET" => rest.text("name").map(|name| cursor(to, name, Some(0), Reply::Forgotten)),
+        b"TXN.CURSOR" => cursor(to, rest, None, Reply::Cursor),
+        b"TXN.FORGET" => cursor(to, rest, Some(0), Reply::Forgotten),
         _ => {
             let step = cache_txn::Step::command(db, args).map_err(|error| error.to_string())?;
             to.push::<cache_txn::Txn>(Branch::Success, step);
@@ -93,7 +109,8 @@ fn get(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
 }
 
 fn put(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
-    let (key, value) = (args.bytes("key")?, args.bytes("value")?);
+    let key = args.bytes("key")?;
+    let value = args.bytes("value")?;
     let lease = if args.take("LEASE") { args.number("lease")? } else { 0 };
     to.push::<Sequence>(Branch::Success, Request::Put(PutOp { key, value, lease, ..PutOp::default() }).into());
     Ok(Reply::Kv { with_revision: false })
@@ -124,7 +141,9 @@ fn check(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
 }
 
 fn produce(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
-    let (topic, key, value) = (args.text("topic")?, args.bytes("key")?, args.bytes("value")?);
+    let topic = args.text("topic")?;
+    let key = args.bytes("key")?;
+    let value = args.bytes("value")?;
     let mut record = Publish { topic, key: Some(key), value: Some(value), ..Publish::default() };
     // RESP has no null in a request. Refusing a placeholder that is not empty keeps data from being dropped.
     let clear = |field: &mut Option<Bytes>| match field.take() {
@@ -149,23 +168,30 @@ fn produce(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
 }
 
 fn commit_offset(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
-    let (group, topic) = (args.text("consumer group")?, args.text("topic")?);
-    let (partition, offset) = (args.number("partition")?, args.number("offset")?);
-    let commit = CommitOffset { consumer_group: group, topic, partition, offset };
+    let consumer_group = args.text("consumer group")?;
+    let topic = args.text("topic")?;
+    let partition = args.number("partition")?;
+    let offset = args.number("offset")?;
+    let commit = CommitOffset { consumer_group, topic, partition, offset };
     to.push::<triune_mq::Txn>(Branch::Success, triune_mq::Step::Commit(commit));
     Ok(Reply::Ok)
 }
 
+/// `TXN.ONCE id seconds`: the transaction fails if one with this id has committed within that time.
 fn once(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
-    let (name, seconds) = (args.text("id")?, args.number::<u32>("number of seconds")?);
+    let name = args.text("id")?;
+    let seconds = args.number::<u32>("number of seconds")?;
     if seconds == 0 {
         return Err("the id must be remembered for at least one second".into());
     }
     Ok(guarded(to, 0, CursorStep { name, value: Some(1), ttl_ms: Some(u64::from(seconds) * 1_000) }))
 }
 
+/// `TXN.ADVANCE name bound value`: the transaction fails if the cursor is above the bound, and otherwise sets it.
 fn advance(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
-    let (name, at_most, next) = (args.text("name")?, args.number("bound")?, args.number::<u64>("new value")?);
+    let name = args.text("name")?;
+    let at_most = args.number("bound")?;
+    let next = args.number::<u64>("new value")?;
     // A cursor that went back would let old work pass again. RESP's integers are signed.
     if !(at_most..=i64::MAX.cast_unsigned()).contains(&next) {
         return Err("the new value must be at least the bound, and below 2^63".into());
@@ -173,30 +199,44 @@ fn advance(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
     Ok(guarded(to, at_most, CursorStep { name, value: Some(next), ttl_ms: None }))
 }
 
+/// Adds a step of a cursor, and the guard that the cursor is `at_most` this value before.
 fn guarded(to: &mut Transaction, at_most: u64, step: CursorStep) -> Reply {
     to.part::<CursorTxn>().guards.push(CursorGuard { name: step.name.clone(), at_most });
     to.push::<CursorTxn>(Branch::Success, step);
     Reply::Advanced
 }
 
-fn cursor(to: &mut Transaction, name: String, value: Option<u64>, reply: Reply) -> Reply {
+/// Adds a step that reads the named cursor, and sets it if there is a `value`.
+fn cursor(to: &mut Transaction, args: &mut Args<'_>, value: Option<u64>, reply: Reply) -> Result<Reply, String> {
+    let name = args.text("name")?;
     to.push::<CursorTxn>(Branch::Success, CursorStep { name, value, ttl_ms: None });
-    reply
+    Ok(reply)
 }
 
 impl Layout {
-    /// Returns `None` if the results do not match the steps that [`translate`] made.
+    /// Encodes one reply for each command. Returns `None` if the results do not match the steps that [`translate`] made.
     pub(super) fn replies(self, mut committed: Committed, records: Vec<Published>) -> Option<Vec<Bytes>> {
         let mut kv = committed.take::<Sequence>().into_iter().flat_map(|result| result.responses);
         let mut cache = committed.take::<cache_txn::Txn>().into_iter().flatten();
-        let (mut cursors, mut records) = (committed.take::<CursorTxn>().into_iter().flatten(), records.into_iter());
-        let encode = |reply| {
+        let mut cursors = committed.take::<CursorTxn>().into_iter().flatten();
+        let mut records = records.into_iter();
+
+        let mut encoded = Vec::with_capacity(self.replies.len());
+        for reply in self.replies {
             let mut bytes = Vec::new();
             let out = &mut Writer::new(&mut bytes, self.protocol);
             match reply {
-                Reply::Cache => return Some(cache.next()?.reply),
+                Reply::Cache => {
+                    encoded.push(cache.next()?.reply);
+                    continue;
+                }
                 Reply::Ok => out.ok(),
-                Reply::Kv { with_revision } => write_kv(out, kv.next()?, with_revision)?,
+                Reply::Kv { with_revision } => match kv.next()? {
+                    OpResult::Put(put) => out.int(put.revision),
+                    OpResult::DeleteRange(delete) => out.int(delete.deleted),
+                    OpResult::Range(range) => write_value(out, range.kvs.first(), with_revision),
+                    OpResult::Txn(_) => return None,
+                },
                 Reply::Record => {
                     let record = records.next()?;
                     out.array(2);
@@ -204,33 +244,28 @@ impl Layout {
                     // Kafka also says −1 for an offset that it does not know.
                     out.int(record.offset.unwrap_or(-1));
                 }
-                Reply::Advanced => cursors.next().map(|_| out.ok())?,
+                Reply::Advanced => {
+                    let _previous = cursors.next()?;
+                    out.ok();
+                }
                 Reply::Cursor => out.int(cursors.next()?.cast_signed()),
                 Reply::Forgotten => out.int((cursors.next()? > 0).into()),
             }
-            Some(bytes.into())
-        };
-        self.replies.into_iter().map(encode).collect()
+            encoded.push(bytes.into());
+        }
+        Some(encoded)
     }
 }
 
-fn write_kv(out: &mut Writer<'_>, result: OpResult, with_revision: bool) -> Option<()> {
-    match result {
-        OpResult::Put(put) => out.int(put.revision),
-        OpResult::DeleteRange(delete) => out.int(delete.deleted),
-        OpResult::Range(range) => {
-            let pair = range.kvs.first();
-            if with_revision {
-                out.array(2);
-            }
-            out.optional(pair.map(|pair| &*pair.value));
-            if with_revision {
-                out.int(pair.map_or(0, |pair| pair.mod_revision));
-            }
-        }
-        OpResult::Txn(_) => return None,
+/// Writes the reply to `KV.GET`. A missing key has the revision 0.
+fn write_value(out: &mut Writer<'_>, pair: Option<&KeyValue>, with_revision: bool) {
+    if with_revision {
+        out.array(2);
     }
-    Some(())
+    out.optional(pair.map(|pair| &*pair.value));
+    if with_revision {
+        out.int(pair.map_or(0, |pair| pair.mod_revision));
+    }
 }
 
 /// The arguments that are not parsed yet. `what` names one in an error.
@@ -251,12 +286,21 @@ impl Args<'_> {
 
     /// Skips the next argument if it is this word.
     fn take(&mut self, word: &str) -> bool {
-        self.0.first().is_some_and(|arg| arg.eq_ignore_ascii_case(word.as_bytes()))
-            && self.0.split_off_first().is_some()
+        let is_next = self.0.first().is_some_and(|arg| arg.eq_ignore_ascii_case(word.as_bytes()));
+        if is_next {
+            self.0.split_off_first();
+        }
+        is_next
     }
 
+    /// Skips the next argument if it is one of these words, and returns its meaning.
     fn one_of<T: Copy>(&mut self, words: &[(&str, T)]) -> Option<T> {
-        words.iter().find(|(word, _)| self.take(word)).map(|(_, meaning)| *meaning)
+        for (word, meaning) in words {
+            if self.take(word) {
+                return Some(*meaning);
+            }
+        }
+        None
     }
 
     fn unexpected(&self) -> String {

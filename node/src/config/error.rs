@@ -9,8 +9,7 @@ use super::origin::Origin;
 /// Why a configuration is refused. The caller prints it and exits 64: nothing was started or written.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-#[allow(missing_docs, reason = "each message shows what its fields mean")]
-pub enum ConfigError {
+pub(crate) enum ConfigError {
     /// Give the path of a file that can be read.
     #[error("cannot read the configuration file {}", path.display())]
     FileUnreadable { path: PathBuf, source: std::io::Error },
@@ -78,21 +77,20 @@ impl From<InitialClusterProblem> for ConfigError {
 /// What is wrong with `--initial-cluster`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum InitialClusterProblem {
+pub(crate) enum InitialClusterProblem {
     /// A name appears twice.
     #[error("lists the name {0} twice")]
     NameTwice(String),
     /// An address appears twice.
     #[error("gives the address {0} to two members")]
     AddressTwice(String),
-    /// This member is not in it.
+    /// The list lacks this member.
     #[error("does not list this member, {0}; add {0}=host:port, set --name, or use --join")]
     SelfMissing(String),
     /// This member is listed under another address than the one it has.
     #[error("lists this member at {listed}, but --peer-advertise (default: --peer-addr) is {own}")]
-    #[allow(missing_docs, reason = "the message shows what the fields mean")]
     SelfElsewhere { listed: String, own: String },
-    /// More than five voters.
+    /// The list is empty, or has more than five voters.
     #[error("lists {0} members; a cluster has 1 to 5 voters")]
     Count(usize),
 }

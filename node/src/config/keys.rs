@@ -1,4 +1,5 @@
-//! The list of all settings of this binary.
+//! The list of all settings of this binary. A *key* describes one setting, and its *path* is its name in the
+//! configuration file, such as `etcd.addr`.
 //!
 //! Flags, environment variables, TOML keys, `--help` and "did you mean" are all derived from this list.
 
@@ -12,7 +13,7 @@ use super::sections::{Auth, Node, Peer, Tls};
 use crate::stores;
 
 /// All settings, in the order of `--help`.
-pub static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
+pub(crate) static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
     let port = |listener: Listener| Vec::from_iter([listener.addr_key()].into_iter().chain(listener.advertise_key()));
     let lists: &[&[Key]] = &[
         Node::KEYS,
@@ -37,17 +38,17 @@ pub static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
 });
 
 /// Finds a key by its TOML path.
-pub fn find(path: &str) -> Option<&'static Key> {
+pub(crate) fn find(path: &str) -> Option<&'static Key> {
     KEYS.iter().find(|key| key.path == path)
 }
 
 /// The environment variable of a key.
-pub fn variable(key: &Key) -> String {
+pub(crate) fn variable(key: &Key) -> String {
     format!("TRIUNE_{}", key.flag.replace('-', "_").to_uppercase())
 }
 
 /// What `--help` calls the value of a key.
-pub fn value_name(key: &Key) -> &'static str {
+pub(crate) fn value_name(key: &Key) -> &'static str {
     match key.name() {
         _ if !key.value_name.is_empty() => key.value_name,
         _ if matches!(key.default, "true" | "false") => "BOOL",
@@ -59,18 +60,23 @@ pub fn value_name(key: &Key) -> &'static str {
 }
 
 /// The heading under which `--help` lists a key.
-pub fn heading(key: &Key) -> &'static str {
-    part_of(key.path).0
+pub(crate) fn heading(key: &Key) -> &'static str {
+    part_of(key.path).heading
 }
 
 /// Whether `path` is in a section of a store that this binary was built without.
-pub fn is_left_out(path: &str) -> bool {
-    !part_of(path).1
+pub(crate) fn is_left_out(path: &str) -> bool {
+    !part_of(path).is_built
 }
 
-/// Returns the part of the program that a path's section belongs to, and whether this binary has it.
-fn part_of(path: &str) -> (&'static str, bool) {
-    match path.split('.').next() {
+/// The part of the program that a section of the settings belongs to.
+struct Part {
+    heading: &'static str,
+    is_built: bool,
+}
+
+fn part_of(path: &str) -> Part {
+    let (heading, is_built) = match path.split('.').next() {
         Some("etcd") => ("Key-value store", cfg!(feature = "kv")),
         Some("redis" | "cache") => ("Cache", cfg!(feature = "cache")),
         Some("kafka" | "mq") => ("Queue", cfg!(feature = "mq")),
@@ -78,11 +84,12 @@ fn part_of(path: &str) -> (&'static str, bool) {
         Some("storage" | "consensus") => ("Storage and replication", true),
         Some("tls" | "auth") => ("Security", true),
         _ => ("Member", true),
-    }
+    };
+    Part { heading, is_built }
 }
 
 /// The path most similar to `written`, if it only lacks its section or is close enough to be a typing mistake.
-pub fn nearest(written: &str) -> Option<&'static str> {
+pub(crate) fn nearest(written: &str) -> Option<&'static str> {
     if let Some(key) = KEYS.iter().find(|key| key.name() == written) {
         return Some(key.path);
     }

@@ -11,16 +11,16 @@ use super::origin::Origin;
 
 /// A value as written.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Written {
-    /// A TOML list becomes comma-separated text.
-    pub text: String,
+pub(crate) struct Written {
+    /// The value. A TOML list becomes comma-separated text.
+    pub(crate) text: String,
     /// The strongest layer that sets the key.
-    pub origin: Origin,
+    pub(crate) origin: Origin,
 }
 
 /// The settings that the operator set explicitly.
 #[derive(Debug, Clone, Default)]
-pub struct Layers {
+pub(crate) struct Layers {
     values: BTreeMap<&'static str, Written>,
 }
 
@@ -31,7 +31,7 @@ impl Layers {
     ///
     /// # Errors
     /// [`ConfigError`] names the key and where it was written.
-    pub fn read(
+    pub(crate) fn read(
         file: Option<PathBuf>,
         environment: impl Iterator<Item = (String, String)>,
         flags: impl IntoIterator<Item = (&'static Key, String)>,
@@ -54,8 +54,7 @@ impl Layers {
     }
 
     /// What was written for a key.
-    #[must_use]
-    pub fn find(&self, path: &str) -> Option<&Written> {
+    pub(crate) fn find(&self, path: &str) -> Option<&Written> {
         self.values.get(path)
     }
 
@@ -72,7 +71,7 @@ impl Layers {
     }
 
     /// The keys that were written.
-    pub fn keys(&self) -> impl Iterator<Item = &'static Key> {
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &'static Key> {
         self.values.keys().filter_map(|path| keys::find(path))
     }
 
@@ -102,7 +101,7 @@ impl Layers {
     }
 }
 
-/// A syntax error quotes its line, and a URL may have a password. The positions in the text stay as they are.
+/// Replaces the rest of each line after `://` with stars. A syntax error quotes its line, and a URL may have a password. The positions in the text stay as they are.
 fn mask_urls(text: &str) -> String {
     let mask = |line: &str| match line.split_once("://") {
         Some((start, rest)) => format!("{start}://{}", "*".repeat(rest.len())),

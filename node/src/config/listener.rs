@@ -8,23 +8,23 @@ use triune_member::settings::{Key, Parsed, local};
 
 /// Where a port listens, and where others reach it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Port {
+pub(crate) struct Port {
     /// The address to bind.
-    pub addr: SocketAddr,
-    /// By default `addr` as it was written, so a host name stays a name and peers resolve it each time they connect.
-    pub advertise: HostPort,
+    pub(crate) addr: SocketAddr,
+    /// The address that others connect to. By default it is `addr` as written, so a host name stays a name and peers resolve it each time they connect.
+    pub(crate) advertise: HostPort,
 }
 
 /// A client protocol that `--listeners` can enable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Api {
+pub(crate) enum Api {
     /// The key-value store and transactions, over the etcd v3 API.
     Etcd,
     /// The cache, on two ports.
     Redis,
     /// The message queue.
     Kafka,
-    /// Metrics and health checks over HTTP.
+    /// The admin API, the console, metrics and health checks, over HTTP.
     Admin,
 }
 
@@ -37,7 +37,7 @@ impl Api {
         (Self::Admin, "admin", true),
     ];
 
-    /// The default of `--listeners`.
+    /// Returns the names of the protocols that this binary has, which is the default of `--listeners`.
     pub(crate) fn built() -> String {
         Vec::from_iter(Self::NAMES.iter().filter(|(.., is_built)| *is_built).map(|(_, name, _)| *name)).join(",")
     }
@@ -56,7 +56,7 @@ impl Api {
 
 /// A port that a member listens on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Listener {
+pub(crate) enum Listener {
     /// For the other members. Always open.
     Peer,
     /// gRPC, and etcd's HTTP pages.
@@ -67,7 +67,7 @@ pub enum Listener {
     RedisCluster,
     /// Behaves like a Kafka broker.
     Kafka,
-    /// Metrics and health checks.
+    /// The admin API, the console, metrics and health checks.
     Admin,
 }
 
@@ -109,6 +109,7 @@ impl Listener {
         }
     }
 
+    /// Returns the setting of the address to listen on.
     pub(super) fn addr_key(self) -> Key {
         let (path, flag, default, help) = match self {
             Self::Peer => ("peer.addr", "peer-addr", "127.0.0.1:2380", "Address to listen on for other members"),
@@ -131,6 +132,8 @@ impl Listener {
         Key { help, ..local(path, flag, default).named("HOST:PORT").per_member() }
     }
 
+    /// Returns the setting of the address that others connect to.
+    ///
     /// The admin port has no such setting: commands combine the host of their endpoint with its port number.
     pub(super) fn advertise_key(self) -> Option<Key> {
         let (path, flag, help) = match self {
@@ -163,7 +166,7 @@ impl Listener {
 ///
 /// # Errors
 /// Describes the valid values.
-pub fn parse_bind(text: &str) -> Parsed<SocketAddr> {
+pub(crate) fn parse_bind(text: &str) -> Parsed<SocketAddr> {
     let numeric = text.strip_prefix("localhost:").map(|port| format!("127.0.0.1:{port}"));
     if let Ok(addr) = numeric.as_deref().unwrap_or(text).parse() {
         return Ok(addr);
@@ -180,7 +183,7 @@ pub(super) const UNRESOLVED: &str = "an IP address or a host name that resolves 
 ///
 /// # Errors
 /// Describes the valid values.
-pub fn connectable(text: &str) -> Parsed<HostPort> {
+pub(crate) fn connectable(text: &str) -> Parsed<HostPort> {
     let addr: HostPort = text.parse()?;
     let is_wildcard = addr.ip().is_some_and(|ip| ip.is_unspecified());
     if is_wildcard { Err("the machine's host name or IP address, not a wildcard address") } else { Ok(addr) }

@@ -7,7 +7,7 @@
 //! `sections.rs`, and [`keys`] lists them all.
 
 mod error;
-pub mod keys;
+pub(crate) mod keys;
 mod layers;
 mod listener;
 mod origin;
@@ -20,14 +20,19 @@ mod tests;
 mod throwaway;
 pub(crate) mod variables;
 
-pub use error::{ConfigError, InitialClusterProblem};
-pub use layers::{Layers, Written};
-pub use listener::{Api, Listener, Port, connectable, parse_bind};
-pub use origin::Origin;
-#[cfg(feature = "kv")]
-pub(crate) use resolve::check_distinct;
-pub use resolve::{Dev, Resolved, Setting};
-pub use sections::{Auth, InitialMember, LogFormat, Node, Peer, PeerTransport, Tls, parse_members, parse_name};
+pub(crate) use error::ConfigError;
+pub(crate) use layers::Layers;
+pub(crate) use listener::{Api, Listener, Port};
+pub(crate) use origin::Origin;
+pub(crate) use resolve::{Dev, Resolved, Setting};
+pub(crate) use sections::{LogFormat, PeerTransport};
 #[cfg(feature = "all-stores")]
-pub use sources::{SourceUrl, SourceUrls};
+pub(crate) use sources::{SourceUrl, SourceUrls};
 pub(crate) use throwaway::Throwaway;
+// These serve `triune member`.
+#[cfg(feature = "kv")]
+pub(crate) use {
+    listener::{connectable, parse_bind},
+    resolve::check_distinct,
+    sections::{InitialMember, parse_members, parse_name},
+};

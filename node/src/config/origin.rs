@@ -1,11 +1,11 @@
-//! The layer that a setting comes from.
+//! The layer that a setting comes from. Errors and the log name it, so that the operator knows where to look.
 
 use std::fmt;
 use std::path::PathBuf;
 
 /// Where a value was written.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Origin {
+pub(crate) enum Origin {
     /// The operator did not set it.
     Default,
     /// The file given by `--config`.

@@ -1,4 +1,8 @@
 //! The complete settings of a member. An invalid configuration is rejected here, before a file or socket is opened.
+//!
+//! ```text
+//! Layers: what the operator wrote ─ Texts: with defaults for the rest ─ parse each section ─ check the whole ─ Resolved
+//! ```
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -20,50 +24,49 @@ use super::sources::{self, SourceUrls};
 use super::throwaway::Throwaway;
 use crate::stores;
 
-/// All settings of one member.
+/// All settings of one member. Each public field is a section of the configuration file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[allow(missing_docs, reason = "each field is a section of the configuration file")]
-pub struct Resolved {
-    pub node: Node,
-    pub peer: Peer,
+pub(crate) struct Resolved {
+    pub(crate) node: Node,
+    pub(crate) peer: Peer,
     #[cfg(feature = "kv")]
-    pub kv: triune_kv::config::Settings,
+    pub(crate) kv: triune_kv::config::Settings,
     #[cfg(feature = "cache")]
-    pub cache: triune_cache::config::Settings,
+    pub(crate) cache: triune_cache::config::Settings,
     #[cfg(feature = "mq")]
-    pub mq: triune_mq::config::Settings,
+    pub(crate) mq: triune_mq::config::Settings,
     #[cfg(feature = "all-stores")]
-    pub sources: SourceUrls,
-    pub storage: StorageSettings,
-    pub consensus: ConsensusSettings,
-    pub tls: Tls,
-    pub auth: Auth,
-    pub limits: LimitValues,
-    /// Also the closed ones.
+    pub(crate) sources: SourceUrls,
+    pub(crate) storage: StorageSettings,
+    pub(crate) consensus: ConsensusSettings,
+    pub(crate) tls: Tls,
+    pub(crate) auth: Auth,
+    pub(crate) limits: LimitValues,
+    /// All ports, also those that `--listeners` leaves closed.
     ports: BTreeMap<Listener, Port>,
     settings: Vec<Setting>,
 }
 
 /// One line of the configuration, as printed at startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Setting {
-    /// In the form `section.name`.
-    pub key: &'static str,
+pub(crate) struct Setting {
+    /// The setting's path, in the form `section.name`.
+    pub(crate) key: &'static str,
     /// The text that was parsed, without passwords.
-    pub value: String,
+    pub(crate) value: String,
     /// The layer that supplied the value.
-    pub origin: Origin,
+    pub(crate) origin: Origin,
 }
 
 /// The settings of `triune dev`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Dev {
+pub(crate) struct Dev {
     /// Whether to empty the data directories first.
-    pub fresh: bool,
+    pub(crate) fresh: bool,
     /// The directory that holds one subdirectory for each member.
-    pub root: String,
-    /// Named m1, m2 and so on.
-    pub members: Vec<Resolved>,
+    pub(crate) root: String,
+    /// The members, named m1, m2 and so on.
+    pub(crate) members: Vec<Resolved>,
 }
 
 impl Resolved {
@@ -71,26 +74,24 @@ impl Resolved {
     ///
     /// # Errors
     /// Reports the first invalid setting.
-    pub fn start(layers: &Layers) -> Result<Self, ConfigError> {
+    pub(crate) fn start(layers: &Layers) -> Result<Self, ConfigError> {
         Self::of_member(Texts { layers, defaults: Vec::new() }, 0)
     }
 
     /// The effective settings, in the order of [`keys::KEYS`].
-    #[must_use]
-    pub fn settings(&self) -> &[Setting] {
+    pub(crate) fn settings(&self) -> &[Setting] {
         &self.settings
     }
 
     /// Whether the operator has set `key`, which has the form `section.name`.
-    #[must_use]
-    pub fn is_set(&self, key: &str) -> bool {
+    pub(crate) fn is_set(&self, key: &str) -> bool {
         self.settings.iter().any(|setting| setting.key == key && setting.origin != Origin::Default)
     }
 
     /// What `triune member add` needs to know, each as `key=value`: the [shared](Key::is_shared) settings that were set
     /// explicitly, and `exposed=NAME` for each port that is advertised to other machines.
-    #[must_use]
-    pub fn shared_settings(&self) -> Vec<String> {
+    #[cfg(feature = "kv")]
+    pub(crate) fn shared_settings(&self) -> Vec<String> {
         // The members of `triune dev` have a bucket by default, and one that joins them has not.
         let is_set = |it: &Setting| it.origin != Origin::Default || (it.key == "mq.bucket" && !it.value.is_empty());
         let is_shared = |it: &&Setting| is_set(it) && keys::find(it.key).is_some_and(|key| key.is_shared);
@@ -102,20 +103,18 @@ impl Resolved {
         shared.chain(exposed.map(|listener| format!("exposed={}", listener.name()))).collect()
     }
 
-    /// Returns `None` if the port is disabled.
-    #[must_use]
-    pub fn port(&self, listener: Listener) -> Option<&Port> {
+    /// Returns a port's addresses, or `None` if the port is closed.
+    pub(crate) fn port(&self, listener: Listener) -> Option<&Port> {
         self.ports.get(&listener).filter(|_| listener.is_open(&self.node.listeners))
     }
 
     /// The port for the other members.
-    #[must_use]
-    pub fn peer_port(&self) -> &Port {
+    pub(crate) fn peer_port(&self) -> &Port {
         self.port(Listener::Peer).expect("it is always open")
     }
 
     /// The ports that this member opens.
-    pub fn listeners(&self) -> impl Iterator<Item = (Listener, SocketAddr)> {
+    pub(crate) fn listeners(&self) -> impl Iterator<Item = (Listener, SocketAddr)> {
         Listener::ALL.into_iter().filter_map(|listener| Some((listener, self.port(listener)?.addr)))
     }
 
@@ -129,7 +128,7 @@ impl Resolved {
         self.missing_protection(Listener::Admin).is_some() && !is_etcd_exposed
     }
 
-    /// `index` counts the members of `triune dev` from 0 and selects their default ports.
+    /// Parses and checks the settings of one member. `index` counts the members of `triune dev` from 0 and selects their default ports.
     fn of_member(mut texts: Texts<'_>, index: u16) -> Result<Self, ConfigError> {
         texts.compute_defaults(index)?;
         texts.check_pairs()?;
@@ -156,11 +155,12 @@ impl Resolved {
             limits,
             settings: KEYS.iter().map(|key| texts.setting(key.path)).collect(),
         };
+
         if resolved.consensus.protocols.group_max().is_some_and(|group| group.0 >= resolved.node.groups) {
             return Err(texts.refuse(Invalid { path: "consensus.protocol", expected: "only groups below node.groups" }));
         }
-        let (own, join) = (&resolved.peer_port().advertise, &resolved.node.join);
-        if !resolved.is_set("node.initial_cluster") && *join == [own.clone()] {
+        let own = &resolved.peer_port().advertise;
+        if !resolved.is_set("node.initial_cluster") && resolved.node.join == [own.clone()] {
             return Err(ConfigError::JoinSelf { own: own.to_string() });
         }
         check_members(&resolved.node, own)?;
@@ -183,6 +183,7 @@ impl Resolved {
         }
     }
 
+    /// Fails if an unprotected port is exposed without `--insecure`, or two ports have the same address.
     fn check_listeners(&self) -> Result<(), ConfigError> {
         for (index, (listener, addr)) in self.listeners().enumerate() {
             if !addr.ip().is_loopback()
@@ -201,14 +202,14 @@ impl Resolved {
 
 impl Dev {
     /// All members of `dev` vote, and a cluster has at most five voters.
-    pub const MEMBERS_MAX: u16 = 5;
+    pub(crate) const MEMBERS_MAX: u16 = 5;
 
     /// Resolves `count` members on loopback. Member n adds n-1 to the Redis and Kafka ports and 100·(n-1) to the rest.
     /// With `tls`, they use throwaway certificates, which the caller must create.
     ///
     /// # Errors
     /// Reports the first invalid setting.
-    pub fn resolve(layers: &Layers, fresh: bool, count: u16, tls: bool) -> Result<Self, ConfigError> {
+    pub(crate) fn resolve(layers: &Layers, fresh: bool, count: u16, tls: bool) -> Result<Self, ConfigError> {
         if !(1..=Self::MEMBERS_MAX).contains(&count) {
             return Err(InitialClusterProblem::Count(count.into()).into());
         }
@@ -257,6 +258,7 @@ struct Texts<'a> {
 }
 
 impl Texts<'_> {
+    /// Fills `defaults`. The order matters: later ones are built from the texts of earlier ones.
     fn compute_defaults(&mut self, index: u16) -> Result<(), ConfigError> {
         let advertised = self.value(known("node.advertise_host"), advertised_host)?;
         for listener in Listener::ALL {
@@ -267,8 +269,11 @@ impl Texts<'_> {
                 (Some(host), Some((_, port))) => format!("{host}:{port}"),
                 _ => addr,
             };
-            self.defaults.extend(listener.advertise_key().map(|key| (key.path, advertise)));
+            if let Some(key) = listener.advertise_key() {
+                self.defaults.push((key.path, advertise));
+            }
         }
+
         let host_name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
         self.defaults.push(("node.name", parse_name(host_name.trim()).unwrap_or_else(|_| "m1".to_owned())));
         let name = self.text("node.name");
@@ -309,10 +314,8 @@ impl Texts<'_> {
             error => error,
         })?;
         let Some(key) = listener.advertise_key() else { return Ok(Port { addr, advertise: addr.into() }) };
-        if addr.ip().is_unspecified()
-            && self.layers.find(key.path).is_none()
-            && self.text("node.advertise_host").is_empty()
-        {
+        let is_advertised = self.layers.find(key.path).is_some() || !self.text("node.advertise_host").is_empty();
+        if addr.ip().is_unspecified() && !is_advertised {
             return Err(ConfigError::AdvertiseNeeded { listener, addr });
         }
         Ok(Port { addr, advertise: self.value(&key, connectable)? })
@@ -368,6 +371,7 @@ fn known(path: &str) -> &'static Key {
     keys::find(path).expect("it is a setting")
 }
 
+/// Checks `--initial-cluster`, and that it agrees with this member's name and its `own` peer address.
 fn check_members(Node { name, initial_cluster, join, .. }: &Node, own: &HostPort) -> Result<(), ConfigError> {
     if !(1..=5).contains(&initial_cluster.len()) {
         return Err(InitialClusterProblem::Count(initial_cluster.len()).into());
@@ -384,7 +388,8 @@ fn check_members(Node { name, initial_cluster, join, .. }: &Node, own: &HostPort
 
 /// Fails if two members have the same name or address.
 pub(crate) fn check_distinct(members: &[InitialMember]) -> Result<(), InitialClusterProblem> {
-    let (mut names, mut peers) = (BTreeSet::new(), BTreeSet::new());
+    let mut names = BTreeSet::new();
+    let mut peers = BTreeSet::new();
     for member in members {
         if !names.insert(&member.name) {
             return Err(InitialClusterProblem::NameTwice(member.name.clone()));

@@ -1,4 +1,7 @@
 //! The settings of the binary itself, one struct for each section of the configuration file.
+//!
+//! Each row of `settings!` has the text of `--help`, the field, its parser, and its key: the path in the file, the flag
+//! and the default. `triune member add` copies a `shared` setting to the new member, but not a `local` one.
 
 use std::collections::BTreeSet;
 use std::net::Ipv6Addr;
@@ -101,8 +104,8 @@ settings! {
 pub(super) const PEER_NAME: &str = "triune-member";
 
 impl Tls {
-    /// Returns `None` if the client ports are plain.
-    pub fn clients(&self) -> Option<ClientTls> {
+    /// Returns the TLS settings of the client ports, or `None` if they are plain.
+    pub(crate) fn clients(&self) -> Option<ClientTls> {
         let client_auth = match (self.client_auth, self.ca.clone()) {
             (Some(true), Some(ca)) => ClientAuth::Required { ca },
             (None, Some(ca)) => ClientAuth::Optional { ca },
@@ -111,8 +114,8 @@ impl Tls {
         Some(ClientTls { cert: self.cert.clone()?, key: self.key.clone()?, client_auth })
     }
 
-    /// Returns `None` if the peer port is plain.
-    pub fn peers(&self) -> Option<PeerTls> {
+    /// Returns the TLS settings of the peer port, or `None` if it is plain.
+    pub(crate) fn peers(&self) -> Option<PeerTls> {
         let Self { peer_ca, peer_cert, peer_key, peer_name, ca, .. } = self.clone();
         Some(PeerTls { ca: peer_ca?, cert: peer_cert?, key: peer_key?, name: peer_name, client_ca: ca })
     }
@@ -125,16 +128,16 @@ impl Tls {
 
 /// One `name=host:port` of `--initial-cluster`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct InitialMember {
+pub(crate) struct InitialMember {
     /// Matches that member's `--name`.
-    pub name: String,
-    /// Its peer address, as the others reach it.
-    pub peer: HostPort,
+    pub(crate) name: String,
+    /// The member's peer address, as the others reach it.
+    pub(crate) peer: HostPort,
 }
 
 /// What carries the frames between members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PeerTransport {
+pub(crate) enum PeerTransport {
     /// Triune's own framing.
     Tcp,
     /// gRPC streams, for networks that carry only HTTP/2.
@@ -143,7 +146,7 @@ pub enum PeerTransport {
 
 /// How log events are written to stderr.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LogFormat {
+pub(crate) enum LogFormat {
     /// Human-readable lines.
     Text,
     /// One JSON object per line.
@@ -154,7 +157,7 @@ pub enum LogFormat {
 ///
 /// # Errors
 /// Describes the valid values.
-pub fn parse_name(text: &str) -> Parsed<String> {
+pub(crate) fn parse_name(text: &str) -> Parsed<String> {
     let fits = (1..=64).contains(&text.len())
         && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b))
         && !text.starts_with('.');
@@ -197,15 +200,19 @@ pub(super) fn host(text: &str) -> Parsed<String> {
 }
 
 pub(super) fn advertised_host(text: &str) -> Parsed<Option<String>> {
-    let Some(host) = (!text.is_empty()).then(|| host(text)).transpose()? else { return Ok(None) };
-    connectable(&format!("{host}:1")).map(|_| Some(host))
+    if text.is_empty() {
+        return Ok(None);
+    }
+    let host = host(text)?;
+    connectable(&format!("{host}:1"))?;
+    Ok(Some(host))
 }
 
 /// Parses a list of `name=host:port`, and sorts it by name.
 ///
 /// # Errors
 /// Describes the valid values.
-pub fn parse_members(text: &str) -> Parsed<Vec<InitialMember>> {
+pub(crate) fn parse_members(text: &str) -> Parsed<Vec<InitialMember>> {
     let founder = |text: &str| {
         let (name, peer) = text.split_once('=')?;
         Some(InitialMember { name: parse_name(name).ok()?, peer: peer.parse().ok()? })
@@ -226,12 +233,13 @@ fn file(text: &str) -> Parsed<Option<PathBuf>> {
     Ok((!text.is_empty()).then(|| text.into()))
 }
 
+/// `optional` yields `None`.
 fn true_false_or_optional(text: &str) -> Parsed<Option<bool>> {
-    (text != "optional").then(|| text.parse().or(Err("true, false or optional"))).transpose()
+    if text == "optional" { Ok(None) } else { text.parse().map(Some).or(Err("true, false or optional")) }
 }
 
 fn dns_name(text: &str) -> Parsed<Option<ServerName<'static>>> {
-    (!text.is_empty()).then(|| text.to_owned().try_into().or(Err("a DNS name"))).transpose()
+    if text.is_empty() { Ok(None) } else { text.to_owned().try_into().map(Some).or(Err("a DNS name")) }
 }
 
 #[cfg(test)]

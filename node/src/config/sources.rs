@@ -11,11 +11,11 @@ use triune_txn::postgres;
 use super::sections::parse_name;
 
 /// The database of each source, by the source's name.
-pub type SourceUrls = BTreeMap<String, SourceUrl>;
+pub(crate) type SourceUrls = BTreeMap<String, SourceUrl>;
 
 /// Where a source's database is. `Debug` and `Display` do not show the password.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SourceUrl {
+pub(crate) enum SourceUrl {
     /// From `postgres://` or `postgresql://`.
     Postgres(Box<postgres::Connector>),
     /// From `mariadb://` or `mysql://`.
@@ -33,7 +33,7 @@ impl fmt::Display for SourceUrl {
     }
 }
 
-/// It is not shared, because `triune member add` prints the shared settings.
+/// The setting `--source`. It is not shared, because `triune member add` prints the shared settings.
 pub(super) const KEY: Key = Key {
     help: "PostgreSQL database whose transactions take effect in Triune, such as shop=postgres://triune@db/shop; \
            repeat it for more, and give all members the same. With authentication, the Triune user NAME needs the rights",
@@ -42,7 +42,7 @@ pub(super) const KEY: Key = Key {
 
 /// Parses comma-separated `name=url` pairs.
 pub(super) fn parse(text: &str) -> Result<SourceUrls, String> {
-    // A URL has commas of its own, between its hosts.
+    // A URL has commas of its own, between its hosts. A piece that begins no new pair continues the previous URL.
     let mut pairs: Vec<(&str, String)> = Vec::new();
     for piece in text.split(',').filter(|_| !text.is_empty()) {
         match (piece.split_once('=').filter(|(_, url)| is_url(url)), pairs.last_mut()) {

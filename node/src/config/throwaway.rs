@@ -17,14 +17,15 @@ impl Throwaway {
         Self(format!("{}/tls", root.trim_end_matches('/')))
     }
 
-    /// `name` is `ca`, `member`, `member-key`, `client` or `client-key`.
+    /// Returns the path of a file. `name` is `ca`, `member`, `member-key`, `client` or `client-key`.
     pub(crate) fn path(&self, name: &str) -> String {
         format!("{}/{name}.pem", self.0)
     }
 
-    /// Keeps an existing directory, so that running clients can reconnect after a restart.
+    /// Writes the certificates. Keeps an existing directory, so that running clients can reconnect after a restart.
     pub(crate) fn create(&self) -> anyhow::Result<()> {
         if !Path::new(&self.0).exists() {
+            // The rename makes all files appear at once, so an interrupted run leaves no incomplete set.
             let partial = Self(format!("{}.{}", self.0, std::process::id()));
             DirBuilder::new().recursive(true).mode(0o700).create(&partial.0)?;
             partial.write()?;
@@ -44,7 +45,8 @@ impl Throwaway {
         let hosts = ["localhost", "127.0.0.1", "::1", PEER_NAME].map(String::from).to_vec();
         let member = ("member", PEER_NAME, hosts, vec![ServerAuth, ClientAuth]);
         for (file, name, hosts, usages) in [member, ("client", "root", Vec::new(), vec![ClientAuth])] {
-            let (mut params, key) = (CertificateParams::new(hosts)?, KeyPair::generate()?);
+            let mut params = CertificateParams::new(hosts)?;
+            let key = KeyPair::generate()?;
             params.distinguished_name.push(DnType::CommonName, name);
             params.extended_key_usages = usages;
             // Python 3.13 rejects a certificate without it.

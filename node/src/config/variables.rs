@@ -11,7 +11,7 @@ pub(crate) fn misspelt_settings() -> Vec<String> {
     warnings(similar_setting)
 }
 
-/// The same for the options of the client commands.
+/// Returns a warning for each unknown variable of this process that resembles an option of the client commands.
 pub(crate) fn misspelt_options() -> Vec<String> {
     warnings(|name| nearest(name, OF_CLIENTS.map(str::to_owned)))
 }
@@ -33,7 +33,7 @@ fn is_unknown(name: &str) -> bool {
         && of_members().all(|it| it != name)
 }
 
-/// For a service named `triune-x`, Kubernetes defines `TRIUNE_X_SERVICE_HOST`, `TRIUNE_X_SERVICE_PORT_ETCD`,
+/// Whether Kubernetes may have defined the variable. For a service named `triune-x`, Kubernetes defines `TRIUNE_X_SERVICE_HOST`, `TRIUNE_X_SERVICE_PORT_ETCD`,
 /// `TRIUNE_X_PORT`, `TRIUNE_X_PORT_2379_TCP_ADDR` and more of these forms.
 fn is_of_kubernetes(name: &str) -> bool {
     let has_port_number = name.split("_PORT_").skip(1).any(|rest| rest.starts_with(|c: char| c.is_ascii_digit()));
@@ -46,7 +46,7 @@ fn similar_setting(name: &str) -> Option<String> {
     by_path.map(keys::variable).or_else(|| nearest(name, of_members()))
 }
 
-/// Accepts a typing mistake in every six letters, and a name whose end is missing or too long.
+/// Returns the known variable that `name` most resembles. Accepts a typing mistake in every six letters, and a name whose end is missing or too long.
 fn nearest(name: &str, known: impl IntoIterator<Item = String>) -> Option<String> {
     let written = name.strip_prefix(PREFIX)?.to_uppercase();
     let extends = |long: &str, short: &str| long.starts_with(short) && short.contains('_');

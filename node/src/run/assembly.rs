@@ -30,7 +30,9 @@ pub(super) async fn run_member(
         Ok(assembled) => assembled,
         Err(end) => return end,
     };
-    let (listen, security, inbound_max) = (config.peer_port().addr, certificates.for_peers(), files.for_peers());
+    let listen = config.peer_port().addr;
+    let security = certificates.for_peers();
+    let inbound_max = files.for_peers();
     let network: Box<dyn Network> = match config.peer.transport {
         PeerTransport::Tcp => Box::new(TcpNetwork { listen, security, inbound_max }),
         PeerTransport::Grpc => Box::new(GrpcNetwork { listen, security, inbound_max }),
@@ -46,7 +48,7 @@ pub(super) async fn run_member(
 ///
 /// # Errors
 /// If a file or a port cannot be used, or `stop` becomes true while another process has the directory.
-pub async fn assemble(
+pub(crate) async fn assemble(
     config: &Resolved,
     connections_max: usize,
     stop: &watch::Receiver<bool>,
@@ -55,7 +57,9 @@ pub async fn assemble(
     let certificates = Arc::clone(&listeners.certificates);
     let mut host = Host::open_until(settings::member(config), stop).await?;
     #[cfg(feature = "all-stores")]
-    host.restored_from()?.map_or(Ok(()), |backup| crate::backup::restore::check_groups(&backup, config.node.groups))?;
+    if let Some(backup) = host.restored_from()? {
+        crate::backup::restore::check_groups(&backup, config.node.groups)?;
+    }
     if !cfg!(feature = "all-stores") && host.has_unknown_stores()? {
         return Err(End::refused(
             "this data directory has all three stores, but this binary was built with fewer".into(),
@@ -70,7 +74,7 @@ pub async fn assemble(
     }
 }
 
-/// Every member has every store, whichever ports it opens.
+/// Adds the stores, and opens their ports. Every member has every store, whichever ports it opens.
 async fn add_parts(host: &mut Host, config: &Resolved, shared: triune_listener::Settings) -> anyhow::Result<()> {
     let certificates = Arc::clone(&shared.certificates);
     let listeners = &Listeners::new(host, shared);
@@ -148,5 +152,5 @@ async fn add_cache(
 }
 
 const ADMIN: Protocol = Protocol::http("admin", &["http/1.1"]);
-/// A metrics scraper needs one, and a browser up to six.
+/// The most connections on the admin port. A metrics scraper or a command needs one, and a browser up to six.
 const ADMIN_CONNECTIONS_MAX: usize = 64;

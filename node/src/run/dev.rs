@@ -38,8 +38,7 @@ enum Report {
 }
 
 /// Runs the cluster until all members have stopped, and returns the exit code.
-#[must_use]
-pub fn run(dev: Dev) -> ExitCode {
+pub(crate) fn run(dev: Dev) -> ExitCode {
     let Some(first) = dev.members.first() else { return ExitCode::SUCCESS };
     if let Err(error) = logs::init(first) {
         return fail(&error);
@@ -64,6 +63,8 @@ pub fn run(dev: Dev) -> ExitCode {
     {
         return fail(&error.context(format!("cannot create certificates in {}", dev.root)));
     }
+
+    // All members stop on a signal, and also if one of them cannot start.
     let (end, stop) = watch::channel(false);
     let end_on_signal = end.clone();
     let mut signal = signalled;
@@ -71,12 +72,14 @@ pub fn run(dev: Dev) -> ExitCode {
         let _ever = signal.wait_for(|stop| *stop).await;
         end_on_signal.send_replace(true);
     });
+
     let (reporter, reports) = mpsc::channel();
     let files = OpenFiles::raise(dev.members.len());
     let mut threads = Vec::new();
     for (at, member) in dev.members.iter().enumerate() {
         let member = with_disk_faults(at, member);
-        let (stop, reporter) = (stop.clone(), reporter.clone());
+        let stop = stop.clone();
+        let reporter = reporter.clone();
         let thread = std::thread::Builder::new().name(member.node.name.clone());
         match thread.spawn(move || supervise(at, member, files, &stop, &reporter)) {
             Ok(thread) => threads.push(thread),
@@ -86,6 +89,7 @@ pub fn run(dev: Dev) -> ExitCode {
             }
         }
     }
+    // The reports end when the last thread has dropped its sender.
     drop(reporter);
     let code = monitor(&dev, &reports, &end);
     for thread in threads {
@@ -118,8 +122,13 @@ fn monitor(dev: &Dev, reports: &mpsc::Receiver<Report>, end: &watch::Sender<bool
                 continue;
             }
         };
-        if starting.remove(&at) && starting.is_empty() {
-            announce(dev, &ready).unwrap_or_else(&mut give_up);
+        // A restarted member reports again, but the commands are printed only once.
+        let was_starting = starting.remove(&at);
+        if was_starting
+            && starting.is_empty()
+            && let Err(error) = announce(dev, &ready)
+        {
+            give_up(error);
         }
     }
     code
@@ -181,7 +190,9 @@ fn supervise(
             }
             End::Poisoned(_) | End::Panicked(_) | End::Refused(_) => tracing::error!("{end}"),
         }
+
         first = false;
+        // The injected fault must not strike the restarted member again.
         member.storage.disk.fail_sync = None;
         if began.elapsed() >= STABLE_AFTER {
             pause = PAUSE_MIN;

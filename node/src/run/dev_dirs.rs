@@ -33,8 +33,12 @@ pub(super) async fn prepare(dev: &Dev, stop: &watch::Receiver<bool>) -> Result<(
     let members = mark_text(dev);
     let is_default = |it: &Setting| it.key == "mq.bucket" && it.origin == Origin::Default;
     let bucket = dev.members.iter().flat_map(Resolved::settings).any(is_default).then(|| Dev::bucket_under(&dev.root));
-    let check_all =
-        || dirs.iter().chain(&bucket).try_for_each(|dir| check(dir, &members, dev.fresh)).map_err(End::Refused);
+    let check_all = || {
+        for dir in dirs.iter().chain(&bucket) {
+            check(dir, &members, dev.fresh).map_err(End::Refused)?;
+        }
+        Ok::<_, End>(())
+    };
 
     // Check twice: locking creates a file, and another process can write until the lock is held.
     check_all()?;
@@ -66,6 +70,7 @@ pub(super) fn reject_marked(dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Returns the contents of the mark: each member's name and peer address.
 fn mark_text(dev: &Dev) -> String {
     let members = dev.members.iter().map(|member| format!("{} {}", member.node.name, member.peer_port().advertise));
     members.collect::<Vec<_>>().join(", ")
@@ -75,6 +80,7 @@ fn is_marked(dir: &Path) -> bool {
     dir.join(DEV_MARK).is_file()
 }
 
+/// Fails unless `dev` may use `dir` for these `members`. It changes nothing.
 fn check(dir: &Path, members: &str, fresh: bool) -> anyhow::Result<()> {
     let path = dir.display();
     let unreadable = || format!("cannot read data directory {path}");
@@ -94,6 +100,7 @@ fn check(dir: &Path, members: &str, fresh: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Empties `dir` if `fresh`, and marks it unless it has a member's data.
 fn claim(dir: &Path, members: &str, fresh: bool) -> io::Result<()> {
     if fresh {
         for entry in contents(dir)? {

@@ -31,20 +31,23 @@ pub(super) fn init(config: &Resolved) -> anyhow::Result<()> {
     let chosen = config.settings().iter().filter(|setting| setting.origin != Origin::Default);
     let settings = Vec::from_iter(chosen.map(|setting| format!("{}={}", setting.key, setting.value))).join(" ");
     tracing::info!(version = env!("CARGO_PKG_VERSION"), member = node.name, settings, "starting Triune");
-    variables::misspelt_settings().iter().for_each(|warning| tracing::warn!("{warning}"));
+    for warning in variables::misspelt_settings() {
+        tracing::warn!("{warning}");
+    }
     for setting in config.settings() {
         tracing::debug!(key = setting.key, value = setting.value, origin = %setting.origin, "setting");
     }
     Ok(())
 }
 
-/// Gets one whole event with each write.
+/// Writes the log above any progress bars, with member names for disk IDs. Each write gets one whole event.
 struct Stderr;
 
 impl Write for Stderr {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
         let named = with_names(&String::from_utf8_lossy(event), member_name);
-        progress::above(|| io::stderr().write_all(named.as_bytes())).map(|()| event.len())
+        progress::above(|| io::stderr().write_all(named.as_bytes()))?;
+        Ok(event.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -60,11 +63,14 @@ fn with_names(mut rest: &str, name_of: impl Fn(NodeId) -> Option<String>) -> Str
         let (before, from) = rest.split_at(start);
         let (digits, after) = from.split_at(from.find(|c: char| !c.is_ascii_hexdigit()).unwrap_or(from.len()));
         named += before;
-        let is_replaced = digits.len() >= ID_DIGITS_MIN && !named.ends_with("disk ") && !named.ends_with(['-', '/']);
-        match is_replaced.then(|| name_of(NodeId(u64::from_str_radix(digits, 16).ok()?))).flatten() {
+        let may_replace = digits.len() >= ID_DIGITS_MIN && !named.ends_with("disk ") && !named.ends_with(['-', '/']);
+        let disk = if may_replace { u64::from_str_radix(digits, 16).ok().map(NodeId) } else { None };
+        match disk.and_then(&name_of) {
             Some(name) => {
                 // The `Debug` form of an ID begins with this letter.
-                named.truncate(named.len() - usize::from(named.ends_with('n')));
+                if named.ends_with('n') {
+                    named.pop();
+                }
                 named += &name;
             }
             None => named += digits,
@@ -74,7 +80,7 @@ fn with_names(mut rest: &str, name_of: impl Fn(NodeId) -> Option<String>) -> Str
     named + rest
 }
 
-/// IDs are random, and printed without leading zeros.
+/// Shorter numbers are not taken for IDs. IDs are random, and printed without leading zeros.
 const ID_DIGITS_MIN: usize = 8;
 
 #[cfg(test)]

@@ -1,13 +1,13 @@
 //! Runs members: one with [`start`], or a whole cluster with [`dev`]. [`assemble`] puts each of them together.
 
 mod assembly;
-pub mod dev;
+pub(crate) mod dev;
 pub(crate) mod dev_dirs;
 mod dev_examples;
 mod logs;
 mod open_files;
 mod phases;
 mod settings;
-pub mod start;
+pub(crate) mod start;
 
-pub use assembly::assemble;
+pub(crate) use assembly::assemble;

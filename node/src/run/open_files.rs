@@ -34,5 +34,5 @@ impl OpenFiles {
     }
 }
 
-/// Connections to and from peers, the queue's files during a flush, and the state files.
+/// The files kept for connections to and from peers, the queue's files during a flush, and the state files.
 const RESERVED: u64 = 640;

@@ -26,8 +26,10 @@ pub(super) async fn show(bridge: Arc<Bridge>, metrics: Arc<Metrics>, mut stop: w
     draining(&bridge).await
 }
 
+/// Shows the snapshot that arrives, or else the entries to apply, or else why the member is not ready.
 async fn joining(bridge: &Bridge, metrics: &Metrics) {
-    let (mut shown, mut bar) = (Unit::None, progress::bar("joining", Unit::None, None));
+    let mut shown = Unit::None;
+    let mut bar = progress::bar("joining", shown, None);
     while let Some(reason) = bridge.not_ready().await {
         let snapshot_bytes = metrics.incoming_snapshot_bytes.load(Ordering::Relaxed);
         let (unit, done, total, message) = match bridge.status().await {
@@ -40,9 +42,11 @@ async fn joining(bridge: &Bridge, metrics: &Metrics) {
             Some(_) => (Unit::None, 0, 0, reason),
             None => (Unit::None, 0, 0, "waiting for the cluster"),
         };
+        // A bar cannot change its unit.
         if unit != shown {
             bar.finish_and_clear();
-            (shown, bar) = (unit, progress::bar("joining", unit, Some(total)));
+            bar = progress::bar("joining", unit, Some(total));
+            shown = unit;
         }
         bar.set_length(total);
         bar.set_position(done);
@@ -51,6 +55,7 @@ async fn joining(bridge: &Bridge, metrics: &Metrics) {
     }
 }
 
+/// Counts the groups whose leadership the member has handed over.
 async fn draining(bridge: &Bridge) -> Infallible {
     let groups_led = async || bridge.status().await.map_or(0, |(_, status)| status.groups_led);
     let total = groups_led().await;

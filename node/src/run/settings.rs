@@ -46,6 +46,7 @@ fn auth(Resolved { auth, .. }: &Resolved) -> anyhow::Result<AuthSettings> {
     Ok(AuthSettings { root_password, token_ttl: Duration::from_secs(auth.token_ttl_s.into()), jwt })
 }
 
+/// Reads and parses the file that `flag` names, if it names one.
 fn read_secret<T>(
     flag: &str,
     file: Option<&Path>,

@@ -12,17 +12,16 @@ use super::{dev_dirs, logs, settings};
 use crate::config::{Port, Resolved};
 use crate::progress;
 
-/// A bug in Triune: `EX_SOFTWARE` of sysexits.
+/// The exit code after a bug in Triune: `EX_SOFTWARE` of sysexits.
 pub(super) const EXIT_PANICKED: u8 = 70;
-/// Storage failed: `EX_IOERR`.
+/// The exit code after storage has failed: `EX_IOERR`.
 pub(super) const EXIT_POISONED: u8 = 74;
 const WORKERS_MAX: usize = 8;
-/// A second Ctrl-C.
+/// The exit code after a second Ctrl-C.
 pub(crate) const EXIT_INTERRUPTED: i32 = 130;
 
 /// Runs the member until it stops, and returns the exit code.
-#[must_use]
-pub fn run(config: Resolved) -> ExitCode {
+pub(crate) fn run(config: Resolved) -> ExitCode {
     if let Err(error) = logs::init(&config).and_then(|()| dev_dirs::reject_marked(&config.node.data_dir)) {
         return fail(&error);
     }
@@ -33,37 +32,13 @@ pub fn run(config: Resolved) -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => return fail(&error.into()),
     };
-    let end = runtime.block_on(async {
-        let stop = match on_signals() {
-            Ok(stop) => stop,
-            Err(error) => return End::Refused(error.into()),
-        };
-        loop {
-            let name = config.node.name.clone();
-            let end = run_member(
-                &config,
-                files,
-                stop.clone(),
-                progress::is_visible(),
-                move |cluster| tracing::info!(member = name, %cluster, "ready"),
-            )
-            .await;
-            match &end {
-                End::Damaged(reason) => {
-                    tracing::error!(reason, "the data is damaged; this member stops voting until it is restored");
-                }
-                End::AddedAgain => {}
-                _ => return end,
-            }
-            if let Err(error) = retire(&settings::member(&config)) {
-                return End::Refused(error.context("cannot move the old data aside"));
-            }
-        }
-    });
+
+    let end = runtime.block_on(run_until_end(&config, files));
     match &end {
         End::Stopped => ExitCode::SUCCESS,
         End::Removed => {
-            let (name, dir) = (&config.node.name, config.node.data_dir.display());
+            let name = &config.node.name;
+            let dir = config.node.data_dir.display();
             eprintln!("triune: {name} was removed from its cluster and has stopped; you can delete {dir}");
             ExitCode::SUCCESS
         }
@@ -80,6 +55,31 @@ pub fn run(config: Resolved) -> ExitCode {
     }
 }
 
+/// Runs the member. If its data can no longer be used, moves that aside and starts again with an empty directory.
+async fn run_until_end(config: &Resolved, files: OpenFiles) -> End {
+    let stop = match on_signals() {
+        Ok(stop) => stop,
+        Err(error) => return End::Refused(error.into()),
+    };
+    loop {
+        let name = config.node.name.clone();
+        let on_ready = move |cluster| tracing::info!(member = name, %cluster, "ready");
+        let end = run_member(config, files, stop.clone(), progress::is_visible(), on_ready).await;
+        match &end {
+            End::Damaged(reason) => {
+                tracing::error!(reason, "the data is damaged; this member stops voting until it is restored");
+            }
+            End::AddedAgain => {}
+            _ => return end,
+        }
+        if let Err(error) = retire(&settings::member(config)) {
+            return End::Refused(error.context("cannot move the old data aside"));
+        }
+    }
+}
+
+/// Warns if peers are sent to an address on which this member does not listen.
+///
 /// Debian and Ubuntu map a machine's own name to 127.0.1.1, which would otherwise look like a network failure.
 fn warn_if_unreachable(Port { addr, advertise }: &Port) {
     if addr.ip().is_loopback() && !advertise.is_loopback() {
@@ -96,12 +96,13 @@ fn workers() -> usize {
     std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2)).min(WORKERS_MAX)
 }
 
-/// Turns true at the first Ctrl-C or SIGTERM; a second Ctrl-C ends the process at once.
+/// Returns a flag that turns true at the first Ctrl-C or SIGTERM; a second Ctrl-C ends the process at once.
 ///
 /// # Errors
 /// If a signal handler cannot be installed.
 pub(crate) fn on_signals() -> std::io::Result<watch::Receiver<bool>> {
-    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     let (sender, stop) = watch::channel(false);
     tokio::spawn(async move {
         let mut interrupts = 0;

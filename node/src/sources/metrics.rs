@@ -1,4 +1,4 @@
-//! The metrics of the sources. Only the leader of group 0 has them, so that a database is asked once for each scrape.
+//! The metrics of the SQL sources. Only the leader of group 0 has them, so that a database is asked once for each scrape.
 
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;

@@ -1,4 +1,6 @@
-//! Commits the calls of a source as the body of a `MULTI`, with the rights of the user that has the source's name.
+//! Where the transactions of a SQL source take effect. [`triune_txn::source`] reads a batch of *calls* from the database's
+//! outbox; each is a Redis command. This sink commits them as the body of a `MULTI`, with the rights of the user that has
+//! the source's name.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,6 +39,7 @@ impl Sink for StoreSink {
         if calls.iter().any(is_guard) {
             return Outcome::Refused("a source cannot use KV.CHECK or TXN commands".into());
         }
+
         let commands = calls.into_iter().map(|call| (call.db, call.args)).collect();
         let exec = Exec { principal: Some(principal), commands, ..Exec::default() };
         match self.commits.run_commands(transaction, exec).await {
@@ -51,7 +54,9 @@ impl Sink for StoreSink {
         }
     }
 
-    /// Leaves out the keys that the user may not delete, so that one of them does not protect the others.
+    /// Returns deletions of the cache keys that a rejected transaction would leave stale.
+    ///
+    /// It leaves out the keys that the user may not delete, so that one of them does not protect the others.
     async fn invalidations(&self, source: &str, calls: Vec<Call>) -> Result<Vec<Call>, String> {
         let store = Handle::<CacheStore>::new(Arc::clone(&self.commits.bridge));
         let classes = match store.read_local(cache::Query::Ownership).await.map_err(|refusal| refusal.to_string())? {
@@ -59,6 +64,7 @@ impl Sink for StoreSink {
             other => unreachable!("{other:?} does not answer the query"),
         };
         let accounts = self.logins.accounts();
+        // `None` if the source may do everything.
         let rules =
             accounts.user(source).filter(|user| accounts.is_enabled() && !user.is_root()).map(|it| rules_of(it));
         let mut deletions = Vec::new();
@@ -66,11 +72,14 @@ impl Sink for StoreSink {
             let args = Vec::from_iter(call.args.iter().map(|arg| &arg[..]));
             let Ok(command) = Command::resolve(&args) else { continue };
             for key in command.keys(&args).filter(|_| command.is_data()) {
-                let is_bound = self.commits.bound_keys.bindings.binds(call.db, key);
-                if !is_bound && rules.is_none_or(|rules| rules.allows(&[b"del", key])) {
+                // A bound key shows the key-value store, and cannot be stale.
+                if self.commits.bound_keys.bindings.binds(call.db, key) {
+                    continue;
+                }
+                if rules.is_none_or(|rules| rules.allows(&[b"del", key])) {
                     let args = vec!["DEL".into(), Bytes::copy_from_slice(key)];
                     deletions.push(Call { db: call.db, args, invalidates: true });
-                } else if !is_bound {
+                } else {
                     tracing::warn!(
                         source,
                         "a rejected transaction leaves a stale cache key: the user may not delete it"
@@ -81,7 +90,9 @@ impl Sink for StoreSink {
         Ok(deletions)
     }
 
-    /// Cache keys of other groups need no wait: they are held until their group has applied the decision.
+    /// Waits until every client can see the committed batches: their records, and their bound keys.
+    ///
+    /// Cache keys of other groups need no wait: they are locked until their group has applied the decision.
     async fn flush(&self) -> Result<(), String> {
         let Commits { bridge, bound_keys, .. } = &*self.commits;
         let flush = async {
@@ -94,17 +105,20 @@ impl Sink for StoreSink {
     }
 }
 
+/// Whether the call is a command that can make its transaction's guards fail.
 fn is_guard(call: &Call) -> bool {
     let begins_with =
         |name: &Bytes, start: &[u8]| name.get(..start.len()).is_some_and(|it| it.eq_ignore_ascii_case(start));
     call.args.first().is_some_and(|name| begins_with(name, b"KV.CHECK") || begins_with(name, b"TXN."))
 }
 
-/// As in `MULTI`, a command that fails, such as on a key of another type, does not undo the others. No client sees it.
+/// Logs the commands that failed, because no client sees their replies. As in `MULTI`, a command that fails, such as on
+/// a key of another type, does not undo the others.
 fn warn_of_errors(source: &str, replies: &[Bytes]) {
     let mut errors = replies.iter().filter_map(|reply| reply.strip_prefix(b"-"));
     if let Some(first) = errors.next() {
-        let (commands, first) = (errors.count() + 1, first.trim_ascii_end().escape_ascii());
+        let commands = errors.count() + 1;
+        let first = first.trim_ascii_end().escape_ascii();
         tracing::warn!(source, commands, %first, "Redis commands failed; the rest of their transactions is applied");
     }
 }

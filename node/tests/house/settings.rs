@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::fs;
 
 use triune_member::settings::Key;
-use triune_node::config::keys::{KEYS, heading, value_name};
+use triune_node::testing::{heading, settings, value_name};
 
 use super::root;
 
@@ -28,13 +28,13 @@ fn the_book_lists_every_setting() {
 /// One table for each heading of `--help`, in the same order.
 fn sections() -> String {
     let (mut text, mut headings) = (String::new(), Vec::new());
-    for title in KEYS.iter().map(heading) {
+    for title in settings().iter().map(heading) {
         if headings.contains(&title) {
             continue;
         }
         headings.push(title);
         writeln!(text, "\n## {title}\n\n| flag and key | default | meaning |\n|---|---|---|").unwrap();
-        text.extend(KEYS.iter().filter(|key| heading(key) == title).map(row));
+        text.extend(settings().iter().filter(|key| heading(key) == title).map(row));
     }
     text
 }

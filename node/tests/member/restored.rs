@@ -60,7 +60,7 @@ fn backup() -> StoreBatch {
     c.call(0, put("old", "1")).unwrap();
     c.call(0, Call::Alarm { action: AlarmAction::Activate, member: 1, alarm: Some(AlarmKind::NoSpace) }).unwrap();
     c.run_for(Nanos::from_secs(1));
-    let tables = triune_node::stores::list().state_tables();
+    let tables = triune_node::testing::stores().state_tables();
     let (mut reader, mut rows) = (snapshot::Reader::new(tables.clone()), StoreBatch::default());
     snapshot::write(&*c.nodes[0].disk.files.first.view().unwrap(), &tables, |piece| reader.push(&piece, &mut rows))
         .unwrap();
@@ -83,7 +83,7 @@ fn restored(rows: &StoreBatch, protocol: &str, size: usize) -> Cluster {
         c.nodes[n].disk = Disk::default();
         let store = &*c.nodes[n].disk.files.first;
         store.commit(rows.clone()).unwrap();
-        triune_node::backup::restore::detach(triune_member::api::FIRST_GROUP, store, 0).unwrap();
+        triune_node::testing::backup::detach(store).unwrap();
         restore::attach(store, Configuration::of(c.nodes.iter().map(|node| node.id))).unwrap();
         c.start(n);
     }

@@ -136,7 +136,7 @@ fn every_new_operation_and_table_has_a_cluster_version() {
         assert!(since.is_none() || since == listed, "`since` of operation {number} returns {since:?}");
     }
     let listed: BTreeSet<_> = OLDEST_TABLES.into_iter().flatten().chain(LATER_TABLES.iter().map(|it| it.0)).collect();
-    for table in triune_node::stores::list().state_tables() {
+    for table in triune_node::testing::stores().state_tables() {
         assert!(listed.contains(&table.0), "table {} has no cluster version", table.0);
     }
 }

@@ -109,13 +109,9 @@ fn commands_take_either_port_and_explain_any_other() {
     let status = |endpoint: &str| triune(&[&"status", &"--endpoints", &endpoint]);
     status(&cluster.endpoints()[0]).unwrap();
     status(&cluster.admin_addrs()[0]).unwrap();
-    for (addrs, reason) in [
-        (cluster.redis_addrs(), "speaks the Redis protocol"),
-        (cluster.kafka_addrs(), "did not answer in HTTP"),
-        (cluster.peer_addrs(), "did not answer in HTTP"),
-    ] {
+    for addrs in [cluster.redis_addrs(), cluster.kafka_addrs(), cluster.peer_addrs()] {
         let error = status(&addrs[0]).unwrap_err();
-        assert!(error.contains(reason), "{error}");
+        assert!(error.contains("did not answer in HTTP"), "{error}");
     }
 
     cluster.kill(0);

@@ -2,12 +2,10 @@
 
 use std::net::SocketAddr;
 
-use tokio::sync::watch;
 use triune_member::Handle;
 use triune_member::host::{Host, Running};
 use triune_mq::NewTopic;
 use triune_mq::store::{MqStore, Op, Query, QueueReply};
-use triune_node::config::{Layers, Listener, Resolved, keys};
 use triune_transport::grpc::GrpcNetwork;
 use triune_transport::mem::MemNetwork;
 use triune_transport::tcp::TcpNetwork;
@@ -39,7 +37,7 @@ fn run(start: impl Fn(Host, SocketAddr) -> Running) {
     let peers = ["a", "b", "c"].map(|name| (name, addr()));
     let initial = peers.each_ref().map(|(name, addr)| format!("{name}={addr}")).join(",");
     let configs = peers.map(|(name, peer)| {
-        let flags = [
+        [
             ("node.name", name.into()),
             ("node.data_dir", dir.join(name).display().to_string()),
             ("node.initial_cluster", initial.clone()),
@@ -49,24 +47,22 @@ fn run(start: impl Fn(Host, SocketAddr) -> Running) {
             ("redis.addr", addr()),
             ("redis.cluster_addr", addr()),
             ("cache.memory_databases", "8".into()),
-        ];
-        let flags = flags.map(|(path, text)| (keys::find(path).unwrap(), text));
-        Resolved::start(&Layers::read(None, std::iter::empty(), flags).unwrap()).unwrap()
+        ]
     });
+    let setting = |member: usize, path: &str| &configs[member].iter().find(|(key, _)| *key == path).unwrap().1;
     let members = runtime.block_on(async {
         let mut members = Vec::new();
-        for config in &configs {
-            let (host, _) = triune_node::run::assemble(config, 100, &watch::channel(false).1).await.unwrap();
-            members.push(start(host, config.peer_port().addr));
+        for (member, config) in configs.iter().enumerate() {
+            let host = triune_node::testing::assemble(config).await.unwrap();
+            members.push(start(host, setting(member, "peer.addr").parse().unwrap()));
         }
         Running::all_ready(members).await.unwrap()
     });
     for (writer, reader) in [(0, 1), (1, 2), (2, 0)] {
-        let name = &configs[writer].node.name;
+        let name = setting(writer, "node.name");
         // Database 8 is in memory, so its commands travel beside the log.
         for database in [0, 8] {
-            let [mut to, mut from] =
-                [writer, reader].map(|n| Redis::connect(&configs[n].port(Listener::Redis).unwrap().addr.to_string()));
+            let [mut to, mut from] = [writer, reader].map(|n| Redis::connect(setting(n, "redis.addr")));
             for redis in [&mut to, &mut from] {
                 assert_eq!(redis.call(&format!("SELECT {database}")), "+OK");
             }
@@ -74,8 +70,7 @@ fn run(start: impl Fn(Host, SocketAddr) -> Running) {
             assert_eq!(from.call("GET k"), format!("$1 {name}"));
         }
         runtime.block_on(async {
-            let [to, from] =
-                [writer, reader].map(|n| channel(&configs[n].port(Listener::Etcd).unwrap().addr.to_string()));
+            let [to, from] = [writer, reader].map(|n| channel(setting(n, "etcd.addr")));
             put(&to, "k", name.as_bytes()).await.unwrap();
             assert_eq!(get(&from, "k", false).await.unwrap().unwrap(), name.as_bytes());
 

@@ -14,13 +14,16 @@ use crate::config::keys;
 
 /// Logs each limit when its use reaches 80 %, and again when it has fallen below 70 %. Never returns.
 pub(super) async fn watch(bridge: Arc<Bridge>) {
+    // The limits that were warned of. The gap between the two levels keeps a limit from being logged again and again.
     let mut near = BTreeSet::new();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let member = bridge.status().await;
-        for (limit, level @ Level { used, max }) in usage(&bridge, member.as_ref().map(|(_, status)| &**status)).iter()
-        {
-            if level.reaches_percent(80) && near.insert(limit) {
+        let usage = usage(&bridge, member.as_ref().map(|(_, status)| &**status));
+        for (limit, level @ Level { used, max }) in usage.iter() {
+            if level.reaches_percent(80) && !near.contains(limit) {
+                near.insert(limit);
+                // The only limit without a setting is that on open files.
                 let setting = keys::find(limit).map_or("ulimit -Hn".into(), |key| format!("--{}", key.flag));
                 tracing::warn!(
                     limit,
@@ -29,13 +32,15 @@ pub(super) async fn watch(bridge: Arc<Bridge>) {
                     setting,
                     "80% of a limit is in use; reduce the use or raise the limit"
                 );
-            } else if !level.reaches_percent(70) && near.remove(limit) {
+            } else if !level.reaches_percent(70) && near.contains(limit) {
+                near.remove(limit);
                 tracing::info!(limit, used, max, "less than 70% of the limit is in use again");
             }
         }
     }
 }
 
+/// Returns the use of all limits: those that the member reports in its `status`, and those that the ports measure.
 pub(super) fn usage(bridge: &Bridge, status: Option<&Status>) -> Usage {
     let mut usage = status.map(|status| status.usage.clone()).unwrap_or_default();
     if let Some(status) = status {

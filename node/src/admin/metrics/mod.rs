@@ -35,7 +35,7 @@ use self::peers::PeerMetrics;
 /// Everything that a scrape reads.
 #[derive(Clone)]
 pub(crate) struct Exporter {
-    /// The stores and the ports.
+    /// The metrics of the stores and the ports.
     collectors: Collectors,
     logins: Logins,
     disk: Arc<Metrics>,
@@ -46,7 +46,8 @@ pub(crate) struct Exporter {
 impl Exporter {
     /// Adds the probes of the peers and the warnings about limits to `host`.
     pub(crate) fn new(host: &mut Host, listeners: &Listeners, certificates: Arc<Certificates>) -> Self {
-        let (disk, peers) = (Arc::clone(host.metrics()), Arc::new(PeerMetrics::default()));
+        let disk = Arc::clone(host.metrics());
+        let peers = Arc::new(PeerMetrics::default());
         host.bridge().observe(peers.clone());
         host.spawn(Arc::clone(&peers).probe(Arc::clone(host.bridge())));
         host.spawn(limits::watch(Arc::clone(host.bridge())));
@@ -63,6 +64,7 @@ impl Exporter {
         Router::new().route("/metrics", get(scrape)).with_state(self.clone())
     }
 
+    /// Adds the member's own metrics to those of the collectors. `member` is `None` if the member does not answer.
     fn render(&self, mut page: Page, member: Option<&(Header, Box<Status>)>) -> String {
         let bridge = self.logins.bridge();
         // Always present: the alert for a missing leader must also fire while a cluster fails to form.
@@ -139,7 +141,8 @@ fn export_space(page: &mut Page, status: &Status) {
         ([("kind", kind.name().to_lowercase())], ConstGauge::new(count))
     });
     page.family("triune_alarms", "Active alarms", alarms);
-    let (own, quorum) = (status.room.own as u64, status.room.quorum as u64);
+    let own = status.room.own as u64;
+    let quorum = status.room.quorum as u64;
     page.gauge("triune_disk_level", "This member's disk: 0 ample, 1 low, 2 tight, 3 full, 4 dropping behind", own);
     page.gauge("triune_disk_quorum_level", "Writes refused for disk space: 0 none, 1 records, 3 all new data", quorum);
 }

@@ -64,7 +64,8 @@ impl PeerMetrics {
         page.counter("triune_peer_sends_too_large", "Frames not sent because of their size", stats.sends_too_large);
         page.counter("triune_peer_sends_queue_full", "Frames not sent because a queue was full", stats.sends_full);
 
-        let (mut failures, mut round_trips) = (Vec::new(), Vec::new());
+        let mut failures = Vec::new();
+        let mut round_trips = Vec::new();
         for status in transport.peers() {
             let Some(peer) = self.peer(status.peer) else { continue };
             let to = [("To", format!("{:x}", peer.member_id))];

@@ -1,4 +1,7 @@
-//! A blocking Kafka client. It stays with one member, and goes to another only for the partitions that the first refuses.
+//! The blocking Kafka client behind `triune topic`, `produce`, `consume` and `consumer-group`.
+//!
+//! It stays with one member while that works, because any member serves the partitions that it stores. A partition in a
+//! data group is stored only on some members, so [`Client::at_replicas`] takes a refused partition to its other replicas.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, Read, Write};
@@ -34,9 +37,10 @@ pub(super) struct Brokers {
 }
 
 pub(super) struct Client {
-    /// The first is in use.
+    /// The known members. The first is in use.
     addrs: VecDeque<String>,
     credentials: Credentials,
+    /// The connection to the member in use.
     stream: Option<Stream>,
     /// The connections to the other addresses.
     idle: BTreeMap<String, Stream>,
@@ -55,7 +59,7 @@ impl Client {
         let mut addrs = VecDeque::from(options.brokers);
         #[cfg(feature = "all-stores")]
         if addrs.is_empty() {
-            addrs.extend(options.endpoints.find(Listener::Kafka, &options.credentials)?);
+            addrs = options.endpoints.find(Listener::Kafka, &options.credentials)?.into_iter().collect();
         }
         if addrs.is_empty() {
             addrs.push_back("127.0.0.1:9092".into());
@@ -81,32 +85,44 @@ impl Client {
         mut partitions: Vec<Partition>,
         mut call: impl FnMut(&mut Self, &[Partition]) -> anyhow::Result<Refused>,
     ) -> anyhow::Result<()> {
-        let (began, mut round) = (Instant::now(), 0);
+        let began = Instant::now();
+        let mut round = 0;
         while !partitions.is_empty() {
-            let (mut by_addr, mut refused) = (BTreeMap::<_, Vec<_>>::new(), Refused::new());
+            let mut by_addr = BTreeMap::<_, Vec<_>>::new();
             for partition in partitions {
                 by_addr.entry(self.routes.get(&partition).or(self.addrs.front()).cloned()).or_default().push(partition);
             }
+
+            let mut refused = Refused::new();
             for (addr, partitions) in by_addr {
                 self.switch_to(addr);
                 refused.extend(call(self, &partitions)?);
                 // The call may have failed over to another member.
-                let used = self.addrs.front();
-                self.routes.extend(partitions.into_iter().filter_map(|partition| Some((partition, used?.clone()))));
+                if let Some(used) = self.addrs.front() {
+                    self.routes.extend(partitions.into_iter().map(|partition| (partition, used.clone())));
+                }
             }
+
             if began.elapsed() > 2 * TIMEOUT && !refused.is_empty() {
                 return Err(refused.remove(0).1);
             }
-            (partitions, round) = (self.reroute(refused, round)?, round + 1);
+            partitions = self.reroute(refused, round)?;
+            round += 1;
         }
         Ok(())
     }
 
-    /// Sends each partition to its replica with this place in the list, where the leader is first.
+    /// Routes each partition to its running replica with this place in the list, where the leader is first. If the list
+    /// has no such place, all replicas have refused, and the last reason is the error.
     fn reroute(&mut self, refused: Refused, place: usize) -> anyhow::Result<Vec<Partition>> {
         let names: BTreeSet<_> = refused.iter().map(|((name, _), _)| name.clone()).collect();
-        let topics = names.into_iter().map(|name| self.metadata(&name, false).map(|found| (name, found)));
-        let (topics, mut partitions) = (topics.collect::<anyhow::Result<BTreeMap<_, _>>>()?, Vec::new());
+        let mut topics = BTreeMap::new();
+        for name in names {
+            let metadata = self.metadata(&name, false)?;
+            topics.insert(name, metadata);
+        }
+
+        let mut partitions = Vec::new();
         for (partition, reason) in refused {
             let addr = topics.get(&partition.0).and_then(|(topic, addrs)| {
                 addrs.get(topic.partitions.get(partition.1 as usize)?.isr_nodes.get(place)?)
@@ -117,9 +133,14 @@ impl Client {
         Ok(partitions)
     }
 
+    /// Makes this member the one in use, and keeps the connection to the previous one.
     fn switch_to(&mut self, addr: Option<String>) {
         let Some(place) = self.addrs.iter().position(|known| Some(known) == addr.as_ref()) else { return };
-        self.idle.extend(self.addrs.front().cloned().zip(self.stream.take()));
+        if let Some(stream) = self.stream.take()
+            && let Some(previous) = self.addrs.front()
+        {
+            self.idle.insert(previous.clone(), stream);
+        }
         self.addrs.rotate_left(place);
         self.stream = addr.and_then(|addr| self.idle.remove(&addr));
     }
@@ -129,7 +150,7 @@ impl Client {
         Ok(self.metadata(name, create)?.0)
     }
 
-    /// Also returns the address of each broker.
+    /// Looks up a topic. Also returns the address of each broker, by its ID.
     fn metadata(&mut self, name: &str, create: bool) -> anyhow::Result<(MetadataResponseTopic, BTreeMap<i32, String>)> {
         let topics = Some(vec![MetadataRequestTopic { topic_id: 0, name: Some(name.into()) }]);
         let request = MetadataRequest { topics, allow_auto_topic_creation: create, ..Default::default() };
@@ -146,12 +167,13 @@ impl Client {
         Ok((topic, addrs))
     }
 
-    /// Sends all further requests to the member that coordinates the groups. No other member lists them.
+    /// Sends all further requests to the member that coordinates the consumer groups. No other member lists them.
     pub(super) fn move_to_coordinator(&mut self) -> anyhow::Result<()> {
         let cluster = self.call(&MetadataRequest { topics: Some(Vec::new()), ..Default::default() })?;
         let leader = cluster.brokers.iter().find(|broker| broker.node_id == cluster.controller_id);
         let leader = leader.context("the response names no leader")?;
-        (self.addrs, self.stream) = ([format!("{}:{}", leader.host, leader.port)].into(), None);
+        self.addrs = [format!("{}:{}", leader.host, leader.port)].into();
+        self.stream = None;
         Ok(())
     }
 
@@ -180,7 +202,10 @@ impl Client {
                 let index = found.partition_index;
                 match found.error_code.into_result().with_context(|| format!("partition {index} of {topic}")) {
                     Err(error) if is_local(found.error_code) => refused.push(((topic.into(), index), error)),
-                    result => _ = offsets.insert(index, result.map(|()| found.offset)?),
+                    Err(error) => return Err(error),
+                    Ok(()) => {
+                        offsets.insert(index, found.offset);
+                    }
                 }
             }
             Ok(refused)
@@ -188,11 +213,17 @@ impl Client {
         Ok(offsets.into_values().collect())
     }
 
+    /// Sends a request to the member in use. If that fails, it connects to each known member in turn.
     fn exchange(&mut self, request: &[u8]) -> anyhow::Result<Vec<u8>> {
-        if let Some(Ok(response)) = self.stream.as_mut().map(|stream| round_trip(stream, request)) {
-            return Ok(response);
+        if let Some(stream) = &mut self.stream {
+            if let Ok(response) = round_trip(stream, request) {
+                return Ok(response);
+            }
+            // The member that has just failed is tried last.
+            self.stream = None;
+            self.addrs.rotate_left(1);
         }
-        self.addrs.rotate_left(self.stream.take().is_some().into());
+
         let tls = self.credentials.tls()?.map(Arc::new);
         let login = self.credentials.login()?;
         let mut failures = Vec::new();
@@ -232,14 +263,14 @@ pub(super) const fn is_local(code: ErrorCode) -> bool {
     matches!(code, ErrorCode::NOT_LEADER_OR_FOLLOWER | ErrorCode::KAFKA_STORAGE_ERROR)
 }
 
-/// Prefers the member's message to the code's.
+/// Turns an error code into an error, with the member's message if it has sent one.
 pub(super) fn check(code: ErrorCode, message: Option<String>) -> anyhow::Result<()> {
     code.into_result().map_err(|code| message.map_or_else(|| code.into(), anyhow::Error::msg))
 }
 
-/// SASL PLAIN (RFC 4616). A refusal has the kind `PermissionDenied`.
+/// Greets the member, and logs in with SASL PLAIN (RFC 4616). A refusal has the kind `PermissionDenied`.
 fn log_in(mut stream: Stream, login: Option<(&str, &str)>) -> io::Result<Stream> {
-    // Otherwise a member may take it for kafkajs, and refuse a Fetch.
+    // Without this greeting, a member may take the client for kafkajs, and refuse a Fetch.
     round_trip(&mut stream, &encode(&ApiVersionsRequest::default()))?;
     let Some((user, password)) = login else { return Ok(stream) };
     // What follows a colon is probably a password.
@@ -284,8 +315,9 @@ fn round_trip(stream: &mut Stream, request: &[u8]) -> io::Result<Vec<u8>> {
 }
 
 pub(super) const READ_COMMITTED: i8 = 1;
+/// Kafka's special timestamps ask for an end of the partition: this one for its first offset.
 const EARLIEST: i64 = -2;
-/// Leaves out the records that are only in the bucket (KIP-405).
+/// Like [`EARLIEST`], without the records that are only in the bucket (KIP-405).
 pub(super) const EARLIEST_LOCAL: i64 = -4;
 const LATEST: i64 = -1;
 /// A member holds a request for up to 10 s during an election.

@@ -1,4 +1,4 @@
-//! `triune consume`: prints the records of topics. It joins no group and commits nothing.
+//! `triune consume`: prints the records of topics. It joins no consumer group and commits nothing.
 //!
 //! It reads with `read_committed`, so it skips aborted transactions and stops at the oldest open one.
 
@@ -60,18 +60,19 @@ struct Consumer {
     client: Client,
     cursors: Cursors,
     printer: Printer,
-    /// The last fetches found nothing new.
+    /// Whether the last fetches found nothing new.
     is_idle: bool,
 }
 
-/// By topic and partition. A partition is removed when all its records are printed.
+/// The position in each partition. A partition is removed when all its records are printed.
 type Cursors = BTreeMap<Partition, Cursor>;
 
 struct Cursor {
     /// The offsets to print.
     wanted: Range<i64>,
+    /// The offset at which the next fetch begins.
     fetched_end: i64,
-    /// Fetched, but not printed yet.
+    /// The batches that are fetched, but not printed yet.
     batches: VecDeque<Batch>,
 }
 
@@ -85,7 +86,8 @@ struct Printer {
 
 pub(crate) fn run(options: Options) -> anyhow::Result<()> {
     let Options { topics, partition, offset, follow, total_order, count, layout, brokers } = options;
-    let (mut client, mut cursors) = (Client::new(brokers)?, BTreeMap::new());
+    let mut client = Client::new(brokers)?;
+    let mut cursors = BTreeMap::new();
     for topic in BTreeSet::from_iter(topics) {
         let partitions = select_partitions(&client.topic(&topic, false)?, partition)?;
         for (index, stored) in partitions.clone().zip(client.offsets(&topic, partitions)?) {
@@ -94,6 +96,7 @@ pub(crate) fn run(options: Options) -> anyhow::Result<()> {
             cursors.insert((topic.clone(), index), Cursor { wanted, fetched_end: start, batches: VecDeque::new() });
         }
     }
+
     let available = cursors.values().map(|it| it.wanted.end.abs_diff(it.wanted.start)).fold(0, u64::saturating_add);
     let records_max = count.map_or(available, |count| count.min(available));
     // The reader of a pipe may print to the same terminal.
@@ -117,14 +120,16 @@ impl Consumer {
                 self.print_in_total_order()?;
             } else {
                 self.fetch()?;
-                self.cursors
-                    .iter_mut()
-                    .try_for_each(|(name, cursor)| cursor.print(name, i64::MAX, &mut self.printer))?;
+                for (name, cursor) in &mut self.cursors {
+                    cursor.print(name, i64::MAX, &mut self.printer)?;
+                }
             }
             self.printer.output.flush()?;
         }
     }
 
+    /// Asks in which order the next records were appended, and prints them so. The answer is a list of *runs*: each is
+    /// a partition, and the offset up to which its records come next.
     fn print_in_total_order(&mut self) -> anyhow::Result<()> {
         let names: Vec<_> = self.cursors.keys().cloned().collect();
         let partitions = self.cursors.iter().map(|((topic, partition), cursor)| FetchOrderPartition {
@@ -132,7 +137,8 @@ impl Consumer {
             partition: *partition,
             offset: cursor.next_offset(),
         });
-        let (request, mut runs) = (FetchOrderRequest { partitions: partitions.collect() }, Vec::new());
+        let request = FetchOrderRequest { partitions: partitions.collect() };
+        let mut runs = Vec::new();
         // All partitions are in one group, so the first stands for them.
         self.client.at_replicas(names.iter().take(1).cloned().collect(), |client, first| {
             let response = client.call(&request)?;
@@ -164,10 +170,17 @@ impl Consumer {
         let wanted =
             Vec::from_iter(self.cursors.iter().filter(|(_, it)| it.needs_fetch()).map(|(name, _)| name.clone()));
         let ends = |cursors: &Cursors| Vec::from_iter(cursors.values().map(|cursor| cursor.fetched_end));
-        let (count, before) = (wanted.len(), ends(&self.cursors));
+        let count = wanted.len();
+        let before = ends(&self.cursors);
         self.client.at_replicas(wanted, |client, partitions| {
-            // A wait at one member delays the records of the others.
-            let wait_ms = if partitions.len() == count { 2_000 } else { 50 * i32::from(self.is_idle) };
+            // A wait at one member delays the records of the others. With several members, only an idle consumer waits.
+            let wait_ms = if partitions.len() == count {
+                2_000
+            } else if self.is_idle {
+                50
+            } else {
+                0
+            };
             fetch(client, &mut self.cursors, partitions, wait_ms)
         })?;
         self.is_idle = ends(&self.cursors) == before;
@@ -175,6 +188,7 @@ impl Consumer {
     }
 }
 
+/// Fetches `wanted` from the member in use, and adds the committed batches to their cursors.
 fn fetch(
     client: &mut Client,
     cursors: &mut Cursors,
@@ -184,7 +198,8 @@ fn fetch(
     let partition_max_bytes = (BUFFERED_BYTES_MAX / cursors.len()).min(1 << 20) as i32;
     let mut topics = Vec::<FetchTopic>::new();
     for ((topic, partition), cursor) in wanted.iter().filter_map(|name| cursors.get_key_value(name)) {
-        let (partition, fetch_offset) = (*partition, cursor.fetched_end);
+        let partition = *partition;
+        let fetch_offset = cursor.fetched_end;
         let wanted = FetchPartition { partition, fetch_offset, partition_max_bytes, ..Default::default() };
         match topics.last_mut().filter(|last| last.topic == *topic) {
             Some(last) => last.partitions.push(wanted),
@@ -213,7 +228,9 @@ fn fetch(
             let mut filter = CommittedFilter::new(aborted.map(|it| (it.producer_id, it.first_offset)));
             for batch in fetched.records.0.into_iter().flat_map(Batch::split) {
                 cursor.fetched_end = batch.end_offset();
-                cursor.batches.extend(filter.accepts(&batch).then_some(batch));
+                if filter.accepts(&batch) {
+                    cursor.batches.push_back(batch);
+                }
             }
         }
     }
@@ -235,7 +252,9 @@ impl Cursor {
             let hint = || format!("cannot print offset {} of partition {} of {}", batch.base_offset(), name.1, name.0);
             let mut records = batch.records().with_context(hint)?;
             records.retain(|record| self.wanted.contains(&record.offset));
-            records.into_iter().try_for_each(|record| printer.print(name, &record))?;
+            for record in records {
+                printer.print(name, &record)?;
+            }
         }
         Ok(())
     }
@@ -271,7 +290,7 @@ impl Printer {
     }
 }
 
-/// Bytes that are not UTF-8 become `{"base64": "..."}`.
+/// Describes a record for `--json`. Bytes that are not UTF-8 become `{"base64": "..."}`.
 fn to_json((topic, partition): &(String, i32), record: &Record) -> Value {
     let text = |bytes: &[u8]| {
         str::from_utf8(bytes).map_or_else(|_| json!({ "base64": BASE64_STANDARD.encode(bytes) }), Value::from)
@@ -289,6 +308,6 @@ fn to_json((topic, partition): &(String, i32), record: &Record) -> Value {
     })
 }
 
-/// For all partitions together. Each may exceed its part by one batch.
+/// The most bytes to fetch ahead, for all partitions together. Each may exceed its part by one batch.
 const BUFFERED_BYTES_MAX: usize = 256 << 20;
 const UNEXPECTED_PARTITION: &str = "the response has an unexpected partition";

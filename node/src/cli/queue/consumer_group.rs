@@ -70,9 +70,10 @@ pub(crate) fn run(options: Options) -> anyhow::Result<()> {
 
 fn list(client: &mut Client) -> anyhow::Result<Listing<2>> {
     client.move_to_coordinator()?;
-    let (mut response, mut listing) = (client.call(&ListGroupsRequest::default())?, Listing::new(["GROUP", "STATE"]));
+    let mut response = client.call(&ListGroupsRequest::default())?;
     response.error_code.into_result()?;
     response.groups.sort_by(|a, b| a.group_id.cmp(&b.group_id));
+    let mut listing = Listing::new(["GROUP", "STATE"]);
     for group in response.groups.into_iter().filter(|group| group.protocol_type != "share") {
         listing.push([group.group_id.into(), group.group_state.into()]);
     }
@@ -94,12 +95,14 @@ fn describe(client: &mut Client, id: &str, format: Format) -> anyhow::Result<Str
         let count = topic.partitions.iter().map(|partition| partition.partition_index + 1).max().unwrap_or(0);
         let stored = client.offsets(&topic.name, 0..count)?;
         for partition in topic.partitions.iter().filter(|partition| partition.committed_offset >= 0) {
-            let (index, offset) = (partition.partition_index, partition.committed_offset);
+            let index = partition.partition_index;
+            let offset = partition.committed_offset;
             let end = stored.get(index as usize).context("the response lacks a partition")?.end;
             let lag = (end - offset).max(0);
             offsets.push([topic.name.clone().into(), index.into(), offset.into(), end.into(), lag.into()]);
         }
     }
+
     let mut members = Listing::new(["MEMBER", "CLIENT", "HOST"]);
     for member in &group.members {
         members.push([&member.member_id, &member.client_id, &member.client_host].map(|text| text.clone().into()));
@@ -120,16 +123,20 @@ fn reset(client: &mut Client, Reset { group, topic, to, partition, dry_run, form
         !(is_new && is_share_group(client, &group)?),
         "{group} is a share group; reset it with kafka-share-groups.sh"
     );
+
     let indexes = select_partitions(&client.topic(&topic, false)?, partition)?;
     let stored = client.offsets(&topic, indexes.clone())?;
     let wanted: Vec<i64> = match to {
         Position::Offset(offset) => stored.iter().map(|at| if offset < 0 { at.end + offset } else { offset }).collect(),
         Position::TimeMs(time_ms) => {
             let found = client.offsets_at(&topic, indexes.clone(), time_ms)?;
+            // A partition without a record from that time on gets its end.
             found.into_iter().map(|offset| if offset < 0 { i64::MAX } else { offset }).collect()
         }
     };
-    let (mut listing, mut partitions) = (Listing::new(["PARTITION", "NEW OFFSET"]), Vec::new());
+
+    let mut listing = Listing::new(["PARTITION", "NEW OFFSET"]);
+    let mut partitions = Vec::new();
     for ((partition_index, stored), wanted) in indexes.zip(stored).zip(wanted) {
         let committed_offset = wanted.max(stored.start).min(stored.end);
         listing.push([partition_index.into(), committed_offset.into()]);
@@ -156,6 +163,7 @@ fn is_share_group(client: &mut Client, id: &str) -> anyhow::Result<bool> {
     Ok(response.groups.iter().any(|group| group.error_code == ErrorCode::NONE))
 }
 
+/// Describes a consumer group. As in Kafka, one that does not exist has the state `Dead`.
 fn find(client: &mut Client, id: &str) -> anyhow::Result<DescribedGroup> {
     let mut response = client.call(&DescribeGroupsRequest { groups: vec![id.into()], ..Default::default() })?;
     let group = response.groups.pop().context("the response lists no group")?;

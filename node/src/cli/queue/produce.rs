@@ -36,11 +36,14 @@ pub(crate) struct Options {
 struct Producer {
     client: Client,
     topic: String,
+    /// The partitions to write to: the chosen one, or all.
     partitions: Range<i32>,
+    /// The producer ID. With the sequence numbers, it lets a member discard a batch that is sent again.
     id: i64,
     next_sequences: BTreeMap<i32, i32>,
     /// Selects the partition of the next record without a key.
     turn: i32,
+    /// The records that are not sent yet, by partition.
     pending: BTreeMap<i32, Vec<Record>>,
     pending_bytes: usize,
     /// Counts the acknowledged records, also while it is hidden.
@@ -98,22 +101,27 @@ impl Producer {
     fn push(&mut self, record: Record) {
         let count = self.partitions.end - self.partitions.start;
         let choice = record.key.as_ref().map_or(self.turn, |key| partition_for_key(key, count));
-        self.turn = (self.turn + i32::from(record.key.is_none())) % count;
+        if record.key.is_none() {
+            self.turn = (self.turn + 1) % count;
+        }
         self.pending.entry(self.partitions.start + choice).or_default().push(record);
     }
 
+    /// Sends the pending records, and waits until all are acknowledged.
     fn flush(&mut self) -> anyhow::Result<()> {
         let count: usize = self.pending.values().map(Vec::len).sum();
         if count == 0 {
             return Ok(());
         }
-        let batches = std::mem::take(&mut self.pending).into_iter().map(|(index, records)| {
+        let mut batches = BTreeMap::new();
+        for (index, records) in std::mem::take(&mut self.pending) {
             let next = self.next_sequences.entry(index).or_default();
             let batch = Batch::build(&records, Some(Sequence { producer_id: self.id, epoch: 0, first: *next }));
+            // Sequence numbers wrap around to 0.
             *next = next.wrapping_add(records.len() as i32) & i32::MAX;
-            (index, PartitionProduceData { index, records: batch.bytes().clone() })
-        });
-        let batches = BTreeMap::from_iter(batches);
+            batches.insert(index, PartitionProduceData { index, records: batch.bytes().clone() });
+        }
+
         let partitions = batches.keys().map(|index| (self.topic.clone(), *index)).collect();
         self.client.at_replicas(partitions, |client, partitions| send(client, &self.topic, &batches, partitions))?;
         self.pending_bytes = 0;
@@ -133,7 +141,7 @@ fn send(
     let request = ProduceRequest { transactional_id: None, acks: -1, timeout_ms: 10_000, topic_data };
     let mut refused = Refused::new();
     for result in client.call(&request)?.responses.into_iter().flat_map(|topic| topic.partition_responses) {
-        // The outcome is unknown if the group has moved away meanwhile.
+        // The outcome is unknown if the group has moved away meanwhile. The sequence numbers make a repeat safe.
         let may_repeat = matches!(result.error_code, ErrorCode::NOT_LEADER_OR_FOLLOWER | ErrorCode::REQUEST_TIMED_OUT);
         match check(result.error_code, result.error_message).with_context(|| format!("partition {}", result.index)) {
             Err(error) if may_repeat => refused.push(((topic.into(), result.index), error)),
@@ -143,7 +151,7 @@ fn send(
     Ok(refused)
 }
 
-/// A line without the separator has no key.
+/// Splits a line into key and value. A line without the separator has no key.
 fn to_record(line: Bytes, separator: Option<&str>) -> Record {
     let parts = separator.and_then(|separator| {
         let at = line.windows(separator.len()).position(|window| window == separator.as_bytes())?;
@@ -159,9 +167,9 @@ fn to_header(text: &str) -> (Bytes, Option<Bytes>) {
     (name.unwrap_or(text).to_owned().into(), value.map(|value| value.to_owned().into()))
 }
 
-/// Leaves room below the default limit of a batch. A longer line is sent alone.
+/// The most bytes of records in one request. It leaves room below the default limit of a batch. A longer line is sent alone.
 const REQUEST_BYTES_MAX: usize = 1_000_000;
 /// At least the encoded size of a record's lengths, offset and timestamp.
 const RECORD_OVERHEAD_BYTES: usize = 24;
-/// The same for a header's two lengths.
+/// At least the encoded size of a header's two lengths.
 const HEADER_OVERHEAD_BYTES: usize = 6;

@@ -1,4 +1,4 @@
-//! `triune topic`: creates, lists, describes, changes and deletes topics.
+//! `triune topic`: creates, lists, describes, changes and deletes topics, with Kafka's admin requests.
 
 use std::io::{self, Write as _};
 use std::ops::Range;
@@ -125,16 +125,16 @@ fn settings(client: &mut Client, name: &str) -> anyhow::Result<Listing<2>> {
     let mut listing = Listing::new(["SETTING", "VALUE"]);
     for result in client.call(&DescribeConfigsRequest { resources: vec![resource], ..Default::default() })?.results {
         check(result.error_code, result.error_message).with_context(|| format!("topic {name}"))?;
-        result.configs.into_iter().for_each(|config| listing.push([config.name.into(), config.value.into()]));
+        for config in result.configs {
+            listing.push([config.name.into(), config.value.into()]);
+        }
     }
     Ok(listing)
 }
 
 fn delete(client: &mut Client, name: &str) -> anyhow::Result<String> {
-    for result in client
-        .call(&DeleteTopicsRequest { topics: Vec::new(), topic_names: vec![name.into()], timeout_ms: 10_000 })?
-        .responses
-    {
+    let request = DeleteTopicsRequest { topics: Vec::new(), topic_names: vec![name.into()], timeout_ms: 10_000 };
+    for result in client.call(&request)?.responses {
         if result.error_code != ErrorCode::NONE {
             bail!("cannot delete topic {name}: {}", result.error_code);
         }
@@ -157,10 +157,16 @@ fn describe(client: &mut Client, name: &str) -> anyhow::Result<Listing<6>> {
     let mut listing =
         Listing::new(["PARTITION", "LEADER", "REPLICAS", "FIRST OFFSET", "FIRST LOCAL OFFSET", "NEXT OFFSET"]);
     for (partition, (Range { start, end }, local)) in topic.partitions.into_iter().zip(offsets) {
-        let (index, leader, replicas) = (partition.partition_index, partition.leader_id, partition.replica_nodes);
-        // It was read last, and more records may have come and gone meanwhile.
+        // The first local offset was read last, and more records may have come and gone meanwhile.
         let local = local.min(end);
-        listing.push([index.into(), leader.into(), replicas.into(), start.into(), local.into(), end.into()]);
+        listing.push([
+            partition.partition_index.into(),
+            partition.leader_id.into(),
+            partition.replica_nodes.into(),
+            start.into(),
+            local.into(),
+            end.into(),
+        ]);
     }
     Ok(listing)
 }

@@ -81,7 +81,8 @@ pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
 }
 
 async fn add(add: &Add) -> anyhow::Result<()> {
-    let (name, password) = (&add.name, add.password()?);
+    let name = &add.name;
+    let password = add.password()?;
     let auth = Auth::connect(&add.target).await?;
     let is_enabled = auth.check(auth.client().auth_status(AuthRequest {}).await)?.enabled;
     let request = AuthUserAddRequest {
@@ -93,6 +94,7 @@ async fn add(add: &Add) -> anyhow::Result<()> {
     // This comes first because it fails if the name is taken, before that user's rights are touched.
     auth.check(auth.client().user_add(request).await).with_context(|| format!("cannot add user {name}"))?;
     if let Err(error) = auth.grant(name, add.rights.permissions(add.read_only), &add.rights.roles).await {
+        // Undo the addition, so that the command can simply be repeated.
         return Err(match auth.remove(name).await {
             Ok(()) => error.context(format!("cannot add user {name}")),
             Err(_) => error.context(format!("user {name} is incomplete; run `triune user remove`, and add it again")),
@@ -126,6 +128,7 @@ impl Add {
     }
 }
 
+/// A connection to etcd's Auth service.
 struct Auth<'a> {
     endpoint: &'a str,
     channel: Channel,
@@ -136,7 +139,9 @@ impl<'a> Auth<'a> {
         target.connect_any().await.map(|(endpoint, channel)| Self { endpoint, channel })
     }
 
-    /// The user's own role is granted when it is complete, because a SQL source starts as soon as its user has one.
+    /// Gives the user a role of its own with the `permissions`, and the existing `roles`.
+    ///
+    /// The user's own role is granted only when it is complete, because a SQL source starts as soon as its user has one.
     async fn grant(&self, user: &str, permissions: Vec<Permission>, roles: &[String]) -> anyhow::Result<()> {
         // If another tool deleted an earlier user of this name, its role still exists.
         self.delete_own_role(user).await?;
@@ -169,7 +174,7 @@ impl<'a> Auth<'a> {
         self.check_unless(deleted, "role name not found")
     }
 
-    /// One row for each right. A user without roles, and a role without permissions, have one row too.
+    /// Lists one row for each right. A user without roles, and a role without permissions, have one row too.
     async fn list(&self) -> anyhow::Result<Listing<5>> {
         let mut listing = Listing::new(["USER", "ROLE", "ACCESS", "KIND", "NAME"]);
         for user in self.check(self.client().user_list(AuthRequest {}).await)?.users {
@@ -204,6 +209,7 @@ impl<'a> Auth<'a> {
         result.map(Response::into_inner).map_err(|status| refused(self.endpoint, &status))
     }
 
+    /// Like [`Self::check`], but an error that ends with the text `harmless` counts as success.
     fn check_unless<T>(&self, result: Result<Response<T>, Status>, harmless: &str) -> anyhow::Result<()> {
         match result {
             Err(status) if status.message().ends_with(harmless) => Ok(()),
@@ -216,5 +222,5 @@ fn own_role(user: &str) -> String {
     format!("rights:{user}")
 }
 
-/// The member knows this role by its name alone, but it must exist to be granted.
+/// The role that may read the metrics. The member knows it by its name alone, but it must exist to be granted.
 const MONITOR: &str = "monitor";

@@ -1,4 +1,7 @@
 //! Translates between the options of `triune user add` and the permissions of a role.
+//!
+//! etcd's permissions cover only keys. A right in another store is a permission on a reserved key, such as
+//! `.triune/mq/orders` for a topic. Each [`Space`] is one such kind of key.
 
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
@@ -47,6 +50,7 @@ impl Rights {
     pub(super) fn permissions(&self, is_read_only: bool) -> Vec<Permission> {
         let perm_type = if is_read_only { Kind::READ } else { Kind::READ_WRITE };
         let prefixes = Vec::from_iter(self.prefix.iter().map(String::as_str).chain(self.all.then_some("")));
+        // In the order of `SPACES`.
         let names = [
             &self.cache,
             &self.channel,
@@ -75,7 +79,8 @@ pub(super) fn describe(Permission { perm_type, key, range_end }: &Permission) ->
         _ => "readwrite",
     };
     let is_prefix = *range_end == prefix_end(key);
-    let (key, end) = (String::from_utf8_lossy(key), String::from_utf8_lossy(range_end));
+    let key = String::from_utf8_lossy(key);
+    let end = String::from_utf8_lossy(range_end);
     let named = SPACES.iter().find_map(|space| Some((space.option, key.strip_prefix(space.key)?)));
     let (option, name) = named.unwrap_or_default();
     let name = match (name, &*end) {
@@ -98,13 +103,19 @@ struct Space {
 }
 
 impl Space {
-    /// Returns `None` if nothing of this kind can have the prefix.
+    /// Returns the name that matches everything with this prefix, or `None` if nothing of this kind can have it.
     fn name_for(&self, prefix: &str) -> Option<String> {
         if self.option == "topic" && check_topic_name(&format!("{prefix}x")).is_err() {
             return None;
         }
-        let is_special = |c| self.has_patterns && r"*?[]\".contains(c);
-        Some(prefix.chars().flat_map(|c| is_special(c).then_some('\\').into_iter().chain([c])).chain(['*']).collect())
+        let mut name = String::new();
+        for letter in prefix.chars() {
+            if self.has_patterns && r"*?[]\".contains(letter) {
+                name.push('\\');
+            }
+            name.push(letter);
+        }
+        Some(name + "*")
     }
 
     fn permission(&self, name: &str, perm_type: i32) -> Permission {
@@ -120,7 +131,7 @@ impl Space {
     }
 }
 
-/// The last one matches every key.
+/// All kinds. The key-value store is last, because its empty prefix matches every key.
 const SPACES: [Space; 7] = [
     Space { option: "cache", key: ".triune/cache/*/", has_patterns: true },
     Space { option: "channel", key: ".triune/channel/", has_patterns: true },

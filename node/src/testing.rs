@@ -1,0 +1,108 @@
+//! What tests and fuzzers need of the binary's private parts. It exists only with the feature `testing`.
+
+use tokio::sync::watch;
+use triune_member::StoreList;
+use triune_member::host::Host;
+use triune_member::settings::Key;
+
+use crate::config::{Layers, Resolved, keys};
+
+/// Returns the stores of the binary, with default settings.
+pub fn stores() -> StoreList {
+    crate::stores::list()
+}
+
+/// Returns all settings, in the order of `--help`.
+pub fn settings() -> &'static [Key] {
+    &keys::KEYS
+}
+
+/// Returns the heading under which `--help` lists a setting.
+pub fn heading(key: &Key) -> &'static str {
+    keys::heading(key)
+}
+
+/// Returns what `--help` calls the value of a setting.
+pub fn value_name(key: &Key) -> &'static str {
+    keys::value_name(key)
+}
+
+/// Assembles a member as `triune start` does, from settings such as `("node.name", "m1")`. The caller chooses the network.
+///
+/// # Errors
+/// If a setting is unknown or invalid, or a file or a port cannot be used.
+pub async fn assemble(settings: &[(&str, String)]) -> anyhow::Result<Host> {
+    let mut flags = Vec::new();
+    for (path, text) in settings {
+        let key = keys::find(path).ok_or_else(|| anyhow::anyhow!("unknown setting {path}"))?;
+        flags.push((key, text.clone()));
+    }
+    let config = Resolved::start(&Layers::read(None, std::iter::empty(), flags)?)?;
+    let (_never_sent, stop) = watch::channel(false);
+    let (host, _certificates) = crate::run::assemble(&config, 100, &stop).await?;
+    Ok(host)
+}
+
+/// Backup files in memory.
+#[cfg(feature = "all-stores")]
+pub mod backup {
+    use std::io::{Cursor, Write as _};
+    use std::sync::Arc;
+
+    use triune_member::StoredState;
+    use triune_member::api::FIRST_GROUP;
+    use triune_storage::{MemStore, OrderedStore, StoreView};
+    use triune_transport::ClusterId;
+
+    use crate::backup::{ChecksumWriter, Verified, bbolt, etcd, native, restore};
+
+    /// Removes what ties the rows of group 0 to their cluster, as a restore does.
+    ///
+    /// # Errors
+    /// If the store fails or a mark is invalid.
+    pub fn detach(rows: &dyn OrderedStore) -> anyhow::Result<()> {
+        Ok(restore::detach(FIRST_GROUP, rows, 0)?)
+    }
+
+    /// Takes group 0 of a file through every step of a restore.
+    ///
+    /// # Errors
+    /// If the file is malformed.
+    pub fn restore(file: &[u8]) -> anyhow::Result<StoredState> {
+        let mut file = Cursor::new(file);
+        let store = Arc::new(MemStore::new());
+        Verified::check(&mut file)?.import(&mut file, FIRST_GROUP, &*store)?;
+        detach(&*store)?;
+        Ok(StoredState::read(&super::stores(), FIRST_GROUP, store)?)
+    }
+
+    /// Encodes the rows as a backup of one group, a backup of two groups, and an etcd snapshot. None has a trailer.
+    ///
+    /// # Errors
+    /// If the rows cannot be read.
+    pub fn bodies(rows: &dyn StoreView) -> anyhow::Result<[Vec<u8>; 3]> {
+        let mut one_group = Vec::new();
+        let mut two_groups = Vec::new();
+        let mut snapshot = Vec::new();
+        let header =
+            native::Header { file_bytes: 0, cluster: ClusterId(1), index: 1, revision: 6, groups: 1, data_groups: 0 };
+        native::write(&header, [rows], &mut one_group)?;
+        native::write(&native::Header { groups: 2, ..header }, [rows; 2], &mut two_groups)?;
+        etcd::write(etcd::measure(rows, bbolt::PAGE_BYTES_MIN)?, rows, &mut snapshot)?;
+        Ok([one_group, two_groups, snapshot])
+    }
+
+    /// Makes a file of a body that a fuzzer has changed, with valid checksums, so that its rows are reached.
+    pub fn with_checksums(mut body: Vec<u8>) -> Vec<u8> {
+        if !body.starts_with(b"TRIUNE") {
+            for meta_page in body.chunks_exact_mut(bbolt::PAGE_BYTES_MIN as usize).take(2) {
+                let (fields, checksum) = meta_page.get_mut(16..80).expect("a page has 128 bytes").split_at_mut(56);
+                checksum.copy_from_slice(&bbolt::fnv1a(fields).to_le_bytes());
+            }
+        }
+        let mut file = Vec::new();
+        let mut writer = ChecksumWriter::new(&mut file);
+        writer.write_all(&body).and_then(|()| writer.finish()).expect("writing to memory cannot fail");
+        file
+    }
+}

@@ -25,7 +25,8 @@
 //!
 //! let sites = [Address::coordinator(NodeId(3)), Address::participant(NodeId(1)), Address::participant(NodeId(2))];
 //! let mut machines: BTreeMap<_, _> = sites.map(|at| {
-//!     let (config, boot) = (Arc::new(Config::new(at.node)), Recovered { boot: 1, ..Recovered::default() });
+//!     let config = Arc::new(Config::new(at.node));
+//!     let boot = Recovered { boot: 1, ..Recovered::default() };
 //!     (at, TwoPhase::recover(at.role, config, Nanos::ZERO, boot, &mut Effects::default()).unwrap())
 //! }).into();
 //! let txn = TxnId::new(NodeId(3), 1, 1);

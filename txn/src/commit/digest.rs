@@ -66,24 +66,24 @@ impl<'a> Digest<'a> {
     }
 
     /// Adds a transaction id.
-    pub fn txn(&mut self, txn: TxnId) {
+    pub(crate) fn txn(&mut self, txn: TxnId) {
         self.node(txn.coordinator);
         self.mark(txn.mark());
     }
 
     /// Adds a mark.
-    pub const fn mark(&mut self, mark: Mark) {
+    pub(crate) const fn mark(&mut self, mark: Mark) {
         self.u64(mark.incarnation);
         self.u64(mark.seq);
     }
 
     /// Adds an outcome that may be unknown.
-    pub fn outcome(&mut self, outcome: Option<Outcome>) {
+    pub(crate) fn outcome(&mut self, outcome: Option<Outcome>) {
         self.u64(outcome.map_or(0, |o| 1 + u64::from(o == Outcome::Commit)));
     }
 
     /// Adds a list whose order matters, its length included.
-    pub fn ordered<T>(&mut self, list: impl IntoIterator<Item = T>, mut one: impl FnMut(&mut Self, T)) {
+    pub(crate) fn ordered<T>(&mut self, list: impl IntoIterator<Item = T>, mut one: impl FnMut(&mut Self, T)) {
         let mut count = 0;
         for element in list {
             one(self, element);

@@ -146,8 +146,8 @@ impl DriverHandle {
         tokio::time::timeout(limit, self.commit(txn, branches)).await.map_err(|_| CommitFailure::TimedOut)?
     }
 
-    /// Describes every transaction that this node's machines know. [`Phase::is_in_doubt`](crate::commit::Phase::is_in_doubt)
-    /// finds those that wait for an outcome.
+    /// Describes every transaction that this node's machines know.
+    /// [`Phase::is_in_doubt`](crate::commit::Phase::is_in_doubt) finds those that wait for an outcome.
     ///
     /// # Errors
     /// If the driver is busy or has stopped.

@@ -63,13 +63,13 @@ pub trait Resource: Send + Sync + 'static {
     /// Makes the work visible and releases its locks. Must return `Ok` for repeated calls and forgotten transactions.
     ///
     /// # Errors
-    /// It is called again later.
+    /// The driver repeats the call later.
     async fn commit(&self, txn: TxnId) -> Result<(), ResourceError>;
 
     /// Undoes the work and releases its locks. Must return `Ok` for repeated calls and unknown transactions.
     ///
     /// # Errors
-    /// It is called again later.
+    /// The driver repeats the call later.
     async fn abort(&self, txn: TxnId) -> Result<(), ResourceError>;
 
     /// Makes all applied outcomes durable, so that the log can discard their redo. The default assumes that they

@@ -1,6 +1,6 @@
-//! Enhanced three-phase commit (Keidar, Dolev: Increasing the Resilience of Distributed and Replicated Database Systems,
-//! 1998): three-phase commit by quorums, in numbered attempts. Safe under partition, and a connected quorum never blocks,
-//! whatever failed before.
+//! Enhanced three-phase commit (Keidar, Dolev: Increasing the Resilience of Distributed and Replicated Database
+//! Systems, 1998): three-phase commit by quorums, in numbered attempts. Safe under partition, and a connected quorum
+//! never blocks, whatever failed before.
 //!
 //! ```text
 //!  coordinator (a site)       participants (N sites)                        any site in doubt, when something is stuck

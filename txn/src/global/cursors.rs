@@ -145,7 +145,7 @@ impl Engine for Cursors {
     }
 
     fn check(&self, origin: &Origin, txn: &CursorTxn, branch: Branch) -> Result<(), Failure> {
-        let steps = txn.branch(branch.is_success());
+        let steps = txn.branch(branch);
         let creates = |step: &&CursorStep| step.value > Some(0) && !self.cursors.contains_key(&*step.name);
         let added: u64 = steps.iter().filter(creates).map(|step| cost(&step.name)).sum();
         // Only an executed operation removes expired cursors. Not counting those would leave the store full for good.
@@ -157,7 +157,7 @@ impl Engine for Cursors {
     }
 
     fn execute(&mut self, _: &mut Context<Self>, origin: &Origin, txn: CursorTxn, branch: Branch) -> Outcome<Vec<u64>> {
-        let steps = txn.branch(branch.is_success());
+        let steps = txn.branch(branch);
         let now_ms = origin.stamp_ms;
         for name in Vec::from_iter(self.removable(steps, now_ms).cloned()) {
             self.remove(&name);
@@ -261,8 +261,11 @@ impl Cursor {
 }
 
 impl CursorTxn {
-    fn branch(&self, held: bool) -> &[CursorStep] {
-        if held { &self.success } else { &self.failure }
+    fn branch(&self, branch: Branch) -> &[CursorStep] {
+        match branch {
+            Branch::Success => &self.success,
+            Branch::Failure => &self.failure,
+        }
     }
 
     /// Lists the cursors of the guards and both branches, each with the right that it needs.

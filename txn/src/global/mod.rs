@@ -2,8 +2,8 @@
 //! at all.
 //!
 //! A [`Transaction`] has one part for each store that it concerns: that store's compares, and its steps for both
-//! branches. If the compares of all parts hold, all parts take their success branch, and otherwise their failure branch.
-//! `examples/one_commit.rs` of `triune-node` runs one.
+//! branches. If the compares of all parts hold, all parts take their success branch, and otherwise their failure
+//! branch. `examples/one_commit.rs` of `triune-node` runs one.
 //!
 //! # In one group: one entry
 //! ```text
@@ -45,8 +45,9 @@
 //! 5. A transaction waits for keys only in groups above those in which it has locks, so there is no deadlock.
 //! 6. If the coordinator stops, the leaders finish the transaction from their own replicas of group 0.
 //!
-//! A single step that needs keys of several groups runs at the coordinator, on copies, before phase 1. Each group's vote
-//! validates its copies, and the branch then stores the results. If a key has changed, the coordinator starts again.
+//! A single step that needs keys of several groups runs at the coordinator, on copies, before phase 1. Each group's
+//! vote validates its copies, and the branch then stores the results. If a key has changed, the coordinator starts
+//! again.
 //!
 //! # The other protocols of this crate
 //! Two-phase commit blocks when the coordinator's log is unreachable. The modules `three_phase`, `e3pc` and

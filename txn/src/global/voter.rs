@@ -28,7 +28,8 @@ pub trait Splitter: fmt::Debug + Sync {
 pub trait Shares: fmt::Debug + Send {
     /// Lists the groups that have a share, in ascending order. There is at least one.
     fn groups(&self) -> Vec<GroupId>;
-    /// Returns the local reads that copy the keys of the steps that need several groups at once. Usually there are none.
+    /// Returns the local reads that copy the keys of the steps that need several groups at once. Usually there are
+    /// none.
     fn reads(&self) -> Vec<Call>;
     /// Runs the steps that need several groups on the replies to [`Self::reads`], at log time `now_ms`. The shares then
     /// carry the writes, and a group whose keys have changed meanwhile refuses with [`RetryReason::Stale`].
@@ -66,7 +67,8 @@ pub struct Prepare {
     pub id: u64,
     /// The last log time at which group 0 can decide to commit.
     pub deadline_ms: u64,
-    /// Whether the prepare may wait for keys that another transaction has locked. If not, it gets [`RetryReason::Locked`].
+    /// Whether the prepare may wait for keys that another transaction has locked. If not, it gets
+    /// [`RetryReason::Locked`].
     pub waits: bool,
 }
 

@@ -94,7 +94,8 @@ impl Outbox for MariadbOutbox {
 fn calls(commands: &[u8]) -> Vec<Call> {
     let commands = serde_json::from_slice::<Vec<Vec<&RawValue>>>(commands).ok();
     let calls = commands.and_then(|commands| commands.iter().map(|command| call(command)).collect());
-    // The server's JSON parser is more lenient than ours. An unknown command gets the row rejected, and the source goes on.
+    // The server's JSON parser is more lenient than ours. An unknown command gets the row rejected, and the source goes
+    // on.
     calls.unwrap_or_else(|| vec![Call { db: 0, args: vec![Bytes::from_static(b"(invalid JSON)")], invalidates: false }])
 }
 

@@ -45,7 +45,8 @@ pub struct Coordinator {
     ledger: Ledger<Voting>,
     /// This boot's reserved blocks of ids, each with the write that reserves it.
     reserved: BTreeMap<u64, IoSeq>,
-    /// Ids of earlier boots that may have been begun. Invariant: none has an entry in the ledger, which knows the first.
+    /// Ids of earlier boots that may have been begun. Invariant: none has an entry in the ledger, which knows the
+    /// first.
     closing: BTreeSet<TxnId>,
     /// The ids of `closing`, plus the closed ones above the mark, which acceptors still store.
     recovery_scan: VecDeque<TxnId>,

@@ -21,7 +21,7 @@ pub struct Ballot {
 
 impl Ballot {
     /// The participants' ballot.
-    pub const ZERO: Self = Self { round: 0, leader: NodeId(0), boot: 0 };
+    pub(super) const ZERO: Self = Self { round: 0, leader: NodeId(0), boot: 0 };
 
     /// Whether an acceptor that has promised `promised` may still vote in this one.
     pub(super) fn is_open(self, promised: Self) -> bool {

@@ -29,8 +29,9 @@
 //! outcome.
 //!
 //! Deviations from the paper: the roles of its transaction manager are two machines, a coordinator that only collects
-//! ballot 0 and a leader for ballots above; a refusal goes straight to the coordinator (it is final, see `participant`);
-//! above ballot 0 all instances are decided as one; participants are known from the start, so there is no registrar.
+//! ballot 0 and a leader for ballots above; a refusal goes straight to the coordinator (it is final, see
+//! `participant`); above ballot 0 all instances are decided as one; participants are known from the start, so there is
+//! no registrar.
 //!
 //! Timing and order of retries never decide an outcome; safety needs none of the timeouts.
 

@@ -122,7 +122,8 @@ fn count(row: &Row, column: &str) -> Result<u64, Error> {
     get(row, column).map(i64::cast_unsigned)
 }
 
-/// Escapes all but printable ASCII. A reason can quote a key, and a character that the database lacks fails every retry.
+/// Escapes all but printable ASCII. A reason can quote a key, and a character that the database lacks fails every
+/// retry.
 fn printable(reason: &str) -> String {
     reason
         .chars()

@@ -31,8 +31,8 @@ use crate::driver::{Promise, Resource, ResourceError};
 /// A [`Resource`] whose work is SQL. The body of a branch is one or more statements, and an error in them votes no.
 ///
 /// The server needs `max_prepared_transactions` above 0, on its standbys too. A vote survives a failover only with a
-/// synchronous standby. The statements run with the connector's role, so coordinators must be trusted with it. They must
-/// not end the transaction, use `NOTIFY` or temporary tables, or change the session: use `SET LOCAL`.
+/// synchronous standby. The statements run with the connector's role, so coordinators must be trusted with it. They
+/// must not end the transaction, use `NOTIFY` or temporary tables, or change the session: use `SET LOCAL`.
 ///
 /// If somebody else has finished a branch the other way, or a failover may have lost it, applying the outcome keeps
 /// failing with a message that says so. Repair the data, then call [`Self::forget`].

@@ -90,7 +90,8 @@ impl ServerCertVerifier for Verifier {
         Ok(ServerCertVerified::assertion())
     }
 
-    // The signatures are checked in every mode. SCRAM's channel binding relies on the server having the certificate's key.
+    // The signatures are checked in every mode. SCRAM's channel binding relies on the server having the certificate's
+    // key.
     fn verify_tls12_signature(
         &self,
         message: &[u8],

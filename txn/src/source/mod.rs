@@ -1,7 +1,7 @@
 //! Applies what the transactions of a SQL database name: exactly once, together, and in commit order.
 //!
-//! A SQL transaction writes its *calls* into an [`Outbox`], so they are committed with its rows. A row stays there until
-//! Triune has applied it. A *source* is one such database, and its *reader* moves the calls in numbered batches:
+//! A SQL transaction writes its *calls* into an [`Outbox`], so they are committed with its rows. A row stays there
+//! until Triune has applied it. A *source* is one such database, and its *reader* moves the calls in numbered batches:
 //!
 //! ```text
 //!  database                              reader                     group 0

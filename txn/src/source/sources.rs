@@ -1,4 +1,5 @@
-//! The sources of a member: starts their tasks, and takes waits and questions to the leader of group 0, which runs them.
+//! The sources of a member: starts their tasks, and takes waits and questions to the leader of group 0, which runs
+//! them.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -135,7 +136,8 @@ impl Sources {
         }
     }
 
-    /// Returns when every transaction that the database committed before this call is applied and readable, or rejected.
+    /// Returns when every transaction that the database committed before this call is applied and readable, or
+    /// rejected.
     ///
     /// It starts a round at once. Waits that arrive during one round share the next, and none writes to the log.
     ///

@@ -1,8 +1,8 @@
 //! Decides when everything that was committed before a wait is applied.
 //!
 //! Waits are numbered as they arrive. The first page that is read after a wait sees every transaction that it waits
-//! for, and so gives it a *target*: the highest `seq` in that snapshot. The wait ends when a snapshot has nothing left up
-//! to its target. Later commits mostly draw higher numbers, so it also ends under continuous load.
+//! for, and so gives it a *target*: the highest `seq` in that snapshot. The wait ends when a snapshot has nothing left
+//! up to its target. Later commits mostly draw higher numbers, so it also ends under continuous load.
 //!
 //! It is not enough that the target itself was applied earlier: a lower `seq` can become visible after it.
 

@@ -1,10 +1,10 @@
-//! Three-phase commit (Skeen: Nonblocking Commit Protocols, 1981; Bernstein, Hadzilacos, Goodman: Concurrency Control and
-//! Recovery in Database Systems, 1987, 7.5) with its termination protocol in a file of its own.
+//! Three-phase commit (Skeen: Nonblocking Commit Protocols, 1981; Bernstein, Hadzilacos, Goodman: Concurrency Control
+//! and Recovery in Database Systems, 1987, 7.5) with its termination protocol in a file of its own.
 //!
 //! **Use it only for study, or if sites fail by stopping, messages are not lost, delays are bounded and partitions
 //! cannot occur.** If a live site times out, outcomes can be mixed: two pre-committed participants commit while a
-//! third, partitioned from them, aborts (`tests/claims/paper_three_phase.rs`). Otherwise use E3PC, which costs one more forced
-//! write.
+//! third, partitioned from them, aborts (`tests/claims/paper_three_phase.rs`). Otherwise use E3PC, which costs one more
+//! forced write.
 //!
 //! ```text
 //!  coordinator                participants (N)                    backup coordinator: a participant, when it is dead

@@ -1,5 +1,5 @@
-//! The termination protocol of three-phase commit: what participants do when the coordinator is dead (Skeen 1981, 4 and 6;
-//! Bernstein, Hadzilacos, Goodman 1987, 7.5: "the cooperative termination protocol with election").
+//! The termination protocol of three-phase commit: what participants do when the coordinator is dead (Skeen 1981, 4 and
+//! 6; Bernstein, Hadzilacos, Goodman 1987, 7.5: "the cooperative termination protocol with election").
 //!
 //! ```text
 //!  waits for rank r ── timeout ──▶ asks it once ── timeout ──▶ r + 1: elects that one, or leads

@@ -1,8 +1,8 @@
 //! The participant logic that all protocols share: resource calls, logging and finished branches. The protocol's
 //! [`BranchState`] defines what a vote guarantees and which sites are queried.
 //!
-//! A *branch* is this participant's work in one transaction. Its *redo* is what the resource needs to restore it after a
-//! crash. The *mark* is a coordinator's low-water mark, below which all its transactions are finished.
+//! A *branch* is this participant's work in one transaction. Its *redo* is what the resource needs to restore it after
+//! a crash. The *mark* is a coordinator's low-water mark, below which all its transactions are finished.
 //!
 //! ```text
 //!            yes, forced          told, asked, or agreed
@@ -66,7 +66,8 @@ pub(crate) struct Cohort<S> {
     pub(crate) journal: Journal,
     pub(crate) timers: Timers,
     pub(crate) marks: Marks,
-    /// Ids below these may have read-only votes, which are not logged. Only for protocols that let such voters drop out.
+    /// Ids below these may have read-only votes, which are not logged. Only for protocols that let such voters drop
+    /// out.
     pub(crate) reserved: Marks,
     branches: BTreeMap<TxnId, Branch<S>>,
     /// Outcomes of forgotten branches that the resource may not have made durable yet.
@@ -229,7 +230,8 @@ impl<S: BranchState> Cohort<S> {
         })
     }
 
-    /// Handles a `Prepare`: starts the work, refuses it, or repeats an earlier answer. A new branch gets `branch_state`.
+    /// Handles a `Prepare`: starts the work, refuses it, or repeats an earlier answer. A new branch gets
+    /// `branch_state`.
     pub(crate) fn on_prepare(
         &mut self,
         now: Nanos,

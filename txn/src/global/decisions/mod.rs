@@ -37,7 +37,8 @@ use self::recovery::Recovery;
 use super::Branch;
 use super::voter::{PreparedTxn, RetryReason, Vote, Voter};
 
-/// Records which transactions across groups have committed, and finishes those that a coordinator leaves prepared in `V`.
+/// Records which transactions across groups have committed, and finishes those that a coordinator leaves prepared in
+/// `V`.
 #[derive(Debug)]
 pub struct Decisions<V> {
     log: DecisionLog,

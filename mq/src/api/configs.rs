@@ -169,7 +169,8 @@ impl KafkaApi {
         Ok(TopicChange { name: resource.resource_name.clone(), partitions: None, edits: all })
     }
 
-    /// Fails if this member has no bucket. That is a local setting, so the queue cannot check it when it applies a change.
+    /// Fails if this member has no bucket. That is a local setting, so the queue cannot check it when it applies a
+    /// change.
     pub(super) fn require_bucket(&self) -> Result<(), Rejection> {
         if self.settings.bucket.is_none() { Err(QueueError::NoBucket.into()) } else { Ok(()) }
     }

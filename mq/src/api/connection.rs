@@ -217,9 +217,9 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
 
         match request {
             Request::Produce(request) => self.produce(header, request, bucket).await,
-            // After a broker's death, kafkajs fetches from another one but keeps calling the dead coordinator, until its
-            // consumer crashes about 40 s later. One failed Fetch makes it look for the coordinator. Only kafkajs has
-            // connections with nothing but Fetches: other clients begin with ApiVersions.
+            // After a broker's death, kafkajs fetches from another one but keeps calling the dead coordinator, until
+            // its consumer crashes about 40 s later. One failed Fetch makes it look for the coordinator. Only kafkajs
+            // has connections with nothing but Fetches: other clients begin with ApiVersions.
             Request::Fetch(request) if has_lost_member => {
                 authorize(&mut self.session, header.key)?;
                 self.output.writer.response(&header, &self.kafka.refuse_fetch(request).await);
@@ -293,7 +293,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
 
         self.turn = None;
         let count = run.len();
-        // A producer that wanted responses and has gone sends its batches again, and then newer ones, to another member.
+        // A producer that wanted responses and has gone sends its batches again, and then newer ones, to another
+        // member.
         let client = if run.iter().any(|(_, it)| it.acks != 0) { Presence::current() } else { Presence::default() };
         if client.has_hung_up() {
             return Err(Closed::ByClient);

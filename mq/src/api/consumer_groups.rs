@@ -62,7 +62,8 @@ impl KafkaApi {
 
     /// Passes a classic heartbeat to the leader, without logging it.
     ///
-    /// Success without a leader is safe: the next leader restarts the session, and the log checks each commit's generation.
+    /// Success without a leader is safe: the next leader restarts the session, and the log checks each commit's
+    /// generation.
     pub(super) async fn heartbeat(&self, rights: &Rights, request: HeartbeatRequest) -> HeartbeatResponse {
         let group = self.group_of_name(&request.group_id);
         let error_code = if let Err(code) = rights.consumer_group(Need::Read, &request.group_id) {

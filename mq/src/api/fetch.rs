@@ -91,8 +91,8 @@ impl KafkaApi {
         response
     }
 
-    /// Removes the topics' records that `rights` no longer cover. A long poll must not deliver what was written after its
-    /// user lost the right to it.
+    /// Removes the topics' records that `rights` no longer cover. A long poll must not deliver what was written after
+    /// its user lost the right to it.
     pub(super) fn without_revoked(&self, rights: &Rights, mut response: FetchResponse) -> FetchResponse {
         for topic in &mut response.responses {
             let Err(code) = rights.topic(Need::Read, &topic.topic) else { continue };

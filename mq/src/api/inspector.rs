@@ -17,10 +17,11 @@ use crate::store::{Query, QueueReply};
 use crate::tasks::reads::blocking;
 use crate::{Batch, BatchError, CommittedFilter, QueueError, Record, TopicDescription};
 
-/// Reads the queue on behalf of users, from this member's replicas or else from another's. It needs no leader, so it may
-/// see old state.
+/// Reads the queue on behalf of users, from this member's replicas or else from another's. It needs no leader, so it
+/// may see old state.
 ///
-/// The role `monitor` sees all names and offsets, as it does in the metrics. Records need the right to read their topic.
+/// The role `monitor` sees all names and offsets, as it does in the metrics. Records need the right to read their
+/// topic.
 #[derive(Debug)]
 pub struct Inspector {
     monitor: Monitor,

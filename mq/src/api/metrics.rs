@@ -1,4 +1,5 @@
-//! The metrics of the Kafka port: connections, bytes, latencies and error codes. `queue_metrics.rs` has the queue's own.
+//! The metrics of the Kafka port: connections, bytes, latencies and error codes. `queue_metrics.rs` has the queue's
+//! own.
 
 use std::collections::BTreeMap;
 

@@ -12,8 +12,8 @@
 //!
 //! The last column moves clients away from a member that is cut off from the others. For data groups, see `replicas`.
 //!
-//! `connection.rs` reads the requests of one client, and passes each to a method of `KafkaApi`. Those methods are in one
-//! file for each family of requests. A *group* is one replicated log, and `routing.rs` finds the one for each call.
+//! `connection.rs` reads the requests of one client, and passes each to a method of `KafkaApi`. Those methods are in
+//! one file for each family of requests. A *group* is one replicated log, and `routing.rs` finds the one for each call.
 
 mod acls;
 mod admission;
@@ -157,9 +157,9 @@ struct KafkaApi {
     metrics: Arc<KafkaMetrics>,
     /// The memory that all connections share for large requests. A permit is a byte.
     large_frames: Semaphore,
-    /// The same kind of budget, for large Fetch requests while they wait.
+    /// The shared memory for large Fetch requests while they wait.
     fetch_requests: Semaphore,
-    /// The same kind of budget, for large Fetch responses until they are written.
+    /// The shared memory for large Fetch responses until they are written.
     fetch_responses: Semaphore,
     throttle: Throttle,
     share_sessions: share::Sessions,
@@ -276,7 +276,8 @@ impl KafkaApi {
         self.call(Call::read::<MqStore>(query, true), LEADER_WAIT_MAX).await
     }
 
-    /// Reads this member's replica. The read needs no leader, may see old state, and waits as long as the query asks for.
+    /// Reads this member's replica. The read needs no leader, may see old state, and waits as long as the query asks
+    /// for.
     async fn read_local(&self, query: Query) -> Result<QueueReply, Refusal> {
         self.call(Call::read::<MqStore>(query, false), LEADER_WAIT_MAX).await
     }

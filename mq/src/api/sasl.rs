@@ -1,4 +1,5 @@
-//! The server's side of the SASL mechanisms PLAIN (RFC 4616) and SCRAM (RFC 5802). Like Kafka, it has no channel binding.
+//! The server's side of the SASL mechanisms PLAIN (RFC 4616) and SCRAM (RFC 5802). Like Kafka, it has no channel
+//! binding.
 //!
 //! ```text
 //! client  n,,n=NAME,r=CLIENT_NONCE

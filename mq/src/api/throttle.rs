@@ -1,9 +1,10 @@
 //! Limits this member's clients to their quotas.
 //!
-//! The clients that share a quota are one [`Bucket`]. A connection waits for its [`Turn`], and then charges the request.
+//! The clients that share a quota are one [`Bucket`]. A connection waits for its [`Turn`], and then charges the
+//! request.
 //!
-//! Each bucket has a debt in bytes, which shrinks at the quota's rate. A debt of up to one second is free. Beyond that, the
-//! response tells the client how long to pause (KIP-219), and its next request waits that long on any connection.
+//! Each bucket has a debt in bytes, which shrinks at the quota's rate. A debt of up to one second is free. Beyond that,
+//! the response tells the client how long to pause (KIP-219), and its next request waits that long on any connection.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -64,7 +64,8 @@ impl KafkaApi {
     pub(super) async fn topics_by_id(&self, ids: &[u128]) -> Results<TopicDescription> {
         let query = || Query::TopicsById(ids.to_vec());
         let found = topics_of(self.read_local(query()).await, ids.len(), Kind::Read);
-        // This replica may lag. Clients retry after UNKNOWN_TOPIC_ID, so the other topics need not wait for an election.
+        // This replica may lag. Clients retry after UNKNOWN_TOPIC_ID, so the other topics need not wait for an
+        // election.
         if found.iter().any(Result::is_err)
             && let Ok(answer) = self.call(Call::read::<MqStore>(query(), true), CONFIRM_WAIT_MAX).await
         {

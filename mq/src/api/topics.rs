@@ -32,7 +32,8 @@ impl KafkaApi {
         let brokers = self.brokers().await.ok_or(Closed::NoCluster)?;
 
         // librdkafka looks for a new coordinator for a transaction's offsets only while it still knows the old one.
-        // Requests without topics get only the living brokers, because administrative clients go on to ask each of them.
+        // Requests without topics get only the living brokers, because administrative clients go on to ask each of
+        // them.
         let keeps_dead = is_librdkafka && request.topics.as_ref().is_some_and(|topics| !topics.is_empty());
         // librdkafka asks with an empty list of topics when its new coordinator is a broker that it does not know yet.
         let keeps_removed = keeps_dead || (is_librdkafka && request.topics.is_some() && brokers.all.len() > 1);
@@ -132,8 +133,8 @@ impl KafkaApi {
         CreateTopicsResponse { throttle_time_ms: 0, topics: topics.collect() }
     }
 
-    /// Replaces "invalid settings" by "already exists" for the topics that do exist. Programs create their topics at each
-    /// start, and ignore only that error.
+    /// Replaces "invalid settings" by "already exists" for the topics that do exist. Programs create their topics at
+    /// each start, and ignore only that error.
     async fn prefer_already_exists(&self, names: &[String], results: &mut Results<TopicDescription>) {
         let is_invalid =
             |result: &Result<_, Rejection>| result.as_ref().is_err_and(|it| it.code == ErrorCode::INVALID_CONFIG);

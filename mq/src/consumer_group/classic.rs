@@ -65,7 +65,8 @@ messages! {
         client_host: String,
         session_timeout_ms: i32,
         rebalance_timeout_ms: i32,
-        /// The member's offers, in order of preference. Empty for a *pending* member, which has an id but has not joined.
+        /// The member's offers, in order of preference. Empty for a *pending* member, which has an id but has not
+        /// joined.
         protocols: Vec<JoinGroupRequestProtocol>,
         assignment: Bytes,
         /// The last generation that the member asked to join.

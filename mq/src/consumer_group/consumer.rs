@@ -371,7 +371,8 @@ pub(super) fn by_topic(partitions: &Partitions) -> impl Iterator<Item = Assigned
 pub(super) const SESSION_TIMEOUT_MS: i32 = 45_000;
 /// Kafka's default for `group.consumer.heartbeat.interval.ms`.
 pub(crate) const HEARTBEAT_INTERVAL_MS: i32 = 5_000;
-/// The interval of a consumer that has not reached its target. A released partition is unread until its next owner asks.
+/// The interval of a consumer that has not reached its target. A released partition is unread until its next owner
+/// asks.
 const RECONCILING_INTERVAL_MS: i32 = 1_000;
 /// The most pairs of a consumer and a topic in one consumer group. Each new target costs time in proportion to them.
 pub(super) const SUBSCRIPTIONS_MAX: usize = 100_000;

@@ -111,7 +111,8 @@ impl Consumer {
             self.client_id = shortened(client_id).into();
             self.client_host = client_host.clone();
             self.instance_id.clone_from(&request.instance_id);
-            (self.topics, self.extras) = Default::default();
+            self.topics = BTreeSet::new();
+            self.extras = None;
         }
         if request.rebalance_timeout_ms >= 0 {
             self.rebalance_timeout_ms = request.rebalance_timeout_ms;

@@ -231,8 +231,8 @@ impl Coordinator {
         self.groups.get(&wait.group_id).map_or(gone, |group| group.outcome(wait))
     }
 
-    /// Runs `change` on a group, and then updates its header and its time of removal. A missing group is created only if
-    /// `change` leaves something in it.
+    /// Runs `change` on a group, and then updates its header and its time of removal. A missing group is created only
+    /// if `change` leaves something in it.
     fn change<T>(
         &mut self,
         id: &str,
@@ -272,7 +272,8 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Removes one group whose retention has passed. An operation creates at most one, so this keeps up without a timer.
+    /// Removes one group whose retention has passed. An operation creates at most one, so this keeps up without a
+    /// timer.
     fn remove_one_unused(&mut self, stamp_ms: u64) {
         if let Some((_, id)) = self.unused.first().filter(|(expires_ms, _)| *expires_ms <= stamp_ms).cloned() {
             self.remove(&id);

@@ -37,7 +37,8 @@ pub struct PartitionLag {
     pub partition: i32,
     /// The next offset that the consumer group reads.
     pub committed: i64,
-    /// The distance to the high watermark, at least 0. Before the reports are merged, -1 for a partition of another log.
+    /// The distance to the high watermark, at least 0. Before the reports are merged, -1 for a partition of another
+    /// log.
     pub lag: i64,
 }
 

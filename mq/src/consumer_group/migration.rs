@@ -226,8 +226,8 @@ impl ConsumerGroup {
         Some(consumer.with_member(member.clone(), subscription.topics))
     }
 
-    /// Finds the consumer that a JoinGroup comes from or replaces. An unknown member id counts as new, because the first
-    /// step of a join stores nothing.
+    /// Finds the consumer that a JoinGroup comes from or replaces. An unknown member id counts as new, because the
+    /// first step of a join stores nothing.
     fn find_joining(&self, join: &Join) -> Result<Option<(&String, &Consumer)>, ErrorCode> {
         let id = &join.request.member_id;
         let instance_id = join.request.group_instance_id.as_deref();

@@ -1,7 +1,8 @@
 //! The coordinator's rows: their keys, the changes that are not stored yet, their total size and their digest.
 //! Here a *group* is a consumer group. Share groups keep rows of the same form in a table of their own.
 //!
-//! The limits on bytes are shared among *families* of ids (see [`family`]), so that one application cannot take them all.
+//! The limits on bytes are shared among *families* of ids (see [`family`]), so that one application cannot take them
+//! all.
 
 use std::collections::BTreeMap;
 

@@ -54,7 +54,8 @@ impl Admission<'_> {
         if self.is_too_large(&batch) { Err(Rejected::TooLarge) } else { Ok(batch) }
     }
 
-    /// Whether the batch exceeds `max.message.bytes`. The queue checks that too, but only after the batch is in the log.
+    /// Whether the batch exceeds `max.message.bytes`. The queue checks that too, but only after the batch is in the
+    /// log.
     fn is_too_large(self, batch: &Batch) -> bool {
         batch.bytes().len() as i64 > self.settings.get(Setting::MaxMessageBytes)
     }

@@ -124,7 +124,8 @@ impl SettingEdit {
         (self.setting, self.value) == (Setting::RemoteStorageEnable as u32, Some(1))
     }
 
-    /// Returns the list that the edit makes of `old`. Elements beyond the size limit are dropped: no list has an effect.
+    /// Returns the list that the edit makes of `old`. Elements beyond the size limit are dropped: no list has an
+    /// effect.
     fn edited_list(&self, old: &str) -> String {
         let old = old.split(',').filter(|_| self.kept != 0);
         let mut left_out: BTreeSet<_> = self.removed.split(',').map(str::trim).chain([""]).collect();
@@ -188,7 +189,8 @@ impl Settings {
 
     /// Sets the defaults of the member that creates the topic.
     ///
-    /// No default removes records from a delay topic or a topic for dead letters, because they still wait to be handled.
+    /// No default removes records from a delay topic or a topic for dead letters, because they still wait to be
+    /// handled.
     #[must_use]
     pub fn with_defaults(self, defaults: TopicDefaults) -> Self {
         let TopicDefaults { retention_ms, timestamp_after_max_ms } = defaults;
@@ -198,8 +200,8 @@ impl Settings {
     /// Checks the values against each other. The queue works with any, but such settings are a mistake.
     ///
     /// # Errors
-    /// If the two bounds on the time of compaction contradict each other, or the disks are to keep more of a tiered topic
-    /// than its total retention does.
+    /// If the two bounds on the time of compaction contradict each other, or the disks are to keep more of a tiered
+    /// topic than its total retention does.
     pub fn check(&self) -> Result<(), SettingError> {
         if self.get(Setting::MinCompactionLagMs) > self.get(Setting::MaxCompactionLagMs) {
             return Err(Setting::MinCompactionLagMs.expects("at most max.compaction.lag.ms"));

@@ -10,7 +10,8 @@ macro_rules! table {
     ($($(#[$doc:meta])* $variant:ident = $number:literal, $name:literal, $broker:literal, $kind:expr, $default:expr;)*) => {
         /// A setting that a topic can override. The discriminants are stored.
         ///
-        /// One without a description tunes a part of Kafka that the queue does not have. It is stored and has no effect.
+        /// One without a description tunes a part of Kafka that the queue does not have. It is stored and has no
+        /// effect.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         #[expect(missing_docs, reason = "see above")]
         pub enum Setting {
@@ -59,7 +60,8 @@ table! {
     Lz4Level = 18, "compression.lz4.level", "compression.lz4.level", Int(1, 17), 9;
     /// The codec with which batches are stored. `producer` keeps theirs.
     CompressionType = 19, "compression.type", "compression.type", Choice(&CODECS), 0;
-    /// The level for [`Setting::CompressionType`] zstd. Levels above 12 act as 12, as they take seconds for a large batch.
+    /// The level for [`Setting::CompressionType`] zstd. Levels above 12 act as 12, as they take seconds for a large
+    /// batch.
     ZstdLevel = 20, "compression.zstd.level", "compression.zstd.level", Int(-131_072, 22), 3;
     /// How long a tombstone stays after it was first compacted.
     DeleteRetentionMs = 2, "delete.retention.ms", "log.cleaner.delete.retention.ms", Long(0), DAY_MS;
@@ -73,7 +75,8 @@ table! {
     ThrottledFollowers = 21, "follower.replication.throttled.replicas", "", Replicas, 0;
     IndexIntervalBytes = 22, "index.interval.bytes", "log.index.interval.bytes", Int(0, i32::MAX), 4096;
     ThrottledLeaders = 23, "leader.replication.throttled.replicas", "", Replicas, 0;
-    /// Like [`Setting::RetentionBytes`], for the local copy of records that are in the bucket. A negative value keeps all.
+    /// Like [`Setting::RetentionBytes`], for the local copy of records that are in the bucket. A negative value keeps
+    /// all.
     LocalRetentionBytes = 24, "local.retention.bytes", "log.local.retention.bytes", Long(-2), -2;
     /// Like [`Setting::RetentionMs`], for the local copy of records that are in the bucket. A negative value keeps all.
     LocalRetentionMs = 25, "local.retention.ms", "log.local.retention.ms", Long(-2), -2;
@@ -118,10 +121,11 @@ table! {
     SegmentJitterMs = 36, "segment.jitter.ms", "log.roll.jitter.ms", Long(0), 0;
     /// The time between two compactions or uploads of a partition that stays below [`Setting::SegmentBytes`].
     SegmentMs = 9, "segment.ms", "log.roll.ms", Long(1), 7 * DAY_MS;
-    /// The topic to which a [`Scheduler`](crate::Scheduler) moves each record when it is due, or empty. It is fixed when
-    /// the topic is created.
+    /// The topic to which a [`Scheduler`](crate::Scheduler) moves each record when it is due, or empty. It is fixed
+    /// when the topic is created.
     DelayTarget = 41, "triune.delay.target", "", Topic, 0;
-    /// The group, that is the replicated log, of all partitions. -1 spreads them. It is fixed when the topic is created.
+    /// The group, that is the replicated log, of all partitions. -1 spreads them. It is fixed when the topic is
+    /// created.
     Group = 40, "triune.group", "", Int(-1, (FIRST_DATA_GROUP + DATA_GROUPS_MAX) as i32 - 1), -1;
     UncleanLeaderElection = 37, "unclean.leader.election.enable", "unclean.leader.election.enable", Boolean, 0;
 }

@@ -1,8 +1,8 @@
 //! The replicated state of all transactional ids: checks requests, keeps the limits, and removes unused ids.
 //!
-//! Each id is coordinated by the *group*, that is the replicated log, that it hashes to. `state.rs` has the rules for one
-//! id. The *participants* of a transaction are its partitions, its consumer groups, and the other groups that have some
-//! of those. Such a group accepts the transaction's writes through a *branch* (`branches.rs`).
+//! Each id is coordinated by the *group*, that is the replicated log, that it hashes to. `state.rs` has the rules for
+//! one id. The *participants* of a transaction are its partitions, its consumer groups, and the other groups that have
+//! some of those. Such a group accepts the transaction's writes through a *branch* (`branches.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 

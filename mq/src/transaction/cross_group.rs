@@ -1,5 +1,5 @@
-//! Applies what other groups send, and makes the groups agree again after a forced recovery. A *group* is one replicated
-//! log, and each sends the others an ordered stream of messages through its outbox.
+//! Applies what other groups send, and makes the groups agree again after a forced recovery. A *group* is one
+//! replicated log, and each sends the others an ordered stream of messages through its outbox.
 //!
 //! After a forced recovery, each group has lost the end of its log, at a different point. A receiver may lack messages
 //! that its sender has trimmed, or have messages that its sender has forgotten. So every stream skips ahead, and
@@ -25,7 +25,8 @@ impl Delivery {
                 }
                 Some(Message::AbortAll) => transactions.branches.abort_all(all, self.sender()),
                 Some(Message::Recovered(lost)) => {
-                    // This data group may have lost an abort. The producer's next commit must not close the same branch.
+                    // This data group may have lost an abort. The producer's next commit must not close the same
+                    // branch.
                     let layout = all.queue.layout();
                     if layout.index >= FIRST_DATA_GROUP && [layout.index, ALL_GROUPS].contains(&lost) {
                         for coordinator in 0..layout.count {
@@ -45,8 +46,8 @@ impl Delivery {
 }
 
 impl Participants<'_> {
-    /// Makes this group agree with the others after a forced recovery. Call it in every group but the data groups, at the
-    /// first entry after the loss.
+    /// Makes this group agree with the others after a forced recovery. Call it in every group but the data groups, at
+    /// the first entry after the loss.
     ///
     /// Open transactions are aborted, because they may lack records. Group 0's topic table replaces the copies. A queue
     /// without other groups only skips producer ids.
@@ -58,7 +59,8 @@ impl Participants<'_> {
         }
     }
 
-    /// Tells a data group that has lost entries what it needs. Call it in group 0, before that group gets another message.
+    /// Tells a data group that has lost entries what it needs. Call it in group 0, before that group gets another
+    /// message.
     pub(crate) fn resynchronize_data_group(&mut self, transactions: &mut Coordinator, group: u32) {
         if self.queue.layout().data_count > 0 {
             self.queue.announce_again(group);

@@ -13,7 +13,8 @@ messages! {
     pub struct Op {
         transactional_id: String,
         producer: Producer,
-        /// Version 2 of the protocol (KIP-890): participants are added when they are used, and the end raises the epoch.
+        /// Version 2 of the protocol (KIP-890): participants are added when they are used, and the end raises the
+        /// epoch.
         v2: bool,
         action: Action = Action::End { commit: false },
     }
@@ -38,8 +39,8 @@ pub enum Action {
         /// True to commit, false to abort.
         commit: bool,
     },
-    /// Aborts in version 1 of the protocol, and also succeeds if the transaction never began here or has timed out. It is
-    /// only for a producer that does not abort after a commit with an unknown outcome.
+    /// Aborts in version 1 of the protocol, and also succeeds if the transaction never began here or has timed out. It
+    /// is only for a producer that does not abort after a commit with an unknown outcome.
     Cancel,
     /// Aborts a transaction that has timed out. The leader's timers propose it.
     Expire {

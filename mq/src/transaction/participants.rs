@@ -35,8 +35,8 @@ impl Participants<'_> {
         (group != self.queue.layout().index).then_some(group)
     }
 
-    /// Writes the marker to each recipient. Partitions and consumer groups that are elsewhere are skipped, because their
-    /// groups are recipients too.
+    /// Writes the marker to each recipient. Partitions and consumer groups that are elsewhere are skipped, because
+    /// their groups are recipients too.
     pub(super) fn write_markers(&mut self, transactional_id: &str, marker: Marker, recipients: BTreeSet<Participant>) {
         for recipient in recipients {
             match recipient {

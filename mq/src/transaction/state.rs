@@ -138,8 +138,8 @@ impl Transaction {
         Ok(())
     }
 
-    /// Aborts the transaction `number` after its timeout. The new epoch keeps the producer from committing the rest of it
-    /// as a new one.
+    /// Aborts the transaction `number` after its timeout. The new epoch keeps the producer from committing the rest of
+    /// it as a new one.
     pub(super) fn expire(&mut self, scope: &mut Scope<'_, '_>, number: u64) -> Result<(), ErrorCode> {
         if !self.is_ongoing() || number != self.number {
             return Err(ErrorCode::INVALID_TXN_STATE);

@@ -1,4 +1,7 @@
 //! Messages that change existing topics, and OffsetForLeaderEpoch.
+//!
+//! A field reads `name [versions]: Type = default`. The macros in `codec.rs` derive the encoding from that. The
+//! messages in `broker_messages!` are public only with the feature `testing`.
 
 use super::cluster::CreatableTopicConfig;
 use super::codec::{broker_messages, messages};

@@ -1,4 +1,7 @@
 //! Messages about brokers, topics and their settings.
+//!
+//! A field reads `name [versions]: Type = default`. The macros in `codec.rs` derive the encoding from that. The
+//! messages in `broker_messages!` are public only with the feature `testing`.
 
 use super::codec::{DecodeError, Reader, Wire, Writer, broker_messages, messages};
 use super::error_code::ErrorCode;
@@ -29,7 +32,7 @@ messages! {
 pub struct ApiVersionsResponse {
     pub error_code: ErrorCode,
     pub api_keys: Vec<ApiVersion>,
-    /// Each is also finalized at its highest version. Decoding skips them.
+    /// The features, each of which is also finalized at its highest version. Decoding skips them.
     pub supported_features: Vec<Feature>,
 }
 
@@ -48,10 +51,13 @@ impl Wire for ApiVersionsResponse {
         }
         // librdkafka asks for version 3, and its older releases misread some tagged fields.
         if writer.version < 4 {
-            return writer.empty_tags();
+            writer.empty_tags();
+            return;
         }
         let mut finalized = self.supported_features.clone();
-        finalized.iter_mut().for_each(|feature| feature.min_version = feature.max_version);
+        for feature in &mut finalized {
+            feature.min_version = feature.max_version;
+        }
         writer.tags(&[&|tag| self.supported_features.encode(tag), &|tag| features_epoch.encode(tag), &|tag| {
             finalized.encode(tag)
         }]);

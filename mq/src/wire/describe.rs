@@ -1,4 +1,7 @@
 //! Messages with which administrative tools look at a cluster.
+//!
+//! A field reads `name [versions]: Type = default`. The macros in `codec.rs` derive the encoding from that. The
+//! messages in `broker_messages!` are public only with the feature `testing`.
 
 use super::codec::{DecodeError, Reader, Wire, Writer, broker_messages};
 use super::error_code::ErrorCode;

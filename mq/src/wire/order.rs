@@ -1,4 +1,6 @@
 //! FetchOrder, an API that only Triune has. It tells a consumer in which order to read the records that it fetches.
+//!
+//! A field reads `name [versions]: Type = default`. The macros in `codec.rs` derive the encoding from that.
 
 use super::codec::messages;
 use super::error_code::ErrorCode;

@@ -1,4 +1,7 @@
 //! Messages about client quotas (KIP-546). A value is kept as the bits of an `f64`.
+//!
+//! A field reads `name [versions]: Type = default`. The macros in `codec.rs` derive the encoding from that. The
+//! messages in `broker_messages!` are public only with the feature `testing`.
 
 use super::codec::broker_messages;
 use super::error_code::ErrorCode;

@@ -263,7 +263,8 @@ impl KafkaApi {
         let fallback = (!settle.rules.copies_records).then(|| settle.clone());
         let mut outcome = self.write_share(group, Op::Settle(settle)).await;
         if let (Err(Refusal::NoSpace), Some(mut settle)) = (&outcome, fallback) {
-            // Letters that lack their copies are left as the rest, so this settles all other records and appends nothing.
+            // Letters that lack their copies are left as the rest, so this settles all other records and appends
+            // nothing.
             settle.rules.copies_records = true;
             outcome = self.write_share(group, Op::Settle(settle)).await;
             if let Ok(ShareReply::Settled(rests)) = &mut outcome {

@@ -252,7 +252,8 @@ impl KafkaApi {
         }
         let group_id = search.consumer.name.0.clone();
         let (settings, exists) = self.share_settings(&group_id, Freshness::Current).await.map_err(unavailable)?;
-        // Offsets of a share group that does not exist could never be deleted. The consumer's next heartbeat creates it.
+        // Offsets of a share group that does not exist could never be deleted. The consumer's next heartbeat creates
+        // it.
         if !exists {
             return Ok(());
         }

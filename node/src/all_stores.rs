@@ -52,7 +52,8 @@ pub(crate) fn connect(host: &mut Host, listeners: &Listeners, config: &Resolved,
         console,
         sources: commits.sources.clone(),
         addr: config.port(Listener::Admin).map(|port| port.addr),
-        is_local_only: config.is_admin_api_local(),
+        etcd_addr: config.port(Listener::Etcd).map(|port| port.addr),
+        is_unprotected: config.is_admin_port_unprotected(),
     };
     let backups = Backups::add(host);
     AllStores { etcd_extension: Arc::new(EtcdExtension { commits, backups }), admin }

@@ -118,14 +118,10 @@ impl Resolved {
         Listener::ALL.into_iter().filter_map(|listener| Some((listener, self.port(listener)?.addr)))
     }
 
-    /// Whether the admin API must refuse clients on other machines.
-    ///
-    /// With `--insecure`, an operator may expose only the admin port, for probes and metrics. That must not let others
-    /// change the cluster. If the etcd port is exposed too, they already can.
+    /// Whether the admin port is exposed without TLS and users, which `--insecure` allows.
     #[cfg(feature = "all-stores")]
-    pub(crate) fn is_admin_api_local(&self) -> bool {
-        let is_etcd_exposed = self.port(Listener::Etcd).is_some_and(|port| !port.addr.ip().is_loopback());
-        self.missing_protection(Listener::Admin).is_some() && !is_etcd_exposed
+    pub(crate) fn is_admin_port_unprotected(&self) -> bool {
+        self.missing_protection(Listener::Admin).is_some()
     }
 
     /// Parses and checks the settings of one member. `index` counts the members of `triune dev` from 0 and selects their default ports.

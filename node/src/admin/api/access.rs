@@ -7,14 +7,14 @@
 //!    alone would not prevent that.
 //! 3. No byte of the body is read before the client has passed these checks.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use axum::extract::{FromRequest, FromRequestParts, Request};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode, header};
 use serde::de::DeserializeOwned;
-use tokio::time::timeout;
-use triune_listener::Client;
+use tokio::time::{sleep, timeout};
 use triune_listener::http::{self, Visitor};
 use triune_member::api::{Call, Refusal, Reply};
 use triune_member::users::Principal;
@@ -34,8 +34,12 @@ impl FromRequestParts<AdminApi> for Root {
 
     async fn from_request_parts(request: &mut Parts, api: &AdminApi) -> Result<Self, ApiError> {
         let client = http::client(&request.extensions).expect("the listener adds the client");
-        if api.is_local_only && !is_on_this_machine(client) {
-            return Err(forbidden("without TLS and users, the admin API serves only clients on the member's machine"));
+        let etcd_ip = api.etcd_addr.map(|addr| addr.ip());
+        if api.is_unprotected && !is_admitted_unprotected(client.remote.ip(), client.local.ip(), etcd_ip) {
+            return Err(forbidden(
+                "without TLS and users, the admin API serves only clients on the member's machine, or at the IP address \
+                 of the etcd port",
+            ));
         }
         if request.method == Method::POST {
             refuse_web_pages(&request.headers)?;
@@ -67,6 +71,19 @@ impl Root {
         self.read(Call::Health).await?;
         // The first check may have used an old user table, and a client can delay its body until after a revocation.
         self.check_rights()
+    }
+
+    /// Waits until the member table has the addresses and zones of all founders, which a plan for groups depends on.
+    /// Only a member that has just started has to wait.
+    pub(super) async fn await_member_table(&self) -> Result<(), ApiError> {
+        let is_complete = async || self.bridge().status().await.is_some_and(|(_, status)| status.is_announced);
+        let completion = async {
+            while !is_complete().await {
+                sleep(MEMBER_TABLE_POLL).await;
+            }
+        };
+        let waited = timeout(MEMBER_TABLE_TIMEOUT, completion).await;
+        waited.map_err(|_| ApiError::unavailable("the member is still waiting for the addresses of the others"))
     }
 
     /// Makes a call that changes nothing.
@@ -125,8 +142,20 @@ fn refuse_web_pages(headers: &HeaderMap) -> Result<(), ApiError> {
     Ok(())
 }
 
-fn is_on_this_machine(client: &Client) -> bool {
-    client.remote.ip().to_canonical().is_loopback() || client.remote.ip() == client.local.ip()
+/// Whether an admin port without TLS and users serves a client at `remote` that has connected to `local`.
+///
+/// An operator may expose that port alone, for probes and metrics, and that must not let others change the cluster.
+/// A client that reaches the address of the etcd port can change it there anyway.
+fn is_admitted_unprotected(remote: IpAddr, local: IpAddr, etcd: Option<IpAddr>) -> bool {
+    let is_on_this_machine = remote.to_canonical().is_loopback() || remote == local;
+    let local = local.to_canonical();
+    let reaches_etcd_port = match etcd {
+        // `0.0.0.0` takes no IPv6 clients.
+        Some(etcd) if etcd.is_unspecified() => etcd.is_ipv6() || local.is_ipv4(),
+        Some(etcd) => etcd.to_canonical() == local,
+        None => false,
+    };
+    is_on_this_machine || reaches_etcd_port
 }
 
 fn forbidden(message: &str) -> ApiError {
@@ -136,3 +165,27 @@ fn forbidden(message: &str) -> ApiError {
 /// The largest real request names five members.
 const BODY_BYTES_MAX: usize = 16 << 10;
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
+const MEMBER_TABLE_POLL: Duration = Duration::from_millis(20);
+/// Longer than a member waits for a founder that does not run.
+const MEMBER_TABLE_TIMEOUT: Duration = Duration::from_secs(6);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unprotected_port_serves_only_clients_that_also_reach_the_etcd_port() {
+        let ip = |text: &str| text.parse().unwrap();
+        let is_admitted =
+            |remote, local, etcd: Option<&str>| is_admitted_unprotected(ip(remote), ip(local), etcd.map(ip));
+        assert!(is_admitted("127.0.0.1", "127.0.0.1", None));
+        assert!(is_admitted("192.0.2.1", "192.0.2.1", Some("127.0.0.1")));
+        assert!(is_admitted("192.0.2.7", "192.0.2.1", Some("192.0.2.1")));
+        assert!(is_admitted("192.0.2.7", "192.0.2.1", Some("0.0.0.0")));
+
+        assert!(!is_admitted("192.0.2.7", "192.0.2.1", None));
+        assert!(!is_admitted("192.0.2.7", "192.0.2.1", Some("127.0.0.1")));
+        assert!(!is_admitted("192.0.2.7", "192.0.2.1", Some("198.51.100.1")), "etcd is on another network");
+        assert!(!is_admitted("2001:db8::7", "2001:db8::1", Some("0.0.0.0")));
+    }
+}

@@ -20,13 +20,17 @@ use super::types::{GrowGroups, MoveGroup, RecoverGroup, Recovered, SetPace};
 pub(super) async fn list(root: Root, uri: Uri) -> Answer<Groups> {
     match uri.query() {
         None | Some("linearizable=false") => {}
-        Some("linearizable=true") => root.catch_up().await?,
+        Some("linearizable=true") => {
+            root.await_member_table().await?;
+            root.catch_up().await?;
+        }
         Some(_) => return Err(ApiError::bad_request("the only parameter is linearizable=true")),
     }
     local_groups(&root).await
 }
 
 pub(super) async fn grow(root: Root, Body(request): Body<GrowGroups>) -> Answer<Groups> {
+    root.await_member_table().await?;
     root.catch_up().await?;
     change_placement(&root, Call::AddDataGroups { total: request.data_groups }).await
 }

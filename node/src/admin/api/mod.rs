@@ -41,8 +41,10 @@ pub(crate) struct AdminApi {
     pub(crate) sources: Sources,
     /// The address of the admin port, or `None` if `--listeners` leaves it out.
     pub(crate) addr: Option<SocketAddr>,
-    /// Whether to refuse clients on other machines. See `Resolved::is_admin_api_local`.
-    pub(crate) is_local_only: bool,
+    /// The address of the etcd port, or `None` if `--listeners` leaves it out.
+    pub(crate) etcd_addr: Option<SocketAddr>,
+    /// Whether the admin port is exposed without TLS and users. `access.rs` then limits where clients may come from.
+    pub(crate) is_unprotected: bool,
 }
 
 impl AdminApi {

@@ -120,6 +120,8 @@ impl Placed {
             if self.is_leaving(member) {
                 continue;
             }
+            // A request that fails may still have begun the removal, so that one is cancelled too.
+            begun.push(member);
             if let Err(error) = self.begin(member).await {
                 for member in begun {
                     if let Err(error) = self.keep(member).await {
@@ -128,7 +130,6 @@ impl Placed {
                 }
                 return Err(error);
             }
-            begun.push(member);
         }
         Ok(())
     }

@@ -17,7 +17,7 @@ x-member: &member
   restart: on-failure
   stop_grace_period: 30s
 
-# Kafka clients connect to each member at its advertised port, so these ports are the same inside and outside.
+# A member tells clients the numbers of its Kafka and admin ports, so those are the same inside and outside.
 services:
   m1:
     <<: *member
@@ -26,13 +26,13 @@ services:
     volumes: ["m1:/data"]
   m2:
     <<: *member
-    command: start --name m2 --advertise-host m2 --kafka-addr 0.0.0.0:9093
-    ports: ["127.0.0.1:2479:2379", "127.0.0.1:6380:6379", "127.0.0.1:8479:8379", "127.0.0.1:9093:9093"]
+    command: start --name m2 --advertise-host m2 --kafka-addr 0.0.0.0:9093 --admin-addr 0.0.0.0:8479
+    ports: ["127.0.0.1:2479:2379", "127.0.0.1:6380:6379", "127.0.0.1:8479:8479", "127.0.0.1:9093:9093"]
     volumes: ["m2:/data"]
   m3:
     <<: *member
-    command: start --name m3 --advertise-host m3 --kafka-addr 0.0.0.0:9094
-    ports: ["127.0.0.1:2579:2379", "127.0.0.1:6381:6379", "127.0.0.1:8579:8379", "127.0.0.1:9094:9094"]
+    command: start --name m3 --advertise-host m3 --kafka-addr 0.0.0.0:9094 --admin-addr 0.0.0.0:8579
+    ports: ["127.0.0.1:2579:2379", "127.0.0.1:6381:6379", "127.0.0.1:8579:8579", "127.0.0.1:9094:9094"]
     volumes: ["m3:/data"]
 
 volumes:

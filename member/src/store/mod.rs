@@ -20,7 +20,7 @@ pub use self::engine::{
 };
 pub use self::messages::{Event, Input, LeaderRequest, Op, Ops, Query, Reply};
 pub(crate) use self::messages::{Question, id_of};
-pub use self::plain::{Plain, PlainAnswer, PlainOp, PlainStore, Rows};
+pub use self::plain::{Plain, PlainAnswer, PlainOp, PlainStore, RowTooLarge, Rows};
 pub use crate::error::{OlderFormat, StateError};
 pub use crate::format::command::{Body, CommandError, Payload, take_field};
 pub use crate::ids::Ticket;

@@ -18,6 +18,7 @@ use super::engine::{
 };
 use crate::error::StateError;
 use crate::format::command::{Body, CommandError, Payload};
+use crate::format::snapshot::ROW_BYTES_MAX;
 use crate::ids::Ticket;
 use crate::rng::mix;
 use crate::value::Message;
@@ -69,10 +70,17 @@ impl Rows {
     }
 
     /// Sets the value of `key`, and returns the previous one.
-    pub fn insert(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Option<Bytes> {
+    ///
+    /// # Errors
+    /// The key or the value has more than 65 MiB. No snapshot could carry such a row to another member.
+    pub fn insert(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<Option<Bytes>, RowTooLarge> {
         let key = key.into();
+        let value = value.into();
+        if key.len() > ROW_BYTES_MAX || value.len() > ROW_BYTES_MAX {
+            return Err(RowTooLarge);
+        }
         self.changed.insert(key.clone());
-        self.set(key, value.into())
+        Ok(self.set(key, value))
     }
 
     /// Removes `key`, and returns its value.
@@ -96,6 +104,11 @@ impl Rows {
         Some(previous)
     }
 }
+
+/// [`Rows::insert`] has changed nothing, because the row is too large. Split it into several rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("a key or a value has more than {ROW_BYTES_MAX} bytes")]
+pub struct RowTooLarge;
 
 fn hash(key: &[u8], value: &[u8]) -> u64 {
     let key_hash = mix(u64::from(crc32c::crc32c(key)) + 1);
@@ -245,7 +258,8 @@ mod tests {
 
         fn apply(rows: &mut Rows, number: u64) -> Vec<Bytes> {
             let key = vec![(number % 2) as u8, (number % 8) as u8];
-            let previous = if number % 3 == 1 { rows.remove(key) } else { rows.insert(key, number.to_string()) };
+            let previous =
+                if number % 3 == 1 { rows.remove(key) } else { rows.insert(key, number.to_string()).unwrap() };
             Vec::from_iter(previous)
         }
 
@@ -254,6 +268,14 @@ mod tests {
             assert_eq!(found.len(), rows.map.keys().filter(|key| key.starts_with(&prefix)).count());
             found.into_iter().map(|(_, value)| value.clone()).collect()
         }
+    }
+
+    #[test]
+    fn a_row_that_no_snapshot_can_carry_is_refused() {
+        let mut rows = Rows::default();
+        rows.insert("key", "small").unwrap();
+        assert_eq!(rows.insert("key", vec![0; ROW_BYTES_MAX + 1]), Err(RowTooLarge));
+        assert_eq!(rows.get("key").unwrap(), "small");
     }
 
     #[test]

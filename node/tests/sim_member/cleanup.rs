@@ -52,7 +52,7 @@ enum Role {
     Writer,
     Admin,
     /// With its current visit, and the counter for its cleanup in flight.
-    Cleaner(Option<Worker<CleanerVisit>>, &'static str),
+    Cleaner(Option<Box<Worker<CleanerVisit>>>, &'static str),
 }
 
 impl CleanupClients {
@@ -186,10 +186,10 @@ impl CleanupClients {
     }
 
     /// Runs a cleaner up to its next call, and begins a new visit whenever one ends.
-    fn clean(&mut self, visit: &mut Option<Worker<CleanerVisit>>) -> Option<Call> {
+    fn clean(&mut self, visit: &mut Option<Box<Worker<CleanerVisit>>>) -> Option<Call> {
         let time = Time { log_ms: self.acknowledged as u64, day_offset_ms: 0 };
         loop {
-            let worker = visit.get_or_insert_with(|| Worker::new(CleanerVisit::new(self.group)));
+            let worker = visit.get_or_insert_with(|| Box::new(Worker::new(CleanerVisit::new(self.group))));
             match worker.advance(Some(time), &mut self.rng)? {
                 Next::Call(call) => return Some(call),
                 Next::Done { .. } => *visit = None,

@@ -1,5 +1,9 @@
 //! The memory class: values that live only in the memory of each group's leader, which serves them under a lease.
 //!
+//! The *memory class* is the databases that `--cache-memory-databases` names. The other databases, the *durable class*,
+//! are replicated through the log. A *group* is one replicated log with a share of the hash slots, and its leader is
+//! the *owner* of the memory-class values in those slots.
+//!
 //! | folder | contents |
 //! |---|---|
 //! | `messages/` | the types that this folder and `api/` share, and those that travel between members |

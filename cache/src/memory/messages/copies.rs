@@ -1,6 +1,8 @@
 //! The messages that keep copies of values up to date: near copies at members, and the caches of tracking clients.
 //!
-//! A *near copy* is the reply to a frequent read, which the owner lends to another member for a short time. The
+//! The *owner* is the leader that holds a key in memory. A *near copy* is the reply to a frequent read, which the owner
+//! lends to another member for a short time. The member asks with a `NearCopyRequest`, and the owner sends a `Recall`
+//! before the key changes. The owner also sends `Changes` to the members that have clients with `CLIENT TRACKING`. The
 //! protocols are in `api/clients/near.rs` and `api/clients/tracking/`.
 
 use bytes::Bytes;
@@ -27,7 +29,7 @@ pub(crate) struct NearCopyRequest {
     pub(crate) life_ns: u64,
 }
 
-/// Demands that all copies of a key are dropped, and comes back when they are.
+/// The owner's request to drop all near copies of a key. The member drops them and sends the same message back.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Recall {
     #[prost(bytes = "bytes", tag = "1")]

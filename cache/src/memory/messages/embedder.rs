@@ -1,5 +1,9 @@
 //! What a [`Server`](crate::server::Server) and its embedder tell each other, apart from
 //! [`Input`](crate::server::Input) and [`Effect`](crate::server::Effect) themselves.
+//!
+//! The server is a state machine without I/O, and the *embedder* is the program that runs it on sockets. A *group* is
+//! one replicated log. Databases of the *durable class* go through that log. Those of the *memory class* exist only at
+//! the group's leader, their *owner*, which serves them while it has a lease.
 
 use std::sync::Arc;
 
@@ -106,7 +110,8 @@ pub struct Member {
     pub standalone_addr: Option<(String, u16)>,
 }
 
-/// The state of the handovers of a member that is stopping.
+/// What a member that is stopping still waits for. In a *handover* it copies its memory-class values to the next
+/// leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Departure {
     /// No handover is in progress.
@@ -125,7 +130,8 @@ pub enum DurableRequest {
     Write(Batch),
     /// Run the batch as a linearizable read.
     Read(Batch),
-    /// Like `Read`, but if that needs the log, the answer may be one without replies.
+    /// Like `Read`, but if the read turns out to need a log entry, the answer may have no replies. Reads that several
+    /// connections share use this, and each is then sent again alone.
     TryRead(Batch),
     /// Run the batch as a read of this member's replica, which may be behind.
     Peek(Batch),
@@ -133,7 +139,7 @@ pub enum DurableRequest {
     Versions(u8, Vec<Bytes>),
     /// Read this member's figures.
     Stats,
-    /// Run the step through the log.
+    /// Log one step of a slot move, or of the start of a new owner.
     Step(Step),
     /// Wait until this member has applied all that is committed, then answer with [`StepResult::Done`].
     CatchUp,
@@ -168,7 +174,7 @@ pub struct CommitRequest {
     pub resp3: bool,
     /// The watched keys. Nothing may change unless all still have their versions.
     pub watches: Vec<Watched>,
-    /// See [`Batch::tracker`].
+    /// The value for [`Batch::tracker`]: it names the client if that has `CLIENT TRACKING` on.
     pub tracker: Option<u64>,
     /// Data commands and those of other stores, each with the database that is selected for it.
     pub commands: Vec<(u8, Vec<Bytes>)>,
@@ -240,7 +246,7 @@ pub struct Counters {
     pub output_bytes: u64,
     /// Batches sent to an owner on another member.
     pub forwarded: u64,
-    /// Reads answered from a near copy.
+    /// Reads answered from a near copy: a reply that the owner has lent to this member for a short time.
     pub near_hits: u64,
     /// Messages for tracking clients.
     pub invalidations: u64,

@@ -1,4 +1,7 @@
 //! Subscriptions and published messages, including the keyspace notifications.
+//!
+//! Each member reports its subscriptions as `Interest`s to the groups' leaders. A leader sends a `Publication` to each
+//! member that has a subscriber for it.
 
 use std::collections::BTreeMap;
 
@@ -53,7 +56,7 @@ pub(crate) fn matching<'a, T>(
     exact.into_iter().chain(patterns.filter(|((_, pattern), _)| glob_match(pattern, channel)))
 }
 
-/// Turns key events into messages on Redis' channels.
+/// Turns key events into messages on Redis' channels. `wanted` has the letters of `notify-keyspace-events`.
 pub(crate) fn publications(notices: Vec<keyspace::Notice>, wanted: EventClasses) -> impl Iterator<Item = Publication> {
     notices.into_iter().filter(move |notice| wanted.has(notice.event.0)).flat_map(move |notice| {
         let db = notice.db;

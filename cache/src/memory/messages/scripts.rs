@@ -1,4 +1,12 @@
-//! What the client's member and the owner tell each other about scripts.
+//! The messages about Lua scripts between the member that has the client and the *owner*, which runs the scripts. The
+//! owner is the leader of the group that has the keys.
+//!
+//! The client's member sends a *job*, a batch of one connection's commands, with a `Context`. The owner runs the
+//! waiting jobs together on another thread, as one *round*. Each job's reply carries a `Report`. A `Notice` goes to all
+//! members, outside any job.
+//!
+//! A job is *durable* if its writes go through the log. The same log entry stores a *receipt*, a hidden key with the
+//! job's reply. A job that is sent again after an election finds its receipt, and does not run twice.
 
 use bytes::Bytes;
 use prost::Message;
@@ -8,42 +16,55 @@ use crate::model::acl::{Denial, PackedRules};
 use crate::model::error::printable;
 
 /// What the owner must know about the client of a job with scripts.
+///
+/// The client's member leaves `rejected`, `rejection` and `runs_alone` unset. The owner sets them in its own copy
+/// before it runs the job again. They never travel back.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Context {
-    /// `None` if the user may do everything.
+    /// The ACL rules for the commands that the scripts call. `None` if the user may do everything.
     #[prost(message, optional, tag = "1")]
     pub(crate) rules: Option<PackedRules>,
+    /// Whether the client uses the port for Redis Cluster. Scripts then follow the rules of that mode.
     #[prost(bool, tag = "2")]
     pub(crate) is_cluster: bool,
-    /// Whether `sources` is filled in, because the owner has asked for them.
+    /// Whether `sources` is filled in. The first attempt leaves it empty, and the owner asks if it lacks a script.
     #[prost(bool, tag = "3")]
     pub(crate) has_sources: bool,
     /// The sources of the scripts that the job names, as far as the client's member knows them.
     #[prost(bytes = "bytes", repeated, tag = "4")]
     pub(crate) sources: Vec<Bytes>,
-    /// Names the connection among all that the cluster ever had.
+    /// The key of the connection's receipt. It consists of the member's ID, its random seed and the connection's ID, so
+    /// no other connection ever has it.
     #[prost(bytes = "bytes", tag = "5")]
     pub(crate) receipt_key: Bytes,
-    /// The same for all attempts at a command, and higher for the next command.
+    /// The number of the job: the same in all attempts, and higher for the connection's next job. A receipt with at
+    /// least this number shows that the job has committed.
     #[prost(uint64, tag = "6")]
     pub(crate) serial: u64,
-    /// If an earlier attempt may have committed or may still do so: the time of the first, in ms since 1970.
+    /// The time of the first attempt in ms since 1970, if an earlier attempt may have committed or may still do so. The
+    /// owner then stores a receipt even if the job writes nothing, which stops that attempt. If the time is so old that
+    /// a receipt may have expired, the owner answers that the outcome is unknown.
     #[prost(uint64, optional, tag = "7")]
     pub(crate) in_doubt_since_ms: Option<u64>,
-    /// Set by the owner: the command at this position was killed or exceeded a limit. It gets `rejection` from now on.
+    /// The index in the batch of a command that was killed or exceeded a limit. When the job runs again, that command
+    /// gets `rejection` instead of running. A `MULTI` is refused as a whole.
     #[prost(uint64, optional, tag = "8")]
     pub(crate) rejected: Option<u64>,
+    /// The error text for the command at `rejected`.
     #[prost(bytes = "vec", tag = "9")]
     pub(crate) rejection: Vec<u8>,
+    /// Whether the client's member has a `MONITOR` client, and so needs `Report::monitored`.
     #[prost(bool, tag = "10")]
     pub(crate) is_monitored: bool,
     /// Whether `CLIENT PAUSE WRITE` is active. Only the owner knows the flags of all scripts and functions.
     #[prost(bool, tag = "11")]
     pub(crate) is_paused: bool,
-    /// Whether the job is durable. This may differ from the selected database: `FUNCTION LOAD` is durable in any.
+    /// Whether the job's writes go through the log. This usually follows from the selected database, but
+    /// `FUNCTION LOAD` is durable even in a database that is kept only in memory.
     #[prost(bool, tag = "13")]
     pub(crate) is_durable: bool,
-    /// Set by the owner: the log has refused the job's round, perhaps because of another job.
+    /// Whether the job must have a round of its own. The owner sets this when the log refuses a round of several jobs,
+    /// as on a full disk. Alone, a job that only reads or deletes can still succeed.
     #[prost(bool, tag = "12")]
     pub(crate) runs_alone: bool,
 }
@@ -51,12 +72,14 @@ pub(crate) struct Context {
 /// What an owner tells all members. The default means that no script is busy.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Notice {
-    /// The error for other commands. It is repeated at every tick.
+    /// The `BUSY` error that members give to other commands while a script runs too long. The owner repeats the notice
+    /// every 100 ms, and a member forgets it after a second of silence.
     #[prost(string, optional, tag = "1")]
     pub(crate) busy: Option<String>,
-    /// The member and the call that the busy script belongs to.
+    /// The member that sent the busy script's job.
     #[prost(uint64, tag = "2")]
     pub(crate) node: u64,
+    /// The number of that job at its member.
     #[prost(uint64, tag = "3")]
     pub(crate) call: u64,
     /// Whether `SCRIPT FLUSH` has run.
@@ -74,7 +97,8 @@ pub(crate) struct Report {
     pub(crate) tallies: Vec<Tally>,
     #[prost(message, repeated, tag = "2")]
     pub(crate) denied: Vec<Denied>,
-    /// For each of the first commands, its database in one byte and its request.
+    /// The commands that the scripts have called, for `MONITOR`. Each is one byte for its database, followed by its
+    /// request in RESP. No further command is added after 1 MiB.
     #[prost(bytes = "vec", tag = "3")]
     pub(crate) monitored: Vec<u8>,
 }
@@ -82,19 +106,22 @@ pub(crate) struct Report {
 /// The calls of one command that had the same outcome.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Tally {
-    /// Empty for an unknown command.
+    /// The name of the command. Empty for an unknown command.
     #[prost(bytes = "bytes", tag = "1")]
     pub(crate) name: Bytes,
     /// The first word of the error, or empty.
     #[prost(bytes = "vec", tag = "2")]
     pub(crate) code: Vec<u8>,
+    /// False if the calls were rejected before they ran.
     #[prost(bool, tag = "3")]
     pub(crate) has_run: bool,
     #[prost(uint64, tag = "4")]
     pub(crate) calls: u64,
+    /// The total duration of the calls.
     #[prost(uint64, tag = "5")]
     pub(crate) nanos: u64,
-    /// The errors that a script has returned. They are counted with its reply.
+    /// How many of `calls` failed with an error that the script then returned as its own reply. The member counts such
+    /// an error with the script's reply, and must not count it twice.
     #[prost(uint64, tag = "6")]
     pub(crate) returned: u64,
 }

@@ -1,4 +1,8 @@
 //! The settings of a [`Server`](crate::server::Server), and the limits that follow from them.
+//!
+//! Each database has a *class*. Durable ones are replicated through the log. Memory ones exist only at the *owner*, the
+//! leader of their group. The *embedder*, the program that runs the server, fills in `Settings` at the start, and
+//! `CONFIG SET` changes some of them later.
 
 use std::collections::BTreeMap;
 
@@ -33,11 +37,12 @@ pub struct Settings {
     pub tuning: Tuning,
     /// Measures the process for `INFO`.
     pub process_usage: Option<fn() -> ProcessUsage>,
-    /// How long a near copy lives, and so how long a new owner waits. 0 turns them off. Must be equal on all members.
+    /// How long a member may answer reads from a *near copy*, a reply that the owner has lent to it. A new owner waits
+    /// this long before it serves. 0 turns near copies off. Must be equal on all members.
     pub copy_life: Nanos,
     /// How far the rate of a member's clock may be off, in parts per million.
     pub drift_ppm: u32,
-    /// The keys that read through to the source. Must be equal on all members.
+    /// The cache keys that show keys of another store (`--cache-bind`). Must be equal on all members.
     pub bindings: Bindings,
     /// How many keys this member remembers for tracking clients. 0 leaves only the limit in bytes.
     pub tracking_table_max_keys: u64,
@@ -59,7 +64,8 @@ pub struct Capacities {
     pub script_bytes: usize,
     /// The keys that tracking clients have read. Some are invalidated early. Default 256 MiB.
     pub tracking_bytes: usize,
-    /// The live fill tokens of one group. A miss gets no token. Default 16 MiB.
+    /// The live fill tokens of one group, each the right to store a value after a miss. At the limit, a miss gets no
+    /// token. Default 16 MiB.
     pub fill_bytes: usize,
 }
 
@@ -122,7 +128,7 @@ pub(crate) fn reply_bytes_max(settings: &Settings) -> u64 {
     if settings.maxmemory == 0 { u64::MAX } else { settings.maxmemory.max(CLIENT_BYTES_MIN) }
 }
 
-/// Values leave one part in this many to buffers.
+/// One sixteenth of `maxmemory` is reserved for buffers. Values may not fill it.
 pub(crate) const RESERVED_PART: u64 = 16;
 
 /// The bytes that connections may always use. Otherwise a mistaken `CONFIG SET maxmemory 1` would lock everybody out.

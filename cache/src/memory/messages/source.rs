@@ -1,4 +1,9 @@
-//! Read-through: bound keys show the values of a source, which is a replicated store with revisions.
+//! The types of read-through, in which the cache shows the values of another store.
+//!
+//! That store is the *source*. It is replicated and has revisions, like etcd. A *bound* key is a cache key that
+//! `--cache-bind` maps to a key of the source. The *owner*, the leader that holds the cache key in memory, loads it at
+//! the first miss. A write to the source is acknowledged only when no owner shows the old value any more. That includes
+//! *near copies*, the replies that an owner has lent to other members.
 //!
 //! ```text
 //! miss ─ waits ─ Effect::Load ─▶ a linearizable read ─ Loaded ─▶ the value is stored, and the command runs
@@ -19,7 +24,7 @@ use triune_transport::GroupId;
 pub struct Load {
     /// The key to read. `None` asks only for the source's revision.
     pub source_key: Option<Bytes>,
-    /// The cache key that shows it.
+    /// The cache key that shows `source_key`. Both are `None` together.
     pub(crate) key: Option<Bytes>,
     /// The group and the term of the owner that asks. The result may be too old for a later one.
     pub(crate) owner: (GroupId, u64),

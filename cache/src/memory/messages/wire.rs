@@ -1,6 +1,11 @@
 //! The messages between the member that has a client's connection and the owner of a group's memory class.
 //!
-//! They are protobuf on a link, and plain values when both ends are on the same member.
+//! A *group* is one replicated log. Its *memory class* is the databases that are not replicated. The group's leader
+//! holds them, and is called their *owner*. A member sends it a *job*, a batch of one connection's commands, and gets a
+//! `Reply`. The number of a job at its member is its *call*.
+//!
+//! The messages are protobuf on a *link*, the ordered stream between a member and an owner. They are plain values when
+//! both ends are on the same member. `ChunkMessage` and `Receipt` bypass the links, and copy values to another owner.
 
 use std::ops::ControlFlow;
 
@@ -28,14 +33,14 @@ pub(crate) enum ToOwner {
     /// Commands to run. A job gets exactly one [`Reply`], unless the term ends.
     #[prost(message, tag = "1")]
     Job(Job),
-    /// Ends this call with [`Status::NotRun`] if it is still deferred or blocked.
+    /// Ends the job with this call number with [`Status::NotRun`], if it still waits to run or is blocked.
     #[prost(uint64, tag = "2")]
     Cancel(u64),
     #[prost(message, tag = "3")]
     Interest(Interest),
     #[prost(message, tag = "20")]
     Assignment(Assignment),
-    /// Asks for a near copy.
+    /// Asks for a near copy: the reply to a frequent read, which the member may reuse for a short time.
     #[prost(message, tag = "30")]
     Borrow(NearCopyRequest),
     /// Confirms that the near copies of a recalled key are dropped.
@@ -44,7 +49,7 @@ pub(crate) enum ToOwner {
     /// Starts or stops [`ToClients::Changes`].
     #[prost(bool, tag = "32")]
     Follow(bool),
-    /// Asks for [`ToClients::Synced`] of this revision of the source.
+    /// Asks for [`ToClients::Synced`] of this revision of the *source*, the store that the cache reads through to.
     #[prost(uint64, tag = "33")]
     Sync(u64),
     #[prost(message, tag = "34")]
@@ -66,7 +71,7 @@ pub(crate) enum ToClients {
     Recall(Recall),
     #[prost(message, tag = "37")]
     Changes(Changes),
-    /// No bound key shows a value from before this revision of the source any more.
+    /// No key that reads through to the source shows a value from before this revision any more.
     #[prost(uint64, tag = "38")]
     Synced(u64),
     #[prost(message, tag = "39")]
@@ -94,10 +99,11 @@ pub(crate) struct Job {
     /// Set if the batch has scripts. It may then belong to the durable class.
     #[prost(message, optional, boxed, tag = "40")]
     pub(crate) context: Option<Box<Context>>,
-    /// Earlier attempts at these commands that got no reply.
+    /// The calls of earlier attempts at these commands that got no reply. If the owner's values include the effect of
+    /// one, it answers `Status::ReplyLost` and does not run the job.
     #[prost(uint64, repeated, tag = "14")]
     pub(crate) earlier_calls: Vec<u64>,
-    /// The layout by which the client's member chose the group.
+    /// The version of the slot layout by which the client's member chose the group.
     #[prost(uint64, tag = "15")]
     pub(crate) layout_version: u64,
 }
@@ -113,7 +119,7 @@ pub(crate) enum Action {
     Versions = 2,
     /// Return the figures for `INFO`.
     Usage = 3,
-    /// Confirm that all earlier messages have arrived.
+    /// Only reply. A link keeps its order, so the reply confirms that all earlier messages have arrived.
     Barrier = 4,
     /// Pass the command on to all other members as a [`ClientListQuery`], and join their answers.
     ClientList = 5,
@@ -154,7 +160,7 @@ pub(crate) struct Reply {
     pub(crate) versions: Vec<u64>,
     #[prost(message, optional, boxed, tag = "6")]
     pub(crate) usage: Option<Box<Usage>>,
-    /// With [`Status::Moved`], the last layout in the group's log.
+    /// With [`Status::Moved`], the version of the last slot layout in the group's log. Otherwise 0.
     #[prost(uint64, tag = "15")]
     pub(crate) layout_version: u64,
     #[prost(message, optional, boxed, tag = "40")]
@@ -165,8 +171,8 @@ pub(crate) struct Reply {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
 pub(crate) enum Status {
     Done = 0,
-    /// Nothing ran. The client's member may send the job again. If there are `bytes`, they replace its blocking
-    /// command.
+    /// Nothing ran. The client's member may send the job again. If there are `bytes`, a blocking command has rewritten
+    /// itself, and they are the request for its later attempts.
     NotRun = 1,
     /// Nothing ran, because a watched key has changed.
     WatchFailed = 2,
@@ -203,7 +209,8 @@ pub(crate) struct Assignment {
 pub(crate) struct ChunkMessage {
     #[prost(message, required, tag = "1")]
     pub(crate) chunk: Chunk,
-    /// Set for moving slots. Otherwise these are all values of the owner with this number.
+    /// The number of the move, if the keys are those of slots that move to another group. With `None`, the stream has
+    /// all values of the owner `owner_number`, for the group's next leader.
     #[prost(uint64, optional, tag = "2")]
     pub(crate) move_number: Option<u64>,
     #[prost(uint64, tag = "3")]
@@ -211,7 +218,8 @@ pub(crate) struct ChunkMessage {
     /// The seed of the sender's hash function. With the same function, `SCAN` cursors stay valid.
     #[prost(fixed64, tag = "4")]
     pub(crate) seed: u64,
-    /// The calls whose replies may be lost, encoded by `Unanswered`. They come with the last chunk.
+    /// The calls that have taken effect on these keys, but whose replies may be lost. The receiver must not run them
+    /// again. `Unanswered` encodes them, and they come with the last chunk.
     #[prost(uint64, repeated, tag = "5")]
     pub(crate) unanswered: Vec<u64>,
 }

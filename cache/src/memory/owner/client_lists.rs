@@ -1,6 +1,8 @@
 //! Passes `CLIENT LIST` and `CLIENT KILL` on to the other members, and joins their answers.
 //!
-//! Members have links only to owners, so the owner of group 0 stands between them. It needs no lease for this.
+//! Members have connections only to each group's leader, its *owner*, and not to each other. So the client's member
+//! sends the command to the owner of group 0. That asks all other members, and replies when all have answered or the
+//! wait has ended. It needs no lease for this, because the reply shows no key.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,7 +38,8 @@ impl Owner {
         let mut awaited: BTreeSet<_> = linked.iter().copied().chain([self.node]).collect();
         awaited.remove(&caller.0);
         self.outbox.extend(awaited.iter().map(|node| (*node, ToClients::ClientList(query.clone()))));
-        // After an election, the members that have not registered are asked as soon as they have a link.
+        // Shortly after an election, the members in `absent` have no link to this owner yet. The query waits for them
+        // too, and `add_to_client_lists` asks each when its link opens.
         awaited.extend(&self.absent);
         open.insert(*last_number, OpenQuery { caller, query, awaited, lines: Vec::new(), until: now.after(WAIT) });
         self.end_client_lists(now);

@@ -1,5 +1,12 @@
-//! The owner's duties towards copies of its values: it lends and recalls near copies, and reports changed keys to the
-//! members that have tracking clients. `api/clients/near.rs` and `api/clients/tracking/` describe the protocols.
+//! Keeps the copies of an owner's values up to date. The *owner* is the leader that holds a group's unreplicated keys.
+//!
+//! A *near copy* is the reply to a frequent read, which the owner lends to another member for a short time. Before a
+//! write, the owner *recalls* the copies of its keys, and the write waits until they are dropped or have expired. After
+//! a write, the owner sends the names of the changed keys to its *followers*, the members that have clients with
+//! `CLIENT TRACKING`.
+//!
+//! `Owner::run` calls this file around each command. `api/clients/near.rs` and `api/clients/tracking/` describe the
+//! members' side.
 
 use std::collections::BTreeSet;
 use std::mem;
@@ -32,6 +39,7 @@ pub(super) struct Coherence {
 
 impl Coherence {
     pub(super) fn new(&Settings { copy_life, .. }: &Settings, now: Nanos) -> Self {
+        // The previous owner may have lent copies that this one cannot recall. They expire within `copy_life`.
         let directory = Directory::new((copy_life > Nanos::ZERO).then(|| now.after(copy_life)));
         Self { directory, copy_life, ..Self::default() }
     }
@@ -48,8 +56,8 @@ impl Coherence {
         !self.changes.is_empty()
     }
 
-    /// Sends the changes to the followers. They wait like replies: a client that reacts to one must not find the old
-    /// value in a near copy.
+    /// Sends the changes to the followers. Call it only while the owner serves, and so has no stale near copy. A client
+    /// that reads a key after its invalidation could otherwise get the old value from such a copy.
     pub(super) fn send_changes(&mut self, outbox: &mut Vec<(NodeId, ToClients)>) {
         for changes in self.changes.drain(..) {
             outbox.extend(self.followers.iter().map(|node| (*node, ToClients::Changes(changes.clone()))));
@@ -82,8 +90,8 @@ impl Owner {
         self.update_reporting();
     }
 
-    /// Serves the commands that wait for a fill token, which can end without a command. If the owner does not serve
-    /// now, the next tick tries again.
+    /// Serves the commands that wait for a *fill token*, another client's right to store a value after a miss. A token
+    /// can end without a command, as when it expires. If the owner does not serve now, the next tick tries again.
     pub(super) fn serve_fill_waiters(&mut self, time: &Reading) {
         self.drain_changes(None);
         if self.serves(time) {
@@ -105,7 +113,8 @@ impl Owner {
         self.keyspace.report_changes(!self.coherence.followers.is_empty() || !self.coherence.directory.is_empty());
     }
 
-    /// Starts the recalls and loads that the command needs. Returns whether it has to wait for them.
+    /// Starts the recalls that a write needs, or the loads of read-through keys that a read needs. Returns whether the
+    /// command has to wait for them.
     #[inline]
     pub(super) fn awaits_keys(&mut self, time: &Reading, db: u8, command: &Command, args: &[&[u8]]) -> bool {
         let has_nothing_to_await = self.coherence.directory.is_empty() && self.keyspace.bindings().is_empty();
@@ -142,8 +151,9 @@ impl Owner {
         waits
     }
 
-    /// Recalls the copies of a transaction's keys, and returns whether it has to wait for that. A transaction becomes
-    /// visible through other stores before it changes this one, so its copies must go first.
+    /// Recalls the copies of a transaction's keys, and returns whether it has to wait for that. Another member can
+    /// apply the transaction to the other stores before this owner changes its keys. A client there could then see the
+    /// new row, and afterwards the old value in a near copy.
     pub(super) fn txn_awaits_recall(&mut self, time: &Reading, txn: &Txn) -> bool {
         self.drain_changes(None);
         let directory = &mut self.coherence.directory;

@@ -1,7 +1,9 @@
 //! The owner's record of the members that may have a near copy of a key. A name stands for that key in all databases.
 //!
-//! A key is *lent* until its copies expire. A *recall* asks the members to drop them earlier. `api/clients/near.rs`
-//! describes the protocol.
+//! The *owner* is the leader that holds the key in memory. A *near copy* is the reply to a frequent read, which another
+//! member may reuse for a short time. A key is *lent* until its copies expire. A *recall* asks the members to drop them
+//! earlier. If a key changes while it is lent, the owner stops serving until the copies are gone. `coherence.rs` calls
+//! this file, and `api/clients/near.rs` describes the protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,8 +39,8 @@ impl Directory {
         !self.has_stale_copy
     }
 
-    /// Whether a further copy may be lent. None is during a recall: a write to several keys would otherwise never find
-    /// them all returned.
+    /// Whether a further copy may be lent. Nothing is lent during a recall. Otherwise a write to several keys could
+    /// starve, because one key would be lent again while it waits for another.
     pub(super) fn may_lend(&self) -> bool {
         self.recalls.is_empty() && self.lent.len() < KEYS_MAX
     }
@@ -67,6 +69,7 @@ impl Directory {
     /// gone.
     pub(super) fn invalidate(&mut self, key: Option<&[u8]>) {
         match key {
+            // Time 0 makes every copy that is still listed count as valid, so no clock is needed here.
             Some(key) => self.has_stale_copy |= self.recall(key, Nanos::ZERO),
             None => {
                 for key in self.lent.keys().cloned().collect::<Vec<_>>() {
@@ -83,6 +86,7 @@ impl Directory {
         if holders.is_empty() {
             self.lent.remove(&key);
             self.recalls.remove(&(Nanos(until_ns), key));
+            // The directory does not record which recalled key has changed, so the flag lasts until all are back.
             self.has_stale_copy &= !self.recalls.is_empty();
         }
     }
@@ -96,7 +100,7 @@ impl Directory {
         self.has_stale_copy &= self.next_deadline() < Nanos::MAX;
     }
 
-    /// When a copy ends that the owner is waiting for.
+    /// When a copy ends that the owner is waiting for. `Nanos::MAX` if it waits for none.
     pub(super) fn next_deadline(&self) -> Nanos {
         self.inherited_until.or(self.recalls.first().map(|(until, _)| *until)).unwrap_or(Nanos::MAX)
     }

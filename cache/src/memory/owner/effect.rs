@@ -1,5 +1,9 @@
 //! What a [`Server`](crate::server::Server) asks of its embedder. It is defined here because it can carry an owner's
 //! [`Round`].
+//!
+//! The server is a state machine without I/O. The *embedder* is the program that runs it: it takes the effects after a
+//! step, and carries them out. A *group* is one replicated log, and its leader, the *owner*, holds the group's
+//! unreplicated values under a lease. A *round* is a set of Lua scripts that the owner runs together.
 
 use bytes::Bytes;
 use triune_transport::{GroupId, NodeId};
@@ -21,21 +25,25 @@ pub enum Effect {
     Commit(u64, CommitRequest),
     /// Carry out the request and answer with [`Input::User`](crate::server::Input::User) under the same number.
     User(u64, UserRequest),
-    /// Read the source and answer with [`SourceEvent::Loaded`](crate::server::SourceEvent::Loaded).
+    /// Read the *source*, the store that the cache reads through to, and answer with
+    /// [`SourceEvent::Loaded`](crate::server::SourceEvent::Loaded).
     Load(Load),
-    /// No member can return a bound value from before this revision of the source any more.
+    /// No member can return a value that the source had before this revision any more. Acknowledge the writes to the
+    /// source that wait for this.
     Synced(u64),
     /// Call [`Round::run`] on another thread.
     Scripts(Box<Round>),
     /// Nobody waits for this durable, commit or user request any more.
     Cancel(u64),
-    /// The keys are locked and the transaction carries its evaluation. Propose it.
+    /// Propose this transaction to the log. It carries the results of its compares and reads on the owner's keys, which
+    /// are now locked. If the owner has turned it away, it has no results, and the log refuses it.
     Prepared(TxnId, Txn),
     /// This member leads but has given up its lease, as after a failed leadership transfer. Start a new term.
     Resign(GroupId),
     /// Write this warning to the log.
     Warn(String),
-    /// The group is in use and needs its lease. Wake it, or postpone its sleep.
+    /// The group is in use and needs its lease. An idle group stops its heartbeats, and so has none. Wake it, or
+    /// postpone its sleep.
     KeepAwake(GroupId),
     /// Transfer the leadership of this term to this member. `None` if no candidate has taken the values.
     HandedOver(GroupId, u64, Option<NodeId>),

@@ -1,4 +1,7 @@
 //! What must be true of an [`Owner`] between two steps of the server. Tests and the simulator check it.
+//!
+//! The owner is the leader that holds a group's unreplicated values for one term. A *job* is a batch of one
+//! connection's commands. A *round* of scripts borrows the whole keyspace, and `scripts.lent` is set meanwhile.
 
 use std::collections::BTreeSet;
 
@@ -23,10 +26,11 @@ impl Owner {
                 assert!(callers.insert((*node, job.call)), "a job waits twice, and could run twice");
             }
         }
-        // A script can touch any key.
+        // A script can touch any key, so no transaction may have a lock while a round has the keyspace.
         assert!(self.scripts.lent.is_none() || self.key_locks.is_empty(), "a round has locked keys");
         if !self.begun || self.transfer.stage == Stage::Starting {
-            // The owner can have key locks, for the transactions that have voted under an earlier one.
+            // An owner that has not started has run no command. It can have key locks, though: it restores those of the
+            // transactions that were prepared under an earlier owner.
             let is_unused = self.blocked.is_empty() && self.scripts.lent.is_none();
             assert!(is_unused, "an owner has served before its start");
         }

@@ -1,4 +1,9 @@
 //! The owner's part in the memory limit: it evicts for buffers, and produces replies no faster than they leave.
+//!
+//! The *owner* is the leader that holds a group's unreplicated values. Those share `maxmemory` with the buffers of
+//! connections and of *links*, the streams to other members. The router calls this file with the owner's share of the
+//! limit, and with the backlog of each link. While a member's backlog is full, the owner defers its *jobs*, the batches
+//! of commands from its clients.
 
 use std::collections::BTreeMap;
 
@@ -32,6 +37,7 @@ impl Owner {
         self.reply_bytes_max = reply_bytes_max(settings);
     }
 
+    /// The figures of the keyspace. While scripts have borrowed it, they are those from before the loan.
     pub(crate) fn stats(&self) -> Stats {
         self.scripts.lent.as_ref().map_or_else(|| self.keyspace.stats(), |lent| lent.stats)
     }
@@ -45,12 +51,13 @@ impl Owner {
         self.scripts.lent.as_ref().map_or_else(|| self.keyspace.used_bytes(), |lent| lent.stats.used_bytes)
     }
 
-    /// Evicts keys down to `bytes_max`. Returns false if the policy leaves too little to evict. While the values must
-    /// not change, the eviction is put off.
+    /// Evicts keys down to `bytes_max`. Returns false if the policy leaves too little to evict. While the owner does
+    /// not serve, or scripts have the keyspace, it evicts nothing and returns true.
     pub(crate) fn evict_to(&mut self, time: &Reading, bytes_max: u64) -> bool {
         if !self.serves(time) || self.scripts.lent.is_some() {
             return true;
         }
+        // To the keyspace, a limit of 0 means no limit.
         let has_room = self.keyspace.evict_to(bytes_max.max(1));
         self.drain_changes(None);
         has_room

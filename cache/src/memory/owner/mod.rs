@@ -1,5 +1,8 @@
 //! The owner of one group's part of the memory class. It exists on the leader for one term.
 //!
+//! A *group* is one replicated log with a share of the hash slots. The *memory class* is the databases that bypass the
+//! log, so the owner has the only copy of their values.
+//!
 //! ```text
 //! job ─▶ queue ── lease, no key lock ──▶ run ─▶ unconfirmed ── lease ──▶ outbox
 //!         ▲ │                            ▲ │
@@ -9,6 +12,11 @@
 //! A *job* is a batch of commands from one connection, on any member. It is *deferred* if it cannot run yet, and
 //! *blocked* if it has run and waits for an element, like `BLPOP`. The *lease* is the guarantee that no later leader
 //! exists. The server calls [`Owner::run`] after every event.
+//!
+//! Three other things can hold up a job. A *transaction* across stores or groups locks its keys here while its entry
+//! goes through the log. A *round* of Lua scripts borrows the keyspace, and `scripts.lent` is set meanwhile. A *near
+//! copy* is a reply that another member may reuse, and must be recalled before its key changes. An owner is *frozen*
+//! once it has stopped serving, so that its successor can get the last values.
 //!
 //! 1. A command runs only under the lease, after the leader has applied all entries of earlier terms.
 //! 2. Its reply leaves only if the lease is still valid afterwards. Leases do not overlap, so no later owner can have
@@ -71,10 +79,11 @@ pub(crate) struct Owner {
     pub(crate) transfer: TransferState,
     /// Whether something has needed the lease since the last [`Effect::KeepAwake`], which is sent at most once a tick.
     pub(crate) is_used: bool,
+    /// Whether `Effect::KeepAwake` may be sent in this tick. An idle group sleeps, and has no lease then.
     may_keep_awake: bool,
     /// The last time that there was a lease, even an expired one.
     had_lease_at: Nanos,
-    /// Whether expired keys or strays are left over from the last slice.
+    /// Whether expired keys are left over from the last slice of deletions, so that the next one is due at once.
     expiry_due: bool,
 
     /// The tasks to try next, each with the time of its arrival.
@@ -99,6 +108,7 @@ pub(crate) struct Owner {
     /// Whether publications pile up for a member that is alive. `PUBLISH` is deferred until it has caught up.
     congested: bool,
     backlogs: Backlogs,
+    /// The size above which the replies of a `MULTI` are dropped, because no connection could buffer them.
     reply_bytes_max: u64,
 
     /// Messages that may leave once the lease is seen to be still valid (invariant 2).
@@ -288,7 +298,8 @@ impl Owner {
         }
     }
 
-    /// Drops everything that belongs to the member's link. After a restart it reuses call numbers.
+    /// Drops everything that belongs to the member's link. A member that restarts reuses its call numbers, and could
+    /// mistake an old reply for that of a new call.
     pub(crate) fn forget(&mut self, node: NodeId) {
         self.cancel_member(node);
         self.interests.remove_member(node);
@@ -301,6 +312,7 @@ impl Owner {
 
     /// Ends the waits that are due, removes expired keys and copies, and retries the deferred tasks.
     pub(crate) fn wake(&mut self, time: &Reading) {
+        // A sleeping group has no lease either. Unless work waits, that time must not count towards `RESIGN_WAIT`.
         let may_be_asleep = self.group != FIRST && !self.needs_lease();
         if self.keeps_lease(time) || may_be_asleep {
             self.had_lease_at = time.now;
@@ -401,7 +413,8 @@ impl Owner {
     /// Locks a transaction's keys and evaluates it. Returns it if it has to be deferred.
     fn start_txn(&mut self, time: &Reading, id: TxnId, mut txn: Txn, effects: &mut Vec<Effect>) -> Option<Txn> {
         if !txn.may_wait() && self.must_queue(&txn) {
-            // Without an evaluation the log refuses it, and its coordinator tries again.
+            // This transaction may not wait for others, and would have to. It is passed on without an evaluation
+            // (`memory: None`), so the log refuses it, and its coordinator tries again.
             effects.push(Effect::Prepared(id, Txn { memory: None, ..txn }));
             return None;
         }
@@ -410,7 +423,8 @@ impl Owner {
             return Some(txn);
         }
         if !txn.keys(Class::Memory).all(|(_, key)| self.keyspace.serves_key(key)) {
-            // Without an evaluation the log refuses it, even if the slot arrives meanwhile.
+            // A key's slot is in another group. The transaction is passed on without an evaluation, so the log refuses
+            // it, even if the slot arrives here meanwhile.
             effects.push(Effect::Prepared(id, Txn { memory: None, ..txn }));
             return None;
         }
@@ -418,7 +432,7 @@ impl Owner {
             return Some(txn);
         }
 
-        // This needs no lease: if the entry commits, it precedes everything that a later owner does.
+        // The evaluation needs no lease: if the entry commits, it precedes everything that a later owner does.
         self.keyspace.make_room();
         if self.txn_awaits_load(&txn) || self.txn_awaits_recall(time, &txn) {
             return Some(txn);
@@ -444,6 +458,7 @@ impl Owner {
             Attempt::Done(reply) => self.reply(caller, reply),
             Attempt::Blocked { queues, timeout_ms } => {
                 self.waiters.insert(caller, queues);
+                // The timeout counts from the first attempt, which may have been at an earlier owner.
                 self.waiters.set_timeout(caller, arrived.since(Nanos::from_millis(job.waited_ms)), timeout_ms);
                 job.batch.has_blocked = true;
                 self.blocked.insert(caller, (arrived, job));
@@ -540,10 +555,13 @@ impl Owner {
 
         match stopped {
             _ if is_too_large => Attempt::Done(Reply::with_status(Status::ReplyLost)),
-            // The command has rewritten itself for its later attempts. Its member must learn that, and sends it again.
+            // A command that blocks writes no reply, so `bytes` has a new request for its later attempts. The client's
+            // member must keep that, in case the owner changes. It then sends the job again.
             Some(Attempt::Blocked { .. }) if ends.is_empty() && !bytes.is_empty() => {
                 Attempt::Done(Reply { bytes: bytes.into(), ..Reply::with_status(Status::NotRun) })
             }
+            // Only a job of which nothing has run can wait here. Otherwise the member gets the replies so far, and
+            // sends the remaining commands again.
             Some(attempt) if ends.is_empty() => attempt,
             _ => Attempt::Done(Reply { bytes: bytes.into(), ends, ..Reply::default() }),
         }
@@ -589,6 +607,7 @@ impl Owner {
             let queues = match self.keyspace.take_ready() {
                 Some(keys) if keys.is_empty() => return,
                 Some(keys) => keys.iter().flat_map(|key| self.waiters.queues_at(key)).collect(),
+                // Too many keys have become ready to list them.
                 None => self.waiters.all_queues(),
             };
             for queue in queues {
@@ -602,7 +621,8 @@ impl Owner {
         while let Some(caller) = self.waiters.first(queue)
             && let Some((arrived, job)) = self.blocked.get(&caller).cloned()
         {
-            // A read takes nothing away, so one element can cause any number of replies.
+            // A blocked read, such as `XREAD`, leaves the element in place, so one element can cause any number of
+            // replies. They must wait for room in the link.
             let must_wait = job.action() == Action::Read && self.backlogs.is_full(caller.0);
             let attempt = if must_wait { Attempt::Deferred } else { self.run_batch(time, &job.batch) };
             match attempt {
@@ -679,5 +699,6 @@ fn database(index: i64) -> u8 {
 const REGISTRATION_WAIT: Nanos = Nanos::from_millis(250);
 /// After a command has waited for key locks this long, new transactions wait behind it.
 const STARVATION_WAIT: Nanos = Nanos::from_millis(10);
-/// A leadership transfer that has not ended the term by then has probably failed.
+/// How long a leader without a lease waits before it asks for a new term. It gives up the lease for a leadership
+/// transfer, and a transfer that has not ended the term by then has probably failed.
 const RESIGN_WAIT: Nanos = Nanos::from_millis(2500);

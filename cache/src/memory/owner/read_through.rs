@@ -1,5 +1,9 @@
-//! The owner's side of read-through: one load for all misses of a *bound* key, which shows a key of another store, the
-//! *source*. `messages/source.rs` has the protocol.
+//! The owner's side of read-through. The *owner* is the leader that holds a group's unreplicated keys. A *bound* key is
+//! a cache key that shows a key of another store, the *source*.
+//!
+//! A read of a bound key that is not loaded waits, and all such reads share one `Effect::Load`. When this member
+//! applies a change of the source, the owner drops the key. The writer's member asks for a *sync* of that revision,
+//! which the owner confirms once it has seen the revision. `messages/source.rs` has the protocol.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -20,7 +24,7 @@ pub(super) struct ReadThrough {
     unsent: Vec<Option<Bytes>>,
     /// All changes up to this revision have been seen.
     revision: u64,
-    /// The revision that each member waits for, and the last one that it was told.
+    /// For each member, the revision that it waits for, and the last one that was confirmed to it, or 0.
     syncs: BTreeMap<NodeId, (u64, u64)>,
 }
 
@@ -52,7 +56,8 @@ impl ReadThrough {
 }
 
 impl Owner {
-    /// Starts to load the key if that is necessary and there is room. Returns whether a read of it has to wait.
+    /// Starts to load the key if that is necessary and there is room. Returns whether a read of it has to wait. Without
+    /// room it does not wait: it runs, and fails with `OOM`.
     pub(super) fn awaits_load(&mut self, db: u8, key: &[u8]) -> bool {
         if !self.keyspace.needs_load(db, key) {
             return false;
@@ -98,6 +103,7 @@ impl Owner {
             SourceEvent::Loaded(load, result) if load.owner == (self.group, self.epoch) => {
                 self.on_loaded(time, load, result.as_ref());
             }
+            // The load belongs to another group or an earlier term.
             SourceEvent::Loaded(..) => {}
         }
         self.update_reporting();
@@ -107,7 +113,8 @@ impl Owner {
     pub(super) fn run_read_through(&mut self, effects: &mut Vec<Effect>) {
         let ReadThrough { syncs, revision, .. } = &mut self.read_through;
         for (node, (_, told)) in syncs.iter_mut() {
-            // Earlier writers at that member may wait for less than its latest request.
+            // Progress is confirmed even below the wanted revision. Only a member's latest request is kept here, and
+            // its earlier writers may wait for a lower revision.
             if *told < *revision {
                 self.unconfirmed.push((*node, ToClients::Synced(*revision)));
             }
@@ -115,7 +122,8 @@ impl Owner {
         }
         syncs.retain(|_, (wanted, _)| *revision < *wanted);
 
-        // The revision may have no event: the write may have changed nothing, or it precedes this term.
+        // No event may ever report the wanted revision: the write may have changed no bound key, or it precedes this
+        // term. So the owner reads the source's current revision itself.
         if !syncs.is_empty() {
             self.read_through.start_load(None);
         }
@@ -138,6 +146,7 @@ impl Owner {
 
     fn on_loaded(&mut self, time: &Reading, load: &Load, result: Option<&SourceValue>) {
         self.retry_deferred();
+        // `None` is a failed read. The commands that were just queued again start another load.
         let (Some(race), Some(result)) = (self.read_through.loads.remove(&load.key), result) else { return };
         self.read_through.revision = self.read_through.revision.max(result.revision);
         let newest = match &race {

@@ -1,5 +1,13 @@
 //! The owner's side of scripts: it gathers jobs into rounds, watches the running one, and commits durable ones.
 //!
+//! The *owner* is a group's leader. A *job* is a batch of one connection's commands, and a *round* is the jobs with
+//! scripts that run together on another thread. Databases of the *memory class* exist only at the owner. In those of
+//! the *durable class*, a round runs on copies of keys, and its writes are then logged. The commit has a *conflict* if
+//! a key that the round has read has changed meanwhile.
+//!
+//! The owner calls `gather` and `begin_round`. The server calls `watch_round` at each wake-up, `end_round` when the
+//! thread returns the round, and `end_commit` with the result from the log.
+//!
 //! ```text
 //! queue ─▶ gathered ─▶ running ─┬─ memory class ──────────────▶ replies
 //!   ▲                           └─ durable class ─▶ committing ─┤
@@ -29,14 +37,14 @@ use crate::{Class, Command, End, Error, Flags, Keyspace, Protocol, Stats, Writer
 #[derive(Debug)]
 pub(super) struct Scripts {
     pub(super) busy_after_ms: u64,
-    /// `None` while a round has it.
+    /// The Lua interpreter. `None` while a round has it.
     engine: Option<Engine>,
     gathered: Vec<Task>,
     running: Option<Watched>,
     pub(super) lent: Option<Box<Lent>>,
-    /// With the number of the request.
+    /// The durable round whose commit is in the log: the number of the request, the copies and the jobs.
     committing: Option<(u64, Store, Vec<Task>)>,
-    /// The last durable round. It has the copies that the next one can use.
+    /// The end of the last durable round, and its copies of keys, which the next one can use.
     committed: Option<(Nanos, Store)>,
     /// The durable rounds that have failed in a row.
     conflicts: u32,
@@ -49,11 +57,12 @@ pub(super) struct Scripts {
 #[derive(Debug)]
 pub(super) struct Lent {
     pub(super) stats: Stats,
-    /// The bound keys that were loaded or unloaded meanwhile, or `None` for all. Their writers do not wait for the
-    /// round.
+    /// The read-through keys that were loaded or unloaded meanwhile, or `None` for all. Writes to their source do not
+    /// wait for the round, so `take_keyspace_back` repeats these changes in the real keyspace.
     bound_keys: Option<BTreeSet<Bytes>>,
 }
 
+/// What the owner keeps of the running round, to report it as busy or to stop it.
 #[derive(Debug)]
 struct Watched {
     control: Arc<Control>,
@@ -103,7 +112,7 @@ impl Scripts {
         job.context.is_some() && (self.running.is_some() || class_of(job) == Class::Durable)
     }
 
-    /// `None` stands for all bound keys.
+    /// Records that a read-through key has changed while a round has the keyspace. `None` stands for all such keys.
     pub(super) fn note_bound_key(&mut self, key: Option<&Bytes>) {
         let Some(lent) = &mut self.lent else { return };
         match (&mut lent.bound_keys, key) {
@@ -140,6 +149,7 @@ impl Owner {
         let is_alike = |task: &Task| class_of(&task.job) == class && task.job.batch.tracker == job.batch.tracker;
         let may_join = |first: &Task| is_alike(first) && !runs_alone(&first.job) && !runs_alone(&job);
         let fits = gathered.len() < ROUND_JOBS_MAX && gathered.first().is_none_or(may_join);
+        // A script may call `PUBLISH`, and cannot wait then. So the round waits for what `PUBLISH` would wait for.
         let may_publish = !self.congested && self.absent.is_empty();
         if !(running.is_none() && is_free && fits && may_publish && self.serves(time))
             || self.scripts.has_ended
@@ -154,7 +164,7 @@ impl Owner {
                 return None;
             }
             Some(_) => return Some(job),
-            // The durable keys of incoming slots arrive after the others.
+            // Slots are moving to this group. Their memory-class keys have arrived, but the durable ones come later.
             None if class == Class::Durable && self.transfer.has_received => return Some(job),
             None => {}
         }
@@ -214,7 +224,7 @@ impl Owner {
         self.scripts.running.as_ref().is_some_and(|round| round.is_busy)
     }
 
-    /// False for the round of an earlier owner.
+    /// Whether this owner has started `round`. False for the round of an earlier owner.
     pub(crate) fn awaits(&self, round: &Round) -> bool {
         self.scripts.running.as_ref().is_some_and(|watched| Arc::ptr_eq(&watched.control, &round.control))
     }
@@ -231,7 +241,8 @@ impl Owner {
         let notice =
             Some(mem::take(&mut engine.notice)).filter(|notice| watched.is_busy || *notice != Notice::default());
         self.scripts.engine = Some(engine);
-        // See `forget_scripts`.
+        // `forget_scripts` has set a call to 0 if its member's link closed during the round. Such a job must get no
+        // reply, so the tasks take over the current numbers.
         tasks.iter_mut().zip(&watched.callers).for_each(|(task, caller)| task.job.call = caller.1);
         self.retry_deferred();
         match store {
@@ -243,11 +254,14 @@ impl Owner {
                 Some(Failure::Moved) => self.defer_tasks(tasks),
                 Some(Failure::Unavailable(error)) => self.fail_tasks(tasks, &Reply::refused(error)),
                 _ => {
+                    // How long the leader may hold other writes back after a conflict, so that the next attempt can
+                    // succeed. It doubles with each conflict.
                     let hold_ms =
                         (2 * time.now.since(watched.began).as_millis() + HOLD_MS_MIN) << self.scripts.conflicts;
                     let template = tasks.first().map(|task| task.job.batch.clone()).unwrap_or_default();
                     let batch = workspace.commit(template, hold_ms);
-                    // After a conflict the leader holds other writes back until it sees a commit succeed.
+                    // A round without writes only has to check its reads, which needs no log entry. After a conflict it
+                    // is logged anyway, because the leader holds other writes back until it sees a commit succeed.
                     let is_read = batch.commands.is_empty() && self.scripts.conflicts == 0;
                     self.scripts.committing = Some((call, Store::Durable(workspace), tasks));
                     return (
@@ -310,7 +324,7 @@ impl Owner {
         let script = round.control.current()?;
         let &(node, call) = round.callers.get(script.job)?;
         round.is_busy = true;
-        // Their members will answer `BUSY`.
+        // A script is busy, so all waiting jobs go back to their members, which answer `BUSY`.
         self.retry_deferred();
         for (arrived, task) in mem::take(&mut self.queue) {
             match task {
@@ -325,7 +339,8 @@ impl Owner {
         self.scripts.must_flush = true;
     }
 
-    /// The member reuses call numbers after a restart. No call has the number 0.
+    /// Sets the calls of the member's running jobs to 0, which no real call has, so that they get no reply. The member
+    /// reuses call numbers after a restart, and could mistake the reply for that of a new call.
     pub(super) fn forget_scripts(&mut self, node: NodeId) {
         let running = self.scripts.running.iter_mut().flat_map(|round| &mut round.callers);
         running.filter(|caller| caller.0 == node).for_each(|caller| caller.1 = 0);
@@ -333,7 +348,8 @@ impl Owner {
         committing.filter(|task| task.node == node).for_each(|task| task.job.call = 0);
     }
 
-    /// For `PUBLISH` it only counts the receivers.
+    /// Answers a script's `PUBLISH` or `PUBSUB`. For `PUBLISH` it only counts the receivers. `finish_tasks` sends the
+    /// message after the round.
     pub(crate) fn answer_script(&mut self, command: &Command, args: &[&[u8]], out: &mut Writer<'_>) {
         match (command.name, args) {
             (name @ ("publish" | "spublish"), [_, channel, _]) => {
@@ -390,13 +406,14 @@ impl Owner {
         }
         self.update_reporting();
         self.keyspace.track_ready(!self.blocked.is_empty());
-        // The next round may take the keyspace in this step, so under steady load no wake-up ever finds it here.
+        // Expired keys are normally removed at a wake-up. Under steady load the next round takes the keyspace in this
+        // same step, so this is the only chance.
         self.remove_outdated(time);
         self.drain_changes(None);
         self.serve_waiters(time);
     }
 
-    /// Tasks without a reply go back to the queue.
+    /// Sends the publications and replies of a round. Tasks without a reply go back to the queue.
     fn finish_tasks(&mut self, tasks: Vec<Task>) {
         let mut unfinished = Vec::new();
         for Task { arrived, node, job, reply, publications, .. } in tasks {
@@ -406,6 +423,7 @@ impl Owner {
                     .extend(nodes.into_iter().map(|node| (node, ToClients::Publication(publication.clone()))));
             }
             match reply {
+                // The link of the job's member has closed, so nobody waits for the reply.
                 _ if job.call == 0 => {}
                 Some(reply) => self.reply((node, job.call), reply),
                 None => unfinished.push((arrived, super::Task::Job(node, job))),
@@ -416,7 +434,8 @@ impl Owner {
         self.queue.make_contiguous().sort_by_key(|(arrived, _)| *arrived);
     }
 
-    /// They are tried again at the next tick at the latest.
+    /// Defers the jobs of a round whose slots are moving. They are tried again at the next tick at the
+    /// latest.
     fn defer_tasks(&mut self, tasks: Vec<Task>) {
         let wanted = tasks.into_iter().filter(|task| task.job.call != 0);
         self.deferred.extend(wanted.map(|task| (task.arrived, super::Task::Job(task.node, task.job))));
@@ -442,11 +461,12 @@ fn busy_error(is_function: bool) -> String {
 
 const BOUND_KEYS_MAX: usize = 4096;
 const ROUND_JOBS_MAX: usize = 256;
-/// From half of this on, a round has only one job.
+/// The conflicts in a row after which a round's jobs are refused. From half of this on, a round has only one job.
 const CONFLICTS_MAX: u32 = 10;
 const HOLD_MS_MIN: u64 = 100;
 const COPIES_KEPT: Nanos = Nanos::from_secs(30);
-/// Earlier than Redis' threshold, so that `SCRIPT KILL` does not wait beyond its own limit.
+/// How long a round runs before `SCRIPT KILL` can stop it. This is earlier than Redis' threshold for `BUSY`, because a
+/// `SCRIPT KILL` that waited so long would time out at its own member.
 const KILLABLE_AFTER: Nanos = Nanos::from_secs(1);
 /// The commit must follow within [`Speculation::AGE_MS_MAX`](crate::Speculation::AGE_MS_MAX).
 const DURABLE_TIME_MAX: Nanos = Nanos::from_secs(30);

@@ -1,6 +1,9 @@
 //! The owner's side of a transaction across stores or groups: its memory-class keys are locked from before its log
 //! entry until after its outcome.
 //!
+//! The *memory class* is the databases that are not replicated, and the *owner* is the leader that holds them. Only the
+//! owner can evaluate a compare on such a key, so it does that first, and the result travels in the log entry.
+//!
 //! `prepare` queues it, `Owner::start_txn` locks and evaluates it, and `conclude` commits and unlocks.
 
 use super::{Owner, Stage, Task};
@@ -10,13 +13,14 @@ use crate::store::txn::Txn;
 impl Owner {
     /// Queues a transaction whose keys are to be locked.
     pub(crate) fn prepare(&mut self, time: &Reading, id: TxnId, txn: Txn) {
-        // Before `begin` it is left over from an earlier term, and nobody would release its locks.
+        // A request that arrives before `begin` is left over from an earlier term. Nobody would release its locks.
         if self.begun {
             self.queue.push_back((time.now, Task::Prepare(id, txn)));
         }
     }
 
-    /// Unlocks a transaction's keys. If it was executed, runs the branch that its compares have selected.
+    /// Unlocks a transaction's keys, and runs the branch that its compares have selected. `succeeded` says whether they
+    /// were true. It is `None` if the transaction was not executed, and then nothing runs.
     pub(crate) fn conclude(&mut self, time: &Reading, id: TxnId, succeeded: Option<bool>) {
         self.retry_deferred();
         match (self.key_locks.remove(id), succeeded) {
@@ -25,22 +29,25 @@ impl Owner {
                 self.keyspace.commit(&txn, succeeded, time.unix_ms);
                 self.drain_changes(txn.tracker);
                 self.serve_fill_waiters(time);
+                // The previous owner's values may still replace this keyspace. `inherit` then repeats the commit.
                 if self.transfer.stage == Stage::Starting {
                     self.transfer.early_commits.push((txn, succeeded, time.unix_ms));
                 }
             }
             (Some(_), None) => {}
+            // The transaction has ended before it got its locks.
             (None, _) => self.queue.retain(|(_, task)| !matches!(task, Task::Prepare(queued, _) if *queued == id)),
         }
     }
 
-    /// Locks the keys of a transaction that has voted under an earlier owner. That one has not passed their values
-    /// on, so they have none until the transaction commits.
+    /// Locks the keys of a transaction that was prepared under an earlier owner and has no outcome yet. That owner has
+    /// not passed on the values of locked keys, so they are missing here until the transaction commits.
     pub(crate) fn restore_locks(&mut self, id: TxnId, txn: Txn) {
         self.key_locks.insert(id, txn);
     }
 
-    /// Whether the transaction would have to wait for others. A handover waits for all key locks, so it counts too.
+    /// Whether the transaction would have to wait for others. A frozen owner, which is handing its values to a
+    /// successor, counts too, because the handover waits until all key locks are gone.
     pub(super) fn must_queue(&self, txn: &Txn) -> bool {
         self.txns_wait || self.key_locks.blocks_txn(txn) || self.transfer.stage == Stage::Frozen
     }

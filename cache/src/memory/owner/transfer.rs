@@ -1,7 +1,13 @@
 //! How values reach an owner and leave it. `memory/transfer/` decides when.
 //!
-//! Values change their owner in two ways: all of them with the leadership, or those of some slots in a *move* to
-//! another group. A *stray* is a key of a slot that this group no longer has.
+//! An *owner* is a group's leader in one term, and has the only copy of the group's unreplicated values. They change
+//! their owner in two ways: all of them with the leadership, or those of some slots in a *move* to another group.
+//!
+//! With the leadership, the old owner calls `freeze` and `retain_values`, and the new one `inherit`. In a move, both
+//! groups `follow` each new *layout*, the slot map together with the phase of the move. The target calls `import` in
+//! the phase `Importing`, and the source stops serving the slots at `Released`. A *stray* is a key of a slot that this
+//! group no longer has, and a *sweep* deletes some strays. A *job* is a batch of one connection's commands, and a
+//! *call* is its number.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +24,8 @@ use crate::store::txn::Txn;
 #[derive(Debug, Default)]
 pub(crate) struct TransferState {
     pub(crate) stage: Stage,
-    /// This owner's number in its group, once the log has assigned it.
+    /// This owner's number in its group, once the log has assigned it. The numbers have no gaps, so they show whether
+    /// another owner has served in between.
     pub(crate) owner_number: Option<u64>,
     /// The last layout of slots in this group's log.
     pub(crate) layout: Layout,
@@ -100,7 +107,8 @@ impl Owner {
         if before.includes(&slots) {
             self.keyspace.set_slots(slots);
         } else {
-            // The slots come without their values, so whatever is here may be outdated.
+            // The group gains slots whose values this owner has not received. Any keys that it still has in them may be
+            // outdated, so they are deleted first.
             while self.keyspace.needs_sweep() {
                 self.keyspace.sweep();
             }
@@ -114,7 +122,8 @@ impl Owner {
                 version = layout.version,
                 "the cache owner stops serving slots, because its group has released them"
             );
-            // The last chunk waits until the near copies are back.
+            // Other members may have near copies, which are cached replies, of the lost keys. This recalls them. The
+            // owner does not serve until they are gone, and so does not send the last chunk either.
             self.keyspace.invalidate_all();
             self.drain_changes(None);
             self.release_waiters();
@@ -166,7 +175,7 @@ impl Owner {
         }
     }
 
-    /// Takes the values at the end of the term.
+    /// Takes the values at the end of the term. `None` if this owner has never served, or if scripts have the values.
     pub(crate) fn retain_values(&mut self) -> Option<RetainedValues> {
         let owner_number = self.transfer.owner_number.filter(|_| self.transfer.stage != Stage::Starting)?;
         let mut keyspace = std::mem::replace(self.values()?, Keyspace::new(0));
@@ -182,7 +191,8 @@ impl Owner {
     pub(crate) fn import(&mut self, move_number: u64, chunk: &Chunk) -> Option<StepResult> {
         self.values()?;
         let TransferState { layout, has_received, stage, .. } = &mut self.transfer;
-        // Such a transaction was evaluated before its slot left. It must fail before the slot returns.
+        // A lock on a key that is not served here belongs to a transaction that was evaluated before the slot left.
+        // That transaction must fail before the slot returns, because its evaluation is outdated.
         let has_old_lock = self.key_locks.keys().any(|key| !self.keyspace.serves_key(key));
         if !layout.is_at(move_number, Phase::Importing) || *stage != Stage::Serving || has_old_lock {
             return None;
@@ -254,11 +264,12 @@ impl Owner {
         self.expiry_due = self.keyspace.next_expiry().is_some_and(|at| at <= time.unix_ms);
     }
 
+    /// Whether strays may be deleted now. They must stay until the target has their values.
     fn needs_sweep(&self) -> bool {
         self.keyspace.needs_sweep() && !self.transfer.owes_values
     }
 
-    /// Sends blocked commands after their slots.
+    /// Queues the blocked commands whose slots have left. Their next attempt sends them to the new group.
     fn release_waiters(&mut self) {
         let moved = self.blocked.iter().filter(|(_, (_, job))| !job.batch.belongs_to(&self.keyspace));
         for caller in moved.map(|(caller, _)| *caller).collect::<Vec<_>>() {

@@ -1,5 +1,9 @@
 //! A reliable, ordered stream of messages over frames that may be lost, repeated or reordered (go-back-N).
 //!
+//! A *link* connects a member to an *owner*, the leader that holds a group's unreplicated values. It carries *jobs*,
+//! which are batches of commands, in one direction, and replies and publications in the other. The router calls `send`
+//! and `next_frame` to write, `receive` for each frame, and `tick` every 100 ms.
+//!
 //! The peer transport drops frames when a connection breaks or a queue is full. The owner may survive that, so a member
 //! cannot just send a job again: `INCR` would count twice.
 //!
@@ -39,7 +43,7 @@ pub(crate) struct Frame {
     pub(crate) closed: bool,
     #[prost(uint32, tag = "13")]
     pub(crate) group: u32,
-    /// A frame with a chunk or a receipt belongs to no link.
+    /// A chunk of keys for another owner. A frame with a chunk, or with the `receipt` for one, belongs to no link.
     #[prost(message, optional, boxed, tag = "14")]
     pub(crate) chunk: Option<Box<ChunkMessage>>,
     #[prost(message, optional, tag = "15")]
@@ -76,8 +80,10 @@ pub(crate) struct Link {
     in_flight: usize,
     /// Ticks with bytes in flight and no acknowledgement.
     stalled_ticks: u32,
-    /// The end position and the size of each publication in `outgoing`, and the sum of the sizes.
+    /// The end position and the size of each publication in `outgoing`. Other messages that can pile up without a
+    /// limit, such as invalidations, count as publications too.
     publications: VecDeque<(u64, usize)>,
+    /// The sum of the sizes in `publications`.
     pub(super) publication_bytes: usize,
     /// The end position and the call of each reply in `outgoing` whose commands have run.
     replies: VecDeque<(u64, u64)>,
@@ -175,7 +181,8 @@ impl Link {
         self.incoming.extend_from_slice(fresh);
         self.received += fresh.len() as u64;
 
-        // Otherwise the acknowledgement travels with the next message or tick.
+        // An acknowledgement normally travels with the next message or tick. It gets a frame at once after a probe,
+        // after a gap or a repetition, and when much is unacknowledged.
         let has_dropped_bytes = fresh.len() < frame.bytes.len();
         let has_much_unreported = self.received - self.reported >= FRAME_BYTES_MAX as u64;
         self.owes_frame |= frame.probe || has_dropped_bytes || has_much_unreported;

@@ -1,4 +1,8 @@
 //! Divides `maxmemory` among the groups by their share of the slots, and measures the memory of the links.
+//!
+//! A *group* is one replicated log. Every member stores its *durable class*, so that limit is divided among all groups.
+//! Only the group's leader, the *owner*, stores its unreplicated values, so that limit is divided among the groups that
+//! this member leads. A *link* is the buffered stream between a member and an owner.
 
 use triune_transport::GroupId;
 
@@ -68,6 +72,7 @@ impl Router {
         let weight = self.by_group[group].weight;
         let others = self.groups().filter(|other| *other != group).map(|other| &self.by_group[other]);
         let others: u64 = others.filter(|state| shares(state)).map(|state| state.weight).sum();
+        // A group without slots gets the whole limit too, because a share of 0 would mean no limit.
         if weight == 0 || others == 0 {
             self.settings.maxmemory
         } else {

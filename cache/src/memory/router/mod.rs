@@ -1,5 +1,9 @@
 //! The way from this member to each group's owner, and from its own owners to the other members.
 //!
+//! A *group* is one replicated log with a share of the hash slots. Its *owner* is its leader, which holds the group's
+//! unreplicated values for one term. A *link* is a reliable stream of messages between a member and an owner. A
+//! *layout* is a version of the map from slots to groups, with the phase of the slot move that is in progress.
+//!
 //! ```text
 //! Clients ─▶ Router ─┬─ Owner          this member leads the group: a direct call
 //!                    └─ Link ─▶ frames  another member leads it
@@ -38,7 +42,7 @@ pub(crate) struct Router {
     /// The last reading of the clock.
     pub(crate) time: Reading,
     pub(crate) effects: Vec<Effect>,
-    /// Whether a link has something to send, or a deadline has moved.
+    /// Whether the server must take the effects soon, because a link has something to send or a deadline has moved.
     pub(crate) needs_flush: bool,
     /// The last number given to a call, a link or a stream.
     pub(crate) sequence: u64,
@@ -50,11 +54,13 @@ pub(crate) struct Router {
     pub(crate) by_group: PerGroup<GroupState>,
     /// The newest layout of slots in any group's log on this member. A group refuses keys that it does not have.
     pub(crate) layout: Layout,
-    /// A count that rises whenever this member learns something about slots.
+    /// A count that rises whenever this member learns something about slots, or a transaction releases durable keys. A
+    /// command that a group has turned away waits until it changes.
     pub(crate) slot_updates: u64,
-    /// See [`MemoryUsage::links`](crate::server::MemoryUsage::links).
+    /// The bytes in the buffers of all links, for [`MemoryUsage::links`](crate::server::MemoryUsage::links).
     pub(crate) link_bytes: u64,
-    /// The last revision of the source that a writer at this member has waited for.
+    /// The last revision of the *source*, the store that the cache reads through to, that a writer at this member has
+    /// waited for.
     sync_revision: u64,
 }
 
@@ -62,7 +68,7 @@ pub(crate) struct Router {
 #[derive(Debug, Default)]
 pub(crate) struct GroupState {
     pub(crate) leader: Option<NodeId>,
-    /// The last term that had a known leader.
+    /// The last term that had a known leader. 0 until this member has heard of one.
     pub(crate) epoch: u64,
     /// At most one of `uplink` and `owner` is set.
     pub(crate) uplink: Option<Uplink>,
@@ -149,8 +155,8 @@ impl Router {
         }
     }
 
-    /// Learns from a reply that the group that gives slots away has applied layout `version`. If that releases them,
-    /// commands need not wait until this member has applied it too.
+    /// Takes the layout `version` from an owner's reply. If it shows that the owner's group has released the moving
+    /// slots, commands go to the target at once. They need not wait until this member has applied the release too.
     pub(crate) fn infer_release(&mut self, version: u64) {
         if version == self.layout.version + 1 && self.layout.phase() == Phase::Importing {
             debug!(node = self.settings.node.0, version, "a reply shows that the source has released the moving slots");
@@ -159,12 +165,13 @@ impl Router {
         }
     }
 
-    /// Whether group 0 has had no owner yet. The first one chooses the classes, so no command can be routed before it.
+    /// Whether group 0 has had no owner yet. The first one decides which databases are durable, so no command can be
+    /// routed before it.
     pub(crate) fn awaits_first_owner(&self) -> bool {
         self.by_group[FIRST].ownership.owner_number == 0
     }
 
-    /// Asks all owners to confirm that their bound keys are as new as this revision of the read-through source.
+    /// Asks all owners to confirm that their read-through keys are at least as new as this revision of the source.
     pub(crate) fn sync(&mut self, revision: u64) {
         if revision > self.sync_revision {
             self.sync_revision = revision;

@@ -1,6 +1,11 @@
 //! Sends messages to owners and members, and watches the links that carry them.
 //!
-//! An *uplink* leads from this member to an owner elsewhere, and a *downlink* from an owner here to another member.
+//! An *owner* is a group's leader, which holds the group's unreplicated values. Members send it *jobs*, which are
+//! batches of commands, over reliable streams called links. An *uplink* leads from this member to an owner elsewhere,
+//! and a *downlink* from an owner here to another member.
+//!
+//! Sending only fills a link's buffer. The server calls `flush_links` when it takes its effects, and `tick_links` every
+//! 100 ms.
 
 use prost::Message as _;
 use tracing::debug;
@@ -12,7 +17,8 @@ use crate::memory::messages::{Envelope, LINK_BYTES_MAX, SUSPECT_AFTER, ToClients
 use crate::memory::owner::Effect;
 
 impl Router {
-    /// The leader, if it is worth sending it a command. A command that waits here instead has a definite outcome.
+    /// The group's leader, or `None` if a command should wait at this member. A command that was never sent can be
+    /// refused safely, while one that was sent to an unreachable leader has an unknown outcome.
     pub(crate) fn reachable_leader(&self, group: GroupId) -> Option<NodeId> {
         let GroupState { leader, uplink, .. } = &self.by_group[group];
         let is_connected = uplink.as_ref().is_none_or(|uplink| uplink.connected);
@@ -103,7 +109,8 @@ impl Router {
         self.needs_flush = true;
         if let Some(Uplink { link, connected, .. }) = &mut self.by_group[group].uplink {
             link.tick();
-            // The owner may have closed an idle link, and then cannot pass a `CLIENT KILL` on.
+            // Even an idle link is probed now and then. The owner may have closed it, and could then not pass another
+            // member's `CLIENT KILL` on to this one.
             if !*connected || is_listening || self.time.now.since(link.heard_at) >= IDLE_PROBE_AFTER {
                 link.probe();
             }
@@ -114,10 +121,12 @@ impl Router {
         for (node, link) in downlinks {
             link.tick();
             let silence = self.time.now.since(link.heard_at);
+            // An element that is popped for a dead member would be lost. A living member sends its jobs again.
             if silence >= SUSPECT_AFTER {
                 owner.cancel_member(*node);
             }
-            // An idle member is silent too. It gets time to acknowledge a message that it has not asked for.
+            // Silence alone proves nothing, because an idle member is silent too. The link is closed only if the member
+            // fails to acknowledge bytes, or has subscribers, for which it would send probes.
             if silence >= CLOSE_AFTER && (link.is_stalled() || owner.has_subscribers_at(*node)) {
                 dead.push(*node);
             }
@@ -152,7 +161,8 @@ impl Router {
         }
     }
 
-    /// Records the replies that the members have not confirmed. Call it before values leave the owner.
+    /// Records the replies that the members have not acknowledged, so that no later owner runs their jobs again. Call
+    /// it before values leave the owner.
     pub(crate) fn note_unanswered(&mut self, group: GroupId) {
         let GroupState { owner: Some(owner), downlinks, .. } = &mut self.by_group[group] else { return };
         let sent = downlinks.iter().flat_map(|(node, link)| link.unconfirmed_calls().map(|call| (*node, call)));

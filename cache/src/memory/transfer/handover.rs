@@ -1,10 +1,14 @@
 //! Copies an owner's values to the member that is about to get the leadership.
 //!
+//! An *owner* is a group's leader, and has the only copy of the group's unreplicated values. It copies them in chunks
+//! while it goes on serving. When the copy has caught up, the owner *freezes*: it stops serving. The last chunk follows
+//! once no transaction has keys locked. `Transfers::advance` takes these steps after each event.
+//!
 //! ```text
 //! Input::HandOver ─ copy, while serving ─ freeze ─ keys unlocked ─ the rest ─ receipt ─ Effect::HandedOver
 //! ```
-//! The successor retains them until it leads. A frozen owner never serves again: if the transfer of the
-//! leadership fails, it asks for another.
+//! The successor keeps the values, as *retained* values, until it leads. A frozen owner never serves again: if the
+//! transfer of the leadership fails, it asks for another.
 
 use tracing::debug;
 use triune_transport::{GroupId, Nanos, NodeId};
@@ -48,7 +52,9 @@ impl Transfers {
     pub(crate) fn departure(&self, router: &Router) -> Departure {
         let has_owner = |group| router.by_group[group].owner.is_some();
         let has_failed = |group| matches!(self.successions[group].handed_over, Some((_, false)));
-        // The successor may need this member's vote to commit its claim. It then refuses the retained values.
+        // After a handover, the successor logs a claim before it serves, and may need this member's vote to commit it.
+        // This member offers its own retained values meanwhile. The successor refuses them once it has begun, and so
+        // their absence shows that this member may stop.
         let is_needed = |group| match self.successions[group].handed_over {
             Some((at, true)) if router.time.now.since(at) < STALL_TIMEOUT => {
                 has_owner(group) || self.successions[group].retained.is_some()
@@ -140,7 +146,8 @@ impl Transfers {
         router.effects.push(Effect::HandedOver(group, router.by_group[group].epoch, successor));
     }
 
-    /// Whether values are on their way to or from this owner.
+    /// Whether the handover must not begin yet, because values are on their way to or from this owner: in a move of
+    /// slots between groups, or from the previous owner. After `PATIENCE` it begins anyway.
     fn must_wait(&self, router: &Router, group: GroupId, waited: Nanos) -> bool {
         let Some(owner) = &router.by_group[group].owner else { return false };
         let transfer = &owner.transfer;
@@ -178,8 +185,10 @@ impl Transfers {
             Some(owner_number) if owner.transfer.stage != Stage::Starting => owner_number,
             _ => return Copying::NoValues,
         };
-        // A transaction that has locked keys may still change them, so the last chunk waits for it.
+        // `Some` allows the last chunk, and has the calls whose replies may be lost. A transaction that has locked keys
+        // may still change them, so the last chunk waits for it.
         let ending = (is_frozen && !owner.has_key_locks()).then(|| owner.transfer.unanswered.clone());
+        // Running scripts have borrowed the values. The copy goes on when they end.
         let Some(values) = owner.values() else {
             return if self.is_stopping && owner.has_busy_script() { Copying::BusyScript } else { Copying::GoesOn };
         };

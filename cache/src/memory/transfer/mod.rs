@@ -1,6 +1,17 @@
-//! Takes values from one owner to another: with their slots (`mover`), or with the leadership (`handover`, `retained`).
+//! Copies unreplicated values from one owner to another. A *group* is one replicated log with a share of the hash
+//! slots. Its *owner* is the object on its leader that holds the group's unreplicated values for one term. A member has
+//! one owner for each group that it leads.
 //!
-//! All work is derived from the current state after each event, so a lost message or a crash needs no path of its own.
+//! Values change their owner in two ways. In a *move* (`mover`), some slots pass to another group. The operator sets
+//! the *goal*, the wanted map of slots, in the log of group 0. A move towards it has five phases, and each is logged as
+//! a *layout*: a version of the slot map with the slots that are moving.
+//!
+//! In a *succession*, all values pass to the group's next leader. Before a planned transfer of the leadership, the
+//! owner copies them to its successor (`handover`). A member whose term has ended *retains* them, and *offers* them to
+//! the next leader (`retained`). Both ways send chunks of keys, and each chunk is answered by a *receipt* (`stream`).
+//!
+//! The server calls `Transfers::advance` after each event. All work is derived from the current state, so a lost
+//! message or a crash needs no path of its own.
 
 mod handover;
 mod mover;
@@ -22,11 +33,15 @@ use crate::model::partition::{Layout, Ownership, StepResult};
 #[derive(Debug)]
 pub(crate) struct Transfers {
     successions: PerGroup<Succession>,
-    /// See [`Counters::memory_losses`](crate::server::Counters::memory_losses).
+    /// How often an owner on this member has begun without the previous owner's values. It is reported as
+    /// [`Counters::memory_losses`](crate::server::Counters::memory_losses).
     pub(crate) memory_losses: u64,
+    /// Whether this member is shutting down. It then refuses handovers from others, and its own do not wait for a busy
+    /// script.
     is_stopping: bool,
-    /// The first layout of the next move.
+    /// The layout that begins the next move. `None` if the slots match the goal, or a move is in progress.
     plan: Option<Layout>,
+    /// Set while an owner on this member drives a move.
     mover: Option<Mover>,
     /// The answer to a chunk for this member itself. It waits for the next wake-up, so that clients get their turn.
     local_receipt: Option<Receipt>,
@@ -67,11 +82,13 @@ impl Transfers {
     }
 
     pub(crate) fn next_deadline(&self) -> Nanos {
+        // A move pauses between its chunks to leave time for clients, and needs a wake-up to go on.
         let rest_ends = self.mover.as_ref().and_then(|mover| mover.rests_until);
         if self.local_receipt.is_some() { Nanos::ZERO } else { rest_ends.unwrap_or(Nanos::MAX) }
     }
 
-    /// Takes the state of group 0, whose log has the goal.
+    /// Plans the next move from the current layout towards the goal. The argument is the state of group 0, because only
+    /// its log has the goal.
     pub(crate) fn plan_move(&mut self, Ownership { layout, goal, .. }: &Ownership) {
         self.plan = layout.plan(goal);
     }
@@ -80,11 +97,14 @@ impl Transfers {
     pub(crate) fn advance(&mut self, router: &mut Router) {
         for group in router.groups() {
             let GroupState { owner, ownership, .. } = &mut router.by_group[group];
+            // The group's log has a newer layout than the owner serves. The owner can adopt it only while it has its
+            // keyspace: not before it has applied the earlier terms, and not while scripts have borrowed it.
             if let Some(owner) = owner
                 && owner.transfer.layout.version < ownership.layout.version
                 && owner.values().is_some()
             {
                 owner.follow(&ownership.layout);
+                // The owner's slots may have changed, and a stream covers the slots that it began with.
                 if let Some(handover) = &mut self.successions[group].handover {
                     handover.restart();
                 }
@@ -94,6 +114,8 @@ impl Transfers {
             self.advance_offer(router, group);
         }
 
+        // A postponed chunk was addressed to the owner of one term, and is dropped if that term has ended. The sender
+        // starts a new stream to the next owner.
         if let Some((from, message)) = self.postponed.take()
             && from.epoch == router.by_group[from.group].epoch
         {
@@ -108,8 +130,11 @@ impl Transfers {
         }
     }
 
-    /// Takes the result of a request that no connection has made.
+    /// Takes the result of a request that a transfer has made: a step of a move or of an owner's start, or a
+    /// successor's read to catch up. Each part ignores a `call` that is not its own.
     pub(crate) fn on_result(&mut self, router: &mut Router, call: u64, result: DurableResult) {
+        // Any other result is an error or an unknown outcome. Both count as a refusal, because a step is safe to
+        // repeat.
         let result = if let DurableResult::Step(result) = result { result } else { StepResult::Refused };
         for group in router.groups() {
             self.on_succession_result(router, group, call, &result);
@@ -140,6 +165,7 @@ impl Transfers {
             let stage = state.owner.as_ref().map(|owner| owner.transfer.stage);
             assert_eq!(start.is_some(), stage == Some(Stage::Starting), "an owner starts outside its succession");
             assert!(handover.is_none() || stage.is_some(), "a handover has outlived its owner");
+            // Once an owner has served, retained values are older than its own. No later owner may get them.
             let has_served = stage.is_some_and(|stage| stage != Stage::Starting);
             assert!(!has_served || retained.is_none(), "values that an owner has overtaken could still be inherited");
         }

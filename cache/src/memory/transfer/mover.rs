@@ -1,5 +1,11 @@
 //! Takes the steps of a *move*, in which slots pass from one group, the *source*, to another, the *target*.
 //!
+//! A *group* is one replicated log. Keys of the *durable class* are copied from log to log. Keys of the *memory class*
+//! exist only at the group's leader, its *owner*, and go directly to the target's owner. Both copies run in chunks
+//! while the source still serves, and send *the rest*, the keys that changed meanwhile, after it has stopped. A *sweep*
+//! then deletes the source's durable keys. `Transfers::advance` calls this file after each event. A *handover*, which
+//! copies all values to the group's next leader, can run at the same time.
+//!
 //! The owner of group 0 plans the move, and the owner of the source does the rest. Each step is a new [`Layout`] in a
 //! log, whose phase goes from `Planned` over `Importing`, `Released` and `Acquired` back to `Settled`.
 //!
@@ -37,15 +43,16 @@ pub(super) struct Mover {
     /// Whether the source has deleted the durable keys that it gave away.
     is_swept: bool,
 
-    /// The stream of the durable class, and its chunk between export and import.
+    /// The ID of the stream of the durable class. `None` makes the next export start a new one.
     stream: Option<u64>,
+    /// The durable chunk that the source has exported and the target has not imported yet.
     chunk: Option<Chunk>,
     /// Whether the last durable chunk left nothing to copy.
     has_caught_up: bool,
     copied_at: Nanos,
     /// The stream of the memory class.
     pub(super) sender: Option<Sender>,
-    /// Set while that stream leaves the processor to the clients.
+    /// The end of the pause that `sender` makes after a chunk, to leave the processor to the clients (invariant 4).
     pub(super) rests_until: Option<Nanos>,
 }
 
@@ -102,6 +109,7 @@ impl Mover {
     pub(super) fn on_result(&mut self, now: Nanos, call: u64, result: StepResult) {
         let Some((_, pending)) = self.call.take_if(|(id, _)| *id == call) else { return };
         match (pending, result) {
+            // The step is not finished. Nothing changes here, so `next_step` chooses it again.
             (_, StepResult::Again) => {}
             (Pending::Layout(version), StepResult::Done) => self.written_version = version,
             (Pending::Sweep, StepResult::Done) => self.is_swept = true,
@@ -192,7 +200,8 @@ impl Transfers {
         {
             return Some(StepResult::Refused);
         }
-        // A handover lets an open stream finish. A new one must go to the successor.
+        // This owner is about to hand its values to a successor. A stream that is already open may finish, unless the
+        // handover's copy has begun. Any other must go to the successor.
         let is_leaving =
             succession.handover.as_ref().is_some_and(|handover| message.chunk.number == 0 || handover.sender.is_some());
         if is_leaving && !owner.transfer.has_received {
@@ -216,7 +225,8 @@ impl Transfers {
         let is_leaving = self.successions[source].handover.is_some();
         let is_copied = |sender: &Sender| sender.message.chunk.has_caught_up && !sender.has_stalled(router.time.now);
         match layout.phase() {
-            // A handover waits for released slots to arrive. In any other phase, the move waits for the next owner.
+            // The source's owner is about to hand over. Slots that it has released must arrive first, so the handover
+            // waits and the move goes on. In any other phase, the move waits for the next owner.
             _ if is_leaving && layout.phase() != Phase::Released => None,
             Phase::Settled => self.plan.clone().map(advance),
             Phase::Acquired if !mover.is_swept => {
@@ -286,6 +296,8 @@ impl Transfers {
             mover.sender = None;
         }
         let slots = owner.exportable(span.into());
+        // Before the release, this copy begins once the durable one has caught up. After the release a stream is needed
+        // even without slots, because the target waits for its last chunk (invariant 3).
         let is_due = is_released || (mover.has_caught_up && slots.count() > 0);
         if mover.sender.is_none() && is_due {
             let Some(values) = owner.values() else { return };
@@ -302,9 +314,10 @@ impl Transfers {
         }
 
         let Some(sender) = &mut mover.sender else { return };
+        // `Some` allows the last chunk (invariant 2), and has the calls whose replies may be lost.
         let ending = (is_released && owner.serves(&router.time)).then(|| owner.transfer.unanswered.clone());
         let Some(values) = owner.values() else { return };
-        // After the release, commands wait for the stream.
+        // After the release, commands on the moving slots wait for the stream, so it must not pause.
         let may_rest = !is_released && !values.is_export_behind();
         mover.rests_until = sender.end_of_rest().filter(|end| may_rest && router.time.now < *end);
         if mover.rests_until.is_none() {

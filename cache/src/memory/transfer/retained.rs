@@ -1,5 +1,10 @@
 //! The values of an owner whose term has ended or is about to, and how the next owner inherits them.
 //!
+//! An *owner* is a group's leader in one term. It has the only copy of the *memory class*, the databases that bypass
+//! the log. A member *retains* these values after its own term, after a *handover* from a leader that is about to step
+//! down, or from the file of its last shutdown. It *offers* them by streaming them to a later leader.
+//! `Transfers::advance` calls `advance_start` for a new owner, and `advance_offer` for a member with retained values.
+//!
 //! ```text
 //! end of a term ─┐            ┌─ this member is the next owner: it inherits
 //! handover ──────┼─▶ retained ┼─ another member is: they are offered to it
@@ -71,7 +76,7 @@ impl Transfers {
     ) -> Result<(), E> {
         let Some(mut retained) = self.successions[group].retained.take() else { return Ok(()) };
         let mut message = ChunkMessage::of_all(0, &mut retained.keyspace, retained.owner_number);
-        // Even without keys, the file shows that none were lost.
+        // The file is written even if there are no keys, so that the next owner does not report a loss.
         let mut next = Some(message.chunk.clone()).filter(|_| has_memory_class(router, group));
         while let Some(chunk) = next {
             message.unanswered = if chunk.is_last { retained.unanswered.encode() } else { Vec::new() };
@@ -135,12 +140,14 @@ impl Transfers {
         let Some(start) = &mut succession.start else { return };
         let now = router.time.now;
         let awaits_log = start.call.is_some() || start.retry_at.is_some_and(|at| now < at);
+        // The owner has no keyspace until it has applied the entries of earlier terms.
         if owner.values().is_none() || awaits_log {
             return;
         }
 
         let Some(owner_number) = owner.transfer.owner_number else {
             let classes = router.settings.classes.unwrap_or(Classes::ALL_DURABLE);
+            // The first claim in group 0 decides which databases of a new cluster are in the memory class.
             let memory_databases = classes.to_field().filter(|_| group == FIRST);
             let claim = Claim { epoch: *epoch, memory_databases, ..Claim::default() };
             debug!(
@@ -154,6 +161,7 @@ impl Transfers {
 
         let is_newest = |retained: &RetainedValues| retained.owner_number.checked_add(1) == Some(owner_number);
         let is_arriving = succession.arrival.iter().flat_map(|arrival| &arrival.retained).any(is_newest);
+        // Owner 1 has no predecessor. A member that has opened its link has already begun its offer, if it has one.
         let may_be_offered = owner_number > 1 && start.awaited.iter().any(|node| !downlinks.contains_key(node));
         if succession.retained.as_ref().is_some_and(|retained| !is_newest(retained)) {
             succession.retained = None;
@@ -279,6 +287,7 @@ impl Transfers {
         let Succession { start, arrival, retained, .. } = &self.successions[group];
         let is_offer = owner.is_some();
         let is_new = arrival.as_ref().is_none_or(|arrival| arrival.stream != message.chunk.stream);
+        // Only the current leader may hand over. If this member has not heard of it yet, the chunk comes again.
         if !is_offer && *leader != Some(from) {
             return None;
         }
@@ -297,7 +306,8 @@ impl Transfers {
         if result != StepResult::Done {
             return Some(result);
         }
-        // The first receipt of a handover waits until this member has caught up. See `on_succession_result`.
+        // The first chunk of a handover gets its receipt only when this member has applied all that is committed, and
+        // so can lead without delay. `on_succession_result` sends that receipt.
         if is_new && !is_offer {
             let call = router.request(group, DurableRequest::CatchUp);
             self.successions[group].arrival.as_mut()?.check = Some(call);
@@ -324,6 +334,7 @@ impl Transfers {
             && *check == Some(call)
         {
             *check = None;
+            // This is the delayed receipt for chunk 0. It asks for chunk 1, or refuses the stream with `None`.
             self.send_receipt(router, from, stream, (*result == StepResult::Done).then_some(1));
         }
     }
@@ -356,6 +367,7 @@ impl Transfers {
         };
 
         arrival.heard_at = router.time.now;
+        // The stream is complete, and the sender repeats its last chunk because the receipt was lost.
         let Some(retained) = &mut arrival.retained else { return StepResult::Done };
         retained.keyspace.make_room();
         retained.unanswered.merge(&message.unanswered);
@@ -371,7 +383,8 @@ impl Transfers {
 
 /// Whether the group can have keys in memory databases.
 fn has_memory_class(router: &Router, group: GroupId) -> bool {
-    // Only the log of group 0 says that a move has ended.
+    // Only the log of group 0 says that a move has ended. Until this member has that state, a move in another group's
+    // layout may be long over, and is ignored.
     let layout = &router.layout;
     let moving = layout.moving.filter(|_| !router.awaits_first_owner());
     let is_involved = moving.is_some_and(|span| [span.group(), layout.source()].contains(&group));
@@ -399,5 +412,5 @@ fn report_kept_classes(router: &mut Router, group: GroupId) {
 
 /// How long a new owner waits for an offer, and for its end. Clients wait meanwhile.
 const WARM_WAITS: [Nanos; 2] = [Nanos::from_millis(100), Nanos::from_secs(1)];
-/// The same two waits after a start of the cluster, when clients expect `LOADING`.
+/// How long the first owner after a start waits for an offer, and for its end. Clients expect `LOADING` then.
 const COLD_WAITS: [Nanos; 2] = [Nanos::from_secs(1), Nanos::from_secs(300)];

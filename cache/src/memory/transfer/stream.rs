@@ -1,6 +1,11 @@
 //! Carries a stream of memory-class keys to another member, one chunk at a time.
 //!
-//! Chunks bypass the links, so that commands do not queue behind them. A stream is addressed to one term of one group.
+//! The *memory class* is the databases that exist only at a group's leader, their *owner*. Its keys are streamed when
+//! slots move to another group, and when the leadership changes. The user of a `Sender` calls `fill` and `transmit`
+//! after each event. The receiver's `on_chunk` answers with a *receipt*, which names the chunk to send next.
+//!
+//! Chunks bypass the *links*, the ordered streams that carry commands, so that commands do not queue behind them. A
+//! stream is addressed to one term of one group.
 
 use triune_transport::{GroupId, Nanos, NodeId};
 
@@ -76,6 +81,7 @@ impl Sender {
         self.heard_at = now;
         match receipt.next {
             None => self.fail(),
+            // The receiver is still deleting its old keys of these slots, and asks for the first chunk again.
             Some(0) if chunk.number == 0 => self.sent_at = None,
             Some(next) if next > chunk.number => {
                 self.state = if chunk.is_last { State::Complete } else { State::Confirmed }
@@ -84,8 +90,10 @@ impl Sender {
         }
     }
 
-    /// Fills the next chunk, if it is due. `ending` is set once no command uses the keys any more.
+    /// Fills the next chunk, if it is due. `ending` is set once no command uses the keys any more, and allows the last
+    /// chunk. It has the calls whose replies may be lost, which the receiver must not run again.
     pub(super) fn fill(&mut self, time: &Reading, keyspace: &mut Keyspace, ending: Option<&Unanswered>) {
+        // While no key has changed, one empty chunk a tick is enough to keep the stream alive.
         let is_idle = ending.is_none() && keyspace.is_exported() && !self.is_due(time.now);
         if self.state != State::Confirmed || is_idle {
             return;
@@ -135,6 +143,7 @@ impl Transfers {
             None => self.import_retained(router, group, from, message),
         };
         let next = match result {
+            // The owner cannot take the chunk yet. It is tried again after each event, which is sooner than a resend.
             None if message.move_number.is_some() => {
                 self.postponed =
                     Some((Address { node: from, group, epoch: router.by_group[group].epoch }, message.clone()));
@@ -170,5 +179,5 @@ pub(super) fn new_stream(router: &mut Router) -> u64 {
 
 /// A paced stream rests for this many round trips after each chunk.
 const REST_PER_ROUND_TRIP: u64 = 4;
-/// The longest rest. Longer round trips are the network's doing.
+/// The longest pause between two chunks. A longer round trip is caused by the network, not by a busy member.
 const REST_MAX: Nanos = Nanos::from_millis(10);

@@ -1,4 +1,7 @@
 //! `FUNCTION`. The catalog is one hidden durable key in group 0, and changes as if a script had written it.
+//!
+//! The *catalog* has all function libraries. A *durable* key is replicated through the log. The commands run in a
+//! *round*, a set of script batches that the group's leader runs together on another thread.
 
 use std::sync::Arc;
 
@@ -23,7 +26,7 @@ pub(super) struct KnownCatalog {
     encoded: Bytes,
     /// The version of its key, or 0 if that is not known.
     version: u64,
-    /// It was seen in this round.
+    /// Whether this round has already read or written the catalog, so that this copy is up to date.
     pub(super) is_current: bool,
 }
 

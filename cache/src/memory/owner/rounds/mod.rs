@@ -1,5 +1,8 @@
 //! Scripts and functions in the server.
 //!
+//! The *owner* is a group's leader. It holds the databases of the *memory class*, which are not replicated. Those of
+//! the *durable class* go through the log. A *job* is a batch of one connection's commands.
+//!
 //! ```text
 //! API  ─ job ─▶ owner ─ Effect::Scripts ─▶ a round, on another thread ─ Input::Scripts ─▶ owner ─▶ replies
 //!                         memory class: the lent keyspace                                   └─▶ log ─┘
@@ -70,5 +73,5 @@ fn is_flush_mode(operands: &[&[u8]]) -> bool {
     operands.len() <= 1 && operands.iter().all(|mode| matches!(&*keyword(mode), b"sync" | b"async"))
 }
 
-// Clients cannot select the first databases of a durable keyspace, because those numbers belong to the memory class.
+// The name of the hidden durable key that holds the function libraries.
 const CATALOG_KEY: &[u8] = b"functions";

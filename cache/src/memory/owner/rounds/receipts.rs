@@ -1,5 +1,10 @@
 //! Stores the receipts of durable jobs, and bounds their memory.
 //!
+//! A *durable job* is a batch of one connection's scripts whose writes go through the log. Its *receipt* is a hidden
+//! key, one for each connection, that commits with those writes and holds the job's number and reply. If the job is
+//! sent again after a change of the *owner*, the leader that runs it, the new owner returns that reply and runs
+//! nothing.
+//!
 //! A receipt counts towards `maxmemory` on every replica, and outlives its connection. It cannot be left out, but it
 //! can leave out the reply. The client's connection is then closed if the owner changes before the reply has arrived.
 
@@ -12,7 +17,7 @@ use crate::memory::messages::{Context, Reply, Status};
 use crate::model::classes::RECEIPTS_DB;
 
 impl Workspace {
-    /// Replaces the connection's receipt. `bytes_max` is the group's limit, or 0.
+    /// Replaces the connection's receipt. `bytes_max` is the group's memory limit, or 0 for no limit.
     pub(super) fn store_receipt(
         &mut self,
         host: &mut dyn ScriptHost,
@@ -48,7 +53,8 @@ fn replies_bytes_max(bytes_max: u64) -> u64 {
     if bytes_max == 0 { REPLIES_BYTES_MAX } else { REPLIES_BYTES_MAX.min(bytes_max / 16) }
 }
 
-/// Such a reply adds little to the size of a receipt. It covers the numbers and statuses of locks and counters.
+/// A reply up to this size is always kept, because it adds little to a receipt. It covers the numbers and statuses of
+/// locks and counters.
 const SHORT_REPLY_BYTES: u64 = 64;
 const REPLY_BYTES_MAX: u64 = 64 << 10;
 const REPLIES_BYTES_MAX: u64 = 64 << 20;

@@ -1,4 +1,9 @@
 //! Runs the jobs of a round one after the other, away from the server's thread.
+//!
+//! A *job* is a batch of one connection's commands with scripts. The *owner*, the group's leader, gathers the waiting
+//! jobs into a *round*. In databases that are kept only in memory, the round borrows the owner's keyspace. In *durable*
+//! ones it runs on copies of keys, and the owner logs its writes afterwards. A *receipt* among those writes holds a
+//! job's reply, so that a job that is sent again does not run twice.
 
 use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;

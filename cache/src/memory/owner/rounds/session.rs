@@ -1,4 +1,8 @@
 //! Checks and runs the commands of one job: those that its scripts call, and those beside them in a `MULTI`.
+//!
+//! A *job* is a batch of one connection's commands with scripts. A *round* runs several jobs on a thread of its own.
+//! Its `Store` is either the leader's unreplicated keyspace, or copies of *durable* keys, whose writes go through the
+//! log afterwards.
 
 use std::sync::Arc;
 
@@ -42,7 +46,7 @@ pub(super) struct Session<'a> {
     now_ms: u64,
     script: Script,
 
-    /// They are delivered together with the reply.
+    /// The messages that the job's scripts have published. The owner delivers them together with the reply.
     pub(super) publications: Vec<Publication>,
     published_bytes: usize,
     pub(super) reporter: Reporter,

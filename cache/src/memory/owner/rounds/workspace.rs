@@ -1,5 +1,9 @@
 //! The copies of durable keys on which a round runs, and the writes that it will commit.
 //!
+//! *Durable* keys are replicated through the log. A *round* is a set of script batches that the group's leader runs
+//! together. It changes only its copies. Its writes are then logged as one entry, and the round runs again if a key
+//! that it has read has changed meanwhile.
+//!
 //! A key is fetched from this member's replica when a command first names it, so scripts need not declare their keys.
 //! Commands such as `SCAN` need all names but no values. For them the other keys are added as empty *outlines*.
 

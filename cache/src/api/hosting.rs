@@ -1,6 +1,9 @@
 //! Translates between a [`Server`](crate::server::Server) and the member that it runs on: the member's outputs become
 //! the server's inputs, and the server's durable requests become calls to the member.
 //!
+//! The server speaks Redis' protocol and holds the unreplicated databases. The *member* runs the replicated logs, one
+//! for each *group*. A *durable request* is a read or a write of the databases that those logs replicate.
+//!
 //! It has no thread and no clock, so the service and the simulator share it.
 
 use std::ops::ControlFlow::{self, Break, Continue};
@@ -25,7 +28,8 @@ pub(crate) const CLUSTER_ADDRESS: u32 = 3;
 
 /// Returns what the server must learn of a member's output, and the output itself if others need it too.
 ///
-/// [`Output::Lease`] is no input. It must show in the server's clock at once.
+/// [`Output::Lease`] is no input. The caller must put it into the server's clock at once, because a revocation cannot
+/// wait in a queue.
 pub fn input_of(output: Output) -> (Option<Input>, Option<Output>) {
     match output {
         Output::HandOver { group, epoch, candidates } => (Some(Input::HandOver(group, epoch, candidates)), None),
@@ -55,20 +59,21 @@ pub struct DurableCall {
 }
 
 impl DurableCall {
-    /// Starts a request, and returns the first call to make. `now_ms` is the log's time, or a guess unless it
-    /// `is_known`.
+    /// Starts a request, and returns the first call to make. `now_ms` is the time by which the log expires keys. It is
+    /// only a guess unless `is_known` is true.
     pub fn new(group: GroupId, request: DurableRequest, now_ms: u64, is_known: bool) -> (Self, Call) {
         let writes = matches!(request, DurableRequest::Write(_) | DurableRequest::Step(_));
         let may_use_log = !matches!(request, DurableRequest::TryRead(_));
         let read = Call::read::<CacheStore>;
         let call = match request {
             DurableRequest::Write(batch) => Call::write(Op::Batch(batch)),
-            // Only the log can tell which keys have expired.
+            // Without the log's time, a local read cannot tell which keys have expired. So the read is logged.
             DurableRequest::Read(batch) | DurableRequest::TryRead(batch) if !is_known => Call::write(Op::Batch(batch)),
             DurableRequest::Read(batch) | DurableRequest::TryRead(batch) => read(Query::Batch { batch, now_ms }, true),
             DurableRequest::Peek(batch) => read(Query::Batch { batch, now_ms }, false),
             DurableRequest::Versions(db, keys) => read(Query::Versions { db, keys }, true),
             DurableRequest::Step(step) => Call::write(Op::Step(step)),
+            // Any linearizable read waits until this member has caught up. The content of the answer is not used.
             DurableRequest::CatchUp => read(Query::Ownership, true),
             DurableRequest::Stats => read(Query::Stats, false),
         };
@@ -81,6 +86,8 @@ impl DurableCall {
     /// If `result` answers another call.
     pub fn answered(&self, result: Result<Reply, Refusal>) -> ControlFlow<DurableResult, Call> {
         Break(match result.map(Reply::answer) {
+            // `NeedsLog` is a read that the replica cannot answer without a log entry. A `TryRead` then gets no
+            // replies, and any other read is sent again as a write.
             Ok(Some(CacheReply::NeedsLog(_))) if !self.may_use_log => DurableResult::Replies(crate::Replies::default()),
             Ok(Some(CacheReply::NeedsLog(batch))) => {
                 return Continue(Call::write(Op::Batch(batch)).in_group(self.group));

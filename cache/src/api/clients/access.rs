@@ -1,5 +1,9 @@
 //! Who a connection acts as, and whether it may run a command.
 //!
+//! `dispatch` calls `authorize` before each attempt at a command. A command may then run at the *owner*, the leader
+//! that holds its unreplicated keys, or through the log. A handler that has to wait returns `Stop::Wait`, and runs
+//! again from the start when its result has arrived.
+//!
 //! 1. Rights are checked at the member that has the connection, before anything else looks at a command. The owner
 //!    and the log trust that member.
 //! 2. A waiting or blocked command is checked again before each attempt, unless a part of it has run.
@@ -97,7 +101,7 @@ impl Clients {
         Ok(())
     }
 
-    /// Like [`Self::ask_owner`], for the user table.
+    /// Returns the result of a request to the user table, or sends the request and returns `Stop::Wait`.
     pub(super) fn ask_users(&mut self, conn: &mut Connection, request: UserRequest) -> Result<UserResult, Stop> {
         match conn.pending.from_users.take() {
             Some(UserResult::Refused(error)) => Err(error.into()),
@@ -114,7 +118,8 @@ impl Clients {
         self.with_caller(call, |clients, conn| {
             match result {
                 UserResult::Unknown => return clients.close_in_doubt(conn),
-                // Without a result, the handler computes its update again.
+                // Another client has changed the user meanwhile. No result is stored, so the handler computes its
+                // update again from the new table.
                 UserResult::Conflict => {}
                 result => conn.pending.from_users = Some(result),
             }
@@ -202,7 +207,8 @@ impl Clients {
         if !is_blocked || conn.may_run_first_command() {
             return;
         }
-        // The next attempt is refused. One that is in flight may still succeed, and its element must not be lost.
+        // The client is blocked in a command that it may no longer run. This causes another attempt, which is refused.
+        // An attempt in flight may still pop an element, which must not be lost, so it is allowed to end first.
         match conn.progress {
             Progress::AtOwner(sent) => self.router.send_to_owner(conn.pending.group, ToOwner::Cancel(sent.call)),
             Progress::AwaitsElement(_) => self.retry_call(conn),
@@ -219,8 +225,9 @@ pub(super) fn asks_users(command: &Command, args: &[&[u8]]) -> bool {
     }
 }
 
-/// Whether the command has to wait while the table [is outdated](Users::is_outdated). Data commands always do.
-/// So does a refusal, because clients do not retry after one.
+/// Whether the command has to wait while the table [is outdated](Users::is_outdated), as after a start. Data commands
+/// are not listed, because they wait anyway. A command that the old table would refuse waits too, because clients do
+/// not retry after a refusal.
 pub(super) fn needs_current_users(conn: &Connection, command: &Command, args: &[&[u8]]) -> bool {
     command.flags.contains(Flags::ADMIN)
         || matches!(command.group(), "cluster" | "pubsub")

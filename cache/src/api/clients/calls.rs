@@ -1,5 +1,10 @@
 //! Commands that have to wait: for the owner, for the log, or for a leader to exist.
 //!
+//! The *owner* is a group's leader. It holds the unreplicated databases, the *memory class*, and gets batches of
+//! commands as *jobs* over a *link*. Commands of the *durable class* go to the group's log. A *call* is one numbered
+//! wait of a connection. A write is *in doubt* if it may have run but has no reply. A command is *overdue* once it has
+//! waited too long, and *optional* if it can answer without the result, like `INFO`.
+//!
 //! A command stays in the connection's input until it has its reply. Its handler starts a call and returns
 //! [`Stop::Wait`]. When the call ends, the command is dispatched again and finds the result in [`PendingCommand`]. A
 //! change of owner just drops the call, so the same mechanism runs the command again or redirects it.
@@ -108,8 +113,9 @@ impl Clients {
         Ok(replies)
     }
 
-    /// Withholds the connection's output until each owner has this member's earlier messages. An owner that cannot be
-    /// reached is no error: it gets them when this member registers.
+    /// Withholds the connection's output until each owner has this member's earlier messages, such as a new
+    /// subscription. An owner that cannot be reached is no error: this member sends its whole state when it next
+    /// connects to one.
     pub(super) fn await_owners(&mut self, conn: &mut Connection) -> Result<(), Stop> {
         conn.pending.withholds_output = true;
         let barrier =
@@ -175,6 +181,7 @@ impl Clients {
             _ => {}
         }
         if matches!(reply.status(), Status::NotRun | Status::Moved) {
+            // Nothing has run. If the reply has bytes, they are a blocking command's request for its later attempts.
             conn.pending.rewrite(&reply.bytes);
             return self.retry_call(conn);
         }
@@ -183,6 +190,7 @@ impl Clients {
         }
 
         let ended = self.end_call(conn);
+        // The connection has no call any more, so nothing waits for this reply.
         if ended.is_ready() {
             return;
         }
@@ -204,7 +212,8 @@ impl Clients {
         if conn.input_ended && !matches!(conn.progress, Progress::AwaitsLink(_)) {
             return self.close(conn, Flow::Finish);
         }
-        // A command that was blocked has not waited for a leader all that time.
+        // A command such as `BLPOP` may have been blocked for hours. That time must not count against the limit of its
+        // wait for a leader, so that wait starts again.
         if conn.pending.is_blocking() && !conn.progress.waits_to_send() {
             conn.pending.waiting_since = None;
         }
@@ -340,7 +349,8 @@ impl Clients {
         };
         if refuse {
             conn.pending.overdue = true;
-            // There is nothing to cancel, and a client that has ended its input must still get the error.
+            // A wait for the link has sent nothing that could be cancelled. Its state must also stay: in any other,
+            // `retry_call` closes a connection that has ended its input, and the client would miss the error.
             if !matches!(conn.progress, Progress::AwaitsLink(_)) {
                 self.abandon_call(conn);
             }
@@ -374,13 +384,15 @@ impl Clients {
     /// Writes the replies to a pipeline, and removes the commands that they answer from the input.
     fn answer_pipeline(&mut self, conn: &mut Connection, reply: &Reply) {
         let mut sizes = mem::take(&mut conn.pending.pipeline);
-        // A full disk refuses the whole entry, although reads and deletions would succeed.
+        // A full disk refuses the whole entry, although its reads and deletions would succeed. So the first command is
+        // dispatched again, in a batch of its own.
         if reply.status() == Status::Refused && reply.bytes.starts_with(b"MISCONF") && sizes.len() > 1 {
             conn.pending.travels_alone = true;
             return;
         }
 
-        // While the server does not read, the client's silence is no sign of impatience.
+        // `on_end_of_input` treats a client that hangs up after a silence as one that has given up. The server may have
+        // paused reading during this call, so the silence counts from now.
         conn.active_at = self.router.time.now;
         let start = conn.output.len();
         if reply.status() == Status::Refused {

@@ -1,6 +1,9 @@
 //! The state of one client connection: its buffers, its current command, and what the client has set.
 //!
-//! `dispatch` reads the input, and `progress` describes the state of the command that has no reply yet.
+//! `dispatch` reads the input, and `progress` describes the state of the command that has no reply yet. Where a command
+//! runs depends on the *class* of its database. The durable class goes through the log. The memory class exists only at
+//! the leader, its *owner*, which other members reach over a *link*. The *embedder* is the program that moves the bytes
+//! between these buffers and the socket.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +30,8 @@ pub(crate) struct Connection {
     pub(super) had_login_at: Nanos,
     /// The last time that the client sent bytes or got the replies to a pipeline.
     pub(super) active_at: Nanos,
-    /// The last time that the same check found the connection waiting for a reply or a message, or else `opened_at`.
+    /// The last time that `Clients::close_unused` found the connection waiting for a reply or a message, or else
+    /// `opened_at`. The idle `timeout` counts from here or from `active_at`, whichever is later.
     pub(super) needed_at: Nanos,
 
     /// The unprocessed input. It starts at the first command that has no reply yet.
@@ -231,7 +235,8 @@ impl Connection {
             revision: Batch::REVISION,
             no_touch: self.no_touch,
             tracker: self.tracker,
-            // The second part of a command has no keys, and can no longer be routed again.
+            // The receiver turns a batch away if it was routed by outdated classes. `None` skips that check once a part
+            // of the command has run: the second part has no keys, and cannot be routed again.
             memory_databases: self.classes.to_field().filter(|_| !self.pending.has_run()),
             ..Batch::default()
         }

@@ -1,5 +1,10 @@
 //! Reads a connection's commands in order and decides where each one runs.
 //!
+//! A *group* is one replicated log with a share of the slots. Databases of the *durable class* go through that log.
+//! Those of the *memory class* exist only at the group's leader, their *owner*, which may answer only while it has a
+//! lease. A batch for an owner is a *job*. A handler that has to wait returns `Stop::Wait`, and the same command is
+//! dispatched again later.
+//!
 //! Consecutive commands with the same destination are handled together, in one of two ways:
 //!
 //! - **In place**, if this member owns their keys in the memory class. They run straight from the input buffer into the
@@ -37,10 +42,12 @@ impl Clients {
         // The parsed arguments borrow the input, while the handlers need the whole connection.
         let mut input = mem::take(&mut conn.input);
         let mut parser = mem::take(&mut conn.parser);
-        // The rest of a pipeline has waited as long as its first command.
+        // A command that has waited too long for a leader is refused. The commands behind it in the input have waited
+        // as long, so they are refused too instead of each waiting again.
         let overdue = conn.pending.overdue && !conn.pending.optional;
         while !input.is_empty() && conn.flow == Flow::Open && conn.progress.is_ready() {
-            // A command that has waited goes on regardless: it may be the one that withholds the output.
+            // A full output stops only new commands. One that has already waited goes on: it may be withholding the
+            // output, as `SUBSCRIBE` does, and the output would then never drain.
             if conn.output.len() >= OUTPUT_PAUSE_BYTES && conn.pending.started_at.is_none() {
                 conn.flow = Flow::Resume;
                 break;
@@ -78,7 +85,8 @@ impl Clients {
     /// applies.
     #[inline]
     fn may_run_in_place(&self, conn: &Connection) -> bool {
-        // Only a job tells the owner of earlier attempts, which must not take effect twice.
+        // An earlier attempt at these commands got no reply, and may have run. Only a job names such attempts to the
+        // owner, which then avoids running them twice.
         let repeats_writes = !conn.unknown_writes.calls.is_empty();
         if self.router.owners().next().is_none() || self.users.is_outdated || repeats_writes {
             return false;
@@ -153,7 +161,9 @@ impl Clients {
         if self.router.by_group[group].owner.as_ref().is_some_and(|owner| owner.serves(&self.router.time)) {
             return consumed;
         }
-        // The lease ended meanwhile. Treat the commands like a job whose reply is not confirmed yet.
+        // The lease ended while the commands ran, so their replies must not leave yet. The replies go to the owner,
+        // like those of a job, and the connection waits as for a pipeline. The commands stay in the input, in case the
+        // term ends first.
         *parser = Parser::default();
         conn.pending.stage = Stage::Recorded;
         conn.pending.pipeline = vec![consumed];
@@ -191,6 +201,7 @@ impl Clients {
         match self.run_command(conn, &request, input.split_at(request.consumed)) {
             Ok(()) => {}
             Err(Stop::Wait) => return 0,
+            // An error says that nothing has run, but an earlier attempt at this script may have committed.
             Err(Stop::Error(_)) if conn.has_script_in_doubt() => {
                 self.close_in_doubt(conn);
                 return 0;
@@ -200,7 +211,8 @@ impl Clients {
         // The wait of a blocking command does not count as its duration.
         let now = self.router.time.now;
         let began = if conn.pending.is_blocking() { now } else { conn.pending.started_at.unwrap_or(now) };
-        // Only a read of a near copy is quick and ends here.
+        // Only a command that may be slow needs another reading of the clock. A quick one ends here if it was answered
+        // from a near copy, a reply that the owner has lent to this member.
         if matches!(conn.pending.stage, Stage::Admitted(command) if !command.is_quick()) {
             self.router.time = clock.read();
         }
@@ -243,6 +255,7 @@ impl Clients {
             Route::To(class) => class,
         };
         let group = match locate(&self.router.layout.map, command, args) {
+            // A command on all keys, such as `KEYS`, visits each group.
             Err(_) if command.spans_slots() => return self.run_spanning(conn, command, args),
             result => self.scripting_group(command).unwrap_or(result?),
         };
@@ -287,6 +300,7 @@ impl Clients {
             self.ask_scripts(conn, class, conn.batch(pipeline.commands))?;
             return Ok(());
         }
+        // A durable read is logged if a blocked pop of its key is in the log, so that it sees the result of that pop.
         let writes = pipeline.writes || class == Class::Durable && self.would_overtake_waiter(conn.db, command, args);
         conn.pending.may_share = class == Class::Durable && self.may_share(conn, &pipeline, writes);
         let flags = (class == Class::Durable).then_some(pipeline.flags);
@@ -304,7 +318,8 @@ impl Clients {
         !conn.pending.travels_alone && wants_all_replies && needs_no_redirect
     }
 
-    /// Whether a durable pipeline may share one request with those of other connections. See `sharing`.
+    /// Whether a durable pipeline may share one log entry or one read with those of other connections, as `sharing`
+    /// does.
     fn may_share(&self, conn: &Connection, pipeline: &Pipeline, writes: bool) -> bool {
         // A long read would delay the others, and a command that blocks ends its batch.
         let needs_own_request = pipeline.needs_own_request || conn.pending.travels_alone || conn.pending.is_blocking();
@@ -313,7 +328,8 @@ impl Clients {
         // A batch names one tracker, as the author of all its changes.
         let is_tracked = conn.tracker.is_some();
         let is_too_large = pipeline.commands.len() > BATCH_BYTES_MAX;
-        // Only a leader shares writes: invariant 3 of `sharing`.
+        // Only a leader shares writes. A follower may have to resend an entry after an election, and does not if one of
+        // its clients has hung up. The other clients would lose their writes (invariant 3 of `sharing`).
         let is_forwarded_write =
             writes && self.router.by_group[conn.pending.group].leader != Some(self.router.settings.node);
 
@@ -360,8 +376,9 @@ impl Clients {
         conn.pending.group = self.router.layout.map.group_of(slot);
         self.require_leader(conn)?;
 
-        // Members learn of a new owner at different times, and would send the client back and forth. And only this
-        // member can find out whether its earlier attempt has run.
+        // In two cases the command is forwarded instead. While a slot changes its group, members learn of that at
+        // different times, and would send the client back and forth. And if an earlier attempt got no reply, only this
+        // member can find out whether it has run.
         let must_forward = self.router.layout.is_changing_owner(slot) || !conn.unknown_writes.calls.is_empty();
         match self.router.remote_owner(conn.pending.group).filter(|_| !must_forward) {
             Some(Node { host, port, .. }) if writes || !conn.readonly => {
@@ -384,9 +401,10 @@ struct Pipeline {
     /// The value for [`Batch::flags`].
     flags: u32,
     writes: bool,
-    /// Whether a command reads fields of a hash. See [`Sharing::admits_beside_writes`].
+    /// Whether a command reads fields of a hash, and so has a reply of unknown size. [`Sharing::admits_beside_writes`]
+    /// decides.
     reads_fields: bool,
-    /// Whether a command must not share a request with other connections. See [`Sharing::admits`].
+    /// Whether a command may be a long read, which must not delay other connections. [`Sharing::admits`] decides.
     needs_own_request: bool,
     /// Whether the commands are scripts. Scripts never share a batch with other commands.
     has_scripts: bool,

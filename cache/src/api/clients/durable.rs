@@ -1,5 +1,9 @@
 //! The client's side of the durable class: results from the log, and blocking commands.
 //!
+//! The *durable class* is the databases that are replicated through the log. The others, the *memory class*, exist only
+//! at the leader, their *owner*. Handlers call `ask` for both. The server calls `on_durable_result` with each result,
+//! and `on_durable_ready` when this member has applied a write that may unblock a command.
+//!
 //! The log never blocks. A pop that finds nothing waits here and is proposed again when its key becomes ready. Only the
 //! oldest waiter for a key is signalled, and it signals the next when it leaves, so a push costs few log entries
 //! however many clients wait.
@@ -113,7 +117,8 @@ impl Clients {
                 if matches!(conn.progress, Progress::AwaitsElement(_)) {
                     clients.retry_call(conn);
                 } else {
-                    // The attempt in flight may precede the push in the log.
+                    // The attempt in flight may precede the push in the log, and find nothing. The signal makes
+                    // `await_element` try again at once instead of blocking.
                     conn.pending.signal();
                 }
             });

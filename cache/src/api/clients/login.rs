@@ -46,7 +46,7 @@ impl Login {
         self.unrestricted || self.user.rules.get().covers_key(key)
     }
 
-    /// The user's rules for the owner that runs its scripts. `None` if no command needs a check.
+    /// The user's rules, for the leader that runs its scripts. `None` if no command needs a check.
     pub(super) fn packed_rules(&self) -> Option<PackedRules> {
         (!self.unrestricted).then(|| self.user.rules.get().pack())
     }
@@ -54,6 +54,7 @@ impl Login {
     /// The same login in a new user table, or `None` if it is no longer valid there.
     pub(super) fn renewed(&self, users: &Users) -> Option<Self> {
         let user = users.by_name.get(&self.user.name)?;
+        // The generation changes when the user's earlier logins become invalid.
         let proven = self.proven && user.enabled && user.generation == self.user.generation;
         (proven || !users.login_required).then(|| Self::new(users, user, proven))
     }

@@ -1,5 +1,8 @@
 //! Keeps the values of the memory class and all buffers within `maxmemory`.
 //!
+//! The *memory class* is the databases that exist only at a group's leader. The buffers are those of connections and of
+//! *links*, the streams between members. The server calls `limit_memory` after each piece of work.
+//!
 //! ```text
 //! 0                                      3/4        15/16     maxmemory
 //! ├── values ─────────────────────────────┼───────────┼───────────┤
@@ -126,5 +129,6 @@ impl Connection {
     }
 }
 
-/// A place in the queue, which doubles as it grows, and the rounding of small allocations.
+/// The overhead of one command in a `MULTI`: its place in a vector that doubles as it grows, and the rounding of small
+/// allocations.
 const QUEUED_COMMAND_BYTES: usize = 96;

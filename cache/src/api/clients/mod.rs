@@ -1,5 +1,9 @@
 //! The Redis protocol: one member's connections, and the commands on their way through it.
 //!
+//! Databases of the *durable class* are replicated through a log. Those of the *memory class* exist only at the log's
+//! leader. A *group* is one log with a share of the slots. A *link* is the reliable stream to another member that
+//! leads. The *embedder* is the program that runs this server on sockets, and has the other stores.
+//!
 //! ```text
 //!                    ┌─ connection and server commands: answered here (`commands/`)
 //! client ─ dispatch ─┼─ memory class ─┬─ this member is the owner: run in place
@@ -63,12 +67,13 @@ pub(crate) struct Clients {
 
     /// An entry is `None` while [`Self::with_connection`] has borrowed it.
     connections: BTreeMap<ConnectionId, Option<Box<Connection>>>,
-    /// See [`MemoryUsage::clients`](crate::server::MemoryUsage::clients).
+    /// The bytes in the buffers of all connections, for [`MemoryUsage::clients`](crate::server::MemoryUsage::clients).
     client_bytes: u64,
     /// The connections whose call has ended. [`Self::resume`] dispatches them.
     runnable: VecDeque<ConnectionId>,
     /// The connection that waits for each call, by the call's number.
     calls: BTreeMap<u64, ConnectionId>,
+    /// Joins the durable requests of different connections.
     sharing: Sharing,
     /// The blocking commands of the durable class, by the keys that they wait for.
     durable_waiters: Waiters<ConnectionId>,
@@ -80,6 +85,7 @@ pub(crate) struct Clients {
     contact_at: Nanos,
     /// The last owner's address, for `+switch-master`.
     announced_master: Option<String>,
+    /// Near copies: replies to frequent reads, which the owners have lent to this member.
     copies: Copies,
     tracking: Tracking,
     scripts: KnownScripts,
@@ -88,6 +94,7 @@ pub(crate) struct Clients {
     /// When to look for connections without a login.
     next_sweep: Nanos,
     acl_log: AclLog,
+    /// The values of `CONFIG SET`.
     assignments: Assignments,
     activity: Activity,
     figures: Figures,
@@ -139,7 +146,8 @@ impl Clients {
     pub(crate) fn receive(&mut self, clock: &dyn Clock, id: ConnectionId, bytes: &[u8]) {
         self.counters.input_bytes += bytes.len() as u64;
         self.with_connection(id, |clients, conn| {
-            // A pipeline may follow `AUTH`. Reading pauses while the password is checked.
+            // A client without a login may send only a little. That limit does not apply while its `AUTH` is being
+            // checked, because a pipeline may follow. Reading pauses then instead.
             let is_anonymous = conn.login.is_none() && conn.progress.is_ready();
             let bytes_max = if is_anonymous { ANONYMOUS_BYTES_MAX } else { INPUT_BYTES_MAX };
             let queued_bytes = conn.multi.as_ref().map_or(0, |multi| multi.bytes);
@@ -204,6 +212,7 @@ impl Clients {
     /// Takes a message from the group's owner, whether that is local or not.
     pub(crate) fn on_message(&mut self, group: GroupId, message: ToClients) {
         if let ToClients::Reply(reply) = &message {
+            // A reply can show that slots have left the group before this member's replica does.
             self.router.infer_release(reply.layout_version);
         }
         match message {

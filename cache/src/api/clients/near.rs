@@ -1,5 +1,8 @@
 //! Near copies: a member answers frequent reads of a memory-class key without asking its owner.
 //!
+//! The *memory class* is the databases that exist only at a group's leader, their *owner*. This file is the borrower's
+//! side. `dispatch` calls `Copies::read` before it sends a read to the owner.
+//!
 //! ```text
 //! member ── hot read ── Borrow ─┐     ┌─▶ answers reads ──────┬─ drops the copy ─┐
 //!                               ▼  NearCopy                Recall             Returned
@@ -57,7 +60,8 @@ impl Copies {
     ) -> bool {
         let group = conn.pending.group;
         let now = router.time.now;
-        // A tracking client has its own copy, and the owner must see its read. Lending counts as a use of the key.
+        // Only a remote owner is worth a copy. A tracking client has its own copy, and the owner must see its read.
+        // Lending counts as a use of the key, which `CLIENT NO-TOUCH` forbids.
         let is_useful = router.by_group[group].uplink.is_some() && conn.tracker.is_none() && !conn.no_touch;
         if !is_useful || router.settings.copy_life == Nanos::ZERO {
             return false;
@@ -100,7 +104,8 @@ impl Copies {
         if self.bytes >= COPIES_BYTES_MAX {
             return;
         }
-        // One clock may be slow while the other is fast.
+        // The copy must end here before it ends at the owner. This clock may be slow while the owner's is fast, so the
+        // life is shortened by twice the drift.
         let life_ns = life_ns / 1_000_000 * 1_000_000_u64.saturating_sub(2 * u64::from(drift_ppm));
         let renew_at = Nanos(asked_at_ns.saturating_add(life_ns / 2));
         let until = Nanos(asked_at_ns.saturating_add(life_ns));

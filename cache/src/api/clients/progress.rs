@@ -1,5 +1,9 @@
 //! The state of a connection's first unanswered command: what it waits for, and what it keeps between attempts.
 //!
+//! A *group* is one replicated log with a share of the slots. A command of the durable *class* waits for that log. One
+//! of the memory class waits for the *owner*, the leader that holds the unreplicated keys, and reaches it over a
+//! *link*. The *embedder* is the program that runs this server, and commits across stores.
+//!
 //! A handler that has to wait starts a *call* and returns [`Stop::Wait`]. `calls` has the transitions.
 //!
 //! ```text
@@ -55,9 +59,10 @@ pub(crate) struct PendingCommand {
     pub(super) epochs: BTreeMap<GroupId, u64>,
     /// The router's count of slot updates when the last call began.
     pub(super) routed_at: u64,
-    /// The same count for a call that the group has turned away. The command waits until the count changes.
+    /// The value of `routed_at` for a call that the group has turned away, because a slot has moved or a key is locked.
+    /// The command waits until the router's count differs from it.
     pub(super) misrouted_at: Option<u64>,
-    /// The generation of the map for which `replies` were gathered, if they depend on it.
+    /// How often the slot map had changed when `replies` were gathered, if they depend on the map.
     pub(super) generation: Option<u64>,
     /// The input sizes of the commands in the call, if their replies go straight to the client.
     pub(super) pipeline: Vec<usize>,
@@ -73,7 +78,7 @@ pub(crate) struct PendingCommand {
     pub(super) waiting_since: Option<Nanos>,
     /// Whether the command has waited for too long, so that its next attempt is refused.
     pub(super) overdue: bool,
-    /// Whether this write, or a part of it, may have run.
+    /// Whether this write, or a part of it, may have run. It can then not be refused, because an error means no effect.
     pub(super) in_doubt: bool,
     /// Set if the command waits when it finds nothing.
     pub(super) blocking: Option<Blocking>,

@@ -1,5 +1,8 @@
 //! The `SUBSCRIBE` family and the delivery of messages to this member's connections.
 //!
+//! Every published message passes through an *owner*, the leader of one of the replicated groups. A member *registers*
+//! its number of subscribers for each channel and pattern with all owners, which send it the matching messages.
+//!
 //! A confirmation is withheld until each owner knows the subscription. A message published on any member after the
 //! confirmation therefore reaches the subscriber.
 
@@ -28,7 +31,8 @@ impl Clients {
         kind: Kind,
         names: &[&[u8]],
     ) -> Result<(), Stop> {
-        // The handler runs again after each owner's answer, and must not confirm twice.
+        // The handler runs again after each owner's answer, and must not confirm twice. `await_owners` sets
+        // `withholds_output`, so the flag is false only in the first run.
         if !conn.pending.withholds_output {
             let mut names: Vec<_> = names.iter().map(|name| Bytes::copy_from_slice(name)).collect();
             if names.is_empty() {
@@ -95,7 +99,7 @@ impl Clients {
         self.limit_memory();
     }
 
-    /// Publishes keyspace events of the durable class. Every member applies the log, so each tells only its own
+    /// Publishes keyspace events of the replicated databases. Every member applies the log, so each tells only its own
     /// subscribers.
     pub(super) fn on_durable_notices(&mut self, notices: Vec<keyspace::Notice>) {
         if self.subscribers.is_empty() {
@@ -197,5 +201,5 @@ fn write_message(conn: &mut Connection, (kind, name): &Topic, Publication { chan
     }
 }
 
-/// The nodes of the trees that list a subscription at the connection, its member and the owner.
+/// An estimate of a subscription's memory without its name: its entries at the connection, the member and the owner.
 const SUBSCRIPTION_BYTES: usize = 640;

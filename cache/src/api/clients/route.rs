@@ -1,4 +1,8 @@
 //! Where a command runs: at this member, or in which class and group.
+//!
+//! Each database has a *class*. The durable class goes through a replicated log. The memory class exists only at the
+//! log's leader, its *owner*. A *group* is one log with a share of the slots, and `FIRST` is group 0. `dispatch` and
+//! `EXEC` call `Route::of` for the class, and then `locate` or `group_of_keys` for the group.
 
 use triune_transport::GroupId;
 
@@ -31,8 +35,10 @@ impl Route {
                 Self::Both
             }
             _ if command.is_data() => Self::To(class),
+            // Function libraries are replicated, whichever database is selected.
             _ if command.changes_functions() => Self::To(Class::Durable),
             _ if command.is_scripting() => Self::To(class),
+            // The owners know the subscriptions of all members.
             "publish" | "spublish" => Self::To(Class::Memory),
             "cluster|countkeysinslot" | "cluster|getkeysinslot" | "cluster|slot-stats" if mode == Mode::Cluster => {
                 Self::To(class)
@@ -51,13 +57,15 @@ pub(super) fn has_effect(command: &Command) -> bool {
 /// The group in which a command runs. Fails if it needs several.
 #[inline]
 pub(super) fn locate(map: &SlotMap, command: &Command, args: &[&[u8]]) -> Result<GroupId, &'static str> {
+    // Until a slot is first assigned, group 0 has all of them.
     if map.is_initial() { Ok(FIRST) } else { Ok(group_of_keys(map, command, args)?.unwrap_or(FIRST)) }
 }
 
 /// The group of all the command's keys, or `None` if it can run in any group. Fails if it needs several.
 pub(super) fn group_of_keys(map: &SlotMap, command: &Command, args: &[&[u8]]) -> Result<Option<GroupId>, &'static str> {
     match args {
-        // Its cursor must show whether slots have moved.
+        // Once slots have been assigned, a `SCAN` cursor must show whether they have moved since. The error sends the
+        // command to `spanning`, which makes such cursors, even if one group has all slots.
         _ if command.name == "scan" && !map.is_initial() => Err(CROSS_SLOT),
         _ if command.spans_slots() => map.sole_group().map(Some).ok_or(CROSS_SLOT),
         [_, _, slot, ..] if command.name.ends_with("keysinslot") => {

@@ -1,6 +1,11 @@
 //! The part of scripts at the client's member: it sends them to the owner as jobs, and repeats a job until its outcome
 //! is known. The owner runs them, in both classes.
 //!
+//! The *owner* is the leader of the group that has the keys, and a *job* is a batch of one connection's commands. In
+//! the memory *class*, scripts change the owner's unreplicated keys. In the durable class their writes are logged,
+//! together with a *receipt* that holds the reply. A job is *in doubt* if an attempt may have committed. The next
+//! attempt then finds the receipt, and does not run twice.
+//!
 //! A member remembers the sources that pass through it, and gives them to an owner that lacks them. Clients such as
 //! ioredis assume that a script exists for as long as their connection, whatever happens to the owner.
 
@@ -38,7 +43,8 @@ impl Clients {
         let command = Command::resolve(&args).expect("the round has resolved it");
         let mut conn =
             Connection::new(ConnectionId(0), Client { mode, ..Client::default() }, None, 0, self.router.time.now);
-        // Inside a transaction no handler waits.
+        // The command runs on a temporary connection. Its `multi` is set, because inside a transaction no handler
+        // waits.
         conn.adopt_classes(self.router.layout.classes());
         conn.protocol = protocol;
         conn.multi = Some(Multi::default());
@@ -61,7 +67,7 @@ impl Clients {
             // The receipt of an earlier attempt does not move with its slots, so the new group cannot tell whether it
             // ran.
             let has_lost_receipt = is_in_doubt && (script.group, script.class) != (group, class);
-            // A busy script would only block the next owner too.
+            // A script that was reported as busy is not sent again, because it would block the next owner too.
             if script.was_busy || has_lost_receipt {
                 self.close_in_doubt(conn);
                 return Err(Stop::Wait);
@@ -87,6 +93,7 @@ impl Clients {
         attempts.class = class;
 
         let context = Context {
+            // `None` would allow everything, so a client without a login gets empty rules.
             rules: conn.login.as_ref().map_or(Some(Default::default()), |login| login.packed_rules()),
             is_cluster: conn.client.mode == Mode::Cluster,
             has_sources: attempts.sends_sources,
@@ -108,7 +115,7 @@ impl Clients {
         };
 
         let bytes_max = if class == Class::Durable { self.router.durable_bytes_max(group) } else { 0 };
-        // Durable scripts have receipts instead.
+        // The owner recognizes an earlier memory-class attempt by its call number. Durable ones have receipts instead.
         let earlier_calls = if class == Class::Memory { conn.unknown_writes.calls.clone() } else { Vec::new() };
         let batch = Batch { bytes_max, ..batch };
         let context = Some(Box::new(context));
@@ -133,7 +140,8 @@ impl Clients {
     pub(super) fn intercept_script_reply(&mut self, conn: &mut Connection, reply: &Reply) -> bool {
         let is_in_doubt = conn.has_script_in_doubt();
         let Some(attempts) = &mut conn.pending.script else { return false };
-        // A receipt can cover more of a pipeline than the client may still run.
+        // A receipt has the replies of the earlier attempt. This attempt can have fewer commands, as when the user has
+        // lost a right meanwhile. The surplus commands have then run, and cannot be answered.
         let is_too_long = (1..reply.ends.len()).contains(&conn.pending.pipeline.len());
         let is_refused_too_late = is_in_doubt && reply.status() == Status::Refused;
         match reply.status() {
@@ -221,8 +229,8 @@ impl Clients {
 }
 
 impl KnownScripts {
-    /// Forgets old notices. That of a busy script is repeated at every tick, so an old one comes from an owner that is
-    /// gone.
+    /// Forgets busy scripts that have not been reported for a while. An owner repeats its notice at every tick, so an
+    /// old one comes from an owner that is gone.
     pub(super) fn expire_notices(&mut self, now: Nanos) {
         self.busy.retain(|_, (_, heard_at)| now.since(*heard_at) < SUSPECT_AFTER);
     }

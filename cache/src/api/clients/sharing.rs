@@ -1,10 +1,14 @@
 //! Joins the durable pipelines of different connections into one request, because most of its cost is fixed.
 //!
+//! A *durable* pipeline goes to a group's replicated log, as one entry or one linearizable read. A *part* is one
+//! connection's pipeline, and its *call* is the number under which the connection waits. `calls` adds parts with
+//! `push`, the server calls `send_due` before it takes its effects, and `split` divides the result.
+//!
 //! ```text
-//! part ─▶ pending batch ── nothing is in flight, it is full, or it has lingered ─▶ one request ─▶ replies, split by
-//! counts
-//!                                                                                  └─ a part without a reply ─▶ sent
-//!                                                                                  alone
+//! part ─▶ pending batch ── nothing is in flight, it is full, or it has lingered ─▶ one request
+//!
+//! one request ─┬─▶ replies, split by the parts' counts
+//!              └─▶ a part without a reply is sent again alone
 //! ```
 //! This is group commit. A single client never waits, and many clients wait while the request before theirs is synced.
 //!
@@ -163,7 +167,8 @@ impl Sharing {
         for part in parts {
             let own = match &result {
                 DurableResult::Replies(replies) => replies_of(replies, first, part.count).map(DurableResult::Replies),
-                // The others have waited for a leader as long as they may.
+                // `LOADING` means that no leader was found in time, which is true for all parts. Any other refusal may
+                // be one part's fault, so each is sent again alone.
                 DurableResult::Refused(error) => (error == LOADING).then(|| DurableResult::Refused(error.clone())),
                 _ => Some(DurableResult::Unknown),
             };
@@ -223,5 +228,5 @@ fn replies_of(all: &Replies, first: usize, count: usize) -> Option<Replies> {
 
 /// The most bytes of commands in one batch. A larger command travels alone.
 pub(super) const BATCH_BYTES_MAX: usize = 64 << 10;
-/// The longest wait for the request ahead. It matters if a round takes longer, as between distant members.
+/// The longest wait for the request ahead. It matters if a commit takes longer, as between distant members.
 const LINGER: Nanos = Nanos::from_millis(2);

@@ -1,5 +1,8 @@
 //! The events that a [`Server`](crate::server::Server) takes from its embedder, the program that runs it on sockets
 //! and connects it to a member.
+//!
+//! A *group* is one replicated log. *Durable* keys go through it. *Memory-class* keys exist only at the group's leader,
+//! their *owner*. The embedder passes each input to `Server::step`.
 
 use bytes::Bytes;
 use triune_transport::{GroupId, NodeId};
@@ -16,7 +19,8 @@ use crate::store::txn::Txn;
 pub enum Input {
     /// The group's leader, as far as this member knows, and the term.
     Leader(GroupId, Option<NodeId>, u64),
-    /// This member, named by an earlier `Leader` for this term, has applied all entries of earlier terms.
+    /// This member leads the group in this term, as an earlier `Leader` has said, and has now applied all entries of
+    /// earlier terms. It may begin to serve.
     Begin(GroupId, u64),
     /// This member's replica of the group has loaded or changed its record of slots and owners. This input must keep
     /// its order with `Begin` and `Conclude`.
@@ -37,7 +41,7 @@ pub enum Input {
     /// Lock the memory-class keys of a transaction that has voted in an earlier term and has no outcome yet. This
     /// precedes `Begin` of the given term.
     RestoreLocks(u64, TxnId, Txn),
-    /// Unlock the transaction's keys. If it was executed, the flag says whether its compares were true.
+    /// Unlock the transaction's keys. The flag says whether its compares were true. `None` if it was not executed.
     Conclude(TxnId, Option<bool>),
     /// The result of the [`Effect::Durable`](crate::server::Effect::Durable) or
     /// [`Effect::Commit`](crate::server::Effect::Commit) with this number.
@@ -50,7 +54,7 @@ pub enum Input {
     DurableInstalled,
     /// This member has applied changes of durable keys. They should precede the result of the request that made them.
     DurableChanges(ChangedKeys),
-    /// A change or a value of the source, the store that bound keys read through to.
+    /// A change or a value of the *source*, the store that the keys of `--cache-bind` read through to.
     Source(SourceEvent),
     /// A write to the source waits for an [`Effect::Synced`](crate::server::Effect::Synced) of this revision or a later
     /// one.

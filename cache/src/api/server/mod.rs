@@ -13,7 +13,10 @@
 //! | `Owner` | `memory/owner/` | one group's values, key locks and rounds of scripts, for one term |
 //! | `Transfers` | `memory/transfer/` | values on their way from one owner to another |
 //!
-//! A *group* is one replicated log, and its leader is the *owner* of the group's part of the memory class.
+//! A *group* is one replicated log. Databases of the *durable class* go through it. Those of the *memory class* exist
+//! only at the group's leader, their *owner*. Other members send the owner *jobs*, which are batches of commands, over
+//! a *link*. A *round* is a set of Lua scripts that an owner runs on another thread. The *embedder* is the program that
+//! runs the server on sockets, and carries out its effects.
 //!
 //! Calls follow the lines from left to right, never back. [`Server`] passes each event to the object that it concerns,
 //! and carries the owners' messages back to the clients.
@@ -216,8 +219,9 @@ impl Server {
 
     /// Does under a millisecond of defragmentation, if there is need. Returns whether to call again soon.
     ///
-    /// Its course depends on addresses, so it changes nothing else. [`step`](Self::step) does a slice only between two
-    /// rounds of scripts, when the embedder has no chance to.
+    /// Defragmentation depends on memory addresses, which are not deterministic, so it changes no other state. The
+    /// embedder calls it between steps. [`step`](Self::step) does a slice only between two rounds of scripts, when the
+    /// embedder has no chance to.
     pub fn defragment(&mut self) -> bool {
         self.clients.router.defragment()
     }
@@ -237,6 +241,7 @@ impl Server {
     /// The first error of `write`.
     pub fn save<E>(&mut self, mut write: impl FnMut(&[u8]) -> Result<(), E>) -> Result<(), E> {
         for group in self.clients.router.groups() {
+            // Without a leader the owner ends, and leaves its values to `transfers`. The term is not used.
             self.set_leader(group, None, 0);
             self.transfers.save(&self.clients.router, group, &mut write)?;
         }
@@ -306,7 +311,8 @@ impl Server {
                 if messages.is_empty() {
                     break;
                 }
-                // This member takes its replies at once, so its jobs that have waited for that run in the next turn.
+                // The owner defers the jobs of a member with many undelivered replies. This member's replies are
+                // delivered right here, so its backlog is 0, and its deferred jobs run in the next pass of this loop.
                 owner.set_backlog(self.clients.router.settings.node, 0);
                 for (node, message) in messages {
                     self.send_to_clients(group, node, message);

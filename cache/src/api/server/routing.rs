@@ -1,6 +1,10 @@
 //! The part of [`Server`] that follows each group's leader and slots, and passes frames and results to the object that
 //! waits for them.
 //!
+//! A *group* is one replicated log. Its *owner* is its leader, which holds the group's unreplicated values, and runs
+//! *jobs*, the batches of commands from all members. A *layout* is a version of the map from slots to groups.
+//! `Server::handle` calls this file for each event.
+//!
 //! In each term, this member either is the group's owner or has an *uplink* to the owner. An owner has a *downlink* to
 //! each other member. A new term ends the owner and all links of the old one.
 
@@ -35,6 +39,7 @@ impl Server {
             Some(node) => {
                 // A previous owner whose connection broke cannot offer its values, so the new one does not wait for it.
                 let lost = state.uplink.as_ref().filter(|uplink| !uplink.connected).map(|uplink| uplink.node);
+                // Term 0 means that this is the first leader that the member has seen since its start.
                 let is_cold = state.epoch == 0;
                 self.end_term(group, "a new term has begun");
                 self.clients.router.by_group[group].epoch = epoch;
@@ -77,12 +82,14 @@ impl Server {
         self.clients.retry_unsent_calls();
         if has_new_layout {
             self.clients.router.share_memory();
-            // A blocked command must follow its slot to the new group.
+            // A blocked command must follow its slot to the new group. `None` makes all blocked durable commands try
+            // again.
             self.clients.on_durable_ready(None);
         }
     }
 
-    /// Retries the requests that have met a locked key. They wait like those that have met a moving slot.
+    /// Retries the durable requests that a transaction's lock has turned away. They wait for `slot_updates` to change,
+    /// like those that have met a moving slot.
     pub(super) fn on_released(&mut self, group: GroupId) {
         self.clients.router.slot_updates += 1;
         self.clients.router.with_owner(group, Owner::wake);
@@ -133,8 +140,8 @@ impl Server {
         router.with_owner(group, |owner, _| owner.cancel_member(node));
     }
 
-    /// Passes a result to the owner, connection or transfer that waits for it. They take their numbers from one
-    /// sequence.
+    /// Passes a result to the owner, connection or transfer that waits for it. All three take their call numbers from
+    /// one sequence, so the number identifies the receiver.
     pub(super) fn on_durable_result(&mut self, call: u64, result: DurableResult) {
         let router = &self.clients.router;
         let commits =
@@ -148,16 +155,18 @@ impl Server {
         }
     }
 
-    /// Gives a finished round of scripts back to its owner, and sends its writes to the log.
+    /// Gives a finished *round*, a set of scripts that ran on another thread, back to its owner. Sends the round's
+    /// writes to the log if they are durable.
     pub(super) fn on_round(&mut self, round: Round) {
         let router = &mut self.clients.router;
         let group = round.group;
         let call = router.next_number();
         let Some(owner) = router.by_group[group].owner.as_mut().filter(|owner| owner.awaits(&round)) else { return };
         let (notice, commit) = owner.end_round(&router.time, round, call);
-        // The keyspace may have missed a `CONFIG SET`.
+        // The round had borrowed the keyspace, which may therefore have missed a `CONFIG SET`.
         router.configure_owners();
-        // The next round may take the keyspace in this step, so under steady load this is the only chance.
+        // Eviction and defragmentation need the keyspace. Under steady load the next round takes it in this same step,
+        // so this is the only chance.
         self.clients.limit_memory();
         self.defragment();
         if let Some(request) = commit {
@@ -269,5 +278,5 @@ impl Server {
     }
 }
 
-/// A member that is this far behind gets no notices. None of them is needed for correctness.
+/// A member with this many bytes waiting in its link gets no notices about scripts. Correctness needs none of them.
 const BACKLOG_BYTES_MAX: usize = 64 << 20;

@@ -1,4 +1,8 @@
 //! Hands a transaction across stores or groups to the program that has those stores.
+//!
+//! A *group* is one replicated log, and the other stores are the key-value store and the queue. The cache cannot depend
+//! on them, so the program supplies a `Commits`. The event loop runs `call` for each such transaction. A *guard* is a
+//! command that states a condition for the whole transaction.
 
 use std::fmt;
 use std::sync::Arc;
@@ -30,9 +34,9 @@ pub struct Exec {
     pub principal: Option<Principal>,
     /// Whether the replies must use RESP3. Write them with [`Writer`](crate::Writer).
     pub resp3: bool,
-    /// For [`Txn::watches`](crate::txn::Txn::watches).
+    /// The watched keys with their versions, for [`Txn::watches`](crate::txn::Txn::watches).
     pub watches: Vec<Watched>,
-    /// For [`Txn::tracker`](crate::txn::Txn::tracker).
+    /// Names the client if it has `CLIENT TRACKING` on, for [`Txn::tracker`](crate::txn::Txn::tracker).
     pub tracker: Option<u64>,
     /// The commands, each with the database that is selected for it. Empty if the transaction only has watches.
     pub commands: Vec<(u8, Vec<Bytes>)>,

@@ -2,6 +2,10 @@
 //!
 //! A task reads once and then yields before it writes. No client can monopolize the thread, and as in Redis, all ready
 //! clients are read before any is answered. Reading goes on while a command waits, so that a hang-up is noticed.
+//!
+//! The event loop spawns `serve` for each client, on the one thread that has the server. A *stall* is a second or more
+//! in which that thread did not run, as in a paused process. A client's *presence* tells whether it has hung up,
+//! without reading its input.
 
 use std::cell::{Cell, RefCell, RefMut};
 use std::collections::HashMap;
@@ -163,6 +167,7 @@ struct Connection<'a, S> {
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
     /// Writes what there is and reads at most once. Ready when the connection has ended.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // The client has hung up during a stall, so its unread commands must not run.
         if self.redis.notice_stall() && Presence::current().has_hung_up() {
             return Poll::Ready(Ok(()));
         }
@@ -180,6 +185,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
         }
 
         let has_read = !self.input_ended && flow != Flow::Pause && self.poll_read(cx)?.is_ready();
+        // The listener may replace a connection without a login by a new one. This exempts the connection.
         if !self.place.has_logged_in() && self.input_began && self.redis.server.borrow().has_login(self.id) {
             self.place.log_in();
         }
@@ -228,7 +234,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
     }
 }
 
-/// The task is also dropped when its connection is replaced.
+/// Tells the server that the connection is gone. This is in `drop` because the task can be cancelled, as when the
+/// listener replaces its connection with another.
 impl<S> Drop for Connection<'_, S> {
     fn drop(&mut self) {
         if !std::thread::panicking() {

@@ -2,6 +2,9 @@
 //!
 //! Each turn waits for something to happen, handles all messages that have arrived, and then takes the effects. An
 //! effect that has to wait becomes a task, whose result is a later input. The connections have tasks of their own.
+//!
+//! The server is a state machine without I/O. The *member* runs the replicated logs on other threads, and the `Bridge`
+//! is the way to call it. A *call* is a numbered request of the server, whose result comes back under the same number.
 
 use std::collections::HashMap;
 use std::io;
@@ -123,13 +126,16 @@ impl EventLoop {
             }
 
             self.redis.server.borrow_mut().take_effects(&mut effects);
-            // This comes first, so that the changes that follow a tracking client's first read are not dropped.
+            // The state is published before the effects run. Other threads drop the changes of replicated keys unless
+            // `wants_durable_changes` is set, and one of these effects may be a tracking client's first read.
             self.publish_state();
             for effect in effects.drain(..) {
                 self.execute(effect);
             }
 
             let deadline = self.redis.server.borrow().next_deadline();
+            // The timer is reset only for an earlier deadline, because a wake-up that comes too soon does no harm.
+            // `armed_for` is `Nanos::MAX` after the timer has fired.
             if deadline < armed_for {
                 armed_for = deadline;
                 timer.as_mut().reset(Instant::now() + deadline.since((self.inbox.shared.now)()).into());
@@ -197,6 +203,7 @@ impl EventLoop {
                 }
             }
             Effect::Durable(call, group, request) => {
+                // `presence_of` lets the member see whether the client has hung up. It then stops repeating the write.
                 let result = durable::call(Arc::clone(&self.bridge), group, request);
                 let result = self.redis.presence_of(call).scope(result);
                 let task = self.tasks.spawn_local(async move { Ok(Some(Input::Durable(call, result.await))) });
@@ -231,6 +238,7 @@ impl EventLoop {
             }
             Effect::Prepared(id, txn) => self.tell_member(move || hosting::prepared(id, txn.clone())),
             Effect::KeepAwake(group) => {
+                // An idle group sleeps and has no lease. A linearizable read wakes it, and the result is not needed.
                 let read = durable::call(Arc::clone(&self.bridge), group, DurableRequest::CatchUp);
                 self.tasks.spawn_local(async move {
                     read.await;

@@ -1,4 +1,10 @@
 //! How other threads reach the Redis service. Only the asynchronous methods wait for the service's thread.
+//!
+//! One thread runs the Redis server. The *member*, which runs the replicated logs, reports to it through `Observer`,
+//! and the peer transport through `Service`. Both become messages in one queue. Only the leases bypass it.
+//!
+//! The *memory class* is the databases that are not replicated. A group's leader holds them as their *owner*, and may
+//! serve them only while it has a *lease*, the guarantee that no later leader exists.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -26,8 +32,8 @@ use crate::model::partition::GROUPS_MAX;
 /// The way to one member's cache thread. A clone is cheap.
 #[derive(Clone, Debug)]
 pub struct CacheService {
-    /// The queue has no limit of its own. Its sources have: the windows of the links and the member's waiting
-    /// proposals.
+    /// The queue to the service's thread. It is unbounded, because its senders are limited: by the windows of the
+    /// streams between members, and by the member's waiting proposals.
     messages: mpsc::UnboundedSender<Message>,
     shared: Arc<Shared>,
 }
@@ -45,7 +51,8 @@ pub(super) struct Shared {
     /// member tells a successor to campaign.
     leases: Mutex<[Option<Lease>; GROUPS_MAX]>,
     pub(super) figures: Mutex<Figures>,
-    /// Without tracking clients and notifications, a durable write does not wake the service's thread.
+    /// Whether the server needs the names of changed replicated keys, for tracking clients or notifications. While this
+    /// is false, such a write does not wake the service's thread.
     pub(super) wants_durable_changes: AtomicBool,
     pub(super) txn_bytes_max: AtomicU64,
     /// The last [`Effect::Synced`](crate::server::Effect::Synced).
@@ -176,7 +183,7 @@ impl CacheService {
         self.shared.figures.lock().clone()
     }
 
-    /// The limit for transactions across stores: the current `maxmemory`, or 0.
+    /// The limit for transactions across stores: the current `maxmemory`, or 0 for no limit.
     pub fn txn_bytes_max(&self) -> u64 {
         self.shared.txn_bytes_max.load(Ordering::Relaxed)
     }
@@ -229,7 +236,7 @@ impl CacheService {
             Some(known) => std::mem::replace(known, lease),
             None => None,
         };
-        // Commands can only be waiting if there was a gap.
+        // Commands wait for a lease only if the last one was missing or has expired. A timely renewal needs no wake-up.
         if before.is_none_or(|before| before.until <= (self.shared.now)()) {
             self.input(Input::Wake);
         }
@@ -246,7 +253,8 @@ impl CacheService {
 
 impl Clock for Shared {
     fn read(&self) -> Reading {
-        // A member that does not know the cluster's time must not own keys.
+        // A member that does not know the cluster's time cannot tell which keys have expired. It reports no leases, so
+        // that it serves none.
         let (time, leases) = match self.cluster.known() {
             Some(time) => (time, *self.leases.lock()),
             None => (self.cluster.now(), Default::default()),

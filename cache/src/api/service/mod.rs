@@ -5,8 +5,11 @@
 //!                                                └─▶ Bridge (durable class, transactions), peer transport
 //! ```
 //!
-//! At the owner, a memory-class command involves no other thread. The thread runs even if the Redis ports are closed,
-//! because any member can become the owner.
+//! Databases of the *durable class* go through the member's replicated log. Those of the *memory class* exist only at
+//! the leader, their *owner*. At the owner, a memory-class command involves no other thread. The thread runs even if
+//! the Redis ports are closed, because any member can become the owner.
+//!
+//! At its start a program calls `add_store` and then `listen`, or `serve` for both.
 
 mod commits;
 mod connection;
@@ -153,7 +156,8 @@ fn server_settings(host: &Host, settings: &Settings, maxmemory: u64) -> server::
         cluster_database: settings.cluster_database,
         maxmemory,
         policy: settings.maxmemory_policy,
-        // Part of the protocol between members: a new owner waits this long for the copies of the last one.
+        // How long a member may reuse a reply that the owner has lent to it. This is part of the protocol between
+        // members: a new owner waits this long, until the copies of the last one have expired.
         copy_life: Nanos::from_millis(50),
         drift_ppm: member.consensus.drift_ppm,
         bindings: settings.bind.clone(),

@@ -1,4 +1,8 @@
 //! Connects `AUTH` and `ACL` to the user table of all ports.
+//!
+//! The table is replicated, and shared with the other stores. The service polls `UserFeed` before it uses the server,
+//! and runs `call` for each login and each change. A user's *revision* changes with every update. Its *generation*
+//! changes only when its earlier logins become invalid.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;

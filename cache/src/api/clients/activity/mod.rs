@@ -3,8 +3,9 @@
 //! A command is recorded once, when it has its reply. Its duration includes the time at another member or in the log.
 //! Blocking and paused commands do not count their wait.
 //!
-//! The hot path reads no clock for this. Short string commands are only tallied, and then share the time between the
-//! two readings that the lease needs anyway.
+//! The hot path, which runs commands on this member's own unreplicated keys, reads no clock for this. It reads the
+//! clock before and after a run of commands anyway, to check its lease. Short string commands, called *quick*, are only
+//! counted, and then share the time between those two readings.
 
 mod latency;
 mod monitor;
@@ -159,5 +160,5 @@ fn redacted<'a>(command: &Command, args: &'a [&'a [u8]]) -> impl Iterator<Item =
     args.iter().enumerate().map(move |(at, arg)| if at < shown { *arg } else { b"(redacted)" })
 }
 
-/// With a lower threshold, the slow log also considers short string commands.
+/// With a `slowlog-log-slower-than` below this, even quick commands are timed one by one.
 const QUICK_US: i64 = 1000;

@@ -56,7 +56,7 @@ impl Statistics {
     /// Counts a call that has its reply. Returns false if the error means that the command did not run.
     pub(crate) fn count(&mut self, command: &'static Command, error: Option<&[u8]>, time: Nanos) -> bool {
         if let Some(error) = error {
-            // A script passes on the errors of its commands.
+            // A script passes on the errors of its commands, so its `OOM` does not mean that it did not run.
             let is_from_script = command.is_scripting() && code(error) == "OOM";
             if REFUSALS.contains(&code(error)) && !is_from_script {
                 self.reject(Some(command), error);
@@ -80,7 +80,8 @@ impl Statistics {
     pub(crate) fn add_calls(&mut self, command: Option<&'static Command>, tally: &Tally) {
         let errors = if tally.code.is_empty() { 0 } else { tally.calls };
         if errors > tally.returned {
-            // A code counts as one only if a space follows it.
+            // `count_error` takes an error text, and recognizes its code only if a space follows it. The errors that
+            // the script has returned are left out, because they are counted with its reply.
             self.count_error(&[&*tally.code, b" "].concat(), errors - tally.returned);
         }
         match command.map(|command| self.row(command)) {

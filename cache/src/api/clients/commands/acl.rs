@@ -1,4 +1,7 @@
-//! `ACL`. Users belong to the whole cluster, so changes go through the embedder.
+//! `ACL`. Users belong to the whole cluster, so a change goes through the replicated user table.
+//!
+//! `ask_users` sends the request and returns `Stop::Wait`. The handler then runs again from the start, and `ask_users`
+//! returns the result.
 
 use super::{SYNTAX, integer, text_field};
 use crate::api::clients::Clients;

@@ -1,4 +1,8 @@
 //! `CLIENT`. On the standalone port, `LIST` and `KILL` cover all members. Everything else concerns this member.
+//!
+//! Members reach each other through the *owner*, the leader of group 0. It passes `LIST` or `KILL` on to the others,
+//! which run `answer_client_list`, and joins their lines. The handler returns `Stop::Wait` meanwhile, and runs again
+//! from the start when the reply has arrived.
 
 use bytes::Bytes;
 use triune_transport::Nanos;
@@ -110,7 +114,8 @@ impl Clients {
         let filters = self.parse_filters(Some(conn.id), name, operands)?;
         let is_here = |id: &u64| self.connections.contains_key(&ConnectionId(*id));
         let names_own = filters.iter().any(|filter| matches!(filter, Filter::Ids(ids) if ids.iter().all(is_here)));
-        // The handler runs again when the answer arrives, so this member's part comes second.
+        // The other members are asked first. The handler runs again when their answer arrives, and would otherwise kill
+        // the local connections in its first run and miss them in its count.
         let elsewhere = if names_own { Bytes::new() } else { self.ask_other_members(conn, name, operands)? };
         let selected = self.select_clients(Some(conn), &filters);
         if name == "list" {

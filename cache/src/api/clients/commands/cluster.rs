@@ -1,6 +1,9 @@
 //! `CLUSTER`: the topology as Redis Cluster clients see it. Each member that owns slots appears as a master, and the
 //! others as replicas of the master of slot 0. There is no `ASK`: all keys of a slot change their owner at the same
 //! moment.
+//!
+//! Slots belong to *groups*, the replicated logs. A member *owns* the slots of the groups that it leads. A *span* is a
+//! range of slots in one group.
 
 use triune_transport::NodeId;
 

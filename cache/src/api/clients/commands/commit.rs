@@ -1,6 +1,10 @@
 //! Commands and transactions that the cache cannot commit alone, because they concern another store, both classes or
 //! several groups.
 //!
+//! A database's *class* is durable if it is replicated through a log, and memory if only the leader has it. A *group*
+//! is one log with a share of the slots. The *embedder* is the program that runs this server, and also has the
+//! key-value store and the queue. A command of those stores is called *foreign*.
+//!
 //! They leave as one [`Effect::Commit`], and return like a batch from the log. The embedder parses `KV.*`, `MQ.*`,
 //! `TXN.*` and `SOURCE.WAIT`. The cache knows only their rows in the command table.
 
@@ -22,6 +26,7 @@ impl Clients {
     pub(super) fn commit_alone(&mut self, conn: &mut Connection, args: &[&[u8]]) -> Result<(), Stop> {
         let args = args.iter().map(|arg| Bytes::copy_from_slice(arg)).collect();
         let reply = self.ask_commit(conn, vec![(conn.db, args)], Vec::new())?;
+        // There are no watches, so this status means that the command's own condition has failed.
         if reply.status() == Status::WatchFailed {
             conn.reply().null()
         } else {
@@ -44,6 +49,7 @@ impl Clients {
         conn.pending.group = FIRST;
         self.require_leader(conn)?;
 
+        // Client-side caching must know the keys that are read before the request leaves, or it could miss a change.
         if conn.tracker.is_some() {
             for (db, args) in &commands {
                 let mut request = Vec::new();

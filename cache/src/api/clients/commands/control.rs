@@ -1,4 +1,7 @@
 //! `CLIENT PAUSE`, `UNBLOCK` and `REPLY`: whether a client of this member waits, and whether it gets replies.
+//!
+//! A command that waits has a *call*, and `retry_call` ends the wait and dispatches the command again. A blocked
+//! command waits either here, or at the *owner*, the leader that holds its unreplicated key.
 
 use triune_transport::Nanos;
 
@@ -53,7 +56,7 @@ impl Clients {
             self.start_call(conn, Progress::Paused);
             return Err(Stop::Wait);
         }
-        // A write must not slip through in the same batch.
+        // This command may run during the pause. A write behind it must not slip through in the same batch.
         conn.pending.travels_alone = true;
         Ok(())
     }
@@ -76,6 +79,8 @@ impl Clients {
             let timeout = Reply::timed_out(other.protocol == Protocol::Resp3).bytes;
             blocking.unblocked = Some(if fails { UNBLOCKED.into() } else { timeout });
 
+            // An attempt that is in flight must end first. If it finds nothing, the command is dispatched again and
+            // gets the reply in `unblocked`.
             match other.progress {
                 Progress::AtOwner(sent) => {
                     clients.router.send_to_owner(other.pending.group, ToOwner::Cancel(sent.call))
@@ -116,7 +121,7 @@ impl Connection {
     }
 }
 
-/// Whether `CLIENT PAUSE WRITE` stops the command. For a script, its owner decides.
+/// Whether `CLIENT PAUSE WRITE` stops the command. For a script the owner decides, because only it knows the flags.
 fn may_replicate(command: &Command) -> bool {
     command.is_write() || matches!(command.name, "publish" | "spublish" | "pfcount")
 }

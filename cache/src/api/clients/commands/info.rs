@@ -1,4 +1,8 @@
 //! `INFO` and `MEMORY`. Figures about keys cover the cluster, and figures about clients cover this member.
+//!
+//! Keys are in two *classes*. The durable class is replicated, so this member reads its figures from its own replicas.
+//! The memory class exists only at each group's leader, its *owner*, which has to be asked. The handler returns
+//! `Stop::Wait` for each request, and runs again from the start when the answer has arrived.
 
 use std::cell::LazyCell;
 use std::fmt::Display;

@@ -40,6 +40,7 @@ impl Clients {
                 Err("ERR This instance has cluster support disabled".into())
             }
             _ if subcommand == "help" => introspection::help(name, &mut conn.reply()),
+            // A command of another store, such as `KV.*` or `MQ.*`.
             _ if command.is_foreign() => self.commit_alone(conn, args),
             "acl" => self.acl_command(conn, subcommand, operands),
             "client" => self.client_command(conn, subcommand, operands),

@@ -1,5 +1,13 @@
 //! `MULTI`, `EXEC` and `WATCH`.
 //!
+//! Each database has a *class*. The durable class is replicated through a log. The memory class exists only at the
+//! log's leader, its *owner*. A *group* is one log with a share of the slots. The *embedder* is the program that runs
+//! this server. It can commit across classes, groups and its other stores.
+//!
+//! `exec` returns `Stop::Wait` for each request that it sends, and runs again from the start when the reply has
+//! arrived. `pending.has_run()` is true once a part has its reply. `unknown_writes` lists earlier attempts whose owner
+//! lost its term before it answered.
+//!
 //! If the keys of a transaction belong to one class and group, its data commands run there as one batch. Otherwise, or
 //! if it has a command of another store, they go to the embedder: see `commit.rs`. What concerns the other class
 //! (`PUBLISH` beside durable keys, the other half of `FLUSHALL`) follows once they have succeeded. Connection commands
@@ -28,7 +36,7 @@ use crate::{Batch, Class, Command, Watch, encode_request, slot};
 struct Plan {
     memory: Part,
     durable: Part,
-    /// For each queued command, its batch and its position there. `None` if it runs here or not at all.
+    /// For each queued command, its batch and its position there. `None` if it runs at this member, or is denied.
     sources: Vec<Option<(Class, usize)>>,
     /// On the cluster port, the slots of all keys.
     slots: Vec<u16>,
@@ -174,7 +182,8 @@ impl Clients {
             return self.run_commit(conn, &plan);
         }
 
-        // The slots may have moved since the first part ran.
+        // If slots have moved since the first part ran, the keys may now be in several groups. Only the part without
+        // keys is left then, and it goes to group 0.
         conn.pending.group = plan.group().unwrap_or(FIRST);
         if !has_run && has_void_watch(&self.router.layout.map, conn) {
             // If an earlier attempt may have run, the null reply would wrongly say that nothing did.
@@ -213,11 +222,12 @@ impl Clients {
                 self.close_in_doubt(conn);
                 return Ok(());
             }
-            // A guard that is left out would let the other commands run unguarded.
+            // One denied command discards the whole transaction here. It may be a guard, a command that states a
+            // condition for the commit, and the others would then run without that condition.
             if let Some(action) = multi.denied.values().next() {
                 return Err(discarded(format!("{RULES_CHANGED}: no permission to {action}").into()));
             }
-            // The channels of `SPUBLISH` have slots too.
+            // Only publications are in `plan.groups`. The channels of `SPUBLISH` have slots, and must be in one group.
             plan.group()?;
             if has_void_watch(map, conn) {
                 conn.reply().null_array();
@@ -241,7 +251,8 @@ impl Clients {
             conn.reply().null_array();
             return Ok(());
         }
-        // The watches have passed. The owner that publishes must not compare their term with its own.
+        // The commit has checked the watches. They are dropped now, because the publications go to an owner as another
+        // job. That owner would fail the job if the watches were set in another term.
         conn.unwatch();
         conn.pending.group = plan.group().unwrap_or(FIRST);
         self.finish_multi(conn, plan, Class::Memory)
@@ -253,6 +264,7 @@ impl Clients {
         let late_error = match self.run_part(conn, second, plan.part(second)) {
             Err(Stop::Wait) => return Err(Stop::Wait),
             Err(Stop::Error(text)) => text,
+            // The part has run, so a reply can be missing only if the owner does not know the command.
             Ok(()) => b"ERR the owner of the cache does not support this command".to_vec(),
         };
 
@@ -267,6 +279,7 @@ impl Clients {
             let start = conn.output.len();
             let args = &slices(args);
             match source.map(|(class, index)| plan.part(class).reply.part(index)) {
+                // The outer `Option` says whether the command was in a batch, and the inner one whether it got a reply.
                 Some(Some(reply)) => conn.reply().raw(reply),
                 Some(None) => conn.reply().error(&late_error),
                 None => {
@@ -350,7 +363,8 @@ impl Plan {
                     Some((class, plan.part(class).push(command, &args)))
                 }
                 Route::Both => {
-                    // The reply comes from the other class, where it can still fail after the transaction has run.
+                    // `FLUSHALL` runs in both classes. The class of the selected database has the keys, and runs first.
+                    // The client gets the reply of the other class, because that part can still fail afterwards.
                     let other = if conn.classes.of(db) == Class::Memory { Class::Durable } else { Class::Memory };
                     plan.part(conn.classes.of(db)).select(db);
                     plan.part(conn.classes.of(db)).push(command, &args);

@@ -1,6 +1,10 @@
 //! Commands on all keys of a database: `DBSIZE`, `KEYS`, `SCAN`, `RANDOMKEY`, `FLUSHDB`, `FLUSHALL` and
 //! `CLUSTER SLOT-STATS`.
 //!
+//! A *group* is one replicated log with a share of the slots. The *map* assigns slots to groups, and its *generation*
+//! counts its changes. A database's *class* says whether it is replicated (durable) or exists only at the leader
+//! (memory). A handler returns `Stop::Wait` for each group, and runs again from the start with the replies so far.
+//!
 //! They visit one group after the other. A group answers only if it has exactly the slots that this member expects, and
 //! the command starts again if the map changes. Each slot therefore counts once.
 
@@ -90,8 +94,8 @@ impl Clients {
         Ok(())
     }
 
-    /// `CLUSTER SLOT-STATS` over several groups. Each group answers the same request, because a slot that the whole
-    /// reply has is also in the reply of its own group.
+    /// `CLUSTER SLOT-STATS` over several groups. Each group answers the same request, and the results are merged. This
+    /// works with a `LIMIT` too: a slot that is among the first of all slots is among the first of its own group.
     fn slot_stats(&mut self, conn: &mut Connection, groups: &[GroupId], args: &[&[u8]]) -> Result<(), Stop> {
         let query = SlotQuery::parse(args)?;
         let replies = self.ask_groups(conn, groups, (conn.db, args), false)?;
@@ -118,7 +122,8 @@ impl Clients {
         self.ask_each(conn, class, groups.iter().copied(), |clients, conn| {
             let slots_digest = clients.router.layout.map.slots_of(conn.pending.group).digest();
             let reply = clients.ask(conn, class, Batch { slots_digest, ..batch.clone() }, writes)?;
-            // A group has changed, so an error for a later one could not say that nothing has happened.
+            // This group has run the write. If a later group is unavailable, an error would wrongly say that nothing
+            // has happened. The flag makes the command wait longer, and then close the connection.
             conn.pending.in_doubt |= writes;
             match &*reply.bytes {
                 [b'-', error @ ..] => Err(error.trim_ascii_end().into()),

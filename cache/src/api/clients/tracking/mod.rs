@@ -8,7 +8,9 @@
 //! A *tracker* is the state of one client with `CLIENT TRACKING`. In broadcast mode it has prefixes instead of entries
 //! in the table.
 //!
-//! A member that has trackers follows the names of all changed keys. Owners and the log know nothing about clients.
+//! A member that has trackers *follows* the names of all changed keys. It sees those of durable keys when it applies
+//! the log. Keys of the *memory class* exist only at each group's leader, the *owner*, which sends their names. Owners
+//! and the log know nothing about clients.
 //!
 //! 1. A key enters the table before its read is sent, so no later change is missed.
 //! 2. An invalidation that arrives during a read is delivered after the reply. Otherwise the client would drop
@@ -40,7 +42,7 @@ pub(crate) struct Tracking {
     trackers: BTreeMap<TrackerId, Tracker>,
     table: Table,
     prefixes: BTreeMap<Bytes, BTreeSet<TrackerId>>,
-    /// Trackers without a connection, and since when.
+    /// Trackers whose connection has closed, and since when. They are kept for a while for `CLIENT RESUME`.
     parked: VecDeque<(Nanos, TrackerId)>,
     /// Invalidations that are delivered at the end of the step, when no reply is half written.
     outbox: Vec<(TrackerId, Invalidation)>,
@@ -113,6 +115,7 @@ impl Tracking {
         let in_flight = tracker.in_flight.get_or_insert_default();
         let mut caching = tracker.caching;
         for_each_command(batch, |command, args| {
+            // `CLIENT CACHING` reverses the default: it means yes with `OPTIN`, and no with `OPTOUT`.
             let is_tracked = if caching { !opt_out } else { !opt_in };
             if may_read(command) && is_tracked {
                 in_flight.reads = true;
@@ -215,7 +218,8 @@ impl Tracking {
         let Some((key, readers)) = self.table.remove(key) else { return };
         for id in readers {
             if self.ignores(id, by) {
-                // The entry may stand for a read that follows the write in the same batch.
+                // The client has `NOLOOP` and wrote the key itself, so it is not told. Its entry must stay: it may
+                // stand for a read that follows the write in the same batch.
                 self.table.insert(&key, id);
             } else {
                 self.send(id, Invalidation::Keys(vec![key.clone()]), by);
@@ -281,7 +285,8 @@ impl Clients {
         // Clients drop their caches when a silence has become long, and again when it ends.
         let has_contact = self.tracking.is_empty() || self.router.groups().all(|group| self.router.has_contact(group));
         let is_new_gap = match self.tracking.contact_at {
-            // Meanwhile, clients may have read through other members.
+            // The silence has ended. Meanwhile, clients may have cached values that they read through other members,
+            // and this member has missed the changes of those.
             None => has_contact,
             Some(at) => !has_contact && now.since(at) >= SILENCE_MAX,
         };
@@ -356,7 +361,7 @@ fn may_read(command: &Command) -> bool {
     command.flags.contains(Flags::READONLY) || command.group() == "scripting"
 }
 
-/// Whether the user may learn the name of `key`. Unlike in Redis, a broadcast does not reveal the others.
+/// Whether the user may learn the name of `key`. Unlike in Redis, a broadcast omits keys that the user has no right to.
 fn may_see(conn: &Connection, key: &[u8]) -> bool {
     conn.login.as_ref().is_some_and(|login| login.may_know_key(key))
 }

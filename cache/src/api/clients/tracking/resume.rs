@@ -1,7 +1,11 @@
 //! `CLIENT RESUME`: a tracking client that reconnects learns what it has missed, and keeps the rest of its cache.
 //!
-//! The tracker outlives its connection and records its latest invalidations. Whenever that is not enough, such as at
-//! another member or after a long absence, the client is told to drop its cache.
+//! A *tracker* is the state of one client with `CLIENT TRACKING`. The client first calls `CLIENT RESUME` for a
+//! *ticket*, and counts the invalidations that it gets from then on. After a reconnect it sends the ticket and that
+//! count.
+//!
+//! The tracker outlives its connection, as a *parked* one, and records its latest invalidations. Whenever that is not
+//! enough, such as at another member or after a long absence, the client is told to drop its cache.
 
 use std::collections::{BTreeSet, VecDeque};
 

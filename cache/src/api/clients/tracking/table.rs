@@ -1,5 +1,8 @@
 //! Which trackers have read which keys. As in Redis, a name stands for that key in all databases, and the entries of a
 //! tracker that is gone stay until their keys change.
+//!
+//! A *tracker* is one client with `CLIENT TRACKING`. A read inserts its keys, and a change removes a key with its
+//! readers.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,8 +1,9 @@
 //! `CONFIG`. A value that is set on one member spreads to all, and lasts as long as one of them runs.
 //!
-//! Of two assignments to a parameter, the one with the higher version wins. A member passes each assignment that is
-//! new to it on over all its links, and both ends of a new link send all that they have. Nothing here is replicated
-//! state: what a durable command depends on travels in its batch.
+//! An *assignment* is one value from `CONFIG SET`, with a version. Of two assignments to a parameter, the one with the
+//! higher version wins. A *link* connects each member to each group's leader, its *owner*. A member passes each
+//! assignment that is new to it on over all its links, and both ends of a new link send all that they have. Nothing
+//! here is replicated state: a command that goes through the log carries the settings that it depends on.
 
 mod parameters;
 
@@ -78,7 +79,8 @@ impl Clients {
 
     /// `CONFIG SET`. Like a subscription, it is confirmed once the owners that can be reached know of it.
     fn config_set(&mut self, conn: &mut Connection, operands: &[&[u8]]) -> Result<(), Stop> {
-        // The handler runs again after each owner's answer, and must not assign twice.
+        // The handler runs again after each owner's answer, and must not assign twice. `await_owners` sets
+        // `withholds_output`, so the flag is false only in the first run.
         if conn.multi.is_some() || !conn.pending.withholds_output {
             for (name, value) in validate(self.router.settings.clone(), conn, operands)? {
                 let next = self.assignments.0.get(name).map_or(0, |last| last.version.saturating_add(1));

@@ -2,6 +2,9 @@
 //!
 //! A [`Batch`] is the body of a log entry or of a read, and [`Replies`] is its result. The memory class uses the same
 //! two types on the way to an owner. The field numbers are part of the log's format.
+//!
+//! The *durable class* is the databases that are replicated through the log. The others form the *memory class*, whose
+//! values only one member holds, the *owner*. A *group* is one log, with a part of the hash slots.
 
 use bytes::Bytes;
 
@@ -29,7 +32,7 @@ pub struct Batch {
     /// The keys of `WATCH`. Nothing runs if one of them has changed.
     #[prost(message, repeated, tag = "5")]
     pub watches: Vec<Watch>,
-    /// The sender's `maxmemory`, or 0. It is logged so that members with different settings decide alike.
+    /// The sender's `maxmemory`, or 0 for no limit. It is logged so that members with different settings decide alike.
     #[prost(uint64, tag = "6")]
     pub bytes_max: u64,
     /// The [`REVISION`](Self::REVISION) of the member that made the batch.
@@ -54,7 +57,8 @@ pub struct Batch {
     /// Set if scripts have made the batch.
     #[prost(message, optional, boxed, tag = "40")]
     pub speculation: Option<Box<Speculation>>,
-    /// For commands on all keys: a hash of the slots that they must cover.
+    /// For commands on all keys: a hash of the slots that the sender expects this group to have. 0 stands for all
+    /// slots.
     #[prost(fixed64, tag = "15")]
     pub slots_digest: u64,
     /// If set, the [`Classes`] by which the sender has routed the batch. It runs only if they are still in force.
@@ -67,7 +71,8 @@ impl Batch {
         Classes::from_field(self.memory_databases)
     }
 
-    /// The database that a number in this batch stands for. Only scripts can reach functions and receipts.
+    /// The database that a number in this batch stands for. Only scripts can reach the two hidden databases, which have
+    /// the functions and the outcome of each connection's last script.
     pub(crate) fn database(&self, number: i64) -> Option<u8> {
         let db = u8::try_from(number).ok();
         match self.speculation {
@@ -86,6 +91,7 @@ impl Batch {
             return false;
         }
         if keyspace.has_all_slots() {
+            // Any other digest means that the sender expects only a part of the slots here, and the rest elsewhere.
             return self.slots_digest == 0;
         }
 
@@ -97,7 +103,8 @@ impl Batch {
                 Ok(command) if command.name == "select" => {
                     db = args.last().and_then(|db| self.database(parse_int(db)?)).unwrap_or(0)
                 }
-                // Scripts see one group, and keep their own records outside the slots.
+                // These need no check. In a script, a command on all keys covers only this group, and the hidden
+                // databases belong to no slot.
                 Ok(command) if self.speculation.is_some() && (command.spans_slots() || db >= DATABASES) => {}
                 Ok(command) if !keyspace.serves_command(command, &args, self.slots_digest) => return false,
                 _ => {}
@@ -121,7 +128,7 @@ impl Batch {
 /// scripts' writes, if the keys that they have read are unchanged.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Speculation {
-    /// The time at which the scripts see the keys.
+    /// The time at which the scripts see the keys, on the log's clock of elapsed time.
     #[prost(uint64, tag = "1")]
     pub now_ms: u64,
     /// Takes the place of the entry's seed.
@@ -148,7 +155,7 @@ pub struct Speculation {
     /// If set, the digest of the slots that the group must have. A list of keys is complete only for those.
     #[prost(fixed64, optional, tag = "9")]
     pub slots_digest: Option<u64>,
-    /// The memory limit that the scripts have observed, or 0. It tells the leader when to evict.
+    /// The memory limit that the scripts have observed, or 0 for none. It tells the leader when to evict.
     #[prost(uint64, tag = "20")]
     pub bytes_max: u64,
     /// The time of day that the scripts see, minus [`Self::now_ms`]. A commit needs the same at the replica.

@@ -1,5 +1,9 @@
 //! Estimates how long work on a keyspace will take, before it starts.
 //!
+//! Replicas apply commands one after the other, so a long one holds up the log. `run.rs` asks for an estimate before
+//! each command, to pause, to move it to another thread, or to refuse it above the limit `cache.work_max`. A *row* is
+//! the saved form of a key or an element, and a *flush* writes the changed rows to disk.
+//!
 //! The unit is about one nanosecond of an optimized build. An estimate decides whether a write is refused and where a
 //! pipeline ends, so it is part of the log's format: it reads only replicated state, and a change needs a new
 //! [`Batch::REVISION`](super::Batch::REVISION). If in doubt, it is too high.
@@ -127,7 +131,8 @@ impl Forecast {
         for key in command.keys(args) {
             let growth = self.keys.entry(keyspace.hash(key)).or_default();
             growth.added = if replaces_string { growth.added.max(added) } else { growth.added + added };
-            // The stored cursor no longer tells what a group will read.
+            // These commands set a consumer group's position, so the stored one no longer tells how much a later
+            // `XREADGROUP` reads. A replacement makes estimates ignore the stored value.
             if command.name == "xgroup|setid" || command.name == "xgroup|create" {
                 growth.replacement.get_or_insert_default();
             }
@@ -244,7 +249,8 @@ impl<'a> Estimate<'a> {
             _ if !command.is_write() => 0,
             "flushdb" => flush(db),
             "flushall" => (0..DATABASES).map(flush).sum(),
-            // The command limits itself while it decodes. This only keeps it out of the member's turn.
+            // `RESTORE` checks the limit on work itself while it decodes. Counting its payload here, where nothing is
+            // refused, only moves a large one to another thread.
             "restore" => self.expanded_payload().bytes,
             "xadd" => self.all_touched(ROW),
             "del" | "unlink" | "getdel" | "delex" | "delifeq" => 0,

@@ -1,5 +1,9 @@
 //! Runs a long read on the saved rows, so that the replica can go on applying the log.
 //!
+//! A *long read* is a batch of commands that would hold up the log. *Rows* are the saved form of the keys, and a
+//! *flush* writes the changed ones to disk. `engine/long_read.rs` calls this file on another thread. It loads only the
+//! keys that the batch needs into a temporary replica, and runs the batch there.
+//!
 //! ```text
 //! logged read ─ too long ─▶ Run::finish ─ the next flush ─▶ Checkpoint::read: load the keys, run ─▶ replies
 //! ```
@@ -59,6 +63,7 @@ impl Checkpoint {
         let mut replica = Needs::of(&batch).load(&mut scan)?;
         // The view behind the scan may keep a file from reusing its space.
         drop(scan);
+        // The digest comes from the header row, so it shows whether these rows are those of this checkpoint.
         if replica.digest() != self.digest {
             return Err(FormatError("digest"));
         }

@@ -1,6 +1,10 @@
 //! The keys that transactions across groups lock between their vote and their outcome. `engine/prepared.rs` has the
 //! transactions themselves.
 //!
+//! A *group* is one replicated log, with a part of the hash slots. A transaction with keys in several uses two-phase
+//! commit, and is *prepared* between a group's vote and the outcome. `Durable` checks these locks before it runs a
+//! *batch* of Redis commands, removes keys, or adopts a *layout*, which is a slot map with a version.
+//!
 //! 1. A batch that could read or change a locked key does not run. It ends with [`End::Moved`](super::End::Moved).
 //! 2. A locked key is not evicted, and its slot does not move.
 //! 3. A transaction runs at the time of its vote, so a key that has expired since is hidden but not removed.
@@ -93,8 +97,8 @@ impl Durable {
         layout.is_valid() && layout.version > self.ownership.layout.version && !self.locked_keys.are_within(&slots())
     }
 
-    /// Begins to apply a vote on these keys. Those that have expired are removed, so that no step of a clock can bring
-    /// back a value that the vote has not seen.
+    /// Begins to apply a vote on these keys, and removes those that have expired. Otherwise, if the system's clock were
+    /// set back before the commit, the commit could find a value that the vote has not seen.
     pub(crate) fn settle_keys<'a>(&mut self, keys: impl Iterator<Item = (u8, &'a Bytes)>, stamp: Stamp) {
         let keyspace = self.advance(stamp);
         for (db, key) in keys {

@@ -1,7 +1,10 @@
 //! The durable class: a keyspace as a replicated state machine.
 //!
-//! The log holds commands, not their effects. Effects would need an owner that runs ahead of the log and undoes its
-//! work after a lost election. Commands need no owner: any member proposes them, the log's sessions make them
+//! The *durable class* is the Redis databases whose writes go through the log. A *batch* is the Redis commands of one
+//! entry or one read, and a `Budget` is the estimated work that may be done before the caller pauses.
+//!
+//! The log holds commands, not their effects. Effects would need a leader that runs commands ahead of the log and
+//! undoes its work after a lost election. Commands need none: any member proposes them, the log's sessions make them
 //! exactly-once, and an election only delays them. In return, a command must do the same on every replica:
 //!
 //! 1. Time and random numbers come from the log entry's [`Stamp`], and the memory limit from the [`Batch`].
@@ -53,6 +56,7 @@ pub struct Durable {
     clock_ms: Option<u64>,
     /// Whether an entry was applied since the last [`Self::take_rows`].
     has_new_rows: bool,
+    /// The slot map and the classes, as this group's log has them.
     ownership: Ownership,
     /// The saved form of `ownership` and of an import in progress.
     slot_rows: SlotRows,
@@ -63,7 +67,8 @@ pub struct Durable {
 /// What the leader adds to a log entry.
 #[derive(Clone, Copy, Debug)]
 pub struct Stamp {
-    /// Elapsed milliseconds; see [`Durable::set_day_offset`]. It must not decrease from one entry to the next.
+    /// Milliseconds on a clock that never steps. It differs from the time of day by the offset of
+    /// [`Durable::set_day_offset`], and must not decrease from one entry to the next.
     pub now_ms: u64,
     /// A random number. The first entry's number also seeds the hash function.
     pub seed: u64,
@@ -112,7 +117,8 @@ impl Durable {
         if batch.has(Flags::WRITE) || !batch.watches.is_empty() {
             return None;
         }
-        // A command on all keys could wait forever. In the log, the leader sees it and waits for a gap between locks.
+        // A command on all keys needs a moment without locks, which might never come. If it goes through the log, the
+        // leader sees it and holds back new locks.
         if !self.locked_keys.is_empty() && batch.reaches_any_key() {
             return None;
         }
@@ -144,7 +150,8 @@ impl Durable {
     /// Sets the time of day minus the stamps, from the entry with the time `now_ms` on. The offset is not in the rows,
     /// so call it after loading too.
     pub fn set_day_offset(&mut self, now_ms: u64, offset_ms: i64) {
-        // The keys that have expired by now must stay so for a reader whose clock is behind.
+        // The time of day goes back. Move the log's clock up to this entry, so that the keys that have expired by now
+        // stay expired for a reader whose clock is behind.
         if self.clock_ms.is_some() && self.keyspace.day_offset_ms().is_some_and(|before| offset_ms < before) {
             self.advance(Stamp { now_ms, seed: 0 });
         }
@@ -167,6 +174,7 @@ impl Durable {
     /// Whether a leader with this policy and this memory limit (0: none) should log [`Self::plan_eviction`].
     pub fn needs_eviction(&self, policy: Policy, bytes_max: u64) -> bool {
         let has_other_policy = self.clock_ms.is_some() && self.keyspace.logged_policy() != policy;
+        // `headroom` is 0 if the policy allows no key to be evicted.
         has_other_policy || self.keyspace.exceeds(bytes_max) && self.keyspace.headroom() > 0
     }
 
@@ -222,7 +230,8 @@ impl Durable {
         self.clock_ms.unwrap_or(0)
     }
 
-    /// See [`Keyspace::take_ready`]. Call it after every [`Self::apply`].
+    /// Returns the keys at which a blocked command may continue, or `None` if any key may be ready. Call it after every
+    /// [`Self::apply`].
     pub fn take_ready(&mut self) -> Option<Vec<(u8, Bytes)>> {
         self.keyspace.take_ready()
     }
@@ -330,8 +339,8 @@ impl Batch {
         }
     }
 
-    /// Whether a full disk is a reason to refuse the batch. The receipts of scripts are bounded and do not count.
-    /// O(commands).
+    /// Whether a full disk is a reason to refuse the batch. *Receipts*, which record the outcome of each connection's
+    /// last script, are bounded and do not count. O(commands).
     pub fn adds_data(&self) -> bool {
         if self.speculation.is_none() {
             return self.has(Flags::DENYOOM);

@@ -1,5 +1,10 @@
 //! Runs the commands of a batch, and pauses between two of them if the budget is used up.
 //!
+//! A *batch* is the Redis commands of one log entry or one read: a `MULTI`, a pipeline, or the *commit* of Lua scripts,
+//! which has the writes that they made on copies of keys. Work is estimated in `cost.rs`, and has two bounds. The
+//! *budget* is local, and says how much fits into one *turn* of the member's loop. The *limit on work* is replicated,
+//! and says how long one entry may hold up the log.
+//!
 //! [`Durable`](super::Durable) calls [`Run::begin`] once, and then [`Run::proceed`] until it returns true. Where a run
 //! pauses depends on the caller. What it does to the keyspace does not.
 //!
@@ -45,7 +50,7 @@ pub struct Run {
     /// The estimate of a transaction, or of the commands of a pipeline that have run.
     work: u64,
     spare_work: SpareWork,
-    /// A read above this estimate is a [`Kind::LongRead`].
+    /// A read above this estimate is a [`Kind::LongRead`]. `u64::MAX` means that no read is.
     read_work_max: u64,
 }
 
@@ -125,7 +130,8 @@ impl Run {
     /// Returns the replies.
     ///
     /// # Errors
-    /// Returns a long read, which has not run. Pass it to [`Checkpoint::read`](super::Checkpoint::read).
+    /// `Err` is no failure: it returns a long read, which has not run. Pass it to
+    /// [`Checkpoint::read`](super::Checkpoint::read).
     pub fn finish(self) -> Result<Replies, Box<Batch>> {
         if self.kind == Kind::LongRead { Err(Box::new(self.batch)) } else { Ok(self.replies) }
     }
@@ -161,6 +167,7 @@ impl Run {
     ///
     /// `before_ms` is the time of the previous entry.
     pub(super) fn begin(&mut self, keyspace: &mut Keyspace, locked_keys: &LockedKeys, before_ms: u64) {
+        // 0 means no limit. Writes may exceed any other by some headroom, while the leader's evictions catch up.
         let bytes_max = match self.batch.bytes_max {
             0 => 0,
             stated => stated.saturating_add(keyspace.headroom()),
@@ -174,6 +181,7 @@ impl Run {
             self.work = self.batch.estimate(keyspace, self.now_ms(), keyspace.work_max);
         } else if let Some(end) = self.reason_not_to_run(keyspace, locked_keys, before_ms) {
             self.replies.end = end;
+            // Even a batch that was marked as a long read ends here, so that `finish` returns this answer.
             self.kind = Kind::Unlimited;
         } else if self.batch.speculation.is_none() {
             self.choose_kind(keyspace);
@@ -206,11 +214,13 @@ impl Run {
                 self.replies.end = End::TooMuchWork;
             }
         } else if !self.replies_wanted {
+            // The batch only reads, and its client is at another member.
             self.batch.commands.clear();
         } else if self.batch.estimate(keyspace, now_ms, self.read_work_max) > self.read_work_max {
             self.kind = Kind::LongRead;
         } else if self.read_work_max != u64::MAX {
-            // The read runs in the member's turn. On another thread it could take as long as it needs.
+            // With a read budget, the read runs in the member's turn, so its unforeseen work is limited too. Without
+            // one it is on another thread, and may take as long as it needs.
             self.spare_work = SpareWork::each(work_max);
         }
     }
@@ -336,7 +346,8 @@ impl Run {
         keyspace.spare_work.set(if is_write { for_writes } else { for_reads });
 
         let command = match command {
-            // An estimate takes elements to be of average size. These commands can copy the largest again and again.
+            // An estimate takes elements to be of average size, but these commands can return the largest again and
+            // again. Their replies use up the spare work, and after that they are refused.
             Ok(command) if for_writes == 0 && returns_and_keeps(command) => Err(Error::TOO_MUCH_WORK),
             command => command,
         };

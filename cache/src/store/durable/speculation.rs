@@ -1,7 +1,9 @@
 //! The replica's side of durable scripts: it hands out copies of keys, and accepts the writes that were made on them.
 //!
-//! Lua does not behave alike on all members, so no replica runs it. The owner runs scripts on copies and logs the write
-//! commands that they have called. This is optimistic concurrency control (Kung and Robinson, 1981):
+//! Lua does not behave alike on all members, so no replica runs it. The group's leader runs scripts on copies, and logs
+//! the write commands that they have called as one *commit*. A `Speculation` is the part of a request that asks for
+//! copies or states what the scripts have read. `run.rs` checks it with `holds`, runs the commands, and answers with
+//! `findings`. This is optimistic concurrency control (Kung and Robinson, 1981):
 //!
 //! 1. The commands run only if every key that the scripts have used is unchanged. Otherwise none of them runs.
 //! 2. They run with the scripts' time and seed, so they do to the replica exactly what they did to the copies.
@@ -20,7 +22,7 @@ pub(crate) struct Findings {
     /// One for each wanted key. Empty if the copies would be too large.
     #[prost(message, repeated, tag = "1")]
     pub(crate) keys: Vec<Found>,
-    /// See [`Durable::digest`](super::Durable::digest).
+    /// A hash of the keyspace. Scripts that depend on all keys commit only if it is still the same.
     #[prost(fixed64, tag = "2")]
     pub(crate) digest: u64,
     /// The seed of the hash function, which decides the order of the elements in a collection.
@@ -28,12 +30,13 @@ pub(crate) struct Findings {
     pub(crate) hash_seed: u64,
     #[prost(uint64, tag = "4")]
     pub(crate) clock_ms: u64,
-    /// Without the headroom that eviction allows.
+    /// The memory in use, minus the amount by which writes may exceed the limit while the leader evicts.
     #[prost(uint64, tag = "5")]
     pub(crate) used_bytes: u64,
+    /// The name and the type of every key in the database that the request has asked to list.
     #[prost(message, repeated, tag = "6")]
     pub(crate) outlines: Vec<KeyCopy>,
-    /// The part of `used_bytes` that is in [`RECEIPTS_DB`].
+    /// The part of `used_bytes` that is in [`RECEIPTS_DB`], which has the outcome of each connection's last script.
     #[prost(uint64, tag = "7")]
     pub(crate) receipt_bytes: u64,
     #[prost(uint64, tag = "20")]
@@ -46,8 +49,10 @@ pub(crate) struct Found {
     /// 0 if the key is missing.
     #[prost(uint64, tag = "1")]
     pub(crate) version: u64,
+    /// The version as `WATCH` sees it, which a missing key has too.
     #[prost(uint64, tag = "2")]
     pub(crate) watch_version: u64,
+    /// `None` if the key is missing, the scripts have this version already, or the request commits.
     #[prost(message, optional, tag = "3")]
     pub(crate) copy: Option<KeyCopy>,
 }
@@ -60,7 +65,9 @@ impl Speculation {
     /// Whether everything that the scripts have read is still valid. Takes the log's time before and after this
     /// request.
     pub(super) fn holds(&self, keyspace: &Keyspace, before_ms: u64, after_ms: u64) -> bool {
-        // Somebody may have seen such a key expired although the scripts have not, or may yet see it although they have.
+        // The scripts' time differs from the log's, so a deadline can lie between the two. If the scripts are behind,
+        // they have used a key that a client may have seen expired. If they are ahead, they have missed a key that a
+        // client may still see. Either way the commit must fail.
         let disputed = self.now_ms.min(after_ms)..self.now_ms.max(before_ms);
         let is_disputed = |entry: &Entry| self.commits() && keyspace.expires_within(entry, &disputed);
         let is_unchanged = |read: &Watch| {
@@ -111,6 +118,7 @@ impl Speculation {
     /// Estimates [`Self::holds`] and [`Self::findings`] in the unit of [`Budget`](super::Budget).
     pub(super) fn cost(&self, keyspace: &Keyspace) -> u64 {
         let lookups = (self.reads.len() + self.wanted.len()) as u64;
+        // Estimating so many keys would itself take long. This result exceeds any budget, and leaves room for sums.
         if lookups > 1 << 16 {
             return u64::MAX / 2;
         }

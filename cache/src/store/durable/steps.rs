@@ -1,8 +1,16 @@
 //! Applies the logged [`Step`]s that move slots, number the owners and change the classes.
-//! [`partition`](crate::partition) explains the course of a move.
 //!
-//! Their state has two kinds of rows: one [`State`], and one row for each part of a large key that is being imported.
-//! *Strays* are keys in slots that the group does not serve: they have arrived early, or are not deleted yet.
+//! A *group* is one replicated log, with a part of the hash slots. The *class* of a database says whether its keys are
+//! replicated, or only in the memory of the group's leader, their *owner*. A *layout* is a slot map with a version, and
+//! the *goal* is the map that the operator wants.
+//!
+//! In a move, the source group exports its keys as a *stream* of chunks, and the target imports them. The source then
+//! releases the slots, the last chunk lets the target acquire them, and the source *sweeps*: it deletes its copies.
+//! [`partition`](crate::partition) has the phases.
+//!
+//! The state of the steps is saved in two kinds of rows: one [`State`], and one row for each part of a large key that
+//! is being imported. *Strays* are keys in slots that the group does not serve: they have arrived early, or are not
+//! deleted yet.
 
 use bytes::Bytes;
 use prost::Message;
@@ -22,7 +30,7 @@ pub(super) struct SlotRows {
     parts: Vec<Bytes>,
 }
 
-/// The row of the slots. Its last three fields are those of the keyspace's `Share`.
+/// The saved slots and owners, with the position of the sweep for strays and that of the stream being imported.
 #[derive(Clone, PartialEq, Message)]
 struct State {
     #[prost(message, required, tag = "1")]
@@ -57,6 +65,7 @@ impl Durable {
     /// Applies a logged step. `result_wanted` is true at the member that proposed it.
     pub fn step(&mut self, step: Step, stamp: Stamp, result_wanted: bool) -> StepResult {
         self.advance(stamp);
+        // A slot cannot leave while a transaction across groups has one of its keys locked.
         if matches!(&step, Step::Advance(layout) if self.must_postpone(layout)) {
             return StepResult::Again;
         }

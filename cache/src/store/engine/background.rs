@@ -1,5 +1,8 @@
 //! Work that runs beside the log: long reads, and freeing what was deleted.
 //!
+//! A *long read* would hold up the member's loop if it ran there. *Garbage* is deleted values that still take memory. A
+//! *job* is work on another thread, and *rows* are the saved form of the keys.
+//!
 //! ```text
 //! long read ─▶ waiting ─ take_rows ─▶ covered ─ the rows are durable ─▶ job on a view of them ─▶ answer
 //! deletion ──▶ garbage ─ job ─▶ dead rows ─ a slice in each flush ─▶ gone

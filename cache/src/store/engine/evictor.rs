@@ -2,6 +2,9 @@
 //!
 //! Replicas never evict by themselves, because they would choose different keys. The leader picks the keys and proposes
 //! an [`Op::Evict`], one at a time, while its replica is above the limit or has another policy than this member's.
+//!
+//! *Durable* keys are those of the replicated databases. `leader.rs` calls `tick`, and the store passes every applied
+//! operation to `applied`.
 
 use triune_transport::Nanos;
 
@@ -28,6 +31,7 @@ impl Evictor {
     }
 
     pub(super) fn next_tick(&self, durable: &Durable) -> Option<Nanos> {
+        // `Nanos::ZERO` means at once.
         durable.needs_eviction(self.policy, self.bytes_max).then(|| self.retry_at.unwrap_or(Nanos::ZERO))
     }
 
@@ -37,7 +41,7 @@ impl Evictor {
             return None;
         }
         let eviction = durable.plan_eviction(self.policy, self.bytes_max);
-        // While slots move, the only keys may belong to another group.
+        // There may be no victim although memory is full: while slots move, all keys here may belong to another group.
         self.is_fruitless = eviction.is_empty() && durable.policy() == self.policy;
         self.retry_at = Some(now.after(RETRY_AFTER));
         Some(Op::Evict(eviction))

@@ -1,10 +1,11 @@
-//! Delays other durable writes after a round of scripts has lost against them, so that its next attempt succeeds.
+//! Delays other writes after a commit of Lua scripts has failed because of them, so that its next attempt succeeds.
 //!
 //! ```text
 //! open ─ a commit of scripts fails ─▶ closed ─ one succeeds, or the time is up ─▶ open
 //! ```
-//! Scripts run on copies, and their commit fails if a key that they have read has changed. While the gate is closed,
-//! `leader.rs` proposes nothing that could change one.
+//! Scripts run at the leader on copies of keys, and their *commit* is the log entry with their writes. It fails if a
+//! key that they have read has changed. While the gate is closed, `leader.rs` proposes nothing that could change one.
+//! The store calls `applying` before each operation, and `applied` after it.
 //!
 //! Only the leader's gate has an effect, and only on progress: each commit checks what its scripts have read. A script
 //! that never ends never fails, so it cannot close the gate.
@@ -19,7 +20,7 @@ use crate::End;
 pub(super) struct Gate {
     /// Set while the gate is closed.
     pub(super) opens_at: Option<Nanos>,
-    /// The operations that wait for it to open. Bounded by the group's limit on preparations.
+    /// The operations that wait for the gate to open. The member limits how many a leader may hold back.
     pub(super) waiting: Vec<(CommandId, Op)>,
     /// While a commit of scripts is applied: how long to close the gate if it fails.
     close_ms: Option<u64>,

@@ -1,5 +1,9 @@
 //! Keeps long operations out of the member's turn.
 //!
+//! A *turn* is one run of the member's loop, and has a *budget* of estimated work. `CacheStore` turns each log entry
+//! into `Work` and calls `advance`. What no budget covers becomes a *job* on another thread. *Rows* are the saved form
+//! of the keys, and a *flush* writes the changed ones to disk.
+//!
 //! ```text
 //! execute ─ over this turn's budget ─▶ paused ─ over a whole budget ─▶ offload ─ other thread ─▶ Input::Finished
 //! ```
@@ -19,6 +23,8 @@ use crate::store::txn::Commit;
 use crate::{Budget, Eviction, Replies};
 
 /// An operation that has passed its check and has not finished.
+///
+/// `Expire` has the most keys to remove, and a `Step` changes slots or their owners.
 #[derive(Debug)]
 pub(super) enum Work {
     Batch(Run),
@@ -75,7 +81,8 @@ impl Job {
             Self::Apply(mut offloaded, work) => {
                 let OffloadedKeyspace { durable, rows } = &mut *offloaded;
                 let applied = advance(&mut Some(work), durable, &mut { Budget::UNLIMITED });
-                // Encoding many rows takes long too. Only one job does it for each flush, or they could pile up.
+                // Encoding many rows takes long too, so the job does it. It skips that while rows of an earlier job
+                // still wait for a flush, or encoded rows could pile up.
                 if rows.ops.is_empty() {
                     take_rows(durable, rows);
                 }

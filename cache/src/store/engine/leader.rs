@@ -1,7 +1,14 @@
 //! What only the leader does for the cache: it expires and evicts durable keys, and prepares operations for the log.
 //!
-//! An operation may first wait for locked keys (`lock_queue.rs`), and then for a round of scripts (`gate.rs`). A
-//! transaction with memory-class keys also visits this member's Redis service, which has their values:
+//! *Durable* keys are replicated through the log. The values of *memory-class* keys exist only in the leader's Redis
+//! *service*, the thread with the client connections, which is called their *owner*.
+//!
+//! The member calls `prepare` before it proposes an operation, and `conclude` once that is applied or dropped. This is
+//! not the prepare of two-phase commit, which is called a *vote* here.
+//!
+//! An operation may first wait for keys that a vote has locked (`lock_queue.rs`). It then waits at the *gate* while Lua
+//! scripts repeat a commit that other writes have made fail (`gate.rs`). A transaction with memory-class keys also
+//! visits the service:
 //!
 //! ```text
 //! prepare ─ Event::Prepare ─▶ service: lock the keys, evaluate ─ Input::Prepared ─▶ log ─▶ execute
@@ -108,7 +115,7 @@ impl LeaderState for CacheStore {
 
     fn next_tick(&self) -> Option<Nanos> {
         let housekeeping = [self.evictor.next_tick(&self.durable), self.sweeper.next_tick(&self.durable)];
-        // Eviction and expiry can disturb scripts too, so they wait while the gate is closed.
+        // Eviction and expiry change keys that scripts may have read, so they too wait while the gate is closed.
         let own = self.gate.opens_at.or(housekeeping.into_iter().flatten().min());
         [own, self.lock_queue.next_tick()].into_iter().flatten().min()
     }
@@ -144,6 +151,7 @@ impl CacheStore {
     /// and `None` if it waits at the gate or for the service.
     fn pass_gate(&mut self, cx: &mut Context<Self>, command: CommandId, op: Op) -> Option<Op> {
         let op = match op {
+            // The entry states the class of each database, so that replicas can refuse it if one has changed since.
             Op::Txn(txn) => Op::Txn(txn.with_classes(self.durable.classes().unwrap_or(self.first_classes))),
             op => op,
         };

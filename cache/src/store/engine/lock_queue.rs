@@ -1,6 +1,9 @@
 //! Lets transactions and batches wait at the leader for locked keys, oldest first, so that the log does not fill with
 //! refusals. `leader.rs` passes each of them through the queue before it is proposed.
 //!
+//! A *batch* is a list of Redis commands. A transaction with keys in several groups locks them with a *prepare* entry,
+//! and releases them with its commit or abort. Any other entry that needs a locked key is refused.
+//!
 //! The queue affects only progress. Every entry checks the locks again, and an operation that has waited for long is
 //! logged as it is. Its sender then decides whether to go on.
 //!
@@ -20,9 +23,10 @@ use crate::store::durable::LockedKeys;
 /// The operations that wait for locks. It starts empty in every term.
 #[derive(Debug, Default)]
 pub(super) struct LockQueue {
-    /// Oldest first. Bounded by the group's limit on preparations.
+    /// Oldest first. The member limits how many operations a leader may hold back.
     waiting: VecDeque<Waiter>,
-    /// The keys of the prepares that have left the queue and are not applied yet. The next ones would only be refused.
+    /// The keys of the prepares that have left the queue and are not applied yet. They count as locked already, because
+    /// a later entry for them would only be refused.
     claims: BTreeMap<Bytes, CommandId>,
     /// Set while the queue is closed.
     opens_at: Option<Nanos>,
@@ -73,7 +77,8 @@ impl LockQueue {
         self.opens_at = Some(now.after(CLOSED_MAX));
     }
 
-    /// Notes that a transaction has released its keys. If it was the last, a closed queue opens soon.
+    /// Notes that a transaction has released its keys. If it was the last, a closed queue opens soon, but only after
+    /// the refused operation has had time for its retry.
     pub(super) fn released(&mut self, now: Nanos, locked: &LockedKeys) {
         self.freed_at = Some(now);
         if locked.is_empty() {
@@ -102,7 +107,8 @@ impl LockQueue {
             Op::Txn(txn) if txn.prepare.is_some_and(|prepare| prepare.waits) => {
                 self.claims.extend(txn.key_names().map(|key| (key.clone(), command)));
             }
-            // The batch has had its moment. Otherwise a loop of `SCAN`s would keep the queue closed.
+            // The queue was closed for a batch on all keys, and one passes now. Open it at once, or a loop of `SCAN`s
+            // would keep it closed.
             Op::Batch(batch) if self.opens_at.is_some() && batch.reaches_any_key() => {
                 self.opens_at = None;
                 self.freed_at = Some(now);
@@ -117,7 +123,8 @@ impl LockQueue {
         match op {
             Op::Txn(txn) if txn.prepare.is_some() && self.opens_at.is_some_and(|at| now < at) => true,
             Op::Txn(txn) => self.has_taken_keys(locked) && txn.may_wait() && txn.key_names().any(|key| is_taken(key)),
-            // If the log turned it away instead, its retry would always come after the next prepare from this queue.
+            // A batch waits here too. If it were logged and refused instead, the next prepare from this queue would
+            // always lock the keys before its retry arrives.
             Op::Batch(batch) => self.has_taken_keys(locked) && (batch.reaches_any_key() || batch.names_key(is_taken)),
             _ => false,
         }

@@ -2,6 +2,10 @@
 //!
 //! Reads are [`Query`]s, and writes are in `op.rs`. [`Input`] and [`Event`] travel between the store and the Redis
 //! service of the same member.
+//!
+//! The store has the *durable* databases, which are replicated through the log of a *group*. The *service* is the
+//! thread with the client connections. At the group's leader it is also the *owner* of the other databases, the *memory
+//! class*, which are not replicated.
 
 use bytes::Bytes;
 use triune_txn::global::Vote;
@@ -60,7 +64,7 @@ pub enum CacheReply {
 /// A message from this member's Redis service, which holds the values of the memory class.
 #[derive(Debug)]
 pub enum Input {
-    /// Answers [`Event::Prepare`].
+    /// Answers [`Event::Prepare`]: the keys are locked, and the transaction now carries their results.
     Prepared(TxnId, Box<Txn>),
     /// The result of work on another thread.
     Finished(Box<Finished>),
@@ -79,13 +83,15 @@ pub enum Event {
     Ownership(Box<Ownership>),
     /// This member leads this term and has applied all entries of earlier terms.
     Begin(u64),
-    /// Lock and evaluate the transaction's memory-class keys.
+    /// Lock the transaction's memory-class keys, and evaluate its compares and steps on them. The leader proposes the
+    /// transaction after the answer.
     Prepare(TxnId, Txn),
     /// Precedes `Begin` of this term. Lock the memory-class keys of a transaction that has voted earlier.
     RestoreLocks(u64, TxnId, Txn),
-    /// A transaction has released its keys since a request was last turned away.
+    /// A transaction has released its keys. Repeat the requests that were refused because of a locked key.
     Released,
-    /// Unlock the memory-class keys. If the transaction was executed, the flag says whether its compares held.
+    /// Unlock the memory-class keys. If the transaction was executed, the flag says whether its compares held, and so
+    /// which branch to write. `None` means that nothing is written.
     Conclude(TxnId, Option<bool>),
 }
 
@@ -101,15 +107,17 @@ pub struct Report {
 /// This member's settings.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// The work of one turn. An operation or a read above it goes to another thread. By default there is no limit.
+    /// The work of one run of the member's loop. An operation or a read above it goes to another thread. By default
+    /// there is no limit.
     pub turn_budget: Budget,
-    /// The classes of a new cluster, in case a transaction precedes the first owner.
+    /// The class of each database in a new cluster. The first owner logs that choice, unless a transaction comes before
+    /// it and logs this value.
     ///
     /// By default all are durable. A transaction on a memory database waits for an owner, which only `service` has.
     pub first_classes: Classes,
     /// The eviction policy of the groups that this member leads.
     pub policy: Policy,
-    /// The memory limit until a write has stated one, or 0.
+    /// The memory limit until a write has stated one. 0 means no limit.
     pub maxmemory: u64,
 }
 

@@ -1,11 +1,25 @@
 //! [`CacheStore`]: the durable class as a store of `triune-member`. There is one for each replica of a group.
 //!
-//! The member calls it with the entries of the log ([`Op`]) and with reads ([`Query`]). It passes them to a [`Durable`],
-//! which has the rules, and tells this member's Redis service what has changed ([`Event`]). Values of the memory class
-//! are in neither rows nor digests.
+//! A *group* is one replicated log, with a part of the hash slots. The *durable class* is the Redis databases whose
+//! writes go through that log. The other databases form the *memory class*. Their values exist only at the group's
+//! leader, called their *owner*, in its Redis *service*: the thread that has the client connections.
 //!
-//! A *turn* of the member gives the store a [`Budget`] of work. An entry that needs more pauses, and continues in the
-//! next turn or on another thread.
+//! The member calls the store with the entries of the log ([`Op`]) and with reads ([`Query`]). The store passes them to
+//! a [`Durable`], which has the rules, and tells this member's service what has changed ([`Event`]). An entry passes
+//! `compares_hold`, `check` and `execute`, and then `resume` while it is paused. From time to time the member
+//! *flushes*: it takes the changed *rows*, the saved form of the state, and writes them to disk. Values of the memory
+//! class are in neither rows nor digests.
+//!
+//! A *turn* is one run of the member over its waiting inputs, and gives the store a [`Budget`] of work. An entry that
+//! needs more pauses, and continues in the next turn or as a *job* on another thread. A *long read* needs more than a
+//! whole budget. It is logged, and then runs as a job on the rows of the next flush.
+//!
+//! A transaction with keys in several groups uses two-phase commit. From this group's vote until the outcome it is
+//! *prepared*, and its keys are locked. A request that meets such a lock is *turned away*: it ends with `End::Moved`,
+//! like one for a slot of another group, and the service repeats it after `Event::Released`.
+//!
+//! `preparations` and `Input::Prepared` mean something else. Before the leader proposes a transaction, it has the
+//! service lock and evaluate the memory-class keys.
 //!
 //! | files | subject |
 //! |---|---|
@@ -66,27 +80,34 @@ use sweeper::Sweeper;
 /// The store that decides and recovers the cache's transactions across groups. A member with several groups needs it.
 pub type CacheDecisions = Decisions<CacheStore>;
 
-/// The durable class as a store of a member. The memory class, and the owner of both, are in `service`.
+/// One replica of a group's durable databases, as a store of a member. The memory class is in `service`.
 #[derive(Debug)]
 pub struct CacheStore {
     group: GroupId,
     durable: Durable,
+    /// The transactions across groups on which this group has voted, until their outcome.
     prepared: PreparedLocks,
+    /// At the leader: the operations that wait for locked keys before they are proposed.
     lock_queue: LockQueue,
     /// Whether a request at this member has met a locked key since the last release.
     has_turned_away: bool,
     /// Set while a commit runs whose results the coordinator will ask for later.
     keeps_results: Option<Unclaimed>,
-    /// In group 0: the newest layout in this member's other replicas.
+    /// In group 0: the newest *layout*, a slot map with a version, in this member's other replicas.
     other_layout: Layout,
     /// The slots and owners as this member's service last heard them.
     announced: Ownership,
+    /// At the leader: decides when to log the removal of expired keys.
     sweeper: Sweeper,
+    /// At the leader: decides when to log an eviction.
     evictor: Evictor,
+    /// The long reads, and the deleted values that wait to be freed.
     background: Background,
+    /// At the leader: delays other writes after a commit of Lua scripts has failed because of them.
     gate: Gate,
+    /// At the leader: the transactions whose memory-class keys the service has locked, or is about to.
     preparations: Preparations,
-    /// See [`Limits::first_classes`].
+    /// The class of each database in a new cluster, until the log has recorded that choice.
     first_classes: Classes,
     turn_budget: Budget,
     /// What is left of `turn_budget` in this turn.
@@ -97,7 +118,7 @@ pub struct CacheStore {
     applied: Option<Applied>,
     /// The caller of the running operation, if it waits at this member.
     ticket: Option<Ticket>,
-    /// The seed of the running operation's entry.
+    /// The random number that the leader has put into the running operation's entry. A long read takes it along.
     seed: u64,
     /// The limit `cache.work_max`, in the unit of the setting.
     work_max: u64,
@@ -106,7 +127,7 @@ pub struct CacheStore {
     peak_forgotten_at: Nanos,
     /// Whether another thread has the keyspace. `durable` is an empty stand-in meanwhile.
     has_job: bool,
-    /// The `Batch::tracker` of the running operation.
+    /// Identifies the writer of the running operation, if that client has `CLIENT TRACKING` on.
     tracker: Option<u64>,
     /// Rows that a job has encoded for the next flush.
     rows: StoreBatch,
@@ -140,8 +161,11 @@ impl Engine for CacheStore {
     type Stored = Stored;
 
     const TABLES: &'static [Table] = &[TABLE, prepared::TABLE];
+    // Writes hit keys all over this table, so the member keeps it in an LSM tree instead of a B-tree.
     const SCATTERED_TABLES: &'static [Table] = &[TABLE];
+    // The only operation that is answered after its entry is a long read, which changes nothing.
     const DEFERS_ONLY_READS: bool = true;
+    // The leader of each group with slots holds the memory class outside the log, so its service needs the lease.
     const LEASED_GROUPS: u32 = GROUPS_MAX as u32;
 
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<Self::Stored, StateError> {
@@ -249,13 +273,16 @@ impl Engine for CacheStore {
             Op::Txn(txn) => txn.tracker,
             _ => None,
         };
-        // The operation will be turned away. Its retry needs a moment without locks, so prepare nothing meanwhile.
+        // Some operations, such as `FLUSHDB`, run only while no key is locked, so this one will be turned away. Under
+        // steady load its retry would meet new locks. Closing the queue makes the leader hold back further votes for a
+        // short time, so that the locks drain.
         if !self.durable.locked_keys().is_empty() && self.needs_all_released(&op) {
             self.lock_queue.close(cx.now);
         }
 
         self.work = Some(match op {
             Op::Finish(finish) => return Ok(self.finish_prepared(cx, origin, finish)),
+            // Phase 1 of two-phase commit only votes and locks the keys. `Op::Finish` runs the branch later.
             Op::Txn(txn @ Txn { prepare: Some(Prepare { id, .. }), .. }) => {
                 let vote = self.vote(origin, id, txn, succeeded);
                 self.applied = Some(Applied::Other(CacheReply::Vote(vote)));
@@ -266,6 +293,7 @@ impl Engine for CacheStore {
             }
             Op::Evict(eviction) => Work::Evict(eviction, stamp),
             Op::Txn(txn) => Work::Txn(Box::new(Commit::new(txn, succeeded, stamp, origin.ticket.is_some()))),
+            // This `Step` changes slots or owners. It is unrelated to the member's `Step::Done` and `Step::Paused`.
             Op::Step(step) => Work::Step { step, stamp, result_wanted: origin.ticket.is_some() },
             Op::Expire(keys_max) => Work::Expire(keys_max as usize, stamp),
         });
@@ -300,6 +328,7 @@ impl Engine for CacheStore {
             Query::Versions { db: DATABASES.., .. } => return Err(refusal(TxnError::NoSuchDatabase).into()),
             Query::Versions { db, keys } => match durable.versions(db, &keys) {
                 Some(versions) => CacheReply::Versions(versions),
+                // A key belongs to another group, or is locked.
                 None => self.answer_with(Replies { end: End::Moved, ..Replies::default() }),
             },
             Query::Ownership => CacheReply::Ownership(Box::new(durable.ownership().clone())),
@@ -310,6 +339,7 @@ impl Engine for CacheStore {
             Query::Copies(keys) if keys.iter().any(|key| key.db >= DATABASES.into()) => {
                 return Err(refusal(TxnError::NoSuchDatabase).into());
             }
+            // A command with keys in several groups, such as `RENAME`, runs at the client's member on these copies.
             Query::Copies(keys) => CacheReply::Copies(Box::new(durable.copies(keys))),
             Query::Stats => CacheReply::Stats(Box::new(durable.keyspace().stats())),
         }))
@@ -327,7 +357,8 @@ impl Engine for CacheStore {
                     cx.prepared(command, Op::Txn(*txn));
                 }
             }
-            // Results of jobs bypass the inbox, so another job may have the keyspace when one arrives.
+            // The result of a job arrives even while an entry is paused. Another job may have the keyspace then, so the
+            // arms for `Read` and `Freed` must not use `self.durable`, which is only a stand-in.
             Input::Finished(finished) => match finished.0 {
                 JobResult::Applied(offloaded, applied) => {
                     self.durable = offloaded.durable;
@@ -352,7 +383,8 @@ impl Engine for CacheStore {
             Notice::Leader(_) => self.announce(cx),
             Notice::DayOffset(time) => {
                 self.durable.set_day_offset(time.log_ms, time.day_offset_ms);
-                // A step of the time of day can remove keys.
+                // When the system's clock is set back, the keys that had expired by the old time are removed. Tracking
+                // clients must hear of that.
                 if let Some(keys) = self.durable.take_changes(None) {
                     cx.emit(Event::Changed(keys));
                 }
@@ -444,11 +476,13 @@ impl CacheStore {
             cx.emit(Event::Changed(keys));
         }
         self.gate.applied(cx.now, answer.as_ref().unwrap_or(&CacheReply::Done));
-        // The first transaction of a cluster can choose the classes, so not only steps change the ownership.
+        // Slots, owners and classes change with an `Op::Step`. A transaction can change the classes too: in a new
+        // cluster, the first one records them if no owner has done so yet.
         if let Some(CacheReply::Step(_) | CacheReply::Txn(_)) = answer {
             self.announce(cx);
         }
         let ready = self.durable.take_ready();
+        // These are the keys at which a blocked command may continue. `None` means too many to list, so any key.
         if ready.as_ref().is_none_or(|keys| !keys.is_empty()) {
             cx.emit(Event::Ready(ready));
         }
@@ -460,6 +494,7 @@ impl CacheStore {
         self.note_work(cx.now, run.work());
         match run.finish() {
             Ok(replies) => Some(self.answer_with(replies)),
+            // No error: the batch is a long read and has not run. Only the member whose client waits runs it.
             Err(batch) => {
                 if let Some(ticket) = self.ticket {
                     self.background.add_read(cx, LongRead { ticket, batch, seed: self.seed });
@@ -484,8 +519,10 @@ impl CacheStore {
         }
     }
 
-    /// Runs a read without the log. It may use a whole budget, however little is left of this turn's. A longer one goes
-    /// through the log, and from there to the saved rows.
+    /// Runs a read without the log. It may use a whole budget, however little is left of this turn's.
+    ///
+    /// A longer read gets `NeedsLog`, and comes back as an entry. That gives it a place in the log, so that it can run
+    /// on another thread, on saved rows that include all earlier entries.
     fn read_batch(&mut self, batch: Batch, now_ms: u64) -> CacheReply {
         let mut left = self.turn_budget;
         let replies = self.durable.read(&batch, now_ms, &mut left);
@@ -504,6 +541,7 @@ impl CacheStore {
 pub fn refusal(error: TxnError) -> Refusal {
     match error {
         TxnError::OutOfMemory => Refusal::Exhausted(error.to_string().into()),
+        // The entry lacks valid results of the leader for its memory-class keys. Nothing ran, so a retry is safe.
         TxnError::NotEvaluated => Refusal::NoLeader,
         TxnError::OtherGroup => RetryReason::Moved.into(),
         TxnError::Stale => RetryReason::Stale.into(),
@@ -513,6 +551,7 @@ pub fn refusal(error: TxnError) -> Refusal {
 
 /// The setting counts in microseconds, and a [`Budget`] in nanoseconds.
 const UNITS_PER_LIMIT: u64 = 1_000;
+/// How long the status shows the highest estimate of a write.
 const PEAK_KEPT: Nanos = Nanos::from_secs(60);
 const TABLE: Table = Table(8);
 

@@ -2,6 +2,9 @@
 //!
 //! The member stores each as a number, a protobuf field and perhaps one section of raw bytes.
 //! `docs/internals/formats-cache.md` lists them.
+//!
+//! The log replicates the *durable* databases. The values of the others, the *memory class*, exist only at the leader,
+//! their *owner*. Lua scripts run there on copies of durable keys, and their *commit* is a batch with their writes.
 
 use std::ops::RangeInclusive;
 
@@ -39,7 +42,8 @@ pub struct Finish {
     /// Selects the branch. `None` aborts.
     #[prost(bool, optional, tag = "2")]
     pub(super) succeeded: Option<bool>,
-    /// False if recovery has sent it. This only decides who gets the results.
+    /// True if the client's member, the coordinator, has sent it. False if the group's leader has, because the
+    /// coordinator was late. This only decides who gets the results.
     #[prost(bool, tag = "3")]
     pub(super) is_from_coordinator: bool,
 }
@@ -98,7 +102,8 @@ impl Operation for Op {
             Self::Batch(batch) if batch.adds_data() => Weight::Growing,
             Self::Txn(txn) if txn.adds_data() => Weight::Growing,
             Self::Step(Step::Import(import)) if !import.is_urgent => Weight::Growing,
-            // Alarms do not affect the memory class.
+            // An owner needs these steps before it serves. The memory class takes no disk space, so an alarm such as a
+            // full disk must not refuse them.
             Self::Step(Step::Claim(_) | Step::Reclassify(_)) => Weight::Essential,
             // The vote has promised the commit, and the keys stay locked until it is applied.
             Self::Finish(_) => Weight::Essential,
@@ -112,7 +117,8 @@ impl Operation for Op {
 }
 
 impl Op {
-    /// Whether the operation can make a commit of scripts fail. Even a logged read can, because it expires keys.
+    /// Whether the operation can make a commit of scripts fail, by changing a key that they have read. Even a logged
+    /// read can, because it expires keys.
     pub(super) fn can_disturb_scripts(&self) -> bool {
         match self {
             Self::Batch(batch) => batch.speculation.is_none(),

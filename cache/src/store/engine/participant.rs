@@ -1,5 +1,8 @@
 //! This store's part in a transaction across stores, and how it is divided among the groups.
 //!
+//! A *group* is one replicated log, with a part of the hash slots. The *coordinator* is the member that the client
+//! called. A transaction has a success and a failure *branch*, each a list of *steps*, and its compares select one.
+//!
 //! The coordinator in `triune_txn::global` calls this file. It reads the slot map, has the transaction split into one
 //! *share* for each group that has a key of it, prepares and commits the shares, and has their results merged. A step
 //! can split into several *pieces*, such as an `MGET` into one for each key. A step that cannot, such as a `RENAME`,
@@ -93,6 +96,7 @@ impl SlotShares {
         for (group, _) in all.optimistic.wanted() {
             all.shares.entry(group).or_insert_with(blank);
         }
+        // A transaction without keys still needs one group to answer it.
         if all.shares.is_empty() {
             all.shares.insert(FIRST_GROUP, blank());
         }

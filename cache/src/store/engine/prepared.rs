@@ -10,6 +10,9 @@
 //!    them.
 //!
 //! The *coordinator* is the member that the client called. *Recovery* finishes a transaction whose coordinator is late.
+//!
+//! The transaction has a success and a failure *branch*, and its commit selects one. *Memory-class* keys are not
+//! replicated: only the leader has their values. A *row* is a key and a value in the member's state file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -99,7 +102,8 @@ impl PreparedLocks {
 
     /// Refuses a prepare for the reasons that do not depend on its keys.
     pub(super) fn check(&self, Prepare { id, deadline_ms, .. }: Prepare, now_ms: u64) -> Result<(), Refusal> {
-        // After its deadline the transaction would only block the keys until recovery finds it.
+        // After its deadline the transaction would only block the keys until recovery finds it. A deadline too far
+        // ahead is refused too, so that no lock lasts long.
         let is_timely = deadline_ms.checked_sub(now_ms).is_some_and(|ms| ms <= global::Prepare::LOCK_MS_MAX);
         if !is_timely || self.by_id.contains_key(&id) {
             Err(RetryReason::Late.into())
@@ -135,7 +139,8 @@ impl PreparedLocks {
         Some((prepared, self.own.remove(&id)))
     }
 
-    /// Keeps results for their coordinator. If there is no room, it reports that it does not know the outcome.
+    /// Keeps results for their coordinator. If there is no room they are dropped, and the coordinator reports that it
+    /// does not know the outcome.
     pub(super) fn keep_results(&mut self, Unclaimed { id, voted_at_ms }: Unclaimed, results: &[StepResult]) {
         let size = |results: &[StepResult]| results.iter().map(|result| 128 + result.encoded_len()).sum::<usize>();
         let kept: usize = self.unclaimed.values().map(|(_, results)| size(results)).sum();

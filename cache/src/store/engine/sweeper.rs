@@ -1,7 +1,10 @@
 //! Decides when the leader logs the removal of expired keys.
 //!
-//! Deadlines are in the log's time, which only an entry can tell. The sweeper extrapolates from the last entry. An
-//! error only changes when memory is freed: an expired key is invisible either way.
+//! Deadlines are in the *log's time*: the timestamps that leaders put into entries. It advances only with an entry, so
+//! the sweeper adds the local time since the last one. An error only changes when memory is freed: an expired key is
+//! invisible either way.
+//!
+//! `leader.rs` calls `tick`, and the store passes every applied operation to `applied`.
 
 use triune_transport::Nanos;
 
@@ -22,7 +25,8 @@ pub(super) struct Sweeper {
 impl Sweeper {
     /// Returns when the next sweep is due, or `None` if no key can be removed.
     pub(super) fn next_tick(&self, durable: &Durable) -> Option<Nanos> {
-        // While a vote from before the deadline has keys locked, a sweep would remove nothing.
+        // A transaction across groups commits at the time of its vote, so a key that has expired since must stay until
+        // then. While such a transaction waits for its outcome, a sweep would remove nothing.
         let expiry_ms = durable.keyspace().next_expiry().filter(|ms| durable.locked_keys().expiry_limit(*ms) == *ms)?;
         let wait_ms = expiry_ms.saturating_sub(durable.clock_ms());
         let pause = match (self.in_flight, wait_ms) {

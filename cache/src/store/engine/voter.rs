@@ -1,8 +1,15 @@
 //! The store as a participant of two-phase commit: it applies prepares, commits and aborts.
 //!
-//! A prepare locks the transaction's keys (`prepared.rs`) and returns a vote. The vote says whether this group's
-//! compares prepared, and *vetoes* each branch that could not run here. After that the group must be able to commit any
-//! branch that it has not vetoed.
+//! A transaction has compares, which select its success or its failure *branch*. A prepare locks the transaction's keys
+//! (`prepared.rs`) and returns a vote. The vote says whether this group's compares hold, and *vetoes* each branch that
+//! could not run here. After that the group must be able to commit any branch that it has not vetoed.
+//!
+//! `CacheStore` calls `check_txn` and `vote` for a prepare, and `finish_prepared` for a commit or an abort. Those come
+//! from the *coordinator*, the member that the client called. If it is late, the group's leader looks up the outcome
+//! and logs it, which is called *recovery*.
+//!
+//! The *service* is this member's thread with the Redis connections. At the leader it is the *owner* of the keys that
+//! are not replicated, and has its own locks on them.
 
 use triune_member::api::Refusal;
 use triune_member::store::{Context, Origin, Step};
@@ -34,7 +41,8 @@ impl Voter for CacheStore {
 }
 
 impl CacheStore {
-    /// Refuses a transaction before any store has changed. For a prepare, only the reasons for a retry count.
+    /// Refuses a transaction before any store has changed. A prepare is refused only for reasons that a retry can
+    /// remove. Its other errors become vetoes.
     pub(super) fn check_txn(&self, txn: &Txn, succeeded: bool, now_ms: u64) -> Result<(), Refusal> {
         let keys = self.durable.locked_keys();
         if !keys.is_empty() && txn.key_names().any(|key| keys.contains(key)) {
@@ -92,16 +100,19 @@ impl CacheStore {
         }
 
         let Some(succeeded) = succeeded else { return Step::Done(CacheReply::Done) };
-        // The coordinator's own commit will find no transaction, but its client still wants the results.
+        // If recovery commits first, the coordinator's commit will find no transaction. Its client still wants the
+        // results, so the replica on the coordinator's member keeps them.
         self.keeps_results = (is_own && !is_from_coordinator).then_some(Unclaimed { id, voted_at_ms });
         self.tracker = txn.tracker;
+        // The branch was checked at the time of the vote. It runs at that time, so that it finds the same keys.
         let stamp = Stamp { now_ms: voted_at_ms, seed: origin.seed };
         let replies_wanted = is_own || origin.ticket.is_some();
         self.work = Some(Work::Txn(Box::new(Commit::new(txn, succeeded, stamp, replies_wanted))));
         self.advance(cx)
     }
 
-    /// Whether the operation is turned away by so many different locks that it might never find a gap between them.
+    /// Whether locks will refuse the operation, and its retries might never find a gap between them. The caller then
+    /// holds back further prepares for a short time.
     pub(super) fn needs_all_released(&self, op: &Op) -> bool {
         match op {
             // The batches of scripts do not pass through the lock queue.

@@ -1,7 +1,12 @@
 //! Steps that are Redis commands: their keys, where they may run, and how they are divided among groups.
 //!
-//! The coordinator of a transaction uses [`Step::split`] and [`Step::merge`]. A replica turns the durable steps of a
-//! branch into a [`Batch`], and reads their results from its replies.
+//! A *step* is one action in a branch of a transaction: a plain read, write or deletion of one key, or a Redis command.
+//! A *group* is one replicated log, with a part of the hash slots. *Durable* databases are replicated through it, and
+//! *memory* databases exist only at its leader.
+//!
+//! The coordinator of a transaction, which is the member that the client called, uses [`Step::split`] and
+//! [`Step::merge`]. A replica turns the durable steps of a branch into a [`Batch`] of commands, and reads their results
+//! from its replies.
 
 use std::collections::BTreeSet;
 
@@ -180,7 +185,8 @@ impl Command {
 }
 
 impl Txn {
-    /// Refuses the commands that cannot run whatever the keys hold. A failed guard must not hide such a mistake.
+    /// Refuses the commands that cannot run whatever the keys hold. It checks both branches, so that the result of the
+    /// compares does not hide such a mistake.
     pub(super) fn check_commands(&self, has_all_slots: bool) -> Result<(), TxnError> {
         for step in self.all_steps() {
             let Some((command, args)) = step.request() else { continue };

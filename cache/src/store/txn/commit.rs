@@ -1,5 +1,11 @@
 //! What every replica does with a transaction: it compares, checks the branch, and runs it.
 //!
+//! The compares select the success or the failure *branch*, a list of *steps*. The store calls `compares_hold`, `check`
+//! and then `resume_commit`. A replica runs only the steps on *durable* databases. The others, the *memory class*,
+//! exist only at the leader, which has put their results into the entry.
+//!
+//! A *writeback* has the values from commands with keys in several groups, which the client's member has run on copies.
+//!
 //! All refusals come from [`Durable::check`], before any store has changed. A [`Commit`] cannot fail.
 
 use bytes::Bytes;
@@ -72,6 +78,7 @@ impl Commit {
 impl Durable {
     /// Evaluates the compares and the watches of both classes.
     pub fn compares_hold(&self, txn: &Txn, now_ms: u64) -> bool {
+        // A watch counts only if this group gave its version. `None` says that no leader's term is involved.
         let place = (self.ownership().layout.home().0, None);
         txn.memory.as_ref().is_none_or(|memory| memory.succeeded)
             && Part { txn, class: Class::Durable, now_ms }.compares_hold(self.keyspace(), place)
@@ -106,7 +113,8 @@ impl Durable {
         }
         match txn.batch(succeeded) {
             Some((batch, _)) if is_full && batch.has(Flags::DENYOOM) => return Err(TxnError::OutOfMemory),
-            // Reads count too: unlike those of a batch, they cannot be left to another thread.
+            // Reads count towards the limit too. A batch that only reads can run later on another thread, but the reads
+            // of a transaction must run with its entry.
             Some((batch, _)) if batch.estimate(keyspace, now_ms, keyspace.work_max) > keyspace.work_max => {
                 return Err(TxnError::TooMuchWork);
             }

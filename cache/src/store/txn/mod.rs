@@ -1,7 +1,11 @@
 //! The cache's part of a transaction over several stores.
 //!
-//! Every member evaluates durable keys when it applies the entry. Only the leader has the memory class, so it
-//! evaluates both branches beforehand and logs the results:
+//! A transaction has compares, which select its success or its failure *branch*, a list of *steps*. Each Redis database
+//! has a *class*. *Durable* databases are replicated through the log of a *group*, which has a part of the hash slots.
+//! The values of the *memory class* exist only at that group's leader, their *owner*.
+//!
+//! Every member evaluates durable keys when it applies the entry. For the memory class, the leader evaluates both
+//! branches beforehand and logs the results:
 //!
 //! ```text
 //! leader:        lock the keys ─ Keyspace::evaluate ─▶ log                ┌▶ Keyspace::commit ─ unlock the keys
@@ -59,7 +63,7 @@ pub struct Txn {
     /// The steps to take otherwise.
     #[prost(message, repeated, tag = "3")]
     pub failure: Vec<Step>,
-    /// The limit of the durable class, or 0. Each group logs its own part of it.
+    /// The memory limit of the durable class, or 0 for none. Each group logs its own part of it.
     #[prost(uint64, tag = "4")]
     pub bytes_max: u64,
     /// The leader's results. Required if a key is in the memory class.
@@ -71,10 +75,10 @@ pub struct Txn {
     /// The keys of `WATCH`. One that has changed counts as a failed compare.
     #[prost(message, repeated, tag = "7")]
     pub watches: Vec<Watched>,
-    /// See [`Batch::tracker`](crate::Batch::tracker).
+    /// Identifies a client that has `CLIENT TRACKING` on, so that its member recognizes the changes as its own.
     #[prost(fixed64, optional, tag = "8")]
     pub tracker: Option<u64>,
-    /// See [`Self::with_classes`].
+    /// The classes that the leader knew, as one bit for each memory database. [`Self::with_classes`] sets it.
     #[prost(uint32, optional, tag = "14")]
     pub memory_databases: Option<u32>,
     /// Set if other groups have keys of the transaction too. The entry then only locks these keys and votes.
@@ -141,7 +145,7 @@ pub struct Watched {
     /// The key, which need not exist.
     #[prost(bytes = "bytes", tag = "2")]
     pub key: Bytes,
-    /// See [`Keyspace::version`].
+    /// A number that changes whenever the key is written, deleted or expires.
     #[prost(uint64, tag = "3")]
     pub version: u64,
     /// The group that gave the version.
@@ -306,7 +310,8 @@ impl Txn {
         self.all_keys().map(|(_, key)| key)
     }
 
-    /// Whether the transaction may wait for the locks of another. See [`Prepare::waits`].
+    /// Whether the transaction may wait for the locks of another. A prepare that runs in several groups at once may
+    /// not, because that could deadlock.
     pub(crate) fn may_wait(&self) -> bool {
         self.prepare.is_none_or(|prepare| prepare.waits)
     }
@@ -317,7 +322,8 @@ impl Txn {
             || self.writeback.as_ref().is_some_and(|it| it.writes(true).adds_data || it.writes(false).adds_data)
     }
 
-    /// The memory-class keys that `WATCH` and `GET` look at. If they are bound, they must be loaded first.
+    /// The memory-class keys that `WATCH` and `GET` look at. Those that are bound to the key-value store (`cache.bind`)
+    /// must be loaded from it first.
     pub(crate) fn keys_to_load(&self) -> impl Iterator<Item = (u8, &Bytes)> {
         let reads = self.all_steps().filter(|step| step.request().is_some_and(|(command, _)| !command.is_write()));
         let reads = reads.flat_map(|step| step.keys().map(|key| (step.db, key)));

@@ -1,5 +1,9 @@
 //! Runs the commands of a transaction whose own keys lie in several groups, such as a `RENAME` or a `SUNIONSTORE`.
 //!
+//! A *group* is one replicated log, with a part of the hash slots. The *coordinator* is the member that the client
+//! called. It sends each group its *share* of the transaction, and calls this file from `engine/participant.rs`. Both
+//! *branches*, success and failure, run on the copies, because the compares select one only later.
+//!
 //! No group can run such a command, so the coordinator runs it on copies of the keys, and the groups store the values
 //! that result. This is optimistic concurrency control (Kung and Robinson, 1981). The commit protocol does not change:
 //!
@@ -177,8 +181,8 @@ impl Optimistic {
 
         for writeback in self.writebacks.values_mut() {
             writeback.steps = self.txn.all_steps().cloned().collect();
-            // No branch has used copies that are too large. If a busy key were validated, it would hide the refusal
-            // for good.
+            // Copies that are too large were not used, so there is nothing to validate. Otherwise a key that changes
+            // often would end every attempt with `Stale`, and the client would never get `CopiesTooLarge`.
             if are_too_large(copies) {
                 writeback.reads.clear();
             }
@@ -264,7 +268,7 @@ impl Optimistic {
         for it in copies.iter() {
             scratch.advance(stamp).unpack(&it.packed).expect("this process has packed them");
         }
-        // The groups report these expiries themselves.
+        // Remove the expired keys now and drop their notifications, because each group reports its own expiries.
         scratch.expire(stamp, usize::MAX);
         scratch.take_changes(None);
         Ok(scratch)

@@ -1,9 +1,15 @@
-//! Works out what the steps of one class will return without changing a key, and later makes their changes.
+//! Works out what the steps of a transaction will return without changing a key, and later makes their changes.
+//!
+//! A transaction's compares select one of two *branches*. A *step* of a branch is either *plain* (a read, write or
+//! deletion of one key) or a Redis command. Each database has a *class*. *Durable* ones are replicated through the log.
+//! The values of the *memory* class exist only at the leader, their *owner*. A `Part` covers one class.
 //!
 //! A transaction must know that a branch can run before any store changes. So [`Part::preview`] plays the steps on an
 //! [`Overlay`], and [`Part::write`] repeats only their writes on the keyspace.
 //!
-//! The commands of the durable class are not handled here: they run as a batch, in `commit.rs`.
+//! The owner calls this file for all memory-class steps, and puts the results into the log entry, because no other
+//! member could compute them. Every replica calls it for the durable steps if all of them are plain. Otherwise they run
+//! as a batch of commands, in `commit.rs`.
 
 use std::collections::BTreeMap;
 
@@ -50,6 +56,7 @@ impl Part<'_> {
     /// fails, because its version means nothing here.
     pub(super) fn compares_hold(&self, keyspace: &Keyspace, place: (u32, Option<u64>)) -> bool {
         let Self { txn, class, now_ms } = *self;
+        // `in_class` returns the same database number, or `None` for the other class, which is not checked here.
         let holds = |compare: &Compare| {
             txn.in_class(compare.db, class).is_none_or(|db| compare.holds(keyspace.peek(db, &compare.key, now_ms)))
         };
@@ -85,7 +92,9 @@ impl Part<'_> {
         let mut sets = sets.iter();
         for (db, step) in self.txn.steps(succeeded, self.class) {
             let mut db = keyspace.view(db, self.now_ms, Access::Write);
+            // This names only the notification of a stored value. A deletion always notifies as `del`.
             db.report_as(('$', "set"));
+            // `None` on the left is a plain step, which deletes if it has no value. `Some` is a Redis command.
             match (step.request().as_ref().map(|(command, args)| (command.name, args.as_slice())), &step.value) {
                 (None, _) if !step.writes => {}
                 (None, Some(value)) => db.set(&step.key, value, step.deadline(self.now_ms)),
@@ -128,6 +137,8 @@ impl<'a> Overlay<'a> {
     fn command(&mut self, db: u8, step: &'a Step, protocol: Protocol) -> Result<StepResult, TxnError> {
         let (command, args) = step.request().ok_or(TxnError::MemoryCommand)?;
         let call = Call { command, args: &args, db, now_ms: self.now_ms, in_multi: true };
+        // A key that is bound to the key-value store (`cache.bind`) cannot be set here, and must be loaded before a
+        // read. `DEL` is always allowed, because it only drops the cached value.
         let allowed = self.keyspace.check_bound_keys(&call);
         let mut reply = Vec::new();
         let mut out = Writer::new(&mut reply, protocol);
@@ -194,7 +205,8 @@ impl<'a> Overlay<'a> {
             let entry = self.keyspace.peek(db, key, self.now_ms)?;
             return Some(Found { string: entry.string().ok(), deadline: entry.deadline() });
         };
-        // `SET` takes a time of day that has passed.
+        // An earlier `SET` with `EXAT` or `PXAT` may have given a deadline in the past, and later steps must then miss
+        // the key. Such a deadline is a time of day, so `resolve` converts it to the elapsed time of `now_ms`.
         written.filter(|found| found.deadline.is_none_or(|deadline| self.keyspace.resolve(deadline) >= self.now_ms))
     }
 
@@ -208,7 +220,8 @@ fn string_of(found: Option<Found<'_>>) -> Result<Option<&[u8]>, Error> {
     found.map(|found| found.string.ok_or(Error::WRONG_TYPE)).transpose()
 }
 
-/// The limit on the values read from the memory class, which travel in the log entry.
+/// The limit on the values read from the memory class. They travel in the log entry, because the member that answers
+/// the client may not be the owner.
 const MEMORY_READ_BYTES_MAX: usize = 1 << 20;
 /// The limit on the values read from the durable class, which every member copies.
 const DURABLE_READ_BYTES_MAX: usize = 32 << 20;

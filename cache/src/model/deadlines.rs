@@ -18,7 +18,7 @@ pub(crate) trait Expiring: Item {
 /// Marks a deadline in milliseconds since 1970. The other bits hold any time that Redis accepts.
 pub(crate) const ABSOLUTE: u64 = 1 << 63;
 
-/// A deadline, a table and a hash.
+/// One item of the index: a deadline, a table and a hash. It has nothing to do with the hash slots of a cluster.
 pub(crate) type Slot = (u64, u8, u32);
 
 /// An index for each table, so that a table can be emptied at once.

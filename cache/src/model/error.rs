@@ -1,5 +1,5 @@
-//! The two errors of the model: [`Error`] is a reply to a client, with Redis' text where it has one, and
-//! [`FormatError`] means that saved state is damaged.
+//! The cache's two errors: [`Error`] is a reply to a client, with Redis' text where it has one, and [`FormatError`]
+//! means that saved state is damaged.
 
 use std::borrow::Cow;
 
@@ -25,6 +25,7 @@ impl Error {
     pub(crate) const NO_SUCH_KEY: Self = Self::new("ERR no such key");
     pub(crate) const OTHER_GROUP: Self =
         Self::new("CROSSSLOT The command can reach keys in the slots of another group");
+    /// The key only shows a key of the key-value store, so a write to the cache would make the two differ.
     pub(crate) const BOUND_KEY: Self =
         Self::new("ERR this key is bound to the key-value store by cache.bind; write it there");
     pub(crate) const NO_SUCH_DB: Self = Self::new("ERR DB index is out of range");
@@ -58,7 +59,7 @@ impl AsRef<[u8]> for Error {
 
 pub(crate) type Result<T = ()> = std::result::Result<T, Error>;
 
-/// A row cannot be decoded. Discard what was loaded from the same source.
+/// A row, the saved form of a key or an element, cannot be decoded. Discard what was loaded from the same source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("saved cache state is damaged: invalid {0}")]
 pub struct FormatError(pub(crate) &'static str);

@@ -1,8 +1,8 @@
 //! Blocked commands such as `BLPOP`, in the order of their arrival and by deadline.
 //!
-//! The owner of the memory class keeps one [`Waiters`], and each member keeps one for its clients of the durable class.
-//! A waiter stands in one [`WaitQueue`] for each of its keys. When a key becomes ready, the caller tries the first
-//! waiter of each queue at that key.
+//! A leader keeps one [`Waiters`] for the databases that only it holds, and each member keeps one for its clients of
+//! the replicated databases. A waiter stands in one [`WaitQueue`] for each of its keys. When a key becomes *ready*,
+//! because it has got elements, the caller tries the first waiter of each queue at that key.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,6 +44,7 @@ pub(crate) struct Waiters<Id> {
 struct Entry {
     queues: Vec<WaitQueue>,
     arrival: u64,
+    /// `Nanos::MAX` if the waiter has no timeout.
     deadline: Nanos,
 }
 
@@ -149,6 +150,7 @@ pub(crate) fn queues_of(db: u8, command: &Command, args: &[&[u8]]) -> Vec<WaitQu
         None if command.name == "fill.get" => Rivals::Fills,
         None => Rivals::Pops(command.group()),
         Some(Some(group)) => Rivals::Group(Bytes::copy_from_slice(group)),
+        // `Waiters::insert` replaces the 0 with the number of the arrival.
         Some(None) => Rivals::None(0),
     };
     let count = if matches!(command.name, "blmove" | "brpoplpush") { 1 } else { usize::MAX };

@@ -11,7 +11,7 @@ use crate::model::command::{Command, Rights};
 
 /// What one user may do. The default allows nothing.
 ///
-/// It parses from and prints as one line for each selector. Grants are not part of that text.
+/// The text form has one line for each selector. Grants are not part of that text.
 #[derive(Clone, Debug, Default)]
 pub struct Rules {
     pub(crate) nopass: bool,

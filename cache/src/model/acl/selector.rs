@@ -38,7 +38,7 @@ enum Commands {
     Named(&'static str),
     /// As in `+select|0`.
     WithArgument(&'static str, String),
-    /// See [`is_confined`].
+    /// Every command that reveals and changes only the keys, channels and clients that it names.
     Confined,
     /// A stored rule from a later version, or one for a command that only Redis has. It matches nothing.
     Unknown(String),

@@ -2,6 +2,8 @@
 //!
 //! The server parses an [`Update`] against the user as it knows it, and the embedder logs it. Passwords leave here
 //! unhashed, because only the embedder has salts and hashes.
+//!
+//! The *embedder* is the program that runs the cache and keeps the replicated user table.
 
 use std::fmt;
 

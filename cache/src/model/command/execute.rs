@@ -1,8 +1,11 @@
 //! Runs one data command on a keyspace.
 //!
-//! [`Keyspace::execute`] makes the checks that all commands share, and then calls the handler from the command table.
-//! It refuses keys of another group, writes to keys that are *bound* to another store, and new data above the memory
-//! limit.
+//! Every data command, from a client, a script or the log, passes [`Keyspace::execute`]. It makes the checks that all
+//! commands share, and then calls the handler from the command table. It refuses new data above the memory limit, and
+//! keys of another *group*: each group is one replicated log, and its keyspace serves a part of the hash slots.
+//!
+//! A *bound* key shows a key of the key-value store, by the setting `cache.bind`. Clients must write it there. Before a
+//! command reads one, the caller *loads* it: it fetches the value into this keyspace.
 
 use super::slot_stats::parse_slot;
 use super::{Command, Flags};
@@ -22,7 +25,8 @@ pub struct Call<'a> {
     pub args: &'a [&'a [u8]],
     /// The selected database.
     pub db: u8,
-    /// Elapsed milliseconds. See [`Keyspace::set_day_offset`].
+    /// Milliseconds on a clock that never steps. The offset of [`Keyspace::set_day_offset`] turns it into the time of
+    /// day.
     pub now_ms: u64,
     /// Whether the command is inside a transaction. It then never blocks, and the caller has called
     /// [`Keyspace::make_room`] beforehand.
@@ -30,7 +34,8 @@ pub struct Call<'a> {
 }
 
 impl Keyspace {
-    /// Runs a command for which [`Command::is_data`] is true. Any other gets an error reply.
+    /// Runs a command for which [`Command::is_data`] is true, or one of the three subcommands of `CLUSTER` that count
+    /// or list keys. Any other gets an error reply.
     pub fn execute(&mut self, call: Call<'_>, out: &mut Writer<'_>) -> Outcome {
         let (Some(handler), [_, args @ ..]) = (call.command.handler, call.args) else {
             // These subcommands of `CLUSTER` have no handler, but need the keys.
@@ -60,6 +65,8 @@ impl Keyspace {
         if self.wants_notices() && call.command.is_write() {
             self.begin_notices(event_of(call.command));
         }
+        // Keys that came from disk or from another keyspace have no time of last use, so `OBJECT IDLETIME` counts from
+        // the first command after that. This has nothing to do with loading bound keys.
         self.loaded_at_ms.get_or_insert(call.now_ms);
         let start = out.buffer.len();
         let protocol = out.protocol();
@@ -82,10 +89,14 @@ impl Keyspace {
         outcome
     }
 
-    /// Whether the command has come to the right group. `digest` describes the slots that its sender expects here.
+    /// Whether the command has come to the right group.
+    ///
+    /// `digest` is a hash of the slots that the sender expects here, and 0 stands for all slots. A command on all keys
+    /// needs that match, or it would miss or repeat keys after slots have moved.
     #[inline]
     pub(crate) fn serves_command(&self, command: &Command, args: &[&[u8]], digest: u64) -> bool {
         match (&self.share.slots, args) {
+            // `None` means that this keyspace serves all slots.
             (None, _) => digest == 0,
             (Some(slots), _) if command.spans_slots() => digest == slots.digest(),
             (Some(slots), [_, _, slot, ..]) if command.name.ends_with("keysinslot") => {
@@ -127,15 +138,19 @@ impl Keyspace {
     fn check_each_bound_key(&self, db: u8, command: &Command, args: &[&[u8]]) -> Result<(), Error> {
         let mut keys = command.keys(args).filter(|key| self.bindings().binds(db, key));
         match command.name {
+            // A deletion only drops the cached value. The next read loads it again.
             "del" | "unlink" => Ok(()),
             _ if command.is_write() => keys.next().map_or(Ok(()), |_| Err(Error::BOUND_KEY)),
             _ if !keys.any(|key| self.needs_load(db, key)) => Ok(()),
+            // The key is not loaded. Either the caller had no memory to load it into, or could not foresee the read, as
+            // when a script uses a key that it has not declared.
             _ => Err(if self.is_full() { Error::OOM } else { NOT_LOADED }),
         }
     }
 }
 
-/// Returns the keyspace notification for a command's changes, or `None` if it sends none by default.
+/// Returns the keyspace notification for a command's changes. With `None`, only the events that the handler names
+/// itself are sent.
 fn event_of(command: &Command) -> Option<Event> {
     let class = match command.group() {
         "string" | "bitmap" | "hyperloglog" => '$',
@@ -148,6 +163,7 @@ fn event_of(command: &Command) -> Option<Event> {
     };
     let name = match command.name {
         "sort" => return Some(('l', "sortstore")),
+        // Triune's own command, which stores a value after a miss.
         "fill.set" => return Some(('$', "set")),
         "xack" | "xackdel" | "xdelex" | "xclaim" | "xautoclaim" | "xreadgroup" | "xgroup|createconsumer" => {
             return None;

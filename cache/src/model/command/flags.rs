@@ -54,7 +54,7 @@ impl Flags {
         self.0 & other.0 == other.0
     }
 
-    /// The command erates over Redis' names, in Redis' order.
+    /// Iterates over Redis' names of the flags, in Redis' order.
     pub fn names(self) -> impl Iterator<Item = &'static str> + Clone {
         NAMES.into_iter().zip(0..).filter_map(move |(name, bit)| self.contains(Self(1 << bit)).then_some(name))
     }

@@ -3,6 +3,8 @@
 //! `data.rs` has the rows of the commands that run on a keyspace, each with its handler, and `server.rs` those that the
 //! server answers itself. [`Command::resolve`] finds the row of a request. Routing, access control and `COMMAND` all
 //! read it from there.
+//!
+//! The *embedder* is the program that runs the cache together with the other stores, such as the `triune` binary.
 
 mod category;
 mod data;

@@ -2,6 +2,8 @@
 //!
 //! A payload comes from a client and may be compressed, so its size says little about the work. `RESTORE` therefore
 //! decodes within what is left of the limit on work, and pays afterwards.
+//!
+//! The *limit on work* bounds how long one write may hold up the replicated log.
 
 use super::args::{exactly, int, leading};
 use super::strings::DURABLE_BYTES_MAX;

@@ -1,7 +1,8 @@
 //! Commands on keys of any type, and on whole databases.
 //!
-//! Each function gets the arguments after the command's name. A command that names a second database must stay within
-//! one class, because the memory class and the durable class are separate keyspaces.
+//! Each function gets the arguments after the command's name. A database is either replicated or only in one member's
+//! memory, which is its *class*. The classes are separate keyspaces, so a command that names a second database must
+//! stay within one.
 
 use super::args::{exactly, int_within, keyword, leading};
 use super::common::{Scan, apply_and_count};

@@ -6,6 +6,8 @@
 //! 1. A function that returns an error has changed nothing. What it has written is discarded.
 //! 2. Arguments and types are checked in Redis' order, because the first error is the reply.
 //! 3. A write depends only on the keyspace and the [`Context`]: the durable class runs it on every replica.
+//!
+//! The *durable class* is the databases that are replicated through the log.
 
 pub(crate) mod args;
 pub(crate) mod bits;

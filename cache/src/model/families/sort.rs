@@ -3,8 +3,9 @@
 //! The command sorts the elements of a collection by their [`Weight`]s, takes a page of them, and turns each into one
 //! value for each `GET` pattern. A pattern names another key by putting the element in place of `*`.
 //!
-//! No estimate can foresee the size of those other keys. So [`lookup`] spends work for each value, and `db.spend(1)`
-//! afterwards fails the command if the work ran out.
+//! A replicated command has a limit on its work, which is checked against an estimate beforehand. No estimate can
+//! foresee the size of those other keys. So [`lookup`] spends work for each value, and `db.spend(1)` afterwards fails
+//! the command if the work ran out.
 
 use std::cmp::Ordering;
 

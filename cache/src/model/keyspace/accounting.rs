@@ -5,6 +5,10 @@
 //!
 //! A missing key has no entry to carry its version. So keys are hashed into [`BUCKETS`] buckets, and each bucket has a
 //! *tombstone*: the highest version that was removed from it. `WATCH` thereby notices a key that came and went.
+//!
+//! The *durable class* is the replicated databases. Its keys are saved as *rows*, and its *journal* lists the rows to
+//! write. The *memory class* has neither. A *fill token* is a client's right to store a value after a miss. A *bound*
+//! key shows a key of the key-value store, and is *loaded* while it has that key's current value.
 
 use std::mem;
 
@@ -47,6 +51,7 @@ pub(super) struct Accounting {
     pub(super) ready: Option<ReadyKeys>,
     /// The rows to save. `None` in the memory class.
     pub(super) journal: Option<Journal>,
+    /// Deleted durable values, whose memory and rows are freed later.
     pub(super) garbage: Garbage,
     /// The version at which each database was last emptied. The rows of keys up to it are dead.
     pub(super) cleared_at: PerDatabase<u64>,

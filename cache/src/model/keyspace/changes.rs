@@ -1,7 +1,7 @@
 //! The names of changed keys, for everybody who has a copy: other members and tracking clients.
 //!
-//! The keyspace adds a name at each write, and the owner or the store takes the list after a command or a log entry. A
-//! *tracker* identifies a client with `CLIENT TRACKING` on, which may not want to hear of its own writes.
+//! The keyspace adds a name at each write, and its caller takes the list after a command or a log entry. A *tracker*
+//! identifies a client with `CLIENT TRACKING` on, which may not want to hear of its own writes.
 
 use bytes::Bytes;
 
@@ -14,9 +14,9 @@ pub struct ChangedKeys {
     pub(crate) keys: Vec<(Bytes, bool)>,
     /// Whether any key may have changed, because a database was emptied or there are too many keys to list.
     pub(crate) all: bool,
-    /// The writer's [`Batch::tracker`](crate::Batch::tracker).
+    /// The tracker of the client that wrote the keys, if it has one.
     pub(crate) by: Option<u64>,
-    /// The keyspace notifications of the durable class.
+    /// The keyspace notifications, if the keys are in replicated databases.
     pub(crate) notices: Vec<Notice>,
     /// The memory of `keys`.
     pub(super) bytes: usize,

@@ -1,7 +1,8 @@
 //! Copies single keys from a durable keyspace into the one on which scripts run.
 //!
-//! The replica makes a [`KeyCopy`] of each key that the scripts ask for, and their workspace attaches it. Both have the
-//! same hash seed, so collections keep their order.
+//! Scripts on *durable* (replicated) databases do not run on the replica, but on a private keyspace with copies. The
+//! replica makes a [`KeyCopy`] of each key that the scripts ask for, and their keyspace attaches it. Both have the same
+//! hash seed, so collections keep their order. A *row* is the saved form of one element of a collection.
 
 use prost::Message;
 

@@ -36,7 +36,7 @@ enum Body {
 struct Boxed {
     key: Box<[u8]>,
     deadline: Option<u64>,
-    /// Names a collection's element rows, so that `RENAME` leaves them alone.
+    /// A collection's elements are saved as rows under this number instead of the key, so `RENAME` leaves them alone.
     id: u64,
     value: Value,
 }
@@ -76,7 +76,8 @@ impl Entry {
         self.marks.version()
     }
 
-    /// The last millisecond in which the key exists, on either of the keyspace's two clocks.
+    /// The last millisecond in which the key exists. It is either elapsed time or a time of day, so pass it through
+    /// `Keyspace::resolve` before comparing it.
     pub(crate) fn deadline(&self) -> Option<u64> {
         match &self.body {
             Body::Packed(bytes) if self.marks.has_deadline() => bytes.last_chunk().copied().map(u64::from_le_bytes),
@@ -85,7 +86,8 @@ impl Entry {
         }
     }
 
-    /// See [`Hash::first_deadlines`](crate::model::value::Hash::first_deadlines). Other types have none.
+    /// For a hash, the earliest deadline of a field in elapsed time, and the earliest that is a time of day. Other
+    /// types have none.
     #[inline]
     pub(crate) fn field_deadlines(&self) -> [Option<u64>; 2] {
         if let Some(Value::Hash(hash)) = self.value() { hash.first_deadlines() } else { [None; 2] }
@@ -119,7 +121,7 @@ impl Entry {
         self.value().map_or("string", Value::type_name)
     }
 
-    /// An estimate of the memory. It decides when the durable class answers OOM, so it is equal on all platforms.
+    /// An estimate of the memory. It decides when replicas answer OOM, so it is equal on all platforms.
     pub(crate) fn bytes(&self) -> u64 {
         let body = match &self.body {
             Body::Packed(bytes) => bytes.len().next_multiple_of(16),

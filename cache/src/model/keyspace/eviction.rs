@@ -1,8 +1,8 @@
 //! Maps Redis' eviction policies onto S3-FIFO.
 //!
-//! This is the eviction of the memory class: every key that the [`Policy`] may evict is in the queues of [`S3Fifo`],
-//! which picks the victim. `volatile-ttl` uses the index of deadlines instead. `victims.rs` has the eviction of the
-//! durable class.
+//! This is the eviction of the *memory class*, the databases that are not replicated. Every key that the [`Policy`] may
+//! evict is in the queues of [`S3Fifo`], which picks the victim. `volatile-ttl` uses the index of deadlines instead. In
+//! replicated databases the leader samples keys and logs its choice (`victims.rs`).
 
 use std::fmt;
 use std::str::FromStr;

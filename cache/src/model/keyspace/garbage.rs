@@ -1,5 +1,9 @@
 //! Deleted values and databases of the durable class, whose memory and rows are freed later.
 //!
+//! The *durable class* is the replicated databases. They are saved as *rows*: one for each key, and one for each
+//! element of a collection. The store runs `Garbage::free` on another thread, and then deletes a slice of the rows in
+//! each *flush*, its periodic write to disk.
+//!
 //! A deletion only makes rows *dead*, which takes constant time:
 //!
 //! 1. An element's row is dead if no key has its collection's id. An id is never used again.
@@ -58,7 +62,7 @@ impl Garbage {
         self.rows.push(key.to_vec());
     }
 
-    /// Whether it can be freed in the member's turn.
+    /// Whether the garbage can be freed at once, without holding up the member's loop.
     pub(super) fn is_small(&self) -> bool {
         self.bytes <= SMALL_BYTES
     }

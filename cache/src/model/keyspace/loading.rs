@@ -1,7 +1,8 @@
 //! Values that come from elsewhere: fill tokens, and bound keys that read through to a source.
 //!
-//! A *fill token* is a client's right to store a value after a miss, and any write ends it. A *bound* key shows a key of
-//! another store, the *source*. The owner of the memory class calls this file to load and drop such keys.
+//! A *fill token* is a client's right to store a value after a miss, and any write ends it. A *bound* key shows a key
+//! of another store, the *source*. Both exist only in databases that are not replicated. The leader that holds those,
+//! their *owner*, calls this file to load and drop such keys.
 //!
 //! 1. Every write to a key passes `Accounting::written`, even one that finds the key missing and changes nothing.
 //! 2. A bound key is *loaded* from the time that it gets the source's value, or the source's "missing", until it changes
@@ -44,7 +45,7 @@ impl Keyspace {
         self.accounting.loading.fills.bytes()
     }
 
-    /// Ends the fill tokens that have expired by `now_ms`, and makes their keys ready.
+    /// Ends the fill tokens that have expired by `now_ms`, and wakes the clients that wait for their keys.
     pub(crate) fn expire_fills(&mut self, now_ms: u64) {
         while let Some([db, key @ ..]) = self.accounting.loading.fills.pop_expired(now_ms).as_deref() {
             self.accounting.mark_key_ready(*db, key);
@@ -59,7 +60,7 @@ impl Keyspace {
         self.bindings().binds(db, key) && !self.accounting.loading.loaded.contains(key)
     }
 
-    /// Gives a bound key the source's value.
+    /// Gives a bound key the source's value. `None` records that the source does not have the key.
     pub(crate) fn load(&mut self, key: Bytes, value: Option<&[u8]>, now_ms: u64) {
         // Make room by dropping the next names in order, which is as good as a random choice.
         while let Loading { loaded, loaded_bytes: LOADED_BYTES_MAX.., .. } = &self.accounting.loading

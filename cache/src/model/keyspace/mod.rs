@@ -1,8 +1,12 @@
 //! The databases of one class, with expiry, eviction and versions. Commands reach them through a [`View`].
 //!
-//! An [`Entry`] is a key with its value, and each database is one [`Table`] of entries. The owner of the memory class
-//! has a [`Keyspace`], and so has each replica of the durable class. Only the latter has a *journal*, which records the
-//! rows to save. The other files of this folder add methods for one subject each.
+//! An [`Entry`] is a key with its value, and each database is one [`Table`] of entries. Each database has a *class*.
+//! The *durable* class is replicated through the log, and each replica has a [`Keyspace`] for it. The *memory* class is
+//! not replicated, and only the leader, its *owner*, has one for that. A durable keyspace has a *journal*, which
+//! records the *rows* to save: the form of keys and elements on disk.
+//!
+//! A keyspace serves the hash slots of one *group*, which is one replicated log. While slots move it also holds
+//! *strays*, the keys of slots that it does not serve. The other files of this folder add methods for one subject each.
 //!
 //! 1. Every change to an entry is reported to the [`Accounting`].
 //! 2. No collection is empty.
@@ -80,11 +84,11 @@ pub struct Keyspace {
     pub(crate) classes: Classes,
     hasher: Hasher,
     notices: Notices,
-    /// See [`Batch::stream_node_entries`](crate::Batch::stream_node_entries).
+    /// The unit in which `~` trims a stream, as Redis' `stream-node-max-entries`.
     pub(crate) stream_node_entries: u32,
-    /// See [`Batch::has_blocked`](crate::Batch::has_blocked).
+    /// Whether the running command has waited before. A value of another type at its key is then no error.
     pub(crate) has_blocked: bool,
-    /// See [`Batch::no_touch`](crate::Batch::no_touch).
+    /// Whether the running command's client has `CLIENT NO-TOUCH` on.
     pub(crate) no_touch: bool,
     /// The time of the first command after keys were last loaded or imported. Such keys are idle since then.
     pub(crate) loaded_at_ms: Option<u64>,
@@ -96,13 +100,15 @@ pub struct Keyspace {
     bytes_max: u64,
     /// The most work that a durable write may take, in the unit of [`Budget`](crate::Budget).
     pub(crate) work_max: u64,
-    /// What is left for work that no estimate can foresee. See [`View::spend`].
+    /// What is left for work that no estimate can foresee, such as the lookups of `SORT`. Commands take from it with
+    /// [`View::spend`]. `u64::MAX` means no limit.
     pub(crate) spare_work: Cell<u64>,
     /// The pass of defragmentation that is under way.
     pass: Option<Box<Pass>>,
     /// Only the event counters are kept here. `stats` adds the rest.
     counters: Stats,
-    /// The latest deadline of a key or a field that was hidden because it had expired.
+    /// The latest deadline of a key or a field that was hidden because it had expired. A durable read checks it to find
+    /// out whether its reply depends on an expiry that the log has not reached yet.
     pub(crate) hidden_deadline: Cell<Option<u64>>,
 }
 
@@ -143,7 +149,7 @@ pub struct Watch {
     /// The key, which need not exist.
     #[prost(bytes = "bytes", tag = "2")]
     pub key: Bytes,
-    /// See [`Keyspace::version`].
+    /// A number that changes whenever the key is written, deleted or expires.
     #[prost(uint64, tag = "3")]
     pub version: u64,
 }
@@ -253,7 +259,7 @@ impl Keyspace {
         let entry = &table[place.expect("every deadline belongs to a hash")];
         let key = entry.name().to_vec();
         let names = field_names(entry, ranges, fields_max);
-        // At time 0 the key itself has not expired.
+        // The view has the time 0, so that it finds the hash even if the key itself has expired.
         self.view(db, 0, Access::Write).remove_expired_fields(&key, &names);
         names.len()
     }
@@ -290,7 +296,8 @@ impl Keyspace {
     /// Returns a number that changes whenever the key is written, deleted or expires. `WATCH` compares it.
     pub fn version(&self, db: u8, key: &[u8], now_ms: u64) -> u64 {
         let hash = self.hasher.short(key);
-        // The lowest bit says whether the key exists. A missing key has the version of its bucket's last removal.
+        // The lowest bit says whether the key exists. A missing key has no entry for a version. So keys are hashed into
+        // buckets, and it gets its bucket's *tombstone*: the highest version that was removed from there.
         let tombstone = self.accounting.tombstone(accounting::bucket(db, hash));
         match self.databases[db].lookup(hash, key) {
             Some(entry) if !self.is_expired(entry, now_ms) => entry.version() << 1 | 1,
@@ -458,7 +465,7 @@ impl Keyspace {
         Some(ChangedKeys { by, ..mem::take(changes) })
     }
 
-    /// Reports that any key may have changed, and ends all fill tokens.
+    /// Reports that any key may have changed, and ends all fill tokens, the rights from `FILL.GET` to store a value.
     pub(crate) fn invalidate_all(&mut self) {
         if let Some(changes) = &mut self.accounting.changes {
             *changes = ChangedKeys::everything();
@@ -488,8 +495,8 @@ impl Keyspace {
 
     /// Whether `FLUSHDB` hands the whole table to the [`Garbage`].
     ///
-    /// It must not while slots move, because the keys of other groups must stay. A small database is emptied key by
-    /// key, so that `WATCH` can tell exactly which keys have changed.
+    /// While slots move, the table stays, because it has keys of other groups. A small database is emptied key by key,
+    /// so that `WATCH` can tell exactly which keys have changed.
     pub(crate) fn clears_lazily(&self, db: u8) -> bool {
         self.frees_lazily() && self.share.strays_from.is_none() && self.databases[db].len() > BUCKETS.into()
     }

@@ -39,8 +39,8 @@ pub(super) struct Notices {
 }
 
 impl EventClasses {
-    /// The classes that a durable keyspace collects: all but misses. A replica cannot know what will be wanted, and
-    /// only one replica runs a read.
+    /// The classes that a replicated keyspace collects: all but misses. A replica cannot know which classes the members
+    /// will want, and a miss happens only on the replica that runs the read.
     pub(super) const DURABLE: Self = Self((1 << (LETTERS.len() - 1)) - 1);
 
     pub(crate) fn has(self, letter: char) -> bool {

@@ -1,5 +1,7 @@
 //! The keys that a copy to another keyspace still has to send.
 //!
+//! When hash slots move or a leader hands over, the keys travel as a *stream* of numbered chunks while commands go on.
+//!
 //! The first pass scans the tables, and each further pass sends the keys that changed during the one before.
 //! `transfer.rs` runs the passes, and the keyspace reports every write to [`Outflow::key_changed`].
 

@@ -1,7 +1,7 @@
 //! The keys at which a blocked command may continue.
 //!
-//! The keyspace adds a key when it gets a list, a sorted set or new stream entries. The owner or the store takes the
-//! list after each command or log entry, and wakes the clients that wait for those keys.
+//! The keyspace adds a key when it gets a list, a sorted set or new stream entries. Its caller takes the list after
+//! each command or log entry, and wakes the clients that wait for those keys.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use bytes::Bytes;
 pub(super) struct ReadyKeys {
     /// Databases and keys, in the order in which they became ready.
     keys: Vec<(u8, Bytes)>,
-    /// The same keys, so that each is listed once.
+    /// The contents of `keys` as a set, so that each key is listed once.
     listed: BTreeSet<(u8, Bytes)>,
     /// The memory of both lists. Above [`BYTES_MAX`] they are incomplete: one script can create and delete any number
     /// of keys.

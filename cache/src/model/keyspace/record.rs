@@ -1,6 +1,7 @@
 //! A key's [`Record`]: the form in which its entry is saved in a row, or sent to another keyspace.
 //!
-//! A record has the whole value of a string. The elements of a collection have rows of their own, under its `id`.
+//! A *row* is a key and a value in the member's state file. A record has the whole value of a string. The elements of a
+//! collection have rows of their own, under its `id`.
 
 use prost::Message;
 

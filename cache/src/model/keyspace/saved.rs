@@ -1,5 +1,9 @@
 //! The rows of a durable keyspace: how they are taken after changes, and loaded after a restart.
 //!
+//! A *durable* keyspace is a replica of the replicated databases, and a *row* is a key and a value in the member's
+//! state file. The keyspace's *journal* notes what has changed. At each *flush* to disk, the store calls `take_rows`. A
+//! *tombstone* is the highest version among the removed keys with similar hashes, which `WATCH` uses for a missing key.
+//!
 //! There are four kinds, in this order: one [`Header`], a tombstone for each bucket of removed keys, a [`Record`] for
 //! each key, and a row for each element of a collection. A *dead* row belongs to something that was deleted: see
 //! `garbage.rs`. `docs/internals/formats-cache.md` describes the bytes.
@@ -179,6 +183,7 @@ impl RowLoader {
             ([KEY, db @ 0..TABLES, name @ ..], Some((keyspace, _))) => {
                 let entry =
                     Record::decode(value).map_err(|_| FormatError("record"))?.to_entry(keyspace.hasher, name)?;
+                // The key was written before its database was last emptied. If that never happened, the range is empty.
                 let is_dead = (1..=keyspace.accounting.cleared_at[*db]).contains(&entry.version());
                 if is_dead {
                     keyspace.accounting.garbage.add_row(key);

@@ -1,4 +1,7 @@
-//! The slots that a keyspace serves.
+//! The hash slots that a keyspace serves.
+//!
+//! Each *group*, one replicated log, has a part of the slots. In a *move*, their keys travel to another group as a
+//! *stream* of chunks. The receiver then calls `acquire`, and the sender calls `sweep` until its copies are gone.
 //!
 //! Keys are not indexed by slot, which would cost memory for every key. During a move, the tables therefore also hold
 //! *strays*: keys that have arrived early or have not been deleted yet. No command sees or changes a stray.

@@ -1,5 +1,9 @@
 //! Copies keys to another keyspace while commands go on.
 //!
+//! This happens when hash slots move to another *group* (one replicated log), and when a leader hands its unreplicated
+//! keys to the next. A *stray* is a key in a slot that its keyspace does not serve. A *row* is the encoded form of one
+//! element of a collection.
+//!
 //! The first pass scans the tables. Each further pass sends the keys that changed during the one before. When little is
 //! left, the caller stops the commands and asks for the rest. This is the pre-copy of Clark et al., "Live Migration of
 //! Virtual Machines" (2005). A key always travels whole, with its deadline: all groups and members share one clock.
@@ -113,7 +117,8 @@ impl Keyspace {
         };
         if is_ending && !outflow.is_ending {
             outflow.is_ending = true;
-            // A client may have seen these keys as expired. A slower clock at the target must not bring them back.
+            // Send the keys that have expired since they were copied again, now as deletions. A client may have seen
+            // them as expired, and a slower clock at the target must not bring them back.
             let expired =
                 self.accounting.deadlines.expired(now_ms).chain(self.accounting.field_deadlines.expired(now_ms));
             for (_, db, hash) in expired {
@@ -232,6 +237,7 @@ impl Keyspace {
                 journal.all_elements_added(&entry);
             }
             self.replace(db, entry);
+            // The key has no time of last use. Its idle time counts from the next command.
             self.loaded_at_ms = None;
         }
         Ok(())

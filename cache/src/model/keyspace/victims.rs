@@ -1,5 +1,9 @@
 //! Eviction in the durable class: the leader picks keys, and every replica deletes those that the log names.
 //!
+//! The *durable class* is the replicated databases. The leader calls `pick_victims` when memory is full, and each
+//! replica calls `evict` when it applies the entry. A sample is a range of hashes, and the *hand* moves on after each,
+//! so every key gets its *turn*.
+//!
 //! Only one replica sees a read, so no replica can run S3-FIFO for the others. The leader instead takes a sample, as
 //! Redis does, and picks the keys that it has used least since their last turn, and among those the oldest.
 

@@ -5,6 +5,10 @@
 //!
 //! A *stray* is a key in a slot that this group does not serve (`share.rs`). An [`Event`] is a keyspace notification,
 //! as the letter of its class and its name.
+//!
+//! A *group* is one replicated log, with a part of the hash slots. *Durable* databases are replicated, and their
+//! *journal* records the rows to save. A *bound* key shows a key of the key-value store, and is *loaded* once it has
+//! that value. A *fill token* is a client's right to store a value after a miss.
 
 use std::mem;
 
@@ -84,12 +88,13 @@ impl View<'_> {
         self.keyspace.has_blocked
     }
 
-    /// The limit of the keyspace, or 0.
+    /// The memory limit of the keyspace, or 0 for none.
     pub(crate) fn bytes_max(&self) -> u64 {
         self.keyspace.bytes_max
     }
 
-    /// Pays for work that depends on more than the sizes of the command's keys. Call it before changing anything.
+    /// Pays for work that depends on more than the sizes of the command's keys, so that no estimate has covered it.
+    /// Fails if a durable command would hold up the log for too long. Call it before changing anything.
     pub(crate) fn spend(&self, work: u64) -> Result {
         let left = self.spare_work().checked_sub(work);
         self.keyspace.spare_work.set(left.unwrap_or(0));
@@ -263,12 +268,12 @@ impl View<'_> {
         }
     }
 
-    /// Gives access to the conversions between the two clocks.
+    /// Gives access to the conversions between elapsed time and the time of day.
     pub(crate) fn clocks(&self) -> &Keyspace {
         self.keyspace
     }
 
-    /// Deletes the key if the deadline is not in the future.
+    /// Sets or removes the key's deadline. Deletes the key if the deadline is not in the future.
     pub(crate) fn set_deadline(&mut self, key: &[u8], deadline: Option<u64>) {
         let Some(place) = self.find(key) else { return };
         match deadline {

@@ -1,5 +1,9 @@
 //! The slot map together with the move in progress and the classes of the databases.
 //!
+//! A *group* is one replicated log, and a *move* gives some hash slots of a *source* group to a *target* group. The
+//! *class* of a database says whether its keys are replicated, or only in the memory of the group's leader, their
+//! *owner*.
+//!
 //! A move passes through the five [`Phase`]s, and each phase is a [`Layout`] in the log of one group: `Planned` and
 //! `Settled` in group 0, `Importing` and `Acquired` in the target, and `Released` in the source. The version counts
 //! phases, so of two layouts the one with the higher version is the later.
@@ -23,7 +27,7 @@ pub struct Layout {
     pub moving: Option<Span>,
     #[prost(uint32, tag = "4")]
     source: u32,
-    /// See [`Self::classes`].
+    /// One bit for each memory database. [`Self::classes`] decodes it.
     #[prost(uint32, optional, tag = "5")]
     memory_databases: Option<u32>,
 }

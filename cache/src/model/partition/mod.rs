@@ -1,5 +1,8 @@
 //! Which group holds which slots, and the logged steps that move them.
 //!
+//! A *group* is one replicated log. Group 0 also records the cluster's plans. *Durable* keys are those that the log
+//! replicates.
+//!
 //! Every key belongs to one of 16,384 hash slots, and a [`SlotMap`] assigns each slot to a group. Operators set a *goal*,
 //! and the cluster approaches it by moving one [`Span`] at a time from a *source* group to a *target* group.
 //!

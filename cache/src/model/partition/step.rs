@@ -1,5 +1,9 @@
 //! The log entries that concern slots and owners.
 //!
+//! A *group* is one replicated log, with a part of the hash slots. Its leader is the *owner* of the *memory class*, the
+//! databases that are not replicated. The *goal* is the slot map that the operator wants, and a *layout* is the current
+//! map with a version and the move in progress.
+//!
 //! The servers propose them (`memory/transfer/`), and every replica of the group applies them
 //! (`store/durable/steps.rs`). A move copies its keys as a *stream* of [`Chunk`]s. Any step may be repeated.
 
@@ -20,7 +24,8 @@ pub enum Step {
     /// Adopts the layout, unless the group has a later one.
     #[prost(message, tag = "3")]
     Advance(Layout),
-    /// Reads the next chunk at the member that asks. It is logged because only a logged operation may take long.
+    /// Reads the next chunk at the member that asks. It changes nothing replicated, but is logged because only a log
+    /// entry can move to another thread if it takes long.
     #[prost(message, tag = "4")]
     Export(Export),
     /// Stores a chunk. With the last one, the group acquires the slots.

@@ -38,7 +38,7 @@ pub(crate) struct Signature {
     pub(crate) name: String,
     #[prost(bytes = "vec", optional, tag = "2")]
     pub(crate) description: Option<Vec<u8>>,
-    /// See [`ScriptFlags`].
+    /// The bits of [`ScriptFlags`], such as `no-writes`.
     #[prost(uint32, tag = "3")]
     pub(crate) flags: u32,
 }

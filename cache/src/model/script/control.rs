@@ -1,4 +1,4 @@
-//! Lets the owner watch and stop a script that runs on another thread.
+//! Lets the thread that serves Redis commands watch and stop a script that runs on another thread.
 //!
 //! Both threads share one [`Control`]. A script can be stopped until it begins to write. Both happen under one lock, so
 //! only one of them wins.
@@ -21,7 +21,7 @@ pub(crate) struct Control {
 /// The script that is running.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Running {
-    /// The position of its job in the round.
+    /// Which request the script belongs to, as its position among those that the thread was given to run together.
     pub(crate) job: usize,
     /// For a function, the reply to `FUNCTION STATS` in parts: its name, its command, and the size of the catalog.
     pub(crate) function: Option<(String, Vec<u8>, (usize, usize))>,

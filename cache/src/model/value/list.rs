@@ -1,6 +1,7 @@
 //! A list. Each element has a label, and labels ascend with gaps.
 //!
-//! Rows are named by label, not by index, so an insert or removal in the middle leaves the other rows alone.
+//! Each element is saved as one *row* on disk. Rows are named by label, not by index, so an insert or removal in the
+//! middle leaves the other rows alone.
 
 use std::collections::VecDeque;
 use std::ops::Range;

@@ -1,6 +1,7 @@
 //! A set of strings. A small set of integers lists them in ascending order, as in Redis.
 //!
-//! Any other set lists its members in the order of their hashes. The row of a member has its name and an empty value.
+//! Any other set lists its members in the order of their hashes. A member is saved as a *row* with its name and an
+//! empty value.
 
 use super::{Collection, Edit, Row};
 use crate::model::error::FormatError;

@@ -1,7 +1,7 @@
 //! A sorted set: a table from member to score, and a ranking by score and then by member.
 //!
-//! Every member is in both, and they share its name. A *rank* is a member's position in the ranking, from 0. The row of
-//! a member has its name and its score.
+//! Every member is in both, and they share its name. A *rank* is a member's position in the ranking, from 0. A member
+//! is saved as a *row* with its name and its score.
 
 use std::ops::Range;
 use std::sync::Arc;

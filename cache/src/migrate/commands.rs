@@ -1,7 +1,9 @@
 //! Turns what a source sends to its replicas into commands that a client may send to Triune.
 //!
-//! A source sends effects: a script becomes its writes, and `SPOP` becomes `SREM`. Most can be passed on as they are. This
-//! file maps database numbers, shifts deadlines (`expiry_pause.rs`), and removes the options that only a replica accepts.
+//! The *source* is the Redis or Valkey that a live import follows. It sends effects: a script becomes its writes, and
+//! `SPOP` becomes `SREM`. Most can be passed on as they are. This file maps database numbers, shifts deadlines far
+//! ahead so that no key expires during the import (`expiry_pause.rs`), and removes the options that only a replica
+//! accepts.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,5 @@
-//! Decides which of Triune's databases gets the keys of each database of the source.
+//! Decides which of Triune's databases gets the keys of each database of the Redis or Valkey that is imported, the
+//! *source*.
 //!
 //! A destination is *opened* when it is first used. That is when the import refuses it, empties it or merges into it,
 //! if it already has keys.
@@ -58,6 +59,7 @@ impl Databases {
         let database = match self.chosen.get(&source) {
             Some(database) => *database,
             None if self.chosen.is_empty() => {
+                // A memory database is not replicated and loses its keys in a crash, so it must be chosen explicitly.
                 source.try_into().ok().filter(is_durable).ok_or(Error::NotDurable(source))?
             }
             None => return Ok(None),

@@ -1,5 +1,7 @@
 //! Keeps imported keys from expiring while the import follows its source, and lets them expire again.
 //!
+//! The *source* is the Redis or Valkey that a live import replicates from. The import calls `release` when it ends.
+//!
 //! The source's commands arrive late, so a key must not expire here before they have. The pause therefore adds
 //! [`SHIFT_MS`] to every deadline, and [`ExpiryPause::release`] takes that off. A deadline counts as shifted if it lies
 //! between [`SHIFT_MS`] and twice that, so releasing a key twice does no harm.
@@ -14,7 +16,7 @@ pub(super) struct ExpiryPause {
     is_on: bool,
     /// Whether the deadline of a key was shifted, so that [`Self::release`] must look for such keys.
     has_keys: bool,
-    /// The same for the fields of hashes.
+    /// Whether the deadline of a hash's field was shifted.
     has_fields: bool,
 }
 

@@ -104,7 +104,8 @@ impl Import {
         let mut replica = Replica::start(source, switch)?;
         replica.snapshot(switch, |file, length| run.copy(file, length))?;
         let followed = match run.follow(&mut replica)? {
-            // The release would also reach the keys of other imports, which are still following.
+            // The source has failed. With `Merge`, other imports may still follow into the same databases. Ending the
+            // expiry pause would let their keys expire too, so the deadlines stay shifted.
             Err(error) if self.existing == Existing::Merge => return Err(error),
             followed => followed,
         };
@@ -261,7 +262,8 @@ impl Run<'_> {
 
     fn summary(&self, triune: &Server) -> Result<Summary, Error> {
         let Databases { classes, opened, .. } = &self.translator.databases;
-        // The count covers both classes. Evictions in other memory databases are normal.
+        // An eviction may have dropped imported keys, but Triune has one count for all databases. It is used only if it
+        // can concern the import: evictions in memory databases that the import has not used are normal.
         let is_concerned = *classes == Classes::ALL_DURABLE || opened.iter().any(|db| classes.of(*db) == Class::Memory);
         if is_concerned && evicted_keys(&mut Connection::open_triune(triune)?)? > self.evicted_keys {
             return Err(Error::Evicted);

@@ -1,6 +1,9 @@
 //! What the pure core of a member is started with: its identity, the contents of its disk, and its limits.
 //!
 //! The host fills this in from its settings and its data directory (`host/member_config.rs`). A simulator does the same.
+//!
+//! A *group* is one replicated log, and its *rows* are the state that was built from it. A *flush* writes the changed
+//! rows to disk. Every member has the *global groups*, but only some have a *data group*.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,9 @@
 //! The log of a data group on this disk, and the replica that it belongs to. See [`crate::placement`].
 //!
+//! A *data group* has replicas on only some members. It can leave this member and return, and each stay is a new
+//! replica with a new ID. A *forced recovery* gives an existing log to a new replica ID. The *order machine*, which
+//! runs the replicas, passes each write of such a log through this file.
+//!
 //! The hard state ends with the ID of the replica that wrote it, as a little-endian `u64`. So a member can tell after any
 //! crash whether a log is still wanted, and whether a forced recovery has taken it over.
 

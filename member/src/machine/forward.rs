@@ -1,5 +1,9 @@
 //! Messages between members outside the consensus protocol: commands and questions for a leader, and their answers.
 //!
+//! A *command* is a write for the log. A *question* is a store's request that only the leader can answer. A *data
+//! group* has replicas on only some members, and *gossip* tells the others about it. A member is named by its *disk*
+//! ID, which changes when its data directory is replaced.
+//!
 //! They travel on `Channel::Forward` behind the common frame header. Its `kind` is 0 in a replica's frames.
 //!
 //! ```text
@@ -42,7 +46,8 @@ pub(crate) enum Forward {
     Leaderless,
     /// The sender's disk space. It is repeated while it is short.
     Disk(DiskLevel),
-    /// The sender's clocks, each second. See `order/clock.rs`.
+    /// The sender's system clock and its view of the cluster's time, each second. `order/clock.rs` sets the time by
+    /// them.
     Time(Report),
     /// The cluster version, sent when a link opens. It stops a binary that is too old even to read a snapshot.
     Version(ClusterVersion),
@@ -50,7 +55,7 @@ pub(crate) enum Forward {
     LeaderGossip(LeaderGossip),
     /// From every member of a cluster with data groups, each second.
     MemberGossip(MemberGossip),
-    /// A command for the leader to propose under its own session. See `Groups::offer`.
+    /// A store's command, for the leader to propose under its own session. It gets no answer, and may be lost.
     Offer(Command),
 }
 
@@ -63,13 +68,13 @@ pub(crate) struct LeaderGossip {
     /// Counts the frames of one leader.
     #[prost(uint64, tag = "2")]
     pub(crate) seq: u64,
-    /// See `Engine::stored_bytes`.
+    /// The bytes that one replica of the group takes on disk.
     #[prost(uint64, tag = "3")]
     pub(crate) stored_bytes: u64,
     /// The progress of the snapshot that the leader is sending, if any.
     #[prost(message, optional, tag = "4")]
     pub(crate) transferred: Option<Transferred>,
-    /// See `Context::publish`.
+    /// What the group's store has last published for the other members. Empty if it has published nothing.
     #[prost(bytes = "bytes", tag = "5")]
     pub(crate) published: Bytes,
     /// Whether the leader refuses the writes that need `Space::Spare`.
@@ -256,7 +261,8 @@ fn take_time(frame: &mut Bytes) -> Option<Time> {
 fn take_command(frame: &mut Bytes, stores: &StoreList) -> Option<Command> {
     let envelope = Envelope::take(frame).ok()?;
     let head = take_bytes(frame)?;
-    // In the log, a command that no member can read would stop them all.
+    // Check the operations before the command can be logged. A member stops at an entry that it cannot read, so a
+    // malformed command would stop them all.
     if ControlOp::decode(&head).ok()?.is_none() {
         stores.check_framing(head.clone()).ok()?;
     }

@@ -16,6 +16,11 @@
 //!
 //! The host runs a [`Member`] like any [`Machine`], and executes each [`Output`] as its documentation says. A *turn* is
 //! any number of calls of `step`, followed by one of `idle`, in which the machines send what they have gathered.
+//!
+//! A *group* is one replicated log with its stores, and a *lane* holds the edge's calls to one group. Group 0 has the
+//! member table. Every member has the *global groups*, but only some have a *data group*. A group's *rows* are its
+//! state on disk, and its *mark* is the row that says how far the log is applied. A member votes under the ID of its
+//! *disk*.
 
 mod config;
 pub(crate) mod data_log;
@@ -178,7 +183,8 @@ impl Member {
                 let Some(message) = turn.queues.order.pop_front() else { return false };
                 self.order.step(turn, message);
             }
-            // No message may see a half-applied entry. `State::idle` finishes it.
+            // A large entry is applied in slices, over several turns, and no message may see a part of it.
+            // `State::idle` applies the next slice.
             Part::State if self.state.is_mid_entry() => return false,
             Part::State => {
                 let Some(message) = turn.queues.state.pop_front() else { return false };
@@ -431,7 +437,8 @@ fn route(turn: &mut Turn<'_>, state: &mut State, input: MachineInput<Request>) {
         MachineInput::Fetched { group, req, entries } => turn.push_replica(group, ToReplica::Fetched { req, entries }),
         MachineInput::Timeout => {
             turn.queues.order.push_back(ToOrder::Timeout);
-            // Every turn of a large write brings a timeout, and the inbox is not emptied meanwhile.
+            // While a large entry is applied, every turn brings a timeout and the state machine's inbox is not read.
+            // One queued timeout is enough.
             if !matches!(turn.queues.state.back(), Some(ToState::Timeout)) {
                 turn.queues.state.push_back(ToState::Timeout);
             }
@@ -452,13 +459,15 @@ fn route(turn: &mut Turn<'_>, state: &mut State, input: MachineInput<Request>) {
 /// Passes a peer's frame to its replica, or decodes it as a [`Forward`] message and routes that.
 fn route_frame(turn: &mut Turn<'_>, state: &mut State, link: (NodeId, LinkSession), channel: Channel, frame: Bytes) {
     let (from, session) = link;
-    // Every frame of a departed disk is answered, because an answer may be lost.
+    // A disk that was removed or replaced gets a *farewell*, which tells it to stop. Each of its frames is answered,
+    // because an answer may be lost.
     if let Some((message, addr)) = state.farewell(from) {
         if let Some(addr) = addr {
             turn.output(Output::Farewell { node: from, addr: addr.clone() });
         }
         return turn.send(from, FIRST_GROUP, &message);
     }
+    // Replicas use this channel too. Their frames have kind 0.
     if channel != Channel::Forward || forward::kind_of(&frame) == 0 {
         return turn.queues.order.push_back(ToOrder::Frame { from, session, frame });
     }
@@ -494,7 +503,7 @@ fn route_frame(turn: &mut Turn<'_>, state: &mut State, link: (NodeId, LinkSessio
         // Its only purpose is to get the farewell above.
         Forward::Leaderless => {}
         Forward::Disk(level) => turn.queues.order.push_back(ToOrder::PeerDisk(from, level)),
-        // Any peer can be believed: a disk id never returns.
+        // Any peer can be believed, however old its table is: a disk ID that was replaced or removed never returns.
         Forward::Replaced => state.fail(Fatal::Replaced),
         Forward::Removed => state.fail(Fatal::Removed),
     }
@@ -503,7 +512,8 @@ fn route_frame(turn: &mut Turn<'_>, state: &mut State, link: (NodeId, LinkSessio
 /// Puts a request of this member's own process into the right inbox.
 fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
     match request {
-        // The state machine's inbox waits for a long entry, so this call cannot go through it.
+        // This call asks whether a long entry is being applied. The state machine's inbox is not read meanwhile, so the
+        // call is answered here. Success means yes, and `Busy` means no.
         Request::Call { id, call: Call::IsApplying, .. } => {
             let result = if state.is_mid_entry() { Ok(Reply::Health) } else { Err(Refusal::Busy) };
             turn.reply(id, state.first().header(), result);
@@ -515,7 +525,8 @@ fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
         Request::Cancel(id) => turn.queues.edge.push_back(ToEdge::Cancel(id)),
         Request::Resend(resend) => turn.push_lane(resend.group, ToLane::Resend(resend)),
         Request::Store { group, input } => turn.push_group(group, ToGroup::Input(input)),
-        // A paused entry may wait for this result, so it bypasses the inbox.
+        // This is the result of a store's work on another thread. A half-applied entry may wait for it while it blocks
+        // the inbox, so the result bypasses the inbox.
         Request::Resume { group, input } => state.step_group(turn, group, ToGroup::Input(input)),
         Request::Flush => turn.queues.state.push_back(ToState::Flush),
         Request::Flushed(file) => turn.queues.state.push_back(ToState::Flushed(file)),
@@ -528,7 +539,8 @@ fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
         Request::Snapshot { group, event, state: stored } => {
             match (&event, stored) {
                 (SnapshotEvent::Installed(mark), Some(state)) => {
-                    // The replica must know which member table it needs before it can lead with this state.
+                    // The snapshot says how much of group 0 a leader must have applied before it changes this group's
+                    // voters. The replica must know that before it can lead with this state.
                     turn.push_replica(group, ToReplica::TableIndexMin(state.mark.table_index_min));
                     turn.push_group(group, ToGroup::Installed { mark: mark.clone(), state });
                 }

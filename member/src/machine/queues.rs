@@ -1,5 +1,8 @@
 //! The messages between a member's three machines. The machines share nothing else.
 //!
+//! The *edge* keeps the clients' calls, in one *lane* for each group. The *order* machine runs the consensus replicas.
+//! The *state* machine applies entries to the stores. The *host* is the code around them that does the I/O.
+//!
 //! Each machine has one FIFO inbox, with its own message type: [`ToEdge`], [`ToOrder`] and [`ToState`]. A message about
 //! one group is wrapped in these: [`ToLane`], [`ToReplica`] and [`ToGroup`].
 //!
@@ -8,6 +11,11 @@
 //!
 //! 1. `order → state` carries entries, snapshots and role changes in the order in which the replica produced them.
 //! 2. `state → edge` carries a command's answer before the progress report that includes the command.
+//!
+//! A *data group* has replicas on only some members, as the *placement table* in group 0 says. *Gossip* is what members
+//! tell each other outside the logs. A group's *rows* are its state on disk, a *flush* writes them, and the *mark* is
+//! the row that says how far the log is applied. To *prepare* a command, the leader's stores add what only they know,
+//! before it is logged. A *question* is a store's request that only the leader can answer.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -143,7 +151,7 @@ pub(super) enum ToOrder {
 /// An input for the cluster's clocks, which the order machine keeps.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ToClock {
-    /// See `Request::WallClock`.
+    /// The system clock showed `ms` since 1970 when the monotonic clock showed `at`.
     Wall { ms: u64, at: Nanos },
     /// A peer's clocks.
     Report(NodeId, Report),
@@ -200,11 +208,12 @@ pub(super) enum ToReplica {
         upto: Index,
     },
     Snapshot(SnapshotEvent),
-    /// See `Probe::table_index_min`.
+    /// As the leader, change this group's configuration only after applying group 0 up to this index.
     TableIndexMin(Index),
     /// Transfer the leadership to any voter. Group 0 does that through `ToEdge::Resign`.
     Resign,
-    /// See `Request::HandedOver`.
+    /// The leader's data outside the log is copied to `to`, so the transfer of term `epoch` can go on. `None` if no
+    /// member has taken it.
     HandedOver {
         epoch: u64,
         to: Option<NodeId>,
@@ -295,7 +304,7 @@ pub(super) enum ToEdge {
     Room(Room),
     /// The data groups whose quorum is short of space.
     ShortGroups(BTreeMap<GroupId, DiskLevel>),
-    /// This member's `MemberGossip::spare_bytes`.
+    /// The bytes that this member can write before its disk counts as low.
     SpareBytes(u64),
     MemberGossip(NodeId, MemberGossip),
     /// Gossip about a data group, from the member that claims to lead it.
@@ -333,7 +342,7 @@ pub(super) enum ToLane {
     Hosted(bool),
     /// A store's operation for the group's leader, wherever that is.
     Offer(Op),
-    /// A peer's offer.
+    /// A peer's store asks this member, as the leader, to propose this command. It gets no answer.
     Offered(Command),
     /// This member's session was opened, or closed. After a close, its unanswered commands will never be applied.
     Session(Option<SessionId>),
@@ -354,7 +363,8 @@ pub(super) enum ToLane {
     },
     /// The command is applied and must not be sent again. `Answered` follows later.
     Deferred(CommandId),
-    /// Like `Deferred`, for a long read. As any read that has begun, it has no deadline.
+    /// Like `Deferred`, for a command that has changed nothing and reads for a long time. It has no deadline from now
+    /// on.
     Reading(CommandId),
     /// A store's own operation, to be proposed only while this member leads in `epoch`.
     Propose {
@@ -428,7 +438,7 @@ pub(super) struct Progress {
     pub(super) index: Index,
     /// The bytes that count against the quota.
     pub(super) bytes: u64,
-    /// Whether a store has used up its `Space::Spare`.
+    /// Whether a store has reached its own size limit, so that the writes that need `Space::Spare` are refused.
     pub(super) spare_is_used: bool,
     /// Whether the alarm `NoSpace` is active. The next two fields say the same of `Quota` and `Corrupt`.
     pub(super) no_space: bool,
@@ -440,7 +450,7 @@ pub(super) struct Progress {
     pub(super) gone: Arc<BTreeMap<NodeId, String>>,
     pub(super) config: Arc<Configuration>,
     pub(super) config_index: Index,
-    /// See `Mark::is_settled`.
+    /// Whether a quorum is known to have `config` on disk. Until then, a voter that it left out may still be needed.
     pub(super) settled: bool,
     /// The distinct configurations that the other groups have applied here.
     pub(super) others: Arc<BTreeSet<Configuration>>,

@@ -3,6 +3,11 @@
 //! [`Edge::on_call`] is the entry point. A call that it refuses has reached no log, so its error is definite. An
 //! admitted write or linearizable read goes to its group's lane, which answers it later. Calls about members, groups and
 //! alarms first become ordinary writes and reads of the system tables.
+//!
+//! The *edge* is the part of a member that keeps calls until they are answered, and a *lane* is its state for one
+//! group. The *system tables* in group 0 hold the members, the alarms and the placement of groups. A *data group* has
+//! replicas on only some members. A *probe* is a command without effect, and a *question* (`Call::Ask`) is a request
+//! that only the group's leader can answer.
 
 use triune_consensus::{AdminOp, Configuration, Index};
 use triune_transport::{GroupId, Nanos, NodeId};
@@ -93,6 +98,7 @@ impl Edge {
 
     /// Fails if this member cannot serve the call's group now.
     fn check_serving(&self, caller: Caller, call: &Call) -> Result<(), Refusal> {
+        // A continuation fetches the next part of a read that has begun.
         let survives_shutdown = match call {
             Call::Read { query, .. } => query.is_continuation(),
             call => matches!(call, Call::Status),
@@ -152,7 +158,8 @@ impl Edge {
             if version < next {
                 return Some(format!("{name} understands only version {version}"));
             }
-            // Its binary may be being replaced by an older one right now.
+            // A member that is down, or is moving to a new disk, may come back with an older binary than its record
+            // says.
             let is_unknown = !self.is_reachable(record.node()) || record.joining_disk != 0;
             is_unknown.then(|| format!("{name} is unreachable or replaces its disk"))
         };
@@ -236,7 +243,8 @@ impl Edge {
         if lacks_spare || is_full { Err(Refusal::NoSpace) } else { Ok(()) }
     }
 
-    /// Whether the group refuses the writes that need `Space::Spare`.
+    /// Whether the group refuses the writes that need `Space::Spare`. Such writes stop early, to leave room on the
+    /// disks for the others.
     pub(super) fn lacks_spare(&self, group: GroupId) -> bool {
         self.state.spare_is_used || self.quorum_level(group) >= DiskLevel::Low
     }
@@ -270,6 +278,8 @@ impl Edge {
             check_size(pending.command.bytes(), bytes_max.min(REQUEST_BYTES_CEILING))?;
         }
 
+        // An `Essential` write is one that the cluster needs to recover, so no alarm refuses it. A `Growing` one adds
+        // data.
         if weight > Weight::Essential && self.state.corrupt {
             return Err(Refusal::Corrupt);
         }
@@ -305,13 +315,15 @@ impl Edge {
         self.check_room()?;
         let needed_bytes = self.waiting_bytes() + pending.command.bytes();
         let free_bytes = self.config.limits.waiting_bytes_max.checked_sub(needed_bytes).ok_or(Refusal::Busy)?;
-        // The store that takes most is refused first, so that room remains for the others.
+        // One store may hold only a multiple (`SHARE`) of the room that is still free. So the store that takes most is
+        // refused first, and room remains for the others.
         let store_bytes: usize = self.busy_lanes().map(|lane| lane.window.bytes_of(pending.store)).sum();
         if store_bytes / SHARE > free_bytes {
             return Err(Refusal::Busy);
         }
 
         let lane = self.lane(group);
+        // One stuck command keeps all later sequence numbers unacknowledged, and the session table tracks only so many.
         if lane.window.span() > SPAN_MAX {
             return Err(Refusal::Busy);
         }
@@ -326,6 +338,7 @@ impl Edge {
             self.check_room()?;
             self.lane(group).reads.push(read);
         } else {
+            // Index 0 is always applied, so the read is answered at once.
             turn.push_group(group, ToGroup::Read { index: Index::ZERO, reads: vec![read] });
         }
         Ok(())

@@ -1,7 +1,11 @@
 //! What a member does without a client: it forms the cluster, announces its addresses, raises the quota's alarm, hands
 //! over its leaderships at shutdown, and helps removed members to learn of their removal.
 //!
-//! Each duty is derived from the current state at the end of every turn, so a lost command needs no retry logic.
+//! Each of these tasks is a *duty*. The edge, the part of a member that submits commands, derives them from the current
+//! state after each batch of inputs (a *turn*). So a lost command needs no retry logic.
+//!
+//! A *founder* is a member that the cluster was formed with. A leader is *established* once it has applied all that
+//! earlier leaders committed. A configuration is *settled* once a quorum of its voters is known to have it on disk.
 
 use triune_transport::Nanos;
 
@@ -64,11 +68,14 @@ impl Edge {
         self.announce(now);
 
         let member = self.state.header.member_id;
+        // An alarm names its member, whose ID is 0 until the member table lists this disk.
         if self.duties.needs_alarm && member != 0 && !self.first().is_pending(Duty::Alarm) {
             self.duties.needs_alarm = false;
             let op = AlarmOp { clear: false, member, alarm: alarm_number(AlarmKind::Quota) };
             self.propose_system(now, Duty::Alarm, system::Op::Alarm(op));
         }
+        // The commit of any entry behind the configuration proves that a quorum has the configuration. This entry
+        // records that proof.
         if self.state.established && !self.state.settled {
             let op = ConfigSettled { config_index: self.state.config_index.0 };
             self.propose_duty(now, Duty::Settle, ControlOp::ConfigSettled(op).encode());
@@ -144,7 +151,8 @@ impl Edge {
         }
     }
 
-    /// Sends the peers a frame while this member has no leader. If it was removed, they answer any frame with that.
+    /// Sends the peers a frame now and then while this member has no leader. It may have been removed without knowing
+    /// it, and the peers answer any frame of a removed member with `Forward::Removed`.
     fn report_no_leader(&mut self, turn: &mut Turn<'_>) {
         let disks = self.state.members.iter().flat_map(MemberRecord::peers).map(|(node, _)| node);
         let mut peers = disks.filter(|node| *node != self.config.node).peekable();

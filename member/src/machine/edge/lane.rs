@@ -1,7 +1,13 @@
-//! One group as the edge sees it: its leader, this member's session there, and the commands and reads in flight.
+//! A *lane* is this member's client of one replicated group: it tracks the leader, and the commands and reads in
+//! flight.
+//!
+//! The *edge* is the part of a member that takes the calls of the *APIs* (the etcd, Redis and Kafka front ends). It
+//! pushes commands and reads here. [`Lane::end_turn`] sends them together at the end of the *turn*, one run over all
+//! waiting inputs. While anything waits, the edge also calls `tick` every 50 ms, for deadlines and retries.
 //!
 //! A *session* is the replicated identity of one run of this member. Its commands have sequence numbers, by which the
-//! group discards duplicates. The edge pushes commands and reads here, and [`Lane::end_turn`] sends them together.
+//! group discards duplicates. A command waits in the *window* until this member applies it, or gives it up. Each
+//! transmission is a *copy*. A *data group* has replicas on only some members, so it can move away from this one.
 //!
 //! 1. A command is sent again only under its own sequence number, so it is executed at most once.
 //! 2. A definite refusal is given only for a command that is in no log. Otherwise the client gets the result of the
@@ -35,7 +41,7 @@ pub(super) struct Lane {
     pub(super) role: RoleState,
     /// Whether writes and reads may use the local replica.
     pub(super) is_hosted: bool,
-    /// The leader of a data group, according to gossip.
+    /// The leader of a data group, according to gossip: the frames that such a leader sends to all members each second.
     heard_leader: Option<NodeId>,
     /// The header for the replies that the lane makes itself.
     pub(super) header: Header,
@@ -45,11 +51,11 @@ pub(super) struct Lane {
     identity: OpenSession,
     /// The open session. No command is sent without one.
     pub(super) session: Option<SessionId>,
-    /// The earliest time for the next request to open the session.
+    /// The earliest time for the next request to open the session. Zero means at once.
     open_at: Nanos,
     pub(super) window: Window,
-    /// The applied commands whose answers are deferred, by sequence number. In the window, one slow answer would hold
-    /// back the acknowledgement of all later commands.
+    /// The commands that are applied, but that their store answers later, by sequence number. They leave the window,
+    /// where one slow answer would hold back the acknowledgement of all later commands.
     deferred: BTreeMap<u64, WaitingCall>,
     /// The commands to send at the end of this turn.
     unsent: Vec<u64>,
@@ -57,7 +63,7 @@ pub(super) struct Lane {
     resend_all: bool,
     /// When commands began to wait for a session or a leader.
     blocked_at: Option<Nanos>,
-    /// The duties that have a command in the window.
+    /// The duties that have a command in the window. A *duty* is a kind of command that the member proposes by itself.
     duties: BTreeSet<Duty>,
     /// The number of clients' commands that were given up.
     pub(super) failed: u64,
@@ -100,6 +106,8 @@ impl Lane {
     /// Queues a command and returns its sequence number.
     pub(super) fn push(&mut self, mut pending: Pending) -> u64 {
         pending.command.envelope.version = pending.command.envelope.version.max(self.version);
+        // A client that has just called is still waiting. So the first copy needs no confirmation, if it goes to the
+        // leader that is known now (rule 4).
         pending.wanted_in = self.role.leader.is_some().then_some(self.role.epoch);
         if let Waiter::Duty(duty) = pending.waiter {
             self.duties.insert(duty);
@@ -109,7 +117,8 @@ impl Lane {
         seq
     }
 
-    /// The group's leader, as far as this member knows.
+    /// The group's leader, as far as this member knows. Questions to the leader use this, because they need no local
+    /// replica. Commands use `role.leader` instead: only the local replica's apply can answer them.
     pub(super) fn leader(&self) -> Option<NodeId> {
         // The replica of a member that has left the group may never learn of later leaders.
         let trusts_replica = self.is_hosted || self.role.leads();
@@ -134,6 +143,7 @@ impl Lane {
             // A command that was sent may be in the log. Only the others get a definite error.
             self.give_up(turn, |pending| pending.tries > 0, &Refusal::Unknown);
             self.give_up(turn, |_| true, &refusal);
+            // A question is answered by the leader and not from the local state, so it can go on without a replica.
             let local = self.reads.remove(|read| !matches!(read.kind, ReadKind::Question(_)));
             self.refuse_reads(turn, local, &refusal);
         }
@@ -172,7 +182,8 @@ impl Lane {
     pub(super) fn tick(&mut self, turn: &mut Turn<'_>) {
         let now = turn.now;
         self.expire(turn, now);
-        // The local replica loses nothing while it leads. Frames to another member may be lost.
+        // A command that has no answer in time is sent again, because frames to another member may be lost. That is not
+        // necessary while this member leads: its commands reach the local replica without a frame.
         let is_late = |pending: &Pending| !self.role.leads() && pending.tries > 0 && now >= resend_at(pending);
         self.unsent.extend(self.window.find(|pending| pending.rejected || is_late(pending)));
         self.reads.retry_failed();
@@ -180,6 +191,7 @@ impl Lane {
 
     /// Gives up everything whose deadline is not after `until`.
     pub(super) fn expire(&mut self, turn: &mut Turn<'_>, until: Nanos) {
+        // The outcome of a command that was sent is unknown. One that was never sent gets a definite error (rule 2).
         self.give_up(turn, |pending| pending.deadline <= until && pending.tries > 0, &Refusal::TimedOut);
         self.give_up(turn, |pending| pending.deadline <= until, &Refusal::NeverProposed);
         self.abandon(turn, |call| call.deadline <= until, Some(&Refusal::TimedOut));
@@ -197,7 +209,8 @@ impl Lane {
         self.reads.remove(|read| tickets.contains(&read.ticket));
     }
 
-    /// Answers everything, because the member has left its cluster.
+    /// Answers everything, because the member has left its cluster. `Ended` leaves the outcome open, and is for the
+    /// commands that were sent. `Stopped` says that the call had no effect.
     pub(super) fn stop(&mut self, turn: &mut Turn<'_>) {
         self.abandon(turn, |_| true, Some(&Refusal::Ended));
         self.give_up(turn, |pending| pending.tries > 0, &Refusal::Ended);
@@ -231,11 +244,14 @@ impl Lane {
         {
             self.deferred.insert(id.seq, call);
         } else {
+            // The number needs no session. The state machine reports only commands of the session that it knows as this
+            // member's, and it reports a change of the session through the same queue.
             turn.push_group(self.group, ToGroup::Abandon(id.seq));
         }
     }
 
-    /// Like [`Self::on_deferred`], for a long read. It has no deadline from now on.
+    /// Like [`Self::on_deferred`], for a command that has changed nothing and only reads for a long time, as the
+    /// cache's can. Like any read that has begun, it has no deadline from now on.
     pub(super) fn on_reading(&mut self, turn: &mut Turn<'_>, id: CommandId) {
         self.on_deferred(turn, id);
         if self.is_own(id)
@@ -245,10 +261,12 @@ impl Lane {
         }
     }
 
-    /// Handles a copy of a command that the leader has not logged. Session 0 is the request to open a session.
+    /// Handles a copy of a command that the leader has not logged. Session 0 marks a command without a session, such as
+    /// the request to open one.
     pub(super) fn on_rejected(&mut self, turn: &mut Turn<'_>, id: CommandId, why: Rejection) {
         if id.session == 0 {
-            // Not at once: the member that rejected the opening may remain the leader known here for a while.
+            // Ask again after a tick. The member that refused may remain the known leader for a while, so an immediate
+            // retry would spin.
             self.open_at = turn.now.after(TICK);
         }
         if !self.is_own(id) {
@@ -266,7 +284,8 @@ impl Lane {
     /// Queues the commands whose clients the API has found still waiting.
     pub(super) fn on_resend(&mut self, resend: &Resend) {
         for (_, seq) in &resend.calls {
-            // The API may have been asked twice.
+            // `rejected` here means that the command still awaits confirmation. Each tick asks the API again, so a
+            // second answer can arrive after the copy has left. It must not release another copy.
             if let Some(pending) = self.window.get_mut(*seq).filter(|pending| pending.rejected) {
                 pending.wanted_in = Some(resend.epoch);
                 pending.rejected = false;
@@ -281,6 +300,7 @@ impl Lane {
         if before.role == role.role && before.leader == role.leader && before.epoch == role.epoch {
             return;
         }
+        // `only_in` marks a command that this member decided as the leader of that epoch (rule 3).
         self.give_up(turn, |pending| pending.only_in.is_some_and(|epoch| !role.leads_in(epoch)), &Refusal::Unknown);
         if role.leader.is_some() {
             self.resend_all = true;
@@ -289,9 +309,11 @@ impl Lane {
         }
     }
 
+    /// Follows the opening of this member's session, or its end (`None`). The window is sent again in the new session.
     pub(super) fn on_session(&mut self, turn: &mut Turn<'_>, session: Option<SessionId>) {
         if self.session != session {
-            // These took effect in the old session. The others did not, or the local apply would have answered them.
+            // The commands in `deferred` took effect in the old session, and their answers are lost. Those in the
+            // window did not, or the local apply would have answered them. So they are safe to send again.
             self.abandon(turn, |_| true, Some(&Refusal::Unknown));
             self.session = session;
             self.resend_all = true;
@@ -305,6 +327,8 @@ impl Lane {
         let same_session = session.filter(|_| self.session == session);
         for seq in self.window.find(|pending| pending.tries > 0) {
             let tag = same_session.map(|session| SessionTag { session, seq: Seq(seq), acked_below: Seq(0) });
+            // `check` records the command as applied at the given index. `sessions` is a copy that is dropped here, so
+            // only the verdict matters, and the index is arbitrary.
             let is_unapplied = tag.is_some_and(|tag| sessions.check(Index(u64::MAX), tag) == Verdict::Fresh);
             if !is_unapplied {
                 self.fail(turn, seq, Refusal::Unknown);
@@ -377,7 +401,9 @@ impl Lane {
             }
             return;
         };
-        // A session that opens promptly must not cost the write of a client that sends and closes, like `nc`.
+        // Commands that have waited long for a session or a leader need confirmation (rule 4). A short wait is exempt.
+        // Most sessions open on first use, so a first command waits for one round trip. A client that sends and closes,
+        // like `nc`, may be gone by then, and asking the API would drop its write.
         let has_waited = self.blocked_at.take().is_some_and(|at| turn.now >= at.after(RESEND_FIRST));
         if std::mem::take(&mut self.resend_all) {
             self.unsent = self.window.find(|_| true);
@@ -392,11 +418,15 @@ impl Lane {
         for seq in self.unsent.drain(..) {
             let Some(pending) = self.window.get_mut(seq) else { continue };
             if let Waiter::Call(id) = pending.waiter {
-                // A confirmation is good for one copy.
+                // `wanted_in` is the epoch in which the client was last known to wait, by its call or by the API's
+                // confirmation. It is good for one copy, so it is taken.
                 let confirmed_in = pending.wanted_in.take();
+                // Without a valid confirmation, the command is held back and the API is asked. No leader has rejected
+                // it: the flag makes each tick return here until `on_resend` clears it.
                 if confirmed_in != Some(to_confirm.epoch) || has_waited {
                     pending.rejected = true;
-                    // After a pause, the tick that ends the call may still be to come.
+                    // The deadline may have passed since the last tick, for example while the process was suspended.
+                    // The next tick fails such a call, so it must not be confirmed and sent.
                     if turn.now < pending.deadline {
                         to_confirm.calls.push((id, seq));
                     }

@@ -6,8 +6,14 @@
 //!         ├─ linearizable read or question ─▶ read index or leader ─▶ state machine        reads.rs
 //!         └─ write ─▶ the group's leader ─▶ log ─▶ answered by the local apply             lane.rs
 //! ```
-//! Each group has a *lane*, which holds its calls in flight. This file routes the edge's messages to the lanes, and runs
-//! the *tick*, a timer that finds expired calls and lost messages while anything waits.
+//! The *APIs* are the etcd, Redis and Kafka front ends. The member's other two machines are the *order* machine, which
+//! runs the consensus replicas, and the *state* machine, which applies entries. `Member` calls `step` for each message,
+//! and `idle` at the end of each *turn*, one run over all waiting inputs.
+//!
+//! Each replicated group has a *lane*, which holds its calls in flight. This file routes the edge's messages to the
+//! lanes, and runs the *tick*, a timer that finds expired calls and lost messages while anything waits. Group 0 holds
+//! the member table. A *data group* has replicas on only some members, and the others know of it by *gossip*, frames
+//! that its leader sends each second. A *question* is a request that only a group's leader can answer.
 //!
 //! The edge also makes the member's own commands (`duties.rs`), changes group 0's configuration (`steps.rs`), plans the
 //! moves of groups (`placement/`), and decides when the member table is complete (`readiness.rs`).
@@ -86,7 +92,7 @@ pub(super) struct Edge {
     /// The data groups whose quorum is short of space.
     short_groups: BTreeMap<GroupId, DiskLevel>,
     gossip: GossipTable,
-    /// Whether the planner must run again at the end of this turn.
+    /// Whether the planner, which chooses the voters of the groups, must run again at the end of this turn.
     table_changed: bool,
     /// The lane of each group. A data group gets its lane on first use.
     lanes: BTreeMap<GroupId, Lane>,
@@ -99,11 +105,11 @@ pub(super) struct Edge {
     admin: BTreeMap<AdminId, AdminWait>,
     steps: Steps,
     duties: Duties,
-    /// Whether the member table has been complete at some time since the start. See `readiness.rs`.
+    /// Whether the member table has had the addresses that clients need, at some time since the start (`readiness.rs`).
     was_ready: bool,
     /// When the next tick is due. `None` while nothing waits.
     tick_at: Option<Nanos>,
-    /// A counter for `Status`, as is `proposals`.
+    /// How often group 0 has had a new leader. This and `proposals` are counters for `Status`.
     leader_changes: u64,
     proposals: u64,
 }
@@ -115,7 +121,8 @@ enum AdminWait {
     Move { id: RequestId, deadline: Nanos },
     /// A transfer that the member makes by itself.
     Resign,
-    /// A step of the configuration, requested at `at`. `intent` is set if a client waits for it.
+    /// A change of group 0's configuration, requested at `at`. `intent` is set if a client waits for it, and has the
+    /// member's ID and the kind of change.
     Reconcile { intent: Option<(u64, Intent)>, at: Nanos },
 }
 
@@ -173,7 +180,8 @@ impl Edge {
             ToEdge::AdminDone { id, outcome } => self.on_admin(turn, id, &outcome),
             ToEdge::Room(room) => {
                 self.room = room;
-                // This member applies nothing until it has space, so its clients should go to another one now.
+                // This member's disk is so full that it applies nothing, so its clients should go to another member
+                // now. With `Nanos::MAX`, every call counts as expired.
                 if room.drops_behind() {
                     self.each_busy_lane(|lane| lane.expire(turn, Nanos::MAX));
                 }
@@ -224,6 +232,7 @@ impl Edge {
     }
 
     pub(super) fn next_deadline(&self) -> Option<Nanos> {
+        // Only a cluster with data groups gossips. `Nanos::ZERO` asks for a turn at once.
         let repeat_at = self.state.placement.is_used().then(|| self.gossip.repeat_at.unwrap_or(Nanos::ZERO));
         [self.tick_at, self.duties.next_deadline(), repeat_at].into_iter().flatten().min()
     }
@@ -288,7 +297,8 @@ impl Edge {
         }
     }
 
-    /// Proposes an offered command if this member leads. Otherwise it is dropped, as `Groups::offer` allows.
+    /// Proposes a command that a store on any member has *offered* to the group's leader. If this member does not lead
+    /// or has no room, the command is dropped: `Groups::offer` promises no delivery.
     fn on_offer(&mut self, now: Nanos, group: GroupId, command: Command) {
         let role = self.lane(group).role;
         let has_room = self.check_room().is_ok();
@@ -407,7 +417,8 @@ impl Edge {
 
     /// Fails if the member takes no further call that would have to wait.
     fn check_room(&self) -> Result<(), Refusal> {
-        // Waiting would only delay the client's move to another member.
+        // This member's disk is so full that it applies nothing. Waiting would only delay the client's move to another
+        // member.
         if self.room.drops_behind() {
             return Err(Refusal::NoLeader);
         }

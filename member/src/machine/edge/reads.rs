@@ -7,6 +7,10 @@
 //! ```
 //! A *read index* is the leader's commit index, confirmed by a quorum after the read arrived. A state that has applied
 //! it includes every write that was acknowledged before. The reads of one turn share one such request.
+//!
+//! A *lane* is this member's client state for one group, and calls this file. A *question* is a store's request that
+//! only the leader can answer, such as the renewal of a lease. A *turn* is one run over all waiting inputs, and the
+//! *tick* is the lane's retry timer. A *ticket* names who gets the answer.
 
 use std::collections::BTreeMap;
 
@@ -36,13 +40,15 @@ pub(super) struct Reads {
     failed: Vec<Read>,
     last_read: u64,
     /// The questions for a leader on another member, by request number, each with the time at which it is sent next.
+    /// Zero means at once.
     remote: BTreeMap<u64, (Read, Nanos)>,
     last_question: u64,
 }
 
 impl Reads {
     pub(super) fn new(group: GroupId, boot: u64) -> Self {
-        // A late response to a question from before a restart must not match a new question.
+        // A late response to a question from before a restart must not match a new question. So the numbers start at a
+        // random value, which is halved to leave room for counting.
         Self { group, last_question: mix(boot) >> 1, ..Self::default() }
     }
 
@@ -110,7 +116,8 @@ impl Reads {
         response: Option<Bytes>,
     ) {
         let Some(response) = response else {
-            // Not at once: this member may not learn of the new leader for a while.
+            // The receiver could not answer, usually because it no longer leads. Ask again after a tick: this member
+            // may not learn of the new leader for a while, so an immediate retry would spin.
             if let Some((_, send_at)) = self.remote.get_mut(&req) {
                 *send_at = turn.now.after(TICK);
             }

@@ -1,5 +1,9 @@
 //! The leader of group 0 changes its configuration, one step at a time, until it matches the member table.
 //!
+//! The *member table* in group 0 says which members should vote. Operators change only that table, and the consensus
+//! configurations follow it. A member votes under the ID of its *disk*. The *edge* is the part of a member that submits
+//! commands, and its *tick* is a timer that runs while work remains.
+//!
 //! `system/reconcile.rs` computes the steps, and the edge's tick calls [`Edge::reconcile`] to request one. A step that
 //! changes a voter waits until a *poll* confirms that every other group has made the same change. The poll sends each
 //! group a *probe*, a command without effect:
@@ -77,7 +81,7 @@ impl Steps {
 }
 
 impl Edge {
-    /// Steps that the configuration lacks.
+    /// Returns the changes that group 0's configuration needs to match the member table.
     pub(super) fn missing_steps(&self) -> Vec<Step> {
         steps_of_system(&self.state.members, &self.state.config)
     }
@@ -105,7 +109,8 @@ impl Edge {
         let seems_done =
             |step: &Step| if is_placed { !self.awaits_drain(step) } else { step.is_done_in(self.state.others.iter()) };
         let (mut steps, waiting): (Vec<_>, Vec<_>) = self.missing_steps().into_iter().partition(seems_done);
-        // A drain may take hours, and its client does not wait for it.
+        // With a placement table, a removal waits until all groups have moved off the member. That may take hours, and
+        // goes on after its call has timed out. So a waiting step is never withdrawn there.
         self.withdraw_refused(now, &steps, if is_placed { &[] } else { &waiting });
         // A request that is being withdrawn must not take effect afterwards.
         if self.first().is_pending(Duty::Withdraw) {
@@ -137,7 +142,8 @@ impl Edge {
         if none_waits && !awaits_poll {
             self.steps.behind_since = None;
         } else {
-            // This member may be cut off from a group, so let another member take over.
+            // Another group has not confirmed the change yet. If that lasts, this member may be cut off from the group,
+            // so it hands the leadership of group 0 to another member.
             let since = *self.steps.behind_since.get_or_insert(turn.now);
             if self.state.config.voters.len() > 1 && turn.now >= since.after(BEHIND_PATIENCE) {
                 self.steps.behind_since = None;

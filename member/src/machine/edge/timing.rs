@@ -1,4 +1,6 @@
 //! The intervals and time limits that the files of the edge machine share.
+//!
+//! The *edge* is the part of a member that keeps the clients' calls until they are answered.
 
 use triune_transport::Nanos;
 

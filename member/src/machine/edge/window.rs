@@ -1,5 +1,8 @@
 //! The unanswered commands of a lane, indexed by sequence number.
 //!
+//! A *lane* is this member's client state for one group. It adds each command here, sends *copies* of it to the leader,
+//! and removes it when it is answered or given up. The group's *session table* discards duplicates by these numbers.
+//!
 //! ```text
 //!  acked below = base                     next
 //!        ├──┬──┬──┬──┬──┬──┬──┬──┬──┬──┬───┤
@@ -31,11 +34,13 @@ pub(super) struct Pending {
     pub(super) sent_at: Nanos,
     /// The number of copies sent.
     pub(super) tries: u32,
-    /// The last copy was rejected, or awaits its client's confirmation. Another is due at the next tick.
+    /// The next tick must try again. Either the leader has rejected the last copy, or the lane holds the command back
+    /// until the API confirms that its client still waits.
     pub(super) rejected: bool,
-    /// The client is known to wait, so one copy may go to the leader of this epoch.
+    /// The client is known to wait, so one copy may go to the leader of this epoch. With `None`, the API must confirm
+    /// that first: a late copy could overtake what the client did next.
     pub(super) wanted_in: Option<Epoch>,
-    /// The command is valid only while this member leads in this epoch.
+    /// Set for a command that this member has decided as the leader. It is given up when that epoch ends.
     pub(super) only_in: Option<Epoch>,
 }
 
@@ -89,7 +94,7 @@ pub(super) enum Duty {
     Withdraw,
     /// Record that a quorum has the configuration on disk.
     Settle,
-    /// Begin the planner's moves.
+    /// Begin the moves of groups to other members, as the planner has chosen them.
     Move,
     /// Promote or demote a member of group 0, as the planner wants.
     Vote,

@@ -128,7 +128,8 @@ impl Clocks {
     fn start(&self, now: Nanos) -> Option<Origins> {
         let end = self.log_end?;
         let range = self.day_range()?;
-        // If the voters disagree, it is better that keys expire late than early. A clock behind the log is wrong.
+        // If the voters disagree, take the earliest clock: it is better that keys expire late than early. But ignore a
+        // clock that is behind the log's last time of day, because it must be wrong.
         let logged = origin(end.day_ms(), now);
         let plausible = self.votes().filter(|wall| *wall >= logged - SKEW_MS_MAX).min();
         let day = range.choose(plausible.unwrap_or(logged), self.own_wall());

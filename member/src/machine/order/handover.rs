@@ -1,7 +1,8 @@
 //! Delays a planned change of leader until the data that it keeps outside the log is copied to the successor.
 //!
-//! This concerns the *leased* groups (`Engine::LEASED_GROUPS`), such as those with the cache's memory class. Every
-//! administrative request passes through [`Order::admin`]. If it would end this member's leadership of such a group:
+//! This concerns the *leased* groups (`Engine::LEASED_GROUPS`), such as those whose leader holds the cache's
+//! unreplicated databases in memory. Every transfer and every configuration change passes through [`Order::admin`]. If
+//! it would end this member's leadership of such a group, the copy comes first. That is the *handover*:
 //!
 //! ```text
 //! request ─▶ Output::HandOver ─ the store's process copies ─▶ Request::HandedOver ─▶ transfer to that member
@@ -20,6 +21,7 @@ impl Order {
     pub(super) fn admin(&mut self, turn: &mut Turn<'_>, group: GroupId, id: AdminId, op: AdminOp) {
         let candidates = self.successors(group, &op).unwrap_or_default();
         let Some(slot) = self.slots.get_mut(&group) else { return };
+        // One handover runs at a time. Further down, empty `candidates` mean that none is needed or possible.
         if slot.handover.is_some() {
             self.on_admin_done(turn, group, id, Err(AdminError::InProgress));
         } else if op == (AdminOp::Transfer { to: None }) && slot.replica.view().config.voters.len() == 1 {
@@ -47,7 +49,9 @@ impl Order {
                 tracing::debug!(%group, "keeping the leadership, because no member has accepted the handover");
                 self.on_admin_done(turn, group, id, Err(AdminError::TimedOut));
             }
-            // The handover may have taken seconds. A member that the old change makes a voter can be gone by now.
+            // No member has taken the data, so the change would go ahead without a transfer. But the attempt may have
+            // taken seconds, and a member that the change makes a voter can be gone by now. So it must still be the
+            // next step.
             AdminOp::Change { change, .. } if group != FIRST_GROUP && !self.is_due(group, &change) => {
                 self.on_admin_done(turn, group, id, Err(AdminError::TimedOut));
             }

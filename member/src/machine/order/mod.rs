@@ -1,5 +1,11 @@
 //! The order machine: one consensus replica for each group. It decides the order of commands and never sees the state.
 //!
+//! `Member` calls `step` for each message, and `idle` at the end of each *turn*, one run over all waiting inputs. The
+//! other two machines are the *edge*, which submits the clients' commands, and the *state* machine, which applies
+//! entries. Every member has the *global groups*. A *data group* has replicas on only some members, and these vote
+//! under IDs of their own instead of their members' *disk* IDs. The leader of a *leased* group keeps data outside the
+//! log.
+//!
 //! This file passes inputs to the replicas, and routes their effects to the driver and to the other two machines. A
 //! replica costs time only when it has an input or reaches its deadline. An idle one *sleeps*: it has no timer, and one
 //! heartbeat between each pair of members stands in for those of all sleeping groups.
@@ -87,23 +93,24 @@ struct Slot {
     /// The replica's role. The leader is named by its disk, also in a data group.
     role: RoleState,
     proposals: Proposals,
-    /// The end of the lease, as last published.
+    /// The end of the leader's lease, as the host last heard it. `None` if the replica has no lease.
     lease: Option<Nanos>,
-    /// The request that waits for a leased group's handover.
+    /// The change of leader that waits until the data outside the log is copied to the successor.
     handover: Option<(AdminId, AdminOp)>,
-    /// See `Probe::table_index_min`.
+    /// As the leader, the replica changes its configuration only once this member has applied group 0 up to this index.
+    /// An older member table could revert a change.
     table_index_min: Index,
     /// The replica's last write to the log.
     written: IoSeq,
     /// The replica's last write that is durable.
     synced: IoSeq,
-    /// The commit index at the last review that found another member preferred. That member must reach it to lead.
+    /// The commit index when `placement` last found that another member should lead. That member must reach it first.
     reviewed_commit: Option<Index>,
     /// The earliest time at which the leadership is offered to a preferred member again.
     transfer_at: Nanos,
     /// The size of the last snapshot that was taken to be sent.
     snapshot_bytes: u64,
-    /// The offset of the time of day in the last applied command.
+    /// The time of day minus the log time, in the last applied command.
     day_offset_ms: i64,
     /// The replica's deadline, as recorded in `Order::deadlines`.
     deadline: Option<Nanos>,
@@ -271,6 +278,7 @@ impl Order {
             ToReplica::TableIndexMin(index) => slot.table_index_min = slot.table_index_min.max(index),
             ToReplica::Persisted(seq) => {
                 slot.synced = slot.synced.max(seq);
+                // A write has completed, so the log is not stuck on a full disk.
                 self.space.waiting_since = None;
                 self.input(turn, group, Input::Persisted(seq));
             }
@@ -282,6 +290,7 @@ impl Order {
                 self.retention.on_durable(group, upto);
                 self.input(turn, group, Input::Compact { upto });
             }
+            // Unlike `Compact`, `Squeeze` also drops the entries that are kept for lagging followers.
             ToReplica::Compact { upto, disk_full: true } | ToReplica::Expire { upto } => {
                 self.input(turn, group, Input::Squeeze { upto })
             }
@@ -315,6 +324,8 @@ impl Order {
     }
 
     fn on_frame(&mut self, turn: &mut Turn<'_>, from: NodeId, session: LinkSession, mut frame: Bytes) {
+        // The log is stuck on a full disk. The member acts as if it were cut off, so that entries do not pile up in
+        // memory.
         if self.space.ignores_replicas() {
             return;
         }
@@ -389,7 +400,8 @@ impl Order {
         }
     }
 
-    /// Executes what a replica's step has asked for. It releases an effect only when the writes before it are durable.
+    /// Executes what a replica's step has asked for. `after` can be ignored: the replica releases an effect only when
+    /// the writes before it are durable.
     fn execute_effects(&mut self, turn: &mut Turn<'_>, group: GroupId) {
         self.update_deadline(group);
         if group.0 < self.factory.leased_groups {
@@ -430,6 +442,7 @@ impl Order {
                 Effect::Snapshot(op) => self.on_snapshot_op(turn, group, *op),
                 Effect::Release { upto } => turn.out.push(MachineEffect::Release { group, upto }),
                 Effect::Role(change) => self.on_role(turn, group, change),
+                // The disk has lost entries that it had acknowledged, so it must not vote again.
                 Effect::Forgot => self.fatal = Some(Fatal::Corrupt(group)),
                 _ => unreachable!("every effect of a replica is handled above"),
             }

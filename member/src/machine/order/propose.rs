@@ -1,5 +1,9 @@
 //! The leader's side of a command: it is prepared if a store needs that, stamped, and proposed with the turn's batch.
 //!
+//! The *order machine* runs the consensus replicas, and gets commands from the *edge* of any member, which keeps the
+//! clients' calls. To *prepare* a command, the stores add what only the leader knows. To *stamp* it, the leader adds
+//! the time and a random seed, so that applying is deterministic. A *turn* is one run over all waiting inputs.
+//!
 //! 1. The commands and reads of one turn reach the replica together: one write and one round of messages.
 //! 2. Stamps never decrease. A new leader starts at or above the highest stamp that it has applied. It rejects
 //!    commands until it knows the cluster's time.
@@ -71,6 +75,7 @@ impl Order {
     ) {
         let Envelope { group, id, needs_prepare, .. } = command.envelope;
         let Some(slot) = self.slots.get_mut(&group) else { return };
+        // A prepared command is valid only in the term of its preparation. Any other needs only the current leadership.
         let leads = slot.role.leads_in(prepared_in.unwrap_or(slot.role.epoch));
         let time = match self.clocks.get() {
             Some(clock) if leads => clock.at(turn.now),
@@ -79,7 +84,8 @@ impl Order {
         if needs_prepare && prepared_in.is_none() {
             return turn.push_group(group, ToGroup::Prepare { from, command });
         }
-        // A probe's `table_index_min` binds everything behind it in the log, even before it is committed.
+        // A probe can carry the index of group 0 that a leader must have applied before it changes this group's voters.
+        // That holds for everything behind the probe in the log, so it counts from now on and not from the commit.
         if let Ok(Some(ControlOp::Probe(probe))) = ControlOp::decode(&command.head) {
             slot.table_index_min = slot.table_index_min.max(Index(probe.table_index_min));
         }
@@ -147,7 +153,8 @@ impl Order {
         let Some(slot) = self.slots.get_mut(&group) else { return };
         let Some(sender) = slot.proposals.take_sender(id) else { return };
         let ProposeOutcome::Rejected(error) = outcome else { return };
-        // The stores wait for the end of a prepared command, unless its term is over.
+        // A store may hold locks for a prepared command, so it must learn of the rejection. If the term is over, it has
+        // already dropped its preparations.
         if sender.prepared_in.is_some_and(|epoch| slot.role.leads_in(epoch)) {
             turn.push_group(group, ToGroup::Dropped(sender.id));
         }

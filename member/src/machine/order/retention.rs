@@ -5,6 +5,9 @@
 //! bytes that all groups together apply. They may become four times as old while a follower catches up.
 //!
 //! Age is counted in *steps*. One step passes whenever an eighth of the log's size limit has been applied.
+//!
+//! The order machine, which runs the replicas, reports here what each group applies and flushes. At each step it gets
+//! the entries to drop. A follower that still needs them gets a snapshot instead.
 
 use std::collections::BTreeMap;
 

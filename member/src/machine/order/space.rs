@@ -11,6 +11,10 @@
 //! 3. A member whose log is stuck ignores the replicas of its peers, as if it were cut off. So it cannot remain a leader,
 //!    its memory stays bounded, and the others keep no more entries for it than for a stopped member.
 //! 4. A member without room for its snapshot counts as stuck too, but keeps listening, so that it is offered another.
+//!
+//! `Low` and `Tight` come from the measured free space. `Full` means that a write has failed for lack of space, and
+//! `Stuck` that the log has completed no write for a second on such a disk. The *order machine* runs the replicas and
+//! calls this file. The *edge* admits the clients' writes. A *data group* has replicas only on its voters.
 
 use std::collections::BTreeMap;
 
@@ -27,13 +31,13 @@ use crate::machine::queues::{ToEdge, Turn};
 /// What the order machine knows about the disks of all members.
 #[derive(Debug, Default)]
 pub(super) struct Space {
-    /// See `MemberLimits::free_bytes_min`.
+    /// The free space below which the disk is `Low`, up to a quarter of its size.
     free_bytes_min: u64,
     /// The level according to the last measurement of the free space.
     measured: DiskLevel,
     /// The log or a store file has found the disk full.
     is_full: bool,
-    /// See `Request::SnapshotRefused`.
+    /// The disk lacks the room for a snapshot that this member needs.
     snapshot_refused: bool,
     /// Since when the log of a full disk has had writes and completed none.
     pub(super) waiting_since: Option<Nanos>,
@@ -84,7 +88,8 @@ impl Space {
         self.review_at = Some(now);
     }
 
-    /// Whether the frames of the peers' replicas are dropped. See rules 3 and 4.
+    /// Whether the frames of the peers' replicas are dropped. They are while this member is stuck (rule 3), unless it
+    /// only lacks the room for a snapshot (rule 4).
     pub(super) fn ignores_replicas(&self) -> bool {
         self.room.drops_behind() && (self.waiting_since.is_some() || !self.snapshot_refused)
     }

@@ -2,6 +2,10 @@
 //!
 //! After each input, the order machine tells its host and its peers what has changed. If the time of day has stepped, a
 //! leader also logs an empty command, because the stores take the time from the log.
+//!
+//! *Log time* measures elapsed time and never steps. The *time of day* is kept as an offset from it, and a leader
+//! *stamps* each command with both. The *order machine* is the part of a member that runs the consensus replicas. Its
+//! clocks are unset (`None`) after a start, until a peer's report or group 0's log sets them.
 
 use triune_transport::{GroupId, Nanos, NodeId};
 
@@ -26,7 +30,8 @@ impl Order {
         // The host sends the system clock once a second.
         let is_tick = matches!(message, ToClock::Wall { .. });
         let has_started = before.is_some() != after.is_some();
-        // A new leader must not wait for the next second if it has missed all reports. Its own report asks for theirs.
+        // A new leader accepts no command while its clocks are unset, so it must not wait for next second's reports. It
+        // sends a report without a time, and peers that know the time answer that at once (the `else` branch).
         let needs_time = after.is_none() && matches!(message, ToClock::Logged { is_end: true, .. });
         if is_tick || has_started || needs_time {
             for peer in self.links.keys() {

@@ -2,6 +2,10 @@
 //!
 //! The queue uses this for the messages between its groups, for example. [`Coordination`] is the state machine as a
 //! store sees it then. This file also tells the edge when a store has used up its spare space over all groups.
+//!
+//! The state machine calls `coordinate` at the end of each *turn*, one run over its waiting inputs. The *edge* admits
+//! the clients' writes. A store's *spare space* is its own size limit: once `Engine::is_full` says so, the edge refuses
+//! the writes that need `Space::Spare`. A *data group* has replicas on only some members.
 
 use triune_transport::{GroupId, Nanos};
 
@@ -46,7 +50,8 @@ impl AllGroups for Coordination<'_, '_> {
     }
 
     fn count(&self) -> u32 {
-        // Until the cluster has formed, the number of groups is only this member's setting.
+        // The table has 0 until the cluster has formed. This member's own number of groups is only a setting until
+        // then.
         self.state.system().tables.groups
     }
 

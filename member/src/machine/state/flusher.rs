@@ -1,5 +1,9 @@
 //! Decides when the groups of one state file are flushed. All that have changed go out together, with one sync.
 //!
+//! A *flush* writes a group's changed state to the file, after which the log before it can be dropped. The state
+//! machine calls `schedule` after each step of a group, `poll` after each batch of inputs, and `finish` with the host's
+//! answer.
+//!
 //! ```text
 //! idle ─ a group requests it ─▶ planned ─ due ─▶ in flight ─┬─ durable ────▶ idle
 //!                                  ▲────── after a pause ───┴─ disk full
@@ -52,6 +56,7 @@ impl Flusher {
         let Some(urgency) = group.rows.requested.take() else { return };
         self.dirty.insert(group.id);
         self.bytes += std::mem::take(&mut group.rows.applied_bytes);
+        // `hasten` only moves a planned flush, so plan one for the end of time first.
         self.due.get_or_insert(Nanos::MAX);
         self.hasten(now, if self.bytes < self.bytes_max { urgency } else { Urgency::Now });
     }
@@ -91,7 +96,8 @@ impl Flusher {
             flush.large_entries.extend(group.rows.large_entries.drain(..).map(|entry| (id, entry)));
         }
         if flush.batches.is_empty() {
-            // The groups whose flush was refused may have been erased since.
+            // Nothing is left to write. The groups of a refused flush may have moved away since, and without a retry
+            // the disk would count as full forever.
             self.retry_at = None;
             return None;
         }

@@ -16,7 +16,8 @@ use crate::machine::queues::Turn;
 pub(super) struct Maintenance {
     /// Defragment calls that wait for a compaction. They stay when cancelled: as in etcd, the work is still done.
     defragments: Vec<RequestId>,
-    /// The alarms that this member has written to its log as active.
+    /// The active alarms that this member has reported in its diagnostic log, each with the ID of the member that it
+    /// names.
     alarms_logged: BTreeSet<(u64, AlarmKind)>,
 }
 

@@ -1,5 +1,10 @@
 //! The state machine: applies each group's log, answers reads, and hands out flushes. It never decides what is logged.
 //!
+//! `Member` calls `step` for each message, and `idle` at the end of each *turn*, one run over all waiting inputs.
+//! Entries come from the *order* machine, which runs the replicas. Answers go to the *edge*, which keeps the clients'
+//! calls. Every member has the *global groups*, but only some have a *data group*. Group 0 has its own state file, and
+//! all others share one.
+//!
 //! This file routes messages to the groups (`group/`) and keeps their timers. A group without messages or timers costs
 //! nothing. A *flush* writes the changed rows to a state file (`flusher.rs`), after which the log before it can go.
 //!
@@ -50,7 +55,8 @@ pub(super) struct State {
     paused: Option<GroupId>,
     /// Since when large entries have kept everything else in the inbox waiting.
     stalled_since: Option<Nanos>,
-    /// The inbox is read after the turn in which a large entry ends, and that needs another turn.
+    /// A large entry was half applied when this turn's `idle` began. If it has ended there, the inbox needs another
+    /// turn.
     needs_turn: bool,
     /// The flushes of group 0.
     first_file: Flusher,
@@ -61,7 +67,7 @@ pub(super) struct State {
     /// The log or a store file has found the disk full.
     disk_full: bool,
     roster: Roster,
-    /// Whether a store has used up its spare space, as the edge knows it.
+    /// Whether a store has reached its own size limit over all groups, as the edge last heard it.
     spare_was_used: bool,
     maintenance: Maintenance,
     /// This member's `--protocol`, which must match the cluster's.
@@ -121,7 +127,8 @@ impl State {
                 self.follow_space(turn, full);
             }
             ToState::Opened(id, stored) => self.on_opened(turn, id, *stored),
-            // This follows all flushes of the group, because they come from here too.
+            // The host executes outputs in order, and flushes leave from this machine too. So no flush of the group can
+            // follow the deletion.
             ToState::Erased(id) => turn.output(Output::DeleteGroup(id)),
             ToState::Closed(id, owner) => self.found_log(id, owner),
             ToState::Deleted(id) => self.hosting.on_deleted(id),
@@ -365,7 +372,8 @@ impl State {
 
     /// Tells the replica how far its log is applied.
     ///
-    /// This must follow the placement that results from the same entries. See `Order::may_change`.
+    /// For group 0, the order machine takes this report to mean that its tables are current up to here, and may then
+    /// change the voters of other groups. So the tables from the same entries must be sent first.
     ///
     /// The replica hands out a bounded amount beyond the last report. Withholding it stops a group from applying faster
     /// than this member's disk can write, which a quorum of faster members would otherwise cause.
@@ -405,7 +413,8 @@ impl State {
         let was_overloaded = self.flusher(file).is_overloaded();
         let mut groups = self.flusher(file).finish(turn.now, durable);
         groups.retain(|id| self.groups.contains_key(id));
-        // The reports were withheld meanwhile.
+        // `report_applied` sent nothing while too many changes waited for this flush. The replicas need those reports
+        // to go on.
         if was_overloaded {
             for group in self.groups.values() {
                 self.report_applied(turn, group.id);

@@ -2,6 +2,10 @@
 //!
 //! The *roster* is a copy of those tables that is cheap to share. From it, the state machine learns this member's own ID
 //! or its removal, tells the order machine which voters the other groups should have, and reports to the edge and the host.
+//!
+//! The *system tables* hold the members, the alarms and the placement of groups. A member is named by its *disk* ID.
+//! The *order machine* runs the replicas, the *edge* keeps the clients' calls, and the *host* does the I/O. A
+//! configuration is *settled* once a quorum of its voters is known to have it on disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -39,7 +43,8 @@ pub(super) struct Roster {
 }
 
 impl State {
-    /// Returns the message for a disk that has lost its place, and its address if the transport has forgotten it.
+    /// Returns the message that tells a removed or replaced disk to stop, and its address if the transport has
+    /// forgotten it. `None` for any other disk.
     pub(crate) fn farewell(&self, node: NodeId) -> Option<(Forward, Option<&String>)> {
         if !self.first().mark.is_settled() {
             // A voter that has not seen the change may still need this disk's vote.
@@ -72,7 +77,8 @@ impl State {
             for group in self.groups.values_mut() {
                 group.local.member_id = member_id;
             }
-            // Data groups are opened and erased only by a durable table.
+            // A data group, which only some members have, is opened or erased here only once the table that says so is
+            // on disk. So flush a new table soon.
             if self.hosting.on_table(index, &table) {
                 self.run(turn, FIRST_GROUP, |first, _| first.rows.request(Urgency::Soon));
             }

@@ -1,5 +1,8 @@
 //! What members tell each other outside the logs, in a cluster with data groups. None of it is stored.
 //!
+//! A *data group* has replicas on only some members. The others need this *gossip* to find its leader and to plan
+//! moves. `placement/mod.rs` sends the frames, and passes the received ones to the table in this file.
+//!
 //! | frame | from | says | sent |
 //! |---|---|---|---|
 //! | [`LeaderGossip`] | a data group's leader | that it leads, the size, a lack of space, the copy in progress, what its store published | each second, and when the store publishes |
@@ -49,7 +52,7 @@ struct Own {
 pub(super) struct LedGroup {
     pub(super) group: GroupId,
     pub(super) epoch: u64,
-    /// See `LeaderGossip::is_short`.
+    /// Whether the group refuses the writes that need spare disk space.
     pub(super) is_short: bool,
 }
 
@@ -77,7 +80,8 @@ impl GossipTable {
         gossip: LeaderGossip,
     ) -> bool {
         let last = self.heard.get(&group);
-        // A leader that has fallen silent outranks nobody: after a forced recovery, the new term may be lower.
+        // A leader that has fallen silent outranks nobody. After an operator has forced the group onto one surviving
+        // replica, the new term may be lower than the last one heard.
         let is_outdated =
             |last: &Heard| last.leader.is_some() && (last.gossip.epoch, last.gossip.seq) >= (gossip.epoch, gossip.seq);
         if last.is_some_and(is_outdated) {

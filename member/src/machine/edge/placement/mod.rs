@@ -3,6 +3,10 @@
 //! Every member sends and receives `gossip` about the data groups and its own disk. From that and the replicated tables
 //! it can build an `overview` of the cluster. The leader of group 0 passes it to the planner each second and after each
 //! change of the tables, and proposes the resulting moves. `recovery` plans an operator's forced recovery.
+//!
+//! The *edge* is the part of a member that submits commands. A *data group* has replicas on only some members. *Gossip*
+//! is what members tell each other outside the logs. The placement table in group 0 has a *row* with the voters of each
+//! other group, and a *move* changes them. The *planner* is the pure function that chooses the moves.
 
 mod gossip;
 mod overview;
@@ -62,7 +66,8 @@ impl Edge {
     }
 
     pub(crate) fn on_leader_gossip(&mut self, turn: &mut Turn<'_>, group: GroupId, from: NodeId, gossip: LeaderGossip) {
-        // Replicas from before a forced recovery can still elect a leader among themselves.
+        // A forced recovery continues a group from one replica. The replicas that it left out can still elect a leader
+        // among themselves, whose gossip must be ignored.
         let row = self.state.placement.rows.get(&group);
         if row.is_some_and(|row| row.disowns(from, NodeId(gossip.replica))) {
             return;
@@ -85,7 +90,8 @@ impl Edge {
         turn.output(Output::Leader { group, leader });
     }
 
-    /// Tells group 0 that `group` has ended the move of this version. Its leader repeats that until the row changes.
+    /// Tells group 0 that `group` has ended the move of this version. The command may be lost: the group's leader
+    /// repeats the report until the row changes.
     pub(crate) fn report_placed(&mut self, now: Nanos, group: GroupId, version: u64) {
         let op = Op::from(Change::Placed(Target { group: group.0, version, disks: Vec::new() }));
         self.lane(FIRST_GROUP).push(Pending::of(Waiter::Nobody, Ops::One(op.into()), None, now.after(WAIT_MAX)));
@@ -97,7 +103,8 @@ impl Edge {
             let disk = record.node();
             let state = match self.down_since.get(&disk).or(self.started_at.as_ref()) {
                 _ if record.is_leaving() => HostState::Leaving,
-                // Its zone is known only once it has announced itself.
+                // A member counts as up only once it has written its addresses into the member table, because its zone
+                // comes with them.
                 _ if self.is_reachable(disk) && record.addrs.is_some() => HostState::Up,
                 Some(since) if now >= since.after(LOST_AFTER) => HostState::Lost,
                 _ => HostState::Down,

@@ -2,6 +2,10 @@
 //!
 //! Group 0's leader derives the next moves from it. Any member uses it to check an operator's request, and to explain
 //! why a group waits. A *host* is a member that has started, and a *target* is the list of disks that are to vote.
+//!
+//! The *planner* is the pure function that chooses the voters of groups, and a *move* gives a group other voters. Every
+//! member has a replica of each *global group*, but only the voters have a *data group*. The placement table has a
+//! *row* for each group but 0. A *zone* is a set of members that may fail together. A member is named by its *disk* ID.
 
 use std::collections::BTreeSet;
 
@@ -48,7 +52,8 @@ impl Overview<'_> {
         if self.members.iter().any(|record| record.is_changing() && !record.is_leaving()) {
             return None;
         }
-        // A voter that is leaving keeps its vote until it is drained.
+        // A voter that is being removed keeps its vote until all groups have moved off it, so it counts towards the
+        // limit.
         let voters = self.members.iter().filter(|record| record.is_to_vote());
         let is_full = voters.clone().count() >= VOTERS_MAX;
         let staying = voters.filter(|record| record.is_started() && !record.is_leaving());
@@ -64,7 +69,8 @@ impl Overview<'_> {
         if !is_full {
             return change(new, &old, Intent::Promote);
         }
-        // Four voters tolerate one failure, so a demotion must not meet one.
+        // Group 0 has all its voters, so one is demoted before another is promoted. The four that remain tolerate only
+        // one failure, so all must be running.
         let are_all_up = self.hosts.iter().all(|host| host.state == HostState::Up || !old.contains(&host.disk));
         if old.len() == VOTERS_MAX && are_all_up { change(&old, new, Intent::Demote) } else { None }
     }
@@ -167,12 +173,13 @@ impl Overview<'_> {
         [self.plan(&self.global, VOTERS_MAX, self.leader), self.plan(&self.data, DATA_VOTERS, None)]
     }
 
-    /// While an operator has paused the planner, it makes only the necessary moves. See [`Plan::balanced`] for `busy`.
+    /// While an operator has paused the planner, it makes only the necessary moves. `busy` leads group 0, and so counts
+    /// as leading one more group.
     fn plan<'a>(&'a self, groups: &'a [Group], voters: usize, busy: Option<NodeId>) -> Plan<'a> {
         let plan = Plan::new(&self.hosts, groups, voters);
         if self.table.pace.is_paused { plan } else { plan.balanced(busy) }
     }
 }
 
-/// The copies that one member receives at once.
+/// The number of groups that may be on their way to one member at once.
 const INCOMING_MAX: usize = 2;

@@ -2,6 +2,10 @@
 //!
 //! The *survivor* is the one disk on which the group continues, with whatever entries it has. That can lose committed
 //! writes, so the request is refused while the group may still recover by itself. See [`crate::placement`].
+//!
+//! A *data group* has replicas only on its voters. Its *row* in the placement table has their disk IDs, and during a
+//! *move* also the *target*, the voters to come. This file only checks the request and chooses the survivor. The caller
+//! logs the change in group 0.
 
 use triune_transport::{GroupId, Nanos, NodeId};
 
@@ -13,7 +17,8 @@ use crate::placement::op::{Change, Target};
 use crate::placement::planner::HostState;
 
 impl Edge {
-    /// Returns the change that leaves `group` to its survivor. `Call::RecoverGroup` describes the parameters.
+    /// Returns the change that leaves `group` to its survivor. `from` is the operator's choice of that disk. With
+    /// `allow_empty`, the group may continue without its records if no voter runs.
     pub(crate) fn plan_recovery(
         &self,
         now: Nanos,

@@ -1,8 +1,9 @@
 //! Translates between the IDs of a data group's replicas and the disks that they are on. See [`crate::placement`].
 //!
-//! A data group can leave a member and return to it, so its replicas vote under IDs of their own. A link belongs to a
-//! disk, so each frame ends with the IDs of its sender and its receiver, as little-endian `u64`s.
-//! A frame for an earlier replica on this disk is dropped.
+//! A *data group* has replicas on only some members, and can leave a member and return to it. The returning replica has
+//! forgotten its votes, so each replica votes under an ID of its own. But a link between members belongs to a *disk*
+//! ID. So each frame ends with the IDs of its sender and its receiver, as little-endian `u64`s. A frame for an earlier
+//! replica on this disk is dropped.
 
 use std::collections::BTreeMap;
 
@@ -67,7 +68,7 @@ impl Aliases {
         if to != own {
             return None;
         }
-        // The sender may be newer than this member's table.
+        // This member's placement table may not have the sender yet. Its first frame then tells which disk it is on.
         let known_disk = *self.disks.entry(from).or_insert(disk);
         (known_disk == disk).then_some(from)
     }

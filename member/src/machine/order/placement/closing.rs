@@ -7,6 +7,9 @@
 //! | force | stays, and gets a configuration whose only voter is the survivor of a forced recovery | `ToState::Closed` |
 //!
 //! The state machine gets its answer when the log is durable, so the next replica starts as it would after a crash.
+//!
+//! A *data group* has replicas on only some members, so it can move away. In a *forced recovery*, an operator continues
+//! a group that has lost its majority from one replica, the *survivor*.
 
 use bytes::Bytes;
 use triune_consensus::{MachineEffect, Position, Recovered, Role, RoleChange, SnapshotMark};
@@ -29,7 +32,7 @@ impl Order {
         let Some(slot) = self.stop_replica(turn, group) else { return };
         let log = self.factory.data_logs.entry(group).or_default();
         log.release(slot.replica.view().base);
-        // Otherwise `on_closed_write` answers.
+        // If a write is still in flight, `on_closed_write` answers when it is durable.
         if slot.synced == slot.written {
             turn.queues.state.push_back(ToState::Closed(group, log.owner()));
         }

@@ -1,5 +1,10 @@
 //! The groups other than 0: starting their replicas, spreading their leaders, and changing their configurations.
 //!
+//! Group 0 holds the *member table*. Every member has the *global groups*, but only its voters have a *data group*. A
+//! cluster with data groups also has a *placement table*. It has a *row* for each group but 0, whose *target* lists the
+//! disks that are to vote, with the preferred leader first. A group's *goal* is the configuration that these tables
+//! require.
+//!
 //! - **Configuration.** A group's leader moves it, one step at a time, to what its row of the placement table requires.
 //!   Without rows it follows the member table. Learners are then added after group 0 has them, and voters change before
 //!   they change in group 0.
@@ -42,9 +47,9 @@ pub(crate) struct Factory {
     /// The number of global groups, including group 0.
     pub(crate) groups: u32,
     pub(crate) protocols: Protocols,
-    /// The groups below this number have a leader with data outside the log. See `Engine::LEASED_GROUPS`.
+    /// The groups below this number have a leader with data outside the log, which is copied before a planned transfer.
     pub(crate) leased_groups: u32,
-    /// See `MemberLimits::free_bytes_min`.
+    /// The free disk space below which a disk counts as low, up to a quarter of its size.
     pub(crate) free_bytes_min: u64,
     /// The settings of group 0's replica.
     pub(crate) config: Config,
@@ -152,7 +157,7 @@ impl Order {
             recovered.formed = Some(row.founding_configuration()).filter(|founders| founders.contains(node));
             let hosted = self.placement.table.data_rows().filter(|(_, row)| row.names(self.node)).count();
             config.cache_bytes_max = cache_bytes_max.min(DATA_CACHE_BYTES / hosted.max(8));
-            // `Pacing` limits the snapshots instead.
+            // 0 turns off the replica's own rate limit. `Pacing` limits the snapshots instead.
             config.snapshot_bytes_per_s = 0;
             // Its timeouts and the names of its reads must differ from those of the replica that was here before.
             config.boot = self.rng.draw();
@@ -193,7 +198,8 @@ impl Order {
                 continue;
             }
             if is_data_group(*group) && matches!(change, ConfigChange::AddLearner(_)) {
-                // A snapshot is paced, and leaves out what retention has removed. The log from its start does neither.
+                // Drop the flushed entries, so that the new learner gets a snapshot. A snapshot is sent at a limited
+                // rate, and leaves out what retention has removed. Sending the log from its start does neither.
                 self.input(turn, *group, Input::Squeeze { upto: self.retention.durable(*group) });
             }
             self.request(turn, *group, AdminOp::Change { change, context: Bytes::new() });

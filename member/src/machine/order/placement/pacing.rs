@@ -1,5 +1,8 @@
 //! Delays the reads of a data group's snapshots, so that each copy runs at the operator's pace.
 //!
+//! A *data group* has replicas on only some members, and moves to another member as a snapshot: a *copy*. The order
+//! machine passes each read of such a snapshot to `delay`, and calls `release` after each batch of inputs.
+//!
 //! A replica has a limit of its own, but that is fixed at its start and differs between members.
 
 use std::collections::BTreeMap;

@@ -13,6 +13,11 @@
 //! 2. Every entry advances the mark by one, whatever its result.
 //! 3. An unknown operation or cluster version stops the member.
 //! 4. While an entry is paused, nothing else reaches the state, so nobody sees a part of it.
+//!
+//! A *barrier* is a new leader's empty first entry. The *mark* records how far the log is applied, and the *chain* is a
+//! running hash in it. A *session* is the identity of one run of the sending member. An entry has one *operation* for
+//! each store that it concerns. With several, the compares of all select the success or the failure *branch* for all. A
+//! store can *pause* a large entry, and the state machine then calls `resume` once a turn.
 
 use std::sync::Arc;
 
@@ -37,7 +42,7 @@ use crate::version::ClusterVersion;
 pub(super) struct RunningEntry {
     position: Position,
     origin: Origin,
-    /// The store that is executing.
+    /// The ID of the store that is executing, or 0 before the first one begins.
     store: u32,
     /// Set if the entry is an [`Ops::All`].
     commit: Option<Commit>,
@@ -113,6 +118,8 @@ impl Group {
         self.mark.config = Arc::new(config.clone());
         self.mark.config_index = index;
         let about = ConfigContext::decode(context)?;
+        // This configuration was forced by an operator, to make one member a cluster of its own. Other entries have 0
+        // here.
         if about.forced_from != 0 {
             self.notice(Notice::ForcedRecovery { stamp_ms: self.mark.stamp_ms });
         }
@@ -136,7 +143,8 @@ impl Group {
 
         let tag =
             SessionTag { session: SessionId(id.session), seq: Seq(id.seq), acked_below: Seq(envelope.acked_below) };
-        // Only the group's own operations, which are idempotent, can do without a session.
+        // Session 0 means none, so duplicates cannot be detected. Only the group's own operations, which are
+        // idempotent, may come without one.
         let is_fresh =
             if id.session == 0 { control.is_some() } else { self.sessions.check(index, tag) == Verdict::Fresh };
         if !is_fresh {
@@ -145,6 +153,7 @@ impl Group {
             return Ok(());
         }
 
+        // Only the member that sent the command answers it. On the others the ticket is `None`.
         let ticket = (self.own_session == Some(tag.session)).then_some(Ticket::Command(id.seq));
         let origin = Origin { index, stamp_ms: self.mark.stamp_ms, seed: envelope.seed, command: id, ticket };
         let mut entry = RunningEntry { position, origin, store: 0, commit: None };

@@ -1,7 +1,9 @@
 //! The leader's term as the stores see it, and the preparation of commands before they are proposed.
 //!
-//! To *prepare* an operation, its store may replace it with one that includes what only the leader knows. See
-//! `LeaderState::prepare`.
+//! To *prepare* an operation, its store may replace it with one that includes what only the leader knows. The cache,
+//! for example, locks unreplicated keys and adds their values. `conclude` later tells the store that the command has
+//! ended, so that it can release them. A leader is *established* once it has applied the log that it had at its
+//! election.
 //!
 //! ```text
 //! follower ─ elected ─▶ catching up ─ its whole log applied ─▶ established ─ new role or epoch ─▶ follower
@@ -29,7 +31,7 @@ pub(super) struct Preparation {
     from: Option<NodeId>,
     envelope: Envelope,
     principal: Option<Principal>,
-    /// Whether the operations came as [`Ops::All`].
+    /// Whether the operations came as [`Ops::All`], one atomic write to several stores. They are encoded again as that.
     is_commit: bool,
     /// Each store's operation, or `None` while the store prepares it. Empty once the command is proposed.
     ops: Vec<(u32, Option<Op>)>,
@@ -39,7 +41,7 @@ pub(super) struct Preparation {
 
 impl Group {
     pub(super) fn on_role(&mut self, turn: &mut Turn<'_>, role: RoleState) {
-        // The same term goes on.
+        // This member still leads in the same epoch, so the stores' term goes on.
         if self.role.leads() && role.leads_in(self.role.epoch) {
             return;
         }
@@ -58,7 +60,8 @@ impl Group {
         }
     }
 
-    /// Logs this member's limits if the group has others. The command has no session, so a timer repeats it.
+    /// Logs this member's replicated limits if the group has other values. The command has no session and gets no
+    /// answer, so a timer repeats it.
     pub(super) fn propose_limits(&mut self, turn: &mut Turn<'_>) {
         let limits = (*self.local.limits).clone();
         if self.established && self.mark.limits != limits {
@@ -88,6 +91,7 @@ impl Group {
     pub(super) fn prepare(&mut self, turn: &mut Turn<'_>, from: Option<NodeId>, command: Command) {
         let Command { envelope, head, sections } = command;
         let id = envelope.id;
+        // The sender has repeated a command whose first copy is still in progress (rule 3).
         if self.preparations.contains_key(&id) {
             return;
         }

@@ -11,6 +11,11 @@
 //! | `rows` | flushes and snapshots |
 //! | `placement` | the group's part in a move to other members |
 //! | `time` | log time and the time of day |
+//!
+//! A *session* is the identity of one run of a member, by which duplicates of its commands are discarded. The *rows*
+//! are the state on disk, and a *flush* writes the changed ones. A *turn* is one run of the member over its waiting
+//! inputs. A *data group* has replicas on only some members, and its leader informs the others by *gossip*, outside the
+//! log.
 
 mod apply;
 mod leader;
@@ -88,8 +93,9 @@ pub(crate) struct Group {
     deferred: BTreeSet<Ticket>,
     /// When expired reads are looked for next.
     sweep_at: Option<Nanos>,
-    /// When the leader proposes its limits next, if the group has other values.
+    /// When the leader next proposes its own replicated limits. `None` unless the group has logged other values.
     limits_at: Option<Nanos>,
+    /// The commands to which the leader's stores add what only they know, from then until they are applied or rejected.
     preparations: BTreeMap<CommandId, Preparation>,
     pub(super) rows: Rows,
     pub(super) moving: Moving,
@@ -222,7 +228,7 @@ impl Group {
         let mut effects = std::mem::take(&mut self.outbox.effects);
         for effect in effects.drain(..) {
             match effect {
-                // The client may have left since.
+                // A deferred answer is dropped if its client has left, which removes the ticket.
                 Effect::Answer(ticket, result) => {
                     if self.deferred.remove(&ticket) {
                         self.answer(turn, ticket, result);

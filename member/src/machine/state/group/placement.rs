@@ -5,6 +5,10 @@
 //! ```
 //! Each step follows from the applied state, so a new leader simply goes on, and a timer repeats a lost command. See
 //! [`crate::placement`].
+//!
+//! A *move* gives a group other voters. It begins when the group's *row* in the placement table of group 0 gets a new
+//! target, and the row's *version* is the index of that entry in group 0. The *order machine* runs the replicas. A
+//! *data group* has replicas only on its voters, and a *global group* has one on every member.
 
 use std::collections::BTreeSet;
 

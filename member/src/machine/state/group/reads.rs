@@ -1,6 +1,11 @@
 //! Reads and questions to the leader: waiting for their index, passing them to a store, and routing the answer.
 //!
 //! A read has a deadline until a store takes it. From then on it ends with its answer or when its client leaves.
+//!
+//! A read arrives with the log index that must be applied before it is answered. A *question* is a store's request that
+//! only an *established* leader answers: one that has applied all that earlier leaders committed. A store may *defer*
+//! an answer, and give it later. A *ticket* names who gets the answer: a local call, a command of this member, or a
+//! peer. The *lane* is where this member keeps its calls to the group, and sends them again.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,9 @@
 //! One group's way to disk: its rows in a flush, the part of the log that may go, and snapshots.
 //!
+//! The *rows* are the group's state as keys and values in a state file. A *flush* writes the changed ones, with the
+//! *mark*, the row that says how far the log is applied. The file's `Flusher` calls `take_rows`, the host commits them
+//! on another thread, and `on_flushed` or `on_flush_refused` follows.
+//!
 //! 1. A flush carries the state after exactly one index: the stores' rows, the sessions and the mark.
 //! 2. The log is released only up to the last durable flush. Everything that a store needs is in its rows by then.
 //! 3. Rows that found the disk full are merged into the next flush. Deletions since then shrink them, so a state that
@@ -21,7 +25,7 @@ use crate::store::Notice;
 pub(crate) struct Rows {
     /// The request for a flush. The file's `Flusher` takes it after every step of the group.
     pub(crate) requested: Option<Urgency>,
-    /// The bytes of the entries applied since then.
+    /// The bytes of the entries applied since the `Flusher` last took a request.
     pub(crate) applied_bytes: usize,
     /// The entries with large sections since the last flush. The flush can link to those in the log instead of copying.
     pub(crate) large_entries: Vec<Entry>,
@@ -37,7 +41,7 @@ pub(crate) struct Rows {
     installing: bool,
 }
 
-/// How long a requested flush may wait. See `Flusher::hasten`.
+/// How long a requested flush may wait: the whole flush interval, a tenth of it, a hundredth, or not at all.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Urgency {
     /// Only the log would get shorter.
@@ -62,7 +66,8 @@ impl Rows {
 
     pub(super) fn on_applied(&mut self, entry: &Entry) {
         self.applied_bytes += entry.payload_bytes();
-        // On a full disk no flush may take them for a long time.
+        // After a refused flush, large entries are not collected. The disk may stay full for long, and they would pile
+        // up in memory.
         if self.refused.is_none() && entry.sections.iter().any(|section| section.len() >= LENT_BYTES_MIN) {
             self.large_entries.push(entry.clone());
         }
@@ -149,7 +154,8 @@ impl Group {
         self.mark = stored.mark;
         self.sessions = stored.sessions;
         self.rows = Rows::durable_at(mark.position.index);
-        // The file may wait to retry a refused flush of the old state. Only a durable flush shows that there is room.
+        // The disk counts as full from a refused flush until a durable one. If a flush of the old state was refused,
+        // its retry is gone now, so request another.
         self.rows.request(Urgency::Early);
         self.stores.install(&mut self.outbox, stored.stores);
         self.pass_day_offset();

@@ -1,5 +1,10 @@
 //! Decides which data groups have a replica on this member. See [`crate::placement`].
 //!
+//! A *data group* has replicas on only some members. Its *row* in the placement table of group 0 names their disks,
+//! each with a replica ID that is new whenever the disk enters the row. A group's *rows*, in contrast, are its state on
+//! disk. The state machine calls `review` after each batch of inputs, and executes the actions. In a *forced recovery*,
+//! an operator continues a group from one replica, the *survivor*, which gets a new ID.
+//!
 //! ```text
 //! absent ─ the row names this disk ─▶ opening ─ rows read ─▶ open
 //!   ▲                                                          │ the row no longer names this replica

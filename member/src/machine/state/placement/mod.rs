@@ -1,5 +1,8 @@
 //! Opens and closes the data groups on this member, as `hosting` decides from the [placement table](crate::placement).
 //!
+//! A *data group* has replicas on only some members. Its *rows* are its state on disk. The *host* does the member's
+//! I/O, and the *order machine* runs the replicas.
+//!
 //! Both take several steps, because the host has the rows and the order machine has the log:
 //!
 //! ```text
@@ -51,7 +54,8 @@ impl State {
         let applied = stored.mark.applied();
         let replica = match opening {
             Opening::Start(replica) => replica,
-            // The rows were read only for their mark. The group is opened again when its log is forced.
+            // In a forced recovery, the rows were read only to learn how far they are applied. The order machine now
+            // makes this replica the only voter in the log, and the group is then opened again.
             Opening::Force(replica) => {
                 return turn.queues.order.push_back(ToOrder::Force { group: id, replica, applied });
             }

@@ -7,6 +7,10 @@
 //! 2. Dropping a waiter removes it from the table and cancels its call.
 //! 3. A write is sent again only while its client is still there.
 //! 4. Observers get all other outputs, in order, before any later answer leaves.
+//!
+//! The member runs in *turns*, each over all waiting inputs. Before it sends a delayed write to the leader, it asks the
+//! bridge whether the client still waits (`Output::Resend`). A *group* is one replicated log. A *data group* has
+//! replicas on only some members, and the others learn its leader by *gossip*, outside the logs.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
@@ -112,7 +116,7 @@ pub struct Topology {
     pub epoch: u64,
     /// The members that drop behind because their disks are full. Send no clients to them.
     pub stuck: Vec<NodeId>,
-    /// The leaders that this member's other replicas know. See [`Topology::leader_of`].
+    /// The leaders of the groups other than 0, as this member's replicas know them. Use [`Topology::leader_of`].
     pub other_leaders: HashMap<GroupId, Option<NodeId>>,
     /// The placement table.
     pub placement: Arc<Placement>,
@@ -120,7 +124,7 @@ pub struct Topology {
     pub short: BTreeSet<GroupId>,
     /// The data groups that this member serves.
     pub hosted: BTreeSet<GroupId>,
-    /// The leaders of data groups according to gossip. See [`Topology::leader_of`].
+    /// The leaders of data groups according to gossip. [`Topology::leader_of`] uses them if no local replica knows.
     pub heard_leaders: HashMap<GroupId, Option<NodeId>>,
 }
 
@@ -404,6 +408,8 @@ impl Bridge {
                 self.calls.lock().remove(&id.0);
                 let _asked_again_if_lost = self.request(Request::Cancel(id));
             }
+            // A client that may have cancelled is neither confirmed nor dropped. The member asks again at its next
+            // tick.
             client == Client::Waits
         });
         let _asked_again_if_lost = self.request(Request::Resend(resend));

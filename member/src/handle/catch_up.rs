@@ -4,6 +4,10 @@
 //! does not count towards that group's quorum, and its replica is out of date.
 //!
 //! Each group is checked once, because a check wakes a sleeping group. A member that falls behind later is not noticed.
+//!
+//! The host runs `follow_catch_up` once after the start. It makes a linearizable read in each *global group*, which
+//! every member has, in order. It then does so at once in all *data groups*, which only their voters have. Readiness
+//! checks and the APIs ask for the result.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -21,7 +25,7 @@ use crate::ids::is_data_group;
 /// The groups in which the member may be behind. Group 0 is not among them: logins and health checks test it themselves.
 #[derive(Debug)]
 pub(crate) struct CatchUp {
-    /// The lowest global group that is not known to have caught up, or `u32::MAX`.
+    /// The lowest global group that is not known to have caught up, or `u32::MAX` once all have.
     next: AtomicU32,
     /// The data groups that were behind at the last attempt. One without a quorum does not hold up the others.
     behind: watch::Sender<BTreeSet<GroupId>>,
@@ -72,6 +76,7 @@ impl Bridge {
             let own = members.iter().filter(|record| record.peers().any(|(disk, _)| disk == *node));
             let disks = own.flat_map(|record| record.former_disks.iter().chain([&record.disk])).map(|it| NodeId(*it));
             let mut lost = disks.filter(|disk| disk != node);
+            // The group's placement still names a former disk of this member, so its replica here does not count yet.
             if row.is_some_and(|row| lost.any(|disk| row.names(disk))) {
                 return false;
             }

@@ -1,4 +1,7 @@
 //! Work on the state files for other threads. The store thread does it between two flushes.
+//!
+//! The *store thread* is the one that writes the state files, and a *flush* is one such write of the applied changes. A
+//! backup, for example, sends a job through the `Bridge` to get a consistent view.
 
 use std::collections::BTreeMap;
 use std::fmt;

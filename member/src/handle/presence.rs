@@ -1,7 +1,8 @@
 //! Tells whether the client of a call is still there.
 //!
-//! A client that gives up closes its connection, and goes on at another member. After a pause, this member may learn of
-//! a new leader before the connection's task has noticed that. So the socket is checked before a write is sent.
+//! A client that gives up closes its connection, and goes on at another member. Its old write must not take effect
+//! after its next one. But if this process was suspended, the member may learn of a new leader before the connection's
+//! task has noticed the close. So the `Bridge` checks the socket before a delayed write is sent.
 //!
 //! The calls that a connection's task makes belong to its client. Other calls have no client, and are never given up.
 

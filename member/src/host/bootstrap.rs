@@ -8,6 +8,11 @@
 //! | is in `--initial-cluster`, and no cluster exists | announcements | a cluster ID, by the rules of `formation` |
 //! | was added to a cluster | `Join` | the member table |
 //! | is known to its cluster under a lost disk | `Replace` | the member table |
+//!
+//! A *founder* is a member in `--initial-cluster`. Each data directory has a random *disk ID*, under which its member
+//! votes. The *identity* is the file with that ID, the member's name and its cluster, and an *announcement* is its
+//! content on the wire. The founders exchange announcements, save the list of all their disk IDs, and have *formed* the
+//! cluster once all have saved the same list.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -132,7 +137,8 @@ impl Responder {
                 return Response::Retry("this member is rejoining and has no member table yet".to_owned());
             }
         } else if !remote.formed {
-            // Only the addresses that this member polls can tell it of a cluster. The sender may be left over from an old one.
+            // Only announcements of unformed members are passed on. A formed sender may be left over from an old
+            // cluster, so this member believes in a cluster only if it hears of it from an address that it polls.
             let _full = self.received.try_send(remote);
         }
         Response::Formation(announcement)
@@ -239,6 +245,7 @@ impl Bootstrap<'_> {
         received: &mut mpsc::Receiver<Announcement>,
     ) -> Result<Formed, End> {
         let names = self.settings.initial_cluster.iter().map(|(name, _)| name.clone());
+        // `replaces` is the ID of an earlier disk whose data was moved aside in this directory, or 0.
         let lost_data = identity.replaces != 0;
         if lost_data && self.peers(&identity).is_empty() {
             return Err(End::refused(format!(
@@ -270,7 +277,8 @@ impl Bootstrap<'_> {
                 step => step,
             };
             match step {
-                // A member of a formed cluster must not form another one.
+                // This member had data, so its cluster exists. It must not save a list for a new one, and keeps polling
+                // instead.
                 Step::Save(next) if lost_data && !next.formed => {}
                 Step::Save(next) => {
                     next.save(&**self.disk).map_err(|error| End::Poisoned(error.to_string()))?;
@@ -367,7 +375,8 @@ impl Bootstrap<'_> {
                 };
                 match answer {
                     JoinOutcome::Accepted { cluster, members } => return self.accepted(identity, cluster, members),
-                    // It was accepted, and removed before it had the member table.
+                    // The cluster accepted this disk in an earlier run, and removed it before it had received the
+                    // member table.
                     JoinOutcome::Denied(reason) if identity.formed && reason == Refusal::DiskIsGone.to_string() => {
                         data_dir::mark_removed(&**self.disk).map_err(End::Refused)?;
                         return Err(self.after_removal(&identity).await);
@@ -413,7 +422,8 @@ impl Bootstrap<'_> {
         // An added member has disk 0 until it joins.
         let has_other_disk = |member: &ListedMember| member.name == name && member.disk != 0 && member.disk != disk;
         let request = if identity.formed {
-            // It was accepted before a restart, and stays in that cluster.
+            // This disk was accepted before a restart, and needs only the member table. Repeating `Replace` returns
+            // that, and only from the same cluster.
             Request::Replace(Replace { name, disk, peer_addr, cluster: identity.cluster })
         } else if remote.listed.iter().any(has_other_disk) {
             // The cluster knows this member under another disk ID, so the member has lost its data.

@@ -99,7 +99,8 @@ fn lock_failed(dir: &Path, error: LockError) -> anyhow::Error {
 /// Loads the identity and checks it against the settings. An empty directory gets a new disk ID.
 pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity, End> {
     restore::check_share(disk, settings)?;
-    // Members with different hashes do not form a cluster. No member has an empty name.
+    // Members with different hashes of this list do not form a cluster. The backup's description joins the list under
+    // the empty name, which no member has. So only members that restored the same backup form one.
     let backup = restore::pending(disk)?.map(|backup| (String::new(), backup));
     let initial_cluster = list_hash(&[&settings.initial_cluster, backup.as_slice()].concat());
 
@@ -218,6 +219,8 @@ fn blank(disk: &dyn Disk, settings: &Settings, is_restored: bool) -> anyhow::Res
     }
     let names = disk.list("")?;
     let retired = names.iter().filter_map(|name| name.strip_prefix(restore::RETIRED));
+    // Data that was moved aside is in `retired-` plus its disk ID. 0 means that there is none, so the member may found
+    // a cluster (rule 2).
     let replaces = retired.filter_map(|id| u64::from_str_radix(id, 16).ok()).next_back().unwrap_or(0);
     let identity = Identity {
         initial_cluster: list_hash(&settings.initial_cluster),
@@ -259,7 +262,7 @@ pub(super) struct LogShare {
     pub(super) keep_bytes: u64,
     /// Freed segments kept for reuse.
     pub(super) spares: usize,
-    /// The size of a segment that keeps large records; 0 means that they are copied.
+    /// The size of a log segment whose large records the state files link to. 0 means that they copy them instead.
     pub(super) lent_segment_bytes: u64,
 }
 

@@ -70,7 +70,8 @@ pub(super) fn member_failed(error: &MemberError, alone: bool) -> End {
     let reason = with_causes(error);
     match error {
         MemberError::Settings(_) => End::refused(reason),
-        // Group 0 may be flushed later than the others, so its own rows need not show the new cluster version yet.
+        // The data is intact, but has another format. This can first show in any group: group 0 may be flushed later
+        // than the others, so its own rows need not have the new cluster version yet.
         MemberError::State { source: StateError::Newer { .. } | StateError::Older(_), .. } => End::refused(reason),
         // The log of another protocol is intact and must not be moved aside.
         MemberError::Replica { source: RecoverError::OtherProtocol { .. }, .. } => End::refused(reason),

@@ -51,7 +51,8 @@ impl GroupStores {
     pub(super) fn add(&mut self, disk: &Arc<dyn Disk>, stores: &StoreList, group: GroupId) -> Result<(), StoreError> {
         if let Entry::Vacant(entry) = self.by_group.entry(group) {
             let rows = GroupRows::open(&self.file, group, stores.all_tables())?;
-            // Only for its effect: it clears the generation that is not in use.
+            // The file has room for two generations of a group's rows, and a snapshot is imported into the unused one.
+            // This call clears what an interrupted import has left there.
             if let Err(error) = rows.next_generation() {
                 tracing::warn!(%group, %error, "cannot remove the rows of an unfinished snapshot");
             }
@@ -114,7 +115,8 @@ impl GroupStores {
     pub(super) fn abandon(&self, group: GroupId, next: &GroupStore) -> Result<(), StoreError> {
         match next.rows.clear() {
             Ok(()) | Err(StoreError::Disk(DiskError::NoSpace { .. })) => self.get(group).file.clean_up(),
-            // It is unknown whether a switch was written, so the files of both stores must stay.
+            // After an I/O error, it is unknown whether the row that activates the successor was written. So the files
+            // of both stores must stay.
             Err(error) => {
                 self.get(group).file.poison();
                 Err(error)

@@ -163,7 +163,8 @@ impl Lifecycle {
         let opened = tokio::task::spawn_blocking(open).await;
         let stored = opened.map_err(|panic| End::Panicked(panic.to_string()))?;
         let stored = stored.map_err(|end| end.fatal_if_alone(self.alone))?;
-        // The member replaced a lost disk and restarted before it received the member table.
+        // If the member joined and restarted before it received the member table, it knows no peer to connect to. It
+        // then asks to join again, which returns the table.
         let knows_no_peer = stored.members.is_empty() && formed.members.is_empty() && formed.identity.listed.is_empty();
         let formed = if knows_no_peer { bootstrap.join(formed.identity).await? } else { formed };
         for service in services {

@@ -2,6 +2,10 @@
 //!
 //! An output first goes to the bridge, which takes replies for their callers and shows the rest to the observers. What
 //! is left becomes a job for the store thread, a change of the [`Topology`] or of the peers, or a signal to `lifecycle`.
+//!
+//! The *bridge* connects the member to the tasks of the process, and *observers* are the parts that follow its outputs.
+//! The *store thread* writes the state files. A *hosted service*, such as the cache's, keeps data outside the log. It
+//! observes the leases, and copies that data when the leadership is handed over.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;

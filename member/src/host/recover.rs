@@ -11,6 +11,10 @@
 //!    is run again. A damaged log is rejected before the identity changes.
 //! 3. A dry run takes the same steps on a disk that keeps its writes in memory.
 //! 4. The logs of data groups are only checked. The member becomes their [survivor](crate::placement) when it starts.
+//!
+//! The recovered member is the *survivor*. To *force* a log is to append a configuration in which the survivor is the
+//! only voter. The *identity* is the file with the member's name, disk ID and cluster ID. Every member has the *global
+//! groups*, but a *data group* is only on its voters, so the survivor may lack some.
 
 use std::collections::BTreeMap;
 use std::fmt;

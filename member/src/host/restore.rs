@@ -12,6 +12,10 @@
 //! 4. The file's first line gives the format of the rows, and the second names the backup.
 //! 5. A third line says that the directory has only one founder's data groups. It differs between members.
 //!    Without it, the directory has all of them until the cluster has formed.
+//!
+//! A *founder* is a member in the new cluster's `--initial-cluster`. A *data group* has replicas on only some members,
+//! and a founder's *share* is the data groups that it gets. `restore` runs in the command `triune restore`. The first
+//! start calls `check_share` and `pending`, and `finish` once the cluster has formed.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,4 +1,8 @@
 //! A member before its start: its directory is locked, and its stores and ports are being added.
+//!
+//! A program calls `Host::open`, adds its stores, servers and services, and then starts the member. The *bridge*
+//! carries the calls of those parts to the member. A *hosted service* keeps data outside the log, so the start and the
+//! shutdown wait for it.
 
 use std::fmt;
 use std::sync::Arc;

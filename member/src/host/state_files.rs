@@ -2,6 +2,10 @@
 //!
 //! Group 0 has a file of its own, and all other groups share one (`group_stores.rs`). A snapshot is imported into a
 //! blank *successor*. For group 0 that is a second file, which is then renamed over the first.
+//!
+//! The *store thread* does all writes of these files. A *flush* commits the groups' changed rows. A store can keep
+//! large values, its *chunks*, in files beside the rows. Every member has the *global groups*, and a *data group* comes
+//! and goes.
 
 use std::sync::Arc;
 

@@ -1,5 +1,9 @@
 //! The store thread: commits flushes and installs snapshots, off the member's thread.
 //!
+//! A *flush* writes the groups' changed rows to their state file. The member's outputs arrive here as jobs, and each
+//! answer goes back as a `Request`. A *view* is a consistent read-only state of a file, for a snapshot or a backup. A
+//! *data group* has replicas on only some members, so its rows are created and deleted as it moves.
+//!
 //! One thread does both, in order, so an install never meets a flush of the state that it replaces. For a snapshot to
 //! send, it only opens a view behind the earlier flushes. The thread of `snapshot_sender` reads that view.
 //!
@@ -245,7 +249,8 @@ impl Worker {
                     false
                 }
             };
-            // The copy is to have no dead rows, so the merges go first.
+            // A defragmentation copies the file, and must not copy dead rows. So it begins only when the merges have
+            // removed them.
             if !reclaiming {
                 self.defragmenter.begin(self.files.first_rows.inner(), &self.files.disk);
             }
@@ -356,7 +361,8 @@ impl Worker {
         let [first, shared] = &mut self.flush_errors;
         let last_error = if flush.file == StoreFile::First { first } else { shared };
 
-        // A follower can apply an entry before its own log has synced it.
+        // The flush links to large records in the log instead of writing them again. But a follower can apply an entry
+        // before its own log has synced it, so wait briefly for the log.
         let entries = flush.large_entries.iter().map(|(group, entry)| (StreamId(group.0), entry));
         let mut sections = LoggedSections::new(&self.log, entries);
         while sections.is_log_behind() && began.elapsed() < LOG_WAIT_MAX {
@@ -373,7 +379,8 @@ impl Worker {
             } else {
                 self.receiver.discard_all(&self.files)
             };
-            // The first failure has ended all views, which frees the pages and files that a backup or a snapshot kept.
+            // The first failure in a row ends all views, which frees the pages and files that a backup or a snapshot
+            // kept. So it is worth a second attempt even if nothing was freed above.
             if has_freed || last_error.is_none() {
                 result = self.files.commit(flush, in_log);
             }
@@ -426,7 +433,8 @@ impl Worker {
             Ok(read) => Request::Snapshot { group, event, state: Some(Box::new(read)) },
             Err(error) => {
                 tracing::error!(%group, %error, "an installed snapshot cannot be read");
-                // With another disk ID, a binary that is too old would only get the same snapshot again.
+                // `corrupt` makes the member discard its data and rejoin. A binary that is too old would then only get
+                // the same snapshot again.
                 Request::StoreFailed { group, corrupt: !matches!(error, StateError::Newer { .. }) }
             }
         }

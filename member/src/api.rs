@@ -1,6 +1,10 @@
 //! The interface between the pure member and the code that runs it.
 //!
 //! The member holds no channels. A call carries an id chosen by its API, and the reply carries the id back.
+//!
+//! An *API* is the front end of one client protocol. A *group* is one replicated log, and a *data group* has replicas
+//! on only some members. A group's *rows* are its state on disk, and a *flush* writes the changed ones. A member votes
+//! under its *disk* ID, a `NodeId`. A large entry is *paused* between the slices in which it is applied.
 
 use std::sync::Arc;
 

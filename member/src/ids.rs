@@ -13,7 +13,7 @@ pub const FIRST_DATA_GROUP: GroupId = GroupId(2_000);
 /// The most data groups that a cluster can have.
 pub const DATA_GROUPS_MAX: u32 = 256;
 
-/// Whether this number belongs to a group that only some members host. See [`crate::placement`].
+/// Whether this number belongs to a group that only some members host, as [`crate::placement`] decides.
 pub const fn is_data_group(group: GroupId) -> bool {
     group.0.wrapping_sub(FIRST_DATA_GROUP.0) < DATA_GROUPS_MAX
 }
@@ -25,7 +25,8 @@ pub struct RequestId(pub u64);
 /// Names a command in its group. Every copy of the command has the same name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CommandId {
-    /// The index of the entry that opened the sender's session. 0 for the command that opens one.
+    /// The index of the entry that opened the sender's session, its identity for one run. 0 for a command without a
+    /// session, such as the one that opens it.
     pub session: u64,
     /// Counts the sender's commands, from 1.
     pub seq: u64,

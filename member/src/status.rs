@@ -47,7 +47,8 @@ pub enum DiskLevel {
     /// There is room for all writes.
     #[default]
     Ample = 0,
-    /// What is free is kept for the writes that need more than [spare space](crate::store::Space::Spare).
+    /// The writes that may use only [spare space](crate::store::Space::Spare) are refused, to keep the rest for the
+    /// others.
     Low = 1,
     /// The disk will be full within moments if writes continue.
     Tight = 2,

@@ -13,6 +13,11 @@
 //!
 //! 1. A command keeps its `(session, seq)` when it is sent again.
 //! 2. An operation's number is never reused. A member that meets an unknown number stops instead of skipping it.
+//!
+//! A *command* is the content of one log entry, and an *operation* is the part for one store. *Sections* hold large
+//! values, which are not copied. A *session* is the identity of one run of the sending member. With `seq`, it lets the
+//! group discard duplicates. The *stamp* is the leader's log time, which measures elapsed time. The *principal* is the
+//! logged-in user.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
@@ -46,7 +51,7 @@ impl Command {
 /// The fixed fields in front of every command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub(crate) struct Envelope {
-    /// Flag bit 0: the leader's stores must prepare the command. Never set in the log.
+    /// Flag bit 0: the leader's stores must first add what only they know to the operations. Never set in the log.
     pub(crate) needs_prepare: bool,
     /// The cluster has at least this version once the command is committed.
     pub(crate) version: ClusterVersion,
@@ -129,7 +134,8 @@ pub(crate) fn principal<P: Message + Default>(head: &Bytes) -> Result<Option<P>,
     Ok(Some(P::decode_length_delimited(head.slice_ref(rest))?))
 }
 
-/// Whether field 14 precedes the first operation of a head.
+/// Whether field 14 precedes the first operation of a head. It marks a transaction across stores that has only one
+/// operation.
 pub(crate) fn is_lone_commit(mut head: &[u8]) -> bool {
     while let Ok((number @ ..OP_NUMBER_MIN, wire_type)) = decode_key(&mut head) {
         if number == LONE_COMMIT {

@@ -2,6 +2,9 @@
 //!
 //! It also holds the replicated facts that belong to no store, such as the configuration and the time. Every flush and
 //! every snapshot includes it. After a start, the member applies the log from the mark on.
+//!
+//! A *group* is one replicated log, its *rows* are the state built from it, and a *flush* writes the changed rows to
+//! disk.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -54,11 +57,12 @@ pub(crate) struct Mark {
     pub(crate) config_index: Index,
     /// The index of the newest configuration that a quorum of its voters is known to have on disk.
     pub(crate) settled_index: Index,
-    /// See `Probe::table_index_min`.
+    /// A leader changes this group's configuration only once it has applied group 0 up to this index. An older member
+    /// table could revert a change.
     pub(crate) table_index_min: Index,
-    /// The replicated limits.
+    /// The limits that decide the result of an entry, as a leader has logged them.
     pub(crate) limits: LoggedLimits,
-    /// The highest stamp applied.
+    /// The highest log time of any applied command. Log time measures elapsed time, and never steps.
     pub(crate) stamp_ms: u64,
     /// The time of day minus log time, according to the last command. `None` until a command is applied.
     pub(crate) day_offset_ms: Option<i64>,

@@ -9,6 +9,9 @@
 //! 1. The index stays, and is above 0. A member that joins later therefore gets a snapshot and not only the log.
 //! 2. The epoch is 0, which precedes every term, ballot and epoch. The new cluster can use any protocol.
 //! 3. The cluster version stays, so a binary that is too old for the rows refuses them.
+//!
+//! To *detach* is to remove everything about the old cluster from a group's rows, and to *attach* is to give them the
+//! new voters. The *mark* is the row with the log position and the configuration.
 
 use std::ops::Bound::Unbounded;
 

@@ -83,7 +83,8 @@ pub fn write<E: std::error::Error + 'static>(
     Ok(SnapshotMeta { mark, bytes: cursor.offset, crc: cursor.crc })
 }
 
-/// Returns how many bytes [`write()`] produces. It visits every row, but reads no chunk.
+/// Returns how many bytes [`write()`] produces. It visits every row, but reads no *chunk*: a large value that the state
+/// file keeps outside its rows.
 ///
 /// # Errors
 /// When the store fails.

@@ -2,6 +2,8 @@
 //!
 //! A call with a message, such as `apply` or `read`, goes to the store that the message names. Any other goes to all
 //! stores in the order of their ids. `Engine` and `LeaderState` document the methods under the same names.
+//!
+//! A store does no I/O. What it asks for during a call goes into the `Outbox`, which the group executes afterwards.
 
 use std::any::Any;
 use std::collections::BTreeSet;
@@ -82,7 +84,7 @@ impl Stores {
     }
 
     pub(crate) fn authorize_query(&self, principal: &Principal, query: &Query) -> Result<(), Refusal> {
-        // Only an authorized query yields a continuation.
+        // A continuation fetches the next part of a read, whose first query has passed this check.
         if query.is_continuation() {
             return Ok(());
         }
@@ -227,7 +229,7 @@ impl Stores {
     pub(crate) fn prepare(&mut self, outbox: &mut Outbox, id: CommandId, op: Op) -> Option<Op> {
         match self.find_mut(op.store()) {
             Ok(store) => store.prepare(outbox, id, op),
-            // The operation is refused when it is applied.
+            // This group lacks the store. The operation is logged as it is, and refused when it is applied.
             Err(_) => Some(op),
         }
     }

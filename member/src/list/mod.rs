@@ -98,7 +98,8 @@ impl StoreList {
         Ok(Arc::new(PlainFile::new(rows)))
     }
 
-    /// Lists the first operation number of each store that is fixed when a cluster forms.
+    /// Lists the ids of the stores that all members must have from formation on. It leaves out those that can be added
+    /// later.
     pub(crate) fn ids(&self) -> Vec<u32> {
         self.facts().filter(|facts| !facts.can_be_added).map(|facts| facts.id).collect()
     }
@@ -183,7 +184,7 @@ impl StoreList {
         self.kind(question.store)?.decode_response(response).ok_or(Refusal::Unknown)
     }
 
-    /// Whether a store has used up its spare space in these groups.
+    /// Whether a store has reached its own size limit over these groups, according to `Engine::is_full`.
     pub(crate) fn is_any_full<'a>(&self, groups: &(impl Iterator<Item = &'a Stores> + Clone)) -> bool {
         self.0.iter().any(|kind| kind.is_full(&mut groups.clone()))
     }

@@ -1,5 +1,8 @@
 //! Which member has which group. The table is replicated in group 0, and is empty until the first data group is added.
 //!
+//! A *group* is one replicated log. A member is named by its *disk* ID. A row's *target* is the list of disks that are
+//! to vote, and the *planner* in group 0's leader chooses it. A *founder* is a disk of the group's first configuration.
+//!
 //! | kind | stores | replicas |
 //! |---|---|---|
 //! | global | all | up to five voters; every other member is a learner |
@@ -114,7 +117,8 @@ impl Row {
         self.recovered_at != 0 && self.since.get(&disk.0) == Some(&self.recovered_at)
     }
 
-    /// Whether this replica may be from before a forced recovery. Two of those could still elect a leader.
+    /// Whether this replica may be from before a forced recovery, and must be ignored. Two such replicas could still
+    /// elect a leader.
     pub(crate) fn disowns(&self, disk: NodeId, replica: NodeId) -> bool {
         self.recovered_at != 0 && self.replica_id(disk) != Some(replica)
     }
@@ -149,6 +153,8 @@ impl Row {
         let since = *self.since.get(&disk.0)?;
         #[cfg(feature = "mutants")]
         let since = if crate::Mutant::ReplicaIdReused.is_planted() { 0 } else { since };
+        // With 0, the replica is a founder or belongs to a global group, and votes under its disk ID. Any other ID is
+        // derived from the move that brought the disk, so it differs at each return.
         Some(if since == 0 { disk } else { NodeId(mix(disk.0 ^ mix(since)).max(1)) })
     }
 

@@ -1,6 +1,10 @@
 //! The logged changes of the placement table. `system/placement.rs` applies them.
 //!
 //! They carry the planner's result, not its input. So the planner can change without changing the log's format.
+//!
+//! The *placement table* in group 0 has a *row* with the voters of each other group. The *planner* chooses a row's
+//! *target*, the disks that are to vote, and a *move* takes the group there. A *data group* has replicas only on its
+//! voters.
 
 use prost::{Message, Oneof};
 
@@ -28,7 +32,8 @@ pub(crate) enum Change {
     /// Sets how fast groups move.
     #[prost(message, tag = "4")]
     Pace(Pace),
-    /// Leaves a data group to its one disk, if the row still has this version.
+    /// Continues a data group that has lost its majority from the one disk named here, if the row still has this
+    /// version.
     #[prost(message, tag = "9")]
     Recover(Target),
 }

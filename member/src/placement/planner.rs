@@ -8,6 +8,11 @@
 //!
 //! Each step changes one voter and improves on the last, so a new member causes only its own share of moves. A member
 //! that is down keeps its groups: it is replaced only on request.
+//!
+//! The leader of group 0 calls `Plan::new`, then `balanced`, and logs the changes. A *host* is a member, named by its
+//! disk ID. A *zone* is a set of members that may fail together. A group's *target* is the list of disks that are to
+//! vote, with the *preferred leader* first. A *move* gives a group another target. The *kinds* are global groups, which
+//! every member stores, and data groups, which only their voters store.
 
 #![expect(clippy::indexing_slicing, reason = "hosts and groups are named by positions that this file makes")]
 
@@ -171,6 +176,7 @@ impl<'a> Plan<'a> {
             let is_leaving = host.is_none();
             let cannot_receive =
                 |host: &Host| host.state == HostState::Lost || (host.spare_bytes == 0 && before.bytes > 0);
+            // A move whose receiver is lost or full would never end, so it gets another receiver.
             let is_stuck = before.incoming.contains(disk) && host.is_some_and(cannot_receive);
             let is_surplus = self.targets[group].len() > voters && voters > 0;
             if is_leaving && is_surplus {
@@ -218,7 +224,7 @@ impl<'a> Plan<'a> {
         let fits = |group: usize, taker| {
             !self.before[group].is_moving
                 && self.may_take(group, taker)
-                // Groups grow, and this move is not necessary.
+                // Groups grow, and this move is optional. So the taker needs room for twice the group's size.
                 && self.hosts[taker].spare_bytes / 2 >= self.before[group].bytes
                 && self.crowding(group, taker, disk) <= self.crowding(group, donor, disk)
         };

@@ -1,4 +1,7 @@
 //! The answer to `Call::Placement`: where each group is, and how far its move has come. `triune group list` shows it.
+//!
+//! A *move* gives a group other voters, as the *planner* in group 0's leader chooses. A *data group* has replicas only
+//! on its voters, so a move copies it to the new one as a snapshot.
 
 use triune_transport::{GroupId, NodeId};
 

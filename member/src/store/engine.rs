@@ -1,4 +1,13 @@
 //! What a group requires of a store: [`Engine`] for replicated state, [`LeaderState`] for what only the leader holds.
+//!
+//! A *store* is a state machine such as the key-value store, the cache or the queue. A *group* is one replicated log
+//! with its stores. Every member has the *global groups*, but only some have a *data group*. A store's *rows* are its
+//! state as keys and values in the state file, and a *flush* writes the changed ones. A *turn* is one run of the member
+//! over its waiting inputs. A *ticket* names the receiver of an answer that the store gives later.
+//!
+//! The member calls `load` and `new` at its start. A write then passes `admit` at the member that the client called,
+//! `prepare` at the leader if it needs that, and `apply` on every member. In an entry for several stores,
+//! `compares_hold`, `check` and `execute` take the place of `apply`. `take_rows` and `rows_done` enclose each flush.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -75,7 +84,8 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     /// The tables that [`Self::open_file`] needs for itself. They are no part of the state.
     const FILE_TABLES: &'static [Table] = &[];
 
-    /// Wraps a group's rows in a state file that keeps chunks on `disk`. At most one store of a member does this.
+    /// Wraps a group's rows in a state file that keeps large values (*chunks*) in its own files on `disk`. At most one
+    /// store of a member does this, and the others return `None`.
     fn open_file(
         group: GroupId,
         rows: &Arc<dyn OrderedStore>,
@@ -203,7 +213,7 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     fn coordinate(groups: &mut impl Groups<Self>) {}
 }
 
-/// One store's replicas in all groups of a member. See [`Engine::coordinate`].
+/// One store's replicas in all groups of a member. [`Engine::coordinate`] gets this at the end of each turn.
 pub trait Groups<E: Engine> {
     /// The member's monotonic clock.
     fn now(&self) -> Nanos;
@@ -404,7 +414,7 @@ pub enum Step<A> {
     Done(A),
     /// The operation is applied. If `Origin::ticket` is set, the answer follows through [`Context::answer`].
     Deferred,
-    /// The operation is half applied: see [`Engine::resume`].
+    /// The operation is half applied. The member calls [`Engine::resume`] in each following turn, until it is done.
     Paused,
 }
 

@@ -137,7 +137,7 @@ impl Query {
         self.value.get().filter(|_| self.store == id_of::<E>())
     }
 
-    /// See [`Engine::is_continuation`].
+    /// Whether the query fetches the next part of an earlier one, according to [`Engine::is_continuation`].
     pub const fn is_continuation(&self) -> bool {
         self.is_continuation
     }

@@ -8,6 +8,8 @@
 //! The short way to a store is [`PlainStore`], as in `examples/map.rs`. Any other store is three implementations:
 //! [`Operation`] for what it logs, [`Engine`] for its replicated state, and [`LeaderState`] for what only the leader
 //! holds. Most methods have defaults. `examples/counter.rs` is such a store.
+//!
+//! To *admit* is to validate at the member that the client called. To *prepare* is to add what only the leader knows.
 
 pub mod conformance;
 mod engine;

@@ -2,6 +2,10 @@
 //!
 //! The founders of a data group follow from the order of their names alone. So each knows its [`Share`] before it has a
 //! disk ID, and all write the same table. The planner then corrects zones and leaders.
+//!
+//! A *founder* is a member that the new cluster is formed with, and a *data group* has replicas on only three of them.
+//! The restore calls `reserve` to note which data groups exist. The first start calls `place`, once the disk IDs are
+//! known.
 
 use std::collections::BTreeSet;
 use std::fmt;

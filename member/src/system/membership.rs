@@ -6,6 +6,10 @@
 //! ```
 //! A member keeps its name and its ID, but votes under the ID of its *disk*. Most operations here only record a request in
 //! the member table. The leader then changes the configuration (`reconcile.rs`), and [`System::configured`] completes them.
+//!
+//! To *bind* is to give an added member the disk of its process. A member that has lost its data has a new disk, which
+//! is *incoming* (`joining_disk`) until it has replaced the old one. `next_disk` queues one more. A disk ID of 0 means
+//! none. A *data group* has replicas on only some members. With those, the *planner* chooses the voters.
 
 use std::sync::Arc;
 

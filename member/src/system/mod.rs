@@ -3,6 +3,10 @@
 //! The edge turns administrative calls into the operations of `op`. This file applies them to the tables ([`System`]), and
 //! answers reads. A promotion or removal is only *requested* here. The leader then changes the consensus configuration
 //! (`reconcile`), and the client is answered when that is applied.
+//!
+//! The *edge* is the part of a member that takes calls. An *ordinal* numbers the members in the order in which they
+//! were added. The *chain* is a running hash in the group's digest. This store adds each result to it, so that members
+//! that disagree have different digests.
 
 pub mod founding;
 mod membership;
@@ -296,7 +300,7 @@ impl SystemStore {
             match (change.intent(), self.tables.by_id(change.member)) {
                 // The member was removed meanwhile.
                 (Intent::Promote, Err(refusal)) => cx.answer(ticket, Err(refusal)),
-                // Not yet.
+                // The configuration has not changed yet, so the client keeps waiting.
                 (Intent::Promote, Ok(MemberRecord { learner: true, .. })) | (Intent::Remove, Ok(_)) => {
                     self.changes.push((ticket, change));
                 }

@@ -1,4 +1,8 @@
 //! The logged operations on the system tables. The member makes them from administrative calls.
+//!
+//! The *system tables* in group 0 hold the members, the alarms and the placement of groups. A member votes under the ID
+//! of its *disk*, which changes when it loses its data. The *survivor* is the member from which `triune recover` makes
+//! a new cluster.
 
 use std::ops::RangeInclusive;
 
@@ -112,7 +116,7 @@ pub struct MemberUpdate {
     pub(crate) client_urls: Vec<String>,
     #[prost(message, optional, boxed, tag = "5")]
     pub(crate) addrs: Option<Box<ClientAddrs>>,
-    /// See [`MemberRecord::version_max`].
+    /// The newest cluster version that the member's binary understands.
     #[prost(uint32, tag = "6")]
     pub(crate) version_max: u32,
 }
@@ -205,7 +209,7 @@ pub struct AlarmOp {
     /// The member ID. With `clear`, 0 means all members.
     #[prost(fixed64, tag = "2")]
     pub(crate) member: u64,
-    /// See `alarm_number`. With `clear`, 0 means all kinds.
+    /// 1 for NOSPACE, 2 for CORRUPT, 16 for the quota. With `clear`, 0 means all kinds.
     #[prost(uint32, tag = "3")]
     pub(crate) alarm: u32,
 }

@@ -2,6 +2,10 @@
 //!
 //! A change was planned on a table that may be outdated when it is applied. So each names the version of the row that it
 //! saw, and is checked against the current members again.
+//!
+//! The table has a *row* for each group but 0. A *move* gives a row a new *target*, the disks that are to vote, and
+//! ends when the group confirms it. A row's *version* is the index at which its last move began. Every member has the
+//! *global groups*, but only its voters have a *data group*. The *planner* in group 0's leader chooses the moves.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -80,7 +84,8 @@ impl System {
             rows.push((GroupId(group), Row::founded_by(disks)));
         }
         if !rows.is_empty() && !self.placement.is_used() {
-            // Until now, the other groups change their voters before group 0 does.
+            // The new rows of the global groups copy the voters of group 0. Without rows, those groups change their
+            // voters before group 0 does, so the copy would be wrong during a change.
             if self.members.values().any(|record| record.is_changing()) {
                 return Err(Refusal::Invalid("a member is joining or leaving; try again when that has ended".into()));
             }

@@ -2,6 +2,10 @@
 //!
 //! Every change here also notes its row for the next flush. The rules for changing the members are in `membership.rs`,
 //! and those for the placement table in `placement.rs`.
+//!
+//! A *flush* writes the changed rows to the file. An *ordinal* numbers the members in the order in which they were
+//! added. A member votes under its *disk* ID, which changes when it loses its data. A *data group* has replicas on only
+//! some members.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -232,7 +236,8 @@ impl System {
         let known = MemberRecord { name, ordinal, disk, member_id, version, peer_addr, client_urls, ..<_>::default() };
         self.put_member(MemberRecord { former_disks, ..known });
 
-        // The command has forced the logs of the global groups. The member does that for the data groups.
+        // `triune recover` has made the survivor the only voter in the logs of the global groups. For a data group, the
+        // row tells the member to do that when it opens the group.
         for (group, row) in self.placement.rows.clone() {
             let row = if is_data_group(group) { row.left_to(disk, index.0) } else { Row::founded_by(vec![disk]) };
             self.put_row(group, row);

@@ -1,6 +1,11 @@
 //! The receiver's side: imports a stream into a successor store, and tells which offset it needs next.
 //!
-//! Its functions commit, so they are for the host's store thread, never for the member's turn.
+//! The stream has a header, the snapshot's rows, and then one *frame* for each *chunk*, a large value that a state file
+//! keeps outside its rows. The rows list all chunks. The receiver *keeps* those that its old file already has, and asks
+//! only for the other frames. The *successor* is a blank state file that replaces the old one at the end.
+//!
+//! The host's store thread calls `push` for each piece, and then `finish`. Both write to disk, so the member's core
+//! must not call them.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;

@@ -1,6 +1,10 @@
 //! The sender's side: a stream that can be read at any offset, like a file, but is encoded from a view on demand.
 //!
 //! The parent module describes the format: first a section with the rows, then sections of frames with the chunks.
+//!
+//! A *chunk* is a large value that a state file keeps outside its rows. The rows carry only its *summary*, the length
+//! and the checksum, and its *frame* carries the bytes. A read stops at the end of a section, so that the receiver can
+//! skip the chunks that it has.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -44,8 +48,8 @@ impl Outgoing {
     pub fn new(view: Box<dyn StateView>, tables: BTreeSet<Table>) -> Result<Self, WriteError<Infallible>> {
         let listing = Listing(view);
         let mut crc = 0;
-        // The rows end with their checksum, and they include that of each chunk. So it tells the streams of two members
-        // apart, which end their chunks differently.
+        // The last four bytes of the rows are their checksum, which also covers the checksum of each chunk. Two members
+        // can split the same records into different chunks, and this value tells their streams apart.
         let rows = snapshot::write(&listing, &tables, |piece| {
             crc = piece.last_chunk().copied().map_or(0, u32::from_le_bytes);
             Ok::<_, Infallible>(())

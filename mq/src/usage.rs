@@ -1,12 +1,14 @@
-//! Gives the shared limits to the queue and its two coordinators, and measures their use there.
+//! Gives the limits that all clients share to the queue and to the coordinators of consumer groups and of transactions,
+//! and measures their use there.
 //!
-//! The store calls it when the log changes a limit, and for its status. It is apart from `limits`, which all three
-//! import.
+//! The store calls it when the log changes a limit, and for its status. This file is apart from `limits` because the
+//! queue and both coordinators import that module.
 
 use crate::{Queue, SharedLimits, consumer_group, transaction};
 
 impl SharedLimits {
-    /// Replaces the limits, which are not stored. What exceeds a lower limit stays.
+    /// Replaces the limits. They are not in the rows of the queue or the coordinators, so call it after loading too.
+    /// What exceeds a lower limit stays.
     pub(crate) fn apply(
         self,
         queue: &mut Queue,
@@ -32,10 +34,13 @@ impl SharedLimits {
             transactional_ids: transactions.ids.total(),
             participants: transactions.participants.total(),
             partitions: stats.partitions as usize,
+            // The partitions of the topics that keep records until they are due.
             delay_partitions: queue.delay_partitions(),
+            // Each of the queue's replicated logs has a copy of every topic's row.
             topic_copies: stats.topics as usize * queue.layout().total(),
             quotas: queue.quotas().iter().len(),
-            // Each kind of group has these two limits to itself, so the fuller one counts.
+            // These two totals are in bytes. Consumer groups and share groups each have the whole limit, so the fuller
+            // kind counts.
             member_bytes: consumers.members.total().max(shares.members.total()),
             offset_bytes: consumers.offsets.total().max(shares.offsets.total()),
         }

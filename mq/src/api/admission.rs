@@ -2,8 +2,9 @@
 //!
 //! An admission checks a batch against its topic's settings, and may rewrite it, before it is logged.
 //!
-//! The settings are those of the local replica of group 0, so a change takes effect a moment later on a member that
-//! lags. But a batch is rejected only by current settings, because producers do not send a rejected batch again.
+//! The settings are those of the local replica of group 0, the replicated log with the topic table, so a change takes
+//! effect a moment later on a member that lags. But producers do not send a rejected batch again, so a rejection is
+//! first confirmed with a linearizable read of the settings. If that read fails, the rejection stands.
 
 use std::collections::BTreeMap;
 
@@ -48,12 +49,14 @@ impl TopicSettings {
     fn are_known_not_to_concern(&self, appends: &[Append]) -> bool {
         let known = self.0.lock();
         appends.iter().all(|Append { topic, batch, .. }| {
+            // `concerns` does not read the time, so 0 will do.
             known.by_name.get(topic).is_some_and(|settings| !Admission { settings, now_ms: 0 }.concerns(batch))
         })
     }
 }
 
-/// Admits the batches of one run of requests. It takes them one by one, because each can grow to its topic's limit.
+/// Admits the batches of the Produce requests that one connection has sent without waiting. It takes them one by one,
+/// because rewriting with the topic's codec can make each grow to its topic's limit.
 pub(super) struct Admitter<'a> {
     kafka: &'a KafkaApi,
     topics: Vec<String>,
@@ -83,9 +86,11 @@ impl Admitter<'_> {
         match self.settings.get(topic) {
             Some(settings) if (Admission { settings, now_ms }).concerns(&batch) => {
                 let settings = settings.clone();
+                // Decompressing is slow, so it runs on another thread. `DECODERS` bounds the number of these threads.
                 blocking(&DECODERS, move || Admission { settings: &settings, now_ms }.admit(&batch)).await
             }
-            // Only a topic's settings can allow a batch above the default size.
+            // The topic is unknown here, and only its settings could allow a batch above the default size. A smaller
+            // batch goes to the log, and the queue rejects it there if the topic does not exist.
             None if batch.bytes().len() > BATCH_BYTES_DEFAULT => batch.rejected(Rejected::NoTopic),
             _ => batch,
         }

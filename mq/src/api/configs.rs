@@ -46,9 +46,9 @@ pub(super) type Described = DescribeConfigsResourceResult;
 /// What becomes of the settings that a request leaves out.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Omitted {
-    /// They keep their values, as in IncrementalAlterConfigs.
+    /// Omitted settings keep their values, as in IncrementalAlterConfigs.
     Kept,
-    /// They return to their defaults, as in AlterConfigs.
+    /// Omitted settings return to their defaults, as in AlterConfigs.
     Reset,
 }
 

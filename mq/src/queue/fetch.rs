@@ -1,5 +1,10 @@
 //! Fetch: reads whole batches from several partitions within byte limits (KIP-74).
 //!
+//! A *chunk* is a run of one partition's batches. The newest chunks are in memory. Older ones are *evicted*, and only
+//! the *store* on disk has them. It keeps two *series* for a partition: the chunks that compaction has written, and the
+//! original ones. The oldest records of a tiered topic are only in the *bucket*. An *extent* is one partition's part of
+//! an object there, and is read in *blocks*.
+//!
 //! [`Queue::fetch`] takes what is in memory, and returns a [`FetchPlan`] with one [`Part`] for each partition.
 //! Finishing the plan reads the rest from the store or from the bucket, on a thread that may block. It also guesses
 //! what the consumer will ask for next, as a [`Prefetch`].
@@ -54,7 +59,8 @@ pub struct Fetched {
     pub high_watermark: i64,
     /// All Kafka transactions below this offset have ended.
     pub last_stable_offset: i64,
-    /// With `read_committed`, the transactions to skip. See [`CommittedFilter`](crate::CommittedFilter).
+    /// With `read_committed`, the aborted transactions among the records. The consumer must skip their batches, as
+    /// [`CommittedFilter`](crate::CommittedFilter) does.
     pub aborted: Vec<Aborted>,
     /// The partition's lowest offset.
     pub log_start_offset: i64,
@@ -199,7 +205,7 @@ impl FetchPlan {
 
     /// Like [`Plan::finish`], and also returns a guess at the next fetch if this one leaves records on disk.
     pub(crate) fn finish_with_prefetch(self) -> (Vec<Result<Fetched, QueueError>>, Option<Prefetch>) {
-        // The partitions then wait for the bucket together, and not in turn.
+        // Start the first download of every partition now, so that they wait for the bucket together and not in turn.
         let first_blocks: Vec<_> = self.first_blocks().take(BLOCKS_AHEAD_MAX).collect();
         for block in &first_blocks {
             self.store.prefetch_block(block);
@@ -297,7 +303,7 @@ impl StoreReads {
         // A consumer that has stopped for lack of room, and not of records, comes back for more.
         let is_out_of_room = part.cursor.bytes_left() == 0 && part.cursor.offset < part.visible_end;
         if is_out_of_room && !records.is_empty() && part.tiered.is_none() {
-            // The chunk that ends the next read is needed too.
+            // The next fetch also reads the chunk in which it reaches its limit, so read ahead twice that limit.
             let bytes = (2 * wanted_bytes).min(PREFETCH_BYTES_MAX - self.next_bytes);
             self.next_bytes += bytes;
             if bytes > 0 {

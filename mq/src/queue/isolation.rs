@@ -1,5 +1,8 @@
 //! What partitions know about Kafka transactions (KIP-98). [`crate::transaction`] decides their outcomes.
 //!
+//! The queue calls `begin` when it appends a transactional batch, and the coordinator calls `write_marker`. Fetches,
+//! the cleaner and the scheduler of delayed records read the result. A *group* is one replicated log of the queue.
+//!
 //! ```text
 //!  a  b  a  ABORT a  c  b  COMMIT b  c          (letters are producers)
 //!  └─ aborted ──┘    ▲                  ▲

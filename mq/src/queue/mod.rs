@@ -1,9 +1,14 @@
-//! [`Queue`]: the state machine of one group's topics, partitions and idempotent producers.
+//! [`Queue`]: the state machine of one group's topics, partitions and idempotent producers. A *group* is one replicated
+//! log. A queue that is spread over several groups has one `Queue` in each.
 //!
 //! This file has its state, the changes of topics, the append and the checkpoint. Each submodule adds the methods of
 //! one subject. Records are kept in *chunks*, each a run of consecutive batches of one partition. A *checkpoint* writes
 //! the changed rows and the new chunks to the store, and the *digest* is a hash of all changes, by which replicas are
 //! compared.
+//!
+//! The embedder, such as `MqStore`, calls the same changing methods in the same order on every replica. Their `now_ms`
+//! is *log time*, which measures elapsed time and never goes back. The *store* is the ordered store on disk, and the
+//! *bucket* is the object storage of tiered topics. The *sweep* removes the rows of deleted records from the store.
 //!
 //! ```text
 //! append ─▶ open chunk ─ full, or take_rows ─▶ sealed chunk ─ rows_done ─▶ recent chunk ─ evicted ─▶ only in the store
@@ -146,7 +151,8 @@ struct Totals {
     next_topic: u64,
     #[prost(int64, tag = "3")]
     next_producer_id: i64,
-    /// No state of an issued producer id at or above this one has expired.
+    /// No state of an issued producer id at or above this one has expired. Such a producer must therefore begin each
+    /// partition with sequence number 0. A lower id may continue a sequence that the queue has forgotten.
     #[prost(int64, tag = "4")]
     remembered_from: i64,
     /// Counts all appended records. It is the next position in the total order.
@@ -163,10 +169,11 @@ struct Totals {
     freeze_id: u64,
     #[prost(uint64, tag = "22")]
     frozen_until_ms: u64,
-    /// When a topic beyond its share last got a new producer state.
+    /// The log time at which a topic last got a new producer state although it had used up its share of the limit.
     #[prost(uint64, tag = "40")]
     paced_ms: u64,
-    /// When a first batch was last refused and could not be remembered.
+    /// When a producer's first batch was last refused for lack of room while the list of such refusals was full. `None`
+    /// if that has never happened.
     #[prost(uint64, optional, tag = "41")]
     unremembered_secs: Option<u64>,
 }
@@ -377,7 +384,8 @@ impl Queue {
         self.manifest.delete_topic(topic.number);
         self.shares.delete_topic(name);
         let dropped = self.producers.delete_topic(topic.number);
-        // Any producer may have had state in another group.
+        // This group cannot see which producers had state in the topic's other groups, so `i64::MAX` assumes that all
+        // had.
         let dropped = if self.totals.layout.is_some() { Some(i64::MAX) } else { dropped };
         self.totals.undeleted_from = self.totals.undeleted_from.max(self.id_above(dropped));
         self.chain([topic.number]);
@@ -400,7 +408,7 @@ impl Queue {
 
     /// Issues a new id for an idempotent producer, which starts at epoch 0.
     pub fn init_producer(&mut self) -> i64 {
-        // Each group issues the ids with its own remainder.
+        // Group `index` issues only ids with `id % count == index`, so no two groups issue the same id.
         let GroupLayout { index, count, .. } = self.layout();
         let next = self.totals.next_producer_id;
         let id = next + (i64::from(index) - next).rem_euclid(count.into());
@@ -487,7 +495,8 @@ impl Queue {
     ///
     /// The id may come from another cluster, and its new owner's batches would then pass for duplicates.
     fn avoid_producer_id(&mut self, producer_id: i64) {
-        // Groups avoid foreign ids by their random start, so they follow only the nearby ids of the other groups.
+        // A queue with several groups starts its ids at a random number, which keeps them away from those of other
+        // clusters. A group then skips ahead only to an id that is near its own, and so was issued by another group.
         let reach = if self.totals.layout.is_some() { groups::PRODUCER_IDS_APART_MAX } else { i64::MAX };
         let next = self.totals.next_producer_id;
         if !(next..next.saturating_add(reach).min(i64::MAX / 2)).contains(&producer_id) {
@@ -582,13 +591,15 @@ impl Queue {
         let states_max = self.topics.limits.producer_states;
         let has_room = self.producers.has_room(id, states_max);
         let is_admitted = match self.producers.compare_with_refused(id, sequence, now_ms) {
-            // Accepting it would lose the refused batch.
+            // This batch follows one that was refused. If it were stored, the retry of the refused one would be out of
+            // sequence, and its records lost.
             Some(AfterRefusal::Overtakes) => false,
             Some(AfterRefusal::Retries) => {
                 let waited_ms = now_ms.saturating_sub(self.totals.paced_ms);
                 has_room || self.producers.pace_ms(states_max).is_some_and(|pace_ms| waited_ms >= pace_ms)
             }
-            // While a refusal may be forgotten, only a batch with sequence number 0 is sure to overtake nothing.
+            // No refusal is known for this producer. But if a recent one did not fit into the list, it may have been
+            // this producer's. Only a batch with sequence number 0 is then sure to overtake nothing.
             None => {
                 let knows_all = self.totals.unremembered_secs.is_none_or(|secs| producers::is_given_up(secs, now_ms));
                 has_room && (knows_all || sequence.first == 0)
@@ -603,7 +614,8 @@ impl Queue {
 
     /// Remembers that a producer without state has had a batch refused, so that its next ones do not overtake it.
     fn refuse_first_batch(&mut self, id: PartitionId, sequence: Sequence, now_ms: u64) {
-        // This may be the only producer that is still sending, so its retries must make the room.
+        // Idle states expire only when a batch arrives. This may be the only producer that is still sending, so its
+        // refused batches must expire them too, or there would never be room.
         self.expire_producers(now_ms);
         if self.producers.compare_with_refused(id, sequence, now_ms) == Some(AfterRefusal::Overtakes) {
             // The earlier refusal stays.

@@ -1,5 +1,8 @@
 //! ListOffsets: finds the ends of a partition, or the first record at or after a time (KIP-79).
 //!
+//! A *chunk* is a run of one partition's batches. The newest chunks are in memory, and the *store* on disk has the
+//! older ones. Below `local_start`, a tiered topic has its records only in the *bucket*, where *extents* locate them.
+//!
 //! Timestamps come from producers and can be in any order. Their running maximum is sorted, so the search uses that.
 //! The maximum includes records that are gone, so it only tells where to begin.
 //!
@@ -262,6 +265,6 @@ impl TimeSearch {
     }
 }
 
-/// A deleted record with a timestamp far ahead makes the index useless. The search then gives up and returns an
-/// earlier record, so that a consumer misses nothing.
+/// The most that one search reads. A deleted record with a timestamp far ahead makes the time index useless. The search
+/// then gives up and returns an earlier record, so that a consumer misses nothing.
 const READ_BYTES_MAX: usize = 32 << 20;

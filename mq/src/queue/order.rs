@@ -5,13 +5,16 @@
 //! with consecutive positions in one partition. The difference between position and offset, its *shift*, is constant
 //! within a run, so a partition stores one *mark* of a few bytes for each run:
 //!
+//! A *group* is one replicated log. Each append calls `Marks::note`. The request FetchOrder calls `Queue::total_order`,
+//! and finishes the resulting `OrderPlan` on a thread that may read the disk.
+//!
 //! ```text
 //! position      0  1  2  3  4  5
 //! partition A   0  1        2          marks: offset 2 has shift 2
 //! partition B         0  1     2       marks: offset 0 has shift 2, offset 2 has shift 3
 //! ```
 //! 1. The newest marks are part of the partition's row, so most checkpoints write no further row for them.
-//! 2. The marks of records that were removed or compacted are swept. Compacted records count as position 0.
+//! 2. The marks of records that were removed or compacted are deleted with them. Compacted records count as position 0.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

@@ -1,5 +1,9 @@
 //! One partition: its end, and its newest batches in memory.
 //!
+//! A *chunk* is a run of consecutive batches, and one row in the *store* on disk. The *open* chunk takes appends. It is
+//! *sealed* when it is full or a checkpoint needs it, and *evicted* from memory some time after the store has it.
+//! `partitions.rs` decides when.
+//!
 //! ```text
 //! 0 ── only in the store ──┬── sealed chunks ──┬── open chunk ──┐
 //!                       evicted                                end
@@ -33,14 +37,14 @@ pub(super) struct Partition {
     end: Prefix,
     /// How far retention and compaction have come. `None` before the first of them.
     progress: Option<Box<Progress>>,
-    /// The newest marks of the total order.
+    /// Where the newest records stand in the order of appends across partitions (`order.rs`).
     pub(super) marks: Marks,
     /// Which records have been moved to the target. Only a delay topic has it.
     pub(super) schedule: Option<Box<Schedule>>,
     /// Below this offset the store has compacted chunks, so those in memory are outdated.
     pub(super) committed_compacted_end: i64,
-    /// The end offset when the compacted chunks were written. The store is read up to here, so that a read ends with a
-    /// record.
+    /// The partition's end offset when its last compacted chunk was applied, or 0 if there was none since loading.
+    /// Reads below it go to the store, even if memory has the chunks, so that a read ends with a record.
     pub(super) end_at_compaction: i64,
 }
 

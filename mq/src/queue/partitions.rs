@@ -3,6 +3,10 @@
 //! A *chunk* is a run of one partition's batches. It is *sealed* when it gets no more, *taken* when `take_rows` has put
 //! it into a checkpoint, and *committed* when `rows_done` reports that checkpoint as durable.
 //!
+//! `Queue` calls this file for each append, cleanup and checkpoint. A *checkpoint* writes the changed rows to the
+//! store. The *time index* (`TIMES`) has a row for each MiB of a partition, with the highest timestamp so far. *Marks*
+//! (`ORDER`) record the order of appends across partitions. The *sweep* deletes the rows of records that are gone.
+//!
 //! Chunks leave memory in the order in which they were sealed, and only after they are committed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -139,7 +143,8 @@ impl Partitions {
         let needs_time_row = before.bytes / TIME_INDEX_BYTES < after.bytes / TIME_INDEX_BYTES;
         if needs_time_row && let Some(timestamp_ms) = after.max_timestamp_ms {
             let mut row = after.end_offset.to_be_bytes().to_vec();
-            // Retention skips to rows with a size. It must not take a batch without a timestamp for an old one.
+            // Retention uses only the rows that have a size, and removes everything up to an expired one. After a batch
+            // without a timestamp the row has only an older batch's time, so it gets no size.
             if batch.max_timestamp_ms() > 0 {
                 row.extend(after.bytes.to_be_bytes());
             }
@@ -200,7 +205,9 @@ impl Partitions {
         }
         self.topic_deleted = true;
         self.unstored_marks.retain(|(id, _), _| id.topic != topic);
-        // A sweep finds only committed rows. Rows that a full disk rejects come back later, so cancel them here.
+        // The sweep deletes only the rows that it finds in the store. A checkpoint that a full disk has rejected is
+        // committed later, perhaps after the sweep, and would leave rows of this topic forever. So each taken row gets
+        // a removal here.
         let keys = self.taken.keys.remove(&topic).unwrap_or_default();
         let ops = keys.into_iter().map(|(table, key)| (table, key, None)).collect();
         self.chunks.rows.insert(topic, StoreBatch { ops });

@@ -1,4 +1,5 @@
-//! Which group has which partition of a topic.
+//! Which *group*, that is which replicated log, has which partition of a topic. Data groups, which have only
+//! partitions, are numbered from 2000.
 //!
 //! A topic gets its [`Placement`] when it is created, and keeps it. With `first` 1, `cycle` 3 and `base` 2000, the
 //! partitions 0, 1, 2 and 3 are in the groups 2001, 2002, 2000 and 2001.

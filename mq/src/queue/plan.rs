@@ -3,8 +3,9 @@
 //! The queue decides a read and returns a [`Plan`]. Another thread finishes it, and gets the records that have left
 //! memory through [`Store`], which this file also has.
 //!
-//! The store keeps a partition as two *series* of chunks, each chunk under its end offset: those that compaction has
-//! written, and after them the original ones.
+//! A *chunk* is a run of one partition's batches. The store keeps a partition as two *series* of chunks, each chunk
+//! under its end offset: those that compaction has written, and after them the original ones. The oldest records of a
+//! tiered topic are in the *bucket* instead, and are read in *blocks*.
 
 use std::fmt;
 use std::sync::Arc;
@@ -98,7 +99,8 @@ impl Store {
         scanned.map_err(|error| failed(id, &error))
     }
 
-    /// Returns the first rows of marks that end above `offset`, each with its end.
+    /// Returns the first rows of marks that end above `offset`, each with its end. Marks record the order of appends
+    /// across partitions.
     pub(super) fn read_marks(
         &self,
         id: PartitionId,

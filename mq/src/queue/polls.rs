@@ -1,5 +1,8 @@
 //! Long polls: fetches that wait for records. They are local to one replica.
 //!
+//! `MqStore` passes each fetch to `Polls::fetch`, and calls `Polls::wake` in each turn. A *ticket* identifies the
+//! request, so that it can be answered later.
+//!
 //! A waiting fetch holds no records, and an append costs time only for the fetches on its partition.
 
 use std::collections::{BTreeMap, BTreeSet};

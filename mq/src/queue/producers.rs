@@ -1,5 +1,8 @@
 //! Idempotent producers: for each producer and partition, the epoch and the last five batches (KIP-98, KIP-360).
 //!
+//! `Queue` calls `check` before it appends a batch with sequence numbers, and `record` afterwards. A *state* is what
+//! one partition remembers of one producer. All topics share a limit on the number of states.
+//!
 //! | the batch | result |
 //! |--|--|
 //! | has an older epoch | stale |

@@ -5,6 +5,9 @@
 //! *marks* on them. A request also says how many marks existed at some moment before its client can have given up on
 //! it. Whatever that client did next has a higher number, and the request is refused if it finds such a mark.
 //!
+//! A `RequestStamp` travels with the request through the log. Every replica calls `is_overtaken` before it applies the
+//! request, and `mark` if it does apply it.
+//!
 //! ```text
 //! member A:  sees 7 marks ─ abort arrives ─ paused ······················ forwards it: mark 9 > 7, refused
 //! member B:                                    abort: mark 8 ─ next transaction begins: mark 9

@@ -1,5 +1,9 @@
 //! The sweep removes the rows of records that are gone: deleted, expired, compacted or left to the bucket.
 //!
+//! Records are stored in *chunks*, each a run of batches under its end offset. A partition has the original chunks, and
+//! those that compaction has written. Its records are removed below `trimmed_end`, and are only in the bucket of tiered
+//! storage below `local_start`. A *checkpoint* writes the queue's changed rows to the store.
+//!
 //! A cleanup only moves a partition's bounds. `Queue::sweep` later adds the removals to a checkpoint, a bounded number
 //! at a time. This is local to a replica, because replicas end their chunks at different offsets.
 
@@ -34,11 +38,14 @@ impl Sweep<'_> {
     /// Removes the rows that a partition no longer needs.
     pub(super) fn partition(&mut self, id: PartitionId, partition: &Partition) -> Result<bool, StoreError> {
         let trimmed_end = partition.progress().trimmed_end;
-        // A full disk may commit these removals alone, so the compacted chunks must be in the store already.
+        // On a full disk, the store commits the removals before the rest of the checkpoint. So an original chunk goes
+        // only when the compacted chunk that replaces it is already committed.
         let original_end = trimmed_end.max(partition.committed_compacted_end);
         // The time index and the marks still serve the records in the bucket.
         let local_start = partition.progress().local_start;
-        // A read that was planned earlier would take a gap among compacted chunks for the compaction's.
+        // A read that was planned earlier may still look here for records that are now only in the bucket. Gaps among
+        // compacted chunks are normal, so it would skip them without an error. These chunks therefore stay until the
+        // bucket has all of them. 0 removes none.
         let compacted_start = if local_start >= partition.committed_compacted_end { local_start } else { 0 };
         let ends = [
             (RECORDS, id, original_end.max(local_start)),

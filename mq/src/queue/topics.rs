@@ -1,7 +1,12 @@
 //! The topic table: names, ids, numbers of partitions and settings.
 //!
-//! Group 0 changes the table, and every other group has a copy. A topic's *number* is never reused, and is in the key
-//! of every row of its partitions. So a deleted topic frees its name at once, while its rows wait for the sweep.
+//! A *group* is one replicated log of the queue. Group 0 changes the table, and every other group has a copy. A topic's
+//! *number* is never reused, and is in the key of every row of its partitions. So a deleted topic frees its name at
+//! once, while its rows wait for the *sweep*, which deletes them bit by bit.
+//!
+//! `Queue` calls it for each change of a topic, and to look up partitions. The limits are counted by *family*: names
+//! that differ only in generated parts share their part of a limit. A *delay topic* keeps each record until it is due,
+//! and then moves it to a target topic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -265,12 +270,13 @@ impl Topics {
         let settings = match old.settings.clone().with(&change.edits) {
             new if new.get(Setting::Group) == pin => new,
             new if new.overrides(Setting::Group) => return Err(QueueError::PlacementFixed),
-            // AlterConfigs resets every setting that it does not name.
+            // A topic that is pinned to a group stays there. AlterConfigs resets every setting that it does not name,
+            // so a reset of this one is ignored instead of refused.
             new => new.pinned(pin),
         };
         let settings = match (old.settings.delay_target(), settings.delay_target()) {
             (before, after) if before == after => settings,
-            // As above, a reset keeps the setting.
+            // The target of a delay topic is fixed too, and a reset of it is ignored.
             (Some(target), None) => settings.delayed_to(target),
             _ => return Err(QueueError::DelayTargetFixed),
         };

@@ -1,5 +1,8 @@
 //! The directory of segment files: appends and syncs, reads of chunks, and the removal of files.
 //!
+//! A *chunk* is a run of one partition's batches, with a checksum. A *link* is a segment file that is a hard link to a
+//! file of the write-ahead log. Its space is freed by punching holes.
+//!
 //! This is the part of `SegmentStore` that touches the disk. It knows nothing of rows: the store decides where each
 //! chunk goes, and passes its [`Location`] to read it. A read that fails its checksum is noted for `repair`.
 
@@ -62,7 +65,8 @@ impl Files {
             }
             results.into_iter().filter_map(Result::err).collect()
         });
-        // A full disk is retried, so it must not hide a failed sync.
+        // Any other error goes before a full disk. The caller retries after a full disk, which must not happen after a
+        // failed sync.
         errors.into_iter().min_by_key(|error| matches!(error, DiskError::NoSpace { .. })).map_or(Ok(()), Err)
     }
 

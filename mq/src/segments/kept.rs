@@ -1,5 +1,10 @@
 //! Decides which chunks of a snapshot a lagging replica already has, and hands them to its successor without a copy.
 //!
+//! A *chunk* is a run of one partition's batches in a segment file. It is *original* unless compaction has written it.
+//! The *successor* is the new store into which the snapshot is loaded, and shares the old store's directory. The
+//! receiver calls `keep` for each chunk that the snapshot lists, `missing_part` for each that is sent, and `hand_over`
+//! at the end.
+//!
 //! ```text
 //! the sender's chunks     │     │     │  b  │  c  │      b and c are sent, and the first batches of b are dropped
 //! the receiver's       │    │   │   │    │

@@ -1,12 +1,16 @@
 //! Links: segment files that are a second name of a file of the log, so that a large batch is written only once.
 //!
+//! A large batch is in the write-ahead log already, so `SegmentStore` makes a hard link instead of a copy. The link's
+//! *ranges* are the bytes in that file that belong to its topic. A commit calls `add`. When none of the batches is
+//! needed any more, the store calls `give_up`, and later `remove_unused`.
+//!
 //! ```text
 //! wal/…2a.seg       │ a │ entry │ b │ a │ b │      three names of one file
 //! mq/000001-…7.log    a               a            000001-…7.ranges lists where these are
 //! mq/000002-…8.log                b       b
 //! ```
-//! The file system frees the file with its last name. That may be another topic's, or another group's. So before a link
-//! is removed, its ranges become holes.
+//! The file system frees the file with its last name. That may belong to another topic, or to another replicated log of
+//! this member. So before a link is removed, its ranges become holes.
 //!
 //! 1. Nothing is written through a link, and it is never shortened.
 //! 2. A range belongs to one link permanently, even if its commit fails. So a hole never takes another's bytes.
@@ -115,6 +119,8 @@ impl Links {
     fn remove_oldest(&self) -> Result<bool, DiskError> {
         let oldest = lock(&self.unused).first_key_value().and_then(|(path, ids)| Some((path.clone(), *ids.first()?)));
         let Some((log_path, id)) = oldest else { return Ok(false) };
+        // The path is empty if the list is damaged from its start. It then has no ranges, so removing the link makes no
+        // holes in a file that the log still reads.
         if !log_path.is_empty() && unless_missing(self.disk.open(&log_path, OpenMode::Read))?.is_some() {
             return Ok(false);
         }

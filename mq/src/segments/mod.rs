@@ -7,11 +7,13 @@
 //!
 //! commit: append chunks ─▶ sync files and directory ─▶ commit the inner store ─▶ remove unused files
 //! ```
-//! A *chunk* is a run of one partition's batches, and one row to the queue.
+//! A *chunk* is a run of one partition's batches, and one row to the queue. The *inner store* is the wrapped one, which
+//! keeps only the chunk's location. Each flush of the queue is one commit. A *view* reads the state as of one commit,
+//! and a *pinned* view keeps its files on disk, for a snapshot or a backup.
 //!
-//! A topic's partitions share its files, so a commit costs one sync per topic, however many partitions it touches.
-//! The syncs of many topics run concurrently. No file stays open between calls. A chunk that the log already has
-//! is not appended: its segment is a link to the log's file.
+//! A topic's partitions share its files, so a commit costs one sync per topic, however many partitions it touches. The
+//! syncs of many topics run concurrently. No file stays open between calls. A chunk that the log already has is not
+//! appended: its segment is a hard link to the file of the write-ahead log.
 //!
 //! 1. The inner store is the only commit point. Bytes and files that it does not list have no meaning, so a torn write
 //!    is never mistaken for damage.
@@ -60,7 +62,8 @@ use crate::tables::{RECORDS, SEGMENTS, TOPICS};
 pub struct SegmentStore<S: ?Sized> {
     files: Arc<Files>,
     pins: Pins,
-    /// The topics that have lost chunks since `reclaim` last looked at them.
+    /// The topics that have lost chunks since `reclaim` last looked at them. It moves the remaining chunks out of files
+    /// that are mostly unused.
     shrunk: Mutex<Topics>,
     /// The run of `reclaim` that is under way.
     reclaiming: Mutex<Option<reclaim::Run>>,
@@ -86,7 +89,7 @@ struct Segment {
     /// The bytes of its removed chunks.
     #[prost(uint64, tag = "3")]
     unused: u64,
-    /// Whether the file is a second name of a file of the log. See `links`.
+    /// Whether the file is a hard link to a file of the log. Such a file is never written or shortened.
     #[prost(bool, tag = "4")]
     is_link: bool,
 }
@@ -240,7 +243,8 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
         };
         let puts = chunks.iter().filter(|(_, chunk)| chunk.is_some());
         let growing: Topics = puts.map(|(key, _)| topic_of(key)).collect();
-        // The removal of a compacted chunk waits for its replacement.
+        // A compacted chunk may be removed because this commit writes its replacement. Removing it first could lose its
+        // records, so it stays with the rest if its topic gets any chunk.
         let (rest, removals): (Chunks, Chunks) = chunks
             .clone()
             .into_iter()
@@ -299,8 +303,8 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
                 for (id, _) in unused {
                     self.pins.remove_when_unpinned(&self.files, *id);
                 }
-                // `reclaim` has only the time between commits, so each commit removes as many links as it may have
-                // made.
+                // `reclaim` removes unused links too, but runs only between commits, and would fall behind under load.
+                // So each commit removes as many links as it may have made.
                 self.files.links.remove_unused(changes.values().filter(|change| change.has_grown()).count());
             }
             Err(error) if error.is_full() => {

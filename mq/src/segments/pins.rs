@@ -1,7 +1,8 @@
 //! Pins: they delay the removal of segment files for views that are read for a long time.
 //!
-//! A snapshot or a backup takes a pinned view.
-//! A file that loses its last chunk is shared by the pins that can see it, and the last of them removes it.
+//! A *view* reads the store as of one commit, and needs the files that had its records then. A snapshot or a backup
+//! takes a pinned view. A file that loses its last records is shared by the pins that can see it, and the last of them
+//! removes it.
 
 use std::sync::{Arc, Mutex, Weak};
 

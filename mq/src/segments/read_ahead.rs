@@ -3,7 +3,8 @@
 //! Large writes and reads of segment files bypass the page cache. This buffer takes its place: it is filled while a
 //! consumer still works on its last response, and consumers at about the same offset share it.
 //!
-//! An *extent* here is a run of adjacent chunks in one file, which takes one read.
+//! A *chunk* is a run of one partition's batches. An *extent* here is a run of adjacent chunks in one file, which takes
+//! one read. A view's `prefetch` calls `admit` and loads the extents. Its later scan calls `find` and `fetch`.
 //!
 //! 1. An extent is read once. A second thread that needs it waits for the first.
 //! 2. Only chunks that match their checksums are kept. Any failure is left to an ordinary read, which reports it.

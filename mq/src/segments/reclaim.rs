@@ -4,6 +4,10 @@
 //! keep each of them alive. Such a file is *sparse*. A [`Run`] scans one topic's rows and commits the chunks of its
 //! sparse files again, which moves them to the newest file.
 //!
+//! A *chunk* is a run of one partition's batches in a segment file. The embedder calls `reclaim` between commits, for
+//! as long as it returns true. A *link* is a segment file that is a hard link to a file of the log. A *pinned* view
+//! keeps its files on disk, for a snapshot or a backup.
+//!
 //! Chunks are moved only while more than half of their topic's bytes are unused.
 
 use std::collections::BTreeSet;

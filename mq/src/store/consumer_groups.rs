@@ -1,10 +1,13 @@
 //! Connects the coordinator of consumer groups (`crate::consumer_group`) to the member.
 //!
+//! A *group* alone is one replicated log, and the *member* is this server. A *ticket* identifies a request of one of
+//! its clients, so that it can be answered later.
+//!
 //! Every replica applies the operations, and keeps its own clients' requests that wait for a rebalance. Only the leader
 //! has timers: it gets the classic heartbeats, which are not logged, and proposes the removal of silent consumers.
 //!
-//! A store has one `LeaderState`, so this file also drives the timers of Kafka transactions, and receives the
-//! questions of `remote`.
+//! A store has one `LeaderState`, so this file also drives the timers of Kafka transactions, and receives *questions*:
+//! reads that the leader does for a member without a replica of the group (`remote.rs`).
 
 use std::collections::BTreeSet;
 
@@ -42,7 +45,7 @@ pub struct Request {
     member_id: String,
     #[prost(string, optional, tag = "4")]
     group_instance_id: Option<String>,
-    /// If it is set, the other fields are unused.
+    /// The question, or `None` in a heartbeat. With a question, the other fields are unused.
     #[prost(oneof = "Question", tags = "5, 6")]
     question: Option<Question>,
 }
@@ -94,7 +97,8 @@ impl ConsumerGroups {
             },
         };
         let mut answer = self.coordinator.apply(entry, op);
-        // The consumer group may have set its own interval. A consumer that waits for partitions keeps its shorter one.
+        // The coordinator answers with the default interval, which the consumer group's own setting replaces. A
+        // consumer that waits for partitions gets a shorter interval from the coordinator, and keeps it.
         if let consumer_group::ConsumerGroupReply::Heartbeat(response) = &mut answer
             && response.heartbeat_interval_ms == consumer_group::HEARTBEAT_INTERVAL_MS
         {

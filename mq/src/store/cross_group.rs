@@ -1,10 +1,15 @@
-//! What a store does because the queue has other groups: operations that must wait, and answers that wait.
+//! Holds back the operations and answers of one `MqStore` that depend on the queue's other groups.
+//!
+//! A *group* is one replicated log. Group 0 changes topics, and sends each change to all others. Every member has the
+//! *global* groups. A *data group* has only partitions, and only some members have it. The store calls `check_in_group`
+//! before it applies an operation, and one of the `after_` methods afterwards.
 //!
 //! An operation can *send* messages to other groups through the queue's outbox, and `relay` carries them. *Receipts*
 //! say how many of them the other groups have applied. A client must find the effect of its request in every group, so
 //! its answer waits here until the receipts cover what was sent.
 //!
-//! Nothing in this file is replicated. The tickets belong to this member's own clients.
+//! Nothing in this file is replicated. A *ticket* identifies a request of this member's own clients. Only the member
+//! that the client called has one for an entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,9 +49,10 @@ pub(super) struct CrossGroup {
 /// changes of its own topics.
 #[derive(Debug)]
 struct TopicWait {
-    /// Until this time, the answer waits for all groups. Any of them may have to send dead letters to the topic.
+    /// Until this time, the answer waits for all groups, because any of them may have to send dead letters to the
+    /// topic. `None` once the time has passed.
     all_until: Option<Nanos>,
-    /// The groups that it waits for in any case: the global ones, and those with a partition of the topics.
+    /// The groups that the answer waits for in any case: the global ones, and those with a partition of the topics.
     concerned: BTreeSet<u32>,
 }
 
@@ -122,7 +128,8 @@ impl MqStore {
         None
     }
 
-    /// Answers a query for the subtransaction at `position`, or returns `None` and answers it later.
+    /// Answers a query for a *subtransaction*, which is this group's part of a transaction across stores. `position` is
+    /// its place among the messages from group 0. Returns `None` and answers later if it has not arrived.
     pub(super) fn await_arrival(&mut self, ticket: Ticket, position: u64) -> Option<QueueReply> {
         let offsets = self.queue.arrival(position);
         if offsets.is_none() {
@@ -170,11 +177,14 @@ impl MqStore {
             {
                 return Err(Refusal::Invalid("only group 0 changes topics".into()));
             }
-            // These go on during a backup. `check_txn` decides for a transaction, because it depends on the branch.
+            // A backup *freezes* the queue, so that its views of all groups fit together. The operations in this arm
+            // and the next go on meanwhile. For a transaction across stores that depends on its steps, so `check_txn`
+            // decides.
             Op::Produce(_) | Op::ProduceAs(..) | Op::Txn(_) | Op::Clean(_) | Op::Freeze { .. } => false,
             Op::Tier(_) => false,
             _ if queue.is_frozen(origin.stamp_ms) => true,
-            // A group learns its place from its first delivery, and waits for that.
+            // A group other than group 0 learns its own number from the first messages that are delivered to it. All
+            // other operations wait until then.
             Op::Deliver(_) => false,
             _ if !is_first && !queue.is_spread() => true,
             // The remaining operations wait only if they would add to a full outbox.
@@ -238,7 +248,9 @@ impl MqStore {
 
     /// Applies [`Op::Spread`].
     pub(super) fn spread(&mut self, count: u32, seed: u64) -> QueueReply {
-        // A coordinator's state cannot move to the group of its name, so group 0 then keeps all names.
+        // A consumer group or a transactional id is normally coordinated by the group that its name hashes to. Existing
+        // state cannot move there, so if there is any, group 0 keeps coordinating all names. A digest of 0 means that a
+        // coordinator has no state.
         let has_names = self.consumer_groups.coordinator.digest() != 0
             || self.transactions.coordinator.digest() != 0
             || self.queue.has_shares();

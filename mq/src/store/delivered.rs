@@ -3,6 +3,10 @@
 //! Group 0 decides the transaction, and sends each other group its steps as a message, which that group cannot refuse.
 //! So the caller runs [`check_room`] before the commit, and [`delivered`] after it. Both are asynchronous, and reach
 //! the member through its `Bridge`.
+//!
+//! A *group* is one replicated log. Every member has the *global* groups. A *data group* has only partitions, and only
+//! some members have it. A transaction has two *branches* of steps, of which its compares select one. The steps for one
+//! group are a *subtransaction*, identified by its *position* among group 0's messages to that group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -32,7 +36,8 @@ pub async fn check_room(bridge: &Bridge, txn: &Txn) -> Result<(), Refusal> {
     if offsets.is_empty() {
         return Ok(());
     }
-    // Until the queue is spread, group 0 has all offsets and checks them itself.
+    // Until the queue is spread over several groups, the layout is `None`. Group 0 then has all offsets and checks them
+    // itself.
     let reply = bridge.ask(Call::read::<MqStore>(Query::Layout, false)).await?;
     let Some(QueueReply::Layout(Some(layout))) = reply.answer() else { return Ok(()) };
     let mut by_group = BTreeMap::<_, Vec<_>>::new();
@@ -107,7 +112,8 @@ fn possible_groups(record: &Publish, topic: &TopicDescription) -> impl Iterator<
 pub async fn delivered(bridge: &Bridge, mut decided: Decided) -> Result<Vec<Published>, Refusal> {
     while let Some((group, position)) = decided.awaited() {
         let reply = timeout(Duration::from_nanos(MqStore::WAIT_MAX.0), arrival(bridge, group, position)).await;
-        // The read's own refusal could suggest that nothing has changed.
+        // The transaction is committed. Passing on the read's own refusal could tell the caller that nothing has
+        // changed, so every refusal becomes `Unknown`.
         match reply.or(Err(Refusal::TimedOut))?.ok().and_then(|reply| reply.answer()) {
             Some(QueueReply::Arrival(offsets)) => decided.arrived(&offsets),
             _ => return Err(Refusal::Unknown),
@@ -116,7 +122,9 @@ pub async fn delivered(bridge: &Bridge, mut decided: Decided) -> Result<Vec<Publ
     Ok(decided.records)
 }
 
-/// Returns the two calls that replace [`Query::Arrival`] on a member that does not host the group. Make them in turn.
+/// Returns the two calls that replace [`Query::Arrival`] on a member that does not host the group. Make them in turn:
+/// the first waits until group 0 knows that the message has arrived, and the second asks the group's leader for the
+/// offsets.
 pub fn remote_arrival(group: u32, position: u64) -> [Call; 2] {
     let ask = Call::ask::<MqStore>(&Question::Arrival(position).into()).in_group(GroupId(group));
     [Call::read::<MqStore>(Query::Receipt { group, position }, false), ask]

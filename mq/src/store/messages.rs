@@ -1,6 +1,9 @@
 //! The queries that an API sends to [`MqStore`](super::MqStore), the store's replies and events, and its local
 //! settings.
 //!
+//! A *group* is one replicated log, and each query goes to one of them. *Log time* is the time in the entries: it
+//! measures elapsed time and never goes back. The *time of day* is what the timestamps of records are compared with.
+//!
 //! Writes are in [`Op`](super::Op). A list of results is in the order of the request. A *plan* is a read whose records
 //! may still be on disk: the caller finishes it on another thread.
 
@@ -73,9 +76,11 @@ pub enum Query {
     Transaction(transaction::Query),
     /// Lists the producers that these partitions remember.
     Producers(Vec<TopicPartitions>),
-    /// Waits for the steps of a transaction across stores, without a time limit. See [`Decided::awaited`].
+    /// Waits until this group has applied its steps of a transaction across stores, without a time limit. The number is
+    /// their position among the messages from group 0, as [`Decided::awaited`] returns it.
     Arrival(u64),
-    /// Waits until the other groups have applied all that this one has sent so far, without a time limit.
+    /// Waits until the other groups have applied all that this one has sent so far, without a time limit. It has
+    /// nothing to do with a flush to the state file.
     Flush,
     /// Like [`Query::Flush`], for one message. It serves a member that has no replica of the receiving group.
     Receipt {
@@ -94,7 +99,8 @@ pub enum QueueReply {
     /// The queue's groups, or `None` until this group knows of the others. Later only the number of data groups
     /// changes.
     Layout(Option<GroupLayout>),
-    /// Whether the freeze began, or had lasted until it was ended.
+    /// Answers `Op::Freeze`, which pauses the group for a backup. False if another backup has paused it, or if the
+    /// pause to end has already run out.
     Frozen(bool),
     /// One result for each batch. Each succeeds or fails on its own.
     Produce(Vec<Result<Appended, QueueError>>),
@@ -131,7 +137,8 @@ pub enum QueueReply {
     Producer(i64),
     /// The result of a transaction across stores. Its steps for other groups may still be on their way.
     Txn(Decided),
-    /// The offsets that the records of a subtransaction got. Pass them to [`Decided::arrived`].
+    /// The offsets that this group has given the records of a transaction across stores. `None` for a record whose
+    /// topic was deleted. Pass them to [`Decided::arrived`].
     Arrival(Vec<Option<i64>>),
     /// Answers [`Query::Flush`] and [`Query::Receipt`].
     Flushed,
@@ -161,8 +168,8 @@ pub type Input = Infallible;
 /// A one-way message from the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// The new number of marks, for each [`RequestStamp`](crate::RequestStamp). It precedes the answers that depend on
-    /// it.
+    /// The new number of *marks*, which applied requests leave so that late ones can be refused. The API puts it into
+    /// each [`RequestStamp`](crate::RequestStamp). The event precedes the answers that depend on it.
     Marked(u64),
     /// The settings of a topic may have changed, or it may be gone. It precedes the answers that depend on it.
     TopicsChanged,
@@ -190,7 +197,8 @@ pub struct Limits {
 impl Limits {
     /// Returns the settings for one of `groups` groups that share the memory.
     ///
-    /// One busy group keeps enough to fill a flush. The member's flusher bounds what waits in all of them.
+    /// The limit on unwritten records is divided by at most 4, so that one busy group can still fill a flush. The
+    /// member's flusher bounds what waits in all of them.
     pub(super) fn shared_by(mut self, groups: usize) -> Self {
         self.unwritten_bytes_max /= groups.min(4);
         self.recent_bytes_max /= groups;

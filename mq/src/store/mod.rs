@@ -1,12 +1,21 @@
 //! [`MqStore`]: the queue as a replicated store of the member.
 //!
-//! The member keeps one `MqStore` for each group, and calls it through the traits `Engine` and `LeaderState`. An API
-//! sends it an [`Op`] through the log or a [`Query`] directly, and gets a [`QueueReply`]. The store passes them on to
-//! the [`Queue`] and to the coordinators of consumer groups and of Kafka transactions, which know nothing of the
-//! member.
+//! The member keeps one `MqStore` for each *group*, that is each replicated log, and calls it through the traits
+//! `Engine` and `LeaderState`. An API sends it an [`Op`] through the log or a [`Query`] directly, and gets a
+//! [`QueueReply`]. The store passes them on to the [`Queue`] and to the coordinators of consumer groups and of Kafka
+//! transactions, which know nothing of the member.
 //!
-//! The log makes a record durable, and applying it makes it readable. The group's flush is the queue's checkpoint.
-//! A *ticket* identifies a request of this member's own clients, so that it can be answered later.
+//! For an operation, the member calls `admit` before it is logged. Every replica then calls `check`, which may refuse
+//! it, and `execute`. `turn` answers the requests whose wait has ended. A flush calls `take_rows`, and `rows_done` when
+//! it has ended.
+//!
+//! Group 0 has the topic table, and the other groups have copies. Every member has the *global* groups, which also
+//! coordinate consumer groups and transactions. A *data group* has only partitions, and only some members have it.
+//! Groups send each other messages, and a *receipt* says how many of them have arrived.
+//!
+//! The log makes a record durable, and applying it makes it readable. A *flush* writes the applied state to the state
+//! file, and is the queue's checkpoint. A *ticket* identifies a request of this member's own clients, so that it can be
+//! answered later.
 //!
 //! 1. Only applied records are served, so no consumer sees a record that a new leader could drop.
 //! 2. While too many records wait for a flush, answers to producers are *throttled*: they wait too. An API has one
@@ -80,9 +89,11 @@ pub struct MqStore {
     throttled: BTreeMap<Ticket, QueueReply>,
     /// When the throttled answers are sent at the latest. A timeout would make producers repeat stored records.
     release_at: Option<Nanos>,
-    /// A failure of the last sweep. `take_rows` cannot return it, so the next turn does.
+    /// A failure of the last sweep, which removes the rows of deleted records. `take_rows` cannot return it, so the
+    /// next turn does.
     sweep_error: Option<StoreError>,
-    /// The number of marks in the last [`Event::Marked`].
+    /// The number in the last [`Event::Marked`]. An applied request leaves numbered *marks*, by which the queue
+    /// recognizes an older request of the same client that arrives late.
     marks_reported: u64,
 }
 
@@ -115,10 +126,12 @@ impl Engine for MqStore {
         tables::OBJECTS,
     ];
     const IN_DATA_GROUPS: bool = true;
-    /// After a timeout, a producer without idempotence stores its records twice. Waiting longer is the lesser harm.
+    /// How long a request may wait. After a timeout, a producer without idempotence stores its records twice, so a long
+    /// wait is the lesser harm.
     const WAIT_MAX: Nanos = Nanos::from_secs(8);
 
-    /// Compaction and delayed messages write the largest batch again, together with the small ones around it.
+    /// The size of a write that the log must accept. Compaction and delayed messages write the largest batch again,
+    /// together with the small ones around it.
     const WRITE_BYTES_MIN: usize = crate::BATCH_BYTES_MAX + (4 << 20);
 
     const FILE_TABLES: &'static [Table] = &[tables::SEGMENTS];
@@ -166,7 +179,7 @@ impl Engine for MqStore {
         cx.emit(Event::TopicsChanged);
         self.consumer_groups.install(cx, coordinator);
         self.transactions.install(cx.now, transactions);
-        // The snapshot may contain whatever these requests wait for.
+        // The snapshot may contain whatever the waiting requests wait for. `Nanos::MAX` ends all waiting fetches.
         self.wake_polls(cx, Nanos::MAX);
         self.answer_arrivals(cx);
         self.release_producers(cx);
@@ -184,11 +197,13 @@ impl Engine for MqStore {
     }
 
     fn admit_query(query: &Query, _: &Limits, corrupt: bool) -> Result<(), Refusal> {
-        // A member becomes ready with this query, which returns no records.
+        // A corrupt member serves no reads. `Layout` is exempt: a member needs it to become ready, and it returns no
+        // records.
         if corrupt && !matches!(query, Query::Layout) { Err(Refusal::Corrupt) } else { Ok(()) }
     }
 
-    /// A committed transaction still gets its answer during a shutdown.
+    /// Selects the queries that are served during a shutdown. They fetch the result of a transaction across stores that
+    /// is already committed.
     fn is_continuation(query: &Query) -> bool {
         matches!(query, Query::Arrival(_) | Query::Receipt { .. })
     }
@@ -251,7 +266,8 @@ impl Engine for MqStore {
             cx.emit(Event::TopicsChanged);
         }
 
-        // An arm that returns may answer later. The others yield an answer that only a change of topics delays.
+        // An arm that returns early decides itself when to answer. The other arms answer at once, unless they have
+        // changed topics: that answer waits until the other groups have the change.
         let answer = match op {
             Op::Stamped(stamped) => {
                 let (stamp, op) = *stamped;
@@ -321,7 +337,8 @@ impl Engine for MqStore {
                 let all = Participants { queue, consumer_groups: &mut self.consumer_groups.coordinator, stamp_ms };
                 let answer = self.transactions.apply(cx.now, all, &op);
                 if awaits_delivery && origin.ticket.is_some() {
-                    // A group without a leader must hold up only the transactions that use it.
+                    // The answer waits only for the groups that this transaction has messages for. Otherwise one group
+                    // without a leader would hold up all transactions.
                     let sent = self.queue.sent_for_transaction(&op.transactional_id, &before);
                     return Ok(self.after_receipts(origin, sent, answer));
                 }
@@ -464,7 +481,8 @@ impl Engine for MqStore {
             let crowding = self.cross_group.hosted.div_ceil(DATA_GROUPS_EXPECTED).max(1);
             self.queue.rows_done(self.limits.recent_bytes_max / crowding);
         }
-        // On a full disk the NOSPACE alarm stops the producers. They must still learn what was stored.
+        // A flush that is not durable has found the disk full. Throttling is needless then, because the NOSPACE alarm
+        // stops the producers, and they must still learn what was stored.
         if !durable || !self.is_backlogged() {
             self.release_producers(cx);
         }

@@ -1,5 +1,9 @@
 //! [`Op`]: the queue's operations, and their encoding in the log.
 //!
+//! An API or a background task makes an operation, the member logs it in one *group* (a replicated log), and `MqStore`
+//! applies it. Every member has the *global* groups, and a *data group* has only partitions. Groups send each other
+//! messages, and keep them until they have arrived.
+//!
 //! An entry has a *head*, which is one protobuf field with the number of the operation, and any number of payload
 //! *sections*. The small messages in this file exist only to give a list or a pair its protobuf tags.
 //!
@@ -72,7 +76,8 @@ pub enum Op {
     ProduceAs(Box<Sender>, Vec<Append>),
     /// Changes a Kafka transaction. It can end on a full disk, because an open transaction holds consumers back.
     Transaction(Box<transaction::Op>),
-    /// A client's request with its stamp. It fails with `Refusal::Late` if a later request may have overtaken it.
+    /// A client's request with its *stamp*, which says how much the group had applied while the client still waited. It
+    /// fails with `Refusal::Late` if a later request may have overtaken it.
     Stamped(Box<(RequestStamp, Self)>),
 }
 
@@ -124,7 +129,7 @@ impl Op {
         if let Self::Stamped(stamped) = self { &stamped.1 } else { self }
     }
 
-    /// Whether it changes a Kafka transaction, and its client expects to find the effect in other groups.
+    /// Whether the operation changes a Kafka transaction, and its client expects to find the effect in other groups.
     pub(super) const fn awaits_delivery(&self) -> bool {
         matches!(self, Self::Transaction(op) if !matches!(op.action, transaction::Action::CommitOffsets(_)))
     }
@@ -139,11 +144,12 @@ impl Op {
         }
     }
 
-    /// Whether the queue's quota applies to it.
+    /// Whether the operation can append records, so that the queue's quota applies to it.
     pub(crate) fn appends_records(&self) -> bool {
         match self.unstamped() {
             Self::Share(op) => op.may_append(),
-            // Each added partition gets a marker, which cannot be refused later.
+            // Each added partition gets a marker when the transaction ends. That cannot be refused, so the quota
+            // applies now.
             Self::Transaction(op) => matches!(op.action, transaction::Action::AddPartitions(_)),
             Self::Txn(txn) => txn.all_steps().any(|step| matches!(step, Step::Publish(_))),
             op => matches!(op, Self::Produce(_) | Self::ProduceAs(..)),

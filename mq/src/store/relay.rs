@@ -1,14 +1,18 @@
-//! Carries the queue's messages between groups. See [`GroupLayout`](crate::GroupLayout).
+//! Carries the queue's messages between *groups*, which are its replicated logs. A group keeps what it has sent in its
+//! replicated *outbox*. `Deliver` logs messages in the receiver, and `Trim` removes them from the outbox once
+//! *receipts* show that the receiver has applied them.
 //!
 //! ```text
 //! group A applies an entry ─▶ A's outbox ─▶ B's leader proposes Deliver ─▶ B applies the messages
 //!          A's leader proposes Trim, and the member that the client called answers ◀──┘
 //! ```
-//! Every member has the global groups, so B's leader finds their messages in its own memory. The leader of a data group
-//! offers its messages to B's leader instead, and publishes what it has received, because few members can see that.
+//! Every member has the *global* groups, so B's leader finds their messages in its own memory. Only some members have a
+//! *data group*. Its leader therefore *offers* its messages, that is asks B's leader to propose them. It also tells all
+//! members how many messages it has received.
 //!
-//! The member calls [`run`] with the stores of all its groups. A *stream* is the sequence of messages from one group to
-//! another, and `TOPICS` is the stream of topic changes from group 0 to all others.
+//! At the end of each turn, the member calls [`run`] with the stores of all its groups. One such call is a *round*. A
+//! *stream* is the sequence of messages from one group to another, and `TOPICS` is the stream of topic changes from
+//! group 0 to all others.
 //!
 //! Nothing here is durable: after a crash or an election, the next leader finds the same messages.
 

@@ -3,6 +3,9 @@
 //! A [`Question`] travels to the group's leader in a [`Request`](super::Request), and its [`Answer`] comes back in a
 //! [`Response`](super::Response). The protobuf tags continue those of these two messages. [`TopicRanges`] is what
 //! monitoring gets from any voter of the group.
+//!
+//! A *data group* is a replicated log that has only partitions, and that only some members store. A *subtransaction* is
+//! its part of a transaction across stores.
 
 use std::ops::Range;
 
@@ -76,7 +79,8 @@ impl MqStore {
             return self.queue.topic(name).and_then(|topic| self.ranges_of(topic)).into_iter().collect();
         }
 
-        // A report of the lag stops at the same topic.
+        // The list completes a report of consumer lag, which has at most `LAG_ROWS_MAX` rows. Counting the partitions
+        // of all groups makes both stop at the same topic.
         let mut listed = Vec::new();
         let mut rows = 0;
         for topic in self.queue.topics() {

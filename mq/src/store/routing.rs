@@ -1,5 +1,5 @@
-//! Finds the group for a call, and leads a transactional write into a group other than its coordinator's. The Kafka API
-//! and the simulator make the calls; this file only decides them.
+//! Finds the *group*, that is the replicated log, for a call, and leads a transactional write into a group other than
+//! its coordinator's. The Kafka API and the simulator make the calls; this file only decides them.
 //!
 //! Such a group is a *branch* of the Kafka transaction. It accepts batches and offsets only after they have *joined*
 //! the transaction. Older clients ask the coordinator for that themselves. In version 2 of the protocol (KIP-890) the
@@ -80,7 +80,9 @@ impl Join {
 
     /// Returns the first step.
     ///
-    /// The local replica may lag. It then causes a needless join, or skips one for a transaction that has ended.
+    /// A client before version 2 has joined by itself. For a newer one, the step asks the local replica whether the
+    /// write has joined already. That replica may lag, which causes a needless join, or skips one for a transaction
+    /// that has ended.
     pub fn start(&self) -> JoinStep {
         if !self.op.v2 {
             return JoinStep::Joined;

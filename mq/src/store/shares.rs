@@ -2,6 +2,9 @@
 //!
 //! Share groups and consumer groups have one namespace, but separate state. So this file refuses an operation of one
 //! kind on an id that the other kind uses, with Kafka's error codes.
+//!
+//! `MqStore` calls this file for each operation and read. A *dead letter* is the record that a share group appends to
+//! another topic when a record has failed for good.
 
 use std::ops::Range;
 
@@ -46,8 +49,8 @@ impl MqStore {
         };
         let answer = QueueReply::Share(answer.into());
         match op {
-            // The new start offsets travel to the groups of their partitions, and the client expects to find them
-            // there.
+            // The new start offsets travel as messages to the replicated logs that have their partitions. The answer
+            // waits until they have arrived, because the client expects to find them there.
             share::Op::Reset(_) => self.after_delivery(origin, answer),
             _ if op.may_append() => self.throttle(cx, origin, answer),
             _ => Step::Done(answer),

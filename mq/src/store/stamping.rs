@@ -1,8 +1,10 @@
 //! Gives each write of a client connection its [`RequestStamp`], so that the write is refused if it comes too late. The
 //! Kafka API and the simulator keep a [`Connection`] for each connection, and one [`Progress`] for the member.
 //!
-//! A request that is applied leaves numbered *marks*. A later request is refused if it finds a mark that it has not
-//! *seen*.
+//! The danger is a request that is stuck at one member while its client gives up and continues at another. So a request
+//! that is applied leaves numbered *marks* on what it concerns, such as a producer's transaction. Each group, that is
+//! each replicated log, counts its own marks. A stamp says how many of them its request has *seen*. The request is
+//! refused if it finds a higher mark from another connection.
 //!
 //! The stamp needs the number of marks at a moment when the client had not given up on the request. Two such moments
 //! exist:
@@ -90,7 +92,7 @@ impl Connection {
         self.idle = now;
     }
 
-    /// Goes back to an earlier moment, so that the current EndTxn is refused if its producer has used another
+    /// Goes back to an earlier moment, so that the current EndTxn request is refused if its producer has used another
     /// connection since.
     pub(crate) fn rewind(&mut self, then: Progress) {
         self.before = then;
@@ -115,7 +117,8 @@ impl Connection {
         let now = now.of(group);
         stamp.connection = self.id;
         stamp.seen = match has_hung_up {
-            // The connection may have waited in the listener's queue for any time.
+            // The client has left without any response. Its connection may have waited in the listener's queue for any
+            // time, so not even the marks at its acceptance are safe. With 0, the request has seen none.
             true if !self.is_answered => 0,
             // The client still waits, and no election has passed since the request can have been sent.
             false if now.epoch == self.idle.of(group).epoch && !op.has_one_connection() => now.marks,

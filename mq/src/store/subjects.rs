@@ -1,4 +1,8 @@
-//! Says which requests of Kafka clients must not overtake each other. [`RequestStamp`] explains the method.
+//! Says which requests of Kafka clients must not overtake each other.
+//!
+//! A request can be stuck at one member while its client gives up and continues at another. It must not take effect
+//! after the client's newer requests. The Kafka API calls `Op::stamp` before it logs a write, and every replica checks
+//! the stamp when it applies the entry.
 //!
 //! A *subject* is the hash of a [`Kind`] and a name. A request *checks* some subjects: it is refused if a later request
 //! has *marked* one. Requests that both check and mark a subject stay in order.
@@ -68,7 +72,8 @@ impl Op {
                 share::Op::Reset(_) | share::Op::Delete(_) => order(&mut stamp, Kind::Offsets, op.group_id()),
                 share::Op::Start(_) | share::Op::Acquire(_) | share::Op::Settle(_) => {}
             },
-            // Many clients may create a topic at once, and must all learn that it exists.
+            // Creations do not refuse each other: many clients may create a topic at once, and must all learn that it
+            // exists. Only a later deletion refuses a creation.
             Self::CreateTopics(topics) => {
                 stamp.checked.extend(topics.iter().map(|topic| subject(Kind::Deletion, &topic.name)));
                 stamp.marked.extend(topics.iter().map(|topic| subject(Kind::Topic, &topic.name)));
@@ -91,7 +96,7 @@ impl Op {
                     order(&mut stamp, Kind::Records, (&deletion.topic, deletion.partition));
                 }
             }
-            // No topic has this name.
+            // The empty name stands for the brokers, because no topic has it.
             Self::AlterBrokers(_) => order(&mut stamp, Kind::TopicSettings, ""),
             Self::AlterQuotas(changes) => {
                 for change in changes {
@@ -126,7 +131,8 @@ fn of_transaction(stamp: &mut RequestStamp, op: &transaction::Op) {
         _ if op.v2 => {}
         _ => {
             order(stamp, Kind::Transaction, producer);
-            // Before a commit, the client has waited for all its batches and offsets.
+            // Only an abort must refuse the batches and offsets that are still on their way. Before a commit, the
+            // client has waited for all of them.
             if op.aborts() {
                 stamp.marked.push(subject(Kind::Abort, producer));
             }
@@ -166,7 +172,8 @@ fn of_member(stamp: &mut RequestStamp, consumer_group: &str, member_id: &str, in
 
 fn of_commit(stamp: &mut RequestStamp, OffsetCommitRequest { group_id, member_id, topics, .. }: &OffsetCommitRequest) {
     if !member_id.is_empty() {
-        // Not the subject of its heartbeats, which some clients send through another connection.
+        // A commit does not share the subject of the member's heartbeats. Some clients send those through another
+        // connection, and the two would refuse each other.
         return order(stamp, Kind::Offset, (group_id, member_id));
     }
     stamp.marked.push(subject(Kind::Offsets, group_id));

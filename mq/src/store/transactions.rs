@@ -1,4 +1,5 @@
-//! Connects the coordinator of Kafka transactions (`crate::transaction`) to the member.
+//! Connects the coordinator of Kafka transactions (`crate::transaction`) to the member. Each `MqStore` has one, for the
+//! transactional ids that hash to its *group*, that is its replicated log.
 //!
 //! Every replica applies the operations. Only the leader has timers, and proposes the abort of a transaction that has
 //! timed out. `Participants` lends the coordinator the queue and the consumer groups, in which it writes its markers.

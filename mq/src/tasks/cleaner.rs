@@ -1,4 +1,5 @@
-//! The task that runs retention and compaction in one group. `shell.rs` starts one visit in each round.
+//! The task that runs retention and compaction in one *group*, that is one replicated log. A *visit* goes through all
+//! its topics once. `shell.rs` starts one after each cleanup interval, if this member leads the group.
 //!
 //! The queue hands out a [`Cleaner`] for a *page* of topics at a time. The visit lets it read records, and logs each
 //! step that it returns.

@@ -1,7 +1,7 @@
 //! Connects the [`Repairer`], which finds damaged records and fetches good copies, to a timer and to the other members.
 //!
-//! The repairer runs on the member's store thread, between flushes. Its frames bypass the log, because a repair changes
-//! no replicated state. They share the connection of snapshots.
+//! The repairer runs on the member's *store thread*, which writes the state files, between two of its flushes. Its
+//! frames bypass the log, because a repair changes no replicated state. They share the connection of snapshots.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -61,7 +61,8 @@ impl Repair {
         let Some(bridge) = self.bridge.upgrade() else { return };
         let Some(transport) = bridge.transport() else { return };
         let table = Arc::clone(&bridge.topology().borrow().placement);
-        // Every member has a global group, but only the members in its row have a data group.
+        // Every member has a replica of a global group, so all connected peers can help. A data group is only on the
+        // members that its row in the placement table names.
         let peers = |group| {
             let row = table.rows.get(&GroupId(group)).filter(|_| is_data_group(GroupId(group)));
             let connected = transport.peers().into_iter().filter(|it| it.connected).map(|it| it.peer);

@@ -1,5 +1,8 @@
 //! The task that moves the due records of one group's delay topics. `shell.rs` runs it while this member leads.
 //!
+//! A *group* is one replicated log. A *delay topic* keeps each record until it is due. The task does no I/O: each
+//! `step` takes the outcome of the last action, and returns the next action to the shell.
+//!
 //! The task asks the queue what is due, lets a [`Scheduler`] read those records, and logs the resulting *releases*,
 //! which append them to their target topic. It never ends by itself.
 //!

@@ -1,5 +1,8 @@
 //! Runs the cleaner, the scheduler and tiering in the groups that this member leads.
 //!
+//! A *group* is one replicated log. The cleaner does retention and compaction, the scheduler moves delayed records that
+//! are due, and tiering copies records to the bucket. The *bridge* carries their calls to the member.
+//!
 //! The tasks make all decisions about the queue (see `task.rs`). This file starts them, and performs their actions
 //! with the member's bridge, the bucket's client, timers and blocking threads. Each `run_` function goes on until it is
 //! dropped.

@@ -1,8 +1,8 @@
 //! The interface between the queue's background tasks and whatever runs them.
 //!
-//! A [`Task`] is a pure state machine for the work in one group. It does one thing at a time: each step takes the
-//! outcome of the previous action and returns the next one. In the server, `shell.rs` performs the actions. In the
-//! simulator, the test does, so both run the same decisions.
+//! A [`Task`] is a pure state machine for the work in one *group*, that is one replicated log. It does one thing at a
+//! time: each step takes the outcome of the previous action and returns the next one. In the server, `shell.rs`
+//! performs the actions. In the simulator, the test does, so both run the same decisions.
 //!
 //! ```text
 //! step(now, outcome) ──▶ Next ──▶ call the member, read records, use the bucket, or pause ──▶ outcome ──▶ step …

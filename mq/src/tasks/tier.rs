@@ -1,4 +1,8 @@
-//! The task that does the work of tiered storage in one group. `shell.rs` starts one visit in each round.
+//! The task that does the work of tiered storage in one *group*, that is one replicated log. A *visit* does the work
+//! that is due, and ends. `shell.rs` starts one after the other while this member leads the group.
+//!
+//! An *object* in the bucket has batches of one topic. The log lists every object, from before its upload until after
+//! its deletion. One that no partition uses is *retired*, and becomes *garbage* after a delay.
 //!
 //! The queue says what has to be done, and its module `tier` has the rules. A visit has three phases:
 //!

@@ -14,7 +14,8 @@ messages! {
     /// The row of one transactional id.
     pub(super) struct Transaction {
         producer: Producer,
-        /// The same client's identity before the last new epoch, as long as it may not have learned of that epoch.
+        /// The producer id and epoch that this client had before the last new epoch, as long as it may not have learned
+        /// of that epoch.
         previous: Producer,
         state: State,
         timeout_ms: i32,

@@ -1,4 +1,8 @@
 //! The settings of share groups in DescribeConfigs, AlterConfigs and IncrementalAlterConfigs.
+//!
+//! The handlers in `configs.rs` call this file for a resource of Kafka's type `GROUP`. The settings are kept in the
+//! replicated log that the id hashes to, which `group_of_name` returns. `Kind` selects the Kafka error code for a
+//! refusal of the member.
 
 use std::collections::BTreeMap;
 
@@ -19,6 +23,7 @@ impl KafkaApi {
     ) -> Result<Vec<Described>, Rejection> {
         check_group(rights, Need::DescribeConfigs, id)?;
         let found = self.share_settings(id, Freshness::Current).await;
+        // The second value says whether the share group exists. An id can have settings before that.
         let (settings, _) = found.map_err(|refusal| Rejection::refused(&refusal, Kind::Metadata))?;
         let configs = GroupSetting::ALL.into_iter().map(|setting| {
             let source = if settings.overrides(setting) { Source::Group } else { Source::Default };
@@ -45,6 +50,7 @@ impl KafkaApi {
         }
         if omitted == Omitted::Reset {
             for setting in GroupSetting::ALL {
+                // The default is `None`, which deletes a setting that the request does not name.
                 edits.entry(setting.name().into()).or_default();
             }
         }
@@ -94,6 +100,8 @@ const fn type_of(setting: GroupSetting) -> Type {
     match setting {
         GroupSetting::CopiesRecords | GroupSetting::Renews => Type::Boolean,
         GroupSetting::DeadLetterTopic | GroupSetting::OffsetReset | GroupSetting::Isolation => Type::String,
+        // A `Stored` setting has no effect here, and no declared type. Its default is empty for a text, and a number
+        // otherwise.
         GroupSetting::Stored { default, .. } if default.is_empty() => Type::String,
         _ => Type::Int,
     }

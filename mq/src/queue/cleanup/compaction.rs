@@ -4,7 +4,8 @@
 //! Mapping: the last offset of each key above compacted_end ─▶ Rewriting: from the start, a chunk per step ─▶ Done
 //! ```
 //! The cleaner makes a [`Pass`] for a partition whose [`Job`] needs compaction, and logs each rewritten chunk as a
-//! [`Cleanup`]. The records above `compacted_end` are *dirty*.
+//! [`Cleanup`]. A *chunk* is a run of batches that is stored as one row. Earlier passes have compacted the records
+//! below `compacted_end`, and those above it are *dirty*.
 //!
 //! 1. Records keep their offsets, their order and their bytes. The newest record of a pass always stays.
 //! 2. Rewriting goes from the oldest record to the newest. So wherever a pass is abandoned, no record below
@@ -76,7 +77,8 @@ impl Job {
     pub(super) fn needs_compaction(&self) -> bool {
         let progress = &self.progress;
         let settings = self.settings();
-        // Compaction would change records that the bucket has.
+        // Extents are the partition's ranges in the bucket of tiered storage. Compaction would change records that the
+        // bucket has.
         if !settings.compacts() || !self.extents.is_empty() {
             return false;
         }
@@ -164,7 +166,8 @@ impl Pass {
 
         let has_read_all = read_bytes < STEP_READ_BYTES;
         if ended || has_read_all {
-            // Mapping may have covered far less than the dirty bytes, so the decision is made again.
+            // Mapping stops at the first batch that is too young or in an open transaction. It may have covered far
+            // less than the dirty bytes, so the decision to compact is made again.
             let is_worthwhile = self.is_map_full()
                 || self.job.is_overdue(self.mapped_bytes)
                 || self.job.settings().is_dirty_enough(self.mapped_bytes, self.job.progress.compacted_bytes)
@@ -262,6 +265,8 @@ impl Pass {
 
     /// Returns the batch without its replaced records, or `None` if it must be skipped.
     fn filter(&mut self, batch: BatchView<'_>, step: &mut Rewrite) -> Option<Batch> {
+        // An earlier pass may have skipped this batch, and left records in it that newer ones replace. This pass has
+        // not mapped those keys, so removing a later tombstone could bring an old value back.
         self.passed_skipped |= batch.compression() != Compression::None && batch.base_offset() < self.skipped_end;
         let inflated = batch.inflate().ok()?;
         let is_aborted = self.job.aborted.contain(batch);

@@ -1,5 +1,9 @@
 //! Removes records from partitions: on request, by retention and by compaction.
 //!
+//! A *chunk* is a run of one partition's batches, stored as one row. The *start offset* is the lowest that consumers
+//! see. A tiered topic also has *extents*, which are ranges of batches in the bucket, and no local copy below
+//! `local_start`. The *sweep* later deletes the rows that a cleanup has made unreachable.
+//!
 //! ```text
 //! 0 ── removed ──┬── compacted chunks ──┬── original chunks ──┐      consumers see nothing below the start offset,
 //!           trimmed_end           compacted_end              end     which is at or above trimmed_end
@@ -160,7 +164,7 @@ struct Job {
     /// The aborted transactions that compaction has not passed yet.
     aborted: AbortedRanges,
     extents: Extents,
-    /// The log time.
+    /// The log time, which measures elapsed time and never goes back.
     now_ms: i64,
     /// The time of day, which is compared with the records' timestamps.
     day_ms: i64,
@@ -224,7 +228,8 @@ impl Queue {
             return false;
         }
 
-        // After tiering is turned off, all extents go as soon as every remaining record has a local copy.
+        // After tiering is turned off, all extents go as soon as every remaining record has a local copy. Trimming to
+        // `i64::MAX` drops them all.
         let is_detached = !topic.settings.is_tiered() && progress.trimmed_end >= progress.local_start;
         self.partitions.clean(id, cleanup);
         self.manifest.trim(id, if is_detached { i64::MAX } else { progress.trimmed_end });
@@ -236,7 +241,8 @@ impl Queue {
     /// Returns the work for one partition, if it has any.
     fn job(&self, topic: &Topic, id: PartitionId, now_ms: i64, day_ms: i64) -> Option<Job> {
         let partition = self.partitions.get(id);
-        // The cleaner would count the bytes of chunks that are already replaced.
+        // A cleaner reads the store. Until a checkpoint has written the last compaction, it would find the replaced
+        // chunks there, and count their bytes again.
         if partition.bytes() == 0 || self.partitions.has_uncommitted_compaction(id) {
             return None;
         }

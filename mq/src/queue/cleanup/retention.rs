@@ -1,7 +1,11 @@
 //! Retention: finds the batches at the front of a partition that are too old, too many, or deleted by a client.
 //!
-//! The cleaner calls [`Job::trim`] for each partition. It advances `trimmed_end` in three stages: over whole extents in
-//! the bucket, over rows of the time index, and then batch by batch.
+//! The cleaner calls [`Job::trim`] for each partition. The records below `trimmed_end` count as removed, and `trim`
+//! advances it in three stages: over whole extents, over rows of the time index, and then batch by batch.
+//!
+//! An *extent* is a range of a tiered partition in the bucket. Below `local_start`, the records are only there. The
+//! *time index* has a row for about each MiB of a partition. A `Prefix` describes all records below an offset, by their
+//! size and a timestamp.
 //!
 //! The time index skips most batches, so about 1 MiB is read however much is removed. A batch without a timestamp
 //! expires with the next batch that has one.
@@ -57,7 +61,7 @@ impl Job {
                 *read_bytes >= read_bytes_max
             })?;
         }
-        // A size means that the search has found a batch that stays.
+        // `first_bytes` is 0 until the search finds a batch or an extent that stays, and then has its size.
         if next.first_bytes > 0 {
             // If no timestamp was found, look again after the retention time.
             next.oldest_ms.get_or_insert(self.day_ms);

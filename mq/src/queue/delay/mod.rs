@@ -1,5 +1,9 @@
 //! Delayed messages. A *delay topic* keeps each record until it is due, and then moves it to its target topic.
 //!
+//! A record names its due time in a header, as a time of day. On the leader, a background task runs the `Scheduler` and
+//! logs its results. The target's partitions may be in other *groups*, which are other replicated logs. Records for
+//! those go through the *outbox*, the replicated list of messages to other groups.
+//!
 //! ```text
 //! Queue::due ─▶ Scheduler::step, reads the store ─▶ Release ─▶ the log ─▶ Queue::release, on every replica
 //! ```
@@ -80,7 +84,8 @@ pub(super) struct Schedule {
     /// The scheduler has seen all records below this offset.
     #[prost(int64, tag = "1")]
     scanned_end: i64,
-    /// The slot of the last record that was moved in its turn.
+    /// The highest slot that has left, or `None` before the first. A record that arrives with a lower slot moves as
+    /// soon as it is scanned.
     #[prost(message, optional, tag = "2")]
     released: Option<Slot>,
     /// The earliest time among the scanned records that wait. Until then, a new leader need not read them.

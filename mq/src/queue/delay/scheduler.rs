@@ -1,4 +1,5 @@
-//! Reads delay topics and decides which records move next.
+//! Reads delay topics and decides which records move next. A *delay topic* keeps each record until it is due, and then
+//! moves it to its *target* topic. The task in `tasks/scheduler.rs` calls `Scheduler::step` on the leader.
 //!
 //! A record's *slot* is its due time and its offset. A partition's [`Schedule`] says which records have moved: those
 //! below `scanned_end` whose slot is at most `released`. For each partition with work, a step does three things:
@@ -97,7 +98,8 @@ impl Scheduler {
 impl Waiting {
     /// Does one step in one partition, and returns the release if its schedule changes.
     fn advance(&mut self, job: &Job, step: &mut Step) -> Result<Option<Release>, QueueError> {
-        // The time of day may have been set back since the failure.
+        // The partition pauses after a failed read. The range has a lower bound because the time of day may have been
+        // set back since, which would otherwise prolong the pause.
         if (self.retry_at_ms - RETRY_MS..self.retry_at_ms).contains(&step.now_ms) {
             return Ok(None);
         }
@@ -139,7 +141,9 @@ impl Waiting {
                 if Some(slot) > released {
                     self.index.insert(slot, record.content.len(), step.index_len_max);
                 } else if slot.offset >= scanned_end {
-                    // A slot that has passed can lie in the future, if an earlier leader's clock was ahead.
+                    // This record is new, and its slot is not above `released`, so it must move when the scan passes
+                    // it. It can still be due in the future, if an earlier leader's clock was ahead. The scan then
+                    // stops here.
                     if slot.due_ms > step.now_ms || step.is_full() {
                         stopped_at = Some(slot.offset);
                         return false;

@@ -1,4 +1,7 @@
-//! What groups send each other, and what the receiver does with it.
+//! What the queue's *groups*, which are replicated logs, send each other, and what the receiver does with it.
+//!
+//! A *stream* is the ordered messages from one group to another, and a *position* is a message's number in it. One more
+//! stream carries the changes of topics from group 0 to all groups.
 //!
 //! The sender's outbox keeps each [`Message`] in encoded form. A [`Delivery`] carries some of them through the
 //! receiver's log. The messages about topics and records are applied here. Those that need a coordinator go back to the
@@ -31,14 +34,15 @@ pub(crate) enum Message {
     KeepTopics(BTreeSet<u64>),
     /// Aborts all transactions that the sender coordinates.
     AbortAll,
-    /// This data group, or [`ALL_GROUPS`], may have lost any of its entries. It follows the topics, which are sent
-    /// again.
+    /// The data group with this number, or [`ALL_GROUPS`], was recovered by force and may have lost any of its entries.
+    /// Group 0 sends the topic table again before this message.
     Recovered(u32),
-    /// Adds the branch's participants to the transaction of this transactional id.
+    /// Adds partitions or consumer groups of the receiver to the Kafka transaction of this transactional id.
     Join(String, Branch),
     /// Ends the transaction of this transactional id with the marker.
     End(String, Marker),
-    /// Marks the subjects of a request that the sender has applied.
+    /// Passes on the marks of a request that the sender has applied, so that the receiver too refuses the older
+    /// requests of that client. The numbers are the subjects of a `RequestStamp`.
     Mark(Vec<u64>),
     /// Appends a batch to the topic with this number, and not to a later one of the same name.
     Append(u64, Append),

@@ -1,6 +1,11 @@
 //! Several queues that act as one. Each *group* is a replicated log with its own [`Queue`], which has some of the
 //! partitions and some of the coordinators. Groups talk through *messages*, in one ordered *stream* for each receiver.
 //!
+//! Every member has the *global* groups, numbered from 0. *Data groups* can be added later, and only some members have
+//! each. The *coordinators* are those of consumer groups, share groups and Kafka transactions. A queue is *spread* once
+//! it knows of other groups. A sender keeps its messages in its replicated *outbox* until *receipts* show that they
+//! have arrived.
+//!
 //! ```text
 //! group 0: the topic table ── one stream to all ──▶ every other group: a copy of the table
 //! group 0: a transaction across stores ── one stream to each ─▶ the groups of its steps: a subtransaction
@@ -213,7 +218,8 @@ impl Queue {
     /// Takes a topic's row that group 0 has sent.
     fn copy_topic(&mut self, mut copy: Topic) {
         let known = self.topics.get(&copy.name).map(|old| old.remembered_from);
-        // Group 0 has lost the topic's deletion in a forced recovery. The sweep relies on numbers never returning.
+        // This group has deleted the topic, but group 0 has lost that deletion in a forced recovery and sends the topic
+        // again. It is ignored: the sweep removes a deleted topic's rows by its number, so a number must never return.
         if known.is_none() && copy.number < self.totals.next_topic {
             return;
         }

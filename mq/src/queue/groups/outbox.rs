@@ -1,12 +1,17 @@
 //! The outbox: the messages that a group has sent and must still keep, and how many it has received.
 //!
+//! A *group* is one replicated log of the queue, and its outbox is part of its replicated state. A *delivery* is an
+//! entry in the receiver's log with some of the messages. *Receipts* say how many the receivers have applied.
+//! `store/relay.rs` proposes both.
+//!
 //! ```text
 //! send ─▶ kept ─ delivery_for, through the receiver's log ─▶ receive ─ receipts, through the sender's log ─▶ trim
 //! ```
 //! A *stream* has the number of the group at its other end, or [`TOPICS`]. Its messages have rising *positions*.
 //!
-//! A forced recovery can lose entries, so a group may have sent more than its state shows. It then *skips* far ahead in
-//! each stream, so that no receiver takes a new message for one that it already has. Positions have no other gaps.
+//! A *forced recovery* continues a group from one surviving replica. It can lose entries, so a group may have sent more
+//! than its state shows. It then *skips* far ahead in each stream, so that no receiver takes a new message for one that
+//! it already has. Positions have no other gaps.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -69,7 +74,8 @@ impl Positions {
         self.0.is_empty()
     }
 
-    /// Returns whether these [receipts](Queue::receipts) include all that was [sent](Queue::sent) earlier.
+    /// Returns whether these [receipts](Queue::receipts) include all that was [sent](Queue::sent) earlier. Receipts
+    /// omit a stream that keeps no messages, so a missing stream has arrived completely.
     pub(crate) fn cover(&self, sent: &Self) -> bool {
         sent.0.iter().all(|(stream, end)| self.0.get(stream).is_none_or(|received| received >= end))
     }
@@ -132,11 +138,12 @@ impl Queue {
     pub fn delivery_for(&self, to: u32, received: impl Fn(u32) -> u64) -> Option<Delivery> {
         // Topics go first, so that no message arrives before the topic that it is about.
         let lacks_topics = received(TOPICS) < self.outbox.topics_version();
-        // Each end names a stream after the other one.
+        // The sender knows a stream by the receiver's number, and the receiver by the sender's.
         let outgoing = if lacks_topics { TOPICS } else { to };
         let stream = if lacks_topics { TOPICS } else { self.layout().index };
         let kept = &self.outbox.streams.get(&outgoing)?.kept;
-        // If this replica of the target is behind the kept messages, its log has the trimmed ones.
+        // `received` can lie below the first kept message, if it comes from a replica that lags. The messages in
+        // between were trimmed, so the receiver's log has them already.
         let (&first, _) = kept.range(received(stream)..).next()?;
 
         let mut messages = Vec::new();
@@ -206,7 +213,8 @@ impl Queue {
 
     /// Replaces the changes of topics that are on their way with the whole table. Call it in group 0.
     pub(crate) fn announce_again(&mut self, recovered: u32) {
-        // The table cannot replace deletions and recoveries. A deletion keeps its name from being used again.
+        // The table does not show deletions and recoveries, so those that are on their way are sent again. While the
+        // outbox has a deletion, `is_deleting` keeps a new topic from taking its name.
         let kept = self.outbox.streams.get(&TOPICS).filter(|_| self.layout().data_count > 0).map(|it| it.kept.values());
         let kept = kept.into_iter().flatten().filter_map(|message| from_stored(message.clone()).ok());
         let mut deletions = Vec::new();
@@ -246,7 +254,8 @@ impl Queue {
 
         // Any producer may have had state in the lost entries.
         self.totals.remembered_from = self.totals.remembered_from.max(self.totals.next_producer_id);
-        // An emptied group has forgotten its earlier skips. The stream of topics has made as many.
+        // A data group that has lost everything has also forgotten its earlier skips. The stream of topics has skipped
+        // at each recovery too, so its position makes up for them.
         let skipped = self.outbox.received(TOPICS);
         for other in layout.others() {
             let stream = self.outbox.streams.entry(other).or_default();

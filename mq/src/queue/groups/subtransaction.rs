@@ -1,8 +1,9 @@
-//! A *subtransaction*: what a transaction across stores has decided for one group. The group applies it in one entry,
-//! and cannot refuse it.
+//! A *subtransaction*: what a transaction across stores has decided for one group, that is for one of the queue's
+//! replicated logs. The group applies it in one entry, and cannot refuse it.
 //!
 //! Group 0 builds it with a [`Packer`], and applies it at once or sends it as a message. The receiver keeps the
-//! resulting offsets in [`Arrivals`], where the waiting client finds them.
+//! resulting offsets in [`Arrivals`], where the waiting client finds them by the message's *position*: its number among
+//! group 0's messages to that group.
 //!
 //! A topic is named by its number, so that nothing reaches a later topic of the same name.
 
@@ -38,6 +39,7 @@ messages! {
 
 impl Subtransaction {
     /// Appends the records and commits the offsets. Returns the offset of each record, or `None` if its topic is gone.
+    /// `now_ms` is log time, which only measures elapsed time. `day_ms` turns it into the time of day for timestamps.
     pub(crate) fn apply(self, queue: &mut Queue, consumer_groups: &mut Coordinator, now_ms: u64) -> Vec<Option<i64>> {
         let mut offsets = Vec::new();
         for Append { topic, partition, batch } in self.appends {
@@ -69,13 +71,14 @@ impl Subtransaction {
 
 /// Builds a subtransaction. Consecutive records for one partition share a batch.
 ///
-/// Records are not sorted by partition, because clients can ask for the order of appends across partitions.
+/// Records are not sorted by partition, because Triune's own request FetchOrder shows clients the order of appends
+/// across partitions.
 #[derive(Default)]
 pub(crate) struct Packer {
     subtransaction: Subtransaction,
     /// The topic and partition of `records`.
     target: (u64, i32),
-    /// The records of the next batch. They have one timestamp.
+    /// The records of the next batch. The caller gives all records of a transaction the same timestamp.
     records: Vec<Record>,
     /// An upper bound on the encoded size of `records`.
     bytes: usize,
@@ -113,8 +116,8 @@ impl Packer {
 
 /// The offsets that the records of the newest subtransactions got, by position. It is no part of the replicated state.
 ///
-/// A replica cannot keep only what its own clients wait for: it may apply a subtransaction before the entry that sent
-/// it.
+/// A member applies each group independently, so it may apply a subtransaction before the entry of group 0 that sent
+/// it. It does not know yet whether one of its own clients will ask, and so keeps the offsets of all.
 #[derive(Debug, Default)]
 pub(crate) struct Arrivals {
     offsets: BTreeMap<u64, Vec<Option<i64>>>,
@@ -122,6 +125,7 @@ pub(crate) struct Arrivals {
 }
 
 impl Arrivals {
+    /// Returns the offsets, or an empty list if they are forgotten. The client then gets its records without offsets.
     pub(crate) fn get(&self, position: u64) -> Vec<Option<i64>> {
         self.offsets.get(&position).cloned().unwrap_or_default()
     }
@@ -169,6 +173,7 @@ impl Wire for Append {
 
 /// What a record can take in addition if it is not the first of its batch.
 const OFFSET_DELTA_BYTES_MAX: usize = 5;
-/// With the next limit, it keeps [`Arrivals`] at about 2 MiB. A client asks within milliseconds.
+/// The most records whose offsets are remembered. Together with `ARRIVED_SUBTRANSACTIONS_MAX`, this keeps [`Arrivals`]
+/// at about 2 MiB. A client asks within milliseconds.
 const ARRIVED_RECORDS_MAX: usize = 64 << 10;
 const ARRIVED_SUBTRANSACTIONS_MAX: usize = 8 << 10;

@@ -3,7 +3,8 @@
 //! Each member gets all partitions of its topics, so nobody waits for a rebalance. A member gets a new *epoch* when
 //! that assignment changes. Every heartbeat is a log entry.
 //!
-//! A session ends by log time. After a long outage all members have expired and join again, which costs them nothing.
+//! A session ends by *log time*, the time that the leader puts into each entry, so no timer is needed. After a long
+//! outage all members have expired and join again, which costs them nothing.
 
 use super::op::{Heartbeat, ShareReply};
 use super::settings::GroupSetting;
@@ -40,7 +41,8 @@ impl Queue {
                 "a share consumer has a new assignment"
             );
         }
-        // An older epoch also means that a response was lost.
+        // The assignment is sent if the epoch has just changed, and also if the member still has an older epoch,
+        // because it has then missed a response.
         if member.epoch != *member_epoch || heartbeat.request.subscribed_topic_names.is_some() {
             let all = |(topic_id, count)| AssignedTopic { topic_id, partitions: (0..count).collect() };
             response.assignment = Some(Assignment { topic_partitions: topics.into_iter().map(all).collect() });

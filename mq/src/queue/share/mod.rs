@@ -8,18 +8,21 @@
 //!               │                               ├─ reject, or release of the last delivery ─▶ done, and a dead letter
 //!               └─ marker, aborted, gone ─▶ done └─ the last lock ends ─▶ exhausted ─────────▶ done, and a dead letter
 //! ```
-//! The state is part of the [`Queue`](crate::Queue). With several groups, a share group's members and settings are in
-//! the group that its name selects. Its progress in a partition, a *window*, is in the group of that partition.
+//! The state is part of the [`Queue`](crate::Queue). A *group* alone is one replicated log of the queue. With several
+//! groups, a share group's members and settings are in the group that its name selects. Its progress in a partition, a
+//! *window*, is in the group of that partition.
 //!
-//! 1. The state depends only on the [`Op`]s and their log times. Locks end by log time, so no timer is needed.
+//! 1. The state depends only on the [`Op`]s and the times in their entries (*log time*). Locks end by log time, so no
+//!    timer is needed.
 //! 2. A record has at most one lock that has not ended, and only its holder can acknowledge the record.
 //! 3. With a dead-letter topic, a failed record becomes done in the entry that appends its letter, and in no other.
 //! 4. Applying reads no records. The proposer reads them, and logs what it has found.
 //! 5. Every member gets every partition of its topics, so membership has no effect on records.
 //!
-//! To serve a consumer, the embedder asks for an [`Outlook`], which changes nothing.
-//! It logs the [`Claim`]s that result, and sends the records that [`Op::Acquire`] has locked. It logs acknowledgements
-//! as [`Op::Settle`], and repeats that with [`Copies`] until no [`Rest`] is left.
+//! To serve a consumer, the embedder asks for an [`Outlook`], a read of what is available. It logs the resulting
+//! [`Claim`]s, which list the offsets to lock, and sends the records that [`Op::Acquire`] has locked. It logs
+//! acknowledgements as [`Op::Settle`]. The reply's [`Rest`] names the records whose dead letters are still missing. The
+//! embedder reads [`Copies`] of those, and settles again until none is left.
 
 mod members;
 mod offer;
@@ -132,6 +135,7 @@ impl Queue {
             if !self.shares.has_room(group_id) {
                 return Err(ErrorCode::POLICY_VIOLATION);
             }
+            // A negative offset stands for the end of the partition.
             self.shares.put_window(group_id, name, Window::new(if *offset < 0 { offsets.end } else { *offset }));
         }
         Ok(())

@@ -1,5 +1,12 @@
 //! What a member reads before it logs an operation of a share group: records to acquire, and copies for dead letters.
 //!
+//! The ShareFetch handler calls it for one *group*, that is one replicated log. An *outlook* says what a consumer could
+//! get there. An *offer* has the batches, and a *claim* lists the offsets that the log entry should lock.
+//!
+//! A *window* is the share group's progress in one partition, and consists of *spans* of records in the same state. A
+//! partition without one is *unstarted*. A record is *exhausted* when the lock of its last delivery has ended. It must
+//! then be *settled*, which makes it done and may append a *dead letter* for it to another topic.
+//!
 //! ```text
 //! Poll ─ share_outlook ─▶ Outlook ─ finish its plan ─▶ Offer: batches, and a Claim for the log
 //! ```

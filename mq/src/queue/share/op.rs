@@ -1,8 +1,9 @@
 //! The operations and queries of share groups, their replies, and their encoding in the log.
 //!
 //! A consumer *acquires* records, which locks them, and *settles* them with a verdict. A record that is rejected or has
-//! used up its deliveries *fails*, and may get a *dead letter* in another topic. `group_id` always names the share
-//! group.
+//! used up its deliveries *fails*, and may get a *dead letter* in another topic. A record is *exhausted* when the lock
+//! of its last delivery has ended. `group_id` always names the share group, but a *group* alone is one replicated log.
+//! The *proposer* is the server that has read the records and logs the operation.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -50,7 +50,8 @@ pub(crate) enum GroupSetting {
 pub struct GroupSettings(pub(super) BTreeMap<String, String>);
 
 messages! {
-    /// The settings that decide about records. Each operation carries them, because they are kept in another group.
+    /// The settings that decide about records. Each operation carries them, because the settings and the partition may
+    /// be in different replicated logs.
     pub struct Rules {
         lock_ms: i32,
         deliveries_max: i16,

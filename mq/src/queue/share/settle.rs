@@ -3,6 +3,11 @@
 //! Each changes a copy of the partition's [`Window`] and then stores it. A record that *fails*, because it is rejected
 //! or has had its last delivery, becomes done in the entry that appends its dead letter. If the letter needs a copy of
 //! the record that the operation lacks, the record stays as it is. The reply's [`Rest`] then names it for another try.
+//!
+//! `Queue::apply_share` calls it on every replica. A *claim* lists the offsets that a server has read for a consumer,
+//! and a *settlement* has the acknowledgements for one partition. A *window* is the share group's progress in a
+//! partition, and consists of *spans* of records in the same state. A record is *exhausted* when the lock of its last
+//! delivery has ended.
 
 use std::ops::Range;
 
@@ -112,8 +117,8 @@ impl Queue {
         acquired
     }
 
-    /// Appends a dead letter with the content of `copy`. If that is too large, the headers must do: they name the
-    /// record.
+    /// Appends a dead letter with the content of `copy`. If that is too large, the letter has only its headers, which
+    /// name the record.
     fn post_letter(&mut self, topic: &str, index: i32, letter: Record, copy: Option<&Bytes>) -> Result<(), QueueError> {
         let batch = copy.cloned().and_then(|bytes| Batch::split(bytes).next());
         // The state machine must not decompress, and a proper copy is never compressed.
@@ -169,6 +174,7 @@ impl Turn<'_> {
     /// Fails the records whose last lock has ended. If the session ends, it first releases that session's locks.
     fn settle_exhausted(&mut self, queue: &mut Queue) {
         for (offsets, mut span) in self.window.stored().collect::<Vec<_>>() {
+            // `locked_until_ms` is 0 in a span without a lock.
             if self.op.ends_session && span.locked_until_ms != 0 && span.holder == self.op.holder {
                 span = span.released();
                 self.window.set(offsets.clone(), span);

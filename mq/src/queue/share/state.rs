@@ -1,4 +1,5 @@
-//! The state of share groups in one group: members, settings and windows, and their rows.
+//! The state of share groups in one *group*, that is in one replicated log: members, settings and windows, and their
+//! rows.
 //!
 //! A *window* is a share group's progress in one partition. The members and settings are in the group that coordinates
 //! the share group, and each window is in the group of its partition. So a window can be here without its share group.

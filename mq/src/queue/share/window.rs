@@ -4,7 +4,8 @@
 //!          start                                  end                   limit
 //! ── done ───┼─ locked ─┬─ done ─┬─ available ─┬─ locked ─┼── never delivered ──┼──▶ offsets
 //! ```
-//! A *span* is a run of records in the same state.
+//! A *span* is a run of records in the same state. A record is *done* when it will not be delivered again. `settle.rs`
+//! changes a window, and `offer.rs` reads it to find records for a consumer.
 //!
 //! 1. Spans cover the offsets from the start to the end without gaps, and the first one is not done.
 //! 2. A lock that has ended stays in its span. The time decides how the span is read.

@@ -3,6 +3,9 @@
 //! An *object* has batches of one topic. An *extent* is its part for one partition, and consists of *blocks*, which are
 //! read and verified one at a time. An object is *reserved* before its upload, *in use* while it has extents, and
 //! *retired* when it may be deleted. A retired object never gets an extent.
+//!
+//! The manifest is replicated state of the queue. The operations of tiered storage and retention change it, and fetches
+//! use it to find the records that have no local copy.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

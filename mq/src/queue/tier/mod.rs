@@ -8,7 +8,8 @@
 //!                └───────────── the upload fails, or its leader does ───────▲
 //! ```
 //! The embedder asks for the [`Work`], does it, and logs each [`Op`]. An *object* in the bucket has batches of one
-//! topic, and an *extent* is its part for one partition.
+//! topic, and an *extent* is its part for one partition. An object without extents is *retired*, and deleted after a
+//! delay. `now_ms` is the time in the log entry, and `day_ms` the time of day.
 //!
 //! 1. An object has its row before it is put, and until it is deleted. So the bucket is never listed.
 //! 2. A key is reserved once, and gets one content.

@@ -1,7 +1,8 @@
 //! Decides when a tiered topic gets its next object, and builds it.
 //!
 //! An object is nothing but batches, back to back. It takes the *tail* of each partition, which is what the bucket does
-//! not have yet, and that part becomes an *extent*. The caller puts the object into the bucket, and logs [`Uploaded`].
+//! not have yet, and that part becomes an *extent*. An extent is divided into *blocks*, which are read and verified one
+//! at a time. The caller puts the object into the bucket, and logs [`Uploaded`].
 
 use std::cmp::Reverse;
 
@@ -133,7 +134,8 @@ impl Upload {
 impl Tail {
     /// Returns the tail of a partition of this group, if it has records that can be uploaded now.
     fn of(queue: &Queue, topic: &Topic, index: i32, day_ms: i64) -> Option<Self> {
-        // The store would still have chunks that are replaced.
+        // An upload reads the store. Until a checkpoint has written the last compaction, it would find the replaced
+        // batches there.
         let id = topic.partition(index).ok().filter(|id| !queue.partitions.has_uncommitted_compaction(*id))?;
         let partition = queue.partitions.get(id);
         let last = queue.manifest.last(id);

@@ -1,5 +1,9 @@
 //! The queue's part of a transaction over several stores: records and offsets that take effect all or not at all.
 //!
+//! The transaction's compares select one of two *branches*, each a list of steps. The queue's partitions and consumer
+//! groups are spread over *groups*, which are replicated logs. A *subtransaction* is the steps for one group. It
+//! travels through the *outbox*, group 0's replicated list of messages, in which it has a *position*.
+//!
 //! ```text
 //! check_txn ─▶ execute_txn ─┬─ this group's subtransaction ──▶ applied at once
 //!   in group 0              └─ each other subtransaction ────▶ outbox ─▶ applied by its group ─▶ Decided::arrived
@@ -51,7 +55,7 @@ pub enum Step {
 /// Appends one record. Its key, value and headers must fit into one batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Publish {
-    /// The name of the topic. See [`Txn::requires_topics`] if it is missing.
+    /// The name of the topic. A missing topic is created, unless [`Txn::requires_topics`] is set.
     pub topic: String,
     /// If `None`, the key's hash decides, and records without a key take turns.
     pub partition: Option<i32>,
@@ -155,7 +159,8 @@ impl Queue {
         }
 
         let created: Vec<_> = created.into_iter().map(|name| NewTopic::new(name, txn.partitions_default)).collect();
-        // A backup could otherwise have an offset without the records before it, if those are in another group.
+        // A backup freezes the queue while it takes a view of each group. Commits of offsets wait meanwhile. The backup
+        // could otherwise have an offset without the records before it, if those are in another group.
         let awaits_backup = self.is_frozen(now_ms) && steps.iter().any(|step| matches!(step, Step::Commit(_)));
         let awaits_deletion = !created.is_empty() && self.is_deleting(&created);
         let sends_messages = || !created.is_empty() || steps.iter().any(|step| self.may_send(step));
@@ -297,7 +302,7 @@ impl Queue {
     /// Whether the record stays in this group. A step without a partition needs all partitions here, so that success
     /// does not depend on its key.
     fn is_local(&self, step: &Publish) -> bool {
-        // The first two partitions of a spread topic are in different groups.
+        // If a topic has several groups, its first two partitions are in different ones. So these two stand for all.
         let partitions = step.partition.map_or([0, 1], |index| [index; 2]);
         partitions.iter().all(|index| self.check_local(&step.topic, *index) != Err(QueueError::OtherGroup))
     }

@@ -1,5 +1,8 @@
 //! The peer's side of a repair: cuts the requested bytes out of its own chunks.
 //!
+//! A *chunk* is a run of one partition's batches. Its key is the partition (12 bytes) and its end offset (8 bytes, with
+//! the sign bit flipped). The `Repairer` calls `read` when another member asks for a chunk that it has found damaged.
+//!
 //! Replicas have the same bytes for a partition, but end their chunks at different offsets. So the requested bytes can
 //! end inside one of the peer's chunks, and reach back over several more.
 
@@ -61,7 +64,8 @@ pub(super) fn read(store: &AnySegmentStore, key: &[u8], len: u64) -> Result<Opti
 
 /// Finds where the batches below `offset` end.
 fn position_of(offset: i64, chunk: &[u8], is_intact: bool) -> Option<usize> {
-    // One damaged length hides all later batches from a walk.
+    // A walk from batch to batch follows their lengths, so one damaged length hides all later batches. A damaged chunk
+    // is therefore searched first.
     if !is_intact && let Some(position) = BatchView::search(chunk, offset) {
         return Some(position);
     }

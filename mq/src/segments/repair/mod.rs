@@ -1,5 +1,9 @@
 //! Replaces damaged chunks with bytes from other replicas.
 //!
+//! A *chunk* is a run of one partition's batches in a segment file, and its row has its checksum. The *scrub* reads all
+//! chunks in the background. A member has one store for each *group*, that is for each replicated log.
+//! `tasks/repair.rs` calls `tick` on a timer and `receive` for each message, and sends what they return.
+//!
 //! ```text
 //! a read or the scrub fails ─▶ damaged ─ request to a peer ─▶ its copy ─ rebuild ─▶ an ordinary commit of the chunk
 //!                                 ▲──────── no answer, or no match: the next peer ───────┘

@@ -1,4 +1,4 @@
-//! Makes an intact chunk from a damaged one and a peer's copy.
+//! Makes an intact chunk from a damaged one and a peer's copy. A *chunk* is a run of one partition's batches.
 //!
 //! The `Repairer` tries [`whole`] first, and then [`needed_part`]. The chunk's [`Location`] has the length and the
 //! checksum that it was written with.

@@ -1,6 +1,8 @@
 //! The scrub reads every chunk now and then, so that damage is found while the other replicas still have the records.
 //!
-//! A *pass* goes through the stores of all groups in order. The `Repairer` advances it by one slice in each tick.
+//! A *chunk* is a run of one partition's batches, with a checksum. A member has one store for each *group*, that is for
+//! each replicated log. A *pass* goes through all of them in order. The `Repairer` advances it by one slice in each
+//! tick.
 
 use std::ops::Bound::{Excluded, Unbounded};
 
@@ -14,7 +16,7 @@ pub(super) struct Scrub {
     /// The time from the start of one pass to the next. `None` turns the scrub off.
     interval: Option<Nanos>,
     next_pass_at: Nanos,
-    /// The group and the last key that the running pass has read.
+    /// The group and the last key that the running pass has read. `None` between two passes.
     cursor: Option<(u32, Vec<u8>)>,
 }
 

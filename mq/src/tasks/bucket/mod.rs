@@ -172,7 +172,8 @@ impl Bucket for Client {
         let mut deadline = Instant::now() + READ_WAIT_MAX;
         loop {
             self.download(&mut state, block, DOWNLOADS_MAX);
-            // One request may read many blocks in turn, and must not wait for each.
+            // An overdue download means that the bucket hangs, so this read does not wait at all. One request may read
+            // many blocks in turn, and would otherwise wait the full time for each.
             if state.blocks.values().any(Download::is_overdue) {
                 deadline = Instant::now();
             }
@@ -183,7 +184,8 @@ impl Bucket for Client {
                     *was_read = true;
                     return Ok(bytes.clone());
                 }
-                // A consumer that comes back does not wait again, so its other partitions continue.
+                // The wait counts from the start of the download. A consumer that retries the block does not wait
+                // again, so its other partitions continue.
                 Some(download) => deadline = deadline.min(download.at + READ_WAIT_MAX),
                 None => {}
             }

@@ -41,9 +41,11 @@ impl S3 {
                 builder = builder.with_config(key, value);
             }
             let retry = RetryConfig { max_retries: 2, retry_timeout: GET_TIMEOUT, ..RetryConfig::default() };
+            // Without bulk deletion, `object_store` sends DeleteObject instead of DeleteObjects.
             builder.with_bucket_name(name).with_disable_bulk_delete(true).with_retry(retry).build()
         };
-        // The container image has no certificates of its own.
+        // The container image has no root certificates. If the client cannot be built with those of the system, the
+        // second attempt uses the bundled ones.
         let bundled = webpki_root_certs::TLS_SERVER_ROOT_CERTS.iter().flat_map(|der| Certificate::from_der(der));
         let store = build(ClientOptions::new())
             .or_else(|_| build(bundled.fold(ClientOptions::new(), ClientOptions::with_root_certificate)))
@@ -140,6 +142,7 @@ fn fault(error: &object_store::Error) -> Fault {
 
     let advice = match (status, code) {
         (_, "NoSuchBucket" | "InvalidBucketName") => "create the bucket, or correct --mq-bucket",
+        // 416 means that the range lies beyond the end, so the object is too short to have the records.
         (Some(404 | 416), _) => return Fault::Missing,
         (Some(507), _) => "the bucket is full; make room in it",
         (Some(_), _) if between("<Message>", "</Message>").is_some_and(|it| it.contains("quota")) => {
@@ -147,6 +150,8 @@ fn fault(error: &object_store::Error) -> Fault {
         }
         (Some(300..500), _) => "check the access key and its rights, AWS_REGION, and this machine's clock",
         (Some(_), _) => CHECK_SERVER,
+        // Without configured credentials, `object_store` asks EC2's metadata service at this path. That request has
+        // failed.
         (None, _) if text.contains("/latest/api/token") => {
             return Fault::Failed("found no credentials; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY".into());
         }
@@ -160,7 +165,7 @@ fn fault(error: &object_store::Error) -> Fault {
 }
 
 const CHECK_SERVER: &str = "check the server, AWS_ENDPOINT_URL and the network";
-/// Long enough for the largest object at 2 Mbit/s.
+/// The time limit of an upload. It is enough for a full object of 64 MiB at 2 Mbit/s.
 const PUT_TIMEOUT: Duration = Duration::from_secs(300);
 const GET_TIMEOUT: Duration = Duration::from_secs(30);
 

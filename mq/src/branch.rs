@@ -1,4 +1,4 @@
-//! The parts of a Kafka transaction that travel between groups.
+//! The parts of a Kafka transaction that travel between *groups*, which are the queue's replicated logs.
 //!
 //! One group coordinates a transactional id. Each other group with a partition or a consumer group in the transaction
 //! has a *branch* of it. The coordinator (`crate::transaction`) and the queue's messages both need these types, so they

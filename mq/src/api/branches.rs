@@ -1,4 +1,5 @@
-//! Sends a transaction's batches and offsets to a group other than its coordinator's. [`Join`] decides the steps.
+//! Sends a transaction's batches and offsets to a *group*, that is a replicated log, other than its coordinator's.
+//! [`Join`] decides the steps.
 //!
 //! The transaction's part in that group is its *branch*. The coordinator must first *join* the branch, and the group
 //! must have learned of that, before the group takes the transaction's writes.
@@ -22,7 +23,8 @@ impl KafkaApi {
         sender: &Sender,
         appends: Vec<Append>,
     ) -> Results<Appended> {
-        // Otherwise the coordinator would log a join that is of no use here, and wait for its delivery.
+        // Fail at once if this member lacks the group, or the group lacks a leader. The coordinator would otherwise log
+        // a join for a write that cannot succeed here, and wait for its delivery.
         if let Err(refusal) = self.check_data_group(group) {
             return all_refused(appends.len(), &refusal, Kind::Produce);
         }

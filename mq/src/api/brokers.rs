@@ -1,8 +1,13 @@
 //! Presents the members as brokers and chooses the one that clients should use. Serves FindCoordinator.
 //!
-//! A broker's id is its member's ordinal. Any member can serve a global group, so naming its leader only saves a hop.
-//! If the leader is unknown or silent, this member names a *substitute*: itself, or the members in turn while it is cut
-//! off from the leaders.
+//! A broker's id is its member's ordinal, a number from the member table. Any member can serve a global group, so
+//! naming its leader only saves a hop. If the leader is unknown or silent, this member names a *substitute*: itself, or
+//! the members in turn while it is cut off from the leaders.
+//!
+//! A *group* is one replicated log. Every member has the *global* groups, and only its voters have a *data group*. A
+//! member is *stuck* while its disk is too full to write its log. It is *cut off* while it is stuck, or after a global
+//! group has had no known leader for 10 s. The Metadata handler calls `brokers`, which first *probes* the leaders with
+//! a read.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -85,7 +90,8 @@ impl KafkaApi {
         let turn = self.opened.elapsed().as_secs() as usize % all.len();
         let substitute = if self.is_cut_off() { others.nth(turn).unwrap_or(own) } else { own };
 
-        // A leader that was probed is named if it has answered. In a group where this member may lag, none is probed.
+        // A leader that was probed is named if it has answered. No probe is made in a group where this member may lag,
+        // because the read would fail anyway. There a connection to the leader is enough.
         let is_named = |group, node| {
             answers.get(&node).copied().unwrap_or_else(|| self.may_lag_in(group) && self.reaches(&topology, node))
         };
@@ -110,7 +116,8 @@ impl KafkaApi {
     /// librdkafka waits forever for a coordinator that disappears from the metadata (its issue 5511). It follows this
     /// address instead, and there its first TxnOffsetCommit makes it look for the real coordinator.
     pub(super) async fn removed_brokers(&self, brokers: &Brokers) -> Vec<MetadataResponseBroker> {
-        // The preferred broker answers the requests for lists, and would be asked for them twice.
+        // Avoid the address of the preferred broker. It alone lists consumer groups and transactions, and a client that
+        // asks every broker would get those lists twice.
         let other = brokers.all.iter().find(|broker| broker.node_id != brokers.preferred.node_id);
         let alias = |node_id| MetadataResponseBroker { node_id, ..other.unwrap_or(&brokers.preferred).clone() };
         self.removed_lately().await.into_iter().map(alias).collect()
@@ -237,7 +244,8 @@ impl KafkaApi {
     /// Returns, for each leader of a global group, whether it answers a read.
     ///
     /// A dead leader is only replaced after an election timeout, and a read shows its death sooner. Each leader is
-    /// asked in its first group only, so that its other groups stay asleep.
+    /// asked in its first group only, because a read would wake its other groups, which send no heartbeats while they
+    /// are idle.
     async fn probe_leaders(&self) -> BTreeMap<NodeId, bool> {
         let mut first_groups = BTreeMap::new();
         for group in self.global_groups().filter(|group| !self.may_lag_in(*group)) {

@@ -1,5 +1,9 @@
 //! One client's connection: reads requests, runs them and writes the responses.
 //!
+//! The clients that share a quota are one *bucket*, and a request waits for its *turn* in it. *Room* is a reservation
+//! in a memory budget that all connections share. `Presence` lets a call see whether its client has disconnected.
+//! `request_stamp` tracks how much the member had applied at each response, so that late writes can be refused.
+//!
 //! As in Kafka, requests run one after the other, so their effects and responses keep their order. The exception is a
 //! run of Produce requests: all that have arrived share one log entry and one write to the socket. The next run is
 //! read while that entry is synced.
@@ -43,7 +47,8 @@ pub(super) struct Connection<'a, S> {
     output: Output<'a>,
     /// The connection's slot in the listener, which is told when the client has logged in.
     place: Place,
-    /// The members that were down at the last Fetch. `None` after any request other than a Fetch or a login.
+    /// The members that were down at the last Fetch, for a workaround for kafkajs in `handle_protected`. `None` after
+    /// any request other than a Fetch or a login.
     members_down: Option<Vec<NodeId>>,
     /// The current request's turn under its quota. A large request waits for it before it is read.
     turn: Option<Turn>,
@@ -77,7 +82,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
     /// Serves requests until the connection ends, and returns why it ended.
     pub(super) async fn run(mut self) -> Closed {
         let Err(reason) = self.serve().await;
-        // The client has gone, so the release of its locks must not run as one of its calls.
+        // Release the records that the client has locked in share groups. The client has gone, and its own calls would
+        // be given up for that reason, so this runs with an empty `Presence`.
         Box::pin(Presence::default().scope(self.kafka.close_share_sessions(self.session.connection))).await;
         self.frames.close().await;
         reason
@@ -293,8 +299,9 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
 
         self.turn = None;
         let count = run.len();
-        // A producer that wanted responses and has gone sends its batches again, and then newer ones, to another
-        // member.
+        // A producer that wanted responses and has disconnected sends these batches again to another member, and then
+        // newer ones. Logging them here could store them after the newer ones, so they are dropped. With acks=0 a
+        // disconnect is normal, and the empty `Presence` ignores it.
         let client = if run.iter().any(|(_, it)| it.acks != 0) { Presence::current() } else { Presence::default() };
         if client.has_hung_up() {
             return Err(Closed::ByClient);
@@ -374,18 +381,23 @@ async fn dispatch<'a>(
             out.response(header, &kafka.add_offsets_to_txn(rights, request, version).await)
         }
         Request::TxnOffsetCommit(request) => {
-            // This may be librdkafka at the address of a removed coordinator: see `KafkaApi::removed_brokers`.
+            // For librdkafka, Metadata lists a removed broker under the address of a living one
+            // (`KafkaApi::removed_brokers`). The client may have come here for its removed coordinator. So its first
+            // TxnOffsetCommit fails, which makes it look for the real one.
             let is_first = !session.has_sent_offsets;
             session.has_sent_offsets = true;
             let redirects = is_first && session.is_librdkafka && !kafka.removed_lately().await.is_empty();
             out.response(header, &kafka.txn_offset_commit(rights, request, version, redirects).await)
         }
         Request::EndTxn(request) => {
-            // An abort after a failed AddPartitionsToTxn has no transaction to end: see `KafkaApi::end_txn`.
+            // After a failed AddPartitionsToTxn, an abort may find no open transaction. With `may_cancel`, it succeeds
+            // all the same.
             let failure = session.failed_to_add.take().filter(|_| !request.committed && !session.is_librdkafka);
             let may_cancel = failure.is_some() || session.is_librdkafka;
             if let Some(moment) = failure {
-                // The producer may have committed elsewhere since. It then repeats this request, as a plain abort.
+                // The producer may have committed through another connection since that failure. With the stamp from
+                // then, this request is refused as late in that case. The producer repeats it, and it is then a plain
+                // abort.
                 request_stamp::update(|connection| connection.rewind(moment));
             }
             out.response(header, &kafka.end_txn(rights, request, version, may_cancel).await)
@@ -456,7 +468,8 @@ async fn dispatch<'a>(
             out.response(header, &kafka.share_heartbeat(rights, request, header, session.address).await)
         }
         Request::ShareGroupDescribe(request) => out.response(header, &kafka.describe_shares(rights, request).await),
-        // These two are large, and every connection has room for its largest request.
+        // The futures of these two are large, and are boxed. Otherwise the task of every connection would grow to their
+        // size.
         Request::ShareFetch(request) => {
             out.response(header, &Box::pin(share_fetch(kafka, session, header, request, room)).await)
         }

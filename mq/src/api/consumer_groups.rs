@@ -1,7 +1,8 @@
 //! The requests of consumer groups, and their committed offsets. The rules are in [`crate::consumer_group`].
 //!
-//! A consumer group's state is in the global group that its id hashes to. The handlers here check the rights, log or
-//! read there, and adapt the reply to the request's version.
+//! A consumer group's state is in the *global group* that its id hashes to, which is one of the replicated logs that
+//! every member has. The handlers here check the rights, log or read there, and adapt the reply to the request's
+//! version.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -368,7 +369,8 @@ impl KafkaApi {
             ConsumerGroupReply::Wait(wait) => mq::Query::ConsumerGroup(Query::Wait(wait).into()),
             answer => return answer,
         };
-        // A member that is cut off would never see the end of the rebalance, so it checks that now and then.
+        // A server that has lost contact with the leaders would never see the end of the rebalance. So it checks now
+        // and then whether it is cut off, and then sends the client elsewhere.
         let mut outcome = std::pin::pin!(self.read_local(wait));
         while !self.is_cut_off() || self.known_leader(group).is_some() {
             if let Ok(answer) = timeout(LEADER_WAIT_MAX, &mut outcome).await {

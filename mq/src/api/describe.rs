@@ -1,6 +1,7 @@
 //! The requests with which administrative tools look at brokers, partitions and disks.
 //!
-//! A partition stays in its group, and the groups elect their own leaders. So no partition is ever reassigned.
+//! A partition stays in its *group*, that is its replicated log, and the groups elect their own leaders. So no
+//! partition is ever reassigned.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,8 @@
 //! Maps the errors of the member and of the queue to Kafka's codes.
 //!
+//! A `Refusal` is the member's error for a whole call, such as a missing leader. A `QueueError` is the queue's error
+//! for one item. Both become a `Rejection`, which has Kafka's code.
+//!
 //! Most requests name many topics or partitions, and each gets a result of its own. A handler first makes its own
 //! checks, passes the remaining items to the store, and then [`merge`]s both lists.
 
@@ -38,7 +41,7 @@ pub(super) const fn code_of(refusal: &Refusal, kind: Kind) -> ErrorCode {
     };
     match (kind, refusal) {
         (_, Refusal::Auth(_)) => ErrorCode::CLUSTER_AUTHORIZATION_FAILED,
-        // After the other coordinator errors, some producers stop asking.
+        // Producers retry InitProducerId after this code. Some of them give up after the other errors of a coordinator.
         (Kind::ProducerId, _) => ErrorCode::COORDINATOR_LOAD_IN_PROGRESS,
         (Kind::Metadata, _) => ErrorCode::LEADER_NOT_AVAILABLE,
         (Kind::Produce, TooLarge { .. }) => ErrorCode::MESSAGE_TOO_LARGE,

@@ -1,5 +1,9 @@
 //! Fetch and ListOffsets.
 //!
+//! The partitions of a request may be in several *groups*, which are replicated logs. Each group answers with a *plan*,
+//! whose records may still have to be read from disk. A *place* is a partition's index in the request. A member is *cut
+//! off* if it has long had no leader, or its disk is full, so that its replicas get nothing new.
+//!
 //! Fetch reads the local replica: everything in it is committed, so lag only delays records. There are no fetch
 //! sessions.
 //!
@@ -264,7 +268,8 @@ impl KafkaApi {
         fetch.bytes_min = fetch.bytes_min.div_ceil(parts.len().max(1));
         let hosted: Vec<_> = parts.iter().filter(|part| self.hosts(part.group)).collect();
         if hosted.len() < parts.len() {
-            // The consumer must learn soon that it is at the wrong member. The other partitions use that time to wait.
+            // This member lacks a replica of some partitions, and the consumer must learn that soon. A failure is
+            // delayed by `ERROR_DELAY` anyway, so the other partitions wait that long for records.
             fetch.wait = fetch.wait.min(ERROR_DELAY.into());
         }
 
@@ -283,7 +288,7 @@ impl KafkaApi {
         let mut bytes_max = fetch.bytes_max.min(FETCH_BYTES_MAX);
         let mut used = 0;
         let mut all = Vec::<Results<Fetched>>::new();
-        // The earliest place in the request that has records so far.
+        // The earliest place in the request that has records so far, or `usize::MAX` if none has.
         let mut first_served = usize::MAX;
         for part in &parts {
             let rest =
@@ -366,7 +371,8 @@ impl KafkaApi {
 
         let mut confirmed = self.scatter(partitions, |it| (&it.topic, it.partition), confirm).await;
         if has_records(results) || self.is_spread() {
-            // The other partitions or groups may have used up the request's limit.
+            // Even a limit of 0 lets a first batch through. It is dropped, because the other partitions or groups may
+            // have used up the request's limit.
             for fetched in confirmed.iter_mut().flatten() {
                 fetched.records.clear();
             }

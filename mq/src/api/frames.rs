@@ -186,7 +186,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
         Ok(total)
     }
 
-    /// Sends TLS's goodbye. Without it, librdkafka reports a TLS error instead of a disconnect.
+    /// Sends TLS's `close_notify`. Without it, librdkafka reports a TLS error instead of a disconnect.
     pub(super) async fn close(&mut self) {
         let _best_effort = timeout(Duration::ZERO, self.stream.shutdown()).await;
     }

@@ -1,4 +1,8 @@
 //! Shows the queue to a person, with the rights of the Kafka port. The web console uses it.
+//!
+//! The console calls an `Inspector` with the *visitor*, its logged-in user. The inspector checks that user's rights,
+//! and reads through a `Monitor`. That asks another member if this one has no replica of a partition's *group*, that is
+//! its replicated log.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -1,5 +1,9 @@
 //! The Kafka port: turns requests into calls of the member, and its answers into responses.
 //!
+//! The *member* is this server, and the *bridge* carries calls to it. A *group* is one replicated log. Every member has
+//! the *global* groups, which hold the topic table (group 0) and the coordinators. A *data group* has only partitions,
+//! and only its voters have it. The *topology* is the member's current view of members, leaders and placement.
+//!
 //! Every member serves every global group, and each voter serves its data group. Metadata names the leader only because
 //! that saves a hop. So a client can stay wherever it is, and an election in a global group looks like this:
 //!
@@ -10,10 +14,11 @@
 //! | Heartbeat                 | answered with success         | an error                           |
 //! | all others                | wait for a leader             | an error                           |
 //!
-//! The last column moves clients away from a member that is cut off from the others. For data groups, see `replicas`.
+//! The last column moves clients away from a member that is cut off from the others. A data group is judged alone, in
+//! `replicas.rs`: after 5 s without a leader, its requests that need one fail at once.
 //!
 //! `connection.rs` reads the requests of one client, and passes each to a method of `KafkaApi`. Those methods are in
-//! one file for each family of requests. A *group* is one replicated log, and `routing.rs` finds the one for each call.
+//! one file for each family of requests. `routing.rs` finds the group for each call.
 
 mod acls;
 mod admission;
@@ -147,7 +152,8 @@ fn accept(host: &mut Host, listeners: &Listeners, acceptor: Acceptor, kafka: Kaf
 struct KafkaApi {
     bridge: Arc<Bridge>,
     logins: Logins,
-    /// How far the member has come in each group, for the stamps of requests.
+    /// How far the member has come in each group. Writes carry that in a *stamp*, so that the queue can refuse one that
+    /// its client's later requests have overtaken.
     progress: Arc<SharedProgress>,
     advertise: HostPort,
     settings: Settings,
@@ -252,7 +258,8 @@ impl KafkaApi {
         let serves = |topology: &Topology| is_led(topology) && !is_stuck(topology);
 
         while topology.wait_for(|topology| !serves(topology)).await.is_ok() {
-            // An election is worth waiting for, but a full disk is not.
+            // An election ends soon, so the member counts as cut off only after a wait. One that is stuck on a full
+            // disk counts as cut off at once.
             let _ = timeout(LEADER_WAIT_MAX, topology.wait_for(|now| serves(now) || is_stuck(now))).await;
             self.cut_off.store(!serves(&topology.borrow()), Ordering::Relaxed);
 

@@ -1,7 +1,11 @@
 //! Reads offsets and records of any group for people and for metrics, from this member's replica or from another's.
 //!
 //! The inspector and the queue's metrics each have a [`Monitor`]. Its reads bypass the log and need no leader. So they
-//! wake no group, and may see old state. For a data group without a local replica, it asks that group's voters.
+//! do not wake an idle group, and may see old state. For a data group without a local replica, it asks that group's
+//! voters.
+//!
+//! A *group* is one replicated log. A *data group* has only partitions, and only its voters have a replica. A *range*
+//! is the start and the end offset of a partition. The `Relay` carries requests and responses between members.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! FetchOrder, a request that only Triune has: it returns the total order of the records in several partitions.
 //!
-//! The partitions must be in one group, whose log defines the order. The response is a list of *runs*: consecutive
-//! records of one partition. The client reads the records themselves with Fetch.
+//! The partitions must be in one *group*, that is one replicated log, which defines the order. The response is a list
+//! of *runs*: consecutive records of one partition. The client reads the records themselves with Fetch.
 
 use tokio::sync::Semaphore;
 use triune_member::api::Call;
@@ -38,7 +38,7 @@ impl KafkaApi {
             return Err(Rejection::new(ErrorCode::INVALID_REQUEST, SEVERAL_GROUPS));
         }
 
-        // A replica that lags would take the consumer's offsets for out of range.
+        // The read is linearizable, because a replica that lags would report the consumer's offsets as out of range.
         let answer =
             self.call_in(part.group, Call::read::<MqStore>(Query::Order(part.items), true), LEADER_WAIT_MAX).await;
         let plan = match answer.map_err(|refusal| Rejection::refused(&refusal, Kind::Read))? {

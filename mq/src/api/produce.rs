@@ -1,10 +1,12 @@
 //! Produce and InitProducerId.
 //!
-//! Whatever `acks` says, a request ends when a quorum has synced its batches. Only one entry per connection and
-//! group is in flight, because two could change places when they are sent again after an election. Meanwhile the
-//! connection reads the requests for the next entry.
+//! Whatever `acks` says, a request ends when a quorum has synced its batches. Only one entry per connection and *group*
+//! (replicated log) is in flight, because two could change places when they are sent again after an election. Meanwhile
+//! the connection reads the requests for the next entry.
 //!
-//! A *run* is the Produce requests that one connection has sent without waiting for a response.
+//! A *run* is the Produce requests that one connection has sent without waiting for a response. `connection.rs` passes
+//! each run to `produce`, which checks and parses the batches, and divides them by group. `append` then *admits* each
+//! batch, that is checks it against its topic's settings, and logs it.
 
 use bytes::Bytes;
 use tokio::sync::Semaphore;
@@ -140,7 +142,8 @@ impl KafkaApi {
 
         let sender = sender.as_ref();
         let append = |group, appends| async move {
-            // A transaction's batches for a group other than its coordinator's go to its branch there.
+            // A transaction's batches for a group other than its coordinator's must first be added to the transaction's
+            // *branch*, its part in that group.
             match sender.filter(|sender| self.group_of_name(&sender.transactional_id) != group) {
                 Some(sender) => Box::pin(self.append_to_branch(group, sender, appends)).await,
                 None => self.append(group, sender, appends).await,

@@ -1,7 +1,9 @@
 //! Tells clients where a data group is, and refuses what this member cannot do in it.
 //!
-//! A *data group* has only partitions, and only its voters have a replica. Each is judged alone, from the placement
-//! table and the gossip of its leader. Nothing here wakes a sleeping group.
+//! A *data group* is a replicated log that has only partitions, and only its voters have a replica. The *placement
+//! table* has a row with the voters of each, and its leader announces itself to all members. This file judges each
+//! group from those two alone, so it wakes no idle group. Metadata calls `replicas_of`, and the other handlers call the
+//! checks.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -33,7 +35,8 @@ impl KafkaApi {
     ) -> Replicas {
         let leader =
             topology.leader_of(group).filter(|node| listed.contains_key(node) && self.reaches(topology, *node));
-        // A new voter can lead before the table has the end of its move.
+        // While the group moves to other members, a new voter can become its leader before the table lists it as a
+        // voter.
         let newcomer = leader.filter(|leader| row.voters().all(|voter| voter != *leader));
         let (running, offline): (Vec<_>, Vec<_>) = row.voters().chain(newcomer).partition(|it| listed.contains_key(it));
         // Without a leader, prefer a reachable voter, and among those this member. If that lasts, name the voters in

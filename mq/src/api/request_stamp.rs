@@ -3,6 +3,10 @@
 //! A client that has given up on a member goes on at another. A request that it left behind must not take effect after
 //! its newer ones. [`crate::store::stamping`] has the rules. This file keeps their state in each connection's task, and
 //! looks at the socket for them.
+//!
+//! An applied request leaves numbered *marks*. The member's *progress* is the term and the number of marks in each of
+//! its replicated logs. A *stamp* has the number of marks from a moment when the client still waited, and a higher mark
+//! on the same subject refuses the write.
 
 use std::cell::RefCell;
 use std::convert::Infallible;
@@ -53,8 +57,8 @@ pub(super) fn update(change: impl FnOnce(&mut Connection)) {
     _ = CONNECTION.try_with(|connection| change(&mut connection.borrow_mut()));
 }
 
-/// Keeps an idle connection's state current. Run it while the connection waits for a request, so that one which
-/// arrives after an election counts as prompt.
+/// Keeps an idle connection's state current. Run it while the connection waits for a request. It notes that nothing had
+/// arrived when the term changed, so that the next request is not suspected of having waited through the election.
 pub(super) async fn follow_terms(kafka: &KafkaApi) -> Infallible {
     let mut topology = kafka.bridge.topology();
     while topology.changed().await.is_ok() {

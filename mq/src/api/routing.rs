@@ -1,6 +1,7 @@
 //! Finds the group, that is the replicated log, for each call.
 //!
-//! Every member has every global group. Only the partitions of a data group can be elsewhere; the member refuses those.
+//! Every member has every *global* group. A *data group* has only partitions, and only some members have it. A member
+//! refuses calls for one that it lacks. The *layout* says which groups the queue has.
 //!
 //! | about | group |
 //! |---|---|

@@ -33,7 +33,8 @@ pub(super) struct Session<'a> {
     /// Whether the client is librdkafka before 2.10, which takes two brokers with one address for one. It also keeps
     /// brokers that have disappeared.
     pub(super) merges_brokers: bool,
-    /// The member's progress when the last AddPartitionsToTxn failed, if no EndTxn has followed.
+    /// How much the member had applied when the last AddPartitionsToTxn failed. An abort that follows is stamped with
+    /// it. `None` if none has failed since the last EndTxn.
     pub(super) failed_to_add: Option<crate::store::stamping::Progress>,
     /// Whether the client has sent a TxnOffsetCommit.
     pub(super) has_sent_offsets: bool,

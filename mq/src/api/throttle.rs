@@ -85,7 +85,8 @@ impl Throttle {
         let own = Bucket { key: QuotaKey { entity, consumes }, bytes_per_second };
 
         let buckets = self.buckets.lock();
-        // Without room, the clients of a default quota share one bucket.
+        // When there are `buckets_max` buckets, further clients of a default quota share one bucket instead of getting
+        // their own.
         let has_room = buckets.len() < self.buckets_max || buckets.contains_key(&own);
         Some(if has_room { own } else { Bucket { key: key.clone(), bytes_per_second } })
     }
@@ -102,7 +103,8 @@ impl Throttle {
             has_waited = true;
             sleep_until((paid - BURST).min(Instant::now() + REFRESH_INTERVAL)).await;
         }
-        // Clients within their rate must not wait for each other's uploads.
+        // Only a request that had to wait keeps the queue locked until it is charged. Otherwise clients within their
+        // rate would wait for each other's large requests to arrive.
         Turn { _first_in_queue: has_waited.then_some(first_in_queue) }
     }
 

@@ -22,7 +22,8 @@ use crate::wire::{
 pub(super) struct TopicIds(BTreeMap<String, u128>);
 
 impl TopicIds {
-    /// Returns the id for the response. If it is unknown, replaces the codes of the topic's partitions.
+    /// Returns the id for the response, or 0 if the request has used a name. If the id is unknown, replaces the codes
+    /// of the topic's partitions.
     pub(super) fn restore<'a>(&self, name: &str, codes: impl Iterator<Item = &'a mut ErrorCode>) -> u128 {
         let Some(id) = self.0.get(name) else { return 0 };
         if name.starts_with(UNKNOWN) {
@@ -64,8 +65,8 @@ impl KafkaApi {
     pub(super) async fn topics_by_id(&self, ids: &[u128]) -> Results<TopicDescription> {
         let query = || Query::TopicsById(ids.to_vec());
         let found = topics_of(self.read_local(query()).await, ids.len(), Kind::Read);
-        // This replica may lag. Clients retry after UNKNOWN_TOPIC_ID, so the other topics need not wait for an
-        // election.
+        // This replica may lag, so a linearizable read confirms an unknown id. It waits only briefly: clients retry
+        // after UNKNOWN_TOPIC_ID, and the request's other topics must not wait for an election.
         if found.iter().any(Result::is_err)
             && let Ok(answer) = self.call(Call::read::<MqStore>(query(), true), CONFIRM_WAIT_MAX).await
         {

@@ -1,6 +1,7 @@
 //! Metadata, CreateTopics and DeleteTopics, and the lookup of topics for the other handlers.
 //!
-//! The topics are in group 0. `topic_ids.rs` resolves the ids in DeleteTopics, and `brokers.rs` chooses the leaders.
+//! The topic table is in group 0, the first of the replicated logs. `topic_ids.rs` resolves the ids in DeleteTopics,
+//! and `brokers.rs` chooses the leaders.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +29,8 @@ impl KafkaApi {
         version: i16,
         &Session { is_librdkafka, merges_brokers, .. }: &Session<'_>,
     ) -> Result<MetadataResponse, Closed> {
-        // If the leader answers, this also brings the local replica up to date.
+        // `brokers` makes a linearizable read to test the leader. If that answers, the local replica is up to date for
+        // the reads below.
         let brokers = self.brokers().await.ok_or(Closed::NoCluster)?;
 
         // librdkafka looks for a new coordinator for a transaction's offsets only while it still knows the old one.

@@ -1,6 +1,7 @@
 //! The requests of transactional producers, and those that describe them. The rules are in [`crate::transaction`].
 //!
-//! A transaction's coordinator is the global group that its id hashes to. `branches.rs` writes to the other groups.
+//! A transaction's coordinator is the *global group* that its id hashes to, which is one of the replicated logs that
+//! every member has. `branches.rs` writes to the other groups.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,7 +36,8 @@ impl KafkaApi {
     ) -> InitProducerIdResponse {
         let InitProducerIdRequest { transactional_id, transaction_timeout_ms: timeout_ms, producer_id, producer_epoch } =
             request;
-        // A timeout above the limit becomes 0, which the coordinator refuses. So the rights are checked first.
+        // A timeout above the limit is not refused here. It becomes 0, which the coordinator refuses, so that a missing
+        // right is reported first.
         let is_allowed = timeout_ms.unsigned_abs() <= self.settings.transaction_timeout_ms_max;
         let timeout_ms = if is_allowed { timeout_ms } else { 0 };
         let op = op(transactional_id.unwrap_or_default(), producer_id, producer_epoch, Action::Init { timeout_ms });

@@ -64,7 +64,8 @@ impl KafkaApi {
         let mut results = Vec::new();
         for (name, changes) in by_user {
             let edit = |user: &mut User| {
-                // As in Kafka, the ACLs of a deleted user apply to a new one with its name.
+                // Revision 0 means that the user is new. As in Kafka, it gets the ACLs that a deleted user with its
+                // name has left.
                 let has_acls = user.revision == 0 && self.logins.accounts().role(&role_of(name)).is_some();
                 if has_acls {
                     user.roles.push(role_of(name));

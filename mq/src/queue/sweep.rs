@@ -44,8 +44,8 @@ impl Sweep<'_> {
         // The time index and the marks still serve the records in the bucket.
         let local_start = partition.progress().local_start;
         // A read that was planned earlier may still look here for records that are now only in the bucket. Gaps among
-        // compacted chunks are normal, so it would skip them without an error. These chunks therefore stay until the
-        // bucket has all of them. 0 removes none.
+        // compacted chunks are normal, so it would skip them without an error. These chunks therefore stay until
+        // `local_start` has passed all of them. 0 removes none.
         let compacted_start = if local_start >= partition.committed_compacted_end { local_start } else { 0 };
         let ends = [
             (RECORDS, id, original_end.max(local_start)),

@@ -1,7 +1,9 @@
 //! ShareAcknowledge, the acknowledgements in a ShareFetch, and the end of a session.
 //!
-//! To *settle* is to log the acknowledgements in their partition's group, which ends the records' locks. A record that
-//! has failed for good goes to the dead-letter topic. What one entry could not finish comes back as the *rest*.
+//! To *settle* is to log the acknowledgements in their partition's *group*, that is its replicated log. This ends the
+//! records' locks. A record that has failed for good goes to the dead-letter topic. What one entry could not finish
+//! comes back as the *rest*, and is logged again, with *copies* of the records if their dead letters need them. A
+//! record is *exhausted* when the lock of its last delivery has ended.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -193,7 +195,8 @@ impl KafkaApi {
         let may_fail = settlements.iter().any(Settlement::may_fail);
         let rules = match self.share_settings(&consumer.name.0, Freshness::current_if(may_fail)).await {
             Ok((settings, _)) if may_fail => settings.rules(),
-            // Without the topic, a full outbox does not delay the operation.
+            // No record can fail here, so the dead-letter topic is left out. An operation that names one may send to
+            // other groups, and would have to wait while too many such messages are undelivered.
             Ok((settings, _)) => Rules { dead_letter_topic: String::new(), ..settings.rules() },
             Err(refusal) => return all_refused(settlements.len(), &refusal, Kind::Read),
         };
@@ -263,8 +266,8 @@ impl KafkaApi {
         let fallback = (!settle.rules.copies_records).then(|| settle.clone());
         let mut outcome = self.write_share(group, Op::Settle(settle)).await;
         if let (Err(Refusal::NoSpace), Some(mut settle)) = (&outcome, fallback) {
-            // Letters that lack their copies are left as the rest, so this settles all other records and appends
-            // nothing.
+            // A full disk refuses an operation that can append dead letters. So ask for copies without supplying any:
+            // the failed records are then left as the rest, nothing is appended, and all other records are settled.
             settle.rules.copies_records = true;
             outcome = self.write_share(group, Op::Settle(settle)).await;
             if let Ok(ShareReply::Settled(rests)) = &mut outcome {

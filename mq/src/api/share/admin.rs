@@ -1,5 +1,8 @@
 //! The requests about the members and the start offsets of share groups.
 //!
+//! A *group* alone is one replicated log. Every server has the *global* groups. A *data group* has only partitions, and
+//! only some servers have it.
+//!
 //! The members are in the global group that the share group's id hashes to. Each start offset is in the group of its
 //! partition, so a description of the offsets asks all groups.
 

@@ -1,7 +1,9 @@
 //! ShareFetch: applies the acknowledgements, then acquires records or waits for them.
 //!
-//! Each round of the search takes an *outlook* of a group: a local read of what is available. It then reads the records
-//! as an *offer*, and logs a *claim* that locks them for this consumer. Only the records that it got are returned.
+//! Each round of the search takes an *outlook* of a *group* (a replicated log): a local read of what is available. It
+//! then reads the records as an *offer*, and logs a *claim* that locks them for this consumer. Only the records that it
+//! got are returned. Before that, it gives *unstarted* partitions their start offset, and *settles* the *exhausted*
+//! records, whose last delivery has timed out.
 //!
 //! 1. A poll that finds nothing reads only the local replica, and logs nothing.
 //! 2. A response has the records of one replicated group, and at most 1 MiB of them beyond its first batch.
@@ -115,6 +117,7 @@ impl KafkaApi {
                 records_max: request.max_records as usize,
                 whole_batches: request.share_acquire_mode == 0,
                 bytes_max: request.max_bytes.clamp(0, BYTES_MAX) as usize,
+                // A placeholder: `outlook` sets the current time for each read.
                 now_ms: 0,
             };
             let wait = Duration::from_millis(request.max_wait_ms.max(0) as u64).min(WAIT_MAX);
@@ -267,7 +270,8 @@ impl KafkaApi {
             starts.insert(*partition, offset);
         }
         let answer = self.write_share(group, Op::Start(Start { group_id, starts })).await.map_err(unavailable)?;
-        // A consumer retries after this code, and gives up after the one for a limit.
+        // The queue refuses with POLICY_VIOLATION if it has no room for the offsets. A consumer would give up after
+        // that code, but retries after this one.
         code_in(&answer).into_result().or(Err(ErrorCode::KAFKA_STORAGE_ERROR))
     }
 

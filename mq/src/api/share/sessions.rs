@@ -1,5 +1,9 @@
 //! Share sessions: the partitions that each consumer fetches from this member.
 //!
+//! The handlers of ShareFetch and ShareAcknowledge call `open`, then `advance` for each request, and `close`. A *group*
+//! alone is one replicated log. The sessions' memory is counted by *family*: share groups whose ids differ only in
+//! generated parts share their part of the limit.
+//!
 //! 1. A session belongs to the connection that opened it and ends with it. Other connections can use it.
 //! 2. Sessions are local. The locks that they have acquired are replicated, and outlive this member.
 //! 3. A connection owns few sessions, and each has few partitions that were missing or forbidden when it added them.

@@ -27,8 +27,8 @@ pub(crate) fn load<C: Default>(
     if intact { Ok(coordinator) } else { Err(StoreError::Corrupt { table: table.0 }) }
 }
 
-/// The empty key → counters and the digest. `b` → the [`BrokerSettings`](crate::BrokerSettings).
-/// `m` and a subject (8 bytes) → its last mark; see [`RequestStamp`](crate::RequestStamp).
+/// The empty key → counters and the digest. `b` → the [`BrokerSettings`](crate::BrokerSettings). `m` and a subject (8
+/// bytes) → its last mark, by which a [`RequestStamp`](crate::RequestStamp) recognizes a late request.
 pub const TOTALS: Table = Table(16);
 /// Topic → name, partitions and settings. The value is empty while a deleted topic still has records.
 pub const TOPICS: Table = Table(17);
@@ -59,12 +59,12 @@ pub(crate) const TRANSACTIONS: Table = Table(25);
 pub const OPEN_TRANSACTIONS: Table = Table(26);
 /// Partition and offset of a marker → the [`Aborted`](crate::Aborted) transaction that it ends.
 pub(crate) const ABORTED_TRANSACTIONS: Table = Table(27);
-/// Stream (4 bytes) → its counters, and stream and position (8 bytes) → a message to another
-/// [`GroupLayout`](crate::GroupLayout).
+/// Stream (4 bytes) → its counters, and stream and position (8 bytes) → a message to another group, that is to another
+/// replicated log. A stream is the messages to one group.
 pub(crate) const OUTBOX: Table = Table(28);
 /// The rows of [share groups](crate::share): members, settings, and the progress in each partition.
 pub(crate) const SHARES: Table = Table(29);
-/// Partition and end offset → older marks of the total order.
+/// Partition and end offset → older marks of the total order, which record the order of appends across partitions.
 pub const ORDER: Table = Table(30);
 /// [`QuotaKey`](crate::QuotaKey) → bytes per second.
 pub(crate) const QUOTAS: Table = Table(31);

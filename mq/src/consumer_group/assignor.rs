@@ -59,7 +59,9 @@ pub(super) fn uniform(topics: &[Subscription], before: &BTreeMap<Partition, usiz
 
     let total: usize = topics.iter().map(|(topic, _)| topic.all().len()).sum();
     let average = total / plan.loads.len().max(1);
-    // First place the free partitions, then take only the surplus. With equal subscriptions, that is the whole work.
+    // Each number is the load that an owner may keep in one pass. `usize::MAX` only places the free partitions. The
+    // next two take the surplus, which is the whole work with equal subscriptions. The passes with 0 even out what
+    // unequal subscriptions leave.
     for load_kept in [usize::MAX, average + 1, average, 0, 0] {
         for subscription in topics {
             plan.level(subscription, load_kept);

@@ -36,7 +36,7 @@ pub(super) struct ConsumerGroup {
     pub(super) header: Header,
     pub(super) members: BTreeMap<String, Member>,
     pub(super) offsets: Offsets,
-    /// The members under KIP-848; see `consumer.rs`.
+    /// The members under KIP-848, which `consumer.rs` manages.
     pub(super) consumers: BTreeMap<String, Consumer>,
     /// The existing topics that the `consumers` subscribe to. `None` under the classic protocol.
     pub(super) topics: Option<BTreeMap<String, Topic>>,
@@ -198,7 +198,8 @@ impl ConsumerGroup {
         }
         self.check_member(&request.member_id, request.group_instance_id.as_deref(), request.generation_id)?;
         if self.header.phase == Phase::PreparingRebalance {
-            // After a downgrade the group has no protocol yet, and clients do not retry the error below.
+            // This check precedes that of the protocol. A group that has just returned from KIP-848 to the classic
+            // protocol has none yet, and clients do not retry INCONSISTENT_GROUP_PROTOCOL.
             return Ok(ConsumerGroupReply::Code(ErrorCode::REBALANCE_IN_PROGRESS));
         }
         let has_other_type = request.protocol_type.as_ref().is_some_and(|kind| *kind != self.header.protocol_type);
@@ -248,10 +249,11 @@ impl ConsumerGroup {
         Ok(ConsumerGroupReply::Left(results))
     }
 
-    /// Removes the members that have timed out, unless the stage has changed since the leader saw that.
+    /// Removes the members that have timed out, unless the stage has changed since the leader of the log saw that.
     pub(super) fn expire(&mut self, rows: &mut Rows, expire: &Expire) {
         if self.stage() == (expire.generation, expire.phase) {
-            // A member's request may have entered the log just before this operation.
+            // A member's JoinGroup or SyncGroup may have entered the log just before this operation. That member is
+            // alive, and stays.
             let silent = |id: &&String| self.members.get(*id).is_none_or(|member| !self.is_waiting(member));
             let ids: Vec<_> = expire.member_ids.iter().filter(silent).cloned().collect();
             self.evict(rows, &ids);

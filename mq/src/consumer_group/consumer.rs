@@ -8,7 +8,8 @@
 //! ```
 //! 1. At most one consumer has a partition assigned or is revoking it.
 //! 2. A consumer enters the group's epoch only when it has nothing left to revoke.
-//! 3. The header's generation is the group epoch. Classic members are consumers too; see `migration.rs`.
+//! 3. The header's generation is the group epoch. In a group with both protocols, the classic members are kept as
+//!    consumers too (`migration.rs`).
 
 use std::collections::BTreeMap;
 
@@ -23,7 +24,8 @@ use crate::wire::{
 };
 
 impl ConsumerGroup {
-    /// Applies a ConsumerGroupHeartbeat. If the members are classic ones, it first converts them: see `migration.rs`.
+    /// Applies a ConsumerGroupHeartbeat. If the members are classic ones, it first converts them to consumers of
+    /// KIP-848.
     pub(super) fn heartbeat(
         &mut self,
         rows: &mut Rows,
@@ -52,6 +54,7 @@ impl ConsumerGroup {
         let known_id = self.identify(request)?;
         let id =
             if request.member_id.is_empty() { member_id("consumer", entry.unique) } else { request.member_id.clone() };
+        // A negative epoch means that the consumer leaves: -1 for good, and -2 to restart.
         let (member_epoch, assignment) = if request.member_epoch < JOIN {
             self.depart(rows, &id, request.member_epoch);
             (request.member_epoch, None)

@@ -1,7 +1,8 @@
 //! The replicated state of all consumer groups: creates them, passes operations to them, and removes unused ones.
 //!
 //! The queue's store calls it for each log entry and each read. Here a *group* is always a consumer group. Every change
-//! also goes into [`Rows`], from which the store flushes.
+//! also goes into [`Rows`], from which the store writes the state file. *Log time* (`stamp_ms`) is the time in the
+//! entries. *Waiters* are the requests that wait for a rebalance.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -4,7 +4,9 @@
 //! <folder>/state-2      topics, the index of the records, and consumers' offsets
 //! <folder>/segments/    the records
 //! ```
-//! There is no log. Each change is a checkpoint of its own.
+//! There is no log. Each change is a *checkpoint* of its own: it commits the changed rows and the new records. A
+//! deletion only moves a partition's bounds, and the *sweep* then removes the *chunks*, which are the stored runs of
+//! batches.
 //!
 //! 1. A change that returns `Ok` is durable. After a crash, the one in progress is complete or absent.
 //! 2. If a checkpoint fails, the state in memory is read again from the disk, so reads show nothing that a crash could

@@ -2,7 +2,9 @@
 //!
 //! Each id is coordinated by the *group*, that is the replicated log, that it hashes to. `state.rs` has the rules for
 //! one id. The *participants* of a transaction are its partitions, its consumer groups, and the other groups that have
-//! some of those. Such a group accepts the transaction's writes through a *branch* (`branches.rs`).
+//! some of those. Such a group accepts the transaction's writes through a *branch* (`branches.rs`), which a *join*
+//! message creates. The limits are counted by *family*: ids that differ only in generated parts share their part of a
+//! limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -76,8 +78,9 @@ impl Coordinator {
         all.queue.append_admitted(append, all.stamp_ms)
     }
 
-    /// Before an abort, repeats the marks of its request stamp in the other groups of the transaction. A batch or an
-    /// offset that is still on its way there could otherwise enter the next transaction.
+    /// Before an abort, sends its marks to the other groups of the transaction. A *mark* makes a group refuse the
+    /// producer's older requests that arrive late. A batch or an offset that is still on its way there could otherwise
+    /// enter the next transaction.
     pub(crate) fn mark_branches(&self, queue: &mut Queue, op: &Op, subjects: &[u64]) {
         let aborted = self.by_id.get(&op.transactional_id).filter(|it| op.aborts() && it.producer == op.producer);
         for participant in aborted.into_iter().flat_map(|it| it.participants.range(Participant::Group(0)..)) {

@@ -1,11 +1,12 @@
 //! Applies what other groups send, and makes the groups agree again after a forced recovery. A *group* is one
 //! replicated log, and each sends the others an ordered stream of messages through its outbox.
 //!
-//! After a forced recovery, each group has lost the end of its log, at a different point. A receiver may lack messages
-//! that its sender has trimmed, or have messages that its sender has forgotten. So every stream skips ahead, and
-//! continues with messages that do not depend on earlier ones.
+//! A *forced recovery* continues the cluster from one surviving member. Each group may then have lost the end of its
+//! log, at a different point. A receiver may lack messages that its sender has trimmed, or have messages that its
+//! sender has forgotten. So every stream skips ahead, and continues with messages that do not depend on earlier ones.
 //!
-//! A data group can also be recovered alone, or lose everything. So it learns of either kind of recovery from group 0.
+//! A *data group*, which has only partitions, can also be recovered alone, or lose everything. So it learns of either
+//! kind of recovery from group 0.
 
 use super::coordinator::Coordinator;
 use super::participants::Participants;
@@ -25,8 +26,9 @@ impl Delivery {
                 }
                 Some(Message::AbortAll) => transactions.branches.abort_all(all, self.sender()),
                 Some(Message::Recovered(lost)) => {
-                    // This data group may have lost an abort. The producer's next commit must not close the same
-                    // branch.
+                    // A recovered data group may have lost the abort of a branch, which is its part of a transaction.
+                    // The producer's next commit would then commit the aborted records too. So it aborts all its
+                    // branches.
                     let layout = all.queue.layout();
                     if layout.index >= FIRST_DATA_GROUP && [layout.index, ALL_GROUPS].contains(&lost) {
                         for coordinator in 0..layout.count {

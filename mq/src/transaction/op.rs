@@ -1,4 +1,7 @@
 //! The operations, queries and replies of the transaction coordinator, and the encoding of the operations.
+//!
+//! The Kafka API makes them, and the queue's store passes them to the `Coordinator`. A *group* alone is one replicated
+//! log. *Log time* is the time in its entries.
 
 use bytes::Bytes;
 
@@ -65,7 +68,7 @@ pub struct Sender {
 pub enum Query {
     /// The current or last transaction of each of these ids.
     Describe(Vec<String>),
-    /// All ids whose current or last transaction began before this time, in ms since 1970.
+    /// All ids whose current or last transaction began before this log time.
     List(i64),
     /// Asks the coordinator whether this is the id's current producer.
     Check(String, Producer),

@@ -15,7 +15,7 @@ pub struct Participants<'a> {
     pub queue: &'a mut Queue,
     /// Stores offsets.
     pub consumer_groups: &'a mut consumer_group::Coordinator,
-    /// The entry's time in ms since 1970. It must be equal at all replicas.
+    /// The log time of the entry, in ms. It must be equal at all replicas.
     pub stamp_ms: u64,
 }
 

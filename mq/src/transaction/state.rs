@@ -21,8 +21,9 @@ messages! {
         timeout_ms: i32,
         /// Counts the transactions of this id.
         number: u64,
-        /// The log time of the last change. An id that is unused for long is removed.
+        /// The log time at which the current or last transaction began, or -1 if there was none since `init`.
         started_ms: i64 = -1,
+        /// The log time of the last change. An id that is unused for long is removed.
         used_ms: u64,
         /// Empty unless the transaction is ongoing.
         participants: BTreeSet<Participant>,
@@ -82,7 +83,8 @@ impl Transaction {
         sender: Producer,
         timeout_ms: i32,
     ) -> Result<(), ErrorCode> {
-        // The previous identity means that this request is repeated, or that the transaction has timed out.
+        // A sender with the previous identity repeats this request, or its transaction has timed out. The epoch was
+        // raised for it already, so it is not raised again.
         if !self.is_previous(sender) {
             if sender.id >= 0 && self.producer.id >= 0 && sender != self.producer {
                 return Err(ErrorCode::PRODUCER_FENCED);
@@ -118,7 +120,8 @@ impl Transaction {
         let is_repeated = v2 && self.is_previous(sender);
         if !is_repeated {
             self.check(sender)?;
-            // In version 2, the client cannot know whether a Produce that failed has begun the transaction.
+            // In version 2, an abort needs no ongoing transaction: the client cannot know whether a Produce that failed
+            // has begun one.
             if self.is_ongoing() || (v2 && !commit) {
                 self.decide(scope, commit, if v2 { Epoch::Raised } else { Epoch::Kept });
             } else if v2 {
@@ -200,7 +203,8 @@ impl Transaction {
         let marker = Marker { producer_id: self.producer.id, epoch: self.producer.epoch, commit };
         scope.participants.write_markers(scope.id, marker, std::mem::take(&mut self.participants));
 
-        // The highest epoch is reserved for the last marker of a producer id.
+        // A new transactional id has no producer id yet (-1). An old one needs another when its epochs run out: the
+        // highest is reserved for the last marker of a producer id.
         if self.producer.id < 0 || self.producer.epoch == i16::MAX {
             self.producer = Producer { id: scope.participants.queue.init_producer(), epoch: 0 };
         }

@@ -1,12 +1,12 @@
 //! The total order of all records in one group, so that a consumer can read several partitions in the order of the
 //! appends.
 //!
+//! A *group* is one replicated log. Each append calls `Marks::note`. The request FetchOrder calls `Queue::total_order`,
+//! and finishes the resulting `OrderPlan` on a thread that may read the disk.
+//!
 //! A record's *position* is the number of records that the group had appended before it. A *run* is a series of records
 //! with consecutive positions in one partition. The difference between position and offset, its *shift*, is constant
 //! within a run, so a partition stores one *mark* of a few bytes for each run:
-//!
-//! A *group* is one replicated log. Each append calls `Marks::note`. The request FetchOrder calls `Queue::total_order`,
-//! and finishes the resulting `OrderPlan` on a thread that may read the disk.
 //!
 //! ```text
 //! position      0  1  2  3  4  5

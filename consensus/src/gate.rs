@@ -1,5 +1,5 @@
-//! The durability gate delays each effect of a replica until the write that it depends on is durable. This is the
-//! papers' rule "persist before responding".
+//! The durability gate delays each effect of a replica until the write that it depends on is durable. This is the rule
+//! "persist before responding" of Raft, Paxos and Zab.
 //!
 //! Effects wait in independent queues: one for each peer and channel, one for applying, and one for replies.
 //!
@@ -7,7 +7,8 @@
 //! 2. The effects of one queue leave in the order in which they came.
 //! 3. A waiting effect does not block other queues.
 //!
-//! The gate is pure. [`crate::Seat`] and all simulations use the same implementation.
+//! The gate is pure. [`crate::Seat`], which is a replica together with its gate, passes the effects of each step to
+//! `admit`, and calls `persisted` when a write is durable. All simulations use the same implementation.
 
 use std::collections::VecDeque;
 
@@ -121,7 +122,8 @@ impl<M> Gate<M> {
     }
 }
 
-/// The queue of an effect and the write that it waits for. `None` for effects that never wait.
+/// The queue of an effect and the write that it waits for. `None` for the effects that have no `after` and so never
+/// wait, such as `Persist`, `Fetch` and `Role`. They go to this member, and promise no peer that a write is durable.
 const fn queue_of<M>(effect: &Effect<M>) -> Option<(QueueId, IoSeq)> {
     match effect {
         Effect::Send { to, channel, after, .. } => Some((QueueId::Peer(*to, *channel), *after)),

@@ -1,4 +1,5 @@
-//! Transaction identifiers (paper, section 3: ⟨epoch, counter⟩), and where two histories diverge.
+//! Transaction identifiers, and where two histories diverge. A zxid is ⟨epoch, counter⟩ (Junqueira, Reed and Serafini,
+//! "Zab: High-performance broadcast for primary-backup systems", 2011, section 3).
 //!
 //! A transaction's location in the log is a [`Position`], dense over all epochs; its zxid counts within the epoch.
 //! Inside one history the two are in the same order, so positions are compared and only rollover needs the counter.
@@ -9,7 +10,7 @@
 //!   zxid   1:1  1:2  3:1  3:2  3:3  7:1  7:2
 //! ```
 //! 1. A counter begins at 1 in each epoch, and has no gap.
-//! 2. It never overflows, because a new epoch begins first (Z9).
+//! 2. It never overflows, because the leader begins a new epoch first (invariant Z9 in `invariants/zab.rs`).
 
 use std::fmt;
 
@@ -45,12 +46,14 @@ impl fmt::Debug for Zxid {
     }
 }
 
-/// The last position that `log` shares with another history, given that history's runs above a known common position.
+/// The last position that `log` shares with another history, given that history's runs above a known common position. A
+/// *run* is a range of consecutive entries of one epoch.
 ///
 /// Two histories that share a transaction share everything before it (a leader's history is accepted before anything it
 /// proposes), so the greatest common position bounds all common ones.
 pub(super) fn last_common(log: &Log, known: Position, runs: &[Run]) -> Position {
     let common = |run: &Run| {
+        // The last entry of `log` whose index and epoch are both at most those of the run's end.
         let Position { index, epoch } = log.last_at_most(run.last, run.epoch);
         (epoch == run.epoch && (run.first..=run.last).contains(&index)).then_some(Position { epoch, index })
     };

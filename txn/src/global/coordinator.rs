@@ -1,19 +1,26 @@
 //! The coordinator of one transaction, as a pure state machine. It runs at the member that the client called.
 //!
+//! A transaction has one *part* for each store. A *group* is one replicated log. All parts run in group 0, except the
+//! *split part* (the cache's), whose keys can be in any group. The other groups lock their keys and vote, and then one
+//! entry in the *home* group decides. This is two-phase commit. Deadlines are in *log time*, which a leader writes into
+//! each entry. If the coordinator stops, *recovery* at the groups' leaders commits or aborts what it has prepared.
+//!
 //! ```text
 //!             ┌───────────── one group has everything ─────────────┐
 //! ready ─▶ locating ─▶ preparing ─── all have voted ──────────▶ deciding ─▶ committing ─▶ done
 //!   ▲                      │ refused, or no answer                 │ refused
 //!   └─── RetryReason ─ aborting ◀─────────────────────────────────┘
 //! ```
-//! It writes no log of its own, and may stop anywhere. It works in rounds: all calls of a round leave together, and
-//! the next step takes all their answers.
+//! The coordinator writes no log of its own, and may stop anywhere. It works in rounds: all calls of a round leave
+//! together, and the next step takes all their answers.
 //!
 //! The first attempt prepares in all groups at once, and does not wait for a locked key. If it meets one, it aborts,
 //! and the later attempts take the groups in ascending order and wait. A transaction therefore waits only for groups
 //! above those in which it has locks, and no cycle can form.
 //!
-//! If a single step needs keys of several groups, *copying* follows locating: see [`Shares::run_on_copies`].
+//! If a single command, such as `RENAME`, needs keys of several groups, *copying* follows locating: the coordinator
+//! reads those keys and runs the command on the copies ([`Shares::run_on_copies`]). The votes confirm that the keys
+//! have not changed.
 //!
 //! A *share* is the piece of a store's part that belongs to one group. `shell.rs` makes the calls and reads the clocks.
 
@@ -142,7 +149,8 @@ impl Coordinator {
             Phase::Preparing(attempt, asked) => self.on_votes(now, attempt, asked.into_iter().zip(answers)),
             Phase::Deciding(attempt) => self.on_decision(now, attempt, answers.remove(0)),
             Phase::Committing(attempt, decided) => self.on_commits(now, attempt, decided, answers),
-            // Recovery makes up for an abort that has failed.
+            // The answers to the aborts are ignored. If one has failed, recovery releases those locks after the
+            // deadline.
             Phase::Aborting(reason) => self.retry(now, reason),
         }
     }
@@ -270,7 +278,7 @@ impl Coordinator {
         }
 
         let home = attempt.as_ref().map_or(FIRST_GROUP, |attempt| attempt.home);
-        // The caller of an empty transaction still needs a header.
+        // An empty transaction has nothing to log. A health check supplies the header that its caller needs.
         let call = if ops.is_empty() { Call::Health } else { self.call(home, Ops::All(ops)) };
         self.phase = Phase::Deciding(attempt);
         Next::Calls(vec![call], self.time_left(now))
@@ -279,7 +287,8 @@ impl Coordinator {
     fn on_decision(&mut self, now: Now, attempt: Option<Attempt>, answer: Answer) -> Next {
         let (header, reply) = match (answer, &attempt) {
             (Ok(answer), _) => answer,
-            // The entry may be in the log, so an abort could tear the transaction. Recovery finds out.
+            // The decision may be in the log. An abort could then undo the other groups' shares of a committed
+            // transaction, so the locks stay until recovery has read the outcome.
             (Err(refusal), _) if refusal.is_outcome_unknown() => return Next::Done(Err(Error::Unknown(refusal))),
             (Err(refusal), Some(attempt)) => return self.abort(now, attempt, Vec::new(), attempt.explain(refusal)),
             (Err(refusal), None) => return self.retry(now, refusal),
@@ -296,7 +305,7 @@ impl Coordinator {
         if attempt.shares.groups().contains(&attempt.home) {
             decided.shares.insert(attempt.home, decided.replies.remove(at));
         }
-        // The decision's own reply is the last.
+        // Keep one reply for each part that is not split. This drops the reply to `Decide`, which is the last.
         decided.replies.truncate(self.ops.len() - 1);
         self.commit(attempt, decided)
     }
@@ -310,7 +319,8 @@ impl Coordinator {
             return Next::Calls(calls, None);
         }
 
-        // This member lacks a group's results if it has received that entry inside a snapshot.
+        // A member that received a group's commit entry inside a snapshot has not run it, and so lacks its results. The
+        // transaction has committed, so the error must be "outcome unknown".
         let merged = attempt.shares.merge(decided.branch, mem::take(&mut decided.shares));
         let (Some(reply), Some((at, _))) = (merged, self.split_part) else {
             return Next::Done(Err(Error::Unknown(Refusal::Unknown)));
@@ -363,6 +373,7 @@ impl Coordinator {
             })));
         }
 
+        // An attempt that skipped locating may have been refused because a key is not in group 0.
         self.locates = true;
         match reason {
             // The group's leader lets the next attempt wait, so it needs no pause.
@@ -370,9 +381,10 @@ impl Coordinator {
                 self.is_ordered = true;
                 return self.begin(now);
             }
-            // On slow disks, a fixed limit would let no attempt through.
+            // The attempt has missed its deadline. Allow more time, or on slow disks every attempt would miss it.
             RetryReason::Late => self.lock_ms = (2 * self.lock_ms).min(Prepare::LOCK_MS_MAX / 2),
-            // With a fixed pause, the losers of one attempt would all meet again in the next.
+            // Another client has changed a copied key. The pause is random, or the competing clients would collide
+            // again.
             RetryReason::Stale => return Next::Pause(Nanos(self.ids.draw() % RETRY_PAUSE.0)),
             RetryReason::Moved | RetryReason::Paused => {}
         }
@@ -403,7 +415,8 @@ impl Coordinator {
 }
 
 impl Attempt {
-    /// Returns the call of phase 2. It names no user, so that a revoked right cannot leave the keys locked.
+    /// Returns the call of phase 2, which runs the branch `outcome`, or aborts with `None`. It names no user, so that a
+    /// revoked right cannot leave the keys locked.
     fn finish(&self, group: GroupId, outcome: Option<Branch>) -> Call {
         Call::Write { group, ops: Ops::One(self.shares.finish(self.prepare.id, outcome)) }
     }

@@ -1,5 +1,9 @@
 //! Named counters that make a transaction safe to repeat.
 //!
+//! The counters are a store of the member, in its first replicated log (group 0). To apply a transaction, the member
+//! calls `compares_hold`, then `check` for the selected branch, and then `execute`, which cannot refuse. A *flush*
+//! later saves the changed rows through `take_rows`. *Log time* is the time that the leader writes into each entry.
+//!
 //! A consumer keeps its position in a cursor, and guards each commit with "the cursor is at most where I began". An
 //! idempotency key is a cursor that goes from 0 to 1 and expires. Unlike a key of the key-value store, a cursor has no
 //! history and needs no lease.
@@ -148,7 +152,8 @@ impl Engine for Cursors {
         let steps = txn.branch(branch);
         let creates = |step: &&CursorStep| step.value > Some(0) && !self.cursors.contains_key(&*step.name);
         let added: u64 = steps.iter().filter(creates).map(|step| cost(&step.name)).sum();
-        // Only an executed operation removes expired cursors. Not counting those would leave the store full for good.
+        // Count the expired cursors that `execute` will remove as free. A refused operation removes none, so a full
+        // store would otherwise stay full forever.
         let freed: u64 = self.removable(steps, origin.stamp_ms).map(|name| cost(name)).sum();
         if added > freed && self.bytes + added - freed > self.bytes_max {
             return Err(Refusal::Exhausted(FULL.into()).into());

@@ -1,4 +1,5 @@
-//! The limits that all transactions across stores share. Their numbers are 60 to 69.
+//! The limits that all transactions across stores share. The number in brackets identifies a replicated limit in the
+//! log. This crate has the numbers 60 to 69.
 
 triune_member::limits! {
     CURSOR_BYTES [60] "txn.cursors_bytes_max" "txn-cursors-bytes-max" 256 MiB,

@@ -1,6 +1,9 @@
 //! One commit across the stores and the groups of a member: a row, a cache key and a record change together or not
 //! at all.
 //!
+//! A *group* is one replicated log with the stores that are built from it. Group 0 has all stores, and the keys of the
+//! cache can also be in other groups. *Log time* is the time that a leader writes into each entry.
+//!
 //! A [`Transaction`] has one part for each store that it concerns: that store's compares, and its steps for both
 //! branches. If the compares of all parts hold, all parts take their success branch, and otherwise their failure
 //! branch. `examples/one_commit.rs` of `triune-node` runs one.

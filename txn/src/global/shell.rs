@@ -1,4 +1,7 @@
 //! Runs a [`Coordinator`] against a member. It makes the calls and reads the clocks, and decides nothing.
+//!
+//! The coordinator is the pure state machine that commits one transaction. If the cluster has several *groups*
+//! (replicated logs) with cache keys, it may lock keys in them, and so runs in a task of its own.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::mem;
@@ -40,8 +43,8 @@ impl Transaction {
         let (client, result) = oneshot::channel();
         let run = run(coordinator, Arc::clone(bridge), needs_leader, client);
         if has_groups {
-            // The coordinator must outlive this future, to release its locks. Its calls remain the client's, so that
-            // a decision is not sent again after the client has hung up.
+            // The coordinator must outlive this future, to release its locks. `Presence` ties its calls to the client's
+            // connection, so that the member does not send a decision again after the client has hung up.
             tokio::spawn(Presence::current().scope(run));
         } else {
             run.await;

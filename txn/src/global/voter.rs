@@ -1,5 +1,9 @@
 //! What a store does to take part in two-phase commit: it divides its part among the groups, votes, and locks keys.
 //!
+//! A transaction has one *part* for each store. A *group* is one replicated log, and group 0 logs the decision. *Log
+//! time* is the time that a leader writes into each entry. *Recovery* finishes the transactions whose coordinator has
+//! stopped.
+//!
 //! The coordinator uses [`Splitter`] and [`Shares`], and recovery uses [`Voter`]. The cache implements all three. A
 //! *share* is the piece of the store's part that belongs to one group.
 
@@ -14,7 +18,8 @@ use super::Branch;
 
 /// Divides a store's part of a transaction among the groups that have its keys.
 pub trait Splitter: fmt::Debug + Sync {
-    /// Returns a local read that tells where the keys are. Its answer may be out of date: see [`RetryReason::Moved`].
+    /// Returns a local read that tells where the keys are. If its answer is out of date, a group refuses with
+    /// [`RetryReason::Moved`], and the coordinator asks again.
     fn locate(&self) -> Call;
 
     /// Divides `op`, the part's operation, by `located`, the answer to [`Self::locate`].

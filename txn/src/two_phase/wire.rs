@@ -2,12 +2,19 @@
 //!
 //! | message | from → to | Mohan et al. 1986 | deviation |
 //! |--|--|--|--|
-//! | `Prepare` | coordinator → participant | PREPARE | carries the work, the low-water mark, the other participants; `decides` makes it one-phase and last-agent's COMMIT |
+//! | `Prepare` | coordinator → participant | PREPARE | see below |
 //! | `Vote` | participant → coordinator | YES, NO, READ vote | |
 //! | `Decision` | coordinator → participant | COMMIT, ABORT | says whether it wants the acknowledgement |
 //! | `Ack` | participant → coordinator | ACK | reports a heuristic outcome |
 //! | `Inquire` | participant → coordinator or participant; coordinator → deciding participant | inquiry | to participants: cooperative termination (Bernstein, Hadzilacos, Goodman 1987, 7.4) |
 //! | `Answer` | the queried site | response | also a deciding participant's decision |
+//!
+//! `Prepare` also carries the work, the other participants and the *low-water mark*: the coordinator's transactions
+//! below that mark are finished and can be forgotten. With `Mode::decides`, the receiver decides instead of voting. It
+//! is then the only participant (one-phase commit), or the last one to be asked (last agent).
+//!
+//! All messages are encoded as one record, `Fields`. An enum travels as `value as u32`, so each list that is passed to
+//! `variant` must be in the order of the enum's numbers.
 
 use bytes::{Bytes, BytesMut};
 use triune_transport::NodeId;
@@ -145,6 +152,7 @@ impl Wire for Msg {
             }
             2 => Self::Vote { txn, vote: variant(&[Vote::No, Vote::Yes, Vote::ReadOnly], f.state, "vote")? },
             3 => Self::Decision { txn, mark: f.mark()?, outcome: f.outcome()?, ack: f.flag },
+            // `with_outcome` sets `is_commit`, and leaves it `None` if there was no heuristic outcome.
             4 => Self::Ack { txn, heuristic: f.is_commit.map(Outcome::commit_if) },
             5 => Self::Inquire { txn, presumption: presumption(&f)? },
             6 => Self::Answer { txn, answer: TxnStatus::Decided(f.outcome()?) },

@@ -1,6 +1,11 @@
 //! The coordinator's log of two-phase commit, as a store in group 0.
 //!
-//! It records only commits: a transaction without a record is *presumed aborted* (Mohan, Lindsay and Obermarck,
+//! A *group* is one replicated log. In a transaction across groups, the other groups lock their keys and vote, and one
+//! entry in group 0 then decides. To apply that entry, the member calls `compares_hold`, `check` and `execute`. A
+//! *flush* later saves the changed rows through `take_rows`. *Log time* is the time that the leader writes into each
+//! entry.
+//!
+//! Only commits are recorded: a transaction without a record is *presumed aborted* (Mohan, Lindsay and Obermarck,
 //! 1986). In the paper, the coordinator knows which of its transactions are still running. Here any member
 //! coordinates, and may be cut off, so each transaction has a deadline in log time instead:
 //!
@@ -81,11 +86,13 @@ pub struct Decide {
     deadline_ms: u64,
     #[prost(bool, tag = "3")]
     compares_hold: bool,
+    /// Whether some group cannot run its share of the success branch.
     #[prost(bool, tag = "4")]
     vetoes_success: bool,
+    /// Whether some group cannot run its share of the failure branch.
     #[prost(bool, tag = "5")]
     vetoes_failure: bool,
-    /// The [`Vote::serial`] of each group.
+    /// The [`Vote::serial`] of each group: the number of this transaction among that group's prepares.
     #[prost(btree_map = "uint32, uint64", tag = "6")]
     serials: BTreeMap<u32, u64>,
 }
@@ -114,7 +121,7 @@ struct Record {
     /// Whether the transaction took its success branch.
     #[prost(bool, tag = "1")]
     succeeded: bool,
-    /// The [`Vote::serial`] of each group.
+    /// The [`Vote::serial`] of each group: the number of this transaction among that group's prepares.
     #[prost(btree_map = "uint32, uint64", tag = "2")]
     serials: BTreeMap<u32, u64>,
 }
@@ -226,7 +233,8 @@ impl<V: Voter> LeaderState for Decisions<V> {
 impl DecisionLog {
     fn check(&self, decide: &Decide, branch: Branch, now_ms: u64) -> Result<(), Refusal> {
         let is_vetoed = if branch == Branch::Success { decide.vetoes_success } else { decide.vetoes_failure };
-        // A group may have presumed the abort already. If two transactions draw one id, the second draws again.
+        // After the deadline, a group may already have aborted, so the commit must fail. An id that has a record
+        // belongs to another transaction. In both cases the coordinator tries again under a new id.
         if now_ms > decide.deadline_ms || self.records.contains_key(&decide.id) {
             Err(RetryReason::Late.into())
         } else if now_ms < self.header.paused_until_ms {
@@ -250,7 +258,8 @@ impl DecisionLog {
                 self.changed.insert(id);
                 self.insert(id, Record { succeeded, serials });
             }
-            // The backup may have a view of a group in which the keys are still locked.
+            // Keep the records during a backup. Its view of another group may show the keys still locked, and after a
+            // restore a missing record would mean an abort.
             DecisionOp::Forget(_) if is_paused => {}
             DecisionOp::Forget(ids) => {
                 for id in ids {
@@ -343,7 +352,8 @@ impl Operation for DecisionOp {
     }
 
     fn weight(&self) -> Weight {
-        // Locks must be released under any alarm.
+        // `Essential` operations pass every alarm. An abort needs `Forget` to advance log time, and until then the keys
+        // stay locked.
         if matches!(self, Self::Decide(_)) { Weight::Neutral } else { Weight::Essential }
     }
 }

@@ -1,5 +1,10 @@
 //! The termination protocol: finishes the transactions whose coordinator has died, and forgets the finished ones.
 //!
+//! A *group* is one replicated log. A *voting group* has prepared a transaction, and keeps its keys locked until it
+//! learns the outcome. Group 0 has a *record* of each commit. A transaction without one is aborted once group 0's *log
+//! time*, the time in its entries, has passed the deadline. Each group numbers its prepares with a *serial*. The member
+//! calls `run` through `Engine::coordinate`.
+//!
 //! Every member has a replica of every group, so no message is needed. A few times a second, each leader looks at
 //! the replicas beside it:
 //!
@@ -64,11 +69,13 @@ pub(super) fn run<V: Voter>(groups: &mut impl Groups<Decisions<V>>) {
     let mut forget = None;
     if groups.leads(FIRST_GROUP) {
         let unfinished: BTreeSet<_> = voters().flat_map(|(_, voter)| voter.prepared()).map(|txn| txn.id).collect();
-        // A replica that has not reached the prepare does not list the transaction either.
+        // A transaction is also missing from `unfinished` if this member's replica has not applied its prepare yet. The
+        // serial tells the two cases apart. Forgetting the record too early would abort a committed transaction.
         let has_applied = |(group, serial): (&u32, &u64)| seen.get(&GroupId(*group)) >= Some(serial);
         let was_prepared = |record: &Record| record.serials.iter().all(has_applied);
         let finished = log.records.iter().filter(|(id, record)| was_prepared(record) && !unfinished.contains(id));
         let ids: Vec<u64> = finished.map(|(id, _)| *id).collect();
+        // `Forget` without ids only advances log time, so that an idle group 0 passes the deadline.
         if needs_time || !ids.is_empty() {
             forget = Some(DecisionOp::Forget(ids));
         }

@@ -2,6 +2,8 @@
 //! all show that type.
 //!
 //! Several members usually notice the same problem or event, so each is listed once, with the names of all of them.
+//!
+//! A *group* is one replicated log. Group 0 has the member table, and its leader counts as the cluster's.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -77,7 +79,8 @@ impl Cluster {
         let current = || answers.iter().filter(|answer| answer.took.is_some()).map(|answer| &answer.report);
         let members = topology.members.iter().zip(answers).map(|(record, it)| Member::new(record, it, answers, at_ms));
         let members = Vec::from_iter(members);
-        // A process that hangs keeps its connections, so no member reports it.
+        // Members report a peer as unreachable only if its connection is down. A process that hangs keeps its
+        // connections, so the missing answer is the only sign.
         let silent = members.iter().filter(|member| member.role == Role::Unreachable);
         let silent = silent.map(|member| problems::unreachable(own_name, &member.name));
         let slow = members.iter().filter(|member| member.answer_ms.is_some_and(|ms| ms >= SLOW_MS));
@@ -111,7 +114,8 @@ impl Member {
 
     fn new(record: &MemberRecord, answer: &Answer, all: &[Answer], now_ms: u64) -> Self {
         let report = answer.took.map(|_| &answer.report);
-        // A later answer has later indexes, and would make a prompt member look behind.
+        // Compare only with members that answered at about the same time or earlier. A later answer has higher indexes,
+        // and would make this member look behind.
         let peers = all.iter().filter(|it| it.took.zip(answer.took).is_some_and(|(it, own)| it <= own + SAME_MOMENT));
         // A member's lag is measured against the highest commit index that any replica of the group has reported.
         let commit = |group| peers.clone().filter_map(|it| it.report.commit(group)).max();

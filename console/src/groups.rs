@@ -19,9 +19,9 @@ pub struct Groups {
     pub groups: Vec<Group>,
     /// What each member stores, in the order in which the members were added.
     pub members: Vec<Share>,
-    /// How many data groups get new topics. It follows moments after groups are added.
+    /// How many data groups get new topics. It rises moments after groups are added.
     pub data_groups_in_use: u32,
-    /// The rate of each copy.
+    /// The highest rate at which a move copies a group to a new voter.
     pub bytes_per_s: u64,
     /// Whether balancing is paused. Groups then move only away from members that are being removed, and from lost disks.
     pub is_paused: bool,
@@ -132,7 +132,7 @@ impl Group {
     fn new(placed: &GroupPlacement, members: &[MemberRecord]) -> Self {
         let name = |disk: &NodeId| name_of(*disk, members);
         let is_intact = |disk: &NodeId| members.iter().any(|record| has_disk(record, *disk));
-        // The gossip about a copy may outlast its move by a second.
+        // `transferred` comes from the leader's periodic status message, so it may outlast its move by a second.
         let sent = placed.transferred.filter(|_| placed.target.is_some());
         Self {
             group: placed.group.0,

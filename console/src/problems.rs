@@ -2,6 +2,8 @@
 //!
 //! A problem's text is its identity: equal texts of several members are merged, and a text that appears or disappears
 //! becomes an event. So changing figures belong in the advice.
+//!
+//! A *group* is one replicated log. A *data group* holds only partitions, and a *move* gives it other voters.
 
 use triune_member::api::{AlarmKind, DiskLevel, Status};
 use triune_member::limits::Usage;
@@ -47,11 +49,14 @@ pub(crate) fn of_member(name: &str, status: Option<&Status>, groups: Option<&Gro
         }
     }
 
+    // `own` is the level of this member's disk. At `Low` and `Tight` the log still has room. At `Full` it uses its
+    // reserve, and at `Stuck` it cannot be written.
     match status.room.own {
         DiskLevel::Ample => {}
         DiskLevel::Low | DiskLevel::Tight => add("The disk is nearly full", "Delete data, or enlarge the disk."),
         DiskLevel::Full | DiskLevel::Stuck => add("The disk is full", "The member drops behind until you free space."),
     }
+    // `quorum` is the level that a quorum of the voters reaches. It decides which writes the cluster refuses.
     match status.room.quorum {
         DiskLevel::Ample => {}
         DiskLevel::Low | DiskLevel::Tight => {
@@ -68,6 +73,7 @@ pub(crate) fn of_member(name: &str, status: Option<&Status>, groups: Option<&Gro
     // A quota that has raised its alarm is already listed above.
     let has_alarm = |limit: &str| limit == QUOTA && alarms.contains(&AlarmKind::Quota);
     for (limit, level) in usage.iter().filter(|(limit, level)| level.reaches_percent(80) && !has_alarm(limit)) {
+        // The name of every limit on a size contains `bytes`. The others are counts.
         let [used, max] = [level.used, level.max].map(|it| if limit.contains("bytes") { size(it) } else { count(it) });
         let advice = format!("{used} of {max} are in use. Reduce the use, or raise the setting.");
         add(&format!("The limit {limit} is near"), &advice);
@@ -87,6 +93,7 @@ fn of_placement(groups: &Groups, add: &mut impl FnMut(&str, &str)) {
         let advice = "Restart no other voter of it until its new replica is complete.";
         add("A group has lost a disk", &format!("{advice} Groups: {list}."));
     }
+    // `obstacle` reads like "group 2001 waits for a leader".
     if let Some(obstacle) = groups.obstacle() {
         add("A move cannot go on", &format!("The move of {obstacle}. Start the stopped members, or add space."));
     }
@@ -100,6 +107,7 @@ pub(crate) fn slow(name: &str, peer: &str) -> Problem {
     problem(name, &format!("{peer} answers slowly"), "Check its CPU, its memory and the network.")
 }
 
+/// Makes a problem of an entry of `Bridge::recent_failures`, which sets the two minutes.
 pub(crate) fn failure(name: &str, what: &str) -> Problem {
     problem(name, what, "This happened in the last two minutes. The member's log has the cause, and says what to do.")
 }

@@ -2,6 +2,10 @@
 //!
 //! Every member has a [`Recorder`]. When `status_poll.rs` asks, it makes a [`Report`] of that history and of its present
 //! state. *Events* are the differences between two samples, such as a new leader or a problem that has ended.
+//!
+//! A *group* is one replicated log. Every member has the *global* groups, which are numbered from 0. Group 0 has the
+//! member table, and its leader counts as the cluster's. A *data group* holds only partitions of the queue, on some of
+//! the members.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -80,7 +84,8 @@ impl Recorder {
     }
 
     pub(crate) async fn report(&self) -> Report {
-        // A stalled member enforces no deadline. Its report must still arrive before the poll gives up.
+        // The member's own loop times out its calls, so a stalled member never answers them. The report then goes out
+        // without their results, before the poll gives up after a second.
         let calls = join3(self.bridge.status(), self.bridge.ask(Call::Groups), self.placed_groups());
         let (status, hosted, groups) = match tokio::time::timeout(ANSWER_TIMEOUT, calls).await {
             Ok((Some((_, status)), Ok(Reply::Groups(hosted)), groups)) => (Some(status), hosted, groups),
@@ -108,7 +113,8 @@ impl Recorder {
     }
 
     pub(crate) async fn groups(&self) -> Result<Groups, Refusal> {
-        // The topology has the members too, but may lag. A client that follows a removal must not see an older table.
+        // Read the members from this member's applied state, which needs no leader. `Bridge::topology` is a copy of
+        // that table and may lag, so a client that waits for a removal could see an older table there.
         let calls = join3(
             self.bridge.ask(Call::Placement),
             self.bridge.ask(Call::MemberList { linearizable: false }),
@@ -121,6 +127,8 @@ impl Recorder {
             unreachable!("each call has one kind of reply")
         };
         members.sort_by_key(|member| member.ordinal);
+        // `data_count` is the number of data groups that the queue uses for new topics. A queue in a single group has
+        // no layout.
         Ok(Groups::new(&status, &members, queue.map_or(0, |it| it.data_count)))
     }
 
@@ -130,7 +138,7 @@ impl Recorder {
         if is_placed { self.groups().await.ok() } else { None }
     }
 
-    /// The cluster's time, so that the points of all members line up.
+    /// The cluster's time in ms since 1970, so that the points of all members line up.
     pub(crate) fn now_ms(&self) -> u64 {
         self.bridge.clock.now().day_ms()
     }
@@ -147,6 +155,8 @@ impl Recorder {
         let Topology { node, members, .. } = self.bridge.topology().borrow().clone();
         if let Some(transport) = self.bridge.transport() {
             let peers = members.iter().filter(|member| member.is_started() && member.node() != node);
+            // A node ID belongs to a disk. After this member's disk was replaced, its own row can still have the old
+            // ID.
             let lost = peers.filter(|peer| peer.name != self.name && !transport.is_connected(peer.node()));
             problems.extend(lost.map(|peer| problems::unreachable(&self.name, &peer.name)));
         }

@@ -1,4 +1,6 @@
 //! What one member says about itself. It travels as JSON, so that members of different versions understand each other.
+//!
+//! A *group* is one replicated log. Every member has the *global* groups, numbered from 0, but only some *data groups*.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;

@@ -53,7 +53,7 @@ async fn content(visit: &Visit, database: u8) -> Result<Markup, Failure> {
 /// Runs commands as the visitor, on a connection within this process. Each reply must be one line, and is returned
 /// without the byte for its type.
 async fn call(visit: &Visit, commands: &[[&[u8]; 2]]) -> Result<Vec<String>, Failure> {
-    // A connection with a verified name needs no password.
+    // The visitor has already logged in. `User::Certificate` passes that name to the cache without a password.
     let user =
         visit.visitor.account.as_ref().map_or(User::Anonymous, |it| User::Certificate(it.user.name.as_str().into()));
     let client = Client { user, place: Place::default(), ..(*visit.client).clone() };

@@ -1,4 +1,5 @@
-//! The page that shows where each group lives, and each move with its progress.
+//! The page that shows which members store each *group* (a replicated log), and the progress of each *move* of a group
+//! to other members.
 
 use axum::response::Response;
 use maud::{Markup, html};

@@ -2,7 +2,8 @@
 //!
 //! A store's crate gets an [`Acceptor`] from [`Listeners::bind`](crate::Listeners::bind), and passes it a handler.
 //!
-//! 1. A connection that `connections.rs` refuses is closed at once.
+//! 1. A connection over the limits (`connections.rs`) is closed at once, unless it can *replace* one that has not
+//!    logged in. The replaced one is then closed.
 //! 2. No connection is accepted after the stop signal.
 //! 3. The TLS handshake runs in the connection's own task, so a stalled client does not delay others.
 
@@ -135,7 +136,8 @@ impl Acceptor {
             return Ok(None);
         };
         let _best_effort = stream.set_nodelay(true);
-        // A client whose host has vanished would keep its slot forever, and its blocked pop would swallow an element.
+        // Without keepalives, a client whose host has vanished would count against the limit forever. If it waits in
+        // Redis's `BLPOP`, it would also take an element that nobody receives.
         let _best_effort = SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_AFTER));
         let client = Client { user: User::Anonymous, remote, local: stream.local_addr()?, place };
         Ok(Some(Connection { socket: stream, client, tls: self.tls.clone(), replaced }))

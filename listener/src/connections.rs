@@ -125,7 +125,7 @@ impl ConnectionLimit {
 }
 
 impl Place {
-    /// Whether [`Self::log_in`] was called.
+    /// Whether [`Self::log_in`] was called. True for the default place, which has no entry and cannot be replaced.
     pub fn has_logged_in(&self) -> bool {
         self.0.as_ref().is_none_or(|entry| entry.has_logged_in.load(Ordering::Relaxed))
     }

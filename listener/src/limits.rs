@@ -1,4 +1,5 @@
-//! The limits that all ports share. They apply to one member and are not replicated, so their rows have no numbers.
+//! The limits that all ports share. They apply to one member and are not replicated. So the brackets, which hold the
+//! number of a limit in the log, are empty.
 
 triune_member::limits! {
     AUTH_TOKENS [] "auth.tokens_max" "auth-tokens-max" 100_000, "Maximum number of login tokens that a member remembers";

@@ -62,7 +62,8 @@ impl Listeners {
                 _ = closing.wait_for(|closing| *closing) => {}
             }
         });
-        // A second task takes over when the ports close, because a handover needs the peer's certificate for minutes more.
+        // The first task ends when the ports close. A second one takes over, because the member may then hand over its
+        // data for minutes, and needs a valid certificate for its peers.
         let watched = Arc::clone(&certificates);
         let mut closing = host.closing();
         host.spawn(async move {

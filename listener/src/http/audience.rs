@@ -38,7 +38,8 @@ impl Audience {
             return Ok(principal);
         }
 
-        // This member's copy of the users and tokens may lag, so a refusal first waits for it to catch up.
+        // This member's copy of the users and tokens may lag, so a refusal first waits for it to catch up. An address
+        // with too many such calls in progress (`admit_guest`) does not get to wait.
         if let Some(_guest) = logins.admit_guest(remote_ip(extensions)) {
             // Boxed, so that the future of an ordinary request stays small.
             Box::pin(logins.catch_up()).await;
@@ -52,7 +53,8 @@ impl Audience {
         }
     }
 
-    /// Checks the caller against one version of the table. On success, its connection can no longer be replaced.
+    /// Checks the caller against one version of the user table. On success, its connection counts as logged in, so that
+    /// it is not closed to make room for a new one.
     fn identify(
         self,
         logins: &Logins,

@@ -54,5 +54,5 @@ impl Drop for Guest {
 
 const GUARANTEED: usize = 4;
 const PER_ADDRESS_MAX: usize = 1_000;
-/// Well below what the member can hold: a guest's health check waits in the member, which has 20,000 places by default.
+/// Well below the 20,000 requests that a member admits by default, because a guest's health check is one of them.
 const TOTAL_MAX: usize = 4_000;

@@ -97,7 +97,8 @@ impl State {
         match event {
             Event::Token(token, stamp_ms) => self.tokens.add(token, stamp_ms),
             Event::Accounts(accounts) if self.root_password.is_some() && !accounts.is_enabled() => {
-                // Nobody may get in before `run` has turned authentication on.
+                // Authentication is required but still off. An enabled table without users keeps everyone out until
+                // `run` has turned it on.
                 self.accounts.send_replace(Arc::new(Accounts::new(true, accounts.revision(), Vec::new(), Vec::new())));
             }
             Event::Accounts(accounts) => {
@@ -109,7 +110,8 @@ impl State {
 
 impl Observer for State {
     fn observe(&self, output: Output) -> Option<Output> {
-        // The event is passed on, because other logins of this member would otherwise believe that authentication is off.
+        // The output is also returned, for the next observer. Another `Logins` of this member would otherwise miss the
+        // table, and believe that authentication is off.
         if let Output::Store { event, .. } = &output
             && let Some(event) = event.get::<UserStore>()
         {
@@ -189,9 +191,10 @@ impl Logins {
     pub async fn catch_up(&self) -> Arc<Accounts> {
         let called = Instant::now();
         let mut last = self.state.caught_up.lock().await;
-        // An attempt that began after this call has done its work too.
+        // An attempt that began after this call has covered every earlier change, so no new one is needed.
         if last.is_none_or(|began| began <= called) {
             let began = Instant::now();
+            // A health check is a linearizable read: it returns when this member has applied all that is committed.
             let _no_quorum = self.bridge.call(Call::Health, Some(CATCH_UP_TIMEOUT), true).await;
             *last = Some(began);
         }
@@ -300,6 +303,7 @@ impl Logins {
         // Each repetition means that another change has succeeded.
         loop {
             let accounts = self.read().await?.1;
+            // No right of a role is enough, so only `root` passes.
             accounts.authorize(by, |_| false).map_err(Refusal::from)?;
             let new = || User { name: name.into(), ..User::default() };
             let mut user = accounts.user(name).map_or_else(new, |account| account.user.clone());

@@ -2,6 +2,9 @@
 //!
 //! As in etcd, a simple token expires when a member has not seen it for its time to live, and a member forgets it when
 //! it restarts. A JWT expires at a fixed time. Clients answer an invalid token with a new login.
+//!
+//! Expiry is measured in *log time*, the cluster's measure of elapsed time. The time of day is log time plus an offset,
+//! which changes when the system clocks are set.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -30,7 +33,7 @@ struct Session {
     principal: Principal,
     /// When the token expires, in the cluster's log time.
     expires_ms: u64,
-    /// How long each use keeps the token alive.
+    /// How long each use keeps the token alive. 0 for a JWT, which is never extended.
     renewal_ms: u64,
     /// For a JWT, the offset with which its time of day was converted. If the time of day is stepped, the JWT is
     /// verified again.

@@ -11,7 +11,8 @@
 //! # The model
 //! A replicated store must compute the same state on every member, serve historical reads, and deliver each change to
 //! watchers once and in order, even with slow disks and clients. [`mvcc`] does this as one pure state machine. The
-//! embedder supplies the log, the clock and the disk.
+//! embedder supplies the log, the clock and the disk. The *hub* routes events to watches. A *flush* writes the changes
+//! to the disk, and the *sweep* removes compacted rows from it.
 //!
 //! **Duties of its embedder.**
 //! 1. Validate each request before proposing it ([`mvcc::check_put`] and similar). Raise lease TTLs to the minimum.

@@ -73,7 +73,8 @@ impl Auth<'_> {
     /// Serves the methods that only read. A user may read its own record and its own roles.
     async fn read(&self, method: &str, request: Request<Bytes>) -> Result<http::Response<Body>, Status> {
         if method == "AuthStatus" && self.logins.catch_up().await.authorize(&self.caller, |_| true).is_err() {
-            // Unlike etcd, no revisions: they count the changes.
+            // The caller has no valid login. Unlike etcd, tell it no revisions, because they reveal how many changes
+            // were made.
             return respond(pb::AuthStatusResponse {
                 header: header(Header::default()),
                 enabled: true,
@@ -159,6 +160,7 @@ impl Auth<'_> {
 
 impl Edit {
     fn apply(self, user: &mut User) -> Result<(), AuthError> {
+        // `Logins::edit_user` passes revision 0 for a user that does not exist yet.
         let exists = user.revision > 0;
         match (self, exists) {
             (Self::Create(_), true) => return Err(AuthError::UserExists),

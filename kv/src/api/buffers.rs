@@ -22,7 +22,7 @@ use crate::store::limits;
 #[derive(Clone, Debug)]
 pub(super) struct Buffers(Arc<Mutex<Usage>>);
 
-/// A connection, identified by the client's address.
+/// A connection, identified by the client's address. `None` for a request that did not come through a port.
 pub(super) type Owner = Option<SocketAddr>;
 
 #[derive(Debug, Default)]

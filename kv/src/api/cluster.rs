@@ -129,7 +129,7 @@ fn member(record: MemberRecord, peer_scheme: &str) -> pb::Member {
         name: if started { record.name } else { String::new() },
         peer_ur_ls: vec![format!("{peer_scheme}://{}", record.peer_addr)],
         client_ur_ls: record.client_urls,
-        // A member whose disk is being replaced is listed as a learner.
+        // A member whose disk is being replaced (`joining_disk` is not 0) is listed as a learner.
         is_learner: record.learner || record.joining_disk != 0,
     }
 }

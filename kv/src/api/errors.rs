@@ -49,7 +49,8 @@ fn entry(refusal: &Refusal) -> (Code, &'static str) {
     match refusal {
         Refusal::Own(_) => kv(refusal.as_own().unwrap_or(&KvError::Unnamed)),
         Refusal::NoLeader => (Code::Unavailable, "etcdserver: no leader"),
-        // etcd's Go client repeats a write after this code, so it must never stand for an unknown outcome.
+        // The write timed out before it reached a leader, and has no effect. etcd's Go client repeats a write after
+        // this code, so it must never stand for an unknown outcome.
         Refusal::NeverProposed => (Code::DeadlineExceeded, "context deadline exceeded"),
         Refusal::NotLeader => (Code::FailedPrecondition, "etcdserver: not leader"),
         Refusal::Busy => (Code::ResourceExhausted, "etcdserver: too many requests"),

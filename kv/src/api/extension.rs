@@ -1,4 +1,7 @@
 //! The requests of the etcd port that concern more than the key-value store.
+//!
+//! A *reserved key*, such as `.triune/cache/0/a`, addresses the cache or the queue. The cache can also keep *copies* of
+//! ordinary keys. A write to such a key is answered only after `sync`, so that no client then reads the old value.
 
 use std::fmt;
 

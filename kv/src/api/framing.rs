@@ -2,6 +2,9 @@
 //!
 //! A message has a prefix of five bytes: a flag for compression, and its length. Most requests are one uncompressed
 //! message in one HTTP/2 frame, which is decoded in place. tonic reads all others and produces their errors.
+//!
+//! A request that arrives in pieces stays in memory while its client is slow. It is therefore *charged*: counted in
+//! `Buffers`, a memory limit that all connections share. A request in one frame is complete, and needs no charge.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -41,11 +44,13 @@ impl Incoming {
         let message = match first.as_ref().and_then(Frame::data_ref).and_then(whole_message) {
             Some(message) if self.body.is_end_stream() && message.len() <= self.message_bytes_max => message,
             _ => {
+                // Without a known length, as for a compressed message, reserve the maximum.
                 let bytes = first.as_ref().and_then(Frame::data_ref).and_then(announced_bytes).unwrap_or(usize::MAX);
                 let limit = bytes.min(self.message_bytes_max);
                 let _charge = buffers.charge(self.owner(), limit).ok_or_else(|| status(Refusal::Busy))?;
-                // The limit also applies to a surplus message, which is an error anyway.
                 let body = Rewound { first, rest: self.body };
+                // tonic applies `limit` to each message of the body. A second message is an error anyway, whatever its
+                // size.
                 Box::pin(only_message(Streaming::new_request(Undecoded, body, compression, Some(limit)))).await?
             }
         };
@@ -70,6 +75,7 @@ impl Incoming {
         let _still_open = tokio::time::timeout(Duration::from_secs(1), reading).await;
     }
 
+    /// Identifies the request's connection by the client's address. Limits are counted for each connection.
     pub(super) fn owner(&self) -> Owner {
         client(&self.extensions).map(|client| client.remote)
     }
@@ -103,7 +109,7 @@ pub(super) fn decode<M: Message + Default>(mut request: Request<Bytes>) -> Resul
 /// If it is too large.
 pub(super) fn unary<M: Message>(answer: Response<M>) -> Result<http::Response<Body>, Status> {
     let (metadata, message, mut extensions) = answer.into_parts();
-    // The handler of a large answer has encoded it already. See `large`.
+    // The handler of a large answer has encoded it already, and has left it in the extensions as an `Encoded`.
     let encoded = extensions.remove().map_or_else(|| Encoded::whole(&message), Ok)?;
     Ok(response(metadata, Body::new(encoded)))
 }

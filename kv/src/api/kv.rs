@@ -66,7 +66,8 @@ impl pb::kv_server::Kv for EtcdApi {
             let Some(call) = call else { return Ok(None) };
             let (chunk, mut rest) = etcd.range_chunk(&options, call).await?;
             if let Some(rest) = &mut rest {
-                // The rest would stay in memory, whole, for as long as the client takes to read it.
+                // A sorted range of more than one chunk is refused. Its sorted rest would stay in memory for as long as
+                // the client takes to read it.
                 if is_sorted {
                     return Err(unsupported());
                 }
@@ -77,7 +78,7 @@ impl pb::kv_server::Kv for EtcdApi {
             Ok(Some((response, next)))
         });
 
-        // The member checks the rights only for the first chunk.
+        // The member checks the rights only for the first chunk, so they are checked here for each one.
         let accounts = self.logins.subscribe();
         Ok(Response::new(Box::pin(chunks.map(move |chunk| {
             let keys = Resource::Keys(&range.key, &range.range_end);
@@ -170,7 +171,8 @@ impl EtcdApi {
         call: Call,
     ) -> Result<(pb::RangeResponse, Option<Box<kv::RangeRest>>), Status> {
         if matches!(&call, Call::Read { query, .. } if query.is_continuation()) {
-            // Otherwise this task and the member wake each other in turn, and the runtime rarely polls its sockets.
+            // Yield between chunks. Otherwise this task and the member keep waking each other, and the runtime rarely
+            // polls its sockets.
             tokio::task::yield_now().await;
         }
         match self.ask_store(options, call).await? {

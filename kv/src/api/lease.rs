@@ -35,6 +35,7 @@ impl pb::lease_server::Lease for EtcdApi {
     ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
         let options = CallOptions::of(&request);
         let id = request.into_inner().id;
+        // `granted: 0` revokes whichever lease has this id now.
         match self.ask_store(&options, Call::write(kv::Op::LeaseRevoke(LeaseRevokeOp { id, granted: 0 }))).await? {
             (h, kv::KvReply::LeaseRevoke) => Ok(Response::new(pb::LeaseRevokeResponse { header: header(h) })),
             _ => Err(mismatch()),
@@ -99,7 +100,8 @@ impl EtcdApi {
     ) -> Result<(), Status> {
         let mut batches = requests.ready_chunks(BATCH_MAX);
         while let Some(batch) = batches.next().await {
-            // The first renewal needs no permit, so a client with one lease never waits behind another client's burst.
+            // Permits limit the renewals that all streams together read ahead. The first of a batch needs none, so a
+            // client with one lease never waits behind another client's burst.
             let ahead = u32::try_from(batch.len() - 1).expect("a batch is small");
             let permits = self.renewals_ahead.acquire_many(ahead).await.expect("the semaphore is never closed");
             let responses = join_all(batch.into_iter().map(|request| self.renew(request, &options))).await;

@@ -96,7 +96,7 @@ pub fn add_store(
         lease_ttl_s_min: settings.lease_ttl_s_min.into(),
         progress_every: Nanos::from_secs(settings.watch_progress_s.into()),
         followed,
-        // The API limits these two, and knows which connection has most.
+        // No limit in the store: the API limits streams and reads itself, because it knows which connection has most.
         streams_max: usize::MAX,
         scans_max: usize::MAX,
         ..Limits::default()

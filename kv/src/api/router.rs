@@ -2,6 +2,9 @@
 //!
 //! The handlers implement the service traits from `proto/generate`. This table replaces tonic's servers, which
 //! compile their own copy of the framing code for each method and allocate two 8 KiB buffers for each call.
+//!
+//! `serve` first identifies the caller. A method's *audience* says who may call it. A caller without a login is a
+//! *guest*: its open calls are limited for each address, and its messages must be small.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -107,7 +110,8 @@ async fn dispatch(
         "/etcdserverpb.Lease/LeaseKeepAlive" => return etcd.lease_keep_alive(incoming.stream()?).await.map(streaming),
         _ => incoming.message(&etcd.buffers).await?,
     };
-    // A client can delay its message until after a revocation. The member repeats the check only for keys and leases.
+    // Check the login again: a client can send its headers, and delay its message until after a revocation. The KV
+    // service needs no second check, because the member makes one for keys and leases.
     if audience != Audience::Anyone && !path.starts_with("/etcdserverpb.KV/") {
         logins
             .accounts()

@@ -22,7 +22,7 @@ use crate::store::WatchRequest;
 
 /// Responses handed to the gRPC stream and not yet taken by it.
 const RESPONSES_AHEAD: usize = 32;
-/// Requests after which a stream waits for the member to catch up. Few enough for a short turn.
+/// Requests after which a stream waits for the member to catch up. So few do not keep the member from other work.
 const REQUESTS_AHEAD: u64 = 64;
 
 #[tonic::async_trait]
@@ -92,7 +92,8 @@ async fn run(
                 }
                 retry_busy(|| ready(stream.send(request.clone()))).await?;
                 forwarded += 1;
-                // Counting responses would not work, because some requests have none.
+                // Wait until the member has taken the requests so far (invariant 2). `ping` shows that. Counting
+                // responses would not, because some requests have none.
                 if forwarded.is_multiple_of(REQUESTS_AHEAD) {
                     // Any answer will do. A member that stops ends the stream itself.
                     let _caught_up = retry_busy(|| etcd.ping()).await;

@@ -1,5 +1,8 @@
 //! Connects the tasks of watch streams to the store.
 //!
+//! The store sends a stream only a limited number of bytes ahead, its *credit*. The stream's task returns the credit
+//! with `taken` when it has written them.
+//!
 //! 1. The responses of a stream arrive in order. The bytes on their way are bounded by the store's credit.
 //! 2. Returned credit and closures are retried while the member is busy. Otherwise a stream would stall or leak.
 
@@ -111,7 +114,7 @@ impl WatchStream {
 
     /// Gives back the bytes of an item that was written, however busy the member is.
     ///
-    /// It is not cancel safe: the bytes may stay owed, so drop the stream too.
+    /// This is not cancel safe: the bytes may stay owed, so drop the stream too.
     pub(super) async fn taken(&self, bytes: usize) {
         self.bridge.tell(|| store::watch(self.id, WatchRequest::Taken { bytes })).await;
     }

@@ -1,5 +1,8 @@
 //! Applies logged operations deterministically. A rejection depends only on replicated state and precedes the first
 //! write. Only a disk failure can differ between members, and it stops the member.
+//!
+//! Each method takes the entry's log index, and ends with `end` (keys have changed), `seal` (something else has) or
+//! `refuse`. All three record that index and add the entry to the *digest*, a hash that members compare.
 
 use triune_storage::{Index, StoreError};
 

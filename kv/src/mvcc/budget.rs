@@ -1,4 +1,5 @@
-//! The measure of work for operations that run in slices.
+//! The measure of work for long operations. They run in *slices*: each call does as much as its `Budget` allows and
+//! then pauses, so that the caller can do other work in between.
 
 /// How much work a call may do before it pauses.
 ///

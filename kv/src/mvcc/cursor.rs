@@ -1,6 +1,7 @@
 //! A position in a key range that stays valid while the index changes.
 //!
-//! Ranges, compares and deletions run in slices, and keep a cursor in between. It stores the next key, not an iterator.
+//! Ranges, compares and deletions pause when their `Budget` of work is spent, and keep a cursor until they continue.
+//! The cursor stores the next key, not an iterator.
 
 use bytes::Bytes;
 use triune_storage::StoreError;

@@ -1,7 +1,7 @@
 //! Estimates what a writing transaction will read, before it changes anything.
 //!
-//! The result may refuse a log entry, so it depends only on replicated state: not on what is in memory, and not on how
-//! far a compaction has been swept.
+//! The result may refuse a log entry, so it depends only on replicated state. It must not depend on what is in memory,
+//! or on which compacted rows this member has already removed. `KvStore` calls it before it applies the transaction.
 
 use super::budget::cost;
 use super::index::Span;
@@ -63,10 +63,10 @@ impl Estimate<'_> {
         }
     }
 
-    /// Visits a range, of which up to `rows` pairs are read.
+    /// Visits a range, of which up to `rows` pairs are read. `revision` 0 is the current one.
     fn walk(&mut self, span: Span<'_>, revision: Revision, mut rows: usize) {
         let Store { index, compacted, revision: current, .. } = self.store;
-        // The request fails with any other revision.
+        // Any other number is 0, which means the current revision, or makes the request fail.
         let revision = if (*compacted.max(&1)..=*current).contains(&revision) { revision } else { *current };
         self.work += cost::TREE + if rows > 0 { self.written } else { 0 };
         for (_, versions) in index.range(span) {

@@ -1,7 +1,9 @@
-//! `HashKV`: a checksum of the history above the compaction. It does not depend on flushes or on the sweep.
+//! `HashKV`: a checksum of the history above the compaction. It does not depend on which rows are on disk yet, or on
+//! the *sweep*, which removes the compacted rows in the background.
 //!
-//! The hash reads every row, so it runs in slices. Entries applied between two slices do not change it. If the sweep
-//! of a later compaction begins, the hash starts again; a [`HistoryPin`](super::HistoryPin) prevents that.
+//! The hash reads every row, so it runs in *slices*: each call of `hash_on` does the work that its `Budget` allows.
+//! Entries applied between two slices do not change it. If the sweep of a later compaction begins, the hash starts
+//! again; a [`HistoryPin`](super::HistoryPin) prevents that by delaying the sweep.
 
 use super::budget::{Budget, cost};
 use super::error::RangeError;
@@ -11,7 +13,7 @@ use super::outcome::HashKv;
 use super::revision::Rev;
 use super::store::{Change, Store, row_key, row_value};
 
-/// A hash in progress, see [`Store::hash_begin`].
+/// A hash in progress. [`Store::hash_begin`] creates it, and `Store::hash_on` continues it.
 #[derive(Clone, Debug)]
 pub(crate) struct HashWalk {
     hash_revision: Revision,

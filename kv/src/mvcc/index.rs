@@ -1,5 +1,8 @@
 //! The in-memory key index. It maps each key to the rows that hold its versions.
 //!
+//! A *point* names one version: `main` is its revision, and `sub` its position in that revision. After a compaction,
+//! the store calls `sweep` on some keys at a time, and deletes the rows of the points that it gets back (`doomed`).
+//!
 //! An entry costs 56 bytes plus its key, and 16 bytes for each additional uncompacted version.
 //!
 //! Invariants:

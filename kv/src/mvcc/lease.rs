@@ -3,6 +3,9 @@
 //! Only log entries change the table, so it is equal on every member. Only the leader tracks time. It expires a lease
 //! by proposing a revoke. A new leader restarts every lease with its full or checkpointed time, because it cannot know
 //! about recent renewals.
+//!
+//! A *checkpoint* is a log entry with a lease's remaining time. Without it, frequent elections would keep a long lease
+//! alive forever.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,8 @@
 //! A multi-version key-value store with etcd's semantics, as a pure state machine.
 //!
-//! Every write that changes a key creates a *revision*, and old revisions stay readable until a *compaction*. The
-//! *sweep* then removes their rows, a slice with each flush.
+//! Every write that changes a key creates a *revision*, and old revisions stay readable until a *compaction*. Changes
+//! stay in memory until a *flush* writes them to the disk. After a compaction, the *sweep* removes the old rows, some
+//! with each flush.
 //!
 //! One thread owns a [`Store`], its [`WatcherHub`] and its [`LeaseClock`]:
 //!

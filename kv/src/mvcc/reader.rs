@@ -1,4 +1,5 @@
-//! Reads changes by their place in history: from the tail if they are still in memory, otherwise from the disk.
+//! Reads changes by their place in history. The newest ones come from the *tail*, which keeps them in memory, and all
+//! others from the disk. A `Point` is the index's reference to one change.
 
 use std::ops::Bound;
 
@@ -57,7 +58,7 @@ impl Reader<'_> {
     }
 
     /// Visits the changes at or after `start` in ascending order, until `visit` returns false. Below the compaction,
-    /// this includes rows that the sweep has not removed yet.
+    /// this includes compacted rows that are not removed yet.
     pub(super) fn scan(&mut self, start: Rev, visit: &mut dyn FnMut(&Change) -> bool) -> Result<(), StoreError> {
         let store = self.store;
         let mut wants_more = true;

@@ -1,4 +1,5 @@
-//! The rows beside the history. They are public for tools that convert a store without opening it.
+//! The rows beside the history: one for each lease, and the *mark*, which says up to which log entry the rows on disk
+//! are complete. They are public for tools that convert a store without opening it.
 
 use bytes::Bytes;
 use prost::Message;
@@ -21,7 +22,7 @@ pub struct MarkRow {
     /// The oldest revision that can be read, or -1 before the first compaction.
     #[prost(sint64, tag = "4")]
     pub compacted: i64,
-    /// See [`Store::digest`](super::Store::digest).
+    /// The hash of all entries applied so far, which members compare: [`Store::digest`](super::Store::digest).
     #[prost(fixed64, tag = "5")]
     pub digest: u64,
     /// The newest compaction whose rows are all removed, or -1.

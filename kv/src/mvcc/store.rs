@@ -4,6 +4,9 @@
 //! disk has those that were flushed. After a compaction, the *sweep* removes the rows that no read can reach, a slice
 //! with each flush. Other files of this module add the reads and writes to [`Store`].
 //!
+//! A *flush* writes the changes since the last one: the caller takes a batch with `take_flush`, commits it, and reports
+//! that with `flushed`. Each batch includes the *mark row*, which has the index of the last entry in it.
+//!
 //! Invariants:
 //! 1. State is a function of the applied entries alone; nothing of it depends on when a flush ran.
 //! 2. What is on disk is the state after exactly one index, named in its mark row.
@@ -100,12 +103,12 @@ pub struct Store {
     durable: Durable,
 }
 
-/// The removal that follows a compaction.
+/// The removal that follows a compaction. Each compaction is named by its revision, and -1 is none.
 #[derive(Debug)]
 struct Sweep {
     /// The compaction whose removal is complete in memory.
     done: Revision,
-    /// The compaction being swept and the last key looked at.
+    /// The compaction being swept, and the last key looked at (`None` before the first). `None` if nothing is to sweep.
     at: Option<(Revision, Option<Box<[u8]>>)>,
     /// The newest compaction whose removal may have begun.
     begun: Revision,
@@ -417,7 +420,8 @@ impl Store {
         if let Some(old) = self.index.get(&kv.key).map(super::index::Versions::head)
             && !old.is_tombstone()
         {
-            // A watch from this revision still sees a key that the transaction wrote and then deleted.
+            // The old row is freed by a compaction at this revision. If this same revision wrote it, a watch from here
+            // still needs it, so it is freed one revision later.
             self.freeable_at(rev.main.max(old.rev().main + 1), old.bytes());
         }
         self.bytes += bytes;

@@ -1,5 +1,8 @@
 //! The newest changes in memory: all unflushed ones, and a bounded cache of flushed ones.
 //!
+//! A *flush* writes changes to the disk. `Store` pushes each change as *pending*, calls `depart` when it builds the
+//! batch of a flush, and `arrive` when that batch is durable.
+//!
 //! ```text
 //!        ◀─ cached, evictable ─▶◀─ in flight ─▶◀─ pending ─▶
 //!  disk  │ ………………………………………… │

@@ -1,5 +1,8 @@
 //! Transactions: choosing the path, checking it, and running its reads. `write` runs the writes.
 //!
+//! The *path* is the sequence of steps of the chosen branches, with nested transactions flattened. A *slice* is the
+//! work of one call, bounded by a `Budget`.
+//!
 //! All compares, including those of nested transactions, see the state before the outermost transaction. The whole
 //! path is chosen and checked before the first write. So a rejected transaction has changed nothing, and every member
 //! rejects it in the same way.
@@ -64,7 +67,7 @@ enum Step {
 #[derive(Debug)]
 struct Choice {
     op: TxnOp,
-    /// Set if the branch was chosen elsewhere.
+    /// Set in a transaction across stores, where the compares of all stores have chosen the branch already.
     verdict: Option<bool>,
     /// The number of compares that are known to be true.
     passed: usize,
@@ -89,6 +92,7 @@ impl TxnScan {
         store: &Store,
         budget: &mut Budget,
     ) -> Result<Option<TxnResult>, ApplyError<TxnError>> {
+        // The rows of a later compaction are being removed, and this transaction may need them.
         if self.0.compacted < store.intact_from() {
             return Err(ApplyError::Refused(TxnError::Compacted { compacted: store.compacted }));
         }

@@ -1,7 +1,9 @@
 //! Entries that can touch any number of keys, applied in slices: deletions, transactions and lease revocations.
 //!
+//! A *slice* is the work of one call, bounded by a `Budget`. The caller repeats `step` until it returns the result.
+//!
 //! 1. The outcome, the events and the digest do not depend on where the slices end.
-//! 2. Between two slices the entry is half applied. The owner must not use the store for anything else until the last
+//! 2. Between two slices the entry is half applied. The caller must not use the store for anything else until the last
 //!    slice, and [`Store::take_flush`] asserts that. It is free for other work, such as heartbeats.
 
 use bytes::Bytes;

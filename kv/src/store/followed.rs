@@ -12,6 +12,7 @@ impl KvStore {
     /// Reports the changes of the write that has just ended. Call it after every write, before the answer.
     pub(super) fn report_followed_changes(&mut self, cx: &mut Context<Self>) {
         let revision = self.store.revision();
+        // A write that has changed no key leaves the revision as it is, and has nothing to report.
         if self.followed.is_empty() || self.reported_revision == revision {
             return;
         }
@@ -40,5 +41,5 @@ impl KvStore {
     }
 }
 
-/// The most changes of one write that are listed. Looking at more would take too long for one turn.
+/// The most changes of one write that are listed. Looking at more would block the member for too long.
 const CHANGES_MAX: usize = 10_000;

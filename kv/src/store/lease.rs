@@ -1,7 +1,10 @@
 //! The leader's part of leases. Renewals are not logged: only the leader knows how long a lease has left.
 //!
-//! The leader proposes a revocation when a lease expires. It also logs the remaining time of long leases now and then,
-//! so that changes of leader cannot extend them without limit.
+//! The leader proposes a revocation when a lease expires. Now and then it also logs a *checkpoint*, the remaining time
+//! of a long lease, so that changes of leader cannot extend the lease without limit.
+//!
+//! The member calls `begin` and `end` when it gains and loses the leadership, `request` for a client's question that
+//! any member has forwarded, and `tick` at the time that `next_tick` names.
 
 use bytes::Bytes;
 use triune_member::store::{Context, LeaderReply, LeaderState};
@@ -76,12 +79,14 @@ impl LeaderState for KvStore {
 
         let ttl = match self.lease_clock.renew(cx.now, id) {
             Renewal::Renewed { ttl_s, checkpointed } => {
-                // Clear the old checkpoint, or the next leader would give the lease less than its full time.
+                // A remaining time of 0 clears the old checkpoint. Otherwise the next leader would give the lease less
+                // than its full time.
                 if checkpointed {
                     cx.propose(self.checkpoint(vec![(id, 0)]));
                 }
                 ttl_s
             }
+            // As in etcd, a TTL of 0 tells the client that the lease is gone.
             Renewal::NotFound => 0,
             // The revocation is proposed but may still fail, so the lease is neither alive nor gone.
             Renewal::Expired | Renewal::NotLeader => return LeaderReply::Retry,
@@ -107,6 +112,7 @@ impl LeaderState for KvStore {
 impl KvStore {
     fn time_to_live(&self, now: Nanos, id: LeaseId, keys: bool) -> Response {
         let (Some(lease), Some(left)) = (self.store.leases().get(id), self.lease_clock.remaining(now, id)) else {
+            // As in etcd, -1 means that the lease does not exist.
             return Response { id, ttl: -1, ..Response::default() };
         };
         let keys = if keys { lease.keys.iter().cloned().collect() } else { Vec::new() };
@@ -118,7 +124,8 @@ impl KvStore {
         Op::LeaseCheckpoint(mvcc::LeaseCheckpointOp { checkpoints: remaining.into_iter().map(checkpoint).collect() })
     }
 
-    /// Distinguishes the current lease from a later one with the same id.
+    /// The log index of the grant, which distinguishes the current lease from a later one with the same id. 0 if the
+    /// lease is unknown.
     fn grant_index(&self, id: LeaseId) -> u64 {
         self.store.leases().get(id).map_or(0, |lease| lease.granted)
     }

@@ -1,4 +1,5 @@
-//! The limits that all clients of the key-value store share. Their numbers are 10 to 19.
+//! The limits that all clients of the key-value store share. The number in brackets identifies a replicated limit in
+//! the log; this crate has 10 to 19. A limit without a number applies to one member.
 
 triune_member::limits! {
     CONNECTIONS [] "etcd.connections_max" "etcd-connections-max" 10_000, "Maximum number of client connections";

@@ -1,4 +1,7 @@
 //! The key-value store's operations, queries and answers, and the rules that a request must meet to be admitted.
+//!
+//! The member that a client has called runs `admit` before it proposes a write or starts a read. A request that fails
+//! there never reaches the log.
 
 use std::ops::RangeInclusive;
 
@@ -122,8 +125,9 @@ pub struct Limits {
     pub scans_max: usize,
     /// The interval of progress notifications for watches that want them. Default 10 min, as in etcd.
     pub progress_every: Nanos,
-    /// The work that long reads may do in one turn, in units of [`mvcc::Budget`]; at least 1. Large writes and watches
-    /// that catch up get fixed multiples of it. Default 8,192: up to half a millisecond.
+    /// The work that long reads may do in one *turn*, a run of the member over its waiting inputs. It is in units of
+    /// [`mvcc::Budget`], and at least 1. Large writes and watches that catch up get fixed multiples of it. Default
+    /// 8,192: up to half a millisecond.
     pub slice_work: usize,
     /// A range with more bytes is answered in chunks. Default 256 KiB.
     pub chunk_bytes: usize,
@@ -184,6 +188,7 @@ impl Operation for Op {
         })
     }
 
+    // The alarm NOSPACE refuses `Growing` operations. Deletions and compactions must pass it, to free space.
     fn weight(&self) -> Weight {
         match self {
             Self::Put(_) | Self::LeaseGrant(_) => Weight::Growing,

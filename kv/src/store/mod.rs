@@ -1,8 +1,13 @@
-//! Connects the key-value store, [`crate::mvcc`], to the member. It exists only in group 0.
+//! Connects the key-value store, [`crate::mvcc`], to the member. It exists only in group 0, the first of the member's
+//! replicated logs.
 //!
 //! The member calls [`KvStore`] as an [`Engine`]: it applies an [`Op`], answers a [`Query`] with a [`KvReply`], and
-//! takes the changed rows for each flush. Work that can be long runs in *slices*, one in each *turn* of the member, so
-//! that heartbeats continue. While a write is paused between two slices, nothing else uses the store.
+//! takes the changed rows for each *flush*, which writes them to the disk. A transaction across stores calls
+//! `compares_hold`, `check` and `execute` instead of `apply`.
+//!
+//! A *turn* is one run of the member over its waiting inputs. Work that can be long runs in *slices*, one in each turn,
+//! so that heartbeats continue. While a write is paused between two slices, nothing else uses the store. A `Ticket`
+//! names a client's call that is answered later.
 
 #[cfg_attr(not(feature = "server"), allow(dead_code, reason = "only `api` compacts automatically"))]
 pub(crate) mod compactor;
@@ -86,16 +91,16 @@ pub struct KvStore {
     removals: Vec<Ticket>,
     /// The flush whose rows the member is writing.
     flush_in_flight: Option<mvcc::FlushMark>,
-    /// See [`Limits::slice_work`].
+    /// The work that long reads may do in one turn. Writes get a multiple of it.
     slice_work: usize,
     /// The replicated limit on what one writing transaction may read: [`limits::WORK`].
     work_max: usize,
-    /// The estimate of the longest transaction since `peak_since`.
+    /// The highest estimate of work of a transaction since `peak_since`, for the metrics.
     peak_work: Cell<usize>,
     peak_since: Nanos,
     /// The shortest election timeout, which a new leader adds to every lease.
     election_min: Nanos,
-    /// See [`Limits::followed`].
+    /// The prefixes of the keys whose changes are reported as events, so that the cache can drop its copies of them.
     followed: Vec<Bytes>,
     /// The last revision whose changes of followed keys were reported.
     reported_revision: mvcc::Revision,
@@ -112,6 +117,7 @@ impl Engine for KvStore {
 
     const TABLES: &'static [Table] = &[TABLES.revisions, TABLES.leases, TABLES.mark];
     const IN_EVERY_GROUP: bool = false;
+    // One HTTP/2 connection can make any number of calls at once, so they get only a part of the member's room.
     const IS_MULTIPLEXED: bool = true;
 
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<mvcc::Store, StateError> {
@@ -251,6 +257,7 @@ impl Engine for KvStore {
     fn notice(&mut self, cx: &mut Context<Self>, notice: Notice) {
         match notice {
             Notice::Leader(leader) => self.watches.set_leader(cx.now, leader.is_some()),
+            // Large entries have blocked all requests, renewals too. Leases must not expire because of that.
             Notice::Stalled(time) => self.lease_clock.extend_all(time),
             Notice::Stopping => self.watches.stop(cx),
             _ => {}
@@ -272,6 +279,7 @@ impl Engine for KvStore {
     }
 
     fn take_rows(&mut self, upto: Index, batch: &mut StoreBatch) {
+        // The log also has entries of other stores. The rows must record the index of the whole group, or `load` fails.
         self.store.skip(upto);
         if let Some(mut flush) = self.store.take_flush() {
             batch.ops.append(&mut flush.batch.ops);
@@ -291,7 +299,7 @@ impl Engine for KvStore {
                 cx.answer(ticket, Ok(KvReply::Compact));
             }
         } else {
-            // Each flush removes a slice of the compacted rows.
+            // Each flush removes a slice of the compacted rows, so ask for another. It is urgent if a client waits.
             cx.request_flush(!self.removals.is_empty());
         }
     }

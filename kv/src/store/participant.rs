@@ -27,7 +27,8 @@ impl Participant for TxnOp {
     }
 }
 
-/// A part without etcd's rules on its steps. See [`Op::Sequence`].
+/// A part without etcd's rules on its steps: it may have any number of them, and write a key several times. It becomes
+/// an [`Op::Sequence`].
 #[derive(Debug, Default)]
 pub struct Sequence(pub TxnOp);
 

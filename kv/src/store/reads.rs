@@ -1,5 +1,8 @@
 //! Reads of the key-value store. A short read is answered at once; a long one runs in slices between other work.
 //!
+//! `KvStore` calls `read` for each query, and `turn` each time that the member runs. A *slice* is the work that one
+//! `Budget` allows. A *ticket* names the client's call. A *pin* delays the removal of compacted rows that a read needs.
+//!
 //! ```text
 //! read ─ first slice ─▶ answer
 //!             └─▶ queue ─▶ turn: the next slice, round robin ─▶ answer, under the same ticket
@@ -61,6 +64,7 @@ impl Reads {
 
     /// Begins a read. Returns `None` if the read is queued, and a later turn answers it.
     pub(super) fn read(&mut self, store: &Store, ticket: Ticket, query: Query) -> Deferrable<KvReply> {
+        // The rest of a range is never refused, because its client already has the first chunks.
         let may_queue = self.queue.len() < self.limits.scans_max || matches!(query, Query::RangeRest(_));
         let (scan, pin) = match query {
             Query::Range(op) => (Scan::Range(store.range_begin(op, self.limits.chunk_bytes)?), Some(store.pin())),
@@ -143,7 +147,8 @@ impl Reads {
             scan.set_read_ahead(if pin.is_some() { share } else { share.min(STREAM_READ_AHEAD_BYTES) });
         }
         if pin.as_ref().is_some_and(|pin| !store.retains(pin)) {
-            // Only after a snapshot. The client did nothing wrong, so it gets an error that makes it retry.
+            // A snapshot has replaced the store, and lacks the history that this read needs. The client did nothing
+            // wrong, so it gets an error that makes it retry.
             return Err(Failure::Refused(Refusal::Unknown));
         }
 

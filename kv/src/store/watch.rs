@@ -1,7 +1,9 @@
-//! Watch streams. They are local to a member and flow against a credit.
+//! Watch streams. They are local to a member. `KvStore` passes the API's requests to `input`, and calls `turn` each
+//! time that the member runs. The *hub* (`mvcc::WatcherHub`) routes events to the watches, and `feed` sends them on.
 //!
-//! A stream gets at most [`WATCH_CREDIT_BYTES`] that its API has not written yet. The rest is read from the history
-//! when the credit returns, so a slow client costs no memory.
+//! Each stream has a *credit*: it gets at most [`WATCH_CREDIT_BYTES`] that its API has not written yet. A watch that
+//! falls *behind* reads the rest from the history when the credit returns, in *slices* of bounded work. A slow client
+//! therefore costs no memory.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +20,7 @@ use crate::mvcc::{self, Budget, Store, StreamKey};
 /// Bytes of responses that may be on their way to one stream's API.
 pub const WATCH_CREDIT_BYTES: usize = 1 << 20;
 
-/// Names a watch stream at this member. Its owner chooses it.
+/// Names a watch stream at this member. The API that opens the stream chooses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamId(pub u64);
 
@@ -119,7 +121,7 @@ impl Watches {
 
     pub(super) fn input(&mut self, cx: &mut Context<KvStore>, store: &Store, Input { stream: id, request }: Input) {
         let Some(stream) = self.streams.get_mut(&id) else {
-            // Any other request may have crossed the stream's end on its way here.
+            // Any other request is for a stream that has ended while the request was on its way, and is ignored.
             if let WatchRequest::Open { needs_leader } = request {
                 self.open(cx, id, needs_leader);
             }
@@ -184,7 +186,8 @@ impl Watches {
             self.catch_up_at = now;
             self.has_backlog |= self.hub.is_catching_up();
         } else if is_due {
-            // Returned credit causes a turn, whose slice causes more responses. Unpaced, that loop crowds out writers.
+            // Each slice of history makes responses, whose returned credit causes another turn with another slice. That
+            // loop would crowd out the writers, so pause in proportion to the bytes sent.
             self.catch_up_at = now.after(Nanos(fed_bytes as u64 * CATCH_UP_PAUSE_PER_BYTE.0).min(WRITERS_GONE));
         }
         Ok(())
@@ -275,7 +278,8 @@ const EVENT_BYTES: usize = 64;
 /// Unsent control responses at which a stream is ended. The API stops reading from a client that does not read, so
 /// this is a last resort. It has room for a progress notice and a cancellation for each of a stream's 100,000 watches.
 const CONTROL_MAX: usize = 250_000;
-/// Watches that catch up get this much less of a turn than reads. A put takes several turns and pays for each slice.
+/// Watches that catch up get this much less of a turn than reads. A put needs several turns, and each slice in them
+/// adds to its latency.
 const CATCH_UP_DIVISOR: usize = 8;
 /// Beside writers, history is sent at about 50 MB/s.
 const CATCH_UP_PAUSE_PER_BYTE: Nanos = Nanos(20);

@@ -1,11 +1,12 @@
-//! A log entry that can change any number of keys, applied in slices.
+//! A log entry that can change any number of keys. It is applied in *slices* of bounded work, one each time that the
+//! member runs. `KvStore` calls `step` until the write is done.
 //!
 //! ```text
 //! change the keys ─▶ hand the events to the watches ─▶ answer
 //! ```
 //!
-//! While such an entry is half applied, the state machine takes nothing from its inbox, so no client sees a part of it.
-//! The other two machines continue: heartbeats, votes and replication do not wait.
+//! While such an entry is half applied, the part of the member that applies entries and answers reads takes no other
+//! input, so no client sees a part of it. The other parts continue: heartbeats, votes and replication do not wait.
 
 use triune_member::api::Refusal;
 use triune_storage::StoreError;

@@ -32,7 +32,7 @@ use crate::store as kv;
 /// In etcd, an error of the store keeps its text but loses its code when it passes through these services.
 pub(super) fn error(path: &str, status: Status) -> Status {
     let loses_code = path.starts_with("/v3lockpb.") || path.starts_with("/v3electionpb.");
-    // This code tells a client to try another member.
+    // `Unavailable` is kept, because it tells a client to try another member.
     let is_final = status.code() != Code::Unavailable && status.message().starts_with("etcdserver: ");
     if loses_code && is_final { Status::unknown(status.message()) } else { status }
 }
@@ -85,7 +85,8 @@ impl Caller {
         let own = first_key(&joined, 1).ok_or_else(mismatch)?;
         let is_first = first_key(&joined, 2).is_some_and(|first| first.key == key);
         if is_first && own.version > 1 {
-            // The lease held the lock before this call, so cancelling the call must not release it.
+            // A version above 1 means that the key existed: the lease held the lock before this call, so cancelling the
+            // call must not release it.
             return Ok(Some((header, own)));
         }
 

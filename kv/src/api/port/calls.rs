@@ -1,8 +1,8 @@
 //! Runs the HTTP/2 calls of a connection inside the connection's task.
 //!
 //! With a task for each call, every answer wakes the connection, which writes it alone. Here all requests of one read
-//! reach the member together, and all answers of one turn leave in one write. In return a handler must not compute
-//! for long, and one connection uses one core at a time.
+//! reach the member together, and the answers that are ready together leave in one write. In return a handler must not
+//! compute for long, and one connection uses one core at a time.
 
 use std::pin::pin;
 use std::sync::Arc;

@@ -9,7 +9,8 @@
 //! | calls cancelled before they started       | many calls with one timeout | the [`Pacer`]'s slices                |
 //! | messages for calls that the server ended  | any long-lived connection   | the [`Pacer`]'s check of the output   |
 //!
-//! Deadlines (`grpc-timeout`) are enforced by the member, not here.
+//! The `Pacer` gives the library its input in *slices* of 32 KiB, and grants the next one only when all calls have
+//! started and the client accepts output. Deadlines (`grpc-timeout`) are enforced by the member, not here.
 
 use std::pin::pin;
 use std::time::Duration;

@@ -58,7 +58,8 @@ impl Check {
                 let corrupt = status(bridge).await?.alarms.iter().any(|(_, kind)| *kind == AlarmKind::Corrupt);
                 fail_if(corrupt, "alarm activated: CORRUPT")
             }
-            // Restarting a member in a long entry would only make it apply that entry again.
+            // A long log entry blocks reads, but the member counts as alive. A failed probe would restart it, and it
+            // would only apply that entry again.
             Self::SerializableRead => tokio::select! {
                 result = read(bridge, true) => result,
                 () = is_applying(bridge) => Ok(()),
@@ -78,8 +79,9 @@ impl Check {
     }
 }
 
-/// With data groups, most members stay learners of group 0. Such a member is complete unless it is about to vote there,
-/// or its disk has yet to replace a lost one.
+/// Whether a learner counts as a complete member. In a cluster with *data groups* (logs with only queue partitions), at
+/// most five members vote in the main log, and the others stay learners there. Such a member is complete unless it is
+/// about to vote there, or its disk has yet to replace a lost one.
 fn is_full_member(Topology { node, members, placement, .. }: &Topology) -> bool {
     placement.is_used() && members.iter().any(|record| record.node() == *node && record.learner && !record.promote)
 }

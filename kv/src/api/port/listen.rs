@@ -3,7 +3,7 @@
 //! 1. Every request carries its connection's `Arc<Client>` as an extension.
 //! 2. A connection that does not complete its handshake within [`HANDSHAKE_TIMEOUT`] is closed.
 //! 3. While authentication is enabled, so is a connection to the etcd port without a login after [`LOGIN_TIMEOUT`].
-//! 4. After the stop signal no connection is accepted. Running requests may finish until the owner drops the task.
+//! 4. After the stop signal no connection is accepted. Running requests may finish until the host drops the task.
 
 use std::io;
 use std::pin::Pin;
@@ -57,6 +57,8 @@ pub(super) async fn serve_grpc(
             };
             let serving = connection::serve(ClientSocket::new(stream), WithClient(routes, Arc::new(client)), end);
             tokio::select! {
+                // `Presence` tells the member whether the client is still there. gRPC can also cancel a call and keep
+                // the connection.
                 () = Presence::current().cancelling_in_band().scope(serving) => {}
                 () = abort => {}
             }

@@ -59,7 +59,7 @@ impl<B: hyper::body::Body<Data = Bytes, Error: Into<StdError>> + Send + 'static>
         } else if gateway::is_gateway_path(path) {
             self.call_gateway(request.map(Body::new))
         } else if let Some(guest) = self.logins.admit_guest(remote_ip(request.extensions())) {
-            // Pages need no login, so each request takes a guest's place until it is answered.
+            // Pages need no login, so each request counts against the limit on anonymous calls until it is answered.
             Box::pin(self.pages.call(request).inspect_ok(|_| drop(guest)).map_ok(|page| page.map(Body::new)))
         } else {
             Box::pin(std::future::ready(Ok(StatusCode::TOO_MANY_REQUESTS.into_response().map(Body::new))))

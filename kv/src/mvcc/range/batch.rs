@@ -6,6 +6,8 @@
 //! ```text
 //! add … add ─▶ seal ─▶ load, a slice at a time ─▶ next … next ─▶ empty, and open again
 //! ```
+//!
+//! A range read (`RangeScan`) drives these steps. A *slice* is the work of one call, bounded by a `Budget`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
@@ -95,6 +97,7 @@ impl RowBatch {
         while self.has_room(budget)
             && let Some(rev) = self.first_wanted()
         {
+            // The tail has the newest changes in memory, including those that are not on disk yet.
             if let Some(change) = store.tail.get(rev) {
                 budget.spend(cost::TREE);
                 self.keep(&change.kv.encode_to_vec(), budget);

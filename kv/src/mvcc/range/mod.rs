@@ -1,5 +1,8 @@
 //! Range reads, at once or in slices, with etcd's order of limiting, filtering and sorting.
 //!
+//! A *slice* is the work of one call, bounded by a `Budget`. A *chunk* is a part of a large answer. The *sweep* removes
+//! compacted rows in the background.
+//!
 //! ```text
 //! index ─▶ select: count, filter, sort, limit ─▶ batch: read the rows in disk order ─▶ chunks of pairs
 //! ```
@@ -21,7 +24,7 @@ use super::store::Store;
 use batch::RowBatch;
 use select::Selection;
 
-/// A range read in progress. See [`Store::range_begin`].
+/// A range read in progress. [`Store::range_begin`] creates it, and `step` continues it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RangeScan {
     /// The store's revision when the scan began, for the answer's header.

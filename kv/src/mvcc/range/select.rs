@@ -85,6 +85,7 @@ impl Selection {
             }
             *matched += 1;
             if in_key_order {
+                // Past the limit nothing is emitted, but the walk goes on: `count` covers the whole range.
                 return if *matched > op.limit { Ok(true) } else { emit(found.point, budget) };
             }
             budget.spend(cost::TREE);

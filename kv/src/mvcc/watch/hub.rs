@@ -1,5 +1,8 @@
 //! The hub routes events to matching watches. Each stream consumes them at its own pace.
 //!
+//! The hub's user calls `notify` after each write, `catch_up` while watches are behind, and `poll` when a client has
+//! room.
+//!
 //! A live watch receives events as they are applied. A watch that is behind receives them from history (`catch_up`):
 //!
 //! ```text
@@ -35,7 +38,7 @@ use catch_up::CatchUp;
 use gather::{Batch, Cuts};
 use publish::Publishing;
 
-/// All watches of a member. One owner, the store's.
+/// All watches of a member. The thread that owns the store owns the hub too.
 #[derive(Debug, Default)]
 pub struct WatcherHub {
     limits: WatchLimits,
@@ -389,7 +392,8 @@ impl WatcherHub {
         watcher.queued_bytes += batch.bytes;
         watcher.queue.push_back(Item { seq: self.seq, revision, batch });
         self.ready.insert(watcher.stream);
-        // Keep a single revision of any size. It is shared, and rereading it would not make it smaller.
+        // A queue above its limit is dropped, and read again from the store. A single revision stays, whatever its
+        // size: it is shared, and reading it again would not make it smaller.
         if watcher.queued_bytes > self.limits.queue_bytes_max && watcher.queue.len() > 1 {
             self.fall_behind(key);
         }
@@ -415,6 +419,7 @@ impl WatcherHub {
     /// Takes the oldest of what the stream has queued. Returns its bytes.
     fn take_next(&mut self, stream: StreamKey, out: &mut Vec<WatchResponse>) -> Option<usize> {
         let state = self.streams.get_mut(&stream)?;
+        // `u64::MAX` stands for an empty queue, so that any real `seq` is lower.
         let control = state.control.front().map_or(u64::MAX, |(seq, _)| *seq);
         let progress = state.progress.map_or(u64::MAX, |(seq, _)| seq);
         let (head, key) = state.heads.first().copied().unwrap_or((u64::MAX, WatcherKey(0)));

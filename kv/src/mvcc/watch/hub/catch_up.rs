@@ -1,11 +1,15 @@
 //! Brings watches that are behind up to date. One pass over history serves many of them.
 //!
+//! A watch is *behind* if it needs revisions that were applied earlier, and *live* once it gets them as they are
+//! applied. Each call of `catch_up` does one *slice*: the work that its `Budget` allows.
+//!
 //! The pass moves towards the present. A watch joins when the pass reaches its next revision. A watch that arrives
 //! behind the pass waits for the next one, so newcomers never hold back a watch that is further ahead (the circular
 //! scan of disk schedulers).
 //!
-//! There are two such lanes, and they take turns. Watches that will leave soon, because they are near the present or
-//! fill a response quickly, have their own. Otherwise each of their responses would wait for a scan of all history.
+//! A *lane* is one such pass with its watches. There are two, and they take turns. Watches that will leave soon,
+//! because they are near the present or fill a response quickly, have the short lane. Otherwise each of their responses
+//! would wait for a scan of all history.
 //!
 //! ```text
 //!            ┌─ one key with few changes: read through the index ─────────┐
@@ -81,7 +85,7 @@ impl CatchUp {
         }
     }
 
-    /// In how many sets the watch is, for the hub's invariant 4.
+    /// In how many sets the watch is. A watch that is behind and has nothing queued must be in exactly one.
     #[cfg(test)]
     pub(super) fn places_of(&self, key: WatcherKey, watcher: &Watcher) -> usize {
         let places = |lane: &Lane| {
@@ -106,6 +110,8 @@ impl Lane {
 
     /// The first waiting watch that this pass can still serve.
     fn ahead(&self) -> Option<(Revision, WatcherKey)> {
+        // A pass in the middle of a revision cannot serve that revision whole, so it takes watches from the next one
+        // on.
         let from = self.pass.next.main + Revision::from(self.pass.next.sub > 0);
         self.waiting.range((from, WatcherKey(0))..).next().copied()
     }

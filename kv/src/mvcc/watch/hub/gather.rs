@@ -1,6 +1,8 @@
 //! Sorts changes into one batch for each watch. An event that several watches want is stored once.
 //!
-//! [`Cuts`] handles one small revision in one call. [`Gathering`] handles any stretch of history in slices.
+//! [`Cuts`] handles one small revision in one call: a *cut* is the part of its events that one watch wants.
+//! [`Gathering`] handles any stretch of history, and pauses when its `Budget` of work is spent. The hub (`hub.rs`) uses
+//! both.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Hands a large revision to the live watches in slices.
+//! Hands a large revision to the *live* watches, which get events as they are applied. It works in *slices*: each call
+//! of `publish` does what its `Budget` allows.
 //!
 //! Watches with the same range and options get the same response. It is gathered once, for one of them.
 
@@ -33,6 +34,7 @@ impl WatcherHub {
     pub(crate) fn publish(&mut self, store: &Store, budget: &mut Budget) -> Result<bool, StoreError> {
         let revision = store.revision();
         let changes = store.last_changes;
+        // A write that has changed no key makes no new revision, and has nothing to publish.
         if self.watchers.is_empty() || revision <= self.seen {
             self.seen = revision;
             return Ok(true);

@@ -1,5 +1,9 @@
-//! Wires up what needs all three stores: the one commit, read-through, SQL sources, backups, the console and the admin
-//! API. `run::assembly` calls [`connect`] once for each member, after it has added the stores.
+//! Wires up what needs all three stores: transactions across them, read-through, SQL sources, backups, the console and
+//! the admin API. `run::assembly` calls [`connect`] once for each member, after it has added the stores.
+//!
+//! With *read-through* (`cache.bind`), a *bound* cache key shows a key of the key-value store. A write to that key is
+//! answered only after `sync`, when no stale copy can be read. A *source* is a SQL database whose transactions take
+//! effect in Triune.
 
 use std::sync::Arc;
 

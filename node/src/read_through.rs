@@ -35,6 +35,7 @@ impl BoundKeys {
             Some(kv::Op::Put(put)) => self.bindings.covers_source(&put.key, &[]),
             Some(kv::Op::DeleteRange(delete)) => self.bindings.covers_source(&delete.key, &delete.range_end),
             Some(kv::Op::Txn(txn)) => self.are_written_by_txn(txn),
+            // A revocation deletes the keys of its lease, and the request does not name them.
             Some(kv::Op::LeaseRevoke(_)) => true,
             _ => false,
         };
@@ -99,7 +100,7 @@ impl Source for KvSource {
     }
 }
 
-/// Passes the changes of the keys that the key-value store follows on to the cache.
+/// Tells the cache about changes of the keys that bound keys show. The key-value store reports them as events.
 pub(crate) struct SourceChanges(pub(crate) CacheService);
 
 impl Observer for SourceChanges {

@@ -6,6 +6,8 @@
 //! | `GET /readyz` | whether the member serves, or why not | none |
 //! | `GET /groups` | the state of each replica here | the role `monitor` or `root` |
 //! | `POST /groups/N/probe` | whether a group's log commits | the role `root` |
+//!
+//! A *group* is one replicated log. A *probe* is an entry without effect.
 
 use std::time::Duration;
 

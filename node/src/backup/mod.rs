@@ -3,6 +3,9 @@
 //! Those two modules convert between files and rows. [`serve`] streams a file from a running member, and [`restore`]
 //! makes a data directory from one. `docs/internals/formats-backup.md` describes the bytes.
 //!
+//! A *group* is one replicated log with its rows. Every member has the *global* groups, and group 0 has the key-value
+//! store and the users. A *data group* has only partitions of the queue, and is stored on some members.
+//!
 //! 1. Both kinds end with a *trailer*, the SHA-256 of all earlier bytes. No row is imported before that has been checked.
 //! 2. Memory use depends on the largest row and on the user table, not on the size of the file.
 

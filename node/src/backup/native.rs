@@ -1,5 +1,8 @@
 //! Triune's own backup file, which holds every store.
 //!
+//! A *group* is one replicated log with its rows. The *global* groups are on every member, and are written from
+//! *views*: unchanging reads of those rows. A *data group* has only queue partitions, and may come from another member.
+//!
 //! ```text
 //! │ header │ snapshot of group 0 │ its length │ … other global groups … │ … data groups … │ SHA-256 │
 //! ```

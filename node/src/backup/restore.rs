@@ -2,6 +2,9 @@
 //!
 //! Each group's rows are imported, and then *detached* from their old cluster. [`triune_member::host::restore`] says how
 //! the directories of several members then form a new one.
+//!
+//! A *group* is one replicated log with its rows. A *data group* has only queue partitions, and only its voters store
+//! it. A *founder* is a member of the new cluster, and its *share* is the data groups that it will vote in.
 
 use std::path::Path;
 
@@ -43,6 +46,7 @@ pub(crate) fn run(
             detach(group, &**rows, revision_bump)?;
             if group == FIRST_GROUP {
                 revision = kv_mark(&*rows.view()?)?.revision;
+                // Group 0 must list all data groups of the backup, also those that this founder does not import.
                 founding::reserve(&**rows, backup.data_groups())?;
             }
             StoredState::read(&stores, group, rows.clone()).context("the backup's rows cannot be loaded")?;
@@ -58,9 +62,12 @@ pub(crate) fn run(
 /// Removes what ties imported rows to their old cluster: its members, alarms, sessions and producer ids.
 pub(crate) fn detach(group: GroupId, rows: &dyn OrderedStore, revision_bump: i64) -> Result<(), StateError> {
     let view = rows.view()?;
-    // An etcd snapshot has only the key-value store's mark.
+    // A *mark* is the row with the last log index that the rows include. An etcd snapshot lacks the group's own mark,
+    // so the index comes from that of the key-value store.
     let mark = if group == FIRST_GROUP { Some(kv_mark(&*view)?) } else { None };
     let mut batch = restore::detach(&*view, mark.as_ref().map(|mark| mark.applied))?;
+    // The old cluster may have issued more producer ids after the backup. A repeated id would drop batches as
+    // duplicates.
     Queue::skip_producer_ids(&*view, &mut batch)?;
     if let Some(mut mark) = mark {
         if revision_bump > 0 {

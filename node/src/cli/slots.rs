@@ -1,6 +1,7 @@
 //! `triune slots`: shows and changes the slot map, which assigns each of the cache's 16,384 slots to a group.
 //!
-//! The cluster moves the keys, and the command only follows that. So it may be interrupted.
+//! A *group* is one replicated log, and its leader is the *owner* of its slots. A change only sets the *goal*, the map
+//! to reach. The cluster moves the keys, and the command only follows that. So it may be interrupted.
 
 use std::ops::RangeInclusive;
 use std::process::ExitCode;

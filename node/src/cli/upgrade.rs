@@ -1,4 +1,6 @@
 //! `triune upgrade`: shows how far a rolling upgrade is, and raises the cluster version at its end.
+//!
+//! The *cluster version* is a replicated number that decides which formats the members may use.
 
 use std::process::ExitCode;
 

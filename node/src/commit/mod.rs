@@ -7,6 +7,9 @@
 //! ```
 //! A *reserved key*, such as `.triune/cache/0/a`, lets an etcd client address another store. [`triune_txn::global`]
 //! makes the transaction atomic; this module only translates, and waits until the result is visible everywhere.
+//!
+//! A *source* is a SQL database whose transactions take effect in Triune. A *bound* cache key shows a key of the
+//! key-value store (`cache.bind`), and must not be stale once the commit is answered.
 
 mod etcd;
 mod keys;
@@ -106,12 +109,15 @@ impl Commits {
         if transaction.get::<cache_txn::Txn>().is_some() {
             transaction.part::<cache_txn::Txn>().bytes_max = self.bound_keys.cache.txn_bytes_max();
         }
+        // The partitions may be in other replicated logs, which cannot refuse a transaction once it is decided. So
+        // their limits are checked first.
         if let Some(queue) = transaction.get::<triune_mq::Txn>() {
             triune_mq::store::check_room(&self.bridge, queue).await.map_err(Error::Refused)?;
         }
 
         let mut committed = transaction.commit_with(&self.bridge, options).await?;
-        // It is committed, so whatever fails from here on must not look like a refusal.
+        // The transaction is committed, so whatever fails from here on must not look like a refusal. `delivered` waits
+        // until the logs of its partitions have appended the records.
         let decided = committed.take::<triune_mq::Txn>().unwrap_or_default();
         let records = triune_mq::store::delivered(&self.bridge, decided).await.map_err(Error::Unknown)?;
         if needs_sync {
@@ -148,9 +154,10 @@ impl From<Error> for CommitError {
             Refusal::Invalid(_) | Refusal::Own(_) | Refusal::Reserved { .. } | Refusal::TooLarge { .. } => {
                 Self::Rejected(format!("ERR {refusal}"))
             }
-            // A missing or disabled user is a mistake in the setup. It must not make a source reject all it has.
+            // A missing or disabled user is a mistake in the setup. With `Rejected`, a SQL source would give up every
+            // transaction that it has, instead of waiting for the fix.
             Refusal::Auth(_) => Self::Passing(format!("NOPERM {refusal}")),
-            // It begins with its own code.
+            // The text of this refusal already begins with a Redis error code.
             _ if refusal == cache_store::refusal(cache_txn::TxnError::OutOfMemory) => {
                 Self::Passing(refusal.to_string())
             }

@@ -1,7 +1,11 @@
 //! Translates the body of a `MULTI` to a [`Transaction`], and its results to RESP. A SQL source uses the same commands.
 //!
-//! `KV.*`, `MQ.*` and `TXN.*` are parsed here. Any other command is the cache's. There is no failure branch: if a guard
-//! fails, nothing changes.
+//! `KV.*`, `MQ.*` and `TXN.*` are parsed here. Any other command is the cache's. A *guard* is a condition of the
+//! transaction: `WATCH`, `KV.CHECK`, `TXN.ONCE` or `TXN.ADVANCE`. There is no failure branch: if a guard fails, nothing
+//! changes.
+//!
+//! `Commits::run_commands` calls `translate`, commits, and then calls `Layout::replies`. A *cursor* is a named number
+//! that makes a transaction idempotent. A missing one is 0, and setting it to 0 deletes it.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -36,7 +40,7 @@ enum Reply {
     Kv { with_revision: bool },
     /// The partition and the offset of the next record.
     Record,
-    /// `+OK`, for a step that has moved a cursor. A *cursor* is a named number that makes a transaction idempotent.
+    /// `+OK`, for a step that has moved a cursor.
     Advanced,
     /// The value of a cursor.
     Cursor,
@@ -145,7 +149,8 @@ fn produce(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
     let key = args.bytes("key")?;
     let value = args.bytes("value")?;
     let mut record = Publish { topic, key: Some(key), value: Some(value), ..Publish::default() };
-    // RESP has no null in a request. Refusing a placeholder that is not empty keeps data from being dropped.
+    // RESP has no null in a request, so a client sends an empty placeholder and adds NOKEY or NOVALUE. A placeholder
+    // that is not empty is refused, because its data would be dropped.
     let clear = |field: &mut Option<Bytes>| match field.take() {
         Some(bytes) if !bytes.is_empty() => Err("NOKEY needs an empty key, and NOVALUE an empty value"),
         _ => Ok(()),

@@ -92,7 +92,8 @@ impl Resolved {
     /// explicitly, and `exposed=NAME` for each port that is advertised to other machines.
     #[cfg(feature = "kv")]
     pub(crate) fn shared_settings(&self) -> Vec<String> {
-        // The members of `triune dev` have a bucket by default, and one that joins them has not.
+        // `triune dev` gives its members a default `mq.bucket`. A member that joins them with `triune start` has no
+        // such default, so the value is passed on although nobody has set it.
         let is_set = |it: &Setting| it.origin != Origin::Default || (it.key == "mq.bucket" && !it.value.is_empty());
         let is_shared = |it: &&Setting| is_set(it) && keys::find(it.key).is_some_and(|key| key.is_shared);
         let is_exposed = |listener: &Listener| {

@@ -1,4 +1,7 @@
 //! Puts a member together: its stores, the ports that `--listeners` selects, and the network between members.
+//!
+//! `triune start` and `triune dev` call `run_member`. It opens the data directory as a `Host`, which is what runs a
+//! member on threads, files and a network. It then adds the stores, binds the ports, and runs the host.
 
 use std::sync::Arc;
 
@@ -37,6 +40,7 @@ pub(super) async fn run_member(
         PeerTransport::Tcp => Box::new(TcpNetwork { listen, security, inbound_max }),
         PeerTransport::Grpc => Box::new(GrpcNetwork { listen, security, inbound_max }),
     };
+    // Progress bars for joining and for stopping. They are drawn only with `shows_progress`.
     let bars = phases::show(Arc::clone(host.bridge()), Arc::clone(host.metrics()), stop.clone());
     tokio::select! {
         end = host.run(&*network, stop, ready) => end,
@@ -68,13 +72,16 @@ pub(crate) async fn assemble(
     match add_parts(&mut host, config, listeners).await {
         Ok(()) => Ok((host, certificates)),
         Err(error) => {
+            // `add_parts` may have started services and opened ports. Wait until they are closed and the directory is
+            // unlocked. The returns above come before any of that.
             host.abandon().await;
             Err(End::Refused(error))
         }
     }
 }
 
-/// Adds the stores, and opens their ports. Every member has every store, whichever ports it opens.
+/// Adds the stores that this binary was built with, and opens their ports. A member has them all, whichever ports it
+/// opens.
 async fn add_parts(host: &mut Host, config: &Resolved, shared: triune_listener::Settings) -> anyhow::Result<()> {
     let certificates = Arc::clone(&shared.certificates);
     let listeners = &Listeners::new(host, shared);
@@ -86,6 +93,7 @@ async fn add_parts(host: &mut Host, config: &Resolved, shared: triune_listener::
     #[cfg(feature = "cache")]
     #[cfg_attr(not(feature = "all-stores"), expect(unused_variables, reason = "only other stores need it"))]
     let cache = add_cache(host, listeners, config).await?;
+    // `etcd_extension` adds transactions across stores and backups to the etcd port.
     #[cfg(feature = "all-stores")]
     let all_stores::AllStores { etcd_extension, admin } = all_stores::connect(host, listeners, config, cache);
 
@@ -111,12 +119,16 @@ async fn add_parts(host: &mut Host, config: &Resolved, shared: triune_listener::
 #[cfg(feature = "kv")]
 fn add_kv(host: &mut Host, listeners: &Listeners, config: &Resolved) -> anyhow::Result<triune_kv::api::EtcdApi> {
     use triune_kv::api::{EtcdApi, EtcdConfig, add_store};
+    // With `cache.bind`, the cache keeps copies of keys with these prefixes. The key-value store reports their changes,
+    // so that the cache can drop stale copies.
     let followed = cfg_select! {
         feature = "all-stores" => config.cache.bind.source_prefixes(),
         _ => Vec::new(),
     };
     add_store(host, listeners, &config.kv, followed)?;
     let port = |listener: Listener| Some(format!("{}={}", listener.name(), config.port(listener)?.advertise));
+    // Commands learn `ports` and `shared_settings` through the etcd port: the first to find the other ports, the second
+    // to print the start command of a new member.
     let api = EtcdConfig {
         ports: [Listener::Redis, Listener::Kafka].into_iter().filter_map(port).collect(),
         request_bytes_max: config.kv.request_bytes_max,

@@ -182,6 +182,7 @@ fn supervise(
                 let _gone = reporter.send(Report::Refused(member.node.name.clone(), error));
                 break;
             }
+            // `AddedAgain`: the member was removed and added again. Either way it restarts with an empty directory.
             End::Damaged(_) | End::AddedAgain => {
                 tracing::error!("{end}");
                 if let Err(error) = retire(&settings::member(&member)) {

@@ -1,4 +1,5 @@
-//! The progress bars of `triune start` on a terminal: joining until the member is ready, and draining when it stops.
+//! The progress bars of `triune start` on a terminal: *joining* until the member is ready, and *draining* while a
+//! stopping member hands over the leadership of its groups (replicated logs).
 
 use std::convert::Infallible;
 use std::future::pending;

@@ -1,4 +1,5 @@
-//! The metrics of the SQL sources. Only the leader of group 0 has them, so that a database is asked once for each scrape.
+//! The metrics of the *sources*, the SQL databases whose transactions take effect in Triune. Only the leader of group 0
+//! (the main log) has them, so that a database is asked once for each scrape.
 
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;

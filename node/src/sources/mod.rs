@@ -18,7 +18,8 @@ use self::sink::StoreSink;
 use crate::commit::Commits;
 use crate::config::{SourceUrl, SourceUrls};
 
-/// Adds the store of the sources' cursors. Every member needs it, also one without sources of its own.
+/// Adds the store of the sources' *cursors*, which record how far each is applied. Every member needs it, also one
+/// without sources of its own.
 pub(crate) fn add_store(host: &mut Host, urls: &SourceUrls) -> Sources {
     Sources::add_store(host, urls.iter().map(|(name, url)| (name.clone(), connector(url.clone()))))
 }

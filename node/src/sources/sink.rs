@@ -1,6 +1,11 @@
 //! Where the transactions of a SQL source take effect. [`triune_txn::source`] reads a batch of *calls* from the database's
 //! outbox; each is a Redis command. This sink commits them as the body of a `MULTI`, with the rights of the user that has
 //! the source's name.
+//!
+//! The reader passes each batch to `commit` in a transaction that already has a *guard*: a condition on the source's
+//! position, which fails if another member has applied the batch (`Outcome::Overtaken`). For a rejected SQL
+//! transaction, it asks `invalidations` which cache keys to delete instead. A *bound* cache key shows a key of the
+//! key-value store. A *group* is one replicated log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,14 +33,17 @@ pub(super) struct StoreSink {
 #[tonic::async_trait]
 impl Sink for StoreSink {
     async fn commit(&self, source: &str, transaction: Transaction, calls: Vec<Call>) -> Outcome {
+        // A source has no password. It acts as the user of its name, like a client with a verified certificate.
         let principal = Principal::of_certificate(source);
         self.logins.ready().await;
-        // Every transaction would be rejected, although the mistake is in the setup. A user is added before its role.
+        // Without rights, every transaction would be rejected for good, although the mistake is in the setup. `Failed`
+        // makes the source wait instead. This includes a user that has just been added and has no role yet.
         let has_rights = |account: &Account| !account.user.roles.is_empty() || !account.user.rules.is_empty();
         if self.logins.accounts().authorize(&principal, has_rights).is_err() {
             return Outcome::Failed(format!("the user {source} is missing, disabled or without a role"));
         }
-        // The SQL functions write no guard. One that failed would look like another reader, in every round.
+        // Only the reader's own guard may fail. A failed guard among the calls would also give `Overtaken`, and the
+        // source would retry the batch forever. Triune's SQL functions write no such calls.
         if calls.iter().any(is_guard) {
             return Outcome::Refused("a source cannot use KV.CHECK or TXN commands".into());
         }
@@ -56,7 +64,7 @@ impl Sink for StoreSink {
 
     /// Returns deletions of the cache keys that a rejected transaction would leave stale.
     ///
-    /// It leaves out the keys that the user may not delete, so that one of them does not protect the others.
+    /// Keys that the user may not delete are left out, because one of them would make all deletions fail.
     async fn invalidations(&self, source: &str, calls: Vec<Call>) -> Result<Vec<Call>, String> {
         let store = Handle::<CacheStore>::new(Arc::clone(&self.commits.bridge));
         let classes = match store.read_local(cache::Query::Ownership).await.map_err(|refusal| refusal.to_string())? {
@@ -68,6 +76,8 @@ impl Sink for StoreSink {
         let rules =
             accounts.user(source).filter(|user| accounts.is_enabled() && !user.is_root()).map(|it| rules_of(it));
         let mut deletions = Vec::new();
+        // Two kinds of call count: the deletions of `triune.track`, and commands on databases that are kept only in
+        // memory.
         for call in calls.iter().filter(|call| call.invalidates || classes.of(call.db) == Class::Memory) {
             let args = Vec::from_iter(call.args.iter().map(|arg| &arg[..]));
             let Ok(command) = Command::resolve(&args) else { continue };

@@ -73,8 +73,8 @@ impl Root {
         self.check_rights()
     }
 
-    /// Waits until the member table has the addresses and zones of all founders, which a plan for groups depends on.
-    /// Only a member that has just started has to wait.
+    /// Waits until the member table has the addresses and zones of all founding members. The choice of voters for new
+    /// groups depends on them. Only a member that has just started has to wait.
     pub(super) async fn await_member_table(&self) -> Result<(), ApiError> {
         let is_complete = async || self.bridge().status().await.is_some_and(|(_, status)| status.is_announced);
         let completion = async {

@@ -1,4 +1,7 @@
 //! The admin API's handlers for the cluster as a whole: its status, its name and its version.
+//!
+//! The *cluster version* is a replicated number that decides which formats the members may use. Finishing an upgrade
+//! raises it to the newest one that the members understand.
 
 use triune_console::Cluster;
 use triune_member::api::{Call, Reply};

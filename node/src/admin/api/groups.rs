@@ -1,5 +1,9 @@
 //! The admin API's handlers for placement: where the groups are, and how they move.
 //!
+//! A *group* is one replicated log. A *data group* has only queue partitions, on some of the members. The *placement
+//! table* has the voters of each group, and a *move* changes them. The *pace* limits the rate of moves. A *recovery*
+//! continues a group that has lost its majority, on one *survivor*.
+//!
 //! A change only writes a goal to the placement table, and the cluster does the work. Clients poll the list to follow it.
 
 use std::time::Duration;
@@ -66,7 +70,7 @@ pub(super) async fn recover(root: Root, Body(request): Body<RecoverGroup>) -> An
     let from = request.from.map(|name| disk_of(&before, &name)).transpose()?;
     root.change(Call::RecoverGroup { group, from, allow_empty: request.allow_empty }).await?;
 
-    // The reply can overtake the new placement table.
+    // `Bridge::topology` is a copy that may still have the old placement table when the reply arrives.
     let mut topology = root.bridge().topology();
     let changed = timeout(TABLE_TIMEOUT, topology.wait_for(|now| voters_of(now, group) != former_voters)).await;
     let Ok(Ok(after)) = changed else { return Err(ApiError::unavailable("see `triune group list`").after_change()) };

@@ -1,7 +1,8 @@
 //! The admin API's handlers that begin and cancel the removal of a member. Other changes of members use etcd's API.
 //!
-//! A removal can last for hours, because the member's groups move away first, and the removed member may be the one that
-//! answers. So the response is sent as soon as the member table marks the member as leaving, and the client then polls.
+//! A removal can last for hours, because the member's groups (replicated logs) first move to others. The removed member
+//! may also be the one that answers. So the response is sent as soon as the member table marks the member as leaving,
+//! and the client then polls.
 
 use axum::http::StatusCode;
 use triune_console::Groups;

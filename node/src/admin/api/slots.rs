@@ -1,5 +1,8 @@
 //! The admin API's handlers for the cache's slot map, which assigns each slot to a group.
 //!
+//! A *group* is one replicated log, and its leader is the *owner* of its slots. The *goal* is the map that the cluster
+//! works towards. The *layout* is the map in force, with the move in progress.
+//!
 //! A change only sets the map's goal. The cluster then moves one range of slots after another, and clients poll the list.
 
 use triune_cache::partition::{GROUPS_MAX, Ownership, Span, Step};

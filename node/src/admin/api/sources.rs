@@ -1,4 +1,7 @@
 //! The admin API's handlers for SQL sources: their states, resuming a stopped one, and forgetting a removed one.
+//!
+//! A *source* is a SQL database whose transactions take effect in Triune. Its *cursor* is the replicated record of how
+//! far it is applied, and of whether it has stopped.
 
 use std::time::Duration;
 

@@ -4,6 +4,9 @@
 //! The responses of `status` and `groups` are [`triune_console::Cluster`] and [`triune_console::Groups`], which the
 //! console's pages and the metrics show too. A request with an unknown field is refused, so a misspelt option is never
 //! ignored. A response may gain fields.
+//!
+//! A *group* is one replicated log. A *data group* has only queue partitions, on some of the members. To *drain* a
+//! member is to move its groups to others. A *source* is a SQL database whose transactions take effect in Triune.
 
 use std::net::IpAddr;
 

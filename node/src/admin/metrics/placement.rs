@@ -1,6 +1,7 @@
 //! The metrics of placement, from the same [`Groups`](triune_console::Groups) that the admin API and the console show.
 //!
-//! Every member reports on the whole cluster, also on the groups that it does not host.
+//! *Placement* is which members vote in which *group* (a replicated log), and a *move* changes that. A *data group* has
+//! only queue partitions. Every member reports on the whole cluster, also on the groups that it does not host.
 
 use triune_console::{Console, Group};
 use triune_listener::metrics::{Collector, Page};

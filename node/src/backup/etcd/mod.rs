@@ -59,7 +59,8 @@ fn write_buckets(view: &dyn StoreView, mut file: Writer<'_>) -> Result<Meta, Err
     })?;
     file.end_bucket(LEASE)?;
 
-    // If the two differ, etcd finishes the compaction at its first start.
+    // The store's mark row has the compaction in force (`compacted`), and the last one whose rows are all removed
+    // (`swept`). If the two differ, etcd finishes the compaction at its first start.
     let mark = kv_mark(view)?;
     for (key, revision) in [(FINISHED_COMPACTION, mark.swept), (SCHEDULED_COMPACTION, mark.compacted)] {
         if revision > 0 {

@@ -1,6 +1,9 @@
 //! Serves etcd's call `Maintenance.Snapshot`: streams etcd's snapshot, or Triune's backup if the request has
 //! [`BACKUP_HEADER`]. The file is encoded from *views*, which are unchanging reads of each group's rows.
 //!
+//! A *group* is one replicated log with its rows. Every member has the *global* groups. A *data group* has only queue
+//! partitions, and only its voters store it. Applied changes reach the rows on disk with a periodic *flush*.
+//!
 //! ```text
 //! linearizable read ─ wait for the flush of that index ─ view ─► encoding thread ─► this task ─► client
 //! ```
@@ -175,7 +178,8 @@ impl Backup {
         if is_etcd || global.len() == 1 {
             let view = timeout(FLUSH_TIMEOUT, views::flushed(bridge, &[(FIRST_GROUP, index)].into())).await;
             let view = view.map_err(|_| status_of(&Refusal::TimedOut))??;
-            // Only now is it known that the view is from before the first data group.
+            // A cluster with data groups needs the pause. Their number never falls, so 0 after the view proves that
+            // there was none when the view was taken.
             if is_etcd || views::data_groups(bridge).await? == 0 {
                 return Ok((view, Parts::default()));
             }

@@ -1,7 +1,11 @@
 //! The data groups of a backup, on the member that writes the file.
 //!
-//! A data group is stored only on its voters. This module chooses one voter for each group, and sends it the steps that
-//! `source.rs` answers. A *part* is all the groups that come from one member.
+//! A *data group* is a replicated log with only queue partitions, and is stored only on its voters. This module chooses
+//! one voter for each group, and sends it the steps that `source.rs` answers. A *part* is all the groups that come from
+//! one member, and its *source* serves them there.
+//!
+//! The order is `choose`, then `step` to freeze the groups (they then accept only appends), to take a view of their
+//! rows and to release them, then `measure` and `fetch`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

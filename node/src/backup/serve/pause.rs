@@ -1,6 +1,10 @@
 //! Takes views of several groups that fit together, although their logs have no common position. A backup of a cluster
 //! with more than one group needs this. A *view* is an unchanging read of a group's rows.
 //!
+//! A *group* is one replicated log. Every member has the *global* groups, while a *data group* has only partitions and
+//! is on some members. Groups send each other *messages*, and group 0 logs the *decision* of each transaction across
+//! groups. A *flush* writes applied changes to the rows. Cache *slots* can move between groups.
+//!
 //! ```text
 //! slots at rest ─ freeze each group ─ read index of each ─ flushes ─ views ─ release ─ slots still at rest
 //! ```
@@ -44,7 +48,8 @@ pub(super) async fn consistent(
         let count = data_groups(bridge).await?;
         let parts = Parts::choose(bridge, relay, freeze.id, count).await?;
 
-        // Group 0 is frozen first and released last, so that two backups take turns.
+        // Group 0 is frozen first and released last. A second backup fails to freeze it and tries again, so they take
+        // turns.
         if slots.phase() == Phase::Settled && freeze.begin(&[FIRST_GROUP]).await? {
             // While group 0 has all slots, no transaction spans groups.
             let has_decisions = slots.map.sole_group() != Some(FIRST_GROUP);
@@ -113,6 +118,7 @@ async fn without_decisions(
         return Ok(None);
     }
     let view = views.await;
+    // 0 ends the pause. The answer is false if it had already run out.
     let has_lasted = pause(0).await;
     Ok(has_lasted?.then_some(view?))
 }

@@ -1,5 +1,8 @@
 //! What a voter does for one backup: it freezes some data groups, takes their views, and serves their bytes.
 //!
+//! A *data group* is a replicated log with only queue partitions. While *frozen*, it accepts only appended records, so
+//! that the views of all groups fit together. A *view* is an unchanging read of its rows.
+//!
 //! A data group is stored only on its voters, so the member that writes a backup may not have it. `parts.rs` on that
 //! member sends these steps to a [`BackupSource`], through the *relay* between members or, for its own groups, directly:
 //!
@@ -226,7 +229,8 @@ impl OpenSources {
     fn source_for(&self, request: &Request) -> Option<Arc<BackupSource>> {
         let mut by_id = self.by_id.lock();
         let now = Instant::now();
-        // A release opens a source too: it can overtake its freeze, and must leave the answer that stops that one.
+        // A release opens a source too, because it can arrive before its freeze. It then stores an answer for the
+        // freeze, so that the late request freezes nothing.
         if matches!(request.step(), Step::Freeze | Step::Release) {
             by_id.entry(request.id).or_insert_with(|| OpenSource {
                 source: Arc::new(BackupSource::new(&self.bridge, &request.groups)),

@@ -1,7 +1,8 @@
 //! The calls that a backup makes to the groups of its own member: taking their views, and freezing them.
 //!
-//! A *view* is an unchanging read of a group's rows in the state file. That file lags behind the log, so a view first
-//! waits for a flush. A *frozen* group accepts only appended records; `pause.rs` explains why a backup needs that.
+//! A *group* is one replicated log, and a *view* is an unchanging read of its rows in the state file. That file lags
+//! behind the log, so a view first waits for a *flush*, which writes the applied changes and a *mark* with their last
+//! index. A *frozen* group accepts only appended records, so that no view refers to something that another one lacks.
 
 use std::collections::BTreeMap;
 
@@ -81,6 +82,7 @@ impl Freeze<'_> {
 
     /// Releases the groups. Returns false if one of them has not stayed frozen since [`Self::begin`].
     pub(super) async fn end(self, groups: &[GroupId]) -> Result<bool, Status> {
+        // A duration of 0 ends the freeze.
         self.set_all(groups, 0).await
     }
 

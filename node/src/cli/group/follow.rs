@@ -1,4 +1,6 @@
 //! Follows the moves of groups with a progress bar, by polling the admin API. `triune group` and `triune member` use it.
+//!
+//! A *move* gives a *group*, which is one replicated log, other voters.
 
 use std::time::{Duration, Instant};
 

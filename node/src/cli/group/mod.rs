@@ -1,5 +1,8 @@
 //! `triune group`: shows where the groups are, adds data groups and steers their moves. The cluster does the work, so
 //! every command may be interrupted.
+//!
+//! A *group* is one replicated log. A *data group* has only queue partitions, on three members. A *move* gives a group
+//! other voters, and the *pace* limits how fast it copies.
 
 pub(super) mod add;
 pub(super) mod follow;

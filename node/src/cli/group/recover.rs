@@ -1,6 +1,7 @@
 //! `triune group recover`: continues a data group whose majority is permanently lost.
 //!
-//! The cluster makes one member, the *survivor*, the group's only voter. The command reports what was lost with that.
+//! A *data group* is a replicated log with only queue partitions. The cluster makes one member, the *survivor*, the
+//! group's only voter. The command reports what was lost with that.
 
 use clap::Args;
 

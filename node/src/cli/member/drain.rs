@@ -1,6 +1,9 @@
 //! What the `member` commands do in a cluster with data groups. There, a removal first *drains* the member: its groups
 //! move to others, which can take hours. etcd's API cannot show that, so these steps use the admin API.
 //!
+//! A *data group* is a replicated log with only queue partitions, on some of the members. `Share` is a member's row in
+//! the admin API's list of groups.
+//!
 //! ```text
 //! POST /api/members/remove ─ accepted: the member is leaving ─ poll ─┬─ it is no longer listed: removed
 //!                                                                    └─ it is listed, but not leaving: cancelled
@@ -44,7 +47,7 @@ impl Placed {
 
     /// Adds data groups until there are `total`. Returns whether there were fewer.
     ///
-    /// It adds none if members are to leave: the groups would stay for good, even if the removal were then refused.
+    /// None is added if members are to leave: the groups would stay for good, even if the removal were then refused.
     pub(super) async fn grow(target: &Target, total: u32, leaving: &[&Member]) -> anyhow::Result<bool> {
         let mut admin = AdminClient::new(target);
         let groups: Groups = admin.get(path::GROUPS_LINEARIZABLE).await?;
@@ -100,7 +103,8 @@ impl Placed {
 
         let poll = async || match self.admin.get(path::GROUPS_LINEARIZABLE).await {
             Ok(groups) => Ok(groups),
-            // The only admin port within reach may have been that of a removed member. The etcd ports then show the end.
+            // The only admin port within reach may have been that of a removed member. If the etcd ports no longer list
+            // the leaving members, an empty `Groups` ends the wait, because it lists none of them.
             Err(_) if list_without(&target, &before, leaving).await.is_some() => Ok(Groups::default()),
             Err(error) => Err(error),
         };

@@ -1,7 +1,8 @@
 //! `triune member`: lists and changes the members of a running cluster. The cluster decides whether a change is safe.
 //!
-//! The commands use etcd's API, so they work with any etcd-compatible server. Only in a cluster with data groups does a
-//! removal take more than one call: `drain.rs` then uses the admin API.
+//! The commands use etcd's API, so they work with any etcd-compatible server. A cluster with *data groups* (replicated
+//! logs of queue partitions, each on some members) must first move them off a member that leaves. `drain.rs` follows
+//! that through the admin API. `Placed::find` returns `None` for any other cluster.
 
 #[cfg_attr(not(feature = "all-stores"), path = "no_drain.rs")]
 mod drain;

@@ -1,5 +1,8 @@
 //! `triune member set`: makes the members equal to a list. It can be repeated, so a tool that scales a cluster needs to
 //! remember nothing.
+//!
+//! It checks the list, adds *data groups* (replicated logs of queue partitions) if asked to, and then adds or removes
+//! members. `Placed` stands for a cluster with data groups, where a removal first moves them to other members.
 
 use anyhow::{Context as _, anyhow, ensure};
 use clap::Args;

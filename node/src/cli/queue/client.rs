@@ -1,7 +1,8 @@
 //! The blocking Kafka client behind `triune topic`, `produce`, `consume` and `consumer-group`.
 //!
-//! It stays with one member while that works, because any member serves the partitions that it stores. A partition in a
-//! data group is stored only on some members, so [`Client::at_replicas`] takes a refused partition to its other replicas.
+//! The client stays with one member while that works, because any member serves the partitions that it stores. Some
+//! partitions are stored only on some members, so [`Client::at_replicas`] takes a refused partition to its other
+//! replicas.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, Read, Write};

@@ -139,7 +139,7 @@ impl Consumer {
         });
         let request = FetchOrderRequest { partitions: partitions.collect() };
         let mut runs = Vec::new();
-        // All partitions are in one group, so the first stands for them.
+        // A total order exists only within one replicated log, so the replicas of the first partition have them all.
         self.client.at_replicas(names.iter().take(1).cloned().collect(), |client, first| {
             let response = client.call(&request)?;
             runs = response.runs;
@@ -149,7 +149,7 @@ impl Consumer {
             }
         })?;
         if runs.is_empty() {
-            // This waits for new records.
+            // Nothing is left to print. A fetch waits for new records, which keeps this loop from spinning.
             return self.fetch();
         }
         for run in runs {

@@ -141,7 +141,8 @@ fn send(
     let request = ProduceRequest { transactional_id: None, acks: -1, timeout_ms: 10_000, topic_data };
     let mut refused = Refused::new();
     for result in client.call(&request)?.responses.into_iter().flat_map(|topic| topic.partition_responses) {
-        // The outcome is unknown if the group has moved away meanwhile. The sequence numbers make a repeat safe.
+        // The outcome is unknown if the partition has moved to other members meanwhile. The sequence numbers make a
+        // repeat safe.
         let may_repeat = matches!(result.error_code, ErrorCode::NOT_LEADER_OR_FOLLOWER | ErrorCode::REQUEST_TIMED_OUT);
         match check(result.error_code, result.error_message).with_context(|| format!("partition {}", result.index)) {
             Err(error) if may_repeat => refused.push(((topic.into(), result.index), error)),

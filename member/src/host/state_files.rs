@@ -50,6 +50,9 @@ impl StateFiles {
     /// If the disk fails, or a file is damaged.
     pub fn open(disk: &Arc<dyn Disk>, stores: &StoreList, groups: u32) -> Result<Self, StateError> {
         disk.create_dir_all(&layout::group_dir(FIRST_GROUP.0)).map_err(StoreError::from)?;
+        // The log is released once the file has its entries, so the whole path to the file must survive a power loss.
+        disk.sync_dir(layout::GROUPS).map_err(StoreError::from)?;
+        disk.sync_dir("").map_err(StoreError::from)?;
         let first_rows = open_rows(disk, stores, &layout::group_state(FIRST_GROUP.0))?;
         let first = stores.open_file(FIRST_GROUP, first_rows.clone(), disk)?;
         let mut files =
@@ -205,3 +208,18 @@ pub(super) fn open_rows(disk: &Arc<dyn Disk>, stores: &StoreList, path: &str) ->
 
 /// The cache of a store file, for the inner pages of its trees. The operating system caches the others.
 const CACHE_BYTES: usize = 16 << 20;
+
+#[cfg(test)]
+mod tests {
+    use triune_storage::{Fate, MemDisk, OpenMode};
+
+    use super::*;
+
+    #[test]
+    fn the_file_of_a_single_group_survives_a_power_loss() {
+        let disk = Arc::new(MemDisk::new());
+        let _files = StateFiles::open(&(disk.clone() as Arc<dyn Disk>), &StoreList::default(), 1).unwrap();
+        let after = disk.power_loss(&mut |_| Fate::Lost);
+        after.open(&layout::group_state(FIRST_GROUP.0), OpenMode::Read).unwrap();
+    }
+}

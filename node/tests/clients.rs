@@ -28,7 +28,6 @@ use std::{
     path::Path,
     process::{Command, Output},
     sync::OnceLock,
-    time::{Duration, Instant},
 };
 
 use harness::{Cluster, MEMBERS, Server};

@@ -8,7 +8,7 @@ use crate::harness::{Cluster, Server};
 
 #[test]
 fn a_json_client_sees_no_difference() {
-    let session = |mut cluster: Cluster| {
+    let session = |cluster: Cluster| {
         let endpoints = cluster.endpoints();
         let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/clients/etcd/gateway.py");
         stdout(Command::new("python3").args([script, &endpoints[0]]))

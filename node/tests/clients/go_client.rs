@@ -31,7 +31,7 @@ fn the_current_go_client_sees_no_difference() {
 #[test]
 fn go_client_3_5_0_is_served() {
     let client = build("3.5.0");
-    let mut cluster = Cluster::start(Server::Triune { disk: "real" });
+    let cluster = Cluster::start(Server::Triune { disk: "real" });
     assert_eq!(run_cases(&client, &cluster, &["put"]), "## put\nplain: <nil>\ngzip: <nil>\n");
 }
 

@@ -7,7 +7,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tonic::Code;
 
-use super::{GoodClient, channel, put, runtime, serving};
+use super::{GoodClient, channel, put, runtime};
 use crate::harness::{Cluster, PATIENCE, Server};
 
 /// Random bytes, truncated protocol headers and huge length fields.

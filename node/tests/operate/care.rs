@@ -5,7 +5,7 @@ use tokio::net::TcpStream;
 use triune_kv::pb::etcdserverpb::RangeRequest;
 use triune_kv::pb::etcdserverpb::kv_client::KvClient;
 
-use super::{channel, put, runtime, serving};
+use super::{channel, put, runtime};
 use crate::harness::{Cluster, Server, until_async};
 
 /// Waits for the port: a member opens its ports one after another, so it may already answer on another one.

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::task::JoinSet;
 use triune_kv::pb::etcdserverpb::cluster_client::ClusterClient;
 use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -30,20 +31,16 @@ async fn hash_kv_at(endpoint: &str, revision: i64) -> u32 {
 /// Writes `count` keys of `bytes` bytes, 32 at a time.
 async fn fill(endpoint: &str, prefix: &str, count: usize, bytes: usize) -> i64 {
     let channel = channel(endpoint);
-    let value = Arc::new(vec![b'x'; bytes]);
-    let mut tasks = JoinSet::new();
-    for lane in 0..32 {
-        let (channel, value, prefix) = (channel.clone(), Arc::clone(&value), prefix.to_owned());
-        tasks.spawn(async move {
-            let mut last = 0;
-            for n in (lane..count).step_by(32) {
-                let key = format!("{prefix}{n}");
-                last = until_async("a put succeeds", || async { put(&channel, &key, &value).await.ok() }).await;
-            }
-            last
-        });
-    }
-    tasks.join_all().await.into_iter().max().unwrap()
+    let value = vec![b'x'; bytes];
+    let write_every_32nd = async |first: usize| {
+        let mut last = 0;
+        for n in (first..count).step_by(32) {
+            let key = format!("{prefix}{n}");
+            last = until_async("a put succeeds", || async { put(&channel, &key, &value).await.ok() }).await;
+        }
+        last
+    };
+    join_all((0..32).map(write_every_32nd)).await.into_iter().max().unwrap()
 }
 
 #[test]

@@ -1,7 +1,5 @@
 //! `triune group` and `triune member` in a cluster with data groups.
 
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
 use std::process::{Command, Stdio};
 
 use serde_json::Value;

@@ -71,13 +71,13 @@ fn grpc_calls_are_counted_by_method_and_outcome() {
         let canceled = format!(r#"grpc_server_handled_total{{grpc_code="Canceled",{watches}"#);
         // On a runtime of its own, which closes the connection when it ends.
         let (endpoint, series) = (at.clone(), canceled.clone());
-        let watcher = async move {
+        let watcher = async move || {
             let mut watch = WatchClient::new(channel(&endpoint));
             let _open = watch.watch(tokio_stream::pending::<WatchRequest>()).await.unwrap();
             assert_eq!(metric(&endpoint, &format!("grpc_server_started_total{{{watches}")).await, Some(1.0));
             assert_eq!(metric(&endpoint, &series).await, Some(0.0));
         };
-        std::thread::spawn(|| runtime().block_on(watcher)).join().unwrap();
+        std::thread::spawn(move || runtime().block_on(watcher())).join().unwrap();
         positive(&at, &canceled).await;
     });
 }

@@ -13,7 +13,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use super::order::Violation;
-use crate::harness::{Cluster, MEMBERS, PATIENCE, Server, until_async};
+use crate::harness::{Cluster, MEMBERS, Server, until_async};
 
 pub async fn rest_wake_elect_recover(_protocol: &'static str, _seed: u64, full: bool) -> Result<(), Violation> {
     let alone = Groups::start(1, "1").await;
@@ -165,12 +165,12 @@ impl Groups {
         known.iter().filter(|group| led.contains(&id(group)) && id(group) != 0).map(id).collect()
     }
 
-    async fn probe(admin: &str, group: u32) {
-        let path = format!("/groups/{group}/probe");
-        until_async(&format!("group {group} commits for {admin}"), async || http(admin, "POST", &path).await).await;
+    /// Sends a command through a group's log, from this member; waits until it is applied there.
+    async fn probe(&self, at: usize, group: u32) {
+        probe(&self.admin[at], group).await;
     }
 
-    /// The same forevery group, 16 at a time.
+    /// The same for every group, 16 at a time.
     async fn probe_all(&self, members: &[usize]) {
         let mut lanes = tokio::task::JoinSet::new();
         for (at, lane) in members.iter().flat_map(|at| (0..16).map(move |lane| (*at, lane))) {
@@ -243,11 +243,8 @@ impl Groups {
 }
 
 async fn probe(admin: &str, group: u32) {
-    let (patience, path) = (Instant::now() + PATIENCE, format!("/groups/{group}/probe"));
-    while http(admin, "POST", &path).await.is_none() {
-        assert!(Instant::now() < patience, "group {group} does not commit for {admin}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    let path = format!("/groups/{group}/probe");
+    until_async(&format!("group {group} commits for {admin}"), async || http(admin, "POST", &path).await).await;
 }
 
 fn id(group: &Value) -> u64 {

@@ -2,14 +2,12 @@
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
-use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use triune_mq::wire::*;
 use triune_mq::{Batch, Record};
 
 use crate::harness::{PATIENCE, until};
-use PATIENCE;
 
 pub struct Client(pub TcpStream);
 

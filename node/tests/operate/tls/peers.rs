@@ -7,7 +7,6 @@ use triune_transport::{Channel, Event, NodeId, Transport as _};
 use super::pki::Ca;
 use super::{MUTUAL, READY, Secured, assert_contains};
 use crate::harness::{PATIENCE, until_async};
-use crate::until;
 
 async fn is_admitted(member: &Secured, security: Security) -> bool {
     exchange(&member.cluster.peer_addrs()[0], &security, &Hello::default(), PATIENCE).await.is_ok()

@@ -13,7 +13,6 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, Stream
 use triune_transport::tcp::{PeerTls, Security, server_name};
 
 use crate::harness::PATIENCE;
-use PATIENCE;
 
 pub struct Ca(pub CertifiedIssuer<'static, KeyPair>);
 

@@ -289,15 +289,18 @@ def shuffled_ports():
 
 def claim(ports):
     """Claims all of these TCP ports or none, by binding the same UDP ports. node/tests/harness/ports.rs does the same."""
+    if not all(port in PORT_RANGE for port in ports):
+        return False
     with ExitStack() as claims:
         for port in ports:
-            with socket.socket() as probe:
-                if port not in PORT_RANGE or probe.connect_ex((HOST, port)) == 0:
-                    return False
             try:
                 claims.enter_context(socket.socket(type=socket.SOCK_DGRAM)).bind((HOST, port))
             except OSError:
                 return False
+            # Only now, because the probe would disturb the server of another test.
+            with socket.socket() as probe:
+                if probe.connect_ex((HOST, port)) == 0:
+                    return False
         CLAIMS.append(claims.pop_all())
     return True
 

@@ -369,6 +369,7 @@ run alarm list
 
 title move-leader
 status() { etcdctl --endpoints "$ALL" endpoint status 2>/dev/null; }
+leader() { status | awk -F', ' '$5 == "true" {print $2}'; }
 LEADER_AT=$(status | awk -F', ' '$5 == "true" {print $1}')
 OTHER=$(status | awk -F', ' '$5 == "false" {print $2; exit}')
 OTHER_AT=$(status | awk -F', ' '$5 == "false" {print $1; exit}')

@@ -93,17 +93,3 @@ fn a_second_dev_names_the_taken_port_and_prints_a_command_that_works() {
     drop((first, third));
     fs::remove_dir_all(dir).unwrap();
 }
-
-#[test]
-fn status_at_the_wrong_port_says_which_port_to_use() {
-    let (dir, offset) = (scratch(), free_ports_offset());
-    let dev = Dev::run(&dir, "log", &format!("'{TRIUNE}' dev --members 1 --port-offset {offset}"));
-    for (port, expected) in [(2379, "leader"), (6379, "Redis"), (9092, "Kafka"), (2380, "peer"), (8379, "admin")] {
-        let endpoint = format!("127.0.0.1:{}", port + offset);
-        let output = Command::new(TRIUNE).args(["status", "--timeout", "60", "--endpoints", &endpoint]).output();
-        let text = output.map(|output| String::from_utf8([output.stdout, output.stderr].concat())).unwrap().unwrap();
-        assert!(text.contains(expected) && text.contains("--etcd-addr") == (port != 2379), "{text}");
-    }
-    drop(dev);
-    fs::remove_dir_all(dir).unwrap();
-}

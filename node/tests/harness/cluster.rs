@@ -324,7 +324,6 @@ impl Cluster {
                     ("--redis-addr", self.redis_addrs().swap_remove(at)),
                     ("--redis-cluster-addr", self.redis_cluster_addrs().swap_remove(at)),
                     ("--kafka-addr", self.kafka_addrs().swap_remove(at)),
-                    ("--listeners", "etcd,redis,kafka,admin".to_owned()),
                     ("--disk", disk.to_owned()),
                 ];
                 flags.extend(joins.clone().unwrap_or_else(|| vec![("--initial-cluster", peers(""))]));

@@ -29,15 +29,17 @@ fn candidates() -> impl Iterator<Item = u16> {
 fn claim(ports: &[u16]) -> bool {
     static CLAIMS: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
 
+    if !ports.iter().all(|port| PORTS.contains(port)) {
+        return false;
+    }
     let mut claims = Vec::new();
     for port in ports {
-        // Binding the TCP port as a probe would leak the socket into a child that another thread is just starting.
-        if !PORTS.contains(port) || TcpStream::connect(("127.0.0.1", *port)).is_ok() {
+        let Ok(claim) = UdpSocket::bind(("127.0.0.1", *port)) else { return false };
+        claims.push(claim);
+        // Only now, because the probe would disturb the server of another test. Binding the TCP port instead would leak
+        // the socket into a child that another thread is just starting.
+        if TcpStream::connect(("127.0.0.1", *port)).is_ok() {
             return false;
-        }
-        match UdpSocket::bind(("127.0.0.1", *port)) {
-            Ok(claim) => claims.push(claim),
-            Err(_) => return false,
         }
     }
     CLAIMS.lock().unwrap().append(&mut claims);

@@ -111,7 +111,7 @@ fn commands_take_either_port_and_explain_any_other() {
     status(&cluster.admin_addrs()[0]).unwrap();
     for addrs in [cluster.redis_addrs(), cluster.kafka_addrs(), cluster.peer_addrs()] {
         let error = status(&addrs[0]).unwrap_err();
-        assert!(error.contains("did not answer in HTTP"), "{error}");
+        assert!(error.contains("a Redis, Kafka or peer port") && error.contains("etcd address"), "{error}");
     }
 
     cluster.kill(0);

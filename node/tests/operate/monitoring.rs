@@ -174,7 +174,7 @@ async fn single_member() -> (Cluster, String, Channel) {
     cluster.launch(0);
     let endpoint = cluster.endpoints().swap_remove(0);
     let client = channel(&endpoint);
-    serving(&client).await;
+    cluster.await_ready(0);
     (cluster, endpoint, client)
 }
 

@@ -164,7 +164,7 @@ impl Rng {
                 }
                 last = next;
             }
-            if drawn % 2 == 0 {
+            if drawn.is_multiple_of(2) {
                 let part = (u128::from(mean.0) * u128::from(first)) >> 64;
                 return Nanos(mean.0.saturating_mul(whole).saturating_add(part as u64));
             }

@@ -431,7 +431,7 @@ async fn fill_queue<W: World>(world: &mut W, from: &W::End, to: NodeId) -> u64 {
     while full < 50 {
         match from.send(to, Channel::Log, numbered(accepted, FILL_BYTES)) {
             Ok(()) => {
-                accepted = accepted + 1;
+                accepted += 1;
                 full = 0;
                 assert!(accepted < FILL_FRAMES_MAX, "a queue without a limit");
                 continue;

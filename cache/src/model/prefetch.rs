@@ -26,8 +26,8 @@ impl Keyspace {
             && Command::find(name).is_some_and(Command::is_data)
         {
             *hash = self.hash(key);
-            count = count + 1;
-            consumed = consumed + request.consumed;
+            count += 1;
+            consumed += request.consumed;
         }
         self.prefetch(db, hashes.split_at(count).0);
         consumed

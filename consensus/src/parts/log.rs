@@ -11,7 +11,7 @@
 //!      (`Effect::Fetch`)
 //! ```
 //! 1. `runs` covers `base.index + 1 ..= last.index` without gaps. Epochs strictly rise, and the first is ≥
-//! `base.epoch`.
+//!    `base.epoch`.
 //! 2. `cache` is a suffix of the log: empty, or ending at `last`.
 //! 3. Entries that are not durable are cached. Only [`Log::evict`] removes entries, up to a limit from its caller.
 //! 4. `marks` track the bytes appended since startup. Older entries count as zero bytes and are released first.

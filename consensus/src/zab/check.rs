@@ -107,7 +107,7 @@ impl Zab {
     }
 
     /// Returns the active configuration with its log index.
-    pub(crate) fn configuration(&self) -> (Index, &Configuration) {
+    pub fn configuration(&self) -> (Index, &Configuration) {
         let (index, config) = self.configs.at(self.commit);
         (*index, config)
     }

@@ -149,7 +149,7 @@ impl Transfers {
             let classes = router.settings.classes.unwrap_or(Classes::ALL_DURABLE);
             // The first claim in group 0 decides which databases of a new cluster are in the memory class.
             let memory_databases = classes.to_field().filter(|_| group == FIRST);
-            let claim = Claim { epoch: *epoch, memory_databases, ..Claim::default() };
+            let claim = Claim { epoch: *epoch, memory_databases };
             debug!(
                 node = router.settings.node.0,
                 group = group.0,

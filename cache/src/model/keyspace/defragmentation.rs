@@ -90,7 +90,7 @@ impl Keyspace {
                 pass.list(pass.db, entry.hash(), block);
             }
         }
-        pass.db = pass.db + u8::from(next == 0);
+        pass.db += u8::from(next == 0);
         pass.hash = next;
         true
     }

@@ -46,7 +46,7 @@ impl Keyspace {
                 break;
             }
             bytes = bytes.saturating_sub(entry.bytes());
-            key_bytes = key_bytes + entry.name().len();
+            key_bytes += entry.name().len();
             picked.push(Watch { db: db.into(), key: entry.name().to_vec().into(), version: entry.version() });
         }
         // The keys in the sample have had their turn, so their uses count less from now on.

@@ -133,8 +133,8 @@ impl PreparedLocks {
     pub(super) fn remove(&mut self, keys: &mut LockedKeys, id: u64) -> Option<(Prepared, bool)> {
         let prepared = self.by_id.remove(&id)?;
         keys.remove(prepared.txn.key_names(), self.by_id.values().map(|prepared| prepared.voted_at_ms).min());
-        self.bytes = self.bytes - prepared.encoded_len();
-        self.digest = self.digest ^ prepared.hash(id);
+        self.bytes -= prepared.encoded_len();
+        self.digest ^= prepared.hash(id);
         self.changed.insert(id);
         Some((prepared, self.own.remove(&id)))
     }
@@ -196,8 +196,8 @@ impl PreparedLocks {
     }
 
     fn add(&mut self, id: u64, prepared: Prepared) {
-        self.bytes = self.bytes + prepared.encoded_len();
-        self.digest = self.digest ^ prepared.hash(id);
+        self.bytes += prepared.encoded_len();
+        self.digest ^= prepared.hash(id);
         self.by_id.insert(id, prepared);
     }
 }

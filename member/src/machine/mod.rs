@@ -70,7 +70,7 @@ pub struct Member {
 
 /// One of a member's three machines. The simulator uses it to interleave them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[expect(missing_docs, reason = "see the module's diagram")]
+#[allow(missing_docs, reason = "see the module's diagram")]
 pub enum Part {
     Order,
     State,
@@ -85,7 +85,7 @@ impl Part {
 /// Why a member cannot be rebuilt from its disk.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "the messages explain the fields")]
+#[allow(missing_docs, reason = "the messages explain the fields")]
 pub enum MemberError {
     /// A replica's log or hard state is unusable.
     #[error("group {group}: {source}")]

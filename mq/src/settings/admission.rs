@@ -25,7 +25,7 @@ impl Admission<'_> {
 
     /// Returns the batch to append in place of a producer's.
     ///
-    /// If the settings reject it, that is [only its header](Batch::is_rejected). Append it all the same: it may repeat
+    /// If the settings reject it, that is only its header. Append it all the same: it may repeat
     /// a batch that is stored, and then its producer must learn that instead of the error.
     pub fn admit(self, batch: &Batch) -> Batch {
         self.try_admit(batch).unwrap_or_else(|reason| batch.rejected(reason))

@@ -1,4 +1,4 @@
-//! Runs members: one with [`start`], or a whole cluster with [`dev`]. [`assemble`] puts each of them together.
+//! Runs members: one with [`start`], or a whole cluster with [`dev`]. [`assembly`] puts each of them together.
 
 mod assembly;
 pub(crate) mod dev;
@@ -10,4 +10,5 @@ mod phases;
 mod settings;
 pub(crate) mod start;
 
+#[cfg(feature = "testing")]
 pub(crate) use assembly::assemble;

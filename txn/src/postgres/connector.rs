@@ -185,11 +185,13 @@ impl Session {
     }
 
     /// Whether a wait for a synchronous standby was ever cancelled. The server then reports success with a warning.
+    #[cfg_attr(not(feature = "driver"), allow(dead_code, reason = "only a participant asks"))]
     pub(super) fn skipped_standby(&self) -> bool {
         self.skipped_standby.load(Ordering::SeqCst)
     }
 
     /// How long a statement may take before [`Error::TimedOut`].
+    #[cfg(feature = "driver")]
     pub(super) fn reply_timeout(&self) -> Duration {
         self.reply_timeout
     }

@@ -46,7 +46,7 @@ pub(super) fn message_seeds() -> Vec<Vec<u8>> {
     let mut seeds = vec![
         with_selector(0, [&[1, 0, 1][..], &[0; 5], &testing::envelope(), &[3, 0, 0, 0, 0x82, 2], &[0; 5]].concat()), // An empty put.
         command(17, &field(1, record().encode_to_vec())),
-        command(34, &txn()),
+        command(48, &txn()),
         with_selector(2, testing::forced_context(PAYLOAD)),
         with_selector(3, request),
         with_selector(4, response),

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use triune_consensus::SnapshotMeta;
+use triune_member::ClusterVersion;
 use triune_member::format::mark::MARK_TABLE;
 use triune_member::testing::{Incoming, Outgoing, StorePair};
 use triune_mq::testing::tables::RECORDS;
@@ -72,7 +73,9 @@ fn store(batches: usize) -> (SegmentStore<Arc<dyn OrderedStore>>, StoreBatch) {
         let batch = Batch::build(&[Record::new(PAYLOAD)], None);
         queue.append(&Append { topic: "t".into(), partition, batch }, 0).unwrap();
     }
-    let mut rows = StoreBatch { ops: vec![(MARK_TABLE, "mark".into(), Some("".into()))] };
+    // The smallest mark has only field 1, its format.
+    let mark = vec![8, ClusterVersion::OLDEST.0];
+    let mut rows = StoreBatch { ops: vec![(MARK_TABLE, "mark".into(), Some(mark.into()))] };
     queue.take_rows(&mut rows);
     let store = SegmentStore::open(no_rows(), Arc::new(MemDisk::new()), "mq").unwrap();
     store.commit(rows.clone()).unwrap();

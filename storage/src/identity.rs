@@ -1,5 +1,8 @@
 //! The `identity` file, which ties a data directory to a voter: a name and a disk id.
 //!
+//! The *disk id* is a random number for each empty directory. A member that loses its data is thus a new voter, and
+//! cannot vote twice in one term. In *formation*, the first members exchange their disk ids to become one cluster.
+//!
 //! The file is replaced atomically (write `identity.new`, sync, rename, sync the directory) before the first vote and
 //! at the `listed` and `formed` steps of cluster formation. `disk` changes only when a new cluster is forced after the
 //! loss of a majority, so that the old cluster cannot mistake the directory for its member.

@@ -7,6 +7,13 @@
 //! [`LsmStore`] makes scattered writes to an ordered store cheap. The crate does not include consensus, replication or a
 //! query language.
 //!
+//! The log, `Wal`, holds many *streams*, each the log of one replica, so that they share one sync. After a crash, a
+//! damaged write is *torn* if nothing shows that it was synced, and is cut off. It is *faulty* if a later write proves
+//! that it was synced. Faulty entries may have been acknowledged, so they are reported, and a lost range is a `Hole`.
+//!
+//! An `OrderedStore` holds the state that results from applying the log. A `StateFile` is such a store that can also be
+//! copied for a snapshot, and replaced by one. `Identity` is the file that ties a data directory to one voter.
+//!
 //! **Duties of the embedder.**
 //! 1. Give each member its own directory and open it once. The `LOCK` file enforces this.
 //! 2. Act on a write only after its `sync` returned.
@@ -34,8 +41,8 @@
 //! ```
 //!
 //! **Guarantees.** Synced data is recovered or reported as faulty. Truncated data never reappears. A batch is atomic
-//! across its streams. **Limits.** Corruption in the last batch before a power loss is treated as a torn write (policy
-//! `watermark`). A disk that falsely reports a successful `sync` is not detected.
+//! across its streams. **Limits.** Corruption in the last batch before a power loss is treated as a torn write, because
+//! no later batch proves that it was synced. A disk that falsely reports a successful `sync` is not detected.
 //!
 //! | feature | adds |
 //! |---|---|

@@ -195,7 +195,8 @@ impl Engine {
 
     /// Begins a read transaction.
     fn snapshot(&self) -> Result<Snapshot, StoreError> {
-        // Before the transaction begins: a commit in between makes the snapshot newer than it says, never older.
+        // The count is read before the transaction begins. If a commit comes in between, the count is too low, and
+        // `RedbView::read` then fails instead of retrying on other rows.
         let commits = self.commits.load(Ordering::Acquire);
         let txn = self.with_database(|database| database.begin_read().map_err(engine_error))?;
         Ok(Snapshot { txn, tables: BTreeMap::new(), commits })

@@ -1,4 +1,5 @@
 //! The trait [`StateFile`]: a replica's rows on disk, as the member's flushes, snapshots and backups need them.
+//! A *row* is a key with its value, and a *flush* commits the rows that applied log entries have changed.
 //!
 //! Most values are rows of an [`OrderedStore`]. A state file may keep the values of one table, its *chunks*, in files
 //! beside that store. They are large and never change in place, so a snapshot lists them first, and its receiver

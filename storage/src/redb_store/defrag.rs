@@ -4,6 +4,9 @@
 //! copied in key order to `<path>.defrag`, one slice per step. The copy is compacted and renamed over the original.
 //! Only on a disk without room to begin a copy is the store first compacted in place, while readers wait.
 //!
+//! The caller runs `Defragmentation::step` until no work is left. The *cursor* is the last row copied, and the
+//! *journal* collects the commits since the last step.
+//!
 //! ```text
 //! Copying ── last slice: compact, rename, switch readers ──▶ Retiring ── last old view dropped ──▶ Ended
 //!    ╰────── an error, or the copy is not smaller: remove the copy ──────────────────────────────────╯
@@ -176,7 +179,7 @@ enum Phase {
 struct Target {
     file: Arc<dyn DiskFile>,
     database: Database,
-    /// The last row copied.
+    /// The last row copied. `None` before the first slice.
     cursor: Option<(Table, Bytes)>,
 }
 

@@ -1,4 +1,8 @@
-//! The bytes of the log: encoding for the writer, and decoding for recovery and readers. `mod.rs` defines the terms.
+//! The bytes of the log: encoding for the writer, and decoding for recovery and readers.
+//!
+//! A *stream* is the log of one replica, a *segment* is one file, and a *batch* is one write to a segment, numbered by
+//! its *group-commit seq*. A stream's *base* is the position up to which its entries are discarded. A stream is in
+//! *doubt* if a damaged batch may have held a whole write of it. An entry's payload is a *head* and its *sections*.
 //!
 //! All numbers are little-endian, and all checksums are CRC32C. A *salted* checksum begins with the segment's salt,
 //! so that bytes of another segment, another log or a client's value are never mistaken for valid records.

@@ -1,5 +1,8 @@
 //! Lets a state file keep large sections where the log has written them, instead of writing them again.
 //!
+//! A *section* is a payload of a log entry, such as a batch of the queue's records. A *flush* writes applied entries to
+//! the *state file*, which stores such a payload as a *chunk*. The state file is the *borrower* below.
+//!
 //! ```text
 //! wal/…2a.seg  │ entry │ large section │ entry │ large section │ …        one file,
 //! mq/…7.log            └───────────────┘       └───────────────┘          two names
@@ -99,6 +102,7 @@ impl<'a> LoggedSections<'a> {
         let is_same =
             log.position(entry.position.index) == entry.position && slot.len as usize == entry.payload_bytes();
         let durable_end = self.log.shared.lending.durable_end.load(Ordering::Acquire);
+        // The position is packed like `durable_end`, so one comparison orders by segment and then by offset.
         let is_durable = (segment.seq << 32 | u64::from(slot.data)) < durable_end;
         (is_same && is_durable).then(|| (Arc::clone(segment), slot.data.into()))
     }

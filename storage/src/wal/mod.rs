@@ -19,6 +19,8 @@
 //! | watermark | the last durable batch when a batch was written. It *proves* to recovery that those were synced |
 //! | torn, faulty | damaged and not proven, so never acknowledged; damaged although proven |
 //! | doubt | a damaged batch may have contained a whole write of a stream |
+//! | hard state | what a replica stores beside its entries, such as its term and vote |
+//! | lent | a segment whose bytes a state file may keep through a hard link, so that it is never reused |
 //! | reserve | a spare segment for the writes that free space on a full disk |
 //!
 //! 1. A batch is recovered whole or not at all, or it is reported as faulty.
@@ -119,7 +121,9 @@ struct StreamTail {
     count: u32,
     /// The newest hard state, which every checkpoint repeats.
     state: Option<Bytes>,
+    /// Whether the newest hard state was lost to damage. The next write of a hard state clears it.
     state_faulty: bool,
+    /// Whether a whole write of this stream may have been lost to damage. A reset of the stream clears it.
     doubt: bool,
 }
 
@@ -232,7 +236,8 @@ impl Wal {
                 last: stream.log.last_index(),
                 seq: stream.seq,
                 epoch: stream.epoch,
-                // In doubt, the next write must not look like the one that may be lost.
+                // A stream in doubt skips a count. Otherwise its next write would get the count of the one that may be
+                // lost, and a later recovery would see no gap.
                 count: stream.count.wrapping_add(u32::from(doubt)),
                 state: stream.state.clone().filter(|_| !stream.state_faulty),
                 state_faulty: stream.state_faulty,
@@ -245,6 +250,7 @@ impl Wal {
         let tail = replay.tail.as_ref();
         // If the last segment's name is lost after all, the older segments are needed again. So they stay for now.
         let is_name_unproven = tail.is_some_and(|tail| tail.unproven_file.is_some());
+        // With 0, the pool removes no segment.
         let free_below = if is_name_unproven { 0 } else { replay.first_segment };
         let pool = Pool::open(Arc::clone(&disk), dir, &config, free_below)?;
         Ok(Self {
@@ -354,6 +360,7 @@ impl Wal {
         if self.poisoned {
             return Err(WalError::Poisoned);
         }
+        // The file is synced only if a batch was written since the last sync.
         if self.durable + 1 < self.next_seq {
             if let Some(segment) = &self.segment {
                 segment.file.sync().map_err(|error| poison(&mut self.poisoned, error))?;
@@ -398,6 +405,7 @@ impl Wal {
         }
         let content = Content { flags: FLAG_CLEAN, batches: &[], bases: true, tables: false };
         match self.put(content, true) {
+            // On a full disk the marker is left out. The next opening then recovers as after a crash.
             Ok(_) | Err(WalError::NoSpace) => self.sync(),
             Err(error) => Err(error),
         }
@@ -449,6 +457,8 @@ impl Wal {
     /// Encodes and writes one batch, in a new segment if need be.
     fn put(&mut self, mut content: Content<'_>, may_use_reserve: bool) -> Result<Appended, WalError> {
         let mut sizes = self.measure(content)?;
+        // Writes of streams leave the end of the segment free. So a batch that only records a release, an opening or a
+        // shutdown still fits when the disk has no room for a new segment.
         let kept_free = if content.batches.is_empty() { 0 } else { MARKS_BYTES };
         let end = self.position + sizes.total() + kept_free;
         let fits = self.segment.as_ref().is_some_and(|segment| end <= segment.size);
@@ -496,6 +506,7 @@ impl Wal {
                 sizes.payload += entry.payload_bytes() as u64;
             }
         }
+        // A checkpoint is exempt from the limit, because no segment can begin without one.
         if !content.tables && sizes.total() > bytes_max {
             return Err(WalError::TooLarge { bytes: sizes.total(), bytes_max });
         }
@@ -688,6 +699,7 @@ impl Wal {
         // A segment that may be lent is large, and always a new file.
         let lending = &self.shared.lending;
         let lent_bytes = self.config.lent_segment_bytes;
+        // Such a file is never reused, so it is not made for a write that must succeed on a full disk.
         let is_lent = !may_use_reserve && lending.can_pay(lent_bytes) && self.pool.has_room_for(lent_bytes);
         let size = if is_lent { size.max(lent_bytes) } else { size };
         lending.pay(size, lent_bytes);

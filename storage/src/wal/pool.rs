@@ -1,5 +1,9 @@
 //! The writer's unused segment files: spares for reuse, and one reserve for a full disk.
 //!
+//! The log's writer calls `take` when it begins a segment, and `give_back` with the segments that it has *freed*: those
+//! whose entries are no longer needed. The *reserve* is taken only on a full disk, for the writes that free space. A
+//! *lent* segment is never reused, because a state file (the *borrower*) may keep its bytes through a hard link.
+//!
 //! ```text
 //! in use ──freed──▶ unread?   ──▶ reserve missing: wal/reserve
 //!                                 else room:       wal/spare-<n>  ──taken──▶ in use
@@ -68,6 +72,7 @@ impl Pool {
         Ok(pool)
     }
 
+    /// Whether the file has the configured size of a segment. A crash or a changed setting can leave another size.
     fn is_full_size(&self, path: &str) -> Result<bool, DiskError> {
         Ok(self.disk.open(path, OpenMode::Read)?.len()? == self.segment_bytes)
     }
@@ -75,6 +80,7 @@ impl Pool {
     /// Whether the disk has ample space for a segment of this size that will never be reused. On a nearly full disk,
     /// only reuse keeps the log going.
     pub(super) fn has_room_for(&self, size: u64) -> bool {
+        // `None` is a disk that does not report its size. It counts as having room.
         self.disk.space().is_ok_and(|space| space.is_none_or(|space| space.free / 8 >= size))
     }
 
@@ -140,6 +146,7 @@ impl Pool {
         self.still_read.extend(freed);
         let mut i = 0;
         while let Some(segment) = self.still_read.get(i) {
+            // Any other reference is a reader's. Reusing the file now would overwrite the entries that it reads.
             if Arc::strong_count(segment) > 1 {
                 i += 1;
                 continue;

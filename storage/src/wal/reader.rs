@@ -1,5 +1,7 @@
 //! [`WalReader`]: reads entries while the log is written.
 //!
+//! A *stream* is the log of one replica, a *segment* is one file of the log, and a *batch* is one write to a segment.
+//!
 //! A reader looks up the entries' locations (*slots*) in the index under a short lock, and reads the disk without it. It
 //! keeps the segments open meanwhile, so the writer does not reuse them. Adjacent entries form a *span*, which takes one
 //! or two reads: a batch has all its records first, and then all payloads. Every checksum is verified.

@@ -1,5 +1,9 @@
 //! Reads the log back for `Wal::open`, and classifies each batch as intact, *torn* or *faulty*. It writes nothing.
-//! `mod.rs` defines the terms, and `format.rs` the bytes.
+//!
+//! A *stream* is the log of one replica, a *segment* is one file, and a *batch* is one numbered write to a segment. A
+//! batch carries its *boot*, the number of the opening that wrote it, and a *watermark*, the last batch that was then
+//! durable. To *roll* is to begin a new segment. Its first batch is a *checkpoint*, with a *table* record of each
+//! stream's state. A stream's *base* is the position up to which its entries are discarded. `format.rs` has the bytes.
 //!
 //! The scan walks each segment batch by batch. A batch must continue the chain: the next number, the checksum of the
 //! batch before it, and no lower boot. Where that fails, after batch `n`, is a *break*. The rest of the segment is then
@@ -53,6 +57,7 @@ pub(super) struct Replay {
     pub(super) doubt: bool,
     /// Whether the last batch was written by a clean shutdown.
     clean: bool,
+    /// The highest watermark so far. Batches above it may not be durable yet.
     watermark: u64,
     verdicts: Verdicts,
     /// The number of faulty batches in each segment.
@@ -135,8 +140,9 @@ fn replay_from(files: &[OpenedFile], from: u64) -> Result<Replay, OpenError> {
     let mut replay = Replay { last_segment: from.saturating_sub(1), ..Replay::default() };
     let files: Vec<&OpenedFile> = files.iter().filter(|f| f.seq >= from).collect();
     for (i, opened) in files.iter().enumerate() {
-        // The next segment's first batch proves all before it.
+        // A segment begins only after all earlier batches are synced, so the next intact header proves them.
         let next = files.iter().skip(i + 1).find_map(|f| f.header);
+        // 0 proves nothing: batches are numbered from 1.
         let proven = next.map_or(0, |h| h.first_batch.saturating_sub(1));
         replay.read_segment(opened, proven, i == 0, i + 1 == files.len())?;
     }
@@ -169,6 +175,7 @@ impl Replay {
         is_first: bool,
         is_last: bool,
     ) -> Result<(), OpenError> {
+        // `last_segment` is 0 before the first segment of a scan from the start, which may have any number.
         let follows_missing_segment = self.last_segment != 0 && opened.seq != self.last_segment + 1;
         if follows_missing_segment {
             self.record_loss(self.last_segment + 1, 1);
@@ -283,6 +290,7 @@ impl Replay {
 
         // Otherwise find the last batch in the damaged region (`upto`), and the offset at which the region ends.
         let next = next_whole(bytes, &candidates, last_intact, proof, segment.salt);
+        // The last batch that is proven itself, or whose watermark proves the damage. It need not be intact.
         let evidence = candidates.iter().filter(|c| c.seq <= proof || c.watermark > last_intact).max_by_key(|c| c.seq);
         let (upto, end) = match (next, evidence) {
             (Some(next), _) => (next.seq - 1, next.start),
@@ -309,6 +317,7 @@ impl Replay {
         self.adopt_header(header);
         self.clean = false;
         let directory = at + BATCH_HEADER..at + BATCH_HEADER + header.directory as usize;
+        // A skipped record may have been a write of any stream.
         let is_whole = self.apply_records(segment, bytes, directory, &(header.seq - 1..header.seq));
         if !is_whole {
             self.suspect_all();
@@ -447,6 +456,7 @@ impl StreamReplay {
                 *upto = index.prev().min(*upto);
             }
         }
+        // The write's entries replace those from its first index on. Any missing before that index were lost.
         if write.entries > 0 {
             self.log.truncate_from(write.first);
             self.log.push_holes(write.first.prev());
@@ -470,11 +480,13 @@ impl StreamReplay {
     }
 
     fn on_entry(&mut self, segment: &Segment, bytes: &[u8], at: usize, entry: &EntryRecord<'_>) {
+        // The entry is already released.
         if entry.index <= self.log.base.index {
             return;
         }
         self.log.truncate_from(entry.index);
         self.log.push_holes(entry.index.prev());
+        // The record is intact but its payload is damaged, so the entry becomes a hole.
         if !entry.pieces().all(|piece| piece_bytes(bytes, &piece).is_some()) {
             self.log.push_holes(entry.index);
             return;
@@ -544,6 +556,7 @@ impl StreamReplay {
 /// Finds the first intact batch after a break that is proven itself, or whose watermark proves the damage.
 fn next_whole(bytes: &[u8], candidates: &[Candidate], last_intact: u64, proof: u64, salt: Salt) -> Option<Candidate> {
     let headers = candidates.iter().filter_map(|c| c.header);
+    // The header with the highest watermark gives the proof. Only batches of its history may continue the log.
     let best = headers.max_by_key(|h| (h.watermark, h.seq))?;
     candidates.iter().copied().find(|c| {
         let Some(h) = c.header else { return false };

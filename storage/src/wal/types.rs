@@ -1,4 +1,8 @@
 //! The log's settings, recovery results and errors.
+//!
+//! A *stream* is the log of one replica. All streams share the *segments*, which are the log's files, and a *batch* is
+//! one write to a segment. A damaged batch is *faulty* if a later write proves that it was synced. Otherwise it is
+//! *torn*, and recovery cuts it off. A stream is in *doubt* if a damaged batch may have held a whole write of it.
 
 use std::collections::BTreeMap;
 

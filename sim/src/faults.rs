@@ -123,6 +123,7 @@ impl Swarm {
         let mut classes = BTreeMap::new();
         for class in allowed {
             let is_on = rng.coin();
+            // The strength is drawn even for a class that is off, so that one class's coin shifts no later draw.
             let strength = Ppm(rng.range(50_000, 1_000_000) as u32);
             if is_on {
                 classes.insert(*class, strength);
@@ -287,7 +288,7 @@ impl Chaos {
     }
 
     /// Ends fault injection and returns the actions that start the liveness phase. With `core`, only those nodes
-    /// recover. Otherwise all do.
+    /// recover, and the others lose power for good. With `None`, all recover.
     pub fn finish(&mut self, core: Option<&BTreeSet<NodeId>>) -> Vec<Fault> {
         self.events = EventQueue::new();
         self.swarm = Swarm::calm();
@@ -362,11 +363,13 @@ impl Chaos {
             FaultClass::Pause => (Fault::Pause(node), Some(Fault::Resume(node))),
             FaultClass::BitFlip => (Fault::FlipBit(node), None),
             FaultClass::Misdirected => (Fault::Misdirect(node), None),
+            // A node may stop after an I/O error, so a start follows. It has no effect on a node that still runs.
             FaultClass::SyncError => (Fault::FailSync(node), Some(Fault::Start(node))),
             FaultClass::WriteError => (Fault::FailWrite(node), Some(Fault::Start(node))),
             FaultClass::ReadError => (Fault::FailRead(node), Some(Fault::Start(node))),
             FaultClass::NoSpace => (Fault::Fill(node), Some(Fault::Drain(node))),
             FaultClass::LostDisk => (Fault::LoseDisk(node), Some(Fault::Start(node))),
+            // Up to 0.1 % fast or slow, and a jump of up to an hour in either direction.
             FaultClass::Drift => (Fault::Drift(node, self.rng.range(0, 2_000) as i32 - 1_000), None),
             FaultClass::WallJump => (Fault::JumpWall(node, self.rng.range(0, 7_200_000) as i64 - 3_600_000), None),
         };

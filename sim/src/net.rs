@@ -5,6 +5,9 @@
 //! whether the frame still arrives. It is generic over the frame, so that a simulation of bare state machines sends
 //! their messages without encoding them.
 //!
+//! A *lane* is one of the two connections between two nodes, so that bulk transfers do not delay other frames. Each
+//! *channel*, an ordered class of frames, belongs to one lane.
+//!
 //! A *link* is one direction of one lane between two nodes, and a *session* is a run of its frames without a gap, like
 //! a TCP connection. With `sessions = true` the network promises what the `Transport` trait does. A link's states are:
 //!

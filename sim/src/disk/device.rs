@@ -2,6 +2,8 @@
 //!
 //! `SimDisk` calls it under a lock. A fault happens by chance ([`DiskFaults`]) or at a scheduled operation
 //! ([`DiskOp`]). Each kill or crash begins a new *generation*, and a file from an earlier one returns only errors.
+//! A *kill* ends the process and keeps the page cache. A *crash* is a power loss, which keeps or loses each unsynced
+//! *piece*: one sector of a write, one change of length, or one name.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -73,6 +73,7 @@ impl Topology {
         rng.shuffle(&mut order);
         let (first, rest) = order.split_first()?;
         let second = *rest.first()?;
+        // The range includes both ends. `first` is never on this side, so the other side is not empty either.
         let side_len = rng.range(1, rest.len() as u64) as usize;
         Some(match rng.below(8) {
             0 => Self::Isolate(*first),
@@ -81,6 +82,7 @@ impl Topology {
             3 => Self::OneWay(*first, second),
             4 => Self::Split(rest.iter().copied().take(side_len).collect()),
             5 => Self::Star(*first),
+            // At most half of `rest`, rounded up, is on the left. With three or more members, some remain on the right.
             6 => Self::Bridge { middle: *first, left: rest.iter().copied().take(side_len.div_ceil(2)).collect() },
             _ => Self::Chain(order),
         })

@@ -1,7 +1,14 @@
 //! What simulators, fuzz targets and the tests of other crates need. This is not a stable API.
 //!
-//! [`Member`] is the pure core that the host runs. It has no thread, socket, file or clock, so a simulator can run it
-//! instead. The other items are the private formats that such a simulator reads and writes in the host's place.
+//! [`Member`] is the pure core of one server. The *host* runs it on threads, sockets and files, and a simulator can run
+//! it instead. The re-exports are what the simulator needs in the host's place:
+//!
+//! - `FirstGroup` and `OtherGroups`: what the disk holds of each *group* (a replicated log) when the member starts.
+//! - `GroupRows`: one group's rows in a store that several groups share.
+//! - `Outgoing` and `Incoming`: the two ends of a snapshot transfer. `StorePair` is the receiver's old and new store.
+//! - `Part`: one of the member's three state machines, so that the simulator can interleave them.
+//!
+//! The functions that return `bool` pass a fuzzer's bytes to a private decoder. The others build valid inputs.
 
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
@@ -19,26 +26,34 @@ pub use crate::machine::{FirstGroup, Member, MemberConfig, MemberError, MemberLi
 use crate::system::MemberRecord;
 use crate::system::op::ConfigContext;
 
-/// Returns whether a frame of the forward channel decodes.
+/// Returns whether a frame of the forward channel decodes. Members pass requests to a group's leader on that channel.
 pub fn forward(stores: &StoreList, frame: Bytes) -> bool {
     forward::decode(frame, stores).is_some()
 }
 
 /// Returns whether a log entry decodes as a command.
+///
+/// `head` begins with the *envelope*, a fixed header with the command's group, ID and time. The rest is either a
+/// *control operation*, which the member handles itself, or operations of the stores. `sections` are their payloads.
 pub fn command(stores: &StoreList, mut head: Bytes, sections: Vec<Bytes>) -> bool {
     let control = Envelope::take(&mut head).and_then(|_| ControlOp::decode(&head));
+    // `Ok(None)` means that the command has no control operation, so the stores must be able to decode it.
     control.is_ok_and(|control| control.is_some() || stores.decode(head, sections).is_ok())
 }
 
-/// Returns whether the context of a configuration entry decodes.
+/// Returns whether the *context* of a configuration entry decodes: the bytes that say which member the change is about.
 pub fn config_context(context: Bytes) -> bool {
     ConfigContext::decode(context).is_ok()
 }
 
-/// Returns whether the request of a member that forms or joins a cluster decodes, and is accepted by another founder.
+/// Returns whether the request of a member that forms or joins a cluster decodes.
+///
+/// A request to form a cluster must also be accepted by `a`, one of the two founders `a` and `b` of a new cluster.
 pub fn bootstrap_request(frame: Bytes) -> bool {
     let Ok(RequestFrame { request }) = RequestFrame::decode(frame) else { return false };
+    // The other kinds of request are only decoded.
     let Some(Request::Formation(remote)) = request else { return true };
+    // The founder `a` has an empty data directory with the disk ID 1.
     let mut formation = Formation::new(Identity::blank("a", 1), ["a", "b"].map(String::from));
     if formation.receive(remote).is_err() {
         return false;
@@ -54,6 +69,7 @@ pub fn bootstrap_response(frame: Bytes) -> bool {
 
 /// Returns a request that [`bootstrap_request`] accepts, and a response that lists `member`.
 pub fn bootstrap_frames(member: MemberRecord) -> (Vec<u8>, Vec<u8>) {
+    // The founder `b` announces its disk ID, 2.
     let request = Some(Request::Formation(announcement(&Identity::blank("b", 2))));
     let response = Some(Response::Members(Members { members: vec![member], cluster: 1 }));
     (RequestFrame { request }.encode_to_vec(), ResponseFrame { response }.encode_to_vec())
@@ -66,12 +82,17 @@ pub fn envelope() -> Vec<u8> {
     buf.to_vec()
 }
 
-/// Returns the context of the configuration entry that a forced recovery logs.
+/// Returns the context of the configuration entry that makes the member `name` a cluster of its own, as a forced
+/// recovery does after the loss of a quorum. The member's former disk ID is given as 1.
 pub fn forced_context(name: &str) -> Bytes {
     crate::machine::forced_context(name, NodeId(1))
 }
 
-/// Returns the frame by which a leader of group 0 tells `group` which member table it needs.
+/// Returns the frame in which the leader of group 0 forwards a *probe* to `group`: a command that changes no store.
+///
+/// Group 0 stores the *member table*, the list of members that the voters of all groups follow. After this probe, a
+/// leader of `group` changes its voters only once it has applied group 0 up to the index `table_index_min`. With an
+/// older table, it could revert a change.
 pub fn probe_frame(group: GroupId, table_index_min: u64) -> Bytes {
     let envelope = Envelope { group, ..Envelope::default() };
     let mut frame = BytesMut::new();
@@ -80,6 +101,9 @@ pub fn probe_frame(group: GroupId, table_index_min: u64) -> Bytes {
 }
 
 /// Returns the frame by which a member that does not lead `group` rejects the opening of a session.
+///
+/// A *session* is a sender's identity in a group, by which repeated commands are recognized. The command that opens it
+/// has no session yet, so its ID has the session 0, as `CommandId::default()` does.
 pub fn rejection_frame(group: GroupId) -> Bytes {
     forward::encode(group, &Forward::Rejected(vec![(CommandId::default(), Rejection::NotLeader)]))
 }

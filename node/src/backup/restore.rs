@@ -49,6 +49,7 @@ pub(crate) fn run(
                 // Group 0 must list all data groups of the backup, also those that this founder does not import.
                 founding::reserve(&**rows, backup.data_groups())?;
             }
+            // Loading the rows only checks them, so that a bad backup fails here and not at the first start.
             StoredState::read(&stores, group, rows.clone()).context("the backup's rows cannot be loaded")?;
         }
 
@@ -86,6 +87,7 @@ pub(crate) fn detach(group: GroupId, rows: &dyn OrderedStore, revision_bump: i64
 pub(crate) fn check_groups(backup: &str, configured: u32) -> Result<(), End> {
     let groups = backup.rsplit_once(GROUPS_LABEL).and_then(|(_, groups)| groups.trim().parse::<u32>().ok());
     let Some(groups) = groups else { return Ok(()) };
+    // With one global group and no data group, the queue has not spread over groups yet, so any number fits.
     let is_spread = groups > 1 || backup.contains(DATA_LABEL);
     if is_spread && groups != configured.min(GLOBAL_GROUPS_MAX) {
         return Err(End::refused(format!(

@@ -48,7 +48,7 @@ impl<const COLUMNS: usize> Listing<COLUMNS> {
 fn cell(value: &Value) -> String {
     match value {
         Value::Null => "-".to_owned(),
-        // Clients choose these names, so they must not be able to control the terminal.
+        // A cell can hold a name that a client chose, such as a topic's. It must not be able to control the terminal.
         Value::String(text) if text.contains(char::is_control) => text.escape_debug().to_string(),
         Value::String(text) => text.clone(),
         other => other.to_string(),

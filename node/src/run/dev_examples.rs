@@ -9,6 +9,7 @@ use crate::shell::shell_quote;
 
 /// Prints a command to try for each store and one for a transaction, with the addresses of `member`.
 pub(super) fn print(dev: &Dev, member: &Resolved) {
+    // `Throwaway` is the directory with the certificates that `triune dev` generates.
     let Options { etcdctl, redis_cli, kcat } = Options::new(member, &Throwaway::under(&dev.root));
     let scheme = if member.tls.cert.is_some() { "https://" } else { "" };
     let advertised = |listener| member.port(listener).map(|port| &port.advertise);
@@ -23,6 +24,7 @@ pub(super) fn print(dev: &Dev, member: &Resolved) {
             .filter(|_| cfg!(feature = "all-stores"))
             .map(|etcdctl| format!("printf '{EXAMPLE_TXN}' | {etcdctl} txn\n")),
     ];
+    // The console reads all three stores, so it is only built with all of them.
     if let Some(addr) = advertised(Listener::Admin).filter(|_| cfg!(feature = "all-stores")) {
         eprintln!("The console is at {}://{addr}/", if scheme.is_empty() { "http" } else { "https" });
     }
@@ -81,4 +83,5 @@ fn shell_path(path: &str) -> String {
 }
 
 /// The input of `etcdctl txn`: no compares, one write to each store, and an empty failure branch.
+/// The queue's key is `.triune/mq/<topic>/<partition>/<key>`, here without a partition and a record key.
 const EXAMPLE_TXN: &str = r"\nput hello txn\nput .triune/cache/0/hello txn\nput .triune/mq/hello// txn\n\n\n";

@@ -150,6 +150,7 @@ impl Backup {
     /// Returns the cluster, and a log index at or after every acknowledged write.
     async fn catch_up(&self) -> Result<(ClusterId, u64), Status> {
         let bridge = self.logins.bridge();
+        // Only the wait matters: once the health check has passed, this member has applied every acknowledged write.
         match bridge.call(Call::Health, self.allow_stale.then_some(QUORUM_TIMEOUT), false).await {
             Ok(_) => {}
             Err(_) if self.allow_stale => tracing::warn!("cannot reach a quorum; this backup may lack recent writes"),
@@ -184,6 +185,7 @@ impl Backup {
                 return Ok((view, Parts::default()));
             }
         }
+        // The pause writes to each group's log, so it cannot work without a quorum.
         if self.allow_stale {
             return Err(failed("with several groups, a backup needs a quorum in each; see `triune recover`"));
         }
@@ -207,6 +209,7 @@ impl Backup {
     /// Fails unless the client has the role `root`, or authentication is off.
     fn check_rights(&self) -> Result<(), Status> {
         let accounts = self.logins.accounts();
+        // The closure accepts no ordinary permission, which leaves only `root`.
         accounts.authorize(&self.principal, |_| false).map_err(|error| status_of(&error.into()))
     }
 }
@@ -227,6 +230,7 @@ async fn forward(
 
 /// The snapshots of the data groups, as they arrive.
 struct DataGroups {
+    /// The size of each snapshot in bytes, known in advance because the file's header states the total.
     lengths: Vec<u64>,
     pieces: mpsc::Receiver<Bytes>,
 }

@@ -53,6 +53,7 @@ impl Parts {
         let groups = || (FIRST_DATA_GROUP.0..FIRST_DATA_GROUP.0 + count).map(GroupId);
         let mut watched = bridge.topology();
         let is_led = |topology: &Topology| groups().all(|group| best_voter(bridge, topology, group).is_some());
+        // A group that still has no leader after this wait is reported by the loop below.
         let _reported_below = timeout(ELECTION_TIMEOUT, watched.wait_for(is_led)).await.is_ok();
 
         let topology = watched.borrow().clone();
@@ -62,6 +63,7 @@ impl Parts {
             parts.entry((member.node(), &member.name)).or_insert_with(Vec::new).push(group.0);
         }
         let part = |((disk, name), groups): ((NodeId, &String), Vec<u32>)| {
+            // A voter is identified by the ID of its disk, and `topology.node` is this member's.
             let is_here = disk == topology.node;
             let source = if is_here {
                 Source::Here(BackupSource::new(bridge, &groups).into())
@@ -73,7 +75,8 @@ impl Parts {
         Ok(Self(parts.into_iter().map(part).collect()))
     }
 
-    /// Takes a step of the pause at all members. Returns whether all of them report their groups as frozen.
+    /// Sends `Freeze`, `View` or `Release` to all sources. Returns whether all report their groups as frozen, or after
+    /// `Release` as having stayed frozen. The result of `View` means nothing.
     pub(super) async fn step(&self, step: Step) -> Result<bool, Status> {
         let answers = join_all(self.0.iter().map(|part| part.ask(step, STEP_TIMEOUT))).await;
         let mut are_all_frozen = true;
@@ -85,6 +88,7 @@ impl Parts {
 
     /// Returns the length of each group's snapshot, in the order of the groups.
     pub(super) async fn measure(&self) -> Result<Vec<u64>, Status> {
+        // Measuring visits every row, so it has no time limit. `keep_alive` notices a source that has ended.
         let answers = try_join_all(self.0.iter().map(|part| part.ask(Step::Measure, Duration::MAX))).await?;
         let lengths = self.0.iter().zip(answers).flat_map(|(part, answer)| part.groups.iter().zip(answer.lengths));
         Ok(BTreeMap::from_iter(lengths).into_values().collect())
@@ -154,7 +158,8 @@ impl Part {
 
 /// Chooses the member from which to read a group, or `None` if the group has no leader or no usable voter.
 ///
-/// The best voter is one that keeps the group. Among those it is this member, which needs no network, and then the leader.
+/// The best voter stays in the cluster, and keeps the group after any move that is under way (the row's *target*).
+/// Among those it is this member, which needs no network, and then the leader.
 fn best_voter<'a>(bridge: &Bridge, topology: &'a Topology, group: GroupId) -> Option<&'a MemberRecord> {
     let row = topology.placement.rows.get(&group)?;
     let leader = topology.leader_of(group)?;

@@ -3,7 +3,8 @@
 //!
 //! A *group* is one replicated log. Every member has the *global* groups, while a *data group* has only partitions and
 //! is on some members. Groups send each other *messages*, and group 0 logs the *decision* of each transaction across
-//! groups. A *flush* writes applied changes to the rows. Cache *slots* can move between groups.
+//! groups. A *flush* writes applied changes to the rows. Cache *slots* can move between groups. A *freeze* makes a
+//! group's queue hold back the changes that could refer to another group. `mod.rs` calls `consistent` for each backup.
 //!
 //! ```text
 //! slots at rest ─ freeze each group ─ read index of each ─ flushes ─ views ─ release ─ slots still at rest
@@ -41,6 +42,7 @@ pub(super) async fn consistent(
     relay: &Arc<Relay>,
     global: &[GroupId],
 ) -> Result<(View, Parts), Status> {
+    // `data_groups` and `slot_layout` are read before and after the views. A difference voids the attempt.
     let mut failures = 0;
     loop {
         let freeze = Freeze { bridge, id: u64::from_le_bytes(random()) };
@@ -63,6 +65,7 @@ pub(super) async fn consistent(
                         return Ok((view, parts));
                     }
                 }
+                // Another backup holds a freeze, or one has run out. The caller's timeout bounds these retries.
                 Ok(None) => {}
                 // A data group may have moved, or its member may have stopped. The next attempt chooses again.
                 Err(_) if count > 0 && failures < RETRIES_MAX => failures += 1,
@@ -123,6 +126,7 @@ async fn without_decisions(
     Ok(has_lasted?.then_some(view?))
 }
 
+/// Reads linearizably which group has each cache slot, and whether slots are moving.
 async fn slot_layout(bridge: &Bridge) -> Result<Layout, Status> {
     match call(bridge, FIRST_GROUP, Call::read::<cache::CacheStore>(cache::Query::Ownership, true)).await?.answer() {
         Some(cache::CacheReply::Ownership(ownership)) => Ok(ownership.layout),

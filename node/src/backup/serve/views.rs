@@ -2,7 +2,13 @@
 //!
 //! A *group* is one replicated log, and a *view* is an unchanging read of its rows in the state file. That file lags
 //! behind the log, so a view first waits for a *flush*, which writes the applied changes and a *mark* with their last
-//! index. A *frozen* group accepts only appended records, so that no view refers to something that another one lacks.
+//! index. Every member has the *global* groups. A *data group* has only queue partitions, is stored on some members,
+//! and can *move* to others. `mod.rs`, `pause.rs` and `source.rs` call this file, and the `Bridge` leads to the member.
+//!
+//! The views of several groups are taken at different moments. So one view could have a committed consumer offset, and
+//! an earlier view of another group lack the records below it. A *freeze* prevents that: the group's queue holds back
+//! offset commits, changes of topics and messages from other groups. Producers go on, because an extra record in a view
+//! contradicts no other view. Plain writes to the key-value store and the cache go on too.
 
 use std::collections::BTreeMap;
 
@@ -18,13 +24,14 @@ use triune_transport::GroupId;
 
 use super::{POLL_INTERVAL, failed};
 
-/// Returns the global groups that hold data.
+/// Returns the global groups, in the order of their numbers. Data groups are numbered from `GLOBAL_GROUPS_MAX` on.
 pub(super) async fn global_groups(bridge: &Bridge) -> Result<Vec<GroupId>, Status> {
     Ok(applied_indexes(bridge).await?.into_keys().filter(|group| group.0 < triune_mq::GLOBAL_GROUPS_MAX).collect())
 }
 
 /// Returns how many data groups the queue uses, according to this member. The number never falls.
 pub(super) async fn data_groups(bridge: &Bridge) -> Result<u32, Status> {
+    // `false`: the read is local, not linearizable.
     match call(bridge, FIRST_GROUP, Call::read::<mq::MqStore>(mq::Query::Layout, false)).await?.answer() {
         Some(mq::QueueReply::Layout(layout)) => Ok(layout.map_or(0, |layout| layout.data_count)),
         _ => Err(mismatch()),
@@ -34,29 +41,36 @@ pub(super) async fn data_groups(bridge: &Bridge) -> Result<u32, Status> {
 /// Returns views of these groups, once their flushes have reached these indexes.
 pub(super) async fn flushed(bridge: &Bridge, indexes: &BTreeMap<GroupId, u64>) -> Result<View, Status> {
     loop {
+        // The outer error means that the member has stopped, and the inner one that it could not open the views.
         let view = bridge
             .view(indexes.keys().copied().collect())
             .await
             .map_err(|_| status_of(&Refusal::Stopped))?
             .map_err(failed)?;
         let marks: Result<Vec<_>, _> = view.groups.iter().map(|rows| applied_mark(&**rows)).collect();
+        // A group without a mark has never been flushed, and counts as index 0.
         let reached = marks.map_err(failed)?.into_iter().map(|mark| mark.map_or(0, |mark| mark.position.index.0));
         if reached.zip(indexes.values()).all(|(reached, index)| reached >= *index) {
             return Ok(view);
         }
+        // A view never advances, and keeps the state file from reusing space. So none is held during the wait.
         drop(view);
         sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Returns views with all that these groups have committed. The groups must be in the order of their numbers.
+/// Returns views with all that these groups have committed.
+///
+/// The views are sorted by group number. Pass `groups` in that order, so that the positions in both lists match.
 pub(super) async fn current(bridge: &Bridge, groups: &[GroupId]) -> Result<View, Status> {
+    // `true`: the reads are linearizable.
     let reads = groups.iter().map(|group| call(bridge, *group, Call::read::<mq::MqStore>(mq::Query::Layout, true)));
     // The answers do not matter. After a linearizable read, this member has applied all that was committed before.
     for reply in join_all(reads).await {
         reply?;
     }
     let applied = applied_indexes(bridge).await?;
+    // `None` if this member no longer has one of the groups.
     let indexes: Option<_> = groups.iter().map(|group| Some((*group, *applied.get(group)?))).collect();
     flushed(bridge, &indexes.ok_or_else(|| failed("a data group has moved away"))?).await
 }
@@ -86,6 +100,7 @@ impl Freeze<'_> {
         self.set_all(groups, 0).await
     }
 
+    /// Returns whether every group is now frozen for this backup or, if `ms` is 0, had stayed frozen until now.
     async fn set_all(self, groups: &[GroupId], ms: u64) -> Result<bool, Status> {
         let mut are_all_frozen = true;
         for is_frozen in join_all(groups.iter().map(|group| self.set(*group, ms))).await {

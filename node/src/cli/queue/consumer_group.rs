@@ -69,6 +69,7 @@ pub(crate) fn run(options: Options) -> anyhow::Result<()> {
 }
 
 fn list(client: &mut Client) -> anyhow::Result<Listing<2>> {
+    // One member coordinates all consumer groups, and only it lists them.
     client.move_to_coordinator()?;
     let mut response = client.call(&ListGroupsRequest::default())?;
     response.error_code.into_result()?;
@@ -124,6 +125,7 @@ fn reset(client: &mut Client, Reset { group, topic, to, partition, dry_run, form
         "{group} is a share group; reset it with kafka-share-groups.sh"
     );
 
+    // `false`: a missing topic is not created.
     let indexes = select_partitions(&client.topic(&topic, false)?, partition)?;
     let stored = client.offsets(&topic, indexes.clone())?;
     let wanted: Vec<i64> = match to {
@@ -143,6 +145,7 @@ fn reset(client: &mut Client, Reset { group, topic, to, partition, dry_run, form
         partitions.push(OffsetCommitRequestPartition { partition_index, committed_offset, ..Default::default() });
     }
     if !dry_run {
+        // The ID 0 is Kafka's null UUID. The client uses a version of the request that identifies topics by name.
         let topics = vec![OffsetCommitRequestTopic { topic_id: 0, name: topic, partitions }];
         let response = client.call(&OffsetCommitRequest { group_id: group.clone(), topics, ..Default::default() })?;
         for result in response.topics.iter().flat_map(|topic| &topic.partitions) {

@@ -1,8 +1,9 @@
-//! Limits the open calls of the etcd port. One HTTP/2 connection can have more than the whole member has room for.
+//! Limits the open calls of the etcd port. One HTTP/2 connection can open more calls than the member has room for.
 //!
 //! A connection may have at most [`SHARE`] times as many calls as are still free, so the one that has most is refused
-//! first. It may always have [`GUARANTEED`], because a client can open more connections. Calls that stay open for long
-//! have their own limit.
+//! first. It may always have [`GUARANTEED`] calls. Otherwise one client could use up the free calls with many
+//! connections, and lock out all others. So the total can exceed the limit. Calls that stay open for long have their
+//! own limit. A call's `Owner` is its connection: the client's address, or `None` if it did not come through a port.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -98,6 +99,7 @@ impl Drop for OpenCall {
     fn drop(&mut self) {
         let mut counts = self.pool.0.lock();
         counts.open -= 1;
+        // Decrements the connection's count. Its entry stays removed if this was its last call.
         if let Some(own @ 2..) = counts.by_owner.remove(&self.owner) {
             counts.by_owner.insert(self.owner, own - 1);
         }

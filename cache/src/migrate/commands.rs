@@ -62,11 +62,14 @@ impl Translator {
                 }
             }
             _ if let Some(queued) = &mut self.queued => queued.push(args.iter().map(|arg| arg.to_vec()).collect()),
-            // The last two only concern `XADD … IDMP`.
+            // These commands change no key. `XCFGSET` and `XIDMPRECORD` only concern `XADD … IDMP`, whose options are
+            // removed.
             (b"ping" | b"replconf" | b"publish" | b"spublish" | b"script" | b"xcfgset" | b"xidmprecord", _) => {}
             (b"select", [number]) => self.selected = database_number(number),
-            // The old owner of a slot removes its keys, which the new one may have sent here already.
+            // When a slot of a Redis Cluster moves, its old node removes the keys. The import from the new node may
+            // have sent them here already, so following that removal would lose them.
             (b"cluster" | b"trimslots", _) => return Err(Error::Unfollowable("a move of slots".into())),
+            // With `Merge`, the databases also have keys from elsewhere, which these commands would remove or move.
             (b"flushall" | b"flushdb" | b"swapdb", _) if self.databases.existing == Existing::Merge => {
                 return Err(Error::Unfollowable(format!(
                     "{}, because of --merge",
@@ -206,6 +209,7 @@ fn remove(words: &mut Words, at: usize, count: usize) {
     words.drain(at..words.len().min(at + count));
 }
 
+/// Parses a database number. Anything else becomes `u64::MAX`, which no database has.
 fn database_number(text: &[u8]) -> u64 {
     parse_int(text).map_or(u64::MAX, i64::cast_unsigned)
 }

@@ -26,7 +26,7 @@ pub(super) struct Databases {
     /// The destination of each database of the source. If it is empty, each database keeps its number.
     pub(super) chosen: BTreeMap<u64, u8>,
     pub(super) existing: Existing,
-    /// The classes of Triune's databases.
+    /// Which of Triune's databases are *durable*, that is replicated, and which are only in one member's memory.
     pub(super) classes: Classes,
     /// Triune's databases that had keys at the start.
     pub(super) occupied: BTreeSet<u8>,

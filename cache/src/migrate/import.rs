@@ -46,6 +46,7 @@ pub struct Summary {
 struct Run<'a> {
     translator: Translator,
     pipeline: Pipeline<'a>,
+    /// Set to request the switch. During the copy of the snapshot, it ends the import with `Error::Stopped`.
     stop: &'a AtomicBool,
     keys: u64,
     /// The number of keys that Triune had evicted at the start.
@@ -204,6 +205,7 @@ impl Run<'_> {
     /// Like [`Self::follow`], until the connection breaks.
     fn follow_link(&mut self, replica: &mut Replica<'_>) -> Result<Result<(), Error>, Error> {
         let mut applied = 0;
+        // The offset at which to stop. It is `None` until the switch is requested.
         let mut last_offset = None;
         let mut reported = None::<Instant>;
         while last_offset.is_none_or(|last_offset| applied < last_offset) {
@@ -240,7 +242,7 @@ impl Run<'_> {
 
     /// Counts the writes that the source has sent since the switch. Deletions may be expiry, so they are applied instead.
     fn late_writes(&mut self, replica: &mut Replica<'_>) -> Result<u64, Error> {
-        // The operator may have stopped the source already.
+        // The operator may have stopped the source already. With 0, the loop below then reads nothing.
         let last_offset = replica.source_offset().unwrap_or(0);
         let mut count = 0;
         let mut apply = |args: &[&[u8]]| {

@@ -2,6 +2,8 @@
 //!
 //! It has several *lanes*, each with its own connection. The keys of a snapshot are spread over them by slot, so the
 //! commands of one key stay in order. The source's later commands all take the first lane.
+//!
+//! The *source* is the Redis or Valkey that is imported. To *settle* is to send all batches and wait for all replies.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -14,6 +16,7 @@ pub(super) struct Pipeline<'a> {
     /// Whether commands on different keys may overtake each other, as those of a snapshot may.
     pub(super) is_unordered: bool,
     pub(super) report: &'a mut dyn FnMut(Event<'_>),
+    /// The database that all lanes have selected. `None` before the first command.
     selected: Option<u8>,
     /// The databases and keys that were reported as skipped.
     pub(super) skipped: BTreeSet<(u8, Vec<u8>)>,
@@ -73,7 +76,7 @@ impl Sink for Pipeline<'_> {
             }
             self.selected = Some(database);
         }
-        // Such a command must not overtake those of another lane, nor be overtaken.
+        // `FLUSHDB` and `SWAPDB` concern the keys of all lanes, so they run alone, after all earlier commands.
         let changes_all_keys =
             |name: &&[u8]| [b"flushdb", &b"swapdb"[..]].iter().any(|it| name.eq_ignore_ascii_case(it));
         if args.first().is_some_and(changes_all_keys) {

@@ -3,6 +3,9 @@
 //! After `PSYNC`, the source sends an RDB file and then every write as a command, on a connection called the *link*. An
 //! *offset* counts the bytes of those commands. After a broken link, the source continues from an offset if its backlog
 //! still has it.
+//!
+//! The *source* is the Redis or Valkey that is imported. `import.rs` calls `start` and `snapshot`, then `receive` and
+//! `acknowledge` in a loop, and `resume` after a broken link.
 
 use std::io::{self, BufRead, Read as _};
 use std::sync::atomic::{AtomicBool, Ordering};

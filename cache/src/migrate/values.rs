@@ -2,6 +2,9 @@
 //!
 //! One large command would delay the cluster's log, or be refused for its work. So a large collection is decoded here,
 //! and sent as many `RPUSH`, `SADD`, `ZADD`, `HSET` or `XADD`.
+//!
+//! `commands.rs` calls it for each key of an RDB file and for each `RESTORE`. Every deadline passes through the *expiry
+//! pause*, which moves it far ahead during a live import, so that no key expires before the import ends.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, RandomState};
@@ -45,6 +48,7 @@ impl Values {
         let value = match value {
             // The deadlines of fields must go through the expiry pause, which a `RESTORE` would bypass.
             Ok(value) if value.plain_bytes <= PART_BYTES && !value.is_string() && !value.has_field_deadlines() => {
+                // For `RESTORE`, 0 means no deadline.
                 let deadline = deadline.as_deref().unwrap_or(b"0");
                 return to.send("RESTORE", &[deadline, &value.into_dump(), b"REPLACE", b"ABSTTL"]);
             }

@@ -1,4 +1,5 @@
-//! The owner's record of the members that may have a near copy of a key. A name stands for that key in all databases.
+//! The owner's record of the members that may have a near copy of a key. It ignores the database number, so a change of
+//! a key also recalls the keys of that name in other databases.
 //!
 //! The *owner* is the leader that holds the key in memory. A *near copy* is the reply to a frequent read, which another
 //! member may reuse for a short time. A key is *lent* until its copies expire. A *recall* asks the members to drop them
@@ -22,6 +23,7 @@ pub(crate) struct Directory {
     has_stale_copy: bool,
     /// Until this time, copies of an earlier owner may exist.
     inherited_until: Option<Nanos>,
+    /// The messages to send. Each goes to the part of a member that serves its client connections.
     pub(super) outbox: Vec<(NodeId, ToClients)>,
 }
 
@@ -45,6 +47,8 @@ impl Directory {
         self.recalls.is_empty() && self.lent.len() < KEYS_MAX
     }
 
+    /// Records that `node` has a copy. `until` is the current time plus the lifetime of a copy, so it is the latest
+    /// end.
     pub(super) fn lend(&mut self, key: &[u8], node: NodeId, until: Nanos) {
         assert!(self.recalls.is_empty(), "a recalled copy is not extended");
         let (holders, latest) = self.lent.entry(Bytes::copy_from_slice(key)).or_default();
@@ -87,6 +91,7 @@ impl Directory {
             self.lent.remove(&key);
             self.recalls.remove(&(Nanos(until_ns), key));
             // The directory does not record which recalled key has changed, so the flag lasts until all are back.
+            // `inherited_until` cannot be set here: until it ends, the owner does not serve, and so lends nothing.
             self.has_stale_copy &= !self.recalls.is_empty();
         }
     }
@@ -97,6 +102,7 @@ impl Directory {
         }
         self.lent.retain(|_, (_, until)| now < *until);
         self.recalls.retain(|(until, _)| now < *until);
+        // Clear the flag if neither a recall nor the copies of an earlier owner are left to wait for.
         self.has_stale_copy &= self.next_deadline() < Nanos::MAX;
     }
 

@@ -1,7 +1,8 @@
 //! Redis' access control lists: which commands a user may run, on which keys and channels.
 //!
 //! A user's [`Rules`] are a list of *selectors*. A command is allowed if one selector allows its name, all its keys and
-//! all its channels. This module neither stores users nor hashes passwords: the embedder does both.
+//! all its channels. This module neither stores users nor hashes passwords. The *embedder*, which is the program that
+//! runs the cache, does both.
 //!
 //! ```
 //! use triune_cache::acl::Rules;

@@ -23,7 +23,8 @@ pub struct Rules {
     granted: Option<Selector>,
 }
 
-/// Lets the embedder build a user's rules on first use. Most users of a large table are not connected.
+/// Lets the program that runs the cache build a user's rules on first use. Most users of a large table are not
+/// connected.
 pub trait RuleSource: fmt::Debug + Send + Sync {
     /// Returns the same rules at every call.
     fn get(&self) -> &Rules;
@@ -54,6 +55,7 @@ pub(crate) struct PackedRules {
 
 impl PackedRules {
     pub(crate) fn unpack(&self) -> Rules {
+        // Text that cannot be parsed allows nothing, so only the grants apply then.
         let mut rules: Rules = self.text.parse().unwrap_or_default();
         for (&[channels, read, write], pattern) in self.grants.iter().filter_map(|grant| grant.split_first_chunk()) {
             rules.grant(Grant { pattern, channels: channels != 0, read: read != 0, write: write != 0 });

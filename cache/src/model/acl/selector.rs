@@ -76,7 +76,7 @@ impl Selector {
         Ok(selector)
     }
 
-    /// Creates the selector for the grants of roles. It has no patterns yet.
+    /// Creates the selector for the rights that a user's roles grant on keys and channels. It has no patterns yet.
     pub(super) fn for_roles() -> Self {
         Self { commands: vec![(true, Commands::Confined)], ..Self::default() }
     }
@@ -93,7 +93,7 @@ impl Selector {
             ("nocommands" | "-@all", _) => self.reset_commands(false),
             (_, ("~" | "%", _)) if self.keys.all => return Err(RuleError::AfterAllKeys),
             (_, ("&", _)) if self.channels.all => return Err(RuleError::AfterAllChannels),
-            // It would become several rules in the stored text.
+            // Rules are stored as text with spaces between them, so a rule with a space would be read back as several.
             _ if has_separator(rule) => return Err(RuleError::Syntax),
             (_, ("~", pattern)) => self.keys.add(pattern.as_bytes(), Rights::RW),
             (_, ("&", pattern)) => self.channels.add(pattern.as_bytes(), Rights::RW),
@@ -203,6 +203,8 @@ impl Commands {
             return Category::find(category.as_bytes()).map(Self::Category).ok_or(RuleError::UnknownName);
         }
         let find = |name: &str| Command::find_row(name.as_bytes()).ok_or(RuleError::UnknownName);
+        // `a|b` names a subcommand, or the first argument of a command without subcommands. Only `+` has the second
+        // form.
         if let Some((parent, argument)) = name.rsplit_once('|').filter(|_| allowed) {
             match find(parent)? {
                 _ if parent.contains('|') => return Err(RuleError::ArgumentOfSubcommand),
@@ -276,7 +278,8 @@ fn is_confined(command: &Command) -> bool {
     if command.is_data() {
         return command.has_keys();
     }
-    // Each command of a script is checked. A changed function would run with the rights of its callers.
+    // Running a script is safe, because each of its commands is checked. Changing a function is not: its code would run
+    // with the rights of whichever user calls it.
     if command.is_scripting() {
         return command.has_keys() || matches!(command.name, "script|load" | "script|exists");
     }

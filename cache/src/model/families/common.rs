@@ -152,6 +152,7 @@ impl Draw {
         rng: &mut Rng,
         all: impl FnOnce() -> Vec<&'t T>,
     ) -> Result<Vec<&'t T>> {
+        // A request without a count draws one element, as a count of -1 does.
         match self.count.unwrap_or(-1) {
             count if count < -REPETITIONS_MAX => Err(Error::OUT_OF_RANGE),
             count @ ..0 => {
@@ -174,6 +175,7 @@ impl Draw {
             out.elements(items.len(), self.with_values);
         }
         for item in items {
+            // Only a negative count repeats elements, so only then can the reply be far larger than the collection.
             if self.count < Some(0) && out.buffer.len() - start > BULK_BYTES_MAX {
                 return Err(Error::OUT_OF_RANGE);
             }
@@ -194,6 +196,7 @@ pub(super) fn element(out: &mut Writer, name: &[u8], value: Option<impl FnOnce(&
 /// The arguments of a command that pops from the first of several keys that exists.
 pub(super) struct MultiPop<'a> {
     keys: Args<'a>,
+    /// `None` for a command that does not block. 0 waits without a limit.
     timeout_ms: Option<u64>,
     pub(super) side: Side,
     pub(super) count: usize,
@@ -227,6 +230,7 @@ impl<'a> MultiPop<'a> {
     /// Calls `pop` with the first key that exists, or blocks.
     pub(super) fn run<T: Variant>(&self, cx: &mut Context, pop: impl FnOnce(&mut Context, &[u8]) -> Result) -> Result {
         for key in self.keys {
+            // With `awaited`, a command that has already blocked skips a key of another type instead of failing.
             if cx.db.awaited::<T>(key)?.is_some() {
                 return pop(cx, key);
             }

@@ -57,7 +57,8 @@ pub(crate) fn restore(cx: &mut Context, args: Args) -> Result {
     let affordable = usize::try_from(cx.db.spare_work() / WORK_PER_BYTE).unwrap_or(usize::MAX);
     let limits = Limits { string_bytes: string_bytes.min(affordable), value_bytes: affordable.min(4 * string_bytes) };
     let Ok(value) = payload.value(Target { clocks: cx.db.clocks(), hasher: cx.db.hasher(), limits }) else {
-        // The decoder does not say whether it met a limit. The work is spent either way.
+        // The decoder does not say whether the payload is malformed or has met a limit. So assume that it has expanded
+        // 4096 times, up to the limit, and spend that work. The error names the limit on work if it can be the cause.
         let may_be_too_large = affordable < 4 * string_bytes && payload_bytes.saturating_mul(4096) > affordable;
         cx.db.spend(payload_bytes.saturating_mul(4096).min(limits.value_bytes) as u64 * WORK_PER_BYTE)?;
         return Err(if may_be_too_large { BAD_OR_LARGE } else { Error::new("ERR Bad data format") });

@@ -2,6 +2,10 @@
 //!
 //! Each command parses its arguments into the names and one [`Change`], and applies that to every field. A deadline
 //! that has passed already deletes the field.
+//!
+//! A deadline is stored either in elapsed time or as a time of day, as the client gave it. `resolve` converts both to
+//! elapsed time, so that they can be compared. A replicated write has a limit on its *work*, because it holds up the
+//! log. `cx.db.spend` fails beyond that limit.
 
 use std::collections::BTreeSet;
 
@@ -278,6 +282,7 @@ fn deadline(cx: &Context, unit: TimeUnit, time: &[u8]) -> Result<u64> {
 /// Parses a command that has no options.
 fn key_and_fields<'a>(cx: &Context, args: Args<'a>) -> Result<(&'a [u8], Args<'a>)> {
     let ([key, word, count], Options(names)) = leading(args)?;
+    // As in Redis, a wrong type is reported before a wrong argument.
     cx.db.peek(key).map(Entry::downcast::<Hash>).transpose()?;
     if *keyword(word) != *b"fields" {
         return Err(Error::new("ERR Mandatory argument FIELDS is missing or not at the right position"));

@@ -29,7 +29,9 @@ pub(crate) fn get(cx: &mut Context, args: Args) -> Result {
             out.null();
             out.bulk(format!("{:016x}", token.0).as_bytes());
         }),
+        // Another client has the token. A timeout of 0 would wait without a limit, so `wait-ms` 0 does not block.
         Claim::Taken { .. } => cx.block_or((wait_ms > 0).then_some(wait_ms), Writer::null_array),
+        // There is no room for another token.
         Claim::Full => cx.reply(Writer::null_array),
     }
 }

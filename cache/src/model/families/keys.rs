@@ -3,6 +3,14 @@
 //! Each function gets the arguments after the command's name. A database is either replicated or only in one member's
 //! memory, which is its *class*. The classes are separate keyspaces, so a command that names a second database must
 //! stay within one.
+//!
+//! A *bound* key shows a key of the key-value store (`cache.bind`), and clients may only read or delete it. Before a
+//! function here runs, `command/execute.rs` refuses a write that names a key which is bound in the selected database.
+//! That covers `RENAME`. Only `MOVE` and `COPY` can write to another database, so they call `check_unbound` for it.
+//!
+//! The table also holds keys that have expired, and keys of other replicated logs while slots move. A command that
+//! lists keys must hide both with `is_listed`. `entry` looks a key up and counts a hit or miss, and a *use*, which
+//! protects the key from eviction. `peek` counts nothing.
 
 use super::args::{exactly, int_within, keyword, leading};
 use super::common::{Scan, apply_and_count};
@@ -21,6 +29,7 @@ pub(crate) fn del(cx: &mut Context, keys: Args) -> Result {
 
 /// `EXISTS` is never a use of its keys. `TOUCH` always is, even after `CLIENT NO-TOUCH`.
 pub(crate) fn exists(cx: &mut Context, keys: Args) -> Result {
+    // Each command gets a new `cx.db`, so the flag needs no reset.
     cx.db.counts_uses = cx.command.name == "touch";
     cx.out.count(apply_and_count(keys, |key| cx.db.entry(key).is_some()));
     Ok(())
@@ -95,12 +104,14 @@ pub(crate) fn scan(cx: &mut Context, args: Args) -> Result {
     let ([cursor], options) = leading(args)?;
     let scan = Scan::at(cursor)?.with(options, "scan")?;
     let has_type = |entry: &Entry| scan.type_name.is_none_or(|name| *keyword(name) == *entry.type_name().as_bytes());
+    // `page` writes the start of the reply with the next cursor. `None` means that even a small table is paged.
     let mut entries = scan.page(&mut cx.out, cx.db.table(), None);
     entries.retain(|entry| has_type(entry) && cx.db.is_listed(entry));
     cx.out.bulks(entries.into_iter().map(Item::name));
     Ok(())
 }
 
+/// Unlike `KEYS`, `DBSIZE` counts expired keys until they are removed. Neither includes the keys of other logs.
 pub(crate) fn dbsize(cx: &mut Context, _: Args) -> Result {
     cx.out.count(cx.db.count());
     Ok(())
@@ -112,6 +123,7 @@ pub(crate) fn flushdb(cx: &mut Context, args: Args) -> Result {
     cx.reply(Writer::ok)
 }
 
+/// Empties this keyspace, which has the keys of one class. To empty both classes, the server runs the command in each.
 pub(crate) fn flushall(cx: &mut Context, args: Args) -> Result {
     check_flush_mode(args)?;
     for db in 0..DATABASES {
@@ -120,6 +132,8 @@ pub(crate) fn flushall(cx: &mut Context, args: Args) -> Result {
     cx.reply(Writer::ok)
 }
 
+/// `SWAPDB` needs no `check_unbound`. A value that it moves to a bound key does not count as loaded, so a read loads
+/// the key-value store's value in its place.
 pub(crate) fn swapdb(cx: &mut Context, args: Args) -> Result {
     let [first, second] = exactly(args)?;
     let first = int32(first).map_err(|_| Error::new("ERR invalid first DB index"))?;

@@ -86,6 +86,7 @@ pub(crate) fn linsert(cx: &mut Context, args: Args) -> Result {
     };
     cx.db.edit::<List, _>(key, |list| {
         let Some(index) = list.positions(pivot, Side::Left, usize::MAX).next() else {
+            // An empty list is a missing key, for which Redis replies 0. -1 means that the pivot was not found.
             return cx.out.int(if list.len() == 0 { 0 } else { -1 });
         };
         list.insert(index + offset, element);
@@ -114,6 +115,7 @@ pub(crate) fn ltrim(cx: &mut Context, args: Args) -> Result {
     }
     let len = cx.db.get::<List>(key)?.map_or(0, List::len);
     let kept = index_range(first, last, len);
+    // If most of a long list goes, copying the rest is faster. The old list is freed like a deleted value.
     if cx.db.prefers_rebuild(len - kept.len(), len) {
         cx.db.rebuild::<List>(key, |old, new| {
             for element in old.range(kept) {
@@ -203,6 +205,7 @@ fn transfer(
     timeout: Args,
 ) -> Result {
     let timeout_ms = timeout.first().copied().map(timeout_ms).transpose()?;
+    // With `awaited`, a command that has already blocked goes on waiting if the source now has another type.
     let element = cx.db.awaited::<List>(source)?.and_then(|list| list.range(from.outermost(1, list.len())).next());
     let Some(element) = element.map(<[u8]>::to_vec) else { return cx.block_or(timeout_ms, Writer::null) };
     cx.db.report_as(('l', if to == Side::Left { "lpush" } else { "rpush" }));

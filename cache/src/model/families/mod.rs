@@ -8,6 +8,12 @@
 //! 3. A write depends only on the keyspace and the [`Context`]: the durable class runs it on every replica.
 //!
 //! The *durable class* is the databases that are replicated through the log.
+//!
+//! A durable write has a limit on its *work*, because it holds up the log. The work is estimated before the command
+//! runs. A function calls `cx.db.spend` for what the estimate cannot foresee, and does so before it changes anything.
+//!
+//! `notify` sends a keyspace notification, and `report_as` chooses the one that the next change sends. Both take Redis'
+//! letter for the kind of event, and the event's name.
 
 pub(crate) mod args;
 pub(crate) mod bits;

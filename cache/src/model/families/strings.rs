@@ -2,6 +2,9 @@
 //!
 //! [`SetOptions`] has the options of `SET`: a condition on the key's existence or value, and an [`Expiry`].
 //! Transactions across stores use it too, to work out a `SET` without running it.
+//!
+//! A *durable* database is replicated through the log, and a *memory* database is not. A durable write has a limit on
+//! its *work*, because it holds up the log. `cx.db.spend` fails beyond that limit.
 
 use super::args::{Options, absolute, exactly, index_range, int, keyword, leading, pairs};
 use super::common::write_bounded;
@@ -105,6 +108,7 @@ pub(crate) fn getex(cx: &mut Context, args: Args) -> Result {
     while let Some(option) = options.keyword() {
         expiry = expiry.followed_by(&option, &mut options)?;
     }
+    // The parser is shared with `SET`, but `GETEX` has no `KEEPTTL`.
     if expiry == Expiry::Keep {
         return Err(Error::SYNTAX);
     }
@@ -218,7 +222,8 @@ pub(super) fn write_at(cx: &mut Context, key: &[u8], offset: usize, bytes: &[u8]
     if offset + bytes.len() > DURABLE_BYTES_MAX && cx.db.class() == Class::Durable {
         return Err(Error::new("ERR string exceeds maximum allowed size (32 MiB in a durable database)"));
     }
-    // Otherwise a request of 30 bytes could take 512 MiB, whatever the limit.
+    // Without this check, a `SETRANGE` of 30 bytes with a large offset could take 512 MiB, whatever `maxmemory` is. A
+    // limit of 0 means none.
     let end = (offset + bytes.len()) as u64;
     let limit = cx.db.bytes_max();
     if limit != 0 && end > limit.max(ALWAYS_ALLOWED_BYTES) && cx.db.class() == Class::Memory {
@@ -251,6 +256,7 @@ impl<'a> SetOptions<'a> {
                 b"nx" if must_exist != Some(true) => must_exist = Some(false),
                 b"xx" if must_exist != Some(false) => must_exist = Some(true),
                 b"get" => returns_old = true,
+                // `Expiry` parses this option for `GETEX`, but `SET` does not have it.
                 b"persist" => return Err(Error::SYNTAX),
                 other => match Test::of_option(other) {
                     None => expiry = expiry.followed_by(other, &mut options)?,

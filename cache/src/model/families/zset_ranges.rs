@@ -3,6 +3,9 @@
 //! A *rank* is a member's position in ascending order, from 0. A range by score or by name lies between two [`Cut`]s,
 //! and each cut becomes the number of members before it. `REV` and `LIMIT` then only choose a part of that range of
 //! ranks.
+//!
+//! A replicated write has a limit on its *work*, because it holds up the log. The estimate of that work calls
+//! `selected` before the command runs.
 
 use std::ops::Range;
 
@@ -77,6 +80,7 @@ pub(crate) fn remove(cx: &mut Context, args: Args, by: By) -> Result {
     let bounds = Bounds::parse(by, min, max)?;
     let (ranks, len) = cx.db.get::<SortedSet>(key)?.map_or((0..0, 0), |set| (bounds.ranks(set), set.len()));
     cx.out.count(ranks.len());
+    // If most of a large set goes, copying the rest is faster. The old set is freed like a deleted value.
     if cx.db.prefers_rebuild(ranks.len(), len) {
         cx.db.rebuild::<SortedSet>(key, |old, new| {
             let kept = old.range(0..ranks.start).chain(old.range(ranks.end..len));
@@ -114,6 +118,7 @@ impl<'a> Query<'a> {
         let mut with_scores = false;
         while let Some(option) = options.keyword() {
             match &*option {
+                // `ZRANGESTORE` is a write, and has no `WITHSCORES`.
                 b"withscores" if !command.is_write => with_scores = true,
                 b"limit" => (offset, count) = options.limit()?,
                 b"rev" if side.is_none() => side = Some(Side::Right),

@@ -19,7 +19,8 @@ pub(super) struct ReadyKeys {
 }
 
 impl ReadyKeys {
-    /// Declares every key ready, by marking the list as incomplete.
+    /// Declares every key ready, by marking the list as incomplete. It serves a flush of a database that drops the
+    /// whole table without visiting its keys.
     pub(super) fn add_all(&mut self) {
         self.bytes = BYTES_MAX + 1;
     }

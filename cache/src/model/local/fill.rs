@@ -2,6 +2,9 @@
 //!
 //! A [`Fill`] wraps the token. Storing through it succeeds only if the key has not been written since the miss, and
 //! dropping it lets the next caller load.
+//!
+//! A *fill token* is the right to load a key and store its value. It ends by itself after its *lease*. A *stripe* is a
+//! part of the cache with its own lock, and keeps the tokens of its keys.
 
 use std::borrow::Borrow;
 use std::fmt;

@@ -2,6 +2,10 @@
 //!
 //! Fill tokens and waiters go by the 64-bit hash of a key. If two keys collide, a caller waits or loads once more than it
 //! had to, but never gets another key's value. The clock is read only if a deadline needs it.
+//!
+//! A *fill token* is the right to load a missing key and store its value. Other callers wait until it ends: when it is
+//! *redeemed* by its holder, *revoked* by a write of the key, or too old. `Cache` locks a stripe, calls one method, and
+//! then wakes the callers in `ready`.
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
@@ -33,7 +37,7 @@ pub(super) struct Stripe<K, V> {
 pub(super) struct Slot<K, V> {
     key: K,
     value: V,
-    /// `u64::MAX` stands for none.
+    /// The last millisecond in which the entry exists. `u64::MAX` stands for none.
     deadline: u64,
     hash: u32,
     weight: NonZeroU32,
@@ -117,6 +121,7 @@ impl<K, V> Stripe<K, V> {
 
     /// Removes all entries and returns them, so that they can be dropped outside the lock.
     pub(super) fn clear(&mut self) -> Table<Slot<K, V>> {
+        // The latest possible time ends all tokens, so that no load that is under way stores its value.
         self.expire_fills(u64::MAX);
         self.queues = S3Fifo::default();
         self.deadlines = Deadlines::default();
@@ -244,6 +249,7 @@ impl<K, V> Weighted for Slot<K, V> {
 
 impl<K, V> Expiring for Slot<K, V> {
     fn deadline(&self) -> Option<u64> {
+        // The code that is shared with the server reads values from `ABSOLUTE` on as times of day. Here they mean none.
         (self.deadline < ABSOLUTE).then_some(self.deadline)
     }
 }

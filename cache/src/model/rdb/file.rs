@@ -154,6 +154,7 @@ impl<R: BufRead> FileReader<R> {
                 }
                 END => {
                     let expected = crc64(self.checksum, &self.taken);
+                    // A checksum of 0 means that the writer has not computed one.
                     let is_right = [0, expected].contains(&u64::from_le_bytes(self.array()?));
                     return if is_right {
                         Ok(None)
@@ -375,6 +376,7 @@ impl Payload {
         let bytes = self.plain_bytes.saturating_mul(256).min(self.plain_bytes.saturating_mul(4).max(1 << 30));
         let bytes = bytes.saturating_add(1 << 16);
         let target = Target { clocks, hasher, limits: Limits { string_bytes: bytes, value_bytes: bytes } };
+        // `value` sets `room` from the limits.
         Decoder { rest: &self.body, room: 0, version: self.version }.value(target).ok()
     }
 }

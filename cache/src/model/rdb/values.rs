@@ -97,6 +97,7 @@ impl Decoder<'_> {
         let Target { hasher, limits, .. } = target;
         self.room = limits.string_bytes;
         let tag = self.byte()?;
+        // A payload must not have a type that is newer than its version.
         let last_tag = match self.version {
             ..=REDIS_7_0 => STREAM,
             VALKEY_9 => VALKEY_EXPIRING_HASH,

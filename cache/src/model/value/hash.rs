@@ -1,7 +1,9 @@
 //! A hash: fields with values. A small one lists its fields in the order of insertion, as in Redis.
 //!
-//! A field may have a deadline, in the form that a key has. The hash knows no time: the keyspace hides and removes the
-//! fields that have expired.
+//! A field may have a deadline. One below `ABSOLUTE` is in elapsed time, and any other stands for a time of day. The
+//! hash knows no time: the keyspace hides and removes the fields that have expired.
+//!
+//! Each field has a *sequence number*, which gives the order of insertion. A field is saved as one *row* on disk.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -20,7 +22,7 @@ pub(crate) struct Hash {
     payload: usize,
     /// The sequence number of the next new field.
     pub(crate) sequence: u64,
-    /// The deadline, the hash and the sequence number of each field that expires.
+    /// The deadline, the name's hash code and the sequence number of each field that expires.
     deadlines: BTreeSet<(u64, u32, u64)>,
 }
 

@@ -74,7 +74,7 @@ pub(crate) struct Changes {
     pub(crate) any: bool,
     /// Whether a blocked read of a stream may get a reply now.
     pub(crate) wakes_readers: bool,
-    /// The changed rows. `None` in the memory class, which has no rows.
+    /// The changed rows. `None` if they are not recorded, as in a database that is only in memory, or while loading.
     pub(crate) rows: Option<Vec<Row>>,
 }
 

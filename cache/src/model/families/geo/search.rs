@@ -79,7 +79,8 @@ pub(crate) fn search(cx: &mut Context, args: Args, form: Form) -> Result {
     Ok(())
 }
 
-/// Counts the members that a request has to measure, if it is a valid search that stores nothing.
+/// Counts the members that a request has to measure, for the estimate of its work. Returns `None` unless the request is
+/// a valid search.
 pub(crate) fn candidates(command: CommandKind, request: Args, set: &SortedSet) -> Option<usize> {
     let form = match command.name.trim_end_matches("_ro") {
         "georadius" => Form::AroundPoint,
@@ -140,6 +141,7 @@ impl<'a> Query<'a> {
     fn parse_centre(&mut self, is_member: bool, options: &mut Options, set: Option<&SortedSet>) -> Result {
         let centre = match (self.centre, options.value()?) {
             (Some((_, earlier)), _) if earlier != is_member => return Err(Error::SYNTAX),
+            // A missing key has no matches, so any centre will do.
             (_, name) if is_member => set.map_or(Some(Point::default()), |set| locate(set, name)).ok_or(NO_MEMBER)?,
             (_, longitude) => point(longitude, options.value()?)?,
         };

@@ -2,6 +2,9 @@
 //!
 //! Redis stores entries in nodes, and trimming with `~` removes only whole nodes. There are no nodes here, so
 //! [`Change::trim_count`] works out what Redis would remove.
+//!
+//! A replicated write has a limit on its *work*, because it holds up the log. The estimate of that work calls `trimmed`
+//! and `selected` before a command runs.
 
 use super::{COUNTED_MAX, id, range_end, range_start, write_entries, write_id};
 use crate::model::error::{Error, Result};
@@ -81,6 +84,7 @@ pub(crate) fn xtrim(cx: &mut Context, args: Args) -> Result {
     let node_entries = cx.db.stream_node_entries();
     let stream = cx.db.get::<Stream>(change.key)?;
     let (count, len) = stream.map_or((0, 0), |stream| (change.trim_count(stream, node_entries), stream.len()));
+    // If most of a long stream goes, copying the rest is faster. The old stream is freed like a deleted value.
     if cx.db.prefers_rebuild(count, len) {
         cx.db.rebuild::<Stream>(change.key, |old, new| new.copy_without_first(old, count));
         return cx.reply(|out| out.count(count));
@@ -210,6 +214,7 @@ impl<'a> Change<'a> {
     fn trim_count(&self, stream: &Stream, node_entries: usize) -> usize {
         // Entries that are gone have left the first node incomplete.
         let gone = (stream.header().added as usize).saturating_sub(stream.entries().len());
+        // As in Redis, only `~` has a limit. Its default is 100 nodes, and `LIMIT 0` means none.
         let limit = Some(self.limit.unwrap_or(100 * node_entries)).filter(|limit| self.approximate && *limit > 0);
         let mut count = self.excess(stream, limit.unwrap_or(usize::MAX));
         if self.approximate && count < stream.entries().len() {

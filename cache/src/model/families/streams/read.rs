@@ -3,6 +3,9 @@
 //!
 //! `$` means the last ID at the first attempt. A read that blocks therefore writes the request for its later attempts,
 //! with that ID in place of `$`. The same holds for `+`, the ID before the last entry.
+//!
+//! A replicated write has a limit on its *work*, because it holds up the log. `XREADGROUP` is such a write. The
+//! estimate of the work calls `selected` before the command runs.
 
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
@@ -90,6 +93,7 @@ pub(super) fn selected(command: CommandKind, args: Args, stream: &Stream) -> Opt
     let Ok(read) = Read::parse(args, command.is_write) else { return Some(0) };
     let mut ids = read.ids.to_vec();
     ids.dedup();
+    // Trying many IDs would make the estimate itself slow. `COUNT` is then the only bound, and `None` means none.
     if ids.len() > 8 {
         return read.count;
     }

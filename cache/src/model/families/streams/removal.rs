@@ -70,6 +70,7 @@ fn delete(cx: &mut Context, key: &[u8], group: Option<&[u8]>, options: Options) 
     if lookups > LOOKUPS_MAX {
         return Err(Error::new("ERR too many IDs for a stream with this many groups"));
     }
+    // A replicated write has a limit on its work, because it holds up the log. This fails beyond that limit.
     cx.db.spend(lookups * WORK_PER_LOOKUP)?;
 
     let mut deleted = Vec::new();

@@ -8,6 +8,7 @@ use crate::model::error::FormatError;
 use crate::model::value::{Collection, Edit, Row};
 
 impl Collection for Stream {
+    /// Counts the rows, including the header. So a stream without entries is not empty, and its key stays.
     fn len(&self) -> usize {
         self.header.map_or(0, |_| 1 + self.size.rows)
     }

@@ -1,7 +1,8 @@
 //! Finds the group, that is the replicated log, for each call.
 //!
-//! Every member has every *global* group. A *data group* has only partitions, and only some members have it. A member
-//! refuses calls for one that it lacks. The *layout* says which groups the queue has.
+//! Every member stores every *global* group. A *data group* contains only partitions, and is stored by only some
+//! members; the others refuse calls for it. The *layout* says which groups the queue uses, and a topic's *placement*
+//! which of them has each partition.
 //!
 //! | about | group |
 //! |---|---|
@@ -39,6 +40,7 @@ impl KafkaApi {
     /// Waits until the queue's groups are known. A new cluster chooses them just after it has formed.
     pub(super) async fn learn_layout(&self) {
         while self.layout.get().is_none() {
+            // `false` selects a read of the local replica, which is not linearizable.
             match self.call_in(FIRST_GROUP, Call::read::<MqStore>(Query::Layout, false), LEADER_WAIT_MAX).await {
                 Ok(QueueReply::Layout(Some(layout))) => {
                     // Another connection may have been faster, with the same layout.
@@ -56,6 +58,8 @@ impl KafkaApi {
 
     /// Whether the queue uses more groups than group 0.
     pub(super) fn is_spread(&self) -> bool {
+        // This `placement` is the cluster's table of which members store which group. It is used once data groups
+        // exist.
         self.layout().count > 1 || self.bridge.topology().borrow().placement.is_used()
     }
 
@@ -101,6 +105,8 @@ impl KafkaApi {
         let query = Query::Topics(Some(names.into_iter().map(str::to_owned).collect()));
         let placements: BTreeMap<_, _> = match self.read_local(query).await {
             Ok(QueueReply::Topics(topics)) => topics.into_iter().flatten().map(|it| (it.name, it.placement)).collect(),
+            // Without placements, all items go to group 0. That is safe: a group refuses a partition that it does not
+            // have, and the client gets NOT_LEADER_OR_FOLLOWER and tries again.
             _ => BTreeMap::new(),
         };
 
@@ -119,6 +125,7 @@ impl KafkaApi {
         parts
     }
 
+    /// Returns the layout. A connection waits for `learn_layout` before it is served, so no request sees the default.
     pub(super) fn layout(&self) -> GroupLayout {
         self.layout.get().copied().unwrap_or_default()
     }

@@ -7,8 +7,8 @@
 //! ```
 //! Big-endian. The length counts from byte 12 and the CRC-32C from byte 21, so assigning offsets needs no new checksum.
 //! Compressed records are validated and then stored as they came. Between validation and storage, the leader epoch of a
-//! compressed batch says whether all records have a key, so that the state machine need not decompress them. That of a
-//! header without records says why an [`Admission`](crate::Admission) has rejected them.
+//! compressed batch says whether all records have a key, so that the state machine need not decompress them. A batch
+//! that an [`Admission`](crate::Admission) has rejected is logged as a bare header, with the reason in that field.
 //!
 //! Source: Apache Kafka's documentation, "Message Format".
 
@@ -72,6 +72,7 @@ impl Batch {
         }
         view.compression().check_portable(view.0.split_at(HEADER_BYTES).1)?;
         let Summary { max_timestamp_ms, has_keys } = view.inflate_within(budget_bytes)?.check_records()?;
+        // Only a wrong timestamp or a compressed batch needs a changed header, and so a copy.
         if view.compression() == Compression::None && max_timestamp_ms == view.max_timestamp_ms() {
             return Ok(Self(bytes));
         }
@@ -247,6 +248,7 @@ impl<'a> BatchView<'a> {
     /// Finds the header of the stored batch that begins at `base_offset`, without trusting the bytes before it.
     pub(crate) fn search(bytes: &[u8], base_offset: i64) -> Option<usize> {
         let base_offset = base_offset.to_be_bytes();
+        // A stored header has a leader epoch of 0 and the magic byte 2 just before its checksum.
         bytes.windows(CRC).position(|start| start.starts_with(&base_offset) && start.ends_with(&[0, 0, 0, 0, 2]))
     }
 
@@ -335,7 +337,7 @@ impl<'a> BatchView<'a> {
             return Err(BatchError::RequestInflatesTooFar);
         }
         let inflated = self.inflate();
-        // A decoder may fail at the very end of its work.
+        // A decoder may fail at the very end of its work, so a failure costs as much as the largest batch.
         let cost = inflated.as_ref().map_or(crate::sizes::INFLATED_BYTES_MAX, |inflated| inflated.bytes.len());
         *budget_bytes = budget_bytes.saturating_sub(cost);
         inflated

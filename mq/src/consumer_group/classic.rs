@@ -123,6 +123,7 @@ impl ConsumerGroup {
         }
 
         let previous_id = self.admit(rows, request)?;
+        // The group has used KIP-848, and all its consumers have left. It returns to the classic protocol.
         if self.topics.take().is_some() {
             rows.delete(&self.id, Key::Topics);
         }
@@ -426,6 +427,7 @@ impl ConsumerGroup {
         let shares: BTreeMap<_, _> =
             request.assignments.iter().map(|share| (&share.member_id, share.assignment.as_ref())).collect();
         let bytes_before: usize = self.members.values().map(|member| member.assignment.len()).sum();
+        // At the limit on the members' memory, only an assignment that is no larger than the last one is stored.
         if rows.are_full(&self.id, Budget::Members) && bytes_before < shares.values().map(|share| share.len()).sum() {
             return Err(ErrorCode::COORDINATOR_NOT_AVAILABLE);
         }
@@ -504,6 +506,7 @@ impl ConsumerGroup {
         self.members.iter().filter(|(_, member)| !member.is_pending())
     }
 
+    /// Returns the generation after the current one. After `i32::MAX` comes 1, so it is always positive.
     pub(super) const fn next_generation(&self) -> i32 {
         self.header.generation % i32::MAX + 1
     }

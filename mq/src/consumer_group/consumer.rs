@@ -10,6 +10,9 @@
 //! 2. A consumer enters the group's epoch only when it has nothing left to revoke.
 //! 3. The header's generation is the group epoch. In a group with both protocols, the classic members are kept as
 //!    consumers too (`migration.rs`).
+//!
+//! `coordinator.rs` passes each ConsumerGroupHeartbeat to `heartbeat`. The *header* is the stored row of the consumer
+//! group itself. `members` has the members under the classic protocol, and `consumers` those under KIP-848.
 
 use std::collections::BTreeMap;
 
@@ -166,6 +169,8 @@ impl ConsumerGroup {
         let is_other = *id != request.member_id;
         let claims_only_own = || owned(request).is_some_and(|owned| owned.iter().all(|it| consumer.owns(it)));
         match request.member_epoch {
+            // A new member id may take over an instance id only if the holder has left to restart or is a classic
+            // member, and if no other consumer has that member id.
             JOIN if is_other && (!consumer.is_replaceable() || self.consumers.contains_key(&request.member_id)) => {
                 return Err(ErrorCode::UNRELEASED_INSTANCE_ID);
             }
@@ -205,6 +210,7 @@ impl ConsumerGroup {
         if old == Some(&new) && known_id == Some(id) {
             return Ok(false);
         }
+        // Only growth is checked against the limits, so that existing consumers go on when a limit is reached.
         let grows = old.is_none_or(|old| !new.topics.is_subset(&old.topics) || new.extra_bytes() > old.extra_bytes());
         if grows {
             let others = || self.consumers.iter().filter(|(id, _)| Some(id.as_str()) != known_id);

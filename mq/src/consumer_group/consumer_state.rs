@@ -135,6 +135,8 @@ impl Consumer {
         if let Some(pattern) = &request.subscribed_topic_regex {
             matches = Matches { pattern: pattern.clone(), topics: Vec::new() };
         }
+        // The broker finds the matches before the heartbeat is logged. They are ignored if they are for another
+        // pattern.
         if found.pattern == matches.pattern {
             matches.clone_from(found);
         }
@@ -142,7 +144,8 @@ impl Consumer {
         self.extras = (!matches.pattern.is_empty()).then(|| Extras { named, matches, ..Extras::default() });
     }
 
-    /// Takes away what is not in the target. Returns whether the client has released all of that.
+    /// Takes away what is not in the target. Returns whether the client has released all of that. `owned` is what the
+    /// client says it has, or `None` if its request leaves that out.
     pub(super) fn revoke(&mut self, owned: Option<&Partitions>) -> bool {
         let is_released =
             |revoking: &Partitions| revoking.is_empty() || owned.is_some_and(|owned| owned.is_disjoint(revoking));

@@ -3,6 +3,9 @@
 //! The queue's store calls it for each log entry and each read. Here a *group* is always a consumer group. Every change
 //! also goes into [`Rows`], from which the store writes the state file. *Log time* (`stamp_ms`) is the time in the
 //! entries. *Waiters* are the requests that wait for a rebalance.
+//!
+//! A group's `topics` are `Some` exactly if it uses the protocol of KIP-848. Its *header* is the row with its
+//! generation, its phase and its time of removal.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -48,6 +51,7 @@ impl Coordinator {
             Op::Leave(request) => self.change(id, stamp_ms, |group, rows| group.leave(rows, &request.members)),
             Op::Commit(request) => self.change(id, stamp_ms, |group, rows| {
                 group.check_commit(request)?;
+                // A negative time asks for the default retention.
                 let asked_ms = u64::try_from(request.retention_time_ms).unwrap_or(0);
                 group.header.retention_ms = group.header.retention_ms.max(asked_ms);
                 let exists =
@@ -154,6 +158,7 @@ impl Coordinator {
         match key {
             Key::Header => {
                 group.header = from_stored(value)?;
+                // 0 means that the group has members, and so is not removed.
                 if group.header.expires_ms != 0 {
                     self.unused.insert((group.header.expires_ms, id.to_owned()));
                 }
@@ -249,6 +254,7 @@ impl Coordinator {
             self.groups.remove(id);
             return answer;
         }
+        // An error skips the update of the header, so `change` must return one only if it has changed nothing.
         let answer = answer?;
 
         self.unused.remove(&(before.expires_ms, id.to_owned()));

@@ -65,6 +65,7 @@ impl LagReport {
                     at.lag = (offsets.end - at.committed).max(0);
                 }
             }
+            // A lag that is still -1 belongs to a partition that no report has.
             partitions.retain(|at| at.lag >= 0);
         }
         Self { topics: topics.into_iter().collect(), ..all }
@@ -101,6 +102,7 @@ impl Coordinator {
                 break;
             }
             let topics = group.offsets.topics().map(|(topic, partitions)| {
+                // A client can commit -1, which means no offset.
                 let lags = partitions.iter().filter(|(_, at)| at.offset >= 0).map(|(&partition, at)| {
                     let lag = offsets_of(topic, partition).map_or(-1, |offsets| (offsets.end - at.offset).max(0));
                     PartitionLag { partition, committed: at.offset, lag }

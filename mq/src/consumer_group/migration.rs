@@ -112,6 +112,7 @@ impl ConsumerGroup {
             self.subscription_of(request, known_id.as_ref()).ok_or(ErrorCode::INCONSISTENT_GROUP_PROTOCOL)?;
 
         let id = if is_new { member_id(&join.client_id, entry.unique) } else { request.member_id.clone() };
+        // KIP-394: the first step only hands out an id, with which the client joins again.
         if is_new && join.two_steps && request.group_instance_id.is_none() {
             let error_code = ErrorCode::MEMBER_ID_REQUIRED;
             return Ok(ConsumerGroupReply::Joined(JoinGroupResponse {
@@ -283,6 +284,7 @@ fn partitions(topics: &[TopicPartitions], entry: Entry<'_>) -> Partitions {
 const CONSUMER: &str = "consumer";
 /// The assignors of the stock clients. Others, such as that of Kafka Streams, need data that only their leader has.
 const ASSIGNORS: [&str; 5] = ["range", "roundrobin", "sticky", "cooperative-sticky", "RoundRobinAssigner"];
+/// The most bytes of metadata and assignments that are decoded for one consumer group while an entry is applied.
 const READABLE_BYTES_MAX: usize = 4 << 20;
 /// The longest member id that is accepted. It is longer than any that the coordinator issues.
 const MEMBER_ID_BYTES_MAX: usize = 512;

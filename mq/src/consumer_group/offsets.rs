@@ -83,6 +83,8 @@ impl Offsets {
             // A plain commit replaces all pending offsets. A transaction replaces only its own.
             let mut pending = self.pending.get(&key).filter(|_| producer_id.is_some()).cloned().unwrap_or_default();
             pending.retain(|other| Some(other.producer_id) != producer_id);
+            // Only a commit that needs more memory is checked against the limit, so that consumers go on when it is
+            // reached.
             let grows =
                 !pending.is_empty() || self.get(topic, partition).is_none_or(|old| old.metadata.len() < metadata.len());
             let too_large = ErrorCode::INVALID_COMMIT_OFFSET_SIZE;

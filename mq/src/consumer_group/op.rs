@@ -233,7 +233,7 @@ impl Wire for Phase {
 /// What an operation needs to know about its place in the log. It must be equal at all replicas.
 #[derive(Clone, Copy)]
 pub struct Entry<'a> {
-    /// The leader's clock, in ms since 1970.
+    /// The log time: the milliseconds that the leader has put into the entry. It never goes back.
     pub stamp_ms: u64,
     /// A number that no other entry has. Member ids are made from it.
     pub unique: u128,

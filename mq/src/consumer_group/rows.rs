@@ -1,8 +1,8 @@
 //! The coordinator's rows: their keys, the changes that are not stored yet, their total size and their digest.
 //! Here a *group* is a consumer group. Share groups keep rows of the same form in a table of their own.
 //!
-//! The limits on bytes are shared among *families* of ids (see [`family`]), so that one application cannot take them
-//! all.
+//! The limits on bytes are shared among *families*: ids that differ only in generated parts (see [`family`]). So one
+//! application cannot take them all.
 
 use std::collections::BTreeMap;
 
@@ -137,6 +137,7 @@ impl Rows {
 
     /// Whether the group's requests that add data must be refused. One request may overshoot the limit.
     pub(crate) fn are_full(&self, group_id: &str, budget: Budget) -> bool {
+        // Any error code will do, because it is dropped.
         self.check_room(group_id, budget, ErrorCode::POLICY_VIOLATION).is_err()
     }
 
@@ -145,7 +146,8 @@ impl Rows {
         let own = self.by_group.get(group_id).copied().unwrap_or_default();
         let taker = family(group_id);
 
-        // A small group that has committed offsets is at work, and does not wait for the rest of its family.
+        // A family may have used up its share of the limit. A small group that has committed offsets is at work, so it
+        // may still grow until the whole limit is reached.
         let has_room = |usage: &UsageByFamily, bytes, max| {
             usage.has_room(taker, 1, max) || (own.offsets > 0 && bytes < SMALL_GROUP_BYTES && usage.total() < max)
         };

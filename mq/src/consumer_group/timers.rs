@@ -96,7 +96,8 @@ impl Timers {
         }
     }
 
-    /// Extends all timeouts by a time during which the leader could not serve requests.
+    /// Extends the sessions and the rebalances by a time during which the leader could not serve requests. The times in
+    /// `revoking` and `asked` stay as they are.
     pub(crate) fn extend(&mut self, now: Nanos, span: Nanos) {
         for clock in self.clocks.values_mut() {
             for time in clock.heard.values_mut().chain([&mut clock.stage_began]) {
@@ -234,6 +235,8 @@ impl Clock {
         });
         consumers.chain(group.members.iter().filter_map(move |(id, member)| {
             let session_ends = self.heard.get(id)?.after(span(member.session_timeout_ms));
+            // A pending member has only been given an id, and a static one keeps its partitions through a rebalance
+            // that it misses (KIP-345). The end of the stage removes neither.
             let may_be_absent = member.is_pending() || (is_preparing && member.instance_id.is_some());
             Some((if may_be_absent { session_ends } else { session_ends.min(stage_ends) }, id))
         }))

@@ -121,6 +121,7 @@ impl MqStore {
 
     /// Answers a query that waits for the messages up to `sent`, or returns `None` and answers it later.
     pub(super) fn await_receipts(&mut self, ticket: Ticket, sent: Positions) -> Option<QueueReply> {
+        // Messages leave the outbox only after they have arrived, so an empty one leaves nothing to wait for.
         if !self.queue.has_messages() {
             return Some(QueueReply::Flushed);
         }
@@ -191,6 +192,7 @@ impl MqStore {
             Op::CreateTopics(topics) => queue.outbox_is_full() || queue.is_deleting(topics),
             Op::AlterTopics(_) | Op::DeleteTopics(_) | Op::Release(_) => queue.outbox_is_full(),
             Op::Share(op) => queue.outbox_is_full() && op.may_send(),
+            // Clients delete a share group with this operation, and that sends a message to every other group.
             Op::ConsumerGroup(op) => {
                 queue.outbox_is_full() && matches!(&**op, consumer_group::Op::Delete(id) if queue.has_share_group(id))
             }

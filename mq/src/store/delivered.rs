@@ -7,6 +7,8 @@
 //! A *group* is one replicated log. Every member has the *global* groups. A *data group* has only partitions, and only
 //! some members have it. A transaction has two *branches* of steps, of which its compares select one. The steps for one
 //! group are a *subtransaction*, identified by its *position* among group 0's messages to that group.
+//!
+//! The `false` in each `Call::read` selects a read of the local replica, which is not linearizable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

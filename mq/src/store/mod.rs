@@ -245,6 +245,8 @@ impl Engine for MqStore {
     }
 
     fn check(&self, origin: &Origin, op: &Op, branch: Branch) -> Result<(), Failure> {
+        // The request was delayed, and its client has meanwhile continued through another connection. Applying it now
+        // could undo the client's newer requests.
         if matches!(op, Op::Stamped(stamped) if self.queue.is_overtaken(&stamped.0)) {
             return Err(Refusal::Late.into());
         }
@@ -271,6 +273,8 @@ impl Engine for MqStore {
         let answer = match op {
             Op::Stamped(stamped) => {
                 let (stamp, op) = *stamped;
+                // Leave marks on what the request concerns, so that `check` refuses the client's older requests about
+                // it.
                 queue.mark(&stamp.marked, stamp.connection);
                 if let Op::Transaction(op) = &op {
                     self.transactions.coordinator.mark_branches(queue, op, &stamp.marked);
@@ -305,7 +309,8 @@ impl Engine for MqStore {
                 QueueReply::Topics(deleted)
             }
             Op::Share(op) => return Ok(self.apply_share(cx, origin, &op)),
-            // Both kinds of groups share one namespace, and clients delete a share group with the same request.
+            // Both kinds of groups share one namespace, and clients delete a share group with the same request. An id
+            // is both if a transaction has committed offsets under it. The consumer group then gets the operation.
             Op::ConsumerGroup(op)
                 if queue.has_share_group(op.group_id())
                     && !self.consumer_groups.coordinator.has_consumer_group(op.group_id()) =>
@@ -437,6 +442,7 @@ impl Engine for MqStore {
 
     fn notice(&mut self, cx: &mut Context<Self>, notice: Notice) {
         match notice {
+            // `Nanos::MAX` answers all waiting fetches now.
             Notice::Stopping => self.wake_polls(cx, Nanos::MAX),
             Notice::Stalled(span) => self.consumer_groups.stalled(cx.now, span),
             Notice::DayOffset(time) => self.queue.set_day_offset(time.day_offset_ms),
@@ -534,6 +540,7 @@ impl Engine for MqStore {
         }
     }
 
+    /// Whether the records of all the queue's groups on this member have reached the quota.
     fn is_full<'a>(groups: impl Iterator<Item = &'a Self>) -> bool {
         let mut stores = groups.take_while(|store| store.cross_group.has_queue).peekable();
         let quota_bytes = stores.peek().map_or(u64::MAX, |first| first.limits.quota_bytes);

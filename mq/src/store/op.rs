@@ -36,7 +36,8 @@ pub enum Op {
     Deliver(Delivery),
     /// Forgets the messages that other groups have applied.
     Trim(Positions),
-    /// Pauses everything in this group but appends, so that the views of a backup fit together.
+    /// Pauses this group for a backup, so that views of the groups from different moments fit together. Appends,
+    /// cleaning and tiered storage go on.
     Freeze {
         /// A random number that identifies the backup.
         id: u64,
@@ -129,7 +130,8 @@ impl Op {
         if let Self::Stamped(stamped) = self { &stamped.1 } else { self }
     }
 
-    /// Whether the operation changes a Kafka transaction, and its client expects to find the effect in other groups.
+    /// Whether the operation changes a Kafka transaction, and its client expects to find the effect in other groups. A
+    /// commit of offsets does not: it is logged in the consumer group's own log.
     pub(super) const fn awaits_delivery(&self) -> bool {
         matches!(self, Self::Transaction(op) if !matches!(op.action, transaction::Action::CommitOffsets(_)))
     }

@@ -160,6 +160,8 @@ impl<G: Groups<MqStore>> Round<'_, G> {
     /// Adds the operation that `make` returns, unless an earlier proposal on this route may still be on its way.
     fn propose(&mut self, from: GroupId, to: GroupId, make: impl FnOnce(&Self) -> Option<Op>) {
         let route = (from, to);
+        // `progress` rises when a proposal has taken effect, and the next one may then follow at once. A delivery can
+        // also carry topic changes. A route from a group to itself stands for a trim, or for a change of the layout.
         let topic_changes = if from == to { 0 } else { self.received(to.0, TOPICS) };
         let progress = self.received(to.0, from.0) + topic_changes;
         let earlier = || self.relay.proposed.get(&route).filter(|attempt| attempt.again_at > self.now);

@@ -59,6 +59,8 @@ impl Op {
         let mut stamp = RequestStamp::default();
         match self {
             Self::Transaction(op) => of_transaction(&mut stamp, op),
+            // A late batch of an aborted transaction must not enter the producer's next one. Version 2 prevents that
+            // itself, with a new epoch for each transaction.
             Self::ProduceAs(sender, appends) if !sender.v2 => {
                 let producer = appends.iter().find_map(|append| Producer::of(&append.batch))?;
                 stamp.checked.push(subject(Kind::Abort, (&sender.transactional_id, producer.id, producer.epoch)));
@@ -128,6 +130,7 @@ fn of_transaction(stamp: &mut RequestStamp, op: &transaction::Op) {
                 stamp.checked.push(subject(Kind::Abort, producer));
             }
         }
+        // Version 2 has a new epoch for each transaction, which fences late requests.
         _ if op.v2 => {}
         _ => {
             order(stamp, Kind::Transaction, producer);
@@ -176,6 +179,8 @@ fn of_commit(stamp: &mut RequestStamp, OffsetCommitRequest { group_id, member_id
         // connection, and the two would refuse each other.
         return order(stamp, Kind::Offset, (group_id, member_id));
     }
+    // The commit comes from outside the consumer group, as from an administrator. An older deletion of offsets must not
+    // undo it.
     stamp.marked.push(subject(Kind::Offsets, group_id));
     for topic in topics {
         // A name is hashed once, however many partitions follow it.

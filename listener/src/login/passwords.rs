@@ -1,5 +1,10 @@
-//! Makes and checks the *verifiers* of passwords: the salted hashes that the user table stores. A password has one for each
-//! way to log in: bcrypt for etcd's snapshots, SCRAM for Kafka, and a salted SHA-256 digest for the rest.
+//! Makes and checks the *verifiers* of passwords: the salted hashes that the user table stores. A password has up to
+//! three kinds:
+//!
+//! - SCRAM, for Kafka's SCRAM logins.
+//! - The *digest* verifier, for logins that send the password. It is a SCRAM verifier of the password's SHA-256 digest,
+//!   so it can also be made from the digest alone, as Redis's `ACL SETUSER #<digest>` requires.
+//! - bcrypt, which is what etcd stores. It lets users pass to and from etcd's snapshots with their passwords.
 //!
 //! A check takes milliseconds and a new password about 70, so call these functions on a blocking thread.
 
@@ -56,7 +61,7 @@ impl Mechanism {
     }
 }
 
-/// Makes and checks a [`Password`], which the member only stores.
+/// Makes and checks a [`Password`]. This is an extension trait, because the type's own crate only stores it.
 pub trait Verifiers: Sized {
     /// Makes the verifiers for all protocols, with fresh salts.
     fn hash(password: &[u8]) -> Self;
@@ -90,16 +95,19 @@ impl Verifiers for Password {
     fn from_bcrypt(hash: &[u8]) -> Option<Self> {
         let hash = str::from_utf8(hash).ok().filter(|hash| hash.is_ascii())?;
         let cost = hash.parse::<bcrypt::HashParts>().ok()?.get_cost();
+        // Each step of the cost doubles the time of a check. Without a bound, one login could hold a thread for hours.
         (cost <= 16).then(|| Self { bcrypt: hash.into(), ..Self::default() })
     }
 
     fn matches(&self, password: &[u8]) -> bool {
         match self {
-            // The digest comes first, because HMAC pads a short key and hashes a long one, so SCRAM also accepts other spellings.
+            // The digest comes first, because only it is exact. SCRAM uses the password as an HMAC key, which is padded
+            // with zeros or hashed. So a SCRAM verifier of `right` also accepts `right\0`.
             Self { digest: Some(_), .. } => self.matches_sha256(sha256(password).as_ref()),
             Self { scram_sha256: Some(scram), .. } => Mechanism::Sha256.matches(scram, password),
             Self { scram_sha512: Some(scram), .. } => Mechanism::Sha512.matches(scram, password),
             Self { bcrypt, .. } if !bcrypt.is_empty() => bcrypt::verify(password, bcrypt).unwrap_or(false),
+            // Without a verifier, a dummy check fails in the usual time.
             _ => Mechanism::Sha256.matches(&Scram { iterations: ITERATIONS, ..Scram::default() }, password),
         }
     }

@@ -1,4 +1,7 @@
 //! Roles, addresses, transaction ids and the coordinator's low-water mark.
+//!
+//! A *boot*, or incarnation, is one run of a coordinator. Boots are counted in its log, so ids stay unique after a
+//! crash.
 
 use std::fmt;
 

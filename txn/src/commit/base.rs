@@ -1,10 +1,13 @@
 //! The messages that three-phase commit, E3PC and Paxos Commit share. They distribute work, announce outcomes and
 //! collect acknowledgements.
 //!
+//! The *low-water mark* tells the receiver that the coordinator's transactions below it are finished and can be
+//! forgotten. A participant is *in doubt* between its yes vote and the outcome.
+//!
 //! | message | from → to | when |
 //! |--|--|--|
 //! | `Prepare` | coordinator → participant | the work, the participants, the low-water mark |
-//! | `Refused` | participant → coordinator | it has no promise and, durably, will give none |
+//! | `Refused` | participant → coordinator | it has not voted yes, and has logged that it never will |
 //! | `Decide` | deciding site → participants, coordinator | the outcome |
 //! | `Inquire` | participant → anybody | it is in doubt |
 //! | `Collect` | coordinator → participant | outcomes not yet acknowledged, many at a time |

@@ -1,4 +1,8 @@
 //! Timeouts, limits and options of every protocol, in one place.
+//!
+//! A *forced* write is one that is synced at once. *Redo* is what a participant logs so that its resource can restore
+//! prepared work after a crash; a *flush* makes outcomes durable at the resource, so that their redo can be dropped.
+//! Below a coordinator's *low-water mark*, every site may forget its transactions.
 
 use triune_transport::{Nanos, NodeId};
 

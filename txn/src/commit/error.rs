@@ -1,4 +1,8 @@
 //! Errors, with advice for the caller.
+//!
+//! A *machine* is the state machine of one role at one node, also called a *site*. A *branch* is one participant's
+//! work. An operator can *settle* a transaction that is in doubt by choosing its outcome, and later *forget* that
+//! record. Below its *low-water mark*, a coordinator no longer keeps outcomes.
 
 use triune_transport::NodeId;
 
@@ -49,7 +53,8 @@ pub enum CommitError {
         /// The limit.
         count_max: usize,
     },
-    /// The id belongs to another coordinator or a future boot. Send the request to its own coordinator.
+    /// This coordinator cannot have issued the id: it names another node, or a start of this one that has not happened.
+    /// Give up, or send the request to the id's own coordinator.
     #[error("the transaction belongs to another coordinator")]
     Foreign,
     /// The id was already used for different work. Give up; the first request remains valid.

@@ -1,5 +1,9 @@
 //! The durability gate: delays each effect until the write that it waits for is durable.
 //!
+//! A machine of a commit protocol numbers its log writes, and each effect names in `after` the write that it depends
+//! on. For example, a yes vote waits for the *prepared* record. The driver passes each step's effects to `admit`,
+//! reports each sync to `persisted`, and executes what these two release.
+//!
 //! 1. An effect leaves the gate only when every write ≤ its `after` is durable.
 //! 2. There is one queue for each transaction and receiver. Its effects leave in the order in which they came.
 //! 3. A waiting effect blocks no other queue, so no transaction waits for another's write.

@@ -1,4 +1,8 @@
 //! A machine's view of its log: numbered writes, recovery and checkpoints.
+//!
+//! A machine of a commit protocol does no I/O. `Journal` turns each record into an `Effect::Persist` with the next
+//! number, and the embedder later reports up to which number the writes are durable. A *forced* write is synced at
+//! once. A *checkpoint* is a write whose records replace the whole log.
 
 use bytes::Bytes;
 use triune_storage::IoSeq;

@@ -1,5 +1,9 @@
 //! The inputs and effects that all commit protocols share.
 //!
+//! A *machine* is the state machine of one role at one node, and the *embedder* is the code that runs it. A
+//! participant's *resource* is the store that does its work. That work in one transaction is a *branch*, and its *redo*
+//! is what the resource needs to restore it after a crash. A *heuristic* outcome is one applied without the decision.
+//!
 //! `after: IoSeq` on an effect is the safety contract. Writes are numbered densely per machine; an effect with
 //! `after = n` may be executed once every write ≤ n is durable, and 0 waits for nothing. Effects keep their order only
 //! within one transaction and receiver, so one transaction never waits for another's write.

@@ -1,5 +1,7 @@
 //! Heuristic decisions: outcomes that a participant applies without its coordinator.
 //!
+//! A *branch* is this participant's work in one transaction. It is *in doubt* between its yes vote and the outcome.
+//!
 //! An operator or `Config::heuristic` *settles* a branch that is in doubt. If the real outcome differs, that is
 //! *damage*. The decision is kept with its author until an operator clears it.
 
@@ -75,6 +77,7 @@ impl<S: BranchState> Cohort<S> {
                 finished.is_by_hand = false;
                 self.by_hand.remove(&txn);
                 let after = self.journal.force(Record::<S>::Forgotten { txn }.to_bytes(), out);
+                // Below the coordinator's low-water mark, only the heuristic outcome kept the branch in memory.
                 if self.marks.covers(txn) {
                     self.sweep(txn.coordinator);
                 }

@@ -1,5 +1,10 @@
 //! The participant's log: its records, checkpoints and recovery.
 //!
+//! A *branch* is this participant's work in one transaction, and its *redo* is what the resource needs to restore it. A
+//! `Completion` is an outcome passed to the resource. Its redo is kept until a *flush* has made the outcome durable
+//! there; `unflushed` has the completions whose branches are already forgotten. A *mark* is a coordinator's low-water
+//! mark, below which its transactions are finished. *By hand* means decided without the coordinator.
+//!
 //! Recovery replays the [`Record`]s to rebuild the branches. It then gives the resource every outcome that it may have
 //! lost, in the original order, and restores the branches that are still in doubt.
 
@@ -60,6 +65,7 @@ impl<S: BranchState> Cohort<S> {
         records.extend(self.marks.iter().map(|(node, mark)| Record::<S>::Mark { node, mark }.to_bytes()));
         records.extend(self.reserved.iter().map(|(node, mark)| Record::<S>::Reserved { node, mark }.to_bytes()));
 
+        // Number 0 means that the resource has not applied the outcome. Such branches, and undecided ones, go last.
         let number = |completion: Option<&Completion>| {
             completion.map(|completion| completion.number).filter(|number| *number > 0).unwrap_or(u64::MAX)
         };
@@ -187,6 +193,7 @@ impl<S: BranchState> Cohort<S> {
         let Some(completion) = self.branches.get_mut(&txn).and_then(|branch| branch.stage.completion_mut()) else {
             return;
         };
+        // Without redo there is nothing to replay. Number 0 means that the outcome has no position yet.
         if completion.redo.is_some() && completion.number == 0 {
             self.completion_count += 1;
             completion.number = self.completion_count;

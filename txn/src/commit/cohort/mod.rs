@@ -1,6 +1,10 @@
 //! The participant logic that all protocols share: resource calls, logging and finished branches. The protocol's
 //! [`BranchState`] defines what a vote guarantees and which sites are queried.
 //!
+//! Each protocol's participant owns one `Cohort`, and passes it `Prepare`, outcomes, the resource's answers and
+//! timeouts. The resource gets an outcome at once, but makes it durable only at a later *flush*. An outcome *by hand*
+//! is one that an operator or a configured heuristic has applied without the coordinator.
+//!
 //! A *branch* is this participant's work in one transaction. Its *redo* is what the resource needs to restore it after
 //! a crash. The *mark* is a coordinator's low-water mark, below which all its transactions are finished.
 //!
@@ -315,7 +319,9 @@ impl<S: BranchState> Cohort<S> {
         out.send(txn, Address::coordinator(txn.coordinator), refusal, after);
     }
 
-    /// Drops a working branch that votes read-only, and reserves its id if necessary. Returns the write that does so.
+    /// Drops a working branch that votes read-only. The vote is not logged, so a logged range of ids must cover it:
+    /// after a crash, the participant must not tell a peer that such a transaction was aborted. Returns the write of a
+    /// new range, or `None` if nothing was written.
     pub(crate) fn drop_out<M>(&mut self, txn: TxnId, out: &mut Effects<M>) -> Option<IoSeq> {
         self.branches.remove(&txn)?;
         self.live -= 1;

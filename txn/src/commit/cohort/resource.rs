@@ -1,5 +1,10 @@
 //! The participant's dealings with its resource: votes, applied outcomes, timeouts and flushes.
 //!
+//! A *branch* is this participant's work in one transaction, and its *redo* is what the resource needs to restore it
+//! after a crash. A `Completion` is an outcome passed to the resource. A flush *covers* the completions that were
+//! applied before it was requested. Each protocol's participant calls this file with the resource's answers, on
+//! timeouts and at the end of each step.
+//!
 //! The log keeps the redo of an applied outcome until a *flush* has made it durable at the resource. A checkpoint then
 //! drops it. `Limits::redo_bytes_max` bounds what is kept, and the participant votes no above it.
 
@@ -75,6 +80,7 @@ impl<S: BranchState> Cohort<S> {
         branch.stage =
             Stage::Prepared { branch_state: branch_state.clone(), redo: redo.clone(), has_locks, by_hand: None };
         branch.since = now;
+        // The coordinator has delegated the decision to this participant, so its yes is the commit.
         if branch_state.decides() {
             let after = self.settle(now, txn, (Outcome::Commit, Urgency::Forced), AtResource::MayHaveLocks, out);
             return Some((txn, after));
@@ -180,12 +186,14 @@ impl<S: BranchState> Cohort<S> {
             self.applied_bytes += completion.redo.as_ref().map_or(0, Bytes::len);
         }
         completion.is_applied = true;
+        // Number 0 means not applied before. Recovery replays the outcomes in the order of their numbers.
         if completion.number == 0 {
             self.completion_count += 1;
             completion.number = self.completion_count;
         }
         if is_finished {
             self.timers.disarm(txn);
+            // The coordinator's low-water mark has passed the branch, which was kept only until it was applied.
             if self.marks.covers(txn) {
                 self.sweep(txn.coordinator);
             }
@@ -206,6 +214,7 @@ impl<S: BranchState> Cohort<S> {
             let completion = self.branches.get_mut(&txn).and_then(|branch| branch.stage.completion_mut());
             let Some(Completion { outcome, redo, is_applied, is_covered, .. }) = completion else { continue };
             let outcome = *outcome;
+            // The resource still lists the branch, so it needs the outcome again. An unapplied outcome must have redo.
             redo.get_or_insert_default();
             // A flush in progress does not cover an outcome that must be applied again.
             *is_applied = false;

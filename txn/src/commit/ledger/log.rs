@@ -1,5 +1,9 @@
 //! The coordinator's log: its records, checkpoints and recovery.
 //!
+//! A *boot* is one run of the coordinator, and is part of each id. The *mark* is its low-water mark, below which every
+//! site may forget its transactions. Paxos Commit *reserves* blocks of ids, so that it can begin a transaction without
+//! a sync and still knows after a crash which ids it may have used.
+//!
 //! Each [`Record::Entry`] has the whole state of one transaction, so recovery keeps only the last. The *floor* bounds
 //! the outcomes that were evicted from memory and from the log.
 

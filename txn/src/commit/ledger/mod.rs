@@ -1,6 +1,10 @@
 //! The coordinator logic that all protocols share: admission, remembered outcomes, acknowledgements and the low-water
 //! mark. Each protocol makes its own decisions.
 //!
+//! Each protocol's coordinator owns one `Ledger`. It calls `admit` for a request, then `open` or `begin`, `decide` or
+//! `conclude`, and `on_done` for each acknowledgement. The oldest ended transactions are *evicted*, and the *floor* is
+//! the id below which that may have happened. A *forced* write is synced at once; a *lazy* one may be lost in a crash.
+//!
 //! The *mark* is the coordinator's low-water mark: every site may forget the transactions below it. A *boot* is one
 //! run of the coordinator, and is part of each id.
 //!
@@ -157,6 +161,7 @@ impl<C: CoordinatorState> Ledger<C> {
 
     /// Returns the low-water mark. Every transaction below it is finished everywhere.
     pub(crate) fn mark(&self) -> Mark {
+        // Ids of this boot may still be begun in any order, so within this boot the mark follows only the floor.
         let known = Mark { incarnation: self.boot, seq: 1 }.max(self.floor);
         self.oldest().map_or(known, |txn| known.min(txn.mark()))
     }
@@ -208,6 +213,7 @@ impl<C: CoordinatorState> Ledger<C> {
         }
 
         if let Some(entry) = self.entries.get_mut(&txn) {
+            // The hash is 0 for a transaction that another site reported after a crash, so there is nothing to compare.
             if entry.request != 0 && entry.request != hash_of(request) {
                 return Err(CommitError::Conflict);
             }

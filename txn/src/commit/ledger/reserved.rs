@@ -1,5 +1,10 @@
 //! Ids that are reserved in advance, for a coordinator that begins transactions without a forced write and must
 //! resolve them all after a crash (Paxos Commit).
+//!
+//! A *boot* is one run of the coordinator, and is part of each id. An id is *lost* if an earlier boot reserved it and
+//! the log has no record of it. At its start the coordinator takes these ids from `lost`, has each decided, reports the
+//! remaining ones with `set_lost`, and finally calls `close`. Its low-water *mark*, below which every site may forget
+//! its transactions, does not pass a lost id. The *floor* is the id below which outcomes are no longer kept here.
 
 use std::collections::BTreeSet;
 
@@ -30,6 +35,7 @@ impl<C: CoordinatorState> Ledger<C> {
             return;
         }
         let stage = Stage::Open(txn_state);
+        // The request was lost in the crash. The hash 0 matches any request with this id.
         let entry = Entry { request: 0, participants, stage, is_awaited: false, is_logged: false, since: now };
         self.entries.insert(txn, entry);
         self.live.insert(txn);

@@ -1,4 +1,16 @@
-//! The coordinator of E3PC: a site without a resource, which votes with its own log (Keidar, Dolev 1998, 5.1).
+//! The coordinator of enhanced three-phase commit (E3PC): a site without a resource, which counts towards quorums
+//! (Keidar, Dolev 1998, 5.1).
+//!
+//! A *site* is the coordinator or a participant, and a quorum is a majority of the sites. An *attempt* is one site's
+//! numbered try to move a quorum to pre-commit or pre-abort. Its leader first has a quorum *elect* it, as in phase 1 of
+//! Paxos. Attempt 1 is the coordinator's, and needs no election.
+//!
+//! `Ledger`, which the coordinators of all protocols share, keeps the transactions, the log and the timers. A *boot* is
+//! one run of the coordinator, and is part of each transaction id. The *mark* is the coordinator's low-water mark: its
+//! transactions below the mark are finished, and every site may forget them. The coordinator sends `Collect` to get
+//! outcomes acknowledged in batches, and `Done` is the answer. To *force* a record is to sync it at once, and a
+//! message's `after` names the write that must be durable before it leaves. `resend` and `inquire` are timeouts of
+//! `Config`.
 //!
 //! | state | on | does | next |
 //! |--|--|--|--|
@@ -7,14 +19,14 @@
 //! | W, voting | `Refused` | write *abort*, answer the client, `Decide` | decided |
 //! | W, voting | `resend` passed | `Prepare` again; after `vote_attempts` as on `Refused` | W, decided |
 //! | PC | `Moved` of a quorum, its own write included | write *commit*, answer the client, `Decide` | decided |
-//! | W, PC, PA | `Elect`, `Move` of others | as every site | same |
-//! | W not voting, PC, PA | timer | recovery, as every site | same |
+//! | W, PC, PA | `Elect`, `Move` of others | elect the sender or move, unless a rival was elected | same |
+//! | W not voting, PC, PA | timer | start or repeat an attempt of its own | same |
 //! | W, PC, PA | `Decide` of others | as they say | decided |
 //! | decided | `inquire` passed | `Collect` | decided |
 //! | decided | `Done` of all | write *ended* | ended |
 //!
-//!
 //! The states are W (wait), PC (pre-commit) and PA (pre-abort). `site.rs` has the rules that all sites share.
+//!
 //! 1. Nothing is sent before *begun* is durable, so a crash loses no transaction.
 //! 2. The coordinator may abort unilaterally only before its first move. No site can be in PC then, and it never leads
 //!    attempt 1 after a crash. It stops collecting votes when it elects another site.
@@ -40,7 +52,7 @@ use crate::commit::{
 #[derive(Clone, Debug)]
 pub struct Coordinator {
     ledger: Ledger<OpenTxn>,
-    /// Pending writes for attempts that this site leads, in order.
+    /// Elections and moves that are not durable yet, in order. A leader counts its own answer only once it is durable.
     own_writes: Vec<(IoSeq, TxnId)>,
 }
 
@@ -81,6 +93,7 @@ impl Coordinator {
     /// Processes one input.
     pub(super) fn step(&mut self, now: Nanos, input: Input<Msg>, out: &mut Effects<Msg>) {
         if self.ledger.is_stopped {
+            // After a failed write, `admit` only answers the client with `CommitError::Stopped`.
             if let Input::Commit(request) = input {
                 self.ledger.admit(&request, out);
             }
@@ -195,7 +208,8 @@ impl Coordinator {
         let txn = request.txn;
         match self.ledger.admit(&request, out) {
             Admission::Answered => {}
-            // *Begun* is forced, so no earlier boot began it. This boot cannot, because the mark has passed it.
+            // The id is of an earlier boot and has no record. *Begun* is forced, so that boot sent no `Prepare` for it.
+            // This boot cannot begin it, because the mark may have passed it.
             Admission::Lost => out.reply(txn, Ok(Outcome::Abort), IoSeq::NONE),
             Admission::New => {
                 let site = Site::new(self.me());
@@ -245,6 +259,7 @@ impl Coordinator {
             self.ledger.decide(now, txn, Outcome::Abort, Urgency::Lazy, Tell::Participants, out);
         }
         match self.ledger.outcome(txn) {
+            // A refusal is durable at its sender, so it also acknowledges the abort.
             Some((Outcome::Abort, _)) => self.ledger.on_done(from.node, &[txn], out),
             _ => super::misbehaved(from, &Base::Refused { txn }.into(), out),
         }
@@ -256,6 +271,7 @@ impl Coordinator {
         let durable: Vec<TxnId> = self.own_writes.drain(..durable).map(|(_, txn)| txn).collect();
         for txn in durable {
             let after = self.site(txn).map(|site| site.after);
+            // The site may have written a newer state since, which must not be counted before it is durable too.
             if after.is_some_and(|after| self.ledger.journal.is_durable(after)) {
                 recovery::on_durable(self, now, txn, out);
             }
@@ -263,6 +279,7 @@ impl Coordinator {
     }
 
     fn on_timeout(&mut self, now: Nanos, out: &mut Effects<Msg>) {
+        // Timers are keyed by transaction id. This unused id keys the timer for outstanding acknowledgements.
         let collection = self.ledger.collection();
         let attempts_max = self.ledger.config.vote_attempts;
         while let Some(txn) = self.ledger.timers.pop_due(now) {

@@ -1,4 +1,9 @@
 //! The messages of E3PC, and their encoding. `mod.rs` shows their order.
+//!
+//! E3PC is enhanced three-phase commit. A *site* is the coordinator or a participant, and a quorum is a majority of the
+//! sites. An *attempt* is one site's numbered try to move a quorum to pre-commit or pre-abort. Its leader first has a
+//! quorum *elect* it, as in phase 1 of Paxos. Attempt 1 is the coordinator's, and needs no election. Every message is
+//! encoded as one `Fields` record.
 
 use bytes::{Bytes, BytesMut};
 

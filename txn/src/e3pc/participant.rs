@@ -1,8 +1,19 @@
-//! A participant of E3PC: a site with a resource (Keidar, Dolev 1998, 5).
+//! A participant of enhanced three-phase commit (E3PC): a site with a resource (Keidar, Dolev 1998, 5).
+//!
+//! A *site* is the coordinator or a participant, and a quorum is a majority of the sites. An *attempt* is one site's
+//! numbered try to move a quorum to pre-commit or pre-abort. Its leader first has a quorum *elect* it, as in phase 1 of
+//! Paxos. Attempt 1 is the coordinator's, and needs no election. A message is *outdated* if this site has elected
+//! another leader for the same or a later attempt. *Recovery* is to start an attempt of one's own.
+//!
+//! `Cohort`, which the participants of all protocols share, calls the resource, writes the log and keeps each *branch*:
+//! this participant's work in one transaction. `Promise` is what E3PC adds to a branch. The *mark* is the coordinator's
+//! low-water mark: its transactions below the mark are finished, and every site may forget them. The coordinator sends
+//! `Collect` to get outcomes acknowledged in batches, and `Done` is the answer. To *force* a record is to sync it at
+//! once, and a message's `after` names the write that must be durable before it leaves.
 //!
 //! | state | on | does | next |
 //! |--|--|--|--|
-//! | – | `Prepare` | resource works | WORKING (q) |
+//! | – | `Prepare` | resource works | WORKING |
 //! | WORKING | resource: yes | force *prepared*, then `Voted` | W |
 //! | WORKING | resource: no, or nothing in time | force *refused*, then `Refused` to the coordinator | finished |
 //! | –, WORKING | `Elect` | force *refused*, then `Decide` abort to the sender | finished |
@@ -18,7 +29,8 @@
 //!
 //! 1. Votes, elections and moves are durable before they are sent.
 //! 2. The outcome is not forced, because it follows from the state of a quorum.
-//! 3. A late `Prepare` never restarts a finished transaction (see `cohort`).
+//! 3. A late `Prepare` never restarts a finished transaction: its id is kept until the mark passes it, and nothing
+//!    below the mark is prepared.
 
 use std::sync::Arc;
 
@@ -38,7 +50,7 @@ use crate::commit::{
 #[derive(Clone, Debug)]
 pub struct Participant {
     cohort: Cohort<Promise>,
-    /// Pending writes for attempts that this site leads, in order.
+    /// Elections and moves that are not durable yet, in order. A leader counts its own answer only once it is durable.
     own_writes: Vec<(IoSeq, TxnId)>,
 }
 
@@ -46,6 +58,7 @@ pub struct Participant {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Promise {
     participants: Vec<NodeId>,
+    /// This site's elections and moves in the transaction. `site.after` is the last write of them or of the vote.
     site: Site,
     /// The coordinator has been asked, so the next timeout starts recovery.
     has_asked: bool,
@@ -95,6 +108,7 @@ impl Participant {
             Input::IoFailed => self.cohort.is_stopped = true,
             Input::Settle { txn, outcome, by } => self.cohort.on_settle(now, txn, outcome, by, out),
             Input::Forget { txn } => self.cohort.on_forget(txn, out),
+            // Clients' requests go to coordinators only.
             Input::Commit(_) => {}
         }
         self.cohort.flush_if_due(out);
@@ -131,6 +145,7 @@ impl Participant {
         let durable: Vec<TxnId> = self.own_writes.drain(..durable).map(|(_, txn)| txn).collect();
         for txn in durable {
             let after = self.site(txn).map(|site| site.after);
+            // The site may have written a newer state since, which must not be counted before it is durable too.
             if after.is_some_and(|after| self.cohort.journal.is_durable(after)) {
                 recovery::on_durable(self, now, txn, out);
             }
@@ -158,7 +173,8 @@ impl Participant {
             Msg::Base(Base::Collect { mark, outcomes }) if from.role == Role::Coordinator => {
                 self.cohort.on_collect(now, from, mark, &outcomes, out);
             }
-            // The mark cannot pass a branch that is in doubt, so this message is stale or wrong.
+            // `Forgotten` says that the transaction is below the mark. The mark passes it only after this participant
+            // has acknowledged the outcome, so the message is of no use to a branch in doubt.
             Msg::Base(Base::Forgotten { .. }) => {}
             Msg::Elect { txn, mark, attempt } if is_site(from, txn) => {
                 self.cohort.raise_mark(txn.coordinator, mark);
@@ -209,6 +225,8 @@ impl Participant {
         }
     }
 
+    /// Whether `from` may count towards this site's quorum: it is another site of the transaction. Without a prepared
+    /// branch any other sender passes, because a late answer is no misbehaviour and its handler ignores it.
     fn is_other_site(&mut self, from: Address, txn: TxnId) -> bool {
         let me = self.me();
         from != me && self.cohort.promised(txn).is_none_or(|promise| promise.is_site(from, txn))
@@ -284,6 +302,7 @@ impl Promise {
         Self { participants, site: Site::new(Address::coordinator(txn.coordinator)), has_asked: false }
     }
 
+    /// Whether `from` is the coordinator or one of this transaction's participants.
     fn is_site(&self, from: Address, txn: TxnId) -> bool {
         from == Address::coordinator(txn.coordinator)
             || from.role == Role::Participant && self.participants.binary_search(&from.node).is_ok()
@@ -322,6 +341,8 @@ impl BranchState for Promise {
     }
 }
 
+/// Whether `from` is the coordinator of `txn` or any participant. This check needs no list of participants, which is
+/// known only while the branch is working or prepared.
 fn is_site(from: Address, txn: TxnId) -> bool {
     from == Address::coordinator(txn.coordinator) || from.role == Role::Participant
 }

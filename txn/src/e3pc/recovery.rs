@@ -1,9 +1,16 @@
-//! The recovery procedure of E3PC, the same at every site, coordinator or participant (Keidar, Dolev 1998, 5.2, 5.3).
+//! The recovery procedure of enhanced three-phase commit (E3PC), the same at every site, coordinator or participant
+//! (Keidar, Dolev 1998, 5.2, 5.3).
+//!
+//! Both machines call it, through `Sites`, with the messages and timeouts of an undecided transaction. `Site` is this
+//! site's state in one transaction. `Elect` asks the others to ignore lower attempts and to report their states, as in
+//! phase 1 of Paxos. `Move` asks them to adopt the state that follows from the reports. A quorum is a majority of the
+//! sites. To *force* a record is to sync it at once, and a message's `after` names the write that must be durable
+//! before it leaves.
 //!
 //! ```text
 //!  in doubt too long ── elect myself, forced ──▶ Elect ──▶ a quorum Report ── decide, forced ──▶ Move
 //!        ▲                                                                                        │
-//!        ╰── overtaken: wait the longer the higher the number and the place, then higher ◀── or a quorum Moved: decided
+//!        ╰── a rival was elected: back off, then try again with a higher number ◀─────────── or a quorum Moved: decided
 //! ```
 //!
 //! An *attempt* is one site's numbered try to move a quorum to PC (pre-commit) or PA (pre-abort).
@@ -166,6 +173,7 @@ pub(super) fn send_stage<S: Sites>(sites: &mut S, txn: TxnId, out: &mut Effects<
     }
 }
 
+/// Acts on what a counted answer has led to: starts moving the sites, or announces the outcome.
 fn advance_termination<S: Sites>(sites: &mut S, now: Nanos, txn: TxnId, next: Next, out: &mut Effects<Msg>) {
     match next {
         Next::Nothing => {}
@@ -193,7 +201,8 @@ fn write<S: Sites>(sites: &mut S, txn: TxnId, out: &mut Effects<Msg>) {
     }
 }
 
-/// Arms the timer. The backoff grows with the site's rank and the attempt number, so that one of several rivals wins.
+/// Arms the timer. The backoff grows with the site's position among the participants (0 for the coordinator) and with
+/// `number`, so that one of several rivals wins. `number` is the attempt that this site leads, or 1 if it follows.
 fn wait<S: Sites>(sites: &mut S, now: Nanos, txn: TxnId, number: u32) {
     let me = sites.me();
     let place = sites.participants(txn).iter().position(|site| *site == me).map_or(0, |place| place as u64 + 1);

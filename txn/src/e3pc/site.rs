@@ -1,6 +1,11 @@
 //! One site's state in E3PC: its last election, its last attempt and any attempt that it leads (Keidar, Dolev 1998, 5,
 //! figure 6; the decision rule is figure 7).
 //!
+//! E3PC is enhanced three-phase commit. A *site* is the coordinator or a participant, and a quorum is a majority of the
+//! sites. An *attempt* is one site's numbered try to move a quorum to pre-commit or pre-abort. Its leader first has a
+//! quorum *elect* it, as in phase 1 of Paxos. Attempt 1 is the coordinator's, and needs no election. Each site has one
+//! `Site` for each undecided transaction.
+//!
 //! The states are W (wait), PC (pre-commit) and PA (pre-abort). `recovery.rs` sends the messages and writes the log.
 //!
 //! | the site | on | does |
@@ -8,15 +13,15 @@
 //! | any | `Elect` above what it elected | `last_elected` := it, forced, then `Report` |
 //! | any | `Move` not below what it elected | `last_elected`, `last_attempt` := it, state := PC or PA, forced, then `Moved` |
 //! | any | either, below | `Outdated` |
-//! | leads, collecting | `Report` of a quorum, its own included | attempts what the rule says: see [`decide`] |
+//! | leads, collecting | `Report` of a quorum, its own included | moves the sites to PC if the highest reported attempt was to PC, else to PA ([`decide`]) |
 //! | leads, moving | `Moved` of a quorum, its own included | commit from PC, abort from PA |
 //! | leads | elects another | leads no more |
 //!
 //! 1. `last_elected` and `last_attempt` never decrease, and `last_attempt <= last_elected`.
 //! 2. Each site elects one leader per attempt. Quorums intersect, so an attempt has one leader and one target state.
 //! 3. A site counts its own answer only once it is durable.
-//! 4. An attempt that reached a quorum in PC (PA) is the highest seen by every later quorum or followed by attempts to
-//!    PC (PA) only: the rule follows the highest attempt.
+//! 4. Once an attempt has moved a quorum to PC or PA, all later attempts have the same target. Each later quorum
+//!    includes one of those sites, and the rule follows the highest attempt.
 //!
 //! Deviation: the paper elects in two rounds, first the highest `last_elected`, then one above it. Here the number is
 //! guessed, one above the site's own, and `Outdated` corrects it.
@@ -35,6 +40,7 @@ pub(super) const NEVER: Attempt = Attempt(0);
 /// One site's state in an undecided transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Site {
+    /// The highest attempt whose leader this site has elected. Lower attempts are rejected.
     pub(super) last_elected: Attempt,
     /// The site elected for `last_elected`.
     pub(super) elected: Address,

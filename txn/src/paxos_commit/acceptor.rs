@@ -1,5 +1,10 @@
 //! An acceptor stores votes and promises (Gray, Lamport 2006, 4.1, 4.2; Lamport 2001, 2.5).
 //!
+//! Participants send it their yes votes. A *leader* is a site that decides a stalled transaction with Paxos's phases 1
+//! and 2, in a ballot whose *round* is above 0. The *mark* is a coordinator's low-water mark: its transactions below
+//! the mark are finished, so their entries are dropped. To *force* a record is to sync it at once, and a message's
+//! `after` names the write that must be durable before it leaves.
+//!
 //! Each participant has its own *instance* of consensus. It proposes in ballot 0, and a leader in the higher ones.
 //!
 //! | state | on | does | next |
@@ -15,8 +20,8 @@
 //!
 //! 1. A vote or promise is durable before it is sent.
 //! 2. Promises never decrease, and only one ballot per round is promised.
-//! 3. In ballot 0 an instance is either *prepared* or free. A participant that refuses notifies the coordinator and
-//!    proposes nothing.
+//! 3. In ballot 0 an instance is either *prepared* or has no vote. A participant that refuses notifies the coordinator
+//!    and proposes nothing.
 //! 4. An entry is dropped only below the coordinator's mark. Later requests for it get `Forgotten`.
 //! 5. Each coordinator has room of its own (`entries_max`). Beyond it, only the transaction at its mark is admitted.
 //!
@@ -194,6 +199,7 @@ impl Acceptor {
         #[cfg(not(feature = "mutants"))]
         let takes_late = false;
         let Some(entry) = self.entry(now, from, txn, participants, out) else { return };
+        // After a promise to a leader, a vote of ballot 0 could contradict the outcome that the leader chooses.
         if entry.promised.round > 0 && !takes_late {
             return;
         }
@@ -319,6 +325,7 @@ impl Acceptor {
         Some(entry)
     }
 
+    /// Notes a coordinator's mark, and drops its entries below it.
     fn raise_mark(&mut self, coordinator: NodeId, mark: Mark) {
         if self.marks.raise(coordinator, mark) {
             let first = TxnId::new(coordinator, 0, 0);

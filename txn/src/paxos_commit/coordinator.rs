@@ -1,19 +1,31 @@
 //! The coordinator is the failure-free part of the paper's transaction manager. It begins transactions, learns the
 //! result of ballot 0 and announces it. It passes stalled transactions to a leader (Gray, Lamport 2006, 4.2).
 //!
+//! `Ledger`, which the coordinators of all protocols share, keeps the transactions, the log and the timers. A *boot* is
+//! one run of the coordinator, and is part of each transaction id. The *mark* is the coordinator's low-water mark: its
+//! transactions below the mark are finished, and every site may forget them. `Prepare`, `Resolve` and `Decide` carry
+//! the mark, and participants and leaders pass it on to the acceptors.
+//!
+//! An id is *lost* if an earlier boot reserved it and the log has no record of it: the transaction may or may not have
+//! been begun. To *close* a lost id is to have a leader decide it.
+//!
+//! In the table, F+1 is a majority of the acceptors, `resend` and `inquire` are timeouts of `Config`, and numbers in
+//! parentheses refer to the invariants below. With the option `faster`, the acceptors tell the participants themselves.
+//! The coordinator sends `Collect` to get outcomes acknowledged in batches, and `Done` is the answer.
+//!
 //! | state | on | does | next |
 //! |--|--|--|--|
 //! | – | request | write *begun* (no force), `Prepare` to the participants | VOTING |
-//! | – | request of an earlier boot, to be closed (2) | write *begun*, `Resolve` to a leader: it may be under way | RESOLVING |
-//! | VOTING | `Accepted` of F+1 acceptors | write *commit* (no force), answer the client, `Decide` to the participants (not if faster) | DECIDED |
+//! | – | request with a lost id that is not closed yet (2) | write *begun*, `Resolve` to a leader: it may be under way | RESOLVING |
+//! | VOTING | `Accepted` of F+1 acceptors | write *commit* (no force), answer the client, `Decide` to the participants (unless `faster`) | DECIDED |
 //! | VOTING, RESOLVING | `Refused` | write *abort* (no force), answer the client, `Decide` to the participants | DECIDED |
 //! | VOTING | `resend` passed | `Prepare` again; after `vote_attempts` `Resolve` to a leader | VOTING, RESOLVING |
 //! | VOTING, RESOLVING | `Resolved` | adopt the outcome; the leader has notified the participants | DECIDED |
 //! | RESOLVING | `resend` passed | `Resolve` to the next leader | RESOLVING |
 //! | DECIDED | `inquire` passed | `Collect` | DECIDED |
 //! | DECIDED | `Done` of all | write *ended* (no force) | ENDED |
-//! | – | request of an earlier boot, unknown, not to be closed (2) | answer *abort*: it never was, or was closed so | – |
-//! | recovered | – | what is begun and undecided: `Resolve`; what may have been begun: *close* it (2) | RESOLVING |
+//! | – | request with any other unrecorded id of an earlier boot | answer *abort*: it was never begun, or closing has aborted it | – |
+//! | recovered | – | `Resolve` for each undecided transaction; close the lost ids (2) | RESOLVING |
 //!
 //! 1. No write is forced on the critical path, because the acceptors store the outcome. A crash may lose the begin
 //!    record.
@@ -43,16 +55,17 @@ use crate::commit::{
 #[derive(Clone, Debug)]
 pub struct Coordinator {
     ledger: Ledger<Voting>,
-    /// This boot's reserved blocks of ids, each with the write that reserves it.
+    /// This boot's reserved blocks of ids, by block number, each with the write that reserves it.
     reserved: BTreeMap<u64, IoSeq>,
-    /// Ids of earlier boots that may have been begun. Invariant: none has an entry in the ledger, which knows the
-    /// first.
+    /// The lost ids that are not closed yet. None has an entry in the ledger. The ledger is told the oldest, which its
+    /// mark must not pass, and their number.
     closing: BTreeSet<TxnId>,
-    /// The ids of `closing`, plus the closed ones above the mark, which acceptors still store.
+    /// The lost ids that the mark has not passed, closed or not, oldest first. Acceptors store a closed id until the
+    /// mark passes it, so only the first `closing_max` of these are sent to a leader.
     recovery_scan: VecDeque<TxnId>,
-    /// The last id sent for resolution.
+    /// The last lost id that was sent to a leader. `None` before the first.
     asked: Option<TxnId>,
-    /// The index of the leader to ask.
+    /// The index of the leader to ask about lost ids.
     turn: usize,
 }
 
@@ -83,6 +96,7 @@ impl Coordinator {
         let (mut ledger, open) = Ledger::recover(config, now, from)?;
         let closing = ledger.lost();
         let recovery_scan = closing.iter().copied().collect();
+        // `lost` only computes the set. `set_lost` makes the ledger hold its mark back and count the ids.
         ledger.set_lost(&closing);
         let mut coordinator = Self { ledger, reserved: BTreeMap::new(), closing, recovery_scan, asked: None, turn: 0 };
         coordinator.reserve(0, out);
@@ -96,6 +110,7 @@ impl Coordinator {
     /// Processes one input.
     pub(super) fn step(&mut self, now: Nanos, input: Input<Msg>, out: &mut Effects<Msg>) {
         if self.ledger.is_stopped {
+            // After a failed write, `admit` only answers the client with `CommitError::Stopped`.
             if let Input::Commit(request) = input {
                 self.ledger.admit(&request, out);
             }
@@ -140,6 +155,7 @@ impl Coordinator {
     /// Panics if an invariant does not hold.
     pub(super) fn check_invariants(&self) {
         self.ledger.check_invariants();
+        // In these messages, "what is closed" means the ids that are still being closed.
         assert!(self.closing.iter().all(|txn| self.ledger.is_unheard(*txn)), "what is closed has no entry");
         assert_eq!(self.ledger.unknown(), self.closing.first().copied(), "the mark waits for what is closed");
         let is_listed =
@@ -160,7 +176,9 @@ impl Coordinator {
             Msg::Base(Base::Inquire { txn }) if from.role == Role::Participant => self.on_inquire(from, txn, out),
             Msg::Base(Base::Forgotten { txn }) if from.role == Role::Leader => {
                 if self.closing.contains(&txn) || self.ledger.txn_state(txn).is_some() {
-                    // The acceptors know a mark that a crash lost here, so the transaction is finished everywhere.
+                    // The acceptors know a mark that a crash lost here, so all ids up to `txn` are finished everywhere.
+                    // `forget_upto` restores that mark. `abandon` drops the undecided entry, if there is one, and
+                    // answers its waiting client with `CommitError::Forgotten`.
                     self.ledger.forget_upto(txn, out);
                     self.ledger.abandon(txn, out);
                     let upto: Vec<TxnId> = self.closing.range(..=txn).copied().collect();
@@ -183,8 +201,10 @@ impl Coordinator {
                 self.ledger.open(now, &request, txn_state(after), Urgency::Lazy, out);
                 self.prepare(now, txn, out);
             }
-            // Every id that an earlier boot may have used is known, closed or being closed. This one was never used.
+            // `Admission::Lost` is any id of an earlier boot without an entry. If it is not waiting to be closed, it
+            // was never reserved, or it was closed with no participant known, which means abort.
             Admission::Lost if !self.closing.contains(&txn) => out.reply(txn, Ok(Outcome::Abort), IoSeq::NONE),
+            // The request names the participants, so the lost id becomes an ordinary undecided transaction.
             Admission::Lost => {
                 self.ledger.open(now, &request, Voting::default(), Urgency::Lazy, out);
                 self.closed(txn);
@@ -233,11 +253,13 @@ impl Coordinator {
         out: &mut Effects<Msg>,
     ) {
         if self.closing.contains(&txn) {
+            // Known participants must acknowledge the outcome, so `adopt` creates an entry for the lost id.
             if !participants.is_empty() {
                 self.ledger.adopt(now, txn, participants, Voting::default(), out);
             }
             self.closed(txn);
         }
+        // Only a transaction with an entry, old or just adopted, has an outcome to record.
         if !self.ledger.is_unheard(txn) {
             self.ledger.learn(now, from, txn, outcome, Tell::Nobody, out);
         }
@@ -253,7 +275,9 @@ impl Coordinator {
     }
 
     fn on_timeout(&mut self, now: Nanos, out: &mut Effects<Msg>) {
+        // Timers are keyed by transaction id. This unused id keys the timer for outstanding acknowledgements.
         let collection = self.ledger.collection();
+        // Another unused id keys the timer that repeats the questions about lost ids, with the next leader.
         let recovery_scan = self.ledger.recovery_scan();
         while let Some(txn) = self.ledger.timers.pop_due(now) {
             if txn == collection {
@@ -308,7 +332,7 @@ impl Coordinator {
         self.ledger.timers.arm(txn, now.after(config.resend));
     }
 
-    /// Asks a leader about the oldest ids that may have been begun before a crash.
+    /// Asks a leader to decide the oldest lost ids, and arms the timer that repeats the question.
     fn close(&mut self, now: Nanos, out: &mut Effects<Msg>) {
         if self.closing.is_empty() {
             return;
@@ -327,7 +351,7 @@ impl Coordinator {
         self.ledger.timers.arm(recovery_scan, now.after(config.resend));
     }
 
-    /// Records that an id of an earlier boot is resolved.
+    /// Takes a lost id off the list to close, so that only its entry, if it has one, holds the mark back.
     fn closed(&mut self, txn: TxnId) {
         if self.closing.remove(&txn) {
             self.ledger.set_lost(&self.closing);
@@ -338,7 +362,7 @@ impl Coordinator {
         }
     }
 
-    /// Drops the ids that the mark has passed. Acceptors drop them too, which makes room to close more.
+    /// Drops the lost ids that the mark has passed. Acceptors drop them too, which makes room to close more.
     fn pass(&mut self, now: Nanos, out: &mut Effects<Msg>) {
         let mark = self.ledger.mark();
         if self.recovery_scan.front().is_none_or(|txn| txn.mark() >= mark) {
@@ -348,8 +372,10 @@ impl Coordinator {
             self.recovery_scan.pop_front();
         }
         if self.recovery_scan.is_empty() {
+            // Log that the reservations of earlier boots are done with, so that the next boot skips them.
             self.ledger.close(out);
         } else if self.recovery_scan.iter().take(self.closing_max()).next_back().copied() > self.asked {
+            // The first `closing_max` ids now include one that no leader was asked about. `None` sorts below any id.
             self.close(now, out);
         }
     }

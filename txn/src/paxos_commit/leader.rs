@@ -1,6 +1,12 @@
 //! A leader resolves stalled transactions in its own ballot (Gray, Lamport 2006, 4.2, "the leader's phase 1"; Lamport
 //! 2001, 2.2). There may be several at once; they only delay each other.
 //!
+//! A coordinator or a participant in doubt sends `Resolve`. The leader's work on that transaction is a *run*. Each
+//! participant has its own *instance* of consensus, in which it proposes *prepared* in ballot 0; an instance without
+//! such a vote is *free*. F+1 is a majority of the acceptors. A *round* is the number of a ballot, and a *boot* is one
+//! start of this leader. The *mark* is a coordinator's low-water mark: its transactions below the mark are finished and
+//! forgotten.
+//!
 //! | state | on | does | next |
 //! |--|--|--|--|
 //! | – | `Resolve` | `Phase1a` to all acceptors, in a new round | PROMISING |
@@ -56,7 +62,7 @@ struct Run {
     /// Empty while the participants are unknown.
     participants: Vec<NodeId>,
     round: u32,
-    /// The highest round an acceptor has promised to another.
+    /// The highest round that an acceptor has promised to another leader, or 0 if no acceptor has refused this run.
     preempted: u32,
     /// The sites that have asked for the outcome.
     askers: BTreeSet<Address>,
@@ -297,6 +303,7 @@ impl Leader {
         }
     }
 
+    /// Ends an undecided run that is below an acceptor's mark, and passes `Forgotten` on to the sites that asked.
     fn on_forgotten(&mut self, txn: TxnId, out: &mut Effects<Msg>) {
         if self.runs.get(&txn).is_none_or(|run| matches!(run.stage, Stage::Decided(_))) {
             return;

@@ -1,4 +1,8 @@
 //! The messages and ballots of Paxos Commit.
+//!
+//! Each participant has its own *instance* of consensus, and proposes *prepared* there in ballot 0. An instance without
+//! such a vote is *free*. A *leader* decides a stalled transaction in a higher ballot. The *low-water mark* tells the
+//! receiver that the coordinator's transactions below it are finished. Every message is encoded as one `Fields` record.
 
 use bytes::{Bytes, BytesMut};
 use triune_transport::NodeId;

@@ -1,6 +1,16 @@
 //! A participant (the paper's resource manager): proposes *prepared* in its own instance of consensus, in ballot 0, and
 //! learns what all instances chose (Gray, Lamport 2006, 4.2).
 //!
+//! `Cohort`, which the participants of all protocols share, calls the resource, writes the log and keeps each *branch*:
+//! this participant's work in one transaction. The *mark* is the coordinator's low-water mark: its transactions below
+//! the mark are finished, and every site may forget them. To *force* a record is to sync it at once, and a message's
+//! `after` names the write that must be durable before it leaves.
+//!
+//! F+1 is a majority of the acceptors, and the *active* ones are the first F+1. With the option `faster`, they report
+//! to the participants directly. A *leader* decides stalled transactions. After a crash, the coordinator has a leader
+//! *close*, that is decide, each id that it may have used without a record. The coordinator sends `Collect` to get
+//! outcomes acknowledged in batches, and `Done` is the answer. `inquire` is a timeout of `Config`.
+//!
 //! | state | on | does | next |
 //! |--|--|--|--|
 //! | – | `Prepare` | resource works | WORKING |
@@ -9,7 +19,7 @@
 //! | – | `Decide` abort | write *aborted* | finished |
 //! | PREPARED | `Prepare` again | `Prepared` to all acceptors | PREPARED |
 //! | PREPARED | `Decide`; faster: `Accepted` of F+1 acceptors | write the outcome, resource carries it out | finished |
-//! | PREPARED | `Forgotten` | as `Decide` abort (4) | finished |
+//! | PREPARED | `Forgotten` | as `Decide` abort (invariant 4) | finished |
 //! | PREPARED | `inquire` passed, first | `Prepared` to all acceptors, `Inquire` to the coordinator | PREPARED |
 //! | PREPARED | `inquire` passed, later | `Resolve` to the leaders in turn, then from the start | PREPARED |
 //! | finished | `Prepare` | aborted: `Refused` again; committed: nothing | finished |
@@ -18,7 +28,8 @@
 //! 1. A participant logs either *prepared* or a refusal, and the record is durable before it is announced. A refusal
 //!    decides the outcome, because no ballot can choose *prepared* unless the participant proposed it.
 //! 2. The outcome is not forced. Acceptors and leaders can repeat it until it is acknowledged.
-//! 3. A late `Prepare` never restarts a finished transaction (see `cohort`).
+//! 3. A late `Prepare` never restarts a finished transaction: its id is kept until the mark passes it, and nothing
+//!    below the mark is prepared.
 //! 4. The mark passes a transaction when every participant has acknowledged its outcome, or when it was closed with no
 //!    participant known. A participant in doubt has not acknowledged, so the transaction was closed, which means abort.
 
@@ -94,6 +105,7 @@ impl Participant {
             Input::IoFailed => self.cohort.is_stopped = true,
             Input::Settle { txn, outcome, by } => self.cohort.on_settle(now, txn, outcome, by, out),
             Input::Forget { txn } => self.cohort.on_forget(txn, out),
+            // Clients' requests go to coordinators only.
             Input::Commit(_) => {}
         }
         self.cohort.flush_if_due(out);
@@ -136,6 +148,7 @@ impl Participant {
             Msg::Base(Base::Collect { mark, outcomes }) if from.role == Role::Coordinator => {
                 self.cohort.on_collect(now, from, mark, &outcomes, out);
             }
+            // The mark has passed a branch that is still in doubt here, which means abort (invariant 4).
             Msg::Base(Base::Forgotten { txn }) if from.role != Role::Participant => {
                 if self.cohort.promised(txn).is_some() {
                     self.cohort.learn(now, from, txn, (Outcome::Abort, Urgency::Lazy), out);
@@ -154,7 +167,7 @@ impl Participant {
         }
     }
 
-    /// Sends the yes vote, which is phase 2a of ballot 0, to the first `count` acceptors.
+    /// Sends the yes vote, which is phase 2a of ballot 0, to the first `count` acceptors. `usize::MAX` means all.
     fn propose(&mut self, txn: TxnId, count: usize, out: &mut Effects<Msg>) {
         let mark = self.cohort.marks.of(txn.coordinator);
         let config = Arc::clone(&self.cohort.config);

@@ -1,5 +1,15 @@
 //! The coordinator of three-phase commit (Skeen 1981, 5, figure 3; Bernstein, Hadzilacos, Goodman 1987, 7.5).
 //!
+//! The states are Skeen's: w (wait), p (pre-commit), a (aborted) and c (committed). A *backup coordinator* is a
+//! participant that takes over when the coordinator seems dead. Leaders are numbered by *rank*, and the coordinator has
+//! rank 0.
+//!
+//! `Ledger`, which the coordinators of all protocols share, keeps the transactions, the log and the timers. A *boot* is
+//! one run of the coordinator, and is part of each transaction id. The *mark* is the coordinator's low-water mark: its
+//! transactions below the mark are finished, and every site may forget them. The coordinator sends `Collect` to get
+//! outcomes acknowledged in batches, and `Done` is the answer. To *force* a record is to sync it at once, and a
+//! message's `after` names the write that must be durable before it leaves.
+//!
 //! | state | on | does | next |
 //! |--|--|--|--|
 //! | – | request | force *begun*, then `Prepare` to the participants | w |
@@ -7,7 +17,7 @@
 //! | w | `Refused` | write *abort*, answer the client, `Decide` | a |
 //! | w | `resend` passed | `Prepare` again; after `vote_attempts` silent sites count as dead: as on `Refused` | w, a |
 //! | p | `PreCommitted` of all | write *commit*, answer the client, `Decide` | c |
-//! | p | `resend` passed | `PreCommit` again; after `vote_attempts` silent sites count as dead: commit (3) | p, c |
+//! | p | `resend` passed | `PreCommit` again; after `vote_attempts` silent sites count as dead: commit (invariant 3) | p, c |
 //! | w, p | `Decide` of a backup coordinator | as it says | a, c |
 //! | recovered | – | `Recovered` to every participant; leads nothing any more | – |
 //! | recovered | `Decide` | as it says | a, c |
@@ -79,6 +89,7 @@ impl Coordinator {
     /// Processes one input.
     pub(super) fn step(&mut self, now: Nanos, input: Input<Msg>, out: &mut Effects<Msg>) {
         if self.ledger.is_stopped {
+            // After a failed write, `admit` only answers the client with `CommitError::Stopped`.
             if let Input::Commit(request) = input {
                 self.ledger.admit(&request, out);
             }
@@ -162,7 +173,8 @@ impl Coordinator {
         let txn = request.txn;
         match self.ledger.admit(&request, out) {
             Admission::Answered => {}
-            // *Begun* is forced, so no earlier boot began it. This boot cannot, because the mark has passed it.
+            // The id is of an earlier boot and has no record. *Begun* is forced, so that boot sent no `Prepare` for it.
+            // This boot cannot begin it, because the mark may have passed it.
             Admission::Lost => out.reply(txn, Ok(Outcome::Abort), IoSeq::NONE),
             Admission::New => {
                 let stage = Stage::Voting { branches: request.branches.clone(), voted: BTreeSet::new() };
@@ -202,6 +214,7 @@ impl Coordinator {
             self.ledger.decide(now, txn, Outcome::Abort, Urgency::Lazy, Tell::Participants, out);
         }
         match self.ledger.outcome(txn) {
+            // A refusal is durable at its sender, so it also acknowledges the abort.
             Some((Outcome::Abort, _)) => self.ledger.on_done(from.node, &[txn], out),
             _ => super::misbehaved(from, &Base::Refused { txn }.into(), out),
         }
@@ -249,6 +262,7 @@ impl Coordinator {
     }
 
     fn on_timeout(&mut self, now: Nanos, out: &mut Effects<Msg>) {
+        // Timers are keyed by transaction id. This unused id keys the timer for outstanding acknowledgements.
         let collection = self.ledger.collection();
         let attempts_max = self.ledger.config.vote_attempts;
         while let Some(txn) = self.ledger.timers.pop_due(now) {

@@ -31,7 +31,8 @@
 //!
 //! Deviations from the textbook: the pre-commit record is forced, because a total failure could otherwise lose an
 //! acknowledged commit. The coordinator does not force its decision, which follows from durable state at the
-//! participants (`coordinator`, 3). A restarted site notifies the others immediately, so that they do not wait for it.
+//! participants unless none of them has pre-committed. A restarted site notifies the others immediately, so that they
+//! do not wait for it.
 
 mod coordinator;
 mod message;

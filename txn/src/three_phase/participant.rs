@@ -1,23 +1,35 @@
 //! A participant of three-phase commit (Skeen 1981, 5; Bernstein, Hadzilacos, Goodman 1987, 7.5).
 //!
+//! The states are Skeen's: q (not voted), w (voted yes, waiting), p (pre-committed), a (aborted) and c (committed). A
+//! *site* is the coordinator or a participant. Leaders are numbered by *rank*: 0 is the coordinator, and the
+//! participants follow in turn as *backup coordinators*. A backup asks for all states. It aborts if no running
+//! participant has pre-committed, and otherwise pre-commits the others and commits (`termination.rs`).
+//!
+//! `Cohort`, which the participants of all protocols share, calls the resource, writes the log and keeps each *branch*:
+//! this participant's work in one transaction. The *mark* is the coordinator's low-water mark: its transactions below
+//! the mark are finished, and every site may forget them. The coordinator sends `Collect` to get outcomes acknowledged
+//! in batches, and `Done` is the answer. To *force* a record is to sync it at once, and a message's `after` names the
+//! write that must be durable before it leaves.
+//!
 //! | state | on | does | next |
 //! |--|--|--|--|
 //! | – | `Prepare` | resource works | q |
 //! | q | resource: yes | force *prepared*, then `Voted` | w |
 //! | q | resource: no, or nothing in time | force *refused*, then `Refused` to the coordinator | a |
 //! | –, q | a backup coordinator or a recovered site asks | force *refused*, then `Decide` abort | a |
-//! | w, p | `PreCommit`, of whom it follows or of a higher rank | force *pre-committed*, then `PreCommitted` | p |
+//! | w, p | `PreCommit`, from its leader or a higher rank | force *pre-committed*, then `PreCommitted` | p |
 //! | w, p | `Decide` | write the outcome, resource carries it out | a, c |
 //! | w, p | timeout | `Inquire` to the leader, then the next is elected: see `termination` | w, p |
 //! | w, p | `Elected` | leads: see `termination` | w, p |
-//! | w, p | `StateReq`, of whom it follows or of a higher rank | `Report` | w, p |
+//! | w, p | `StateReq`, from its leader or a higher rank | `Report` | w, p |
 //! | w, p, recovered | – | `Recovered` to every site; leads nothing | w, p |
 //! | a, c | anything asked | `Decide` | a, c |
 //! | a, c | `Collect` | `Done`, when the outcome is durable | a, c |
 //!
 //! 1. *Prepared*, *refused* and *pre-committed* are durable before they are sent.
 //! 2. A received outcome is not forced. One decided by the termination protocol is.
-//! 3. A late `Prepare` never restarts a finished transaction (see `cohort`).
+//! 3. A late `Prepare` never restarts a finished transaction: its id is kept until the mark passes it, and nothing
+//!    below the mark is prepared.
 
 use std::sync::Arc;
 
@@ -91,6 +103,7 @@ impl Participant {
             Input::IoFailed => self.cohort.is_stopped = true,
             Input::Settle { txn, outcome, by } => self.cohort.on_settle(now, txn, outcome, by, out),
             Input::Forget { txn } => self.cohort.on_forget(txn, out),
+            // Clients' requests go to coordinators only.
             Input::Commit(_) => {}
         }
         self.cohort.flush_if_due(out);
@@ -138,7 +151,8 @@ impl Participant {
             Msg::Base(Base::Collect { mark, outcomes }) if from.role == Role::Coordinator => {
                 self.cohort.on_collect(now, from, mark, &outcomes, out);
             }
-            // The mark cannot pass a branch that is in doubt, so this message is stale or wrong.
+            // `Forgotten` says that the transaction is below the mark. The mark passes it only after this participant
+            // has acknowledged the outcome, so the message is of no use to a branch in doubt.
             Msg::Base(Base::Forgotten { .. }) => {}
             Msg::PreCommitted { txn, rank } if from.role == Role::Participant => {
                 self.on_pre_committed(now, from, txn, rank, out);
@@ -219,6 +233,8 @@ impl Participant {
         }
     }
 
+    /// Handles a request to lead in `rank`. A participant that has crashed since it voted may not lead, and reports
+    /// that instead, so that the sender elects the next one.
     fn on_elected(&mut self, now: Nanos, from: Address, txn: TxnId, rank: Rank, out: &mut Effects<Msg>) {
         let Some(promise) = self.cohort.promised(txn) else { return };
         if promise.termination.has_crashed {
@@ -258,7 +274,8 @@ impl Participant {
         }
     }
 
-    /// Decides once every site has reported a restart (invariant 3 of `termination`).
+    /// Decides once every site has reported a restart, because no site is left that may lead. The outcome is commit if
+    /// any of them had pre-committed.
     fn on_total_failure(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         let Some(promise) = self.cohort.promised(txn) else { return };
         if let Some(outcome) = promise.termination.total_failure(promise.participants.len() + 1) {
@@ -374,6 +391,7 @@ impl Participant {
         let awaited = promise.termination.awaited(promise.me, &promise.participants);
         let is_new = promise.termination.lead.as_ref().is_some_and(|lead| lead.attempts == 0);
         if !awaited.is_empty() && silent == Silent::Awaited {
+            // Send only at the start of a stage or after a timeout, not after each answer.
             if is_new || !self.cohort.timers.is_armed(txn) {
                 self.send_stage(txn, None, out);
                 self.cohort.timers.arm(txn, now.after(resend));
@@ -484,6 +502,7 @@ impl Promise {
         participants.map(|node| Address::participant(*node)).chain([coordinator]).collect()
     }
 
+    /// Whether `from` is the coordinator or one of this transaction's participants.
     fn is_site(&self, from: Address) -> bool {
         from == Address::coordinator(self.coordinator)
             || from.role == Role::Participant && self.participants.binary_search(&from.node).is_ok()
@@ -542,6 +561,8 @@ impl BranchState for Promise {
     }
 }
 
+/// Whether `from` is the coordinator of `txn` or any participant. This check needs no list of participants, which is
+/// known only while the branch is working or prepared.
 fn is_site(from: Address, txn: TxnId) -> bool {
     from == Address::coordinator(txn.coordinator) || from.role == Role::Participant
 }

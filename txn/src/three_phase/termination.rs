@@ -1,6 +1,10 @@
 //! The termination protocol of three-phase commit: what participants do when the coordinator is dead (Skeen 1981, 4 and
 //! 6; Bernstein, Hadzilacos, Goodman 1987, 7.5: "the cooperative termination protocol with election").
 //!
+//! This file has the state and the rules; `participant.rs` sends the messages. Leaders are numbered by *rank*: 0 is the
+//! coordinator, and the participants follow in turn as *backup coordinators*. A participant is *operational* if it
+//! answers and has not crashed since it voted. To *force* a record is to sync it before anything is announced.
+//!
 //! ```text
 //!  waits for rank r ── timeout ──▶ asks it once ── timeout ──▶ r + 1: elects that one, or leads
 //!                                                                 │
@@ -127,7 +131,7 @@ impl Termination {
     }
 
     /// Applies the termination rule to the operational sites, including the leader. All others must have answered or be
-    /// dead.
+    /// dead. Returns `None` unless this participant leads and is still asking for states.
     pub(super) fn rule(&self) -> Option<Rule> {
         let Some(Lead { stage: Stage::Asking(reported), .. }) = &self.lead else { return None };
         let operational = || reported.iter().filter_map(|(node, state)| state.map(|state| (*node, state)));

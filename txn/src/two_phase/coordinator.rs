@@ -1,6 +1,15 @@
 //! The coordinator of two-phase commit: begins transactions, collects votes, decides and announces outcomes, and
 //! finishes what its earlier boots left (Gray 1978, 5.8.3.3; Mohan, Lindsay, Obermarck 1986, 2–4).
 //!
+//! `Ledger`, which the coordinators of all protocols share, keeps the transactions, the log and the timers. A *boot* is
+//! one run of the coordinator, and is part of each transaction id. The *mark* is the coordinator's low-water mark: its
+//! transactions below the mark are finished, and every site may forget them. Old outcomes are *evicted* from memory,
+//! and the *floor* is the id below which that may have happened. To *force* a record is to sync it at once, and a
+//! message's `after` names the write that must be durable before it leaves.
+//!
+//! The *presumption* is the outcome reported for a transaction without a record. An *agent* is a participant to which
+//! the coordinator *delegates* the decision: the only participant, or the last one once all others have voted.
+//!
 //! | state | on | does | next |
 //! |--|--|--|--|
 //! | – | `Commit` | presumed commit: force *begun*; send `Prepare` | VOTING |
@@ -97,6 +106,7 @@ impl Coordinator {
     /// As [`Protocol::step`](crate::commit::Protocol::step).
     pub(super) fn step(&mut self, now: Nanos, input: Input<Msg>, out: &mut Effects<Msg>) {
         if self.ledger.is_stopped {
+            // After a failed write, `admit` only answers the client with `CommitError::Stopped`.
             if let Input::Commit(request) = input {
                 self.ledger.admit(&request, out);
             }
@@ -194,6 +204,7 @@ impl Coordinator {
         let cooperative = config.two_phase.cooperative;
         let mode = Mode { presumption, read_only, cooperative, decides };
 
+        // An agent may have committed, so its silence must never count up to an abort.
         undecided.attempts = if decides { 0 } else { undecided.attempts + 1 };
         for node in undecided.awaited() {
             let msg = match undecided.branches.iter().find(|branch| branch.node == node) {
@@ -316,7 +327,7 @@ impl Coordinator {
 
     /// The outcome of a transaction without a record.
     fn presume(&self, txn: TxnId, presumption: Presumption) -> Outcome {
-        // Above the floor every commit is remembered, whatever is presumed.
+        // At or above the floor nothing was evicted, so a transaction without a record is not presumed committed.
         let is_committed = presumption == Presumption::Commit && self.ledger.is_below_floor(txn);
         #[cfg(feature = "mutants")]
         let is_committed = is_committed != self.ledger.config.has(crate::commit::Mutant::PresumptionReversed);
@@ -345,6 +356,7 @@ impl Coordinator {
     }
 
     fn on_timeout(&mut self, now: Nanos, out: &mut Effects<Msg>) {
+        // Timers are keyed by transaction id. This unused id keys the timer for outstanding acknowledgements.
         let collection = self.ledger.collection();
         let attempts_max = self.ledger.config.vote_attempts;
         while let Some(txn) = self.ledger.timers.pop_due(now) {
@@ -403,6 +415,7 @@ impl Undecided {
 impl CoordinatorState for Undecided {
     /// The record is *delegated* if it names an agent, and otherwise *begun*.
     fn encode(&self, record: Fields) -> Fields {
+        // Node 0 is no valid id and means no agent. `decode` turns it back into `None`.
         let node = self.delegate().map_or(0, |agent| agent.0);
         Fields { presumption: self.presumption as u32, node, ..record.with_subset(&self.voters) }
     }

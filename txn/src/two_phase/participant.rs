@@ -2,6 +2,16 @@
 //! Lindsay, Obermarck 1986, 2–4). If no outcome arrives, it asks all sites (cooperative termination: Bernstein,
 //! Hadzilacos, Goodman 1987, 7.4).
 //!
+//! `Cohort`, which the participants of all protocols share, calls the resource, writes the log and keeps each *branch*:
+//! this participant's work in one transaction. The *mark* is the coordinator's low-water mark: its transactions below
+//! the mark are finished, and every site may forget them. To *force* a record is to sync it at once, and a message's
+//! `after` names the write that must be durable before it leaves.
+//!
+//! A participant *drops out* when it votes read-only: it keeps no branch and needs no outcome. It *decides* if the
+//! coordinator has delegated the decision to it, as the only or the last participant. A branch is *settled* when an
+//! operator or `Config::heuristic` applies an outcome without the coordinator. If the real outcome differs, that is
+//! *damage*. A *boot* is one run of this participant.
+//!
 //! | state | on | does | next |
 //! |--|--|--|--|
 //! | – | `Prepare` | resource works | WORKING |
@@ -10,7 +20,7 @@
 //! | –, WORKING | `Inquire` | force *refused*, then say *aborted* | finished |
 //! | WORKING | resource: yes | force *prepared* with its redo, then vote yes | PREPARED |
 //! | WORKING | resource: yes, and it decides | force *prepared, decided commit*, then answer *committed* | finished |
-//! | WORKING | resource: read-only | vote read-only; nothing is written (but see 3) | dropped out |
+//! | WORKING | resource: read-only | vote read-only; nothing is written except a reservation (invariant 3) | dropped out |
 //! | WORKING | resource: no, or nothing in time | vote no | finished |
 //! | PREPARED | `Decision`, `Answer` decided | write *decided* (forced where it is acknowledged), acknowledge | finished |
 //! | PREPARED | `inquire` passed | ask the coordinator, and the others | PREPARED |
@@ -23,7 +33,8 @@
 //! 3. Read-only votes are not written, yet a crash must not turn one into a refusal. So a participant reserves ids, 64
 //!    at a time, before it drops out of the first of them; after a crash it answers *unknown* for the reserved ones,
 //!    and refuses to prepare them.
-//! 4. A late `Prepare` never restarts a finished transaction (see `cohort`).
+//! 4. A late `Prepare` never restarts a finished transaction: its id is kept until the mark passes it, and nothing
+//!    below the mark is prepared.
 //!
 //! Deviations: the work comes with `Prepare`; the redo of the resource travels in the *prepared* record, so that one
 //! forced write serves both.
@@ -103,6 +114,7 @@ impl Participant {
             Input::IoFailed => self.cohort.is_stopped = true,
             Input::Settle { txn, outcome, by } => self.cohort.on_settle(now, txn, outcome, by, out),
             Input::Forget { txn } => self.cohort.on_forget(txn, out),
+            // Clients' requests go to coordinators only.
             Input::Commit(_) => {}
         }
         self.cohort.flush_if_due(out);
@@ -273,6 +285,8 @@ impl Participant {
             BranchStatus::Unheard => !is_read_only,
             status => matches!(status, BranchStatus::Working(_)),
         };
+        // A participant that has not voted may still abort, which frees the asker. A read-only voter may not, because
+        // the transaction may have committed with its vote.
         if can_refuse {
             self.cohort.learn(now, from, txn, (Outcome::Abort, Urgency::Soon), out);
         }

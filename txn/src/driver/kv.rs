@@ -1,5 +1,8 @@
 //! A small key-value store that takes part in transactions, on any [`OrderedStore`].
 //!
+//! The driver calls it as a participant's `Resource`. The *redo* lists a prepared transaction's keys and new values;
+//! the participant logs it with its vote. The *overlay* holds committed writes in memory until a *flush* stores them.
+//!
 //! ```text
 //! prepare: lock the keys, check the conditions, compute the values ──▶ redo
 //! commit:  values into the overlay, unlock        flush: overlay into the store, one commit

@@ -1,4 +1,7 @@
 //! The interface to a transactional resource, such as a store, a queue or another database.
+//!
+//! The driver calls a resource on behalf of the participant of an atomic commit. A *branch* is the resource's work in
+//! one transaction. Its *redo* is what the participant logs with its yes vote, and hands back after a crash.
 
 use std::future::Future;
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -1,5 +1,10 @@
 //! The thread that owns the machines of a node, and their log.
 //!
+//! A *machine* is the pure state machine of one role, such as the coordinator. Its `Gate` holds each effect back until
+//! the write that the effect depends on is durable. The *resource* is the store that does a participant's work. A
+//! *checkpoint* is a write that replaces a role's whole log. The *backlog* is what is queued while the disk is full.
+//! `driver::spawn` calls `recover` and then `run`.
+//!
 //! In each *turn* the thread takes a bounded batch of inputs, reads the clock, steps the inputs and expired timers, and
 //! writes all due records with one sync. Inputs that arrive during a sync share the next one. A separate log thread
 //! would add two handoffs to each forced write, which costs more than it saves.
@@ -75,7 +80,8 @@ pub(super) struct Site<P: Protocol> {
     backlog_bytes: Option<usize>,
     /// The deadline of the pending writes, if there are any.
     write_by: Option<Nanos>,
-    /// For each transaction with a resource call in progress, the operations queued after it.
+    /// For each transaction with a resource call in progress, the operations queued after it. The key `None` is for the
+    /// flush, which belongs to no transaction.
     in_flight: BTreeMap<Option<TxnId>, VecDeque<ResourceOp>>,
     /// The clients of each transaction. No queue is empty, and the front of each has been submitted to the machine.
     clients: BTreeMap<TxnId, VecDeque<PendingRequest>>,
@@ -287,7 +293,8 @@ where
             Err(error) => return Err(error),
         }
 
-        // A checkpoint may fit where other writes do not. Requesting another one would free nothing.
+        // A checkpoint may fit on a full disk, so its success does not end the backlog while other writes wait.
+        // Otherwise their next failure would request another checkpoint, which would free nothing.
         if rest.is_empty() || !batch.iter().any(|(_, write)| write.replaces) {
             self.backlog_bytes = None;
         }
@@ -326,6 +333,7 @@ where
         match effect {
             Effect::Persist(write) => {
                 let by = match (write.force, write.may_wait) {
+                    // A deadline of zero has always passed, so the write is synced in this turn.
                     (true, false) => Nanos::ZERO,
                     (true, true) => (self.config.clock)().after(self.config.ack_delay),
                     (false, _) => (self.config.clock)().after(self.config.lazy_flush),
@@ -473,6 +481,7 @@ where
         // Vote no if too many resource calls are outstanding, or the log has no room for the vote.
         let is_busy = self.in_flight.len() >= self.in_flight_max() || self.has_backlog_of(self.backlog_bytes_max());
         if is_busy && let ResourceOp::Prepare { txn, .. } = &op {
+            // For a `Prepare`, the answer that stands in for a panic is a no vote.
             let busy = panicked(&op);
             tracing::debug!(%txn, "too much is under way at the resource, or waits for the log: votes no");
             self.inputs.push_back((Role::Participant, Input::Resource(busy)));

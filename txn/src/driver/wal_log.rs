@@ -1,5 +1,9 @@
 //! The log on disk: `triune-storage`'s write-ahead log, a stream for each role.
 //!
+//! The driver keeps the records of its commit protocol here. A *checkpoint* is a write whose records replace all
+//! earlier ones of its role. A stream's *hard state* is one value that the write-ahead log stores beside the entries.
+//! To *release* entries is to let the log reuse their space.
+//!
 //! Each record is a log entry. A checkpoint is the stream's hard state, and names the last entry that it replaces:
 //!
 //! ```text
@@ -109,6 +113,7 @@ impl DecisionLog for WalLog {
             let batch = batches.entry(stream).or_insert_with(|| StreamBatch { stream, ..StreamBatch::default() });
             let end = last.entry(stream).or_default();
             batch.seq = write.seq;
+            // The write-ahead log wants a leader's epoch. This log is not replicated, so the epoch never changes.
             batch.epoch = Epoch(1);
             if write.replaces {
                 batch.state = Some(encode_checkpoint(*end, &write.records));

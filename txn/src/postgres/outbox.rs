@@ -1,4 +1,8 @@
 //! Reads the outbox of a PostgreSQL database. Each call is one statement, which runs a function of `migration.sql`.
+//!
+//! The *outbox* is the set of tables in which committed transactions leave commands for Triune. Triune's reader calls
+//! `read` for the first of them, applies these as one numbered batch, and calls `settle` to delete them. The *mark* is
+//! the row with the number of the last settled batch, and with the cluster that reads the outbox.
 
 use async_trait::async_trait;
 use bytes::Bytes;

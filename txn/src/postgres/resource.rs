@@ -1,5 +1,8 @@
 //! PostgreSQL as a participant of atomic commit, through `PREPARE TRANSACTION`.
 //!
+//! The driver calls it as a participant's `Resource`. A *branch* is this database's work in one transaction. Its *redo*
+//! is what the participant logs with its yes vote and hands back after a crash; here that is an `Evidence`.
+//!
 //! A reply of the server says less than it seems to:
 //!
 //! | sent | reply | means | so |

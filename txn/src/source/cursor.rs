@@ -1,5 +1,9 @@
 //! A source's position in Triune, and whether its database agrees.
 //!
+//! A *source* is a SQL database whose transactions leave calls for Triune in outbox tables. Its *reader* applies them
+//! in numbered batches, and then deletes their rows and advances the mark. Triune *keeps* the transaction ids of recent
+//! batches, so that it can delete rows again that a failover or a restore has brought back.
+//!
 //! The *cursor* is the replicated number of the last applied batch. The *mark* is the database's own copy of that
 //! number. The reader compares them in each round, and stops the source at a [`Conflict`].
 //!
@@ -18,7 +22,8 @@ pub struct Cursor {
     /// The number of the last batch.
     #[prost(uint64, tag = "2")]
     pub batch: u64,
-    /// The lowest mark from which the kept ids lead to `batch`.
+    /// The ids of all batches after this one are kept. A database with a lower mark may have rows that were applied but
+    /// can no longer be recognized.
     #[prost(uint64, tag = "3")]
     pub floor: u64,
     /// A mark that an operator has accepted, although it proves nothing. All kept ids are deleted from such a database.
@@ -51,6 +56,7 @@ impl Cursor {
     /// Returns the batch after which a database with this mark may still have rows.
     pub(super) fn settled_until(&self, mark: &Mark) -> Result<u64, Conflict> {
         match &mark.cluster {
+            // An adopted mark says nothing about what was deleted. Batch 0 makes the caller delete all kept ids.
             _ if self.adopted.as_ref() == Some(mark) => Ok(0),
             Some(other) if *other != self.owner => Err(Conflict::Foreign { other: other.clone() }),
             _ if mark.batch > self.batch => Err(Conflict::Ahead { mark: mark.batch, cursor: self.batch }),

@@ -1,4 +1,8 @@
 //! The database's side of a source: the tables in which committed calls wait, as a round sees them.
+//!
+//! A *source* is a SQL database whose transactions record *calls*, which are commands for Triune, in outbox tables. In
+//! each *round*, its reader reads a *page* of waiting transactions, applies them as one numbered *batch*, and *settles*
+//! it: the rows are deleted, and the database's *mark* is set to the batch's number.
 
 use std::fmt;
 

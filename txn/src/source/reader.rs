@@ -1,5 +1,13 @@
 //! The round of a source, as a pure state machine. It asks for one [`Action`] at a time, and takes its result.
 //!
+//! A *source* is a SQL database whose transactions record *calls*, which are commands for Triune, in outbox tables. A
+//! *round* moves one numbered batch of them. The *cursor* is the number of the last applied batch in Triune's
+//! replicated store. The *mark* is the number of the last batch that was deleted from the database. A batch is
+//! committed only if the cursor still equals the mark of its page; this is the *guard*.
+//!
+//! A *wait* is a client's numbered request to be told when all earlier SQL commits are applied. *Invalidations* are the
+//! cache deletions among the calls, which run even if their transaction is rejected.
+//!
 //! ```text
 //! read ─┬─ empty, and the mark is unchanged ─▶ end
 //!       └─ look ─┬─ new or resumed ─▶ write "start"
@@ -26,7 +34,7 @@ pub(super) struct Reader {
     /// What an operator should learn. The caller drains it.
     pub(super) notes: Vec<Note>,
     name: String,
-    /// See [`Cursor::owner`].
+    /// The cluster's id and the source's name. The database's mark carries this text, to show who reads it.
     owner: String,
     limits: Limits,
     /// The most transactions in the next batch. A refusal halves it, and a batch doubles it.
@@ -59,8 +67,7 @@ impl Limits {
 /// What the reader needs next.
 #[derive(Debug)]
 pub(super) enum Action {
-    /// Answer with [`Input::Page`].
-    /// Read a page of the outbox.
+    /// Read a page of the outbox, and answer with [`Input::Page`].
     Read { transactions_max: usize, bytes_max: usize },
     /// Query the store, linearizably, and answer with [`Input::View`].
     Look(Query),
@@ -235,18 +242,20 @@ impl Reader {
 
         let change = match (cursor, conflict) {
             (Some(Cursor { stopped: Some(reason), .. }), _) => {
-                // Only the mark matters for now.
+                // A stopped source applies nothing, so later rounds read as little as possible.
                 self.window = 1;
                 self.settled = None;
                 return Action::End(End::Stopped(reason));
             }
-            // If the cause is corrected, such as a wrong URL, there is no conflict and all guarantees hold.
+            // An operator has resumed the source. If the conflict remains, the cursor adopts the database's mark. If
+            // its cause was corrected, such as a wrong URL, nothing is adopted and all guarantees hold.
             (Some(Cursor { is_resumed: true, .. }), conflict) => {
                 Change::Start(Start { owner, adopts: conflict.map(|_| page.mark) })
             }
             (None, None) => Change::Start(Start { owner, adopts: None }),
             (Some(cursor), None) => return self.proceed(page, &cursor, unsettled),
-            // The page may be much older than the view. A conflict is real if the cursor stood still around the read.
+            // Another reader may have moved the cursor since the page was read, which looks like a conflict. The
+            // conflict is real only if the cursor was the same before and after the read.
             (_, Some(_)) if !is_unchanged => return Action::End(End::Again),
             (_, Some(conflict)) => Change::Stop(Stop { owner, reason: conflict.to_string() }),
         };
@@ -259,7 +268,8 @@ impl Reader {
     fn proceed(&mut self, mut page: Page, cursor: &Cursor, settlement: Settlement) -> Action {
         let to = cursor.mark();
         if page.mark != to || settlement.len() > 0 {
-            // The last batch may just not be settled yet. Any earlier one was, or there would be no later one.
+            // Find the mark that the database is known to have had. The cursor's own batch may not be settled yet, but
+            // the one before it was: a batch is committed only after its predecessor is settled.
             let reached = self.settled.take().map_or(0, |mark| mark.batch).max(cursor.batch.saturating_sub(1));
             let went_back = page.mark.batch < reached && cursor.adopted.as_ref() != Some(&page.mark);
             let note = went_back.then_some(Note::WentBack { from: reached, to: page.mark.batch });

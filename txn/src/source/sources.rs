@@ -1,5 +1,10 @@
 //! The sources of a member: starts their tasks, and takes waits and questions to the leader of group 0, which runs
 //! them.
+//!
+//! A *source* is a SQL database whose transactions record commands for Triune in outbox tables. Its task polls the
+//! database in *rounds*, each of which applies one batch, and its *cursor* is its replicated position. A *wait* is a
+//! client's request to be told when all earlier SQL commits are applied. Group 0 is the replicated log that has the
+//! cursors.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -221,6 +226,7 @@ impl Sources {
     async fn wait_here(&self, name: &str) -> Result<(), String> {
         let unknown = || format!("the leader has no source named {name:?}; start every member with --source NAME=URL");
         let signals = &self.0.databases.get(name).ok_or_else(unknown)?.signals;
+        // Take the next wait number, which also wakes the task. The task publishes up to which number waits are over.
         let mut number = 0;
         let mut progress = signals.progress.subscribe();
         signals.asked.send_modify(|asked| {

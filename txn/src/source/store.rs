@@ -1,5 +1,13 @@
 //! The replicated store of sources: each one's [`Cursor`], and the ids of its recent batches. Only group 0 has it.
 //!
+//! A *source* is a SQL database whose transactions record commands for Triune in outbox tables. Its *reader* commits
+//! them in numbered *batches*, each together with an `Op` of this store. The *cursor* has the number of the last batch.
+//! An operation's *guard* is its compare, which fails if another reader has moved the cursor.
+//!
+//! The reader then *settles* the batch: it deletes the rows, and sets the database's *mark* to the batch's number. The
+//! ids are kept, so that rows which are still there, or which a failover brings back, are deleted and not applied
+//! again. The cursor's *floor* is the batch after which all ids are kept.
+//!
 //! | table | key | row |
 //! |--|--|--|
 //! | 42 | the name | the cursor |
@@ -34,7 +42,7 @@ pub(super) const SOURCES_MAX: usize = 64;
 #[derive(Debug, Default)]
 pub struct SourceStore {
     sources: BTreeMap<String, Source>,
-    /// The rows to write: a source's cursor, or one of its batches.
+    /// The rows to write: a source's cursor (`None`), or its batch of this number.
     changed: BTreeSet<(String, Option<u64>)>,
 }
 
@@ -73,7 +81,7 @@ pub(super) enum Change {
 pub(super) struct Start {
     #[prost(string, tag = "1")]
     pub(super) owner: String,
-    /// See [`Cursor::adopted`].
+    /// The database's mark, if an operator has resumed the source although that mark conflicts with the cursor.
     #[prost(message, optional, tag = "2")]
     pub(super) adopts: Option<Mark>,
 }
@@ -258,7 +266,8 @@ impl Source {
         }
         self.weight -= batch.weight();
         self.checksum = self.checksum.wrapping_sub(batch.checksum());
-        // The operator accepted the doubt about earlier batches only.
+        // A database that still has the adopted mark may have rows of this batch, which can no longer be recognized.
+        // The operator accepted that risk only for the batches before the adoption, so the adoption ends.
         if number > self.cursor.floor {
             self.cursor.floor = number;
             self.cursor.adopted = None;

@@ -1,4 +1,9 @@
 //! Runs the rounds of one source while this member leads group 0: performs the reader's actions, and keeps the pace.
+//!
+//! A *source* is a SQL database whose transactions record *calls*, which are commands for Triune, in outbox tables. In
+//! a *round*, the pure `Reader` asks for one action at a time: read the outbox, commit a batch to the `Sink`, delete
+//! its rows. A *wait* is a client's numbered request to be told when all earlier SQL commits are applied. `Sources`
+//! starts the task, and drops it when the leadership ends.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -161,6 +166,7 @@ pub(super) fn leads(topology: &Topology) -> bool {
     topology.leader == Some(topology.node)
 }
 
+/// Starts a transaction that takes effect only if the source's replicated cursor is still where `op` expects it.
 fn guarded(op: Op) -> Transaction {
     let mut transaction = Transaction::default();
     transaction.part::<Part>().op = op;

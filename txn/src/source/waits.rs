@@ -1,5 +1,9 @@
 //! Decides when everything that was committed before a wait is applied.
 //!
+//! A *wait* is a client's request to be told when all earlier commits of a SQL database have taken effect in Triune.
+//! Those transactions wait in the database's *outbox*, ordered by `seq`, a number drawn at commit. In each *round*, the
+//! reader reads a *page*: the first transactions of one snapshot of the outbox.
+//!
 //! Waits are numbered as they arrive. The first page that is read after a wait sees every transaction that it waits
 //! for, and so gives it a *target*: the highest `seq` in that snapshot. The wait ends when a snapshot has nothing left
 //! up to its target. Later commits mostly draw higher numbers, so it also ends under continuous load.
@@ -34,6 +38,7 @@ impl Waits {
             self.pending.truncate(PENDING_MAX - 1);
             self.pending.push_back((self.asked, highest));
         }
+        // An empty page has nothing left, so `u64::MAX` ends every wait.
         self.release(page.transactions.first().map_or(u64::MAX, |first| first.seq));
     }
 

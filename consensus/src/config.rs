@@ -1,4 +1,7 @@
 //! The settings of one replica, and the rules that they must meet.
+//!
+//! The *embedder* is the program that runs the replica. A *group* is one replicated log, and a *learner* a replica that
+//! does not vote.
 
 use triune_transport::{GroupId, Nanos, NodeId};
 

@@ -13,6 +13,9 @@
 //! 3. Entries reach [`App::apply`] once each, in log order, starting from [`App::restore`] or an empty application.
 //! 4. The log is released only up to a state that the embedder has reported as saved.
 //! 5. A snapshot from a peer is output for saving before any request is answered from it.
+//!
+//! A snapshot's *mark* is its last position and the configuration there. The *seat* is the protocol's replica together
+//! with the queues that delay its effects until their writes are durable.
 
 mod ascending;
 mod snapshots;
@@ -389,6 +392,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
         let output = match outcome {
             ProposeOutcome::Rejected(error) => Some(ReplicaOutput::Refused { token, error: error.into() }),
             ProposeOutcome::Accepted(position) => match self.early.remove(&position) {
+                // The entry was applied before this reply came: replies and applies wait in separate queues.
                 Some(response) => Some(ReplicaOutput::Applied { token, position, response }),
                 None if position.index <= self.mark.position.index => Some(ReplicaOutput::Unknown { token }),
                 None => {
@@ -537,6 +541,7 @@ where
             let reads = std::mem::take(&mut self.reads);
             self.advance(now, Input::Read(reads), out);
         }
+        // No `Save` was output, so no `Saved` will come. The save counts as done, which lets the log be released.
         if !self.config.durable && !self.saving.is_empty() {
             self.on_saved(now, out);
         }

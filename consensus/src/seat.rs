@@ -2,6 +2,9 @@
 //!
 //! A driver, machine or simulator has one seat per group. The seat decodes, steps, gates and encodes; it contains no
 //! protocol logic.
+//!
+//! The *gate* delays each effect until the write that it depends on is durable. *Sections* are the payloads of a log
+//! entry; large ones are shared with the frame instead of copied.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use triune_storage::IoSeq;

@@ -18,6 +18,9 @@
 //! 2. A command of a session that is not open is refused.
 //! 3. A member has at most one open session. Beyond 4,096 sessions, the least recently used session is closed.
 //! 4. Applied seqs are remembered from `acked_below` on, and never further ahead than `WINDOW_MAX`.
+//!
+//! A *boot* identifies one run of a member's process, so a restarted member gets a new session. The table is stored as
+//! *rows*, one key and value per session.
 
 use std::collections::{BTreeMap, BTreeSet};
 

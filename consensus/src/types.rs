@@ -4,6 +4,10 @@
 //! `after = n` may be executed once every write ≤ n is durable, and 0 waits for nothing. Effects keep their order per
 //! *queue*: there is one for each peer and channel, one for applying and one for replies. A waiting effect blocks only
 //! its own queue, so a vote that waits for its sync never delays a heartbeat. [`crate::Gate`] implements this.
+//!
+//! The *embedder* is the code that runs a replica: it supplies the inputs and executes the effects. An entry has a
+//! small *head* and any number of payload *sections*. The *hard state* is what a replica stores beside its log, such as
+//! its term and vote.
 
 use bytes::Bytes;
 use triune_storage::{Entry, Epoch, Index, IoSeq, Position, RecoveredStream, Run, StreamBatch};

@@ -1,6 +1,8 @@
 //! The embedder's handle to a running driver: it submits requests, stops the driver and reports how it ended.
 //!
 //! Requests go into the driver's `inbox`. The exit arrives through a watch channel, after the log is closed.
+//!
+//! A *machine* is the pure state machine that the driver runs, and a *turn* is one run of it over a batch of inputs.
 
 use std::fmt;
 use std::pin::pin;

@@ -2,6 +2,9 @@
 //!
 //! 1. Each call is answered once, also when the driver ends while it waits.
 //! 2. A dropped call is not undone: its command may be applied.
+//!
+//! Each call registers a reply channel under a new *token*, and sends the token with its request. The replica's output
+//! carries the same token, which selects the channel.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -8,6 +8,10 @@
 //! 1. Each queue keeps its order.
 //! 2. The sleeping machine is woken once, by the first input after it fell asleep.
 //! 3. A closed inbox accepts nothing. Accepted inputs are processed unless the driver fails.
+//!
+//! A *machine* is the pure state machine that the driver runs, and a *turn* is one run of it over a batch of inputs.
+//! The *pump* is the task that moves frames here from the transport. A *neighbour* is another machine's task in this
+//! process, which may run a small turn itself to save a thread switch.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -234,7 +238,7 @@ impl<R: Send + 'static> Inbox<R> {
         self.take_from(state, turn_limit, batch).0
     }
 
-    /// A non-blocking [`Inbox::take`] that registers a sleeper. With `pause`, it first reports waiting inputs without
+    /// A non-blocking [`Inbox::take`] that registers a sleeper. With `pause`, it reports waiting inputs once without
     /// taking them.
     pub(crate) fn take_or_sleep(
         &self,
@@ -274,6 +278,7 @@ impl<R: Send + 'static> Inbox<R> {
         batch: &mut Vec<MachineInput<R>>,
     ) -> (Phase, usize) {
         batch.extend(state.completions.drain(..));
+        // `None` means that the disk is behind. Frames and requests stay queued, because they would add writes.
         let Some(TurnLimit { each_max }) = turn_limit else { return (state.phase, 0) };
         let frames = state.frames.len().min(each_max);
         for _ in 0..frames {

@@ -4,6 +4,8 @@
 //!
 //! 1. Writes are made in the order of submission, and reported in the same turn.
 //! 2. After any error nothing more is written, as on the log thread.
+//!
+//! A *stream* is one group's part of the shared log, and a *release* discards its old entries.
 
 use std::fmt;
 use std::sync::Arc;

@@ -2,6 +2,9 @@
 //!
 //! The standard implementation is the write-ahead log of `triune-storage` (`DriverLog::from(wal)`). Use
 //! [`super::MemLog`] if nothing needs to survive the process.
+//!
+//! A *stream* is one group's part of the shared log, and a *release* discards its old entries. The *reserve* is space
+//! that the log sets aside, so that commands that free space can still commit on a full disk.
 
 use std::error::Error;
 use std::fmt;

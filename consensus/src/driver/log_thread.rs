@@ -12,6 +12,9 @@
 //!     ▲                                 │
 //!     └── ordinary succeeds: SpaceAgain ┘   (tried with each write, and every `space_retry` while idle)
 //! ```
+//!
+//! A *stream* is one group's part of the shared log, and a *release* discards its old entries. The *reserve* is space
+//! that the log sets aside, so that commands that free space can still commit on a full disk.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -241,7 +244,8 @@ impl Worker {
             let is_idle = batches.is_empty();
             self.give_back(&mut batches);
             self.release(releases)?;
-            // The machine refuses most writes while the disk is full, so none may come to find the space.
+            // The machine refuses most writes while the disk is full, so no write may come that would notice free
+            // space. The idle thread therefore checks for it.
             if is_idle && self.space == Space::Reserve {
                 match self.writer.find_space() {
                     Ok(()) => self.set_space(Space::Ordinary),

@@ -11,6 +11,9 @@
 //! *Contention.* The runtime runs the most recently woken task first, so each of many proposers would get a separate
 //! turn. While turns contain several requests, the task therefore yields once before each turn, and one turn serves all
 //! ready proposers.
+//!
+//! A *machine* is the pure state machine that the driver runs, and a *turn* is one run of it over a batch of inputs. A
+//! machine has a *backlog* while it has paused long work, which continues in the next turn even without input.
 
 use std::future::{Future, poll_fn};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -139,7 +142,8 @@ impl<M: Machine + 'static> Shared<M> {
             }
             neighbours.help();
             if core.has_backlog() {
-                // Unlike a plain wake-up, this one comes after the runtime has polled its sockets.
+                // Polling `yield_now` once schedules this task again. Unlike a plain wake-up, it lets the runtime poll
+                // its sockets first, so long work does not starve them.
                 let _pending = std::pin::pin!(tokio::task::yield_now()).poll(cx);
                 return Poll::Pending;
             }

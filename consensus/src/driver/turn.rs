@@ -103,6 +103,7 @@ impl<M: Machine> Runner<M> {
         if now >= until {
             return Next::End(TurnsEnd::DrainTimedOut);
         }
+        // The disk is behind or nothing is queued, so only a completion can bring progress.
         if self.turn_limit().is_none() || self.inbox.is_empty() {
             return Next::Drain(DRAIN_POLL.min(until.since(now).into()));
         }

@@ -16,6 +16,10 @@
 //!
 //! A violation panics with the invariant's name. Exhaustive search also calls [`Observer::check_state`] in every state,
 //! and includes the observer in the state ([`Observer::hash_into`]).
+//!
+//! The simulators call these checks. An *image* is the durable contents of one replica's disk. The *ledger* records
+//! what the cluster has written, committed and applied so far, and who led. A replica's *repair target* is the end of
+//! its log before it was damaged, or 0 if no repair is in progress.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -222,6 +226,8 @@ impl<S: Subject> Observer<S> {
             }
         }
 
+        // Index 0 means the initial configuration. After a change, older commits need not be on a quorum of the newest
+        // one.
         let Some((Index::ZERO, config)) = config else { return };
         for (index, (epoch, _)) in (1..).zip(&self.ledger.committed) {
             let position = Position { epoch: *epoch, index: Index(index) };

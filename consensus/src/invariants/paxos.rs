@@ -12,6 +12,12 @@
 //! The rest of P2 (one value per ballot and slot) and P3 (a leader has all decided entries) are R3 and R4 of the
 //! [`super::Observer`]. P4 is G5 with the configuration that decides an index. P7 is not visible from outside, so each
 //! replica asserts it when it campaigns and after each election round.
+//!
+//! The simulators call these checks. An *image* is the durable contents of one replica's disk. The *ledger* records
+//! what the cluster has written, committed and applied so far, and who led. A replica's *repair target* is the end of
+//! its log before it was damaged, or 0 if no repair is in progress.
+//!
+//! A *stop-sign* is the log entry that ends a configuration and names the next.
 
 use std::collections::BTreeMap;
 

@@ -24,6 +24,10 @@
 //!
 //! A replica with a damaged log makes no promises. Its earlier accepts still count, but its remaining log is in no
 //! phase-1 quorum.
+//!
+//! A *stop-sign* is the log entry that ends a configuration and names the next. The *ground* is the lowest ballot of a
+//! configuration, which no proposer uses. A *ceiling* is a ballot without a proposer, promised in order to reject every
+//! leader so far.
 
 use std::collections::{BTreeMap, BTreeSet};
 

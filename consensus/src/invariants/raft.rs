@@ -8,6 +8,10 @@
 //! | R6 | counting commits entries of the leader's own term | `commits` |
 //! | R8 | one uncommitted configuration, after a commit of the own term | `stepped` |
 //! | R9, G10 | what a follower confirms equals the leader's log, and `matched` is never too high | `sent`, `check_leader` |
+//!
+//! The simulators call these checks. An *image* is the durable contents of one replica's disk. The *ledger* records
+//! what the cluster has written, committed and applied so far, and who led. A replica's *repair target* is the end of
+//! its log before it was damaged, or 0 if no repair is in progress.
 
 use std::collections::BTreeMap;
 

@@ -12,6 +12,12 @@
 //! | Z8 | TRUNC cuts nothing that is committed | `sent` |
 //! | Z9 | no counter passes its end | [`Zab::check_invariants`] |
 //! | Z10, G10 | `matched` is never too high | `check_leader` |
+//!
+//! The simulators call these checks. An *image* is the durable contents of one replica's disk. The *ledger* records
+//! what the cluster has written, committed and applied so far, and who led. A replica's *repair target* is the end of
+//! its log before it was damaged, or 0 if no repair is in progress.
+//!
+//! f.p is the newest epoch that a replica has promised, and f.a the epoch whose history (log) it has adopted.
 
 use std::collections::BTreeMap;
 

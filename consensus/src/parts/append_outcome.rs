@@ -2,6 +2,9 @@
 //!
 //! 1. A rejection of an already acknowledged index, or of an older probe, is stale and ignored.
 //! 2. `matched` never decreases.
+//!
+//! `matched` is the index up to which a peer's log is known to equal the leader's. A leader *probes* with one append at
+//! a time until the logs agree, and then keeps a *window* of appends in flight.
 
 use bytes::{BufMut, BytesMut};
 use triune_storage::{Index, Position};

@@ -2,6 +2,8 @@
 //!
 //! Each protocol decides when a configuration takes effect: Raft at append, Paxos when the stop-sign is decided, Zab at
 //! commit. The stack keeps them in log order and removes truncated ones.
+//!
+//! Entries are *released* when compaction discards them, and the *base* is the position before the first one left.
 
 use triune_storage::Index;
 

@@ -10,6 +10,9 @@
 //! 2. The change is one atomic, idempotent write. A crash leaves either the old cluster or the new one.
 //!
 //! Each protocol decodes its old hard state and supplies the new one.
+//!
+//! `force_sole_voter` of each protocol calls this. The *hard state* is what a replica stores beside its log, such as
+//! its term and vote.
 
 use bytes::Bytes;
 use triune_storage::{Entry, Epoch, Index, Position, StreamBatch, StreamId};
@@ -68,6 +71,7 @@ pub(crate) fn force(
         Some(bytes) => decode_state(bytes)?,
         None => PriorState::default(),
     };
+    // A repair was under way, so the log lacks entries that this replica may have acknowledged.
     if repair_target > log.last().index {
         return Err(RecoverError::Faulty { first: log.last().index.next(), last: repair_target });
     }

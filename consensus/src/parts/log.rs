@@ -15,6 +15,8 @@
 //! 2. `cache` is a suffix of the log: empty, or ending at `last`.
 //! 3. Entries that are not durable are cached. Only [`Log::evict`] removes entries, up to a limit from its caller.
 //! 4. `marks` track the bytes appended since startup. Older entries count as zero bytes and are released first.
+//!
+//! A *mark* notes how many bytes had been appended at an index, so that retention can be limited by size.
 
 use std::collections::VecDeque;
 

@@ -15,6 +15,9 @@
 //! ```
 //! 1. `matched < next`.
 //! 2. `matched` never decreases within an epoch, and is at most what the peer has stored durably.
+//!
+//! Entries are *released* when compaction discards them. A *round* is one numbered broadcast of heartbeats. A *boot* is
+//! the random number that identifies one start of a replica.
 
 use std::collections::VecDeque;
 

@@ -12,6 +12,8 @@
 //! 1. A round's id (boot, count) is never reused.
 //! 2. A round confirms only reads that arrived before it was sent.
 //! 3. Reads are confirmed only after the leader knows the commit index. The protocol decides when that is.
+//!
+//! A *boot* is the random number that identifies one start of a replica.
 
 use std::collections::VecDeque;
 
@@ -191,7 +193,7 @@ impl Reads {
         Self { boot, count: 0, waiting: ReadBatch::default(), in_flight: None }
     }
 
-    /// Allocates a round number. `reused` injects a bug.
+    /// Allocates a round number. `reused` plants a bug for the simulator: every round gets the number 1.
     pub(crate) const fn next_round(&mut self, reused: bool) -> u64 {
         self.count = if reused { 1 } else { self.count + 1 };
         self.count

@@ -1,6 +1,8 @@
 //! The steps of a restart that do not depend on the protocol: rebuilding the log and its configurations.
 //!
 //! Each protocol decodes its own hard state, and decides whether it can start with a damaged log.
+//!
+//! Entries are *released* when compaction discards them, and the *base* is the position before the first one left.
 
 use triune_storage::{Index, Position};
 

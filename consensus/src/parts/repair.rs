@@ -22,6 +22,9 @@
 //!
 //! Protocol-aware recovery (Alagappan and others, FAST 2018) distinguishes a hole from the end of the log in the same
 //! way. It repairs single entries from any peer; this implementation needs a leader.
+//!
+//! Entries are *released* when compaction discards them, and the *base* is the position before the first one left. A
+//! *boot* is the random number that identifies one start of a replica.
 
 use triune_storage::{Index, Position, Run};
 use triune_transport::Nanos;

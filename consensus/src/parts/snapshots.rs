@@ -17,6 +17,9 @@
 //! 3. After a crash between the install and the log's reset, recovery finds the applied position beyond the log.
 //! 4. A receiver that already has a part replies with a later offset, and the sender skips to it. After a short chunk
 //!    the sender waits for the reply, so that it does not fill the window with bytes that may be skipped.
+//!
+//! A snapshot's *mark* is its last position and the configuration there. Entries are *released* when compaction
+//! discards them, and the *base* is the position before the first one left.
 
 use bytes::Bytes;
 use triune_storage::{Epoch, Index, Position};
@@ -287,6 +290,7 @@ fn read_chunk<M>(cfg: &Config, peer: &mut Progress, fetches: &mut Fetches, out: 
     let Some(kept) = sending.kept else {
         return;
     };
+    // After a short chunk, a window of 1 byte waits until all is acknowledged: the peer may skip ahead (invariant 4).
     let window = if sending.ends_section { 1 } else { (cfg.chunk_bytes_max as u64).saturating_mul(CHUNKS_MAX) };
     let in_flight = sending.sent.saturating_sub(kept);
     if sending.sent < sending.meta.bytes && in_flight < window {

@@ -3,6 +3,8 @@
 //! The leader refuses proposals, brings the target up to date, and asks it to campaign. Each protocol sends that
 //! request with its own message. This state outlives the leadership, so that the outcome can be reported. At the
 //! deadline the transfer ends and proposals resume.
+//!
+//! The file also answers a request to step down, which names no successor and needs no state.
 
 use triune_transport::{Nanos, NodeId};
 
@@ -35,13 +37,14 @@ pub(crate) fn answer_step_down<M>(id: AdminId, role: Role, leader: Option<NodeId
 }
 
 impl Transfer {
-    /// Checks the target `to` of a leader's transfer.
+    /// Checks the target `to` of a leader's transfer. `None` means that the request named no target, and the leader
+    /// found no recently active voter.
     pub(crate) fn target(&self, to: Option<NodeId>, config: &Configuration) -> Result<NodeId, AdminError> {
         if self.is_under_way() {
             return Err(AdminError::InProgress);
         }
         match to {
-            // Only Raft's configurations have witnesses.
+            // A witness votes but stores no payloads, so it could not replicate them. Only Raft has witnesses.
             Some(node) if config.is_witness(node) => Err(AdminError::Invalid("a witness cannot lead")),
             Some(node) if config.voters.contains(&node) => Ok(node),
             _ => Err(AdminError::Invalid("the target is not a voter")),

@@ -20,7 +20,8 @@ pub struct RoundId {
 /// The size of an entry without payload: epoch, kind, section count and head length.
 const ENTRY_BYTES_MIN: usize = 8 + 1 + 2 + 4;
 
-/// The size limit of a message without entries or data, including a small configuration.
+/// The bytes to reserve for a message without entries or data. An estimate: a large configuration exceeds it, and the
+/// buffer then grows.
 pub(crate) const SMALL_BYTES_MAX: usize = 256;
 
 /// Writes the start of most messages: the kind and the sender's epoch.

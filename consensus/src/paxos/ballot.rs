@@ -14,6 +14,8 @@
 //!
 //! The highest rank has no proposer either. A replica promises such a *ceiling* ballot to reject every leader it has
 //! followed.
+//!
+//! A *stop-sign* is the log entry that ends a configuration and names the next.
 
 use triune_storage::Epoch;
 use triune_transport::NodeId;

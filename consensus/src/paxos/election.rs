@@ -30,6 +30,10 @@
 //!    may arrive after the transfer has timed out.
 //! 2. At the deadline the transfer ends and proposals resume.
 //! 3. The target's `Prepare` names the ballot of the leader that asked. It lifts no promise made to a later leader.
+//!
+//! A replica is *quorum-connected* while a quorum answers its polls. `led` in a reply says that the sender hears a
+//! leader. A *stop-sign* is the log entry that ends a configuration and names the next. `amnesia` means that the disk
+//! has lost acknowledged entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -48,7 +52,7 @@ const ROUNDS_PER_TIMEOUT: u64 = 4;
 /// The state of ballot leader election.
 #[derive(Clone, Debug)]
 pub(super) struct Connectivity {
-    /// The highest ballot that this replica has picked. Invariant (P2): never decreases; below `elected` after a
+    /// The highest ballot that this replica has picked. Invariant (P2): never decreases; zero (none yet) after a
     /// restart.
     ballot: Epoch,
     /// Whether a quorum answered within the election timeout.
@@ -322,7 +326,8 @@ impl Paxos {
         }
 
         if ballot::config_of(self.connectivity.elected) > self.config_number() {
-            // A candidate from an unknown configuration would have handed it over by now. It may have lost it.
+            // The highest ballot is from a configuration unknown here. Its candidate has not sent us that
+            // configuration, and may have lost it. Forget the ballot, or `pick_ballot` could never exceed it.
             self.connectivity.elected = self.promised;
         }
 

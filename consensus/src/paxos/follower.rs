@@ -14,6 +14,11 @@
 //!    `synced` is acknowledged, and before any entry of that ballot is, unless a snapshot covers it.
 //! 3. (P5) Only an undecided suffix is truncated.
 //! 4. Late, repeated and reordered messages are harmless. Links may lose messages, and sessions are only a hint.
+//!
+//! `synced` is the end of the log that the leader adopted in phase 1. A *stop-sign* is the log entry that ends a
+//! configuration and names the next. In a *handover*, any replica sends decided entries to one that lacks them. During
+//! a *repair*, the replica fetches replacements for damaged entries and acknowledges nothing. `has_bug!` marks a
+//! planted bug for the simulator, and is false in production.
 
 use triune_storage::{Entry, Epoch, Index, Position};
 use triune_transport::{Channel, NodeId};

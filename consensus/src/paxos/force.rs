@@ -10,6 +10,9 @@
 //!    It belongs to the configuration after c, since the log may end with an undecided stop-sign of c (α = 0).
 //! 2. The same write decides the stop-sign, so the node has promised and accepted the next ground ballot (P4). At
 //!    startup it campaigns with the first ballot above that.
+//!
+//! A *stop-sign* is the log entry that ends a configuration and names the next. The *ground* is the lowest ballot of a
+//! configuration, which no proposer uses.
 
 use bytes::Bytes;
 use triune_transport::{GroupId, NodeId};

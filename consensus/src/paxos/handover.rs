@@ -23,6 +23,11 @@
 //! 3. A handover that shortens the log promises a ceiling ballot (see `ballot`) in the same write. The removed entries
 //!    may have been acknowledged to a deposed leader, whose late messages would otherwise look like proof of a lost
 //!    disk. A higher promise is always safe, and a leader that is still in office outbids it.
+//!
+//! A *stop-sign* is the log entry that ends a configuration and names the next. The *ground* is the lowest ballot of a
+//! configuration, which no proposer uses. A *ceiling* is a ballot without a proposer, promised in order to reject every
+//! leader so far. Entries are *released* when compaction discards them, and the *base* is the position before the first
+//! one left. `amnesia` means that the disk has lost acknowledged entries.
 
 use std::collections::BTreeMap;
 

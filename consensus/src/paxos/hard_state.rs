@@ -1,6 +1,8 @@
 //! An acceptor's durable state: the promised ballot, the accepted ballot and the decided index.
 //!
 //! Its fields in the layout of `parts::hard_state`: promised, accepted, decided, and vote delay (nanoseconds).
+//!
+//! The *vote delay* is the time after a leader's message during which a replica supports no other candidate.
 
 use bytes::Bytes;
 use triune_storage::{Epoch, Index};

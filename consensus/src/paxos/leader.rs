@@ -10,6 +10,10 @@
 //! 2. (P5) Acknowledgements below `synced` decide nothing. Entries of older ballots are decided only when a quorum has
 //!    the whole adopted log and has thereby accepted this ballot.
 //! 3. (P6) Nothing is proposed after an undecided stop-sign. Proposals wait in a bounded queue.
+//!
+//! `synced` is the end of the log that the leader *adopted*: the best one in its phase-1 quorum. A *stop-sign* is the
+//! log entry that ends a configuration and names the next. In a *renewal*, a leader repeats phase 1 with a higher
+//! ballot. `has_bug!` marks a planted bug for the simulator, and is false in production.
 
 use std::collections::{BTreeMap, VecDeque};
 

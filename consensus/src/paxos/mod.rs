@@ -50,6 +50,9 @@
 //! 7. (P7) Only a quorum-connected replica leads.
 //! 8. (G12) A replica with a damaged log does not promise or acknowledge until it is repaired.
 //! 9. At most one `Persist` per step. `base ≤ applied ≤ emitted ≤ decided ≤ last`.
+//!
+//! A *stop-sign* is the log entry that ends a configuration and names the next. Each input is one `step`. Handlers
+//! collect their changes in `batch`, and `finish` then replicates, applies and writes it.
 
 mod ballot;
 #[cfg(feature = "check")]
@@ -193,15 +196,16 @@ impl Protocol for Paxos {
         let applied = recover_applied(&from, &log)?;
         let last = log.last().index;
         let (mut configs, batch) = recover_configs(&from, &mut log, state.configs)?;
-        // The reset discards entries beyond the snapshot (`handover`, invariant 3).
+        // The reset discards entries beyond the snapshot, which may have been acknowledged. A ceiling ballot rejects
+        // the leader that counted them, whose messages would otherwise look like proof of a lost disk.
         if batch.reset.is_some_and(|reset| reset.index < last) {
             state.promised = ceiling(state.promised);
         }
 
         let repair = Repair::from_recovery(lost, state.repair, log.last().index);
         if let Some((first, last)) = lost {
-            // If every quorum needs this replica, no peer may know its last decision or a configuration that began
-            // there.
+            // If every quorum needs this replica, it may be the only one that knew a decision or configuration
+            // in the damaged part. No peer could then repair it.
             let known = first.max(state.decided.max(applied)).prev();
             let needs = |config: &Configuration| {
                 config.is_voter(cfg.node) && !config.is_election_quorum(|node| node != cfg.node)

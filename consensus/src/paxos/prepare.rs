@@ -19,6 +19,11 @@
 //!
 //! 1. (P1) A promise and its log are durable before the promise is sent.
 //! 2. A proposer promises itself before it asks, or a restart could use its ballot twice (P2).
+//!
+//! A *stop-sign* is the log entry that ends a configuration and names the next. `stopped` is the position of a peer's
+//! last decided one. In a *handover*, any replica sends decided entries to one that lacks them. `amnesia` means that
+//! the disk has lost acknowledged entries. `has_bug!` marks a planted bug for the simulator, and is false in
+//! production.
 
 use std::collections::BTreeMap;
 
@@ -299,7 +304,8 @@ impl Paxos {
             self.drop_source(from, out);
         }
 
-        // A peer that promised in a configuration that neither of us knows has lost it. Proceed without that peer.
+        // A promise in a later configuration, without a later stop-sign, means that the peer has lost that
+        // configuration. No ballot here can exceed that promise, so proceed without the peer.
         if promised <= self.promised || ballot::config_of(promised) > self.config_number() {
             return;
         }

@@ -26,6 +26,9 @@
 //!
 //! Late messages need no special handling, because the shadow would process them too. The promised and accepted ballots
 //! are in the hard state. A replica with a damaged hard state does not start.
+//!
+//! In a *handover*, any replica sends decided entries to one that lacks them. A *stop-sign* is the log entry that ends
+//! a configuration and names the next. The *ground* is the lowest ballot of a configuration, which no proposer uses.
 
 use triune_storage::{Entry, Index, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};

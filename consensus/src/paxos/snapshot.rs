@@ -5,6 +5,10 @@
 //! 2. During an install, the replica does not accept, promise or campaign.
 //! 3. A snapshot represents decided entries, so conflicting local entries were never chosen. Installing it does not
 //!    accept the leader's ballot.
+//!
+//! A snapshot's *mark* is its last position and the configuration there. In a *handover*, any replica sends decided
+//! entries to one that lacks them. A *ceiling* is a ballot without a proposer, promised in order to reject every leader
+//! so far. The *ground* is the lowest ballot of a configuration, which no proposer uses.
 
 use bytes::Bytes;
 use triune_storage::{Epoch, Index, Position};

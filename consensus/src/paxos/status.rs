@@ -8,11 +8,13 @@ use crate::parts::PeerDetail;
 /// Paxos-specific status in a [`crate::View`].
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct PaxosDetail {
-    /// The ballot whose log is accepted.
+    /// The ballot of the last leader whose adopted log this replica has accepted in full. Sequence Paxos keeps one
+    /// accepted ballot for the whole log, not one per slot.
     pub accepted: Epoch,
     /// The log is durable up to here.
     pub durable: Index,
-    /// Whether a quorum answers this replica's election rounds.
+    /// Whether a quorum answers the polls that every voter sends continuously, in any role. False on a replica that may
+    /// not campaign, such as a learner.
     pub connected: bool,
     /// The disk lost acknowledged entries. The replica no longer acknowledges anything and must be replaced.
     pub amnesia: bool,

@@ -20,6 +20,9 @@
 //! 3. The decision is durable with the ground, so that a restart does not fall back to the old configuration.
 //! 4. There are no witnesses.
 //! 5. A voter is removed only if the remaining reachable voters form a quorum.
+//!
+//! The *ground* is the lowest ballot of a configuration, which no proposer uses. α is the number of entries that may
+//! follow a configuration change before it takes effect.
 
 use bytes::Bytes;
 use triune_storage::{Entry, Index, Position};

@@ -17,6 +17,10 @@
 //! | `Offer`, `Chunk` | bulk | – | |
 //!
 //! All protocols share the field encodings in `parts::wire`.
+//!
+//! A *stop-sign* is the log entry that ends a configuration and names the next. The *vote delay* is the time after a
+//! leader's message during which a replica supports no other candidate. A *round* numbers one broadcast of polls or
+//! heartbeats, so that replies can be matched to it.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use triune_storage::{Entry, Epoch, Index, Position};
@@ -344,6 +348,7 @@ impl Wire for PaxosMsg {
             Self::Chunk { data, .. } => data.len(),
             _ => 0,
         };
+        // Only an estimate, for reserving the buffer. A large configuration exceeds it, and the buffer grows.
         SMALL_BYTES_MAX + entries_len(self.entries()) + chunk_len
     }
 

@@ -3,6 +3,8 @@
 //!
 //! The protocols ask a configuration whether a set of nodes is a quorum. A *joint* configuration (Raft thesis 4.3) has
 //! two *halves*, the old voters and the new ones, and needs a quorum in each. The parent module has the counting rules.
+//!
+//! A *witness* is a voter that stores the positions of entries but no payloads. All other members are *full*.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,6 @@
 //! Quorum systems: which sets of voters can elect and commit. The quorum system is part of the replicated
-//! [`Configuration`] and changes through the log, so all replicas count in the same way.
+//! [`Configuration`] and changes through the log, so all replicas count in the same way. A joint configuration has two
+//! *halves*, the old voters and the new ones. A *full* voter is one that is no witness.
 //!
 //! | check | used by | requirement in each half of the configuration |
 //! |--|--|--|

@@ -11,6 +11,11 @@
 //! 2. Terms never decrease. Pre-vote changes neither term nor vote.
 //! 3. For the minimum election timeout after hearing a leader, a replica does not vote, even for itself, unless that
 //!    leader requests it. This *vote delay* makes the leader's lease safe.
+//!
+//! A replica is *sticky* while it refuses votes for that reason, leads, or sleeps in an idle group. The *barrier* is a
+//! new leader's no-op entry. `amnesia` means that the disk has lost acknowledged entries. The `after` of a message is
+//! the write that must be durable before it leaves; `IoSeq::NONE` waits for nothing. `has_bug!` marks a planted bug for
+//! the simulator, and is false in production.
 
 use triune_storage::{Entry, Epoch, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};

@@ -2,6 +2,8 @@
 //!
 //! The configurations above the log's base are stored with it, so that a restart need not scan the log for them. The
 //! fields, in the encoding of `parts::hard_state`, are term, vote (0 for none), commit, and vote delay in nanoseconds.
+//!
+//! The *vote delay* is the time after a leader's message during which a replica supports no other candidate.
 
 use bytes::Bytes;
 use triune_storage::{Epoch, Index};

@@ -7,6 +7,8 @@
 //! 4. A removal or quorum change is appended only if the reachable voters could commit it. It takes effect at append,
 //!    so it would otherwise stop the group.
 //! 5. A removed replica receives the log up to and including the commit of its removal.
+//!
+//! A *witness* is a voter that stores no payloads. "Thesis" is Ongaro's (2014).
 
 use std::collections::BTreeSet;
 

@@ -427,6 +427,7 @@ impl Raft {
         if !up {
             return;
         }
+        // A sleeping leader sends nothing, and this replica cannot wake it by campaigning.
         if self.leader.is_none() && !self.may_campaign() {
             self.probe_leader(peer, out);
         }

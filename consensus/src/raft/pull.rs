@@ -22,6 +22,10 @@
 //! 3. Pulled entries are not acknowledged. A later leader counts them once it has replicated past them.
 //! 4. Entries to be truncated may have been acknowledged in the current term. The replica therefore moves to a new term
 //!    first, which invalidates that leader's match index (R9).
+//!
+//! A *boot* is the random number that identifies one start of a replica. A *sticky* replica still hears a leader and
+//! refuses votes. A *witness* stores no payloads, so it cannot serve a pull. Entries are *released* when compaction
+//! discards them, and the *base* is the position before the first one left.
 
 use triune_storage::{Entry, Epoch, Position};
 use triune_transport::{Channel, NodeId};

@@ -9,6 +9,9 @@
 //! The repair ends when the log has its former length, or all the leader's entries. The replica then acknowledges,
 //! votes and campaigns again. Appends are ignored during the repair. Heartbeats are answered, because the reply only
 //! confirms the term.
+//!
+//! A *boot* is the random number that identifies one start of a replica. The *former length* (`upto`) is the last index
+//! that the log had before the damage.
 
 use triune_storage::Index;
 use triune_transport::{Nanos, NodeId};

@@ -4,6 +4,11 @@
 //! 2. A follower acknowledges only entries that equal the leader's *and* are durable on its own disk.
 //! 3. The leader commits by counting replicas only for entries of its own term. Older ones commit with them (3.6.2).
 //! 4. Late, repeated and reordered messages are harmless.
+//!
+//! `matched` is the index that a follower has acknowledged. During a *repair*, a follower fetches replacements for
+//! damaged entries and acknowledges nothing. Entries are *released* when compaction discards them. The `after` of a
+//! message is the write that must be durable before it leaves; `IoSeq::NONE` waits for nothing. `has_bug!` marks a
+//! planted bug for the simulator, and is false in production.
 
 use triune_storage::{Entry, Epoch, Index, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};

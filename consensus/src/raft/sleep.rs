@@ -16,6 +16,9 @@
 //!    is the only cost of a lost `Sleep`.
 //! 5. A peer that has been silent for the maximum election timeout does not keep the group awake. It catches up when
 //!    its node is heard again, its link reconnects, or it campaigns or probes the leader.
+//!
+//! A replica *monitors* the nodes that it depends on: a follower its leader, and a leader all peers. A *probe* is a
+//! heartbeat reply with round zero, sent unasked to wake a sleeping leader.
 
 use triune_storage::{Epoch, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};
@@ -100,6 +103,7 @@ impl Raft {
             Input::Message { .. } | Input::Link { .. } | Input::Wake(_) if leads && has_bug!(self.cfg, SleepDeaf) => {
                 false
             }
+            // A follower also wakes when its leader's link ends. A leader wakes only for a new link.
             Input::Link { peer, up, .. } => (*up || !leads) && monitored(peer),
             Input::Wake(Wake::Silent(_)) if !leads && has_bug!(self.cfg, SleepThroughSilence) => false,
             Input::Wake(Wake::Silent(node) | Wake::Heard(node)) => monitored(node),

@@ -2,6 +2,9 @@
 //!
 //! 1. A snapshot is never installed at or below the commit (R10), nor while entries are being applied.
 //! 2. During an install, the replica does not append, commit or campaign.
+//!
+//! A snapshot's *mark* is its last position and the configuration there. `hear_leader` gets index 0 here, because
+//! snapshot messages do not say what the follower has acknowledged.
 
 use bytes::Bytes;
 use triune_storage::{Epoch, Index, Position};

@@ -4,15 +4,19 @@
 //! |--|--|--|--|
 //! | `PreVote` | vote | thesis 9.6 | |
 //! | `Vote` | vote | figure 2 | `transfer` lifts the voters' stickiness (thesis 4.2.3, 3.10) |
-//! | `Sleep` | heartbeat | none (`sleep`) | |
+//! | `Sleep` | heartbeat | ours: an idle group stops its timers | |
 //! | `TimeoutNow` | vote | thesis 3.10 | |
 //! | `Append` | log | figure 2 | carries the leader's match index, to detect a disk that lost data |
 //! | `Heartbeat` | heartbeat | thesis 6.4 | separate from `Append`, so that it does not wait behind entries |
 //! | `ReadIndex` | heartbeat | thesis 6.4 | |
-//! | `Suffix`, `SuffixAsk` | log | none (`pull`, `repair`) | |
+//! | `Suffix`, `SuffixAsk` | log | ours: log transfer outside replication | |
 //! | `Offer`, `Chunk` | bulk | figure 5.3 | the receiver chooses the offset |
 //!
 //! All protocols share the field encodings in `parts::wire`.
+//!
+//! Sections and figure 5.3 refer to Ongaro's thesis (2014), and figure 2 to the Raft paper. A *boot* is the random
+//! number that identifies one start of a replica. In decoding, `spare` supplies a vector to reuse. In encoding,
+//! `put_section` may share a large payload instead of copying it.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use triune_storage::{Entry, Epoch, Index, Position};
@@ -127,13 +131,14 @@ pub enum RaftMsg {
         offset: u64,
         data: Bytes,
     },
-    /// Entries for a replica that has no leader or is repairing its log.
+    /// Entries from a voter to a candidate with an older log, or from the leader to a replica that repairs a damaged
+    /// log. A candidate copies only a more up-to-date log, which has all its committed entries.
     Suffix {
         /// The sender's term.
         term: Epoch,
         /// The end of the sender's log.
         last: Position,
-        /// Copied from the request; 0 if unsolicited.
+        /// Copied from the `SuffixAsk`. 0 if a voter sends it unasked, with its refusal of a vote.
         ctx: u64,
         /// The position before the first entry, which the receiver's log must contain.
         prev: Position,
@@ -144,6 +149,7 @@ pub enum RaftMsg {
     SuffixAsk {
         /// The sender's term.
         term: Epoch,
+        /// The end of the requester's log, or an earlier position after a mismatch.
         at: Position,
         /// Echoed in the reply: the boot of a replica that repairs its log, else 0.
         ctx: u64,
@@ -298,6 +304,7 @@ impl Wire for RaftMsg {
             Self::Chunk { data, .. } => data.len(),
             _ => 0,
         };
+        // Only an estimate, for reserving the buffer. A large configuration exceeds it, and the buffer grows.
         SMALL_BYTES_MAX + entries_len(self.entries()) + chunk_len
     }
 

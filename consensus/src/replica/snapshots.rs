@@ -3,6 +3,9 @@
 //!
 //! A saved state is little-endian: version `u8`, CRC32C of the application's bytes `u32`, epoch `u64`, index `u64`,
 //! configuration index `u64`, the configuration after its `u32` length, then the application's bytes.
+//!
+//! A snapshot's *mark* is its last position and the configuration there. `Replica::execute` passes the protocol's
+//! snapshot operations here.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use triune_storage::{Index, Position};

@@ -1,4 +1,7 @@
 //! The simulated workload (writes, reads, checkpoints, transfers and membership changes) and its linearizability check.
+//!
+//! `World` is one seeded simulation of a cluster. `counters.hit` records that an event occurred, so that tests can
+//! require it over many seeds.
 
 use bytes::Bytes;
 use triune_sim::Ppm;

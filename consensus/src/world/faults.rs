@@ -1,6 +1,12 @@
 //! Fault injection: crashes, power loss, pauses, broken and clogged links, and clock drift.
 //!
 //! `triune_sim::Chaos` decides which fault comes when. This file applies each one to the members and the network.
+//!
+//! `World` is one seeded simulation of a cluster. `counters.hit` records that an event occurred, so that tests can
+//! require it over many seeds.
+//!
+//! A member's `image` is the durable contents of its disk, and `life` counts its crashes, so that events from before
+//! one are ignored.
 
 use triune_sim::Fault;
 use triune_transport::{GroupId, Nanos, NodeId};
@@ -116,6 +122,7 @@ impl<S: Subject> World<S> {
         }
         self.make_durable(id, kept as usize);
         let member = self.members.at_mut(id);
+        // The surviving writes were made durable above, so none of the rest is kept.
         member.node.crash(0);
         member.beat = HeartbeatBatcher::new(member.node.cfg.heartbeat, member.node.cfg.election_min);
         member.asleep = false;

@@ -9,6 +9,9 @@
 //!                       ├─ apply, snapshots ─ registers ─ local ─▶ input
 //!                       └─ replies, role changes ──▶ Output::notifications
 //! ```
+//!
+//! The *gate* delays each effect until the write that it depends on is durable. The *image* is the durable contents of
+//! the disk.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -2,6 +2,9 @@
 //!
 //! Some runs then stop all members except a quorum, which must still make progress. If idle groups sleep, all members
 //! must fall asleep, and wake when their leader dies.
+//!
+//! `World` is one seeded simulation of a cluster. `counters.hit` records that an event occurred, so that tests can
+//! require it over many seeds.
 
 use std::collections::BTreeSet;
 

@@ -2,6 +2,8 @@
 //!
 //! Limits are drawn from extreme values as well as the defaults, so that full windows, evicted caches and snapshots
 //! occur in short runs. The order of the draws is part of what a seed means.
+//!
+//! The *swarm* is the subset of fault classes, with their strengths, that one seed enables.
 
 use triune_sim::{FaultClass, NetConfig, Rng, Swarm};
 use triune_transport::{GroupId, Nanos, NodeId};

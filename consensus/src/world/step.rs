@@ -2,6 +2,12 @@
 //!
 //! It also schedules what the replica then waits for, and records the results of client calls for the linearizability
 //! check.
+//!
+//! `World` is one seeded simulation of a cluster. `counters.hit` records that an event occurred, so that tests can
+//! require it over many seeds.
+//!
+//! The *observer* checks the cluster-wide invariants, and the *model* checks that each step is an action of the
+//! protocol's specification. *Local* inputs are the answers of a member's own disk and state machine.
 
 use bytes::BytesMut;
 use triune_sim::Refused;
@@ -212,6 +218,7 @@ impl<S: Subject> World<S> {
         assert_eq!(first, machine.digest, "G8: {id} differs from another that has applied {applied:?}");
         for (_, op) in member.reads_awaiting_apply.extract_if(.., |(index, _)| *index <= applied) {
             let value = machine.value(op.key);
+            // Writes use ids from 1, so 0 means that the register was never written.
             let seen = (value != 0).then_some(Seen { value, mod_revision: None, version: None });
             let call = Call {
                 client: op.id,

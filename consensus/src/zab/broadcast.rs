@@ -19,6 +19,12 @@
 //! 2. The leader's own acknowledgement counts when its write is durable, like any other.
 //! 3. When the counter is exhausted, the leader starts a new epoch and keeps its history (Z9).
 //! 4. An acknowledgement counts only in the synchronization it was made in (Z10).
+//!
+//! A *synchronization* brings one follower up to date, and its id (`sync`) is on all later messages of the stream.
+//! `announced` means that NEWLEADER was sent, and `up_to_date` that UPTODATE was. The *initial history* is the log with
+//! which the epoch began. The *possible* configurations are the last committed one and all later ones. `amnesia` means
+//! that the disk has lost acknowledged entries. `has_bug!` marks a planted bug for the simulator, and is false in
+//! production.
 
 use triune_storage::{Entry, Epoch, Index, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};
@@ -131,6 +137,7 @@ impl Zab {
         }
         let after = self.after_hard_state();
         let send_context = SendContext { cfg: &self.cfg, now: self.now, epoch, after };
+        // A peer gets no commit index before UPTODATE. 0 stands for none.
         let commit = if peer.up_to_date { self.commit } else { Index::ZERO };
         let propose = propose(epoch, sync, commit);
         peer.progress.send_appends(node, &send_context, &self.log, &mut self.fetches, propose, out);
@@ -374,6 +381,7 @@ impl Zab {
             return;
         }
         let is_accepted = self.accept(prev, entries, out);
+        // 0 means that the leader sent no commit index, as before UPTODATE.
         if is_accepted && commit > Index::ZERO {
             self.learn_commit(commit, out);
         }

@@ -38,6 +38,11 @@
 //!    section 4).
 //!
 //! Deviations: ACK-E carries a summary of the history (a [`Claim`]); the follower remembers whom it promised.
+//!
+//! The *possible* configurations are the last committed one and all later ones. The *repair target* is the last index
+//! that a damaged log had before the damage. It is 0 for an intact one. The *vote delay* is the time after a leader's
+//! message during which a replica supports no other candidate. `amnesia` means that the disk has lost acknowledged
+//! entries. `has_bug!` marks a planted bug for the simulator, and is false in production.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -39,6 +39,10 @@
 //!    may arrive after the transfer has timed out.
 //! 2. At the deadline the transfer ends and proposals resume.
 //! 3. A transfer asks only for the very next epoch, so it lifts no promise made to a later leader.
+//!
+//! CEPOCH agrees to follow, and reports the newest promised epoch. The *vote delay* is the time after a leader's
+//! message during which a replica supports no other candidate. The *possible* configurations are the last committed one
+//! and all later ones. `amnesia` means that the disk has lost acknowledged entries.
 
 use std::collections::BTreeMap;
 
@@ -185,8 +189,8 @@ impl Zab {
         let Some(look) = self.look.as_mut().filter(|look| look.round == round) else {
             return;
         };
-        // The request to take over came late: that replica may owe its vote delay to a later leader (transfer,
-        // invariant 3).
+        // The peer has promised a later epoch, so this transfer is outdated. It must not lift the vote delay that
+        // the peer owes to a later leader.
         if look.transfer && accepted > self.accepted {
             return;
         }

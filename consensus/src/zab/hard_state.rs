@@ -5,6 +5,8 @@
 //!
 //! Deviation: the replica also remembers *whom* it promised the accepted epoch, so that an answer that was lost can be
 //! given again to the same leader and to no other.
+//!
+//! The *vote delay* is the time after a leader's message during which a replica supports no other candidate.
 
 use bytes::Bytes;
 use triune_storage::{Epoch, Index};

@@ -12,6 +12,9 @@
 //! 1. A peer counts towards a quorum only after ACK-LD. Before that its current epoch (f.a) is older, so a later
 //!    discovery could miss its entries.
 //! 2. Its acknowledgements remain valid for the whole epoch, unless it reports a damaged history.
+//!
+//! ACK-E is a follower's promise of the epoch, with a summary of its history (log). NEWLEADER follows the entries that
+//! it lacked, and ACK-LD confirms that it has stored them. A leader is *established* once a quorum has sent ACK-LD.
 
 use triune_storage::Index;
 use triune_transport::Nanos;
@@ -24,7 +27,7 @@ use crate::parts::StateHash;
 #[derive(Clone, Debug)]
 pub(super) struct Peer {
     pub(super) progress: Progress,
-    /// Identifies the current synchronization and the broadcast after it.
+    /// Identifies the current synchronization and the broadcast after it. `None` until the peer begins one.
     pub(super) sync: Option<SyncId>,
     /// The newest synchronization begun. A lost one is never resumed, because the follower may be further along in it.
     begun: SyncId,

@@ -8,6 +8,9 @@
 //!    arrived, no later leader committed anything before that read.
 //! 3. The lease: after a round, a follower does not campaign or promise another leader for the time in its reply. That
 //!    commitment is durable before the reply is sent.
+//!
+//! A leader is *established* once a quorum has adopted its history. The *possible* configurations are the last
+//! committed one and all later ones. `lease_void` is set once the leader has asked a successor to campaign.
 
 use triune_storage::Index;
 use triune_transport::{Nanos, NodeId};

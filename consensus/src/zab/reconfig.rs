@@ -15,7 +15,7 @@
 //! 1. The newest committed configuration is active. A proposing leader has at most one uncommitted configuration.
 //! 2. A change needs no joint configuration: its own transaction is the joint step.
 //! 3. Proposals after a change commit only after it, by quorums of the new configuration.
-//! 4. A prospective leader asks a quorum of every configuration that may be in force (`discovery`, 5).
+//! 4. A prospective leader asks a quorum of every configuration that may be in force, so it misses no commit.
 //! 5. A change is proposed only if the reachable voters of the new configuration could commit it.
 //! 6. The commit of a change is stored in the hard state, so it survives a restart.
 //! 7. A removed leader keeps leading until a quorum of the new configuration has activated it. It does not apply its

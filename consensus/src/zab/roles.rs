@@ -2,6 +2,9 @@
 //!
 //! Both move through the paper's three phases: discovery, synchronization and broadcast. The files with those names
 //! have the transitions. Neither state is durable, and both are dropped when the role ends.
+//!
+//! ACK-E is a follower's promise of the epoch, with a summary of its history (log). NEWLEADER follows the entries that
+//! it lacked, and ACK-LD confirms that it has stored them. A leader is *established* once a quorum has sent ACK-LD.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -11,6 +11,10 @@
 //!
 //! 1. Nothing is installed at or below the commit, nor while entries are being applied.
 //! 2. During an install, the replica does not promise, accept or commit.
+//!
+//! A snapshot's *mark* is its last position and the configuration there. Entries are *released* when compaction
+//! discards them. In stage `Promised`, a follower has promised the epoch and waits for the history. f.a is the epoch
+//! whose history it has adopted. An *upload* is a snapshot from a follower to its prospective leader.
 
 use bytes::Bytes;
 use triune_storage::{Epoch, Position};

@@ -21,6 +21,9 @@
 //!
 //! `sync` identifies one synchronization of one follower. The follower chooses it in `AckEpoch`, so stale messages can
 //! always be recognised.
+//!
+//! Labels such as l.1.1 and f.2.1 are the steps of the leader and the follower in the Zab paper (DSN 2011). A *history*
+//! is a log, and a *run* a range of its entries with one epoch.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use triune_storage::{Entry, Epoch, Index, Position, Run};
@@ -445,6 +448,7 @@ impl Wire for ZabMsg {
             Self::AckEpoch { claim, .. } => claim.runs.len() * RUN_BYTES,
             _ => 0,
         };
+        // Only an estimate, for reserving the buffer. A large configuration exceeds it, and the buffer grows.
         SMALL_BYTES_MAX + entries_len(self.entries()) + variable_len
     }
 

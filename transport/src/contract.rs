@@ -9,6 +9,9 @@
 //! 1. No case depends on a clock. It polls for its condition at most 20,000 times.
 //! 2. All events pass through one checker, which verifies the order of sessions and frames.
 //! 3. A case panics at the first violation.
+//!
+//! A *lane* is one of the two connections to a peer: *bulk* for snapshots, and *main* for all other channels. A
+//! *session* is a run of frames on one lane in which none was lost.
 #![allow(clippy::panic, reason = "a test suite says what is wrong by panicking")]
 
 use std::collections::BTreeMap;

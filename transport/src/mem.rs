@@ -12,6 +12,9 @@
 //! 2. A session's `Up` enters the inbox before its first frame, and its `Down` after the last.
 //! 3. The main lane is up as soon as the rules of [`Network`] allow it and the link is not cut. The bulk lane comes up
 //!    with its first frame.
+//!
+//! A *lane* is one of the two connections to a peer: *bulk* for snapshots, and *main* for all other channels. A
+//! *session* is a run of frames on one lane in which none was lost.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::error::Error;
@@ -432,6 +435,7 @@ impl Table {
         }
         match [sender, receiver].map(|end| end.cluster.load(Ordering::Relaxed)) {
             _ if receiver.id != to => Err("wrong node id"),
+            // Cluster id 0 means that the end has not formed or joined a cluster.
             [0, _] | [_, 0] => Err("not in a cluster yet"),
             [ours, theirs] if ours != theirs => Err("wrong cluster"),
             _ => Ok(receiver),

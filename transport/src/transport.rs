@@ -10,7 +10,11 @@
 //! 5. A frame for the local id, or for an unknown peer, is refused with [`SendError::Unknown`].
 //!
 //! The *receiver* observes sessions: `Up`, frames, `Down`, then `Up` with a higher number. Protocols that need loss
-//! detection (Zab, Sequence Paxos) resynchronise on a new session; Raft ignores them.
+//! detection (Zab, Sequence Paxos) resynchronise on a new session. Raft needs none for safety, and only probes the peer
+//! again.
+//!
+//! A *lane* is one of the two connections to a peer: *bulk* for snapshots, and *main* for all other channels. A
+//! *session* is a run of frames on one lane in which none was lost.
 
 use std::time::Duration;
 

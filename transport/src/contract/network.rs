@@ -1,4 +1,7 @@
 //! The cases for a [`Network`]: addresses, clusters, exchanges and sinks, as a member uses them.
+//!
+//! An *exchange* is a single request and reply, which needs only an address. A *sink* receives a transport's events by
+//! callback, and may refuse them while it is full.
 
 use std::future::poll_fn;
 use std::pin::pin;

@@ -1,6 +1,9 @@
 //! What lies between a connection and the hello: nothing, or a protocol such as gRPC that tunnels byte streams.
 //!
 //! Everything above (handshake, frames, sessions, queues, reconnecting) sees only a [`Pipe`].
+//!
+//! The *hello* is the handshake message. A *link* carries frames one way. An *exchange* is a single request and reply,
+//! which needs only an address.
 
 use std::io::{self, IoSlice};
 

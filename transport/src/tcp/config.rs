@@ -1,4 +1,7 @@
 //! The settings of a [`TcpTransport`](super::TcpTransport).
+//!
+//! The *hello* is the handshake message. A *link* carries frames one way. An *exchange* is a single request and reply,
+//! which needs only an address.
 
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};

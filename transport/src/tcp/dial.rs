@@ -2,6 +2,9 @@
 //!
 //! The dialer resolves the address, connects, runs the TLS handshake if configured, sends its [`Hello`] and checks the
 //! reply. `outbound` does this for links, and [`exchange`] for a single request.
+//!
+//! The *hello* is the handshake message. A *link* carries frames one way. An *exchange* is a single request and reply,
+//! which needs only an address.
 
 use std::io;
 use std::time::Duration;
@@ -141,6 +144,7 @@ pub(super) async fn introduce(stream: &mut Box<dyn Pipe>, hello: &Hello, open: O
     match hello_kind {
         HelloKind::Refused(refusal) => Err(DialError::Refused { refusal, by: Box::new(theirs) }),
         HelloKind::Open(_) => Err(HelloError::Malformed.into()),
+        // An `expect` of 0 accepts any node, as in an exchange with an unknown member.
         HelloKind::Accepted if hello.expect != NodeId(0) && theirs.node != hello.expect => {
             Err(DialError::WrongNode { expected: hello.expect, met: Box::new(theirs) })
         }

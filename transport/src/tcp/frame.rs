@@ -11,6 +11,9 @@
 //! 2. A length above `frame_bytes_max` is refused from the header alone, before a byte is allocated for it.
 //! 3. The decoder's buffer never exceeds twice what it was given plus about [`READ_BYTES`], whatever a header claims.
 //! 4. The first error is final: the stream has lost its framing and the connection must end.
+//!
+//! A *lane* is one of the two connections to a peer: *bulk* for snapshots, and *main* for all other channels. A frame
+//! on the wrong lane is an error.
 
 use bytes::{Buf, Bytes, BytesMut};
 

@@ -12,6 +12,9 @@
 //! 2. The dialer sends `Open` first. The acceptor replies once, with `Accepted` or a refusal, and always identifies
 //!    itself for the dialer's log.
 //! 3. The checksum covers the header up to itself and the body.
+//!
+//! A *link* carries frames one way on one *lane*: bulk for snapshots, or main for the rest. An *exchange* is a single
+//! request and reply, which needs only an address. A *disk id* identifies a member's data directory.
 
 use std::fmt;
 

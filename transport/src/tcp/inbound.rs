@@ -8,6 +8,11 @@
 //! 3. A full receiver stops the reading of that connection, and of no other.
 //! 4. `Up`, the frames and `Down` of a session are delivered by one task, in that order.
 //! 5. Idle connections cannot lock out peers: at the limit, the oldest one without a hello is closed.
+//!
+//! The *hello* is the handshake message. A *lane* is one of the two connections to a peer: *bulk* for snapshots, and
+//! *main* for all other channels. A *session* is a run of frames on one lane in which none was lost. An *exchange* is a
+//! single request and reply, which needs only an address. A *pipe* is a byte stream: the connection itself, or one gRPC
+//! call on it.
 
 use std::collections::BTreeMap;
 use std::io;

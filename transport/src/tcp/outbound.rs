@@ -4,6 +4,10 @@
 //! 2. The writer also reads, because an end of the stream is the only way to hear that the peer closed it.
 //! 3. A draining lane dials only for frames that it already accepted. It writes them, closes its half, and waits for
 //!    the peer to close, which shows that the peer has read everything.
+//!
+//! A *lane* is one of the two connections to a peer: *bulk* for snapshots, and *main* for all other channels. The main
+//! lane always dials, and the bulk lane only when a frame waits. A lane *drains* at shutdown. The *hello* is the
+//! handshake message.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -177,6 +181,7 @@ impl LaneTask {
     }
 
     async fn dial_and_write(&mut self, addr: &str) -> End {
+        // A drain cancels only the main lane's dial. The bulk lane dials for frames that it has already accepted.
         let dialled = tokio::select! {
             dialled = dial(&self.shared, self.peer.id, self.lane, addr) => dialled,
             () = interrupted(&mut self.control, addr, match self.lane {

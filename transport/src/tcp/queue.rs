@@ -12,6 +12,8 @@
 //!    directly, which avoids a thread switch.
 //! 4. Only the first queued frame wakes the writer.
 //! 5. What is left when the connection ends is dropped: the session is over, and its receiver is told so.
+//!
+//! A *lane* is one of the two connections to a peer: *bulk* for snapshots, and *main* for all other channels.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;

@@ -22,6 +22,10 @@
 //! 2. For the minimum election timeout after hearing a leader, a replica does not pick or promise another ballot,
 //!    unless that leader requests it.
 //!
+//! A replica is *quorum-connected* while a quorum answers its polls. `led` in a reply says that the sender hears a
+//! leader. A *stop-sign* is the log entry that ends a configuration and names the next. `amnesia` means that the disk
+//! has lost acknowledged entries.
+//!
 //! # Transfer
 //! Leadership transfer, as in Raft (thesis 3.10): stop proposing, update the target and ask it to campaign, all within
 //! a deadline. The Paxos papers use priorities instead.
@@ -30,10 +34,6 @@
 //!    may arrive after the transfer has timed out.
 //! 2. At the deadline the transfer ends and proposals resume.
 //! 3. The target's `Prepare` names the ballot of the leader that asked. It lifts no promise made to a later leader.
-//!
-//! A replica is *quorum-connected* while a quorum answers its polls. `led` in a reply says that the sender hears a
-//! leader. A *stop-sign* is the log entry that ends a configuration and names the next. `amnesia` means that the disk
-//! has lost acknowledged entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 

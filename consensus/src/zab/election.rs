@@ -25,6 +25,10 @@
 //! 4. Each timeout is random, and longer for a lower [`crate::Config::priority`]. A low priority or an older history
 //!    never causes a refusal.
 //!
+//! CEPOCH agrees to follow, and reports the newest promised epoch. The *vote delay* is the time after a leader's
+//! message during which a replica supports no other candidate. The *possible* configurations are the last committed one
+//! and all later ones. `amnesia` means that the disk has lost acknowledged entries.
+//!
 //! # Transfer
 //! Leadership transfer: stop proposing, bring the target up to date, tell it to take over; with a deadline. Not in the
 //! paper.
@@ -39,10 +43,6 @@
 //!    may arrive after the transfer has timed out.
 //! 2. At the deadline the transfer ends and proposals resume.
 //! 3. A transfer asks only for the very next epoch, so it lifts no promise made to a later leader.
-//!
-//! CEPOCH agrees to follow, and reports the newest promised epoch. The *vote delay* is the time after a leader's
-//! message during which a replica supports no other candidate. The *possible* configurations are the last committed one
-//! and all later ones. `amnesia` means that the disk has lost acknowledged entries.
 
 use std::collections::BTreeMap;
 

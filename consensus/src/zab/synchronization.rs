@@ -32,6 +32,11 @@
 //! 5. A follower accepts only entries that continue its history, and restarts at a gap. Messages of an older
 //!    synchronization are recognised by their id.
 //!
+//! f.p is the newest epoch that a replica has promised, and f.a the epoch whose history (log) it has adopted. e' is the
+//! new leader's epoch. A *claim* is the summary of its history that a follower sends in ACK-E. The *repair target* is
+//! the last index that a damaged log had before the damage. `has_bug!` marks a planted bug for the simulator, and is
+//! false in production.
+//!
 //! # Repair
 //! The Zab side of log repair. `parts::repair` determines which part of a damaged history is intact.
 //!
@@ -58,11 +63,6 @@
 //! 3. f.p and f.a are intact, so its promises remain valid. A lost or doubtful hard state cannot be repaired.
 //! 4. Nothing new is committed here before NEWLEADER, so no entry after a hole is applied.
 //! 5. A replica that could commit alone anywhere in the lost range cannot be repaired and does not start.
-//!
-//! f.p is the newest epoch that a replica has promised, and f.a the epoch whose history (log) it has adopted. e' is the
-//! new leader's epoch. A *claim* is the summary of its history that a follower sends in ACK-E. The *repair target* is
-//! the last index that a damaged log had before the damage. `has_bug!` marks a planted bug for the simulator, and is
-//! false in production.
 
 use triune_storage::{Entry, Epoch, Index, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};

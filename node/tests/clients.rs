@@ -30,7 +30,7 @@ use std::{
     sync::OnceLock,
 };
 
-use harness::{Cluster, MEMBERS, Server};
+use harness::{Cluster, Server};
 
 /// The output does not depend on the etcd member, so any other difference is one between the servers.
 #[test]
@@ -39,14 +39,14 @@ fn the_etcdctl_session_is_the_same_on_every_run() {
 }
 
 #[test]
-fn etcdctl_sees_no_difference_between_etcd_and_each_of_our_members() {
-    for member in 0..MEMBERS {
-        same_as_etcd("raft", member);
-    }
+fn etcdctl_sees_no_difference_from_etcd() {
+    same_as_etcd("raft", 1);
 }
 
 #[test]
-fn etcdctl_sees_no_difference_whatever_replicates_the_log() {
+fn etcdctl_sees_no_difference_on_any_member_or_protocol() {
+    same_as_etcd("raft", 0);
+    same_as_etcd("raft", 2);
     same_as_etcd("paxos", 1);
     same_as_etcd("zab", 2);
 }

@@ -1,8 +1,8 @@
 //! Three real processes under `kill -9`, SIGSTOP and simultaneous crashes, with 32 writing clients. No acknowledged
 //! write may be lost, and the history must be linearizable.
 //!
-//! `cargo test --test process` runs Raft's short form, `.ci/run` all of it; `TRIUNE_FULL=1` runs 55,000 requests and 20
-//! faults. With `TRIUNE_PROCESS_SERVER=etcd` the same runs against Debian's etcd, which proves the test on a server
+//! `cargo test --test process` runs the short form on Raft; `TRIUNE_FULL=1` runs 55,000 requests and 20 faults.
+//! With `TRIUNE_PROCESS_SERVER=etcd` the same runs against Debian's etcd, which proves the test on a server
 //! known to be good. `SEED` repeats the choice of requests and faults, but not their interleaving.
 
 #![allow(
@@ -73,9 +73,9 @@ macro_rules! on_each_protocol {
 
 on_each_protocol!(
     raft,
-    #[ignore = "minutes: .ci/run has it"]
+    #[ignore = "slow: `--include-ignored` runs it"]
     paxos,
-    #[ignore = "minutes: .ci/run has it"]
+    #[ignore = "slow: `--include-ignored` runs it"]
     zab
 );
 
@@ -85,24 +85,33 @@ fn the_survivor_of_a_lost_majority_becomes_a_new_cluster_that_grows() {
 }
 
 #[test]
-#[ignore = "a minute: .ci/run has it"]
+#[ignore = "needs an optimised build: .ci/long has it"]
 fn two_hundred_groups_sleep_wake_elect_and_survive_a_lost_majority() {
     scenario("raft", groups::rest_wake_elect_recover);
 }
 
 #[test]
-#[ignore = "seconds: .ci/run has it"]
 fn an_order_is_in_all_three_stores_or_in_none() {
-    for (protocol, disk, memory) in
-        [("raft", "lossy", false), ("raft", "real", true), ("paxos", "lossy", true), ("zab", "lossy", true)]
-    {
-        scenario(protocol, |protocol, seed, full| async move {
-            let cluster =
-                Cluster::start_with(Server::Triune { disk }, &["--protocol", protocol, "--cache-memory-databases=0"]);
-            orders::place_and_check(cluster, memory, seed, full).await;
-            Ok(())
-        });
-    }
+    place_orders("raft", "lossy", true);
+}
+
+#[test]
+#[ignore = "slow: .ci/long has it"]
+fn orders_are_atomic_with_every_protocol_disk_and_cache_class() {
+    place_orders("raft", "lossy", false);
+    place_orders("raft", "real", true);
+    place_orders("paxos", "lossy", true);
+    place_orders("zab", "lossy", true);
+}
+
+/// With `memory`, each order also writes a key of the cache's memory class.
+fn place_orders(protocol: &'static str, disk: &'static str, memory: bool) {
+    scenario(protocol, |protocol, seed, full| async move {
+        let flags = ["--protocol", protocol, "--cache-memory-databases=0"];
+        let cluster = Cluster::start_with(Server::Triune { disk }, &flags);
+        orders::place_and_check(cluster, memory, seed, full).await;
+        Ok(())
+    });
 }
 
 #[test]

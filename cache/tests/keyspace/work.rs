@@ -151,7 +151,7 @@ fn one_large_element_cannot_be_copied_without_bound() {
 }
 
 #[test]
-#[ignore = "slow: .ci/run has it"]
+#[ignore = "slow: .ci/long has it"]
 fn a_deletion_takes_one_short_turn_and_its_rows_go_later() {
     for (command, key, left) in [
         ("DEL list", "LLEN list", ":0"),

@@ -26,7 +26,7 @@ fn no_copy_of_a_value_is_stale_under_faults() {
 }
 
 #[test]
-#[ignore = "slow: .ci/run has it"]
+#[ignore = "slow: .ci/long has it"]
 fn each_checker_catches_a_planted_mistake() {
     for (mistake, invariant) in [
         (Mistake::CommitBeforeRecall, "I2:"),

@@ -19,7 +19,7 @@ use crate::cluster::{Cluster, Conn, FIRST, Node, id};
 use crate::failover::set_txn;
 
 #[test]
-#[ignore = "slow: .ci/run has it"]
+#[ignore = "slow: .ci/long has it"]
 fn no_read_is_stale_under_crashes_pauses_and_partitions() {
     for seed in crate::seeds(12) {
         assert_eq!(World::new(seed, LEASE).run(), Ok(()), "seed {seed}");

@@ -385,7 +385,7 @@ fn a_lone_higher_ballot_is_outbid() {
 
 /// Omni-Paxos 2, 7.2: the three partial partitions heal within four timeouts.
 #[test]
-#[ignore = "slow: .ci/run has it"]
+#[ignore = "slow: .ci/long has it"]
 fn partial_partitions_heal_within_four_timeouts() {
     for shape in [Shape::QuorumLoss, Shape::Constrained, Shape::Chained] {
         for seed in 1..=5 {

@@ -155,7 +155,7 @@ fn write_widely(queue: &mut Queue, partitions: i32, now_ms: u64) -> usize {
 }
 
 #[test]
-#[ignore = "slow: .ci/run has it"]
+#[ignore = "slow: .ci/long has it"]
 fn a_retry_is_stored_once_however_many_producers_have_written_since() {
     let (mut queue, _) = setup();
     create(&mut queue, "wide", 1_000).unwrap();
@@ -193,7 +193,7 @@ fn crowd(queue: &mut Queue, now_ms: u64) {
 }
 
 #[test]
-#[ignore = "slow: .ci/run has it"]
+#[ignore = "slow: .ci/long has it"]
 fn a_first_batch_that_is_refused_at_the_limit_is_not_overtaken() {
     for (first, refusals_before) in [(0, 0), (i32::MAX, 0), (0, 100_000)] {
         let ((mut queue, _), day_ms, no_room) = (setup(), 86_401_000, Err(QueueError::TooManyProducers));

@@ -61,7 +61,7 @@ fn remove_with_a_crash(protocol: &str, leaves: usize, victim: usize, events: usi
 }
 
 #[test]
-#[ignore = "slow: .ci/run has it"]
+#[ignore = "slow: .ci/long has it"]
 fn every_group_survives_a_removal_with_a_crash_at_any_point() {
     for protocol in PROTOCOLS {
         for (leaves, victim) in [(0, 0), (0, 1), (1, 0), (1, 1)] {

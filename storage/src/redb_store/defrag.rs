@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "slow: .ci/run has it"]
+    #[ignore = "slow: .ci/long has it"]
     fn commits_between_steps_are_kept_and_cannot_outrun_the_copy() {
         let (disk, model) = (MemDisk::new(), MemStore::new());
         let store = open(&disk);
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "slow: .ci/run has it"]
+    #[ignore = "slow: .ci/long has it"]
     fn the_next_commits_do_not_take_the_space_again() {
         let disk = MemDisk::new();
         let store = open(&disk);
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "slow: .ci/run has it"]
+    #[ignore = "slow: .ci/long has it"]
     fn no_commit_is_lost_whichever_disk_operation_fails() {
         for (power_cut, fate) in [(true, Fate::Torn), (false, Fate::Lost), (false, Fate::Kept)] {
             let completed = (0..1_000).any(|operation| {

@@ -153,7 +153,7 @@ fn a_refused_heartbeat_leaves_nothing_behind() {
 }
 
 #[test]
-#[ignore = "slow: .ci/run has it"]
+#[ignore = "slow: .ci/long has it"]
 fn no_partition_has_two_readers_and_no_running_consumer_is_fenced_under_faults() {
     for seed in 0..40 {
         println!("seed {seed}");

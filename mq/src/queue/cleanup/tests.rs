@@ -295,7 +295,7 @@ fn table(records: &[Record]) -> BTreeMap<Option<Bytes>, &Record> {
 }
 
 #[test]
-#[ignore = "slow: .ci/run has it"]
+#[ignore = "slow: .ci/long has it"]
 fn competing_cleaners_keep_every_last_value_on_every_replica() {
     let (mut applied, mut outdated) = (0, 0);
     for seed in 0..16 {

@@ -144,7 +144,7 @@ impl World {
 }
 
 #[test]
-#[ignore = "slow: .ci/run has it"]
+#[ignore = "slow: .ci/long has it"]
 fn each_record_is_processed_exactly_once_under_faults() {
     for seed in 0..40 {
         println!("seed {seed}");

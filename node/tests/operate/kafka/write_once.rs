@@ -30,7 +30,7 @@ fn shared_and_own_bytes(cluster: &Cluster, member: usize) -> (usize, usize) {
 }
 
 #[test]
-#[ignore = "writes gigabytes; the gate runs it"]
+#[ignore = "writes gigabytes; .ci/long has it"]
 fn large_batches_are_written_once_survive_a_power_loss_and_are_freed_with_their_topic() {
     let (mut cluster, leader) = start_with(Server::Triune { disk: "lossy" }, &["--consensus-snapshot-entries=1"]);
     let (mut client, mut count) = (connect(&cluster, leader), 0);

@@ -155,7 +155,7 @@ fn every_history_of_a_correct_store_passes() {
 }
 
 #[test]
-#[ignore = "slow: .ci/run has it"]
+#[ignore = "slow: .ci/long has it"]
 fn every_seeded_bug_is_caught() {
     for revisions in [true, false] {
         for bug in [Bug::LostWrite, Bug::StaleRead, Bug::DoubleApply, Bug::BlindCas, Bug::Invented, Bug::GhostDelete] {

@@ -203,7 +203,7 @@ impl World {
 }
 
 #[test]
-#[ignore = "slow: .ci/run has it"]
+#[ignore = "slow: .ci/long has it"]
 fn each_record_ends_accepted_or_as_one_dead_letter_under_faults() {
     for seed in 0..40 {
         println!("seed {seed}");

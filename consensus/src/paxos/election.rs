@@ -58,16 +58,18 @@ pub(super) struct Connectivity {
     /// Whether a quorum answered within the election timeout.
     connected: bool,
     /// The highest known ballot of a candidate.
-    elected: Epoch,
-    /// When `elected` was first seen.
-    elected_at: Nanos,
-    /// Since when a quorum has had no leader. Used only for the priority delay.
+    candidate_ballot: Epoch,
+    /// When `candidate_ballot` was first seen.
+    candidate_seen_at: Nanos,
+    /// Since when a quorum has had no leader. Used only for the *priority delay*: the time for which a replica with a
+    /// low priority lets others campaign first.
     vacant_since: Option<Nanos>,
     /// The number of the current election round.
     round: u64,
     /// The last reply of each voter.
     heard: BTreeMap<NodeId, LastReply>,
-    /// The peers that are known to have the active configuration.
+    /// The peers that are known to have the active configuration. A non-voter without a leader keeps announcing it to
+    /// the other voters (see `handover`).
     knows: BTreeSet<NodeId>,
     /// When the next round begins.
     at: Nanos,
@@ -87,8 +89,8 @@ impl Connectivity {
         Self {
             ballot: Epoch::ZERO,
             connected: false,
-            elected: promised,
-            elected_at: Nanos::ZERO,
+            candidate_ballot: promised,
+            candidate_seen_at: Nanos::ZERO,
             vacant_since: None,
             round: 0,
             heard: BTreeMap::new(),
@@ -110,10 +112,10 @@ impl Connectivity {
     }
 
     /// Records a candidate's ballot, which then gets time to win.
-    pub(super) fn note_elected(&mut self, ballot: Epoch, now: Nanos) {
-        if ballot > self.elected {
-            self.elected = ballot;
-            self.elected_at = now;
+    pub(super) fn note_candidate(&mut self, ballot: Epoch, now: Nanos) {
+        if ballot > self.candidate_ballot {
+            self.candidate_ballot = ballot;
+            self.candidate_seen_at = now;
         }
     }
 
@@ -146,12 +148,13 @@ impl Connectivity {
 
     #[cfg(feature = "check")]
     pub(super) fn hash_into(&self, hash: &mut StateHash<'_>) {
-        let Self { ballot, connected, elected, elected_at, vacant_since, round, heard, knows, at: _ } = self;
+        let Self { ballot, connected, candidate_ballot, candidate_seen_at, vacant_since, round, heard, knows, at: _ } =
+            self;
         hash.nodes(knows);
         hash.epoch(*ballot);
         hash.flag(*connected);
-        hash.epoch(*elected);
-        hash.age(*elected_at);
+        hash.epoch(*candidate_ballot);
+        hash.age(*candidate_seen_at);
         hash.option(*vacant_since, StateHash::age);
         hash.number(*round);
         hash.by_node(heard, |hash, LastReply { at, ballot, connected, led }| {
@@ -171,6 +174,7 @@ impl Paxos {
 
     /// Schedules the first round, immediately for a sole voter.
     pub(super) fn start_election_rounds(&mut self) {
+        // `no_promise_before` is the end of the promise to the last leader before the restart.
         let is_alone = self.is_quorum(|node| node == self.cfg.node);
         self.connectivity.at =
             if is_alone { self.now.max(self.no_promise_before) } else { self.now.after(self.round_length()) };
@@ -305,14 +309,15 @@ impl Paxos {
         let voters = self.config().voters.iter().filter_map(|node| answered(*node));
         let others = voters.filter(|heard| heard.connected).map(|heard| heard.ballot).max();
         let best = others.unwrap_or_default().max(self.connectivity.ballot);
-        if best > self.connectivity.elected.max(self.promised) {
+        // Every voter reports the ballot that it has picked. One that is higher than all seen so far may campaign.
+        if best > self.connectivity.candidate_ballot.max(self.promised) {
             let own = best == self.connectivity.ballot;
             // The priority delay also applies to a ballot left from a lost election.
             if own && self.defers_to_priority() {
                 return;
             }
             tracing::debug!(ballot = ?best, own, "the highest quorum-connected ballot may campaign");
-            self.connectivity.note_elected(best, now);
+            self.connectivity.note_candidate(best, now);
             if own {
                 self.become_candidate(Campaign::Election, out);
             }
@@ -320,15 +325,15 @@ impl Paxos {
         }
 
         // The highest known ballot has not produced a leader. It gets half a timeout before it is outbid.
-        let is_overdue = now.since(self.connectivity.elected_at) >= Nanos(timeout.0 / 2);
+        let is_overdue = now.since(self.connectivity.candidate_seen_at) >= Nanos(timeout.0 / 2);
         if !is_overdue || self.defers_to_priority() {
             return;
         }
 
-        if ballot::config_of(self.connectivity.elected) > self.config_number() {
+        if ballot::config_of(self.connectivity.candidate_ballot) > self.config_number() {
             // The highest ballot is from a configuration unknown here. Its candidate has not sent us that
             // configuration, and may have lost it. Forget the ballot, or `pick_ballot` could never exceed it.
-            self.connectivity.elected = self.promised;
+            self.connectivity.candidate_ballot = self.promised;
         }
 
         let has_ballot = self.pick_ballot();
@@ -351,7 +356,7 @@ impl Paxos {
     /// Picks a ballot above all known ones. Returns false if there is none, for example because this replica is not a
     /// voter.
     pub(super) fn pick_ballot(&mut self) -> bool {
-        let above = self.promised.max(self.connectivity.elected).max(self.connectivity.ballot);
+        let above = self.promised.max(self.connectivity.candidate_ballot).max(self.connectivity.ballot);
         match ballot::next(self.config(), self.config_number(), self.cfg.node, above) {
             Some(ballot) => {
                 tracing::debug!(?ballot, "new ballot chosen");

@@ -201,6 +201,7 @@ impl Paxos {
     /// ballot is accepted before any of its entries is acknowledged (invariant 2). That is a valid `AcceptSync`: a log
     /// that ends in an entry of this ballot is a prefix of the leader's log and extends beyond `synced`.
     pub(super) fn confirm_decided(&mut self, leader: NodeId, ballot: Epoch, out: &mut Effects<PaxosMsg>) {
+        // A snapshot covers the whole decided prefix, so no truncation can remove what is acknowledged here.
         let in_snapshot = self.decided == self.log.base().index;
         if self.repair.is_none() && !in_snapshot && self.log.last().epoch == ballot {
             self.accept_log(ballot);
@@ -246,6 +247,7 @@ impl Paxos {
         let ungated = has_bug!(self.cfg, PaxosApplyBeforeDurable);
         let entries = match self.apply.on_entries(req, entries, &self.log, &self.io, self.decided, ungated, out) {
             Fetched::Taken => return,
+            // Decided entries are missing from the disk, so this replica cannot continue.
             Fetched::Gone => return self.on_io_failed(out),
             Fetched::NotAsked(entries) => entries,
         };
@@ -259,7 +261,8 @@ impl Paxos {
 
         if let Some((&node, peer)) = lead.peers.iter_mut().find(|(_, peer)| peer.fetch == Some(req)) {
             let synced = lead.synced;
-            let append = |peer: &mut Progress, prev, entries| self.accept_msg(peer, synced, prev, entries, false);
+            let probe = false;
+            let append = |peer: &mut Progress, prev, entries| self.accept_msg(peer, synced, prev, entries, probe);
             peer.on_fetched(node, &self.send_context(), &self.log, entries, append, out);
         }
         self.lead = Some(lead);

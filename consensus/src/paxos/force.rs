@@ -32,6 +32,7 @@ pub fn force_sole_voter(group: GroupId, from: Recovered, node: NodeId, context: 
     let decode_state = |bytes| {
         let HardState { promised, decided, repair, configs, .. } = HardState::decode(bytes)?;
         Ok(PriorState {
+            // `force` gives the stop-sign the next ballot after this one, which is (c+1).0.1.
             epoch: ballot::ground(ballot::config_of(promised) + 1),
             committed: decided,
             repair_target: repair,

@@ -92,6 +92,7 @@ impl Paxos {
             return;
         }
         for &node in config.voters.iter().filter(|node| !knows(**node)) {
+            // This sends `NotAccepted`, which carries the stop-sign. No ballot is being refused here.
             self.refuse_ballot(node, out);
         }
     }
@@ -104,6 +105,7 @@ impl Paxos {
         }
         let config = self.config();
         if config.voters.contains(&self.cfg.node) && !config.voters.contains(&from) && stopped.index <= own {
+            // A voter's `NotAccepted` carries its own stop-sign, which tells the non-voter to stop announcing.
             self.refuse_ballot(from, out);
         }
     }
@@ -137,7 +139,7 @@ impl Paxos {
 
         out.recycle(entries);
         let req = self.fetches.next();
-        self.suffix_fetch = Some(SuffixFetch { node: from, after, req, decided: true });
+        self.suffix_fetch = Some(SuffixFetch { node: from, after, req, is_handover: true });
         let last = last.min(self.log.cache_first().prev());
         out.push(Effect::Fetch { req, first, last, bytes_max });
     }
@@ -177,6 +179,7 @@ impl Paxos {
         }
 
         let mut fetches = std::mem::take(&mut self.fetches);
+        // Ballot zero tells the receiver that the sender does not lead.
         let send_context = SendContext { epoch: Epoch::ZERO, ..self.send_context() };
         for (&node, recipient) in recipients.iter_mut() {
             snapshots.drive(&send_context, node, recipient, base, &mut fetches, out);
@@ -231,6 +234,7 @@ impl Paxos {
         if self.log.last().index < last_before {
             self.promise(ballot::ceiling(self.promised)); // Invariant 3.
         }
+        // A log never holds an entry with a ballot above the promised one.
         self.promise(last.epoch.max(self.promised));
         self.decide_to(last.index, out);
         if last.index < decided {

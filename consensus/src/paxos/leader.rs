@@ -37,7 +37,8 @@ pub(super) struct Leader {
     pub(super) heartbeat_at: Nanos,
     pub(super) rounds: Rounds,
     pub(super) uncommitted: Uncommitted,
-    /// `Lead` was sent in this ballot, which ends the lease.
+    /// Whether this leader has asked a successor to campaign (`Lead`). Acceptors then promise without waiting, so the
+    /// lease no longer holds.
     pub(super) lease_void: bool,
     pub(super) snapshots: Snapshots,
 }
@@ -150,6 +151,7 @@ impl Paxos {
             out.push(Effect::Admin { id, outcome: Err(AdminError::Unknown) });
         }
         self.transfer.finish(self.leader, out);
+        // Reads that this replica had sent to the previous leader now wait for its own heartbeat round.
         self.reads.requeue();
         self.broadcast_heartbeat(out);
         self.advance_decided(out);
@@ -237,7 +239,8 @@ impl Paxos {
         let send_context = self.send_context();
         for (&node, peer) in peers.iter_mut() {
             if peer.next <= last {
-                let append = |peer: &mut Progress, prev, entries| self.accept_msg(peer, synced, prev, entries, false);
+                let probe = false;
+                let append = |peer: &mut Progress, prev, entries| self.accept_msg(peer, synced, prev, entries, probe);
                 peer.send_appends(node, &send_context, &self.log, &mut fetches, append, out);
             } else {
                 self.send_empty_sync(node, peer, synced, out);
@@ -256,7 +259,8 @@ impl Paxos {
             && let Some(prev) = self.log.position_at(peer.next.prev())
         {
             peer.probed_at = Some(self.now);
-            let msg = self.accept_msg(peer, synced, prev, Vec::new(), true);
+            let probe = true;
+            let msg = self.accept_msg(peer, synced, prev, Vec::new(), probe);
             self.send(node, Channel::Log, msg, IoSeq::NONE, out);
         }
     }
@@ -288,7 +292,8 @@ impl Paxos {
             && peer.commit_sent < self.decided
             && let Some(prev) = self.log.position_at(peer.next.prev())
         {
-            let msg = self.accept_msg(peer, synced, prev, Vec::new(), false);
+            let probe = false;
+            let msg = self.accept_msg(peer, synced, prev, Vec::new(), probe);
             self.send(node, Channel::Log, msg, IoSeq::NONE, out);
         }
     }
@@ -311,6 +316,7 @@ impl Paxos {
         lead.heartbeat_at = next;
         lead.rounds.sent(count, now);
         for (&to, peer) in &lead.peers {
+            // Beyond `matched`, the acceptor may have other entries, which it must not treat as decided.
             let decided = decided.min(peer.matched);
             let msg = PaxosMsg::Heartbeat { ballot, decided, matched: peer.matched, round };
             // No write is pending: this replica's promise was durable before it sent `Prepare`.
@@ -361,7 +367,8 @@ impl Paxos {
         }
     }
 
-    /// Decides the entries that a quorum has accepted in this ballot.
+    /// Decides the entries that a quorum has accepted in this ballot. A decided stop-sign ends the leadership or begins
+    /// a renewal, which ends the loop.
     pub(super) fn advance_decided(&mut self, out: &mut Effects<PaxosMsg>) {
         while self.role == Role::Leader && self.decided < self.log.last().index {
             let Some(lead) = self.lead.as_ref() else {
@@ -389,6 +396,7 @@ impl Paxos {
         if has_bug!(self.cfg, PaxosApplyBeforeDurable) && self.config().is_commit_quorum(|node| node == self.cfg.node) {
             return self.log.last().index;
         }
+        // Until the accepted ballot is durable, a crash would leave these entries under the older one.
         if self.io.durable() >= self.accepted_write { self.io.durable_last() } else { Index::ZERO }
     }
 

@@ -53,6 +53,10 @@
 //!
 //! A *stop-sign* is the log entry that ends a configuration and names the next. Each input is one `step`. Handlers
 //! collect their changes in `batch`, and `finish` then replicates, applies and writes it.
+//!
+//! Labels such as P1 and G12 name invariants that simulations check. A replica is *quorum-connected* while a quorum
+//! answers its polls. In a *handover*, any replica sends decided entries to one that lacks them. A *ceiling* is a
+//! ballot without a proposer, promised in order to reject every leader so far.
 
 mod ballot;
 #[cfg(feature = "check")]
@@ -196,16 +200,18 @@ impl Protocol for Paxos {
         let applied = recover_applied(&from, &log)?;
         let last = log.last().index;
         let (mut configs, batch) = recover_configs(&from, &mut log, state.configs)?;
-        // The reset discards entries beyond the snapshot, which may have been acknowledged. A ceiling ballot rejects
-        // the leader that counted them, whose messages would otherwise look like proof of a lost disk.
+        // The replica crashed after installing a snapshot, and its log is now reset to that snapshot. This discards any
+        // later entries, which it may have acknowledged. The leader that counted them would report a longer log, and
+        // this replica would conclude that its disk lost data. A ceiling ballot rejects that leader.
         if batch.reset.is_some_and(|reset| reset.index < last) {
             state.promised = ceiling(state.promised);
         }
 
         let repair = Repair::from_recovery(lost, state.repair, log.last().index);
         if let Some((first, last)) = lost {
-            // If every quorum needs this replica, it may be the only one that knew a decision or configuration
-            // in the damaged part. No peer could then repair it.
+            // If every quorum needs this replica, it may be the only one that knew a decision or configuration in the
+            // damaged part. No peer could then repair it. The check starts at the configuration that decides the first
+            // damaged entry, or the last decided entry if that is later.
             let known = first.max(state.decided.max(applied)).prev();
             let needs = |config: &Configuration| {
                 config.is_voter(cfg.node) && !config.is_election_quorum(|node| node != cfg.node)
@@ -496,7 +502,7 @@ impl Paxos {
             self.leader = None;
             self.batch.hard_state_changed = true;
         }
-        self.connectivity.note_elected(ballot, self.now);
+        self.connectivity.note_candidate(ballot, self.now);
     }
 
     /// Records that this log contains everything that the ballot's leader adopted.

@@ -72,7 +72,9 @@ pub(super) struct Preparing {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Promised {
     accepted: Epoch,
+    /// The length of the log, which is the index of `end`.
     last: Index,
+    /// The position of the last entry.
     end: Position,
 }
 
@@ -107,14 +109,14 @@ pub(super) struct SuffixFetch {
     pub(super) after: Position,
     pub(super) req: FetchId,
     /// Whether the entries are for a handover, and are sent as `Decided`.
-    pub(super) decided: bool,
+    pub(super) is_handover: bool,
 }
 
 #[cfg(feature = "check")]
 impl SuffixFetch {
     pub(super) fn hash_into(&self, hash: &mut StateHash<'_>) {
-        let Self { node, after, req, decided } = self;
-        hash.flag(*decided);
+        let Self { node, after, req, is_handover } = self;
+        hash.flag(*is_handover);
         hash.node(*node);
         hash.position(*after);
         hash.number(req.0);
@@ -300,6 +302,7 @@ impl Paxos {
 
         self.note_peer_stop_sign(from, stopped, out);
         let source = self.prepare.as_ref().and_then(|prepare| prepare.source);
+        // The owner of the chosen log still has our ballot, but refuses to send its log because that is damaged.
         if promised == self.promised && source.is_some_and(|(node, _)| node == from) {
             self.drop_source(from, out);
         }
@@ -310,7 +313,7 @@ impl Paxos {
             return;
         }
 
-        self.connectivity.note_elected(promised, self.now);
+        self.connectivity.note_candidate(promised, self.now);
         let can_outbid = self.role == Role::Leader && !led;
         if can_outbid && self.pick_ballot() {
             self.renew(out);
@@ -416,6 +419,7 @@ impl Paxos {
             return;
         }
 
+        // The entries were compacted away. Send a snapshot, after which the candidate campaigns again.
         if after.index < self.log.base().index {
             self.start_snapshot_handover(from, after.index);
         }
@@ -434,20 +438,21 @@ impl Paxos {
 
         out.recycle(entries);
         let req = self.fetches.next();
-        self.suffix_fetch = Some(SuffixFetch { node: from, after, req, decided: false });
+        self.suffix_fetch = Some(SuffixFetch { node: from, after, req, is_handover: false });
         let last = last.min(self.log.cache_first().prev());
         out.push(Effect::Fetch { req, first, last, bytes_max });
     }
 
     /// Sends fetched entries to the peer that requested them.
     pub(super) fn on_suffix_fetched(&mut self, req: FetchId, entries: Vec<Entry>, out: &mut Effects<PaxosMsg>) {
-        let Some(SuffixFetch { node, after, decided, .. }) = self.suffix_fetch.take_if(|fetch| fetch.req == req) else {
+        let Some(SuffixFetch { node, after, is_handover, .. }) = self.suffix_fetch.take_if(|fetch| fetch.req == req)
+        else {
             return;
         };
         if !self.log.matches(after) || !self.log.confirms(after.index.next(), &entries) {
             return;
         }
-        if decided {
+        if is_handover {
             self.send_decided(node, after, entries, out);
         } else if self.role == Role::Leader {
             self.send_accept(node, after, entries, out);

@@ -142,7 +142,7 @@ impl Paxos {
 
         out.recycle(entries);
         let req = self.fetches.next();
-        self.suffix_fetch = Some(SuffixFetch { node: to, after: prev, req, decided: false });
+        self.suffix_fetch = Some(SuffixFetch { node: to, after: prev, req, is_handover: false });
         let last = last.min(self.log.cache_first().prev());
         out.push(Effect::Fetch { req, first, last, bytes_max: self.cfg.append_bytes_max });
     }

@@ -71,6 +71,8 @@ impl Paxos {
     /// Whether to accept a snapshot message: from the leader, or from any peer while there is no leader.
     fn hear_sender(&mut self, from: NodeId, ballot: Epoch, out: &mut Effects<PaxosMsg>) -> bool {
         if ballot > Epoch::ZERO {
+            // Snapshot messages do not say what this replica has acknowledged. Index 0 skips the check for a disk that
+            // lost entries, which is what `amnesia` records.
             return self.hear_leader(from, ballot, Index::ZERO, out);
         }
         !self.hears_leader() && !self.amnesia
@@ -183,7 +185,9 @@ impl Paxos {
     fn rebase(&mut self, mark: &SnapshotMark) {
         let position = mark.position;
         if position.index < self.log.last().index && matches!(self.snapshot_source, Some((_, Epoch::ZERO))) {
-            self.promise(ballot::ceiling(self.promised)); // `handover`, invariant 3.
+            // A handover shortens the log. A leader that counted the removed entries must be rejected, or its messages
+            // would look like proof of a lost disk (`handover`, invariant 3).
+            self.promise(ballot::ceiling(self.promised));
         }
         self.log.reset(position);
         self.io.reset(position.index);
@@ -199,6 +203,7 @@ impl Paxos {
         self.batch.reset = Some(position);
         self.batch.truncate_from = None;
         self.batch.hard_state_changed = true;
+        // A log never ends in a ballot above the promised one. The snapshot may also have begun a new configuration.
         self.promise(position.epoch.max(self.promised));
         self.accept_ground_ballot();
     }

@@ -49,12 +49,14 @@ impl Paxos {
         if index < base.index {
             return ballot::config_of(base.epoch);
         }
+        // The initial configuration has index 0 and ballot zero, so its number is 1.
         self.log.epoch_at(index).map_or(0, ballot::config_of) + 1
     }
 
     /// Promises and accepts the ground of the active configuration.
     pub(super) fn accept_ground_ballot(&mut self) {
         let number = self.config_number();
+        // No stop-sign precedes the first configuration, so it needs no ground.
         if number > 1 {
             let ground = ballot::ground(number);
             self.promise(ground.max(self.promised));
@@ -141,6 +143,7 @@ impl Paxos {
         if let Some((id, _)) = self.change.take_if(|(_, at)| *at <= self.decided) {
             out.push(Effect::Admin { id, outcome: Ok(()) });
         }
+        // Repeat phase 1 with a ballot of the new configuration, if this replica may lead there.
         if self.config().voters.contains(&self.cfg.node) && self.pick_ballot() {
             self.renew(out);
         } else {

@@ -162,13 +162,13 @@ pub enum PaxosMsg {
     },
     /// Offers a snapshot. The receiver replies with the offset that it needs.
     Offer {
-        /// The leader's ballot.
+        /// The leader's ballot, or zero if the snapshot's sender does not lead.
         ballot: Epoch,
         meta: Box<SnapshotMeta>,
     },
     /// A piece of the offered snapshot.
     Chunk {
-        /// The leader's ballot.
+        /// The leader's ballot, or zero if the snapshot's sender does not lead.
         ballot: Epoch,
         position: Position,
         /// The chunk's byte offset.
@@ -177,7 +177,7 @@ pub enum PaxosMsg {
     },
     /// Acknowledges snapshot bytes.
     ChunkReply {
-        /// The leader's ballot.
+        /// The leader's ballot, or zero if the snapshot's sender does not lead.
         ballot: Epoch,
         position: Position,
         /// The number of bytes stored.

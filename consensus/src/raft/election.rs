@@ -64,7 +64,8 @@ impl Raft {
         } else if self.role != Role::Follower {
             self.become_follower(self.term, None, out);
         } else {
-            // A non-voter only forgets its silent leader.
+            // This replica cannot campaign, so it forgets its silent leader. That leader may only be asleep. A learner,
+            // or a replica that repairs its log, sends a message that would wake it.
             self.leader = None;
             self.probe_all_voters(out);
             self.request_repair_from_all(out);
@@ -95,7 +96,9 @@ impl Raft {
 
     /// Why a candidate whose log ends at `last` was refused. For the log only.
     fn refusal_reason(&self, stale_term: bool, sticky: bool, last: Position) -> &'static str {
-        match explain::log_problem(self.amnesia, self.repair.is_some(), false) {
+        // An install in progress does not prevent a vote, so it is never the reason.
+        let installing = false;
+        match explain::log_problem(self.amnesia, self.repair.is_some(), installing) {
             Some(problem) => problem,
             None if stale_term => "the candidate's term is out of date",
             None if sticky => explain::LEADER_ACTIVE,
@@ -116,7 +119,8 @@ impl Raft {
         self.votes.clear();
         self.votes.insert(self.cfg.node, true);
         if self.won() {
-            self.become_candidate(false, out);
+            let transfer = false;
+            self.become_candidate(transfer, out);
             return;
         }
         let msg = RaftMsg::PreVote { term: self.term.next(), last: self.log.last() };
@@ -184,7 +188,10 @@ impl Raft {
     /// Moves on to the next role if the campaign is won or lost.
     fn count_votes(&mut self, out: &mut Effects<RaftMsg>) {
         match self.role {
-            Role::PreCandidate if self.won() => self.become_candidate(false, out),
+            Role::PreCandidate if self.won() => {
+                let transfer = false;
+                self.become_candidate(transfer, out);
+            }
             Role::Candidate if self.won() => self.become_leader(out),
             Role::PreCandidate | Role::Candidate if self.lost() => {
                 tracing::debug!(role = ?self.role, refused = ?self.refusers(), "no quorum: too many voters refused");
@@ -209,6 +216,7 @@ impl Raft {
         let position = Position { epoch: self.term, index: self.log.last().index.next() };
         self.append(Entry { position, kind: EntryKind::Barrier as u8, ..Entry::default() });
         self.transfer.finish(self.leader, out);
+        // Reads that this replica had sent to the previous leader now wait for its own heartbeat round.
         self.reads.requeue();
         self.broadcast_heartbeat(out);
         self.advance_commit(out);
@@ -307,6 +315,7 @@ impl Raft {
         }
         let term = if granted { term } else { self.term };
         self.send(from, Channel::Vote, RaftMsg::PreVoteReply { term, granted }, self.after_hard_state(), out);
+        // If the candidate's log is older, send it the missing entries, so that it can win next time (see `pull`).
         self.send_suffix_to_candidate(from, last, out);
     }
 

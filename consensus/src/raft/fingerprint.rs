@@ -81,7 +81,7 @@ impl Leader {
     fn hash_into(&self, hash: &mut StateHash<'_>) {
         let Self {
             peers,
-            first,
+            barrier,
             heartbeat_at: _,
             rounds,
             uncommitted,
@@ -93,7 +93,7 @@ impl Leader {
             awake_at,
         } = self;
         hash.by_node(peers, |hash, peer| peer.hash_into(hash));
-        hash.index(*first);
+        hash.index(*barrier);
         rounds.hash_into(hash);
         uncommitted.hash_into(hash);
         hash.option(*change, |hash, (id, index)| {

@@ -105,8 +105,9 @@ impl Raft {
         }
 
         if let Some(lead) = self.lead.as_mut() {
-            // Probe a new peer with the last entry, because the next one may not come soon.
-            let known = if last < lead.first { last } else { last.prev() };
+            // A new peer is first sent the entry after `known`. A new leader is about to append its no-op barrier, and
+            // sends that. Later it sends its last entry, because the next one may not come soon.
+            let known = if last < lead.barrier { last } else { last.prev() };
             lead.peers.retain(|node, _| members.contains(node));
             for node in members.into_iter().filter(|node| *node != me) {
                 lead.peers.entry(node).or_insert_with(|| Progress::new(known, now));

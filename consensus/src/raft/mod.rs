@@ -26,6 +26,9 @@
 //!
 //! Deviations from the thesis: read-index requests and heartbeats are separate from appends; a leader sends before its
 //! own disk is done; a follower whose log is shorter than what its leader knows stops responding (its disk lost data).
+//!
+//! The *base* is the position before the first entry that compaction has left. An entry is *emitted* once it has been
+//! passed to the state machine. The *hard state* is what a replica stores beside its log, such as its term and vote.
 
 #[cfg(feature = "check")]
 mod check;
@@ -130,14 +133,14 @@ struct Leader {
     /// All other replicas.
     peers: BTreeMap<NodeId, Progress>,
     /// The index of this leader's first entry, the no-op barrier.
-    first: Index,
+    barrier: Index,
     /// When the next heartbeat is due.
     heartbeat_at: Nanos,
     rounds: Rounds,
     uncommitted: Uncommitted,
     /// The change in progress, and the index whose commit ends it.
     change: Option<(AdminId, Index)>,
-    /// `TimeoutNow` was sent in this term, which ends the lease.
+    /// Whether this leader has sent `TimeoutNow`. Followers then vote without waiting, so the lease no longer holds.
     lease_void: bool,
     snapshots: Snapshots,
     /// A request arrived since the last heartbeat.
@@ -149,10 +152,10 @@ struct Leader {
 }
 
 impl Leader {
-    fn new(first: Index, now: Nanos) -> Self {
+    fn new(barrier: Index, now: Nanos) -> Self {
         Self {
             peers: BTreeMap::new(),
-            first,
+            barrier,
             heartbeat_at: now,
             rounds: Rounds::default(),
             uncommitted: Uncommitted::default(),
@@ -427,7 +430,8 @@ impl Raft {
         if !up {
             return;
         }
-        // A sleeping leader sends nothing, and this replica cannot wake it by campaigning.
+        // The peer may be a sleeping leader, which sends nothing. This replica cannot wake it by campaigning, so it
+        // sends a message that does.
         if self.leader.is_none() && !self.may_campaign() {
             self.probe_leader(peer, out);
         }
@@ -523,7 +527,7 @@ impl Raft {
     /// Whether this replica leads and has committed an entry of its own term. Only then does it know the commit index
     /// (thesis 6.4).
     fn has_committed_in_term(&self) -> bool {
-        self.lead.as_ref().is_some_and(|lead| self.commit >= lead.first)
+        self.lead.as_ref().is_some_and(|lead| self.commit >= lead.barrier)
     }
 
     /// The role to report. Internally a learner is a follower.

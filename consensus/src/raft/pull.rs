@@ -188,6 +188,7 @@ impl Raft {
     /// Appends one piece of a peer's newer log, then asks for the next piece or campaigns.
     fn pull(&mut self, from: NodeId, last: Position, prev: Position, entries: Vec<Entry>, out: &mut Effects<RaftMsg>) {
         if !self.log.matches(prev) {
+            // The piece does not continue this log. Ask again from the last position where both logs may agree.
             self.ask_for_suffix(from, self.log.last_at_most(prev.index, prev.epoch), PULL_CTX, out);
             return;
         }

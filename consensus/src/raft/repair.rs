@@ -57,6 +57,7 @@ impl Raft {
             self.ask_for_suffix(from, self.log.last_at_most(prev.index, prev.epoch), self.cfg.boot, out);
             return;
         }
+        // Up to here, the log is known to equal the leader's.
         let verified = Index(prev.index.0 + entries.len() as u64);
         if !self.append_received(entries) {
             return;

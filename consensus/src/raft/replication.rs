@@ -85,7 +85,8 @@ impl Raft {
         self.lead = Some(lead);
     }
 
-    /// Builds an append of the entries after `prev`.
+    /// Builds an append of the entries after `prev`. If `node` is a witness, which stores no payloads, `withhold`
+    /// strips them.
     fn append_msg(&self, node: NodeId, peer: &mut Progress, prev: Position, mut entries: Vec<Entry>) -> RaftMsg {
         peer.commit_sent = self.commit;
         self.withhold(node, &mut entries);
@@ -383,8 +384,9 @@ impl Raft {
         }
         let config_at = self.configs.latest().0;
         let commits_config = config_at > before && config_at <= index;
-        // A new leader may have to leave its predecessor's joint configuration.
-        let commits_barrier = self.lead.as_ref().is_some_and(|lead| lead.first > before && lead.first <= index);
+        // The barrier is a leader's first entry. Once it commits, the leader may leave a joint configuration that its
+        // predecessor began.
+        let commits_barrier = self.lead.as_ref().is_some_and(|lead| lead.barrier > before && lead.barrier <= index);
         if commits_config || commits_barrier {
             self.on_config_committed(out);
         }
@@ -412,6 +414,7 @@ impl Raft {
         let ungated = self.mutant_apply_before_durable();
         let entries = match self.apply.on_entries(req, entries, &self.log, &self.io, self.commit, ungated, out) {
             Fetched::Taken => return,
+            // Committed entries are missing from the disk, so this replica cannot continue.
             Fetched::Gone => return self.on_io_failed(out),
             Fetched::NotAsked(entries) => entries,
         };

@@ -59,12 +59,14 @@ impl Raft {
         let Some(lead) = self.lead.as_ref() else { return false };
         let last = self.log.last().index;
         let is_log_settled = self.commit == last && self.apply.applied() == last && self.io.durable_last() == last;
-        // Use the index acknowledged in this term. After a reconnect, nothing prompts the peer to repeat it.
+        // A peer needs nothing if it has the whole log or has gone silent (invariant 5). `matched` counts even if the
+        // peer is being probed after a reconnect, because nothing prompts it to acknowledge again.
         let needs_nothing = |peer: &Progress| {
             peer.matched == last || self.now.since(peer.heard_at.max(lead.awake_at)) >= self.cfg.election_max
         };
 
-        // Ignore the grace period after waking, or the leader could sleep without a quorum.
+        // The quorum must have really answered. If the time of waking counted as an answer, as it does above, the
+        // leader could fall asleep again without one.
         let recent = |peer: &Progress| self.now.since(peer.heard_at) < self.cfg.election_min;
         let heard = |node: NodeId| node == self.cfg.node || lead.peers.get(&node).is_some_and(recent);
         is_log_settled
@@ -127,7 +129,8 @@ impl Raft {
     fn ends_sleep(&self, msg: &RaftMsg) -> bool {
         match msg {
             RaftMsg::PreVote { .. } | RaftMsg::Vote { .. } | RaftMsg::SuffixAsk { .. } => true,
-            // Ignore late replies to messages sent before sleeping.
+            // Late replies to messages from before the sleep are ignored. A leader wakes only for another term, a probe
+            // (round zero) or a rejected append.
             RaftMsg::HeartbeatReply { term, round, .. } => {
                 self.lead.is_some() && (*term != self.term || *round == RoundId::default())
             }

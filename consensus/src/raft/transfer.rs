@@ -48,7 +48,8 @@ impl Raft {
     /// Campaigns at once, without a pre-vote, because the leader has asked for it.
     pub(super) fn on_timeout_now(&mut self, out: &mut Effects<RaftMsg>) {
         if self.role != Role::Leader && self.may_campaign() {
-            self.become_candidate(true, out);
+            let transfer = true;
+            self.become_candidate(transfer, out);
         }
     }
 }

@@ -25,6 +25,12 @@
 //! which the epoch began. The *possible* configurations are the last committed one and all later ones. `amnesia` means
 //! that the disk has lost acknowledged entries. `has_bug!` marks a planted bug for the simulator, and is false in
 //! production.
+//!
+//! A leader is *prospective* while it collects promises, *elected* once a quorum has promised its epoch, and
+//! *established* once a quorum has adopted its history (log). A follower's stage is `Asked` until it has sent its
+//! promise, `Promised` while the history arrives, `Synced` after NEWLEADER, and `Broadcast` once it has learned a
+//! commit index. `resync` takes it back to `Asked`. `accepted` is the newest epoch that a replica has promised, and
+//! `current` the one whose history it has adopted.
 
 use triune_storage::{Entry, Epoch, Index, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};
@@ -70,9 +76,11 @@ impl Zab {
         out.recycle_proposals(proposals);
         self.advance_commit(out);
         if !overflow.is_empty() {
+            // The epoch has no zxids left. The error tells clients to retry, as during a leadership transfer.
             refuse(&mut overflow, &ProposeError::Transferring, out);
             if self.role == Role::Leader {
-                self.become_prospective(self.accepted.next(), false, out);
+                let is_transfer = false;
+                self.become_prospective(self.accepted.next(), is_transfer, out);
             }
         }
     }
@@ -156,9 +164,12 @@ impl Zab {
         let send_context = self.send_context(epoch);
         let commit = if peer.up_to_date { self.commit } else { Index::ZERO };
         match peer.sync {
+            // The synchronization was abandoned during the read.
             None => peer.progress.fetch = None,
             Some(sync) if !peer.announced => {
-                peer.progress.on_fetched(node, &send_context, &self.log, entries, diff(epoch, sync, false), out);
+                let has_hole_bug = false;
+                let diff = diff(epoch, sync, has_hole_bug);
+                peer.progress.on_fetched(node, &send_context, &self.log, entries, diff, out);
             }
             Some(sync) if self.is_possible_voter(node) => {
                 peer.progress.on_fetched(node, &send_context, &self.log, entries, propose(epoch, sync, commit), out);
@@ -230,7 +241,7 @@ impl Zab {
             return Index::ZERO;
         };
         if node == self.cfg.node {
-            return if self.io.durable() >= lead.own { self.io.durable_last() } else { Index::ZERO };
+            return if self.io.durable() >= lead.own_write { self.io.durable_last() } else { Index::ZERO };
         }
         lead.peers.get(&node).map_or(Index::ZERO, Peer::counted_index)
     }
@@ -242,7 +253,7 @@ impl Zab {
         };
         let took = |node: NodeId| {
             let peer = lead.peers.get(&node);
-            let own = node == self.cfg.node && self.io.durable() >= lead.own;
+            let own = node == self.cfg.node && self.io.durable() >= lead.own_write;
             (own || peer.is_some_and(|peer| peer.has_history)) && self.counted_index(node) >= lead.initial
         };
         self.possible_configs().all(|(_, config)| config.is_commit_quorum(took))
@@ -304,11 +315,12 @@ impl Zab {
             return;
         };
         let peer = lead.peers.get(&node);
+        // The default id tells the follower that it must begin a synchronization.
         let sync = peer.and_then(|peer| peer.sync).unwrap_or_default();
         let matched = peer.map_or(Index::ZERO, |peer| peer.progress.matched);
         let round = RoundId { boot: self.cfg.boot, count };
         let msg = ZabMsg::Ping { epoch: lead.epoch, leader_phase: lead.leader_phase(), round, sync, matched };
-        self.send(node, Channel::Heartbeat, msg, lead.promised, out);
+        self.send(node, Channel::Heartbeat, msg, lead.promise_write, out);
     }
 
     /// Handles a ping reply, which confirms reads, extends the lease and reports the peer's commit index.
@@ -461,13 +473,15 @@ impl Zab {
         }
 
         let vote_delay = if leader_phase >= LeaderPhase::Elected { self.cfg.election_min } else { Nanos::ZERO };
+        // A pong counts as support for this epoch, so it is sent only after the promise.
         if epoch == self.accepted {
             let msg = ZabMsg::Pong { epoch, round, vote_delay, commit: self.commit };
             self.send(from, Channel::Heartbeat, msg, self.after_hard_state(), out);
         }
         self.check_sync(round, sync, out);
         if leader_phase == LeaderPhase::Established {
-            // The current leader knows every earlier configuration.
+            // A removed leader delays applying its removal until the new voters know it. An established successor knows
+            // every earlier configuration, so the delay ends.
             self.unapplied_removal = None;
             self.on_leader_known(out);
         }
@@ -490,6 +504,7 @@ impl Zab {
             self.note_leader_contact(from);
             return true;
         }
+        // A candidate gains followers only through NEWEPOCH. An install must not be interrupted by a new history.
         if leader_phase == LeaderPhase::Prospective || self.receiver.is_installing() {
             return false;
         }
@@ -545,7 +560,8 @@ impl Zab {
         let must_restart = match follow.stage {
             Stage::Asked => waited >= Nanos(self.cfg.heartbeat.0 * 2),
             Stage::Promised => waited >= timeout && !self.receiver.is_installing(),
-            // A ping older than NEWLEADER does not know of it.
+            // The leader names another synchronization, so it has abandoned this one. Pings use another channel, and
+            // one that was sent before NEWLEADER proves nothing.
             Stage::Synced | Stage::Broadcast => round.count > follow.round && follow.sync != sync,
         };
         let is_stuck = follow.stage == Stage::Synced && waited >= timeout;

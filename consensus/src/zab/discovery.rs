@@ -43,6 +43,9 @@
 //! that a damaged log had before the damage. It is 0 for an intact one. The *vote delay* is the time after a leader's
 //! message during which a replica supports no other candidate. `amnesia` means that the disk has lost acknowledged
 //! entries. `has_bug!` marks a planted bug for the simulator, and is false in production.
+//!
+//! A leader is *elected* once a quorum has promised its epoch. A follower is in stage `Asked` after CEPOCH, and in
+//! stage `Promised` after ACK-E. The fields `accepted` and `current` are f.p and f.a.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -76,8 +79,8 @@ impl Zab {
         // The promise to the last leader has expired or was lifted. A candidate or leader makes no such promise.
         self.vote_delay = Nanos::ZERO;
         self.timer.restart(self.now, &self.cfg);
-        let own = if has_bug!(self.cfg, ZabEpochReused) { IoSeq::NONE } else { self.io.next() };
-        let lead = Leader::new(epoch, own, self.now, self.now.after(self.cfg.heartbeat));
+        let promise_write = if has_bug!(self.cfg, ZabEpochReused) { IoSeq::NONE } else { self.io.next() };
+        let lead = Leader::new(epoch, promise_write, self.now, self.now.after(self.cfg.heartbeat));
         self.lead = Some(Box::new(Leader { lifted, ..lead }));
         self.ask_for_promises(out);
         self.choose_history(out);
@@ -98,8 +101,10 @@ impl Zab {
 
     pub(super) fn ask_for_promise(&self, node: NodeId, out: &mut Effects<ZabMsg>) {
         if let Some(lead) = self.lead.as_ref() {
+            // Once a quorum has promised, this is the only leader of the epoch, so a late follower need not wait
+            // either.
             let msg = ZabMsg::NewEpoch { epoch: lead.epoch, lifted: lead.lifted || self.is_elected() };
-            self.send(node, Channel::Vote, msg, lead.own, out);
+            self.send(node, Channel::Vote, msg, lead.own_write, out);
         }
     }
 
@@ -113,6 +118,7 @@ impl Zab {
         out: &mut Effects<ZabMsg>,
     ) {
         if self.look.is_some() {
+            // CEPOCH is also the answer to this replica's pre-vote (`Look`).
             self.on_look_answer(from, round, accepted, in_force, out);
             return;
         }
@@ -132,7 +138,8 @@ impl Zab {
             // The peer promised a failed leader and cannot follow in this epoch, so start a new one. This includes an
             // observer that promised as a voter, which would otherwise never learn of its demotion.
             tracing::debug!(peer = %from, epoch = ?accepted, "stepping down: a peer promised a newer epoch");
-            self.become_prospective(accepted.next(), false, out);
+            let lifted = false;
+            self.become_prospective(accepted.next(), lifted, out);
         }
     }
 
@@ -173,7 +180,7 @@ impl Zab {
         let Some(lead) = self.lead.as_ref().filter(|lead| lead.phase == Phase::Discovery) else {
             return;
         };
-        if self.io.durable() < lead.own {
+        if self.io.durable() < lead.own_write {
             return;
         }
 
@@ -197,7 +204,9 @@ impl Zab {
 
         let has_promised = |node: NodeId| node == me || promised.contains_key(&node);
         let suffices = |(index, config): &(Index, Configuration)| {
-            // Histories that this replica has not seen must be unable to have committed anything alone (invariant 4).
+            // Histories that this replica has not seen must be unable to have committed anything alone (invariant 4). A
+            // damaged one is unknown if it reached this configuration's entry. The initial configuration has index 0,
+            // which as a repair target means intact, so the bound is at least 1.
             let is_unknown = |node| !has_promised(node) || self.repair_target_of_peer(node) >= (*index).max(Index(1));
             config.is_election_quorum(has_promised) && !config.is_commit_quorum(is_unknown)
         };
@@ -430,6 +439,7 @@ impl Zab {
             return;
         }
         if after.index < self.log.base().index {
+            // The entries were compacted away, so the prospective leader gets a snapshot first.
             self.start_upload(from, out);
             return;
         }

@@ -76,7 +76,8 @@ impl Zab {
         self.log_election_timeout();
         self.timer.restart(self.now, &self.cfg);
         if self.may_lead() {
-            self.start_looking(false, out);
+            let transfer = false;
+            self.start_looking(transfer, out);
         } else {
             tracing::debug!(reason = self.log_problem().unwrap_or(explain::NOT_A_VOTER), "not campaigning");
             // A non-voter only forgets its silent leader.
@@ -148,6 +149,7 @@ impl Zab {
     pub(super) fn on_look(&mut self, from: NodeId, round: RoundId, transfer: bool, out: &mut Effects<ZabMsg>) {
         if self.is_elected() && !transfer {
             tracing::debug!(candidate = %from, reason = "this replica is the leader", "pre-vote refused");
+            // The ping shows the sender that there is a leader to follow.
             self.ping_one(from, out);
             return;
         }
@@ -217,6 +219,8 @@ impl Zab {
         };
         let (newest_index, newest) = &look.newest;
         let me = self.cfg.node;
+        // This replica may be a voter only in a later configuration of its own history, which is not known to be
+        // committed.
         let is_voter_later = self.possible_configs().any(|(index, config)| index > newest_index && config.is_voter(me));
         let is_voter = is_voter_later || newest.is_voter(me);
         if !is_voter || !newest.is_election_quorum(|node| look.answers.contains_key(&node)) {
@@ -269,7 +273,8 @@ impl Zab {
     pub(super) fn on_lead(&mut self, from: NodeId, epoch: Epoch, out: &mut Effects<ZabMsg>) {
         let is_followed = self.follow.as_ref().is_some_and(|follow| follow.is(from, epoch));
         if is_followed && epoch == self.accepted && self.may_lead() {
-            self.start_looking(true, out);
+            let transfer = true;
+            self.start_looking(transfer, out);
         }
     }
 

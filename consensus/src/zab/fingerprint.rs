@@ -108,8 +108,8 @@ fn hash_leader(hash: &mut StateHash<'_>, lead: &Leader) {
         epoch,
         phase,
         lifted,
-        promised,
-        own,
+        promise_write,
+        own_write,
         since,
         claims,
         asked,
@@ -135,8 +135,8 @@ fn hash_leader(hash: &mut StateHash<'_>, lead: &Leader) {
         Phase::Broadcast => hash.number(3),
     }
     hash.flag(*lifted);
-    hash.write(*promised);
-    hash.write(*own);
+    hash.write(*promise_write);
+    hash.write(*own_write);
     hash.age(*since);
     hash.by_node(claims, |hash, Claimed { sync, promised, repairing, claim }| {
         hash.round(sync.0);

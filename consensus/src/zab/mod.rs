@@ -43,6 +43,10 @@
 //! Deviations from the paper: histories are sent as differences. Each synchronization has an id, so a lost frame only
 //! causes another synchronization. A leader that sees a later epoch starts a new one itself. A follower whose disk lost
 //! acknowledged entries stops responding.
+//!
+//! A leader is *prospective* while it collects promises, and *established* once a quorum has adopted its history. A
+//! follower that *synchronizes* copies that history. The *base* is the position before the first entry that compaction
+//! has left, and an entry is *emitted* once it has been passed to the state machine.
 
 mod broadcast;
 #[cfg(feature = "check")]
@@ -166,13 +170,14 @@ impl Protocol for Zab {
         let applied = recover_applied(&from, &log)?;
         let (mut configs, mut batch) = recover_configs(&from, &mut log, state.configs)?;
         if let Some((first, last)) = lost {
-            // If this replica alone was a quorum anywhere in the lost part, no other replica need know what it
-            // committed there. That includes the change that ended its majority, so the others would wait for its
-            // history forever.
+            // If this replica alone was a quorum anywhere in the lost part, it may have committed entries that no other
+            // replica has. One of them may be the change that added the other voters, which would then wait for its
+            // history forever. So check each configuration that was active from the last intact entry, or the applied
+            // one if that is later, up to the stored commit index.
             let committed = state.committed.max(applied);
-            let kept = configs.at(first.prev().clamp(applied, committed)).0;
+            let oldest = configs.at(first.prev().clamp(applied, committed)).0;
             let me = cfg.node;
-            let in_force = kept..=committed.max(kept);
+            let in_force = oldest..=committed.max(oldest);
             let alone = |config: &Configuration| config.is_voter(me) && config.is_commit_quorum(|node| node == me);
             if configs.iter().any(|(at, config)| in_force.contains(at) && alone(config)) {
                 return Err(RecoverError::Faulty { first, last });
@@ -339,7 +344,7 @@ impl Zab {
             ZabMsg::Pong { epoch, round, vote_delay, commit } => {
                 self.on_pong(from, epoch, round, vote_delay, commit, out)
             }
-            ZabMsg::Sync { ctx } => self.on_sync(from, ctx, out),
+            ZabMsg::Sync { ctx } => self.on_read_index(from, ctx, out),
             ZabMsg::SyncReply { ctx, index } => self.on_read_index_reply(from, ctx, index, out),
             ZabMsg::Lead { epoch } => self.on_lead(from, epoch, out),
             ZabMsg::Offer { epoch, meta } => self.on_offer(from, epoch, *meta, out),
@@ -428,6 +433,7 @@ impl Zab {
             if up {
                 self.resync(out);
             } else if let Some(follow) = self.follow.as_mut() {
+                // The link is down, so the request to follow waits for the next link or ping.
                 follow.stage = Stage::Asked;
             }
         }
@@ -478,7 +484,8 @@ impl Zab {
         self.drive_install(out);
         if !self.receiver.is_installing() {
             let upto = self.unapplied_removal.map_or(self.commit, |removal| self.commit.min(removal.prev()));
-            self.apply.emit(&self.log, &self.io, upto, &mut self.fetches, false, out);
+            let has_early_apply_bug = false;
+            self.apply.emit(&self.log, &self.io, upto, &mut self.fetches, has_early_apply_bug, out);
         }
         self.drive_repair();
         self.flush(out);
@@ -599,7 +606,8 @@ impl Zab {
 
     /// Returns a round id that is unique across restarts.
     fn next_round(&mut self) -> RoundId {
-        let count = self.reads.next_round(false);
+        let has_reused_id_bug = false;
+        let count = self.reads.next_round(has_reused_id_bug);
         self.reads.id(count)
     }
 

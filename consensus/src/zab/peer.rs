@@ -29,7 +29,8 @@ pub(super) struct Peer {
     pub(super) progress: Progress,
     /// Identifies the current synchronization and the broadcast after it. `None` until the peer begins one.
     pub(super) sync: Option<SyncId>,
-    /// The newest synchronization begun. A lost one is never resumed, because the follower may be further along in it.
+    /// The newest synchronization begun, even if it was abandoned. That one is never resumed, because the follower may
+    /// be further along in it than the leader knows.
     begun: SyncId,
     /// The DIFF ends here.
     pub(super) goal: Index,
@@ -37,7 +38,8 @@ pub(super) struct Peer {
     pub(super) announced: bool,
     /// ACK-LD was heard, in this epoch.
     pub(super) has_history: bool,
-    /// The peer's reported commit index. Durable if it covers a configuration.
+    /// The commit index in the peer's last ping reply. If it covers a configuration change, the peer has stored it
+    /// durably. A removed leader waits for that before it steps down.
     pub(super) commit: Index,
     /// UPTODATE was sent, in this synchronization.
     pub(super) up_to_date: bool,

@@ -81,11 +81,12 @@ impl Zab {
         let until = |node: NodeId| lead.peers.get(&node).map(|peer| peer.progress.no_vote_until);
         // A change that is in progress may elect by either configuration.
         let leases = self.possible_configs().map(|(_, config)| lease_until(config, &self.cfg, self.now, until));
-        leases.min().flatten()
+        // `None` sorts first, so there is no lease unless every configuration grants one.
+        leases.min()?
     }
 
     /// Queues a follower's request for a read index.
-    pub(super) fn on_sync(&mut self, from: NodeId, ctx: RoundId, out: &mut Effects<ZabMsg>) {
+    pub(super) fn on_read_index(&mut self, from: NodeId, ctx: RoundId, out: &mut Effects<ZabMsg>) {
         if self.role == Role::Leader {
             self.reads.push_remote(from, ctx, self.now);
             self.drive_reads(out);

@@ -22,6 +22,9 @@
 //!    removal before then, because its embedder may stop it. Otherwise the new voters could wait indefinitely for a
 //!    quorum of the old configuration.
 //! 8. Witnesses are not supported: a prospective leader may need the payloads of any voter.
+//!
+//! The *history* is the log. A *zxid* numbers a transaction within its epoch, and an epoch has a limited number of
+//! them. `has_history` says that a peer has adopted this leader's history.
 
 use std::collections::BTreeSet;
 
@@ -93,7 +96,8 @@ impl Zab {
         let now = self.now;
         let commit = self.commit;
         let cfg = &self.cfg;
-        // Before the first proposal, a peer can acknowledge only the history.
+        // A live peer has adopted the history. Its acknowledged index proves nothing, because it is 0 while the log is
+        // empty.
         let answers = |peer: &Peer| peer.has_history && now.since(peer.progress.heard_at) < cfg.election_min;
         let alive = |node: NodeId| node == cfg.node || lead.peers.get(&node).is_some_and(answers);
         let near = |peer: &Peer| answers(peer) && peer.progress.matched.0 + cfg.promote_lag_max >= commit.0;

@@ -19,7 +19,7 @@ use crate::parts::{Rounds, Snapshots, Uncommitted};
 /// A follower's progress with its leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Stage {
-    /// CEPOCH was sent.
+    /// The follower has asked to follow (CEPOCH), and waits for the leader to request its promise.
     Asked,
     /// ACK-E was sent, and the history is arriving.
     Promised,
@@ -82,19 +82,21 @@ pub(super) enum Phase {
 pub(super) struct Leader {
     pub(super) epoch: Epoch,
     pub(super) phase: Phase,
-    /// The previous leader is transferring, so promises to it do not block this one.
+    /// Whether the previous leader asked for this campaign. Followers then promise at once, although they have just
+    /// heard that leader.
     pub(super) lifted: bool,
     /// The write that makes the leader's own promise durable.
-    pub(super) promised: IoSeq,
-    /// The write of the leader's own promise, and later of its current epoch. It counts itself once this is durable.
-    pub(super) own: IoSeq,
+    pub(super) promise_write: IoSeq,
+    /// The write that must be durable before the leader counts itself towards a quorum. In discovery it is the leader's
+    /// own promise. From synchronization on, it is the write in which the leader adopts its epoch.
+    pub(super) own_write: IoSeq,
     /// When the phase began. Peers get a full timeout from then to respond.
     pub(super) since: Nanos,
     /// The followers' history reports that are not processed yet.
     pub(super) claims: BTreeMap<NodeId, Claimed>,
     /// The voters that were learned from the responses, and asked too.
     pub(super) asked: BTreeSet<NodeId>,
-    /// The end of the initial history.
+    /// The end of the initial history: the log with which this epoch began.
     pub(super) initial: Index,
     /// All other replicas. Empty in discovery.
     pub(super) peers: BTreeMap<NodeId, Peer>,
@@ -103,19 +105,20 @@ pub(super) struct Leader {
     pub(super) uncommitted: Uncommitted,
     /// The change in progress, and the index whose commit ends it.
     pub(super) change: Option<(AdminId, Index)>,
-    /// `Lead` was sent in this epoch, which ends the lease.
+    /// Whether this leader has asked a successor to campaign (`Lead`). Followers then promise without waiting, so the
+    /// lease no longer holds.
     pub(super) lease_void: bool,
     pub(super) snapshots: Snapshots,
 }
 
 impl Leader {
-    pub(super) fn new(epoch: Epoch, own: IoSeq, now: Nanos, heartbeat_at: Nanos) -> Self {
+    pub(super) fn new(epoch: Epoch, promise_write: IoSeq, now: Nanos, heartbeat_at: Nanos) -> Self {
         Self {
             epoch,
             phase: Phase::Discovery,
             lifted: false,
-            promised: own,
-            own,
+            promise_write,
+            own_write: promise_write,
             since: now,
             claims: BTreeMap::new(),
             asked: BTreeSet::new(),
@@ -145,7 +148,7 @@ pub(super) struct Claimed {
     pub(super) sync: SyncId,
     /// Whether the follower promised the epoch to this leader, and not to a rival.
     pub(super) promised: bool,
-    /// The follower's repair target, or zero if its history is intact.
+    /// The last index of the follower's history before it was damaged, or zero if it is intact.
     pub(super) repairing: Index,
     pub(super) claim: Claim,
 }

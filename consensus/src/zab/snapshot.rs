@@ -236,6 +236,7 @@ impl Zab {
         }
         assert!(mark.position.index > self.commit, "a snapshot at or below the commit was installed");
         self.rebase(mark);
+        // A follower acknowledges the snapshot. A prospective leader pulls the entries after it.
         if self.follow.as_ref().is_some_and(|follow| follow.stage == Stage::Promised) {
             self.note_sync_progress();
             self.acknowledge(out);
@@ -277,9 +278,12 @@ impl Zab {
 impl Zab {
     /// Routes fetched entries to the state machine, a prospective leader or a follower.
     pub(super) fn on_entries(&mut self, req: FetchId, entries: Option<Vec<Entry>>, out: &mut Effects<ZabMsg>) {
-        let mut entries = match self.apply.on_entries(req, entries, &self.log, &self.io, self.commit, false, out) {
+        let has_early_apply_bug = false;
+        let fetched = self.apply.on_entries(req, entries, &self.log, &self.io, self.commit, has_early_apply_bug, out);
+        let mut entries = match fetched {
             Fetched::Taken => return,
             Fetched::Gone => {
+                // Committed entries are missing from the disk, so this replica cannot continue.
                 self.on_io_failed(out);
                 return;
             }

@@ -78,7 +78,7 @@ impl Zab {
     /// followers.
     pub(super) fn begin_synchronization(&mut self, out: &mut Effects<ZabMsg>) {
         let initial = self.log.last();
-        let own = self.io.next();
+        let own_write = self.io.next();
         // Every entry that a follower knows as committed is in this history, which determines the active configuration.
         let claims = self.lead.iter().flat_map(|lead| lead.claims.values());
         let known = claims.map(|claimed| claimed.claim.committed.index).max().unwrap_or_default();
@@ -89,7 +89,7 @@ impl Zab {
 
         lead.phase = Phase::Synchronization;
         lead.initial = initial.index;
-        lead.own = own;
+        lead.own_write = own_write;
         lead.since = self.now;
         self.current = self.accepted;
         self.batch.hard_state_changed = true;
@@ -112,6 +112,7 @@ impl Zab {
             return;
         };
 
+        // An observer's claim stays until the leader is established. A repeated ACK-E begins nothing (`may_begin`).
         if let Some(peer) = lead.peers.get_mut(&node)
             && (is_voter || is_established)
             && let Some(Claimed { sync, repairing, claim, .. }) = lead.claims.remove(&node)
@@ -122,6 +123,7 @@ impl Zab {
             }
             let common = last_common(&self.log, claim.committed, &claim.runs);
             peer.begin(sync, goal);
+            // The follower needs entries that were compacted away, so it gets a snapshot.
             if common.index < self.log.base().index || !self.log.matches(common) {
                 // An earlier synchronization may have sent a part. The offer asks the follower where to go on.
                 peer.progress.need_snapshot(common.index);
@@ -227,6 +229,7 @@ impl Zab {
             self.send_up_to_date(node, sync, index, out);
         }
 
+        // The claims that are left come from observers, which had to wait for an established leader.
         let observers: Vec<NodeId> = self.lead.iter().flat_map(|lead| lead.claims.keys().copied()).collect();
         for node in observers {
             self.synchronize_with(node, out);
@@ -362,7 +365,7 @@ impl Zab {
         self.ask_to_follow(leader, out);
     }
 
-    /// Sends CEPOCH (step f.1.1) to an active leader.
+    /// Sends CEPOCH (step f.1.1) to an active leader. It answers no pre-vote, so its round is zero.
     pub(super) fn ask_to_follow(&self, leader: NodeId, out: &mut Effects<ZabMsg>) {
         self.send(leader, Channel::Vote, self.cepoch(RoundId::default()), self.after_hard_state(), out);
     }

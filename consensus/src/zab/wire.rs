@@ -469,6 +469,7 @@ impl Wire for ZabMsg {
             LOOK => Self::Look { round: cursor.round()?, transfer: cursor.bool("transfer")? },
             SYNC => Self::Sync { ctx: cursor.round()? },
             SYNC_REPLY => Self::SyncReply { ctx: cursor.round()?, index: cursor.index()? },
+            // The ranges rely on the order of the kind numbers above.
             TRUNC..=NEW_LEADER | ACK_LEADER..=PING => decode_synced(kind, &mut cursor, spare)?,
             CEPOCH..=HISTORY | PONG | LEAD..=CHUNK_REPLY => decode_epoch(kind, &mut cursor, spare)?,
             kind => return Err(WireError::UnknownKind { kind }),

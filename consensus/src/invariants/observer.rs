@@ -81,6 +81,7 @@ impl<S: Subject> Observer<S> {
     /// Checks the new durable contents of the disk of `node`.
     pub fn durable(&mut self, node: NodeId, image: &Image) {
         let repairing = image.state.as_ref().is_some_and(|state| S::repairing(state) > Index::ZERO);
+        // The write that stores a repair target must also truncate the damage above the applied index.
         let left = image.damaged.range(image.applied.index.next()..).next();
         assert!(
             !repairing || left.is_none(),
@@ -152,6 +153,7 @@ impl<S: Subject> Observer<S> {
     /// Checks a commit index that has advanced. `led` says whether the replica led before or after the step.
     fn check_commit(&mut self, node: NodeId, replica: &S, state: &State, led: bool, cluster: &impl Cluster<S>) {
         let known = self.ledger.committed.len() as u64;
+        // This replica is the first to commit these entries, so it must lead and have a quorum for each.
         if state.commit.0 > known {
             assert!(led, "G5: {node} committed {:?} before any leader", state.commit);
             self.watch.commits(node, replica, state, cluster);
@@ -216,10 +218,14 @@ impl<S: Subject> Observer<S> {
     /// protocol's leader invariants and, if the configuration never changed, durability of commits on a quorum (G3).
     pub fn check_state(&self, nodes: &[NodeId], cluster: &impl Cluster<S>) {
         check_log_matching(nodes, cluster);
+        // The newest configuration of any running replica, with its index.
         let mut config = None;
         for (node, replica) in nodes.iter().filter_map(|node| cluster.replica(*node).map(|replica| (*node, replica))) {
             let state = replica.state();
-            config = config.max(Some(replica.configuration()).filter(|(_, config)| !config.voters.is_empty()));
+            let has_voters = !replica.configuration().1.voters.is_empty();
+            if has_voters {
+                config = config.max(Some(replica.configuration()));
+            }
             if state.role == Role::Leader {
                 assert_eq!(self.ledger.leader_of(state.epoch), Some(node), "R1: two leaders in {:?}", state.epoch);
                 self.watch.check_leader(node, replica, cluster);

@@ -90,7 +90,8 @@ impl Subject for Paxos {
 #[derive(Clone, Debug, Default)]
 pub struct PaxosWatch {
     promised: BTreeMap<NodeId, Epoch>,
-    /// The stop-sign applied last by any replica, and the number of the configuration it began.
+    /// The index of the stop-sign applied last by any replica, and the number of the configuration that it began. The
+    /// number is 0 before the first stop-sign.
     stopped: (Index, u64),
 }
 
@@ -99,6 +100,7 @@ impl Watch<Paxos> for PaxosWatch {
         if let Some(first) = batch.truncate_from {
             let decided = replica.state().decided.max(replica.state().applied);
             let new = batch.entries.first().map(|entry| entry.position.index);
+            // `decided` is read after the step, which may have replaced the cut entries and then decided the new ones.
             assert!(first > decided || new == Some(first), "P5: {node} cuts {first:?}, {decided:?} is decided");
         }
     }
@@ -116,9 +118,9 @@ impl Watch<Paxos> for PaxosWatch {
         match msg {
             PaxosMsg::Promise { ballot, accepted, last } => {
                 let image = cluster.image(from).expect("a sender has a disk");
-                let state = image.state.as_ref().and_then(hard_state_of).unwrap_or_default();
+                let (disk_promised, disk_accepted) = image.state.as_ref().and_then(hard_state_of).unwrap_or_default();
                 // A later leader may have changed the log since.
-                if state.0 == *ballot && state.1 == *accepted {
+                if disk_promised == *ballot && disk_accepted == *accepted {
                     assert!(
                         image.contains(*last) || image.applied >= *last,
                         "P1: {from} promises a log its disk lacks"
@@ -156,6 +158,8 @@ impl Watch<Paxos> for PaxosWatch {
             let Some(image) = cluster.image(peer.node).filter(|_| peer.matched > Index::ZERO) else { continue };
             let durable = image.state.as_ref().map_or(Epoch::ZERO, Paxos::durable_epoch);
             let stored = replica.epoch_at(peer.matched).map(|epoch| Position { epoch, index: peer.matched });
+            // A peer that has moved on to a later leader may have truncated the entry. `stored` is `None` if this
+            // leader has compacted it away.
             let kept = durable > ballot || stored.is_none_or(|stored| has_or_repairs::<Paxos>(image, stored));
             assert!(kept, "P5: {node} believes that {} holds {stored:?}, its disk does not", peer.node);
         }

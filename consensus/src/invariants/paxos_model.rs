@@ -96,7 +96,7 @@ impl Model<Paxos> for PaxosModel {
             return Ok(());
         }
 
-        let (copied, proposed) = parts_of(writes, (role == Role::Leader).then_some(promised));
+        let (copied, proposed) = split_copied_from_proposed(writes, (role == Role::Leader).then_some(promised));
         let mut end = self.copy(&before, &after, writes, copied)?;
         if role == Role::Leader && (before.role != Role::Leader || before.promised != promised) {
             self.become_leader(node, replica, &before, end)?;
@@ -141,14 +141,14 @@ impl Model<Paxos> for PaxosModel {
                 promises.push(promise);
             }
         }
-        if self.history.get(&accepted).is_some_and(|history| begins_with(&history.log, last)) {
+        if self.history.get(&accepted).is_some_and(|history| has_position(&history.log, last)) {
             let stored = self.accepted.entry((node, accepted)).or_default();
             *stored = (*stored).max(last.index);
         }
     }
 
     fn installed(&mut self, _: NodeId, mark: &SnapshotMark) -> Result<(), String> {
-        if !begins_with(&self.decided, mark.position) {
+        if !has_position(&self.decided, mark.position) {
             return Err(format!("InstallSnapshot: {:?} is not decided", mark.position));
         }
         Ok(())
@@ -199,7 +199,7 @@ impl PaxosModel {
         let mut end = before.last;
         for batch in writes {
             if let Some(base) = batch.reset {
-                if !begins_with(&self.decided, base) {
+                if !has_position(&self.decided, base) {
                     return Err(format!("InstallSnapshot: {base:?} is not decided"));
                 }
                 end = base;
@@ -218,7 +218,7 @@ impl PaxosModel {
         for entry in copied {
             let Position { epoch, index } = entry.position;
             let theirs = self.log_of(entry.position)?;
-            if index != end.index.next() || !begins_with(theirs, end) {
+            if index != end.index.next() || !has_position(theirs, end) {
                 return Err(format!("it appends {:?} behind {end:?}, and {epoch:?} did not", entry.position));
             }
             end = entry.position;
@@ -230,11 +230,14 @@ impl PaxosModel {
             return Err("Propose: a leader only appends".to_owned());
         }
 
+        // The new log must be a prefix of one of three logs: one that was promised to this candidate (`Pull`), that of
+        // the promised ballot's leader (`Accept`), or the decided one (`Handover`).
         let campaigns = before.role == Role::Candidate && before.promised == after.promised;
-        let promised = self.promises.get(&after.promised).filter(|_| campaigns).into_iter().flatten();
+        let promises = if campaigns { self.promises.get(&after.promised) } else { None };
+        let promised = promises.into_iter().flatten();
         let pulled = promised.filter_map(|(_, promise)| self.log_of(promise.last).ok());
         let led = self.history.get(&after.promised).map(|history| history.log.as_slice());
-        if pulled.chain(led).chain([self.decided.as_slice()]).any(|log| begins_with(log, end)) {
+        if pulled.chain(led).chain([self.decided.as_slice()]).any(|log| has_position(log, end)) {
             return Ok(end);
         }
         Err(format!("Accept: its log ends at {end:?}, which is not of {:?}, and not decided", after.promised))
@@ -248,6 +251,8 @@ impl PaxosModel {
         }
 
         let promises = self.promises.get(&ballot).map(Vec::as_slice).unwrap_or_default();
+        // The adopted log is the candidate's own, or a promised one with the same end. It is the best if a quorum has
+        // promised logs that rank no higher.
         let own = Promise { accepted: before.accepted, last: end };
         let theirs = promises.iter().map(|(_, promise)| *promise).filter(|promise| promise.last == end);
         let is_best = |taken: Promise| {
@@ -267,7 +272,7 @@ impl PaxosModel {
 
     fn propose(&mut self, ballot: Epoch, end: Position, decided: Index, entry: &Entry) -> Result<(), String> {
         let history = self.history.get_mut(&ballot).ok_or("Propose: it never became leader")?;
-        if entry.position.index != end.index.next() || !begins_with(&history.log, end) {
+        if entry.position.index != end.index.next() || !has_position(&history.log, end) {
             return Err(format!("Propose: {:?} does not follow {end:?}", entry.position));
         }
         if end.index > decided && self.stop_signs.contains(&end) {
@@ -286,7 +291,7 @@ impl PaxosModel {
             return Ok(());
         }
         let history = self.history.get(&accepted).ok_or_else(|| format!("AcceptSync: {accepted:?} has no leader"))?;
-        if last.index < history.synced || !begins_with(&history.log, last) {
+        if last.index < history.synced || !has_position(&history.log, last) {
             let History { synced, .. } = history;
             return Err(format!("AcceptSync: {last:?} does not hold what {accepted:?} took over, up to {synced:?}"));
         }
@@ -331,13 +336,14 @@ impl PaxosModel {
     }
 }
 
-/// Splits the written entries into copied ones and the leader's own proposals.
-fn parts_of(writes: &[StreamBatch], own: Option<Epoch>) -> (Vec<&Entry>, Vec<&Entry>) {
+/// Splits the written entries into copied ones and the leader's own proposals. `own` is the ballot that the replica
+/// leads, if any.
+fn split_copied_from_proposed(writes: &[StreamBatch], own: Option<Epoch>) -> (Vec<&Entry>, Vec<&Entry>) {
     writes.iter().flat_map(|batch| &batch.entries).partition(|entry| Some(entry.position.epoch) != own)
 }
 
 /// Whether a log has this position.
-fn begins_with(log: &[Epoch], end: Position) -> bool {
+fn has_position(log: &[Epoch], end: Position) -> bool {
     end == Position::ZERO || at(log, end.index) == Some(end.epoch)
 }
 

@@ -150,6 +150,8 @@ impl Watch<Raft> for RaftWatch {
             let Some(image) = cluster.image(peer.node).filter(|_| peer.matched > Index::ZERO) else { continue };
             let durable = image.state.as_ref().map_or(Epoch::ZERO, Raft::durable_epoch);
             let stored = replica.epoch_at(peer.matched).map(|epoch| Position { epoch, index: peer.matched });
+            // A peer that has moved on to a later leader may have truncated the entry. `stored` is `None` if this
+            // leader has compacted it away.
             let kept = durable > term || stored.is_none_or(|stored| has_or_repairs::<Raft>(image, stored));
             assert!(kept, "R9: {node} believes that {} holds {stored:?}, its disk does not", peer.node);
         }

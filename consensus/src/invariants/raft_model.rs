@@ -20,6 +20,8 @@
 //!
 //! Damaged entries still count as stored. A leader may have counted them, and the replica does not vote until they are
 //! repaired.
+//!
+//! In a *pull*, a replica without a leader copies the newer log of a voter that refused to elect it.
 
 use std::collections::BTreeMap;
 
@@ -142,11 +144,13 @@ impl Model<Raft> for RaftModel {
 }
 
 impl RaftModel {
-    /// `UpdateTerm`, then perhaps `Timeout`.
+    /// Checks a change of term. A replica may adopt a term in which another has campaigned (`UpdateTerm`). A candidate,
+    /// or a replica whose pull truncates its log, may then go one term further (`Timeout`, `Pull`).
     fn take_term(&mut self, server: &Server, term: Epoch, role: Role, writes: &[StreamBatch]) -> Result<(), String> {
         let before = server.term;
         let known = term > before && term <= self.started;
-        // A pull may truncate entries acknowledged in the previous term.
+        // A replica begins a new term before a pull truncates its log, because it may have acknowledged those entries
+        // in the old one.
         let pulls = writes.iter().any(|batch| server.cut(server.last, batch).is_some());
         if role != Role::Candidate && !pulls {
             return if known { Ok(()) } else { Err(format!("UpdateTerm: no replica campaigned in {term:?}")) };
@@ -241,6 +245,8 @@ impl RaftModel {
             return leaders.map(Vec::as_slice).ok_or_else(|| format!("AppendEntries: {term:?} has no leader"));
         };
         let has = |log: &&Vec<Epoch>| at(log, ends.index) == Some(ends.epoch);
+        // A pulled log comes from a leader of the term of `last` or a later one. Take the most up-to-date that has
+        // `ends`.
         let newer = self.history.range(last.epoch..).map(|(_, log)| log).filter(has);
         let pulled = newer.max_by_key(|log| (log.last(), log.len()));
         let source = leaders.filter(has).or(pulled).map(Vec::as_slice);

@@ -51,7 +51,8 @@ pub trait Subject: Protocol<Msg: Hashed> + Hashed + fmt::Debug {
     /// The specification, or `()` if there is none.
     type Model: Model<Self>;
 
-    /// Protocol-specific events that must occur over many seeds.
+    /// The names of protocol-specific events that the simulation counts. A test fails if one never occurs over many
+    /// seeds, because the checks would then miss that case.
     const SOMETIMES: &'static [&'static str];
     /// Whether it needs links that report loss ([`crate::Input::Link`]). If not, it is also tested on a network that
     /// loses, duplicates and reorders messages.
@@ -96,7 +97,8 @@ pub trait Subject: Protocol<Msg: Hashed> + Hashed + fmt::Debug {
     /// The highest epoch a durable hard state takes part in; zero when it is not this protocol's.
     fn durable_epoch(state: &Bytes) -> Epoch;
 
-    /// Reads the repair target from a hard state. Zero means that no repair is in progress.
+    /// Reads the repair target from a hard state: the last index of the log before it was damaged. Zero means that no
+    /// repair is in progress.
     fn repairing(state: &Bytes) -> Index {
         let _ = state;
         Index::ZERO

@@ -170,6 +170,7 @@ impl Watch<Zab> for ZabWatch {
                 let repairing = image.state.as_ref().map_or(Index::ZERO, repair_target_of);
                 assert_eq!(repairing, Index::ZERO, "G12: {from} says ACK-LD, its disk's history is damaged");
                 let current = self.epochs.get(&from).map(|(_, current)| *current);
+                // `None`, a disk without a hard state, is less than any `Some` and fails the check.
                 assert!(current >= Some(*epoch), "Z4: {from} says ACK-LD, its disk's f.a is {current:?}");
                 let stored = image.last().index.max(image.applied.index);
                 assert!(
@@ -209,6 +210,7 @@ impl Watch<Zab> for ZabWatch {
                 self.check_leader_message(from, *epoch);
                 let stream = self.streams.get(&(from, to)).filter(|stream| stream.sync == *sync);
                 let sent = stream.and_then(|stream| stream.last).map(|last| last.index);
+                // `None` means that nothing was sent in this synchronization, and fails the check.
                 assert!(sent >= Some(*commit), "Z7: {from} commits {commit:?} at {to} before it proposed it");
             }
             _ => {}
@@ -234,6 +236,8 @@ impl Watch<Zab> for ZabWatch {
             let Some((accepted, _, current)) = image.state.as_ref().and_then(hard_state_of) else { continue };
             assert!(current >= epoch, "Z4: {node} believes that {} took its history, its disk did not", peer.node);
             let stored = replica.epoch_at(peer.matched).map(|epoch| Position { epoch, index: peer.matched });
+            // A peer that has moved on to a later leader may have truncated the entry. `stored` is `None` if this
+            // leader has compacted it away.
             let kept = accepted > epoch || stored.is_none_or(|stored| has_or_repairs::<Zab>(image, stored));
             assert!(kept, "Z10: {node} believes that {} holds {stored:?}, its disk does not", peer.node);
         }

@@ -64,6 +64,7 @@ impl Model {
     /// Records a requested write, which may begin an epoch or extend its history.
     pub(super) fn written(&mut self, node: NodeId, replica: &Zab, batch: &StreamBatch) {
         let state = batch.state.as_ref().and_then(hard_state_of);
+        // A replica that has promised the epoch to itself, and now sets f.a to it, begins that epoch as its leader.
         if let Some((accepted, Some(promised), current)) = state
             && promised == node
             && accepted == current

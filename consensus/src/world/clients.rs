@@ -52,7 +52,8 @@ impl<S: Subject> World<S> {
         member.node.is_up() && !member.paused
     }
 
-    const fn id(&mut self) -> u64 {
+    /// Numbers a request. A write uses its number as its value and as its client id, so all three are unique.
+    const fn next_request_id(&mut self) -> u64 {
         self.next_id += 1;
         self.next_id
     }
@@ -61,7 +62,7 @@ impl<S: Subject> World<S> {
         let count = if self.rng.chance(Ppm(100_000)) { 5 } else { 1 };
         let mut proposals = Vec::new();
         for _ in 0..count {
-            let id = self.id();
+            let id = self.next_request_id();
             let key = self.rng.below(KEYS as u64);
             let op = (key, RegisterOp::Put(id));
             self.history.insert(id, Call { client: id, call: self.now, op, ret: None });
@@ -74,7 +75,7 @@ impl<S: Subject> World<S> {
         if !self.is_responsive(node) {
             return;
         }
-        let id = self.id();
+        let id = self.next_request_id();
         let key = self.rng.below(KEYS as u64);
         let began_at = self.observer.applied_max();
         self.reads.insert(ReadId(id), (node, PendingRead { id, key, call: self.now, began_at }));
@@ -89,7 +90,7 @@ impl<S: Subject> World<S> {
     }
 
     fn admin(&mut self, node: NodeId, op: AdminOp) {
-        let id = self.id();
+        let id = self.next_request_id();
         if let AdminOp::Change { change, .. } = &op {
             let what = match change {
                 ConfigChange::AddLearner(_) => "learners added",
@@ -137,7 +138,8 @@ impl<S: Subject> World<S> {
         }
     }
 
-    /// A random quorum system: flexible, weighted or majority. Most do not fit the voters.
+    /// A random quorum system: flexible, weighted or majority. A commit size of 0 means a majority, and `heavy` gets
+    /// weight 2 half of the time. Most systems do not fit the voters.
     fn quorum_system(&mut self, heavy: NodeId) -> QuorumSystem {
         let commit = one_of(&mut self.rng, &[0, 1, 2, 3]);
         let weights = self.rng.coin().then_some((heavy, 2)).into_iter().collect();
@@ -150,9 +152,10 @@ impl<S: Subject> World<S> {
         // The world knows what the client does not: whether a write of unknown outcome took effect, and where. It may
         // have done so at any time since its call.
         for call in history.iter_mut().filter(|call| call.ret.is_none()) {
-            let taken = self.taken.get(&call.client);
-            call.ret = taken.map(|at| (self.now, RegisterRet::Put { revision: i64::try_from(at.0).ok() }));
+            let applied_at = self.applied_at.get(&call.client);
+            call.ret = applied_at.map(|at| (self.now, RegisterRet::Put { revision: i64::try_from(at.0).ok() }));
         }
+        // A write that no member applied had no effect, so the history leaves it out.
         history.retain(|call| call.ret.is_some());
         validate(&history).map_err(|error| error.to_string())?;
         let model = Keyed::<u64, _>::new(Register::new());

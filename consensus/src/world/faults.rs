@@ -29,10 +29,14 @@ impl<S: Subject> World<S> {
 
         let mut deliveries = Vec::new();
         match fault {
-            Fault::Kill(id) => self.crash(id, true),
+            Fault::Kill(id) => {
+                let keep_written = true;
+                self.crash(id, keep_written);
+            }
             Fault::PowerLoss(id) => {
                 self.counters.hit("power losses");
-                self.crash(id, false);
+                let keep_written = false;
+                self.crash(id, keep_written);
             }
             Fault::Start(id) => self.start(id),
             Fault::Pause(id) => {
@@ -69,7 +73,8 @@ impl<S: Subject> World<S> {
             return;
         }
 
-        self.crash(id, true);
+        let keep_written = true;
+        self.crash(id, keep_written);
         let member = self.members.at_mut(id);
         let base = member.node.image.base.index.0;
         let last = member.node.image.last().index.0;
@@ -80,7 +85,8 @@ impl<S: Subject> World<S> {
             if member.node.recover_replica(member.clock.now_at(self.now)).is_ok() {
                 self.counters.hit("logs damaged");
             } else {
-                // Its own older configuration has no quorum without it, or its protocol has no repair.
+                // The replica refuses to start, because no quorum of the configuration that it knows could repair it.
+                // Undo the damage.
                 member.node.image.damaged.clear();
             }
         }
@@ -147,6 +153,7 @@ impl<S: Subject> World<S> {
         }
 
         self.boots += 1;
+        // `differ` varies the settings and borrows the whole world, so they are swapped for a placeholder meanwhile.
         let mut cfg = std::mem::replace(&mut member.node.cfg, Config::new(GroupId(0), NodeId(1), 1));
         self.differ(&mut cfg);
         let member = self.members.at_mut(id);
@@ -169,6 +176,7 @@ impl<S: Subject> World<S> {
         let member = self.members.at_mut(id);
         member.paused = false;
         let deferred = std::mem::take(&mut member.deferred);
+        // Inputs follow each other at 50 µs. The timer fires at a random point among them.
         let spread = deferred.len() as u64 * 50;
         for (n, event) in (0..).zip(deferred) {
             let delay = match event {

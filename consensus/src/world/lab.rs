@@ -53,10 +53,13 @@ const ALONE: Nanos = Nanos::from_secs(5);
 /// When no write is acknowledged in that time.
 pub fn outage<S: Subject>(seed: u64, shape: Shape) -> Result<Outage, String> {
     let setup = Setup::calm(if shape == Shape::Chained { 3 } else { 5 });
-    let mut world = World::<S>::build(seed, Rng::new(seed).fork("world"), &setup, 0);
+    let trace_lines_max = 0;
+    let mut world = World::<S>::build(seed, Rng::new(seed).fork("world"), &setup, trace_lines_max);
     let middle = world.cut(shape)?;
     let cut_at = world.now;
     let elections = world.counters.of("leader changes");
+    // Writes are numbered upwards, so those above `first` were made after the partition. `acked_max` is the highest
+    // number that was acknowledged.
     let first = world.next_id;
     let end = cut_at.after(Nanos(setup.config.election_max.0 * WATCHED));
     let mut last = cut_at;

@@ -173,6 +173,7 @@ enum Event<M> {
     Arrived(Arrival<Frame<M>>),
     Timer(NodeId, u64),
     Sync(NodeId, u64),
+    /// Delivers the next *local input*: an answer of the member's own disk reader or state machine.
     Local(NodeId, u64),
     Client,
 }
@@ -180,6 +181,7 @@ enum Event<M> {
 /// A [`Node`] with its clock and its scheduled events.
 struct Member<S: Subject> {
     node: Node<S>,
+    /// Tracks the liveness of other nodes while the replica sleeps and sends no heartbeats.
     beat: HeartbeatBatcher,
     asleep: bool,
     clock: Clock,
@@ -229,7 +231,9 @@ impl<S: Subject> Cluster<S> for Members<S> {
 struct PendingRead {
     id: u64,
     key: u64,
+    /// When the read began.
     call: Nanos,
+    /// The highest index that any member had applied when the read began.
     began_at: Index,
 }
 
@@ -252,8 +256,8 @@ struct World<S: Subject> {
     reads: BTreeMap<ReadId, (NodeId, PendingRead)>,
     /// The position and id of each accepted write that its member has not applied yet.
     accepted_writes: BTreeMap<(NodeId, Index), (Position, u64)>,
-    /// Where each write took effect, if it did.
-    taken: BTreeMap<u64, Index>,
+    /// The log index at which each write took effect, by its id.
+    applied_at: BTreeMap<u64, Index>,
     /// The digest of the registers at an index, as first seen there.
     digests: BTreeMap<Index, u64>,
     /// The kinds of the unanswered changes.
@@ -261,11 +265,16 @@ struct World<S: Subject> {
     next_id: u64,
     /// The highest number of a write that was acknowledged.
     acked_max: u64,
+    /// The last `Config::boot`. Each start of a member gets the next one.
     boots: u64,
     steps: u64,
+    /// The mean gap between two client requests.
     client_mean: Nanos,
+    /// The mean duration of a sync.
     sync_mean: Nanos,
+    /// Whether clients request leadership transfers.
     transfers: bool,
+    /// Whether clients request membership changes.
     changes: bool,
     /// Whether idle groups sleep.
     sleeps: bool,
@@ -307,7 +316,7 @@ impl<S: Subject> World<S> {
             history: BTreeMap::new(),
             reads: BTreeMap::new(),
             accepted_writes: BTreeMap::new(),
-            taken: BTreeMap::new(),
+            applied_at: BTreeMap::new(),
             digests: BTreeMap::new(),
             pending_changes: BTreeMap::new(),
             next_id: 0,
@@ -332,6 +341,7 @@ impl<S: Subject> World<S> {
 
         let config = Configuration::of(voters.iter().copied()).with_quorums(setup.quorums.clone());
         for id in (1..=size + setup.spares).map(NodeId) {
+            // A spare starts outside the configuration, and joins only through a membership change.
             let formed = (id.0 <= size).then(|| config.clone());
             world.add(id, formed, &setup.config);
         }
@@ -342,7 +352,7 @@ impl<S: Subject> World<S> {
     fn play(mut self, plan: &Plan) -> Result<SeedRun, String> {
         self.run_until(|world| world.steps >= plan.steps);
         self.finish()?;
-        self.shrink()?;
+        self.run_with_bare_quorum()?;
         self.disturb_sleepers()?;
         self.check_history()?;
         let faults = self.chaos.drawn();

@@ -19,7 +19,7 @@ use crate::{Configuration, EntryKind, Role};
 /// Writes that must go through after the faults.
 const WRITES_MIN: u64 = 20;
 /// One run in this many continues with only a quorum.
-const SHRUNK_ONE_IN: u64 = 4;
+const BARE_QUORUM_ONE_IN: u64 = 4;
 /// How far behind the leader's commit a member may be to count as caught up, since clients go on writing.
 const LAG_MAX: u64 = 20;
 
@@ -42,16 +42,17 @@ impl<S: Subject> World<S> {
     }
 
     /// In some runs, stops all but a random quorum. It must make progress, and update the others when they return.
-    pub(super) fn shrink(&mut self) -> Result<(), String> {
+    pub(super) fn run_with_bare_quorum(&mut self) -> Result<(), String> {
         let Some(replica) = self.leader().map(|leader| leader.node.up()) else { return Ok(()) };
         let (at, config) = replica.configuration();
         let commit = replica.state().commit;
         let settled = at <= commit && !config.is_joint() && !self.is_changing(commit);
         let config = config.clone();
-        if self.rng.below(SHRUNK_ONE_IN) > 0 || !settled {
+        if self.rng.below(BARE_QUORUM_ONE_IN) > 0 || !settled {
             return Ok(());
         }
 
+        // A membership change could make the remaining members too few for a quorum.
         self.changes = false;
         let mut order: Vec<NodeId> = config.members().into_iter().collect();
         self.rng.shuffle(&mut order);
@@ -107,7 +108,8 @@ impl<S: Subject> World<S> {
         let others: Vec<NodeId> = config.members().into_iter().filter(|node| *node != leader).collect();
         if let Some(other) = self.rng.pick(&others).copied() {
             self.counters.hit("members restarted among sleepers");
-            self.crash(other, true);
+            let keep_written = true;
+            self.crash(other, keep_written);
             self.start(other);
         }
 
@@ -119,7 +121,8 @@ impl<S: Subject> World<S> {
         }
 
         self.counters.hit("leaders that died asleep");
-        self.crash(leader, true);
+        let keep_written = true;
+        self.crash(leader, keep_written);
         let elected = |world: &Self| world.leader().is_some_and(|member| epoch_of(member) > epoch);
         let end = self.now.after(Nanos::from_secs(15));
         self.run_until(|world| world.now >= end || elected(world));
@@ -159,7 +162,7 @@ impl<S: Subject> World<S> {
             let state_of = self.members.replica(*id).map(S::state);
             state_of.is_some_and(|at| at.leader == Some(leader.node.id()) && at.applied.0 + LAG_MAX >= state.commit.0)
         };
-        // Unused snapshots must have been dropped.
+        // Unused snapshots must have been dropped. Only the leader may still have one.
         let has_dropped_snapshots =
             |member: &Member<S>| member.node.outgoing.len() <= usize::from(member.node.id() == leader.node.id());
         self.counters.of("writes acknowledged") >= acked + WRITES_MIN

@@ -20,7 +20,9 @@ pub(super) struct Setup {
     pub(super) swarm: Swarm,
     pub(super) net: NetConfig,
     pub(super) config: Config,
+    /// The mean gap between two client requests.
     pub(super) client_mean: Nanos,
+    /// The mean duration of a sync.
     pub(super) sync_mean: Nanos,
     /// Whether clients request leadership transfers.
     pub(super) transfers: bool,
@@ -40,6 +42,7 @@ impl Setup {
     pub(super) fn draw<S: Subject>(rng: &mut Rng, plan: &Plan) -> Self {
         let swarm = Swarm::draw(rng, plan.faults.as_deref().unwrap_or(&FAULTS), FAULT_GAP);
         let voters = one_of(rng, &[1_u64, 2, 3, 3, 3, 5]);
+        // With sessions, a link delivers in order and reports a loss. Without, it loses and reorders frames silently.
         let sessions = rng.coin() || S::NEEDS_SESSIONS;
         // Milliseconds, or up to 50 ms on a slow disk.
         let sync_mean = Nanos(rng.range(100_000, 5_000_000) + u64::from(swarm.strength(FaultClass::SlowDisk).0) * 50);
@@ -73,10 +76,11 @@ impl Setup {
     /// No faults, and default settings.
     pub(super) fn calm(voters: u64) -> Self {
         let swarm = Swarm::calm();
+        let sessions = true;
         Self {
             voters,
             spares: 0,
-            net: swarm.net_config(true),
+            net: swarm.net_config(sessions),
             swarm,
             config: Config::new(GroupId(0), NodeId(1), 1),
             client_mean: Nanos::from_millis(20),
@@ -107,6 +111,7 @@ fn draw_quorums(rng: &mut Rng, voters: u64) -> QuorumSystem {
 }
 
 fn draw_config(rng: &mut Rng, plan: &Plan) -> Config {
+    // Only builds with the feature `mutants` use the plan.
     let _ = plan;
     let mut cfg = Config::new(GroupId(0), NodeId(1), 1);
     cfg.inflight_msgs_max = one_of(rng, &[1, 2, 8, 256]);

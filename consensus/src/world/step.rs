@@ -31,7 +31,7 @@ impl<S: Subject> World<S> {
         let kind = kind_of(&input);
         let woken_by = woken_by(&input);
         if let Some(trace_sink) = &mut self.trace_sink {
-            trace_sink(trace::taken(self.now, id, kind, &input));
+            trace_sink(trace::trace_input(self.now, id, kind, &input));
         }
 
         let before = member.node.up().state();
@@ -59,7 +59,8 @@ impl<S: Subject> World<S> {
             }
         }
 
-        // The observer must see an install before the replica does.
+        // The observer checks an install against the replica's commit index from before the step, so this precedes
+        // `stepped`.
         for notification in &out.notifications {
             if let Notification::Installed(mark) = notification {
                 self.on_installed(id, mark);
@@ -152,6 +153,7 @@ impl<S: Subject> World<S> {
             Notification::Reply(ProposalId(op), ProposeOutcome::Accepted(position)) => {
                 self.accepted_writes.insert((id, position.index), (position, op));
             }
+            // A rejected write is in no log, so the history leaves it out.
             Notification::Reply(ProposalId(op), _) => {
                 self.history.remove(&op);
             }
@@ -166,12 +168,12 @@ impl<S: Subject> World<S> {
             Notification::Read(read, Err(_)) => {
                 self.reads.remove(&read).expect("a read is answered once");
             }
-            Notification::Admin(AdminId(kind), Ok(())) => {
-                let change = self.pending_changes.remove(&kind);
+            Notification::Admin(AdminId(request), Ok(())) => {
+                let change = self.pending_changes.remove(&request);
                 self.counters.hit(change.unwrap_or("transfers"));
             }
-            Notification::Admin(AdminId(kind), Err(AdminError::NoQuorum)) => {
-                self.pending_changes.remove(&kind);
+            Notification::Admin(AdminId(request), Err(AdminError::NoQuorum)) => {
+                self.pending_changes.remove(&request);
                 self.counters.hit("removals refused for want of a quorum");
             }
             // Simulated disks never lose durable writes, so this report is false.
@@ -188,9 +190,11 @@ impl<S: Subject> World<S> {
         let index = entry.position.index;
         if let Some(value) = value_of(entry) {
             assert!(value <= self.next_id, "G2: {id} applies {value}, which was never proposed");
-            let first = *self.taken.entry(value).or_insert(index);
+            let first = *self.applied_at.entry(value).or_insert(index);
             assert_eq!(first, index, "G2: {value} is delivered twice");
         }
+        // A write is acknowledged when the member that accepted it applies it. Another epoch at its index means that a
+        // later leader replaced it.
         if let Some((position, op)) = self.accepted_writes.remove(&(id, index))
             && position == entry.position
         {

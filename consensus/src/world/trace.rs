@@ -68,7 +68,7 @@ pub(super) fn fault(at: Nanos, fault: &Fault) -> TraceEvent {
 }
 
 /// Traces the input of a step.
-pub(super) fn taken<M: fmt::Debug>(at: Nanos, node: NodeId, kind: &'static str, input: &Input<M>) -> TraceEvent {
+pub(super) fn trace_input<M: fmt::Debug>(at: Nanos, node: NodeId, kind: &'static str, input: &Input<M>) -> TraceEvent {
     let (peer, detail) = match input {
         Input::Message { from, link: _, msg } => (Some(*from), format!("{msg:?}")),
         Input::Link { peer, session, up } => {

@@ -38,6 +38,7 @@ pub fn heartbeat_frame() -> Bytes {
     let mut buf = BytesMut::with_capacity(FRAME_HEADER_BYTES);
     buf.put_u16_le(FRAME_VERSION);
     buf.put_u16_le(BEAT);
+    // The third field is the group, which a node-level heartbeat does not use.
     buf.put_u32_le(0);
     buf.freeze()
 }
@@ -131,6 +132,7 @@ impl HeartbeatBatcher {
             };
             peer.monitored_by.insert(group);
             peer.silent = peer.is_overdue(now, timeout);
+            // A leader may sleep while a peer is silent. A follower must stay awake to replace its leader.
             if peer.silent && follows {
                 out.push(HeartbeatEffect::Wake(group, Wake::Silent(node)));
             }
@@ -150,9 +152,10 @@ impl HeartbeatBatcher {
 
     /// When to call [`HeartbeatBatcher::tick`] next. `None`: nothing sleeps.
     pub fn next_deadline(&self) -> Option<Nanos> {
-        let monitored_by = self.peers.values().filter(|peer| !peer.monitored_by.is_empty());
-        monitored_by
+        let monitored = self.peers.values().filter(|peer| !peer.monitored_by.is_empty());
+        monitored
             .map(|peer| {
+                // A node that was never sent a frame is due at once. One that is already silent cannot time out.
                 let send = peer.sent_at.map_or(Nanos::ZERO, |at| at.after(self.heartbeat));
                 let silent_at = peer.heard_at.filter(|_| !peer.silent).map(|at| at.after(self.timeout));
                 silent_at.map_or(send, |at| at.min(send))

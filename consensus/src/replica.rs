@@ -16,6 +16,9 @@
 //!
 //! A snapshot's *mark* is its last position and the configuration there. The *seat* is the protocol's replica together
 //! with the queues that delay its effects until their writes are durable.
+//!
+//! The *embedder* is the program that runs the replica. A *turn* is one batch of inputs, which ends with a call of
+//! `idle`. Entries are *released* when compaction discards them.
 
 mod ascending;
 mod snapshots;
@@ -257,10 +260,10 @@ impl<P: Protocol, A: App> Replica<P, A> {
         let formed = recovered.formed.clone().unwrap_or_default();
         let mut mark = SnapshotMark { config: formed, ..SnapshotMark::default() };
         if let Some(saved) = saved {
-            let (saved, state) = decode_saved(saved).ok_or(ReplicaError::Malformed)?;
+            let (saved_mark, state) = decode_saved(saved).ok_or(ReplicaError::Malformed)?;
             app.restore(state).map_err(ReplicaError::App)?;
-            recovered.applied = Some(saved.clone());
-            mark = saved;
+            recovered.applied = Some(saved_mark.clone());
+            mark = saved_mark;
         }
         Ok(Self {
             group: protocol.group,
@@ -394,6 +397,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
             ProposeOutcome::Accepted(position) => match self.early.remove(&position) {
                 // The entry was applied before this reply came: replies and applies wait in separate queues.
                 Some(response) => Some(ReplicaOutput::Applied { token, position, response }),
+                // The index is already applied and no result was kept, for example because a snapshot skipped it.
                 None if position.index <= self.mark.position.index => Some(ReplicaOutput::Unknown { token }),
                 None => {
                     let replaced = self.accepted.insert(position.index, (position.epoch, token));
@@ -453,6 +457,8 @@ impl<P: Protocol, A: App> Replica<P, A> {
                 _ => ReplicaOutput::Lost { token },
             },
             None => {
+                // The entry may belong to a proposal whose position has not been reported yet. Keep its result for
+                // `on_reply`.
                 if let Some(response) = response.filter(|_| !self.unanswered.is_empty()) {
                     self.early.insert(position, response);
                 }
@@ -523,6 +529,7 @@ where
             MachineInput::Fetched { req, entries, .. } => self.advance(now, Input::Entries { req, entries }, out),
             MachineInput::NoSpace => {
                 self.full = true;
+                // Free as much of the log as the last saved state allows.
                 self.advance(now, Input::Squeeze { upto: self.saved }, out);
             }
             MachineInput::SpaceAgain => self.full = false,

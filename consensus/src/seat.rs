@@ -165,8 +165,10 @@ fn encode<M: Wire>(
                 buf.reserve(room.max(BLOCK_BYTES));
             }
             buf.put_u16_le(FRAME_VERSION);
+            // The reserved field. A node-level heartbeat has 1 there (see `heartbeat`).
             buf.put_u16_le(0);
             buf.put_u32_le(group.0);
+            // Large sections are left out of `buf`. Each is listed with the offset at which it belongs.
             let mut shared = Vec::new();
             msg.encode_with(buf, &mut |buf, section| match section.len() {
                 SHARED_BYTES_MIN.. => shared.push((buf.len(), section.clone())),

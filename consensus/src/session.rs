@@ -245,10 +245,10 @@ impl Session {
     /// Records `seq` as applied, and joins the ranges next to it.
     fn mark(&mut self, seq: Seq) {
         assert!(!self.is_applied(seq), "a seq is marked once");
-        let below =
+        let first_of_range_below =
             self.runs.range(..seq.0).next_back().filter(|(_, last)| **last + 1 == seq.0).map(|(first, _)| *first);
-        let above = self.runs.remove(&(seq.0 + 1));
-        self.runs.insert(below.unwrap_or(seq.0), above.unwrap_or(seq.0));
+        let last_of_range_above = self.runs.remove(&(seq.0 + 1));
+        self.runs.insert(first_of_range_below.unwrap_or(seq.0), last_of_range_above.unwrap_or(seq.0));
     }
 
     /// Forgets the applied seqs below `acked_below`.
@@ -299,6 +299,8 @@ impl Session {
         let acked_below = Seq(row.get_u64_le());
         let used = Index(row.get_u64_le());
         let mut runs = BTreeMap::new();
+        // The lowest seq at which the next range may start. Adjacent ranges are always joined, so that is two above the
+        // end of the previous one. The bound on `last` keeps this sum from overflowing.
         let mut least = acked_below.0;
         while row.has_remaining() {
             let first = row.get_u64_le();

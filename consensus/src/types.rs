@@ -8,6 +8,10 @@
 //! The *embedder* is the code that runs a replica: it supplies the inputs and executes the effects. An entry has a
 //! small *head* and any number of payload *sections*. The *hard state* is what a replica stores beside its log, such as
 //! its term and vote.
+//!
+//! An *epoch* is a Raft term, a Paxos ballot or a Zab epoch, and a *position* is an epoch with a log index. A *witness*
+//! is a voter that stores positions but no payloads. A *link session* is one period in which the frames of a peer
+//! arrive in order and without loss. A replica *sleeps* while its group is idle, and then has no timer.
 
 use bytes::Bytes;
 use triune_storage::{Entry, Epoch, Index, IoSeq, Position, RecoveredStream, Run, StreamBatch};
@@ -62,7 +66,7 @@ pub struct Recovered {
 }
 
 impl Recovered {
-    /// Converts one recovered log stream. The embedder fills in `applied` and `formed`.
+    /// Converts one group's part of the recovered write-ahead log. The embedder fills in `applied` and `formed`.
     ///
     /// Check [`RecoveredStream::is_doubtful`] first: a replica whose hard state is lost or in doubt must not vote.
     /// Damaged entries alone are repaired from the leader.
@@ -129,7 +133,7 @@ pub struct FetchId(pub u64);
 pub struct Proposal {
     /// Returned with the outcome.
     pub id: ProposalId,
-    /// The command's envelope and head.
+    /// The small first part of the command. The protocols do not interpret it.
     pub head: Bytes,
     /// The command's payload sections.
     pub sections: Vec<Bytes>,
@@ -187,7 +191,7 @@ pub enum Input<M> {
     },
     /// Compacts the log on a full disk: keeps only the entries that followers are about to receive.
     Squeeze {
-        /// The durable position.
+        /// The last durably applied index.
         upto: Index,
     },
     /// An answer to [`Effect::Fetch`].

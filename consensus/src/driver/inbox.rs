@@ -202,6 +202,7 @@ impl<R: Send + 'static> Inbox<R> {
 
     fn end(&self, phase: Phase) {
         let mut state = self.lock();
+        // The phase never goes back, so a stop does not undo an abort.
         state.phase = state.phase.max(phase);
         self.unlock_and_wake(state);
         self.places.close();
@@ -238,8 +239,9 @@ impl<R: Send + 'static> Inbox<R> {
         self.take_from(state, turn_limit, batch).0
     }
 
-    /// A non-blocking [`Inbox::take`] that registers a sleeper. With `pause`, it reports waiting inputs once without
-    /// taking them.
+    /// A non-blocking [`Inbox::take`] for a task: if there is nothing to take, it registers `sleeper`. `pause` says
+    /// that the task wants to let other tasks add requests first. Waiting inputs then stay queued, and the flag is
+    /// cleared.
     pub(crate) fn take_or_sleep(
         &self,
         turn_limit: Option<TurnLimit>,
@@ -345,6 +347,8 @@ impl<R: Send + 'static> Inbox<R> {
         match sleeper {
             Some(Sleeper::Thread) => self.wake.notify_one(),
             Some(Sleeper::Task { waker, help }) if is_small => {
+                // If this thread is running another machine's task, that task takes the offer and runs the turn.
+                // Otherwise the offer comes back, and the machine's own task is woken.
                 if let Some((_, waker)) = Neighbours::offer((help, waker)) {
                     waker.wake();
                 }
@@ -450,7 +454,7 @@ impl EventSink {
         if self.inbox.is_open() {
             return true;
         }
-        // There may be another pusher behind this one.
+        // A stop notifies only one waiting pusher, so each passes the notification on to the next.
         self.inbox.frames_taken().notify_one();
         false
     }

@@ -61,7 +61,7 @@ pub(crate) fn spawn<M: Machine + 'static>(
         let turns = poll_fn(|cx| task.0.poll(cx)).await;
         let running = task.0.lock().running.take();
         if let Some((runner, exit)) = running {
-            // It may wait for a write in progress.
+            // The shutdown may block on a write in progress, so it must not run on a worker of the runtime.
             tokio::task::spawn_blocking(move || runner.end(turns, &exit));
         }
     });
@@ -121,6 +121,7 @@ impl<M: Machine + 'static> Shared<M> {
         let mut core = self.lock();
         let mut pause = core.yield_policy.should_yield();
         for _ in 0..TURNS_MAX {
+            // `Ready` means that another turn may follow at once, and `Pending` that the task waits for a wake-up.
             let woken = match core.turn(self, cx.waker(), &mut pause) {
                 TurnOutcome::Continue => Poll::Ready(()),
                 TurnOutcome::Asleep if core.has_backlog() => {
@@ -148,13 +149,15 @@ impl<M: Machine + 'static> Shared<M> {
                 return Poll::Pending;
             }
         }
+        // `TURNS_MAX` turns have run in a row. Let other tasks run, and continue afterwards.
         cx.waker().wake_by_ref();
         Poll::Pending
     }
 }
 
 impl<M: Machine + 'static> Core<M> {
-    /// Processes the queued inputs, or goes to sleep.
+    /// Processes the queued inputs, or goes to sleep. If `pause` is set, the task yields once instead of processing
+    /// them.
     fn turn(&mut self, shared: &Arc<Shared<M>>, waker: &Waker, pause: &mut bool) -> TurnOutcome {
         let Some((runner, _)) = &self.running else { return TurnOutcome::Ended };
         if self.ended.is_some() {
@@ -217,6 +220,7 @@ impl<M: Machine + 'static> Core<M> {
         let deadline = self.running.as_ref().map(|(runner, _)| guarded(|| runner.machine.next_deadline()));
         match deadline {
             Some(Ok(deadline)) => deadline.is_some_and(|deadline| self.alarm.at.is_none_or(|at| deadline < at)),
+            // The machine panicked. Its own task must run to end the driver.
             Some(Err(_)) => true,
             None => false,
         }
@@ -226,8 +230,10 @@ impl<M: Machine + 'static> Core<M> {
 impl<M: Machine + 'static> Help for Shared<M> {
     fn help(self: Arc<Self>, waker: Waker) {
         if let Ok(mut core) = self.core.try_lock() {
+            // Only the machine's own task can yield.
+            let mut pause = false;
             for _ in 0..HELP_TURNS_MAX {
-                match core.turn(&self, &waker, &mut false) {
+                match core.turn(&self, &waker, &mut pause) {
                     TurnOutcome::Continue => {}
                     TurnOutcome::Asleep if !core.needs_earlier_alarm() => return,
                     TurnOutcome::Asleep | TurnOutcome::Paused | TurnOutcome::Drain(_) | TurnOutcome::Ended => break,
@@ -256,16 +262,18 @@ struct YieldPolicy {
 impl YieldPolicy {
     /// Whether to yield before the next turn. Called once each time the task is polled.
     const fn should_yield(&mut self) -> bool {
+        // The task has just come back from a yield, so its turn runs now.
         if self.paused {
             self.paused = false;
             return false;
         }
         self.turns_since_pause += 1;
-        let expected = self.turns_left > 0 || self.turns_since_pause >= TURNS_MAX;
-        if expected {
+        let is_contended = self.turns_left > 0;
+        let must_yield = is_contended || self.turns_since_pause >= TURNS_MAX;
+        if must_yield {
             self.turns_since_pause = 0;
         }
-        expected
+        must_yield
     }
 
     /// Records how many requests a turn had. More than one is a sign of contention.

@@ -40,7 +40,8 @@ impl MemLog {
         DriverLog { writer: Box::new(self.clone()), reader: Box::new(self.clone()) }
     }
 
-    /// Returns the stored state of `stream`. The embedder fills in `applied` and `formed`.
+    /// Returns the stored state of `stream`. The caller fills in `applied`, the position of its state machine, and
+    /// `formed`, the initial configuration.
     pub fn recover(&self, stream: StreamId) -> Recovered {
         let streams = self.lock();
         let Some(stream) = streams.get(&stream) else { return Recovered::default() };

@@ -2,6 +2,10 @@
 //!
 //! A *turn* steps a batch of inputs, submits all resulting writes together, and then executes the other effects. After
 //! a stop, turns continue until all accepted work is durable; this is called *draining*.
+//!
+//! A *machine* is the pure state machine that the driver runs. Its *inbox* queues requests, frames from peers, and
+//! *completions*: the results of log writes and reads. A *stream* is one group's part of the shared log, and a
+//! *release* discards its old entries.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -60,9 +64,11 @@ pub(crate) struct Buffers<M: Machine> {
     effects: Vec<MachineEffect<M::Output>>,
     batches: Vec<StreamBatch>,
     releases: Vec<(StreamId, Index)>,
+    /// The writes that an inline log has completed, and that the machine has not been told about yet.
     persisted: Vec<(GroupId, IoSeq)>,
+    /// The entry vectors of completed writes, which go back to the machine for reuse.
     spent: Vec<(StreamId, Vec<Entry>)>,
-    /// Set when the inbox began to stop.
+    /// When draining is given up. Set by the first turn after a stop.
     drain_until: Option<Nanos>,
 }
 
@@ -137,8 +143,8 @@ impl<M: Machine> Runner<M> {
         failed
     }
 
-    /// Submits the turn's writes as one batch. An inline log completes them within this turn. Returns whether the log
-    /// has failed.
+    /// Submits the turn's writes as one batch. An inline log, which has no thread because it never blocks, completes
+    /// them within this turn. `failed` says whether the log had already failed, and the result whether it has now.
     fn write(&mut self, now: Nanos, buffers: &mut Buffers<M>, failed: bool) -> bool {
         // Completing a write can cause further writes, so the loop runs until none is left.
         let mut scanned = 0;
@@ -166,7 +172,11 @@ impl<M: Machine> Runner<M> {
                         self.machine.step(now, MachineInput::IoFailed, &mut buffers.effects);
                         return true;
                     }
-                    for batch in buffers.batches.drain(..).filter(|_| written == Written::Done) {
+                    if written == Written::Aborted {
+                        // Nothing was written, so nothing may be reported as durable.
+                        buffers.batches.clear();
+                    }
+                    for batch in buffers.batches.drain(..) {
                         buffers.persisted.push((GroupId(batch.stream.0), batch.seq));
                         buffers.spent.push((batch.stream, batch.entries));
                     }
@@ -240,6 +250,7 @@ impl<M: Machine> Runner<M> {
         let Self { machine, outputs, .. } = self;
         // A panic in the embedder's destructors must not hide the exit status.
         let dropped = catch_unwind(AssertUnwindSafe(move || drop((machine, outputs))));
+        // Several things may have gone wrong. A panic is reported in preference to an I/O error.
         let end = match (turns, log, reads) {
             (Err(panic), _, _) => DriverExit::Panicked(panic_message(panic.as_ref())),
             (_, LogEnd::Panicked(message), _) | (_, _, Some(ReadEnd::Panicked(message))) => {

@@ -34,6 +34,7 @@ impl AppendOutcome {
             Self::Rejected { hint, .. } if hint.index >= log.base().index => {
                 log.last_at_most(hint.index, hint.epoch).index
             }
+            // The leader has compacted its log beyond the hint. Probing there makes it send a snapshot.
             Self::Rejected { hint, .. } => hint.index,
             Self::Matched(index) => *index,
         }

@@ -82,11 +82,13 @@ pub(crate) fn force(
     let commit = committed.min(last.index).max(applied);
     let sole = Configuration::of([node]);
     let (newest, was) = configs.latest().clone();
+    // The command may be repeated after a crash. The log then already ends with this configuration, committed.
     let is_already_forced = was == sole && newest == last.index && newest == commit && reset.is_none();
     if is_already_forced {
         return Ok(Forced { batch: None, at: last, was, commit });
     }
 
+    // The entry gets an epoch that this replica has never seen.
     let at = Position { epoch: epoch.max(last.epoch).next(), index: last.index.next() };
     configs.push(at.index, sole.clone());
     let head = ConfigEntry { config: sole, context }.encode();

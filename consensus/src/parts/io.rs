@@ -159,6 +159,7 @@ impl Io {
         let Batch { reset, truncate_from, entries, hard_state_changed } = std::mem::take(batch);
         let seq = self.last.next();
         self.last = seq;
+        // The write covers the indexes from its new base or its first entry on. One with only a hard state covers none.
         let first = reset.map(|base| base.index).or_else(|| entries.first().map(|entry| entry.position.index));
         if let Some(first) = first {
             self.pending.push_back(PendingWrite { seq, first, last });

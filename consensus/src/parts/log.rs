@@ -269,8 +269,9 @@ impl Log {
     /// The index up to which the log may be released, given that `upto` is durably applied. `None` if that frees
     /// nothing.
     ///
-    /// The entries within `keep_entries` and `keep_bytes` stay for lagging followers. Those above each index in
-    /// `retained` (see [`super::Progress::retained_index`]) stay within wider limits.
+    /// The entries within `keep_entries` and `keep_bytes` stay for lagging followers. `retained` has an index for each
+    /// peer that is catching up from a snapshot (see [`super::Progress::retained_index`]). The entries above it stay
+    /// within wider limits, or that peer would need another snapshot at once.
     pub(crate) fn release_target(
         &self,
         cfg: &Config,
@@ -287,9 +288,9 @@ impl Log {
         (target > self.base.index).then_some(target)
     }
 
-    /// The release target on a full disk, where retained entries block all writes. `in_step` has the matched indexes of
-    /// the followers that are keeping up. Only their entries stay, within the usual limits. Other followers need a
-    /// snapshot later.
+    /// The release target on a full disk, where keeping entries for lagging peers would block all writes. `in_step` has
+    /// the matched indexes of the followers that are keeping up. Only their entries stay, within the usual limits.
+    /// Other followers need a snapshot later.
     pub(crate) fn squeeze_target(
         &self,
         cfg: &Config,

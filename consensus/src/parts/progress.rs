@@ -48,8 +48,9 @@ pub(crate) struct Sending {
     pub(crate) kept: Option<u64>,
     /// The offset of the next chunk to send.
     pub(crate) sent: u64,
-    /// Whether the last chunk was short, so that the next one waits for its reply.
-    pub(crate) ends_section: bool,
+    /// Whether the last chunk was below the size limit. Such a chunk ends a part of the snapshot, and the peer may
+    /// already have the next part. So the next chunk waits for the reply, which says where to continue.
+    pub(crate) sent_short_chunk: bool,
     /// The pending disk read of the next chunk.
     pub(crate) reading: Option<FetchId>,
     /// When the peer last made progress. The offer is repeated after a timeout.
@@ -196,8 +197,9 @@ impl Progress {
     /// Handles a request for the entries after `after`, which are released. Starts a snapshot unless a useful one is in
     /// flight.
     ///
-    /// A peer that repairs its log or receives a handover never acknowledges a snapshot. If the log was released beyond
-    /// that snapshot in the meantime, this request is the only sign that the peer needs a newer one.
+    /// A peer that repairs a damaged log never acknowledges a snapshot, and neither does a Paxos peer that gets one
+    /// from a non-leader. If the log was released beyond that snapshot in the meantime, this request is the only sign
+    /// that the peer needs a newer one.
     pub(crate) fn need_snapshot(&mut self, after: Index) {
         let outdated = self.sending_position().is_some_and(|position| position.index <= after);
         if self.state != State::Snapshot || outdated {
@@ -264,6 +266,7 @@ impl Progress {
         out: &mut Effects<M>,
     ) {
         while self.next <= last && self.may_send(send_context.cfg) {
+            // The position before the next entry is unknown if it was released.
             let Some(prev) = log.position_at(self.next.prev()) else {
                 self.snapshot();
                 return;
@@ -287,6 +290,7 @@ impl Progress {
             }
         }
 
+        // The peer has been sent the whole log, so it has caught up after its snapshots.
         if self.state == State::Replicate && self.next > log.last().index {
             self.catch_up_snapshots = None;
         }
@@ -375,11 +379,11 @@ impl Progress {
         hash.option(*fetch, |hash, req| hash.number(req.0));
         hash.index(*commit_sent);
         hash.flag(catch_up_snapshots.is_some()); // The count affects only timing.
-        hash.option(sending.as_ref(), |hash, Sending { meta, kept, sent, ends_section, reading, moved_at }| {
+        hash.option(sending.as_ref(), |hash, Sending { meta, kept, sent, sent_short_chunk, reading, moved_at }| {
             hash.meta(meta);
             hash.option(*kept, StateHash::number);
             hash.number(*sent);
-            hash.flag(*ends_section);
+            hash.flag(*sent_short_chunk);
             hash.option(*reading, |hash, req| hash.number(req.0));
             hash.age(*moved_at);
         });

@@ -258,6 +258,7 @@ impl Reads {
             ReadRole::Leader { commit, at_once: false } => Some(self.begin_round(commit, send_context.now, reused)),
             ReadRole::Follower(leader) => {
                 debug_assert!(self.waiting.remote.is_empty(), "only a leader holds others' questions");
+                // The index is a placeholder. The leader's reply supplies the read index.
                 let round = self.begin_round(Index::ZERO, send_context.now, reused);
                 send_context.send(leader, Channel::Heartbeat, M::request(self.id(round)), out);
                 None
@@ -298,6 +299,7 @@ impl Reads {
     /// it had sent to its predecessor.
     pub(crate) fn requeue(&mut self) {
         if let Some(in_flight) = self.in_flight.take() {
+            // The older batch keeps its timeout. Newer requests of followers are dropped, and they repeat them.
             let newer = std::mem::replace(&mut self.waiting, in_flight.batch);
             self.waiting.local.extend(newer.local);
         }
@@ -434,6 +436,7 @@ pub(crate) fn lease_until(
     now: Nanos,
     no_vote_until: impl Fn(NodeId) -> Option<Nanos>,
 ) -> Option<Nanos> {
+    // The leader counts as if it had just answered a round. A peer without a promise gets time zero.
     let own = now.after(by_own_clock(cfg.election_min, cfg));
     let until = |node: NodeId| if node == cfg.node { own } else { no_vote_until(node).unwrap_or(Nanos::ZERO) };
     let voters = config.voters.iter().chain(&config.outgoing);

@@ -60,7 +60,8 @@ pub(crate) fn intact(from: &Recovered) -> Intact {
         return Intact { base: from.base, runs: Vec::new(), lost };
     }
 
-    // If the state machine is ahead of a pending log reset, the epoch at its index differs or is missing.
+    // A crash can come after a snapshot is installed and before the log is reset to it. The log then has another epoch
+    // at the applied index, or no entry, and recovery resets it.
     let run_at_applied = from.runs.iter().find(|run| run.first <= applied.index && applied.index <= run.last);
     let log_has_applied = applied == from.base || run_at_applied.is_some_and(|run| run.epoch == applied.epoch);
     let has_hole_below_applied = from.holes.iter().any(|(first, _)| *first <= applied.index);
@@ -76,7 +77,7 @@ pub(crate) fn intact(from: &Recovered) -> Intact {
     };
     let runs = from.runs.iter().filter_map(clip).collect();
 
-    // A pending reset discards the entries after the hole anyway.
+    // If the log lacks the applied position, that reset discards the entries after the hole anyway.
     let lost = first_damaged.filter(|_| log_has_applied).map(|first| (first, former_last));
     Intact { base, runs, lost }
 }

@@ -117,11 +117,12 @@ impl Snapshots {
         out: &mut Effects<M>,
     ) {
         match &self.meta {
+            // A snapshot is useful only if the log still has the entries after it.
             Some(meta) if meta.mark.position.index >= base => {
                 let meta = meta.clone();
                 let moved_at = send_context.now;
                 peer.sending =
-                    Some(Sending { meta, kept: None, sent: 0, ends_section: false, reading: None, moved_at });
+                    Some(Sending { meta, kept: None, sent: 0, sent_short_chunk: false, reading: None, moved_at });
                 Self::offer(send_context, node, peer, out);
             }
             _ if !self.taking && send_context.now >= self.ask_at => {
@@ -151,7 +152,8 @@ impl Snapshots {
     pub(crate) fn on_taken(&mut self, send_context: &SendContext<'_>, meta: Option<SnapshotMeta>) {
         self.taking = false;
         self.ask_at = send_context.now.after(send_context.cfg.heartbeat);
-        // An earlier leadership of this replica may have asked for one as well.
+        // There may be a snapshot already, for example because an earlier leadership of this replica also asked for
+        // one. Transfers may still use it, so it moves to `old`.
         if let Some(meta) = meta {
             let position = meta.mark.position;
             if let Some(before) = self.meta.replace(meta)
@@ -187,7 +189,7 @@ impl Snapshots {
         match data {
             Some(data) if !data.is_empty() && offset == sending.sent => {
                 sending.sent += data.len() as u64;
-                sending.ends_section =
+                sending.sent_short_chunk =
                     data.len() < send_context.cfg.chunk_bytes_max && sending.sent < sending.meta.bytes;
                 self.rate_limit.sent(send_context.now, data.len(), bytes_per_s);
                 send_context.send(node, Channel::Bulk, M::chunk(send_context.epoch, position, offset, data), out);
@@ -291,7 +293,7 @@ fn read_chunk<M>(cfg: &Config, peer: &mut Progress, fetches: &mut Fetches, out: 
         return;
     };
     // After a short chunk, a window of 1 byte waits until all is acknowledged: the peer may skip ahead (invariant 4).
-    let window = if sending.ends_section { 1 } else { (cfg.chunk_bytes_max as u64).saturating_mul(CHUNKS_MAX) };
+    let window = if sending.sent_short_chunk { 1 } else { (cfg.chunk_bytes_max as u64).saturating_mul(CHUNKS_MAX) };
     let in_flight = sending.sent.saturating_sub(kept);
     if sending.sent < sending.meta.bytes && in_flight < window {
         let req = fetches.next();
@@ -357,6 +359,7 @@ impl Receiver {
         let position = meta.mark.position;
         self.drop_partial(out);
         self.0 = Some(Incoming { meta, submitted: 0, kept: 0, begun: false, installing: false });
+        // An empty snapshot has no chunks, but the embedder still needs one write before the install.
         if empty {
             self.write(Bytes::new(), out);
         }
@@ -368,11 +371,14 @@ impl Receiver {
         let Some(incoming) = self.0.as_ref().filter(|i| i.meta.mark.position == position && !i.installing) else {
             return;
         };
+        // The chunk starts beyond the next byte, so an earlier one was lost. The sender's next offer recovers from
+        // that.
         let Some(skipped) = incoming.submitted.checked_sub(offset) else {
             return;
         };
         let len = data.len() as u64;
-        if skipped < len && len <= incoming.meta.bytes - offset {
+        let has_new_bytes = skipped < len;
+        if has_new_bytes && len <= incoming.meta.bytes - offset {
             self.write(data.slice(skipped as usize..), out);
         }
     }
@@ -399,7 +405,9 @@ impl Receiver {
         let Some(incoming) = self.0.as_mut().filter(|incoming| incoming.meta.mark.position == position) else {
             return;
         };
-        // A late answer about an earlier transfer may lead to a gap. The embedder then reports a failure.
+        // `upto` may lie beyond the submitted bytes, if the embedder already has them. It may also be a late answer
+        // about an earlier transfer of the same snapshot. The next write then leaves a gap, and the embedder reports a
+        // failure.
         if incoming.begun && upto <= incoming.meta.bytes {
             incoming.kept = incoming.kept.max(upto);
             incoming.submitted = incoming.submitted.max(upto);

@@ -181,13 +181,14 @@ impl Configuration {
         let mut system = next.quorums.incoming().clone();
         // Settings of unknown nodes stay, so that `validate` reports them.
         system.retain(|node| next.voters.contains(&node) || next.learners.contains(&node) || !self.contains(node));
-        if next.outgoing.is_empty() && !self.is_step_to(&next.voters, &system) {
+        if next.outgoing.is_empty() && !self.is_single_step_to(&next.voters, &system) {
             next.outgoing = self.voters.clone();
         }
 
         let before = self.quorums.incoming();
         let stays = |node: &NodeId| next.voters.contains(node) || next.learners.contains(node);
-        // A full learner may still become a witness. A full voter may not, and a witness stays one.
+        // A full learner may still become a witness. A full voter may not, because commits may have counted on its
+        // payloads. A witness stays one, because its disk lacks them.
         let changes_kind = |node: &NodeId| {
             let was = before.witnesses.contains(node);
             let is = system.witnesses.contains(node);
@@ -204,11 +205,12 @@ impl Configuration {
     }
 
     /// Whether the quorums of both configurations intersect, so that no joint step is needed.
-    fn is_step_to(&self, voters: &BTreeSet<NodeId>, system: &QuorumSystem) -> bool {
+    fn is_single_step_to(&self, voters: &BTreeSet<NodeId>, system: &QuorumSystem) -> bool {
         let before = self.quorums.incoming();
-        let same = self.voters == *voters && before.of(&self.voters) == system.of(voters);
-        let plain = before.counts_plainly() && system.counts_plainly();
-        same || plain && self.voters.symmetric_difference(voters).count() <= 1
+        let counts_the_same = self.voters == *voters && before.of(&self.voters) == system.of(voters);
+        let are_majorities = before.counts_plainly() && system.counts_plainly();
+        let changes_one_voter_at_most = self.voters.symmetric_difference(voters).count() <= 1;
+        counts_the_same || (are_majorities && changes_one_voter_at_most)
     }
 
     /// Leaves a joint configuration: returns its new half.

@@ -389,7 +389,9 @@ impl Half<'_> {
         };
         sorted.sort_unstable();
 
-        // Compare by address. An equal system built elsewhere takes the general path.
+        // `Quorums::incoming` and `outgoing` return the static `MAJORITY` for the default, so comparing addresses finds
+        // the common case cheaply. An equal system built elsewhere takes the general path. `committed_count` is the
+        // number of sorted indexes that a commit quorum has reached.
         let committed_count = if std::ptr::eq(self.system, &raw const MAJORITY) {
             // All but the (count - 1) / 2 smallest reach this index, which is the smallest majority.
             sorted.len().div_ceil(2)

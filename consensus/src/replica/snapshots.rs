@@ -58,12 +58,13 @@ impl<P: Protocol, A: App> Replica<P, A> {
     /// Appends a chunk to the incoming snapshot. A repeated chunk is ignored, and a gap fails the transfer.
     fn receive(&mut self, meta: SnapshotMeta, offset: u64, data: &[u8]) -> SnapshotEvent {
         let position = meta.mark.position;
+        // The first chunk of another snapshot replaces a partial one.
         if offset == 0 {
-            self.incoming.take_if(|(kept, _)| *kept != meta);
+            self.incoming.take_if(|(receiving, _)| *receiving != meta);
         }
-        let (kept, state) = self.incoming.get_or_insert_with(|| (meta.clone(), BytesMut::new()));
+        let (receiving, state) = self.incoming.get_or_insert_with(|| (meta.clone(), BytesMut::new()));
         let upto = state.len() as u64;
-        let fits = *kept == meta && upto.saturating_add(data.len() as u64) <= meta.bytes;
+        let fits = *receiving == meta && upto.saturating_add(data.len() as u64) <= meta.bytes;
         if !fits || meta.bytes > self.config.snapshot_bytes_max || offset > upto {
             self.incoming = None;
             return SnapshotEvent::Failed { position };
@@ -77,7 +78,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
     /// Verifies and restores the received snapshot. Returns `None` if the answer has to wait until the state is saved.
     fn install(&mut self, meta: &SnapshotMeta, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) -> Option<SnapshotEvent> {
         let position = meta.mark.position;
-        let received = self.incoming.take().filter(|(kept, _)| kept == meta).map(|(_, state)| state.freeze());
+        let received = self.incoming.take().filter(|(receiving, _)| receiving == meta).map(|(_, state)| state.freeze());
         // An empty state needs no chunk.
         let state = received.unwrap_or_default();
         if state.len() as u64 != meta.bytes || crc32c::crc32c(&state) != meta.crc {
@@ -91,7 +92,9 @@ impl<P: Protocol, A: App> Replica<P, A> {
         }
 
         self.mark = meta.mark.clone();
+        // Forget the results that were kept for unanswered proposals. Their outcome is now reported as unknown.
         self.early.clear();
+        // The protocol discards its log once it hears `Installed`, so the state must be saved before that.
         let installed = if self.config.durable {
             self.saving.push_back(Saving { mark: self.mark.clone(), is_received: true });
             out.push(MachineEffect::Output(ReplicaOutput::Save(self.encode_saved())));
@@ -118,7 +121,8 @@ impl<P: Protocol, A: App> Replica<P, A> {
         }
     }
 
-    /// Tells the protocol that the oldest state in `saving` is durable.
+    /// Tells the protocol that the oldest state in `saving` is durable. That ends an install, or lets the log be
+    /// compacted. On a full disk, `Squeeze` compacts it further than usual.
     pub(super) fn on_saved(&mut self, now: Nanos, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
         let Some(Saving { mark, is_received }) = self.saving.pop_front() else { return };
         self.saved = mark.position.index;

@@ -62,7 +62,8 @@ pub enum Request {
     Resign(GroupId),
     /// Answers [`Output::HandOver`]. Without a member to go `to`, the transfer fails.
     HandedOver { group: GroupId, epoch: u64, to: Option<NodeId> },
-    /// Somebody waits until what is applied is in the state files.
+    /// Brings the next flush forward, because somebody waits until what is applied is in the state files. It gets no
+    /// answer.
     Flush,
     /// Begins a shutdown: the member transfers its leaderships and refuses new calls.
     Drain,

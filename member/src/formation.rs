@@ -15,6 +15,9 @@
 //! 3. A member votes only after all members have saved the same L, so one list cannot become two clusters.
 //!
 //! This is an n-of-n atomic commit with cooperative termination: "all listed" is the decision, and "formed" spreads it.
+//!
+//! A *disk ID* is a random number that names a data directory. The *identity* is the file in which a member saves it,
+//! together with its name, L and its cluster.
 
 use std::collections::BTreeMap;
 
@@ -91,7 +94,7 @@ pub(crate) enum FormationError {
 
 /// What the host must do next.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum NextAction {
     /// Save this identity durably, then call [`Formation::saved`].
     Save(Identity),
     /// Formed: the member may start.
@@ -112,9 +115,9 @@ pub(crate) struct Formation {
     /// The latest announcement of each other member.
     received: BTreeMap<String, Announcement>,
     /// Whether a formed cluster was found before L was saved here.
-    found: bool,
+    is_formed_without_this_disk: bool,
     /// Whether another member has formed the cluster from the L that is saved here.
-    adopted: bool,
+    is_formed_from_own_list: bool,
 }
 
 impl Formation {
@@ -126,7 +129,13 @@ impl Formation {
         let names: Vec<String> = names.into_iter().collect();
         assert!(names.contains(&identity.name), "a member forms a cluster it is listed in");
         assert!(identity.disk != 0, "the disk ID is generated before formation");
-        Self { identity, names, received: BTreeMap::new(), found: false, adopted: false }
+        Self {
+            identity,
+            names,
+            received: BTreeMap::new(),
+            is_formed_without_this_disk: false,
+            is_formed_from_own_list: false,
+        }
     }
 
     /// The message to send to the other members.
@@ -177,31 +186,33 @@ impl Formation {
         Ok(())
     }
 
+    /// Processes the announcement of a member that belongs to a cluster already.
     fn receive_formed(&mut self, remote: &Announcement) -> Result<(), FormationError> {
         if !self.identity.listed.is_empty() {
             if cluster_id(&self.identity.listed) != remote.cluster {
                 return Err(FormationError::DisksDiffer { peer: remote.name.clone() });
             }
-            self.adopted = true;
+            self.is_formed_from_own_list = true;
             return Ok(());
         }
         // This disk has not saved L, so the cluster was formed without it.
-        self.found = true;
+        self.is_formed_without_this_disk = true;
         Ok(())
     }
 
     /// Returns the next action. Call it again after each announcement or save.
-    pub(crate) fn step(&self) -> Step {
+    pub(crate) fn next_action(&self) -> NextAction {
         if self.identity.formed {
-            return Step::Formed(self.identity.clone());
+            return NextAction::Formed(self.identity.clone());
         }
-        if self.adopted {
-            return Step::Save(formed(&self.identity));
+        if self.is_formed_from_own_list {
+            return NextAction::Save(formed(&self.identity));
         }
-        if self.found {
-            return Step::Join;
+        if self.is_formed_without_this_disk {
+            return NextAction::Join;
         }
         let is_gathering = self.identity.listed.is_empty();
+        // While gathering, any announcement of a member is enough. After that, it must announce the same L.
         let lacks = |name: &&String| match self.received.get(*name) {
             _ if **name == self.identity.name => false,
             Some(remote) => !is_gathering && remote.listed != self.identity.listed,
@@ -209,16 +220,16 @@ impl Formation {
         };
         let missing: Vec<String> = self.names.iter().filter(lacks).cloned().collect();
         if !missing.is_empty() {
-            return Step::Wait { missing };
+            return NextAction::Wait { missing };
         }
         if is_gathering {
-            Step::Save(Identity { listed: self.list(), ..self.identity.clone() })
+            NextAction::Save(Identity { listed: self.list(), ..self.identity.clone() })
         } else {
-            Step::Save(formed(&self.identity))
+            NextAction::Save(formed(&self.identity))
         }
     }
 
-    /// Notes that the identity of the last [`Step::Save`] is durable.
+    /// Notes that the identity of the last [`NextAction::Save`] is durable.
     pub(crate) fn saved(&mut self, identity: Identity) {
         assert_eq!(identity.disk, self.identity.disk, "a disk id never changes");
         if !self.identity.listed.is_empty() {
@@ -392,8 +403,8 @@ mod tests {
 
     /// Performs a pending save, and returns whether there was one.
     fn save(f: &mut Formation) -> bool {
-        match f.step() {
-            Step::Save(identity) => {
+        match f.next_action() {
+            NextAction::Save(identity) => {
                 f.saved(identity);
                 true
             }
@@ -407,7 +418,7 @@ mod tests {
     }
 
     fn is_formed(f: &Formation) -> bool {
-        matches!(f.step(), Step::Formed(_))
+        matches!(f.next_action(), NextAction::Formed(_))
     }
 
     #[test]
@@ -448,7 +459,7 @@ mod tests {
     fn the_list_is_saved_only_after_all_members_are_heard() {
         let mut members = three();
         deliver(&mut members, 1, 0).unwrap();
-        assert_eq!(members[0].step(), Step::Wait { missing: vec!["m2".to_owned()] });
+        assert_eq!(members[0].next_action(), NextAction::Wait { missing: vec!["m2".to_owned()] });
     }
 
     #[test]
@@ -479,7 +490,7 @@ mod tests {
             // Without the announcement of m0, this one would complete the list.
             empty.receive(announcement(&blank("m1", 78))).unwrap();
             empty.receive(members[0].announcement()).unwrap();
-            assert_eq!(empty.step(), Step::Join, "{name}");
+            assert_eq!(empty.next_action(), NextAction::Join, "{name}");
         }
     }
 

@@ -80,35 +80,35 @@ impl ProtocolKind {
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Protocols {
     /// The protocol of groups without an exception.
-    rest: ProtocolKind,
-    /// The exceptions. None of them has the protocol `rest`, so that equal values have the same text.
-    named: BTreeMap<GroupId, ProtocolKind>,
+    default: ProtocolKind,
+    /// The exceptions. None of them has the protocol `default`, so that equal values have the same text.
+    exceptions: BTreeMap<GroupId, ProtocolKind>,
 }
 
 impl Protocols {
     /// Returns the group's exception, or else the default.
     #[must_use]
     pub fn of(&self, group: GroupId) -> ProtocolKind {
-        self.named.get(&group).copied().unwrap_or(self.rest)
+        self.exceptions.get(&group).copied().unwrap_or(self.default)
     }
 
     /// The highest group with an exception. The cluster must have that group.
     #[must_use]
     pub fn group_max(&self) -> Option<GroupId> {
-        self.named.last_key_value().map(|(group, _)| *group)
+        self.exceptions.last_key_value().map(|(group, _)| *group)
     }
 }
 
 impl From<ProtocolKind> for Protocols {
-    fn from(rest: ProtocolKind) -> Self {
-        Self { rest, named: BTreeMap::new() }
+    fn from(default: ProtocolKind) -> Self {
+        Self { default, exceptions: BTreeMap::new() }
     }
 }
 
 impl fmt::Display for Protocols {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.rest.name())?;
-        for (group, kind) in &self.named {
+        f.write_str(self.default.name())?;
+        for (group, kind) in &self.exceptions {
             write!(f, ",{}={}", group.0, kind.name())?;
         }
         Ok(())
@@ -120,18 +120,18 @@ impl FromStr for Protocols {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let mut words = text.split(',');
-        let rest = words.next().and_then(ProtocolKind::named).ok_or(EXPECTED)?;
-        let mut named = BTreeMap::new();
+        let default = words.next().and_then(ProtocolKind::named).ok_or(EXPECTED)?;
+        let mut exceptions = BTreeMap::new();
         for word in words {
             let (group, kind) = word.split_once('=').ok_or(EXPECTED)?;
             let group = GroupId(group.parse().map_err(|_| EXPECTED)?);
             let kind = ProtocolKind::named(kind).ok_or(EXPECTED)?;
-            if named.insert(group, kind).is_some() {
+            if exceptions.insert(group, kind).is_some() {
                 return Err("at most one protocol per group");
             }
         }
-        named.retain(|_, kind| *kind != rest);
-        Ok(Self { rest, named })
+        exceptions.retain(|_, kind| *kind != default);
+        Ok(Self { default, exceptions })
     }
 }
 

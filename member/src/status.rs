@@ -1,4 +1,7 @@
 //! What a member reports about itself and its groups.
+//!
+//! A *group* is one replicated log. Group 0 has the *member table*, which lists the members. A member has an ID for
+//! etcd's clients, and votes under the ID of its *disk*. A *flush* writes the applied changes to the state file.
 
 use serde::{Serialize, Serializer};
 use triune_consensus::Role;

@@ -36,9 +36,14 @@ pub fn forward(stores: &StoreList, frame: Bytes) -> bool {
 /// `head` begins with the *envelope*, a fixed header with the command's group, ID and time. The rest is either a
 /// *control operation*, which the member handles itself, or operations of the stores. `sections` are their payloads.
 pub fn command(stores: &StoreList, mut head: Bytes, sections: Vec<Bytes>) -> bool {
-    let control = Envelope::take(&mut head).and_then(|_| ControlOp::decode(&head));
-    // `Ok(None)` means that the command has no control operation, so the stores must be able to decode it.
-    control.is_ok_and(|control| control.is_some() || stores.decode(head, sections).is_ok())
+    if Envelope::take(&mut head).is_err() {
+        return false;
+    }
+    match ControlOp::decode(&head) {
+        Ok(Some(_control_op)) => true,
+        Ok(None) => stores.decode(head, sections).is_ok(),
+        Err(_) => false,
+    }
 }
 
 /// Returns whether the *context* of a configuration entry decodes: the bytes that say which member the change is about.
@@ -58,7 +63,7 @@ pub fn bootstrap_request(frame: Bytes) -> bool {
     if formation.receive(remote).is_err() {
         return false;
     }
-    let _must_not_panic = formation.step();
+    let _must_not_panic = formation.next_action();
     true
 }
 

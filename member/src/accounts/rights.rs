@@ -55,13 +55,13 @@ pub(crate) struct Rights {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Grants {
     /// The ranges of keys, sorted and disjoint, each as its first key and its end.
-    ranges: Vec<(Vec<u8>, End<Vec<u8>>)>,
+    ranges: Vec<(Vec<u8>, RangeEnd<Vec<u8>>)>,
     names: Vec<Names>,
 }
 
 /// The exclusive end of a range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum End<K> {
+enum RangeEnd<K> {
     Before(K),
     Unbounded,
 }
@@ -104,41 +104,43 @@ impl Grants {
     /// Adds a range that begins at or after all earlier ones. It is merged with the last if they touch.
     fn add_range(&mut self, Permission { key, range_end, .. }: &Permission) {
         let end = match range_end[..] {
-            [] => End::Before([&key[..], &[0]].concat()),
-            [0] => End::Unbounded,
-            _ => End::Before(range_end.clone()),
+            [] => RangeEnd::Before([&key[..], &[0]].concat()),
+            [0] => RangeEnd::Unbounded,
+            _ => RangeEnd::Before(range_end.clone()),
         };
         match self.ranges.last_mut() {
-            Some((_, last)) if last.as_ref() >= End::Before(&key[..]) => *last = end.max(last.clone()),
+            Some((_, last)) if last.as_ref() >= RangeEnd::Before(&key[..]) => *last = end.max(last.clone()),
             _ => self.ranges.push((key.clone(), end)),
         }
     }
 
     /// Returns the end of the range that contains `key`.
-    fn reach(&self, key: &[u8]) -> Option<End<&[u8]>> {
+    fn reach(&self, key: &[u8]) -> Option<RangeEnd<&[u8]>> {
         let at = self.ranges.partition_point(|(start, _)| start[..] <= *key).checked_sub(1)?;
-        Some(self.ranges.get(at)?.1.as_ref()).filter(|end| *end > End::Before(key))
+        Some(self.ranges.get(at)?.1.as_ref()).filter(|end| *end > RangeEnd::Before(key))
     }
 }
 
-impl End<Vec<u8>> {
-    fn as_ref(&self) -> End<&[u8]> {
+impl RangeEnd<Vec<u8>> {
+    fn as_ref(&self) -> RangeEnd<&[u8]> {
         match self {
-            Self::Before(key) => End::Before(key),
-            Self::Unbounded => End::Unbounded,
+            Self::Before(key) => RangeEnd::Before(key),
+            Self::Unbounded => RangeEnd::Unbounded,
         }
     }
 }
 
 /// Whether the grants together cover the range without a gap.
 pub(crate) fn cover<'a>(grants: impl Iterator<Item = &'a Grants> + Clone, key: &'a [u8], range_end: &[u8]) -> bool {
-    let wanted = if range_end == [0] { End::Unbounded } else { End::Before(range_end) };
+    // An empty `range_end` asks for one key. Every end is beyond it, so the first range that contains the key is
+    // enough.
+    let wanted = if range_end == [0] { RangeEnd::Unbounded } else { RangeEnd::Before(range_end) };
     // No key is empty, so a watch from the empty key starts here.
     let mut from = key.max(&[0]);
     // Each round jumps to the furthest end of a range that contains `from`.
     loop {
         match grants.clone().filter_map(|grants| grants.reach(from)).max() {
-            Some(End::Before(next)) if End::Before(next) < wanted => from = next,
+            Some(RangeEnd::Before(next)) if RangeEnd::Before(next) < wanted => from = next,
             reach => return reach.is_some(),
         }
     }
@@ -149,7 +151,7 @@ pub(crate) fn contain<'a>(grants: impl Iterator<Item = &'a Grants> + Clone, keys
     let mut from: &[u8] = &[];
     while let Some(key) = keys.range::<[u8], _>((Included(from), Unbounded)).next() {
         match grants.clone().filter_map(|grants| grants.reach(key)).max() {
-            Some(End::Before(next)) => from = next,
+            Some(RangeEnd::Before(next)) => from = next,
             reach => return reach.is_some(),
         }
     }

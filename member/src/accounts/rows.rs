@@ -2,7 +2,7 @@
 //!
 //! | key | value |
 //! |---|---|
-//! | `s` | the *switch*: whether authentication is on, and the table's revision and seed |
+//! | `s` | the settings: whether authentication is on, and the table's revision and seed |
 //! | `u<name>` | a [`User`] |
 //! | `r<name>` | a [`Role`] |
 
@@ -20,7 +20,7 @@ use crate::error::StateError;
 pub const TABLE: Table = Table(32);
 
 #[derive(Message)]
-struct Switch {
+struct Settings {
     #[prost(bool, tag = "1")]
     enabled: bool,
     #[prost(uint64, tag = "2")]
@@ -35,13 +35,13 @@ impl Accounts {
     /// # Errors
     /// The store failed, or a row is damaged.
     pub fn read(view: &dyn StoreView) -> Result<Self, StateError> {
-        let mut switch = Switch::default();
+        let mut settings = Settings::default();
         let mut users = Vec::new();
         let mut roles = Vec::new();
         // Returns whether the key is known.
         let mut add = |key: &[u8], row: &[u8]| -> Result<bool, DecodeError> {
             match key {
-                b"s" => switch = Switch::decode(row)?,
+                b"s" => settings = Settings::decode(row)?,
                 [b'u', ..] => users.push(User::decode(row)?),
                 [b'r', ..] => roles.push(Role::decode(row)?),
                 _ => return Ok(false),
@@ -57,7 +57,7 @@ impl Accounts {
         })?;
         match damaged {
             Some(key) => Err(StateError::Corrupt { key }),
-            None => Ok(Self::new(switch.enabled, switch.revision, users, roles).with_seed(switch.seed)),
+            None => Ok(Self::new(settings.enabled, settings.revision, users, roles).with_seed(settings.seed)),
         }
     }
 
@@ -65,15 +65,15 @@ impl Accounts {
     pub fn write(&self, batch: &mut StoreBatch) {
         let users = self.users().map(|account| RowKey::User(account.user.name.clone()));
         let roles = self.roles().map(|role| RowKey::Role(role.name.clone()));
-        batch.ops.extend(users.chain(roles).chain([RowKey::Switch]).map(|key| self.row(&key)));
+        batch.ops.extend(users.chain(roles).chain([RowKey::Settings]).map(|key| self.row(&key)));
     }
 
     /// Returns the current row for `key`. It has no value if the record was deleted.
     pub(crate) fn row(&self, key: &RowKey) -> (Table, Bytes, Option<Bytes>) {
         let (key, row) = match key {
-            RowKey::Switch => (
+            RowKey::Settings => (
                 "s".into(),
-                Some(Switch { enabled: self.enabled, revision: self.revision, seed: self.seed }.encode_to_vec()),
+                Some(Settings { enabled: self.enabled, revision: self.revision, seed: self.seed }.encode_to_vec()),
             ),
             RowKey::User(name) => (format!("u{name}"), self.user(name).map(|account| account.user.encode_to_vec())),
             RowKey::Role(name) => (format!("r{name}"), self.role(name).map(Message::encode_to_vec)),

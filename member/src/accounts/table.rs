@@ -46,10 +46,10 @@ type DerivedValue = Box<dyn Any + Send + Sync>;
 /// The rows that an operation has changed.
 pub(crate) type Changes = Vec<RowKey>;
 
-/// Names a row. The switch has the settings of the whole table.
+/// Names a row. `Settings` is the one that says whether authentication is on, with the revision and the seed.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum RowKey {
-    Switch,
+    Settings,
     User(String),
     Role(String),
 }
@@ -217,7 +217,7 @@ impl Accounts {
             Op::IssueToken(_) => unreachable!("tokens are not in the table"),
         };
         require(!next.enabled || next.check_root().is_ok(), AuthError::InvalidChange)?;
-        changes.push(RowKey::Switch);
+        changes.push(RowKey::Settings);
         Ok((next, changes))
     }
 

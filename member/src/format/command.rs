@@ -217,7 +217,8 @@ impl ControlOp {
     }
 }
 
-/// Opens the session of one run of a member, and closes that member's older sessions.
+/// Opens the session of one run of a member, and closes that member's older sessions. `node` is the member's disk ID,
+/// and `boot` a random number that names the run.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(crate) struct OpenSession {
     #[prost(fixed64, tag = "1")]

@@ -146,6 +146,8 @@ impl StoreView for GroupView {
         reverse: bool,
         visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<(), StoreError> {
+        // An unbounded range must stop at the limits of the prefix. The next generation's prefix is the first key
+        // behind it.
         let end = Prefix { generation: self.prefix.generation + 1, ..self.prefix };
         let low = if low == Unbounded { Included(self.prefix.key(&[])) } else { low.map(|key| self.prefix.key(key)) };
         let high = if high == Unbounded { Excluded(end.key(&[])) } else { high.map(|key| self.prefix.key(key)) };

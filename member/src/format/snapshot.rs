@@ -155,6 +155,7 @@ impl Stream {
 
     /// Returns the known cursor that is closest before `offset`, or the one at the start.
     fn cursor_before(&self, offset: u64) -> Cursor {
+        // The cursor in the same stretch as `offset` may lie behind it, so the one before is a candidate too.
         let restarts = self.restarts.range(..=offset / RESTART_BYTES).rev().take(2).map(|(_, cursor)| cursor);
         let known = restarts.chain(self.recent.iter().map(|(_, cursor)| cursor));
         known.filter(|cursor| cursor.offset <= offset).max_by_key(|cursor| cursor.offset).cloned().unwrap_or_default()
@@ -194,6 +195,7 @@ impl Cursor {
         tables: &BTreeSet<Table>,
         piece: &mut Vec<u8>,
     ) -> Result<(), StoreError> {
+        // Without a last row, the scan starts before all tables: `END` is 0, which no table has.
         let (first, after) = self.last_row.take().unwrap_or((Table(END), Vec::new()));
         for &table in tables.range(first..) {
             let from = if table == first { Excluded(after.as_slice()) } else { Unbounded };
@@ -291,6 +293,7 @@ impl Reader {
         if self.buf.len() < END_BYTES {
             return Ok(());
         }
+        // The checksum covers everything but its own four bytes.
         let mut end = self.take(END_BYTES - 4);
         end.advance(1);
         if end.get_u64_le() != self.rows {
@@ -315,7 +318,7 @@ impl Reader {
 ///
 /// # Errors
 /// When the mark row cannot be read.
-pub(crate) fn is_whole(view: &dyn StoreView, mark: &SnapshotMark) -> Result<bool, StateError> {
+pub(crate) fn has_mark(view: &dyn StoreView, mark: &SnapshotMark) -> Result<bool, StateError> {
     Ok(applied_mark(view)?.as_ref() == Some(mark))
 }
 
@@ -389,7 +392,7 @@ mod tests {
         for piece in [1, 7, 4096, bytes.len()] {
             let copy = MemStore::new();
             copy.commit(read(&bytes, piece).unwrap()).unwrap();
-            assert!(is_whole(&*copy.view().unwrap(), &meta.mark).unwrap());
+            assert!(has_mark(&*copy.view().unwrap(), &meta.mark).unwrap());
             assert_eq!(bytes_of(&copy), (meta.clone(), bytes.clone()));
         }
     }

@@ -153,11 +153,13 @@ pub struct Bridge {
     /// The cluster's time.
     pub clock: Arc<SharedClock>,
     port: OnceLock<Box<dyn Port>>,
+    /// The queue of the thread that writes the state files. A *flush* is one such write of the applied changes.
     files: OnceLock<FileJobs>,
     /// Weak, because the transport's services may hold the bridge.
     transport: OnceLock<Weak<dyn Transport>>,
     /// The ID of the next call.
     next: AtomicU64,
+    /// The groups in which the member has not caught up since its start.
     pub(super) catch_up: CatchUp,
     is_closing: AtomicBool,
     gauges: Gauges,
@@ -266,7 +268,9 @@ impl Bridge {
 
     /// Asks the member for its status. Returns `None` if it does not answer within two seconds.
     pub async fn status(&self) -> Option<(Header, Box<Status>)> {
-        match tokio::time::timeout(STATUS_TIMEOUT, self.call(Call::Status, Some(STATUS_TIMEOUT.into()), false)).await {
+        let needs_leader = false;
+        let call = self.call(Call::Status, Some(STATUS_TIMEOUT.into()), needs_leader);
+        match tokio::time::timeout(STATUS_TIMEOUT, call).await {
             Ok(Ok((header, Reply::Status(status)))) => Some((header, status)),
             _ => None,
         }
@@ -345,7 +349,9 @@ impl Bridge {
     /// # Errors
     /// As [`Bridge::call`].
     pub async fn ask(&self, call: Call) -> Result<Reply, Refusal> {
-        self.call(call, None, false).await.map(|(_, reply)| reply).map_err(|error| error.refusal)
+        let within = None;
+        let needs_leader = false;
+        self.call(call, within, needs_leader).await.map(|(_, reply)| reply).map_err(|error| error.refusal)
     }
 
     /// Like [`Bridge::call`], but queues the call before it returns. Calls reach the member in the order started.

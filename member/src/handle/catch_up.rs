@@ -69,15 +69,16 @@ impl Bridge {
 
     /// Checks one group. A member that has replaced its disk waits until the group has a voter in place of the lost one.
     async fn has_caught_up(&self, group: GroupId) -> bool {
+        // The block ends the borrow of the topology, which must not be held across the call below.
         let has_replica = {
             let topology = self.topology();
             let Topology { node, members, placement, .. } = &*topology.borrow();
             let row = placement.rows.get(&group);
             let own = members.iter().filter(|record| record.peers().any(|(disk, _)| disk == *node));
             let disks = own.flat_map(|record| record.former_disks.iter().chain([&record.disk])).map(|it| NodeId(*it));
-            let mut lost = disks.filter(|disk| disk != node);
+            let mut former_disks = disks.filter(|disk| disk != node);
             // The group's placement still names a former disk of this member, so its replica here does not count yet.
-            if row.is_some_and(|row| lost.any(|disk| row.names(disk))) {
+            if row.is_some_and(|row| former_disks.any(|disk| row.names(disk))) {
                 return false;
             }
             !is_data_group(group) || row.is_some_and(|row| row.voters().any(|disk| disk == *node))

@@ -77,6 +77,7 @@ impl Presence {
     pub fn unread(&self) -> Unread {
         let streams = self.streams.as_deref().unwrap_or_default().iter();
         let unread = streams.map(|stream| stream.upgrade().map_or(Unread::End, |stream| stream.lock().unread()));
+        // One closed connection decides for all. Without a connection, the call has no client that could leave.
         unread.max_by_key(|unread| *unread == Unread::End).unwrap_or(Unread::Nothing)
     }
 

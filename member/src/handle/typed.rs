@@ -59,12 +59,14 @@ impl<E: LeaderState> Handle<E> {
 
     /// Reads a state that has every write that was acknowledged before, at any member.
     pub async fn read(&self, query: E::Query) -> Result<E::Answer, Refusal> {
-        self.call(Call::read::<E>(query, true)).await
+        let linearizable = true;
+        self.call(Call::read::<E>(query, linearizable)).await
     }
 
     /// Reads this member's state, which may be old. It needs no leader.
     pub async fn read_local(&self, query: E::Query) -> Result<E::Answer, Refusal> {
-        self.call(Call::read::<E>(query, false)).await
+        let linearizable = false;
+        self.call(Call::read::<E>(query, linearizable)).await
     }
 
     /// Asks the group's leader. See [`LeaderState::request`].

@@ -32,7 +32,8 @@ use super::settings::Settings;
 use super::{data_dir, restore};
 use crate::api::{Call, Refusal};
 use crate::formation::{
-    Announcement, Formation, Join, Members, Replace, Request, RequestFrame, Response, ResponseFrame, Step, announcement,
+    Announcement, Formation, Join, Members, NextAction, Replace, Request, RequestFrame, Response, ResponseFrame,
+    announcement,
 };
 use crate::handle::Bridge;
 use crate::system::{self, MemberRecord};
@@ -157,7 +158,9 @@ impl Responder {
         }
         let Replace { name, disk, peer_addr, .. } = request;
         let call = Call::Replace { name: name.clone(), disk: NodeId(disk), peer_addr };
-        match self.bridge.call(call, Some(REQUEST_TIMEOUT.into()), false).await.map(|(_, reply)| reply.answer()) {
+        let needs_leader = false;
+        let result = self.bridge.call(call, Some(REQUEST_TIMEOUT.into()), needs_leader).await;
+        match result.map(|(_, reply)| reply.answer()) {
             Ok(Some(system::MembershipReply::MemberList(members))) => Response::Members(Members { members, cluster }),
             Ok(_) => Response::Retry("unexpected reply from the member".to_owned()),
             Err(error) => match error.refusal {
@@ -168,7 +171,8 @@ impl Responder {
         }
     }
 
-    /// Notes that `name` has the new disk `disk`. If the voters that remain are no majority, returns what to do.
+    /// Notes that the voter `name` has lost its data, and runs on the new disk `disk`. If the voters that remain are no
+    /// majority, no leader can replace it. The result is then the advice for the operator.
     fn note_loss(&self, name: &str, disk: u64) -> Option<String> {
         let voters = self.voters();
         let old = voters.iter().find(|voter| voter.name == name && voter.disk != disk)?.disk;
@@ -208,7 +212,9 @@ impl Responder {
             return Response::Retry("this member has not joined a cluster yet".to_owned());
         };
         let call = Call::Join { name: request.name, disk: NodeId(request.disk), peer_addr: request.peer_addr };
-        match self.bridge.call(call, Some(REQUEST_TIMEOUT.into()), false).await.map(|(_, reply)| reply.answer()) {
+        let needs_leader = false;
+        let result = self.bridge.call(call, Some(REQUEST_TIMEOUT.into()), needs_leader).await;
+        match result.map(|(_, reply)| reply.answer()) {
             Ok(Some(system::MembershipReply::MemberList(members))) => Response::Members(Members { members, cluster }),
             Ok(_) => Response::Retry("unexpected reply from the member".to_owned()),
             Err(error) => match error.refusal {
@@ -255,11 +261,12 @@ impl Bootstrap<'_> {
             )));
         }
         let mut formation = Formation::new(identity.clone(), names);
-        // The addresses of `--join` outside the list. Each may belong to a cluster until it answers that it does not.
+        // The *outsiders* are the peers that are not founders, such as the addresses in `--join`. Each may belong to a
+        // cluster until it answers that it does not.
         let is_founder = |label: &String| self.settings.initial_cluster.iter().any(|(name, _)| name == label);
-        let others = self.peers(&identity).into_iter().map(|(label, _)| label).filter(|label| !is_founder(label));
-        let others: BTreeSet<String> = others.collect();
-        let mut silent = others.clone();
+        let outsiders = self.peers(&identity).into_iter().map(|(label, _)| label).filter(|label| !is_founder(label));
+        let outsiders: BTreeSet<String> = outsiders.collect();
+        let mut may_have_cluster = outsiders.clone();
 
         let mut pending = JoinSet::<(String, anyhow::Result<Response>)>::new();
         let mut errors = BTreeMap::new();
@@ -269,35 +276,35 @@ impl Bootstrap<'_> {
         let mut logged = Instant::now();
         let mut stop = self.stop.clone();
         loop {
-            let step = match formation.step() {
+            let action = match formation.next_action() {
                 // Saving the list rules out joining, so every address that may have a cluster must answer first.
-                Step::Save(next) if !next.formed && !silent.is_empty() => {
-                    Step::Wait { missing: silent.iter().cloned().collect() }
+                NextAction::Save(next) if !next.formed && !may_have_cluster.is_empty() => {
+                    NextAction::Wait { missing: may_have_cluster.iter().cloned().collect() }
                 }
-                step => step,
+                action => action,
             };
-            match step {
+            match action {
                 // This member had data, so its cluster exists. It must not save a list for a new one, and keeps polling
                 // instead.
-                Step::Save(next) if lost_data && !next.formed => {}
-                Step::Save(next) => {
+                NextAction::Save(next) if lost_data && !next.formed => {}
+                NextAction::Save(next) => {
                     next.save(&**self.disk).map_err(|error| End::Poisoned(error.to_string()))?;
                     formation.saved(next.clone());
                     self.responder.announce(&next);
                     identity = next;
                     continue;
                 }
-                Step::Formed(identity) => {
+                NextAction::Formed(identity) => {
                     tracing::info!(cluster = %ClusterId(identity.cluster), "cluster formed");
                     return Ok(Formed { identity, members: Vec::new() });
                 }
-                Step::Join => return self.join(identity).await,
-                Step::Wait { missing } if logged.elapsed() >= LOG_INTERVAL => {
+                NextAction::Join => return self.join(identity).await,
+                NextAction::Wait { missing } if logged.elapsed() >= LOG_INTERVAL => {
                     logged = Instant::now();
                     let missing = missing.join(", ");
                     tracing::info!(missing, ?errors, "waiting for all members before forming the cluster");
                 }
-                Step::Wait { .. } => {}
+                NextAction::Wait { .. } => {}
             }
             tokio::select! {
                 _ = stop.wait_for(|stop| *stop) => return Err(End::Stopped),
@@ -316,10 +323,12 @@ impl Bootstrap<'_> {
                         errors.remove(&name);
                     }
                     let Ok(Response::Formation(remote)) = response else { continue };
-                    if remote.formed || !others.contains(&name) {
+                    // An outsider takes no part in the formation, unless it reports a cluster. One that has saved a
+                    // list of founders may be about to form one, so it must answer again.
+                    if remote.formed || !outsiders.contains(&name) {
                         formation.receive(remote).map_err(|error| End::Refused(error.into()))?;
                     } else if remote.listed.is_empty() {
-                        silent.remove(&name);
+                        may_have_cluster.remove(&name);
                     }
                 }
                 _ = ticks.tick() => {

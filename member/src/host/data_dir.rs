@@ -6,6 +6,10 @@
 //! 1. Nothing is read or written before the lock is held; the lock is held while any part of the directory is open.
 //! 2. A directory whose data was moved aside (retired) never forms a cluster. Its member can only rejoin one.
 //! 3. A directory with an older format is refused by its identity, before anything is written.
+//!
+//! A *founder* is a member in `--initial-cluster`. The founders first save the list of all their disk IDs
+//! (`Identity::listed`), and have *formed* the cluster once all have saved the same. A *group* is one replicated log.
+//! All groups share the log's segment files, and their applied state is in the *state files*.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -98,6 +102,7 @@ fn lock_failed(dir: &Path, error: LockError) -> anyhow::Error {
 
 /// Loads the identity and checks it against the settings. An empty directory gets a new disk ID.
 pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity, End> {
+    // A directory that was restored for one founder must not start as another.
     restore::check_share(disk, settings)?;
     // Members with different hashes of this list do not form a cluster. The backup's description joins the list under
     // the empty name, which no member has. So only members that restored the same backup form one.
@@ -109,7 +114,8 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
             OlderFormat::check(identity.format).map_err(|error| refuse_older(settings, error))?;
             identity
         }
-        Ok(None) => blank(disk, settings, backup.is_some()).map_err(End::Refused)?,
+        Ok(None) => create_identity(disk, settings, backup.is_some()).map_err(End::Refused)?,
+        // After `Damaged`, the data is moved aside and fetched from the others. A lone member has no other copy.
         Err(error @ IdentityError::Damaged) if !settings.is_alone() => {
             return Err(End::Damaged(error.to_string()));
         }
@@ -131,6 +137,7 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
             "data directory {dir} belongs to member {owner}, not {name}: check --name and --data-dir"
         )));
     }
+    // `triune recover` sets this while it rewrites the log.
     if identity.forcing.is_some() {
         return Err(End::refused(format!(
             "the recovery of {dir} was interrupted; run `triune recover --force-new-cluster --data-dir {dir}` again"
@@ -156,7 +163,8 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
         )));
     }
     let groups = settings.groups;
-    if identity.initial_cluster == initial_cluster && stored == configured && identity.groups == groups {
+    let is_unchanged = identity.initial_cluster == initial_cluster && stored == configured && identity.groups == groups;
+    if is_unchanged {
         return Ok(identity);
     }
     if !identity.listed.is_empty() {
@@ -210,7 +218,7 @@ pub(super) fn mark_removed(disk: &dyn Disk) -> anyhow::Result<()> {
 }
 
 /// Creates and saves a new identity.
-fn blank(disk: &dyn Disk, settings: &Settings, is_restored: bool) -> anyhow::Result<Identity> {
+fn create_identity(disk: &dyn Disk, settings: &Settings, is_restored: bool) -> anyhow::Result<Identity> {
     let names = disk.list("")?;
     // Data without an identity means that retiring it was interrupted. Foreign files such as `lost+found` stay.
     let ours = [layout::WAL, layout::GROUPS, layout::MQ, layout::CACHE];
@@ -269,8 +277,10 @@ pub(super) struct LogShare {
 /// Limits the log on a small disk, where it would otherwise leave too little room for the state.
 pub(super) fn log_share(disk: &dyn Disk, settings: &Settings) -> LogShare {
     let spares_within = |bytes: u64| (bytes / settings.storage.segment_bytes).max(2) as usize;
+    // A large record is *lent*: the state file links to it in the log instead of copying it.
     let lent_within = |bytes: u64| bytes.min(LENT_SEGMENT_BYTES).max(settings.storage.segment_bytes);
     let keep_bytes = settings.consensus.log_bytes_max;
+    // A disk of unknown size gets the limits of a large one.
     let Ok(Some(space)) = disk.space() else {
         return LogShare {
             keep_bytes,
@@ -317,9 +327,9 @@ pub(super) fn open(
     stores: &StoreList,
 ) -> Result<Stored, End> {
     let is_restored = restore::pending(&**disk)?.is_some();
-    let is_gone = has_lost_its_log(&**disk).map_err(|error| End::Poisoned(error.to_string()))?;
+    let is_log_lost = has_lost_its_log(&**disk).map_err(|error| End::Poisoned(error.to_string()))?;
     // `--disk nosync` exists to demonstrate data loss, so the member must start anyway.
-    if is_gone && !is_restored && !settings.storage.disk.nosync {
+    if is_log_lost && !is_restored && !settings.storage.disk.nosync {
         return Err(End::Damaged(format!("the log is missing from {}/", layout::WAL)));
     }
 
@@ -343,6 +353,7 @@ pub(super) fn open(
     let verdicts = found.verdicts;
     let entries = verdicts.entries_faulty;
     let batches = verdicts.batches_faulty;
+    // The log may have lost a vote or a promise, so this disk must not vote again. Lost entries alone can be repaired.
     if found.is_doubtful() {
         return Err(End::Damaged(format!(
             "the log cannot be repaired: {batches} batches and {entries} entries are damaged"

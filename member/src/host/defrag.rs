@@ -2,6 +2,8 @@
 //!
 //! A defragmentation copies the rows of group 0's state file into a new file, which returns its free pages to the file
 //! system. A request that arrives during a run joins it. A run continues when its callers stop waiting.
+//!
+//! The *store thread* writes the state files. Its loop calls `begin` and `step`.
 
 use std::sync::Arc;
 use std::time::Instant;

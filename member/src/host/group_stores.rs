@@ -103,6 +103,7 @@ impl GroupStores {
             self.abandon(group, &next)?;
             return Err(error);
         }
+        // A poisoned file rejects all commits. The old one must not take any, now that its rows are replaced.
         self.get(group).file.poison();
         if let Err(error) = next.file.clean_up() {
             tracing::warn!(%group, %error, "cannot remove the files that a snapshot replaced; the next start does it");

@@ -84,7 +84,8 @@ pub(super) async fn run(mut host: Host, network: &dyn Network, stop: watch::Rece
     match lifecycle.start(driver, ready).await {
         Ok(()) => lifecycle.run().await,
         Err(end) => {
-            lifecycle.end(false).await;
+            let graceful = false;
+            lifecycle.end(graceful).await;
             end
         }
     }
@@ -107,9 +108,10 @@ async fn bind(host: &mut Host, network: &dyn Network, driver: &Driver<Member>) -
     };
     let transport = network.bind(binding).await.map_err(anyhow::Error::from_boxed)?;
     host.bridge.connect_transport(&transport);
-    let room = Arc::downgrade(&transport);
+    // The transport stops reading while the driver's queue is full. The driver resumes it when there is room.
+    let weak_transport = Arc::downgrade(&transport);
     driver.on_room(move || {
-        if let Some(transport) = Weak::upgrade(&room) {
+        if let Some(transport) = Weak::upgrade(&weak_transport) {
             transport.resume();
         }
     });
@@ -151,6 +153,7 @@ impl Lifecycle {
         } else {
             bootstrap.join(identity).await?
         };
+        // `listed` has the founders. A lone member must keep damaged data, because it cannot fetch it again.
         self.alone = formed.identity.listed.len() == 1 && settings.is_alone();
 
         let open = {
@@ -183,6 +186,7 @@ impl Lifecycle {
     ) -> Result<(), End> {
         let Host { settings, disk, bridge, port, metrics, .. } = &self.host;
         self.transport.set_cluster(ClusterId(identity.cluster));
+        // A member that has just joined has no member table on disk, only the one from the answer to its request.
         let known = if stored.members.is_empty() { members } else { stored.members };
         let peers = Arc::new(Peers::new(Arc::clone(&self.transport), Arc::clone(responder)));
         peers.add_founders(&identity, settings);
@@ -252,22 +256,24 @@ impl Lifecycle {
         };
         drop(failures);
         if let Some(reason) = failure {
-            self.end(false).await;
+            let graceful = false;
+            self.end(graceful).await;
             return End::Panicked(reason);
         }
 
-        let ended = fatal.borrow().clone();
-        let removed = ended == Some(Fatal::Removed) && driver.exit().is_none();
+        let first_fatal = fatal.borrow().clone();
+        let removed = first_fatal == Some(Fatal::Removed) && driver.exit().is_none();
         if removed {
             if let Err(error) = self.leave().await {
-                self.end(false).await;
+                let graceful = false;
+                self.end(graceful).await;
                 return End::Refused(error.context("cannot record the removal in the data directory"));
             }
-        } else if ended.is_none() && driver.exit().is_none() {
+        } else if first_fatal.is_none() && driver.exit().is_none() {
             self.drain(&driver).await;
         }
         // The driver may have failed during the drain.
-        let graceful = removed || (ended.is_none() && driver.exit().is_none());
+        let graceful = removed || (first_fatal.is_none() && driver.exit().is_none());
         let exit = self.end(graceful).await;
         let fatal = fatal.borrow().clone();
         match (fatal, exit) {
@@ -297,6 +303,8 @@ impl Lifecycle {
         let began = Instant::now();
         while driver.exit().is_none() {
             let is_drained = *self.signals.drained.borrow();
+            // The service that is furthest from done decides. It may be done (`Idle`), be copying its data to another
+            // member (`Busy`), or find no member that takes it (`Stranded`).
             let mut departure = Departure::Idle;
             for service in &self.host.services {
                 departure = departure.max(service.departure().await);

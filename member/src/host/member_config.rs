@@ -55,6 +55,7 @@ pub(super) fn member_config(
     };
 
     let formed = formed_members(identity, settings);
+    // No log entry records the first configuration. It consists of the founders, which a later member does not know.
     let voters = (!formed.is_empty()).then(|| Configuration::of(formed.iter().map(|member| member.disk)));
     let limits = MemberLimits {
         request_bytes_max: host.request_bytes_max,

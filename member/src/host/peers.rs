@@ -1,6 +1,8 @@
 //! Tells the transport which members to connect to: first the founders, and then those of each new member table.
 //!
 //! A member that leaves the table stays connected for a few seconds, so that it can learn of its removal.
+//!
+//! A *founder* is a member that the cluster was formed with. The *responder* answers the processes that ask to join.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,7 +1,10 @@
 //! Passes requests from the bridge and the store thread to the member's driver.
 //!
-//! The ports open before the member runs. Until then, calls fail with `Refusal::NoLeader`, as they do without a
-//! quorum.
+//! The client listeners open before the member runs. Until then, calls fail with `Refusal::NoLeader`, as they do
+//! without a quorum.
+//!
+//! The *bridge* carries the calls of the process's tasks, and the *store thread* writes the state files. The *driver*
+//! steps the member's core. A `Port` here is the driver's input queue, not a network port.
 
 use std::sync::{Arc, OnceLock};
 

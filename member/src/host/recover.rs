@@ -91,9 +91,10 @@ fn force(disk: &Arc<dyn Disk>, stores: &StoreList, options: &Recover, new_ids: F
     }
 
     let forcing = identity.forcing.unwrap_or(new_ids);
-    let begun = identity.forcing.is_some();
-    let begin = |found: &Found| {
-        if begun || dry_run {
+    let was_interrupted = identity.forcing.is_some();
+    // This saves the new IDs, after which the directory does not start until the recovery is complete (rule 2).
+    let record_start = |found: &Found| {
+        if was_interrupted || dry_run {
             return Ok(());
         }
         let lacking = found.data.iter().filter(|group| !group.is_complete).map(|group| format!("\n  {group}"));
@@ -106,11 +107,11 @@ fn force(disk: &Arc<dyn Disk>, stores: &StoreList, options: &Recover, new_ids: F
         }
         Ok(Identity { forcing: Some(forcing), ..identity.clone() }.save(&**disk)?)
     };
-    let found = force_log(disk, stores, &identity, NodeId(forcing.disk), begin)?;
+    let found = force_log(disk, stores, &identity, NodeId(forcing.disk), record_start)?;
     if !dry_run {
         identity.forced(forcing).save(&**disk)?;
     }
-    Ok(Report { identity, forcing, found, begun, dry_run })
+    Ok(Report { identity, forcing, found, was_interrupted, dry_run })
 }
 
 /// What the directory holds.
@@ -148,13 +149,14 @@ impl fmt::Display for DataGroup {
     }
 }
 
-/// Makes `node` the only voter of every global group, in one write. Calls `begin` after all checks and before that write.
+/// Makes `node` the only voter of every global group, in one write. Calls `before_write` after all checks and
+/// before that write.
 fn force_log(
     disk: &Arc<dyn Disk>,
     stores: &StoreList,
     identity: &Identity,
     node: NodeId,
-    begin: impl FnOnce(&Found) -> anyhow::Result<()>,
+    before_write: impl FnOnce(&Found) -> anyhow::Result<()>,
 ) -> anyhow::Result<Found> {
     data_dir::check_stores(identity, stores)?;
     let config = WalConfig { segment_bytes: SEGMENT_BYTES, salt: identity.log_salt(), ..WalConfig::default() };
@@ -166,14 +168,17 @@ fn force_log(
 
     let protocols = &identity.protocols;
     let protocols: Protocols = protocols.parse().map_err(|why| anyhow::anyhow!("protocols {protocols:?}: {why}"))?;
+    // No log entry records the first configuration. It consists of the founders, which a later member does not know.
     let voters = (!identity.listed.is_empty())
         .then(|| Configuration::of(identity.listed.iter().map(|member| NodeId(member.disk))));
-    // This checks the files of every group, because the only member of the new cluster could not start without them.
+    // The log has one *stream* for each group, under the group's number. Those of the data groups are the highest.
     let mut streams = found.streams;
     let data_logs = streams.split_off(&StreamId(FIRST_DATA_GROUP.0));
-    let mut files = StateFiles::open(disk, stores, streams.keys().map(|stream| stream.0 + 1).max().unwrap_or(1))
-        .context(UNREADABLE)?;
+    let global_groups = streams.keys().map(|stream| stream.0 + 1).max().unwrap_or(1);
+    // This checks the files of every group, because the only member of the new cluster could not start without them.
+    let mut files = StateFiles::open(disk, stores, global_groups).context(UNREADABLE)?;
     let (_, members) = data_dir::read_state(&**files.get(FIRST_GROUP))?;
+    // A *mark* says how far a group's state file has applied its log.
     let mut marks = BTreeMap::new();
     for (group, file) in (0..).map(GroupId).zip(files.iter()) {
         if let Some(mark) = applied_mark(&*file.view()?)? {
@@ -205,7 +210,8 @@ fn force_log(
         let mut entries = 0;
         if is_here {
             let applied = applied_mark(&*files.add(id).context(UNREADABLE)?.view()?)?;
-            // The result is not written. It shows that the log can be forced, and where it ends.
+            // The result is not written. It shows that the log can be forced. `at` is the position of the new
+            // configuration, and all entries before it stay.
             entries = force(id, Recovered { applied, ..log.recovered() })?.at.index.0 - 1;
         }
         let voters = members.iter().filter(|member| row.voters().any(|disk| disk == member.node()));
@@ -214,7 +220,7 @@ fn force_log(
     }
 
     let found = Found { groups, data, members };
-    begin(&found)?;
+    before_write(&found)?;
     let batches: Vec<_> = found.groups.iter().filter_map(|(_, forced)| forced.batch.clone()).collect();
     if !batches.is_empty() {
         wal.append_reserved(&batches)?;
@@ -232,7 +238,7 @@ pub struct Report {
     forcing: Forcing,
     found: Found,
     /// Whether an interrupted attempt was completed.
-    begun: bool,
+    was_interrupted: bool,
     dry_run: bool,
 }
 
@@ -243,7 +249,7 @@ impl fmt::Display for Report {
         if self.dry_run {
             writeln!(f, "dry run: nothing was written. This would be done:")?;
         }
-        if self.begun {
+        if self.was_interrupted {
             writeln!(f, "completing an interrupted recovery")?;
         }
         writeln!(

@@ -26,7 +26,7 @@ pub struct Relay {
     bridge: Arc<Bridge>,
     next_id: AtomicU64,
     /// The requests of this member that have no response yet.
-    open: Mutex<BTreeMap<u64, oneshot::Sender<Bytes>>>,
+    unanswered: Mutex<BTreeMap<u64, oneshot::Sender<Bytes>>>,
     /// The requests of other members, on their way to [`Self::serve`].
     inbox: mpsc::Sender<(NodeId, Frame)>,
     /// The other end of `inbox`, until [`Self::serve`] takes it.
@@ -53,7 +53,7 @@ impl Relay {
         let bridge = Arc::clone(host.bridge());
         let requests = Mutex::new(Some(requests));
         let relay =
-            Arc::new(Self { service, bridge, next_id: first_id.into(), open: Mutex::default(), inbox, requests });
+            Arc::new(Self { service, bridge, next_id: first_id.into(), unanswered: Mutex::default(), inbox, requests });
         host.route(service, relay.clone());
         relay
     }
@@ -70,7 +70,7 @@ impl Relay {
     pub async fn ask_patiently(&self, to: NodeId, body: Bytes, mut pause: Duration) -> Bytes {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let (sender, mut response) = oneshot::channel();
-        self.open.lock().insert(id, sender);
+        self.unanswered.lock().insert(id, sender);
         let _open = OpenRequest { relay: self, id };
 
         let request = Frame { id, is_response: false, body };
@@ -120,7 +120,7 @@ impl Service for Relay {
     fn receive(&self, from: NodeId, body: Bytes) {
         match Frame::decode(body) {
             Ok(Frame { id, is_response: true, body }) => {
-                if let Some(sender) = self.open.lock().remove(&id) {
+                if let Some(sender) = self.unanswered.lock().remove(&id) {
                     let _gave_up = sender.send(body);
                 }
             }
@@ -140,7 +140,7 @@ struct OpenRequest<'a> {
 
 impl Drop for OpenRequest<'_> {
     fn drop(&mut self) {
-        self.relay.open.lock().remove(&self.id);
+        self.relay.unanswered.lock().remove(&self.id);
     }
 }
 

@@ -52,6 +52,7 @@ pub fn restore(
     fill: impl FnOnce(&mut StateFiles) -> anyhow::Result<String>,
 ) -> anyhow::Result<()> {
     let disk: Arc<dyn Disk> = Arc::new(FileDisk::open(dir)?);
+    // An empty file `restored` is left by an attempt that did not finish. Its rows are not data, and may be removed.
     let interrupted = read_marker(&*disk)?.is_some_and(|text| text.is_empty());
     let is_data = |name: &String| {
         [layout::IDENTITY, layout::WAL].contains(&name.as_str())
@@ -92,6 +93,7 @@ pub(super) fn pending(disk: &dyn Disk) -> Result<Option<String>, End> {
         ));
     };
     let format = first.strip_prefix(FORMAT_LABEL).and_then(|number| number.trim().parse().ok());
+    // A file without a format line counts as format 0, which is too old.
     OlderFormat::check(format.unwrap_or(0)).map_err(|error| End::Refused(error.into()))?;
     Ok(Some(lines.next().unwrap_or_default().to_owned()))
 }
@@ -127,6 +129,7 @@ pub(super) fn finish(disk: &dyn Disk, mut files: StateFiles, identity: &Identity
     for store in files.iter() {
         // The groups that the backup does not have begin empty.
         if applied_mark(&*store.view()?)?.is_some() {
+            // To *attach* is to record the new cluster's voters in the restored rows.
             restore::attach(&**store, voters.clone())?;
         }
     }

@@ -35,6 +35,7 @@ struct Transfer {
     successor: Successor,
     /// When the last piece arrived.
     written_at: Instant,
+    /// Whether the free space was checked. That is possible once the snapshot has listed its records.
     is_known_to_fit: bool,
 }
 
@@ -48,6 +49,7 @@ impl SnapshotReceiver {
         (offset, piece): (u64, &[u8]),
     ) -> Option<SnapshotEvent> {
         let position = meta.mark.position;
+        // This snapshot did not fit, and the rest of its pieces is still arriving. Offset 0 begins a new attempt.
         if offset > 0 && self.paused.get(&group).is_some_and(|(paused, _)| *paused == position) {
             return None;
         }
@@ -62,7 +64,8 @@ impl SnapshotReceiver {
         self.abandon(files, group);
         if matches!(error, ReceiveError::Store(StoreError::Disk(DiskError::NoSpace { .. }))) {
             self.paused.insert(group, (position, Instant::now() + PAUSE));
-            // A member that cannot take one data group still serves the others.
+            // `refused_at` makes the whole member count as short of space. A *data group*, which only some members
+            // have, does not cause that: a member that cannot take one still serves the others.
             if !is_data_group(group) {
                 self.refused_at.insert(group, Instant::now());
             }

@@ -28,14 +28,14 @@ pub struct StateFiles {
     /// The state file of group 0, as its stores see it.
     first: Arc<dyn StateFile>,
     /// The store file beneath `first`.
-    pub(super) first_rows: Arc<Rows>,
+    pub(super) first_rows: Arc<RowStore>,
     /// The other groups. `None` in a cluster of one group.
     shared: Option<GroupStores>,
-    shared_rows: Option<Arc<Rows>>,
+    shared_rows: Option<Arc<RowStore>>,
 }
 
 /// The rows of one store file.
-pub(super) type Rows = LsmStore<Arc<RedbStore>>;
+pub(super) type RowStore = LsmStore<Arc<RedbStore>>;
 
 /// A state file that is being filled to replace a group's. A group has at most one.
 pub(super) enum Successor {
@@ -201,7 +201,7 @@ impl StateFiles {
     }
 }
 
-pub(super) fn open_rows(disk: &Arc<dyn Disk>, stores: &StoreList, path: &str) -> Result<Arc<Rows>, StoreError> {
+pub(super) fn open_rows(disk: &Arc<dyn Disk>, stores: &StoreList, path: &str) -> Result<Arc<RowStore>, StoreError> {
     let file = Arc::new(RedbStore::open(&**disk, path, RedbConfig { cache_bytes: CACHE_BYTES })?);
     Ok(Arc::new(LsmStore::open(file, stores.scattered_tables(), LsmConfig::default())?))
 }

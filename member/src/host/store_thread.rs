@@ -4,8 +4,9 @@
 //! answer goes back as a `Request`. A *view* is a consistent read-only state of a file, for a snapshot or a backup. A
 //! *data group* has replicas on only some members, so its rows are created and deleted as it moves.
 //!
-//! One thread does both, in order, so an install never meets a flush of the state that it replaces. For a snapshot to
-//! send, it only opens a view behind the earlier flushes. The thread of `snapshot_sender` reads that view.
+//! One thread does flushes and installs, in order, so an install never meets a flush of the state that it replaces. For
+//! a snapshot to send, it only opens a view behind the earlier flushes. The thread of `snapshot_sender` reads that
+//! view.
 //!
 //! ```text
 //! groups/<id>/state              the store
@@ -64,6 +65,7 @@ pub(super) enum Job {
     Delete(GroupId),
     /// Defragment the store of group 0.
     Defragment(Caller),
+    /// A view of the state files, or a store's own work on them.
     Files(FileJob),
 }
 
@@ -82,7 +84,7 @@ pub(super) struct StoreThread {
 pub(super) struct Jobs {
     jobs: Sender<Job>,
     /// The queue of the snapshot thread.
-    sender: Sender<(GroupId, snapshot_sender::Job)>,
+    snapshot_jobs: Sender<(GroupId, snapshot_sender::Job)>,
     /// The number of jobs in the store thread's queue.
     waiting: Arc<AtomicUsize>,
 }
@@ -92,7 +94,7 @@ impl Jobs {
     /// repeated like a lost message. The member asks for any other job once at a time, so that is never dropped.
     pub(super) fn push(&self, job: Job) {
         if let Job::Snapshot { group, op: op @ SnapshotOp::Read { .. } } = job {
-            let _ended = self.sender.send((group, snapshot_sender::Job::Use(op)));
+            let _ended = self.snapshot_jobs.send((group, snapshot_sender::Job::Use(op)));
             return;
         }
         if matches!(job, Job::Files(FileJob::Run(_))) && self.waiting.load(Ordering::Relaxed) >= WORK_JOBS_MAX {
@@ -124,14 +126,14 @@ impl StoreThread {
         let (jobs, inbox) = channel();
         let waiting = Arc::new(AtomicUsize::new(0));
         let abandon = Arc::new(AtomicBool::new(false));
-        let (sender, sender_inbox) = channel();
+        let (snapshot_jobs, snapshot_inbox) = channel();
         let snapshots = SnapshotSender::new(files.stores.state_tables(), Arc::clone(&metrics));
         let answers = Arc::clone(&port);
-        let send = move || snapshots.run(&sender_inbox, |answer| answers.request_wait(answer).is_ok());
+        let send = move || snapshots.run(&snapshot_inbox, |answer| answers.request_wait(answer).is_ok());
         let worker = Worker {
             files,
             log,
-            sender: sender.clone(),
+            snapshot_jobs: snapshot_jobs.clone(),
             receiver: SnapshotReceiver::default(),
             defragmenter: Defragmenter::default(),
             postponed: Vec::new(),
@@ -146,7 +148,7 @@ impl StoreThread {
             spawn_thread(format!("{name}-snapshot"), Arc::clone(&port), send)?,
             spawn_thread(format!("{name}-store"), port, move || worker.run(&inbox))?,
         ];
-        Ok(Self { jobs: Some(Arc::new(Jobs { jobs, sender, waiting })), abandon, threads })
+        Ok(Self { jobs: Some(Arc::new(Jobs { jobs, snapshot_jobs, waiting })), abandon, threads })
     }
 
     /// Returns the queue for jobs.
@@ -197,15 +199,16 @@ fn spawn_thread(
 struct Worker {
     files: StateFiles,
     log: WalReader,
-    sender: Sender<(GroupId, snapshot_sender::Job)>,
+    /// The queue of the snapshot thread.
+    snapshot_jobs: Sender<(GroupId, snapshot_sender::Job)>,
     receiver: SnapshotReceiver,
     defragmenter: Defragmenter,
     /// Jobs on data groups that found the disk full, or wait for a view. The member sends no other for such a group.
     postponed: Vec<Job>,
-    /// The groups of each [`View`], with its pin.
+    /// The groups of each [`View`] that was handed out. The weak pointer tells whether that view still exists.
     viewed: Vec<(Vec<GroupId>, Weak<()>)>,
-    /// For each [`StoreFile`], why its last flush failed. That may have removed records, so the rows alone are not a
-    /// consistent state.
+    /// Why the last flush of group 0's file, and of the shared file, has failed. A failed flush may have removed
+    /// records that the rows still list, so no view is handed out until one succeeds.
     flush_errors: [Option<StoreError>; 2],
     metrics: Arc<Metrics>,
     port: Arc<dyn Port>,
@@ -216,6 +219,7 @@ struct Worker {
 impl Worker {
     fn run(mut self, jobs: &Receiver<Job>) {
         let mut tick_at = Instant::now();
+        // Whether the last round has freed some space, so that more may be left to free.
         let mut reclaiming = false;
         loop {
             // The steps of background work alternate with the jobs.
@@ -261,6 +265,7 @@ impl Worker {
         }
     }
 
+    /// Ends the snapshot transfers that have stalled or paused for long enough, and repeats the postponed jobs.
     fn tick(&mut self) {
         self.receiver.discard_stalled(&self.files, Instant::now());
         self.metrics.snapshot_lacks_space.store(self.receiver.lacks_space(Instant::now()), Ordering::Relaxed);
@@ -294,7 +299,7 @@ impl Worker {
             }
             Job::Delete(group) => {
                 self.receiver.abandon(&self.files, group);
-                let _ended = self.sender.send((group, snapshot_sender::Job::Close));
+                let _ended = self.snapshot_jobs.send((group, snapshot_sender::Job::Close));
                 let removed = self.files.remove(group);
                 self.conclude(group, job, removed.map(|()| Request::GroupDeleted(group)))
             }
@@ -309,6 +314,7 @@ impl Worker {
                 None
             }
             Job::Defragment(caller) => {
+                // The merge removes the dead rows, and the copy begins after it.
                 self.files.first_rows.request_full_merge();
                 self.defragmenter.request(caller);
                 None
@@ -345,6 +351,7 @@ impl Worker {
             }
             Err(error) => {
                 tracing::error!(%group, %error, "cannot open or delete a data group");
+                // `corrupt` makes the member discard its data and rejoin. That would not help a binary that is too old.
                 let corrupt = match &error {
                     StateError::Store(error) => matches!(error, StoreError::Corrupt { .. }),
                     StateError::Newer { .. } => false,
@@ -413,7 +420,7 @@ impl Worker {
             }
             _ => return None,
         };
-        let _ended = self.sender.send((group, job));
+        let _ended = self.snapshot_jobs.send((group, job));
         None
     }
 

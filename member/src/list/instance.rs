@@ -67,12 +67,12 @@ pub(super) trait Loaded: fmt::Debug + Send {
 
 /// The [`Loaded`] of the store `E`.
 #[derive(Debug)]
-pub(super) struct Rows<E: Engine> {
+pub(super) struct LoadedStore<E: Engine> {
     pub(super) stored: E::Stored,
     pub(super) settings: Arc<E::Settings>,
 }
 
-impl<E: LeaderState> Loaded for Rows<E> {
+impl<E: LeaderState> Loaded for LoadedStore<E> {
     fn start(self: Box<Self>, setup: &Setup) -> (u32, Box<dyn Instance>) {
         (id_of::<E>(), Box::new(E::new(self.stored, &self.settings, setup)))
     }

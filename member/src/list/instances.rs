@@ -99,7 +99,9 @@ impl Stores {
     pub(crate) fn decide(&self, origin: &Origin, ops: &[Op]) -> Result<Branch, Failure> {
         let mut all_hold = true;
         for op in ops {
-            all_hold &= self.find(op.store())?.compares_hold(origin, op)?;
+            if !self.find(op.store())?.compares_hold(origin, op)? {
+                all_hold = false;
+            }
         }
         let branch = Branch::of(all_hold);
         for op in ops {

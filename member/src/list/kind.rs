@@ -14,7 +14,7 @@ use prost::Message as _;
 use triune_storage::{Disk, OrderedStore, StateFile, StoreError, Table};
 use triune_transport::{GroupId, Nanos};
 
-use super::instance::{Loaded, Outbox, Rows};
+use super::instance::{Loaded, LoadedStore, Outbox};
 use super::instances::Stores;
 use crate::error::{Refusal, StateError};
 use crate::format::command::{CommandError, Payload};
@@ -24,7 +24,7 @@ use crate::store::{Context, Engine, Groups, LeaderState, Op, Operation, Query, R
 
 /// The constants of an `Engine`.
 #[derive(Debug)]
-pub(super) struct Facts {
+pub(super) struct Constants {
     pub(super) name: &'static str,
     pub(super) id: u32,
     pub(super) numbers: RangeInclusive<u32>,
@@ -43,7 +43,7 @@ pub(super) struct Facts {
 
 /// The functions of `Engine` that have no `self`, for any store.
 pub(super) trait Kind: fmt::Debug + Send + Sync {
-    fn facts(&self) -> &Facts;
+    fn constants(&self) -> &Constants;
     fn open_file(
         &self,
         group: GroupId,
@@ -62,13 +62,13 @@ pub(super) trait Kind: fmt::Debug + Send + Sync {
 /// The [`Kind`] of the store `E`.
 #[derive(Debug)]
 pub(super) struct Typed<E: LeaderState> {
-    facts: Facts,
+    constants: Constants,
     settings: Arc<E::Settings>,
 }
 
 impl<E: LeaderState> Typed<E> {
     pub(super) fn new(settings: E::Settings) -> Self {
-        let facts = Facts {
+        let constants = Constants {
             name: type_name::<E>(),
             id: id_of::<E>(),
             numbers: E::Op::NUMBERS,
@@ -84,13 +84,13 @@ impl<E: LeaderState> Typed<E> {
             defers_only_reads: E::DEFERS_ONLY_READS,
             leased_groups: E::LEASED_GROUPS,
         };
-        Self { facts, settings: Arc::new(settings) }
+        Self { constants, settings: Arc::new(settings) }
     }
 }
 
 impl<E: LeaderState> Kind for Typed<E> {
-    fn facts(&self) -> &Facts {
-        &self.facts
+    fn constants(&self) -> &Constants {
+        &self.constants
     }
 
     fn open_file(
@@ -103,7 +103,7 @@ impl<E: LeaderState> Kind for Typed<E> {
     }
 
     fn load(&self, rows: &Arc<dyn OrderedStore>) -> Result<Box<dyn Loaded>, StateError> {
-        Ok(Box::new(Rows::<E> { stored: E::load(rows)?, settings: Arc::clone(&self.settings) }))
+        Ok(Box::new(LoadedStore::<E> { stored: E::load(rows)?, settings: Arc::clone(&self.settings) }))
     }
 
     fn admit(&self, op: &mut Op, rng: &mut Rng) -> Result<(), Refusal> {

@@ -2,6 +2,9 @@
 //!
 //! [`StoreList`] holds what is the same in every group: each store's type and settings. `Stores` holds one group's
 //! instances. Both keep the stores in the order of their operation numbers. A store's *id* is the first of those numbers.
+//!
+//! A *store* is a state machine such as the key-value store, the cache or the queue. A *group* is one replicated log
+//! with an instance of its stores. A *table* is a numbered key space in the group's state file.
 
 mod instance;
 mod instances;
@@ -18,7 +21,7 @@ use triune_transport::{GroupId, Nanos};
 pub(crate) use self::instance::Outbox;
 pub(crate) use self::instances::Stores;
 pub(crate) use self::kind::AllGroups;
-use self::kind::{Facts, Kind, Typed, no_such_store};
+use self::kind::{Constants, Kind, Typed, no_such_store};
 pub use self::stored::StoredState;
 use crate::accounts::Principal;
 use crate::error::Refusal;
@@ -51,17 +54,20 @@ impl StoreList {
     pub fn with<E: LeaderState>(self, settings: E::Settings) -> Self {
         let mut kinds = self.0.to_vec();
         kinds.push(Arc::new(Typed::<E>::new(settings)));
-        kinds.sort_by_key(|kind| kind.facts().id);
+        kinds.sort_by_key(|kind| kind.constants().id);
         let mut tables = BTreeSet::from(MEMBER_TABLES);
         let mut numbers = BTreeSet::from(MEMBER_NUMBERS);
 
-        for Facts { name, tables: own, file_tables, numbers: range, .. } in kinds.iter().map(|kind| kind.facts()) {
+        for Constants { name, tables: own, file_tables, numbers: range, .. } in
+            kinds.iter().map(|kind| kind.constants())
+        {
             for table in own.iter().chain(*file_tables) {
                 let is_free = tables.insert(table.0);
                 assert!(is_free, "table {} of {name} is taken", table.0);
             }
             for number in range.clone() {
                 let is_free = numbers.insert(number);
+                // In an entry, the field numbers below 16 are not operations.
                 assert!(number >= 16 && is_free, "operation number {number} of {name} is taken");
             }
         }
@@ -70,17 +76,17 @@ impl StoreList {
 
     /// Returns every table that can hold a part of a group's state.
     pub fn state_tables(&self) -> BTreeSet<Table> {
-        self.facts().flat_map(|facts| facts.tables).copied().chain([MARK_TABLE, SESSION_TABLE]).collect()
+        self.constants().flat_map(|constants| constants.tables).copied().chain([MARK_TABLE, SESSION_TABLE]).collect()
     }
 
     /// Like [`Self::state_tables`], with those that a state file keeps for itself.
     pub fn all_tables(&self) -> BTreeSet<Table> {
-        self.facts().flat_map(|facts| facts.file_tables).copied().chain(self.state_tables()).collect()
+        self.constants().flat_map(|constants| constants.file_tables).copied().chain(self.state_tables()).collect()
     }
 
     /// Returns the stores' [`Engine::SCATTERED_TABLES`](crate::store::Engine::SCATTERED_TABLES).
     pub fn scattered_tables(&self) -> BTreeSet<Table> {
-        self.facts().flat_map(|facts| facts.scattered_tables).copied().collect()
+        self.constants().flat_map(|constants| constants.scattered_tables).copied().collect()
     }
 
     /// Wraps a group's rows in the state file that the stores need, and cleans that up after a crash.
@@ -101,7 +107,7 @@ impl StoreList {
     /// Lists the ids of the stores that all members must have from formation on. It leaves out those that can be added
     /// later.
     pub(crate) fn ids(&self) -> Vec<u32> {
-        self.facts().filter(|facts| !facts.can_be_added).map(|facts| facts.id).collect()
+        self.constants().filter(|constants| !constants.can_be_added).map(|constants| constants.id).collect()
     }
 
     /// Fails unless the member has the store with this id.
@@ -109,26 +115,38 @@ impl StoreList {
         self.kind(store).map(drop)
     }
 
+    /// The number of groups, from 0 on, whose leader keeps data of some store outside the log.
     pub(crate) fn leased_groups(&self) -> u32 {
-        self.facts().map(|facts| facts.leased_groups).max().unwrap_or(0)
+        self.constants().map(|constants| constants.leased_groups).max().unwrap_or(0)
     }
 
+    /// Whether one connection to this store can make any number of calls at once.
     pub(crate) fn is_multiplexed(&self, store: u32) -> bool {
-        self.kind(store).is_ok_and(|kind| kind.facts().is_multiplexed)
+        self.kind(store).is_ok_and(|kind| kind.constants().is_multiplexed)
     }
 
+    /// Whether every operation that this store answers late has changed nothing, and is in fact a long read.
     pub(crate) fn defers_only_reads(&self, store: u32) -> bool {
-        self.kind(store).is_ok_and(|kind| kind.facts().defers_only_reads)
+        self.kind(store).is_ok_and(|kind| kind.constants().defers_only_reads)
     }
 
     /// The shortest `Engine::WAIT_MAX` of these stores.
     pub(crate) fn wait_max(&self, stores: impl IntoIterator<Item = u32>) -> Nanos {
-        stores.into_iter().flat_map(|store| self.kind(store)).map(|it| it.facts().wait_max).fold(Nanos::MAX, Nanos::min)
+        stores
+            .into_iter()
+            .flat_map(|store| self.kind(store))
+            .map(|it| it.constants().wait_max)
+            .fold(Nanos::MAX, Nanos::min)
     }
 
     /// The smallest `Engine::WRITE_BYTES_MIN` of these stores.
     pub(crate) fn write_bytes_min(&self, stores: impl IntoIterator<Item = u32>) -> usize {
-        stores.into_iter().flat_map(|store| self.kind(store)).map(|it| it.facts().write_bytes_min).min().unwrap_or(0)
+        stores
+            .into_iter()
+            .flat_map(|store| self.kind(store))
+            .map(|it| it.constants().write_bytes_min)
+            .min()
+            .unwrap_or(0)
     }
 
     /// Lets each store validate and complete its operation. See `Engine::admit`.
@@ -150,7 +168,8 @@ impl StoreList {
         self.kind(query.store)?.admit_query(query, corrupt)
     }
 
-    /// Checks that a head consists of operations of these stores, without decoding them.
+    /// Checks that a command's *head*, its list of encoded operations, has only operations of these stores. It does not
+    /// decode them.
     pub(crate) fn check_framing(&self, mut head: Bytes) -> Result<(), CommandError> {
         principal::<Principal>(&head)?;
         loop {
@@ -163,10 +182,11 @@ impl StoreList {
 
     /// Decodes the operations of a log entry. `format/command.rs` describes the head and the sections.
     pub(crate) fn decode(&self, mut head: Bytes, sections: Vec<Bytes>) -> Result<Ops, CommandError> {
-        let is_commit = is_lone_commit(&head);
+        // A single operation can be marked as a transaction, and is then applied and answered like one of several.
+        let is_transaction = is_lone_commit(&head);
         let mut payload = sections.into_iter();
         let first = self.take_op(&mut head, &mut payload)?;
-        if head.is_empty() && !is_commit {
+        if head.is_empty() && !is_transaction {
             return Ok(Ops::One(first));
         }
         let mut ops = vec![first];
@@ -190,7 +210,7 @@ impl StoreList {
     }
 
     pub(crate) fn can_use_data_groups(&self) -> bool {
-        self.facts().any(|facts| facts.in_data_groups)
+        self.constants().any(|constants| constants.in_data_groups)
     }
 
     pub(crate) fn coordinate(&self, groups: &mut dyn AllGroups) {
@@ -205,16 +225,16 @@ impl StoreList {
     }
 
     fn owner_of(&self, number: u32) -> Result<&dyn Kind, CommandError> {
-        let owner = self.0.iter().find(|kind| kind.facts().numbers.contains(&number));
+        let owner = self.0.iter().find(|kind| kind.constants().numbers.contains(&number));
         owner.map(Arc::as_ref).ok_or(CommandError::Unknown { op: number })
     }
 
     fn kind(&self, store: u32) -> Result<&dyn Kind, Refusal> {
-        self.0.iter().find(|kind| kind.facts().id == store).map(Arc::as_ref).ok_or_else(no_such_store)
+        self.0.iter().find(|kind| kind.constants().id == store).map(Arc::as_ref).ok_or_else(no_such_store)
     }
 
-    fn facts(&self) -> impl Iterator<Item = &Facts> {
-        self.0.iter().map(|kind| kind.facts())
+    fn constants(&self) -> impl Iterator<Item = &Constants> {
+        self.0.iter().map(|kind| kind.constants())
     }
 }
 

@@ -18,7 +18,9 @@ use crate::ids::{FIRST_GROUP, is_data_group};
 /// Everything that a group's rows hold.
 #[derive(Debug)]
 pub struct StoredState {
+    /// How far the log is applied, and the configuration there.
     pub(crate) mark: Mark,
+    /// Which commands of each member are applied, so that duplicates are discarded.
     pub(crate) sessions: SessionTable,
     pub(crate) stores: LoadedStores,
 }
@@ -38,9 +40,14 @@ impl StoredState {
         })?;
         let sessions = SessionTable::from_rows(sessions)?;
 
+        // Group 0 has every store. Each store says whether the other groups have it too.
         let kinds = list.0.iter().filter(|kind| {
-            let facts = kind.facts();
-            if is_data_group(group) { facts.in_data_groups } else { facts.in_every_group || group == FIRST_GROUP }
+            let constants = kind.constants();
+            if is_data_group(group) {
+                constants.in_data_groups
+            } else {
+                constants.in_every_group || group == FIRST_GROUP
+            }
         });
         let stores = LoadedStores(kinds.map(|kind| kind.load(&rows)).collect::<Result<_, _>>()?);
         Ok(Self { mark, sessions, stores })

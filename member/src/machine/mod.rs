@@ -38,7 +38,7 @@ use prost::Message as _;
 use triune_consensus::{
     Config, Configuration, Machine, MachineEffect, MachineInput, Position, RecoverError, SnapshotEvent, View,
 };
-use triune_transport::{Channel, GroupId, Lane, LinkSession, Nanos, NodeId};
+use triune_transport::{Channel, GroupId, Lane as Connection, LinkSession, Nanos, NodeId};
 
 use crate::api::{Call, FIRST_GROUP, Fatal, Output, Refusal, Reply, Request};
 use crate::error::StateError;
@@ -106,6 +106,7 @@ impl Member {
     pub fn recover(config: MemberConfig, now: Nanos) -> Result<Self, MemberError> {
         let stored = read_global_groups(&config)?;
         let groups = stored.len() as u32;
+        // The latest time that a leader has stamped on an applied entry. The member's clock must not start behind it.
         let stamp_ms = stored.iter().map(|group| group.mark.stamp_ms).max().unwrap_or(0);
         let edge = Edge::new(edge_config(&config, groups));
         let MemberConfig {
@@ -139,6 +140,7 @@ impl Member {
         }
 
         let mut queues = Queues::default();
+        // This fills the inboxes with the first messages, such as the one that starts the other groups' replicas.
         let mut turn = Turn { now, queues: &mut queues, out: &mut Vec::new() };
         state.follow_members(&mut turn).map_err(MemberError::Settings)?;
 
@@ -164,6 +166,8 @@ impl Member {
         let mut turn = Turn { now, queues: &mut self.queues, out };
         match (&self.fatal, input) {
             (None, input) => route(&mut turn, &mut self.state, input),
+            // A member that has left its cluster still refuses calls, so that their clients go elsewhere. After any
+            // other fatal error, it ignores all inputs.
             (Some(Fatal::Removed | Fatal::Replaced), MachineInput::Request(request)) => {
                 refuse(&mut turn, &mut self.state, request)
             }
@@ -232,6 +236,7 @@ impl Member {
         !order.is_empty() || !edge.is_empty() || state_can_run
     }
 
+    /// Whether a machine has gathered something since its `idle` that it can send at once.
     fn wants_turn(&self) -> bool {
         self.edge.wants_turn() || self.order.wants_turn()
     }
@@ -444,10 +449,11 @@ fn route(turn: &mut Turn<'_>, state: &mut State, input: MachineInput<Request>) {
             }
             turn.queues.edge.push_back(ToEdge::Timeout);
         }
-        MachineInput::Link { peer, lane: Lane::Main, session, up } => {
+        MachineInput::Link { peer, lane: Connection::Main, session, up } => {
             turn.queues.order.push_back(ToOrder::Link { peer, session, up });
             turn.queues.edge.push_back(ToEdge::Link { peer, up });
         }
+        // A peer also has a second connection, for bulk data. Only the main one says whether the peer is reachable.
         MachineInput::Link { .. } => {}
         MachineInput::NoSpace => turn.queues.state.push_back(ToState::LogSpace { full: true }),
         MachineInput::SpaceAgain => turn.queues.state.push_back(ToState::LogSpace { full: false }),

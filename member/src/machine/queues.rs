@@ -16,6 +16,8 @@
 //! tell each other outside the logs. A group's *rows* are its state on disk, a *flush* writes them, and the *mark* is
 //! the row that says how far the log is applied. To *prepare* a command, the leader's stores add what only they know,
 //! before it is logged. A *question* is a store's request that only the leader can answer.
+//!
+//! A *session* is the identity of one run of a member in a group, by which duplicates of its commands are discarded.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -55,7 +57,7 @@ pub(super) struct Queues {
     pub(super) edge: VecDeque<ToEdge>,
 }
 
-/// The time, and everything that a machine can write to.
+/// The time, and everything that a machine can write to during a *turn*, one run over all waiting inputs.
 pub(super) struct Turn<'a> {
     pub(super) now: Nanos,
     pub(super) queues: &'a mut Queues,
@@ -116,7 +118,8 @@ pub(super) enum ToOrder {
     Clock(ToClock),
     /// Start the replicas of the global groups other than 0. Each has its mark, unless it is blank.
     Groups(Vec<(GroupId, Option<SnapshotMark>)>),
-    /// What the other groups should look like, according to group 0 at `index`. `config` is for those without a row.
+    /// What the other groups should look like, according to group 0 at `index`. `config` is for the groups that
+    /// the placement table does not list.
     Placement {
         index: Index,
         config: Arc<Configuration>,
@@ -264,7 +267,8 @@ pub(super) enum ToGroup {
         reads: Vec<Read>,
     },
     Input(Input),
-    /// Nobody waits for the deferred answer of the command with this sequence number.
+    /// The command with this sequence number is applied, but its store answers it later. Nobody waits for that any
+    /// more.
     Abandon(u64),
     /// Let the stores prepare the command, and answer with `ToReplica::Prepared` or `ToReplica::Reject`.
     Prepare {
@@ -294,6 +298,7 @@ pub(super) enum ToEdge {
         call: Call,
     },
     Cancel(RequestId),
+    /// The state machine's report about group 0.
     Progress(Progress),
     /// The result of an administrative request to group 0.
     AdminDone {
@@ -310,8 +315,8 @@ pub(super) enum ToEdge {
     /// Gossip about a data group, from the member that claims to lead it.
     LeaderGossip(GroupId, NodeId, LeaderGossip),
     /// Something to gossip about a data group, whenever this member leads it.
-    Report(GroupId, Fact),
-    /// The group has confirmed the target of its placement row at this version.
+    Report(GroupId, GossipUpdate),
+    /// The group has finished the move to other voters that has this version in the placement table. Tell group 0.
     Placed(GroupId, u64),
     /// Transfer the leadership of group 0 to this member.
     Yield(NodeId),
@@ -325,12 +330,16 @@ pub(super) enum ToEdge {
     Drain,
 }
 
-/// A part of the gossip of a data group that has a replica here.
+/// A new value for one field of `LeaderGossip`, about a data group that has a replica here.
 #[derive(Debug)]
-pub(super) enum Fact {
+pub(super) enum GossipUpdate {
+    /// The ID of the local replica.
     Replica(NodeId),
+    /// The size of the replica on disk.
     StoredBytes(u64),
+    /// The progress of the snapshot that is being sent, or `None` when that has ended.
     Transferred(Option<Transferred>),
+    /// What the group's store has published for the other members.
     Published(Bytes),
 }
 
@@ -397,7 +406,7 @@ pub(super) struct RoleState {
     pub(super) role: Role,
     pub(super) leader: Option<NodeId>,
     pub(super) epoch: Epoch,
-    /// The end of the replica's log when it took this role.
+    /// The end of the replica's log when it took this role. A leader has caught up once it has applied this index.
     pub(super) last: Index,
 }
 
@@ -414,6 +423,7 @@ impl RoleState {
 /// A read on its way from the edge to the state machine.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Read {
+    /// Who gets the answer: a local call, or a peer.
     pub(super) ticket: Ticket,
     pub(super) kind: ReadKind,
     pub(super) deadline: Nanos,

@@ -106,7 +106,7 @@ impl Row {
     }
 
     /// The row after a forced recovery at `index` of group 0's log.
-    pub(crate) fn left_to(&self, survivor: u64, index: u64) -> Self {
+    pub(crate) fn recovered_on(&self, survivor: u64, index: u64) -> Self {
         let since = [(survivor, index)].into();
         let founders = self.founders.clone();
         Self { version: index, recovered_at: index, since, founders, ..Self::founded_by(vec![survivor]) }
@@ -119,7 +119,7 @@ impl Row {
 
     /// Whether this replica may be from before a forced recovery, and must be ignored. Two such replicas could still
     /// elect a leader.
-    pub(crate) fn disowns(&self, disk: NodeId, replica: NodeId) -> bool {
+    pub(crate) fn is_superseded(&self, disk: NodeId, replica: NodeId) -> bool {
         self.recovered_at != 0 && self.replica_id(disk) != Some(replica)
     }
 

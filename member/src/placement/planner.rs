@@ -123,9 +123,9 @@ impl<'a> Plan<'a> {
         plan
     }
 
-    /// Takes steps 2 to 4. `busy` leads one more group, which is not among these.
+    /// Takes steps 2 to 4. `first_leader` leads group 0, which is not among these groups but counts as its load.
     #[must_use]
-    pub(crate) fn balanced(mut self, busy: Option<NodeId>) -> Self {
+    pub(crate) fn balanced(mut self, first_leader: Option<NodeId>) -> Self {
         for group in 0..self.before.len() {
             while self.separate_zones(group) {}
         }
@@ -137,10 +137,11 @@ impl<'a> Plan<'a> {
             }
         }
 
+        // Step 4 waits until no voter changes. New groups need no copy, so their leaders are spread at once.
         let stays = |group: usize| !self.before[group].is_moving && self.added(group).next().is_none();
         let are_all_new = self.before.iter().all(|group| group.target.is_empty());
         if (0..self.before.len()).all(stays) || are_all_new {
-            self.spread_leaders(busy);
+            self.spread_leaders(first_leader);
         }
         self
     }
@@ -152,12 +153,13 @@ impl<'a> Plan<'a> {
 
     /// Like [`Self::changes`], without the moves that would give a member more than `incoming_max` at once.
     pub(crate) fn next_changes(&self, incoming_max: usize) -> Vec<(GroupId, &[NodeId])> {
-        let mut busy: Vec<_> = self.before.iter().flat_map(|group| &group.incoming).copied().collect();
+        // Each disk is listed once for each group that is on its way to it.
+        let mut receivers: Vec<_> = self.before.iter().flat_map(|group| &group.incoming).copied().collect();
         let mut begun = Vec::new();
         for group in self.differing() {
-            let is_free = |disk| busy.iter().filter(|other| **other == disk).count() < incoming_max;
+            let is_free = |disk| receivers.iter().filter(|other| **other == disk).count() < incoming_max;
             if self.added(group).all(is_free) {
-                busy.extend(self.added(group));
+                receivers.extend(self.added(group));
                 begun.push((self.before[group].id, &self.targets[group][..]));
             }
         }
@@ -178,6 +180,7 @@ impl<'a> Plan<'a> {
                 |host: &Host| host.state == HostState::Lost || (host.spare_bytes == 0 && before.bytes > 0);
             // A move whose receiver is lost or full would never end, so it gets another receiver.
             let is_stuck = before.incoming.contains(disk) && host.is_some_and(cannot_receive);
+            // The cluster has shrunk below the group's size, so a leaving voter is dropped without a successor.
             let is_surplus = self.targets[group].len() > voters && voters > 0;
             if is_leaving && is_surplus {
                 self.set(group, Some(*disk), None);
@@ -197,17 +200,17 @@ impl<'a> Plan<'a> {
     /// Moves one voter of the group to a zone that has fewer of them. Returns whether it could.
     fn separate_zones(&mut self, group: usize) -> bool {
         let movable = self.members_of(group).into_iter().filter(|host| self.is_up(*host));
-        let crowding = |host: usize| self.crowding(group, host, Some(self.hosts[host].host.disk));
-        let Some(old) = movable.max_by_key(|host| (crowding(*host), self.hosts[*host].groups.len())) else {
+        let voters_in_zone = |host: usize| self.voters_in_zone(group, host, Some(self.hosts[host].host.disk));
+        let Some(old) = movable.max_by_key(|host| (voters_in_zone(*host), self.hosts[*host].groups.len())) else {
             return false;
         };
-        if crowding(old) == 0 || self.before[group].is_moving {
+        if voters_in_zone(old) == 0 || self.before[group].is_moving {
             return false;
         }
 
         let disk = Some(self.hosts[old].host.disk);
         let Some(new) = self.best_host(group, disk) else { return false };
-        if self.crowding(group, new, disk) >= crowding(old) {
+        if self.voters_in_zone(group, new, disk) >= voters_in_zone(old) {
             return false;
         }
         self.set(group, disk, Some(new));
@@ -226,7 +229,7 @@ impl<'a> Plan<'a> {
                 && self.may_take(group, taker)
                 // Groups grow, and this move is optional. So the taker needs room for twice the group's size.
                 && self.hosts[taker].spare_bytes / 2 >= self.before[group].bytes
-                && self.crowding(group, taker, disk) <= self.crowding(group, donor, disk)
+                && self.voters_in_zone(group, taker, disk) <= self.voters_in_zone(group, donor, disk)
         };
         let found = takers.into_iter().find_map(|taker| Some((*groups.iter().find(|it| fits(**it, taker))?, taker)));
         let Some((group, taker)) = found else { return false };
@@ -238,14 +241,14 @@ impl<'a> Plan<'a> {
     ///
     /// The two may have no group in common. A leadership then passes along a chain: each host in between takes one
     /// group and gives another, so its own count stays.
-    fn spread_leaders(&mut self, busy: Option<NodeId>) {
+    fn spread_leaders(&mut self, first_leader: Option<NodeId>) {
         let mut led: Vec<Vec<usize>> = vec![Vec::new(); self.hosts.len()];
         for (group, target) in self.targets.iter().enumerate() {
             if let Some(host) = target.first().and_then(|disk| self.position_of.get(disk)) {
                 led[*host].push(group);
             }
         }
-        let extra = busy.and_then(|disk| self.position_of.get(&disk).copied());
+        let extra = first_leader.and_then(|disk| self.position_of.get(&disk).copied());
         let count = |led: &[Vec<usize>], host: usize| led[host].len() + usize::from(extra == Some(host));
 
         let mut donors: BTreeSet<_> = (0..self.hosts.len()).collect();
@@ -291,7 +294,7 @@ impl<'a> Plan<'a> {
     /// The best host to join the group in place of `old`: from the emptiest zone, and then with the fewest groups.
     fn best_host(&self, group: usize, old: Option<NodeId>) -> Option<usize> {
         let able = (0..self.hosts.len()).filter(|host| self.may_take(group, *host));
-        able.min_by_key(|host| (self.crowding(group, *host, old), self.hosts[*host].groups.len()))
+        able.min_by_key(|host| (self.voters_in_zone(group, *host, old), self.hosts[*host].groups.len()))
     }
 
     fn may_take(&self, group: usize, host: usize) -> bool {
@@ -304,7 +307,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Counts the voters in the zone of `host`, other than `old`.
-    fn crowding(&self, group: usize, host: usize, old: Option<NodeId>) -> usize {
+    fn voters_in_zone(&self, group: usize, host: usize, old: Option<NodeId>) -> usize {
         let others = self.targets[group].iter().filter(|disk| Some(**disk) != old);
         let others = others.filter_map(|disk| self.position_of.get(disk));
         others.filter(|other| self.hosts[**other].zone == self.hosts[host].zone).count()
@@ -320,7 +323,8 @@ impl<'a> Plan<'a> {
         self.targets[group].iter().copied().filter(move |disk| !self.before[group].target.contains(disk))
     }
 
-    /// Puts `new` in the place of `old`, so that it also inherits a preferred leadership.
+    /// Puts the host `new` in the place of the disk `old`, so that it also inherits a preferred leadership. Without
+    /// `old` this adds a voter, and without `new` it removes one.
     fn set(&mut self, group: usize, old: Option<NodeId>, new: Option<usize>) {
         let target = &mut self.targets[group];
         let place = match target.iter().position(|disk| Some(*disk) == old) {
@@ -349,5 +353,6 @@ impl<'a> Plan<'a> {
 /// Counts the zones of these disks.
 pub(crate) fn count_zones(hosts: &[Host], disks: &[NodeId]) -> usize {
     let hosts = hosts.iter().filter(|host| disks.contains(&host.disk));
+    // A host without a zone counts as a zone of its own, named by its disk.
     hosts.map(|host| host.zone.as_ref().ok_or(host.disk)).collect::<BTreeSet<_>>().len()
 }

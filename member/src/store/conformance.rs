@@ -3,6 +3,9 @@
 //! Two replicas apply the same log. The *reference* is never disturbed. The *subject* has another clock, gets each
 //! operation through its encoding, finds the disk full, restarts from its rows and installs the reference's snapshots.
 //! After every entry both must give the same answers and the same digest.
+//!
+//! A store's *rows* are its state as keys and values, and a *flush* writes the changed ones. Its *digest* is a hash of
+//! the state.
 
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "a suite for tests, which fails by panicking")]
 
@@ -55,6 +58,8 @@ where
             let command = CommandId { session: 1, seq: index.0 };
             let ticket = Some(Ticket::Command(index.0));
             let origin = Origin { index, stamp_ms: 1_000 + index.0, seed: rng.draw(), command, ticket };
+            // Half of the operations are alone in their entry. The others share it with stores whose compares hold or
+            // fail.
             let others_hold = [None, None, Some(true), Some(false)][rng.draw() as usize % 4];
             let decoded = round_trip(op.clone());
             assert_eq!(decoded, op, "{at}: the encoding loses something");
@@ -69,8 +74,10 @@ where
             }
 
             match rng.draw() % 12 {
-                0 | 1 => subject.flush(index, true),
-                2 => subject.flush(index, false),
+                choice @ 0..=2 => {
+                    let has_room = choice < 2;
+                    subject.flush(index, has_room);
+                }
                 3 => subject = subject.restart(index),
                 4 => subject.install(reference.snapshot(index)),
                 _ => {}

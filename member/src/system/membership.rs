@@ -2,10 +2,11 @@
 //!
 //! ```text
 //! add ─▶ unstarted ─ bind ─▶ learner ─ promotion ─▶ voter ─ removal ─▶ gone
-//!                               a lost disk: join ─▶ the new disk is a learner beside it ─▶ it replaces the old one
+//!                               a lost disk: replace ─▶ the new disk is a learner beside it ─▶ it takes over
 //! ```
 //! A member keeps its name and its ID, but votes under the ID of its *disk*. Most operations here only record a request in
-//! the member table. The leader then changes the configuration (`reconcile.rs`), and [`System::configured`] completes them.
+//! the member table. The leader then changes the configuration (`reconcile.rs`), and [`System::apply_config`]
+//! completes them.
 //!
 //! To *bind* is to give an added member the disk of its process. A member that has lost its data has a new disk, which
 //! is *incoming* (`joining_disk`) until it has replaced the old one. `next_disk` queues one more. A disk ID of 0 means
@@ -17,7 +18,7 @@ use triune_consensus::Configuration;
 use triune_storage::Index;
 use triune_transport::NodeId;
 
-use super::op::{ConfigContext, MemberAdd, MemberAddress, MemberBind, MemberChange, MemberJoin};
+use super::op::{ConfigContext, MemberAdd, MemberAddress, MemberBind, MemberChange, MemberReplace};
 use super::record::{Intent, MemberRecord};
 use super::tables::{FORMER_DISKS_MAX, LEARNERS_MAX, System, VOTERS_MAX};
 use crate::error::Refusal;
@@ -33,41 +34,43 @@ impl System {
     ///
     /// [`Refusal::MemberNotFound`] and [`Refusal::DiskIsGone`] are permanent, so they are returned only after the first
     /// member table is written.
-    pub(crate) fn join(&mut self, join: &MemberJoin) -> Result<(), Refusal> {
+    pub(crate) fn request_replacement(&mut self, request: &MemberReplace) -> Result<(), Refusal> {
         if self.members.is_empty() {
             return Err(Refusal::Unhealthy);
         }
-        let record = self.members.values().find(|it| it.name == join.name).ok_or(Refusal::MemberNotFound)?;
-        let has_disk = |member: &MemberRecord| member.current_disks().contains(&join.disk);
+        let record = self.members.values().find(|it| it.name == request.name).ok_or(Refusal::MemberNotFound)?;
+        let has_disk = |member: &MemberRecord| member.current_disks().contains(&request.disk);
         let is_repeated = has_disk(record);
-        let is_taken = self.members.values().any(|it| it.name != join.name && has_disk(it));
-        // A late duplicate: a replaced disk is never accepted again.
-        if is_taken || self.is_former(join.disk) || join.disk == 0 {
+        let is_taken = self.members.values().any(|it| it.name != request.name && has_disk(it));
+        // The disk must be new to the cluster. One that was replaced is never accepted again, even if a late duplicate
+        // of its own request names it.
+        if is_taken || self.is_former(request.disk) || request.disk == 0 {
             return Err(Refusal::MemberNotFound);
         }
         // The incoming disk already votes. Its replacement must finish, or the table would lose a voter.
         if !is_repeated && self.config.is_voter(NodeId(record.joining_disk)) {
-            return Err(Refusal::StillHere { name: join.name.clone() });
+            return Err(Refusal::StillHere { name: request.name.clone() });
         }
-        if self.is_gone(join.disk) {
+        if self.is_gone(request.disk) {
             return Err(Refusal::DiskIsGone);
         }
         // An unstarted member has no disk to replace. Its process must join instead.
         if !record.is_started() {
             return Err(Refusal::NotAdded);
         }
-        if !is_repeated && record.current_disks() != join.over {
-            return Err(Refusal::Overtaken { name: join.name.clone() });
+        if !is_repeated && record.current_disks() != request.expected_disks {
+            return Err(Refusal::Overtaken { name: request.name.clone() });
         }
 
         let mut next = record.clone();
-        if next.disk == join.disk {
-            next.peer_addr.clone_from(&join.peer_addr);
-        } else if next.next_disk == join.disk {
-            next.next_addr.clone_from(&join.peer_addr);
+        // A repeated request only updates the address of its disk. Any other disk becomes the incoming one.
+        if next.disk == request.disk {
+            next.peer_addr.clone_from(&request.peer_addr);
+        } else if next.next_disk == request.disk {
+            next.next_addr.clone_from(&request.peer_addr);
         } else {
-            next.joining_disk = join.disk;
-            next.joining_addr.clone_from(&join.peer_addr);
+            next.joining_disk = request.disk;
+            next.joining_addr.clone_from(&request.peer_addr);
         }
         self.put_member(next);
         Ok(())
@@ -120,6 +123,7 @@ impl System {
             member_id,
             peer_addr: add.peer_addr.clone(),
             learner: true,
+            // With data groups, a member may be added although group 0 has all its voters. It then stays a learner.
             promote: !add.learner && self.has_room_for_voter().is_ok(),
             ..MemberRecord::default()
         };
@@ -146,6 +150,8 @@ impl System {
             return Ok(());
         }
 
+        // An added member matches by its peer address, or else by its name. One that was added under another name never
+        // does.
         let waits =
             |member: &&MemberRecord| !member.is_started() && (member.name.is_empty() || member.name == bind.name);
         let mut waiting = self.members.values().filter(waits);
@@ -191,6 +197,7 @@ impl System {
                 }
             }
             Intent::Remove => {
+                // A member that no group has a replica on, such as one that never started, is removed at once.
                 let is_needed =
                     record.peers().any(|(node, _)| self.config.contains(node) || self.placement.names(node));
                 if !is_needed {
@@ -247,9 +254,10 @@ impl System {
     ///
     /// Invariant: the table lists every disk of the configuration, except those that the leader is removing. This holds
     /// even if the table changed after the leader proposed the entry.
-    pub(crate) fn configured(&mut self, config: Configuration, about: &ConfigContext, index: Index) {
+    pub(crate) fn apply_config(&mut self, config: Configuration, about: &ConfigContext, index: Index) {
+        // Only the entry that `triune recover` writes has this set.
         if about.forced_from != 0 {
-            self.forced(&config, about, index);
+            self.apply_forced_recovery(&config, about, index);
         }
         if about.member != 0
             && let Ok(mut record) = self.by_id(about.member).cloned()
@@ -298,9 +306,10 @@ impl System {
 
     /// Records who votes in `config`, and ends the requests that this fulfils. A member outside it counts as a learner.
     fn follow_votes(&mut self, config: &Configuration) {
-        let moved: Vec<MemberRecord> =
+        // These records say `learner` of a voter, or the reverse.
+        let outdated: Vec<MemberRecord> =
             self.members.values().filter(|member| member.learner == config.is_voter(member.node())).cloned().collect();
-        for mut record in moved {
+        for mut record in outdated {
             record.learner = !record.learner;
             if !record.learner {
                 record.promote = false;

@@ -81,7 +81,7 @@ pub struct SystemStore {
     pub(crate) version: u64,
     cluster_version: ClusterVersion,
     /// Promotions and removals whose clients wait until the configuration has changed.
-    changes: Vec<(Ticket, MemberChange)>,
+    waiting_changes: Vec<(Ticket, MemberChange)>,
 }
 
 impl Engine for SystemStore {
@@ -93,6 +93,7 @@ impl Engine for SystemStore {
     type Settings = ();
     type Stored = System;
 
+    // The system tables share this table with the group's *mark*, the row that says how far its log is applied.
     const TABLES: &'static [Table] = &[MARK_TABLE];
     const IN_EVERY_GROUP: bool = false;
 
@@ -101,7 +102,7 @@ impl Engine for SystemStore {
     }
 
     fn new(tables: System, (): &(), _: &Setup) -> Self {
-        Self { tables, version: 0, cluster_version: ClusterVersion::OLDEST, changes: Vec::new() }
+        Self { tables, version: 0, cluster_version: ClusterVersion::OLDEST, waiting_changes: Vec::new() }
     }
 
     fn install(&mut self, _: &mut Context<Self>, tables: System) {
@@ -130,14 +131,16 @@ impl Engine for SystemStore {
 
     fn apply(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op) -> Outcome<MembershipReply> {
         let reply = match op {
-            Op::MemberJoin(op) => self.change_members(cx, CHAIN_JOIN, |tables| tables.join(&op))?,
+            Op::MemberReplace(op) => {
+                self.change_members(cx, CHAIN_REPLACE, |tables| tables.request_replacement(&op))?
+            }
             Op::MemberAddress(op) => self.change_members(cx, CHAIN_ADDRESS, |tables| tables.set_address(&op))?,
             Op::MemberBind(op) => self.change_members(cx, CHAIN_BIND, |tables| tables.bind(&op))?,
             Op::MemberChange(op) => return self.request_change(cx, origin, op),
             Op::MemberWithdraw(op) => self.withdraw_change(cx, op),
             Op::MemberAdd(op) => {
                 let added = self.tables.add(&op, origin.seed);
-                self.record(cx, CHAIN_ADD, added.as_ref().map_or(0, |record| record.member_id));
+                self.record_result(cx, CHAIN_ADD, added.as_ref().map_or(0, |record| record.member_id));
                 MembershipReply::MemberAdd { member: Box::new(added?), members: self.members() }
             }
             Op::FormCluster(op) => {
@@ -145,12 +148,12 @@ impl Engine for SystemStore {
                 if formed {
                     self.tables.form_groups(op.groups, op.protocols);
                 }
-                self.record(cx, CHAIN_FORM, formed.into());
+                self.record_result(cx, CHAIN_FORM, formed.into());
                 MembershipReply::Done
             }
             Op::MemberUpdate(op) => {
                 let changed = self.tables.update(&op);
-                self.record(cx, CHAIN_UPDATE, changed.into());
+                self.record_result(cx, CHAIN_UPDATE, changed.into());
                 MembershipReply::Done
             }
             Op::SetName(name) => {
@@ -163,7 +166,7 @@ impl Engine for SystemStore {
                     Some(change) => self.tables.place(change, origin.index),
                     None => Ok(0),
                 };
-                self.record(cx, CHAIN_PLACE, *changed.as_ref().unwrap_or(&0));
+                self.record_result(cx, CHAIN_PLACE, *changed.as_ref().unwrap_or(&0));
                 changed?;
                 MembershipReply::Done
             }
@@ -198,7 +201,7 @@ impl Engine for SystemStore {
     }
 
     fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
-        self.changes.retain(|(ticket, _)| !tickets.contains(ticket));
+        self.waiting_changes.retain(|(ticket, _)| !tickets.contains(ticket));
     }
 
     fn notice(&mut self, _: &mut Context<Self>, notice: Notice) {
@@ -220,7 +223,9 @@ impl Engine for SystemStore {
         status.db_bytes_in_use += self.tables.members.values().map(|member| member.encoded_len() as u64).sum::<u64>();
         status.cluster_version = self.cluster_version;
         status.cluster_name.clone_from(&self.tables.name);
-        status.alarms = self.tables.alarms_of(0, None);
+        let any_member = 0;
+        let any_kind = None;
+        status.alarms = self.tables.alarms_of(any_member, any_kind);
     }
 }
 
@@ -244,7 +249,7 @@ impl SystemStore {
         about: &ConfigContext,
         at: Index,
     ) {
-        self.tables.configured(config, about, at);
+        self.tables.apply_config(config, about, at);
         self.version += 1;
         self.answer_changes(cx);
     }
@@ -261,7 +266,7 @@ impl SystemStore {
         change: impl FnOnce(&mut System) -> Result<(), Refusal>,
     ) -> Result<MembershipReply, Refusal> {
         let result = change(&mut self.tables);
-        self.record(cx, kind, result.is_ok().into());
+        self.record_result(cx, kind, result.is_ok().into());
         result?;
         Ok(MembershipReply::MemberList(self.members()))
     }
@@ -273,21 +278,22 @@ impl SystemStore {
         op: MemberChange,
     ) -> Outcome<MembershipReply> {
         let result = self.tables.request_change(op, origin.index);
-        self.record(cx, CHAIN_CHANGE, result.is_ok().into());
+        self.record_result(cx, CHAIN_CHANGE, result.is_ok().into());
         result?;
         if let Some(ticket) = origin.ticket {
-            self.changes.push((ticket, op));
+            self.waiting_changes.push((ticket, op));
         }
         self.answer_changes(cx);
         Ok(Step::Deferred)
     }
 
+    /// Cancels a pending promotion or removal, and gives the clients that wait for it an error.
     fn withdraw_change(&mut self, cx: &mut Context<Self>, op: MemberChange) -> MembershipReply {
         let withdrawn = self.tables.withdraw(op);
-        self.record(cx, CHAIN_WITHDRAW, withdrawn.into());
+        self.record_result(cx, CHAIN_WITHDRAW, withdrawn.into());
         if withdrawn {
             let refusal = if op.intent() == Intent::Promote { Refusal::LearnerNotReady } else { Refusal::Unhealthy };
-            for (ticket, _) in self.changes.extract_if(.., |(_, change)| *change == op) {
+            for (ticket, _) in self.waiting_changes.extract_if(.., |(_, change)| *change == op) {
                 cx.answer(ticket, Err(refusal.clone()));
             }
         }
@@ -296,13 +302,13 @@ impl SystemStore {
 
     /// Answers the requested changes that have taken effect.
     fn answer_changes(&mut self, cx: &mut Context<Self>) {
-        for (ticket, change) in std::mem::take(&mut self.changes) {
+        for (ticket, change) in std::mem::take(&mut self.waiting_changes) {
             match (change.intent(), self.tables.by_id(change.member)) {
                 // The member was removed meanwhile.
                 (Intent::Promote, Err(refusal)) => cx.answer(ticket, Err(refusal)),
                 // The configuration has not changed yet, so the client keeps waiting.
                 (Intent::Promote, Ok(MemberRecord { learner: true, .. })) | (Intent::Remove, Ok(_)) => {
-                    self.changes.push((ticket, change));
+                    self.waiting_changes.push((ticket, change));
                 }
                 _ => cx.answer(ticket, Ok(MembershipReply::MemberList(self.members()))),
             }
@@ -310,7 +316,7 @@ impl SystemStore {
     }
 
     /// Records the result of an operation on the member table. 0 means that nothing changed.
-    fn record(&mut self, cx: &mut Context<Self>, kind: u64, result: u64) {
+    fn record_result(&mut self, cx: &mut Context<Self>, kind: u64, result: u64) {
         if result != 0 {
             self.version += 1;
         }
@@ -323,7 +329,7 @@ const NAME_BYTES_MAX: usize = 63;
 // These values are part of the digest, and so of the on-disk format.
 const CHAIN_FORM: u64 = 4;
 const CHAIN_UPDATE: u64 = 6;
-const CHAIN_JOIN: u64 = 8;
+const CHAIN_REPLACE: u64 = 8;
 const CHAIN_ALARM: u64 = 1 << 8;
 const CHAIN_ADD: u64 = 1 << 9;
 const CHAIN_CHANGE: u64 = 1 << 10;

@@ -22,7 +22,7 @@ use crate::version::ClusterVersion;
 pub enum Op {
     FormCluster(FormCluster),
     MemberUpdate(MemberUpdate),
-    MemberJoin(MemberJoin),
+    MemberReplace(MemberReplace),
     Alarm(AlarmOp),
     MemberAdd(MemberAdd),
     MemberChange(MemberChange),
@@ -43,7 +43,7 @@ impl Operation for Op {
         match &self {
             Self::FormCluster(op) => body.put_field(17, op),
             Self::MemberUpdate(op) => body.put_field(18, op),
-            Self::MemberJoin(op) => body.put_field(19, op),
+            Self::MemberReplace(op) => body.put_field(19, op),
             Self::Alarm(op) => body.put_field(20, op),
             Self::MemberAdd(op) => body.put_field(21, op),
             Self::MemberChange(op) => body.put_field(22, op),
@@ -59,7 +59,7 @@ impl Operation for Op {
         Ok(match number {
             17 => Self::FormCluster(Message::decode(field)?),
             18 => Self::MemberUpdate(Message::decode(field)?),
-            19 => Self::MemberJoin(Message::decode(field)?),
+            19 => Self::MemberReplace(Message::decode(field)?),
             20 => Self::Alarm(Message::decode(field)?),
             21 => Self::MemberAdd(Message::decode(field)?),
             22 => Self::MemberChange(Message::decode(field)?),
@@ -123,7 +123,7 @@ pub struct MemberUpdate {
 
 /// Requests that a new disk replace a member's lost one.
 #[derive(Clone, PartialEq, Message)]
-pub struct MemberJoin {
+pub struct MemberReplace {
     #[prost(string, tag = "1")]
     pub(crate) name: String,
     #[prost(fixed64, tag = "2")]
@@ -132,7 +132,7 @@ pub struct MemberJoin {
     pub(crate) peer_addr: String,
     /// The member's current and incoming disks when the request was made. If they have changed, it is refused.
     #[prost(fixed64, repeated, tag = "4")]
-    pub(crate) over: Vec<u64>,
+    pub(crate) expected_disks: Vec<u64>,
 }
 
 /// Adds a member that has not started. Its id is drawn from the envelope's seed.

@@ -36,6 +36,7 @@ impl System {
                     }
                 }
             }
+            // The group has confirmed its target, which ends the move.
             Change::Placed(Target { group, version, .. }) => {
                 let row = self.placement.rows.get(&GroupId(group));
                 if let Some(mut row) = row.filter(|row| row.is_moving() && row.version == version).cloned() {
@@ -43,6 +44,7 @@ impl System {
                     rows.push((GroupId(group), row));
                 }
             }
+            // An operator continues a data group that has lost its majority from one disk, the *survivor*.
             Change::Recover(Target { group, version, disks }) => {
                 let group = GroupId(group);
                 let row = self.placement.rows.get(&group).filter(|row| is_data_group(group) && row.version == version);
@@ -50,7 +52,7 @@ impl System {
                 let Some((row, survivor)) = row.zip(survivor) else {
                     return Err(Refusal::Invalid("the group has changed meanwhile; try again".into()));
                 };
-                rows.push((group, row.left_to(*survivor, index)));
+                rows.push((group, row.recovered_on(*survivor, index)));
                 self.recovered = Some((Index(index), group));
             }
             Change::Pace(pace) => {
@@ -77,6 +79,7 @@ impl System {
     fn new_rows(&self, targets: Vec<Target>, index: u64) -> Result<Vec<(GroupId, Row)>, Refusal> {
         let first = FIRST_DATA_GROUP.0 + self.placement.data_groups();
         let mut rows = Vec::new();
+        // Groups that exist already are skipped. The others must continue the numbers without a gap.
         for (number, Target { group, disks, .. }) in (first..).zip(targets.into_iter().filter(|it| it.group >= first)) {
             if group != number || !is_data_group(GroupId(group)) || !self.is_valid_target(&disks, &Row::default()) {
                 return Err(Refusal::Invalid("the members have changed meanwhile; try again".into()));
@@ -96,15 +99,18 @@ impl System {
     }
 
     /// Whether the group of `row` may vote on these disks. The planner may not have known of a removal. No group may go to
-    /// a member that is leaving, or it would never be drained.
+    /// a member that is leaving, or its removal would never end.
     fn is_valid_target(&self, disks: &[u64], row: &Row) -> bool {
         let may_host = |disk| self.by_disk(disk).is_some_and(|record| !record.is_leaving());
-        (1..=VOTERS_MAX).contains(&disks.len())
-            && BTreeSet::from_iter(disks).len() == disks.len()
-            && disks.iter().map(|disk| NodeId(*disk)).all(|disk| may_host(disk) || row.target().any(|it| it == disk))
+        let has_valid_size = (1..=VOTERS_MAX).contains(&disks.len());
+        let are_distinct = BTreeSet::from_iter(disks).len() == disks.len();
+        // A disk that is in the target already may stay, even if its member is leaving.
+        let is_allowed = |disk: NodeId| may_host(disk) || row.target().any(|it| it == disk);
+        has_valid_size && are_distinct && disks.iter().map(|disk| NodeId(*disk)).all(is_allowed)
     }
 }
 
+/// Encodes a group's row for group 0's state file.
 pub(super) fn placement_row(group: GroupId, row: &Row) -> (Table, Bytes, Option<Bytes>) {
     (MARK_TABLE, [PLACEMENT_PREFIX, &group.0.to_be_bytes()].concat().into(), Some(row.encode_to_vec().into()))
 }

@@ -32,7 +32,7 @@ use super::record::{Intent, MemberRecord};
 
 /// One change of a configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Step {
+pub(crate) struct ConfigStep {
     pub(crate) change: ConfigChange,
     pub(crate) context: ConfigContext,
     /// The member and the kind of change, if a client waits for this step and must get an error when it is not possible.
@@ -40,7 +40,8 @@ pub(crate) struct Step {
 }
 
 /// The steps that group 0's configuration lacks.
-pub(crate) fn steps_of_system(members: &[MemberRecord], config: &Configuration) -> Vec<Step> {
+pub(crate) fn steps_of_first_group(members: &[MemberRecord], config: &Configuration) -> Vec<ConfigStep> {
+    // An empty table is not known yet. A joint configuration is a change in progress, which must end first.
     if members.is_empty() || config.is_joint() {
         return Vec::new();
     }
@@ -54,21 +55,21 @@ pub(crate) fn steps_of_system(members: &[MemberRecord], config: &Configuration) 
             // Only an entry that removes a disk can remove the member, and a demotion may just have done that.
             // The disk is then added again, to be removed in the next step.
             steps.push(match disk {
-                Some(disk) => Step { change: ConfigChange::Remove(disk), context, intent },
+                Some(disk) => ConfigStep { change: ConfigChange::Remove(disk), context, intent },
                 None => step(record, node, &record.peer_addr, ConfigChange::AddLearner(node)),
             });
             continue;
         }
         if record.intent() == Intent::Demote && config.voters.contains(&node) {
             let intent = Some((record.member_id, Intent::Demote));
-            steps.push(Step { change: ConfigChange::Remove(node), context: ConfigContext::default(), intent });
+            steps.push(ConfigStep { change: ConfigChange::Remove(node), context: ConfigContext::default(), intent });
         }
         if record.is_started() && !config.contains(node) {
             steps.push(step(record, node, &record.peer_addr, ConfigChange::AddLearner(node)));
         } else if config.learners.contains(&node) && (record.promote || record.intent() == Intent::Promote) {
             let by_hand = record.intent() == Intent::Promote;
             let intent = by_hand.then_some((record.member_id, Intent::Promote));
-            steps.push(Step { intent, ..step(record, node, &record.peer_addr, ConfigChange::Promote(node)) });
+            steps.push(ConfigStep { intent, ..step(record, node, &record.peer_addr, ConfigChange::Promote(node)) });
         }
         if let Some(step) = replacement(record, config) {
             steps.push(step);
@@ -80,6 +81,7 @@ pub(crate) fn steps_of_system(members: &[MemberRecord], config: &Configuration) 
 
 /// The target configuration of the other groups: that of group 0 with the table's pending voter changes applied.
 pub(crate) fn goal_of_groups(members: &[MemberRecord], config: &Configuration) -> Configuration {
+    // Of a joint configuration, only the new half counts.
     let mut goal = config.left();
     for record in members {
         let node = record.node();
@@ -95,6 +97,7 @@ pub(crate) fn goal_of_groups(members: &[MemberRecord], config: &Configuration) -
             goal.learners.remove(&node);
             goal.voters.insert(node);
         }
+        // The member's new disk has become a learner, so it takes over the vote of the old one.
         if goal.voters.contains(&node) && goal.learners.contains(&joining) {
             goal.learners.remove(&joining);
             demote(&mut goal, node);
@@ -106,6 +109,7 @@ pub(crate) fn goal_of_groups(members: &[MemberRecord], config: &Configuration) -
             demote(&mut goal, node);
         }
     }
+    // Without a table, every disk would count as unlisted. And no group may be left without voters.
     if members.is_empty() || goal.voters.is_empty() { config.clone() } else { goal }
 }
 
@@ -116,7 +120,7 @@ fn demote(config: &mut Configuration, node: NodeId) {
     }
 }
 
-impl Step {
+impl ConfigStep {
     /// Whether the step may change the voters. Such a step waits for the other groups.
     pub(crate) const fn changes_voters(&self) -> bool {
         !matches!(self.change, ConfigChange::AddLearner(_))
@@ -135,18 +139,18 @@ impl Step {
     }
 }
 
-fn step(record: &MemberRecord, disk: NodeId, addr: &str, change: ConfigChange) -> Step {
+fn step(record: &MemberRecord, disk: NodeId, addr: &str, change: ConfigChange) -> ConfigStep {
     let context = ConfigContext {
         member: record.member_id,
         disk: disk.0,
         peer_addr: addr.to_owned(),
         ..ConfigContext::default()
     };
-    Step { change, context, intent: None }
+    ConfigStep { change, context, intent: None }
 }
 
 /// The next step in replacing a member's disk.
-fn replacement(record: &MemberRecord, config: &Configuration) -> Option<Step> {
+fn replacement(record: &MemberRecord, config: &Configuration) -> Option<ConfigStep> {
     let old = record.node();
     let new = NodeId(record.joining_disk);
     if new.0 == 0 || config.voters.contains(&new) {
@@ -166,10 +170,10 @@ fn replacement(record: &MemberRecord, config: &Configuration) -> Option<Step> {
 }
 
 /// The steps that remove the disks that are in the configuration, but not in the table.
-fn unlisted_disks(members: &[MemberRecord], config: &Configuration) -> impl Iterator<Item = Step> {
+fn unlisted_disks(members: &[MemberRecord], config: &Configuration) -> impl Iterator<Item = ConfigStep> {
     let known = |node: &NodeId| members.iter().any(|record| record.peers().any(|(disk, _)| disk == *node));
     let unlisted_disks: Vec<NodeId> = config.members().into_iter().filter(|node| !known(node)).collect();
-    unlisted_disks.into_iter().map(|node| Step {
+    unlisted_disks.into_iter().map(|node| ConfigStep {
         change: ConfigChange::Remove(node),
         context: ConfigContext::default(),
         intent: None,
@@ -192,13 +196,13 @@ mod tests {
         Configuration { voters: set(voters), learners: set(learners), ..Configuration::default() }
     }
 
-    fn changes(steps: Vec<Step>) -> Vec<ConfigChange> {
+    fn changes(steps: Vec<ConfigStep>) -> Vec<ConfigChange> {
         steps.into_iter().map(|step| step.change).collect()
     }
 
     /// Steps of group 0, and the goal of the others, for the same table.
     fn check(members: &[MemberRecord], config: &Configuration, system: &[ConfigChange], goal: &Configuration) {
-        assert_eq!(changes(steps_of_system(members, config)), system);
+        assert_eq!(changes(steps_of_first_group(members, config)), system);
         assert_eq!(goal_of_groups(members, config), *goal);
     }
 
@@ -224,8 +228,8 @@ mod tests {
     fn a_learner_waits_for_manual_promotion() {
         let learner = MemberRecord { learner: true, ..record(30) };
         let wished = MemberRecord { intent: Intent::Promote.into(), ..learner.clone() };
-        assert_eq!(steps_of_system(&[record(10), learner], &config(&[10], &[30])), []);
-        let steps = steps_of_system(&[record(10), wished], &config(&[10], &[30]));
+        assert_eq!(steps_of_first_group(&[record(10), learner], &config(&[10], &[30])), []);
+        let steps = steps_of_first_group(&[record(10), wished], &config(&[10], &[30]));
         assert_eq!(steps[0].intent, Some((210, Intent::Promote)));
         assert_eq!((steps[0].context.member, steps[0].context.disk), (210, 30));
     }
@@ -233,7 +237,7 @@ mod tests {
     #[test]
     fn removing_a_member_removes_its_incoming_disk() {
         let going = MemberRecord { intent: Intent::Remove.into(), joining_disk: 31, ..record(30) };
-        let steps = steps_of_system(&[record(10), record(20), going], &config(&[10, 20, 30], &[31]));
+        let steps = steps_of_first_group(&[record(10), record(20), going], &config(&[10, 20, 30], &[31]));
         assert_eq!(steps.len(), 1);
         assert_eq!((&steps[0].change, steps[0].context.removes), (&ConfigChange::Remove(NodeId(30)), true));
         // The other disk is then no longer listed.
@@ -250,7 +254,7 @@ mod tests {
         check(&coming, &config(&[10, 20], &[21]), &[replace], &config(&[10, 21], &[20]));
         // Replacing a learner does not change the voters.
         let learner = [record(10), MemberRecord { joining_disk: 21, learner: true, ..record(20) }];
-        let steps = steps_of_system(&learner, &config(&[10], &[20, 21]));
+        let steps = steps_of_first_group(&learner, &config(&[10], &[20, 21]));
         assert_eq!((&steps[0].change, steps[0].context.disk), (&ConfigChange::Remove(NodeId(20)), 21));
         assert_eq!(goal_of_groups(&learner, &config(&[10], &[20, 21])), config(&[10], &[20, 21]));
     }
@@ -258,7 +262,7 @@ mod tests {
     #[test]
     fn group_0_waits_until_every_other_group_has_gone_ahead() {
         let coming = [record(10), MemberRecord { joining_disk: 21, ..record(20) }];
-        let [step] = &steps_of_system(&coming, &config(&[10, 20], &[21]))[..] else { panic!("one step") };
+        let [step] = &steps_of_first_group(&coming, &config(&[10, 20], &[21]))[..] else { panic!("one step") };
         let done = config(&[10, 21], &[]);
         let joint = Configuration { outgoing: [NodeId(10), NodeId(20)].into(), ..done.clone() };
         for (others, may) in [

@@ -9,14 +9,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use triune_consensus::{ConfigChange, Configuration, Index};
 use triune_transport::{ClusterId, NodeId};
 
-use super::op::{ConfigContext, MemberJoin};
-use super::reconcile::{Step, steps_of_system};
+use super::op::{ConfigContext, MemberReplace};
+use super::reconcile::{ConfigStep, steps_of_first_group};
 use super::tables::System;
 use super::{FormedMember, MemberRecord, first_records};
 use crate::rng::Rng;
 
 enum Logged {
-    Join(MemberJoin),
+    Replace(MemberReplace),
     Config(Configuration, ConfigContext),
 }
 
@@ -32,7 +32,7 @@ struct World {
     /// Each member's current disk, and whether the cluster has accepted it.
     running: BTreeMap<String, (u64, bool)>,
     /// Replacement requests that are not logged yet.
-    late: Vec<MemberJoin>,
+    late: Vec<MemberReplace>,
     next_disk: u64,
     /// Counts of completed replacements and of outdated requests.
     seen: (u32, u32),
@@ -70,9 +70,9 @@ impl World {
         self.applied.members.values().find(|record| record.name == name).unwrap()
     }
 
-    fn request(&self, name: &str, disk: u64) -> MemberJoin {
-        let over = self.record(name).current_disks();
-        MemberJoin { name: name.to_owned(), disk, peer_addr: format!("{name}-{disk}:2380"), over }
+    fn request(&self, name: &str, disk: u64) -> MemberReplace {
+        let expected_disks = self.record(name).current_disks();
+        MemberReplace { name: name.to_owned(), disk, peer_addr: format!("{name}-{disk}:2380"), expected_disks }
     }
 
     fn lose_a_disk(&mut self) {
@@ -92,7 +92,7 @@ impl World {
         if !self.late.is_empty() {
             let at = self.below(self.late.len());
             let request = self.late.swap_remove(at);
-            self.log.push_back(Logged::Join(request));
+            self.log.push_back(Logged::Replace(request));
         }
     }
 
@@ -102,12 +102,12 @@ impl World {
             return false;
         }
         let members: Vec<_> = self.applied.members.values().cloned().collect();
-        let steps = steps_of_system(&members, &self.config);
+        let steps = steps_of_first_group(&members, &self.config);
         if steps.is_empty() {
             return false;
         }
         let at = self.below(steps.len());
-        let Some(Step { change, context, .. }) = steps.into_iter().nth(at) else { return false };
+        let Some(ConfigStep { change, context, .. }) = steps.into_iter().nth(at) else { return false };
         self.append(changed(&self.config, &change), context);
         true
     }
@@ -122,11 +122,11 @@ impl World {
         let Some(entry) = self.log.pop_front() else { return };
         self.index += 1;
         match entry {
-            Logged::Join(request) => self.apply_request(&request),
+            Logged::Replace(request) => self.apply_request(&request),
             Logged::Config(config, context) => {
                 self.unapplied -= 1;
                 let joint = config.is_joint();
-                self.applied.configured(config, &context, Index(self.index));
+                self.applied.apply_config(config, &context, Index(self.index));
                 self.seen.0 += u32::from(joint);
                 if joint {
                     // The leader leaves the joint configuration by itself.
@@ -142,8 +142,8 @@ impl World {
         assert!(voters.is_subset(&named), "{voters:?} vote, the table names {named:?}");
     }
 
-    fn apply_request(&mut self, request: &MemberJoin) {
-        let taken = self.applied.join(request).is_ok();
+    fn apply_request(&mut self, request: &MemberReplace) {
+        let taken = self.applied.request_replacement(request).is_ok();
         self.seen.1 += u32::from(!taken);
         if let Some(running) = self.running.get_mut(&request.name).filter(|(disk, _)| *disk == request.disk) {
             running.1 |= taken;

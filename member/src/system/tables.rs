@@ -194,12 +194,13 @@ impl System {
         changed
     }
 
-    /// Applies `triune recover`: only the survivor remains, under its new disk ID.
-    pub(super) fn forced(&mut self, config: &Configuration, about: &ConfigContext, index: Index) {
+    /// Applies the configuration entry of `triune recover`, which makes one member, the *survivor*, a cluster of its
+    /// own. It is the only voter of `config`, under a new disk ID. `about` has its name and its previous disk ID.
+    pub(super) fn apply_forced_recovery(&mut self, config: &Configuration, about: &ConfigContext, index: Index) {
         let Some(node) = config.voters.first() else { return };
-        let is_it = |record: &&MemberRecord| record.all_disks().any(|disk| disk == about.forced_from);
+        let is_survivor = |record: &&MemberRecord| record.all_disks().any(|disk| disk == about.forced_from);
         let by_name = || self.members.values().find(|record| record.name == about.forced_name);
-        let mut record = match self.members.values().find(is_it).or_else(by_name) {
+        let mut record = match self.members.values().find(is_survivor).or_else(by_name) {
             Some(record) => record.clone(),
             // The survivor had been removed from its old cluster.
             None => MemberRecord {
@@ -210,6 +211,7 @@ impl System {
             },
         };
 
+        // All other members are removed. Their disks are remembered, so that they are never accepted again.
         let mut others = std::mem::take(&mut self.members);
         if let Some(own) = others.remove(&record.ordinal) {
             self.members.insert(own.ordinal, own);
@@ -221,6 +223,7 @@ impl System {
         let row = GoneRow { disks, ..GoneRow::default() };
         self.dirty.insert(gone_key(index.0), Some(row.encode_to_vec().into()));
         self.gone.insert(index.0, row);
+        // Their alarms go with them.
         let orphans = self.alarms.iter().copied().filter(|(member, _)| *member != record.member_id);
         for (member, kind) in orphans.collect::<Vec<_>>() {
             self.alarms.remove(&(member, kind));
@@ -229,8 +232,9 @@ impl System {
 
         record.former_disks = record.all_disks().filter(|disk| *disk != node.0).collect();
         record.former_disks.dedup();
-        let spare = record.former_disks.len().saturating_sub(FORMER_DISKS_MAX);
-        record.former_disks.drain(..spare);
+        let excess = record.former_disks.len().saturating_sub(FORMER_DISKS_MAX);
+        record.former_disks.drain(..excess);
+        // The survivor keeps its name, IDs and addresses. It becomes a voter without any pending change.
         let MemberRecord { name, ordinal, member_id, version, peer_addr, client_urls, former_disks, .. } = record;
         let disk = node.0;
         let known = MemberRecord { name, ordinal, disk, member_id, version, peer_addr, client_urls, ..<_>::default() };
@@ -239,7 +243,7 @@ impl System {
         // `triune recover` has made the survivor the only voter in the logs of the global groups. For a data group, the
         // row tells the member to do that when it opens the group.
         for (group, row) in self.placement.rows.clone() {
-            let row = if is_data_group(group) { row.left_to(disk, index.0) } else { Row::founded_by(vec![disk]) };
+            let row = if is_data_group(group) { row.recovered_on(disk, index.0) } else { Row::founded_by(vec![disk]) };
             self.put_row(group, row);
         }
     }
@@ -264,6 +268,7 @@ impl System {
 
     /// Filters the alarms by member (0 for any) and by the name of their kind (`None` for any).
     pub(crate) fn alarms_of(&self, member: u64, kind: Option<AlarmKind>) -> Vec<(u64, AlarmKind)> {
+        // Comparing names makes NOSPACE select the quota's alarm too, which clients see under that name.
         let concerns = |(m, k): &&(u64, AlarmKind)| {
             (member == 0 || *m == member) && kind.is_none_or(|kind| k.name() == kind.name())
         };

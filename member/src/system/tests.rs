@@ -45,7 +45,7 @@ fn rows_read_as_written() {
     let mut system = System::default();
     system.form(first_records(ClusterId(9), &formed()));
     system.alarm(AlarmOp { clear: false, member: 5, alarm: 1 });
-    system.configured(Configuration::of([NodeId(10), NodeId(20)]), &ConfigContext::default(), Index(4));
+    system.apply_config(Configuration::of([NodeId(10), NodeId(20)]), &ConfigContext::default(), Index(4));
     let read = reread(&mut system);
     assert_eq!(read.members, system.members);
     assert_eq!(read.alarms, system.alarms);
@@ -56,17 +56,17 @@ fn a_replaced_disk_keeps_the_member() {
     let mut system = System::default();
     system.form(first_records(ClusterId(9), &formed()));
     let before = system.members[&2].clone();
-    let join = MemberJoin { name: "b".into(), disk: 21, peer_addr: "b2:2380".into(), over: vec![20] };
-    assert_eq!(system.join(&join), Ok(()));
+    let join = MemberReplace { name: "b".into(), disk: 21, peer_addr: "b2:2380".into(), expected_disks: vec![20] };
+    assert_eq!(system.request_replacement(&join), Ok(()));
     assert_eq!(system.members[&2].peers().collect::<Vec<_>>(), [(NodeId(20), "b:2380"), (NodeId(21), "b2:2380")]);
     let joint = Configuration {
         voters: [10, 21, 30].map(NodeId).into(),
         outgoing: [10, 20, 30].map(NodeId).into(),
         ..Configuration::default()
     };
-    system.configured(joint, &ConfigContext::default(), Index(5));
+    system.apply_config(joint, &ConfigContext::default(), Index(5));
     assert_eq!(system.members[&2].disk, 20, "the old disk still votes");
-    system.configured(Configuration::of([10, 21, 30].map(NodeId)), &ConfigContext::default(), Index(6));
+    system.apply_config(Configuration::of([10, 21, 30].map(NodeId)), &ConfigContext::default(), Index(6));
     let after = system.members[&2].clone();
     assert_eq!((after.disk, after.peer_addr.as_str(), after.joining_disk), (21, "b2:2380", 0));
     assert_eq!((after.member_id, after.ordinal), (before.member_id, before.ordinal));
@@ -77,32 +77,32 @@ fn a_replaced_disk_keeps_the_member() {
 fn a_disk_cannot_join_under_two_names_nor_an_unknown_one() {
     let mut system = System::default();
     system.form(first_records(ClusterId(9), &formed()));
-    let join = |name: &str, disk| MemberJoin { name: name.into(), disk, ..MemberJoin::default() };
-    assert_eq!(system.join(&join("x", 99)), Err(Refusal::MemberNotFound));
-    assert_eq!(system.join(&join("a", 20)), Err(Refusal::MemberNotFound));
-    assert_eq!(system.join(&join("a", 0)), Err(Refusal::MemberNotFound));
+    let join = |name: &str, disk| MemberReplace { name: name.into(), disk, ..MemberReplace::default() };
+    assert_eq!(system.request_replacement(&join("x", 99)), Err(Refusal::MemberNotFound));
+    assert_eq!(system.request_replacement(&join("a", 20)), Err(Refusal::MemberNotFound));
+    assert_eq!(system.request_replacement(&join("a", 0)), Err(Refusal::MemberNotFound));
 }
 
 #[test]
 fn a_late_copy_of_an_old_request_brings_no_replaced_disk_back() {
     let mut system = System::default();
     system.form(first_records(ClusterId(9), &formed()));
-    let join = |disk| MemberJoin { name: "b".into(), disk, peer_addr: "b:2380".into(), over: vec![20] };
-    assert_eq!(system.join(&join(21)), Ok(()));
-    system.configured(Configuration::of([10, 21, 30].map(NodeId)), &ConfigContext::default(), Index(5));
-    assert_eq!(system.join(&join(20)), Err(Refusal::MemberNotFound));
-    assert_eq!(system.join(&join(21)), Ok(()));
+    let join = |disk| MemberReplace { name: "b".into(), disk, peer_addr: "b:2380".into(), expected_disks: vec![20] };
+    assert_eq!(system.request_replacement(&join(21)), Ok(()));
+    system.apply_config(Configuration::of([10, 21, 30].map(NodeId)), &ConfigContext::default(), Index(5));
+    assert_eq!(system.request_replacement(&join(20)), Err(Refusal::MemberNotFound));
+    assert_eq!(system.request_replacement(&join(21)), Ok(()));
     assert_eq!((system.members[&2].disk, system.members[&2].joining_disk), (21, 0));
 }
 
 #[test]
 fn before_the_first_table_no_refusal_is_permanent() {
     let mut system = System::default();
-    assert_eq!(system.join(&join_b(21, &[])), Err(Refusal::Unhealthy));
+    assert_eq!(system.request_replacement(&join_b(21, &[])), Err(Refusal::Unhealthy));
     system.form(first_records(ClusterId(9), &formed()));
-    assert_eq!(system.join(&join_b(21, &[20])), Ok(()));
-    let stranger = MemberJoin { name: "z".into(), ..join_b(31, &[]) };
-    assert_eq!(system.join(&stranger), Err(Refusal::MemberNotFound));
+    assert_eq!(system.request_replacement(&join_b(21, &[20])), Ok(()));
+    let stranger = MemberReplace { name: "z".into(), ..join_b(31, &[]) };
+    assert_eq!(system.request_replacement(&stranger), Err(Refusal::MemberNotFound));
 }
 
 #[test]
@@ -113,13 +113,13 @@ fn a_late_request_of_a_disk_lost_again_does_not_push_the_next_one_aside() {
     for over in [&[20][..], &[20, 21]] {
         let mut system = of_three();
         if over.contains(&21) {
-            assert_eq!(system.join(&join_b(21, &[20])), Ok(()));
+            assert_eq!(system.request_replacement(&join_b(21, &[20])), Ok(()));
         }
-        assert_eq!(system.join(&join_b(22, over)), Ok(()));
-        assert_eq!(system.join(&join_b(21, &[20])), overtaken);
+        assert_eq!(system.request_replacement(&join_b(22, over)), Ok(()));
+        assert_eq!(system.request_replacement(&join_b(21, &[20])), overtaken);
         assert_eq!(coming(&system), (22, 0));
-        assert_eq!(system.join(&join_b(22, &[20])), Ok(()), "its own copies change nothing");
-        assert_eq!(system.join(&join_b(23, &[20, 22])), Ok(()), "lost in turn");
+        assert_eq!(system.request_replacement(&join_b(22, &[20])), Ok(()), "its own copies change nothing");
+        assert_eq!(system.request_replacement(&join_b(23, &[20, 22])), Ok(()), "lost in turn");
         assert_eq!(coming(&system), (23, 0));
     }
 }
@@ -127,17 +127,17 @@ fn a_late_request_of_a_disk_lost_again_does_not_push_the_next_one_aside() {
 #[test]
 fn a_disk_that_votes_already_is_not_pushed_aside_by_the_next() {
     let mut system = of_three();
-    assert_eq!(system.join(&join_b(21, &[20])), Ok(()));
+    assert_eq!(system.request_replacement(&join_b(21, &[20])), Ok(()));
     let joint = Configuration {
         voters: [10, 21, 30].map(NodeId).into(),
         outgoing: [10, 20, 30].map(NodeId).into(),
         ..Configuration::default()
     };
-    system.configured(joint, &ConfigContext::default(), Index(5));
-    assert_eq!(system.join(&join_b(22, &[20, 21])), Err(Refusal::StillHere { name: "b".into() }));
-    system.configured(Configuration::of([10, 21, 30].map(NodeId)), &ConfigContext::default(), Index(6));
+    system.apply_config(joint, &ConfigContext::default(), Index(5));
+    assert_eq!(system.request_replacement(&join_b(22, &[20, 21])), Err(Refusal::StillHere { name: "b".into() }));
+    system.apply_config(Configuration::of([10, 21, 30].map(NodeId)), &ConfigContext::default(), Index(6));
     assert_eq!(system.members[&2].disk, 21, "the table names every voter");
-    assert_eq!(system.join(&join_b(22, &[21])), Ok(()));
+    assert_eq!(system.request_replacement(&join_b(22, &[21])), Ok(()));
 }
 
 fn of_three() -> System {
@@ -147,8 +147,8 @@ fn of_three() -> System {
 }
 
 /// A disk's intent to come for b, asked when b had these.
-fn join_b(disk: u64, over: &[u64]) -> MemberJoin {
-    MemberJoin { name: "b".into(), disk, peer_addr: format!("b{disk}:2380"), over: over.into() }
+fn join_b(disk: u64, over: &[u64]) -> MemberReplace {
+    MemberReplace { name: "b".into(), disk, peer_addr: format!("b{disk}:2380"), expected_disks: over.into() }
 }
 
 fn about(system: &System, disk: u64) -> ConfigContext {
@@ -172,10 +172,10 @@ fn intent(member: u64, intent: Intent) -> MemberChange {
 #[test]
 fn a_replace_logged_while_another_is_on_its_way_leaves_no_voter_out_of_the_table() {
     let mut system = of_three();
-    system.join(&join_b(21, &[20])).unwrap();
+    system.request_replacement(&join_b(21, &[20])).unwrap();
     // The leader appends the joint change for 21; below it in the log stands the intent of another blank disk.
     let on_its_way = about(&system, 21);
-    system.join(&join_b(22, &[20, 21])).unwrap();
+    system.request_replacement(&join_b(22, &[20, 21])).unwrap();
     let joint = Configuration {
         voters: [10, 21, 30].map(NodeId).into(),
         outgoing: [10, 20, 30].map(NodeId).into(),
@@ -185,10 +185,10 @@ fn a_replace_logged_while_another_is_on_its_way_leaves_no_voter_out_of_the_table
         let disks: BTreeSet<NodeId> = system.members.values().flat_map(|r| r.peers().map(|(n, _)| n)).collect();
         config.members().is_subset(&disks)
     };
-    system.configured(joint.clone(), &on_its_way, Index(5));
+    system.apply_config(joint.clone(), &on_its_way, Index(5));
     assert!(names(&system, &joint), "a voter is out of the table: {:?}", system.members[&2]);
     let after = Configuration::of([10, 21, 30].map(NodeId));
-    system.configured(after.clone(), &ConfigContext::default(), Index(6));
+    system.apply_config(after.clone(), &ConfigContext::default(), Index(6));
     assert!(names(&system, &after));
     let record = system.members[&2].clone();
     assert_eq!((record.disk, record.peer_addr.as_str()), (21, "b21:2380"));
@@ -205,14 +205,14 @@ fn a_learners_lost_disk_is_replaced_too_whatever_is_requested_meanwhile() {
         learners: learners.iter().map(|disk| NodeId(*disk)).collect(),
         ..Configuration::of([10, 20, 30].map(NodeId))
     };
-    system.configured(with(&[40]), &about(&system, 40), Index(5));
-    let join = |disk, over: &[u64]| MemberJoin { name: "d".into(), ..join_b(disk, over) };
-    system.join(&join(41, &[40])).unwrap();
-    system.configured(with(&[40, 41]), &about(&system, 41), Index(6));
+    system.apply_config(with(&[40]), &about(&system, 40), Index(5));
+    let join = |disk, over: &[u64]| MemberReplace { name: "d".into(), ..join_b(disk, over) };
+    system.request_replacement(&join(41, &[40])).unwrap();
+    system.apply_config(with(&[40, 41]), &about(&system, 41), Index(6));
     assert_eq!((system.members[&4].disk, system.members[&4].joining_disk), (40, 41));
     let on_its_way = about(&system, 41);
-    system.join(&join(42, &[40, 41])).unwrap();
-    system.configured(with(&[41]), &on_its_way, Index(7));
+    system.request_replacement(&join(42, &[40, 41])).unwrap();
+    system.apply_config(with(&[41]), &on_its_way, Index(7));
     let record = &system.members[&4];
     assert_eq!((record.disk, record.joining_disk, record.learner), (41, 42, true));
     assert_eq!(record.former_disks, [40]);
@@ -230,9 +230,9 @@ fn an_added_member_starts_learns_and_votes() {
     assert_eq!(system.bind(&bind("d", 40, "d:2380")), Ok(()), "asked again");
     assert_eq!(system.bind(&bind("d", 41, "d:2380")), Err(Refusal::MemberExists));
     let learns = Configuration { learners: [NodeId(40)].into(), ..Configuration::of([10, 20, 30].map(NodeId)) };
-    system.configured(learns, &about(&system, 40), Index(5));
+    system.apply_config(learns, &about(&system, 40), Index(5));
     assert!(system.members[&4].learner);
-    system.configured(Configuration::of([10, 20, 30, 40].map(NodeId)), &about(&system, 40), Index(6));
+    system.apply_config(Configuration::of([10, 20, 30, 40].map(NodeId)), &about(&system, 40), Index(6));
     let record = &system.members[&4];
     assert_eq!((record.learner, record.promote, record.member_id), (false, false, added.member_id));
     assert_eq!(reread(&mut system).members, system.members);
@@ -320,10 +320,10 @@ fn impossible_changes_are_refused() {
 fn a_removed_member_is_remembered_and_its_number_is_not_given_again() {
     let mut system = of_three();
     let last = system.members[&3].clone();
-    system.join(&MemberJoin { name: "c".into(), ..join_b(31, &[30]) }).unwrap();
+    system.request_replacement(&MemberReplace { name: "c".into(), ..join_b(31, &[30]) }).unwrap();
     system.request_change(intent(last.member_id, Intent::Remove), Index(4)).unwrap();
     let removes = ConfigContext { member: last.member_id, removes: true, ..ConfigContext::default() };
-    system.configured(Configuration::of([10, 20].map(NodeId)), &removes, Index(5));
+    system.apply_config(Configuration::of([10, 20].map(NodeId)), &removes, Index(5));
     assert!(!system.members.contains_key(&3));
     assert!(system.is_gone(30) && system.is_gone(31), "the coming disk goes with it");
     let mut read = reread(&mut system);
@@ -384,7 +384,7 @@ fn a_forced_cluster_keeps_one_member_under_its_id_and_its_new_disk() {
         system.alarm(AlarmOp { clear: false, member: record.member_id, alarm: 1 });
     }
     let about = ConfigContext { forced_from: 20, forced_name: "b".into(), ..ConfigContext::default() };
-    system.configured(Configuration::of([NodeId(77)]), &about, Index(8));
+    system.apply_config(Configuration::of([NodeId(77)]), &about, Index(8));
     let after = system.members.values().cloned().collect::<Vec<_>>();
     assert_eq!(after.len(), 1);
     assert_eq!((after[0].disk, after[0].member_id, after[0].ordinal), (77, before.member_id, before.ordinal));
@@ -401,9 +401,9 @@ fn a_removed_member_can_be_made_a_cluster_of_its_own() {
     let mut system = System::default();
     system.form(first_records(ClusterId(9), &formed()));
     let out = ConfigContext { member: system.members[&2].member_id, removes: true, ..ConfigContext::default() };
-    system.configured(Configuration::of([10, 30].map(NodeId)), &out, Index(7));
+    system.apply_config(Configuration::of([10, 30].map(NodeId)), &out, Index(7));
     let about = ConfigContext { forced_from: 20, forced_name: "b".into(), ..ConfigContext::default() };
-    system.configured(Configuration::of([NodeId(77)]), &about, Index(8));
+    system.apply_config(Configuration::of([NodeId(77)]), &about, Index(8));
     let after = system.members.values().map(|r| (r.name.as_str(), r.disk, r.ordinal)).collect::<Vec<_>>();
     assert_eq!(after, [("b", 77, 4)], "ordinals are never used twice");
 }

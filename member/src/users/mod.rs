@@ -50,7 +50,7 @@ pub enum UserReply {
 pub enum Event {
     /// The table has changed.
     Accounts(Arc<Accounts>),
-    /// Some member issued this token at this time, in ms since 1970.
+    /// Some member issued this token at this log time, the cluster's measure of elapsed time in ms.
     Token(Token, u64),
 }
 
@@ -106,9 +106,12 @@ impl Engine for UserStore {
             let (accounts, changes) = self.accounts.after(op)?;
             accounts.check_growth(&self.accounts, self.records_max)?;
             self.changed.extend(changes);
+            // The first change also fixes the table's random seed, which is then equal on all members.
             self.publish(cx, accounts.with_seed(origin.seed));
-            // A member that restarts without a quorum enforces the table on its disk.
-            cx.request_flush(true);
+            // A member that restarts without a quorum enforces the table on its disk, so a revocation must get there
+            // soon.
+            let urgent = true;
+            cx.request_flush(urgent);
         }
         Ok(Step::Done(UserReply::Done))
     }

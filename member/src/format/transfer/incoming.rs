@@ -163,7 +163,7 @@ impl Incoming {
             return Err(ReadError::Checksum.into());
         }
         stores.successor.commit(self.batch)?;
-        if !snapshot::is_whole(&*stores.successor.view()?, &self.meta.mark)? {
+        if !snapshot::has_mark(&*stores.successor.view()?, &self.meta.mark)? {
             return Err(ReceiveError::Mark);
         }
         let kept_bytes = match self.kept {
@@ -202,11 +202,11 @@ impl Incoming {
         let listed = rows.ops.extract_if(.., |(table, ..)| Some(*table) == chunk_table);
         let chunks: Option<Vec<_>> = listed.map(|(_, key, row)| Some((key, decode(row?)?))).collect();
         let chunks = chunks.ok_or(ReadError::Row)?;
-        let verdicts = match &mut self.kept {
+        let are_kept = match &mut self.kept {
             Some(kept) => kept.keep(old, &chunks)?,
             None => Vec::new(),
         };
-        for ((key, chunk), is_kept) in chunks.into_iter().zip(verdicts) {
+        for ((key, chunk), is_kept) in chunks.into_iter().zip(are_kept) {
             let frame = *next_frame..next_frame.checked_add(frame_len(&key, chunk.len)).ok_or(ReadError::End)?;
             *next_frame = frame.end;
             if !is_kept {
@@ -250,6 +250,7 @@ impl Incoming {
             }
             self.missing_sum = self.missing_sum.wrapping_sub(crc);
             let kept = self.kept.as_ref().ok_or(ReadError::Row)?;
+            // The old file may have a part of this chunk, which it keeps. Only the rest is stored.
             let chunk = kept.missing_part(&key, &chunk);
             if chunk.is_empty() {
                 return Err(ReadError::Row);
@@ -272,6 +273,7 @@ impl Incoming {
     }
 }
 
+/// Decodes the row that lists a chunk: its length and its checksum.
 fn decode(mut row: Bytes) -> Option<ChunkSummary> {
     (row.len() == 8).then(|| ChunkSummary { len: row.get_u32_le().into(), crc: row.get_u32_le() })
 }

@@ -134,8 +134,10 @@ impl Outgoing {
             }
             let start = next;
             next += frame_len(key, chunk.len);
+            // `next` is now the end of this frame. Frames that end before the wanted offset are passed over.
             if next > at {
                 frames.offset = frames.offset.min(start);
+                // Keep the first key, and replace the last.
                 keys.truncate(1);
                 keys.push(key.to_vec());
             }
@@ -182,11 +184,13 @@ impl StoreView for Listing {
     }
 }
 
+/// Encodes a summary as the length and then the checksum, each a little-endian `u32`.
 const fn encode(chunk: ChunkSummary) -> [u8; 8] {
     (chunk.len | (chunk.crc as u64) << 32).to_le_bytes()
 }
 
-/// A chunk's key without its last eight bytes.
+/// Names the section of a chunk: its key without the last eight bytes. Chunks that differ only in those share a
+/// section.
 fn section(key: &[u8]) -> &[u8] {
     key.split_last_chunk::<8>().map_or(key, |(series, _)| series)
 }

@@ -26,7 +26,7 @@ use crate::placement::Pace;
 use crate::placement::op::Change;
 use crate::sizes::REQUEST_BYTES_CEILING;
 use crate::store::{LeaderRequest, Op, Ops, Space, Weight};
-use crate::system::op::{AlarmOp, MemberAdd, MemberAddress, MemberBind, MemberChange, MemberJoin};
+use crate::system::op::{AlarmOp, MemberAdd, MemberAddress, MemberBind, MemberChange, MemberReplace};
 use crate::system::{self, Intent, MemberRecord, SystemStore, alarm_number};
 use crate::version::ClusterVersion;
 
@@ -48,7 +48,7 @@ impl Edge {
         let now = turn.now;
         self.check_serving(caller, &call)?;
         self.check_stable_quorum(now, &call)?;
-        self.check_multiplexed_room(&call)?;
+        self.check_multiplexed_share(&call)?;
         match self.to_store_call(now, call)? {
             Call::Write { group, ops } => {
                 // `admit` consumes the operations, and its errors take precedence over a lack of space.
@@ -65,13 +65,16 @@ impl Edge {
             }
             Call::Ask { group, request } => self.ask(now, caller, group, request)?,
             Call::Health => {
-                self.read(turn, FIRST_GROUP, self.new_read(now, caller, WAIT_MAX, ReadKind::Health), true)?
+                let linearizable = true;
+                self.read(turn, FIRST_GROUP, self.new_read(now, caller, WAIT_MAX, ReadKind::Health), linearizable)?;
             }
             Call::CatchUp(group) => {
-                self.read(turn, group, self.new_read(now, caller, WAIT_MAX, ReadKind::Health), true)?
+                let linearizable = true;
+                self.read(turn, group, self.new_read(now, caller, WAIT_MAX, ReadKind::Health), linearizable)?;
             }
             Call::Digest => {
-                self.read(turn, FIRST_GROUP, self.new_read(now, caller, WAIT_MAX, ReadKind::Digest), false)?
+                let linearizable = false;
+                self.read(turn, FIRST_GROUP, self.new_read(now, caller, WAIT_MAX, ReadKind::Digest), linearizable)?;
             }
             Call::Probe { group } => self.enqueue(GroupId(group), self.new_probe(now, caller))?,
             Call::RaiseVersion => {
@@ -181,7 +184,8 @@ impl Edge {
                 return Ok(Call::read::<SystemStore>(system::Query::MemberList, linearizable));
             }
             Call::Alarm { action: AlarmAction::Get, member, alarm } => {
-                return Ok(Call::read::<SystemStore>(system::Query::Alarms { member, alarm }, true));
+                let linearizable = true;
+                return Ok(Call::read::<SystemStore>(system::Query::Alarms { member, alarm }, linearizable));
             }
             Call::Alarm { action, member, alarm } => {
                 let clear = action == AlarmAction::Deactivate;
@@ -196,6 +200,7 @@ impl Edge {
                 }
                 change(member, Intent::Remove)
             }
+            // To keep a member is to withdraw its pending removal.
             Call::MemberKeep { member } => {
                 system::Op::MemberWithdraw(MemberChange { member, intent: Intent::Remove.into() })
             }
@@ -219,8 +224,8 @@ impl Edge {
                 system::Op::MemberBind(MemberBind { name, disk: disk.0, peer_addr: checked_addr(peer_addr)? })
             }
             Call::Replace { name, disk, peer_addr } => {
-                let over = self.disks_to_replace(&name, disk)?;
-                system::Op::MemberJoin(MemberJoin { name, disk: disk.0, peer_addr, over })
+                let expected_disks = self.disks_to_replace(&name, disk)?;
+                system::Op::MemberReplace(MemberReplace { name, disk: disk.0, peer_addr, expected_disks })
             }
             call => return Ok(call),
         }))
@@ -229,6 +234,7 @@ impl Edge {
     /// Returns the disks that the member `name` has now. Fails if a process still runs on one that `new` would replace.
     fn disks_to_replace(&self, name: &str, new: NodeId) -> Result<Vec<u64>, Refusal> {
         let record = self.state.members.iter().find(|record| record.name == name);
+        // If `new` is the member's disk already, the request is a repetition and replaces nothing.
         let mut disks = record.filter(|record| record.node() != new).into_iter().flat_map(MemberRecord::peers);
         if disks.any(|(disk, _)| disk != new && self.is_reachable(disk)) {
             return Err(Refusal::StillHere { name: name.to_owned() });
@@ -249,6 +255,7 @@ impl Edge {
         self.state.spare_is_used || self.quorum_level(group) >= DiskLevel::Low
     }
 
+    /// How short of disk space the group's quorum is. The global groups go by the voters of group 0.
     fn quorum_level(&self, group: GroupId) -> DiskLevel {
         if is_data_group(group) { self.short_groups.get(&group).copied().unwrap_or_default() } else { self.room.quorum }
     }
@@ -289,6 +296,7 @@ impl Edge {
         if has_quota && self.state.quota_alarm {
             return Err(Refusal::NoSpace);
         }
+        // This write would exceed the quota. The member proposes the alarm at the end of the turn.
         if has_quota && self.state.bytes + head_bytes as u64 > limits.quota_bytes {
             self.duties.needs_alarm = true;
             return Err(Refusal::NoSpace);
@@ -298,7 +306,7 @@ impl Edge {
 
     /// Keeps a fifth of the room for waiting calls from the stores with `Engine::IS_MULTIPLEXED`. Most connections have
     /// one call at a time, but a single multiplexed one could fill the member.
-    fn check_multiplexed_room(&self, call: &Call) -> Result<(), Refusal> {
+    fn check_multiplexed_share(&self, call: &Call) -> Result<(), Refusal> {
         let stores = &self.config.stores;
         let is_multiplexed = match call {
             Call::Write { ops, .. } => ops.as_slice().iter().any(|op| stores.is_multiplexed(op.store())),
@@ -312,7 +320,7 @@ impl Edge {
 
     /// Passes a command to its lane, unless too much waits already.
     fn enqueue(&mut self, group: GroupId, pending: Pending) -> Result<(), Refusal> {
-        self.check_room()?;
+        self.check_can_wait()?;
         let needed_bytes = self.waiting_bytes() + pending.command.bytes();
         let free_bytes = self.config.limits.waiting_bytes_max.checked_sub(needed_bytes).ok_or(Refusal::Busy)?;
         // One store may hold only a multiple (`SHARE`) of the room that is still free. So the store that takes most is
@@ -323,7 +331,8 @@ impl Edge {
         }
 
         let lane = self.lane(group);
-        // One stuck command keeps all later sequence numbers unacknowledged, and the session table tracks only so many.
+        // The lane's *window* spans all sequence numbers from its oldest unanswered command on. The group remembers
+        // each of them to discard duplicates, so one stuck command must not let the span grow without bound.
         if lane.window.span() > SPAN_MAX {
             return Err(Refusal::Busy);
         }
@@ -335,7 +344,7 @@ impl Edge {
     /// Starts a read. A linearizable one first gets a read index in its lane, and any other goes straight to the state.
     fn read(&mut self, turn: &mut Turn<'_>, group: GroupId, read: Read, linearizable: bool) -> Result<(), Refusal> {
         if linearizable {
-            self.check_room()?;
+            self.check_can_wait()?;
             self.lane(group).reads.push(read);
         } else {
             // Index 0 is always applied, so the read is answered at once.
@@ -346,7 +355,7 @@ impl Edge {
 
     /// Starts a question to the group's leader.
     fn ask(&mut self, now: Nanos, caller: Caller, group: GroupId, request: LeaderRequest) -> Result<(), Refusal> {
-        self.check_room()?;
+        self.check_can_wait()?;
         let LeaderRequest { question, wait_max } = request;
         self.config.stores.require(question.store)?;
         check_size(question.body.len(), (self.config.limits.waiting_bytes_max / 2).min(REQUEST_BYTES_CEILING))?;
@@ -360,6 +369,7 @@ impl Edge {
         Ok(())
     }
 
+    /// Starts the transfer of group 0's leadership to the member with this ID, as etcd's `MoveLeader` does.
     fn move_leader(&mut self, turn: &mut Turn<'_>, id: RequestId, member: u64) -> Result<(), Refusal> {
         if !self.first().role.leads() {
             return Err(Refusal::NotLeader);
@@ -369,7 +379,7 @@ impl Edge {
             turn.reply(id, self.state.header, Ok(Reply::MoveLeader));
         } else {
             let deadline = turn.now.after(self.time_limit(WAIT_MAX));
-            self.request_admin(turn, AdminWait::Move { id, deadline }, AdminOp::Transfer { to: Some(to) });
+            self.request_admin(turn, AdminWait::MoveLeader { id, deadline }, AdminOp::Transfer { to: Some(to) });
         }
         Ok(())
     }
@@ -403,6 +413,7 @@ impl Edge {
         Pending::new(Waiter::Call(caller.id), probe.encode(), self.deadline(now, caller, WAIT_MAX))
     }
 
+    /// When a call times out: at the member's own limit, or earlier if its client has asked for that.
     fn deadline(&self, now: Nanos, caller: Caller, wait_max: Nanos) -> Nanos {
         now.after(caller.within.unwrap_or(Nanos::MAX).min(self.time_limit(wait_max)))
     }

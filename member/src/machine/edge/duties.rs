@@ -62,6 +62,7 @@ impl Edge {
     pub(super) fn do_duties(&mut self, turn: &mut Turn<'_>) {
         let now = turn.now;
         let is_founder = !self.config.form.members.is_empty();
+        // In a new cluster, the first leader writes the member table.
         if self.state.established && self.state.members.is_empty() && is_founder {
             self.propose_system(now, Duty::Form, system::Op::FormCluster(self.config.form.clone()));
         }
@@ -87,6 +88,8 @@ impl Edge {
         self.notify_removed(turn);
     }
 
+    /// Begins a shutdown, and tells the member's other two machines: *state*, which applies entries, and *order*, which
+    /// runs the replicas.
     pub(super) fn begin_drain(&mut self, turn: &mut Turn<'_>) {
         self.duties.phase = Phase::Draining;
         // Gossip at once that this member is stopping, so that the peers do not hand its leaderships back.
@@ -110,7 +113,7 @@ impl Edge {
 
         let mut pending = Pending::new(Waiter::Duty(duty), body, deadline);
         if duty.is_for_leader() {
-            pending.only_in = Some(lane.role.epoch);
+            pending.decided_in = Some(lane.role.epoch);
         }
         if duty == Duty::Form {
             // A new cluster starts with the newest version of its first leader.
@@ -147,6 +150,7 @@ impl Edge {
             self.duties.phase = Phase::Drained;
             turn.output(Output::Drained);
         } else if self.first().role.leads() && self.admin.is_empty() {
+            // No transfer or configuration change is in flight. A transfer that has failed is thus repeated here.
             self.resign(turn);
         }
     }
@@ -160,6 +164,7 @@ impl Edge {
             self.duties.leaderless_at = None;
             return;
         }
+        // The interval is two election timeouts, so an ordinary election causes no frame.
         let next = turn.now.after(self.config.election_max).after(self.config.election_max);
         let due = *self.duties.leaderless_at.get_or_insert(next);
         if turn.now >= due {
@@ -173,13 +178,13 @@ impl Edge {
     /// Tells the removed members that are still connected of their removal. One that was removed before it received the
     /// member table sends no frame that could be answered. It only keeps a link open.
     fn notify_removed(&mut self, turn: &mut Turn<'_>) {
-        let mut linked = self.links.keys().filter_map(|node| self.state.gone.get_key_value(node)).peekable();
+        let mut still_connected = self.links.keys().filter_map(|node| self.state.gone.get_key_value(node)).peekable();
         // Until the configuration is settled, the remaining voters may still need the removed one.
-        if !self.state.settled || linked.peek().is_none() {
+        if !self.state.settled || still_connected.peek().is_none() {
             self.duties.farewell_at = None;
         } else if self.duties.farewell_at.is_none_or(|at| turn.now >= at) {
             self.duties.farewell_at = Some(turn.now.after(self.config.election_max));
-            for (node, addr) in linked {
+            for (node, addr) in still_connected {
                 turn.output(Output::Farewell { node: *node, addr: addr.clone() });
                 turn.send(*node, FIRST_GROUP, &Forward::Removed);
             }

@@ -108,7 +108,7 @@ impl Lane {
         pending.command.envelope.version = pending.command.envelope.version.max(self.version);
         // A client that has just called is still waiting. So the first copy needs no confirmation, if it goes to the
         // leader that is known now (rule 4).
-        pending.wanted_in = self.role.leader.is_some().then_some(self.role.epoch);
+        pending.confirmed_in = self.role.leader.is_some().then_some(self.role.epoch);
         if let Waiter::Duty(duty) = pending.waiter {
             self.duties.insert(duty);
         }
@@ -125,6 +125,7 @@ impl Lane {
         if trusts_replica { self.role.leader.or(self.heard_leader) } else { self.heard_leader }
     }
 
+    /// Takes the leader from gossip. The questions that wait for a leader are sent again at once.
     pub(super) fn set_heard_leader(&mut self, leader: Option<NodeId>) {
         self.heard_leader = leader;
         self.reads.on_new_leader();
@@ -139,7 +140,7 @@ impl Lane {
         }
         if !is_hosted {
             let refusal = Refusal::NotHosted(self.group);
-            self.abandon(turn, |_| true, Some(&Refusal::Unknown));
+            self.abandon_deferred(turn, |_| true, Some(&Refusal::Unknown));
             // A command that was sent may be in the log. Only the others get a definite error.
             self.give_up(turn, |pending| pending.tries > 0, &Refusal::Unknown);
             self.give_up(turn, |_| true, &refusal);
@@ -153,6 +154,7 @@ impl Lane {
         self.duties.contains(&duty)
     }
 
+    /// The number of commands and reads without an answer.
     pub(super) fn waiting(&self) -> usize {
         self.window.len() + self.deferred.len() + self.reads.len()
     }
@@ -185,7 +187,7 @@ impl Lane {
         // A command that has no answer in time is sent again, because frames to another member may be lost. That is not
         // necessary while this member leads: its commands reach the local replica without a frame.
         let is_late = |pending: &Pending| !self.role.leads() && pending.tries > 0 && now >= resend_at(pending);
-        self.unsent.extend(self.window.find(|pending| pending.rejected || is_late(pending)));
+        self.unsent.extend(self.window.find(|pending| pending.needs_retry || is_late(pending)));
         self.reads.retry_failed();
     }
 
@@ -194,7 +196,7 @@ impl Lane {
         // The outcome of a command that was sent is unknown. One that was never sent gets a definite error (rule 2).
         self.give_up(turn, |pending| pending.deadline <= until && pending.tries > 0, &Refusal::TimedOut);
         self.give_up(turn, |pending| pending.deadline <= until, &Refusal::NeverProposed);
-        self.abandon(turn, |call| call.deadline <= until, Some(&Refusal::TimedOut));
+        self.abandon_deferred(turn, |call| call.deadline <= until, Some(&Refusal::TimedOut));
         let expired = self.reads.remove(|read| read.deadline <= until);
         self.refuse_reads(turn, expired, &Refusal::TimedOut);
     }
@@ -205,14 +207,14 @@ impl Lane {
         for seq in self.window.find(is_cancelled) {
             self.take(seq);
         }
-        self.abandon(turn, |call| tickets.contains(&Ticket::Call(call.id)), None);
+        self.abandon_deferred(turn, |call| tickets.contains(&Ticket::Call(call.id)), None);
         self.reads.remove(|read| tickets.contains(&read.ticket));
     }
 
     /// Answers everything, because the member has left its cluster. `Ended` leaves the outcome open, and is for the
     /// commands that were sent. `Stopped` says that the call had no effect.
     pub(super) fn stop(&mut self, turn: &mut Turn<'_>) {
-        self.abandon(turn, |_| true, Some(&Refusal::Ended));
+        self.abandon_deferred(turn, |_| true, Some(&Refusal::Ended));
         self.give_up(turn, |pending| pending.tries > 0, &Refusal::Ended);
         self.give_up(turn, |_| true, &Refusal::Stopped);
         let all = self.reads.remove(|_| true);
@@ -273,22 +275,23 @@ impl Lane {
             return;
         }
         let Some(pending) = self.window.get_mut(id.seq) else { return };
-        // If the only copy was rejected, the command is in no log.
+        // If the only copy was rejected, the command is in no log, so its client can get a definite `Busy` (rule 2). In
+        // any other case the next tick sends it again.
         if why == Rejection::Busy && pending.tries == 1 && matches!(pending.waiter, Waiter::Call(_)) {
             self.fail(turn, id.seq, Refusal::Busy);
         } else {
-            pending.rejected = true;
+            pending.needs_retry = true;
         }
     }
 
     /// Queues the commands whose clients the API has found still waiting.
     pub(super) fn on_resend(&mut self, resend: &Resend) {
         for (_, seq) in &resend.calls {
-            // `rejected` here means that the command still awaits confirmation. Each tick asks the API again, so a
-            // second answer can arrive after the copy has left. It must not release another copy.
-            if let Some(pending) = self.window.get_mut(*seq).filter(|pending| pending.rejected) {
-                pending.wanted_in = Some(resend.epoch);
-                pending.rejected = false;
+            // Only a command that is still held back is released. Each tick asks the API again, so a second answer can
+            // arrive after the copy has left. It must not release another copy.
+            if let Some(pending) = self.window.get_mut(*seq).filter(|pending| pending.needs_retry) {
+                pending.confirmed_in = Some(resend.epoch);
+                pending.needs_retry = false;
                 self.unsent.push(*seq);
             }
         }
@@ -297,11 +300,12 @@ impl Lane {
     /// Follows a change of the leader: what this member decided in an earlier term is void, and the rest is sent again.
     pub(super) fn on_role(&mut self, turn: &mut Turn<'_>, role: RoleState) {
         let before = std::mem::replace(&mut self.role, role);
-        if before.role == role.role && before.leader == role.leader && before.epoch == role.epoch {
+        let is_unchanged = before.role == role.role && before.leader == role.leader && before.epoch == role.epoch;
+        if is_unchanged {
             return;
         }
-        // `only_in` marks a command that this member decided as the leader of that epoch (rule 3).
-        self.give_up(turn, |pending| pending.only_in.is_some_and(|epoch| !role.leads_in(epoch)), &Refusal::Unknown);
+        // `decided_in` marks a command that this member decided as the leader of that epoch (rule 3).
+        self.give_up(turn, |pending| pending.decided_in.is_some_and(|epoch| !role.leads_in(epoch)), &Refusal::Unknown);
         if role.leader.is_some() {
             self.resend_all = true;
             self.open_at = Nanos::ZERO;
@@ -314,7 +318,7 @@ impl Lane {
         if self.session != session {
             // The commands in `deferred` took effect in the old session, and their answers are lost. Those in the
             // window did not, or the local apply would have answered them. So they are safe to send again.
-            self.abandon(turn, |_| true, Some(&Refusal::Unknown));
+            self.abandon_deferred(turn, |_| true, Some(&Refusal::Unknown));
             self.session = session;
             self.resend_all = true;
             self.open_at = Nanos::ZERO;
@@ -323,7 +327,9 @@ impl Lane {
 
     /// Gives up the commands that an installed snapshot may include, because their results are lost.
     pub(super) fn on_installed(&mut self, turn: &mut Turn<'_>, session: Option<SessionId>, mut sessions: SessionTable) {
-        self.abandon(turn, |_| true, Some(&Refusal::Unknown));
+        self.abandon_deferred(turn, |_| true, Some(&Refusal::Unknown));
+        // A command that was sent may wait on only if the snapshot has the same session, and has not applied the
+        // command.
         let same_session = session.filter(|_| self.session == session);
         for seq in self.window.find(|pending| pending.tries > 0) {
             let tag = same_session.map(|session| SessionTag { session, seq: Seq(seq), acked_below: Seq(0) });
@@ -360,7 +366,12 @@ impl Lane {
     }
 
     /// Stops waiting for the selected deferred answers, and gives their clients the refusal, if there is one.
-    fn abandon(&mut self, turn: &mut Turn<'_>, which: impl Fn(WaitingCall) -> bool, refusal: Option<&Refusal>) {
+    fn abandon_deferred(
+        &mut self,
+        turn: &mut Turn<'_>,
+        which: impl Fn(WaitingCall) -> bool,
+        refusal: Option<&Refusal>,
+    ) {
         for (seq, WaitingCall { id, .. }) in self.deferred.extract_if(.., |_, call| which(*call)) {
             turn.push_group(self.group, ToGroup::Abandon(seq));
             if let Some(refusal) = refusal {
@@ -394,6 +405,7 @@ impl Lane {
     /// Sends the commands that are due. Those that need their client's confirmation go to the API instead (rule 4).
     fn send_commands(&mut self, turn: &mut Turn<'_>) {
         let (Some(session), Some(_)) = (self.session, self.role.leader) else {
+            // Nothing can be sent without a session and a leader. The whole window is sent when there are both.
             if !self.unsent.is_empty() {
                 self.unsent.clear();
                 self.resend_all = true;
@@ -418,13 +430,13 @@ impl Lane {
         for seq in self.unsent.drain(..) {
             let Some(pending) = self.window.get_mut(seq) else { continue };
             if let Waiter::Call(id) = pending.waiter {
-                // `wanted_in` is the epoch in which the client was last known to wait, by its call or by the API's
-                // confirmation. It is good for one copy, so it is taken.
-                let confirmed_in = pending.wanted_in.take();
-                // Without a valid confirmation, the command is held back and the API is asked. No leader has rejected
-                // it: the flag makes each tick return here until `on_resend` clears it.
+                // The call itself, or an answer of the API, has confirmed that the client waits. A confirmation is good
+                // for one copy, so it is taken.
+                let confirmed_in = pending.confirmed_in.take();
+                // Without a valid confirmation, the command is held back and the API is asked. `needs_retry` makes each
+                // tick return here until `on_resend` clears it.
                 if confirmed_in != Some(to_confirm.epoch) || has_waited {
-                    pending.rejected = true;
+                    pending.needs_retry = true;
                     // The deadline may have passed since the last tick, for example while the process was suspended.
                     // The next tick fails such a call, so it must not be confirmed and sent.
                     if turn.now < pending.deadline {
@@ -435,7 +447,7 @@ impl Lane {
             }
             pending.sent_at = turn.now;
             pending.tries += 1;
-            pending.rejected = false;
+            pending.needs_retry = false;
             let id = CommandId { session: session.0, seq };
             pending.command.envelope = Envelope { group, id, acked_below, ..pending.command.envelope };
             commands.push(pending.command.clone());
@@ -471,6 +483,7 @@ impl Lane {
 /// which delays all other writes.
 fn resend_at(pending: &Pending) -> Nanos {
     let first = RESEND_FIRST.0 * (1 + pending.command.bytes() / RESEND_STEP_BYTES) as u64;
+    // The wait doubles with each further copy, up to eight times the first.
     pending.sent_at.after(Nanos(first << pending.tries.saturating_sub(1).min(3)))
 }
 

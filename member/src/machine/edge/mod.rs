@@ -17,6 +17,9 @@
 //!
 //! The edge also makes the member's own commands (`duties.rs`), changes group 0's configuration (`steps.rs`), plans the
 //! moves of groups (`placement/`), and decides when the member table is complete (`readiness.rs`).
+//!
+//! A leader is *established* once it has applied all that earlier leaders committed. A member is named by its *disk*
+//! ID.
 
 mod calls;
 mod duties;
@@ -100,10 +103,13 @@ pub(super) struct Edge {
     busy: BTreeSet<GroupId>,
     /// Calls cancelled in this turn. A client that disconnects may cancel thousands, so they are dropped in one pass.
     cancelled: BTreeSet<Ticket>,
+    /// The ID of the last administrative request to group 0's replica.
     last_admin: u64,
     /// The administrative requests that group 0's replica has not answered.
     admin: BTreeMap<AdminId, AdminWait>,
+    /// The progress of the changes of group 0's configuration, while this member leads it.
     steps: Steps,
+    /// The state of the tasks that the member does without a client, such as a shutdown.
     duties: Duties,
     /// Whether the member table has had the addresses that clients need, at some time since the start (`readiness.rs`).
     was_ready: bool,
@@ -118,7 +124,7 @@ pub(super) struct Edge {
 #[derive(Clone, Copy, Debug)]
 enum AdminWait {
     /// A client's transfer of the leadership.
-    Move { id: RequestId, deadline: Nanos },
+    MoveLeader { id: RequestId, deadline: Nanos },
     /// A transfer that the member makes by itself.
     Resign,
     /// A change of group 0's configuration, requested at `at`. `intent` is set if a client waits for it, and has the
@@ -174,7 +180,7 @@ impl Edge {
             ToEdge::ShortGroups(levels) => self.short_groups = levels,
             ToEdge::SpareBytes(bytes) => self.gossip.set_spare_bytes(self.config.node, bytes),
             ToEdge::MemberGossip(peer, gossip) => self.gossip.set_spare_bytes(peer, gossip.spare_bytes),
-            ToEdge::Report(group, fact) => self.gossip.on_fact(group, fact),
+            ToEdge::Report(group, update) => self.gossip.update_own(group, update),
             ToEdge::LeaderGossip(group, from, gossip) => self.on_leader_gossip(turn, group, from, gossip),
             ToEdge::Placed(group, version) => self.report_placed(turn.now, group, version),
             ToEdge::AdminDone { id, outcome } => self.on_admin(turn, id, &outcome),
@@ -189,6 +195,7 @@ impl Edge {
             ToEdge::Yield(to) => self.request_admin(turn, AdminWait::Resign, AdminOp::Transfer { to: Some(to) }),
             ToEdge::Link { peer, up: true } => {
                 self.links.insert(peer, turn.now);
+                // A peer whose binary is too old for this cluster version stops when it gets this frame.
                 turn.send(peer, FIRST_GROUP, &Forward::Version(self.state.version));
             }
             ToEdge::Link { peer, up: false } => {
@@ -214,6 +221,7 @@ impl Edge {
         self.follow_placement(turn);
         self.each_busy_lane(|lane| lane.end_turn(turn));
 
+        // Each tick of an established leader requests the next change of group 0's configuration, while one is missing.
         let changes_configuration = || self.state.established && !self.missing_steps().is_empty();
         let needs_ticks = self.busy_lanes().any(Lane::needs_ticks)
             || !self.admin.is_empty()
@@ -232,7 +240,7 @@ impl Edge {
     }
 
     pub(super) fn next_deadline(&self) -> Option<Nanos> {
-        // Only a cluster with data groups gossips. `Nanos::ZERO` asks for a turn at once.
+        // Only a cluster with data groups gossips. If no time is set yet, `Nanos::ZERO` asks for a turn at once.
         let repeat_at = self.state.placement.is_used().then(|| self.gossip.repeat_at.unwrap_or(Nanos::ZERO));
         [self.tick_at, self.duties.next_deadline(), repeat_at].into_iter().flatten().min()
     }
@@ -241,13 +249,15 @@ impl Edge {
     pub(super) fn stop(&mut self, turn: &mut Turn<'_>) {
         self.each_busy_lane(|lane| lane.stop(turn));
         for wait in std::mem::take(&mut self.admin).into_values() {
-            if let AdminWait::Move { id, .. } = wait {
+            if let AdminWait::MoveLeader { id, .. } = wait {
                 turn.reply(id, self.state.header, Err(Refusal::Ended));
             }
         }
     }
 
     fn step_lane(&mut self, turn: &mut Turn<'_>, group: GroupId, message: ToLane) {
+        // Two messages also concern the edge itself, before their lane gets them. A *probe* is a command without
+        // effect, by which `steps.rs` learns a group's configuration.
         match &message {
             ToLane::Role(role) if group == FIRST_GROUP => self.on_first_role(*role),
             ToLane::Answered { id, result: Ok(Reply::Probe { config, .. }), .. } => {
@@ -281,12 +291,15 @@ impl Edge {
             ToLane::Propose { epoch, op } if lane.role.leads_in(epoch) => {
                 let deadline = turn.now.after(self.time_limit(self.config.stores.wait_max([op.store()])));
                 let ops = Ops::One(op);
-                let pending = Pending::of(Waiter::Nobody, ops, None, deadline);
-                self.lane(group).push(Pending { only_in: Some(epoch), ..pending });
+                let principal = None;
+                let pending = Pending::of(Waiter::Nobody, ops, principal, deadline);
+                self.lane(group).push(Pending { decided_in: Some(epoch), ..pending });
             }
             // The term in which the store decided this is over.
             ToLane::Propose { .. } => {}
             ToLane::Offer(op) => {
+                // A store wants the group's leader to propose this. Only the encoding is needed here, so the deadline
+                // is unused. Without a known leader, `on_offer` drops the command.
                 let Pending { command, .. } = Pending::of(Waiter::Nobody, Ops::One(op), None, Nanos::MAX);
                 match lane.leader() {
                     Some(leader) if !lane.role.leads() => turn.send(leader, group, &Forward::Offer(command)),
@@ -301,16 +314,16 @@ impl Edge {
     /// or has no room, the command is dropped: `Groups::offer` promises no delivery.
     fn on_offer(&mut self, now: Nanos, group: GroupId, command: Command) {
         let role = self.lane(group).role;
-        let has_room = self.check_room().is_ok();
+        let has_room = self.check_can_wait().is_ok();
         if role.leads() && has_room {
             let pending = Pending::of_command(Waiter::Nobody, command, now.after(PEER_WAIT_MAX));
-            self.lane(group).push(Pending { only_in: Some(role.epoch), ..pending });
+            self.lane(group).push(Pending { decided_in: Some(role.epoch), ..pending });
         }
     }
 
     /// Takes a peer's question to the leader. An empty response makes the peer ask again.
     fn on_question(&mut self, turn: &mut Turn<'_>, group: GroupId, (node, req): (NodeId, u64), question: Question) {
-        if !self.lane(group).role.leads() || self.check_room().is_err() {
+        if !self.lane(group).role.leads() || self.check_can_wait().is_err() {
             return turn.send(node, group, &Forward::Response { req, response: None });
         }
         let ticket = Ticket::Peer { node, req };
@@ -318,13 +331,14 @@ impl Edge {
         self.lane(group).reads.push(Read { ticket, kind: ReadKind::Question(question), deadline });
     }
 
+    /// Follows a change of role or leader in group 0.
     fn on_first_role(&mut self, role: RoleState) {
         if role.leader.is_some() && role.leader != self.first().role.leader {
             self.leader_changes += 1;
         }
         if !role.leads() {
             // The outcome of this member's changes is unknown. The next leader starts from what it finds.
-            self.admin.retain(|_, wait| matches!(wait, AdminWait::Move { .. }));
+            self.admin.retain(|_, wait| matches!(wait, AdminWait::MoveLeader { .. }));
             self.forget_steps();
         }
     }
@@ -336,7 +350,8 @@ impl Edge {
         }
         self.tick_at = None;
         self.each_busy_lane(|lane| lane.tick(turn));
-        let is_late = |wait: &AdminWait| matches!(wait, AdminWait::Move { deadline, .. } if *deadline <= turn.now);
+        let is_late =
+            |wait: &AdminWait| matches!(wait, AdminWait::MoveLeader { deadline, .. } if *deadline <= turn.now);
         let late: Vec<_> = self.admin.iter().filter(|(_, wait)| is_late(wait)).map(|(id, _)| *id).collect();
         for id in late {
             self.on_admin(turn, id, &Err(AdminError::TimedOut));
@@ -351,13 +366,15 @@ impl Edge {
         turn.push_replica(FIRST_GROUP, ToReplica::Admin { id: AdminId(self.last_admin), op });
     }
 
+    /// Transfers the leadership of group 0 to any other voter.
     fn resign(&mut self, turn: &mut Turn<'_>) {
         self.request_admin(turn, AdminWait::Resign, AdminOp::Transfer { to: None });
     }
 
+    /// Takes the outcome of a request that `request_admin` has sent.
     fn on_admin(&mut self, turn: &mut Turn<'_>, id: AdminId, outcome: &Result<(), AdminError>) {
         match (self.admin.remove(&id), outcome) {
-            (Some(AdminWait::Move { id, .. }), _) => {
+            (Some(AdminWait::MoveLeader { id, .. }), _) => {
                 let result = match outcome {
                     Ok(()) => Ok(Reply::MoveLeader),
                     Err(AdminError::NotLeader { .. }) => Err(Refusal::NotLeader),
@@ -416,7 +433,7 @@ impl Edge {
     }
 
     /// Fails if the member takes no further call that would have to wait.
-    fn check_room(&self) -> Result<(), Refusal> {
+    fn check_can_wait(&self) -> Result<(), Refusal> {
         // This member's disk is so full that it applies nothing. Waiting would only delay the client's move to another
         // member.
         if self.room.drops_behind() {

@@ -25,6 +25,8 @@ impl Edge {
         self.was_ready
     }
 
+    /// Whether this member, which has run for `running_for`, still waits for the announcement of `record`. A *founder*
+    /// is a member that the cluster was formed with.
     fn awaits_founder(&self, record: &MemberRecord, running_for: Nanos) -> bool {
         let has_announced = record.addrs.is_some();
         // A member that joined later knows no founders.

@@ -38,10 +38,12 @@ pub(super) struct Reads {
     confirming_len: usize,
     /// The reads that got no read index. They join the batch at the next tick.
     failed: Vec<Read>,
+    /// The ID of the last request for a read index.
     last_read: u64,
     /// The questions for a leader on another member, by request number, each with the time at which it is sent next.
     /// Zero means at once.
     remote: BTreeMap<u64, (Read, Nanos)>,
+    /// The request number of the last question in `remote`.
     last_question: u64,
 }
 

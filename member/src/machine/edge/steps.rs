@@ -33,7 +33,7 @@ use super::{AdminWait, Edge};
 use crate::format::command::{ControlOp, Probe};
 use crate::machine::queues::Turn;
 use crate::system::op::MemberChange;
-use crate::system::reconcile::{Step, steps_of_system};
+use crate::system::reconcile::{ConfigStep, steps_of_first_group};
 use crate::system::{Intent, MemberRecord, Op};
 
 /// The progress of the configuration changes that the leader of group 0 requests.
@@ -55,18 +55,18 @@ struct ConfigPoll {
     members: Arc<Vec<MemberRecord>>,
     config: Arc<Configuration>,
     /// The sequence numbers of the unanswered probes.
-    open: BTreeMap<GroupId, u64>,
+    unanswered: BTreeMap<GroupId, u64>,
     /// The answers of both passes.
     found: Vec<Configuration>,
-    /// Whether the open probes are those of the second pass.
+    /// Whether the unanswered probes are those of the second pass.
     is_second: bool,
 }
 
 impl Steps {
     /// Records the configuration in which a probe was applied, if the poll waits for that probe.
     pub(super) fn on_probed(&mut self, group: GroupId, seq: u64, config: &Configuration) {
-        if let Some(poll) = self.poll.as_mut().filter(|poll| poll.open.get(&group) == Some(&seq)) {
-            poll.open.remove(&group);
+        if let Some(poll) = self.poll.as_mut().filter(|poll| poll.unanswered.get(&group) == Some(&seq)) {
+            poll.unanswered.remove(&group);
             poll.found.push(config.clone());
         }
     }
@@ -82,8 +82,8 @@ impl Steps {
 
 impl Edge {
     /// Returns the changes that group 0's configuration needs to match the member table.
-    pub(super) fn missing_steps(&self) -> Vec<Step> {
-        steps_of_system(&self.state.members, &self.state.config)
+    pub(super) fn missing_steps(&self) -> Vec<ConfigStep> {
+        steps_of_first_group(&self.state.members, &self.state.config)
     }
 
     /// Discards the progress after a change of leader or term.
@@ -100,43 +100,49 @@ impl Edge {
             self.steps.behind_since = None;
             return;
         }
+        // A leader that shuts down leaves the steps to its successor. Only one request to the replica runs at a time.
         if self.duties.is_stopping() || !self.admin.is_empty() {
             return;
         }
 
         // `waiting` gets the steps that the other groups are not ready for, as far as the local replicas show.
-        let is_placed = self.state.placement.is_used();
-        let seems_done =
-            |step: &Step| if is_placed { !self.awaits_drain(step) } else { step.is_done_in(self.state.others.iter()) };
+        let has_placement_table = self.state.placement.is_used();
+        let seems_done = |step: &ConfigStep| {
+            if has_placement_table {
+                !self.is_member_still_needed(step)
+            } else {
+                step.is_done_in(self.state.others.iter())
+            }
+        };
         let (mut steps, waiting): (Vec<_>, Vec<_>) = self.missing_steps().into_iter().partition(seems_done);
         // With a placement table, a removal waits until all groups have moved off the member. That may take hours, and
         // goes on after its call has timed out. So a waiting step is never withdrawn there.
-        self.withdraw_refused(now, &steps, if is_placed { &[] } else { &waiting });
+        self.withdraw_refused(now, &steps, if has_placement_table { &[] } else { &waiting });
         // A request that is being withdrawn must not take effect afterwards.
         if self.first().is_pending(Duty::Withdraw) {
             steps.retain(|step| step.intent.is_none());
         }
-        if !is_placed {
-            self.keep_confirmed(turn, &mut steps, waiting.is_empty());
+        if !has_placement_table {
+            self.retain_confirmed(turn, &mut steps, waiting.is_empty());
         }
         if steps.is_empty() {
             return;
         }
         // Rotate through the steps, so that a refused one does not block the others.
-        let Step { change, context, intent } = steps.swap_remove(self.steps.next % steps.len());
+        let ConfigStep { change, context, intent } = steps.swap_remove(self.steps.next % steps.len());
         let op = AdminOp::Change { change, context: context.encode_to_vec().into() };
         self.request_admin(turn, AdminWait::Reconcile { intent, at: now }, op);
     }
 
     /// Whether the step removes a member that a group may still need.
-    fn awaits_drain(&self, step: &Step) -> bool {
+    fn is_member_still_needed(&self, step: &ConfigStep) -> bool {
         let member = self.state.members.iter().filter(|record| record.member_id == step.context.member);
         step.context.removes && member.flat_map(MemberRecord::peers).any(|(disk, _)| self.state.placement.names(disk))
     }
 
     /// Drops the steps that the other groups have not confirmed. `none_waits` says that no further step waits for them.
-    fn keep_confirmed(&mut self, turn: &mut Turn<'_>, steps: &mut Vec<Step>, none_waits: bool) {
-        let changes_voters = steps.iter().any(Step::changes_voters);
+    fn retain_confirmed(&mut self, turn: &mut Turn<'_>, steps: &mut Vec<ConfigStep>, none_waits: bool) {
+        let changes_voters = steps.iter().any(ConfigStep::changes_voters);
         let is_polled = if changes_voters { self.poll() } else { false };
         let awaits_poll = changes_voters && !is_polled;
         if none_waits && !awaits_poll {
@@ -167,7 +173,7 @@ impl Edge {
 
     /// Withdraws a client's request that has been impossible for too long. `ready` steps go to the replica of group 0;
     /// `waiting` steps are not yet done in the other groups.
-    fn withdraw_refused(&mut self, now: Nanos, ready: &[Step], waiting: &[Step]) {
+    fn withdraw_refused(&mut self, now: Nanos, ready: &[ConfigStep], waiting: &[ConfigStep]) {
         // The leaders of the other groups do not report their refusals, so they are inferred from this member's links.
         let blocked: Vec<_> =
             waiting.iter().filter(|step| self.lacks_members(step)).filter_map(|step| step.intent).collect();
@@ -178,12 +184,12 @@ impl Edge {
             refused_since.entry(intent).or_insert(now);
         }
 
-        let given_up = |(member, intent): (u64, Intent), since: Nanos| {
+        let withdrawal_if_due = |(member, intent): (u64, Intent), since: Nanos| {
             let patience = if intent == Intent::Promote { PROMOTE_PATIENCE } else { self.config.election_max };
             (now >= since.after(patience)).then_some(MemberChange { member, intent: intent.into() })
         };
-        let given_up = self.steps.refused_since.iter().find_map(|(intent, since)| given_up(*intent, *since));
-        if let Some(op) = given_up
+        let withdrawal = self.steps.refused_since.iter().find_map(|(intent, since)| withdrawal_if_due(*intent, *since));
+        if let Some(op) = withdrawal
             && !self.first().is_pending(Duty::Withdraw)
         {
             self.steps.refused_since.remove(&(op.member, op.intent()));
@@ -192,7 +198,7 @@ impl Edge {
     }
 
     /// Whether the step promotes an unreachable learner, or leaves too few reachable voters for a quorum.
-    fn lacks_members(&self, step: &Step) -> bool {
+    fn lacks_members(&self, step: &ConfigStep) -> bool {
         let is_reachable = |node| self.is_reachable(node);
         match step.change {
             ConfigChange::Promote(node) => !is_reachable(node),
@@ -210,39 +216,41 @@ impl Edge {
     fn poll(&mut self) -> bool {
         self.repeat_lost_probes();
         let is_current = |poll: &ConfigPoll| {
+            // A change of either makes a new `Arc`, so comparing the pointers is enough.
             Arc::ptr_eq(&poll.members, &self.state.members) && Arc::ptr_eq(&poll.config, &self.state.config)
         };
         // The answers of the first pass are kept for the second. Any other new pass starts from nothing.
         let (is_second, found) = match &mut self.steps.poll {
             Some(poll) if !is_current(poll) => (false, Vec::new()),
-            Some(poll) if !poll.open.is_empty() => return false,
+            Some(poll) if !poll.unanswered.is_empty() => return false,
             Some(poll) if poll.is_second => return true,
             Some(poll) => (true, std::mem::take(&mut poll.found)),
             None => (false, Vec::new()),
         };
         self.end_poll();
-        let mut open = BTreeMap::new();
+        let mut unanswered = BTreeMap::new();
         for group in (1..self.config.form.groups).map(GroupId) {
-            open.insert(group, self.probe(group));
+            unanswered.insert(group, self.probe(group));
         }
         let members = Arc::clone(&self.state.members);
         let config = Arc::clone(&self.state.config);
         // In a cluster of one group there is nobody to ask.
-        let done = open.is_empty();
-        self.steps.poll = Some(ConfigPoll { members, config, open, found, is_second: is_second || done });
+        let done = unanswered.is_empty();
+        self.steps.poll = Some(ConfigPoll { members, config, unanswered, found, is_second: is_second || done });
         done
     }
 
     /// Queues a probe for the group, and returns its sequence number.
     fn probe(&mut self, group: GroupId) -> u64 {
         let probe = ControlOp::Probe(Probe { table_index_min: self.state.index.0 });
+        // The probe has no deadline. It is sent again until it is answered or the poll ends.
         self.lane(group).push(Pending::new(Waiter::Nobody, probe.encode(), Nanos::MAX))
     }
 
     /// Replaces the probes that were given up. One that reaches this member inside a snapshot has no answer.
     fn repeat_lost_probes(&mut self) {
         let Some(mut poll) = self.steps.poll.take() else { return };
-        for (group, seq) in &mut poll.open {
+        for (group, seq) in &mut poll.unanswered {
             if self.lane(*group).window.get_mut(*seq).is_none() {
                 *seq = self.probe(*group);
             }
@@ -250,9 +258,10 @@ impl Edge {
         self.steps.poll = Some(poll);
     }
 
+    /// Drops the poll, and takes its unanswered probes out of their groups' lists of commands to send.
     fn end_poll(&mut self) {
         let Some(poll) = self.steps.poll.take() else { return };
-        for (group, seq) in poll.open {
+        for (group, seq) in poll.unanswered {
             self.lane(group).window.take(seq);
         }
     }

@@ -35,13 +35,13 @@ pub(super) struct Pending {
     /// The number of copies sent.
     pub(super) tries: u32,
     /// The next tick must try again. Either the leader has rejected the last copy, or the lane holds the command back
-    /// until the API confirms that its client still waits.
-    pub(super) rejected: bool,
-    /// The client is known to wait, so one copy may go to the leader of this epoch. With `None`, the API must confirm
-    /// that first: a late copy could overtake what the client did next.
-    pub(super) wanted_in: Option<Epoch>,
+    /// until the API (the front end that made the call) confirms that its client still waits.
+    pub(super) needs_retry: bool,
+    /// The epoch in which the client was confirmed to wait. One copy may go to the leader of that epoch. With `None`,
+    /// the API must be asked first: a client that has timed out goes on, and a late copy could undo its next write.
+    pub(super) confirmed_in: Option<Epoch>,
     /// Set for a command that this member has decided as the leader. It is given up when that epoch ends.
-    pub(super) only_in: Option<Epoch>,
+    pub(super) decided_in: Option<Epoch>,
 }
 
 impl Pending {
@@ -57,13 +57,13 @@ impl Pending {
             deadline,
             sent_at: Nanos::ZERO,
             tries: 0,
-            rejected: false,
-            wanted_in: None,
-            only_in: None,
+            needs_retry: false,
+            confirmed_in: None,
+            decided_in: None,
         }
     }
 
-    /// Encodes the operations of stores.
+    /// Makes a command from the operations of stores. `principal` is the user whose rights they need, if any.
     pub(super) fn of(waiter: Waiter, ops: Ops, principal: Option<&Principal>, deadline: Nanos) -> Self {
         let needs_prepare = ops.as_slice().iter().any(Op::needs_prepare);
         let store = ops.as_slice().first().map_or(0, Op::store);
@@ -78,6 +78,7 @@ impl Pending {
 pub(super) enum Waiter {
     Call(RequestId),
     Duty(Duty),
+    /// The result is dropped, as for a command that a store proposes by itself.
     Nobody,
 }
 
@@ -116,6 +117,7 @@ pub(super) struct Window {
     slots: VecDeque<Option<Pending>>,
     /// The number of slots that are not blank.
     live: usize,
+    /// The size of the waiting commands, by the ID of their store. The member limits the share of each store.
     bytes_by_store: BTreeMap<u32, usize>,
 }
 

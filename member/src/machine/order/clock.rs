@@ -33,7 +33,7 @@ pub(crate) struct Clocks {
     voters: BTreeSet<NodeId>,
     /// The cluster's clocks, or `None` while they are unset.
     running: Option<Origins>,
-    /// The highest stamp in any group.
+    /// The highest log time that an applied entry of any group has.
     stamp_ms: u64,
     /// The end of group 0's log, once this member has applied it as the leader.
     log_end: Option<Time>,
@@ -119,6 +119,7 @@ impl Clocks {
         origins.log = origins.log.max(origin(self.stamp_ms, now) - ROUNDING_MS);
         let Some(range) = range else { return };
         let day = range.choose(origins.day, own);
+        // A difference that is only rounding must not count as a step.
         if (day - origins.day).abs() > ROUNDING_MS {
             origins.day = day;
         }
@@ -133,6 +134,7 @@ impl Clocks {
         let logged = origin(end.day_ms(), now);
         let plausible = self.votes().filter(|wall| *wall >= logged - SKEW_MS_MAX).min();
         let day = range.choose(plausible.unwrap_or(logged), self.own_wall());
+        // With the offset of the last entry, log time advances by the downtime. It never starts behind an entry.
         let log = day.saturating_sub(end.day_offset_ms).max(origin(self.stamp_ms.max(end.log_ms), now));
         Some(Origins { log: log.min(Time::MS_MAX), day })
     }
@@ -141,8 +143,9 @@ impl Clocks {
     fn day_range(&self) -> Option<DayRange> {
         let mut votes: Vec<_> = self.votes().collect();
         votes.sort_unstable();
-        let others = self.voters.len() / 2;
-        Some(DayRange { latest: *votes.get(others)?, earliest: *votes.iter().nth_back(others)? })
+        // A majority remains if this many votes are left out at either end. With too few votes, both lookups fail.
+        let minority = self.voters.len() / 2;
+        Some(DayRange { latest: *votes.get(minority)?, earliest: *votes.iter().nth_back(minority)? })
     }
 
     /// The origins of the system clocks of the voters that have reported.
@@ -163,6 +166,7 @@ impl DayRange {
     }
 }
 
+/// The origin of a clock that showed `shown_ms` at the monotonic time `at`.
 fn origin(shown_ms: u64, at: Nanos) -> i64 {
     shown_ms.min(Time::MS_MAX.cast_unsigned()).cast_signed() - at.as_millis().cast_signed()
 }

@@ -19,9 +19,10 @@ use crate::machine::queues::{ToEdge, Turn};
 impl Order {
     /// Passes a request to the group's replica, at once or after a handover.
     pub(super) fn admin(&mut self, turn: &mut Turn<'_>, group: GroupId, id: AdminId, op: AdminOp) {
+        // Empty `candidates` mean that no handover is needed or possible.
         let candidates = self.successors(group, &op).unwrap_or_default();
         let Some(slot) = self.slots.get_mut(&group) else { return };
-        // One handover runs at a time. Further down, empty `candidates` mean that none is needed or possible.
+        // One handover runs at a time.
         if slot.handover.is_some() {
             self.on_admin_done(turn, group, id, Err(AdminError::InProgress));
         } else if op == (AdminOp::Transfer { to: None }) && slot.replica.view().config.voters.len() == 1 {
@@ -95,9 +96,11 @@ impl Order {
             }
             _ => return None,
         };
-        // During a shutdown, any fit member is better than none.
+        // A request without a `wanted` successor leaves the choice to this member. So does a shutdown, where any fit
+        // member is better than none.
         let may_choose = wanted.is_none() || self.placement.draining;
         let goal = self.placement.goal_of(group);
+        // A fit member is connected, is to remain a voter, and has disk space.
         let is_fit =
             |node: &NodeId| self.links.contains_key(node) && goal.voters.contains(node) && self.space.may_lead(*node);
         let mut voters: Vec<_> = slot.replica.view().config.voters.iter().copied().collect();

@@ -38,7 +38,7 @@ use triune_storage::IoSeq;
 use triune_transport::{Channel, FrameParts, GroupId, LinkSession, Nanos, NodeId};
 
 use super::forward::Rejection;
-use super::queues::{Fact, RoleState, ToEdge, ToGroup, ToLane, ToOrder, ToReplica, ToState, Turn};
+use super::queues::{GossipUpdate, RoleState, ToEdge, ToGroup, ToLane, ToOrder, ToReplica, ToState, Turn};
 use crate::api::{FIRST_GROUP, Fatal, GroupStatus, Output, Status};
 use crate::ids::{CommandId, is_data_group};
 use crate::placement::Transferred;
@@ -46,33 +46,38 @@ use crate::replica::Replica;
 use crate::rng::{Rng, mix};
 pub(super) use clock::Clocks;
 pub(super) use placement::Factory;
-use placement::{Aliases, Pacing, Placement};
+use placement::{Aliases, Pacing, Reconciler};
 use propose::Proposals;
 use retention::Retention;
 use space::Space;
 
 pub(super) struct Order {
     node: NodeId,
-    slots: BTreeMap<GroupId, Slot>,
+    slots: BTreeMap<GroupId, ReplicaSlot>,
     /// One element for each replica that has a deadline.
     deadlines: BTreeSet<(Nanos, GroupId)>,
     /// The groups with commands or reads in this turn.
     gathered: BTreeSet<GroupId>,
-    /// This turn's rejections, by sender and group.
+    /// This turn's rejections of commands, by sender and group. The sender `None` is this member's own edge.
     rejected: BTreeMap<(Option<NodeId>, GroupId), Rejections>,
     /// The connected peers.
     links: BTreeMap<NodeId, LinkSession>,
     /// One heartbeat for each peer, on behalf of all sleeping groups.
-    beat: HeartbeatBatcher,
+    heartbeats: HeartbeatBatcher,
     heartbeat_frame: Bytes,
+    /// The settings and the logs from which further replicas are started.
     factory: Factory,
-    placement: Placement,
+    /// The configuration that each group other than 0 should have, and the requests that lead there.
+    placement: Reconciler,
+    /// Limits the rate of the snapshots of data groups.
     pacing: Pacing,
+    /// Decides when entries are too old to be kept for lagging followers.
     retention: Retention,
+    /// How full the disks of all members are.
     space: Space,
     clocks: Clocks,
     /// Whether the last log message said that this machine's clock disagrees with the majority.
-    disagrees: bool,
+    clock_disagrees: bool,
     rng: Rng,
     /// The block from which the heads of proposed entries are cut.
     arena: BytesMut,
@@ -83,15 +88,17 @@ pub(super) struct Order {
 }
 
 /// Any input but a message, which a replica decodes itself.
-type Plain = Input<Infallible>;
+type LocalInput = Input<Infallible>;
 type Rejections = Vec<(CommandId, Rejection)>;
 
-/// A replica and what the member keeps beside it.
-struct Slot {
+/// One group's replica, and what the member keeps beside it.
+struct ReplicaSlot {
     replica: Box<dyn Replica>,
+    /// Translates between the IDs of a data group's replicas and the IDs of their disks.
     aliases: Aliases,
     /// The replica's role. The leader is named by its disk, also in a data group.
     role: RoleState,
+    /// The commands and reads that this turn has gathered for the replica.
     proposals: Proposals,
     /// The end of the leader's lease, as the host last heard it. `None` if the replica has no lease.
     lease: Option<Nanos>,
@@ -114,7 +121,7 @@ struct Slot {
     day_offset_ms: i64,
     /// The replica's deadline, as recorded in `Order::deadlines`.
     deadline: Option<Nanos>,
-    /// Whether `Order::beat` counts the replica as asleep.
+    /// Whether `Order::heartbeats` counts the replica as asleep.
     asleep: bool,
 }
 
@@ -128,15 +135,15 @@ impl Order {
             gathered: BTreeSet::new(),
             rejected: BTreeMap::new(),
             links: BTreeMap::new(),
-            beat: HeartbeatBatcher::new(factory.config.heartbeat, factory.config.election_min),
+            heartbeats: HeartbeatBatcher::new(factory.config.heartbeat, factory.config.election_min),
             heartbeat_frame: heartbeat_frame(),
             retention: Retention::new(factory.config.keep_bytes),
             space: Space::new(factory.free_bytes_min),
             factory,
-            placement: Placement::default(),
+            placement: Reconciler::default(),
             pacing: Pacing::default(),
             clocks,
-            disagrees: false,
+            clock_disagrees: false,
             rng: Rng::new(mix(boot)),
             arena: BytesMut::new(),
             effects: Vec::new(),
@@ -175,7 +182,7 @@ impl Order {
                         slot.aliases.learn(row);
                     }
                 }
-                self.placement.set_target(turn.now, index, config, table);
+                self.placement.set_tables(turn.now, index, config, table);
             }
             ToOrder::PeerStopping(peer, is_stopping) => self.placement.set_stopping(peer, is_stopping),
             ToOrder::Drain => self.placement.begin_drain(turn.now),
@@ -210,7 +217,7 @@ impl Order {
     pub(super) fn next_deadline(&self) -> Option<Nanos> {
         let replica = self.deadlines.first().map(|(at, _)| *at);
         let own = [self.placement.review_at, self.space.review_at, self.pacing.next_deadline()];
-        own.into_iter().chain([replica, self.beat.next_deadline()]).flatten().min()
+        own.into_iter().chain([replica, self.heartbeats.next_deadline()]).flatten().min()
     }
 
     pub(super) fn views(&self) -> impl Iterator<Item = (GroupId, View<()>)> {
@@ -218,14 +225,14 @@ impl Order {
     }
 
     pub(super) fn sleeping(&self) -> usize {
-        self.beat.sleeping()
+        self.heartbeats.sleeping()
     }
 
     /// Adds a replica that has just been recovered. `written` is the last write in its log.
     fn insert(&mut self, group: GroupId, replica: Box<dyn Replica>, aliases: Aliases, written: IoSeq) {
         let view = replica.view();
         self.retention.on_durable(group, view.applied);
-        let slot = Slot {
+        let slot = ReplicaSlot {
             role: RoleState { role: view.role, leader: view.leader, epoch: view.epoch, last: view.last.index },
             replica,
             aliases,
@@ -299,7 +306,7 @@ impl Order {
                     SnapshotEvent::Taken(Some(meta)) => slot.snapshot_bytes = meta.bytes,
                     SnapshotEvent::Chunk { offset, data: Some(data), .. } if is_data_group(group) => {
                         let sent = Transferred { bytes: offset + data.len() as u64, total_bytes: slot.snapshot_bytes };
-                        turn.queues.edge.push_back(ToEdge::Report(group, Fact::Transferred(Some(sent))));
+                        turn.queues.edge.push_back(ToEdge::Report(group, GossipUpdate::Transferred(Some(sent))));
                     }
                     _ => {}
                 }
@@ -309,14 +316,14 @@ impl Order {
     }
 
     /// Steps the group's replica, if it runs, and executes its effects.
-    fn input(&mut self, turn: &mut Turn<'_>, group: GroupId, input: Plain) {
+    fn input(&mut self, turn: &mut Turn<'_>, group: GroupId, input: LocalInput) {
         let Some(slot) = self.slots.get_mut(&group) else { return };
         slot.replica.step(turn.now, input, &mut self.effects);
         self.execute_effects(turn, group);
     }
 
     /// Passes an input about a member to the replica, under each name that it may know the member by.
-    fn input_about(&mut self, turn: &mut Turn<'_>, group: GroupId, disk: NodeId, input: impl Fn(NodeId) -> Plain) {
+    fn input_about(&mut self, turn: &mut Turn<'_>, group: GroupId, disk: NodeId, input: impl Fn(NodeId) -> LocalInput) {
         let replicas = self.slots.get(&group).map(|slot| slot.aliases.replicas_on(disk)).unwrap_or_default();
         for replica in replicas {
             self.input(turn, group, input(replica));
@@ -329,7 +336,8 @@ impl Order {
         if self.space.ignores_replicas() {
             return;
         }
-        self.step_beat(turn, |beat, now, effects| beat.heard(now, from, effects));
+        // Any frame shows that its sender is alive, so it counts as a heartbeat.
+        self.step_heartbeats(turn, |heartbeats, now, effects| heartbeats.heard(now, from, effects));
         if is_heartbeat(&frame) {
             return;
         }
@@ -356,6 +364,7 @@ impl Order {
         for group in groups {
             self.input_about(turn, group, peer, |peer| Input::Link { peer, session, up });
         }
+        // A peer's notice of its shutdown ends with the link on which it came.
         self.placement.set_stopping(peer, false);
         if self.slots.len() > 1 {
             self.placement.review_soon(turn.now);
@@ -368,19 +377,19 @@ impl Order {
         for group in due {
             self.input(turn, group, Input::Timeout);
         }
-        if self.beat.next_deadline().is_some_and(|at| at <= turn.now) {
-            self.step_beat(turn, HeartbeatBatcher::tick);
+        if self.heartbeats.next_deadline().is_some_and(|at| at <= turn.now) {
+            self.step_heartbeats(turn, HeartbeatBatcher::tick);
         }
     }
 
     /// Steps the shared heartbeat, and executes its effects: frames to send, and replicas to wake.
-    fn step_beat(
+    fn step_heartbeats(
         &mut self,
         turn: &mut Turn<'_>,
         step: impl FnOnce(&mut HeartbeatBatcher, Nanos, &mut Vec<HeartbeatEffect>),
     ) {
         let mut effects = Vec::new();
-        step(&mut self.beat, turn.now, &mut effects);
+        step(&mut self.heartbeats, turn.now, &mut effects);
         for effect in effects {
             match effect {
                 HeartbeatEffect::Send(to) => {
@@ -400,8 +409,8 @@ impl Order {
         }
     }
 
-    /// Executes what a replica's step has asked for. `after` can be ignored: the replica releases an effect only when
-    /// the writes before it are durable.
+    /// Executes what a replica's step has asked for. An effect's field `after` names the write that must be durable
+    /// first. It can be ignored here, because the replica holds the effect back until then.
     fn execute_effects(&mut self, turn: &mut Turn<'_>, group: GroupId) {
         self.update_deadline(group);
         if group.0 < self.factory.leased_groups {
@@ -413,6 +422,8 @@ impl Order {
                 Effect::Persist(mut batch) => {
                     if let Some(slot) = self.slots.get_mut(&group) {
                         slot.written = batch.seq;
+                        // The log of a data group also records which replica wrote it, so that a start can tell whether
+                        // it is still wanted.
                         if let Some(replica) = slot.aliases.own() {
                             self.factory.data_logs.entry(group).or_default().write(replica, &mut batch);
                         }
@@ -422,10 +433,11 @@ impl Order {
                 Effect::Send { to, channel, mut msg, after: _ } => {
                     let Some(slot) = self.slots.get(&group) else { continue };
                     let Some(to) = slot.aliases.address(to, &mut msg) else { continue };
-                    self.beat.sent(turn.now, to);
+                    self.heartbeats.sent(turn.now, to);
                     turn.out.push(MachineEffect::Send { to, channel, frame: msg });
                 }
                 Effect::Apply { entries, after: _ } => {
+                    // Only groups that share the log can hold back each other's segments.
                     if self.slots.len() > 1 {
                         self.retention
                             .on_applied(&entries, |old, upto| turn.push_replica(old, ToReplica::Expire { upto }));
@@ -448,6 +460,7 @@ impl Order {
             }
         }
         self.effects = effects;
+        // Group 0 never sleeps.
         if group != FIRST_GROUP {
             self.follow_sleep(turn, group);
         }
@@ -463,7 +476,7 @@ impl Order {
                 }
             }
             SnapshotOp::Drop { .. } if is_data_group(group) => {
-                turn.queues.edge.push_back(ToEdge::Report(group, Fact::Transferred(None)));
+                turn.queues.edge.push_back(ToEdge::Report(group, GossipUpdate::Transferred(None)));
             }
             _ => {}
         }
@@ -473,7 +486,7 @@ impl Order {
     /// Tells the host of a change of the lease. This must precede the step's frames, because a leadership transfer ends
     /// the lease at once. Small extensions are left out, because every round of reads causes one.
     fn publish_lease(&mut self, turn: &mut Turn<'_>, group: GroupId) {
-        let Some(Slot { replica, lease, .. }) = self.slots.get_mut(&group) else { return };
+        let Some(ReplicaSlot { replica, lease, .. }) = self.slots.get_mut(&group) else { return };
         let until = replica.lease();
         let has_changed = match (*lease, until) {
             (Some(old), Some(new)) => new < old || new.since(old).0 >= self.factory.config.heartbeat.0 / 2,
@@ -490,6 +503,7 @@ impl Order {
         let leader = leader.and_then(|replica| slot.aliases.disk_of(replica));
         let state = RoleState { role, leader, epoch, last: slot.replica.view().last.index };
         let before = std::mem::replace(&mut slot.role, state);
+        // What was gathered or begun under the previous leadership must not go on in another term.
         if !state.leads_in(before.epoch) {
             self.reject_batch(group);
             self.abandon_handover(turn, group);
@@ -507,7 +521,7 @@ impl Order {
         let Some(slot) = self.slots.get_mut(&group) else { return };
         if slot.asleep && !slot.replica.is_asleep() {
             slot.asleep = false;
-            self.beat.awake(group);
+            self.heartbeats.awake(group);
         }
         let deadline = slot.replica.next_deadline();
         if deadline != slot.deadline {
@@ -534,7 +548,7 @@ impl Order {
                 Monitored::Peers(disks.filter(|disk| *disk != self.node).collect())
             }
         };
-        self.step_beat(turn, |beat, now, effects| beat.asleep(now, group, watched, effects));
+        self.step_heartbeats(turn, |heartbeats, now, effects| heartbeats.asleep(now, group, watched, effects));
     }
 
     /// Adds the order machine's figures to the status.
@@ -553,7 +567,7 @@ impl Order {
     }
 }
 
-impl Slot {
+impl ReplicaSlot {
     fn status(&self, group: GroupId) -> GroupStatus {
         let view = self.replica.view();
         GroupStatus {

@@ -32,6 +32,7 @@ pub(super) struct Proposals {
     pub(super) reads: Vec<ReadId>,
     /// The sender of each proposal from ID `resolved + 1` on. `None` for one that is resolved out of order.
     senders: VecDeque<Option<Sender>>,
+    /// The proposals up to this ID are resolved: the replica has committed or rejected them. IDs count from 1.
     resolved: u64,
 }
 
@@ -84,14 +85,17 @@ impl Order {
         if needs_prepare && prepared_in.is_none() {
             return turn.push_group(group, ToGroup::Prepare { from, command });
         }
-        // A probe can carry the index of group 0 that a leader must have applied before it changes this group's voters.
-        // That holds for everything behind the probe in the log, so it counts from now on and not from the commit.
+        // A *probe* is a command without effect on the stores. It can name an index of group 0, which has the member
+        // table. A leader must have applied that index before it changes this group's voters, or an old table could
+        // revert a change. That holds for everything behind the probe in the log, so it counts from now on and not from
+        // the commit.
         if let Ok(Some(ControlOp::Probe(probe))) = ControlOp::decode(&command.head) {
             slot.table_index_min = slot.table_index_min.max(Index(probe.table_index_min));
         }
 
         let proposals = &mut slot.proposals;
         proposals.last_stamp_ms = time.log_ms.max(proposals.last_stamp_ms);
+        // An entry's *head* is the stamped envelope, a fixed header, followed by the encoded operations.
         if self.arena.capacity() < ENVELOPE_BYTES + command.head.len() {
             self.arena.reserve(ARENA_BYTES.max(ENVELOPE_BYTES + command.head.len()));
         }

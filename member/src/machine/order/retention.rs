@@ -65,6 +65,7 @@ impl Retention {
         for (group, History { durable, catch_up_steps }) in &mut self.groups {
             release(*group, if *catch_up_steps > 0 { durable[CATCH_UP_STEPS - 1] } else { durable[STEPS - 1] });
             *catch_up_steps = catch_up_steps.saturating_sub(1);
+            // Every recorded index becomes one step older.
             durable.copy_within(..CATCH_UP_STEPS - 1, 1);
         }
     }

@@ -22,7 +22,7 @@ use triune_consensus::AdminOp;
 use triune_storage::DiskSpace;
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use super::{Order, Slot};
+use super::{Order, ReplicaSlot};
 use crate::api::{DiskLevel, FIRST_GROUP, Output, Room};
 use crate::ids::FIRST_DATA_GROUP;
 use crate::machine::forward::Forward;
@@ -62,8 +62,12 @@ impl Space {
     /// Takes a measurement of the disk. Returns the bytes that can be written before it is low.
     pub(super) fn on_measured(&mut self, now: Nanos, DiskSpace { total, free }: DiskSpace) -> u64 {
         let low = self.free_bytes_min.min(total / 4);
-        // The margin keeps the level from changing with every segment of the log.
-        let is_below = |bytes: u64, level| free < bytes + if self.measured >= level { bytes / 16 } else { 0 };
+        // A level is left only with some more free space than it was entered with. Otherwise it could change with every
+        // segment of the log.
+        let is_below = |bytes: u64, level: DiskLevel| {
+            let margin = if self.measured >= level { bytes / 16 } else { 0 };
+            free < bytes + margin
+        };
         let level = if is_below((low / 2).min(TIGHT_BYTES_MAX), DiskLevel::Tight) {
             DiskLevel::Tight
         } else if is_below(low, DiskLevel::Low) {
@@ -170,7 +174,11 @@ impl Order {
     fn own_level(&mut self, now: Nanos) -> DiskLevel {
         let space = &mut self.space;
         let is_waiting = space.is_full && self.slots.values().any(|slot| slot.synced < slot.written);
-        space.waiting_since = is_waiting.then(|| space.waiting_since.unwrap_or(now));
+        if is_waiting {
+            space.waiting_since.get_or_insert(now);
+        } else {
+            space.waiting_since = None;
+        }
         match space.waiting_since {
             Some(since) if now >= since.after(STUCK_AFTER) => DiskLevel::Stuck,
             _ if space.snapshot_refused => DiskLevel::Stuck,
@@ -183,7 +191,7 @@ impl Order {
     ///
     /// Disks of equal size fill up at almost the same time. So once one is full, those that are tight no longer count.
     /// Otherwise the first would use up its log's reserve, and could not apply the deletions that free its disk.
-    fn quorum_level(&self, slot: &Slot, own: DiskLevel) -> DiskLevel {
+    fn quorum_level(&self, slot: &ReplicaSlot, own: DiskLevel) -> DiskLevel {
         let config = slot.replica.view().config;
         let disk = |replica| slot.aliases.disk_of(replica).unwrap_or(replica);
         let level_of = |replica| if disk(replica) == self.node { own } else { self.space.level_of(disk(replica)) };
@@ -199,6 +207,7 @@ impl Order {
         }
     }
 
+    /// Transfers each leadership of this member to a voter that has room (rule 2).
     fn give_up_leaderships(&mut self, turn: &mut Turn<'_>) {
         let led: Vec<_> = self.slots.iter().filter(|(_, slot)| slot.role.leads()).map(|(group, _)| *group).collect();
         for group in led {

@@ -48,6 +48,8 @@ impl Order {
         }
 
         let Some(after) = after else { return };
+        // Each group that this member leads logs the new offset if its log has another. That is checked each second,
+        // and at once when the clocks start or step.
         let has_stepped = |offset_ms: i64| after.day_offset_ms.abs_diff(offset_ms) > LAG_MS_MAX;
         if is_tick || before.is_none_or(|clock| has_stepped(clock.day_offset_ms)) {
             let outdated = self.slots.iter().filter(|(_, slot)| slot.role.leads() && has_stepped(slot.day_offset_ms));
@@ -84,13 +86,16 @@ impl Order {
     /// group must learn of a step.
     fn log_time(&mut self, turn: &mut Turn<'_>, group: GroupId) {
         let probe = ControlOp::Probe(Probe::default()).encode();
-        self.propose(turn, None, Command::new(Envelope { group, ..Envelope::default() }, probe), None);
+        let command = Command::new(Envelope { group, ..Envelope::default() }, probe);
+        let from_peer = None;
+        let prepared_in = None;
+        self.propose(turn, from_peer, command, prepared_in);
     }
 
     fn log_skew(&mut self) {
         let ahead_ms = self.clocks.skew_ms();
         let disagrees = ahead_ms.abs() > SKEW_MS_MAX;
-        let disagreed = std::mem::replace(&mut self.disagrees, disagrees);
+        let disagreed = std::mem::replace(&mut self.clock_disagrees, disagrees);
         match (disagreed, disagrees) {
             (false, true) => tracing::warn!(
                 ahead_ms,

@@ -83,6 +83,7 @@ impl AllGroups for Coordination<'_, '_> {
         }
     }
 
+    // Like `propose`, this drops an operation that is newer than the cluster version: some members could not apply it.
     fn offer(&mut self, group: GroupId, op: Op) {
         if op.since() <= self.state.first().mark.version {
             self.turn.push_lane(group, ToLane::Offer(op));

@@ -53,9 +53,9 @@ impl Flusher {
 
     /// Takes over the group's request for a flush, if it has one.
     pub(super) fn schedule(&mut self, now: Nanos, group: &mut Group) {
-        let Some(urgency) = group.rows.requested.take() else { return };
+        let Some(urgency) = group.flush.requested.take() else { return };
         self.dirty.insert(group.id);
-        self.bytes += std::mem::take(&mut group.rows.applied_bytes);
+        self.bytes += std::mem::take(&mut group.flush.applied_bytes);
         // `hasten` only moves a planned flush, so plan one for the end of time first.
         self.due.get_or_insert(Nanos::MAX);
         self.hasten(now, if self.bytes < self.bytes_max { urgency } else { Urgency::Now });
@@ -93,7 +93,7 @@ impl Flusher {
             if let Some(rows) = group.take_rows() {
                 flush.batches.push((id, rows));
             }
-            flush.large_entries.extend(group.rows.large_entries.drain(..).map(|entry| (id, entry)));
+            flush.large_entries.extend(group.flush.large_entries.drain(..).map(|entry| (id, entry)));
         }
         if flush.batches.is_empty() {
             // Nothing is left to write. The groups of a refused flush may have moved away since, and without a retry

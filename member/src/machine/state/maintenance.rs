@@ -56,7 +56,7 @@ impl State {
         self.maintenance.defragments.push(id);
         // Flushes remove the compacted rows, and after a restart none may be scheduled.
         if self.first().stores.is_removing_rows() {
-            self.run(turn, FIRST_GROUP, |group, _| group.rows.request(Urgency::Now));
+            self.run(turn, FIRST_GROUP, |group, _| group.flush.request(Urgency::Now));
         }
     }
 
@@ -76,6 +76,7 @@ impl State {
         }
     }
 
+    /// The etcd ID of the member with this disk, or 0 if the member table does not list it.
     fn member_id(&self, node: NodeId) -> u64 {
         self.system().tables.by_disk(node).map_or(0, |record| record.member_id)
     }

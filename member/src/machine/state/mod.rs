@@ -13,6 +13,8 @@
 //! The log and the store files share one disk, and each can block the other: rows that cannot be written hold back the
 //! log, and a log kept for followers takes the room that the rows need. So when either finds the disk full, the log
 //! gives up what it keeps for followers. `order/space.rs` decides what that means for writes.
+//!
+//! A group's *mark* says how far its log is applied. The *host* is the code that does the member's I/O.
 
 mod coordination;
 mod flusher;
@@ -44,6 +46,7 @@ use roster::Roster;
 pub(super) struct State {
     /// The global groups, and the data groups that are open here. A message may name one that has been erased since.
     pub(super) groups: BTreeMap<GroupId, Group>,
+    /// Decides which data groups are opened and erased here.
     hosting: Hosting,
     /// The setup of group 0 at the start. That of a data group is derived from it.
     setup: Setup,
@@ -66,6 +69,7 @@ pub(super) struct State {
     log_full: bool,
     /// The log or a store file has found the disk full.
     disk_full: bool,
+    /// A copy of group 0's member table, and what follows from it.
     roster: Roster,
     /// Whether a store has reached its own size limit over all groups, as the edge last heard it.
     spare_was_used: bool,
@@ -111,6 +115,7 @@ impl State {
         if self.fatal.is_some() {
             return self.refuse(turn, message);
         }
+        // The first message that is not more entries ends a *stall*: a time in which large entries blocked the inbox.
         if !matches!(message, ToState::Group(_, ToGroup::Apply(_))) {
             self.end_stall(turn);
         }
@@ -187,7 +192,8 @@ impl State {
                 turn.output(Output::Flush(flush));
             }
         }
-        self.follow_space(turn, false);
+        let write_refused = false;
+        self.follow_space(turn, write_refused);
         self.maintain(turn);
         self.publish_members(turn);
     }
@@ -364,6 +370,7 @@ impl State {
             }
             self.report_progress(turn);
         }
+        // Group 0 changes a voter only after the other groups have, so the edge must learn of their configurations.
         if id != FIRST_GROUP && self.group(id).mark.config_index != config_index {
             self.gather_configs();
             self.report_progress(turn);
@@ -424,8 +431,10 @@ impl State {
     }
 
     fn on_flushed(&mut self, turn: &mut Turn<'_>, file: StoreFile) {
-        let groups = self.finish_flush(turn, file, true);
-        self.follow_space(turn, false);
+        let durable = true;
+        let groups = self.finish_flush(turn, file, durable);
+        let write_refused = false;
+        self.follow_space(turn, write_refused);
         let disk_full = self.disk_full;
         for id in groups {
             self.run(turn, id, |group, turn| group.on_flushed(turn, disk_full));
@@ -433,11 +442,13 @@ impl State {
     }
 
     fn on_flush_refused(&mut self, turn: &mut Turn<'_>, flush: Flush) {
-        let groups = self.finish_flush(turn, flush.file, false);
+        let durable = false;
+        let groups = self.finish_flush(turn, flush.file, durable);
         for (id, batch) in flush.batches.into_iter().filter(|(id, _)| groups.contains(id)) {
             self.run(turn, id, |group, _| group.on_flush_refused(batch));
         }
-        self.follow_space(turn, true);
+        let write_refused = true;
+        self.follow_space(turn, write_refused);
     }
 
     /// Reports whether the disk is full. After a refused write, the log also gives up what it keeps for followers.
@@ -448,8 +459,9 @@ impl State {
             turn.queues.order.push_back(ToOrder::DiskFull(full));
         }
         if write_refused {
+            let disk_full = true;
             for group in self.groups.values() {
-                group.release_log(turn, true);
+                group.release_log(turn, disk_full);
             }
         }
     }

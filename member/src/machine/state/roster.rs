@@ -35,7 +35,7 @@ pub(super) struct Roster {
     placement: Arc<Placement>,
     members: Arc<Vec<MemberRecord>>,
     /// Disks that were replaced.
-    former: BTreeSet<NodeId>,
+    replaced: BTreeSet<NodeId>,
     /// The disks of removed members, with their peer addresses.
     gone: Arc<BTreeMap<NodeId, String>>,
     /// The distinct configurations of the other groups.
@@ -52,7 +52,7 @@ impl State {
         } else if let Some(addr) = self.roster.gone.get(&node) {
             Some((Forward::Removed, Some(addr)))
         } else {
-            self.roster.former.contains(&node).then_some((Forward::Replaced, None))
+            self.roster.replaced.contains(&node).then_some((Forward::Replaced, None))
         }
     }
 
@@ -80,7 +80,7 @@ impl State {
             // A data group, which only some members have, is opened or erased here only once the table that says so is
             // on disk. So flush a new table soon.
             if self.hosting.on_table(index, &table) {
-                self.run(turn, FIRST_GROUP, |first, _| first.rows.request(Urgency::Soon));
+                self.run(turn, FIRST_GROUP, |first, _| first.flush.request(Urgency::Soon));
             }
         } else if let Some((message, _)) = self.farewell(node) {
             self.fail(if message == Forward::Removed { Fatal::Removed } else { Fatal::Replaced });
@@ -150,7 +150,7 @@ impl State {
         let gone = self.system().tables.gone.values();
         let gone = gone.flat_map(|row| row.disks.iter().map(|disk| (NodeId(*disk), row.peer_addr.clone())));
         self.roster.gone = Arc::new(gone.collect());
-        self.roster.former = members.iter().flat_map(|record| &record.former_disks).copied().map(NodeId).collect();
+        self.roster.replaced = members.iter().flat_map(|record| &record.former_disks).copied().map(NodeId).collect();
         self.roster.members = Arc::new(members);
         self.roster.unpublished = true;
     }

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use crate::machine::forward::{Forward, LeaderGossip};
-use crate::machine::queues::{Fact, ToState, Turn};
+use crate::machine::queues::{GossipUpdate, ToState, Turn};
 
 /// The latest gossip that this member has heard, and what it has to tell.
 #[derive(Debug, Default)]
@@ -34,6 +34,7 @@ pub(crate) struct GossipTable {
     pub(crate) is_urgent: bool,
 }
 
+/// The last gossip from a group's leader on another member, and when it arrived.
 #[derive(Debug)]
 struct Heard {
     /// The sender, or `None` once it has fallen silent.
@@ -42,6 +43,8 @@ struct Heard {
     at: Nanos,
 }
 
+/// This member's gossip about one group. It is *urgent* if the group's store has published something since the last
+/// frame: that is sent at once, and not with the next repetition.
 #[derive(Debug, Default)]
 struct Own {
     gossip: LeaderGossip,
@@ -57,13 +60,14 @@ pub(super) struct LedGroup {
 }
 
 impl GossipTable {
-    pub(crate) fn on_fact(&mut self, group: GroupId, fact: Fact) {
+    /// Updates what this member will say about its replica of `group` when it leads.
+    pub(crate) fn update_own(&mut self, group: GroupId, update: GossipUpdate) {
         let own = self.own.entry(group).or_default();
-        match fact {
-            Fact::Replica(replica) => own.gossip.replica = replica.0,
-            Fact::StoredBytes(bytes) => own.gossip.stored_bytes = bytes,
-            Fact::Transferred(transferred) => own.gossip.transferred = transferred,
-            Fact::Published(published) => {
+        match update {
+            GossipUpdate::Replica(replica) => own.gossip.replica = replica.0,
+            GossipUpdate::StoredBytes(bytes) => own.gossip.stored_bytes = bytes,
+            GossipUpdate::Transferred(transferred) => own.gossip.transferred = transferred,
+            GossipUpdate::Published(published) => {
                 own.gossip.published = published;
                 own.is_urgent = true;
                 self.is_urgent = true;
@@ -87,6 +91,7 @@ impl GossipTable {
         if last.is_some_and(is_outdated) {
             return false;
         }
+        // `published` is opaque here. It goes to the local stores, but only when it has changed.
         if !gossip.published.is_empty() && last.is_none_or(|last| last.gossip.published != gossip.published) {
             turn.queues.state.push_back(ToState::LeaderGossip(group, gossip.published.clone()));
         }

@@ -53,6 +53,7 @@ impl Edge {
         }
     }
 
+    /// Proposes the planner's next moves, and its next promotion or demotion in group 0.
     fn propose_plan(&mut self, now: Nanos) {
         let overview = self.overview(now);
         let moves = overview.next_moves();
@@ -69,7 +70,7 @@ impl Edge {
         // A forced recovery continues a group from one replica. The replicas that it left out can still elect a leader
         // among themselves, whose gossip must be ignored.
         let row = self.state.placement.rows.get(&group);
-        if row.is_some_and(|row| row.disowns(from, NodeId(gossip.replica))) {
+        if row.is_some_and(|row| row.is_superseded(from, NodeId(gossip.replica))) {
             return;
         }
         let is_new_leader = self.gossip.on_gossip(turn, group, from, gossip);
@@ -101,6 +102,7 @@ impl Edge {
     pub(crate) fn overview(&self, now: Nanos) -> Overview<'_> {
         let host = |record: &MemberRecord| {
             let disk = record.node();
+            // A member that has never been connected counts as down since this member's start.
             let state = match self.down_since.get(&disk).or(self.started_at.as_ref()) {
                 _ if record.is_leaving() => HostState::Leaving,
                 // A member counts as up only once it has written its addresses into the member table, because its zone
@@ -136,12 +138,14 @@ impl Edge {
         let table = &self.state.placement;
         let planned = overview.planned();
         let leader_of = |group| self.lanes.get(&group).and_then(|lane| lane.leader());
+        // Group 0 never has a row, and in a cluster without data groups no group has. Such groups share group 0's
+        // voters.
         let without_row = (0..self.config.form.groups).map(GroupId).filter(|group| !table.rows.contains_key(group));
         let voters = Vec::from_iter(self.state.config.voters.iter().copied());
-        let plain =
+        let describe_rowless =
             |group| GroupPlacement { group, leader: leader_of(group), voters: voters.clone(), ..<_>::default() };
 
-        let placed = |(planned_as, row): (&Group, &Row)| {
+        let describe_row = |(planned_as, row): (&Group, &Row)| {
             let group = planned_as.id;
             let leader = leader_of(planned_as.id);
             let gossip = self.gossip.of(group, self.leads(group)).filter(|_| is_data_group(group));
@@ -155,12 +159,14 @@ impl Edge {
                 wait: overview.wait_of(planned_as, leader.is_some(), &planned),
             }
         };
+        // The overview lists the groups in the order of the table's rows, so the two can be zipped.
         let rows = overview.global.iter().chain(&overview.data).zip(table.rows.values());
-        let groups: Vec<_> = without_row.map(plain).chain(rows.map(placed)).collect();
+        let groups: Vec<_> = without_row.map(describe_rowless).chain(rows.map(describe_row)).collect();
 
-        let is_voting = self.state.members.iter().any(MemberRecord::is_changing)
+        let are_voters_changing = self.state.members.iter().any(MemberRecord::is_changing)
             || (table.is_used() && overview.next_vote().is_some());
-        let is_balanced = !is_voting && groups.iter().all(|group| group.target.is_none() && group.wait.is_none());
+        let is_balanced =
+            !are_voters_changing && groups.iter().all(|group| group.target.is_none() && group.wait.is_none());
         PlacementStatus { groups, pace: table.pace, is_balanced }
     }
 

@@ -59,9 +59,12 @@ impl Overview<'_> {
         let staying = voters.filter(|record| record.is_started() && !record.is_leaving());
         let old: Vec<_> = staying.map(MemberRecord::node).collect();
 
+        // The planner gets group 0 as a list of one group. `old` has its voters now, and `new` those that it should
+        // have.
         let first = [Group { target: old.clone(), ..Group::default() }];
         let plan = self.plan(&first, VOTERS_MAX, None);
         let (_, new) = plan.changes().next()?;
+        // Builds the request for a member that is in `from` and not in `except`.
         let change = |from: &[NodeId], except: &[NodeId], intent: Intent| {
             let record = self.members.iter().find(|it| from.contains(&it.node()) && !except.contains(&it.node()))?;
             Some(MemberChange { member: record.member_id, intent: intent.into() })
@@ -80,14 +83,15 @@ impl Overview<'_> {
         if total > DATA_GROUPS_MAX {
             return Err(Refusal::Invalid(format!("a cluster has at most {DATA_GROUPS_MAX} data groups").into()));
         }
-        let first = self.table.data_groups();
+        let existing = self.table.data_groups();
         let running = self.hosts.iter().filter(|host| host.state == HostState::Up).count();
-        if first < total && running < self.hosts.len().clamp(1, DATA_VOTERS) {
+        // A new group needs a running member for each of its voters. A small cluster gives it all its members.
+        if existing < total && running < self.hosts.len().clamp(1, DATA_VOTERS) {
             return Err(Refusal::Invalid("too few members run to hold a new group; start them first".into()));
         }
         // The groups that exist count as load, but stay where they are.
         let old = self.data.iter().map(|group| Group { is_moving: true, ..group.clone() });
-        let new = (first..total).map(|n| Group { id: GroupId(FIRST_DATA_GROUP.0 + n), ..Group::default() });
+        let new = (existing..total).map(|n| Group { id: GroupId(FIRST_DATA_GROUP.0 + n), ..Group::default() });
         let groups: Vec<_> = old.chain(new).collect();
         let plan = Plan::new(&self.hosts, &groups, DATA_VOTERS).balanced(None);
         let new = plan.changes().filter(|(group, _)| !self.table.rows.contains_key(group));
@@ -116,6 +120,7 @@ impl Overview<'_> {
 
     /// Refuses the removal of a member whose data groups have nowhere to go. Members that are down count as returning.
     pub(crate) fn check_removal(&self, record: &MemberRecord) -> Result<(), Refusal> {
+        // Plan as if the member were leaving already, and see where each of its groups would go.
         let state_of = |host: &Host| match host.state {
             _ if host.disk == record.node() => HostState::Leaving,
             HostState::Leaving => HostState::Leaving,
@@ -173,11 +178,11 @@ impl Overview<'_> {
         [self.plan(&self.global, VOTERS_MAX, self.leader), self.plan(&self.data, DATA_VOTERS, None)]
     }
 
-    /// While an operator has paused the planner, it makes only the necessary moves. `busy` leads group 0, and so counts
-    /// as leading one more group.
-    fn plan<'a>(&'a self, groups: &'a [Group], voters: usize, busy: Option<NodeId>) -> Plan<'a> {
+    /// Plans one kind of group. While an operator has paused the planner, it makes only the necessary moves.
+    /// `first_leader` leads group 0, and so counts as leading one more group.
+    fn plan<'a>(&'a self, groups: &'a [Group], voters: usize, first_leader: Option<NodeId>) -> Plan<'a> {
         let plan = Plan::new(&self.hosts, groups, voters);
-        if self.table.pace.is_paused { plan } else { plan.balanced(busy) }
+        if self.table.pace.is_paused { plan } else { plan.balanced(first_leader) }
     }
 }
 

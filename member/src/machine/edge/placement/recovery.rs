@@ -32,14 +32,15 @@ impl Edge {
 
         let runs = |disk: &NodeId| self.is_reachable(*disk);
         let has_majority = |disks: Vec<NodeId>| 2 * disks.iter().filter(|disk| runs(disk)).count() > disks.len();
+        // During a move, a group may need a majority of both its old and its new voters.
         if has_majority(row.voters().collect()) && has_majority(row.target().collect()) {
             return Err(refusal("most of its voters are running, so it needs no recovery"));
         }
-        let is_recent = |disk| {
+        let has_just_stopped = |disk| {
             let since = self.down_since.get(&disk).or(self.started_at.as_ref());
             !runs(&disk) && since.is_none_or(|since| now < since.after(SILENCE_MIN))
         };
-        if self.lanes.get(&group).and_then(Lane::leader).is_some() || row.voters().any(is_recent) {
+        if self.lanes.get(&group).and_then(Lane::leader).is_some() || row.voters().any(has_just_stopped) {
             return Err(refusal("it has a leader, or its voters have only just stopped; try again in a few seconds"));
         }
 
@@ -54,6 +55,8 @@ impl Edge {
             }
             Some(survivor) => survivor,
             None if allow_empty => {
+                // The group continues on the member that it was moving to, or else on the one with the fewest data
+                // groups.
                 let hosts = self.overview(now).hosts.into_iter().filter(|host| host.state == HostState::Up);
                 let load = |disk: &NodeId| self.state.placement.data_rows().filter(|(_, it)| it.names(*disk)).count();
                 let survivor = row.incoming().find(runs).or_else(|| hosts.map(|host| host.disk).min_by_key(load));

@@ -16,21 +16,24 @@ use triune_consensus::{MachineEffect, Position, Recovered, Role, RoleChange, Sna
 use triune_storage::{Epoch, IoSeq, StreamBatch};
 use triune_transport::{GroupId, NodeId};
 
-use super::{Order, Slot};
+use super::{Order, ReplicaSlot};
 use crate::error::Fatal;
 use crate::machine::data_log::Owner;
 use crate::machine::queues::{ToState, Turn};
 
 impl Order {
+    /// Stops the replica and empties its log. `on_closed_write` answers when that is durable.
     pub(crate) fn erase_group(&mut self, turn: &mut Turn<'_>, group: GroupId) {
         self.stop_replica(turn, group);
         let batch = self.factory.data_logs.entry(group).or_default().erase(group);
         turn.out.push(MachineEffect::Persist(batch));
     }
 
+    /// Stops the replica and keeps its log.
     pub(crate) fn close_group(&mut self, turn: &mut Turn<'_>, group: GroupId) {
         let Some(slot) = self.stop_replica(turn, group) else { return };
         let log = self.factory.data_logs.entry(group).or_default();
+        // `log` describes the disk for the next replica. It must not list the entries that this one has dropped.
         log.release(slot.replica.view().base);
         // If a write is still in flight, `on_closed_write` answers when it is durable.
         if slot.synced == slot.written {
@@ -50,17 +53,19 @@ impl Order {
         let log = self.factory.data_logs.entry(group).or_default();
         let force = |from| protocol.force_sole_voter(group, from, survivor, Bytes::new()).map(|forced| forced.batch);
         let from = Recovered { applied: applied.clone(), ..log.recovered() };
-        let rows_alone = Recovered { applied, last_seq: from.last_seq, ..Recovered::default() };
+        // If the log is unusable, the group continues from its state file alone, with a log that is reset.
+        let without_log = Recovered { applied, last_seq: from.last_seq, ..Recovered::default() };
         let mut batch = force(from);
         if let Err(error) = &batch {
             tracing::error!(%group, %error, "the log is unusable; the group continues from its last flush");
             let reset = |batch: StreamBatch| StreamBatch { reset: batch.reset.or(Some(Position::ZERO)), ..batch };
-            batch = force(rows_alone).map(|batch| batch.map(reset));
+            batch = force(without_log).map(|batch| batch.map(reset));
         }
         let Ok(Some(mut batch)) = batch else {
             self.fatal.get_or_insert(Fatal::Corrupt(group));
             return;
         };
+        // The batch begins with the new configuration, so all entries before its index are kept.
         let entries = batch.entries.first().map_or(0, |entry| entry.position.index.0 - 1);
         tracing::warn!(%group, entries, "forced recovery: this member becomes the only voter of the group");
         log.write(survivor, &mut batch);
@@ -78,11 +83,12 @@ impl Order {
     }
 
     /// Removes the group's replica, after telling the other machines that it has no leader.
-    fn stop_replica(&mut self, turn: &mut Turn<'_>, group: GroupId) -> Option<Slot> {
+    fn stop_replica(&mut self, turn: &mut Turn<'_>, group: GroupId) -> Option<ReplicaSlot> {
         self.on_role(turn, group, RoleChange { role: Role::Follower, leader: None, epoch: Epoch::ZERO });
         self.deadlines.retain(|(_, other)| *other != group);
         self.placement.in_flight.remove(&group);
-        self.beat.awake(group);
+        // This takes the group out of the sleeping ones, for which the shared heartbeat runs.
+        self.heartbeats.awake(group);
         self.pacing.forget(group);
         self.retention.forget(group);
         self.slots.remove(&group)

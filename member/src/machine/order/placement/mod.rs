@@ -34,7 +34,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 pub(super) use self::aliases::Aliases;
 pub(super) use self::pacing::Pacing;
-use super::{Order, Slot};
+use super::{Order, ReplicaSlot};
 use crate::error::Fatal;
 use crate::ids::is_data_group;
 use crate::machine::data_log::DataLog;
@@ -63,10 +63,12 @@ pub(crate) struct Factory {
 
 /// The goals of the groups, and the progress towards them.
 #[derive(Debug, Default)]
-pub(crate) struct Placement {
+pub(crate) struct Reconciler {
+    /// When the next review is due. `None` while no work remains.
     pub(crate) review_at: Option<Nanos>,
     /// The configuration that the groups without a row should have, according to group 0 at `table_index`.
-    target: Arc<Configuration>,
+    default_goal: Arc<Configuration>,
+    /// The placement table.
     pub(crate) table: Arc<placement::Placement>,
     /// How far this member has applied group 0.
     pub(crate) table_index: Index,
@@ -79,21 +81,22 @@ pub(crate) struct Placement {
     stopping: BTreeSet<NodeId>,
 }
 
-impl Placement {
+impl Reconciler {
     pub(crate) fn review_soon(&mut self, now: Nanos) {
         self.review_at.get_or_insert(now.after(if self.draining { DRAIN_EVERY } else { REVIEW_EVERY }));
     }
 
-    pub(crate) fn set_target(
+    /// Takes the goals that follow from group 0 at `table_index`. If they have changed, a review is due at once.
+    pub(crate) fn set_tables(
         &mut self,
         now: Nanos,
         table_index: Index,
-        target: Arc<Configuration>,
+        default_goal: Arc<Configuration>,
         table: Arc<placement::Placement>,
     ) {
         self.table_index = table_index;
-        if target != self.target || table != self.table {
-            self.target = target;
+        if default_goal != self.default_goal || table != self.table {
+            self.default_goal = default_goal;
             self.table = table;
             self.review_at = Some(now);
         }
@@ -101,11 +104,11 @@ impl Placement {
 
     /// The configuration that a group should have.
     pub(crate) fn goal_of(&self, group: GroupId) -> Arc<Configuration> {
-        let Some(row) = self.table.rows.get(&group) else { return Arc::clone(&self.target) };
+        let Some(row) = self.table.rows.get(&group) else { return Arc::clone(&self.default_goal) };
         let mut goal = Configuration::of(row.goal());
         // Every member has a replica of a global group.
         if !is_data_group(group) {
-            goal.learners = &self.target.members() - &goal.voters;
+            goal.learners = &self.default_goal.members() - &goal.voters;
         }
         Arc::new(goal)
     }
@@ -155,6 +158,7 @@ impl Order {
         {
             // A replica that came later learns its configuration from the leader.
             recovered.formed = Some(row.founding_configuration()).filter(|founders| founders.contains(node));
+            // The data groups of this member share one budget for cached entries. None gets more than an eighth of it.
             let hosted = self.placement.table.data_rows().filter(|(_, row)| row.names(self.node)).count();
             config.cache_bytes_max = cache_bytes_max.min(DATA_CACHE_BYTES / hosted.max(8));
             // 0 turns off the replica's own rate limit. `Pacing` limits the snapshots instead.
@@ -191,8 +195,10 @@ impl Order {
             let Some(slot) = self.slots.get(group) else { continue };
             let change = step_towards(&slot.replica.view().config, &self.placement.goal_of(*group));
             let may_change = self.may_change(slot);
-            let prefers_another = self.seek_preferred(turn, *group, change.is_some());
-            unfinished |= prefers_another || change.is_some();
+            let prefers_another = self.transfer_to_preferred(turn, *group, change.is_some());
+            if prefers_another || change.is_some() {
+                unfinished = true;
+            }
             let Some(change) = change else { continue };
             if !may_change {
                 continue;
@@ -204,7 +210,7 @@ impl Order {
             }
             self.request(turn, *group, AdminOp::Change { change, context: Bytes::new() });
         }
-        for (group, to) in self.handovers(&led) {
+        for (group, to) in self.balancing_transfers(&led) {
             unfinished = true;
             self.request(turn, group, AdminOp::Transfer { to: Some(to) });
         }
@@ -215,8 +221,8 @@ impl Order {
 
     /// Hands a group that has a row to the first member of its target that is fit to lead. `is_changing` tells whether
     /// its configuration has yet to change. Returns whether the row prefers another member than this one.
-    fn seek_preferred(&mut self, turn: &mut Turn<'_>, group: GroupId, is_changing: bool) -> bool {
-        let Placement { table, draining, stopping, in_flight, .. } = &self.placement;
+    fn transfer_to_preferred(&mut self, turn: &mut Turn<'_>, group: GroupId, is_changing: bool) -> bool {
+        let Reconciler { table, draining, stopping, in_flight, .. } = &self.placement;
         let Some(row) = table.rows.get(&group) else { return false };
         let Some(slot) = self.slots.get_mut(&group) else { return false };
         let View { commit, config, .. } = slot.replica.view();
@@ -235,8 +241,8 @@ impl Order {
         // it is enough to have that of the previous review.
         let needed = slot.reviewed_commit.unwrap_or(commit);
         slot.reviewed_commit = (!candidates.is_empty()).then_some(commit);
-        let is_fit =
-            |replica: &NodeId| config.voters.contains(replica) && slot.replica.matched(*replica) >= Some(needed);
+        let has_caught_up = |replica: NodeId| slot.replica.matched(replica).is_some_and(|matched| matched >= needed);
+        let is_fit = |replica: &NodeId| config.voters.contains(replica) && has_caught_up(*replica);
         let successor = candidates.into_iter().find(is_fit);
 
         // A transfer would restart the copy of a move, so a leader that stays finishes the move first.
@@ -251,7 +257,8 @@ impl Order {
         prefers_another
     }
 
-    fn other_slots(&self) -> impl Iterator<Item = (&GroupId, &Slot)> {
+    /// The replicas of the groups other than 0.
+    fn other_slots(&self) -> impl Iterator<Item = (&GroupId, &ReplicaSlot)> {
         self.slots.iter().skip(1)
     }
 
@@ -275,38 +282,41 @@ impl Order {
 
     /// Whether this member has applied group 0 up to the group's `table_index_min`. Entries of earlier leaders can raise
     /// that, so they must be applied first.
-    fn may_change(&self, slot: &Slot) -> bool {
+    fn may_change(&self, slot: &ReplicaSlot) -> bool {
         slot.replica.view().applied >= slot.role.last && self.placement.table_index >= slot.table_index_min
     }
 
     /// Returns the groups without a row to hand over now, each with its new leader.
-    fn handovers(&self, led: &[GroupId]) -> Vec<(GroupId, NodeId)> {
-        let Placement { target, table, in_flight, draining, .. } = &self.placement;
+    fn balancing_transfers(&self, led: &[GroupId]) -> Vec<(GroupId, NodeId)> {
+        let Reconciler { default_goal, table, in_flight, draining, .. } = &self.placement;
         if table.is_used() {
             return Vec::new();
         }
+        // A member's *load* is the number of groups that it leads.
         let load = |node| self.slots.values().filter(|slot| slot.role.leader == Some(node)).count();
-        let peers = target.voters.iter().copied().filter(|node| *node != self.node && self.links.contains_key(node));
+        let peers =
+            default_goal.voters.iter().copied().filter(|node| *node != self.node && self.links.contains_key(node));
         let mut loads: Vec<_> =
             peers.filter(|node| self.space.may_lead(*node)).map(|node| (load(node), node)).collect();
 
-        let mut moves = Vec::new();
-        for group in led.iter().rev().filter(|group| !in_flight.contains_key(group)).take(MOVES_MAX) {
+        let mut transfers = Vec::new();
+        for group in led.iter().rev().filter(|group| !in_flight.contains_key(group)).take(TRANSFERS_MAX) {
             let Some((least, node)) = loads.iter_mut().min() else { break };
             // With a difference of one, a transfer would only swap the two loads.
-            let is_balanced = load(self.node) < *least + moves.len() + 2;
+            let is_balanced = load(self.node) < *least + transfers.len() + 2;
             if is_balanced && !draining {
                 break;
             }
-            moves.push((*group, *node));
+            transfers.push((*group, *node));
             *least += 1;
         }
-        moves
+        transfers
     }
 }
 
 /// The next change towards the goal, or `None` if it is reached or a change is in progress.
 fn step_towards(from: &Configuration, to: &Configuration) -> Option<ConfigChange> {
+    // A configuration without voters is one that this member does not know yet.
     if from.is_joint() || to.voters.is_empty() || from.voters.is_empty() {
         return None;
     }
@@ -331,7 +341,7 @@ const STEP_EVERY: Nanos = Nanos::from_millis(200);
 /// The interval during shutdown.
 const DRAIN_EVERY: Nanos = Nanos::from_millis(100);
 /// The limit on leadership transfers per review.
-const MOVES_MAX: usize = 16;
+const TRANSFERS_MAX: usize = 16;
 /// Heartbeats of idleness before a group goes to sleep.
 const SLEEP_AFTER: u32 = 10;
 /// Entries of one group kept in memory, however many groups share the budget.

@@ -19,7 +19,7 @@ pub(crate) struct Pacing {
 #[derive(Debug, Default)]
 struct Copying {
     /// The time at which the bytes read so far are within the rate. The next read waits until then.
-    paid_at: Nanos,
+    next_read_at: Nanos,
     /// The reads that wait. Each receiver has at most one.
     delayed: Vec<SnapshotOp>,
 }
@@ -34,17 +34,17 @@ impl Pacing {
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Nanos> {
-        self.copies.values().filter(|copy| !copy.delayed.is_empty()).map(|copy| copy.paid_at).min()
+        self.copies.values().filter(|copy| !copy.delayed.is_empty()).map(|copy| copy.next_read_at).min()
     }
 
     /// Passes on the reads that are due.
     pub(crate) fn release(&mut self, now: Nanos, bytes_per_s: u64, mut read: impl FnMut(GroupId, SnapshotOp)) {
-        for (group, copy) in self.copies.iter_mut().filter(|(_, copy)| copy.paid_at <= now) {
+        for (group, copy) in self.copies.iter_mut().filter(|(_, copy)| copy.next_read_at <= now) {
             for op in copy.delayed.drain(..) {
                 if let SnapshotOp::Read { len_max, .. } = op {
                     let cost = Nanos(len_max as u64 * 1_000_000_000 / bytes_per_s.max(1));
                     let earliest = Nanos(now.0.saturating_sub(BURST.0));
-                    copy.paid_at = copy.paid_at.max(earliest).after(cost);
+                    copy.next_read_at = copy.next_read_at.max(earliest).after(cost);
                 }
                 read(*group, op);
             }

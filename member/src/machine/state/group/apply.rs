@@ -45,12 +45,12 @@ pub(super) struct RunningEntry {
     /// The ID of the store that is executing, or 0 before the first one begins.
     store: u32,
     /// Set if the entry is an [`Ops::All`].
-    commit: Option<Commit>,
+    transaction: Option<Transaction>,
 }
 
 /// The progress of an entry with several operations.
 #[derive(Debug)]
-struct Commit {
+struct Transaction {
     branch: Branch,
     /// The operations that have not begun.
     rest: std::vec::IntoIter<Op>,
@@ -68,7 +68,7 @@ impl Group {
                 continue;
             }
             assert_eq!(position.index, self.mark.position.index.next(), "entries are applied without a gap");
-            self.rows.on_applied(&entry);
+            self.flush.on_applied(&entry);
             self.apply(turn, entry)?;
             if self.is_mid_entry() {
                 if entries.len() > 0 {
@@ -98,7 +98,7 @@ impl Group {
     fn advance(&mut self, turn: &mut Turn<'_>, position: Position) {
         self.execute_effects(turn);
         self.mark.position = position;
-        self.rows.request(Urgency::Idle);
+        self.flush.request(Urgency::Idle);
         self.try_establish();
     }
 
@@ -149,14 +149,16 @@ impl Group {
             if id.session == 0 { control.is_some() } else { self.sessions.check(index, tag) == Verdict::Fresh };
         if !is_fresh {
             self.mark.extend_chain(CHAIN_SKIPPED);
-            self.conclude(id, false);
+            let executed = false;
+            self.conclude(id, executed);
             return Ok(());
         }
 
-        // Only the member that sent the command answers it. On the others the ticket is `None`.
+        // A *ticket* names who gets the answer. Only the member that sent the command answers it, so the others have
+        // none.
         let ticket = (self.own_session == Some(tag.session)).then_some(Ticket::Command(id.seq));
         let origin = Origin { index, stamp_ms: self.mark.stamp_ms, seed: envelope.seed, command: id, ticket };
-        let mut entry = RunningEntry { position, origin, store: 0, commit: None };
+        let mut entry = RunningEntry { position, origin, store: 0, transaction: None };
         let outcome = match control {
             Some(op) => Ok(Step::Done(self.apply_control(turn, index, op))),
             None => {
@@ -173,6 +175,7 @@ impl Group {
         self.proceed(turn, entry, outcome)
     }
 
+    /// Takes over a command's higher cluster version. Fails if this binary is too old for it.
     fn raise_version(&mut self, version: ClusterVersion) -> Result<(), Fatal> {
         self.local.require(version)?;
         if self.id == FIRST_GROUP {
@@ -203,7 +206,7 @@ impl Group {
                 let mut rest = ops.into_iter();
                 let first = rest.next().expect("a decoded entry has an operation");
                 entry.store = first.store();
-                entry.commit = Some(Commit { branch, rest, replies });
+                entry.transaction = Some(Transaction { branch, rest, replies });
                 self.stores.execute(&mut self.outbox, &entry.origin, first, branch)
             }
         }
@@ -218,7 +221,7 @@ impl Group {
     ) -> Result<(), Fatal> {
         // `None` means that the store answers later.
         let result = loop {
-            match (outcome, &mut entry.commit) {
+            match (outcome, &mut entry.transaction) {
                 (Err(Failure::Store(error)), _) => return Err(Fatal::of_store(&error, self.id)),
                 (Ok(Step::Paused), _) => {
                     self.paused = Some(entry);
@@ -227,7 +230,7 @@ impl Group {
                 (Ok(Step::Done(reply)), None) => break Some(Ok(reply)),
                 (Ok(Step::Deferred), None) => break None,
                 (Err(Failure::Refused(refusal)), None) => break Some(Err(refusal)),
-                (Ok(Step::Done(reply)), Some(Commit { branch, rest, replies })) => {
+                (Ok(Step::Done(reply)), Some(Transaction { branch, rest, replies })) => {
                     replies.push(reply);
                     let Some(op) = rest.next() else {
                         break Some(Ok(Reply::Commit {
@@ -242,6 +245,7 @@ impl Group {
             }
         };
 
+        // `conclude` lets the leader's stores release what they hold for this command, such as locks.
         let Origin { command, ticket, .. } = entry.origin;
         let is_refused = matches!(result, Some(Err(_)));
         self.conclude(command, !is_refused);
@@ -249,6 +253,8 @@ impl Group {
             (Some(ticket), Some(result)) => self.answer(turn, ticket, result),
             (Some(ticket), None) => {
                 self.deferred.insert(ticket);
+                // The *lane* holds this member's calls to the group. It must not send the command again, and it lets a
+                // long read run without a deadline.
                 let is_read = self.local.stores.defers_only_reads(entry.store);
                 turn.push_lane(self.id, if is_read { ToLane::Reading(command) } else { ToLane::Deferred(command) });
             }
@@ -268,10 +274,13 @@ impl Group {
             }
             ControlOp::OpenSession(open) => self.open_session(turn, index, open),
             ControlOp::ConfigSettled(op) => {
+                // This entry is committed, so a quorum has the earlier configuration entry on disk too.
                 self.mark.settled_index = self.mark.settled_index.max(Index(op.config_index));
                 self.mark.extend_chain(CHAIN_SETTLED);
             }
             ControlOp::Probe(probe) => {
+                // A probe changes no store. It can raise the index of group 0 that a leader must have applied before it
+                // changes this group's voters. An older member table could revert a change.
                 if Index(probe.table_index_min) > self.mark.table_index_min {
                     self.mark.table_index_min = Index(probe.table_index_min);
                     turn.push_replica(self.id, ToReplica::TableIndexMin(self.mark.table_index_min));
@@ -297,7 +306,8 @@ impl Group {
         }
     }
 
-    /// Refuses what an active alarm forbids. Alarms are state of group 0, so in other groups only the edge enforces them.
+    /// Refuses what an active alarm forbids. Alarms are state of group 0, so a write to another group is only
+    /// checked when its member takes the call.
     fn check_alarms(&self, ops: &Ops) -> Result<(), Refusal> {
         let is_active = |kind| self.stores.get::<SystemStore>().is_some_and(|system| system.tables.is_alarmed(kind));
         if is_active(AlarmKind::Corrupt) && ops.weight() > Weight::Essential {

@@ -32,7 +32,7 @@ pub(super) struct Preparation {
     envelope: Envelope,
     principal: Option<Principal>,
     /// Whether the operations came as [`Ops::All`], one atomic write to several stores. They are encoded again as that.
-    is_commit: bool,
+    is_transaction: bool,
     /// Each store's operation, or `None` while the store prepares it. Empty once the command is proposed.
     ops: Vec<(u32, Option<Op>)>,
     /// The stores that are owed a `conclude`.
@@ -55,6 +55,8 @@ impl Group {
     pub(super) fn try_establish(&mut self) {
         if !self.established && self.role.leads() && self.mark.position.index >= self.role.last {
             self.established = true;
+            // Limits that decide the result of an entry go through the log. If this leader is configured with other
+            // values than the group has logged, a timer proposes them at once.
             self.limits_at = (self.mark.limits != *self.local.limits).then_some(self.outbox.now);
             self.stores.begin(&mut self.outbox, self.role.epoch);
         }
@@ -105,7 +107,7 @@ impl Group {
             Ok(decoded) => decoded,
             Err(error) => return tracing::warn!(?from, %error, "dropped a command that cannot be decoded"),
         };
-        let is_commit = matches!(ops, Ops::All(_));
+        let is_transaction = matches!(ops, Ops::All(_));
         let ops = ops.into_vec();
 
         // A preparation delays other clients. Without the rights, the command is logged as it is and refused at apply.
@@ -114,7 +116,7 @@ impl Group {
             from,
             envelope,
             principal,
-            is_commit,
+            is_transaction,
             ops: Vec::with_capacity(ops.len()),
             preparers: Vec::new(),
         };
@@ -150,12 +152,13 @@ impl Group {
     }
 
     fn propose_if_ready(&mut self, turn: &mut Turn<'_>, id: CommandId) {
-        let Some(Preparation { from, envelope, principal, is_commit, ops, .. }) = self.preparations.get_mut(&id) else {
+        let Some(Preparation { from, envelope, principal, is_transaction, ops, .. }) = self.preparations.get_mut(&id)
+        else {
             return;
         };
         if ops.iter().all(|(_, op)| op.is_some()) {
             let mut ops: Vec<Op> = ops.drain(..).filter_map(|(_, op)| op).collect();
-            let ops = if *is_commit { Ops::All(ops) } else { Ops::One(ops.remove(0)) };
+            let ops = if *is_transaction { Ops::All(ops) } else { Ops::One(ops.remove(0)) };
             let command = Command::new(*envelope, ops.encode(principal.as_ref()));
             turn.push_replica(self.id, ToReplica::Prepared { from: *from, command, epoch: self.role.epoch });
         }

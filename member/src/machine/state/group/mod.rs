@@ -36,14 +36,14 @@ use crate::format::mark::Mark;
 use crate::ids::{CommandId, Ticket};
 use crate::limits::LoggedLimits;
 use crate::list::{Outbox, StoreList, StoredState, Stores};
-use crate::machine::queues::{Fact, Read, RoleState, ToEdge, ToGroup, ToLane, Turn};
+use crate::machine::queues::{GossipUpdate, Read, RoleState, ToEdge, ToGroup, ToLane, Turn};
 use crate::rng::mix;
 use crate::store::{Effect, Notice, Setup};
 use crate::version::ClusterVersion;
 use apply::RunningEntry;
 use leader::Preparation;
 use placement::Moving;
-use rows::Rows;
+use rows::FlushState;
 pub(super) use rows::Urgency;
 
 /// What every group knows about its member.
@@ -53,8 +53,10 @@ pub(crate) struct Local {
     /// This member's etcd ID, or 0 until the member table lists this disk.
     pub(crate) member_id: u64,
     pub(crate) node: NodeId,
+    /// A random number that names this run of the member.
     pub(crate) boot: u64,
     pub(crate) version_max: ClusterVersion,
+    /// The most reads that may wait in one group, and the most commands that it may prepare at once.
     pub(crate) waiting_max: usize,
     /// The replicated limits that this member logs as a leader.
     pub(crate) limits: Arc<LoggedLimits>,
@@ -83,13 +85,13 @@ pub(crate) struct Group {
     pub(super) role: RoleState,
     /// This member leads, and has applied everything that its log held when it was elected.
     pub(super) established: bool,
-    /// The offset of the time of day, and `established`, as the order machine knows them.
+    /// What the keeper of the cluster's clocks was last told: the offset of the time of day, and `established`.
     time_reported: (i64, bool),
     /// The entry that is half applied.
     paused: Option<RunningEntry>,
     /// Reads that wait until their index is applied.
     reads: BTreeMap<Index, Vec<Read>>,
-    /// The answers that stores owe.
+    /// The receivers of the answers that stores have promised to give later.
     deferred: BTreeSet<Ticket>,
     /// When expired reads are looked for next.
     sweep_at: Option<Nanos>,
@@ -97,7 +99,7 @@ pub(crate) struct Group {
     limits_at: Option<Nanos>,
     /// The commands to which the leader's stores add what only they know, from then until they are applied or rejected.
     preparations: BTreeMap<CommandId, Preparation>,
-    pub(super) rows: Rows,
+    pub(super) flush: FlushState,
     pub(super) moving: Moving,
     outbox: Outbox,
 }
@@ -108,7 +110,7 @@ impl Group {
         stores.set_limits(&stored.mark.limits.values());
         let mut group = Self {
             id: setup.group,
-            rows: Rows::durable_at(stored.mark.position.index),
+            flush: FlushState::durable_at(stored.mark.position.index),
             mark: stored.mark,
             sessions: stored.sessions,
             stores,
@@ -147,7 +149,10 @@ impl Group {
             ToGroup::Abandon(seq) => self.cancel(&[Ticket::Command(seq)].into()),
             ToGroup::Role(role) => self.on_role(turn, role),
             ToGroup::Prepare { from, command } => self.prepare(turn, from, command),
-            ToGroup::Dropped(id) => self.conclude(id, false),
+            ToGroup::Dropped(id) => {
+                let executed = false;
+                self.conclude(id, executed);
+            }
             ToGroup::SnapshotOp(op) => self.on_snapshot_op(turn, op),
             ToGroup::Installed { mark, state } => self.install(turn, &mark, *state)?,
             ToGroup::SnapshotFailed => self.on_snapshot_failed(),
@@ -203,7 +208,7 @@ impl Group {
     pub(super) fn check_invariants(&self) {
         assert!(!self.established || self.role.leads(), "a follower acts as the leader");
         assert!(self.established || self.preparations.is_empty(), "a preparation has outlived its term");
-        self.rows.check_invariants(self.mark.position.index);
+        self.flush.check_invariants(self.mark.position.index);
         // A half-applied entry may have lent its store's data to another thread.
         if !self.is_mid_entry() {
             self.stores.check_invariants();
@@ -241,10 +246,10 @@ impl Group {
                 // The store's term is over, or the cluster's version is too low.
                 Effect::Propose(_) => {}
                 Effect::Prepared(id, op) => self.on_prepared(turn, id, op),
-                Effect::Flush { urgent } => self.rows.request(if urgent { Urgency::Soon } else { Urgency::Early }),
+                Effect::Flush { urgent } => self.flush.request(if urgent { Urgency::Soon } else { Urgency::Early }),
                 Effect::Offload(job) => turn.output(Output::Offload { group: self.id, job }),
                 Effect::Publish(gossip) if self.established && self.moving.replica.is_some() => {
-                    turn.queues.edge.push_back(ToEdge::Report(self.id, Fact::Published(gossip)));
+                    turn.queues.edge.push_back(ToEdge::Report(self.id, GossipUpdate::Published(gossip)));
                 }
                 // Only the leader of a data group gossips.
                 Effect::Publish(_) => {}

@@ -18,7 +18,7 @@ use triune_transport::{Nanos, NodeId};
 use super::Group;
 use crate::format::command::{ConfigSettled, ControlOp, Probe};
 use crate::ids::is_data_group;
-use crate::machine::queues::{Fact, ToEdge, ToLane, Turn};
+use crate::machine::queues::{GossipUpdate, ToEdge, ToLane, Turn};
 use crate::placement::Row;
 
 /// What a group remembers of its placement.
@@ -26,16 +26,17 @@ use crate::placement::Row;
 pub(crate) struct Moving {
     /// The ID of the replica, in a data group.
     pub(crate) replica: Option<NodeId>,
-    /// Whether the replica is a voter of its data group, as the edge knows it.
+    /// Whether the replica is a voter of its data group, as last reported to the *edge*, which takes the clients'
+    /// calls. The edge serves the group only while this is true.
     is_serving: bool,
     /// The version and the voters of the move in progress.
     goal: Option<(u64, BTreeSet<NodeId>)>,
     /// The last step, and when it is repeated.
-    taken: Option<(Step, Nanos)>,
+    last_step: Option<(MoveStep, Nanos)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum MoveStep {
     /// Log this `table_index_min`, so that no later leader acts on a table from before the move.
     RequireTable(u64),
     /// Log that the configuration at this index is applied. Once that commits, a quorum has it on disk.
@@ -46,7 +47,7 @@ enum Step {
 
 impl Moving {
     pub(super) fn next_deadline(&self) -> Option<Nanos> {
-        self.taken.map(|(_, again_at)| again_at)
+        self.last_step.map(|(_, again_at)| again_at)
     }
 }
 
@@ -65,31 +66,32 @@ impl Group {
             turn.push_lane(self.id, ToLane::Hosted(is_serving));
         }
         let Some(step) = self.next_step() else {
-            self.moving.taken = None;
+            self.moving.last_step = None;
             return;
         };
-        if self.moving.taken.is_some_and(|(last, again_at)| last == step && turn.now < again_at) {
+        if self.moving.last_step.is_some_and(|(last, again_at)| last == step && turn.now < again_at) {
             return;
         }
-        self.moving.taken = Some((step, turn.now.after(REPEAT_AFTER)));
+        self.moving.last_step = Some((step, turn.now.after(REPEAT_AFTER)));
         match step {
-            Step::RequireTable(table_index_min) => {
+            MoveStep::RequireTable(table_index_min) => {
                 self.propose_control(turn, ControlOp::Probe(Probe { table_index_min }))
             }
-            Step::Settle(Index(config_index)) => {
+            MoveStep::Settle(Index(config_index)) => {
                 self.propose_control(turn, ControlOp::ConfigSettled(ConfigSettled { config_index }));
             }
-            Step::Report(version) => turn.queues.edge.push_back(ToEdge::Placed(self.id, version)),
+            MoveStep::Report(version) => turn.queues.edge.push_back(ToEdge::Placed(self.id, version)),
         }
     }
 
+    /// Passes a data group's size on to the other members, which need it to find room for a move.
     pub(in super::super) fn report_size(&self, turn: &mut Turn<'_>) {
         if is_data_group(self.id) {
-            turn.queues.edge.push_back(ToEdge::Report(self.id, Fact::StoredBytes(self.stores.stored_bytes())));
+            turn.queues.edge.push_back(ToEdge::Report(self.id, GossipUpdate::StoredBytes(self.stores.stored_bytes())));
         }
     }
 
-    fn next_step(&self) -> Option<Step> {
+    fn next_step(&self) -> Option<MoveStep> {
         if !self.established {
             return None;
         }
@@ -97,15 +99,16 @@ impl Group {
         let config = &self.mark.config;
         // In a global group, everybody else stays a learner.
         let has_old_learners = is_data_group(self.id) && !config.learners.is_empty();
+        // `table_index_min` is how much of group 0 a leader must have applied before it changes this group's voters.
         if self.mark.table_index_min < Index(*version) {
-            Some(Step::RequireTable(*version))
+            Some(MoveStep::RequireTable(*version))
         } else if config.voters != *voters || config.is_joint() || has_old_learners {
             // The order machine has not finished.
             None
         } else if self.mark.is_settled() {
-            Some(Step::Report(*version))
+            Some(MoveStep::Report(*version))
         } else {
-            Some(Step::Settle(self.mark.config_index))
+            Some(MoveStep::Settle(self.mark.config_index))
         }
     }
 }

@@ -22,7 +22,7 @@ use crate::store::Notice;
 
 /// How far a group's rows are on their way to disk.
 #[derive(Debug, Default)]
-pub(crate) struct Rows {
+pub(crate) struct FlushState {
     /// The request for a flush. The file's `Flusher` takes it after every step of the group.
     pub(crate) requested: Option<Urgency>,
     /// The bytes of the entries applied since the `Flusher` last took a request.
@@ -54,7 +54,7 @@ pub(crate) enum Urgency {
     Now,
 }
 
-impl Rows {
+impl FlushState {
     pub(super) fn durable_at(durable: Index) -> Self {
         Self { durable, ..Self::default() }
     }
@@ -73,9 +73,10 @@ impl Rows {
         }
     }
 
+    /// Requests a flush. Of several requests, the most urgent counts.
     pub(crate) fn request(&mut self, urgency: Urgency) {
         let urgency = if self.snapshot_wanted.is_some() { Urgency::Now } else { urgency };
-        self.requested = self.requested.max(Some(urgency));
+        self.requested = Some(self.requested.map_or(urgency, |earlier| earlier.max(urgency)));
     }
 }
 
@@ -83,56 +84,61 @@ impl Group {
     /// Returns the changed rows, or `None` if the group must not be flushed now. It then requests another flush later.
     pub(in super::super) fn take_rows(&mut self) -> Option<StoreBatch> {
         let index = self.mark.position.index;
-        if self.rows.installing || index == Index::ZERO {
+        if self.flush.installing || index == Index::ZERO {
             return None;
         }
         let mut batch = StoreBatch::default();
         self.stores.take_rows(index, &mut batch);
         batch.ops.push(self.mark.row());
         batch.ops.extend(self.sessions.take_changes().into_iter().map(|(key, row)| (SESSION_TABLE, key, row)));
-        assert!(self.rows.in_flight.is_none(), "one flush is in flight at a time");
-        self.rows.in_flight = Some(index);
-        Some(match self.rows.refused.take() {
+        assert!(self.flush.in_flight.is_none(), "one flush is in flight at a time");
+        self.flush.in_flight = Some(index);
+        Some(match self.flush.refused.take() {
             Some(refused) => refused.followed_by(batch),
             None => batch,
         })
     }
 
     pub(in super::super) fn on_flushed(&mut self, turn: &mut Turn<'_>, disk_full: bool) {
-        let Some(index) = self.rows.in_flight.take() else { return };
-        self.rows.durable = index;
-        self.stores.rows_done(&mut self.outbox, true);
+        let Some(index) = self.flush.in_flight.take() else { return };
+        self.flush.durable = index;
+        let durable = true;
+        self.stores.rows_done(&mut self.outbox, durable);
         self.release_log(turn, disk_full);
         self.report_size(turn);
         self.take_snapshot_if_durable(turn);
     }
 
     pub(in super::super) fn on_flush_refused(&mut self, batch: StoreBatch) {
-        if self.rows.in_flight.take().is_some() {
-            self.rows.refused = Some(batch);
-            self.rows.request(Urgency::Now);
-            self.stores.rows_done(&mut self.outbox, false);
+        if self.flush.in_flight.take().is_some() {
+            self.flush.refused = Some(batch);
+            self.flush.request(Urgency::Now);
+            let durable = false;
+            self.stores.rows_done(&mut self.outbox, durable);
         }
     }
 
-    /// Lets the replica drop the entries that are in durable rows.
+    /// Lets the replica drop the entries that are in durable rows. If the disk is full, it keeps none for lagging
+    /// followers.
     pub(in super::super) fn release_log(&self, turn: &mut Turn<'_>, disk_full: bool) {
-        turn.push_replica(self.id, ToReplica::Compact { upto: self.rows.durable, disk_full });
+        turn.push_replica(self.id, ToReplica::Compact { upto: self.flush.durable, disk_full });
     }
 
     /// Passes the replica's request to the host. A snapshot is taken from the state file, so that may need a flush first.
     pub(super) fn on_snapshot_op(&mut self, turn: &mut Turn<'_>, op: SnapshotOp) {
         if let SnapshotOp::Take { at_least } = op {
-            self.rows.snapshot_wanted = Some(at_least);
+            self.flush.snapshot_wanted = Some(at_least);
             return self.take_snapshot_if_durable(turn);
         }
-        self.rows.installing |= matches!(op, SnapshotOp::Install { .. });
+        if matches!(op, SnapshotOp::Install { .. }) {
+            self.flush.installing = true;
+        }
         turn.output(Output::Snapshot { group: self.id, op });
     }
 
     pub(super) fn on_snapshot_failed(&mut self) {
-        if std::mem::take(&mut self.rows.installing) {
-            self.rows.request(Urgency::Early);
+        if std::mem::take(&mut self.flush.installing) {
+            self.flush.request(Urgency::Early);
         }
     }
 
@@ -153,15 +159,17 @@ impl Group {
 
         self.mark = stored.mark;
         self.sessions = stored.sessions;
-        self.rows = Rows::durable_at(mark.position.index);
+        self.flush = FlushState::durable_at(mark.position.index);
         // The disk counts as full from a refused flush until a durable one. If a flush of the old state was refused,
         // its retry is gone now, so request another.
-        self.rows.request(Urgency::Early);
+        self.flush.request(Urgency::Early);
         self.stores.install(&mut self.outbox, stored.stores);
         self.pass_day_offset();
         self.notice(Notice::ClusterVersion(self.mark.version));
         self.stores.set_limits(&self.mark.limits.values());
 
+        // A *session* is the identity of one run of a member. The snapshot may have one of an earlier run, which is of
+        // no use. The sender of this member's commands then learns which of them the snapshot includes.
         let own = self.sessions.of_member(self.local.node.0).filter(|(_, boot)| *boot == self.local.boot);
         self.own_session = own.map(|(session, _)| session);
         let sessions = Box::new(self.sessions.clone());
@@ -170,12 +178,15 @@ impl Group {
         self.answer_ready_reads(turn)
     }
 
+    /// Lets the host take the wanted snapshot if the state file has its index. Otherwise requests a flush, unless the
+    /// one in flight already has all that is applied.
     fn take_snapshot_if_durable(&mut self, turn: &mut Turn<'_>) {
-        let rows = &mut self.rows;
-        if let Some(at_least) = rows.snapshot_wanted.take_if(|at_least| *at_least <= rows.durable) {
+        let flush = &mut self.flush;
+        if let Some(at_least) = flush.snapshot_wanted.take_if(|at_least| *at_least <= flush.durable) {
             turn.output(Output::Snapshot { group: self.id, op: SnapshotOp::Take { at_least } });
-        } else if rows.snapshot_wanted.is_some() && rows.in_flight.unwrap_or(rows.durable) < self.mark.position.index {
-            rows.request(Urgency::Now);
+        } else if flush.snapshot_wanted.is_some() && flush.in_flight.unwrap_or(flush.durable) < self.mark.position.index
+        {
+            flush.request(Urgency::Now);
         }
     }
 }

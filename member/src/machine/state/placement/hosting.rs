@@ -39,7 +39,7 @@ pub(crate) struct Hosting {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// The group's log is on disk, and no replica runs.
+    /// The group's log is on disk, and no replica runs. `Owner` says which replica has written the log, if any.
     Found(Owner),
     /// The replica with this ID runs.
     Open(NodeId),
@@ -121,9 +121,13 @@ impl Hosting {
             let (phase, action) = match (self.phases.get(&group).copied(), row.replica_id(disk)) {
                 (Some(Phase::Opening(_) | Phase::Closing), _) | (None, None) => continue,
                 (Some(Phase::Open(id)), wanted) if wanted == Some(id) => continue,
+                // The survivor's old replica stops, but its log and rows stay for the new one.
                 (Some(Phase::Open(_)), _) if is_survivor => (Phase::Closing, Action::Close),
+                // The running replica is no longer wanted, or a crash has interrupted an erasure (rule 2).
                 (Some(Phase::Open(_) | Phase::Found(Owner::Erased)), _) => (Phase::Closing, Action::Erase),
                 (Some(Phase::Found(Owner::Replica(owner))), Some(id)) if owner == id => open(Opening::Start(id)),
+                // The log does not belong to the survivor's new ID yet, so it must be forced: given a configuration in
+                // which that ID is the only voter.
                 (_, Some(id)) if is_survivor => open(Opening::Force(id)),
                 (None | Some(Phase::Found(Owner::Nobody)), Some(id)) => open(Opening::Start(id)),
                 // The log is not wanted, or belongs to an earlier replica on this disk.

@@ -23,13 +23,13 @@ use super::State;
 use super::group::Group;
 use crate::api::{Output, Refusal};
 use crate::list::StoredState;
-use crate::machine::queues::{Fact, ToEdge, ToLane, ToOrder, ToReplica, Turn};
+use crate::machine::queues::{GossipUpdate, ToEdge, ToLane, ToOrder, ToReplica, Turn};
 use crate::store::Setup;
 
 impl State {
     /// Begins to open and close the groups that the durable table has moved. Runs at the end of each turn.
     pub(super) fn review_hosting(&mut self, turn: &mut Turn<'_>) {
-        for (id, action) in self.hosting.review(self.first().local.node, self.first().rows.durable) {
+        for (id, action) in self.hosting.review(self.first().local.node, self.first().flush.durable) {
             match action {
                 Action::Open => turn.output(Output::OpenGroup(id)),
                 Action::Close => self.close(turn, id, ToOrder::Close(id)),
@@ -61,11 +61,13 @@ impl State {
             }
         };
 
-        turn.queues.edge.push_back(ToEdge::Report(id, Fact::Replica(replica)));
+        turn.queues.edge.push_back(ToEdge::Report(id, GossipUpdate::Replica(replica)));
+        // No log entry records a group's first configuration, so a blank replica takes it from the placement table.
         if applied.is_none() {
             stored.mark.config = Arc::new(row.founding_configuration());
         }
         turn.queues.order.push_back(ToOrder::Open { group: id, replica, applied });
+        // As a leader, the replica may change its voters only once group 0 is applied up to this index.
         turn.push_replica(id, ToReplica::TableIndexMin(stored.mark.table_index_min));
 
         let setup = Setup { group: id, now: turn.now, ..self.setup };

@@ -59,6 +59,8 @@ impl Connection {
             if let Some(name) = stream.peer_certificate().and_then(|certificate| common_name(certificate)) {
                 client.user = User::Certificate(name.into());
             }
+            // Inside this scope, the member can check that the socket is still open before it sends a delayed write.
+            // So the write of a client that has hung up does not take effect after its retry elsewhere.
             let (stream, presence) = ClientStream::new(stream);
             presence.scope(async { handle(stream, client).await }).await;
         };
@@ -129,6 +131,7 @@ impl Acceptor {
     async fn try_accept(&self) -> io::Result<Option<Connection>> {
         let (stream, remote) = self.listener.accept().await?;
         let Some((place, replaced)) = self.limit.admit(remote.ip()) else {
+            // A TLS client could not read a plain message, so it is only disconnected.
             if self.tls.is_none() {
                 // The socket is non-blocking and its send buffer is empty, so one write is enough.
                 let _best_effort = stream.into_std()?.write(self.limit.rejection);

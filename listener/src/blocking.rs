@@ -47,7 +47,7 @@ impl Endpoint {
 
         let Some(config) = self.tls.clone() else { return Ok(Stream { socket, session: None }) };
         let mut session = ClientConnection::new(config, server_name(&self.addr)?).map_err(io::Error::other)?;
-        // A plain Redis port never answers a handshake.
+        // A Redis port without TLS never answers a handshake, so do not wait for the whole of a long `timeout`.
         socket.set_read_timeout(Some(timeout.min(HANDSHAKE_TIMEOUT)))?;
         session.complete_io(&mut socket).map_err(|error| match error.kind() {
             io::ErrorKind::WouldBlock => handshake_failed(io::ErrorKind::TimedOut.into()),

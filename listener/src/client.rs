@@ -14,7 +14,8 @@ pub struct Client {
     pub remote: SocketAddr,
     /// The address that the client connected to.
     pub local: SocketAddr,
-    /// The connection's entry in the limits. Report a login to it, so that the connection is not replaced.
+    /// The connection's entry in the limits on connections. Report a login to it: until then, a full port may close the
+    /// connection to make room for a new one.
     pub place: Place,
 }
 

@@ -7,6 +7,10 @@
 //! 2. A port, and an address on a port, may hold at most [`SHARE`] times what is still free.
 //! 3. Without room, a new connection replaces the oldest anonymous one of the address that has most of them.
 //! 4. A connection that has logged in is never replaced.
+//!
+//! Rule 2 refuses the greediest client first: with `SHARE` at 10, one address can take about ten elevenths of the room.
+//! A *port* here is one `ConnectionLimit`, which may cover several sockets. The `Acceptor` calls `admit` for each new
+//! connection, and the protocol calls `Place::log_in`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -147,6 +151,7 @@ impl Place {
 impl Drop for Entry {
     fn drop(&mut self) {
         let mut table = self.connections.0.lock();
+        // An anonymous connection is missing from the table only if `make_room` has replaced it.
         let was_replaced = !*self.has_logged_in.get_mut() && table.take_anonymous(self.origin, self.number).is_none();
         if was_replaced {
             // Its place has already gone to its successor.
@@ -158,7 +163,8 @@ impl Drop for Entry {
 }
 
 impl Table {
-    /// Returns whether `origin` may open one more connection. If there is no room, it tries to replace an anonymous one.
+    /// Returns whether `origin` may open one more connection. If there is no room, it tries to replace an anonymous
+    /// one.
     fn make_room(&mut self, origin: Origin) -> bool {
         let port = *self.port(origin.port);
         let free_on_port = port.max - port.open;
@@ -170,12 +176,14 @@ impl Table {
             return true;
         }
 
-        // A connection to another port frees a file, but no place under this port's limit.
+        // Closing a connection of another port frees a file, but no place under this port's limit. So it helps only if
+        // files are the scarcer of the two.
         let helps = |other: &Origin| other.port == origin.port || free_files < free_on_port;
         let candidates = self.anonymous.iter().filter(|(other, _)| helps(other));
         let Some((&victim, theirs)) = candidates.max_by_key(|(_, theirs)| theirs.len()) else { return false };
         let logged_in = own - self.anonymous.get(&origin).map_or(0, BTreeMap::len);
-        // Without this check, a client could exceed its share by replacing others while they log in.
+        // Refuse the origin if its logged-in connections alone fill its share, even with all the victim's anonymous
+        // ones counted as free. Otherwise a client could exceed its share by replacing others while they log in.
         let has_its_share = logged_in / SHARE >= free + theirs.len();
         if has_its_share || self.closing >= CLOSING_MAX {
             return false;
@@ -200,7 +208,9 @@ impl Table {
 
     fn uncount(&mut self, origin: Origin) {
         self.port(origin.port).open -= 1;
-        if let Some(own @ 2..) = self.open.remove(&origin) {
+        // An origin keeps its entry only while it has a connection left.
+        let own = self.open.remove(&origin).unwrap_or(0);
+        if own > 1 {
             self.open.insert(origin, own - 1);
         }
     }

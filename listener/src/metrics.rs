@@ -110,7 +110,8 @@ impl Page {
     }
 }
 
-/// The series of one metric, each with its labels. Unlike the library's `Family`, this holds metrics that are owned elsewhere and updated without a label lookup.
+/// The series of one metric, each with its labels. Unlike the library's `Family`, this holds metrics that are
+/// owned elsewhere and updated without a label lookup.
 #[derive(Debug)]
 struct Series<L, M>(Vec<(L, M)>);
 

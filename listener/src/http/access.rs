@@ -1,7 +1,7 @@
 //! Protects the pages that show names or counts. Health checks stay open, because probes cannot log in.
 //!
-//! A handler takes one of two extractors: [`Authorized`] checks a role, and [`Visitor`] leaves the check to the handler.
-//! A client may use HTTP basic authentication, a token of the etcd port, or a client certificate.
+//! A handler takes one of two extractors: [`Authorized`] checks a role, and [`Visitor`] leaves the check to the
+//! handler. A client may use HTTP basic authentication, a token of the etcd port, or a client certificate.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -20,8 +20,8 @@ use super::audience::{Audience, client, remote_ip};
 use crate::client::User;
 use crate::login::Logins;
 
-/// An extractor that admits the role `root`, and for `GET` also the role `monitor`. While authentication is off, it admits
-/// everyone. The router's state must yield [`Logins`].
+/// An extractor that admits the role `root`, and for `GET` also the role `monitor`. While authentication is off, it
+/// admits everyone. The router's state must yield [`Logins`].
 #[derive(Debug)]
 pub struct Authorized;
 
@@ -48,6 +48,7 @@ impl Visitor {
                 let from = remote_ip(&request.extensions);
                 let principal = logins.login(from, name.as_bytes(), password.as_bytes()).await?;
                 if let Some(client) = client(&request.extensions) {
+                    // A connection that has logged in is not closed to make room for a new one.
                     client.place.log_in();
                 }
                 principal

@@ -47,6 +47,7 @@ impl Audience {
         let accounts = logins.accounts();
         match self.identify(logins, &accounts, headers, extensions) {
             Ok(principal) => Ok(principal),
+            // If the copy has never been current, `if_ready` turns the refusal into one that the client retries.
             Err(error) if accounts.is_enabled() => Err(logins.if_ready(error)),
             // Without authentication, an invalid token does no harm.
             Err(_) => Ok(None),
@@ -71,6 +72,7 @@ impl Audience {
             _ => None,
         };
         if let Some(principal) = &principal {
+            // `root` always passes. The closure says whether other valid users do.
             accounts.authorize(principal, |_| self != Self::Root)?;
         }
 

@@ -1,4 +1,5 @@
-//! Limits the open HTTP calls of *guests*, the clients that have not logged in. One HTTP/2 connection can have 131,072 calls.
+//! Limits the open HTTP calls of *guests*, the clients that have not logged in. The limit on connections is not enough,
+//! because one HTTP/2 connection can have 131,072 calls.
 //!
 //! An address may always have [`GUARANTEED`] of them, and up to [`PER_ADDRESS_MAX`] while all addresses together have
 //! fewer than [`TOTAL_MAX`].
@@ -46,7 +47,9 @@ impl Drop for Guest {
     fn drop(&mut self) {
         let mut counts = self.guests.0.lock();
         counts.total -= 1;
-        if let Some(own @ 2..) = counts.by_network.remove(&self.network) {
+        // An address keeps its entry only while it has a call left.
+        let own = counts.by_network.remove(&self.network).unwrap_or(0);
+        if own > 1 {
             counts.by_network.insert(self.network, own - 1);
         }
     }

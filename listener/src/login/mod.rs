@@ -5,6 +5,8 @@
 //!                   token ─ lookup ─┘            again after each change of the table
 //! ```
 //! A *principal* is a user's name with the revision of its login. An *account* is that user's current roles and rights.
+//! The `Bridge` is this process's connection to the member. It carries calls, and reports each new version of the
+//! table.
 //!
 //! 1. The copy follows this member's log, so it may lag. A login and a refusal first wait for it to catch up.
 //! 2. Until [`Logins::is_ready`], the copy may be arbitrarily old or empty. A port that checks rights only against the
@@ -99,7 +101,9 @@ impl State {
             Event::Accounts(accounts) if self.root_password.is_some() && !accounts.is_enabled() => {
                 // Authentication is required but still off. An enabled table without users keeps everyone out until
                 // `run` has turned it on.
-                self.accounts.send_replace(Arc::new(Accounts::new(true, accounts.revision(), Vec::new(), Vec::new())));
+                let is_enabled = true;
+                let stand_in = Accounts::new(is_enabled, accounts.revision(), Vec::new(), Vec::new());
+                self.accounts.send_replace(Arc::new(stand_in));
             }
             Event::Accounts(accounts) => {
                 self.accounts.send_replace(accounts);
@@ -195,7 +199,8 @@ impl Logins {
         if last.is_none_or(|began| began <= called) {
             let began = Instant::now();
             // A health check is a linearizable read: it returns when this member has applied all that is committed.
-            let _no_quorum = self.bridge.call(Call::Health, Some(CATCH_UP_TIMEOUT), true).await;
+            let needs_leader = true;
+            let _no_quorum = self.bridge.call(Call::Health, Some(CATCH_UP_TIMEOUT), needs_leader).await;
             *last = Some(began);
         }
         self.accounts()
@@ -207,7 +212,8 @@ impl Logins {
     /// [`AuthError::Failed`], which does not tell whether the user exists, or [`AuthError::NotReady`].
     pub async fn login(&self, from: IpAddr, name: &[u8], password: &[u8]) -> Result<Principal, AuthError> {
         // A member that has never had the table would refuse every user.
-        if self.catch_up().await.users().next().is_none() && !self.is_ready() {
+        let has_no_users = self.catch_up().await.users().next().is_none();
+        if has_no_users && !self.is_ready() {
             return Err(AuthError::NotReady);
         }
         let check = async {
@@ -217,7 +223,8 @@ impl Logins {
             // An unknown user is checked against an empty verifier, so that the time does not reveal which users exist.
             let verifiers = user.map_or_else(|| vec![Password::default()], |user| user.passwords.clone());
             let password = password.to_vec();
-            // One place in the queue for each address, so that a flood delays only its sender.
+            // This turn is for the address, whatever the user name. Each address then has at most one check waiting for
+            // the hashing threads, so that a flood delays only its sender.
             let _turn = self.state.throttle.attempt(from, None).await;
             let matches = self.blocking(move || verifiers.iter().any(|verifier| verifier.matches(&password))).await;
             matches.then(|| Principal { name: Bytes::copy_from_slice(name), login_revision: accounts.revision() })
@@ -232,7 +239,7 @@ impl Logins {
         if self.is_ready() { refusal } else { AuthError::NotReady }
     }
 
-    /// Reserves a place for a call from a client that has not logged in.
+    /// Reserves a place for a call from a client that has not logged in. `None` if its address has too many such calls.
     pub fn admit_guest(&self, from: IpAddr) -> Option<Guest> {
         self.state.guests.admit(from)
     }
@@ -320,7 +327,8 @@ impl Logins {
     /// # Errors
     /// The refusals of any read.
     pub async fn read(&self) -> Result<(Header, Arc<Accounts>), Refusal> {
-        let (header, reply) = self.call(Call::read::<UserStore>(Query::Accounts, true)).await?;
+        let linearizable = true;
+        let (header, reply) = self.call(Call::read::<UserStore>(Query::Accounts, linearizable)).await?;
         let Some(UserReply::Accounts(accounts)) = reply.answer() else { return Err(Refusal::Unknown) };
         Ok((header, accounts))
     }
@@ -331,7 +339,9 @@ impl Logins {
     /// If the member cannot sign a JWT, or does not answer.
     pub async fn issue_token(&self, principal: Principal) -> Result<(Header, String), Refusal> {
         let tokens = &self.state.tokens;
-        let header = self.call(Call::read::<UserStore>(Query::Accounts, false)).await?.0;
+        // This read only supplies the response's header. It is local, so that it works without a quorum.
+        let linearizable = false;
+        let header = self.call(Call::read::<UserStore>(Query::Accounts, linearizable)).await?.0;
         if let Some(jwt) = &tokens.jwt {
             if !jwt.can_sign() {
                 return Err(Refusal::Invalid("the JWT key is verify-only; get a token from its issuer".into()));
@@ -343,9 +353,11 @@ impl Logins {
         // Only the digest goes into the log, so the log holds no usable token.
         let text = BASE64_URL_SAFE_NO_PAD.encode(random::<18>());
         let token = Token { digest: passwords::sha256(text.as_bytes()).as_ref().into(), principal };
-        // Without a quorum or disk space, the token works only here. An operator needs it to repair the cluster.
+        // A failed write is ignored. Without a quorum or disk space, the token then works only on this member, and an
+        // operator can still log in to repair the cluster.
+        let needs_leader = true;
         let _only_here =
-            self.bridge.call(Call::write(Op::IssueToken(token.clone())), Some(CATCH_UP_TIMEOUT), true).await;
+            self.bridge.call(Call::write(Op::IssueToken(token.clone())), Some(CATCH_UP_TIMEOUT), needs_leader).await;
         tokens.add(token, self.bridge.clock.now().log_ms);
         Ok((header, text))
     }
@@ -389,7 +401,9 @@ impl Logins {
     }
 
     async fn call(&self, call: Call) -> Result<(Header, Reply), Refusal> {
-        self.bridge.call(call, None, false).await.map_err(|error| error.refusal)
+        let time_limit = None;
+        let needs_leader = false;
+        self.bridge.call(call, time_limit, needs_leader).await.map_err(|error| error.refusal)
     }
 }
 

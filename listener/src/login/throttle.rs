@@ -53,7 +53,7 @@ impl Throttle {
 impl Attempt {
     pub(super) fn end(mut self, succeeded: bool) {
         let failures = if succeeded { 0 } else { self.0.failures.saturating_add(1) };
-        let delay = failures.checked_sub(FREE_FAILURES).map(|excess| DELAY_MIN * (1 << excess.min(5)));
+        let delay = failures.checked_sub(FREE_FAILURES).map(|excess| DELAY_MIN * (1 << excess.min(DOUBLINGS_MAX)));
         *self.0 = Record { failures, not_before: delay.map(|delay| Instant::now() + delay) };
     }
 }
@@ -62,11 +62,13 @@ impl Attempt {
 pub(crate) fn network(addr: IpAddr) -> u128 {
     match addr.to_canonical() {
         IpAddr::V4(addr) => addr.to_bits().into(),
+        // The low half is set to ones, not zeros, so that `::1` and its like cannot equal the key of an IPv4 address.
         IpAddr::V6(addr) => addr.to_bits() | u128::from(u64::MAX),
     }
 }
 
 const FREE_FAILURES: u32 = 3;
+const DOUBLINGS_MAX: u32 = 5;
 const DELAY_MIN: Duration = Duration::from_millis(100);
 /// Beyond about this many, idle records are forgotten. Causing that costs an attacker more time than the delays do.
 const RECORDS_MAX: usize = 100_000;

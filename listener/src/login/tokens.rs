@@ -28,6 +28,7 @@ pub(super) struct Tokens {
 
 type Sessions = HashMap<Box<[u8]>, Session>;
 
+/// What one token stands for, and how long.
 #[derive(Clone)]
 struct Session {
     principal: Principal,
@@ -51,12 +52,15 @@ impl Tokens {
         valid(&self.issued).max(valid(&self.used))
     }
 
+    /// Remembers a simple token that this member has issued, or that has arrived through the log.
     pub(super) fn add(&self, Token { digest, principal }: Token, issued_ms: u64) {
         let session =
             Session { principal, expires_ms: issued_ms + self.ttl_ms, renewal_ms: self.ttl_ms, day_offset_ms: None };
         self.insert(&mut self.issued.lock(), &digest, session, issued_ms);
     }
 
+    /// Returns the login that a request's token stands for, and renews a simple token. `None` if it is unknown or
+    /// expired.
     pub(super) fn find(&self, token: &[u8], time: Time) -> Option<Principal> {
         let now_ms = time.log_ms;
         if let Some(session) = self.used.lock().get_mut(token)
@@ -83,8 +87,11 @@ impl Tokens {
     fn insert(&self, sessions: &mut Sessions, key: &[u8], session: Session, now_ms: u64) {
         if sessions.len() >= sessions.capacity().min(self.sessions_max) {
             sessions.retain(|_, session| session.expires_ms > now_ms);
-            // Each pass leaves room for many logins, so that they share its cost.
-            evict(sessions, sessions.len().saturating_sub(self.sessions_max - self.sessions_max.div_ceil(8)));
+            // A cleanup scans the whole table. It leaves an eighth of the limit free, and room to double up to the
+            // limit, so that many logins share its cost.
+            let kept_max = self.sessions_max - self.sessions_max.div_ceil(8);
+            let excess = sessions.len().saturating_sub(kept_max);
+            evict(sessions, excess);
             sessions.reserve(sessions.len().min(self.sessions_max - sessions.len()));
         }
         sessions.insert(key.into(), session);

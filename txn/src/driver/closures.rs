@@ -68,6 +68,7 @@ impl Resource for Closures {
     }
 
     async fn recover(&self, _txn: TxnId, _redo: Redo) -> Result<(), ResourceError> {
+        // The external system keeps its prepared transactions across a crash, so there is nothing to restore.
         Ok(())
     }
 

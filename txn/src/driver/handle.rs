@@ -1,4 +1,7 @@
-//! The embedder's handle to a driver.
+//! The embedder's handle to a driver, the thread that runs one node's state machines of a commit protocol.
+//!
+//! Each method queues a `Command` for that thread and waits for its reply. A *branch* is one participant's work in a
+//! transaction. The *boot* number counts the coordinator's starts, and keeps transaction ids unique across them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -217,7 +217,7 @@ impl KvStore {
     fn compute(&self, state: &State, work: &KvWork) -> Result<Writes, ResourceError> {
         let mut writes = Writes::new();
         for op in &work.ops {
-            let now = |key: &Bytes| match writes.get(key) {
+            let current = |key: &Bytes| match writes.get(key) {
                 Some(value) => Ok(value.clone()),
                 None => self.read(state, key).map_err(failed),
             };
@@ -229,12 +229,12 @@ impl KvStore {
                     writes.insert(key.clone(), None);
                 }
                 KvOp::Expect { key, value } => {
-                    if now(key)? != *value {
+                    if current(key)? != *value {
                         return Err(refused("a key does not have the expected value"));
                     }
                 }
                 KvOp::Add { key, delta, min } => {
-                    let before = match now(key)? {
+                    let before = match current(key)? {
                         None => 0,
                         Some(value) => number(&value).ok_or_else(|| refused("not a number"))?,
                     };
@@ -336,7 +336,8 @@ impl Resource for KvStore {
     }
 }
 
-/// Encodes one operation for each locked key: its write, or a condition if it was only read.
+/// Encodes one operation for each locked key: its write, or an `Expect` if it was only read. Recovery does not check
+/// that `Expect`; it only locks the key again.
 fn encode_redo(keys: &[Bytes], writes: &Writes) -> Redo {
     let op = |key: Bytes| match writes.get(&key).cloned() {
         Some(Some(value)) => KvOp::Put { key, value },

@@ -1,4 +1,7 @@
 //! The driver's log interface, and an in-memory implementation.
+//!
+//! The driver runs one node's state machines of a commit protocol, one for each role, and stores their records here. A
+//! *checkpoint* is a write with `replaces` set: its records replace all earlier ones of that role.
 
 use std::collections::BTreeMap;
 use std::error::Error;

@@ -130,8 +130,8 @@ pub(super) fn ask(resource: Arc<dyn Resource>, op: ResourceOp) -> Asked {
     })
 }
 
-/// The response substituted for a resource that panicked.
-pub(super) fn panicked(op: &ResourceOp) -> ResourceAnswer {
+/// The response that stands in for a resource that panicked, timed out or is too busy to be called.
+pub(super) fn failure_answer(op: &ResourceOp) -> ResourceAnswer {
     match op {
         ResourceOp::Prepare { txn, .. } => no(*txn),
         ResourceOp::Recover { txn, .. } => ResourceAnswer::Recovered { txn: *txn, is_restored: false },
@@ -144,13 +144,14 @@ const fn no(txn: TxnId) -> ResourceAnswer {
     ResourceAnswer::Prepared { txn, vote: Vote::No, redo: Redo::new() }
 }
 
-/// Returns the response if it is ready immediately.
+/// Returns the response if it is ready immediately. Otherwise the caller spawns the future, which polls it again with a
+/// real waker.
 pub(super) fn poll_once(asked: &mut Asked, op: &ResourceOp) -> Option<ResourceAnswer> {
     let mut context = Context::from_waker(Waker::noop());
     // The future is not polled again after a panic, and the resource is shared behind a reference anyway.
     match catch_unwind(AssertUnwindSafe(|| asked.as_mut().poll(&mut context))) {
         Ok(Poll::Ready(answer)) => Some(answer),
         Ok(Poll::Pending) => None,
-        Err(_) => Some(panicked(op)),
+        Err(_) => Some(failure_answer(op)),
     }
 }

@@ -20,7 +20,7 @@ use triune_transport::{Channel, Event as Arrived, Nanos, Transport};
 
 use super::handle::{Command, DriverExit};
 use super::log::{DecisionLog, LogError};
-use super::resource::{Resource, ResourceError, ask, panicked, poll_once};
+use super::resource::{Resource, ResourceError, ask, failure_answer, poll_once};
 use super::{DriverConfig, DriverStats, StartError};
 use crate::commit::{
     Address, Branch, CommitError, Effect, Effects, Frame, Gate, Input, IoSeq, LogWrite, Outcome, Protocol, Redo,
@@ -70,6 +70,7 @@ pub(super) struct Site<P: Protocol> {
     log: Box<dyn DecisionLog>,
     resource: Option<Arc<dyn Resource>>,
     transport: Arc<dyn Transport>,
+    /// The tasks of slow resource calls send their answers here.
     completed: UnboundedSender<ResourceAnswer>,
     stats: Arc<DriverStats>,
     /// The inputs of this turn.
@@ -85,6 +86,7 @@ pub(super) struct Site<P: Protocol> {
     in_flight: BTreeMap<Option<TxnId>, VecDeque<ResourceOp>>,
     /// The clients of each transaction. No queue is empty, and the front of each has been submitted to the machine.
     clients: BTreeMap<TxnId, VecDeque<PendingRequest>>,
+    /// The operators that wait for the answer to a `Settle` or a `Forget`, in the order of their requests.
     operators: BTreeMap<(Role, TxnId), VecDeque<Operator>>,
     out: Effects<P::Msg>,
     released: Vec<Effect<P::Msg>>,
@@ -233,6 +235,7 @@ where
         if let Some(resource) = self.resource.clone()
             && self.hosts.contains_key(&Role::Participant)
         {
+            // The participant aborts listed branches that never voted yes. A failed listing counts as an empty one.
             let listing = tokio::spawn(async move { resource.list_prepared().await });
             if let Ok(Ok(Ok(txns))) = tokio::time::timeout(limit, listing).await {
                 self.inputs.push_back((Role::Participant, Input::Resource(ResourceAnswer::Listed { txns })));
@@ -295,13 +298,15 @@ where
 
         // A checkpoint may fit on a full disk, so its success does not end the backlog while other writes wait.
         // Otherwise their next failure would request another checkpoint, which would free nothing.
-        if rest.is_empty() || !batch.iter().any(|(_, write)| write.replaces) {
+        let was_checkpoint = batch.iter().any(|(_, write)| write.replaces);
+        if rest.is_empty() || !was_checkpoint {
             self.backlog_bytes = None;
         }
         self.write_by = (!rest.is_empty()).then_some(now);
         self.stats.syncs.fetch_add(1, Ordering::Relaxed);
         self.stats.writes.fetch_add(count as u64, Ordering::Relaxed);
 
+        // A later write replaces an earlier one in the map, which leaves the last number of each role.
         let upto: BTreeMap<Role, IoSeq> = self.writes.drain(..count).map(|(role, write)| (role, write.seq)).collect();
         for (role, seq) in upto {
             let Some(host) = self.hosts.get_mut(&role) else { continue };
@@ -481,8 +486,8 @@ where
         // Vote no if too many resource calls are outstanding, or the log has no room for the vote.
         let is_busy = self.in_flight.len() >= self.in_flight_max() || self.has_backlog_of(self.backlog_bytes_max());
         if is_busy && let ResourceOp::Prepare { txn, .. } = &op {
-            // For a `Prepare`, the answer that stands in for a panic is a no vote.
-            let busy = panicked(&op);
+            // For a `Prepare`, the failure answer is a no vote.
+            let busy = failure_answer(&op);
             tracing::debug!(%txn, "too much is under way at the resource, or waits for the log: votes no");
             self.inputs.push_back((Role::Participant, Input::Resource(busy)));
             return;
@@ -494,7 +499,8 @@ where
         self.config.machine.limits.transactions_max
     }
 
-    /// Whether the backlog for a full disk is too large even to add refusals.
+    /// Whether the node must stop taking messages and requests. From `backlog_bytes_max` on it votes no, but each no
+    /// vote also queues a record, so there is a second limit at twice that.
     fn is_backlog_full(&self) -> bool {
         self.has_backlog_of(self.backlog_bytes_max() * 2)
     }
@@ -519,7 +525,8 @@ where
         self.in_flight.insert(op.txn(), VecDeque::new());
         let completed = self.completed.clone();
         tokio::spawn(async move {
-            let answer = tokio::spawn(asked).await.unwrap_or_else(|_| panicked(&op));
+            // The inner task contains a panic, so that the participant always gets an answer.
+            let answer = tokio::spawn(asked).await.unwrap_or_else(|_| failure_answer(&op));
             let _ = completed.send(answer);
         });
     }
@@ -550,6 +557,7 @@ fn batch_len(writes: &[(Role, LogWrite)]) -> usize {
         }
         count += 1;
     }
+    // A checkpoint or an oversized write at the front is a batch of its own.
     count.max(1).min(writes.len())
 }
 
@@ -562,7 +570,7 @@ async fn ask_and_wait(resource: Arc<dyn Resource>, op: ResourceOp, limit: Durati
     let asked = tokio::spawn(ask(resource, op.clone()));
     match tokio::time::timeout(limit, asked).await {
         Ok(Ok(answer)) => answer,
-        Ok(Err(_)) | Err(_) => panicked(&op),
+        Ok(Err(_)) | Err(_) => failure_answer(&op),
     }
 }
 

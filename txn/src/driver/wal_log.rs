@@ -10,7 +10,7 @@
 //! state: | version u8 | upto u64 | length u32, record | length u32, record | …
 //! ```
 //! Entries up to `upto` are released once the checkpoint is durable, and skipped if they reappear after a crash. On a
-//! full disk a checkpoint may use the log's reserve, because it frees more than it uses.
+//! full disk a checkpoint may use the space that the log keeps in reserve, because it frees more than it uses.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,9 +31,10 @@ pub struct WalLog {
     found: BTreeMap<StreamId, RecoveredStream>,
     /// The last entry of each stream.
     last: BTreeMap<StreamId, Index>,
+    /// How often the log has been opened, including this time.
     boot: u64,
     /// Whether opening the log could not rule out that a whole stream is lost.
-    is_in_doubt: bool,
+    may_have_lost_stream: bool,
 }
 
 const CHECKPOINT_VERSION: u8 = 2;
@@ -49,7 +50,7 @@ impl WalLog {
         let (wal, recovered) = Wal::open(disk, dir, config)?;
         let last = recovered.streams.iter().map(|(id, stream)| (*id, stream.last.index)).collect();
         let boot = recovered.boot;
-        Ok(Self { wal: Some(wal), found: recovered.streams, last, boot, is_in_doubt: recovered.doubt })
+        Ok(Self { wal: Some(wal), found: recovered.streams, last, boot, may_have_lost_stream: recovered.doubt })
     }
 
     fn read(&self, stream: StreamId, first: Index, last: Index, records: &mut Vec<Bytes>) -> Result<(), LogError> {
@@ -79,7 +80,7 @@ impl DecisionLog for WalLog {
     fn recover(&mut self, role: Role) -> Result<Recovered, LogError> {
         let id = stream_of(role);
         let Some(found) = self.found.get(&id) else {
-            if self.is_in_doubt {
+            if self.may_have_lost_stream {
                 return Err(LogError::Damaged { what: "an entire stream may be lost".to_owned() });
             }
             return Ok(Recovered { boot: self.boot, ..Recovered::default() });
@@ -129,14 +130,15 @@ impl DecisionLog for WalLog {
 
         let batches: Vec<StreamBatch> = batches.into_values().collect();
         let wal = self.wal.as_mut().ok_or_else(poisoned)?;
-        let appended = if released.is_empty() { wal.append(&batches) } else { wal.append_reserved(&batches) };
+        let has_checkpoint = !released.is_empty();
+        let appended = if has_checkpoint { wal.append_reserved(&batches) } else { wal.append(&batches) };
         appended.map_err(failed)?;
         wal.sync().map_err(failed)?;
         self.last = last;
-        if released.is_empty() {
+        if !has_checkpoint {
             return Ok(());
         }
-        // Release immediately, because the next write may need the space.
+        // Release immediately, because the next write may need the space. An empty append records the release.
         for (stream, upto) in released {
             wal.release(stream, upto);
         }

@@ -22,7 +22,10 @@
 //! reads those keys and runs the command on the copies ([`Shares::run_on_copies`]). The votes confirm that the keys
 //! have not changed.
 //!
-//! A *share* is the piece of a store's part that belongs to one group. `shell.rs` makes the calls and reads the clocks.
+//! A *share* is the piece of a store's part that belongs to one group. As in etcd, a transaction has compares, and a
+//! success and a failure *branch*. A group's vote says whether its compares hold, and *vetoes* each branch that it
+//! cannot run. `Refusal::as_own` extracts this crate's own errors, such as `RetryReason`, from a group's refusal.
+//! `shell.rs` makes the calls and reads the clocks.
 
 use std::any::TypeId;
 use std::collections::BTreeMap;
@@ -89,7 +92,7 @@ enum Phase {
     Copying(Box<dyn Shares>),
     /// Phase 1, with the groups that were asked in this round.
     Preparing(Attempt, Vec<GroupId>),
-    /// The commit point. There is no attempt if the keys were not located.
+    /// The commit point. There is no attempt if locating was skipped and the whole transaction is one entry of group 0.
     Deciding(Option<Attempt>),
     Committing(Attempt, Decided),
     /// Phase 2 of a failed attempt, with the reason of the failure.
@@ -169,6 +172,7 @@ impl Coordinator {
     }
 
     fn begin(&mut self, now: Now) -> Next {
+        // Without a split part, or without locating, everything goes into one entry of group 0.
         let Some((_, splitter)) = self.split_part.filter(|_| self.locates) else { return self.decide(now, None) };
         self.phase = Phase::Locating;
         Next::Calls(vec![splitter.locate()], self.time_left(now))
@@ -199,7 +203,8 @@ impl Coordinator {
     }
 
     fn begin_attempt(&mut self, now: Now, shares: Box<dyn Shares>) -> Next {
-        // A transaction that concerns a single group is one ordinary entry there.
+        // If the split part is the only part and has a single group, the transaction is one ordinary entry there.
+        // Otherwise group 0 decides, because it has the other stores and the record of decisions.
         let home = match *shares.groups() {
             [group] if self.ops.len() == 1 => group,
             _ => FIRST_GROUP,
@@ -258,8 +263,9 @@ impl Coordinator {
             }
         }
 
-        // Another attempt is useless if one of the reasons is final.
-        match refusals.into_iter().min_by_key(|refusal| refusal.as_own::<RetryReason>().is_some()) {
+        // Another attempt is useless if one of the reasons is final, so prefer such a reason: `false` sorts first.
+        let is_retryable = |refusal: &Refusal| refusal.as_own::<RetryReason>().is_some();
+        match refusals.into_iter().min_by_key(is_retryable) {
             Some(reason) => self.abort(now, &attempt, silent, reason),
             None => self.prepare(now, attempt),
         }
@@ -269,7 +275,8 @@ impl Coordinator {
     fn decide(&mut self, now: Now, attempt: Option<Attempt>) -> Next {
         let mut ops = self.ops.clone();
         if let (Some(Attempt { shares, home, prepare, votes }), Some((at, _))) = (&attempt, self.split_part) {
-            // The home group runs only its own share of the split part, or nothing of it.
+            // The home group runs only its own share of the split part, or nothing of it. That share has no `Prepare`,
+            // so it runs at once and takes no locks.
             let home_share = shares.groups().contains(home).then(|| shares.op(*home, None));
             ops.splice(at..=at, home_share);
             if !votes.is_empty() {
@@ -316,7 +323,9 @@ impl Coordinator {
         let calls: Vec<Call> = attempt.unfinished(&decided).into_iter().map(finish).collect();
         if !calls.is_empty() {
             self.phase = Phase::Committing(attempt, decided);
-            return Next::Calls(calls, None);
+            // The client's time limit no longer applies, because the locks must be released in any case.
+            let time_limit = None;
+            return Next::Calls(calls, time_limit);
         }
 
         // A member that received a group's commit entry inside a snapshot has not run it, and so lacks its results. The
@@ -344,6 +353,7 @@ impl Coordinator {
             None => self.commit(attempt, decided),
             Some(Refusal::Stopped | Refusal::Ended) => Next::Done(Err(Error::Unknown(Refusal::Ended))),
             Some(_) if self.has_given_up(now) => Next::Done(Err(Error::Unknown(Refusal::TimedOut))),
+            // After the pause, the next step has no answers, and so repeats the calls to the unfinished groups.
             Some(_) => {
                 self.phase = Phase::Committing(attempt, decided);
                 Next::Pause(RETRY_PAUSE)
@@ -366,6 +376,7 @@ impl Coordinator {
     fn retry(&mut self, now: Now, refusal: Refusal) -> Next {
         let Some(&reason) = refusal.as_own::<RetryReason>() else { return Next::Done(Err(Error::Refused(refusal))) };
         if self.is_abandoned || self.has_given_up(now) {
+            // No attempt has changed anything, so the client gets a definite refusal.
             return Next::Done(Err(Error::Refused(match reason {
                 RetryReason::Late => Refusal::NeverProposed,
                 RetryReason::Stale => refusal,
@@ -410,7 +421,7 @@ impl Coordinator {
     }
 
     fn has_given_up(&self, now: Now) -> bool {
-        now.elapsed.after(RETRY_PAUSE) >= self.options.within.unwrap_or(PATIENCE).min(PATIENCE)
+        now.elapsed.after(RETRY_PAUSE) >= self.options.within.unwrap_or(RETRY_TIME_MAX).min(RETRY_TIME_MAX)
     }
 }
 
@@ -446,7 +457,7 @@ fn definite(refusal: Refusal) -> Refusal {
 /// How long the keys stay locked if the coordinator dies in its first attempt.
 const LOCK_MS_MIN: u64 = 1_000;
 /// No attempt begins after this. It is longer than an election, and than the pause for a backup whose member dies.
-const PATIENCE: Nanos = Nanos::from_secs(10);
+const RETRY_TIME_MAX: Nanos = Nanos::from_secs(10);
 /// The time limit of an abort.
 const ABORT_WAIT: Nanos = Nanos::from_secs(1);
 const RETRY_PAUSE: Nanos = Nanos::from_millis(20);

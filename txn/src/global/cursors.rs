@@ -4,6 +4,9 @@
 //! calls `compares_hold`, then `check` for the selected branch, and then `execute`, which cannot refuse. A *flush*
 //! later saves the changed rows through `take_rows`. *Log time* is the time that the leader writes into each entry.
 //!
+//! As in etcd, the compares select the success or the failure *branch*. A *guard* is such a compare. A *step* is one
+//! read or write in a branch; the member's `Step::Done` is unrelated, and only says that an operation is fully applied.
+//!
 //! A consumer keeps its position in a cursor, and guards each commit with "the cursor is at most where I began". An
 //! idempotency key is a cursor that goes from 0 to 1 and expires. Unlike a key of the key-value store, a cursor has no
 //! history and needs no lease.
@@ -79,6 +82,7 @@ pub struct Cursors {
     /// The sum of [`cost`] over all cursors.
     bytes: u64,
     bytes_max: u64,
+    /// The XOR of the hashes of all cursors. Replicas compare it to detect divergence.
     digest: u64,
     /// The names of the rows that the next flush writes or deletes.
     changed: BTreeSet<Arc<str>>,
@@ -109,7 +113,8 @@ impl Engine for Cursors {
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<Self, StateError> {
         let mut cursors = Self { bytes_max: limits::CURSOR_BYTES.default, ..Self::default() };
         let mut damaged = None;
-        rows.view()?.scan(TABLE, (Unbounded, Unbounded), false, &mut |key, row| {
+        let reverse = false;
+        rows.view()?.scan(TABLE, (Unbounded, Unbounded), reverse, &mut |key, row| {
             match (str::from_utf8(key), Cursor::decode(row)) {
                 (Ok(name), Ok(cursor)) => cursors.insert(name.into(), cursor),
                 _ => damaged = Some(StateError::Invalid(format!("cursor \"{}\" is damaged", key.escape_ascii()))),
@@ -150,7 +155,7 @@ impl Engine for Cursors {
 
     fn check(&self, origin: &Origin, txn: &CursorTxn, branch: Branch) -> Result<(), Failure> {
         let steps = txn.branch(branch);
-        let creates = |step: &&CursorStep| step.value > Some(0) && !self.cursors.contains_key(&*step.name);
+        let creates = |step: &&CursorStep| step.stores_cursor() && !self.cursors.contains_key(&*step.name);
         let added: u64 = steps.iter().filter(creates).map(|step| cost(&step.name)).sum();
         // Count the expired cursors that `execute` will remove as free. A refused operation removes none, so a full
         // store would otherwise stay full forever.
@@ -265,6 +270,13 @@ impl Cursor {
     }
 }
 
+impl CursorStep {
+    /// Whether the step leaves a cursor behind, as opposed to reading or deleting it.
+    fn stores_cursor(&self) -> bool {
+        self.value.is_some_and(|value| value > 0)
+    }
+}
+
 impl CursorTxn {
     fn branch(&self, branch: Branch) -> &[CursorStep] {
         match branch {
@@ -293,7 +305,7 @@ impl Operation for CursorTxn {
     }
 
     fn weight(&self) -> Weight {
-        let adds = self.success.iter().chain(&self.failure).any(|step| step.value > Some(0));
+        let adds = self.success.iter().chain(&self.failure).any(CursorStep::stores_cursor);
         if adds { Weight::Growing } else { Weight::Neutral }
     }
 }
@@ -323,6 +335,7 @@ const fn cost(name: &str) -> u64 {
     name.len() as u64 + 128
 }
 
+/// The operation's number in a log entry. The numbers up to 133 are reserved for this store.
 const TXN: u32 = 130;
 const TABLE: Table = Table(40);
 const NAMESPACE: &str = "cursor";

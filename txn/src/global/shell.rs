@@ -36,6 +36,7 @@ impl Transaction {
     /// # Errors
     /// [`Error`] says whether the transaction may have taken effect.
     pub async fn commit_with(self, bridge: &Arc<Bridge>, options: Options) -> Result<Committed, Error> {
+        // Data groups hold only partitions of the queue, so they never take part in a transaction.
         let has_groups = bridge.topology().borrow().other_leaders.keys().any(|group| !is_data_group(*group));
         let needs_leader = options.needs_leader;
         let coordinator = Coordinator::new(self, options, RandomState::new().hash_one(()), has_groups);
@@ -85,12 +86,13 @@ async fn run(
         });
         tokio::select! {
             biased;
+            // The client has gone. If keys may be locked, finish this round and go on, so that they are released.
             () = client.closed() => {
-            let may_have_locks = coordinator.abandon();
-            if !may_have_locks {
-            return;
-            }
-            round.await;
+                let may_have_locks = coordinator.abandon();
+                if !may_have_locks {
+                    return;
+                }
+                round.await;
             }
             () = &mut round => {}
         }

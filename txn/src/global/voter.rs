@@ -2,7 +2,7 @@
 //!
 //! A transaction has one *part* for each store. A *group* is one replicated log, and group 0 logs the decision. *Log
 //! time* is the time that a leader writes into each entry. *Recovery* finishes the transactions whose coordinator has
-//! stopped.
+//! stopped. As in etcd, a transaction has compares, and a success and a failure *branch* of *steps*: reads or writes.
 //!
 //! The coordinator uses [`Splitter`] and [`Shares`], and recovery uses [`Voter`]. The cache implements all three. A
 //! *share* is the piece of the store's part that belongs to one group.
@@ -126,7 +126,7 @@ pub enum RetryReason {
 }
 
 impl From<RetryReason> for Refusal {
-    fn from(setback: RetryReason) -> Self {
-        Self::own(setback)
+    fn from(reason: RetryReason) -> Self {
+        Self::own(reason)
     }
 }

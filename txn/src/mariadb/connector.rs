@@ -48,7 +48,8 @@ impl Connector {
                 }
             }
         }
-        // A replica or a host that is down is expected. What an operator must correct matters more.
+        // A replica or a host that is down is expected, so prefer an error that an operator must correct: `false` sorts
+        // first.
         let error = errors.into_iter().min_by_key(|error| matches!(error, Error::Unavailable(_)));
         Err(error.unwrap_or_else(|| Error::Unavailable("the URL names no host".into())))
     }
@@ -79,6 +80,7 @@ impl Connector {
 
         // No procedure may leave a transaction open, or wait long for a reader that has been replaced.
         connection.query_drop("SET autocommit = 1, completion_type = NO_CHAIN, innodb_lock_wait_timeout = 5").await?;
+        // The procedure fails on a read-only server, and returns one row for each risky setting.
         for row in connection.query::<mysql_async::Row, _>("CALL triune.check_server()").await? {
             let risk = row.get_opt::<String, _>(0).and_then(Result::ok).unwrap_or_default();
             tracing::warn!(host, port, "Triune may apply a call that MariaDB then loses: {risk}");

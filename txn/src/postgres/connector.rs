@@ -53,7 +53,9 @@ impl Connector {
             match attempt.unwrap_or(Err(Error::TimedOut(self.connect_timeout))) {
                 Ok(session) => return Ok(session),
                 Err(error) => {
-                    is_denied |= error.is_denied();
+                    if error.is_denied() {
+                        is_denied = true;
+                    }
                     reasons.push(format!("{host}:{port}: {error}"));
                 }
             }
@@ -77,7 +79,8 @@ impl Connector {
         let task = tokio::spawn(async move {
             while let Some(message) = poll_fn(|context| connection.poll_message(context)).await {
                 match message {
-                    // The text depends on the server's language, and the name of the function does not.
+                    // This notice says that the wait for a synchronous standby was cancelled. It is recognized by the
+                    // server's function, because its text depends on the server's language.
                     Ok(AsyncMessage::Notice(notice)) if notice.routine() == Some("SyncRepWaitForLSN") => {
                         skipped.store(true, Ordering::SeqCst);
                     }
@@ -240,6 +243,7 @@ impl Error {
     pub fn is_denied(&self) -> bool {
         match self {
             Self::Connect { is_denied, .. } => *is_denied,
+            // Class 28 is a failed login, and 42501 is `insufficient_privilege`.
             Self::Server { code, .. } => code.starts_with("28") || code == "42501",
             _ => false,
         }

@@ -57,6 +57,7 @@ impl Outbox for PostgresOutbox {
         let values = [(&transactions_max as _, Type::INT4), (&bytes_max as _, Type::INT4), (&hint as _, Type::TEXT)];
         let (state, calls) = self.query("SELECT * FROM triune.read($1, $2, $3)", &values).await?;
 
+        // Each row is one call, and the rows of a transaction are adjacent.
         let mut transactions = Vec::<Waiting>::new();
         for row in &calls {
             let id =
@@ -83,6 +84,7 @@ impl Outbox for PostgresOutbox {
         applied: &[TxnId],
         rejected: &[(TxnId, String)],
     ) -> Result<bool, Error> {
+        // The rejected ids come first, so that they line up with `reasons`.
         let ids: Vec<_> = rejected.iter().map(|(id, _)| id).chain(applied).map(TxnId::to_string).collect();
         let reasons: Vec<_> = rejected.iter().map(|(_, reason)| printable(reason)).collect();
         let [from_batch, to_batch] = [from.batch, to.batch].map(u64::cast_signed);
@@ -111,7 +113,8 @@ impl Outbox for PostgresOutbox {
 fn call(row: &Row) -> Result<Option<Call>, Error> {
     let Some(args) = get::<Option<Vec<&[u8]>>>(row, "args")? else { return Ok(None) };
     Ok(Some(Call {
-        // Only an edit by hand makes a number out of range. It must get the transaction rejected, not stop the source.
+        // Only an edit by hand makes a number out of range. `u8::MAX` is no valid database, so the transaction is
+        // rejected and the source goes on.
         db: get::<i16>(row, "db")?.try_into().unwrap_or(u8::MAX),
         args: args.into_iter().map(Bytes::copy_from_slice).collect(),
         invalidates: get(row, "invalidates")?,
@@ -126,8 +129,8 @@ fn count(row: &Row, column: &str) -> Result<u64, Error> {
     get(row, column).map(i64::cast_unsigned)
 }
 
-/// Escapes all but printable ASCII. A reason can quote a key, and a character that the database lacks fails every
-/// retry.
+/// Escapes all but printable ASCII. A reason can quote a key, and a character that the database's encoding lacks
+/// would make every attempt to settle fail.
 fn printable(reason: &str) -> String {
     reason
         .chars()

@@ -139,7 +139,9 @@ impl PostgresResource {
                 pg_advisory_xact_lock_shared(hashtext($1), hashtext($2))"
         );
         let row = session.query_one(&check, &[(&self.prefix, Type::TEXT), (&id, Type::TEXT)]).await?;
-        if !row.try_get::<_, bool>(3)? {
+        // `SET LOCAL` lasts only as long as its transaction, so the setting is gone if the body has ended ours.
+        let is_still_open: bool = row.try_get(3)?;
+        if !is_still_open {
             return Err(Error::Driver("the statements ended the transaction; remove COMMIT and ROLLBACK".into()));
         }
 
@@ -157,7 +159,8 @@ impl PostgresResource {
         }
     }
 
-    /// Ends the sessions that may still send or run a `PREPARE` of the branch, or of any branch of ours.
+    /// Ends the sessions that may still send or run a `PREPARE` of the branch, or with `None` of any branch of ours.
+    /// It finds them by the advisory lock that `work` takes.
     async fn end_sessions(&self, session: &Session, txn: Option<TxnId>) -> Result<(), Error> {
         // The locks of a prepared transaction have no pid.
         let terminate = "SELECT pg_terminate_backend(pid) FROM pg_locks
@@ -190,8 +193,9 @@ impl PostgresResource {
                         return Err(failed(format!("somebody else finished {id} with {other:?}; {REPAIR}")));
                     }
                     Fate::Lost if outcome == Outcome::Commit => return Err(failed(format!("{id} {LOST}; {REPAIR}"))),
-                    // An earlier attempt may have ended before a standby had it, and a failover would then bring the
-                    // branch back after we have forgotten the outcome. Any later write waits for that attempt too.
+                    // An earlier attempt has finished the branch here, but a standby may not have that yet. A failover
+                    // would then bring the branch back after the outcome is forgotten. This dummy write waits for the
+                    // standby, and with it for all earlier WAL.
                     _ => session.execute("SELECT pg_logical_emit_message(true, 'triune', '')").await?,
                 }
             }
@@ -245,7 +249,8 @@ impl Resource for PostgresResource {
                 return Ok(Promise::Yes { redo });
             }
             Ok(()) => refused("the wait for a synchronous standby was cancelled"),
-            // An error that ends the session can come after the work is done. One that does not is a rollback.
+            // An error that ends the session can come after the branch is prepared. If the session still answers an
+            // empty `SELECT`, the error was an ordinary one, and the server has rolled back.
             Err(error) if error.code().is_some() && session.execute("SELECT").await.is_ok() => {
                 if error.code().is_some_and(|code| MISCONFIGURED.contains(&code)) {
                     tracing::error!(%txn, %error, "cannot prepare; check max_prepared_transactions and pg_prepared_xacts");

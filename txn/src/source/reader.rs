@@ -21,7 +21,9 @@
 //! database and the store say, so nothing here has to survive a crash.
 //!
 //! A *page* is what one snapshot of the outbox shows. A *view* is what the store knows about that page. To *settle* is
-//! to delete a batch's rows from the outbox and advance its mark. `task.rs` performs the actions.
+//! to delete a batch's rows from the outbox and advance its mark. A *conflict* is a mark that does not fit the cursor,
+//! for example because another cluster owns it or it is ahead. It stops the source until an operator resumes it.
+//! `task.rs` performs the actions.
 
 use super::cursor::{Conflict, Cursor};
 use super::outbox::{Call, Mark, Page, TxnId, Waiting};
@@ -40,7 +42,7 @@ pub(super) struct Reader {
     /// The most transactions in the next batch. A refusal halves it, and a batch doubles it.
     window: usize,
     phase: Phase,
-    /// The view of the last round that had one, without its ids.
+    /// The cursor that the previous look found. It tells a real conflict from a race with another reader.
     previous: Option<View>,
     /// The last mark that was known to equal the cursor.
     settled: Option<Mark>,
@@ -149,7 +151,7 @@ enum Phase {
         page: Page,
         op: Op,
         /// Whether the rejection is logged without the invalidations.
-        is_bare: bool,
+        skips_invalidations: bool,
     },
     Flushing {
         from: Mark,
@@ -195,11 +197,12 @@ impl Reader {
             (Phase::Reading, Input::Page(page)) => self.on_page(page),
             (Phase::Looking(page), Input::View(view)) => self.on_view(page, view),
             (Phase::Committing(page), Input::Outcome(outcome)) => self.on_commit(page, outcome),
-            (Phase::Rejecting { page, op, is_bare }, Input::Outcome(outcome)) => {
-                self.on_reject(page, op, is_bare, outcome)
+            (Phase::Rejecting { page, op, skips_invalidations }, Input::Outcome(outcome)) => {
+                self.on_reject(page, op, skips_invalidations, outcome)
             }
             (Phase::Writing, Input::Outcome(outcome)) => end(outcome),
             (Phase::Flushing { from, to, settlement, note }, Input::Flushed) => {
+                // This round has only cleaned up and applies no batch, so the next one starts at once.
                 self.phase = Phase::Settling { to: to.clone(), has_more: true, note };
                 Action::Settle { from, to, settlement }
             }
@@ -253,7 +256,7 @@ impl Reader {
                 Change::Start(Start { owner, adopts: conflict.map(|_| page.mark) })
             }
             (None, None) => Change::Start(Start { owner, adopts: None }),
-            (Some(cursor), None) => return self.proceed(page, &cursor, unsettled),
+            (Some(cursor), None) => return self.settle_or_commit(page, &cursor, unsettled),
             // Another reader may have moved the cursor since the page was read, which looks like a conflict. The
             // conflict is real only if the cursor was the same before and after the read.
             (_, Some(_)) if !is_unchanged => return Action::End(End::Again),
@@ -265,14 +268,16 @@ impl Reader {
     }
 
     /// Settles what earlier batches left in the database, or else commits the next batch of the page.
-    fn proceed(&mut self, mut page: Page, cursor: &Cursor, settlement: Settlement) -> Action {
+    fn settle_or_commit(&mut self, mut page: Page, cursor: &Cursor, settlement: Settlement) -> Action {
         let to = cursor.mark();
         if page.mark != to || settlement.len() > 0 {
             // Find the mark that the database is known to have had. The cursor's own batch may not be settled yet, but
             // the one before it was: a batch is committed only after its predecessor is settled.
-            let reached = self.settled.take().map_or(0, |mark| mark.batch).max(cursor.batch.saturating_sub(1));
-            let went_back = page.mark.batch < reached && cursor.adopted.as_ref() != Some(&page.mark);
-            let note = went_back.then_some(Note::WentBack { from: reached, to: page.mark.batch });
+            let known_batch = self.settled.take().map_or(0, |mark| mark.batch).max(cursor.batch.saturating_sub(1));
+            // An operator has already accepted an adopted mark, so a low one needs no warning.
+            let is_adopted = cursor.adopted.as_ref() == Some(&page.mark);
+            let went_back = page.mark.batch < known_batch && !is_adopted;
+            let note = went_back.then_some(Note::WentBack { from: known_batch, to: page.mark.batch });
             // Waits rely on this: a transaction leaves the outbox only when its effects are readable.
             self.phase = Phase::Flushing { from: page.mark, to, settlement, note };
             return Action::Flush;
@@ -298,7 +303,8 @@ impl Reader {
     }
 
     fn commit(&mut self, page: Page) -> Action {
-        let action = Action::Commit(self.advance(&page, None), calls_of(&page));
+        let rejection = None;
+        let action = Action::Commit(self.advance(&page, rejection), calls_of(&page));
         self.phase = Phase::Committing(page);
         action
     }
@@ -308,7 +314,9 @@ impl Reader {
         match outcome {
             Outcome::Applied => {
                 self.window = (self.window * 2).min(self.limits.transactions_max);
-                self.waits.release(page.transactions.last().map_or(0, |last| last.seq.saturating_add(1)));
+                // The batch was a prefix of its snapshot, so the waits for nothing beyond it are over.
+                let end_seq = page.transactions.last().map_or(0, |last| last.seq.saturating_add(1));
+                self.waits.release(end_seq);
                 let applied = page.transactions.iter().map(|waiting| waiting.id).collect();
                 self.settle(&page, Settlement { applied, rejected: Vec::new() })
             }
@@ -323,7 +331,7 @@ impl Reader {
                 // A reason may quote a key, and SQL text cannot hold this character.
                 let op = self.advance(&page, Some(reason.replace('\0', "?")));
                 let action = Action::Reject(op.clone(), calls_of(&page));
-                self.phase = Phase::Rejecting { page, op, is_bare: false };
+                self.phase = Phase::Rejecting { page, op, skips_invalidations: false };
                 action
             }
             // A smaller batch may fit the space that is left, or finish in time.
@@ -335,7 +343,7 @@ impl Reader {
         }
     }
 
-    fn on_reject(&mut self, page: Page, op: Op, is_bare: bool, outcome: Outcome) -> Action {
+    fn on_reject(&mut self, page: Page, op: Op, skips_invalidations: bool, outcome: Outcome) -> Action {
         match (outcome, &op.change) {
             (Outcome::Applied, Some(Change::Advance(Advance { batch, .. }))) => {
                 let mut settlement = Settlement::default();
@@ -346,8 +354,8 @@ impl Reader {
                 self.settle(&page, settlement)
             }
             // Not even the invalidations are possible. They must not block all later transactions.
-            (Outcome::Refused(_), _) if !is_bare => {
-                self.phase = Phase::Rejecting { page, op: op.clone(), is_bare: true };
+            (Outcome::Refused(_), _) if !skips_invalidations => {
+                self.phase = Phase::Rejecting { page, op: op.clone(), skips_invalidations: true };
                 Action::Write(op)
             }
             (outcome, _) => end(outcome),
@@ -361,6 +369,8 @@ impl Reader {
         Action::Settle { from: page.mark.clone(), to, settlement }
     }
 
+    /// Returns the operation that moves the cursor past the page's transactions. With `rejection`, they count as
+    /// rejected.
     fn advance(&self, page: &Page, rejection: Option<String>) -> Op {
         let batch = Batch::new(page.transactions.iter().map(|waiting| waiting.id), rejection);
         self.op(page.mark.batch, Change::Advance(Advance { batch, kept_max: self.limits.kept_max }))
@@ -379,7 +389,7 @@ fn end(outcome: Outcome) -> Action {
     })
 }
 
-/// Keeps the first `count` transactions.
+/// Keeps the first `count` transactions. `more_until` still names the highest `seq` of the whole snapshot.
 fn cut(page: &mut Page, count: usize) {
     let dropped = page.transactions.drain(count..).next_back();
     page.more_until = page.more_until.or(dropped.map(|last| last.seq));

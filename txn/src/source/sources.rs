@@ -37,6 +37,7 @@ pub struct Sources(Arc<Shared>);
 struct Shared {
     bridge: Arc<Bridge>,
     store: Handle<SourceStore>,
+    /// Carries requests from this member to the leader, and repeats them until they are answered.
     relay: Arc<Relay>,
     databases: BTreeMap<String, Arc<Database>>,
 }
@@ -159,7 +160,8 @@ impl Sources {
     /// # Errors
     /// If no leader answers within four seconds.
     pub async fn reports(&self) -> Result<Vec<Report>, SourceError> {
-        self.ask_leader(None, 2 * BACKLOG_TIMEOUT).await
+        let wait_for = None;
+        self.ask_leader(wait_for, 2 * BACKLOG_TIMEOUT).await
     }
 
     async fn follow_leadership(self, name: String, database: Arc<Database>, sink: Arc<dyn Sink>) {
@@ -175,6 +177,8 @@ impl Sources {
         }
     }
 
+    /// Has the leader wait for the source `wait_for`, or with `None` collect the reports. If the leader changes, the
+    /// request goes to the new one.
     async fn ask_leader(&self, wait_for: Option<&str>, limit: Duration) -> Result<Vec<Report>, SourceError> {
         let began = Instant::now();
         let mut topology = self.0.bridge.topology();
@@ -278,7 +282,9 @@ async fn report((name, database): (String, Arc<Database>)) -> Report {
         // The query goes on after the timeout. Otherwise it would never get past a silent host to the new primary.
         tokio::spawn(async move { outbox.backlog().await }).await
     };
-    let backlog = timeout(BACKLOG_TIMEOUT, query).await.ok().and_then(Result::ok).transpose();
+    // A timeout or a panic leaves the report without a backlog. Only an error of the database counts as a failure.
+    let answer = timeout(BACKLOG_TIMEOUT, query).await.ok().and_then(Result::ok);
+    let backlog = answer.transpose();
     let failure = database.signals.progress.borrow().failure.clone();
     let failure = failure.or_else(|| backlog.as_ref().err().map(ToString::to_string));
     Report { name, is_configured: true, cursor: None, backlog: backlog.unwrap_or_default(), failure }

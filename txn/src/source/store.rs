@@ -8,6 +8,10 @@
 //! ids are kept, so that rows which are still there, or which a failover brings back, are deleted and not applied
 //! again. The cursor's *floor* is the batch after which all ids are kept.
 //!
+//! If the mark does not fit the cursor, the source stops. When an operator resumes it, the cursor *adopts* that mark:
+//! it accepts it without proof, and has all kept ids deleted from the database. A *page* is what the reader has read
+//! from one snapshot of the outbox.
+//!
 //! | table | key | row |
 //! |--|--|--|
 //! | 42 | the name | the cursor |
@@ -198,7 +202,8 @@ impl Batch {
         self.ids.as_chunks::<ID_BYTES>().0.iter().map(|id| TxnId(u128::from_be_bytes(*id)))
     }
 
-    /// A reason counts as the ids that would fit in its place, so that rejections cannot take more memory.
+    /// The batch's share of `kept_max`, in ids. A reason counts as the ids that would fit in its place,
+    /// so that rejections cannot take more memory.
     fn weight(&self) -> u64 {
         ((self.ids.len() + self.rejection.as_ref().map_or(0, String::len)) / ID_BYTES).max(1) as u64
     }
@@ -225,7 +230,8 @@ impl Source {
     fn start(&mut self, Start { owner, adopts }: Start) {
         let cursor = &mut self.cursor;
         if let Some(mark) = adopts {
-            // A number that neither side has used, so no earlier state of the database can pass for a settled one.
+            // Go on from a number that neither the cursor nor the database has used. If the database is later restored
+            // to a state from before the adoption, its mark cannot be mistaken for the current one.
             cursor.batch = cursor.batch.max(mark.batch).saturating_add(1);
             cursor.floor = cursor.batch;
             cursor.adopted = Some(mark);
@@ -275,6 +281,8 @@ impl Source {
         Some(number)
     }
 
+    /// Finds the transactions that are done but may still be in a database with this mark: all of the batches after the
+    /// mark, and those among the page's `ids` that belong to an earlier batch.
     fn view(&self, mark: &Mark, ids: &[TxnId]) -> View {
         let mut unsettled = Settlement::default();
         if self.cursor.is_running()
@@ -358,7 +366,8 @@ impl Engine for SourceStore {
         // The cursors come first, because a batch is added to its source.
         for table in [CURSORS, BATCHES] {
             let mut result = Ok(());
-            view.scan(table, (Unbounded, Unbounded), false, &mut |key, row| {
+            let reverse = false;
+            view.scan(table, (Unbounded, Unbounded), reverse, &mut |key, row| {
                 result = stored.add_row(table, key, row);
                 result.is_ok()
             })?;
@@ -463,8 +472,12 @@ impl Operation for Op {
     }
 
     fn decode(number: u32, field: Bytes, _: &mut Payload) -> Result<Self, CommandError> {
-        let op = (number == *Self::NUMBERS.start()).then(|| <Self as Message>::decode(field)).transpose()?;
-        op.filter(|op| op.change.is_some()).ok_or(CommandError::Unknown { op: number })
+        if number != *Self::NUMBERS.start() {
+            return Err(CommandError::Unknown { op: number });
+        }
+        let op = <Self as Message>::decode(field)?;
+        // A kind of change that only a newer version knows is decoded as `None`.
+        if op.change.is_some() { Ok(op) } else { Err(CommandError::Unknown { op: number }) }
     }
 
     /// The state is bounded. If the effects of a batch add data, their own stores say so.

@@ -26,14 +26,17 @@ pub(super) struct Waits {
 }
 
 impl Waits {
-    /// Takes a page of this round. What has left the outbox before it must be readable.
+    /// Gives the new waits their target, and ends those that the page shows to be over. The caller makes sure that the
+    /// effects of all transactions that have already left the outbox are readable.
     pub(super) fn observe(&mut self, page: &Page) {
+        // `more_until` is the snapshot's highest `seq` if the page was cut short. An empty snapshot gives the target 0.
         let highest = page.more_until.or(page.transactions.last().map(|last| last.seq)).unwrap_or(0);
         // After a restore, the database may never reach an old target again.
         for (_, target) in &mut self.pending {
             *target = highest.min(*target);
         }
-        if self.asked > self.pending.back().map_or(self.answered, |(wait, _)| *wait) {
+        let last_with_target = self.pending.back().map_or(self.answered, |(wait, _)| *wait);
+        if self.asked > last_with_target {
             // The waits of a dropped entry end with the new one, which is late but correct.
             self.pending.truncate(PENDING_MAX - 1);
             self.pending.push_back((self.asked, highest));

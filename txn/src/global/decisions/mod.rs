@@ -3,7 +3,8 @@
 //! A *group* is one replicated log. In a transaction across groups, the other groups lock their keys and vote, and one
 //! entry in group 0 then decides. To apply that entry, the member calls `compares_hold`, `check` and `execute`. A
 //! *flush* later saves the changed rows through `take_rows`. *Log time* is the time that the leader writes into each
-//! entry.
+//! entry. As in etcd, a transaction takes its success or its failure *branch*; both are commits. A group's vote
+//! *vetoes* each branch that it cannot run.
 //!
 //! Only commits are recorded: a transaction without a record is *presumed aborted* (Mohan, Lindsay and Obermarck,
 //! 1986). In the paper, the coordinator knows which of its transactions are still running. Here any member
@@ -162,7 +163,8 @@ impl<V: Voter> Engine for Decisions<V> {
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<DecisionLog, StateError> {
         let mut log = DecisionLog::default();
         let mut damaged = None;
-        rows.view()?.scan(TABLE, (Unbounded, Unbounded), false, &mut |key, row| {
+        let reverse = false;
+        rows.view()?.scan(TABLE, (Unbounded, Unbounded), reverse, &mut |key, row| {
             if let Err(error) = log.add_row(key, row) {
                 damaged = Some(error);
             }
@@ -179,13 +181,17 @@ impl<V: Voter> Engine for Decisions<V> {
         self.log = log;
     }
 
-    /// Only the member makes a decision, from votes for which the user had the rights.
+    /// `Decide` shares an entry with the user's own operations, so it must pass. The member builds it, from votes for
+    /// which the user had the rights. Only `root` and the member itself may send the other operations.
     fn may_apply(&self, _: &Account, op: &DecisionOp) -> Result<(), Refusal> {
         if matches!(op, DecisionOp::Decide(_)) { Ok(()) } else { Err(AuthError::PermissionDenied.into()) }
     }
 
     fn compares_hold(&self, _: &Origin, op: &DecisionOp) -> Result<bool, Failure> {
-        Ok(!matches!(op, DecisionOp::Decide(decide) if !decide.compares_hold))
+        Ok(match op {
+            DecisionOp::Decide(decide) => decide.compares_hold,
+            DecisionOp::Forget(_) | DecisionOp::Pause { .. } => true,
+        })
     }
 
     fn check(&self, origin: &Origin, op: &DecisionOp, branch: Branch) -> Result<(), Failure> {
@@ -270,7 +276,9 @@ impl DecisionLog {
             DecisionOp::Pause { id, ms } => {
                 self.header.pause_id = id;
                 self.header.paused_until_ms = now_ms.saturating_add(ms);
-                return ms > 0 || is_paused;
+                // A backup that ends its pause must learn if it had run out, because its views may then not fit.
+                let has_run_out = ms == 0 && !is_paused;
+                return !has_run_out;
             }
         }
         true

@@ -43,6 +43,7 @@ pub(super) fn run<V: Voter>(groups: &mut impl Groups<Decisions<V>>) {
     if recovery.next_look.is_some_and(|at| now < at) {
         return;
     }
+    // Groups are numbered without gaps, so the first missing one ends the list.
     let voters = || (1..V::GROUPS_MAX).map(GroupId).map_while(|group| Some((group, groups.other::<V>(group)?)));
     let is_idle = log.records.is_empty() && voters().all(|(_, voter)| voter.prepared().next().is_none());
     if is_idle && recovery.next_look.is_none() {
@@ -52,9 +53,12 @@ pub(super) fn run<V: Voter>(groups: &mut impl Groups<Decisions<V>>) {
     let mut finishes = Vec::new();
     let mut needs_time = false;
     for (group, voter) in voters() {
+        // A transaction lingers if it was already prepared at the previous look. Serials count from 1.
         let seen = recovery.seen.get(&group).copied().unwrap_or(0);
         let lingering = || voter.prepared().filter(|txn| txn.serial <= seen);
-        needs_time |= lingering().any(|txn| log.verdict(txn) == Verdict::Undecided);
+        if lingering().any(|txn| log.verdict(txn) == Verdict::Undecided) {
+            needs_time = true;
+        }
         if groups.leads(group) {
             let ends = lingering().filter_map(|txn| match log.verdict(txn) {
                 Verdict::Committed(branch) => Some(V::finish(txn.id, Some(branch))),
@@ -71,7 +75,7 @@ pub(super) fn run<V: Voter>(groups: &mut impl Groups<Decisions<V>>) {
         let unfinished: BTreeSet<_> = voters().flat_map(|(_, voter)| voter.prepared()).map(|txn| txn.id).collect();
         // A transaction is also missing from `unfinished` if this member's replica has not applied its prepare yet. The
         // serial tells the two cases apart. Forgetting the record too early would abort a committed transaction.
-        let has_applied = |(group, serial): (&u32, &u64)| seen.get(&GroupId(*group)) >= Some(serial);
+        let has_applied = |(group, serial): (&u32, &u64)| seen.get(&GroupId(*group)).is_some_and(|last| last >= serial);
         let was_prepared = |record: &Record| record.serials.iter().all(has_applied);
         let finished = log.records.iter().filter(|(id, record)| was_prepared(record) && !unfinished.contains(id));
         let ids: Vec<u64> = finished.map(|(id, _)| *id).collect();

@@ -111,9 +111,10 @@ fn the_densest_lists_are_read_within_the_cap() {
     // Just past a power of two, where a vector that doubles wastes most.
     let work = (0..1_025).fold(KvWork::new(), |work, _| work.delete(""));
     assert_eq!(within_cap(&work.to_bytes(), KvWork::decode), Ok(work));
-    let collect = Base::Collect { mark: txn.mark(), outcomes: vec![(txn, Outcome::Abort); 1_025] };
+    let collect = Base::Collect { mark: txn.position(), outcomes: vec![(txn, Outcome::Abort); 1_025] };
     let participants = (1..=1_025).map(NodeId).collect();
-    for msg in [collect, Base::Prepare { txn, mark: txn.mark(), participants, body: Bytes::new() }].map(e3pc::Msg::Base)
+    for msg in
+        [collect, Base::Prepare { txn, mark: txn.position(), participants, body: Bytes::new() }].map(e3pc::Msg::Base)
     {
         assert_eq!(within_cap(&msg.to_bytes(), e3pc::Msg::decode), Ok(msg));
     }

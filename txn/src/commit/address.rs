@@ -95,8 +95,8 @@ impl TxnId {
         Self { coordinator, incarnation, seq }
     }
 
-    /// Returns the transaction's position among those of its coordinator.
-    pub const fn mark(self) -> Mark {
+    /// Returns the transaction's position among those of its coordinator, for comparison with a low-water mark.
+    pub const fn position(self) -> Mark {
         Mark { incarnation: self.incarnation, seq: self.seq }
     }
 }

@@ -14,9 +14,9 @@
 //! | `Done` | participant → coordinator | these outcomes are durable here |
 //! | `Forgotten` | any site → requester | below the low-water mark, and no record |
 //!
-//! Outcomes are acknowledged in batches. The coordinator asks `Config::inquire` after a decision, or as soon as
-//! [`COLLECT_MAX`] are outstanding at one participant. As in Gray and Lamport's count, a transaction therefore needs no
-//! acknowledgement of its own.
+//! Outcomes are acknowledged in batches. The coordinator sends `Collect` when the timeout `Config::inquire` has passed
+//! after a decision, or as soon as [`COLLECT_MAX`] outcomes are outstanding at one participant. As in Gray and
+//! Lamport's count, a transaction therefore needs no acknowledgement of its own.
 
 use bytes::Bytes;
 use triune_transport::NodeId;

@@ -55,11 +55,13 @@ impl WireError {
     pub(crate) const ENCODING: Self = Self::Malformed { field: "encoding" };
 }
 
-/// A message or log record. Nodes have a fixed width, so that the exhaustive search can rename them in the bytes.
+/// A message or log record. Node ids have a fixed width, so that the model checker in the tests can swap two
+/// participants by replacing their ids in the encoded bytes.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Fields {
     #[prost(message, optional, tag = 1)]
     pub(crate) txn: Option<IdFields>,
+    /// Usually the coordinator's low-water mark, below which its transactions are finished.
     #[prost(message, optional, tag = 2)]
     pub(crate) mark: Option<IdFields>,
     #[prost(fixed64, tag = 3)]
@@ -121,6 +123,7 @@ pub(crate) struct Fields {
     // The coordinator's log.
     #[prost(fixed64, tag = 24)]
     pub(crate) request_hash: u64,
+    /// The number of ids in a reserved block.
     #[prost(fixed64, tag = 25)]
     pub(crate) count: u64,
 
@@ -129,7 +132,7 @@ pub(crate) struct Fields {
     pub(crate) kind: u32,
 }
 
-/// A number within one boot of a node: a transaction id, a ballot, or without the node a low-water mark.
+/// A number within one boot (one run) of a node: a transaction id, a ballot, or without the node a low-water mark.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub(crate) struct IdFields {
     #[prost(fixed64, tag = 1)]
@@ -256,9 +259,10 @@ mod tests {
     fn fields_come_back_as_they_went() {
         let txn = TxnId::new(NodeId(7), 2, 9);
         let nodes = vec![NodeId(1), NodeId(2)];
-        let fields = Fields::about(0, txn).with_mark(txn.mark()).with_participants(&nodes).with_outcome(Outcome::Abort);
+        let fields =
+            Fields::about(0, txn).with_mark(txn.position()).with_participants(&nodes).with_outcome(Outcome::Abort);
         let fields = Fields::read(fields.with_txns([txn, txn].into_iter()).to_bytes()).unwrap();
-        assert_eq!((fields.txn(), fields.mark()), (Ok(txn), Ok(txn.mark())));
+        assert_eq!((fields.txn(), fields.mark()), (Ok(txn), Ok(txn.position())));
         assert_eq!((fields.participants(), fields.outcome()), (Ok(nodes), Ok(Outcome::Abort)));
         assert_eq!(fields.txns(), Ok(vec![txn, txn]));
     }

@@ -111,7 +111,7 @@ pub struct PaxosOptions {
     /// Whether acceptors tell the participants directly (section 5: faster Paxos Commit).
     pub faster: bool,
     /// How many ids a coordinator reserves with one forced write, so that starting a transaction needs none. After a
-    /// crash it closes the reserved ids that it has no record of. At most 65,536. Default 64.
+    /// crash it has a leader decide each reserved id that it has no record of. At most 65,536. Default 64.
     pub reserve: u64,
 }
 
@@ -126,7 +126,7 @@ const PARTICIPANTS_BOUND: usize = 1_024;
 /// Bound of [`Limits::request_bytes_max`]: well below a transport's frame.
 const REQUEST_BYTES_BOUND: usize = 64 << 20;
 
-/// Bound of [`Limits::redo_bytes_max`]: a checkpoint and a turn's promises fit one batch of the log.
+/// Bound of [`Limits::redo_bytes_max`]: a checkpoint, or the yes votes of one sync, must fit one batch of the log.
 const REDO_BYTES_BOUND: usize = 96 << 20;
 
 /// Bound of [`PaxosOptions::reserve`]: it limits the ids to resolve after a crash.

@@ -1,4 +1,5 @@
-//! A portable 128-bit state hash for exhaustive search. Callers leave clocks out of it.
+//! A portable 128-bit hash of a state machine. The model checker in the tests explores every order of events, and uses
+//! the hash to skip states that it has seen. Callers leave clocks out of it.
 //!
 //! It can rename nodes, so that a search can treat participants as interchangeable: hash under every renaming and keep
 //! the least. Collections ordered by node id are hashed with [`Digest::unordered`] for that reason.
@@ -68,7 +69,7 @@ impl<'a> Digest<'a> {
     /// Adds a transaction id.
     pub(crate) fn txn(&mut self, txn: TxnId) {
         self.node(txn.coordinator);
-        self.mark(txn.mark());
+        self.mark(txn.position());
     }
 
     /// Adds a mark.

@@ -27,6 +27,7 @@ pub(crate) struct Journal {
     durable: IoSeq,
     /// The number of records in the log.
     records: usize,
+    /// A log with fewer records gets a checkpoint only if it has no space.
     records_max: usize,
     /// Whether the log has had no space since the last checkpoint.
     is_full: bool,
@@ -40,24 +41,26 @@ impl Journal {
 
     /// Force-writes a record and returns the write's number.
     pub(crate) fn force<M>(&mut self, record: Bytes, out: &mut Effects<M>) -> IoSeq {
-        self.write(vec![record], Urgency::Forced, false, out)
+        self.append(vec![record], Urgency::Forced, out)
     }
 
     /// Writes several records atomically and returns the write's number.
     pub(crate) fn append<M>(&mut self, records: Vec<Bytes>, urgency: Urgency, out: &mut Effects<M>) -> IoSeq {
-        self.write(records, urgency, false, out)
+        let replaces = false;
+        self.write(records, urgency, replaces, out)
     }
 
     /// Writes a record without forcing it.
     pub(crate) fn lazy<M>(&mut self, record: Bytes, out: &mut Effects<M>) -> IoSeq {
-        self.write(vec![record], Urgency::Lazy, false, out)
+        self.append(vec![record], Urgency::Lazy, out)
     }
 
     /// Replaces the log with `records`, without forcing the write.
     pub(crate) fn checkpoint<M>(&mut self, records: Vec<Bytes>, out: &mut Effects<M>) -> IoSeq {
         self.records = 0;
         self.is_full = false;
-        self.write(records, Urgency::Lazy, true, out)
+        let replaces = true;
+        self.write(records, Urgency::Lazy, replaces, out)
     }
 
     /// Whether a checkpoint of `live` records is worthwhile. It must free at least half of the log, unless the log is

@@ -1,4 +1,10 @@
 //! What a site knows of each coordinator's low-water mark. Transactions below it are finished and can be forgotten.
+//!
+//! A `Mark` is a position in one coordinator's sequence of transaction ids. Coordinators send their mark with their
+//! messages, which can arrive out of order, so participants, acceptors and leaders keep only the highest.
+//!
+//! The participant of two-phase commit uses the same type for another bound: the end of the ids that it has reserved
+//! for read-only votes.
 
 use std::collections::BTreeMap;
 
@@ -20,14 +26,14 @@ impl Marks {
         is_higher
     }
 
-    /// The highest mark heard from `coordinator`.
+    /// The highest mark heard from `coordinator`. If there is none, the result is below every id.
     pub(crate) fn of(&self, coordinator: NodeId) -> Mark {
         self.0.get(&coordinator).copied().unwrap_or_default()
     }
 
-    /// Whether `txn` is below its coordinator's mark, and so finished everywhere.
+    /// Whether `txn` is below its coordinator's mark. Below a low-water mark, it is finished everywhere.
     pub(crate) fn covers(&self, txn: TxnId) -> bool {
-        txn.mark() < self.of(txn.coordinator)
+        txn.position() < self.of(txn.coordinator)
     }
 
     /// Iterates over the marks by coordinator.

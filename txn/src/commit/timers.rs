@@ -1,4 +1,7 @@
-//! One timer per transaction.
+//! One timer per transaction, for the state machines of the commit protocols.
+//!
+//! Nothing fires by itself: the machine reports `next_deadline` to its driver, and calls `pop_due` on a timeout. A
+//! timer that belongs to no transaction uses an id that is never issued.
 
 use std::collections::{BTreeMap, BTreeSet};
 

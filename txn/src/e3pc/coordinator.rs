@@ -39,8 +39,8 @@ use std::sync::Arc;
 use triune_transport::{Nanos, NodeId};
 
 use super::message::{Msg, State};
-use super::recovery::{self, Sites};
-use super::site::{FIRST, Site};
+use super::recovery::{self, Machine};
+use super::site::{FIRST, SiteState};
 use crate::commit::codec::Fields;
 use crate::commit::ledger::{Admission, CoordinatorState, Ledger, Tell};
 use crate::commit::{
@@ -59,7 +59,8 @@ pub struct Coordinator {
 /// A transaction without a decision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct OpenTxn {
-    site: Site,
+    /// The coordinator's elections and moves. `site.after` is the last write of them or of the *begun* record.
+    site: SiteState,
     /// Set while the coordinator collects the votes.
     voting: Option<Voting>,
 }
@@ -67,7 +68,7 @@ struct OpenTxn {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Voting {
     branches: Vec<Branch>,
-    attempts: u32,
+    prepares_sent: u32,
     voted: BTreeSet<NodeId>,
 }
 
@@ -134,8 +135,9 @@ impl Coordinator {
         self.ledger.check_invariants();
         for open in self.ledger.txn_states() {
             open.site.check_invariants();
+            // While the coordinator collects votes, it has neither elected another site nor moved.
             if open.voting.is_some() {
-                assert_eq!(open.site, Site { after: open.site.after, ..Site::new(open.site.elected) });
+                assert_eq!(open.site, SiteState { after: open.site.after, ..SiteState::new(open.site.elected) });
             }
         }
     }
@@ -167,7 +169,7 @@ impl Coordinator {
             Msg::Voted { .. } => self.on_voted(now, from, txn, out),
             Msg::Base(Base::Refused { .. }) => self.on_refused(now, from, txn, out),
             Msg::Base(Base::Decide { outcome, .. }) => {
-                // The leader forwards the outcome.
+                // If this site leads an attempt, the others wait for it, so it passes the outcome on.
                 let is_leading = self.site(txn).is_some_and(|site| site.lead.is_some());
                 let tell = if is_leading { Tell::Participants } else { Tell::Nobody };
                 self.ledger.learn(now, from, txn, outcome, tell, out);
@@ -210,12 +212,17 @@ impl Coordinator {
             Admission::Answered => {}
             // The id is of an earlier boot and has no record. *Begun* is forced, so that boot sent no `Prepare` for it.
             // This boot cannot begin it, because the mark may have passed it.
-            Admission::Lost => out.reply(txn, Ok(Outcome::Abort), IoSeq::NONE),
+            Admission::EarlierBoot => out.reply(txn, Ok(Outcome::Abort), IoSeq::NONE),
             Admission::New => {
-                let site = Site::new(self.me());
-                let voting = Voting { branches: request.branches.clone(), attempts: 0, voted: BTreeSet::new() };
-                let after =
-                    self.ledger.open(now, &request, OpenTxn { site, voting: Some(voting) }, Urgency::Forced, out);
+                let site = SiteState::new(self.me());
+                let voting = Voting { branches: request.branches.clone(), prepares_sent: 0, voted: BTreeSet::new() };
+                let after = self.ledger.begin_logged(
+                    now,
+                    &request,
+                    OpenTxn { site, voting: Some(voting) },
+                    Urgency::Forced,
+                    out,
+                );
                 if let Some(open) = self.ledger.txn_state(txn) {
                     open.site.after = after;
                 }
@@ -280,17 +287,17 @@ impl Coordinator {
 
     fn on_timeout(&mut self, now: Nanos, out: &mut Effects<Msg>) {
         // Timers are keyed by transaction id. This unused id keys the timer for outstanding acknowledgements.
-        let collection = self.ledger.collection();
-        let attempts_max = self.ledger.config.vote_attempts;
+        let ack_timer = self.ledger.ack_timer();
+        let prepares_max = self.ledger.config.vote_attempts;
         while let Some(txn) = self.ledger.timers.pop_due(now) {
-            if txn == collection {
-                self.ledger.on_collection_timeout(now, out);
+            if txn == ack_timer {
+                self.ledger.on_ack_timeout(now, out);
                 continue;
             }
             let Some(open) = self.ledger.txn_state(txn) else { continue };
-            match open.voting.as_ref().map(|voting| voting.attempts) {
+            match open.voting.as_ref().map(|voting| voting.prepares_sent) {
                 None => recovery::on_timeout(self, now, txn, out),
-                Some(attempts) if attempts < attempts_max => self.prepare(now, txn, out),
+                Some(prepares_sent) if prepares_sent < prepares_max => self.prepare(now, txn, out),
                 Some(_) => self.ledger.decide(now, txn, Outcome::Abort, Urgency::Lazy, Tell::Participants, out),
             }
         }
@@ -302,7 +309,7 @@ impl Coordinator {
         let resend = self.ledger.config.resend;
         let participants = self.ledger.participants(txn).to_vec();
         let Some(OpenTxn { site, voting: Some(voting) }) = self.ledger.txn_state(txn) else { return };
-        voting.attempts += 1;
+        voting.prepares_sent += 1;
         for Branch { node, body } in voting.branches.iter().filter(|branch| !voting.voted.contains(&branch.node)) {
             let participants = participants.clone();
             let body = body.clone();
@@ -313,7 +320,7 @@ impl Coordinator {
     }
 }
 
-impl Sites for Coordinator {
+impl Machine for Coordinator {
     fn config(&self) -> &Config {
         &self.ledger.config
     }
@@ -322,7 +329,7 @@ impl Sites for Coordinator {
         Address::coordinator(self.ledger.config.node)
     }
 
-    fn site(&mut self, txn: TxnId) -> Option<&mut Site> {
+    fn site(&mut self, txn: TxnId) -> Option<&mut SiteState> {
         self.ledger.txn_state(txn).map(|open| &mut open.site)
     }
 
@@ -355,14 +362,14 @@ impl CoordinatorState for OpenTxn {
     }
 
     fn decode(record: &Fields) -> Result<Self, WireError> {
-        Ok(Self { site: Site::decode(record)?, voting: None })
+        Ok(Self { site: SiteState::decode(record)?, voting: None })
     }
 
     fn digest(&self, journal: &Journal, to: &mut Digest<'_>) {
         self.site.digest(journal, to);
         to.bool(self.voting.is_some());
         if let Some(voting) = &self.voting {
-            to.u64(u64::from(voting.attempts));
+            to.u64(u64::from(voting.prepares_sent));
             to.unordered(&voting.voted, |to, node| to.node(*node));
         }
     }

@@ -6,10 +6,10 @@
 //! another leader for the same or a later attempt. *Recovery* is to start an attempt of one's own.
 //!
 //! `Cohort`, which the participants of all protocols share, calls the resource, writes the log and keeps each *branch*:
-//! this participant's work in one transaction. `Promise` is what E3PC adds to a branch. The *mark* is the coordinator's
-//! low-water mark: its transactions below the mark are finished, and every site may forget them. The coordinator sends
-//! `Collect` to get outcomes acknowledged in batches, and `Done` is the answer. To *force* a record is to sync it at
-//! once, and a message's `after` names the write that must be durable before it leaves.
+//! this participant's work in one transaction. `E3pcBranch` is what E3PC adds to a branch. The *mark* is the
+//! coordinator's low-water mark: its transactions below the mark are finished, and every site may forget them. The
+//! coordinator sends `Collect` to get outcomes acknowledged in batches, and `Done` is the answer. To *force* a record
+//! is to sync it at once, and a message's `after` names the write that must be durable before it leaves.
 //!
 //! | state | on | does | next |
 //! |--|--|--|--|
@@ -37,8 +37,8 @@ use std::sync::Arc;
 use triune_transport::{Nanos, NodeId};
 
 use super::message::{Msg, State};
-use super::recovery::{self, Sites};
-use super::site::Site;
+use super::recovery::{self, Machine};
+use super::site::SiteState;
 use crate::commit::codec::Fields;
 use crate::commit::cohort::{BranchState, BranchStatus, Cohort, PrepareResult};
 use crate::commit::{
@@ -49,17 +49,17 @@ use crate::commit::{
 /// The participant's machine.
 #[derive(Clone, Debug)]
 pub struct Participant {
-    cohort: Cohort<Promise>,
+    cohort: Cohort<E3pcBranch>,
     /// Elections and moves that are not durable yet, in order. A leader counts its own answer only once it is durable.
     own_writes: Vec<(IoSeq, TxnId)>,
 }
 
 /// The protocol state of one branch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Promise {
+struct E3pcBranch {
     participants: Vec<NodeId>,
     /// This site's elections and moves in the transaction. `site.after` is the last write of them or of the vote.
-    site: Site,
+    site: SiteState,
     /// The coordinator has been asked, so the next timeout starts recovery.
     has_asked: bool,
 }
@@ -133,8 +133,8 @@ impl Participant {
     /// Panics if an invariant does not hold.
     pub(super) fn check_invariants(&self) {
         self.cohort.check_invariants();
-        for promise in self.cohort.promises() {
-            promise.site.check_invariants();
+        for branch in self.cohort.prepared_states() {
+            branch.site.check_invariants();
         }
     }
 
@@ -155,15 +155,15 @@ impl Participant {
     fn on_message(&mut self, now: Nanos, from: Address, msg: Msg, out: &mut Effects<Msg>) {
         match msg {
             Msg::Base(Base::Prepare { txn, mark, participants, body }) => {
-                let promise = Promise::new(txn, participants.clone());
+                let branch = E3pcBranch::new(txn, participants.clone());
                 let work = (txn, mark, participants.as_slice(), body);
-                if self.cohort.on_prepare(now, from, work, promise, out) == PrepareResult::Again {
+                if self.cohort.on_prepare(now, from, work, branch, out) == PrepareResult::Again {
                     self.vote(txn, out);
                 }
             }
-            Msg::Base(Base::Decide { txn, mark, outcome }) if is_site(from, txn) => {
+            Msg::Base(Base::Decide { txn, mark, outcome }) if has_site_role(from, txn) => {
                 self.cohort.raise_mark(txn.coordinator, mark);
-                // The leader forwards the outcome.
+                // If this site leads an attempt, the others wait for it, so it passes the outcome on.
                 if self.site(txn).is_some_and(|site| site.lead.is_some()) {
                     self.decided(now, txn, outcome, out);
                 } else {
@@ -176,14 +176,14 @@ impl Participant {
             // `Forgotten` says that the transaction is below the mark. The mark passes it only after this participant
             // has acknowledged the outcome, so the message is of no use to a branch in doubt.
             Msg::Base(Base::Forgotten { .. }) => {}
-            Msg::Elect { txn, mark, attempt } if is_site(from, txn) => {
+            Msg::Elect { txn, mark, attempt } if has_site_role(from, txn) => {
                 self.cohort.raise_mark(txn.coordinator, mark);
-                if self.is_open_to(now, from, txn, out) {
+                if self.check_in_doubt(now, from, txn, out) {
                     recovery::on_elect(self, now, from, txn, attempt, out);
                 }
             }
-            Msg::Move { txn, attempt, state } if is_site(from, txn) => {
-                if self.is_open_to(now, from, txn, out) {
+            Msg::Move { txn, attempt, state } if has_site_role(from, txn) => {
+                if self.check_in_doubt(now, from, txn, out) {
                     recovery::on_move(self, now, from, txn, (attempt, state), out);
                 }
             }
@@ -193,22 +193,23 @@ impl Participant {
             Msg::Moved { txn, attempt } if self.is_other_site(from, txn) => {
                 recovery::on_moved(self, now, from, txn, attempt, out);
             }
-            Msg::Outdated { txn, attempt, last_elected } if is_site(from, txn) => {
+            Msg::Outdated { txn, attempt, last_elected } if has_site_role(from, txn) => {
                 recovery::on_outdated(self, txn, attempt, last_elected);
             }
             msg => super::misbehaved(from, &msg, out),
         }
     }
 
-    /// Whether the branch is prepared and undecided. An unprepared branch is refused. For a refused or decided branch,
-    /// the sender gets the outcome.
-    fn is_open_to(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) -> bool {
+    /// Returns true if the branch is in doubt, so that the caller must handle the request of `from`. Otherwise this
+    /// answers it, normally with the outcome. A branch that has not voted is first refused for good: the transaction
+    /// cannot commit without its vote, so the sender may abort.
+    fn check_in_doubt(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) -> bool {
         let mark = self.cohort.marks.of(txn.coordinator);
         if matches!(self.cohort.branch_status(txn), BranchStatus::Unheard | BranchStatus::Working(_)) {
             self.cohort.refuse(now, txn, out);
         }
         match self.cohort.branch_status(txn) {
-            BranchStatus::Prepared(promise) if !promise.is_site(from, txn) => {
+            BranchStatus::Prepared(branch) if !branch.includes(from, txn) => {
                 out.event(Event::Misbehaved { from, txn, what: "is not a participant in the transaction" });
                 false
             }
@@ -229,7 +230,7 @@ impl Participant {
     /// branch any other sender passes, because a late answer is no misbehaviour and its handler ignores it.
     fn is_other_site(&mut self, from: Address, txn: TxnId) -> bool {
         let me = self.me();
-        from != me && self.cohort.promised(txn).is_none_or(|promise| promise.is_site(from, txn))
+        from != me && self.cohort.prepared_state(txn).is_none_or(|branch| branch.includes(from, txn))
     }
 
     fn vote(&mut self, txn: TxnId, out: &mut Effects<Msg>) {
@@ -241,20 +242,20 @@ impl Participant {
     /// Handles the timeout of a prepared branch: asks the coordinator once, then starts recovery.
     fn on_doubt(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         let inquire = self.cohort.config.inquire;
-        let Some(promise) = self.cohort.promised(txn) else { return };
-        if promise.has_asked {
+        let Some(branch) = self.cohort.prepared_state(txn) else { return };
+        if branch.has_asked {
             recovery::on_timeout(self, now, txn, out);
             return;
         }
-        promise.has_asked = true;
-        let after = promise.site.after;
+        branch.has_asked = true;
+        let after = branch.site.after;
         out.event(Event::InDoubt { txn });
         out.send(txn, Address::coordinator(txn.coordinator), Base::Inquire { txn }.into(), after);
         self.cohort.timers.arm(txn, now.after(inquire));
     }
 }
 
-impl Sites for Participant {
+impl Machine for Participant {
     fn config(&self) -> &Config {
         &self.cohort.config
     }
@@ -263,12 +264,12 @@ impl Sites for Participant {
         Address::participant(self.cohort.config.node)
     }
 
-    fn site(&mut self, txn: TxnId) -> Option<&mut Site> {
-        self.cohort.promised(txn).map(|promise| &mut promise.site)
+    fn site(&mut self, txn: TxnId) -> Option<&mut SiteState> {
+        self.cohort.prepared_state(txn).map(|branch| &mut branch.site)
     }
 
     fn participants(&mut self, txn: TxnId) -> Vec<Address> {
-        let participants = self.cohort.promised(txn).map(|promise| promise.participants.as_slice());
+        let participants = self.cohort.prepared_state(txn).map(|branch| branch.participants.as_slice());
         participants.unwrap_or_default().iter().map(|node| Address::participant(*node)).collect()
     }
 
@@ -297,19 +298,19 @@ impl Sites for Participant {
     }
 }
 
-impl Promise {
+impl E3pcBranch {
     const fn new(txn: TxnId, participants: Vec<NodeId>) -> Self {
-        Self { participants, site: Site::new(Address::coordinator(txn.coordinator)), has_asked: false }
+        Self { participants, site: SiteState::new(Address::coordinator(txn.coordinator)), has_asked: false }
     }
 
     /// Whether `from` is the coordinator or one of this transaction's participants.
-    fn is_site(&self, from: Address, txn: TxnId) -> bool {
+    fn includes(&self, from: Address, txn: TxnId) -> bool {
         from == Address::coordinator(txn.coordinator)
             || from.role == Role::Participant && self.participants.binary_search(&from.node).is_ok()
     }
 }
 
-impl BranchState for Promise {
+impl BranchState for E3pcBranch {
     type Msg = Msg;
 
     fn refusal(&self, txn: TxnId) -> (Msg, Urgency) {
@@ -321,7 +322,7 @@ impl BranchState for Promise {
     }
 
     fn decode(record: &Fields) -> Result<Self, WireError> {
-        Ok(Self { participants: record.participants()?, site: Site::decode(record)?, has_asked: false })
+        Ok(Self { participants: record.participants()?, site: SiteState::decode(record)?, has_asked: false })
     }
 
     fn digest(&self, journal: &Journal, to: &mut Digest<'_>) {
@@ -343,6 +344,6 @@ impl BranchState for Promise {
 
 /// Whether `from` is the coordinator of `txn` or any participant. This check needs no list of participants, which is
 /// known only while the branch is working or prepared.
-fn is_site(from: Address, txn: TxnId) -> bool {
+fn has_site_role(from: Address, txn: TxnId) -> bool {
     from == Address::coordinator(txn.coordinator) || from.role == Role::Participant
 }

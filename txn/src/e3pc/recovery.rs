@@ -1,10 +1,10 @@
 //! The recovery procedure of enhanced three-phase commit (E3PC), the same at every site, coordinator or participant
 //! (Keidar, Dolev 1998, 5.2, 5.3).
 //!
-//! Both machines call it, through `Sites`, with the messages and timeouts of an undecided transaction. `Site` is this
-//! site's state in one transaction. `Elect` asks the others to ignore lower attempts and to report their states, as in
-//! phase 1 of Paxos. `Move` asks them to adopt the state that follows from the reports. A quorum is a majority of the
-//! sites. To *force* a record is to sync it at once, and a message's `after` names the write that must be durable
+//! Both machines call it, through `Machine`, with the messages and timeouts of an undecided transaction. `SiteState` is
+//! this site's state in one transaction. `Elect` asks the others to ignore lower attempts and to report their states,
+//! as in phase 1 of Paxos. `Move` asks them to adopt the state that follows from the reports. A quorum is a majority of
+//! the sites. To *force* a record is to sync it at once, and a message's `after` names the write that must be durable
 //! before it leaves.
 //!
 //! ```text
@@ -24,14 +24,15 @@
 use triune_transport::Nanos;
 
 use super::message::{Attempt, Msg, State};
-use super::site::{Lead, Next, Site, Stage, quorum_of};
+use super::site::{Lead, Next, SiteState, Stage, quorum_of};
 use crate::commit::{Address, Config, Effects, IoSeq, Mark, Outcome, TxnId};
 
 /// The interface between the recovery procedure and its machine.
-pub(super) trait Sites {
+pub(super) trait Machine {
     fn config(&self) -> &Config;
     fn me(&self) -> Address;
-    fn site(&mut self, txn: TxnId) -> Option<&mut Site>;
+    /// Returns `None` unless the transaction is undecided here and, at a participant, prepared.
+    fn site(&mut self, txn: TxnId) -> Option<&mut SiteState>;
     fn participants(&mut self, txn: TxnId) -> Vec<Address>;
     /// Returns the low-water mark of the coordinator of `txn`, as far as it is known here.
     fn mark(&self, txn: TxnId) -> Mark;
@@ -43,25 +44,25 @@ pub(super) trait Sites {
 }
 
 /// Handles another site's request for election.
-pub(super) fn on_elect<S: Sites>(
-    sites: &mut S,
+pub(super) fn on_elect<S: Machine>(
+    machine: &mut S,
     now: Nanos,
     from: Address,
     txn: TxnId,
     attempt: Attempt,
     out: &mut Effects<Msg>,
 ) {
-    let Some(site) = sites.site(txn) else { return };
+    let Some(site) = machine.site(txn) else { return };
     if !site.admits(attempt, from) {
         let last_elected = site.last_elected;
         out.send(txn, from, Msg::Outdated { txn, attempt, last_elected }, IoSeq::NONE);
         return;
     }
     if site.elect(attempt, from) {
-        write(sites, txn, out);
-        wait(sites, now, txn, 1);
+        force_state(machine, txn, out);
+        arm_backoff(machine, now, txn, FOLLOWER_BACKOFF);
     }
-    let Some(site) = sites.site(txn) else { return };
+    let Some(site) = machine.site(txn) else { return };
     let state = site.state;
     let last_attempt = site.last_attempt;
     let after = site.after;
@@ -69,99 +70,99 @@ pub(super) fn on_elect<S: Sites>(
 }
 
 /// Handles a request to move this site to PC or PA.
-pub(super) fn on_move<S: Sites>(
-    sites: &mut S,
+pub(super) fn on_move<S: Machine>(
+    machine: &mut S,
     now: Nanos,
     from: Address,
     txn: TxnId,
     (attempt, state): (Attempt, State),
     out: &mut Effects<Msg>,
 ) {
-    let Some(site) = sites.site(txn) else { return };
+    let Some(site) = machine.site(txn) else { return };
     if !site.admits(attempt, from) {
         let last_elected = site.last_elected;
         out.send(txn, from, Msg::Outdated { txn, attempt, last_elected }, IoSeq::NONE);
         return;
     }
     if site.move_to(attempt, from, state) {
-        write(sites, txn, out);
-        wait(sites, now, txn, 1);
+        force_state(machine, txn, out);
+        arm_backoff(machine, now, txn, FOLLOWER_BACKOFF);
     }
-    let Some(after) = sites.site(txn).map(|site| site.after) else { return };
+    let Some(after) = machine.site(txn).map(|site| site.after) else { return };
     #[cfg(feature = "mutants")]
-    let is_early = sites.config().has(crate::commit::Mutant::DecisionBeforeDurable);
+    let is_early = machine.config().has(crate::commit::Mutant::DecisionBeforeDurable);
     #[cfg(feature = "mutants")]
     let after = if is_early { IoSeq::NONE } else { after };
     out.send(txn, from, Msg::Moved { txn, attempt }, after);
 }
 
 /// Handles a site's answer to `Elect`.
-pub(super) fn on_report<S: Sites>(
-    sites: &mut S,
+pub(super) fn on_report<S: Machine>(
+    machine: &mut S,
     now: Nanos,
     from: Address,
     txn: TxnId,
     (attempt, state, last_attempt): (Attempt, State, Attempt),
     out: &mut Effects<Msg>,
 ) {
-    let quorum = quorum_of(sites.participants(txn).len());
-    let Some(site) = sites.site(txn) else { return };
+    let quorum = quorum_of(machine.participants(txn).len());
+    let Some(site) = machine.site(txn) else { return };
     let next = site.on_report(from, attempt, (state, last_attempt), quorum);
-    advance_termination(sites, now, txn, next, out);
+    advance_termination(machine, now, txn, next, out);
 }
 
 /// Handles a site's answer to `Move`.
-pub(super) fn on_moved<S: Sites>(
-    sites: &mut S,
+pub(super) fn on_moved<S: Machine>(
+    machine: &mut S,
     now: Nanos,
     from: Address,
     txn: TxnId,
     attempt: Attempt,
     out: &mut Effects<Msg>,
 ) {
-    let quorum = quorum_of(sites.participants(txn).len());
-    let Some(site) = sites.site(txn) else { return };
+    let quorum = quorum_of(machine.participants(txn).len());
+    let Some(site) = machine.site(txn) else { return };
     let next = site.on_moved(from, attempt, quorum);
-    advance_termination(sites, now, txn, next, out);
+    advance_termination(machine, now, txn, next, out);
 }
 
 /// Notes that a site has elected a rival, so the next attempt needs a higher number.
-pub(super) fn on_outdated<S: Sites>(sites: &mut S, txn: TxnId, attempt: Attempt, last_elected: Attempt) {
-    if let Some(site) = sites.site(txn) {
+pub(super) fn on_outdated<S: Machine>(machine: &mut S, txn: TxnId, attempt: Attempt, last_elected: Attempt) {
+    if let Some(site) = machine.site(txn) {
         site.on_outdated(attempt, last_elected);
     }
 }
 
 /// Counts this site's own answer, now that its write for `txn` is durable.
-pub(super) fn on_durable<S: Sites>(sites: &mut S, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
-    let me = sites.me();
-    let quorum = quorum_of(sites.participants(txn).len());
-    let Some(site) = sites.site(txn) else { return };
+pub(super) fn on_durable<S: Machine>(machine: &mut S, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
+    let me = machine.me();
+    let quorum = quorum_of(machine.participants(txn).len());
+    let Some(site) = machine.site(txn) else { return };
     let next = site.on_own_durable(me, quorum);
-    advance_termination(sites, now, txn, next, out);
+    advance_termination(machine, now, txn, next, out);
 }
 
-/// Starts a new attempt, or retransmits the current one unless it is outdated.
-pub(super) fn on_timeout<S: Sites>(sites: &mut S, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
-    let me = sites.me();
-    let Some(site) = sites.site(txn) else { return };
-    if site.is_outdated() {
-        site.run(me);
-        write(sites, txn, out);
+/// Retransmits the attempt that this site leads. Starts a new one if there is none, or if a rival was elected.
+pub(super) fn on_timeout<S: Machine>(machine: &mut S, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
+    let me = machine.me();
+    let Some(site) = machine.site(txn) else { return };
+    if site.needs_new_attempt() {
+        site.start_attempt(me);
+        force_state(machine, txn, out);
     }
-    send_stage(sites, txn, out);
-    let number = sites.site(txn).map_or(1, |site| site.last_elected.0);
-    wait(sites, now, txn, number);
+    send_stage(machine, txn, out);
+    let number = machine.site(txn).map_or(FOLLOWER_BACKOFF, |site| site.last_elected.0);
+    arm_backoff(machine, now, txn, number);
 }
 
 /// Sends the current attempt's message to the sites that have not answered.
-pub(super) fn send_stage<S: Sites>(sites: &mut S, txn: TxnId, out: &mut Effects<Msg>) {
-    let me = sites.me();
-    let mark = sites.mark(txn);
+pub(super) fn send_stage<S: Machine>(machine: &mut S, txn: TxnId, out: &mut Effects<Msg>) {
+    let me = machine.me();
+    let mark = machine.mark(txn);
     let coordinator = Address::coordinator(txn.coordinator);
-    let others = sites.participants(txn).into_iter().chain([coordinator]).filter(|to| *to != me);
+    let others = machine.participants(txn).into_iter().chain([coordinator]).filter(|to| *to != me);
     let others: Vec<Address> = others.collect();
-    let Some(site) = sites.site(txn) else { return };
+    let Some(site) = machine.site(txn) else { return };
     let Some(Lead { attempt, stage, .. }) = &site.lead else { return };
     for to in others.into_iter().filter(|to| site.is_awaited(*to)) {
         let attempt = *attempt;
@@ -174,43 +175,45 @@ pub(super) fn send_stage<S: Sites>(sites: &mut S, txn: TxnId, out: &mut Effects<
 }
 
 /// Acts on what a counted answer has led to: starts moving the sites, or announces the outcome.
-fn advance_termination<S: Sites>(sites: &mut S, now: Nanos, txn: TxnId, next: Next, out: &mut Effects<Msg>) {
+fn advance_termination<S: Machine>(machine: &mut S, now: Nanos, txn: TxnId, next: Next, out: &mut Effects<Msg>) {
     match next {
         Next::Nothing => {}
         Next::Move(state) => {
-            let me = sites.me();
+            let me = machine.me();
             #[cfg(feature = "mutants")]
-            let is_reversed = sites.config().has(crate::commit::Mutant::PresumptionReversed);
+            let is_reversed = machine.config().has(crate::commit::Mutant::PresumptionReversed);
             #[cfg(feature = "mutants")]
             let state = if is_reversed { State::PreCommit } else { state };
-            if let Some(site) = sites.site(txn) {
-                site.attempt(me, state);
+            if let Some(site) = machine.site(txn) {
+                site.start_moving(me, state);
             }
-            write(sites, txn, out);
-            send_stage(sites, txn, out);
+            force_state(machine, txn, out);
+            send_stage(machine, txn, out);
         }
-        Next::Decided(outcome) => sites.decided(now, txn, outcome, out),
+        Next::Decided(outcome) => machine.decided(now, txn, outcome, out),
     }
 }
 
 /// Force-writes this site's state, and makes its later messages wait for that write.
-fn write<S: Sites>(sites: &mut S, txn: TxnId, out: &mut Effects<Msg>) {
-    let after = sites.force(txn, out);
-    if let Some(site) = sites.site(txn) {
+fn force_state<S: Machine>(machine: &mut S, txn: TxnId, out: &mut Effects<Msg>) {
+    let after = machine.force(txn, out);
+    if let Some(site) = machine.site(txn) {
         site.after = after;
     }
 }
 
 /// Arms the timer. The backoff grows with the site's position among the participants (0 for the coordinator) and with
 /// `number`, so that one of several rivals wins. `number` is the attempt that this site leads, or 1 if it follows.
-fn wait<S: Sites>(sites: &mut S, now: Nanos, txn: TxnId, number: u32) {
-    let me = sites.me();
-    let place = sites.participants(txn).iter().position(|site| *site == me).map_or(0, |place| place as u64 + 1);
-    let config = sites.config();
+fn arm_backoff<S: Machine>(machine: &mut S, now: Nanos, txn: TxnId, number: u32) {
+    let me = machine.me();
+    let place = machine.participants(txn).iter().position(|site| *site == me).map_or(0, |place| place as u64 + 1);
+    let config = machine.config();
     let backoff = config.resend.0.saturating_mul(place * u64::from(number.min(BACKOFF_FACTOR_MAX)));
     let deadline = now.after(config.inquire).after(Nanos(backoff));
-    sites.arm(txn, deadline);
+    machine.arm(txn, deadline);
 }
 
 /// The largest backoff multiplier.
 const BACKOFF_FACTOR_MAX: u32 = 8;
+/// The backoff multiplier of a site that follows another's attempt.
+const FOLLOWER_BACKOFF: u32 = 1;

@@ -4,7 +4,7 @@
 //! E3PC is enhanced three-phase commit. A *site* is the coordinator or a participant, and a quorum is a majority of the
 //! sites. An *attempt* is one site's numbered try to move a quorum to pre-commit or pre-abort. Its leader first has a
 //! quorum *elect* it, as in phase 1 of Paxos. Attempt 1 is the coordinator's, and needs no election. Each site has one
-//! `Site` for each undecided transaction.
+//! `SiteState` for each undecided transaction.
 //!
 //! The states are W (wait), PC (pre-commit) and PA (pre-abort). `recovery.rs` sends the messages and writes the log.
 //!
@@ -39,7 +39,7 @@ pub(super) const NEVER: Attempt = Attempt(0);
 
 /// One site's state in an undecided transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Site {
+pub(super) struct SiteState {
     /// The highest attempt whose leader this site has elected. Lower attempts are rejected.
     pub(super) last_elected: Attempt,
     /// The site elected for `last_elected`.
@@ -60,12 +60,12 @@ pub(super) struct Lead {
     pub(super) attempt: Attempt,
     pub(super) stage: Stage,
     /// A site has elected a rival for this or a later attempt. The next timeout starts a higher one.
-    pub(super) is_refused: bool,
+    pub(super) is_rejected: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// The sites that elected this one, with their states.
+    /// The sites that elected this one, each with its state and the attempt that set it.
     Collecting(BTreeMap<Address, (State, Attempt)>),
     /// The target state and the sites that have moved.
     Moving(State, BTreeSet<Address>),
@@ -81,7 +81,8 @@ pub(super) enum Next {
     Decided(Outcome),
 }
 
-impl Site {
+impl SiteState {
+    /// Every site starts as if it had elected the coordinator for attempt 1.
     pub(super) const fn new(coordinator: Address) -> Self {
         Self {
             last_elected: FIRST,
@@ -123,10 +124,10 @@ impl Site {
     }
 
     /// Starts an attempt above all known ones. The caller must log this site's own election.
-    pub(super) fn run(&mut self, me: Address) -> Attempt {
+    pub(super) fn start_attempt(&mut self, me: Address) -> Attempt {
         let attempt = Attempt(self.heard.max(self.last_elected).0.saturating_add(1));
         self.elect(attempt, me);
-        self.lead = Some(Lead { attempt, stage: Stage::Collecting(BTreeMap::new()), is_refused: false });
+        self.lead = Some(Lead { attempt, stage: Stage::Collecting(BTreeMap::new()), is_rejected: false });
         attempt
     }
 
@@ -134,7 +135,7 @@ impl Site {
     pub(super) fn first_attempt(&mut self, me: Address) {
         self.move_to(FIRST, me, State::PreCommit);
         let stage = Stage::Moving(State::PreCommit, BTreeSet::new());
-        self.lead = Some(Lead { attempt: FIRST, stage, is_refused: false });
+        self.lead = Some(Lead { attempt: FIRST, stage, is_rejected: false });
     }
 
     /// Counts a site that has elected this one. A quorum of them decides the target state.
@@ -145,21 +146,21 @@ impl Site {
         reported: (State, Attempt),
         quorum: usize,
     ) -> Next {
-        let Some(Lead { attempt: mine, stage: Stage::Collecting(standings), .. }) = &mut self.lead else {
+        let Some(Lead { attempt: mine, stage: Stage::Collecting(reports), .. }) = &mut self.lead else {
             return Next::Nothing;
         };
         if *mine != attempt {
             return Next::Nothing;
         }
-        standings.insert(from, reported);
-        if standings.len() < quorum { Next::Nothing } else { Next::Move(decide(standings.values())) }
+        reports.insert(from, reported);
+        if reports.len() < quorum { Next::Nothing } else { Next::Move(decide(reports.values())) }
     }
 
     /// Starts moving the sites to `state`. The caller must log this site's own move.
-    pub(super) fn attempt(&mut self, me: Address, state: State) {
+    pub(super) fn start_moving(&mut self, me: Address, state: State) {
         let Some(attempt) = self.lead.as_ref().map(|lead| lead.attempt) else { return };
         self.move_to(attempt, me, state);
-        self.lead = Some(Lead { attempt, stage: Stage::Moving(state, BTreeSet::new()), is_refused: false });
+        self.lead = Some(Lead { attempt, stage: Stage::Moving(state, BTreeSet::new()), is_rejected: false });
     }
 
     /// Counts a site that has moved. A quorum of them decides the transaction.
@@ -199,7 +200,7 @@ impl Site {
     pub(super) fn is_awaited(&self, site: Address) -> bool {
         match self.lead.as_ref().map(|lead| &lead.stage) {
             None => false,
-            Some(Stage::Collecting(standings)) => !standings.contains_key(&site),
+            Some(Stage::Collecting(reports)) => !reports.contains_key(&site),
             Some(Stage::Moving(_, moved)) => !moved.contains(&site),
         }
     }
@@ -207,15 +208,17 @@ impl Site {
     /// Notes that a site rejected `attempt`, because it has elected a rival for `last_elected`.
     pub(super) fn on_outdated(&mut self, attempt: Attempt, last_elected: Attempt) {
         self.heard = self.heard.max(last_elected);
-        if let Some(lead) = &mut self.lead {
-            lead.is_refused |= lead.attempt == attempt;
+        if let Some(lead) = &mut self.lead
+            && lead.attempt == attempt
+        {
+            lead.is_rejected = true;
         }
     }
 
-    /// Whether a new attempt is needed. One refusal is enough, because two sites with the same number may block each
-    /// other.
-    pub(super) fn is_outdated(&self) -> bool {
-        self.lead.as_ref().is_none_or(|lead| lead.is_refused || self.heard > lead.attempt)
+    /// Whether a new attempt is needed. One rejection is enough: two sites can pick the same number and split the
+    /// elections, so that neither ever gets a quorum.
+    pub(super) fn needs_new_attempt(&self) -> bool {
+        self.lead.as_ref().is_none_or(|lead| lead.is_rejected || self.heard > lead.attempt)
     }
 
     pub(super) fn encode(&self, record: Fields) -> Fields {
@@ -246,19 +249,19 @@ impl Site {
         crate::commit::cohort::digest_write(journal, self.after, to);
         match &self.lead {
             None => to.u64(0),
-            Some(Lead { attempt, stage: Stage::Collecting(standings), is_refused }) => {
+            Some(Lead { attempt, stage: Stage::Collecting(reports), is_rejected }) => {
                 to.u64(1);
-                to.bool(*is_refused);
+                to.bool(*is_rejected);
                 to.u64(u64::from(attempt.0));
-                to.unordered(standings, |to, (site, (state, attempt))| {
+                to.unordered(reports, |to, (site, (state, attempt))| {
                     to.address(*site);
                     to.u64(*state as u64);
                     to.u64(u64::from(attempt.0));
                 });
             }
-            Some(Lead { attempt, stage: Stage::Moving(state, moved), is_refused }) => {
+            Some(Lead { attempt, stage: Stage::Moving(state, moved), is_rejected }) => {
                 to.u64(2);
-                to.bool(*is_refused);
+                to.bool(*is_rejected);
                 to.u64(u64::from(attempt.0));
                 to.u64(*state as u64);
                 to.unordered(moved, |to, site| to.address(*site));
@@ -276,9 +279,9 @@ impl Site {
 
 /// The decision rule for a quorum without a decided site (figure 7): PC if all sites in the highest attempt are
 /// committable (`Is_Max_Attempt_Committable`), otherwise PA.
-pub(super) fn decide<'a>(standings: impl Iterator<Item = &'a (State, Attempt)> + Clone) -> State {
-    let max_attempt = standings.clone().map(|(_, attempt)| *attempt).max().unwrap_or(NEVER);
-    let mut at_max = standings.filter(|(_, attempt)| *attempt == max_attempt);
+pub(super) fn decide<'a>(reports: impl Iterator<Item = &'a (State, Attempt)> + Clone) -> State {
+    let max_attempt = reports.clone().map(|(_, attempt)| *attempt).max().unwrap_or(NEVER);
+    let mut at_max = reports.filter(|(_, attempt)| *attempt == max_attempt);
     if at_max.all(|(state, _)| *state == State::PreCommit) { State::PreCommit } else { State::PreAbort }
 }
 
@@ -294,9 +297,9 @@ mod tests {
 
     use super::*;
 
-    fn check(standings: &[(State, u32)], expected: State) {
-        let standings: Vec<_> = standings.iter().map(|(state, attempt)| (*state, Attempt(*attempt))).collect();
-        assert_eq!(decide(standings.iter()), expected, "{standings:?}");
+    fn check(reports: &[(State, u32)], expected: State) {
+        let reports: Vec<_> = reports.iter().map(|(state, attempt)| (*state, Attempt(*attempt))).collect();
+        assert_eq!(decide(reports.iter()), expected, "{reports:?}");
     }
 
     /// Figure 7, every line that needs a quorum.
@@ -314,7 +317,7 @@ mod tests {
     fn a_site_elects_one_site_an_attempt_and_never_an_older_one() {
         let first = Address::participant(NodeId(1));
         let second = Address::participant(NodeId(2));
-        let mut site = Site::new(Address::coordinator(NodeId(9)));
+        let mut site = SiteState::new(Address::coordinator(NodeId(9)));
         assert!(site.elect(Attempt(3), first));
         assert!(!site.elect(Attempt(3), first), "again is not new");
         assert!(!site.admits(Attempt(3), second) && !site.admits(Attempt(2), first));

@@ -47,9 +47,10 @@ use crate::commit::{
 pub struct Acceptor {
     config: Arc<Config>,
     journal: Journal,
+    /// The low-water mark of each coordinator.
     marks: Marks,
     entries: BTreeMap<TxnId, Entry>,
-    /// The number of entries per coordinator. Never 0.
+    /// The number of entries per coordinator. A coordinator without entries is absent.
     counts: BTreeMap<NodeId, usize>,
     is_stopped: bool,
 }
@@ -168,11 +169,11 @@ impl Acceptor {
                 self.raise_mark(txn.coordinator, mark);
                 self.on_prepared(now, from, txn, participants, out);
             }
-            Msg::Phase1a { txn, mark, ballot, participants } if is_of(ballot, from) => {
+            Msg::Phase1a { txn, mark, ballot, participants } if is_leader_ballot_of(ballot, from) => {
                 self.raise_mark(txn.coordinator, mark);
                 self.on_phase_1a(now, from, txn, ballot, participants, out);
             }
-            Msg::Phase2a { txn, ballot, participants, outcome } if is_of(ballot, from) => {
+            Msg::Phase2a { txn, ballot, participants, outcome } if is_leader_ballot_of(ballot, from) => {
                 self.on_phase_2a(now, from, txn, ballot, (participants, outcome), out);
             }
             msg => super::misbehaved(from, &msg, out),
@@ -204,21 +205,21 @@ impl Acceptor {
             return;
         }
 
-        let is_again = entry.is_complete();
+        let was_complete = entry.is_complete();
         entry.prepared.insert(from.node);
         if !entry.is_complete() {
             return;
         }
         // In faster Paxos Commit the participants hear of the result directly. A repeated vote answers only its sender.
-        let told = if !is_faster {
+        let also_notified = if !is_faster {
             vec![]
-        } else if is_again {
+        } else if was_complete {
             vec![from]
         } else {
             entry.participants.iter().map(|node| Address::participant(*node)).collect()
         };
-        let after = if is_again { entry.after } else { self.force(txn, out) };
-        for to in std::iter::once(coordinator).chain(told) {
+        let after = if was_complete { entry.after } else { self.force(txn, out) };
+        for to in std::iter::once(coordinator).chain(also_notified) {
             out.send(txn, to, Msg::Accepted { txn }, after);
         }
     }
@@ -234,7 +235,7 @@ impl Acceptor {
     ) {
         let Some(entry) = self.entry(now, from, txn, participants, out) else { return };
         let promised = entry.promised;
-        if !ballot.is_open(promised) {
+        if !ballot.is_allowed_after(promised) {
             out.send(txn, from, Msg::Preempted { txn, ballot, promised }, IoSeq::NONE);
             return;
         }
@@ -263,7 +264,7 @@ impl Acceptor {
     ) {
         let Some(entry) = self.entry(now, from, txn, participants, out) else { return };
         let promised = entry.promised;
-        if !ballot.is_open(promised) {
+        if !ballot.is_allowed_after(promised) {
             out.send(txn, from, Msg::Preempted { txn, ballot, promised }, IoSeq::NONE);
             return;
         }
@@ -300,7 +301,8 @@ impl Acceptor {
         if !self.entries.contains_key(&txn) {
             let count = self.counts.get(&txn.coordinator).copied().unwrap_or_default();
             // Only a rising mark frees room, so the transaction that keeps the mark down must always get in.
-            if count >= entries_max(&self.config.limits) && txn.mark() != self.marks.of(txn.coordinator) {
+            let is_at_mark = txn.position() == self.marks.of(txn.coordinator);
+            if count >= entries_max(&self.config.limits) && !is_at_mark {
                 // The sender retries.
                 return None;
             }
@@ -363,7 +365,8 @@ impl Acceptor {
             return;
         }
         let mut records: Vec<Bytes> = self.marks.iter().map(|(node, mark)| mark_record(node, mark)).collect();
-        // An entry that was never written was never announced, so it need not survive.
+        // An entry that was never written was never announced, so it need not survive. A recovered entry has no
+        // `after`, and is recognized by its votes or its promise.
         let is_written = |entry: &Entry| entry.after > IoSeq::NONE || entry.is_complete() || entry.promised.round > 0;
         for (txn, entry) in self.entries.iter().filter(|(_, entry)| is_written(entry)) {
             records.push(entry.record(*txn, self.marks.of(txn.coordinator)));
@@ -414,7 +417,7 @@ const fn entries_max(limits: &Limits) -> usize {
 }
 
 /// Whether `ballot` is a leader's ballot, and `from` is that leader.
-fn is_of(ballot: Ballot, from: Address) -> bool {
+fn is_leader_ballot_of(ballot: Ballot, from: Address) -> bool {
     ballot.round > 0 && from == Address::leader(ballot.leader)
 }
 

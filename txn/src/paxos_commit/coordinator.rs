@@ -7,7 +7,7 @@
 //! the mark, and participants and leaders pass it on to the acceptors.
 //!
 //! An id is *lost* if an earlier boot reserved it and the log has no record of it: the transaction may or may not have
-//! been begun. To *close* a lost id is to have a leader decide it.
+//! been begun. It is *unresolved* until a leader has decided it, or a client's retry has given it an entry.
 //!
 //! In the table, F+1 is a majority of the acceptors, `resend` and `inquire` are timeouts of `Config`, and numbers in
 //! parentheses refer to the invariants below. With the option `faster`, the acceptors tell the participants themselves.
@@ -16,7 +16,7 @@
 //! | state | on | does | next |
 //! |--|--|--|--|
 //! | – | request | write *begun* (no force), `Prepare` to the participants | VOTING |
-//! | – | request with a lost id that is not closed yet (2) | write *begun*, `Resolve` to a leader: it may be under way | RESOLVING |
+//! | – | request with an unresolved lost id (2) | write *begun*, `Resolve` to a leader: it may be under way | RESOLVING |
 //! | VOTING | `Accepted` of F+1 acceptors | write *commit* (no force), answer the client, `Decide` to the participants (unless `faster`) | DECIDED |
 //! | VOTING, RESOLVING | `Refused` | write *abort* (no force), answer the client, `Decide` to the participants | DECIDED |
 //! | VOTING | `resend` passed | `Prepare` again; after `vote_attempts` `Resolve` to a leader | VOTING, RESOLVING |
@@ -24,18 +24,18 @@
 //! | RESOLVING | `resend` passed | `Resolve` to the next leader | RESOLVING |
 //! | DECIDED | `inquire` passed | `Collect` | DECIDED |
 //! | DECIDED | `Done` of all | write *ended* (no force) | ENDED |
-//! | – | request with any other unrecorded id of an earlier boot | answer *abort*: it was never begun, or closing has aborted it | – |
-//! | recovered | – | `Resolve` for each undecided transaction; close the lost ids (2) | RESOLVING |
+//! | – | request with any other unrecorded id of an earlier boot | answer *abort*: it was never begun, or a leader has aborted it | – |
+//! | recovered | – | `Resolve` for each undecided transaction and each lost id (2) | RESOLVING |
 //!
 //! 1. No write is forced on the critical path, because the acceptors store the outcome. A crash may lose the begin
 //!    record.
 //! 2. Ids are therefore reserved in advance, `PaxosOptions::reserve` per forced write. After a crash, a leader resolves
-//!    (*closes*) every reserved id without a record, and aborts it if no acceptor knows it. The oldest are closed first
-//!    and the mark follows, so that acceptors have room however often the coordinator crashes. For the same reason, ids
-//!    that are not closed count towards the limit on transactions.
-//! 3. The mark passes a transaction when every participant has acknowledged its outcome, or when it was closed and no
-//!    participant is known. A participant that is still in doubt below the mark can therefore conclude that it was
-//!    aborted.
+//!    every lost id, and aborts it if no acceptor knows it. Each such id takes an entry at the acceptors until the mark
+//!    passes it. So the oldest are resolved first, a limited number at a time, and the acceptors have room however
+//!    often the coordinator crashes. For the same reason, unresolved ids count towards the limit on transactions.
+//! 3. The mark passes a transaction when every participant has acknowledged its outcome, or when it was a lost id
+//!    and the leader found no participant, which means abort. A participant that is still in doubt below the mark can
+//!    therefore conclude that it was aborted.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -57,16 +57,16 @@ pub struct Coordinator {
     ledger: Ledger<Voting>,
     /// This boot's reserved blocks of ids, by block number, each with the write that reserves it.
     reserved: BTreeMap<u64, IoSeq>,
-    /// The lost ids that are not closed yet. None has an entry in the ledger. The ledger is told the oldest, which its
-    /// mark must not pass, and their number.
-    closing: BTreeSet<TxnId>,
-    /// The lost ids that the mark has not passed, closed or not, oldest first. Acceptors store a closed id until the
-    /// mark passes it, so only the first `closing_max` of these are sent to a leader.
-    recovery_scan: VecDeque<TxnId>,
+    /// The unresolved lost ids. None has an entry in the ledger. The ledger is told the oldest, which its mark must not
+    /// pass, and their number.
+    unresolved: BTreeSet<TxnId>,
+    /// The lost ids that the mark has not passed, resolved or not, oldest first. Acceptors store a resolved id until
+    /// the mark passes it, so only the first `lost_window` of these are sent to a leader.
+    lost_above_mark: VecDeque<TxnId>,
     /// The last lost id that was sent to a leader. `None` before the first.
-    asked: Option<TxnId>,
+    last_asked: Option<TxnId>,
     /// The index of the leader to ask about lost ids.
-    turn: usize,
+    leader_index: usize,
 }
 
 /// A transaction without a decision.
@@ -76,9 +76,11 @@ struct Voting {
     branches: Vec<Branch>,
     /// The write that reserves the transaction's id.
     after: IoSeq,
+    /// How often `Prepare` was sent.
     attempts: u32,
     /// The index of the next leader to ask. `None` until one was asked.
     resolving: Option<usize>,
+    /// The acceptors that have accepted the yes votes of all participants.
     accepted: BTreeSet<NodeId>,
 }
 
@@ -94,16 +96,17 @@ impl Coordinator {
         out: &mut Effects<Msg>,
     ) -> Result<Self, RecoverError> {
         let (mut ledger, open) = Ledger::recover(config, now, from)?;
-        let closing = ledger.lost();
-        let recovery_scan = closing.iter().copied().collect();
-        // `lost` only computes the set. `set_lost` makes the ledger hold its mark back and count the ids.
-        ledger.set_lost(&closing);
-        let mut coordinator = Self { ledger, reserved: BTreeMap::new(), closing, recovery_scan, asked: None, turn: 0 };
+        let unresolved = ledger.find_lost();
+        let lost_above_mark = unresolved.iter().copied().collect();
+        ledger.set_unresolved(&unresolved);
+        let mut coordinator =
+            Self { ledger, reserved: BTreeMap::new(), unresolved, lost_above_mark, last_asked: None, leader_index: 0 };
+        // Reserve the first block now, so that the first transaction need not wait for that write.
         coordinator.reserve(0, out);
         for txn in open {
             coordinator.resolve(now, txn, out);
         }
-        coordinator.close(now, out);
+        coordinator.resolve_lost(now, out);
         Ok(coordinator)
     }
 
@@ -126,7 +129,7 @@ impl Coordinator {
             Input::Settle { txn, .. } | Input::Forget { txn } => super::nothing_to_settle(txn, out),
             Input::Resource(_) => {}
         }
-        self.pass(now, out);
+        self.drop_lost_below_mark(now, out);
         self.ledger.checkpoint_if_due(out);
     }
 
@@ -146,21 +149,26 @@ impl Coordinator {
     pub(super) fn digest(&self, to: &mut Digest<'_>) {
         self.ledger.digest(to);
         to.ordered(self.reserved.keys(), |to, block| to.u64(*block));
-        to.ordered(&self.closing, |to, txn| to.txn(*txn));
-        to.u64(self.recovery_scan.len() as u64);
-        to.u64(self.recovery_scan.iter().filter(|txn| Some(**txn) <= self.asked).count() as u64);
-        to.u64(self.turn as u64);
+        to.ordered(&self.unresolved, |to, txn| to.txn(*txn));
+        to.u64(self.lost_above_mark.len() as u64);
+        to.u64(self.lost_above_mark.iter().filter(|txn| Some(**txn) <= self.last_asked).count() as u64);
+        to.u64(self.leader_index as u64);
     }
 
     /// Panics if an invariant does not hold.
     pub(super) fn check_invariants(&self) {
         self.ledger.check_invariants();
-        // In these messages, "what is closed" means the ids that are still being closed.
-        assert!(self.closing.iter().all(|txn| self.ledger.is_unheard(*txn)), "what is closed has no entry");
-        assert_eq!(self.ledger.unknown(), self.closing.first().copied(), "the mark waits for what is closed");
-        let is_listed =
-            self.closing.first().is_none_or(|first| self.recovery_scan.front().is_some_and(|front| front <= first));
-        assert!(is_listed, "what is closed is counted until the mark passes it");
+        assert!(self.unresolved.iter().all(|txn| self.ledger.is_unheard(*txn)), "an unresolved id has no entry");
+        assert_eq!(
+            self.ledger.oldest_unresolved(),
+            self.unresolved.first().copied(),
+            "the mark waits for unresolved ids"
+        );
+        let is_listed = self
+            .unresolved
+            .first()
+            .is_none_or(|first| self.lost_above_mark.front().is_some_and(|front| front <= first));
+        assert!(is_listed, "a lost id is listed until the mark passes it");
     }
 
     fn on_message(&mut self, now: Nanos, from: Address, msg: Msg, out: &mut Effects<Msg>) {
@@ -175,15 +183,15 @@ impl Coordinator {
             }
             Msg::Base(Base::Inquire { txn }) if from.role == Role::Participant => self.on_inquire(from, txn, out),
             Msg::Base(Base::Forgotten { txn }) if from.role == Role::Leader => {
-                if self.closing.contains(&txn) || self.ledger.txn_state(txn).is_some() {
+                if self.unresolved.contains(&txn) || self.ledger.txn_state(txn).is_some() {
                     // The acceptors know a mark that a crash lost here, so all ids up to `txn` are finished everywhere.
                     // `forget_upto` restores that mark. `abandon` drops the undecided entry, if there is one, and
                     // answers its waiting client with `CommitError::Forgotten`.
                     self.ledger.forget_upto(txn, out);
                     self.ledger.abandon(txn, out);
-                    let upto: Vec<TxnId> = self.closing.range(..=txn).copied().collect();
+                    let upto: Vec<TxnId> = self.unresolved.range(..=txn).copied().collect();
                     for txn in upto {
-                        self.closed(txn);
+                        self.remove_unresolved(txn);
                     }
                 }
             }
@@ -198,16 +206,18 @@ impl Coordinator {
             Admission::Answered => {}
             Admission::New => {
                 let after = self.reserve_for(txn.seq, out);
-                self.ledger.open(now, &request, txn_state(after), Urgency::Lazy, out);
+                self.ledger.begin_logged(now, &request, txn_state(after), Urgency::Lazy, out);
                 self.prepare(now, txn, out);
             }
-            // `Admission::Lost` is any id of an earlier boot without an entry. If it is not waiting to be closed, it
-            // was never reserved, or it was closed with no participant known, which means abort.
-            Admission::Lost if !self.closing.contains(&txn) => out.reply(txn, Ok(Outcome::Abort), IoSeq::NONE),
+            // The id is of an earlier boot, has no entry and is not unresolved. Either it was never reserved and so
+            // never begun, or a leader has found no participant for it. Both mean abort.
+            Admission::EarlierBoot if !self.unresolved.contains(&txn) => {
+                out.reply(txn, Ok(Outcome::Abort), IoSeq::NONE);
+            }
             // The request names the participants, so the lost id becomes an ordinary undecided transaction.
-            Admission::Lost => {
-                self.ledger.open(now, &request, Voting::default(), Urgency::Lazy, out);
-                self.closed(txn);
+            Admission::EarlierBoot => {
+                self.ledger.begin_logged(now, &request, Voting::default(), Urgency::Lazy, out);
+                self.remove_unresolved(txn);
                 self.resolve(now, txn, out);
             }
         }
@@ -231,13 +241,14 @@ impl Coordinator {
 
     fn on_refused(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) {
         if !self.ledger.is_participant(txn, from) {
-            // The transaction has ended and is forgotten, or a crash lost it and it is being closed.
+            // The transaction has ended and is forgotten, or a crash lost it and a leader will resolve it.
             return;
         }
         match self.ledger.outcome(txn) {
             Some((Outcome::Commit, _)) => super::misbehaved(from, &Base::Refused { txn }.into(), out),
             _ => {
                 self.ledger.decide(now, txn, Outcome::Abort, Urgency::Lazy, Tell::Participants, out);
+                // A refusal is durable at its sender, so it also acknowledges the abort.
                 self.ledger.on_done(from.node, &[txn], out);
             }
         }
@@ -252,12 +263,12 @@ impl Coordinator {
         participants: Vec<NodeId>,
         out: &mut Effects<Msg>,
     ) {
-        if self.closing.contains(&txn) {
+        if self.unresolved.contains(&txn) {
             // Known participants must acknowledge the outcome, so `adopt` creates an entry for the lost id.
             if !participants.is_empty() {
                 self.ledger.adopt(now, txn, participants, Voting::default(), out);
             }
-            self.closed(txn);
+            self.remove_unresolved(txn);
         }
         // Only a transaction with an entry, old or just adopted, has an outcome to record.
         if !self.ledger.is_unheard(txn) {
@@ -276,15 +287,15 @@ impl Coordinator {
 
     fn on_timeout(&mut self, now: Nanos, out: &mut Effects<Msg>) {
         // Timers are keyed by transaction id. This unused id keys the timer for outstanding acknowledgements.
-        let collection = self.ledger.collection();
+        let ack_timer = self.ledger.ack_timer();
         // Another unused id keys the timer that repeats the questions about lost ids, with the next leader.
-        let recovery_scan = self.ledger.recovery_scan();
+        let lost_timer = self.ledger.lost_timer();
         while let Some(txn) = self.ledger.timers.pop_due(now) {
-            if txn == collection {
-                self.ledger.on_collection_timeout(now, out);
-            } else if txn == recovery_scan {
-                self.turn = (self.turn + 1) % self.ledger.config.paxos.leaders.len().max(1);
-                self.close(now, out);
+            if txn == ack_timer {
+                self.ledger.on_ack_timeout(now, out);
+            } else if txn == lost_timer {
+                self.leader_index = (self.leader_index + 1) % self.ledger.config.paxos.leaders.len().max(1);
+                self.resolve_lost(now, out);
             } else {
                 self.on_vote_timeout(now, txn, out);
             }
@@ -294,7 +305,9 @@ impl Coordinator {
     fn on_vote_timeout(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         let attempts_max = self.ledger.config.vote_attempts;
         let Some(voting) = self.ledger.txn_state(txn) else { return };
-        if voting.resolving.is_none() && !voting.branches.is_empty() && voting.attempts < attempts_max {
+        let has_asked_leader = voting.resolving.is_some();
+        let has_work = !voting.branches.is_empty();
+        if !has_asked_leader && has_work && voting.attempts < attempts_max {
             self.prepare(now, txn, out);
         } else {
             self.resolve(now, txn, out);
@@ -323,66 +336,68 @@ impl Coordinator {
         let config = Arc::clone(&self.ledger.config);
         let participants = self.ledger.participants(txn).to_vec();
         let Some(voting) = self.ledger.txn_state(txn) else { return };
-        let turn = voting.resolving.unwrap_or(0);
-        voting.resolving = Some((turn + 1) % config.paxos.leaders.len().max(1));
+        let leader_index = voting.resolving.unwrap_or(0);
+        voting.resolving = Some((leader_index + 1) % config.paxos.leaders.len().max(1));
         let after = voting.after;
-        if let Some(leader) = config.paxos.leaders.get(turn) {
+        if let Some(leader) = config.paxos.leaders.get(leader_index) {
             out.send(txn, Address::leader(*leader), Msg::Resolve { txn, mark, participants }, after);
         }
         self.ledger.timers.arm(txn, now.after(config.resend));
     }
 
     /// Asks a leader to decide the oldest lost ids, and arms the timer that repeats the question.
-    fn close(&mut self, now: Nanos, out: &mut Effects<Msg>) {
-        if self.closing.is_empty() {
+    fn resolve_lost(&mut self, now: Nanos, out: &mut Effects<Msg>) {
+        if self.unresolved.is_empty() {
             return;
         }
         let mark = self.ledger.mark();
         let config = Arc::clone(&self.ledger.config);
-        let oldest = self.recovery_scan.iter().copied().take(self.closing_max());
-        if let Some(leader) = config.paxos.leaders.get(self.turn) {
-            for txn in oldest.filter(|txn| self.closing.contains(txn)) {
+        let oldest = self.lost_above_mark.iter().copied().take(self.lost_window());
+        if let Some(leader) = config.paxos.leaders.get(self.leader_index) {
+            for txn in oldest.filter(|txn| self.unresolved.contains(txn)) {
                 let msg = Msg::Resolve { txn, mark, participants: Vec::new() };
                 out.send(txn, Address::leader(*leader), msg, IoSeq::NONE);
-                self.asked = Some(txn);
+                self.last_asked = Some(txn);
             }
         }
-        let recovery_scan = self.ledger.recovery_scan();
-        self.ledger.timers.arm(recovery_scan, now.after(config.resend));
+        let lost_timer = self.ledger.lost_timer();
+        self.ledger.timers.arm(lost_timer, now.after(config.resend));
     }
 
-    /// Takes a lost id off the list to close, so that only its entry, if it has one, holds the mark back.
-    fn closed(&mut self, txn: TxnId) {
-        if self.closing.remove(&txn) {
-            self.ledger.set_lost(&self.closing);
+    /// Takes a lost id off the unresolved ones, so that only its entry, if it has one, holds the mark back.
+    fn remove_unresolved(&mut self, txn: TxnId) {
+        if self.unresolved.remove(&txn) {
+            self.ledger.set_unresolved(&self.unresolved);
         }
-        if self.closing.is_empty() {
-            let recovery_scan = self.ledger.recovery_scan();
-            self.ledger.timers.disarm(recovery_scan);
+        if self.unresolved.is_empty() {
+            let lost_timer = self.ledger.lost_timer();
+            self.ledger.timers.disarm(lost_timer);
         }
     }
 
-    /// Drops the lost ids that the mark has passed. Acceptors drop them too, which makes room to close more.
-    fn pass(&mut self, now: Nanos, out: &mut Effects<Msg>) {
+    /// Drops the lost ids that the mark has passed. Acceptors drop them too, which makes room to resolve more.
+    fn drop_lost_below_mark(&mut self, now: Nanos, out: &mut Effects<Msg>) {
         let mark = self.ledger.mark();
-        if self.recovery_scan.front().is_none_or(|txn| txn.mark() >= mark) {
+        if self.lost_above_mark.front().is_none_or(|txn| txn.position() >= mark) {
             return;
         }
-        while self.recovery_scan.front().is_some_and(|txn| txn.mark() < mark) {
-            self.recovery_scan.pop_front();
+        while self.lost_above_mark.front().is_some_and(|txn| txn.position() < mark) {
+            self.lost_above_mark.pop_front();
         }
-        if self.recovery_scan.is_empty() {
-            // Log that the reservations of earlier boots are done with, so that the next boot skips them.
-            self.ledger.close(out);
-        } else if self.recovery_scan.iter().take(self.closing_max()).next_back().copied() > self.asked {
-            // The first `closing_max` ids now include one that no leader was asked about. `None` sorts below any id.
-            self.close(now, out);
+        if self.lost_above_mark.is_empty() {
+            self.ledger.release_earlier_reservations(out);
+            return;
+        }
+        let window_end = self.lost_above_mark.iter().take(self.lost_window()).next_back().copied();
+        let has_unasked = window_end.is_some_and(|end| self.last_asked.is_none_or(|last_asked| end > last_asked));
+        if has_unasked {
+            self.resolve_lost(now, out);
         }
     }
 
-    /// How many ids of earlier boots may be closed and above the mark at a time.
-    fn closing_max(&self) -> usize {
-        CLOSING_MAX.min(self.ledger.config.limits.transactions_max)
+    /// How many lost ids above the mark may have been sent to a leader at a time.
+    fn lost_window(&self) -> usize {
+        LOST_WINDOW_MAX.min(self.ledger.config.limits.transactions_max)
     }
 
     /// Reserves the id if necessary, and returns the write to wait for. The next block is reserved halfway through this
@@ -406,12 +421,13 @@ impl Coordinator {
         let size = self.block_size();
         let after = self.ledger.reserve(block.saturating_mul(size).saturating_add(1), size, out);
         self.reserved.insert(block, after);
+        // Forget the blocks that lie wholly below the mark.
         let passed = self.ledger.mark().seq.saturating_sub(1) / size;
         self.reserved.retain(|block, _| *block >= passed);
         after
     }
 
-    /// The ids per block. At most the limit on active transactions, because a crash requires closing each one.
+    /// The ids per block. At most the limit on active transactions, because a crash requires resolving each one.
     fn block_size(&self) -> u64 {
         let Config { paxos, limits, .. } = &*self.ledger.config;
         paxos.reserve.min(limits.transactions_max as u64)
@@ -435,7 +451,7 @@ impl CoordinatorState for Voting {
         digest_write(journal, self.after, to);
         to.bool(self.branches.is_empty());
         to.u64(u64::from(self.attempts));
-        to.u64(self.resolving.map_or(0, |turn| turn as u64 + 1));
+        to.u64(self.resolving.map_or(0, |leader_index| leader_index as u64 + 1));
         to.unordered(&self.accepted, |to, node| to.node(*node));
     }
 
@@ -445,6 +461,6 @@ impl CoordinatorState for Voting {
     }
 }
 
-/// Ids closed ahead of the mark, or [`Limits::transactions_max`](crate::commit::Limits) if that is less: acceptors have
-/// room for this many.
-const CLOSING_MAX: usize = 1_024;
+/// The most lost ids that are resolved ahead of the mark, or [`Limits::transactions_max`](crate::commit::Limits) if
+/// that is less. Acceptors have room for this many.
+const LOST_WINDOW_MAX: usize = 1_024;

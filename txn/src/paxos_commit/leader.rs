@@ -24,7 +24,8 @@
 //!    in all instances, and one of them answers.
 //! 2. A ballot proposes only once, because it includes the boot number and rounds increase within a boot. The leader
 //!    therefore needs no log.
-//! 3. The backoff grows with the round and the leader's rank, so that one of two rivals succeeds.
+//! 3. The backoff grows with the round and the leader's place in the list of leaders, so that one of two rivals
+//!    succeeds.
 //!
 //! Deviation: from round 1 on all instances are decided as one. The paper's leader proposes *aborted* in each free
 //! instance; here it proposes *abort* for all, which gives the same outcome.
@@ -79,9 +80,12 @@ enum Stage {
     Decided(Outcome),
 }
 
+/// An acceptor's answer in phase 1.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Promise {
+    /// The participants whose yes votes it has accepted in ballot 0.
     prepared: Vec<NodeId>,
+    /// Its vote in a leader's ballot.
     accepted: Option<(Ballot, Outcome)>,
 }
 
@@ -230,12 +234,12 @@ impl Leader {
             run.askers.insert(from);
             run.is_idle = false;
             if matches!(run.stage, Stage::Decided(_)) {
-                self.tell(txn, [from].into(), out);
+                self.send_outcome(txn, [from].into(), out);
             }
             return;
         }
         if self.runs.len() - self.decided >= self.config.limits.transactions_max {
-            let has_room = self.displace();
+            let has_room = self.evict_idle_run();
             if !has_room {
                 // The sender asks again.
                 return;
@@ -296,10 +300,10 @@ impl Leader {
             run.since = now;
             self.decided += 1;
             let participants = run.participants.iter().map(|node| Address::participant(*node));
-            let told = participants.chain([Address::coordinator(txn.coordinator)]).collect();
+            let receivers = participants.chain([Address::coordinator(txn.coordinator)]).collect();
             self.timers.disarm(txn);
-            self.tell(txn, told, out);
-            self.evict();
+            self.send_outcome(txn, receivers, out);
+            self.evict_decided_runs();
         }
     }
 
@@ -344,15 +348,16 @@ impl Leader {
             out.send(txn, Address::acceptor(*node), msg, IoSeq::NONE);
         }
 
+        // A leader waits longer the later it is in the list, so that one of two rivals gets through (invariant 3).
         let place = self.config.paxos.leaders.iter().position(|node| *node == self.config.node).unwrap_or(0);
         let backoff = u64::from(run.round.min(BACKOFF_FACTOR_MAX)) * (place as u64 + 1);
         self.timers.arm(txn, now.after(Nanos(self.config.resend.0.saturating_mul(backoff))));
     }
 
-    fn tell(&mut self, txn: TxnId, told: BTreeSet<Address>, out: &mut Effects<Msg>) {
+    fn send_outcome(&mut self, txn: TxnId, receivers: BTreeSet<Address>, out: &mut Effects<Msg>) {
         let mark = self.marks.of(txn.coordinator);
         let Some(Run { stage: Stage::Decided(outcome), participants, .. }) = self.runs.get(&txn) else { return };
-        for to in told {
+        for to in receivers {
             let msg = match to.role {
                 Role::Coordinator => Msg::Resolved { txn, outcome: *outcome, participants: participants.clone() },
                 _ => Base::Decide { txn, mark, outcome: *outcome }.into(),
@@ -382,7 +387,7 @@ impl Leader {
     }
 
     /// Evicts an idle run, and returns whether there was one. A later request restarts it.
-    fn displace(&mut self) -> bool {
+    fn evict_idle_run(&mut self) -> bool {
         let is_idle = |(_, run): &(&TxnId, &Run)| run.is_idle && !matches!(run.stage, Stage::Decided(_));
         let Some(txn) = self.runs.iter().find(is_idle).map(|(txn, _)| *txn) else { return false };
         self.forget(txn);
@@ -390,7 +395,7 @@ impl Leader {
     }
 
     /// Forgets the oldest decisions beyond the limit; the acceptors still know them.
-    fn evict(&mut self) {
+    fn evict_decided_runs(&mut self) {
         while self.decided > self.config.limits.remembered_max {
             let is_decided = |(_, run): &(&TxnId, &Run)| matches!(run.stage, Stage::Decided(_));
             let Some(txn) = self.runs.iter().find(is_decided).map(|(txn, _)| *txn) else { return };
@@ -416,6 +421,7 @@ fn choose(participants: &[NodeId], promises: &BTreeMap<NodeId, Promise>) -> Outc
         return outcome;
     }
     let is_prepared = |node: &NodeId| promises.values().any(|promise| promise.prepared.binary_search(node).is_ok());
+    // If neither the requester nor these acceptors know a participant, a majority has no vote, and abort is safe.
     if !participants.is_empty() && participants.iter().all(is_prepared) { Outcome::Commit } else { Outcome::Abort }
 }
 

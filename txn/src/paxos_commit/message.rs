@@ -28,7 +28,7 @@ impl Ballot {
     pub(super) const ZERO: Self = Self { round: 0, leader: NodeId(0), boot: 0 };
 
     /// Whether an acceptor that has promised `promised` may still vote in this one.
-    pub(super) fn is_open(self, promised: Self) -> bool {
+    pub(super) fn is_allowed_after(self, promised: Self) -> bool {
         self.round > promised.round || self == promised
     }
 

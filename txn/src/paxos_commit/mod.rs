@@ -21,8 +21,7 @@
 //!
 //! The extra F+1 messages of the faster variant go to the coordinator, so that it can tell the client. Acknowledgements
 //! follow in batches ([`Base::Collect`]); reserved ids cost one forced write in [`PaxosOptions::reserve`] transactions.
-//! Gray and Lamport count N(F+3)−1+F+1 … with one participant and F+1 acceptors beside the coordinator; here they are
-//! separate.
+//! Gray and Lamport's counts differ, because they let some roles share a node; here all are separate.
 //!
 //! **Survives**: any F acceptors, any coordinator, any leader while another is running; loss, delay, duplication,
 //! reordering, partition. **Blocks**: without F+1 connected acceptors, or without any leader. **Never**: a mixed

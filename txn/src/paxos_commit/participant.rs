@@ -8,7 +8,7 @@
 //!
 //! F+1 is a majority of the acceptors, and the *active* ones are the first F+1. With the option `faster`, they report
 //! to the participants directly. A *leader* decides stalled transactions. After a crash, the coordinator has a leader
-//! *close*, that is decide, each id that it may have used without a record. The coordinator sends `Collect` to get
+//! decide each id that it may have used without a record. The coordinator sends `Collect` to get
 //! outcomes acknowledged in batches, and `Done` is the answer. `inquire` is a timeout of `Config`.
 //!
 //! | state | on | does | next |
@@ -30,8 +30,9 @@
 //! 2. The outcome is not forced. Acceptors and leaders can repeat it until it is acknowledged.
 //! 3. A late `Prepare` never restarts a finished transaction: its id is kept until the mark passes it, and nothing
 //!    below the mark is prepared.
-//! 4. The mark passes a transaction when every participant has acknowledged its outcome, or when it was closed with no
-//!    participant known. A participant in doubt has not acknowledged, so the transaction was closed, which means abort.
+//! 4. The mark passes a transaction when every participant has acknowledged its outcome, or when a crash of the
+//!    coordinator lost it and a leader aborted it without finding a participant. A participant in doubt has not
+//!    acknowledged, so if the mark has passed its transaction, the outcome is abort.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -49,17 +50,17 @@ use crate::commit::{
 /// The participant's machine.
 #[derive(Clone, Debug)]
 pub struct Participant {
-    cohort: Cohort<Promise>,
+    cohort: Cohort<PaxosBranch>,
 }
 
 /// The protocol state of one branch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Promise {
+struct PaxosBranch {
     participants: Vec<NodeId>,
-    /// The write of the promise.
+    /// The write of the yes vote.
     after: IoSeq,
     /// The next site to ask: 0 is the coordinator, followed by the leaders.
-    asked: usize,
+    next_site: usize,
     /// Acceptors that accepted *prepared* in all instances (faster).
     accepted: BTreeSet<NodeId>,
 }
@@ -98,7 +99,7 @@ impl Participant {
             Input::Persisted(seq) => self.cohort.on_persisted(seq),
             Input::Resource(answer) => {
                 if let Some((txn, after)) = self.cohort.on_resource(now, answer, out) {
-                    self.on_promised(txn, after, out);
+                    self.on_voted_yes(txn, after, out);
                 }
             }
             Input::NoSpace => self.cohort.journal.no_space(),
@@ -135,10 +136,10 @@ impl Participant {
     fn on_message(&mut self, now: Nanos, from: Address, msg: Msg, out: &mut Effects<Msg>) {
         match msg {
             Msg::Base(Base::Prepare { txn, mark, participants, body }) => {
-                let promise = Promise::new(participants.clone());
+                let branch = PaxosBranch::new(participants.clone());
                 let work = (txn, mark, participants.as_slice(), body);
-                if self.cohort.on_prepare(now, from, work, promise, out) == PrepareResult::Again {
-                    self.propose(txn, usize::MAX, out);
+                if self.cohort.on_prepare(now, from, work, branch, out) == PrepareResult::Again {
+                    self.propose(txn, ALL_ACCEPTORS, out);
                 }
             }
             Msg::Base(Base::Decide { txn, mark, outcome }) if is_decider(from, txn) => {
@@ -150,7 +151,7 @@ impl Participant {
             }
             // The mark has passed a branch that is still in doubt here, which means abort (invariant 4).
             Msg::Base(Base::Forgotten { txn }) if from.role != Role::Participant => {
-                if self.cohort.promised(txn).is_some() {
+                if self.cohort.prepared_state(txn).is_some() {
                     self.cohort.learn(now, from, txn, (Outcome::Abort, Urgency::Lazy), out);
                 }
             }
@@ -159,21 +160,21 @@ impl Participant {
         }
     }
 
-    fn on_promised(&mut self, txn: TxnId, after: IoSeq, out: &mut Effects<Msg>) {
+    fn on_voted_yes(&mut self, txn: TxnId, after: IoSeq, out: &mut Effects<Msg>) {
         let active = self.cohort.config.paxos.acceptors.len() / 2 + 1;
-        if let Some(promise) = self.cohort.promised(txn) {
-            promise.after = after;
+        if let Some(branch) = self.cohort.prepared_state(txn) {
+            branch.after = after;
             self.propose(txn, active, out);
         }
     }
 
-    /// Sends the yes vote, which is phase 2a of ballot 0, to the first `count` acceptors. `usize::MAX` means all.
+    /// Sends the yes vote, which is phase 2a of ballot 0, to the first `count` acceptors.
     fn propose(&mut self, txn: TxnId, count: usize, out: &mut Effects<Msg>) {
         let mark = self.cohort.marks.of(txn.coordinator);
         let config = Arc::clone(&self.cohort.config);
-        let Some(promise) = self.cohort.promised(txn) else { return };
-        let participants = promise.participants.clone();
-        let after = promise.after;
+        let Some(branch) = self.cohort.prepared_state(txn) else { return };
+        let participants = branch.participants.clone();
+        let after = branch.after;
         for node in config.paxos.acceptors.iter().take(count) {
             let msg = Msg::Prepared { txn, mark, participants: participants.clone() };
             out.send(txn, Address::acceptor(*node), msg, after);
@@ -184,9 +185,9 @@ impl Participant {
     fn on_accepted(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) {
         let majority = self.cohort.config.paxos.acceptors.len() / 2 + 1;
         match self.cohort.branch_status(txn) {
-            BranchStatus::Prepared(promise) => {
-                promise.accepted.insert(from.node);
-                if promise.accepted.len() >= majority {
+            BranchStatus::Prepared(branch) => {
+                branch.accepted.insert(from.node);
+                if branch.accepted.len() >= majority {
                     self.cohort.learn(now, from, txn, (Outcome::Commit, Urgency::Lazy), out);
                 }
             }
@@ -199,18 +200,18 @@ impl Participant {
     fn inquire(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         let mark = self.cohort.marks.of(txn.coordinator);
         let config = Arc::clone(&self.cohort.config);
-        let Some(promise) = self.cohort.promised(txn) else { return };
-        let asked = promise.asked;
-        let after = promise.after;
-        let participants = promise.participants.clone();
-        promise.asked = (asked + 1) % (config.paxos.leaders.len() + 1);
-        match asked.checked_sub(1).and_then(|turn| config.paxos.leaders.get(turn)) {
+        let Some(branch) = self.cohort.prepared_state(txn) else { return };
+        let next_site = branch.next_site;
+        let after = branch.after;
+        let participants = branch.participants.clone();
+        branch.next_site = (next_site + 1) % (config.paxos.leaders.len() + 1);
+        match next_site.checked_sub(1).and_then(|turn| config.paxos.leaders.get(turn)) {
             Some(leader) => {
                 out.send(txn, Address::leader(*leader), Msg::Resolve { txn, mark, participants }, after);
             }
             None => {
                 out.event(Event::InDoubt { txn });
-                self.propose(txn, usize::MAX, out);
+                self.propose(txn, ALL_ACCEPTORS, out);
                 out.send(txn, Address::coordinator(txn.coordinator), Base::Inquire { txn }.into(), after);
             }
         }
@@ -222,13 +223,13 @@ impl Participant {
     }
 }
 
-impl Promise {
+impl PaxosBranch {
     const fn new(participants: Vec<NodeId>) -> Self {
-        Self { participants, after: IoSeq::NONE, asked: 0, accepted: BTreeSet::new() }
+        Self { participants, after: IoSeq::NONE, next_site: 0, accepted: BTreeSet::new() }
     }
 }
 
-impl BranchState for Promise {
+impl BranchState for PaxosBranch {
     type Msg = Msg;
 
     fn refusal(&self, txn: TxnId) -> (Msg, Urgency) {
@@ -246,7 +247,7 @@ impl BranchState for Promise {
     fn digest(&self, journal: &Journal, to: &mut Digest<'_>) {
         digest_write(journal, self.after, to);
         to.unordered(&self.participants, |to, node| to.node(*node));
-        to.u64(self.asked as u64);
+        to.u64(self.next_site as u64);
         to.unordered(&self.accepted, |to, node| to.node(*node));
     }
 
@@ -255,6 +256,10 @@ impl BranchState for Promise {
     }
 }
 
+/// A count for `propose` that includes every acceptor. A repeated vote uses it, because an active one may be down.
+const ALL_ACCEPTORS: usize = usize::MAX;
+
+/// Whether `from` may announce the outcome of `txn`.
 fn is_decider(from: Address, txn: TxnId) -> bool {
     from == Address::coordinator(txn.coordinator) || from.role == Role::Leader
 }

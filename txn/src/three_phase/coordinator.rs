@@ -175,11 +175,11 @@ impl Coordinator {
             Admission::Answered => {}
             // The id is of an earlier boot and has no record. *Begun* is forced, so that boot sent no `Prepare` for it.
             // This boot cannot begin it, because the mark may have passed it.
-            Admission::Lost => out.reply(txn, Ok(Outcome::Abort), IoSeq::NONE),
+            Admission::EarlierBoot => out.reply(txn, Ok(Outcome::Abort), IoSeq::NONE),
             Admission::New => {
                 let stage = Stage::Voting { branches: request.branches.clone(), voted: BTreeSet::new() };
                 let undecided = Undecided { stage, attempts: 0, after: IoSeq::NONE };
-                let after = self.ledger.open(now, &request, undecided, Urgency::Forced, out);
+                let after = self.ledger.begin_logged(now, &request, undecided, Urgency::Forced, out);
                 if let Some(undecided) = self.ledger.txn_state(txn) {
                     undecided.after = after;
                 }
@@ -242,6 +242,7 @@ impl Coordinator {
         match self.ledger.txn_state(txn) {
             Some(Undecided { stage: Stage::Recovered { recovered_states }, after, .. }) => {
                 recovered_states.insert(from, state);
+                // The coordinator does not log its pre-commit, so after a crash it always reports state w.
                 if asks {
                     out.send(txn, from, Msg::Recovered { txn, state: State::Wait, asks: false }, *after);
                 }
@@ -263,11 +264,11 @@ impl Coordinator {
 
     fn on_timeout(&mut self, now: Nanos, out: &mut Effects<Msg>) {
         // Timers are keyed by transaction id. This unused id keys the timer for outstanding acknowledgements.
-        let collection = self.ledger.collection();
+        let ack_timer = self.ledger.ack_timer();
         let attempts_max = self.ledger.config.vote_attempts;
         while let Some(txn) = self.ledger.timers.pop_due(now) {
-            if txn == collection {
-                self.ledger.on_collection_timeout(now, out);
+            if txn == ack_timer {
+                self.ledger.on_ack_timeout(now, out);
                 continue;
             }
             match self.ledger.txn_state(txn) {
@@ -285,7 +286,8 @@ impl Coordinator {
         }
     }
 
-    /// Sends the current stage's message to one or all of the participants that have not answered.
+    /// Sends the current stage's message to the participants that have not answered: to `only`, or with `None` to all.
+    /// Only a message to all counts as an attempt and restarts the timer.
     fn send_stage(&mut self, now: Nanos, txn: TxnId, only: Option<NodeId>, out: &mut Effects<Msg>) {
         let mark = self.ledger.mark();
         let config = Arc::clone(&self.ledger.config);
@@ -313,6 +315,7 @@ impl Coordinator {
 
         if only.is_none() {
             let is_recovered = matches!(undecided.stage, Stage::Recovered { .. });
+            // A restarted coordinator never gives up on a participant, so it counts no attempts.
             undecided.attempts = if is_recovered { 0 } else { undecided.attempts + 1 };
             let wait = if is_recovered { config.inquire } else { config.resend };
             self.ledger.timers.arm(txn, now.after(wait));

@@ -47,15 +47,17 @@ use crate::commit::{
 /// The participant's machine.
 #[derive(Clone, Debug)]
 pub struct Participant {
-    cohort: Cohort<Promise>,
+    cohort: Cohort<ThreePhaseBranch>,
 }
 
 /// The protocol state of one branch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Promise {
+struct ThreePhaseBranch {
     coordinator: NodeId,
     me: NodeId,
     participants: Vec<NodeId>,
+    /// The state (w or p) and the leader that this site follows. `follow` switches to a rank, and returns false for
+    /// one that is lower than the current one.
     termination: Termination,
 }
 
@@ -93,8 +95,8 @@ impl Participant {
             Input::Persisted(seq) => self.cohort.on_persisted(seq),
             Input::Resource(answer) => {
                 if let Some((txn, after)) = self.cohort.on_resource(now, answer, out) {
-                    if let Some(promise) = self.cohort.promised(txn) {
-                        promise.termination.after = after;
+                    if let Some(branch) = self.cohort.prepared_state(txn) {
+                        branch.termination.after = after;
                     }
                     self.vote(txn, out);
                 }
@@ -128,23 +130,23 @@ impl Participant {
     /// Panics if an invariant does not hold.
     pub(super) fn check_invariants(&self) {
         self.cohort.check_invariants();
-        for promise in self.cohort.promises() {
-            let Termination { has_crashed, lead, .. } = &promise.termination;
+        for branch in self.cohort.prepared_states() {
+            let Termination { has_crashed, lead, .. } = &branch.termination;
             assert!(!has_crashed || lead.is_none(), "a restarted participant must not lead");
-            assert!(promise.participants.contains(&promise.me), "it takes part");
+            assert!(branch.participants.contains(&branch.me), "it takes part");
         }
     }
 
     fn on_message(&mut self, now: Nanos, from: Address, msg: Msg, out: &mut Effects<Msg>) {
         match msg {
             Msg::Base(Base::Prepare { txn, mark, participants, body }) => {
-                let promise = Promise::new(txn.coordinator, self.cohort.config.node, participants.clone());
+                let branch = ThreePhaseBranch::new(txn.coordinator, self.cohort.config.node, participants.clone());
                 let work = (txn, mark, participants.as_slice(), body);
-                if self.cohort.on_prepare(now, from, work, promise, out) == PrepareResult::Again {
+                if self.cohort.on_prepare(now, from, work, branch, out) == PrepareResult::Again {
                     self.vote(txn, out);
                 }
             }
-            Msg::Base(Base::Decide { txn, mark, outcome }) if is_site(from, txn) => {
+            Msg::Base(Base::Decide { txn, mark, outcome }) if has_site_role(from, txn) => {
                 self.cohort.raise_mark(txn.coordinator, mark);
                 self.on_decide(now, from, txn, outcome, out);
             }
@@ -166,9 +168,9 @@ impl Participant {
             | Msg::StateReq { txn, .. }
             | Msg::Recovered { txn, .. }
             | Msg::Base(Base::Inquire { txn })
-                if is_site(from, txn) =>
+                if has_site_role(from, txn) =>
             {
-                if self.is_open_to(now, from, txn, out) {
+                if self.check_in_doubt(now, from, txn, out) {
                     self.on_asked(now, from, txn, msg, out);
                 }
             }
@@ -176,15 +178,16 @@ impl Participant {
         }
     }
 
-    /// Whether the branch is prepared and undecided. An unprepared branch is refused. For a refused or decided branch,
-    /// the sender gets the outcome.
-    fn is_open_to(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) -> bool {
+    /// Returns true if the branch is in doubt, so that the caller must handle the request of `from`. Otherwise this
+    /// answers it, normally with the outcome. A branch that has not voted is first refused for good: the transaction
+    /// cannot commit without its vote, so the sender may abort.
+    fn check_in_doubt(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) -> bool {
         let mark = self.cohort.marks.of(txn.coordinator);
         if matches!(self.cohort.branch_status(txn), BranchStatus::Unheard | BranchStatus::Working(_)) {
             self.cohort.refuse(now, txn, out);
         }
         match self.cohort.branch_status(txn) {
-            BranchStatus::Prepared(promise) if !promise.is_site(from) => {
+            BranchStatus::Prepared(branch) if !branch.includes(from) => {
                 out.event(Event::Misbehaved { from, txn, what: "is not a participant in the transaction" });
                 false
             }
@@ -204,14 +207,14 @@ impl Participant {
     /// Handles another site's request about a prepared branch.
     fn on_asked(&mut self, now: Nanos, from: Address, txn: TxnId, msg: Msg, out: &mut Effects<Msg>) {
         let inquire = self.cohort.config.inquire;
-        let Some(promise) = self.cohort.promised(txn) else { return };
-        let is_leader = |rank| leader_of(rank, promise.coordinator, &promise.participants) == from;
-        let is_mine = |rank| leader_of(rank, promise.coordinator, &promise.participants) == promise.address();
+        let Some(branch) = self.cohort.prepared_state(txn) else { return };
+        let is_leader = |rank| leader_of(rank, branch.coordinator, &branch.participants) == from;
+        let is_mine = |rank| leader_of(rank, branch.coordinator, &branch.participants) == branch.address();
         match msg {
             Msg::PreCommit { rank, .. } if is_leader(rank) => {
-                if promise.termination.follow(rank) {
+                if branch.termination.follow(rank) {
                     self.pre_commit(txn, out);
-                    let after = self.cohort.promised(txn).map_or(IoSeq::NONE, |promise| promise.termination.after);
+                    let after = self.cohort.prepared_state(txn).map_or(IoSeq::NONE, |branch| branch.termination.after);
                     #[cfg(feature = "mutants")]
                     let is_early = self.cohort.config.has(crate::commit::Mutant::DecisionBeforeDurable);
                     #[cfg(feature = "mutants")]
@@ -221,8 +224,8 @@ impl Participant {
                 }
             }
             Msg::StateReq { rank, .. } if is_leader(rank) => {
-                if promise.termination.follow(rank) {
-                    promise.reported(txn, from, rank, out);
+                if branch.termination.follow(rank) {
+                    branch.send_report(txn, from, rank, out);
                     self.cohort.timers.arm(txn, now.after(inquire));
                 }
             }
@@ -236,17 +239,17 @@ impl Participant {
     /// Handles a request to lead in `rank`. A participant that has crashed since it voted may not lead, and reports
     /// that instead, so that the sender elects the next one.
     fn on_elected(&mut self, now: Nanos, from: Address, txn: TxnId, rank: Rank, out: &mut Effects<Msg>) {
-        let Some(promise) = self.cohort.promised(txn) else { return };
-        if promise.termination.has_crashed {
-            promise.reported(txn, from, rank, out);
-        } else if rank == promise.termination.rank && promise.termination.lead.is_some() {
+        let Some(branch) = self.cohort.prepared_state(txn) else { return };
+        if branch.termination.has_crashed {
+            branch.send_report(txn, from, rank, out);
+        } else if rank == branch.termination.rank && branch.termination.lead.is_some() {
             self.send_stage(txn, Some(from.node), out);
-        } else if promise.termination.follow(rank) {
+        } else if branch.termination.follow(rank) {
             self.lead(now, txn, out);
         }
     }
 
-    /// Handles the state report of a restarted site.
+    /// Handles the state report of a restarted site. With `asks`, that site wants this one's state in return.
     fn on_recovered(
         &mut self,
         now: Nanos,
@@ -256,9 +259,9 @@ impl Participant {
         asks: bool,
         out: &mut Effects<Msg>,
     ) {
-        let Some(promise) = self.cohort.promised(txn) else { return };
-        let leader = promise.leader();
-        let termination = &mut promise.termination;
+        let Some(branch) = self.cohort.prepared_state(txn) else { return };
+        let leader = branch.leader();
+        let termination = &mut branch.termination;
         if termination.has_crashed {
             termination.recovered_states.insert(from, state);
             let state = termination.state;
@@ -270,6 +273,7 @@ impl Participant {
         } else if termination.lead.is_some() {
             self.send_stage(txn, Some(from.node), out);
         } else if from == leader {
+            // A restarted site never leads, so there is no need to wait for its timeout.
             self.suspect(now, txn, out);
         }
     }
@@ -277,8 +281,10 @@ impl Participant {
     /// Decides once every site has reported a restart, because no site is left that may lead. The outcome is commit if
     /// any of them had pre-committed.
     fn on_total_failure(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
-        let Some(promise) = self.cohort.promised(txn) else { return };
-        if let Some(outcome) = promise.termination.total_failure(promise.participants.len() + 1) {
+        let Some(branch) = self.cohort.prepared_state(txn) else { return };
+        // The coordinator is a site too.
+        let site_count = branch.participants.len() + 1;
+        if let Some(outcome) = branch.termination.total_failure(site_count) {
             self.decide(now, txn, outcome, out);
         }
     }
@@ -293,29 +299,29 @@ impl Participant {
         reported: Option<State>,
         out: &mut Effects<Msg>,
     ) {
-        let Some(promise) = self.cohort.promised(txn) else { return };
-        if rank != promise.termination.rank || !promise.is_site(from) {
+        let Some(branch) = self.cohort.prepared_state(txn) else { return };
+        if rank != branch.termination.rank || !branch.includes(from) {
             return;
         }
-        if promise.termination.lead.is_none() {
+        if branch.termination.lead.is_none() {
             // The elected site has crashed since, so elect the next one.
-            if reported.is_none() && from == promise.leader() {
+            if reported.is_none() && from == branch.leader() {
                 self.suspect(now, txn, out);
             }
             return;
         }
-        if let Some(Lead { stage: Stage::Asking(all), .. }) = &mut promise.termination.lead {
+        if let Some(Lead { stage: Stage::Asking(all), .. }) = &mut branch.termination.lead {
             all.insert(from.node, reported);
             self.advance_termination(now, txn, Silent::Awaited, out);
         }
     }
 
     fn on_pre_committed(&mut self, now: Nanos, from: Address, txn: TxnId, rank: Rank, out: &mut Effects<Msg>) {
-        let Some(promise) = self.cohort.promised(txn) else { return };
-        if rank != promise.termination.rank {
+        let Some(branch) = self.cohort.prepared_state(txn) else { return };
+        if rank != branch.termination.rank {
             return;
         }
-        if let Some(Lead { stage: Stage::PreCommitting(waiting), .. }) = &mut promise.termination.lead {
+        if let Some(Lead { stage: Stage::PreCommitting(waiting), .. }) = &mut branch.termination.lead {
             waiting.remove(&from.node);
             self.advance_termination(now, txn, Silent::Awaited, out);
         }
@@ -323,7 +329,7 @@ impl Participant {
 
     /// Records an outcome, and forwards it if this site leads.
     fn on_decide(&mut self, now: Nanos, from: Address, txn: TxnId, outcome: Outcome, out: &mut Effects<Msg>) {
-        let is_leading = self.cohort.promised(txn).is_some_and(|promise| promise.termination.lead.is_some());
+        let is_leading = self.cohort.prepared_state(txn).is_some_and(|branch| branch.termination.lead.is_some());
         if is_leading && from.role == Role::Participant {
             self.decide(now, txn, outcome, out);
         } else {
@@ -335,10 +341,10 @@ impl Participant {
     fn on_doubt(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         let inquire = self.cohort.config.inquire;
         let attempts_max = self.cohort.config.vote_attempts;
-        let Some(promise) = self.cohort.promised(txn) else { return };
-        let leader = promise.leader();
-        let after = promise.termination.after;
-        let termination = &mut promise.termination;
+        let Some(branch) = self.cohort.prepared_state(txn) else { return };
+        let leader = branch.leader();
+        let after = branch.termination.after;
+        let termination = &mut branch.termination;
         if termination.has_crashed {
             self.announce_recovery(now, txn, out);
         } else if let Some(lead) = &termination.lead {
@@ -357,24 +363,24 @@ impl Participant {
     /// Treats the leader as dead and elects the next one.
     fn suspect(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         let inquire = self.cohort.config.inquire;
-        let Some(promise) = self.cohort.promised(txn) else { return };
-        let rank = Rank(promise.termination.rank.0.saturating_add(1));
-        promise.termination.follow(rank);
-        let leader = promise.leader();
-        let after = promise.termination.after;
-        if leader == promise.address() {
+        let Some(branch) = self.cohort.prepared_state(txn) else { return };
+        let rank = Rank(branch.termination.rank.0.saturating_add(1));
+        branch.termination.follow(rank);
+        let leader = branch.leader();
+        let after = branch.termination.after;
+        if leader == branch.address() {
             self.lead(now, txn, out);
         } else {
             // A newly elected leader gets only one timeout.
-            promise.termination.has_asked = true;
+            branch.termination.has_asked = true;
             out.send(txn, leader, Msg::Elected { txn, rank }, after);
             self.cohort.timers.arm(txn, now.after(inquire));
         }
     }
 
     fn lead(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
-        if let Some(promise) = self.cohort.promised(txn) {
-            promise.termination.begin();
+        if let Some(branch) = self.cohort.prepared_state(txn) {
+            branch.termination.begin();
             self.advance_termination(now, txn, Silent::Awaited, out);
         }
     }
@@ -384,12 +390,12 @@ impl Participant {
         let resend = self.cohort.config.resend;
         #[cfg(feature = "mutants")]
         let is_reversed = self.cohort.config.has(crate::commit::Mutant::PresumptionReversed);
-        let Some(promise) = self.cohort.promised(txn).filter(|promise| promise.termination.lead.is_some()) else {
+        let Some(branch) = self.cohort.prepared_state(txn).filter(|branch| branch.termination.lead.is_some()) else {
             return;
         };
 
-        let awaited = promise.termination.awaited(promise.me, &promise.participants);
-        let is_new = promise.termination.lead.as_ref().is_some_and(|lead| lead.attempts == 0);
+        let awaited = branch.termination.awaited(branch.me, &branch.participants);
+        let is_new = branch.termination.lead.as_ref().is_some_and(|lead| lead.attempts == 0);
         if !awaited.is_empty() && silent == Silent::Awaited {
             // Send only at the start of a stage or after a timeout, not after each answer.
             if is_new || !self.cohort.timers.is_armed(txn) {
@@ -399,14 +405,14 @@ impl Participant {
             return;
         }
 
-        match promise.termination.rule() {
+        match branch.termination.rule() {
             #[cfg(feature = "mutants")]
             Some(Rule::Abort) if is_reversed => {
                 self.decide(now, txn, Outcome::Commit, out);
             }
             Some(Rule::Abort) => self.decide(now, txn, Outcome::Abort, out),
             Some(Rule::PreCommit(waiting)) => {
-                promise.termination.lead = Some(Lead { attempts: 0, stage: Stage::PreCommitting(waiting) });
+                branch.termination.lead = Some(Lead { attempts: 0, stage: Stage::PreCommitting(waiting) });
                 self.pre_commit(txn, out);
                 self.advance_termination(now, txn, Silent::Awaited, out);
             }
@@ -415,13 +421,14 @@ impl Participant {
         }
     }
 
-    /// Sends the current stage's message to one or all of the participants that have not answered.
+    /// Sends the current stage's message to the participants that have not answered: to `only`, or with `None` to all.
+    /// It does nothing unless this site leads.
     fn send_stage(&mut self, txn: TxnId, only: Option<NodeId>, out: &mut Effects<Msg>) {
-        let Some(promise) = self.cohort.promised(txn) else { return };
-        let awaited = promise.termination.awaited(promise.me, &promise.participants);
-        let rank = promise.termination.rank;
-        let after = promise.termination.after;
-        let Some(lead) = &mut promise.termination.lead else { return };
+        let Some(branch) = self.cohort.prepared_state(txn) else { return };
+        let awaited = branch.termination.awaited(branch.me, &branch.participants);
+        let rank = branch.termination.rank;
+        let after = branch.termination.after;
+        let Some(lead) = &mut branch.termination.lead else { return };
         if only.is_none() {
             lead.attempts += 1;
         }
@@ -436,23 +443,23 @@ impl Participant {
 
     /// Moves the branch to state p with a forced write, unless it is there already.
     fn pre_commit(&mut self, txn: TxnId, out: &mut Effects<Msg>) {
-        let Some(promise) = self.cohort.promised(txn) else { return };
-        if promise.termination.state == State::PreCommit {
+        let Some(branch) = self.cohort.prepared_state(txn) else { return };
+        if branch.termination.state == State::PreCommit {
             return;
         }
-        promise.termination.state = State::PreCommit;
+        branch.termination.state = State::PreCommit;
         let after = self.cohort.force_branch_state(txn, out);
-        if let Some(promise) = self.cohort.promised(txn) {
-            promise.termination.after = after;
+        if let Some(branch) = self.cohort.prepared_state(txn) {
+            branch.termination.after = after;
         }
     }
 
     /// Force-writes an outcome decided here, then sends it to all sites.
     fn decide(&mut self, now: Nanos, txn: TxnId, outcome: Outcome, out: &mut Effects<Msg>) {
         let mark = self.cohort.marks.of(txn.coordinator);
-        let Some(promise) = self.cohort.promised(txn) else { return };
-        let me = promise.address();
-        let others = promise.others();
+        let Some(branch) = self.cohort.prepared_state(txn) else { return };
+        let me = branch.address();
+        let others = branch.others();
         self.cohort.learn(now, me, txn, (outcome, Urgency::Forced), out);
         if let BranchStatus::Finished(outcome, after) = self.cohort.branch_status(txn) {
             for to in others {
@@ -464,11 +471,10 @@ impl Participant {
     /// After a crash, reports this site's state and requests the outcome.
     fn announce_recovery(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         let inquire = self.cohort.config.inquire;
-        let Some(promise) = self.cohort.promised(txn) else { return };
-        let state = promise.termination.state;
-        let after = promise.termination.after;
-        let silent =
-            promise.others().into_iter().filter(|site| !promise.termination.recovered_states.contains_key(site));
+        let Some(branch) = self.cohort.prepared_state(txn) else { return };
+        let state = branch.termination.state;
+        let after = branch.termination.after;
+        let silent = branch.others().into_iter().filter(|site| !branch.termination.recovered_states.contains_key(site));
         for to in silent {
             out.send(txn, to, Msg::Recovered { txn, state, asks: true }, after);
         }
@@ -476,15 +482,16 @@ impl Participant {
     }
 
     fn vote(&mut self, txn: TxnId, out: &mut Effects<Msg>) {
-        if let Some(after) = self.cohort.promised(txn).map(|promise| promise.termination.after) {
+        if let Some(after) = self.cohort.prepared_state(txn).map(|branch| branch.termination.after) {
             out.send(txn, Address::coordinator(txn.coordinator), Msg::Voted { txn }, after);
         }
     }
 }
 
-impl Promise {
+impl ThreePhaseBranch {
     const fn new(coordinator: NodeId, me: NodeId, participants: Vec<NodeId>) -> Self {
-        Self { coordinator, me, participants, termination: Termination::new(State::Wait, false) }
+        let has_crashed = false;
+        Self { coordinator, me, participants, termination: Termination::new(State::Wait, has_crashed) }
     }
 
     const fn address(&self) -> Address {
@@ -503,19 +510,19 @@ impl Promise {
     }
 
     /// Whether `from` is the coordinator or one of this transaction's participants.
-    fn is_site(&self, from: Address) -> bool {
+    fn includes(&self, from: Address) -> bool {
         from == Address::coordinator(self.coordinator)
             || from.role == Role::Participant && self.participants.binary_search(&from.node).is_ok()
     }
 
     /// Sends this site's state to the leader of `rank`.
-    fn reported(&self, txn: TxnId, to: Address, rank: Rank, out: &mut Effects<Msg>) {
+    fn send_report(&self, txn: TxnId, to: Address, rank: Rank, out: &mut Effects<Msg>) {
         let Termination { state, has_crashed, after, .. } = self.termination;
         out.send(txn, to, Msg::Report { txn, rank, state, has_crashed }, after);
     }
 }
 
-impl BranchState for Promise {
+impl BranchState for ThreePhaseBranch {
     type Msg = Msg;
 
     fn refusal(&self, txn: TxnId) -> (Msg, Urgency) {
@@ -534,7 +541,8 @@ impl BranchState for Promise {
         if !participants.contains(&me) {
             return Err(WireError::Malformed { field: "participants" });
         }
-        Ok(Self { coordinator, me, participants, termination: Termination::new(State::decode(record)?, true) })
+        let has_crashed = true;
+        Ok(Self { coordinator, me, participants, termination: Termination::new(State::decode(record)?, has_crashed) })
     }
 
     fn digest(&self, journal: &Journal, to: &mut Digest<'_>) {
@@ -563,6 +571,6 @@ impl BranchState for Promise {
 
 /// Whether `from` is the coordinator of `txn` or any participant. This check needs no list of participants, which is
 /// known only while the branch is working or prepared.
-fn is_site(from: Address, txn: TxnId) -> bool {
+fn has_site_role(from: Address, txn: TxnId) -> bool {
     from == Address::coordinator(txn.coordinator) || from.role == Role::Participant
 }

@@ -142,7 +142,8 @@ impl Termination {
         Some(Rule::PreCommit(operational().filter(|(_, s)| *s == State::Wait).map(|(node, _)| node).collect()))
     }
 
-    /// Returns the outcome if all `sites` have restarted: commit if any of them had pre-committed.
+    /// Returns the outcome if all sites have restarted: commit if any of them had pre-committed. `sites` is their
+    /// number, with the coordinator and this participant.
     pub(super) fn total_failure(&self, sites: usize) -> Option<Outcome> {
         let is_total = self.has_crashed && self.recovered_states.len() + 1 == sites;
         let is_committable =
@@ -175,7 +176,7 @@ impl Termination {
     }
 }
 
-/// The site that leads in `rank`.
+/// The site that leads in `rank`: the coordinator in rank 0, and then the participants in turn, wrapping around.
 pub(super) fn leader_of(rank: Rank, coordinator: NodeId, participants: &[NodeId]) -> Address {
     let place = (rank.0 as usize).checked_sub(1).and_then(|k| participants.get(k % participants.len().max(1)));
     place.map_or(Address::coordinator(coordinator), |node| Address::participant(*node))

@@ -91,10 +91,11 @@ impl Coordinator {
     ) -> Result<Self, RecoverError> {
         let (ledger, open) = Ledger::recover(config, now, from)?;
         let mut coordinator = Self { ledger };
-        coordinator.remind(now, out);
+        coordinator.resend_decisions(now, out);
         for txn in open {
             coordinator.ledger.await_outcome(txn);
-            if coordinator.delegate(txn).is_some() {
+            // The agent may have committed, so it must be asked. Without one, no site can have committed.
+            if coordinator.deciding_agent(txn).is_some() {
                 coordinator.ask(now, txn, out);
             } else {
                 coordinator.decide(now, txn, Outcome::Abort, out);
@@ -161,11 +162,11 @@ impl Coordinator {
         match self.ledger.admit(request, out) {
             Admission::Answered => {}
             // A lone participant may have decided without any record here.
-            Admission::Lost if is_lone => {
+            Admission::EarlierBoot if is_lone => {
                 self.ledger.begin(now, request, Undecided::new(presumption, BTreeSet::new(), last));
                 self.ask(now, txn, out);
             }
-            Admission::Lost => out.reply(txn, Ok(self.presume(txn, presumption)), IoSeq::NONE),
+            Admission::EarlierBoot => out.reply(txn, Ok(self.presume(txn, presumption)), IoSeq::NONE),
             Admission::New => {
                 let may_delegate = if is_lone { options.one_phase } else { options.last_agent };
                 let agent = last.filter(|_| may_delegate);
@@ -199,7 +200,7 @@ impl Coordinator {
         let peers = self.ledger.participants(txn).to_vec();
         let Some(undecided) = self.ledger.txn_state(txn) else { return };
         let presumption = undecided.presumption;
-        let decides = undecided.delegate().is_some();
+        let decides = undecided.deciding_agent().is_some();
         let read_only = config.two_phase.read_only;
         let cooperative = config.two_phase.cooperative;
         let mode = Mode { presumption, read_only, cooperative, decides };
@@ -249,7 +250,7 @@ impl Coordinator {
         }
         if vote == Vote::No {
             self.decide(now, txn, Outcome::Abort, out);
-        } else if undecided.delegate().is_some() {
+        } else if undecided.deciding_agent().is_some() {
             self.force(txn, out);
             self.ask(now, txn, out);
         } else if undecided.missing.is_empty() {
@@ -288,21 +289,21 @@ impl Coordinator {
     }
 
     /// Resends the decisions that are not acknowledged.
-    fn remind(&mut self, now: Nanos, out: &mut Effects<Msg>) {
+    fn resend_decisions(&mut self, now: Nanos, out: &mut Effects<Msg>) {
         let mark = self.ledger.mark();
         for (node, txn) in self.ledger.unacked() {
             let Some((outcome, after)) = self.ledger.outcome(txn) else { continue };
             out.send(txn, Address::participant(node), Msg::Decision { txn, mark, outcome, ack: true }, after);
         }
-        self.ledger.arm_collection(now);
+        self.ledger.arm_ack_timer(now);
     }
 
     fn on_ack(&mut self, from: NodeId, txn: TxnId, heuristic: Option<Outcome>, out: &mut Effects<Msg>) {
         if let Some(taken) = heuristic {
             // A participant reports this only after receiving the opposite outcome, possibly by presumption.
-            let decided =
-                self.ledger.outcome(txn).map_or(Outcome::commit_if(taken == Outcome::Abort), |(outcome, _)| outcome);
-            self.ledger.compare(txn, from, taken, decided, out);
+            let opposite = Outcome::commit_if(taken == Outcome::Abort);
+            let decided = self.ledger.outcome(txn).map_or(opposite, |(outcome, _)| outcome);
+            self.ledger.report_if_damaged(txn, from, taken, decided, out);
         }
         self.ledger.on_done(from, &[txn], out);
     }
@@ -327,7 +328,8 @@ impl Coordinator {
 
     /// The outcome of a transaction without a record.
     fn presume(&self, txn: TxnId, presumption: Presumption) -> Outcome {
-        // At or above the floor nothing was evicted, so a transaction without a record is not presumed committed.
+        // Presumed commit logs *begun* before any `Prepare`. At or above the floor no record was evicted, so a
+        // transaction without one was never begun, and counts as aborted.
         let is_committed = presumption == Presumption::Commit && self.ledger.is_below_floor(txn);
         #[cfg(feature = "mutants")]
         let is_committed = is_committed != self.ledger.config.has(crate::commit::Mutant::PresumptionReversed);
@@ -338,30 +340,33 @@ impl Coordinator {
     fn on_answer(&mut self, now: Nanos, from: NodeId, txn: TxnId, answer: TxnStatus, out: &mut Effects<Msg>) {
         if let (Some((decided, _)), TxnStatus::Decided(taken)) = (self.ledger.outcome(txn), answer) {
             // An operator may have decided otherwise in the agent's place.
-            return self.ledger.compare(txn, from, taken, decided, out);
+            return self.ledger.report_if_damaged(txn, from, taken, decided, out);
         }
-        if self.delegate(txn) != Some(from) {
+        if self.deciding_agent(txn) != Some(from) {
             return;
         }
         // A lone participant of an earlier boot is only assumed to be the agent. It may have been a plain voter.
-        let is_inferred = txn.incarnation < self.ledger.boot && self.ledger.participants(txn) == [from];
+        let is_assumed_agent = txn.incarnation < self.ledger.boot && self.ledger.participants(txn) == [from];
+        // After a crash the agent can be asked again, so the outcome needs no sync here.
+        let force = false;
         match answer {
-            TxnStatus::Decided(outcome) => self.announce(now, txn, outcome, false, out),
+            TxnStatus::Decided(outcome) => self.announce(now, txn, outcome, force, out),
             // The lone participant was not asked to decide. It waits for a decision that was never written.
-            TxnStatus::Undecided if is_inferred => self.announce(now, txn, Outcome::Abort, false, out),
-            // The agent has forgotten it below the mark of a later boot, and no other participant waits.
-            TxnStatus::Unknown if is_inferred => self.ledger.abandon(txn, out),
+            TxnStatus::Undecided if is_assumed_agent => self.announce(now, txn, Outcome::Abort, force, out),
+            // A later boot has announced a mark above this id, so the agent has forgotten the outcome. No other
+            // participant waits for it, and the client gets `CommitError::Forgotten`.
+            TxnStatus::Unknown if is_assumed_agent => self.ledger.abandon(txn, out),
             TxnStatus::Undecided | TxnStatus::Unknown => {}
         }
     }
 
     fn on_timeout(&mut self, now: Nanos, out: &mut Effects<Msg>) {
         // Timers are keyed by transaction id. This unused id keys the timer for outstanding acknowledgements.
-        let collection = self.ledger.collection();
+        let ack_timer = self.ledger.ack_timer();
         let attempts_max = self.ledger.config.vote_attempts;
         while let Some(txn) = self.ledger.timers.pop_due(now) {
-            if txn == collection {
-                self.remind(now, out);
+            if txn == ack_timer {
+                self.resend_decisions(now, out);
             } else if self.ledger.txn_state(txn).is_some_and(|undecided| undecided.attempts >= attempts_max) {
                 self.decide(now, txn, Outcome::Abort, out);
             } else {
@@ -374,9 +379,11 @@ impl Coordinator {
         let result = match self.ledger.outcome(txn) {
             Some((outcome, _)) => Err(SettleError::Decided { outcome }),
             None if self.ledger.is_unheard(txn) => Err(SettleError::Unknown),
-            None if self.delegate(txn).is_some() => {
-                self.ledger.audit(txn, outcome, by, out);
-                self.announce(now, txn, outcome, true, out);
+            None if self.deciding_agent(txn).is_some() => {
+                self.ledger.record_heuristic(txn, outcome, by, out);
+                // The operator decides in the agent's place, so no other site could repeat this outcome.
+                let force = true;
+                self.announce(now, txn, outcome, force, out);
                 Ok(())
             }
             // While votes are missing, the coordinator may abort but not commit.
@@ -389,8 +396,8 @@ impl Coordinator {
         out.push(Effect::Settled { txn, result, after: self.ledger.journal.last() });
     }
 
-    fn delegate(&mut self, txn: TxnId) -> Option<NodeId> {
-        self.ledger.txn_state(txn)?.delegate()
+    fn deciding_agent(&mut self, txn: TxnId) -> Option<NodeId> {
+        self.ledger.txn_state(txn)?.deciding_agent()
     }
 }
 
@@ -402,13 +409,13 @@ impl Undecided {
     }
 
     /// The agent, once the decision lies with it.
-    fn delegate(&self) -> Option<NodeId> {
+    fn deciding_agent(&self) -> Option<NodeId> {
         self.agent.filter(|_| self.missing.is_empty())
     }
 
     /// The participants whose responses are outstanding.
     fn awaited(&self) -> impl Iterator<Item = NodeId> {
-        self.missing.iter().copied().chain(self.delegate())
+        self.missing.iter().copied().chain(self.deciding_agent())
     }
 }
 
@@ -416,7 +423,7 @@ impl CoordinatorState for Undecided {
     /// The record is *delegated* if it names an agent, and otherwise *begun*.
     fn encode(&self, record: Fields) -> Fields {
         // Node 0 is no valid id and means no agent. `decode` turns it back into `None`.
-        let node = self.delegate().map_or(0, |agent| agent.0);
+        let node = self.deciding_agent().map_or(0, |agent| agent.0);
         Fields { presumption: self.presumption as u32, node, ..record.with_subset(&self.voters) }
     }
 
@@ -435,7 +442,7 @@ impl CoordinatorState for Undecided {
     }
 
     fn show(&self, _: &[NodeId]) -> (Phase, Vec<Address>) {
-        let phase = if self.delegate().is_some() { Phase::Terminating } else { Phase::Voting };
+        let phase = if self.deciding_agent().is_some() { Phase::Terminating } else { Phase::Voting };
         (phase, self.awaited().map(Address::participant).collect())
     }
 }

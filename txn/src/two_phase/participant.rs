@@ -56,21 +56,21 @@ use crate::commit::{
 /// The participant's machine.
 #[derive(Clone, Debug)]
 pub struct Participant {
-    cohort: Cohort<Promise>,
+    cohort: Cohort<TwoPhaseBranch>,
     /// The read-only votes of this boot, until the mark passes them.
     dropped_out: BTreeSet<TxnId>,
     /// The last write that reserved ids for such votes.
     reserved_after: IoSeq,
     /// Ids reserved by earlier boots: nothing is known of their read-only votes.
-    sealed: Marks,
+    reserved_by_earlier_boots: Marks,
 }
 
 /// The protocol state of one branch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Promise {
+struct TwoPhaseBranch {
     mode: Mode,
     peers: Vec<NodeId>,
-    /// The write of the promise.
+    /// The write of the yes vote.
     after: IoSeq,
     /// Unanswered inquiries. Saturates at the highest relevant count.
     inquiries: u32,
@@ -88,8 +88,9 @@ impl Participant {
         out: &mut Effects<Msg>,
     ) -> Result<Self, RecoverError> {
         let (cohort, prepared) = Cohort::recover(config, now, from, out)?;
-        let sealed = cohort.reserved.clone();
-        let mut participant = Self { cohort, dropped_out: BTreeSet::new(), reserved_after: IoSeq::NONE, sealed };
+        let reserved_by_earlier_boots = cohort.read_only_bounds.clone();
+        let mut participant =
+            Self { cohort, dropped_out: BTreeSet::new(), reserved_after: IoSeq::NONE, reserved_by_earlier_boots };
         for txn in prepared {
             participant.inquire(now, txn, out);
         }
@@ -146,13 +147,16 @@ impl Participant {
         self.cohort.digest(to);
         to.ordered(&self.dropped_out, |to, txn| to.txn(*txn));
         to.bool(self.cohort.journal.is_durable(self.reserved_after));
-        self.sealed.digest(to);
+        self.reserved_by_earlier_boots.digest(to);
     }
 
     /// Panics if an invariant does not hold.
     pub(super) fn check_invariants(&self) {
         self.cohort.check_invariants();
-        assert!(self.dropped_out.iter().all(|txn| self.cohort.reserved.covers(*txn)), "read-only votes are reserved");
+        assert!(
+            self.dropped_out.iter().all(|txn| self.cohort.read_only_bounds.covers(*txn)),
+            "read-only votes are reserved"
+        );
     }
 
     fn on_message(&mut self, now: Nanos, from: Address, msg: Msg, out: &mut Effects<Msg>) {
@@ -161,7 +165,7 @@ impl Participant {
         match msg {
             Msg::Prepare { mark, mode, peers, body, .. } if is_coordinator => {
                 self.raise_mark(txn.coordinator, mark);
-                self.on_prepare(now, txn, (mark, body), Promise::new(mode, peers), out);
+                self.on_prepare(now, txn, (mark, body), TwoPhaseBranch::new(mode, peers), out);
             }
             Msg::Decision { mark, outcome, ack, .. } if is_coordinator => {
                 self.raise_mark(txn.coordinator, mark);
@@ -172,11 +176,12 @@ impl Participant {
             }
             Msg::Answer { answer, .. } if is_coordinator || from.role == Role::Participant => {
                 // Several sites were asked, so all answers but the first find the branch finished.
-                let Some(promise) = self.cohort.promised(txn) else { return };
-                if !is_coordinator && !promise.peers.contains(&from.node) {
+                let Some(branch) = self.cohort.prepared_state(txn) else { return };
+                if !is_coordinator && !branch.peers.contains(&from.node) {
                     out.event(Event::Misbehaved { from, txn, what: "is not a participant in the transaction" });
                 } else if let TxnStatus::Decided(outcome) = answer {
-                    self.on_decision(now, txn, outcome, false, out);
+                    let wants_ack = false;
+                    self.on_decision(now, txn, outcome, wants_ack, out);
                 }
             }
             _ => out.event(Event::Misbehaved { from, txn, what: "sent a message that it is not allowed to send" }),
@@ -194,27 +199,32 @@ impl Participant {
         now: Nanos,
         txn: TxnId,
         (mark, body): (Mark, Bytes),
-        promise: Promise,
+        branch: TwoPhaseBranch,
         out: &mut Effects<Msg>,
     ) {
         if self.dropped_out.contains(&txn) {
             return vote(txn, Vote::ReadOnly, self.reserved_after, out);
         }
         let coordinator = Address::coordinator(txn.coordinator);
-        let decides = promise.mode.decides;
+        let decides = branch.mode.decides;
         match self.cohort.branch_status(txn) {
-            // The branch may have voted read-only before a crash. A deciding participant never does.
-            BranchStatus::Unheard if !decides && self.sealed.covers(txn) => vote(txn, Vote::No, IoSeq::NONE, out),
+            // The branch may have voted read-only before a crash, and the transaction may have ended since, so it must
+            // not be prepared again (invariant 3). A deciding participant never votes read-only.
+            BranchStatus::Unheard if !decides && self.reserved_by_earlier_boots.covers(txn) => {
+                vote(txn, Vote::No, IoSeq::NONE, out);
+            }
+            // The coordinator has missed this participant's decision, so repeat it.
             BranchStatus::Finished(Outcome::Commit, _) if decides => self.on_inquire(now, coordinator, txn, out),
             _ => {
-                let peers = promise.peers.clone();
-                let result = self.cohort.on_prepare(now, coordinator, (txn, mark, &peers, body), promise, out);
-                // A settled branch may have broken its promise. Not answering makes the coordinator abort.
+                let peers = branch.peers.clone();
+                let result = self.cohort.on_prepare(now, coordinator, (txn, mark, &peers, body), branch, out);
+                // A settled branch may already be rolled back, so it must not repeat its yes vote. Without an answer,
+                // the coordinator aborts.
                 if result == PrepareResult::Again
                     && self.cohort.heuristic(txn).is_none()
-                    && let Some(promise) = self.cohort.promised(txn)
+                    && let Some(branch) = self.cohort.prepared_state(txn)
                 {
-                    vote(txn, Vote::Yes, promise.after, out);
+                    vote(txn, Vote::Yes, branch.after, out);
                 }
             }
         }
@@ -222,7 +232,7 @@ impl Participant {
 
     fn on_resource(&mut self, now: Nanos, answer: ResourceAnswer, out: &mut Effects<Msg>) {
         if let ResourceAnswer::Prepared { txn, vote: Vote::ReadOnly, .. } = answer
-            && matches!(self.cohort.branch_status(txn), BranchStatus::Working(promise) if promise.may_drop_out())
+            && matches!(self.cohort.branch_status(txn), BranchStatus::Working(branch) if branch.may_drop_out())
         {
             if let Some(write) = self.cohort.drop_out(txn, out) {
                 self.reserved_after = write;
@@ -231,8 +241,8 @@ impl Participant {
             return vote(txn, Vote::ReadOnly, self.reserved_after, out);
         }
         let Some((txn, after)) = self.cohort.on_resource(now, answer, out) else { return };
-        if let Some(promise) = self.cohort.promised(txn) {
-            promise.after = after;
+        if let Some(branch) = self.cohort.prepared_state(txn) {
+            branch.after = after;
             vote(txn, Vote::Yes, after, out);
         } else {
             // This participant decides, so its yes has committed the transaction.
@@ -244,6 +254,7 @@ impl Participant {
     /// Handles an outcome from the coordinator or a peer.
     fn on_decision(&mut self, now: Nanos, txn: TxnId, outcome: Outcome, ack: bool, out: &mut Effects<Msg>) {
         let from = Address::coordinator(txn.coordinator);
+        // Only a heuristic outcome that conflicts with the decision is reported.
         let heuristic = self.cohort.heuristic(txn).filter(|taken| *taken != outcome);
         let is_read_only = self.may_have_dropped_out(txn);
         let mut acknowledges = ack;
@@ -256,7 +267,9 @@ impl Participant {
             BranchStatus::Finished(..) => {}
             _ => {
                 // The coordinator must hear of damage, even where it does not wait for acknowledgements.
-                acknowledges |= heuristic.is_some();
+                if heuristic.is_some() {
+                    acknowledges = true;
+                }
                 let urgency = if acknowledges { Urgency::Soon } else { Urgency::Lazy };
                 self.cohort.learn(now, from, txn, (outcome, urgency), out);
             }
@@ -265,7 +278,7 @@ impl Participant {
             BranchStatus::Finished(_, after) => after,
             BranchStatus::Forgotten => IoSeq::NONE,
             BranchStatus::Unheard if is_read_only => self.reserved_after,
-            // The cohort has rejected a commit without a promise.
+            // The cohort has rejected a commit of a branch that never voted yes.
             _ => return,
         };
         if acknowledges {
@@ -290,7 +303,8 @@ impl Participant {
         if can_refuse {
             self.cohort.learn(now, from, txn, (Outcome::Abort, Urgency::Soon), out);
         }
-        // Below the mark the log keeps only what the resource must replay, which may be a heuristic outcome.
+        // Below the mark, a checkpoint keeps only the outcome that the resource applied. That may be a heuristic one
+        // and not the decision, so it must not be passed on.
         let is_below_mark = self.cohort.marks.covers(txn);
         let (answer, after) = match self.cohort.branch_status(txn) {
             BranchStatus::Prepared(_) => (TxnStatus::Undecided, IoSeq::NONE),
@@ -302,21 +316,22 @@ impl Participant {
 
     /// Whether a transaction without a branch may have a read-only vote, of this boot or an earlier one.
     fn may_have_dropped_out(&self, txn: TxnId) -> bool {
-        self.dropped_out.contains(&txn) || self.sealed.covers(txn)
+        self.dropped_out.contains(&txn) || self.reserved_by_earlier_boots.covers(txn)
     }
 
     /// Handles a prepared branch whose outcome is overdue: reports it, applies the heuristic if due, and asks again.
     fn on_doubt(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         let heuristic = self.cohort.config.heuristic;
         let is_settled = self.cohort.heuristic(txn).is_some();
-        if let Some(promise) = self.cohort.promised(txn).filter(|_| !is_settled) {
-            // The second inquiry is reported. Counting further than needed would only add states to the model.
+        if let Some(branch) = self.cohort.prepared_state(txn).filter(|_| !is_settled) {
+            // The second inquiry is reported. Counting further than needed would only add states for the
+            // model checker to explore.
             let inquiries_max = heuristic.map_or(2, |heuristic| heuristic.inquiries.max(2));
-            promise.inquiries = promise.inquiries.saturating_add(1).min(inquiries_max);
-            if promise.inquiries == 2 {
+            branch.inquiries = branch.inquiries.saturating_add(1).min(inquiries_max);
+            if branch.inquiries == 2 {
                 out.event(Event::InDoubt { txn });
             }
-            if let Some(heuristic) = heuristic.filter(|heuristic| promise.inquiries >= heuristic.inquiries) {
+            if let Some(heuristic) = heuristic.filter(|heuristic| branch.inquiries >= heuristic.inquiries) {
                 self.cohort.become_settled(now, txn, heuristic.outcome, Bytes::new(), out);
             }
         }
@@ -328,7 +343,7 @@ impl Participant {
     fn inquire(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         let me = self.cohort.config.node;
         let wait = self.cohort.config.inquire;
-        let Some(Promise { mode, peers, .. }) = self.cohort.promised(txn) else { return };
+        let Some(TwoPhaseBranch { mode, peers, .. }) = self.cohort.prepared_state(txn) else { return };
         let peers = peers.iter().filter(|node| mode.cooperative && **node != me).copied().map(Address::participant);
         for to in std::iter::once(Address::coordinator(txn.coordinator)).chain(peers) {
             out.send(txn, to, Msg::Inquire { txn, presumption: mode.presumption }, IoSeq::NONE);
@@ -337,7 +352,7 @@ impl Participant {
     }
 }
 
-impl Promise {
+impl TwoPhaseBranch {
     const fn new(mode: Mode, peers: Vec<NodeId>) -> Self {
         Self { mode, peers, after: IoSeq::NONE, inquiries: 0 }
     }
@@ -347,7 +362,7 @@ impl Promise {
     }
 }
 
-impl BranchState for Promise {
+impl BranchState for TwoPhaseBranch {
     type Msg = Msg;
 
     fn refusal(&self, txn: TxnId) -> (Msg, Urgency) {

@@ -1,5 +1,5 @@
-//! Paxos Commit, claim by claim (Gray, Lamport: Consensus on Transaction Commit, ACM TODS 31(1), 2006), with the machines
-//! moved by hand, and by seeds.
+//! Paxos Commit, claim by claim (Gray, Lamport: Consensus on Transaction Commit, ACM TODS 31(1), 2006), with the
+//! machines moved by hand, and by seeds.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test may panic")]
 
@@ -369,8 +369,8 @@ fn ids_lost_in_a_crash_are_closed_and_the_mark_passes_them() {
     assert_eq!(world.replies[&txn(1)], vec![Ok(Outcome::Abort)]);
 }
 
-/// Repeated coordinator crashes do not fill the acceptors. The oldest ids are closed first, and the mark preserves that
-/// progress.
+/// Repeated coordinator crashes do not fill the acceptors. The oldest ids are resolved first, and the mark preserves
+/// that progress.
 #[test]
 fn crashes_before_all_is_closed_leave_room_at_the_acceptors() {
     let small = |at| {

@@ -345,7 +345,7 @@ fn a_queried_peer_refuses_if_unprepared_and_reports_a_known_outcome() {
         cooperative: true,
         decides: false,
     };
-    let late = Msg::Prepare { txn, mark: txn.mark(), mode, peers: vec![NodeId(1), NodeId(2)], body };
+    let late = Msg::Prepare { txn, mark: txn.position(), mode, peers: vec![NodeId(1), NodeId(2)], body };
     world.wire.clear();
     world.step(Address::participant(NodeId(2)), Input::Message { from: coordinator, msg: late });
     assert_eq!(

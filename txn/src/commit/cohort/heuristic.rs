@@ -79,7 +79,7 @@ impl<S: BranchState> Cohort<S> {
                 let after = self.journal.force(Record::<S>::Forgotten { txn }.to_bytes(), out);
                 // Below the coordinator's low-water mark, only the heuristic outcome kept the branch in memory.
                 if self.marks.covers(txn) {
-                    self.sweep(txn.coordinator);
+                    self.forget_below_mark(txn.coordinator);
                 }
                 (Ok(()), after)
             }

@@ -36,7 +36,7 @@ impl<S: BranchState> Cohort<S> {
             journal,
             timers: Timers::default(),
             marks: Marks::default(),
-            reserved: Marks::default(),
+            read_only_bounds: Marks::default(),
             branches: BTreeMap::new(),
             unflushed: BTreeMap::new(),
             completion_count: 0,
@@ -45,7 +45,7 @@ impl<S: BranchState> Cohort<S> {
             redo_bytes: 0,
             applied_count: 0,
             applied_bytes: 0,
-            is_short: false,
+            is_low_on_room: false,
             is_flushing: false,
             is_stopped: false,
         };
@@ -63,7 +63,8 @@ impl<S: BranchState> Cohort<S> {
     pub(super) fn records(&self) -> Vec<Bytes> {
         let mut records: Vec<Bytes> = Vec::with_capacity(self.branches.len() * 2);
         records.extend(self.marks.iter().map(|(node, mark)| Record::<S>::Mark { node, mark }.to_bytes()));
-        records.extend(self.reserved.iter().map(|(node, mark)| Record::<S>::Reserved { node, mark }.to_bytes()));
+        records
+            .extend(self.read_only_bounds.iter().map(|(node, mark)| Record::<S>::Reserved { node, mark }.to_bytes()));
 
         // Number 0 means that the resource has not applied the outcome. Such branches, and undecided ones, go last.
         let number = |completion: Option<&Completion>| {
@@ -94,9 +95,12 @@ impl<S: BranchState> Cohort<S> {
                         records.push(Record::<S>::Redo { txn, redo: redo.clone() }.to_bytes());
                     }
                     records.push(Record::<S>::Finished { txn, outcome: *outcome }.to_bytes());
-                    if !is_by_hand && completion.outcome != *outcome && completion.redo.is_some() {
-                        // The operator has cleared this manual decision, but recovery must still replay it at the
-                        // resource.
+                    let was_overridden = completion.outcome != *outcome;
+                    let is_unflushed = completion.redo.is_some();
+                    if was_overridden && !is_by_hand && is_unflushed {
+                        // An operator gave the resource the opposite outcome, and has since cleared that decision.
+                        // Until a flush, recovery must still replay the operator's outcome, so log it and its clearing
+                        // again.
                         let settled = Record::<S>::Settled {
                             txn,
                             outcome: completion.outcome,
@@ -156,13 +160,14 @@ impl<S: BranchState> Cohort<S> {
                 let completion = by_hand.unwrap_or_else(|| Completion::new(outcome, redo));
                 let finished = Finished { outcome, after: IoSeq::NONE, completion, is_by_hand };
                 self.branches.insert(txn, Branch { stage: Stage::Finished(finished), since: now });
-                self.number(txn);
+                self.assign_replay_position(txn);
             }
             Record::Settled { txn, outcome, by, is_flushed } => {
                 match &mut self.branches.get_mut(&txn).ok_or(Contradiction)?.stage {
                     Stage::Working(_) => return Err(Contradiction),
                     Stage::Prepared { redo, has_locks, by_hand, .. } => {
-                        *by_hand = Some(Completion::new(outcome, (*has_locks && !is_flushed).then(|| redo.clone())));
+                        let needs_replay = *has_locks && !is_flushed;
+                        *by_hand = Some(Completion::new(outcome, needs_replay.then(|| redo.clone())));
                     }
                     Stage::Finished(finished) => {
                         finished.is_by_hand = true;
@@ -170,7 +175,7 @@ impl<S: BranchState> Cohort<S> {
                     }
                 }
                 self.by_hand.insert(txn, by);
-                self.number(txn);
+                self.assign_replay_position(txn);
             }
             Record::Forgotten { txn } => {
                 self.by_hand.remove(&txn).ok_or(Contradiction)?;
@@ -182,14 +187,14 @@ impl<S: BranchState> Cohort<S> {
                 self.marks.raise(node, mark);
             }
             Record::Reserved { node, mark } => {
-                self.reserved.raise(node, mark);
+                self.read_only_bounds.raise(node, mark);
             }
         }
         Ok(())
     }
 
     /// Assigns an outcome its position in the replay order.
-    fn number(&mut self, txn: TxnId) {
+    fn assign_replay_position(&mut self, txn: TxnId) {
         let Some(completion) = self.branches.get_mut(&txn).and_then(|branch| branch.stage.completion_mut()) else {
             return;
         };
@@ -207,13 +212,13 @@ impl<S: BranchState> Cohort<S> {
             let completion = branch.stage.completion()?;
             Some((completion.number, *txn, completion.redo.clone()?, completion.outcome))
         };
-        let mut again: Vec<_> = self.branches.iter().filter_map(to_redo).collect();
-        again.sort_unstable_by_key(|(number, ..)| *number);
+        let mut replays: Vec<_> = self.branches.iter().filter_map(to_redo).collect();
+        replays.sort_unstable_by_key(|(number, ..)| *number);
         #[cfg(feature = "mutants")]
         if self.config.has(crate::commit::Mutant::RedoOutOfOrder) {
-            again.sort_unstable_by_key(|(_, txn, ..)| *txn);
+            replays.sort_unstable_by_key(|(_, txn, ..)| *txn);
         }
-        for (_, txn, redo, outcome) in again {
+        for (_, txn, redo, outcome) in replays {
             out.resource(ResourceOp::Recover { txn, redo }, IoSeq::NONE);
             out.resource(ResourceOp::Finish { txn, outcome }, IoSeq::NONE);
             self.timers.arm(txn, now.after(self.config.resource_timeout));
@@ -237,7 +242,7 @@ struct Contradiction;
 /// A record of a participant's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Record<S> {
-    /// The participant voted yes.
+    /// The participant voted yes. `has_locks` is false if its resource was read-only and needs no outcome.
     Prepared { txn: TxnId, redo: Redo, has_locks: bool, branch_state: S },
     /// The protocol state of a prepared branch changed.
     Moved { txn: TxnId, branch_state: S },
@@ -251,7 +256,8 @@ pub(super) enum Record<S> {
     Forgotten { txn: TxnId },
     /// A coordinator's low-water mark. In checkpoints only.
     Mark { node: NodeId, mark: Mark },
-    /// The transactions of coordinator `node` below `mark` may have unlogged read-only votes.
+    /// The transactions of coordinator `node` below `mark` may have unlogged read-only votes. This is not a low-water
+    /// mark.
     Reserved { node: NodeId, mark: Mark },
 }
 

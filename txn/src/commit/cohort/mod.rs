@@ -3,15 +3,16 @@
 //!
 //! Each protocol's participant owns one `Cohort`, and passes it `Prepare`, outcomes, the resource's answers and
 //! timeouts. The resource gets an outcome at once, but makes it durable only at a later *flush*. An outcome *by hand*
-//! is one that an operator or a configured heuristic has applied without the coordinator.
+//! is one that an operator or a configured heuristic has applied without the coordinator. To *force* a record is to
+//! sync it at once, and an effect's `after` names the write that must be durable first.
 //!
 //! A *branch* is this participant's work in one transaction. Its *redo* is what the resource needs to restore it after
 //! a crash. The *mark* is a coordinator's low-water mark, below which all its transactions are finished.
 //!
 //! ```text
-//!            yes, forced          told, asked, or agreed
-//! WORKING ───────────────▶ PREPARED ───────────────────▶ FINISHED ── resource done ──▶ carried out
-//!    ╰── no, too late, asked before the promise: a refusal ────────────────▲
+//!           the resource votes yes            outcome learned              the resource answers
+//! WORKING ─────────────────────────▶ PREPARED ───────────────▶ FINISHED ───────────────────────▶ outcome applied
+//!    ╰── refusal: a no vote, a timeout, or another site asks ────▲
 //! ```
 //!
 //! 1. A yes vote is sent only after *prepared* is durable. The same record contains the resource's redo data.
@@ -49,7 +50,7 @@ pub(crate) trait BranchState: Clone + fmt::Debug + Eq {
     /// The message that refuses this branch to the coordinator, and how the refusal is logged. The message waits for
     /// the write unless that is lazy.
     fn refusal(&self, txn: TxnId) -> (Self::Msg, Urgency);
-    /// Whether a yes vote here commits the whole transaction.
+    /// Whether a yes vote here commits the whole transaction, because the coordinator has delegated the decision.
     fn decides(&self) -> bool {
         false
     }
@@ -57,7 +58,7 @@ pub(crate) trait BranchState: Clone + fmt::Debug + Eq {
     fn encode(&self, record: Fields) -> Fields;
     /// Reads what `encode` wrote.
     fn decode(record: &Fields) -> Result<Self, WireError>;
-    /// Hashes all state that affects future behaviour. `journal` identifies the durable writes.
+    /// Hashes all state that affects future behaviour, for the model checker. `journal` identifies the durable writes.
     fn digest(&self, journal: &Journal, to: &mut Digest<'_>);
     /// Returns the phase and the sites whose responses are outstanding.
     fn show(&self, txn: TxnId) -> (Phase, Vec<Address>);
@@ -69,10 +70,11 @@ pub(crate) struct Cohort<S> {
     pub(crate) config: Arc<Config>,
     pub(crate) journal: Journal,
     pub(crate) timers: Timers,
+    /// The low-water mark of each coordinator.
     pub(crate) marks: Marks,
-    /// Ids below these may have read-only votes, which are not logged. Only for protocols that let such voters drop
-    /// out.
-    pub(crate) reserved: Marks,
+    /// For each coordinator, the ids below this bound may have read-only votes, which are not logged (see `drop_out`).
+    /// Only two-phase commit uses it.
+    pub(crate) read_only_bounds: Marks,
     branches: BTreeMap<TxnId, Branch<S>>,
     /// Outcomes of forgotten branches that the resource may not have made durable yet.
     unflushed: BTreeMap<TxnId, Completion>,
@@ -88,7 +90,7 @@ pub(crate) struct Cohort<S> {
     applied_count: usize,
     applied_bytes: usize,
     /// Whether room for redo data is short. A flush is then due, and a checkpoint follows it.
-    is_short: bool,
+    is_low_on_room: bool,
     /// Whether the resource was asked to flush.
     is_flushing: bool,
     pub(crate) is_stopped: bool,
@@ -141,6 +143,7 @@ struct Completion {
 }
 
 impl Completion {
+    /// Without `redo`, the resource has nothing to do, so the outcome counts as applied.
     const fn new(outcome: Outcome, redo: Option<Redo>) -> Self {
         Self { outcome, is_applied: redo.is_none(), redo, is_covered: false, number: 0 }
     }
@@ -219,7 +222,7 @@ impl<S: BranchState> Cohort<S> {
     }
 
     /// The state of a prepared branch.
-    pub(crate) fn promised(&mut self, txn: TxnId) -> Option<&mut S> {
+    pub(crate) fn prepared_state(&mut self, txn: TxnId) -> Option<&mut S> {
         match self.branch_status(txn) {
             BranchStatus::Prepared(branch_state) => Some(branch_state),
             _ => None,
@@ -227,7 +230,7 @@ impl<S: BranchState> Cohort<S> {
     }
 
     /// The states of all prepared branches.
-    pub(crate) fn promises(&self) -> impl Iterator<Item = &S> {
+    pub(crate) fn prepared_states(&self) -> impl Iterator<Item = &S> {
         self.branches.values().filter_map(|branch| match &branch.stage {
             Stage::Prepared { branch_state, .. } => Some(branch_state),
             _ => None,
@@ -276,7 +279,8 @@ impl<S: BranchState> Cohort<S> {
                 if is_invalid {
                     out.event(Event::Misbehaved { from, txn, what: "sent an invalid participant list" });
                 }
-                // Silence is not enough: a coordinator that has delegated its decision never times out.
+                // A rejected `Prepare` gets an explicit refusal. If it were only dropped, a coordinator that has
+                // delegated the decision to this participant would wait forever.
                 if is_invalid || is_full || !self.has_room(body.len()) {
                     self.refuse_with(now, txn, branch_state.refusal(txn), AtResource::MayHaveLocks, out);
                 } else {
@@ -296,7 +300,7 @@ impl<S: BranchState> Cohort<S> {
 
     /// Force-writes the state of a prepared branch.
     pub(crate) fn force_branch_state<M>(&mut self, txn: TxnId, out: &mut Effects<M>) -> IoSeq {
-        let Some(branch_state) = self.promised(txn).cloned() else { return IoSeq::NONE };
+        let Some(branch_state) = self.prepared_state(txn).cloned() else { return IoSeq::NONE };
         self.journal.force(Record::Moved { txn, branch_state }.to_bytes(), out)
     }
 
@@ -314,7 +318,7 @@ impl<S: BranchState> Cohort<S> {
         at_resource: AtResource,
         out: &mut Effects<M>,
     ) {
-        let write = self.settle(now, txn, (Outcome::Abort, urgency), at_resource, out);
+        let write = self.finish_branch(now, txn, (Outcome::Abort, urgency), at_resource, out);
         let after = if urgency == Urgency::Lazy { IoSeq::NONE } else { write };
         out.send(txn, Address::coordinator(txn.coordinator), refusal, after);
     }
@@ -326,11 +330,11 @@ impl<S: BranchState> Cohort<S> {
         self.branches.remove(&txn)?;
         self.live -= 1;
         self.timers.disarm(txn);
-        if self.reserved.covers(txn) {
+        if self.read_only_bounds.covers(txn) {
             return None;
         }
         let mark = Mark { incarnation: txn.incarnation, seq: txn.seq.saturating_add(READ_ONLY_RESERVE) };
-        self.reserved.raise(txn.coordinator, mark);
+        self.read_only_bounds.raise(txn.coordinator, mark);
         Some(self.journal.force(Record::<S>::Reserved { node: txn.coordinator, mark }.to_bytes(), out))
     }
 
@@ -353,12 +357,12 @@ impl<S: BranchState> Cohort<S> {
                 out.event(Event::Misbehaved { from, txn, what: "sent Commit for a branch that was never prepared" });
             }
             BranchStatus::Unheard | BranchStatus::Working(_) | BranchStatus::Prepared(_) => {
-                self.settle(now, txn, (outcome, urgency), AtResource::MayHaveLocks, out);
+                self.finish_branch(now, txn, (outcome, urgency), AtResource::MayHaveLocks, out);
             }
         }
     }
 
-    /// Reports to the coordinator which outcomes are durable here.
+    /// Handles the coordinator's `Collect`: learns its outcomes, and acknowledges them once they are durable here.
     pub(crate) fn on_collect<M: From<Base>>(
         &mut self,
         now: Nanos,
@@ -396,7 +400,7 @@ impl<S: BranchState> Cohort<S> {
     /// Notes a mark; finished branches below it are forgotten.
     pub(crate) fn raise_mark(&mut self, coordinator: NodeId, mark: Mark) {
         if self.marks.raise(coordinator, mark) {
-            self.sweep(coordinator);
+            self.forget_below_mark(coordinator);
         }
     }
 
@@ -433,14 +437,14 @@ impl<S: BranchState> Cohort<S> {
     pub(crate) fn digest(&self, to: &mut Digest<'_>) {
         to.bool(self.is_stopped);
         to.bool(self.is_flushing);
-        to.bool(self.is_short);
+        to.bool(self.is_low_on_room);
         to.u64(self.applied_count as u64);
         to.u64(self.redo_bytes as u64);
         to.u64(self.applied_bytes as u64);
         digest_journal(&self.journal, to);
         self.timers.digest(to);
         self.marks.digest(to);
-        self.reserved.digest(to);
+        self.read_only_bounds.digest(to);
         to.unordered(&self.unflushed, |to, (txn, completion)| {
             to.txn(*txn);
             to.bool(completion.is_covered);
@@ -496,7 +500,7 @@ impl<S: BranchState> Cohort<S> {
     }
 
     /// Logs the end of a branch, passes the outcome to the resource if that needs it, and returns the write.
-    fn settle<M>(
+    fn finish_branch<M>(
         &mut self,
         now: Nanos,
         txn: TxnId,
@@ -508,9 +512,10 @@ impl<S: BranchState> Cohort<S> {
         let mut by_hand = None;
         let redo = match self.branches.get(&txn).map(|branch| &branch.stage) {
             None => None,
+            // A completion without redo counts as applied. An empty redo makes sure that the resource gets the abort.
             Some(Stage::Working(_)) => (at_resource == AtResource::MayHaveLocks).then(Bytes::new),
             Some(Stage::Prepared { branch_state, redo, has_locks, by_hand: completion }) => {
-                // A deciding branch must never be in doubt, so its promise and its outcome are one atomic write.
+                // A deciding branch must never be in doubt, so its yes vote and its outcome are one atomic write.
                 if branch_state.decides() {
                     let redo = redo.clone();
                     let has_locks = *has_locks;
@@ -528,7 +533,7 @@ impl<S: BranchState> Cohort<S> {
 
         records.push(Record::<S>::Finished { txn, outcome }.to_bytes());
         #[cfg(feature = "mutants")]
-        let skips_sync = self.config.has(crate::commit::Mutant::RefusalNotForced) && self.promised(txn).is_none();
+        let skips_sync = self.config.has(crate::commit::Mutant::RefusalNotForced) && self.prepared_state(txn).is_none();
         #[cfg(feature = "mutants")]
         let urgency = if skips_sync { Urgency::Lazy } else { urgency };
         let after = self.journal.append(records, urgency, out);
@@ -541,21 +546,23 @@ impl<S: BranchState> Cohort<S> {
             out.event(Event::Damage { txn, node: self.config.node, taken: completion.outcome, decided: outcome });
         }
         let is_applied = completion.is_applied;
-        let tell = completion.outcome;
+        // A heuristic outcome stays in force at the resource, even if the decision differs.
+        let resource_outcome = completion.outcome;
         let finished = Finished { outcome, after, completion, is_by_hand };
         self.branches.insert(txn, Branch { stage: Stage::Finished(finished), since: now });
         self.timers.disarm(txn);
 
         if !is_applied {
             let after = if urgency == Urgency::Forced { after } else { IoSeq::NONE };
-            out.resource(ResourceOp::Finish { txn, outcome: tell }, after);
+            out.resource(ResourceOp::Finish { txn, outcome: resource_outcome }, after);
             self.timers.arm(txn, now.after(self.config.resource_timeout));
         }
         after
     }
 
-    /// Forgets finished branches below the mark.
-    fn sweep(&mut self, coordinator: NodeId) {
+    /// Forgets the finished branches below the mark, except those with an unapplied or a heuristic outcome. Redo that
+    /// is not flushed yet moves to `unflushed`.
+    fn forget_below_mark(&mut self, coordinator: NodeId) {
         let Mark { incarnation, seq } = self.marks.of(coordinator);
         let first = TxnId::new(coordinator, 0, 0);
         let end = TxnId::new(coordinator, incarnation, seq);

@@ -82,7 +82,7 @@ impl<S: BranchState> Cohort<S> {
         branch.since = now;
         // The coordinator has delegated the decision to this participant, so its yes is the commit.
         if branch_state.decides() {
-            let after = self.settle(now, txn, (Outcome::Commit, Urgency::Forced), AtResource::MayHaveLocks, out);
+            let after = self.finish_branch(now, txn, (Outcome::Commit, Urgency::Forced), AtResource::MayHaveLocks, out);
             return Some((txn, after));
         }
         let after = self.journal.force(Record::Prepared { txn, redo, has_locks, branch_state }.to_bytes(), out);
@@ -98,7 +98,7 @@ impl<S: BranchState> Cohort<S> {
             match self.branches.get(&txn).map(|branch| &branch.stage) {
                 #[cfg(feature = "mutants")]
                 Some(Stage::Prepared { .. }) if self.config.has(crate::commit::Mutant::VoteChangedAfterTimeout) => {
-                    self.settle(now, txn, (Outcome::Abort, Urgency::Lazy), AtResource::MayHaveLocks, out);
+                    self.finish_branch(now, txn, (Outcome::Abort, Urgency::Lazy), AtResource::MayHaveLocks, out);
                 }
                 Some(Stage::Prepared { by_hand, .. }) => {
                     if let Some(Completion { outcome, is_applied: false, .. }) = by_hand {
@@ -125,9 +125,13 @@ impl<S: BranchState> Cohort<S> {
 
     /// Requests a flush when a checkpoint is worthwhile or room is short. Called at the end of each step.
     pub(crate) fn flush_if_due<M>(&mut self, out: &mut Effects<M>) {
-        self.is_short |= self.applied_bytes >= self.config.limits.redo_bytes_max.div_ceil(4);
+        // Flush after each quarter of the limit, so that room is freed before the participant has to vote no.
+        if self.applied_bytes >= self.config.limits.redo_bytes_max.div_ceil(4) {
+            self.is_low_on_room = true;
+        }
         // Unflushed outcomes enlarge a checkpoint and could postpone it indefinitely, so they trigger a flush too.
-        let is_due = self.is_short || self.applied_count >= self.config.checkpoint_records || self.is_checkpoint_due();
+        let is_due =
+            self.is_low_on_room || self.applied_count >= self.config.checkpoint_records || self.is_checkpoint_due();
         if self.is_flushing || !is_due {
             return;
         }
@@ -145,15 +149,18 @@ impl<S: BranchState> Cohort<S> {
     }
 
     fn is_checkpoint_due(&self) -> bool {
-        // An upper bound on the checkpoint's size, so that one checkpoint does not trigger the next.
-        let marks = self.marks.iter().count() + self.reserved.iter().count();
+        // Estimate the checkpoint's records from above, at three for each branch, so that one checkpoint does not
+        // trigger the next.
+        let marks = self.marks.iter().count() + self.read_only_bounds.iter().count();
         self.journal.is_checkpoint_due((self.branches.len() + self.unflushed.len()) * 3 + marks)
     }
 
     /// Returns whether `bytes` more of redo data fit. If not, it also makes a flush due.
     pub(super) fn has_room(&mut self, bytes: usize) -> bool {
         let has_room = self.redo_bytes.saturating_add(bytes) <= self.config.limits.redo_bytes_max;
-        self.is_short |= !has_room;
+        if !has_room {
+            self.is_low_on_room = true;
+        }
         has_room
     }
 
@@ -195,7 +202,7 @@ impl<S: BranchState> Cohort<S> {
             self.timers.disarm(txn);
             // The coordinator's low-water mark has passed the branch, which was kept only until it was applied.
             if self.marks.covers(txn) {
-                self.sweep(txn.coordinator);
+                self.forget_below_mark(txn.coordinator);
             }
         }
     }
@@ -207,7 +214,7 @@ impl<S: BranchState> Cohort<S> {
             match self.branch_status(txn) {
                 BranchStatus::Working(_) | BranchStatus::Prepared(_) => continue,
                 BranchStatus::Unheard | BranchStatus::Forgotten => {
-                    self.settle(now, txn, (Outcome::Abort, Urgency::Forced), AtResource::Nothing, out);
+                    self.finish_branch(now, txn, (Outcome::Abort, Urgency::Forced), AtResource::Nothing, out);
                 }
                 BranchStatus::Finished(..) => {}
             }
@@ -241,10 +248,10 @@ impl<S: BranchState> Cohort<S> {
             completion.is_covered = false;
         }
         self.redo_bytes = self.count_redo();
-        let shrinks = self.is_short && is_done;
-        self.is_short = false;
+        let has_freed_room = self.is_low_on_room && is_done;
+        self.is_low_on_room = false;
         // Write a checkpoint even if the flush failed. Otherwise every step would request another flush.
-        if shrinks || self.is_checkpoint_due() {
+        if has_freed_room || self.is_checkpoint_due() {
             let records = self.records();
             self.journal.checkpoint(records, out);
         }

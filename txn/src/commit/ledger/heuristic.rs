@@ -14,14 +14,14 @@ use crate::commit::{Digest, Effect, Effects, Event, IoSeq, Outcome, Phase, Settl
 
 impl<C: CoordinatorState> Ledger<C> {
     /// Records that an operator decides in place of another site.
-    pub(crate) fn audit<M>(&mut self, txn: TxnId, outcome: Outcome, mut by: Bytes, out: &mut Effects<M>) {
+    pub(crate) fn record_heuristic<M>(&mut self, txn: TxnId, outcome: Outcome, mut by: Bytes, out: &mut Effects<M>) {
         by.truncate(AUDIT_BYTES_MAX);
         self.report(txn, Report { node: self.config.node, taken: outcome, decided: outcome, by: by.clone() }, out);
         out.event(Event::Heuristic { txn, outcome, by });
     }
 
     /// Reports damage, once, if the outcome that `node` has applied differs from the decision.
-    pub(crate) fn compare<M>(
+    pub(crate) fn report_if_damaged<M>(
         &mut self,
         txn: TxnId,
         node: NodeId,

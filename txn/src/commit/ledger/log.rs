@@ -40,8 +40,8 @@ impl<C: CoordinatorState> Ledger<C> {
             unacked_by_node: BTreeMap::new(),
             reserved: Vec::new(),
             floor: Mark::default(),
-            unknown: None,
-            lost: 0,
+            oldest_unresolved: None,
+            lost_count: 0,
             reports: BTreeMap::new(),
             is_stopped: false,
         };
@@ -66,7 +66,7 @@ impl<C: CoordinatorState> Ledger<C> {
                 }
             }
         }
-        ledger.arm_collection(now);
+        ledger.arm_ack_timer(now);
         let is_open = |(txn, entry): (&TxnId, &Entry<C>)| matches!(entry.stage, Stage::Open(_)).then_some(*txn);
         let open = ledger.entries.iter().filter_map(is_open).collect();
         Ok((ledger, open))
@@ -88,6 +88,7 @@ impl<C: CoordinatorState> Ledger<C> {
             return;
         }
 
+        // A block below the floor has no id that recovery would have to resolve.
         let floor = self.floor;
         self.reserved.retain(|block| {
             let end = Mark { incarnation: block.boot, seq: block.first.saturating_add(block.count) };
@@ -112,7 +113,7 @@ impl<C: CoordinatorState> Ledger<C> {
         match record {
             Record::Floor { mark } => self.floor = self.floor.max(mark),
             Record::Reserved(block) => self.reserved.push(block),
-            Record::Closed { boot } => self.reserved.retain(|block| block.boot >= boot),
+            Record::Released { boot } => self.reserved.retain(|block| block.boot >= boot),
             Record::Entry { txn, request, participants, stage } => {
                 let entry = Entry { request, participants, stage, is_awaited: false, is_logged: true, since: now };
                 self.entries.insert(txn, entry);
@@ -135,14 +136,14 @@ impl<C: CoordinatorState> Entry<C> {
 
 /// A coordinator's log record. It supersedes earlier records of the same transaction.
 pub(super) enum Record<C> {
-    /// A transaction's state.
+    /// A transaction's state. `request` is the hash of the client's request.
     Entry { txn: TxnId, request: u64, participants: Vec<NodeId>, stage: Stage<C> },
     /// The outcomes below `mark` were evicted.
     Floor { mark: Mark },
     /// A block of ids that may be used without a record of their own.
     Reserved(Reservation),
-    /// All ids reserved by earlier boots are resolved and below the mark.
-    Closed { boot: u64 },
+    /// All ids reserved by the boots before `boot` are resolved and below the mark, so recovery skips those blocks.
+    Released { boot: u64 },
     /// A heuristic decision, made here or by a participant.
     Reported { txn: TxnId, report: Report },
     /// The operator has cleared the transaction's heuristic decisions.
@@ -163,7 +164,7 @@ impl<C: CoordinatorState> Record<C> {
             Self::Reserved(Reservation { boot, first, count }) => {
                 Fields { count: *count, ..Fields::new(2).with_mark(Mark { incarnation: *boot, seq: *first }) }
             }
-            Self::Closed { boot } => Fields::new(3).with_mark(Mark { incarnation: *boot, seq: 0 }),
+            Self::Released { boot } => Fields::new(3).with_mark(Mark { incarnation: *boot, seq: 0 }),
             Self::Reported { txn, report: Report { node, taken, decided, by } } => {
                 let fields = Fields::about(4, *txn).with_outcome(*decided);
                 Fields { node: node.0, flag: *taken == Outcome::Commit, body: by.clone(), ..fields }
@@ -184,10 +185,10 @@ impl<C: CoordinatorState> Record<C> {
                 Self::Entry { txn: f.txn()?, request: f.request_hash, participants: f.participants()?, stage }
             }
             1 => Self::Floor { mark: f.mark()? },
-            // Recovery tracks each reserved id.
+            // Recovery keeps each reserved id in memory, so a damaged count must not pass.
             2 if f.count > RESERVE_BOUND => return Err(WireError::Malformed { field: "count" }),
             2 => Self::Reserved(Reservation { boot: f.mark()?.incarnation, first: f.mark()?.seq, count: f.count }),
-            3 => Self::Closed { boot: f.mark()?.incarnation },
+            3 => Self::Released { boot: f.mark()?.incarnation },
             4 => {
                 let txn = f.txn()?;
                 let node = f.node()?;

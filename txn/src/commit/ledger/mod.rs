@@ -1,12 +1,14 @@
 //! The coordinator logic that all protocols share: admission, remembered outcomes, acknowledgements and the low-water
 //! mark. Each protocol makes its own decisions.
 //!
-//! Each protocol's coordinator owns one `Ledger`. It calls `admit` for a request, then `open` or `begin`, `decide` or
-//! `conclude`, and `on_done` for each acknowledgement. The oldest ended transactions are *evicted*, and the *floor* is
-//! the id below which that may have happened. A *forced* write is synced at once; a *lazy* one may be lost in a crash.
+//! Each protocol's coordinator owns one `Ledger`. It calls `admit` for a request, then `begin` or `begin_logged`.
+//! It records the outcome with `decide`, or with `conclude` if it sends its own messages, and calls `on_done` for each
+//! acknowledgement. The oldest ended transactions are *evicted*, and the *floor* is the id below which that may have
+//! happened. A *forced* write is synced at once; a *lazy* one may be lost in a crash.
 //!
 //! The *mark* is the coordinator's low-water mark: every site may forget the transactions below it. A *boot* is one
-//! run of the coordinator, and is part of each id.
+//! run of the coordinator, and is part of each id. In Paxos Commit, an id is *lost* if an earlier boot reserved it and
+//! the log has no record of it. Its transaction may be under way, so it holds the mark back until it is resolved.
 //!
 //! ```text
 //!             decided, told        all acknowledged        beyond `remembered_max`
@@ -67,11 +69,10 @@ pub(crate) struct Ledger<C> {
     reserved: Vec<Reservation>,
     /// Every evicted outcome is below this mark, which never decreases.
     floor: Mark,
-    /// The oldest unresolved id that an earlier boot may have used. Only for protocols that begin without a forced
-    /// write. It never decreases, and the mark does not pass it.
-    unknown: Option<TxnId>,
-    /// The number of unresolved ids of earlier boots. They count towards the limit, as each may occupy another site.
-    lost: usize,
+    /// The oldest lost id that is not resolved yet. It never decreases, and the mark does not pass it.
+    oldest_unresolved: Option<TxnId>,
+    /// The number of unresolved lost ids. They count towards the limit, because an acceptor may have an entry for each.
+    lost_count: usize,
     /// Heuristic decisions that an operator has not cleared. They outlive their entries.
     reports: BTreeMap<TxnId, Vec<Report>>,
     pub(crate) is_stopped: bool,
@@ -149,31 +150,33 @@ pub(crate) enum Admission {
     /// The request is answered, or will be.
     Answered,
     New,
-    /// An earlier boot may have begun the transaction without logging it.
-    Lost,
+    /// The id is of an earlier boot and has no entry. That boot may have begun the transaction without logging it.
+    EarlierBoot,
 }
 
 impl<C: CoordinatorState> Ledger<C> {
-    /// The timer key for collecting acknowledgements. No transaction has this id.
-    pub(crate) fn collection(&self) -> TxnId {
+    /// The key of the timer that requests outstanding acknowledgements. Timers are keyed by transaction id, and no
+    /// transaction has this one, because boots count from 1.
+    pub(crate) fn ack_timer(&self) -> TxnId {
         TxnId::new(self.config.node, 0, 0)
     }
 
     /// Returns the low-water mark. Every transaction below it is finished everywhere.
     pub(crate) fn mark(&self) -> Mark {
-        // Ids of this boot may still be begun in any order, so within this boot the mark follows only the floor.
-        let known = Mark { incarnation: self.boot, seq: 1 }.max(self.floor);
-        self.oldest().map_or(known, |txn| known.min(txn.mark()))
+        // A client may take id 5 of this boot and submit it after id 6 has ended. So within this boot, the mark rises
+        // only with the floor, below which requests are rejected. It never passes an unfinished transaction.
+        let ceiling = Mark { incarnation: self.boot, seq: 1 }.max(self.floor);
+        self.oldest().map_or(ceiling, |txn| ceiling.min(txn.position()))
     }
 
     /// Whether the outcome of `txn` may have been evicted.
     pub(crate) fn is_below_floor(&self, txn: TxnId) -> bool {
-        txn.mark() < self.floor
+        txn.position() < self.floor
     }
 
     /// The oldest transaction that the mark must not pass.
     fn oldest(&self) -> Option<TxnId> {
-        [self.live.first(), self.unsynced_outcomes.keys().next(), self.unknown.as_ref()]
+        [self.live.first(), self.unsynced_outcomes.keys().next(), self.oldest_unresolved.as_ref()]
             .into_iter()
             .flatten()
             .min()
@@ -188,10 +191,11 @@ impl<C: CoordinatorState> Ledger<C> {
 
     /// Checks a request, and answers it if it is invalid or already decided.
     pub(crate) fn admit<M>(&mut self, request: &Request, out: &mut Effects<M>) -> Admission {
-        match self.judge(request) {
+        match self.check_request(request) {
             Ok(Some((outcome, after))) => out.reply(request.txn, Ok(outcome), after),
+            // The request repeats one that is under way, and the decision answers both.
             Ok(None) if self.entries.contains_key(&request.txn) => {}
-            Ok(None) if request.txn.incarnation < self.boot => return Admission::Lost,
+            Ok(None) if request.txn.incarnation < self.boot => return Admission::EarlierBoot,
             Ok(None) => return Admission::New,
             Err(error) => out.reply(request.txn, Err(error), IoSeq::NONE),
         }
@@ -201,7 +205,7 @@ impl<C: CoordinatorState> Ledger<C> {
     /// Returns the outcome of a decided request and its write, or `None` for a new or undecided one.
     ///
     /// An undecided transaction is marked as awaited, so that its decision is answered.
-    fn judge(&mut self, request: &Request) -> Result<Option<(Outcome, IoSeq)>, CommitError> {
+    fn check_request(&mut self, request: &Request) -> Result<Option<(Outcome, IoSeq)>, CommitError> {
         let txn = request.txn;
         let limits = &self.config.limits;
         if self.is_stopped {
@@ -230,7 +234,9 @@ impl<C: CoordinatorState> Ledger<C> {
             return Err(CommitError::Forgotten);
         }
         limits.check(&request.branches)?;
-        let is_full = self.entries.len() + self.lost >= limits.remembered_max.saturating_add(limits.transactions_max);
+        // Eviction goes in id order, so ended entries pile up behind one old transaction that has not ended.
+        let is_full =
+            self.entries.len() + self.lost_count >= limits.remembered_max.saturating_add(limits.transactions_max);
         if self.live.len() >= limits.transactions_max || is_full {
             return Err(CommitError::Busy { count_max: limits.transactions_max });
         }
@@ -238,7 +244,7 @@ impl<C: CoordinatorState> Ledger<C> {
     }
 
     /// Adds and logs a new transaction for which a client waits.
-    pub(crate) fn open<M>(
+    pub(crate) fn begin_logged<M>(
         &mut self,
         now: Nanos,
         request: &Request,
@@ -322,10 +328,10 @@ impl<C: CoordinatorState> Ledger<C> {
 
     /// Whether nothing is known of `txn` because it lies below the mark.
     pub(crate) fn is_forgotten(&self, txn: TxnId) -> bool {
-        !self.entries.contains_key(&txn) && txn.mark() < self.mark()
+        !self.entries.contains_key(&txn) && txn.position() < self.mark()
     }
 
-    /// Whether nothing at all is known of `txn`.
+    /// Whether `txn` has no entry, because it was never begun, was lost in a crash or was evicted.
     pub(crate) fn is_unheard(&self, txn: TxnId) -> bool {
         !self.entries.contains_key(&txn)
     }
@@ -396,15 +402,15 @@ impl<C: CoordinatorState> Ledger<C> {
             out.reply(txn, Ok(outcome), after);
         }
         self.timers.disarm(txn);
-        self.arm_collection(now);
+        self.arm_ack_timer(now);
         Some(after)
     }
 
     /// Starts the timer for outstanding acknowledgements, unless it is running.
-    pub(crate) fn arm_collection(&mut self, now: Nanos) {
-        let collection = self.collection();
-        if !self.unacked_by_node.is_empty() && !self.timers.is_armed(collection) {
-            self.timers.arm(collection, now.after(self.config.inquire));
+    pub(crate) fn arm_ack_timer(&mut self, now: Nanos) {
+        let ack_timer = self.ack_timer();
+        if !self.unacked_by_node.is_empty() && !self.timers.is_armed(ack_timer) {
+            self.timers.arm(ack_timer, now.after(self.config.inquire));
         }
     }
 
@@ -461,19 +467,19 @@ impl<C: CoordinatorState> Ledger<C> {
         }
 
         if self.unacked_by_node.is_empty() {
-            let collection = self.collection();
-            self.timers.disarm(collection);
+            let ack_timer = self.ack_timer();
+            self.timers.disarm(ack_timer);
         }
         self.evict();
     }
 
     /// Requests all outstanding acknowledgements.
-    pub(crate) fn on_collection_timeout<M: From<Base>>(&mut self, now: Nanos, out: &mut Effects<M>) {
+    pub(crate) fn on_ack_timeout<M: From<Base>>(&mut self, now: Nanos, out: &mut Effects<M>) {
         let nodes: Vec<NodeId> = self.unacked_by_node.keys().copied().collect();
         for node in nodes {
             self.collect_from(node, out);
         }
-        self.arm_collection(now);
+        self.arm_ack_timer(now);
     }
 
     /// Sends `node` one batch of the outcomes that it has not acknowledged.
@@ -497,10 +503,10 @@ impl<C: CoordinatorState> Ledger<C> {
         while self.entries.len() > self.config.limits.remembered_max {
             let Some((txn, _)) = self.entries.first_key_value().filter(|(_, e)| e.stage.is_ended()) else { return };
             // The floor moves the mark, which must not pass an outcome that a crash can lose, or an unresolved id.
-            if self.unsynced_outcomes.contains_key(txn) || self.unknown.is_some_and(|unknown| unknown < *txn) {
+            if self.unsynced_outcomes.contains_key(txn) || self.oldest_unresolved.is_some_and(|lost| lost < *txn) {
                 return;
             }
-            let Mark { incarnation, seq } = txn.mark();
+            let Mark { incarnation, seq } = txn.position();
             self.floor = self.floor.max(Mark { incarnation, seq: seq + 1 });
             self.entries.pop_first();
         }
@@ -546,7 +552,7 @@ impl<C: CoordinatorState> Ledger<C> {
     /// Hashes all state that affects future behaviour.
     pub(crate) fn digest(&self, to: &mut Digest<'_>) {
         to.bool(self.is_stopped);
-        to.u64(self.lost as u64);
+        to.u64(self.lost_count as u64);
         to.u64(self.boot);
         to.mark(self.floor);
         digest_journal(&self.journal, to);
@@ -577,7 +583,7 @@ impl<C: CoordinatorState> Ledger<C> {
     /// Panics if an invariant does not hold.
     pub(crate) fn check_invariants(&self) {
         let oldest = self.oldest();
-        assert!(oldest.is_none_or(|txn| txn.mark() >= self.mark()), "the mark passes nothing unfinished or unsure");
+        assert!(oldest.is_none_or(|txn| txn.position() >= self.mark()), "the mark passes nothing unfinished or unsure");
         for (txn, write) in &self.unsynced_outcomes {
             assert!(!self.journal.is_durable(*write), "what is durable is sure: {txn:?}");
             assert!(self.outcome(*txn).is_some(), "only an outcome is unsure: {txn:?}");
@@ -606,7 +612,7 @@ impl<C: CoordinatorState> Ledger<C> {
         );
         assert!(self.unacked_by_node.values().all(|unacked| !unacked.is_empty()), "no set is empty");
         assert!(
-            self.unacked_by_node.is_empty() || self.timers.is_armed(self.collection()),
+            self.unacked_by_node.is_empty() || self.timers.is_armed(self.ack_timer()),
             "what is missing is asked for"
         );
     }

@@ -2,9 +2,11 @@
 //! resolve them all after a crash (Paxos Commit).
 //!
 //! A *boot* is one run of the coordinator, and is part of each id. An id is *lost* if an earlier boot reserved it and
-//! the log has no record of it. At its start the coordinator takes these ids from `lost`, has each decided, reports the
-//! remaining ones with `set_lost`, and finally calls `close`. Its low-water *mark*, below which every site may forget
-//! its transactions, does not pass a lost id. The *floor* is the id below which outcomes are no longer kept here.
+//! the log has no record of it. At its start the coordinator gets these ids from `find_lost`, and has a leader decide
+//! each. It reports the remaining ones with `set_unresolved`, and finally calls `release_earlier_reservations`.
+//!
+//! The coordinator's low-water *mark*, below which every site may forget its transactions, does not pass an unresolved
+//! id. The *floor* is the id below which outcomes are no longer kept here.
 
 use std::collections::BTreeSet;
 
@@ -16,8 +18,9 @@ use crate::commit::base::is_set;
 use crate::commit::{Effects, IoSeq, Mark, TxnId, Urgency};
 
 impl<C: CoordinatorState> Ledger<C> {
-    /// The timer key for resolving the ids of earlier boots. No transaction has this id.
-    pub(crate) fn recovery_scan(&self) -> TxnId {
+    /// The key of the timer that repeats the questions about lost ids. Timers are keyed by transaction id, and no
+    /// transaction has this one, because boots count from 1.
+    pub(crate) fn lost_timer(&self) -> TxnId {
         TxnId::new(self.config.node, 0, 1)
     }
 
@@ -45,7 +48,7 @@ impl<C: CoordinatorState> Ledger<C> {
     /// Restores a mark above `txn` that other sites know but a crash lost here. All transactions up to `txn` are
     /// finished everywhere.
     pub(crate) fn forget_upto<M>(&mut self, txn: TxnId, out: &mut Effects<M>) {
-        let Mark { incarnation, seq } = txn.mark();
+        let Mark { incarnation, seq } = txn.position();
         let floor = Mark { incarnation, seq: seq.saturating_add(1) };
         if floor > self.floor {
             self.floor = floor;
@@ -61,31 +64,32 @@ impl<C: CoordinatorState> Ledger<C> {
     }
 
     /// The unresolved ids that earlier boots may have used, in order.
-    pub(crate) fn lost(&self) -> BTreeSet<TxnId> {
+    pub(crate) fn find_lost(&self) -> BTreeSet<TxnId> {
         let node = self.config.node;
         let before = self.reserved.iter().filter(|block| block.boot < self.boot);
         let ids = |&Reservation { boot, first, count }: &Reservation| {
             (first..first.saturating_add(count)).map(move |seq| TxnId::new(node, boot, seq))
         };
-        let is_lost = |txn: &TxnId| !self.entries.contains_key(txn) && txn.mark() >= self.floor;
+        let is_lost = |txn: &TxnId| !self.entries.contains_key(txn) && txn.position() >= self.floor;
         before.flat_map(ids).filter(is_lost).collect()
     }
 
     /// The oldest unresolved id of an earlier boot.
-    pub(crate) const fn unknown(&self) -> Option<TxnId> {
-        self.unknown
+    pub(crate) const fn oldest_unresolved(&self) -> Option<TxnId> {
+        self.oldest_unresolved
     }
 
-    /// Records which ids are unresolved.
-    pub(crate) fn set_lost(&mut self, ids: &BTreeSet<TxnId>) {
-        self.unknown = ids.first().copied();
-        self.lost = ids.len();
+    /// Records which lost ids are unresolved. They hold the mark back, and count towards the limit on transactions.
+    pub(crate) fn set_unresolved(&mut self, ids: &BTreeSet<TxnId>) {
+        self.oldest_unresolved = ids.first().copied();
+        self.lost_count = ids.len();
     }
 
-    /// Records that all ids reserved by earlier boots are resolved and below the mark.
-    pub(crate) fn close<M>(&mut self, out: &mut Effects<M>) {
+    /// Records that all ids reserved by earlier boots are resolved and below the mark, so that the next boot skips
+    /// them.
+    pub(crate) fn release_earlier_reservations<M>(&mut self, out: &mut Effects<M>) {
         let boot = self.boot;
         self.reserved.retain(|block| block.boot >= boot);
-        self.journal.lazy(Record::<C>::Closed { boot }.to_bytes(), out);
+        self.journal.lazy(Record::<C>::Released { boot }.to_bytes(), out);
     }
 }

@@ -4,6 +4,9 @@
 //! `SPOP` becomes `SREM`. Most can be passed on as they are. This file maps database numbers, shifts deadlines far
 //! ahead so that no key expires during the import (`expiry_pause.rs`), and removes the options that only a replica
 //! accepts.
+//!
+//! `import.rs` calls `record` for the snapshot, and `command` for what follows. The results go to a `Sink`, which takes
+//! a database, a key for reports, and the command. Commands that use no database, such as `FUNCTION`, go to database 0.
 
 use std::borrow::Cow;
 
@@ -96,6 +99,7 @@ impl Translator {
     /// Translates a command on the keys of the selected database.
     fn write(&mut self, name: &[u8], args: &[&[u8]], now_ms: i64, sink: &mut dyn Sink) -> Result<(), Error> {
         let known = Command::resolve(args).ok().and_then(|command| command.keys(args).next());
+        // For a command that Triune does not know, the key is a guess. It then only names the command in a report.
         let key = known.or(args.get(1).copied()).unwrap_or(name);
         let mut words: Words = args.iter().copied().map(Cow::Borrowed).collect();
         let database = self.databases.open(self.selected, sink)?;
@@ -127,14 +131,16 @@ impl Translator {
             (b"eval" | b"evalsha", _) => {
                 return Err(Error::Unfollowable("a script; set lua-replicate-commands to yes".into()));
             }
+            // The call also changes `words`. If it returns true, the last arm follows.
             (b"xadd" | b"xtrim", _) if !clean_stream_options(&mut words) => return Ok(()),
             _ => self.shift_times(name, &mut words),
         }
         sink.send(database, key, &Vec::from_iter(words.iter().map(|word| &**word)))
     }
 
-    fn destination(&mut self, source: &[u8], sink: &mut dyn Sink) -> Result<Option<String>, Error> {
-        Ok(self.databases.open(database_number(source), sink)?.map(|database| database.to_string()))
+    /// Maps a database number of the source to Triune's. `None` if that database is not imported.
+    fn destination(&mut self, source_db: &[u8], sink: &mut dyn Sink) -> Result<Option<String>, Error> {
+        Ok(self.databases.open(database_number(source_db), sink)?.map(|database| database.to_string()))
     }
 
     /// Passes every time in the command through the expiry pause, and removes the conditions of a `SET` or its like.

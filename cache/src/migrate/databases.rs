@@ -43,24 +43,24 @@ impl Databases {
                 return Err(Error::Destination(database));
             }
         }
-        for source in self.chosen.clone().into_keys() {
-            self.open(source, sink)?;
+        for source_db in self.chosen.clone().into_keys() {
+            self.open(source_db, sink)?;
         }
         Ok(())
     }
 
-    pub(super) fn includes(&self, source: u64) -> bool {
-        self.chosen.is_empty() || self.chosen.contains_key(&source)
+    pub(super) fn includes(&self, source_db: u64) -> bool {
+        self.chosen.is_empty() || self.chosen.contains_key(&source_db)
     }
 
     /// Returns the destination, or `None` if this database of the source is left out.
-    pub(super) fn open(&mut self, source: u64, sink: &mut dyn Sink) -> Result<Option<u8>, Error> {
+    pub(super) fn open(&mut self, source_db: u64, sink: &mut dyn Sink) -> Result<Option<u8>, Error> {
         let is_durable = |database: &u8| *database < DATABASES && self.classes.of(*database) == Class::Durable;
-        let database = match self.chosen.get(&source) {
+        let database = match self.chosen.get(&source_db) {
             Some(database) => *database,
             None if self.chosen.is_empty() => {
                 // A memory database is not replicated and loses its keys in a crash, so it must be chosen explicitly.
-                source.try_into().ok().filter(is_durable).ok_or(Error::NotDurable(source))?
+                source_db.try_into().ok().filter(is_durable).ok_or(Error::NotDurable(source_db))?
             }
             None => return Ok(None),
         };

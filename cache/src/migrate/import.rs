@@ -122,6 +122,7 @@ impl Import {
             run.translator.values.expiry_pause.release(&mut triune, &mut keep_link_open)?;
         }
         (run.pipeline.report)(Event::Switched);
+        // Even if the source has failed, the keys have their true deadlines now. Only then is its error returned.
         followed?;
         match run.late_writes(&mut replica)? {
             0 => run.summary(&self.triune),
@@ -240,7 +241,8 @@ impl Run<'_> {
         Ok(Ok(()))
     }
 
-    /// Counts the writes that the source has sent since the switch. Deletions may be expiry, so they are applied instead.
+    /// Counts the writes that the source has sent since the switch. The source sends a deletion for each key that
+    /// expires, so deletions do not show that a client still writes. They are applied instead of counted.
     fn late_writes(&mut self, replica: &mut Replica<'_>) -> Result<u64, Error> {
         // The operator may have stopped the source already. With 0, the loop below then reads nothing.
         let last_offset = replica.source_offset().unwrap_or(0);

@@ -22,6 +22,7 @@ pub(super) struct Pipeline<'a> {
     pub(super) skipped: BTreeSet<(u8, Vec<u8>)>,
 }
 
+/// One connection to Triune, with its next batch.
 struct Lane {
     connection: Connection,
     batch: Vec<u8>,
@@ -40,7 +41,8 @@ impl<'a> Pipeline<'a> {
     /// Returns when Triune has answered every command.
     pub(super) fn settle(&mut self) -> Result<(), Error> {
         for lane in 0..LANES {
-            self.flush(lane, 0)?;
+            let unanswered_max = 0;
+            self.flush(lane, unanswered_max)?;
         }
         Ok(())
     }
@@ -93,6 +95,8 @@ impl Sink for Pipeline<'_> {
         lane.waiting.push_back(key.to_vec());
         lane.unsent += 1;
         let unsent = lane.unsent;
+        // A full batch is sent, but only the replies to the batch before it are awaited. So Triune runs this batch
+        // while the next is encoded.
         if unsent < BATCH_COMMANDS && lane.batch.len() < BATCH_BYTES { Ok(()) } else { self.flush(at, unsent) }
     }
 

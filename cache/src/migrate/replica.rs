@@ -59,22 +59,25 @@ impl<'a> Replica<'a> {
         load: impl FnOnce(&mut dyn BufRead, Option<u64>) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let header = next_line(&mut self.link, stop)?;
-        // A source that sends the file while it makes it does not know the length, and repeats a mark after it.
-        let mark = header.strip_prefix("$EOF:").unwrap_or_default();
+        // A source that sends the file while it makes it does not know the length. Its header has a random marker
+        // instead, which it repeats after the file. The marker is empty if the length is known.
+        let eof_marker = header.strip_prefix("$EOF:").unwrap_or_default();
         let length = header.strip_prefix('$').and_then(|length| length.parse().ok());
-        if mark.is_empty() && length.is_none() {
+        if eof_marker.is_empty() && length.is_none() {
             return Err(self.link.unexpected());
         }
         load(&mut (&mut self.link.stream).take(length.unwrap_or(u64::MAX)), length)?;
-        let mut end = vec![0; mark.len()];
+        let mut end = vec![0; eof_marker.len()];
         self.link.stream.read_exact(&mut end).map_err(|cause| self.link.broken(cause))?;
-        if end == mark.as_bytes() { self.begin_commands() } else { Err(self.link.unexpected()) }
+        if end == eof_marker.as_bytes() { self.begin_commands() } else { Err(self.link.unexpected()) }
     }
 
     /// Continues after the last command on new connections.
     pub(super) fn resume(&mut self) -> Result<(), Error> {
         self.control = Connection::open(self.source)?;
-        let (link, answer) = handshake(self.source, &self.id, &(self.offset + 1).to_string(), &AtomicBool::new(false))?;
+        // A request to stop must not interrupt this, because the import still needs the commands up to the switch.
+        let never_stop = AtomicBool::new(false);
+        let (link, answer) = handshake(self.source, &self.id, &(self.offset + 1).to_string(), &never_stop)?;
         self.link = link;
         match answer.strip_prefix("+CONTINUE").ok_or(Error::Gap(self.offset))?.trim() {
             "" => {}

@@ -19,7 +19,7 @@ use crate::model::partition::StepResult;
 use crate::store::txn::Txn;
 use crate::store::{self as cache, CacheReply, CacheStore, Op, Query};
 
-/// Marks the frames between two servers.
+/// Identifies the frames between two servers in the peer transport, which other services use too.
 pub const SERVICE: ServiceId = ServiceId { number: 0x100, channel: Channel::Forward };
 
 /// The numbers of the two addresses in the member table.
@@ -64,18 +64,21 @@ impl DurableCall {
     pub fn new(group: GroupId, request: DurableRequest, now_ms: u64, is_known: bool) -> (Self, Call) {
         let writes = matches!(request, DurableRequest::Write(_) | DurableRequest::Step(_));
         let may_use_log = !matches!(request, DurableRequest::TryRead(_));
-        let read = Call::read::<CacheStore>;
+        let linearizable_read = |query: Query| Call::read::<CacheStore>(query, true);
+        let local_read = |query: Query| Call::read::<CacheStore>(query, false);
         let call = match request {
             DurableRequest::Write(batch) => Call::write(Op::Batch(batch)),
             // Without the log's time, a local read cannot tell which keys have expired. So the read is logged.
             DurableRequest::Read(batch) | DurableRequest::TryRead(batch) if !is_known => Call::write(Op::Batch(batch)),
-            DurableRequest::Read(batch) | DurableRequest::TryRead(batch) => read(Query::Batch { batch, now_ms }, true),
-            DurableRequest::Peek(batch) => read(Query::Batch { batch, now_ms }, false),
-            DurableRequest::Versions(db, keys) => read(Query::Versions { db, keys }, true),
+            DurableRequest::Read(batch) | DurableRequest::TryRead(batch) => {
+                linearizable_read(Query::Batch { batch, now_ms })
+            }
+            DurableRequest::Peek(batch) => local_read(Query::Batch { batch, now_ms }),
+            DurableRequest::Versions(db, keys) => linearizable_read(Query::Versions { db, keys }),
             DurableRequest::Step(step) => Call::write(Op::Step(step)),
             // Any linearizable read waits until this member has caught up. The content of the answer is not used.
-            DurableRequest::CatchUp => read(Query::Ownership, true),
-            DurableRequest::Stats => read(Query::Stats, false),
+            DurableRequest::CatchUp => linearizable_read(Query::Ownership),
+            DurableRequest::Stats => local_read(Query::Stats),
         };
         (Self { group, writes, may_use_log }, call.in_group(group))
     }

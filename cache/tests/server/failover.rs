@@ -190,7 +190,8 @@ fn a_command_that_waits_too_long_for_a_held_durable_key_is_told_to_try_again() {
     cluster.check(conn, "SELECT 8", "+OK");
     cluster.check(conn, "INCR held", "");
     let Some((0, Effect::Durable(call, ..))) = cluster.effects.pop() else { panic!("nothing was logged") };
-    cluster.step(0, Input::Durable(call, DurableResult::Replies(Replies { end: End::Moved, ..Replies::default() })));
+    cluster
+        .step(0, Input::Durable(call, DurableResult::Replies(Replies { end: End::TurnedAway, ..Replies::default() })));
     cluster.advance(2_600);
     cluster.expect(conn, "-TRYAGAIN A transaction across groups holds a key of this command");
 }

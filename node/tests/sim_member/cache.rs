@@ -184,7 +184,7 @@ impl Client {
                     day_offset_ms,
                     seed: token,
                     reads,
-                    hold_ms: Some(20),
+                    delay_writes_ms: Some(20),
                     ..Speculation::default()
                 };
                 log(Batch { speculation: Some(Box::new(basis)), ..write })

@@ -7,7 +7,7 @@
 //! 1. Rights are checked at the member that has the connection, before anything else looks at a command. The owner
 //!    and the log trust that member.
 //! 2. A waiting or blocked command is checked again before each attempt, unless a part of it has run.
-//! 3. A connection keeps its user. Only a change of the table makes it look again.
+//! 3. A connection keeps a copy of its user, and looks the user up again only when the user table changes.
 
 use std::sync::Arc;
 
@@ -88,12 +88,15 @@ impl Clients {
                 verified = Some(generation);
             }
         }
-        // The user may have been replaced while the password was checked.
+        // The user may have been replaced while the password was checked. Its generation, which changes whenever
+        // earlier logins become invalid, shows that.
         let Some(user) = user.filter(|user| !needs_password || verified == Some(user.generation)) else {
             self.log_failed_login(conn, name);
             return Err("WRONGPASS invalid username-password pair or user is disabled.".into());
         };
-        conn.login = Some(Login::new(&self.users, &user, needs_password));
+        // Only a password proves who the client is.
+        let proven = needs_password;
+        conn.login = Some(Login::new(&self.users, &user, proven));
         // Otherwise a subscriber could escape the removal of its user by changing to another one.
         if !conn.may_keep_subscriptions() {
             self.close(conn, Flow::Finish);

@@ -78,6 +78,7 @@ impl Clients {
         let group = conn.pending.group;
         let router = &mut self.router;
         match request {
+            // `sharing` joins the batches of several connections into one request.
             DurableRequest::Write(batch) | DurableRequest::Read(batch) if conn.pending.may_share => {
                 conn.pending.may_share = false;
                 let flags = batch.flags;
@@ -85,6 +86,7 @@ impl Clients {
                 self.sharing.push(router, kind, Part { call, commands, flags, count: conn.pending.pipeline.len() });
             }
             request => {
+                // Writes that wait to be joined go first, so that the log has all writes in order of arrival.
                 if writes {
                     self.sharing.send_writes(router, group);
                 }
@@ -130,8 +132,9 @@ impl Clients {
     pub(super) fn require_leader(&mut self, conn: &mut Connection) -> Result<(), Stop> {
         let has_leader =
             self.router.reachable_leader(conn.pending.group).is_some() && !self.router.awaits_first_owner();
-        // A group that has turned the command away would do so again, until this member learns more about slots.
-        let reachable = has_leader && conn.pending.misrouted_at != Some(self.router.slot_updates);
+        // A group turns a command away if its slot has moved or its key is locked. It would do so again, until this
+        // member learns of a change of slots or of a released lock. Each of those raises `routing_updates`.
+        let reachable = has_leader && conn.pending.turned_away_at != Some(self.router.routing_updates);
 
         let gives_up = conn.pending.overdue || (conn.pending.optional && !reachable);
         if gives_up {
@@ -139,7 +142,7 @@ impl Clients {
                 self.counters.unavailable += 1;
             }
             // Unless slots move, only a locked key makes a group turn a command away.
-            if has_leader && conn.pending.misrouted_at.is_some() && self.router.layout.moving.is_none() {
+            if has_leader && conn.pending.turned_away_at.is_some() && self.router.layout.moving.is_none() {
                 return Err(KEY_LOCKED.into());
             }
             return Err(if conn.client.mode == Mode::Cluster { CLUSTER_DOWN } else { LOADING }.into());
@@ -166,7 +169,7 @@ impl Clients {
         let call = self.router.next_number();
         self.calls.insert(call, conn.id);
         conn.progress = state(call);
-        conn.pending.routed_at = self.router.slot_updates;
+        conn.pending.routed_at = self.router.routing_updates;
         conn.pending.started_at.get_or_insert(self.router.time.now);
         conn.pending.waiting_since.get_or_insert(self.router.time.now);
         call
@@ -177,10 +180,10 @@ impl Clients {
     pub(super) fn complete_call(&mut self, conn: &mut Connection, reply: Reply) {
         match reply.status() {
             Status::ReplyLost => return self.close_in_doubt(conn),
-            Status::Moved => conn.pending.misrouted_at = Some(conn.pending.routed_at),
+            Status::TurnedAway => conn.pending.turned_away_at = Some(conn.pending.routed_at),
             _ => {}
         }
-        if matches!(reply.status(), Status::NotRun | Status::Moved) {
+        if matches!(reply.status(), Status::NotRun | Status::TurnedAway) {
             // Nothing has run. If the reply has bytes, they are a blocking command's request for its later attempts.
             conn.pending.rewrite(&reply.bytes);
             return self.retry_call(conn);
@@ -200,6 +203,7 @@ impl Clients {
             self.answer_pipeline(conn, &reply);
         } else {
             let class = if matches!(ended, Progress::AtOwner(_)) { Class::Memory } else { Class::Durable };
+            // Scripts always run at the owner, even those of the durable class.
             let class = conn.pending.script.take().map_or(class, |script| script.class);
             conn.pending.epochs.insert(conn.pending.group, self.router.by_group[conn.pending.group].epoch);
             conn.pending.replies.push((class, conn.pending.selected(class), reply));
@@ -218,6 +222,7 @@ impl Clients {
             conn.pending.waiting_since = None;
         }
         self.end_call(conn);
+        // The next attempt forms its batch again.
         conn.pending.pipeline.clear();
         self.runnable.push_back(conn.id);
     }

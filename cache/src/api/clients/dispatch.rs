@@ -56,6 +56,8 @@ impl Clients {
             conn.pending.overdue |= overdue;
             conn.pending.check_generation(self.router.layout.generation());
             conn.adopt_classes(self.router.layout.classes());
+            // Before a login the parser accepts only small requests. A command that has begun must still parse again,
+            // even if its user has lost the login meanwhile.
             parser.before_login = conn.login.is_none() && !conn.pending.has_run();
 
             let mut consumed = self.run_in_place(clock, conn, &mut parser, &input);
@@ -115,12 +117,14 @@ impl Clients {
         let output_start = conn.output.len();
         let mut chosen = None;
         let mut prefetched = 0;
+        // A *quick* command is a short string command. It is only counted, not timed by itself. With 0, none is quick.
         let quick_bytes_max = if self.records_each_command() { 0 } else { QUICK_BYTES_MAX };
         while let Some(rest @ [_, ..]) = input.get(consumed..)
             && conn.output.len() < OUTPUT_PAUSE_BYTES
             && let Ok(Some(request)) = parser.parse(rest)
             && let Some(command) = batchable(conn, Class::Memory, &request).filter(|command| command.is_data())
             && let Ok(group) = locate(&self.router.layout.map, command, &request)
+            // The first command chooses the group, and the run ends at a command for another one.
             && *chosen.get_or_insert(group) == group
             && let Some(owner) = &mut self.router.by_group[group].owner
         {
@@ -131,7 +135,7 @@ impl Clients {
             // Quick commands share one reading of the clock. Their time must be settled before a slow one begins.
             let is_quick = command.is_quick() && request.consumed <= quick_bytes_max;
             let start = conn.output.len();
-            if !is_quick && self.activity.statistics.has_tallies() {
+            if !is_quick && self.activity.statistics.has_untimed() {
                 self.activity.statistics.share_time(lap(&mut self.router.time, clock));
             }
             if consumed == 0 {
@@ -145,7 +149,7 @@ impl Clients {
 
             let error = error_at(&conn.output, start);
             if is_quick && error.is_none() && conn.output.len() - start <= QUICK_BYTES_MAX {
-                self.activity.statistics.tally(command);
+                self.activity.statistics.count_untimed(command);
             } else {
                 let duration = lap(&mut self.router.time, clock);
                 self.record(conn, Answered { command, args: &request, error, duration });
@@ -257,9 +261,11 @@ impl Clients {
         let group = match locate(&self.router.layout.map, command, args) {
             // A command on all keys, such as `KEYS`, visits each group.
             Err(_) if command.spans_slots() => return self.run_spanning(conn, command, args),
+            // `SCRIPT KILL` must reach the group with the busy script, and `FUNCTION LOAD` group 0.
             result => self.scripting_group(command).unwrap_or(result?),
         };
         conn.pending.group = group;
+        // A frequent read may be answered from a near copy, a reply that the owner has lent to this member.
         if class == Class::Memory && self.copies.read(&mut self.router, conn, command, args) {
             self.counters.near_hits += 1;
             return Ok(());
@@ -297,6 +303,7 @@ impl Clients {
         conn.pending.slow_commands = pipeline.slow_commands;
 
         if pipeline.has_scripts {
+            // This returns `Stop::Wait`, as does `ask` below. `complete_call` later writes the replies of a pipeline.
             self.ask_scripts(conn, class, conn.batch(pipeline.commands))?;
             return Ok(());
         }
@@ -363,6 +370,7 @@ impl Clients {
             return Err(format!("ERR Can't execute '{name}': only {allowed} are allowed in this context").into());
         }
 
+        // A command that withholds its output has run, and only waits for the owners. It must not be redirected now.
         if conn.client.mode == Mode::Cluster && !conn.pending.withholds_output {
             let slot = slot_of(command, args)?;
             self.redirect(conn, slot, command.is_write())?;
@@ -437,6 +445,7 @@ impl Pipeline {
             && let Some(command) = batchable(conn, class, &request)
             && locate(map, command, &request) == Ok(conn.pending.group)
             && command.is_scripting() == self.has_scripts
+            // Function libraries are stored in group 0.
             && (conn.pending.group == FIRST || !command.changes_functions())
         {
             let (own, later) = rest.split_at(request.consumed);

@@ -62,7 +62,7 @@ impl Clients {
                         conn.pending.rewrite(&bytes);
                         return clients.await_element(conn, timeout_ms);
                     }
-                    End::Moved => Reply::with_status(Status::Moved),
+                    End::TurnedAway => Reply::with_status(Status::TurnedAway),
                     End::WatchFailed => Reply::with_status(Status::WatchFailed),
                     End::TooMuchWork => Reply::refused(Error::TOO_MUCH_WORK),
                     End::OutOfMemory => Reply::refused(Error::OOM),

@@ -30,7 +30,9 @@ impl Login {
         } else {
             users.by_name.get(DEFAULT_USER).filter(|user| !users.needs_password(user))
         };
-        user.filter(|user| user.enabled).map(|user| Self::new(users, user, users.login_required))
+        // While a login is required, the name comes from a verified certificate.
+        let proven = users.login_required;
+        user.filter(|user| user.enabled).map(|user| Self::new(users, user, proven))
     }
 
     #[inline]

@@ -61,15 +61,19 @@ impl Clients {
         }
         let has_room = self.router.evict_for_buffers(self.client_bytes);
         if !has_room {
-            self.close_largest(self.room_for_clients(false));
+            let can_evict = false;
+            self.close_largest(self.room_for_clients(can_evict));
         }
     }
 
     /// Closes connections, largest first, until the rest use at most `bytes_max`. O(connections) for each one.
     fn close_largest(&mut self, bytes_max: u64) {
         while self.client_bytes > bytes_max {
-            let holders = self.connections.values().flatten().filter(|conn| conn.counted_bytes > 0);
-            let Some(largest) = holders.max_by_key(|conn| (!conn.is_evicted_last, conn.blame())) else { return };
+            let candidates = self.connections.values().flatten().filter(|conn| conn.counted_bytes > 0);
+            // A connection with `CLIENT NO-EVICT` is chosen only when no other is left.
+            let Some(largest) = candidates.max_by_key(|conn| (!conn.is_evicted_last, conn.eviction_weight())) else {
+                return;
+            };
             self.counters.evicted_clients += 1;
             self.with_connection(largest.id, |clients, conn| {
                 clients.close(conn, Flow::Abort);
@@ -90,7 +94,7 @@ impl Connection {
 
     /// The size by which connections are chosen for closing. A running command is about to free its request. Without a
     /// discount for that, a publisher would be closed before the subscribers that its message has filled.
-    fn blame(&self) -> u64 {
+    fn eviction_weight(&self) -> u64 {
         let is_running = !self.progress.is_ready() && !self.is_blocked();
         if is_running { self.counted_bytes / 8 } else { self.counted_bytes }
     }

@@ -167,6 +167,8 @@ impl Clients {
     pub(crate) fn take_output(&mut self, id: ConnectionId, buffer: &mut Vec<u8>) -> Flow {
         let Some(Some(conn)) = self.connections.get_mut(&id) else { return Flow::Abort };
         let open = if conn.has_enough_input() { Flow::Pause } else { Flow::Open };
+        // Either the embedder is still writing the last buffer, or a reply such as that of `SUBSCRIBE` must wait for
+        // the owners. An aborted connection waits for neither.
         let must_keep_output = !buffer.is_empty() || conn.pending.withholds_output;
         if conn.flow != Flow::Abort && must_keep_output {
             return open;
@@ -340,6 +342,7 @@ impl Clients {
         self.unsubscribe_all(conn);
         self.activity.monitors.remove(&conn.id);
         if let Some(tracker) = conn.tracker.take() {
+            // The state of `CLIENT TRACKING` may outlive the connection, for `CLIENT RESUME`.
             self.tracking.park(tracker, self.router.time.now);
         }
         conn.flow = flow;

@@ -34,7 +34,8 @@ pub(crate) struct Copies {
     by_key: BTreeMap<Vec<u8>, Vec<NearCopy>>,
     /// The size of all copies. Recalled and replaced ones count until the next tick.
     bytes: usize,
-    /// For each bucket, the hash of its most frequent request in this tick and its lead over the others.
+    /// Finds frequent requests. Each falls into a bucket by its hash. A bucket has the hash of its most frequent
+    /// request in this tick, and by how many reads that one is ahead of the others.
     heat: Vec<(u64, u8)>,
     /// Scratch space for the encoded request.
     request: Vec<u8>,
@@ -137,14 +138,14 @@ impl Copies {
     fn becomes_hot(&mut self, hasher: Hasher) -> bool {
         let hash = hasher.long(&self.request);
         self.heat.resize(HEAT_BUCKETS, (0, 0));
-        let (leader, lead) = self.heat.get_mut(hash as usize % HEAT_BUCKETS).expect("the table has this size");
-        if *leader != hash && *lead > 0 {
-            *lead -= 1;
+        let (candidate, votes) = self.heat.get_mut(hash as usize % HEAT_BUCKETS).expect("the table has this size");
+        if *candidate != hash && *votes > 0 {
+            *votes -= 1;
             return false;
         }
-        *leader = hash;
-        *lead = (*lead + 1) % HOT_READS;
-        *lead == 0
+        *candidate = hash;
+        *votes = (*votes + 1) % HOT_READS;
+        *votes == 0
     }
 }
 

@@ -57,11 +57,11 @@ pub(crate) struct PendingCommand {
     pub(super) group: GroupId,
     /// For each group that has given one of `replies`, its term at that time.
     pub(super) epochs: BTreeMap<GroupId, u64>,
-    /// The router's count of slot updates when the last call began.
+    /// The value of `Router::routing_updates` when the last call began. It counts changes of slots and released locks.
     pub(super) routed_at: u64,
     /// The value of `routed_at` for a call that the group has turned away, because a slot has moved or a key is locked.
     /// The command waits until the router's count differs from it.
-    pub(super) misrouted_at: Option<u64>,
+    pub(super) turned_away_at: Option<u64>,
     /// How often the slot map had changed when `replies` were gathered, if they depend on the map.
     pub(super) generation: Option<u64>,
     /// The input sizes of the commands in the call, if their replies go straight to the client.
@@ -93,7 +93,8 @@ pub(crate) struct PendingCommand {
     pub(super) travels_alone: bool,
     /// Whether the next request to the log may be joined with those of other connections.
     pub(super) may_share: bool,
-    /// Whether the reply is written, but must not leave until the owners have confirmed the command's messages.
+    /// Whether the reply is written, but must not leave until the owners have confirmed the command's messages. For
+    /// example, `SUBSCRIBE` is confirmed to the client only when they know the subscription.
     pub(super) withholds_output: bool,
     /// Published messages that follow the reply, because the command may have caused them.
     pub(super) messages: Vec<u8>,
@@ -248,7 +249,8 @@ impl PendingCommand {
             .map(|(.., reply)| reply)
     }
 
-    /// Restarts the time limits after `CLIENT PAUSE`, which counts against none of them but a blocking command's own.
+    /// Restarts the time limits after `CLIENT PAUSE`. Only the timeout of a blocking command goes on during a pause, so
+    /// such a command keeps its `started_at`.
     pub(super) fn forget_wait(&mut self) {
         if !self.is_blocking() {
             self.started_at = None;

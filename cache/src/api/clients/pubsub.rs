@@ -38,6 +38,7 @@ impl Clients {
             if names.is_empty() {
                 names.extend(conn.subscriptions.of(kind).iter().cloned());
             }
+            // Redis confirms an `UNSUBSCRIBE` even without subscriptions, with a null name.
             if names.is_empty() {
                 confirm(conn, command, kind, None);
             }
@@ -56,7 +57,8 @@ impl Clients {
     pub(super) fn unsubscribe_all(&mut self, conn: &mut Connection) {
         for kind in [Kind::Channel, Kind::Pattern, Kind::Shard] {
             for name in mem::take(conn.subscriptions.of(kind)) {
-                self.set_subscription(conn, (kind, name), false);
+                let subscribed = false;
+                self.set_subscription(conn, (kind, name), subscribed);
             }
         }
     }
@@ -112,10 +114,11 @@ impl Clients {
 
     /// Tells this member's subscribers of `+switch-master` about a new owner.
     pub(super) fn announce_master(&mut self) {
-        let Some(Node { host, port, .. }) = self.router.reachable_leader(FIRST).and(self.router.sentinel_master())
-        else {
+        // During an election `sentinel_master` names this member, which is no switch to announce.
+        if self.router.reachable_leader(FIRST).is_none() {
             return;
-        };
+        }
+        let Some(Node { host, port, .. }) = self.router.sentinel_master() else { return };
         let new = format!("{host} {port}");
         let old = self.announced_master.replace(new.clone());
         if let Some(old) = old

@@ -6,8 +6,8 @@
 //! together with a *receipt* that holds the reply. A job is *in doubt* if an attempt may have committed. The next
 //! attempt then finds the receipt, and does not run twice.
 //!
-//! A member remembers the sources that pass through it, and gives them to an owner that lacks them. Clients such as
-//! ioredis assume that a script exists for as long as their connection, whatever happens to the owner.
+//! A member remembers the Lua source code that passes through it, and gives it to an owner that lacks it. Clients such
+//! as ioredis assume that a script exists for as long as their connection, whatever happens to the owner.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow::Continue;
@@ -78,7 +78,9 @@ impl Clients {
 
         self.tracking.begin_call(&batch);
         let is_paused = self.pause.is_some() && !conn.pending.has_run();
-        let call = self.start_call(conn, |call| Progress::AtOwner(Sent::new(call, true, Some(&batch))));
+        // Only the owner knows whether a script writes.
+        let may_write = true;
+        let call = self.start_call(conn, |call| Progress::AtOwner(Sent::new(call, may_write, Some(&batch))));
         let first = Attempts {
             class,
             group,
@@ -142,7 +144,9 @@ impl Clients {
         let Some(attempts) = &mut conn.pending.script else { return false };
         // A receipt has the replies of the earlier attempt. This attempt can have fewer commands, as when the user has
         // lost a right meanwhile. The surplus commands have then run, and cannot be answered.
-        let is_too_long = (1..reply.ends.len()).contains(&conn.pending.pipeline.len());
+        let commands = conn.pending.pipeline.len();
+        let is_too_long = commands > 0 && reply.ends.len() > commands;
+        // An error would tell the client that nothing has run.
         let is_refused_too_late = is_in_doubt && reply.status() == Status::Refused;
         match reply.status() {
             Status::NeedsSources => attempts.sends_sources = true,
@@ -179,8 +183,12 @@ impl Clients {
 
     /// The group for a command that manages scripts or functions, if it matters.
     pub(super) fn scripting_group(&self, command: &Command) -> Option<GroupId> {
-        let busy = self.scripts.busy.keys().next().filter(|_| command.flags.contains(Flags::ALLOW_BUSY));
-        busy.copied().or(command.changes_functions().then_some(FIRST))
+        // A command such as `SCRIPT KILL` must reach the busy script. Function libraries are stored in group 0.
+        match self.scripts.busy.keys().next() {
+            Some(group) if command.flags.contains(Flags::ALLOW_BUSY) => Some(*group),
+            _ if command.changes_functions() => Some(FIRST),
+            _ => None,
+        }
     }
 
     /// Takes an owner's notice of a busy script, or of a change of the known scripts.

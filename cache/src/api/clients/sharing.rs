@@ -14,8 +14,9 @@
 //!
 //! 1. The parts of a request differ only in their commands, so no command can tell that it is shared.
 //! 2. Whatever stops a shared request may be one part's fault. Each other part then gets the result of its own request.
-//! 3. A write of a client that has hung up is not sent again after an election, and so neither are the writes that
-//!    share its entry. Only a leader shares writes, so that this cannot follow from the crash of another member.
+//! 3. Only a leader shares writes. After an election a member sends its unanswered entries again, but not one whose
+//!    client has hung up. The other clients of a shared entry would lose their writes with it. At a follower, that
+//!    could follow from the crash of another member, the leader.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -155,7 +156,10 @@ impl Sharing {
         result: DurableResult,
         is_waiting: impl Fn(u64) -> bool,
     ) -> Vec<(u64, DurableResult)> {
-        router.needs_flush |= !self.waiting.is_empty();
+        // A batch may have waited for this request, and can be sent now.
+        if !self.waiting.is_empty() {
+            router.needs_flush = true;
+        }
         let Some(PendingBatch { kind, parts, .. }) =
             self.sent.remove(&request).filter(|pending| pending.parts.len() > 1)
         else {
@@ -176,7 +180,8 @@ impl Sharing {
             match own {
                 Some(own) => results.push((part.call, own)),
                 None if is_waiting(part.call) => {
-                    router.effects.push(kind.request(part.call, part.commands, part.flags, false))
+                    let is_shared = false;
+                    router.effects.push(kind.request(part.call, part.commands, part.flags, is_shared))
                 }
                 None => {}
             }
@@ -191,6 +196,7 @@ impl Sharing {
                 (router.next_number(), parts.iter().map(|part| &*part.commands).collect::<Vec<_>>().concat().into())
             }
         };
+        // The union of the parts' flags, or `None` if one part does not state its own.
         let flags = pending.parts.iter().try_fold(0, |all, part| Some(all | part.flags?));
         router.effects.push(pending.kind.request(number, commands, flags, pending.parts.len() > 1));
         self.sent.insert(number, pending);
@@ -210,6 +216,7 @@ impl Kind {
         let batch = Batch { commands, flags, ..self.batch.clone() };
         let request = match (self.writes, is_shared) {
             (true, _) => DurableRequest::Write(batch),
+            // If a shared read turns out to need a log entry, it gets no replies, and each part is sent again alone.
             (false, true) => DurableRequest::TryRead(batch),
             (false, false) => DurableRequest::Read(batch),
         };

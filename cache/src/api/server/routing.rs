@@ -77,7 +77,7 @@ impl Server {
         }
 
         router.by_group[group].ownership = ownership;
-        router.slot_updates += 1;
+        router.routing_updates += 1;
         self.transfers.plan_move(&router.by_group[FIRST].ownership);
         self.clients.retry_unsent_calls();
         if has_new_layout {
@@ -88,10 +88,10 @@ impl Server {
         }
     }
 
-    /// Retries the durable requests that a transaction's lock has turned away. They wait for `slot_updates` to change,
-    /// like those that have met a moving slot.
+    /// Retries the durable requests that a transaction's lock has turned away. They wait for `routing_updates` to
+    /// change, like those that have met a moving slot. The owner retries its scripts.
     pub(super) fn on_released(&mut self, group: GroupId) {
-        self.clients.router.slot_updates += 1;
+        self.clients.router.routing_updates += 1;
         self.clients.router.with_owner(group, Owner::wake);
         self.clients.retry_unsent_calls();
     }
@@ -110,12 +110,13 @@ impl Server {
     pub(super) fn on_frame(&mut self, from: NodeId, frame: Bytes) {
         let Ok(frame) = Frame::decode(frame) else { return };
         let router = &mut self.clients.router;
-        // A receipt names its stream, and no term.
-        if let Some(receipt) = &frame.receipt {
-            return self.transfers.on_receipt(router.time.now, receipt);
+        // The ack for a chunk of transferred values names its stream, and no term.
+        if let Some(ack) = &frame.ack {
+            return self.transfers.on_ack(router.time.now, ack);
         }
 
         let group = GroupId(frame.group);
+        // A frame of another term is dropped. If its sender is ahead, it sends the frame again.
         if !router.by_group.has(group) || frame.epoch != router.by_group[group].epoch {
             return;
         }
@@ -221,6 +222,7 @@ impl Server {
 
     fn open_uplink(&mut self, group: GroupId, node: NodeId) {
         self.clients.router.open_uplink(group, node);
+        // The owner gets the values of `CONFIG SET`, and then what the clients here need, such as their subscriptions.
         self.clients.spread_assignments();
         self.clients.register_with_owner(group);
         // The barrier tells the owner that the registration is complete, and its reply shows that the owner is
@@ -237,6 +239,7 @@ impl Server {
                 message => self.clients.router.with_owner(group, |owner, time| owner.receive(time, from, message)),
             }
         }
+        // The member behind a new link may have missed a `CONFIG SET`.
         if is_new {
             self.clients.spread_assignments();
         }

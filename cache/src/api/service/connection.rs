@@ -155,6 +155,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(redis: &Redis, stre
 struct Connection<'a, S> {
     redis: &'a Redis,
     id: ConnectionId,
+    /// The connection's entry in the listener's table, which limits the number of connections.
     place: &'a Place,
     stream: S,
     output: Vec<u8>,
@@ -172,7 +173,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
             return Poll::Ready(Ok(()));
         }
 
-        let had_backlog = !self.output.is_empty();
+        let had_unsent_output = !self.output.is_empty();
         let flow = self.redis.server.borrow_mut().take_output(self.id, &mut self.output);
         if flow == Flow::Abort {
             return Poll::Ready(Ok(()));
@@ -185,12 +186,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
         }
 
         let has_read = !self.input_ended && flow != Flow::Pause && self.poll_read(cx)?.is_ready();
-        // The listener may replace a connection without a login by a new one. This exempts the connection.
+        // At its limit, the listener may close a connection without a login to make room for a new one. Once the client
+        // has sent something and has a login, `log_in` exempts its connection from that.
         if !self.place.has_logged_in() && self.input_began && self.redis.server.borrow().has_login(self.id) {
             self.place.log_in();
         }
         // After a read or a finished write there may be more output, and nothing else would wake this task for it.
-        let may_have_more = had_backlog || flow == Flow::Resume;
+        let may_have_more = had_unsent_output || flow == Flow::Resume;
         if has_read || (flushed && may_have_more) {
             cx.waker().wake_by_ref();
         }

@@ -14,10 +14,14 @@ use crate::api::server::{DurableRequest, DurableResult};
 
 /// Calls the member until the request has its result. A read can turn out to need the log, and then takes two calls.
 pub(super) async fn call(bridge: Arc<Bridge>, group: GroupId, request: DurableRequest) -> DurableResult {
+    // Keys expire by the cluster's clock, which a member that has just started may not know yet.
     let is_known = bridge.clock.known().is_some();
     let (durable, mut call) = DurableCall::new(group, request, bridge.clock.now().log_ms, is_known);
+    // The member's own time limit applies, and the call waits through an election.
+    let time_limit = None;
+    let needs_leader = false;
     loop {
-        let result = bridge.call(call, None, false).await;
+        let result = bridge.call(call, time_limit, needs_leader).await;
         call = match durable.answered(result.map(|(_, reply)| reply).map_err(|error| error.refusal)) {
             Continue(next) => next,
             Break(result) => return result,

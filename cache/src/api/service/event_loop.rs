@@ -39,7 +39,9 @@ pub(super) struct EventLoop {
     inbox: Inbox,
     bridge: Arc<Bridge>,
     logins: Logins,
+    /// The store that the cache reads through to, if any keys are bound to one.
     source: Option<Arc<dyn Source>>,
+    /// Runs the transactions across stores. `None` until the program has supplied it.
     commits: Option<Arc<dyn Commits>>,
     /// `None` while no port is open.
     limit: Option<ConnectionLimit>,
@@ -93,7 +95,8 @@ impl EventLoop {
                 Some(ended) = self.tasks.join_next() => match ended {
                     Err(error) if error.is_cancelled() => {}
                     ended => {
-                        // A result must not overtake the changes that the member reported before it.
+                        // A result must not overtake the changes that the member reported before it. Those come through
+                        // the inbox, so it is emptied first.
                         while let Ok(message) = self.inbox.messages.try_recv() {
                             messages.push(message);
                         }
@@ -113,6 +116,7 @@ impl EventLoop {
                 }
             }
 
+            // If the process was paused, the clients that hung up meanwhile are dropped before anything else runs.
             self.redis.notice_stall();
             for message in messages.drain(..) {
                 if self.handle(message).is_break() {

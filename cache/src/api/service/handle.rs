@@ -54,10 +54,13 @@ pub(super) struct Shared {
     /// Whether the server needs the names of changed replicated keys, for tracking clients or notifications. While this
     /// is false, such a write does not wake the service's thread.
     pub(super) wants_durable_changes: AtomicBool,
+    /// The server's current `maxmemory`, for transactions across stores. 0 means no limit.
     pub(super) txn_bytes_max: AtomicU64,
     /// The last [`Effect::Synced`](crate::server::Effect::Synced).
     pub(super) synced_revision: watch::Sender<u64>,
+    /// The monotonic clock by which leases end.
     pub(super) now: fn() -> Nanos,
+    /// The clock that all members share, by which keys expire.
     cluster: Arc<SharedClock>,
 }
 
@@ -188,8 +191,8 @@ impl CacheService {
         self.shared.txn_bytes_max.load(Ordering::Relaxed)
     }
 
-    /// Reports a change of the [`Source`](super::Source). Changes must arrive in order, before their writes are
-    /// answered.
+    /// Reports a change of the [`Source`](super::Source), the store that the cache reads through to. Changes must
+    /// arrive in order, before their writes are answered.
     pub fn source_event(&self, event: SourceEvent) {
         self.input(Input::Source(event));
     }
@@ -216,6 +219,7 @@ impl CacheService {
         self.send(Message::Save(disk));
     }
 
+    /// Tells a member that is stopping whether it must still wait for its values to reach a successor.
     pub(crate) async fn departure(&self) -> Departure {
         let (sender, departure) = oneshot::channel();
         self.send(Message::Departure(sender));

@@ -21,6 +21,7 @@ pub(super) fn maxmemory(limit: MemoryLimit) -> anyhow::Result<u64> {
 /// The CPU time and memory of the process, for `INFO`. See `proc_pid_stat(5)`; a tick is 10 ms.
 pub(super) fn usage() -> ProcessUsage {
     let stat = read("/proc/self/stat".as_ref());
+    // The process's name may contain spaces, so fields count from its closing parenthesis. 11 is `utime`, 12 `stime`.
     let ticks = |field| stat.rsplit_once(')')?.1.split_whitespace().nth(field)?.parse::<u64>().ok();
     let time = |field| Nanos::from_millis(10 * ticks(field).unwrap_or(0));
     ProcessUsage {

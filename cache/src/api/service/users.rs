@@ -27,6 +27,7 @@ pub(super) struct UserFeed {
 impl UserFeed {
     pub(super) fn new(logins: Logins) -> Self {
         let mut accounts = logins.subscribe();
+        // This makes the first `poll` return the table.
         accounts.mark_changed();
         Self { logins, accounts, is_ready: false }
     }
@@ -62,7 +63,10 @@ pub(super) async fn call(logins: Logins, request: UserRequest) -> UserResult {
     changed.unwrap_or_else(|refusal| match refusal {
         Refusal::Auth(AuthError::Conflict) => UserResult::Conflict,
         Refusal::Auth(AuthError::InvalidChange) => UserResult::Refused(ROOT_IS_NEEDED.into()),
-        _ => error_text(&refusal, true).map_or(UserResult::Unknown, UserResult::Refused),
+        _ => {
+            let writes = true;
+            error_text(&refusal, writes).map_or(UserResult::Unknown, UserResult::Refused)
+        }
     })
 }
 

@@ -148,7 +148,8 @@ pub enum DurableRequest {
 /// The outcome of a [`DurableRequest`] or a [`CommitRequest`].
 #[derive(Debug)]
 pub enum DurableResult {
-    /// Answers `Write` and the reads of a batch. With [`End::Moved`](crate::End::Moved) it also answers `Versions`.
+    /// Answers `Write` and the reads of a batch. With [`End::TurnedAway`](crate::End::TurnedAway) it also answers
+    /// `Versions`.
     Replies(Replies),
     /// Answers `Versions`, with one version for each key, in order.
     Versions(Vec<u64>),

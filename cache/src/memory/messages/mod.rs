@@ -28,7 +28,7 @@ pub(crate) use self::settings::{CLIENT_BYTES_MIN, RESERVED_PART, reply_bytes_max
 pub use self::settings::{Capacities, ProcessUsage, Settings, Tuning};
 pub use self::source::{Load, SourceEvent, SourceValue};
 pub(crate) use self::wire::{
-    Action, Assignment, ChunkMessage, ClientListAnswer, ClientListQuery, Envelope, Job, Receipt, Reply, Status,
+    Action, Assignment, ChunkAck, ChunkMessage, ClientListAnswer, ClientListQuery, Envelope, Job, Reply, Status,
     ToClients, ToOwner, Usage, for_each_command,
 };
 pub use crate::store::txn::TxnId;

@@ -5,7 +5,7 @@
 //! `Reply`. The number of a job at its member is its *call*.
 //!
 //! The messages are protobuf on a *link*, the ordered stream between a member and an owner. They are plain values when
-//! both ends are on the same member. `ChunkMessage` and `Receipt` bypass the links, and copy values to another owner.
+//! both ends are on the same member. `ChunkMessage` and `ChunkAck` bypass the links, and copy values to another owner.
 
 use std::ops::ControlFlow;
 
@@ -36,6 +36,7 @@ pub(crate) enum ToOwner {
     /// Ends the job with this call number with [`Status::NotRun`], if it still waits to run or is blocked.
     #[prost(uint64, tag = "2")]
     Cancel(u64),
+    /// The member's number of subscribers for a channel or a pattern.
     #[prost(message, tag = "3")]
     Interest(Interest),
     #[prost(message, tag = "20")]
@@ -46,7 +47,7 @@ pub(crate) enum ToOwner {
     /// Confirms that the near copies of a recalled key are dropped.
     #[prost(message, tag = "31")]
     Returned(Recall),
-    /// Starts or stops [`ToClients::Changes`].
+    /// Starts or stops [`ToClients::Changes`], which a member needs while it has clients with `CLIENT TRACKING`.
     #[prost(bool, tag = "32")]
     Follow(bool),
     /// Asks for [`ToClients::Synced`] of this revision of the *source*, the store that the cache reads through to.
@@ -160,7 +161,7 @@ pub(crate) struct Reply {
     pub(crate) versions: Vec<u64>,
     #[prost(message, optional, boxed, tag = "6")]
     pub(crate) usage: Option<Box<Usage>>,
-    /// With [`Status::Moved`], the version of the last slot layout in the group's log. Otherwise 0.
+    /// With [`Status::TurnedAway`], the version of the last slot layout in the group's log. Otherwise 0.
     #[prost(uint64, tag = "15")]
     pub(crate) layout_version: u64,
     #[prost(message, optional, boxed, tag = "40")]
@@ -184,8 +185,9 @@ pub(crate) enum Status {
     InDoubt = 41,
     /// The durable scripts may have committed, and there is no reply.
     Unknown = 42,
-    /// Nothing ran, because the group does not have the slots.
-    Moved = 8,
+    /// Nothing ran, because the group does not have the slots, a database has changed its class, or a transaction has
+    /// locked a durable key. The client's member sends the commands again when one of these has changed.
+    TurnedAway = 8,
     /// An earlier attempt has run, and its reply is lost.
     ReplyLost = 9,
     /// Nothing ran, because writes are paused and a script may write.
@@ -226,7 +228,7 @@ pub(crate) struct ChunkMessage {
 
 /// Answers a [`ChunkMessage`].
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Receipt {
+pub(crate) struct ChunkAck {
     #[prost(fixed64, tag = "1")]
     pub(crate) stream: u64,
     /// The number of the chunk to send now. `None` refuses the stream.
@@ -255,7 +257,8 @@ pub(crate) struct Usage {
 }
 
 impl ToClients {
-    /// Whether any number of such messages can wait in a link. Replies are bounded by one call for each connection.
+    /// Whether any number of such messages can wait in a link. Replies cannot, because a connection has only one job at
+    /// a time.
     pub(crate) fn can_pile_up(&self) -> bool {
         matches!(self, Self::Publication(_) | Self::Changes(_) | Self::NearCopy(_) | Self::ClientList(_))
     }

@@ -2,8 +2,8 @@
 //!
 //! A *near copy* is the reply to a frequent read, which the owner lends to another member for a short time. Before a
 //! write, the owner *recalls* the copies of its keys, and the write waits until they are dropped or have expired. After
-//! a write, the owner sends the names of the changed keys to its *followers*, the members that have clients with
-//! `CLIENT TRACKING`.
+//! a write, the owner sends the names of the changed keys to the *tracking members*, those that have clients with
+//! `CLIENT TRACKING`. A *tracker* identifies one such client.
 //!
 //! `Owner::run` calls this file around each command. `api/clients/near.rs` and `api/clients/tracking/` describe the
 //! members' side.
@@ -32,8 +32,8 @@ pub(super) struct Coherence {
     /// Requests for near copies. They are served after the queue, so that a write that waited for a recall goes first.
     pub(super) borrows: Vec<(NodeId, NearCopyRequest)>,
     /// The members that have tracking clients.
-    pub(super) followers: BTreeSet<NodeId>,
-    /// The changes that are not yet sent to the followers.
+    pub(super) tracking_members: BTreeSet<NodeId>,
+    /// The changes that are not yet sent to the tracking members.
     changes: Vec<Changes>,
 }
 
@@ -47,7 +47,7 @@ impl Coherence {
     /// Records a change of `key`, or of all keys for `None`. `by` is the tracker of the client that made it.
     pub(super) fn on_change(&mut self, key: Option<Bytes>, by: Option<TrackerId>) {
         self.directory.invalidate(key.as_deref());
-        if !self.followers.is_empty() {
+        if !self.tracking_members.is_empty() {
             Changes::append(&mut self.changes, key, by);
         }
     }
@@ -56,18 +56,18 @@ impl Coherence {
         !self.changes.is_empty()
     }
 
-    /// Sends the changes to the followers. Call it only while the owner serves, and so has no stale near copy. A client
-    /// that reads a key after its invalidation could otherwise get the old value from such a copy.
+    /// Sends the changes to the tracking members. Call it only while the owner serves, and so has no stale near copy. A
+    /// client that reads a key after its invalidation could otherwise get the old value from such a copy.
     pub(super) fn send_changes(&mut self, outbox: &mut Vec<(NodeId, ToClients)>) {
         for changes in self.changes.drain(..) {
-            outbox.extend(self.followers.iter().map(|node| (*node, ToClients::Changes(changes.clone()))));
+            outbox.extend(self.tracking_members.iter().map(|node| (*node, ToClients::Changes(changes.clone()))));
         }
     }
 }
 
 impl Owner {
     /// Takes the keyspace's report of changed keys. Call it after every change, before the lease is checked for its
-    /// reply.
+    /// reply. `by` is the writer's tracker, if it has one.
     #[inline]
     pub(super) fn drain_changes(&mut self, by: Option<TrackerId>) {
         if let Some(keys) = self.keyspace.take_changes(by) {
@@ -99,24 +99,26 @@ impl Owner {
         }
     }
 
-    pub(super) fn set_follower(&mut self, node: NodeId, follows: bool) {
-        if follows {
-            self.coherence.followers.insert(node);
+    pub(super) fn set_has_trackers(&mut self, node: NodeId, has_trackers: bool) {
+        if has_trackers {
+            self.coherence.tracking_members.insert(node);
         } else {
-            self.coherence.followers.remove(&node);
+            self.coherence.tracking_members.remove(&node);
         }
         self.update_reporting();
     }
 
     /// Makes the keyspace report changes only while somebody needs them.
     pub(super) fn update_reporting(&mut self) {
-        self.keyspace.report_changes(!self.coherence.followers.is_empty() || !self.coherence.directory.is_empty());
+        let is_needed = !self.coherence.tracking_members.is_empty() || !self.coherence.directory.is_empty();
+        self.keyspace.report_changes(is_needed);
     }
 
     /// Starts the recalls that a write needs, or the loads of read-through keys that a read needs. Returns whether the
     /// command has to wait for them.
     #[inline]
     pub(super) fn awaits_keys(&mut self, time: &Reading, db: u8, command: &Command, args: &[&[u8]]) -> bool {
+        // The bindings name the read-through keys, whose values are loaded from another store at the first read.
         let has_nothing_to_await = self.coherence.directory.is_empty() && self.keyspace.bindings().is_empty();
         // The keys of `SPUBLISH` are channels.
         if has_nothing_to_await || command.group() == "pubsub" {
@@ -174,11 +176,11 @@ impl Owner {
     pub(super) fn serve_borrows(&mut self, time: &Reading) {
         self.keyspace.set_day_offset(time.unix_ms, time.day_offset_ms);
         for (node, request) in mem::take(&mut self.coherence.borrows) {
-            if self.serves(time)
-                && self.coherence.directory.may_lend()
-                && self.scripts.lent.is_none()
-                && request.read.classes() == self.keyspace.classes
-            {
+            // Running Lua scripts take the keyspace to their thread, and leave an empty one here.
+            let has_keyspace = self.scripts.lent.is_none();
+            // The request states which databases its member takes to be unreplicated. That may have changed since.
+            let has_same_classes = request.read.classes() == self.keyspace.classes;
+            if self.serves(time) && self.coherence.directory.may_lend() && has_keyspace && has_same_classes {
                 for_each_command(&request.read, |command, args| {
                     let db = database(request.read.db.into());
                     let call = Call { command, args, db, now_ms: time.unix_ms, in_multi: false };

@@ -28,6 +28,7 @@ pub(crate) struct Directory {
 }
 
 impl Directory {
+    /// Until `inherited_until`, the directory counts as stale, because it does not know what earlier owners have lent.
     pub(super) fn new(inherited_until: Option<Nanos>) -> Self {
         Self { inherited_until, has_stale_copy: inherited_until.is_some(), ..Self::default() }
     }
@@ -92,7 +93,9 @@ impl Directory {
             self.recalls.remove(&(Nanos(until_ns), key));
             // The directory does not record which recalled key has changed, so the flag lasts until all are back.
             // `inherited_until` cannot be set here: until it ends, the owner does not serve, and so lends nothing.
-            self.has_stale_copy &= !self.recalls.is_empty();
+            if self.recalls.is_empty() {
+                self.has_stale_copy = false;
+            }
         }
     }
 
@@ -102,8 +105,10 @@ impl Directory {
         }
         self.lent.retain(|_, (_, until)| now < *until);
         self.recalls.retain(|(until, _)| now < *until);
-        // Clear the flag if neither a recall nor the copies of an earlier owner are left to wait for.
-        self.has_stale_copy &= self.next_deadline() < Nanos::MAX;
+        let waits_for_nothing = self.next_deadline() == Nanos::MAX;
+        if waits_for_nothing {
+            self.has_stale_copy = false;
+        }
     }
 
     /// When a copy ends that the owner is waiting for. `Nanos::MAX` if it waits for none.

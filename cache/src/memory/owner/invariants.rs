@@ -2,6 +2,8 @@
 //!
 //! The owner is the leader that holds a group's unreplicated values for one term. A *job* is a batch of one
 //! connection's commands. A *round* of scripts borrows the whole keyspace, and `scripts.lent` is set meanwhile.
+//!
+//! `blocked` has the jobs that wait for an element, like `BLPOP`, and `waiters` has their *lines*, one for each key.
 
 use std::collections::BTreeSet;
 

@@ -18,6 +18,10 @@
 //! copy* is a reply that another member may reuse, and must be recalled before its key changes. An owner is *frozen*
 //! once it has stopped serving, so that its successor can get the last values.
 //!
+//! Jobs from another member arrive over its *link*, a reliable stream. In the code, `epoch` is the term. After each
+//! change, `drain_changes` passes the changed keys on to near copies and to clients with `CLIENT TRACKING`. Its
+//! argument identifies the writer if that is such a client, and is `None` otherwise.
+//!
 //! 1. A command runs only under the lease, after the leader has applied all entries of earlier terms.
 //! 2. Its reply leaves only if the lease is still valid afterwards. Leases do not overlap, so no later owner can have
 //!    acknowledged a newer value.
@@ -141,6 +145,7 @@ enum Attempt {
 }
 
 impl Owner {
+    /// Creates an owner without values. `others` are the other members, whose subscriptions it waits for.
     pub(crate) fn new(settings: &Settings, group: GroupId, epoch: u64, now: Nanos, others: BTreeSet<NodeId>) -> Self {
         let mut keyspace = Keyspace::new(settings.seed ^ epoch);
         keyspace.set_slots(SlotMap::default().slots_of(group));
@@ -212,22 +217,27 @@ impl Owner {
     /// Allows one [`Effect::KeepAwake`] until the next tick. Group 0 never sleeps, and needs none.
     pub(crate) fn allow_keep_awake(&mut self) {
         self.may_keep_awake = self.group != FIRST;
-        self.is_used |= !self.coherence.followers.is_empty();
+        // Changes reach tracking clients only under the lease, so the group stays awake while there are any.
+        if !self.coherence.tracking_members.is_empty() {
+            self.is_used = true;
+        }
     }
 
     pub(crate) fn has_subscribers_at(&self, node: NodeId) -> bool {
         self.interests.has_member(node)
     }
 
-    /// Runs a data command that cannot block, or returns false if it has to wait. The caller is responsible for
-    /// invariant 2.
+    /// Runs a data command of a client on this member directly, without a job. The command must be one that cannot
+    /// block. Returns false if it has to wait. The caller is responsible for invariant 2.
     pub(crate) fn run_in_place(&mut self, time: &Reading, call: Call<'_>, out: &mut Writer<'_>) -> bool {
         self.keyspace.set_day_offset(time.unix_ms, time.day_offset_ms);
+        // A command on all keys, such as `KEYS`, runs here only if this group has all slots. The digest 0 says that.
+        let all_slots_digest = 0;
         if !self.serves(time)
             || self.scripts.lent.is_some()
             || self.key_locks.blocks_command(call.command, call.args)
             || self.awaits_keys(time, call.db, call.command, call.args)
-            || !self.keyspace.serves_command(call.command, call.args, 0)
+            || !self.keyspace.serves_command(call.command, call.args, all_slots_digest)
         {
             return false;
         }
@@ -251,6 +261,7 @@ impl Owner {
         match message {
             ToOwner::Job(job) => match job.action() {
                 Action::Usage => self.reply_now((from, job.call), Reply::with_usage(&self.stats())),
+                // A member that opens its link sends its subscriptions, and then a barrier. So they are complete now.
                 Action::Barrier => {
                     let was_absent = self.absent.remove(&from);
                     if was_absent {
@@ -267,7 +278,7 @@ impl Owner {
             ToOwner::Assignment(_) => unreachable!("the server handles it"),
             ToOwner::Borrow(request) => self.coherence.borrows.push((from, request)),
             ToOwner::Returned(recall) => self.on_returned(from, recall),
-            ToOwner::Follow(follows) => self.set_follower(from, follows),
+            ToOwner::Follow(has_trackers) => self.set_has_trackers(from, has_trackers),
             ToOwner::Sync(revision) => self.read_through.on_sync(from, revision),
             ToOwner::ClientList(answer) => self.on_client_list_answer(time.now, from, &answer),
         }
@@ -303,7 +314,7 @@ impl Owner {
     pub(crate) fn forget(&mut self, node: NodeId) {
         self.cancel_member(node);
         self.interests.remove_member(node);
-        self.set_follower(node, false);
+        self.set_has_trackers(node, false);
         self.forget_scripts(node);
         self.remove_from_client_lists(node);
         self.unconfirmed.retain(|(to, _)| *to != node);
@@ -335,6 +346,7 @@ impl Owner {
     }
 
     pub(crate) fn next_deadline(&self) -> Nanos {
+        // `Nanos::ZERO` means at once, and `Nanos::MAX` never.
         if self.expiry_due && self.scripts.lent.is_none() {
             Nanos::ZERO
         } else {
@@ -392,6 +404,7 @@ impl Owner {
         match task {
             Task::Prepare(..) => true,
             Task::Job(node, job) => {
+                // Holding transactions back does not help a job that waits for a round, its link or the lease.
                 let waits_elsewhere = self.scripts.delays(job) || self.backlogs.is_full(*node) || !self.serves(time);
                 !waits_elsewhere && time.now.since(arrived) >= STARVATION_WAIT
             }
@@ -450,6 +463,7 @@ impl Owner {
         }
 
         let caller = (node, job.call);
+        // `divert` handles a job that an earlier owner has run already, or whose slots are not here.
         let attempt = match self.divert(node, &job) {
             Some(diverted) => diverted,
             None => self.attempt(time, &job),
@@ -462,6 +476,7 @@ impl Owner {
                 self.waiters.set_timeout(caller, arrived.since(Nanos::from_millis(job.waited_ms)), timeout_ms);
                 job.batch.has_blocked = true;
                 self.blocked.insert(caller, (arrived, job));
+                // From now on the keyspace lists the keys that get an element, for `serve_waiters`.
                 self.keyspace.track_ready(true);
             }
             Attempt::Deferred => return Some(job),
@@ -471,7 +486,7 @@ impl Owner {
         None
     }
 
-    /// Checks a job's watches and, for a transaction, all its commands. Then runs it.
+    /// Checks a job's watches and, for a `MULTI`, all its commands. Then runs it.
     fn attempt(&mut self, time: &Reading, job: &Job) -> Attempt {
         let batch = &job.batch;
         for watch in &batch.watches {
@@ -500,9 +515,9 @@ impl Owner {
             if self.batch_awaits_keys(time, batch) {
                 return Attempt::Deferred;
             }
-            if job.watch_epoch.is_some_and(|epoch| epoch != self.epoch)
-                || batch.watches.iter().any(|watch| self.version(time, watch) != watch.version)
-            {
+            // The versions that an earlier owner has given out cannot be compared with those of this one.
+            let is_from_other_term = job.watch_epoch.is_some_and(|epoch| epoch != self.epoch);
+            if is_from_other_term || batch.watches.iter().any(|watch| self.version(time, watch) != watch.version) {
                 return Attempt::Done(Reply::with_status(Status::WatchFailed));
             }
         }
@@ -542,7 +557,7 @@ impl Owner {
             }
             self.drain_changes(batch.tracker);
 
-            // A transaction must run to its end, even if no connection can take its replies.
+            // A `MULTI` must run to its end, even if no connection can take its replies.
             is_too_large |= batch.multi && bytes.len() as u64 > self.reply_bytes_max;
             if is_too_large {
                 bytes.clear();
@@ -654,11 +669,8 @@ impl Owner {
 
     /// Asks for a new term if work waits for a lease that this leader has given up.
     fn resign_if_stuck(&mut self, time: &Reading, effects: &mut Vec<Effect>) {
-        if self.begun
-            && self.needs_lease()
-            && !self.keeps_lease(time)
-            && time.now.since(self.had_lease_at) >= RESIGN_WAIT
-        {
+        let is_stuck = self.begun && self.needs_lease() && !self.keeps_lease(time);
+        if is_stuck && time.now.since(self.had_lease_at) >= RESIGN_WAIT {
             self.had_lease_at = time.now;
             debug!(
                 node = self.node.0,

@@ -4,6 +4,10 @@
 //! A read of a bound key that is not loaded waits, and all such reads share one `Effect::Load`. When this member
 //! applies a change of the source, the owner drops the key. The writer's member asks for a *sync* of that revision,
 //! which the owner confirms once it has seen the revision. `messages/source.rs` has the protocol.
+//!
+//! `Owner::run` calls `run_read_through`, and the server passes each event of the source to `on_source`. While Lua
+//! scripts have taken the keyspace to their thread, loads go into a stand-in. `note_bound_key` records those keys, so
+//! that they are copied when the keyspace returns.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -20,7 +24,7 @@ use crate::store::txn::Txn;
 pub(super) struct ReadThrough {
     /// The loads in progress, by cache key. `None` is the read of the source's revision.
     loads: BTreeMap<Option<Bytes>, Race>,
-    /// The loads that have no [`Effect::Load`] yet.
+    /// The keys of `loads` that have no [`Effect::Load`] yet.
     unsent: Vec<Option<Bytes>>,
     /// All changes up to this revision have been seen.
     revision: u64,
@@ -64,6 +68,7 @@ impl Owner {
         }
         let has_room = self.keyspace.make_room();
         self.drain_changes(None);
+        // At the limit the read waits without a load. It is tried again when one of the other loads ends.
         if has_room && self.read_through.loads.len() < LOADS_MAX {
             self.read_through.start_load(Some(Bytes::copy_from_slice(key)));
         }
@@ -98,6 +103,8 @@ impl Owner {
                 for race in self.read_through.loads.values_mut() {
                     *race = Race::Reset;
                 }
+                // This recalls the replies lent to other members, and invalidates the caches of tracking clients. The
+                // first `None` stands for all keys, and the second says that no client made the change.
                 self.coherence.on_change(None, None);
             }
             SourceEvent::Loaded(load, result) if load.owner == (self.group, self.epoch) => {
@@ -112,13 +119,13 @@ impl Owner {
     /// Confirms revisions and sends loads.
     pub(super) fn run_read_through(&mut self, effects: &mut Vec<Effect>) {
         let ReadThrough { syncs, revision, .. } = &mut self.read_through;
-        for (node, (_, told)) in syncs.iter_mut() {
+        for (node, (_, confirmed)) in syncs.iter_mut() {
             // Progress is confirmed even below the wanted revision. Only a member's latest request is kept here, and
             // its earlier writers may wait for a lower revision.
-            if *told < *revision {
+            if *confirmed < *revision {
                 self.unconfirmed.push((*node, ToClients::Synced(*revision)));
             }
-            *told = *revision;
+            *confirmed = *revision;
         }
         syncs.retain(|_, (wanted, _)| *revision < *wanted);
 
@@ -155,6 +162,7 @@ impl Owner {
             _ => result,
         };
 
+        // The slot of the key may have moved to another group during the load.
         if let Some(key) = load.key.clone().filter(|key| self.keyspace.serves_key(key)) {
             self.scripts.note_bound_key(Some(&key));
             self.keyspace.load(key, newest.value.as_deref(), time.unix_ms);

@@ -139,7 +139,8 @@ impl Owner {
             self.reply_now((node, job.call), reply);
             return None;
         }
-        let (Scripts { gathered, running, committing, conflicts, .. }, class) = (&self.scripts, class_of(&job));
+        let Scripts { gathered, running, committing, conflicts, .. } = &self.scripts;
+        let class = class_of(&job);
         let is_free = match class {
             // A script can touch any key.
             Class::Memory => self.key_locks.is_empty(),
@@ -195,7 +196,8 @@ impl Owner {
                 time,
             )
         };
-        let (tasks, control) = (mem::take(&mut scripts.gathered), Arc::<Control>::default());
+        let tasks = mem::take(&mut scripts.gathered);
+        let control = Arc::<Control>::default();
         scripts.running = Some(Watched {
             control: Arc::clone(&control),
             callers: tasks.iter().map(|task| (task.node, task.job.call)).collect(),
@@ -256,10 +258,10 @@ impl Owner {
                 _ => {
                     // How long the leader may hold other writes back after a conflict, so that the next attempt can
                     // succeed. It doubles with each conflict.
-                    let hold_ms =
-                        (2 * time.now.since(watched.began).as_millis() + HOLD_MS_MIN) << self.scripts.conflicts;
+                    let delay_writes_ms =
+                        (2 * time.now.since(watched.began).as_millis() + DELAY_WRITES_MS_MIN) << self.scripts.conflicts;
                     let template = tasks.first().map(|task| task.job.batch.clone()).unwrap_or_default();
-                    let batch = workspace.commit(template, hold_ms);
+                    let batch = workspace.commit(template, delay_writes_ms);
                     // A round without writes only has to check its reads, which needs no log entry. After a conflict it
                     // is logged anyway, because the leader holds other writes back until it sees a commit succeed.
                     let is_read = batch.commands.is_empty() && self.scripts.conflicts == 0;
@@ -287,7 +289,7 @@ impl Owner {
                 workspace.shelve(&replies.bytes);
                 self.finish_tasks(tasks);
             }
-            DurableResult::Replies(replies) if replies.end == End::Moved => self.defer_tasks(tasks),
+            DurableResult::Replies(replies) if replies.end == End::TurnedAway => self.defer_tasks(tasks),
             DurableResult::Replies(_) if conflicts == CONFLICTS_MAX => {
                 self.fail_tasks(tasks, &Reply::refused(CONTENDED))
             }
@@ -353,7 +355,8 @@ impl Owner {
     pub(crate) fn answer_script(&mut self, command: &Command, args: &[&[u8]], out: &mut Writer<'_>) {
         match (command.name, args) {
             (name @ ("publish" | "spublish"), [_, channel, _]) => {
-                let (sharded, channel) = (name == "spublish", Bytes::copy_from_slice(channel));
+                let sharded = name == "spublish";
+                let channel = Bytes::copy_from_slice(channel);
                 out.count(self.interests.audience(&Publication { sharded, channel, payload: Bytes::new() }).1);
             }
             (name, [_, _, operands @ ..]) if name.starts_with("pubsub|") => {
@@ -463,7 +466,7 @@ const BOUND_KEYS_MAX: usize = 4096;
 const ROUND_JOBS_MAX: usize = 256;
 /// The conflicts in a row after which a round's jobs are refused. From half of this on, a round has only one job.
 const CONFLICTS_MAX: u32 = 10;
-const HOLD_MS_MIN: u64 = 100;
+const DELAY_WRITES_MS_MIN: u64 = 100;
 const COPIES_KEPT: Nanos = Nanos::from_secs(30);
 /// How long a round runs before `SCRIPT KILL` can stop it. This is earlier than Redis' threshold for `BUSY`, because a
 /// `SCRIPT KILL` that waited so long would time out at its own member.

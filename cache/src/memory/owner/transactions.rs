@@ -13,7 +13,8 @@ use crate::store::txn::Txn;
 impl Owner {
     /// Queues a transaction whose keys are to be locked.
     pub(crate) fn prepare(&mut self, time: &Reading, id: TxnId, txn: Txn) {
-        // A request that arrives before `begin` is left over from an earlier term. Nobody would release its locks.
+        // `begun` is set once the leader has applied all entries of earlier terms. A request that arrives before that
+        // is left over from an earlier term. Nobody would release its locks.
         if self.begun {
             self.queue.push_back((time.now, Task::Prepare(id, txn)));
         }
@@ -25,9 +26,12 @@ impl Owner {
         self.retry_deferred();
         match (self.key_locks.remove(id), succeeded) {
             (Some(txn), Some(succeeded)) => {
+                // Changed keys are reported to clients with `CLIENT TRACKING`, together with their writer. Earlier
+                // changes go first, so that they do not count as those of this transaction's client.
                 self.drain_changes(None);
                 self.keyspace.commit(&txn, succeeded, time.unix_ms);
                 self.drain_changes(txn.tracker);
+                // Commands may wait for another client to store one of these keys after a miss.
                 self.serve_fill_waiters(time);
                 // The previous owner's values may still replace this keyspace. `inherit` then repeats the commit.
                 if self.transfer.stage == Stage::Starting {
@@ -46,8 +50,9 @@ impl Owner {
         self.key_locks.insert(id, txn);
     }
 
-    /// Whether the transaction would have to wait for others. A frozen owner, which is handing its values to a
-    /// successor, counts too, because the handover waits until all key locks are gone.
+    /// Whether the transaction would have to wait for others: for their locks, or behind an older task that new locks
+    /// could starve (`txns_wait`). A frozen owner, which is handing its values to a successor, counts too, because the
+    /// handover waits until all key locks are gone.
     pub(super) fn must_queue(&self, txn: &Txn) -> bool {
         self.txns_wait || self.key_locks.blocks_txn(txn) || self.transfer.stage == Stage::Frozen
     }

@@ -4,7 +4,7 @@
 //! their owner in two ways: all of them with the leadership, or those of some slots in a *move* to another group.
 //!
 //! With the leadership, the old owner calls `freeze` and `retain_values`, and the new one `inherit`. In a move, both
-//! groups `follow` each new *layout*, the slot map together with the phase of the move. The target calls `import` in
+//! groups adopt each new *layout*, the slot map together with the phase of the move. The target calls `import` in
 //! the phase `Importing`, and the source stops serving the slots at `Released`. A *stray* is a key of a slot that this
 //! group no longer has, and a *sweep* deletes some strays. A *job* is a batch of one connection's commands, and a
 //! *call* is its number.
@@ -93,14 +93,17 @@ impl Owner {
     }
 
     /// Adopts a new layout from this group's log.
-    pub(crate) fn follow(&mut self, layout: &Layout) {
+    pub(crate) fn adopt_layout(&mut self, layout: &Layout) {
         let before = self.keyspace.slots();
         let slots = layout.map.slots_of(self.group);
         let has_lost = !slots.includes(&before);
+        // The released keys stay here until the target has them. Only a serving owner is sure to have their newest
+        // values.
         self.transfer.owes_values =
             has_lost && layout.phase() == Phase::Released && self.transfer.stage == Stage::Serving;
         self.transfer.layout = layout.clone();
         self.transfer.has_received = false;
+        // A new layout ends the import that is in progress, if there is one.
         self.keyspace.share.intake = None;
         self.keyspace.classes = layout.classes();
 
@@ -153,7 +156,7 @@ impl Owner {
                 self.keyspace.commit(txn, *succeeded, *now_ms);
             }
             self.update_reporting();
-            self.follow(&self.transfer.layout.clone());
+            self.adopt_layout(&self.transfer.layout.clone());
         }
         self.transfer.stage = Stage::Serving;
         self.retry_deferred();
@@ -194,9 +197,11 @@ impl Owner {
         // A lock on a key that is not served here belongs to a transaction that was evaluated before the slot left.
         // That transaction must fail before the slot returns, because its evaluation is outdated.
         let has_old_lock = self.key_locks.keys().any(|key| !self.keyspace.serves_key(key));
+        // The sender may be ahead of this owner, in its layout or because this owner is still starting.
         if !layout.is_at(move_number, Phase::Importing) || *stage != Stage::Serving || has_old_lock {
             return None;
         }
+        // The sender repeats the last chunk if the acknowledgement is lost.
         if *has_received {
             return Some(StepResult::Done);
         }
@@ -225,7 +230,8 @@ impl Owner {
         if self.transfer.owes_values || self.keyspace.slots().includes(&slots) { slots } else { SlotSet::default() }
     }
 
-    /// Notes the replies that wait here, and those in `sent`, as possibly lost.
+    /// Notes as possibly lost the replies that wait here for a check of the lease, and those in `sent`, which their
+    /// members have not acknowledged.
     pub(crate) fn note_unanswered(&mut self, time: &Reading, sent: impl Iterator<Item = Caller>) {
         let waiting = self.unconfirmed.iter().filter_map(|(node, message)| match message {
             ToClients::Reply(reply) => Some((*node, reply.call)),
@@ -245,12 +251,13 @@ impl Owner {
             // The job's member knows already that the slots are coming here.
             return Some(Attempt::Deferred);
         } else {
-            Status::Moved
+            Status::TurnedAway
         };
         Some(Attempt::Done(Reply { layout_version: layout.version, ..Reply::with_status(status) }))
     }
 
-    /// Does one slice of the work on expired keys, expired fill tokens and strays.
+    /// Deletes a limited number of expired keys and strays. It also ends the expired *fill tokens*, each of which is
+    /// one client's right to store a value after a miss.
     pub(super) fn remove_outdated(&mut self, time: &Reading) {
         self.keyspace.set_day_offset(time.unix_ms, time.day_offset_ms);
         self.keyspace.expire(time.unix_ms, EXPIRY_SLICE_KEYS);
@@ -283,6 +290,7 @@ impl Owner {
 /// Prepares a new or an inherited keyspace.
 pub(super) fn set_up(keyspace: &mut Keyspace, settings: &Settings, group: GroupId, epoch: u64) {
     keyspace.set_limit(value_bytes_max(settings.maxmemory), settings.policy);
+    // This sets up read-through keys and fill tokens. The group and the term make the tokens of each owner unique.
     keyspace.start_loading(
         settings.bindings.clone(),
         [group.0.into(), epoch].map(u64::to_le_bytes).as_flattened(),

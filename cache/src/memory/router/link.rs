@@ -16,7 +16,7 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use prost::Message;
 use triune_transport::{GroupId, Nanos};
 
-use crate::memory::messages::{ChunkMessage, Envelope, Receipt, Status, ToClients};
+use crate::memory::messages::{ChunkAck, ChunkMessage, Envelope, Status, ToClients};
 
 /// What the servers of two members send each other: a piece of a link's stream, or a message of a transfer.
 #[derive(Clone, PartialEq, Message)]
@@ -43,11 +43,11 @@ pub(crate) struct Frame {
     pub(crate) closed: bool,
     #[prost(uint32, tag = "13")]
     pub(crate) group: u32,
-    /// A chunk of keys for another owner. A frame with a chunk, or with the `receipt` for one, belongs to no link.
+    /// A chunk of keys for another owner. A frame with a chunk, or with the `ack` for one, belongs to no link.
     #[prost(message, optional, boxed, tag = "14")]
     pub(crate) chunk: Option<Box<ChunkMessage>>,
     #[prost(message, optional, tag = "15")]
-    pub(crate) receipt: Option<Receipt>,
+    pub(crate) ack: Option<ChunkAck>,
 }
 
 impl Frame {
@@ -55,8 +55,8 @@ impl Frame {
         Self { group: group.0, epoch, chunk: Some(Box::new(message)), ..Self::default() }.encode_to_vec().into()
     }
 
-    pub(crate) fn with_receipt(receipt: Receipt) -> Bytes {
-        Self { receipt: Some(receipt), ..Self::default() }.encode_to_vec().into()
+    pub(crate) fn with_ack(ack: ChunkAck) -> Bytes {
+        Self { ack: Some(ack), ..Self::default() }.encode_to_vec().into()
     }
 
     /// The answer to this frame if its link is closed.

@@ -51,11 +51,14 @@ impl Router {
 
     /// Returns this member's master, if it appears as a replica.
     pub(crate) fn remote_master(&self) -> Option<Node<'_>> {
+        // This member is a replica only if clients can reach another member for every group that has slots.
         let is_replica = self.layout.map.groups().into_iter().all(|group| self.remote_owner(group).is_some());
         self.remote_owner(self.layout.map.group_of(0)).filter(|_| is_replica)
     }
 
-    /// The groups that commands without keys cover. A cluster client sends such a command to each master.
+    /// The groups that a command without keys, such as `DBSIZE`, covers. On the standalone port these are all groups. A
+    /// cluster client sends such a command to each master, so there they are the groups of this member or of its
+    /// master.
     pub(crate) fn groups_shown(&self, mode: Mode) -> Vec<GroupId> {
         let mut groups = self.layout.map.groups();
         let master = self.remote_master().map_or(self.settings.node, |node| node.id);

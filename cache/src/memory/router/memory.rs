@@ -55,19 +55,26 @@ impl Router {
     }
 
     /// Evicts values to make room for connections and links. Returns false if the policy leaves too little to evict.
+    /// `maxmemory` must not be 0.
     pub(crate) fn evict_for_buffers(&mut self, client_bytes: u64) -> bool {
         let limit = self.settings.maxmemory;
+        // This much is left for values. The share of each owner shrinks in the same proportion.
         let left = limit - (client_bytes + self.link_bytes).min(limit / EVICTED_PART);
         let mut has_room = self.settings.policy.evicts();
         for group in self.groups() {
             let share = self.memory_share(group, |state| state.owner.is_some());
             let bytes_max = (u128::from(share) * u128::from(left) / u128::from(limit)) as u64;
-            self.with_owner(group, |owner, time| has_room &= owner.evict_to(time, bytes_max));
+            self.with_owner(group, |owner, time| {
+                let has_evicted_enough = owner.evict_to(time, bytes_max);
+                if !has_evicted_enough {
+                    has_room = false;
+                }
+            });
         }
         has_room
     }
 
-    /// The group's part of `maxmemory`, if it is divided among the groups that `shares`.
+    /// The group's part of `maxmemory`, if it is divided among this group and those for which `shares` is true.
     fn memory_share(&self, group: GroupId, shares: fn(&GroupState) -> bool) -> u64 {
         let weight = self.by_group[group].weight;
         let others = self.groups().filter(|other| *other != group).map(|other| &self.by_group[other]);

@@ -8,8 +8,12 @@
 //! Clients ─▶ Router ─┬─ Owner          this member leads the group: a direct call
 //!                    └─ Link ─▶ frames  another member leads it
 //! ```
-//! The router knows no connection. It also has what all parts of a server need in a step: the settings, the time
-//! and the effects, whose order is that of the calls.
+//!
+//! The router knows no client connection. It also has what all parts of a server need while they handle an event: the
+//! settings, the time, and the *effects*, which are the requests for I/O in the order in which they were made.
+//!
+//! The cache can show keys of another store by read-through. A write to that store waits for a *sync*: every owner
+//! confirms that it has dropped the values from before the write's revision.
 //!
 //! 1. A group has a local owner or a link to a remote one, never both.
 //! 2. Each other member opens one link to each owner in each term. A link never outlives its term.
@@ -56,11 +60,10 @@ pub(crate) struct Router {
     pub(crate) layout: Layout,
     /// A count that rises whenever this member learns something about slots, or a transaction releases durable keys. A
     /// command that a group has turned away waits until it changes.
-    pub(crate) slot_updates: u64,
+    pub(crate) routing_updates: u64,
     /// The bytes in the buffers of all links, for [`MemoryUsage::links`](crate::server::MemoryUsage::links).
     pub(crate) link_bytes: u64,
-    /// The last revision of the *source*, the store that the cache reads through to, that a writer at this member has
-    /// waited for.
+    /// The highest revision for which a writer at this member has asked for a sync.
     sync_revision: u64,
 }
 
@@ -75,7 +78,7 @@ pub(crate) struct GroupState {
     pub(crate) owner: Option<Owner>,
     /// The owner's links to the other members.
     pub(crate) downlinks: BTreeMap<NodeId, Link>,
-    /// The last revision of the source that an owner has confirmed.
+    /// The highest revision whose sync an owner of this group has confirmed.
     synced_revision: u64,
     /// Links that the owner closed in this term. Reopening one would run its jobs twice.
     closed_links: BTreeSet<(NodeId, u64)>,
@@ -110,7 +113,7 @@ impl Router {
             members: Vec::new(),
             awaits_users: false,
             layout: Layout::default(),
-            slot_updates: 0,
+            routing_updates: 0,
             link_bytes: 0,
             sync_revision: 0,
         }
@@ -158,20 +161,22 @@ impl Router {
     /// Takes the layout `version` from an owner's reply. If it shows that the owner's group has released the moving
     /// slots, commands go to the target at once. They need not wait until this member has applied the release too.
     pub(crate) fn infer_release(&mut self, version: u64) {
+        // In the phase `Importing` the keys are being copied to the target. The next version is always the release.
         if version == self.layout.version + 1 && self.layout.phase() == Phase::Importing {
             debug!(node = self.settings.node.0, version, "a reply shows that the source has released the moving slots");
             self.layout = self.layout.next();
-            self.slot_updates += 1;
+            self.routing_updates += 1;
         }
     }
 
     /// Whether group 0 has had no owner yet. The first one decides which databases are durable, so no command can be
     /// routed before it.
     pub(crate) fn awaits_first_owner(&self) -> bool {
+        // The log numbers the owners of a group from 1.
         self.by_group[FIRST].ownership.owner_number == 0
     }
 
-    /// Asks all owners to confirm that their read-through keys are at least as new as this revision of the source.
+    /// Asks all owners to confirm that their read-through keys are at least as new as this revision.
     pub(crate) fn sync(&mut self, revision: u64) {
         if revision > self.sync_revision {
             self.sync_revision = revision;
@@ -181,6 +186,7 @@ impl Router {
         }
     }
 
+    /// Asks one owner for the sync, unless it is confirmed already. A new owner or link must be asked again.
     pub(crate) fn request_sync(&mut self, group: GroupId) {
         if self.by_group[group].synced_revision < self.sync_revision {
             self.send_to_owner(group, ToOwner::Sync(self.sync_revision));

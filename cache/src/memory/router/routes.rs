@@ -34,7 +34,8 @@ impl Router {
         self.by_group[group].uplink.as_ref().map_or(Nanos::ZERO, |uplink| self.time.now.since(uplink.link.heard_at))
     }
 
-    /// Whether this member would have heard of the group's recent changes.
+    /// Whether this member would have heard of the group's recent changes: its own owner has the lease, or the owner
+    /// elsewhere has answered lately.
     pub(crate) fn has_contact(&self, group: GroupId) -> bool {
         match &self.by_group[group] {
             GroupState { owner: Some(owner), .. } => owner.has_lease(&self.time),
@@ -59,6 +60,8 @@ impl Router {
     pub(crate) fn send_to_member(&mut self, group: GroupId, node: NodeId, message: ToClients) {
         self.needs_flush = true;
         let Some(link) = self.by_group[group].downlinks.get_mut(&node) else { return };
+        // Nothing limits the number of publications and invalidations. Dropping one would go unnoticed, so the link is
+        // closed instead. The member then disconnects its subscribers.
         if message.can_pile_up() && link.publication_bytes > BACKLOG_BYTES_MAX {
             self.close_downlink(group, node, "too many messages wait for it");
         } else {
@@ -78,6 +81,7 @@ impl Router {
             self.effects.push(Effect::Send(from, frame.refusal().encode_to_vec().into()));
             return None;
         }
+        // The member has restarted, or has given up its old link.
         if self.by_group[group].downlinks.get(&from).is_some_and(|link| link.id != frame.link) {
             self.close_downlink(group, from, "it has opened another");
         }

@@ -5,7 +5,7 @@
 //! once no transaction has keys locked. `Transfers::advance` takes these steps after each event.
 //!
 //! ```text
-//! Input::HandOver ─ copy, while serving ─ freeze ─ keys unlocked ─ the rest ─ receipt ─ Effect::HandedOver
+//! Input::HandOver ─ copy, while serving ─ freeze ─ keys unlocked ─ the rest ─ ack ─ Effect::HandedOver
 //! ```
 //! The successor keeps the values, as *retained* values, until it leads. A frozen owner never serves again: if the
 //! transfer of the leadership fails, it asks for another.
@@ -14,7 +14,7 @@ use tracing::debug;
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::stream::{Address, Sender, State, new_stream};
-use super::{STALL_TIMEOUT, Transfers};
+use super::{HandoverEnd, STALL_TIMEOUT, Transfers};
 use crate::memory::messages::{ChunkMessage, Departure};
 use crate::memory::owner::{Effect, Owner, Stage};
 use crate::memory::router::Router;
@@ -48,18 +48,20 @@ impl Handover {
 }
 
 impl Transfers {
-    /// What a member that is stopping still has to wait for.
+    /// What a member that is stopping still has to wait for. It is `Stranded` if all groups that it still leads have
+    /// found no successor, so that it must save their values to a file.
     pub(crate) fn departure(&self, router: &Router) -> Departure {
         let has_owner = |group| router.by_group[group].owner.is_some();
-        let has_failed = |group| matches!(self.successions[group].handed_over, Some((_, false)));
-        // After a handover, the successor logs a claim before it serves, and may need this member's vote to commit it.
-        // This member offers its own retained values meanwhile. The successor refuses them once it has begun, and so
-        // their absence shows that this member may stop.
+        let has_failed =
+            |group| matches!(self.successions[group].handed_over, Some(HandoverEnd { has_successor: false, .. }));
+        // After a handover, the successor must commit one log entry before it serves, and may need this member's vote
+        // for that. So this member stays until the successor has begun. It finds that out from its own retained values:
+        // it offers them to the successor, which refuses them once it has begun, and they are then dropped.
         let is_needed = |group| match self.successions[group].handed_over {
-            Some((at, true)) if router.time.now.since(at) < STALL_TIMEOUT => {
+            Some(HandoverEnd { at, has_successor: true }) if router.time.now.since(at) < STALL_TIMEOUT => {
                 has_owner(group) || self.successions[group].retained.is_some()
             }
-            Some((_, false)) => false,
+            Some(HandoverEnd { has_successor: false, .. }) => false,
             _ => self.successions[group].handover.is_some(),
         };
         let has_only_failed_owners = router.groups().all(|group| !has_owner(group) || has_failed(group));
@@ -76,7 +78,7 @@ impl Transfers {
     pub(crate) fn begin_stop(&mut self) {
         self.is_stopping = true;
         for succession in self.successions.iter_mut() {
-            if matches!(succession.handed_over, Some((_, false))) {
+            if matches!(succession.handed_over, Some(HandoverEnd { has_successor: false, .. })) {
                 succession.handed_over = None;
             }
         }
@@ -142,7 +144,7 @@ impl Transfers {
             reason,
             "the handover of the cache has ended"
         );
-        self.successions[group].handed_over = Some((now, successor.is_some()));
+        self.successions[group].handed_over = Some(HandoverEnd { at: now, has_successor: successor.is_some() });
         router.effects.push(Effect::HandedOver(group, router.by_group[group].epoch, successor));
     }
 
@@ -156,6 +158,8 @@ impl Transfers {
             && (transfer.has_received
                 || succession.imported_at.is_some_and(|at| router.time.now.since(at) < STALL_TIMEOUT));
         let is_releasing = self.mover.as_ref().is_some_and(|mover| mover.is_releasing(group, &router.layout));
+        // A new owner may still get the values of the previous one. `retry_at` is set if the log has refused a step of
+        // its start, and the handover does not wait for that.
         let is_starting = succession.start.as_ref().is_some_and(|start| start.retry_at.is_none());
         waited < PATIENCE && (is_importing || is_releasing || is_starting || transfer.owes_values)
     }

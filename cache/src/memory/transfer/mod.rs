@@ -8,7 +8,7 @@
 //!
 //! In a *succession*, all values pass to the group's next leader. Before a planned transfer of the leadership, the
 //! owner copies them to its successor (`handover`). A member whose term has ended *retains* them, and *offers* them to
-//! the next leader (`retained`). Both ways send chunks of keys, and each chunk is answered by a *receipt* (`stream`).
+//! the next leader (`retained`). Both ways send chunks of keys, and each chunk is answered by a `ChunkAck` (`stream`).
 //!
 //! The server calls `Transfers::advance` after each event. All work is derived from the current state, so a lost
 //! message or a crash needs no path of its own.
@@ -24,7 +24,7 @@ use self::handover::Handover;
 use self::mover::Mover;
 use self::retained::{Arrival, Start};
 use self::stream::{Address, Sender};
-use crate::memory::messages::{ChunkMessage, DurableResult, Receipt};
+use crate::memory::messages::{ChunkAck, ChunkMessage, DurableResult};
 use crate::memory::owner::{RetainedValues, Stage};
 use crate::memory::router::{GroupState, PerGroup, Router};
 use crate::model::partition::{Layout, Ownership, StepResult};
@@ -44,7 +44,7 @@ pub(crate) struct Transfers {
     /// Set while an owner on this member drives a move.
     mover: Option<Mover>,
     /// The answer to a chunk for this member itself. It waits for the next wake-up, so that clients get their turn.
-    local_receipt: Option<Receipt>,
+    local_ack: Option<ChunkAck>,
     /// A chunk of moving slots that the owner could not take yet, with its sender.
     postponed: Option<(Address, ChunkMessage)>,
 }
@@ -56,8 +56,8 @@ struct Succession {
     start: Option<Start>,
     /// Set while this member's owner copies its values to a successor.
     handover: Option<Handover>,
-    /// When the last handover ended, and whether it found a successor.
-    handed_over: Option<(Nanos, bool)>,
+    /// How the last handover ended.
+    handed_over: Option<HandoverEnd>,
     /// The values of an earlier owner, kept for the next one.
     retained: Option<RetainedValues>,
     /// Sends `retained` to the leader.
@@ -68,6 +68,13 @@ struct Succession {
     imported_at: Option<Nanos>,
 }
 
+#[derive(Clone, Copy, Debug)]
+struct HandoverEnd {
+    at: Nanos,
+    /// False if no candidate has taken the values.
+    has_successor: bool,
+}
+
 impl Transfers {
     pub(crate) fn new(groups: u32) -> Self {
         Self {
@@ -76,15 +83,16 @@ impl Transfers {
             is_stopping: false,
             plan: None,
             mover: None,
-            local_receipt: None,
+            local_ack: None,
             postponed: None,
         }
     }
 
     pub(crate) fn next_deadline(&self) -> Nanos {
         // A move pauses between its chunks to leave time for clients, and needs a wake-up to go on.
-        let rest_ends = self.mover.as_ref().and_then(|mover| mover.rests_until);
-        if self.local_receipt.is_some() { Nanos::ZERO } else { rest_ends.unwrap_or(Nanos::MAX) }
+        let pause_ends = self.mover.as_ref().and_then(|mover| mover.paused_until);
+        // `Nanos::ZERO` means at once, and `Nanos::MAX` never.
+        if self.local_ack.is_some() { Nanos::ZERO } else { pause_ends.unwrap_or(Nanos::MAX) }
     }
 
     /// Plans the next move from the current layout towards the goal. The argument is the state of group 0, because only
@@ -103,7 +111,7 @@ impl Transfers {
                 && owner.transfer.layout.version < ownership.layout.version
                 && owner.values().is_some()
             {
-                owner.follow(&ownership.layout);
+                owner.adopt_layout(&ownership.layout);
                 // The owner's slots may have changed, and a stream covers the slots that it began with.
                 if let Some(handover) = &mut self.successions[group].handover {
                     handover.restart();
@@ -125,8 +133,8 @@ impl Transfers {
     }
 
     pub(crate) fn wake(&mut self, now: Nanos) {
-        if let Some(receipt) = self.local_receipt.take() {
-            self.on_receipt(now, &receipt);
+        if let Some(ack) = self.local_ack.take() {
+            self.on_ack(now, &ack);
         }
     }
 
@@ -144,8 +152,8 @@ impl Transfers {
         }
     }
 
-    pub(crate) fn on_receipt(&mut self, now: Nanos, receipt: &Receipt) {
-        self.for_each_sender(|sender| sender.on_receipt(now, receipt));
+    pub(crate) fn on_ack(&mut self, now: Nanos, ack: &ChunkAck) {
+        self.for_each_sender(|sender| sender.on_ack(now, ack));
     }
 
     /// Fails a handover to `node`. A member that is stopping must not wait for a successor that has stopped too.

@@ -11,14 +11,14 @@
 //!
 //! ```text
 //! durable class   copy ───────────────┬─ Released ─┬─ the rest ──────────┬─ last chunk: Acquired ─ sweep ─ Settled
-//! memory class          └─ copy ──────┘            └─ the rest ─ receipt ┘
+//! memory class          └─ copy ──────┘            └─ the rest ─ ack ────┘
 //! ```
 //! 1. The source's owner serves the memory class until it applies `Released`, and the target's owner from the last
 //!    chunk on. The pause is one message, with no write to a log.
-//! 2. The last chunk leaves under the source's lease, and `Acquired` follows its receipt. So no owner of the source
+//! 2. The last chunk leaves under the source's lease, and `Acquired` follows its ack. So no owner of the source
 //!    still serves the slots when any owner of the target begins to.
 //! 3. The values are given away once. The target may have changed them and crashed, so a further stream is empty.
-//! 4. Before the release, the copy of the memory class rests after each chunk, unless the clients' writes outrun it.
+//! 4. Before the release, the copy of the memory class pauses after each chunk, unless the clients' writes outrun it.
 
 use tracing::debug;
 use triune_transport::{GroupId, Nanos};
@@ -35,7 +35,7 @@ use crate::model::partition::{Chunk, Export, Import, Layout, Phase, Span, Step, 
 pub(super) struct Mover {
     id: MoveId,
     /// The step that is on its way through a log, with the number of its call.
-    call: Option<(u64, Pending)>,
+    call: Option<(u64, PendingStep)>,
     /// When the next step may be taken after a failure.
     resume_at: Nanos,
     /// The newest layout that this mover has written. The server may not have heard of it yet.
@@ -53,7 +53,7 @@ pub(super) struct Mover {
     /// The stream of the memory class.
     pub(super) sender: Option<Sender>,
     /// The end of the pause that `sender` makes after a chunk, to leave the processor to the clients (invariant 4).
-    pub(super) rests_until: Option<Nanos>,
+    pub(super) paused_until: Option<Nanos>,
 }
 
 /// Names one owner's attempt at one move.
@@ -69,12 +69,12 @@ struct MoveId {
 struct NextStep {
     group: GroupId,
     step: Step,
-    pending: Pending,
+    pending: PendingStep,
 }
 
-/// What a step achieves.
+/// What a step achieves once the log has applied it.
 #[derive(Clone, Copy, Debug)]
-enum Pending {
+enum PendingStep {
     /// Writes the layout with this version.
     Layout(u64),
     /// Exports or imports a durable chunk.
@@ -83,7 +83,7 @@ enum Pending {
     Sweep,
 }
 
-impl Pending {
+impl PendingStep {
     /// Why this step follows in a phase.
     fn reason(self, phase: Phase) -> &'static str {
         match (self, phase) {
@@ -100,7 +100,8 @@ impl Pending {
 impl Mover {
     /// Whether a change of the group's leader now could lose memory-class values.
     pub(super) fn is_releasing(&self, group: GroupId, layout: &Layout) -> bool {
-        let is_writing = matches!(self.call, Some((_, Pending::Layout(_)))) || self.written_version > layout.version;
+        let is_writing =
+            matches!(self.call, Some((_, PendingStep::Layout(_)))) || self.written_version > layout.version;
         let is_ending = |sender: &Sender| sender.message.chunk.is_last && sender.state == State::InFlight;
         self.id.group == group && (is_writing || self.sender.as_ref().is_some_and(is_ending))
     }
@@ -111,10 +112,10 @@ impl Mover {
         match (pending, result) {
             // The step is not finished. Nothing changes here, so `next_step` chooses it again.
             (_, StepResult::Again) => {}
-            (Pending::Layout(version), StepResult::Done) => self.written_version = version,
-            (Pending::Sweep, StepResult::Done) => self.is_swept = true,
-            (Pending::Copy, StepResult::Chunk(chunk)) => self.chunk = Some(chunk),
-            (Pending::Copy, StepResult::Done) => {
+            (PendingStep::Layout(version), StepResult::Done) => self.written_version = version,
+            (PendingStep::Sweep, StepResult::Done) => self.is_swept = true,
+            (PendingStep::Copy, StepResult::Chunk(chunk)) => self.chunk = Some(chunk),
+            (PendingStep::Copy, StepResult::Done) => {
                 self.has_caught_up = self.chunk.take().is_some_and(|chunk| chunk.has_caught_up);
                 self.copied_at = now;
             }
@@ -138,6 +139,7 @@ impl Transfers {
     pub(super) fn advance_move(&mut self, router: &mut Router) {
         let layout = &router.layout;
         let moving = layout.moving;
+        // The source drives a move that has begun, and group 0 begins the next one.
         let group = if layout.moving.is_some() { layout.source() } else { FIRST };
         let id = MoveId { number: layout.move_number(), group, epoch: router.by_group[group].epoch };
         let is_serving =
@@ -157,7 +159,7 @@ impl Transfers {
         }
 
         let mut mover = self.mover.take().unwrap_or_else(|| Mover { id, ..Mover::default() });
-        mover.rests_until = None;
+        mover.paused_until = None;
         if let (Some(span), Phase::Importing | Phase::Released) = (moving, layout.phase()) {
             self.copy_memory(router, &mut mover, span);
         }
@@ -168,9 +170,9 @@ impl Transfers {
             && mover.written_version <= router.layout.version;
         if is_due && let Some(NextStep { group, step, pending }) = self.next_step(router, &mut mover) {
             // Chunks of the durable class are too many to report one by one.
-            if !matches!(pending, Pending::Copy) {
+            if !matches!(pending, PendingStep::Copy) {
                 let phase = router.layout.phase();
-                let reason = pending.reason(router.layout.phase());
+                let reason = pending.reason(phase);
                 debug!(
                     node = router.settings.node.0,
                     move_number = id.number,
@@ -195,6 +197,7 @@ impl Transfers {
     ) -> Option<StepResult> {
         let owner = router.by_group[group].owner.as_mut()?;
         let succession = &mut self.successions[group];
+        // The chunk is late: this group has acquired the slots already, or a later move has begun.
         if owner.transfer.layout.move_number() > move_number
             || owner.transfer.layout.is_at(move_number, Phase::Acquired)
         {
@@ -216,8 +219,9 @@ impl Transfers {
     /// The step that the current phase needs, or `None` if the mover has to wait.
     fn next_step(&mut self, router: &mut Router, mover: &mut Mover) -> Option<NextStep> {
         let advance = |next: Layout| NextStep {
+            // Each phase is logged in one group: group 0, the source or the target. `home` says in which.
             group: next.home(),
-            pending: Pending::Layout(next.version),
+            pending: PendingStep::Layout(next.version),
             step: Step::Advance(next),
         };
         let layout = &router.layout;
@@ -230,12 +234,13 @@ impl Transfers {
             _ if is_leaving && layout.phase() != Phase::Released => None,
             Phase::Settled => self.plan.clone().map(advance),
             Phase::Acquired if !mover.is_swept => {
-                Some(NextStep { group: source, step: Step::Sweep(move_number), pending: Pending::Sweep })
+                Some(NextStep { group: source, step: Step::Sweep(move_number), pending: PendingStep::Sweep })
             }
             Phase::Planned | Phase::Acquired => Some(advance(layout.next())),
             Phase::Importing if mover.has_caught_up && mover.sender.as_ref().is_some_and(is_copied) => {
                 Some(advance(layout.next()))
             }
+            // The durable copy is ahead of that of the memory class, and only looks for changes now and then.
             Phase::Importing if mover.has_caught_up && router.time.now.since(mover.copied_at) < CATCH_UP_PAUSE => None,
             Phase::Importing | Phase::Released => self.copy_durable(router, mover),
         }
@@ -246,9 +251,11 @@ impl Transfers {
         let layout = &router.layout;
         let MoveId { number: move_number, group: source, .. } = mover.id;
         let span = layout.moving?;
+        // After the release nobody serves the slots, so the log must take the chunks even if its disks are nearly full.
         let is_urgent = layout.phase() == Phase::Released;
         let version = layout.version;
         let Some(chunk) = mover.chunk.clone() else {
+            // Only the first export of a stream names the slots. `None` continues the stream.
             let slots = mover.stream.is_none().then_some(span);
             if slots.is_some() {
                 debug!(
@@ -260,13 +267,13 @@ impl Transfers {
             }
             let stream = *mover.stream.get_or_insert_with(|| new_stream(router));
             let step = Step::Export(Export { stream, slots, move_number });
-            return Some(NextStep { group: source, step, pending: Pending::Copy });
+            return Some(NextStep { group: source, step, pending: PendingStep::Copy });
         };
         // Importing the last chunk acquires the slots, so the memory class must have arrived first (invariant 2).
         if chunk.is_last && mover.sender.as_ref()?.state != State::Complete {
             return None;
         }
-        let pending = if chunk.is_last { Pending::Layout(version + 1) } else { Pending::Copy };
+        let pending = if chunk.is_last { PendingStep::Layout(version + 1) } else { PendingStep::Copy };
         Some(NextStep { group: span.group(), step: Step::Import(Import { move_number, chunk, is_urgent }), pending })
     }
 
@@ -287,6 +294,7 @@ impl Transfers {
             mover.sender = None;
             return;
         }
+        // An idle group sleeps and has no lease, but the last chunk needs one. This keeps the group awake.
         owner.is_used = true;
 
         // An unfinished stream starts again if the target has a new owner.
@@ -318,9 +326,9 @@ impl Transfers {
         let ending = (is_released && owner.serves(&router.time)).then(|| owner.transfer.unanswered.clone());
         let Some(values) = owner.values() else { return };
         // After the release, commands on the moving slots wait for the stream, so it must not pause.
-        let may_rest = !is_released && !values.is_export_behind();
-        mover.rests_until = sender.end_of_rest().filter(|end| may_rest && router.time.now < *end);
-        if mover.rests_until.is_none() {
+        let may_pause = !is_released && !values.is_export_behind();
+        mover.paused_until = sender.end_of_pause().filter(|end| may_pause && router.time.now < *end);
+        if mover.paused_until.is_none() {
             sender.fill(&router.time, values, ending.as_ref());
         }
         if sender.message.chunk.is_last {

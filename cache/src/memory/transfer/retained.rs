@@ -36,7 +36,7 @@ pub(super) struct Arrival {
     retained: Option<RetainedValues>,
     heard_at: Nanos,
     /// The read that shows that this member is up to date, and so can take the leadership without delay.
-    check: Option<u64>,
+    catch_up_call: Option<u64>,
 }
 
 /// An owner in [`Stage::Starting`].
@@ -47,7 +47,8 @@ pub(super) struct Start {
     call: Option<u64>,
     /// Set if that step has failed.
     pub(super) retry_at: Option<Nanos>,
-    /// The members that may have retained values. Each offers them before it opens its link.
+    /// The members that may have retained values. Each begins its offer before the first frame of its *link*, the
+    /// stream that carries its commands to the owner.
     awaited: Vec<NodeId>,
     /// Until when the owner waits for an offer to begin.
     offer_by: Nanos,
@@ -75,14 +76,19 @@ impl Transfers {
         write: &mut impl FnMut(&[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
         let Some(mut retained) = self.successions[group].retained.take() else { return Ok(()) };
-        let mut message = ChunkMessage::of_all(0, &mut retained.keyspace, retained.owner_number);
+        // The file has the same chunks as a stream to another member. It needs no ID for the stream and no term.
+        let stream = 0;
+        let epoch = 0;
+        // No command uses retained values, so the last chunk may follow at any time.
+        let is_ending = true;
+        let mut message = ChunkMessage::of_all(stream, &mut retained.keyspace, retained.owner_number);
         // The file is written even if there are no keys, so that the next owner does not report a loss.
         let mut next = Some(message.chunk.clone()).filter(|_| has_memory_class(router, group));
         while let Some(chunk) = next {
             message.unanswered = if chunk.is_last { retained.unanswered.encode() } else { Vec::new() };
             message.chunk = chunk;
-            write(&Frame::with_chunk(group, 0, message.clone()))?;
-            next = retained.keyspace.export(0, router.time.unix_ms, true);
+            write(&Frame::with_chunk(group, epoch, message.clone()))?;
+            next = retained.keyspace.export(stream, router.time.unix_ms, is_ending);
         }
         Ok(())
     }
@@ -95,7 +101,8 @@ impl Transfers {
     }
 
     /// Makes a new owner wait for the values of the previous one. `lost` is the previous leader if its connection
-    /// broke. `is_cold` is true in the first term since the start.
+    /// broke, so that no offer is expected from it. `is_cold` is true in the first term since this member's start. The
+    /// other members may then still be loading their files, so the owner waits longer.
     pub(crate) fn begin_succession(
         &mut self,
         router: &mut Router,
@@ -274,7 +281,7 @@ impl Transfers {
         }
     }
 
-    /// Takes a chunk of a handover at a follower, or of an offer at the leader. Returns `None` if it gets no receipt
+    /// Takes a chunk of a handover at a follower, or of an offer at the leader. Returns `None` if it gets no ack
     /// now.
     pub(super) fn import_retained(
         &mut self,
@@ -291,6 +298,7 @@ impl Transfers {
         if !is_offer && *leader != Some(from) {
             return None;
         }
+        // A leader that has stopped waiting has begun without the values. A follower that is stopping cannot lead.
         let is_too_late =
             if is_offer { start.as_ref().is_none_or(|start| start.task != Task::Inherit) } else { self.is_stopping };
         if is_too_late {
@@ -306,13 +314,13 @@ impl Transfers {
         if result != StepResult::Done {
             return Some(result);
         }
-        // The first chunk of a handover gets its receipt only when this member has applied all that is committed, and
-        // so can lead without delay. `on_succession_result` sends that receipt.
+        // The first chunk of a handover gets its ack only when this member has applied all that is committed, and
+        // so can lead without delay. `on_succession_result` sends that ack.
         if is_new && !is_offer {
             let call = router.request(group, DurableRequest::CatchUp);
-            self.successions[group].arrival.as_mut()?.check = Some(call);
+            self.successions[group].arrival.as_mut()?.catch_up_call = Some(call);
         }
-        self.successions[group].arrival.as_ref()?.check.is_none().then_some(result)
+        self.successions[group].arrival.as_ref()?.catch_up_call.is_none().then_some(result)
     }
 
     /// Takes the result of a starting owner's step, or of a successor's catching up.
@@ -330,12 +338,12 @@ impl Transfers {
                 _ => start.retry_at = Some(router.time.now.after(TICK)),
             }
         }
-        if let Some(&mut Arrival { from, stream, ref mut check, .. }) = succession.arrival.as_mut()
-            && *check == Some(call)
+        if let Some(&mut Arrival { from, stream, ref mut catch_up_call, .. }) = succession.arrival.as_mut()
+            && *catch_up_call == Some(call)
         {
-            *check = None;
-            // This is the delayed receipt for chunk 0. It asks for chunk 1, or refuses the stream with `None`.
-            self.send_receipt(router, from, stream, (*result == StepResult::Done).then_some(1));
+            *catch_up_call = None;
+            // This is the delayed ack for chunk 0. It asks for chunk 1, or refuses the stream with `None`.
+            self.send_ack(router, from, stream, (*result == StepResult::Done).then_some(1));
         }
     }
 
@@ -360,19 +368,20 @@ impl Transfers {
                     stream,
                     retained: Some(retained),
                     heard_at: router.time.now,
-                    check: None,
+                    catch_up_call: None,
                 })
             }
             _ => return StepResult::Refused,
         };
 
         arrival.heard_at = router.time.now;
-        // The stream is complete, and the sender repeats its last chunk because the receipt was lost.
+        // The stream is complete, and the sender repeats its last chunk because the ack was lost.
         let Some(retained) = &mut arrival.retained else { return StepResult::Done };
         retained.keyspace.make_room();
         retained.unanswered.merge(&message.unanswered);
         let result = retained.keyspace.import(&message.chunk);
         if result == StepResult::Done && message.chunk.is_last {
+            // Until now the imported keys have counted as foreign to the keyspace, and a cleanup would delete them.
             retained.keyspace.acquire(retained.keyspace.slots());
             succession.retained = arrival.retained.take();
             succession.offer = None;

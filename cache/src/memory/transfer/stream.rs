@@ -2,7 +2,7 @@
 //!
 //! The *memory class* is the databases that exist only at a group's leader, their *owner*. Its keys are streamed when
 //! slots move to another group, and when the leadership changes. The user of a `Sender` calls `fill` and `transmit`
-//! after each event. The receiver's `on_chunk` answers with a *receipt*, which names the chunk to send next.
+//! after each event. The receiver's `on_chunk` answers with a `ChunkAck`, which names the chunk to send next.
 //!
 //! Chunks bypass the *links*, the ordered streams that carry commands, so that commands do not queue behind them. A
 //! stream is addressed to one term of one group.
@@ -11,7 +11,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::{STALL_TIMEOUT, Transfers};
 use crate::Keyspace;
-use crate::memory::messages::{ChunkMessage, Reading, Receipt, TICK};
+use crate::memory::messages::{ChunkAck, ChunkMessage, Reading, TICK};
 use crate::memory::owner::{Effect, Unanswered};
 use crate::memory::router::{Frame, Router};
 use crate::model::partition::StepResult;
@@ -24,7 +24,7 @@ pub(super) struct Address {
     pub(super) epoch: u64,
 }
 
-/// The sending end of a stream. It has one chunk in flight, and repeats it until its receipt arrives.
+/// The sending end of a stream. It has one chunk in flight, and repeats it until its ack arrives.
 #[derive(Debug)]
 pub(super) struct Sender {
     pub(super) to: Address,
@@ -38,11 +38,11 @@ pub(super) struct Sender {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
-    /// The chunk has no receipt yet.
+    /// The chunk has no ack yet.
     InFlight,
     /// The next chunk may follow.
     Confirmed,
-    /// The last chunk has its receipt.
+    /// The last chunk has its ack.
     Complete,
     /// The receiver has refused the stream or is down, or the keyspace has ended the export.
     Failed,
@@ -73,19 +73,20 @@ impl Sender {
         self.state = State::Failed;
     }
 
-    pub(super) fn on_receipt(&mut self, now: Nanos, receipt: &Receipt) {
+    pub(super) fn on_ack(&mut self, now: Nanos, ack: &ChunkAck) {
         let chunk = &self.message.chunk;
-        if receipt.stream != chunk.stream || self.state != State::InFlight {
+        if ack.stream != chunk.stream || self.state != State::InFlight {
             return;
         }
         self.heard_at = now;
-        match receipt.next {
+        match ack.next {
             None => self.fail(),
             // The receiver is still deleting its old keys of these slots, and asks for the first chunk again.
             Some(0) if chunk.number == 0 => self.sent_at = None,
             Some(next) if next > chunk.number => {
                 self.state = if chunk.is_last { State::Complete } else { State::Confirmed }
             }
+            // A late ack for an earlier chunk, or a request to repeat this one, which `transmit` does anyway.
             Some(_) => {}
         }
     }
@@ -98,6 +99,7 @@ impl Sender {
         if self.state != State::Confirmed || is_idle {
             return;
         }
+        // A keyspace has one export at a time. `None` means that this one has failed or was replaced.
         let Some(chunk) = keyspace.export(self.message.chunk.stream, time.unix_ms, ending.is_some()) else {
             return self.fail();
         };
@@ -108,10 +110,11 @@ impl Sender {
         self.heard_at = time.now;
     }
 
-    /// When a paced stream may continue. A slow receipt means that either end is busy, so the rest grows with it.
-    pub(super) fn end_of_rest(&self) -> Option<Nanos> {
+    /// When the next chunk may follow, for a caller that pauses between chunks to leave time for clients. A slow ack
+    /// means that either end is busy, so the pause grows with it. `None` unless the newest chunk is confirmed.
+    pub(super) fn end_of_pause(&self) -> Option<Nanos> {
         let round_trip = self.heard_at.since(self.sent_at.filter(|_| self.state == State::Confirmed)?);
-        Some(self.heard_at.after(Nanos(round_trip.0.saturating_mul(REST_PER_ROUND_TRIP)).min(REST_MAX)))
+        Some(self.heard_at.after(Nanos(round_trip.0.saturating_mul(PAUSE_PER_ROUND_TRIP)).min(PAUSE_MAX)))
     }
 
     fn is_due(&self, now: Nanos) -> bool {
@@ -133,7 +136,7 @@ impl Transfers {
         router.effects.push(Effect::Send(node, Frame::with_chunk(group, epoch, sender.message.clone())));
     }
 
-    /// Takes a chunk from `from`, and answers with a receipt. Without a receipt, the chunk comes again.
+    /// Takes a chunk from `from`, and answers with an ack. Without an ack, the chunk comes again.
     pub(crate) fn on_chunk(&mut self, router: &mut Router, group: GroupId, from: NodeId, message: &ChunkMessage) {
         let result = match message.move_number {
             Some(move_number) => {
@@ -154,15 +157,15 @@ impl Transfers {
             Some(StepResult::Again) => Some(message.chunk.number),
             Some(_) => None,
         };
-        self.send_receipt(router, from, message.chunk.stream, next);
+        self.send_ack(router, from, message.chunk.stream, next);
     }
 
-    pub(super) fn send_receipt(&mut self, router: &mut Router, to: NodeId, stream: u64, next: Option<u64>) {
+    pub(super) fn send_ack(&mut self, router: &mut Router, to: NodeId, stream: u64, next: Option<u64>) {
         if to == router.settings.node {
-            self.local_receipt = Some(Receipt { stream, next });
+            self.local_ack = Some(ChunkAck { stream, next });
             router.needs_flush = true;
         } else {
-            router.effects.push(Effect::Send(to, Frame::with_receipt(Receipt { stream, next })));
+            router.effects.push(Effect::Send(to, Frame::with_ack(ChunkAck { stream, next })));
         }
     }
 }
@@ -177,7 +180,7 @@ pub(super) fn new_stream(router: &mut Router) -> u64 {
     router.settings.seed.wrapping_add(router.next_number()) ^ router.settings.node.0.rotate_left(32)
 }
 
-/// A paced stream rests for this many round trips after each chunk.
-const REST_PER_ROUND_TRIP: u64 = 4;
+/// The pause after each chunk, in round trips.
+const PAUSE_PER_ROUND_TRIP: u64 = 4;
 /// The longest pause between two chunks. A longer round trip is caused by the network, not by a busy member.
-const REST_MAX: Nanos = Nanos::from_millis(10);
+const PAUSE_MAX: Nanos = Nanos::from_millis(10);

@@ -124,8 +124,8 @@ impl Batch {
 
 /// The part of a [`Batch`] that the member running scripts adds.
 ///
-/// Scripts run on copies of keys. A batch without [`Self::hold_ms`] fetches such copies. A batch with it commits the
-/// scripts' writes, if the keys that they have read are unchanged.
+/// Scripts run on copies of keys. A batch without [`Self::delay_writes_ms`] fetches such copies. A batch with it
+/// commits the scripts' writes, if the keys that they have read are unchanged.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Speculation {
     /// The time at which the scripts see the keys, on the log's clock of elapsed time.
@@ -145,7 +145,7 @@ pub struct Speculation {
     pub hash_seed: Option<u64>,
     /// Set in the request that commits. If that fails, the leader should delay other writes for this long.
     #[prost(uint64, optional, tag = "6")]
-    pub hold_ms: Option<u64>,
+    pub delay_writes_ms: Option<u64>,
     /// The keys to report on. Unless the request commits, those with another version are also copied.
     #[prost(message, repeated, tag = "7")]
     pub wanted: Vec<Watch>,
@@ -212,5 +212,5 @@ pub enum End {
     TooMuchWork,
     /// The group does not have the slots, a database has changed its class, or a key is locked by a transaction.
     /// Nothing ran. Send it again when one of these has changed.
-    Moved,
+    TurnedAway,
 }

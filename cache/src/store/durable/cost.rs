@@ -107,17 +107,20 @@ impl Forecast {
         let Call { command, args, .. } = call;
         let estimate = Estimate { keyspace, forecast: self, call };
         let mut cost = estimate.cost();
+        // Reads and removals add nothing. `LREM` still marks its key as changed, so that `search_to_remove` does not
+        // count on finding an element that an earlier `LREM` has removed.
         if !command.is_write() || only_removes(command) && command.name != "lrem" {
             return cost;
         }
 
         let result = estimate.result();
         let added = estimate.added();
-        // The next flush copies a changed string whole.
+        // The next flush copies a changed string whole, so even `APPEND` pays for its full size. Only the first change
+        // of a key pays, and a command that replaces the string pays with its request.
         let replaces_string = command.group() == "string" && !matches!(command.name, "append" | "setrange" | "getex");
-        let is_new_string =
+        let is_first_change_of_string =
             |key: &Operand| result.is_none() && !replaces_string && key.added.is_none() && key.size.len == 0;
-        cost.work += copy_cost(estimate.operands().filter(is_new_string).sum::<Size>().bytes);
+        cost.work += copy_cost(estimate.operands().filter(is_first_change_of_string).sum::<Size>().bytes);
 
         if let Some((key, size)) = result {
             let size = size.max(estimate.operand(key).size);
@@ -182,6 +185,7 @@ impl<'a> Estimate<'a> {
             }
             "cluster|countkeysinslot" | "cluster|getkeysinslot" => self.own_keys().cost(ELEMENT),
             "cluster|slot-stats" => self.own_keys().cost(ELEMENT).saturating_add(u64::from(crate::SLOTS) * ELEMENT),
+            // During a move of slots the database also has keys of other groups, which these commands must skip.
             "dbsize" | "randomkey" if self.keyspace.share.strays_from.is_some() => self.own_keys().cost(ELEMENT),
             // `RANDOMKEY` skips expired keys one by one.
             "randomkey" if self.keyspace.next_expiry().is_some_and(|at| at <= self.call.now_ms) => {
@@ -211,6 +215,7 @@ impl<'a> Estimate<'a> {
                 self.sources().next().map_or(0, |set| self.touched(set).cost(2 * SORTED) + stored(RANKED_ROW))
             }
             "geosearch" | "georadius_ro" | "georadiusbymember_ro" => self.touched(self.first()).cost(2 * SORTED),
+            // Only a string, which has no elements, is copied.
             "rename" | "renamenx" | "move" => Some(first()).filter(|size| size.len == 0).map_or(0, |size| size.bytes),
             "set" if !args.iter().skip(3).any(|arg| arg.eq_ignore_ascii_case(b"get")) => 0,
             "xpending" => self.touched(self.first()).len * ELEMENT,

@@ -67,9 +67,11 @@ impl Checkpoint {
         if replica.digest() != self.digest {
             return Err(FormatError("digest"));
         }
+        // The temporary replica has only some keys, so it takes the totals of the real one.
         replica.keyspace.adopt_figures(&self.figures);
         let now_ms = replica.clock_ms();
-        let mut run = Run::new(batch, Stamp { now_ms, seed }, true);
+        let replies_wanted = true;
+        let mut run = Run::new(batch, Stamp { now_ms, seed }, replies_wanted);
         run.begin(&mut replica.keyspace, &self.locked_keys, now_ms);
         run.proceed(&mut replica.keyspace, &mut { Budget::UNLIMITED });
         Ok(run.into_replies())
@@ -92,6 +94,7 @@ impl Needs {
         });
         let row = |watch: &Watch| key_row(database(watch.db), &watch.key);
         needs.outlines.extend(batch.watches.iter().map(row));
+        // A request of Lua scripts checks the versions of `reads`, copies `wanted`, and lists the database `list`.
         if let Some(speculation) = &batch.speculation {
             needs.outlines.extend(speculation.reads.iter().map(row));
             needs.values.extend(speculation.wanted.iter().map(row));
@@ -127,6 +130,7 @@ impl Needs {
             }
         }
 
+        // Each element of a collection has a row of its own, under the collection's ID.
         for id in loader.keys.collection_ids() {
             load(&element_row(id, b""), &element_row(id.saturating_add(1), b""), &mut loader)?;
         }

@@ -5,7 +5,7 @@
 //! commit, and is *prepared* between a group's vote and the outcome. `Durable` checks these locks before it runs a
 //! *batch* of Redis commands, removes keys, or adopts a *layout*, which is a slot map with a version.
 //!
-//! 1. A batch that could read or change a locked key does not run. It ends with [`End::Moved`](super::End::Moved).
+//! 1. A batch that could read or change a locked key does not run. It ends with `End::TurnedAway`.
 //! 2. A locked key is not evicted, and its slot does not move.
 //! 3. A transaction runs at the time of its vote, so a key that has expired since is hidden but not removed.
 
@@ -76,7 +76,8 @@ impl Batch {
     /// Whether the batch can use keys that it does not name. Such a batch waits until the group has no lock at all.
     /// O(commands).
     pub(crate) fn reaches_any_key(&self) -> bool {
-        self.speculation.as_ref().is_some_and(|basis| basis.digest.is_some() || basis.list.is_some())
+        // A request of Lua scripts has a `speculation`. With a digest it depends on all keys, and a list returns them.
+        self.speculation.as_ref().is_some_and(|speculation| speculation.digest.is_some() || speculation.list.is_some())
             || self.any(|command, args| command.reaches_any_key(args) || command.name.ends_with("keysinslot"))
     }
 }

@@ -56,11 +56,11 @@ pub struct Durable {
     clock_ms: Option<u64>,
     /// Whether an entry was applied since the last [`Self::take_rows`].
     has_new_rows: bool,
-    /// The slot map and the classes, as this group's log has them.
+    /// Which hash slots this log serves and which databases are durable, as the log itself has recorded it.
     ownership: Ownership,
     /// The saved form of `ownership` and of an import in progress.
     slot_rows: SlotRows,
-    /// The keys of prepared transactions, which no batch may use.
+    /// The keys of transactions across groups, between their vote and their outcome. No batch may use them.
     locked_keys: LockedKeys,
 }
 
@@ -108,8 +108,8 @@ impl Durable {
         run.proceed(&mut self.keyspace, budget)
     }
 
-    /// Runs a batch without the log. Returns `None` if it must be logged: it writes, it exceeds the budget, or it
-    /// depends on a key that has expired by the local clock `now_ms` but not yet by the log's.
+    /// Runs a batch without the log. Returns `None` if it must be logged: it writes, it has watches, it exceeds the
+    /// budget, or it depends on a key that has expired by the local clock `now_ms` but not yet by the log's.
     pub fn read(&mut self, batch: &Batch, now_ms: u64, budget: &mut Budget) -> Option<Replies> {
         if !budget.spend(|| batch.cost(&self.keyspace)) {
             return None;
@@ -123,15 +123,18 @@ impl Durable {
             return None;
         }
         if !batch.belongs_to(&self.keyspace) || self.locked_keys.blocks(batch) {
-            return Some(Replies { end: End::Moved, ..Replies::default() });
+            return Some(Replies { end: End::TurnedAway, ..Replies::default() });
         }
         if let Some(speculation) = &batch.speculation {
             return speculation.read(&self.keyspace, self.clock_ms());
         }
         let stamp = Stamp { now_ms: now_ms.max(self.clock_ms()), seed: self.keyspace.rng.next() };
+        // While the commands run, the keyspace records here the deadline of keys that they treat as expired.
         self.keyspace.hidden_deadline.set(None);
-        let mut run = Run::new(batch.clone(), stamp, true).on_this_replica(&self.keyspace);
+        let replies_wanted = true;
+        let mut run = Run::new(batch.clone(), stamp, replies_wanted).on_this_replica(&self.keyspace);
         let is_complete = run.proceed(&mut self.keyspace, budget);
+        // The budget has run out. A pipeline may return the replies so far, and its sender then sends the rest again.
         if !is_complete && !run.may_end_early() {
             return None;
         }

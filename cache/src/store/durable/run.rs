@@ -16,6 +16,9 @@
 //! - A pipeline ends once it has used a small part of the limit, and the client's member sends the rest again. A longer
 //!   command is therefore alone in its entry. It is refused if it is above the limit, unless it only removes or reads.
 //! - The commit of scripts was checked against the limit while they ran.
+//!
+//! The part of a batch that scripts have added is its `speculation`. Besides a commit, it can be a *fetch*, which asks
+//! for copies of keys. A *long read* is a batch that only reads, and takes too long for a turn.
 
 use bytes::Buf as _;
 
@@ -148,7 +151,7 @@ impl Run {
 
     /// Marks a large request of scripts for copies as a long read, before [`Self::begin`] would look up all its keys.
     pub(super) fn detect_long_fetch(&mut self, keyspace: &Keyspace) {
-        let is_fetch = self.batch.speculation.as_ref().is_some_and(|basis| !basis.commits());
+        let is_fetch = self.batch.speculation.as_ref().is_some_and(|speculation| !speculation.commits());
         if is_fetch && self.batch.commands.is_empty() && self.batch.cost(keyspace) > self.read_work_max {
             self.kind = Kind::LongRead;
         }
@@ -191,7 +194,7 @@ impl Run {
     fn reason_not_to_run(&self, keyspace: &Keyspace, locked_keys: &LockedKeys, before_ms: u64) -> Option<End> {
         let batch = &self.batch;
         if !batch.belongs_to(keyspace) || locked_keys.blocks(batch) {
-            return Some(End::Moved);
+            return Some(End::TurnedAway);
         }
         if batch.multi && keyspace.is_full() && batch.has(Flags::DENYOOM) {
             return Some(End::OutOfMemory);
@@ -199,7 +202,7 @@ impl Run {
 
         let version = |db: u32, key| Some(keyspace.version(batch.database(db.into())?, key, self.now_ms()));
         let has_changed = batch.watches.iter().any(|watch| version(watch.db, &watch.key) != Some(watch.version))
-            || batch.speculation.as_ref().is_some_and(|basis| !basis.holds(keyspace, before_ms, self.stamp.now_ms));
+            || batch.speculation.as_ref().is_some_and(|it| !it.is_valid(keyspace, before_ms, self.stamp.now_ms));
         has_changed.then_some(End::WatchFailed)
     }
 
@@ -250,6 +253,7 @@ impl Run {
             let command = Command::resolve(&args);
             let call = command.as_ref().ok().and_then(|command| self.call(command, &args));
             let is_skipped = call.is_none_or(|call| !self.replies_wanted && !self.runs_everywhere(call.command));
+            // A pipeline that writes must end at the same command on every replica, so it counts skipped reads too.
             let limit = self.pipeline_limit();
             let needs_cost = limit.is_some() || !is_skipped && *budget != Budget::UNLIMITED;
             let cost = match call {
@@ -368,8 +372,9 @@ impl Run {
         let call = command.as_ref().ok().and_then(|command| self.call(command, args));
         let call = call.filter(|call| keyspace.classes.of(call.db) == Class::Durable);
         let may_skip = call.is_some_and(|call| !self.runs_everywhere(call.command));
-        let is_full = self.replies.bytes.len() > BULK_BYTES_MAX;
+        let has_too_many_replies = self.replies.bytes.len() > BULK_BYTES_MAX;
         let Batch { resp3, bytes_max, .. } = self.batch;
+        // 0 means no limit.
         let ceiling = if bytes_max == 0 { 0 } else { bytes_max.saturating_add(OVERSHOOT_BYTES_MAX) };
         let mut out = Writer::new(&mut self.replies.bytes, if resp3 { Protocol::Resp3 } else { Protocol::Resp2 });
 
@@ -386,7 +391,7 @@ impl Run {
             (Ok(command), _) if command.name == "select" => select(args, &self.batch, &mut self.selected, &mut out),
             (Ok(_), None) => out.error(Error::NO_SUCH_DB),
             _ if may_skip && !self.replies_wanted => {}
-            _ if may_skip && is_full => out.error("ERR the replies exceed 512 MiB"),
+            _ if may_skip && has_too_many_replies => out.error("ERR the replies exceed 512 MiB"),
             (Ok(command), _) if keyspace.exceeds(ceiling) && can_grow(command) => out.error(Error::OOM),
             (Ok(_), Some(call)) => {
                 keyspace.no_touch = self.batch.no_touch;

@@ -2,7 +2,7 @@
 //!
 //! Lua does not behave alike on all members, so no replica runs it. The group's leader runs scripts on copies, and logs
 //! the write commands that they have called as one *commit*. A `Speculation` is the part of a request that asks for
-//! copies or states what the scripts have read. `run.rs` checks it with `holds`, runs the commands, and answers with
+//! copies or states what the scripts have read. `run.rs` checks it with `is_valid`, runs the commands, and answers with
 //! `findings`. This is optimistic concurrency control (Kung and Robinson, 1981):
 //!
 //! 1. The commands run only if every key that the scripts have used is unchanged. Otherwise none of them runs.
@@ -64,7 +64,7 @@ impl Speculation {
 
     /// Whether everything that the scripts have read is still valid. Takes the log's time before and after this
     /// request.
-    pub(super) fn holds(&self, keyspace: &Keyspace, before_ms: u64, after_ms: u64) -> bool {
+    pub(super) fn is_valid(&self, keyspace: &Keyspace, before_ms: u64, after_ms: u64) -> bool {
         // The scripts' time differs from the log's, so a deadline can lie between the two. If the scripts are behind,
         // they have used a key that a client may have seen expired. If they are ahead, they have missed a key that a
         // client may still see. Either way the commit must fail.
@@ -74,22 +74,30 @@ impl Speculation {
             keyspace.value_version(database(read.db), &read.key, self.now_ms) == read.version
                 && !keyspace.stored(database(read.db), &read.key).is_some_and(is_disputed)
         };
-        (!self.commits() || after_ms.saturating_sub(self.now_ms) < Self::AGE_MS_MAX)
-            && (!self.commits() || self.day_offset_ms == keyspace.day_offset_ms().unwrap_or(0))
-            && self.hash_seed.is_none_or(|seed| seed == keyspace.hash_seed())
-            && self.reads.iter().all(is_unchanged)
-            && self.digest.is_none_or(|seen| {
-                seen == keyspace.digest()
-                    && !keyspace
-                        .expired(disputed.end)
-                        .chain(keyspace.with_expired_fields(disputed.end))
-                        .any(is_disputed)
-            })
+        if self.commits() {
+            let is_too_old = after_ms.saturating_sub(self.now_ms) >= Self::AGE_MS_MAX;
+            // The time of day has been set meanwhile, so a command such as `EXPIREAT` could have another effect.
+            let has_other_day_offset = self.day_offset_ms != keyspace.day_offset_ms().unwrap_or(0);
+            if is_too_old || has_other_day_offset {
+                return false;
+            }
+        }
+        let has_same_seed = self.hash_seed.is_none_or(|seed| seed == keyspace.hash_seed());
+        if !has_same_seed || !self.reads.iter().all(is_unchanged) {
+            return false;
+        }
+        // The digest is set if the scripts depend on all keys, as with `KEYS`. Then no key at all may have changed, or
+        // have a disputed deadline.
+        self.digest.is_none_or(|seen| {
+            seen == keyspace.digest()
+                && !keyspace.expired(disputed.end).chain(keyspace.with_expired_fields(disputed.end)).any(is_disputed)
+        })
     }
 
-    /// Answers a request without commands. A commit that fails must go through the log, where the leader sees it.
+    /// Answers a request without commands, outside the log. Returns `None` for a commit that fails. That must go
+    /// through the log, where the leader sees it and delays other writes for the next attempt.
     pub(super) fn read(&self, keyspace: &Keyspace, clock_ms: u64) -> Option<Replies> {
-        if self.holds(keyspace, clock_ms, clock_ms) {
+        if self.is_valid(keyspace, clock_ms, clock_ms) {
             return Some(Replies { bytes: self.findings(keyspace, clock_ms), ..Replies::default() });
         }
         (!self.commits()).then(|| Replies { end: End::WatchFailed, ..Replies::default() })
@@ -115,7 +123,7 @@ impl Speculation {
         findings.encode_to_vec()
     }
 
-    /// Estimates [`Self::holds`] and [`Self::findings`] in the unit of [`Budget`](super::Budget).
+    /// Estimates [`Self::is_valid`] and [`Self::findings`] in the unit of [`Budget`](super::Budget).
     pub(super) fn cost(&self, keyspace: &Keyspace) -> u64 {
         let lookups = (self.reads.len() + self.wanted.len()) as u64;
         // Estimating so many keys would itself take long. This result exceeds any budget, and leaves room for sums.
@@ -127,13 +135,15 @@ impl Speculation {
     }
 
     pub(super) fn commits(&self) -> bool {
-        self.hold_ms.is_some()
+        self.delay_writes_ms.is_some()
     }
 
     fn copied<'a>(&self, keyspace: &'a Keyspace) -> impl Iterator<Item = &'a Entry> {
         self.wanted.iter().filter_map(|wanted| self.to_copy(keyspace, wanted))
     }
 
+    /// The entry to copy for a wanted key. `None` if it is missing, the scripts have this version, or the request
+    /// commits.
     fn to_copy<'a>(&self, keyspace: &'a Keyspace, Watch { db, key, version }: &Watch) -> Option<&'a Entry> {
         let entry = keyspace.peek(database(*db), key, self.now_ms).filter(|_| !self.commits())?;
         (keyspace.version(database(*db), key, self.now_ms) != *version).then_some(entry)

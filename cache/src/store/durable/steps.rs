@@ -11,6 +11,10 @@
 //! The state of the steps is saved in two kinds of rows: one [`State`], and one row for each part of a large key that
 //! is being imported. *Strays* are keys in slots that the group does not serve: they have arrived early, or are not
 //! deleted yet.
+//!
+//! The keyspace has the progress of a move in its `share`: the position of the sweep, and the `intake`, which is the
+//! stream being imported. A new owner logs a *claim*, which gives it the next number. A layout's `home` is the group
+//! whose log has it.
 
 use bytes::Bytes;
 use prost::Message;
@@ -99,7 +103,11 @@ impl Durable {
     /// Estimates [`Self::step`] in the unit of [`Budget`](super::Budget). It changes nothing that is replicated.
     pub(crate) fn step_cost(&mut self, step: &Step, stamp: Stamp) -> u64 {
         match step {
-            Step::Export(_) => 16 * self.keyspace.plan_export(stamp.now_ms, false).bytes,
+            Step::Export(_) => {
+                let is_ending = false;
+                16 * self.keyspace.plan_export(stamp.now_ms, is_ending).bytes
+            }
+            // A part of a large key is only kept. The chunk that completes the key pays for decoding all parts.
             Step::Import(Import { chunk, .. }) if chunk.is_partial => 0,
             Step::Import(Import { chunk, .. }) if chunk.number > 0 => {
                 64 * self.parts().iter().chain([&chunk.bytes]).map(|part| part.len() as u64).sum::<u64>()
@@ -164,6 +172,7 @@ impl Durable {
 
     fn export(&mut self, &Export { stream, slots, move_number }: &Export) -> StepResult {
         let chunk = match slots {
+            // Only the first export of a stream names the slots.
             Some(span) => Some(self.keyspace.begin_export(stream, span.into())),
             None => {
                 let is_ending = self.ownership.layout.is_at(move_number, Phase::Released);

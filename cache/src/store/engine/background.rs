@@ -47,7 +47,7 @@ impl Background {
 
     pub(super) fn add_read(&mut self, cx: &mut Context<CacheStore>, read: LongRead) {
         self.waiting.push(read);
-        cx.request_flush(true);
+        cx.request_flush(URGENT);
     }
 
     pub(super) fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
@@ -56,7 +56,7 @@ impl Background {
 
     pub(super) fn turn(&mut self, cx: &mut Context<CacheStore>, durable: &mut Durable) {
         if durable.has_many_rows() {
-            cx.request_flush(true);
+            cx.request_flush(URGENT);
         }
         if !self.is_freeing
             && let Some(garbage) = durable.take_garbage()
@@ -69,7 +69,7 @@ impl Background {
     pub(super) fn on_freed(&mut self, cx: &mut Context<CacheStore>, rows: DeadRows) {
         self.is_freeing = false;
         self.dead_rows.append(rows);
-        cx.request_flush(false);
+        cx.request_flush(NOT_URGENT);
     }
 
     /// Answers a long read. Without replies it has failed, and its client may repeat it.
@@ -126,6 +126,10 @@ impl Background {
         }
     }
 }
+
+// The argument of `Context::request_flush`. An urgent flush follows ten times as soon as another requested one.
+const URGENT: bool = true;
+const NOT_URGENT: bool = false;
 
 /// The most long reads that run at once. Each takes a thread and a copy of its keys. With only one, a very long read
 /// would stop all others.

@@ -30,7 +30,7 @@ impl Gate {
     /// Notes the operation that the store begins to apply.
     pub(super) fn applying(&mut self, op: &Op) {
         self.close_ms = match op {
-            Op::Batch(batch) => batch.speculation.as_ref().and_then(|speculation| speculation.hold_ms),
+            Op::Batch(batch) => batch.speculation.as_ref().and_then(|speculation| speculation.delay_writes_ms),
             _ => None,
         };
     }

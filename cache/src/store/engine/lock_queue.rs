@@ -9,6 +9,9 @@
 //!
 //! A command on all keys, or the move of a slot, needs a moment without locks, which a busy group might never have.
 //! When one has to wait, the queue *closes*: no further transaction is prepared until that moment has come.
+//!
+//! A prepare *may wait* unless its coordinator prepares several groups at once, where waiting could deadlock. One that
+//! may not wait ignores locked keys here and is refused by the log, but a closed queue delays it too.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;

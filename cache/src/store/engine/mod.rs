@@ -15,8 +15,8 @@
 //! whole budget. It is logged, and then runs as a job on the rows of the next flush.
 //!
 //! A transaction with keys in several groups uses two-phase commit. From this group's vote until the outcome it is
-//! *prepared*, and its keys are locked. A request that meets such a lock is *turned away*: it ends with `End::Moved`,
-//! like one for a slot of another group, and the service repeats it after `Event::Released`.
+//! *prepared*, and its keys are locked. A request that meets such a lock ends with `End::TurnedAway`, like one for a
+//! slot of another group, and the service repeats it after `Event::Released`.
 //!
 //! `preparations` and `Input::Prepared` mean something else. Before the leader proposes a transaction, it has the
 //! service lock and evaluate the memory-class keys.
@@ -172,7 +172,8 @@ impl Engine for CacheStore {
         let view = rows.view()?;
         let mut loader = Loader::default();
         let mut added = Ok(());
-        view.scan(TABLE, (Unbounded, Unbounded), false, &mut |key, value| {
+        let reverse = false;
+        view.scan(TABLE, (Unbounded, Unbounded), reverse, &mut |key, value| {
             added = loader.add(key, value);
             added.is_ok()
         })?;
@@ -264,6 +265,7 @@ impl Engine for CacheStore {
         self.sweeper.applied(cx.now, &op);
         self.evictor.applied(&op);
         self.gate.applying(&op);
+        // Every replica applies the entry, but only the member whose client waits has a ticket, and needs replies.
         self.ticket = origin.ticket;
         self.seed = origin.seed;
 
@@ -329,7 +331,7 @@ impl Engine for CacheStore {
             Query::Versions { db, keys } => match durable.versions(db, &keys) {
                 Some(versions) => CacheReply::Versions(versions),
                 // A key belongs to another group, or is locked.
-                None => self.answer_with(Replies { end: End::Moved, ..Replies::default() }),
+                None => self.answer_with(Replies { end: End::TurnedAway, ..Replies::default() }),
             },
             Query::Ownership => CacheReply::Ownership(Box::new(durable.ownership().clone())),
             Query::Slots => {
@@ -368,7 +370,7 @@ impl Engine for CacheStore {
                 }
                 JobResult::Read(ticket, replies) => {
                     // The lock that the read has met may be gone already, and then no release would wake its client.
-                    if replies.as_ref().is_some_and(|replies| replies.end == End::Moved) {
+                    if replies.as_ref().is_some_and(|replies| replies.end == End::TurnedAway) {
                         cx.emit(Event::Released);
                     }
                     self.background.on_read(cx, ticket, replies);
@@ -408,6 +410,7 @@ impl Engine for CacheStore {
     }
 
     fn next_turn(&self) -> Option<Nanos> {
+        // `Nanos::ZERO` means at once.
         (!self.reads.is_empty()).then_some(Nanos::ZERO)
     }
 
@@ -532,7 +535,9 @@ impl CacheStore {
 
     /// Wraps the replies, and notes if a lock has turned the request away.
     fn answer_with(&mut self, replies: Replies) -> CacheReply {
-        self.has_turned_away |= replies.end == End::Moved && !self.durable.locked_keys().is_empty();
+        if replies.end == End::TurnedAway && !self.durable.locked_keys().is_empty() {
+            self.has_turned_away = true;
+        }
         CacheReply::Replies(replies)
     }
 }

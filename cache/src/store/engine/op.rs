@@ -97,10 +97,12 @@ impl Operation for Op {
         })
     }
 
+    /// Says what a full disk does to the operation: `Growing` ones are refused, and `Essential` ones pass every alarm.
     fn weight(&self) -> Weight {
         match self {
             Self::Batch(batch) if batch.adds_data() => Weight::Growing,
             Self::Txn(txn) if txn.adds_data() => Weight::Growing,
+            // An import is urgent once the old group has released the slots. Nobody serves them until it is complete.
             Self::Step(Step::Import(import)) if !import.is_urgent => Weight::Growing,
             // An owner needs these steps before it serves. The memory class takes no disk space, so an alarm such as a
             // full disk must not refuse them.

@@ -61,7 +61,9 @@ struct SlotShares {
 
 impl Splitter for BySlot {
     fn locate(&self) -> Call {
-        Call::read::<CacheStore>(Query::Slots, false)
+        // An outdated map does no harm: a group refuses keys that it does not have, and the coordinator tries again.
+        let linearizable = false;
+        Call::read::<CacheStore>(Query::Slots, linearizable)
     }
 
     fn split(&self, op: &store::Op, located: Reply) -> Result<Box<dyn Shares>, Refusal> {
@@ -120,6 +122,7 @@ impl SlotShares {
         blank: &Txn,
     ) -> Result<Vec<(Step, Vec<GroupId>)>, TxnError> {
         let pieces = steps.iter().map(|step| step.split(map)).collect::<Result<Vec<_>, _>>()?;
+        // A step without pieces could not be split. It runs on copies, and so do the steps that share a key with it.
         let spanning = pieces.iter().enumerate().filter(|(_, pieces)| pieces.is_empty()).map(|(at, _)| at);
         let on_copies = self.optimistic.take(branch == Branch::Success, &steps, spanning.collect())?;
 
@@ -145,8 +148,11 @@ impl Shares for SlotShares {
     }
 
     fn reads(&self) -> Vec<Call> {
-        let read =
-            |(group, keys): (_, &[_])| Call::read::<CacheStore>(Query::Copies(keys.to_vec()), false).in_group(group);
+        // The copies may be outdated, because each group checks their versions when it votes.
+        let linearizable = false;
+        let read = |(group, keys): (_, &[_])| {
+            Call::read::<CacheStore>(Query::Copies(keys.to_vec()), linearizable).in_group(group)
+        };
         self.optimistic.wanted().map(read).collect()
     }
 
@@ -160,6 +166,7 @@ impl Shares for SlotShares {
 
     fn op(&self, group: GroupId, prepare: Option<global::Prepare>) -> store::Op {
         let prepare = prepare.map(|global::Prepare { id, deadline_ms, waits }| Prepare { id, deadline_ms, waits });
+        // The writeback has the values that the steps on copies have produced for this group.
         let writeback = self.optimistic.writeback(group);
         Txn { prepare, writeback, ..self.shares.get(&group).cloned().unwrap_or_default() }.into_op()
     }
@@ -169,7 +176,8 @@ impl Shares for SlotShares {
     }
 
     fn finish(&self, id: u64, outcome: Option<Branch>) -> store::Op {
-        Op::Finish(Finish::new(id, outcome, true)).into()
+        let is_from_coordinator = true;
+        Op::Finish(Finish::new(id, outcome, is_from_coordinator)).into()
     }
 
     fn merge(&self, branch: Branch, replies: BTreeMap<GroupId, Reply>) -> Option<Reply> {

@@ -33,7 +33,7 @@ use crate::store::txn::{Prepare, StepResult, Txn};
 #[derive(Debug, Default)]
 pub(super) struct PreparedLocks {
     by_id: BTreeMap<u64, Prepared>,
-    /// The number of votes so far. Each vote gets the next number as its serial.
+    /// The number of votes so far. Each vote gets the next number as its *serial*.
     last_serial: u64,
     /// The encoded size of `by_id`.
     bytes: usize,
@@ -69,7 +69,8 @@ impl PreparedLocks {
     pub(super) fn load(rows: &dyn StoreView) -> Result<Self, StateError> {
         let mut locks = Self::default();
         let mut result = Ok(());
-        rows.scan(TABLE, (Unbounded, Unbounded), false, &mut |key, row| {
+        let reverse = false;
+        rows.scan(TABLE, (Unbounded, Unbounded), reverse, &mut |key, row| {
             result = locks.add_row(key, row);
             result.is_ok()
         })?;

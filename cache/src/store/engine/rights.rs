@@ -12,6 +12,7 @@ pub fn rules_of(account: &Account) -> &Rules {
     account.derived(|account| {
         // Only damaged text fails to parse. It allows nothing.
         let mut rules: Rules = account.user.rules.parse().unwrap_or_default();
+        // Roles name keys in the namespace `cache`, and Pub/Sub channels in the namespace `channel`.
         for (namespace, channels) in [("cache", false), ("channel", true)] {
             for (access, read) in [(Access::Read, true), (Access::Write, false)] {
                 for pattern in account.names(access, namespace).filter_map(|names| pattern_of(names, channels)) {

@@ -27,15 +27,21 @@ impl Sweeper {
     pub(super) fn next_tick(&self, durable: &Durable) -> Option<Nanos> {
         // A transaction across groups commits at the time of its vote, so a key that has expired since must stay until
         // then. While such a transaction waits for its outcome, a sweep would remove nothing.
-        let expiry_ms = durable.keyspace().next_expiry().filter(|ms| durable.locked_keys().expiry_limit(*ms) == *ms)?;
+        let expiry_ms = durable.keyspace().next_expiry()?;
+        if durable.locked_keys().expiry_limit(expiry_ms) != expiry_ms {
+            return None;
+        }
         let wait_ms = expiry_ms.saturating_sub(durable.clock_ms());
         let pause = match (self.in_flight, wait_ms) {
             (true, _) => RETRY_AFTER,
             (false, 0) => PAUSE_WITH_BACKLOG,
             (false, _) => PAUSE,
         };
-        let due = self.applied_at.map(|at| at.after(Nanos::from_millis(wait_ms.min(WAIT_MS_MAX))));
-        Some(due.max(self.proposed_at.map(|at| at.after(pause))).unwrap_or(Nanos::ZERO))
+        // `Nanos::ZERO` means at once. Before the first entry of a term, the local time of the deadline is unknown.
+        let wait = Nanos::from_millis(wait_ms.min(WAIT_MS_MAX));
+        let expires_at = self.applied_at.map_or(Nanos::ZERO, |at| at.after(wait));
+        let pause_ends_at = self.proposed_at.map_or(Nanos::ZERO, |at| at.after(pause));
+        Some(expires_at.max(pause_ends_at))
     }
 
     /// Returns the operation to propose, if one is due.

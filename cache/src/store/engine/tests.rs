@@ -106,7 +106,7 @@ impl Replica {
 fn whatever_could_touch_a_locked_key_is_turned_away_until_the_outcome() {
     let mut replica = Replica::with_prepared_txn();
     let commands = ["GET k\n", "SELECT 9\nMOVE k 8\n", "FLUSHDB\n", "SWAPDB 8 9\n", "KEYS *\n", "SORT l BY *\n"];
-    assert_eq!(commands.map(|it| replica.run(it)), [End::Moved; 6]);
+    assert_eq!(commands.map(|it| replica.run(it)), [End::TurnedAway; 6]);
     assert_eq!(replica.run("GET other\n"), End::Complete);
     assert_eq!(replica.0.durable.versions(8, &["k".into()]), None);
     let read = Txn::new(vec![], vec![txn::Step::get(8, "k".into())], vec![]);

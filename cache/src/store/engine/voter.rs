@@ -36,7 +36,9 @@ impl Voter for CacheStore {
     }
 
     fn finish(id: u64, outcome: Option<Branch>) -> Op {
-        Op::Finish(Finish::new(id, outcome, false))
+        // Recovery calls this.
+        let is_from_coordinator = false;
+        Op::Finish(Finish::new(id, outcome, is_from_coordinator))
     }
 }
 
@@ -51,7 +53,8 @@ impl CacheStore {
         let Some(prepare) = txn.prepare else { return self.durable.check(txn, succeeded, now_ms).map_err(refusal) };
         self.prepared.check(prepare, now_ms)?;
         // The errors below concern both branches, so checking one finds them. Any other error only vetoes its branch.
-        match self.durable.check(txn, false, now_ms) {
+        let is_success_branch = false;
+        match self.durable.check(txn, is_success_branch, now_ms) {
             // The owner does not evaluate a transaction that meets a key lock and is not allowed to wait.
             Err(TxnError::NotEvaluated) if !prepare.waits => Err(RetryReason::Locked.into()),
             Err(TxnError::NotEvaluated | TxnError::OtherGroup) => Err(RetryReason::Moved.into()),
@@ -70,9 +73,13 @@ impl CacheStore {
             }
         }
 
+        // Keys that have expired are removed now, so that the commit cannot find a value that the vote has not seen.
         self.durable.settle_keys(txn.keys(Class::Durable), Stamp { now_ms, seed: origin.seed });
+        // The service's locks must now stay until the outcome, too.
         self.preparations.voted(origin.command, id);
-        let serial = self.prepared.insert(self.durable.locked_keys_mut(), id, txn, now_ms, origin.ticket.is_some());
+        // Only the coordinator's member has a ticket for this entry.
+        let is_own = origin.ticket.is_some();
+        let serial = self.prepared.insert(self.durable.locked_keys_mut(), id, txn, now_ms, is_own);
         Vote { serial, compares_hold, vetoes }
     }
 
@@ -115,7 +122,8 @@ impl CacheStore {
     /// holds back further prepares for a short time.
     pub(super) fn needs_all_released(&self, op: &Op) -> bool {
         match op {
-            // The batches of scripts do not pass through the lock queue.
+            // Other batches wait at the leader until their keys are free (`lock_queue.rs`). Those of Lua scripts do
+            // not.
             Op::Batch(batch) if batch.speculation.is_some() => self.durable.locked_keys().blocks(batch),
             Op::Batch(batch) => batch.reaches_any_key(),
             Op::Step(partition::Step::Advance(layout)) => self.durable.must_postpone(layout),

@@ -104,6 +104,7 @@ impl Durable {
             return Err(TxnError::OtherGroup);
         }
 
+        // A limit of 0 means none. Writes may exceed any other by the headroom, while the leader evicts.
         let is_full = txn.bytes_max > 0 && keyspace.exceeds(txn.bytes_max.saturating_add(keyspace.headroom()));
         if let Some(writeback) = &txn.writeback {
             writeback.check(txn, succeeded, keyspace, now_ms)?;
@@ -124,6 +125,7 @@ impl Durable {
             }
         }
 
+        // The leader must have logged one result for each step of the memory class.
         let is_evaluated = txn.memory_results(succeeded)?.len() == txn.steps(succeeded, Class::Memory).count();
         if is_evaluated { Ok(()) } else { Err(TxnError::NotEvaluated) }
     }
@@ -134,7 +136,8 @@ impl Durable {
     /// Exactly when [`Self::check`] fails.
     pub fn commit(&mut self, txn: &Txn, succeeded: bool, stamp: Stamp) -> Result<Vec<StepResult>, TxnError> {
         self.check(txn, succeeded, stamp.now_ms)?;
-        let mut commit = Commit::new(txn.clone(), succeeded, stamp, true);
+        let replies_wanted = true;
+        let mut commit = Commit::new(txn.clone(), succeeded, stamp, replies_wanted);
         self.resume_commit(&mut commit, &mut { Budget::UNLIMITED });
         Ok(commit.finish())
     }
@@ -144,6 +147,7 @@ impl Durable {
     pub fn resume_commit(&mut self, commit: &mut Commit, budget: &mut Budget) -> bool {
         let Commit { txn, succeeded, stamp, commands, results } = commit;
         self.advance(*stamp);
+        // In a new cluster, the first transaction records which databases are durable. Later this has no effect.
         self.choose_classes(txn.memory_databases);
 
         if let Some(writes) = txn.writeback.as_ref().map(|writeback| writeback.writes(*succeeded)) {
@@ -162,7 +166,9 @@ impl Durable {
             return false;
         }
         let part = Part { txn, class: Class::Durable, now_ms: stamp.now_ms };
-        *results = part.preview(self.keyspace(), *succeeded, false).expect("the branch was checked").results;
+        // `check` has applied the memory limit, and the branch can no longer be refused.
+        let is_full = false;
+        *results = part.preview(self.keyspace(), *succeeded, is_full).expect("the branch was checked").results;
         part.write(self.advance(*stamp), *succeeded, &[]);
         true
     }

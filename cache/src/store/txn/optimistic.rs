@@ -176,6 +176,7 @@ impl Optimistic {
             writeback.reads.clone_from(&copy.keys);
         }
 
+        // The first argument is `succeeded`, which selects the branch.
         self.failure_results = self.run_or_refuse(false, copies, stamp);
         self.success_results = self.run_or_refuse(true, copies, stamp);
 

@@ -461,7 +461,7 @@ impl Replica {
 }
 
 fn execute(durable: &mut Durable, request: &DurableRequest, stamp: Stamp, is_own: bool) -> DurableResult {
-    let moved = DurableResult::Replies(Replies { end: End::Moved, ..Replies::default() });
+    let moved = DurableResult::Replies(Replies { end: End::TurnedAway, ..Replies::default() });
     match request {
         DurableRequest::Write(batch) | DurableRequest::Read(batch) | DurableRequest::TryRead(batch) => {
             DurableResult::Replies(durable.apply(batch, stamp, is_own))

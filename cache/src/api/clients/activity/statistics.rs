@@ -1,6 +1,10 @@
 //! Counts calls, durations and errors by command, for `INFO` and `LATENCY HISTOGRAM`.
 //!
 //! A command is *rejected* if it did not run, and has *failed* if it ran and answered with an error.
+//!
+//! Reading the clock for each short command would cost too much. So `count_untimed` only counts such calls, and
+//! `share_time` later divides the time of the whole run among them. A `Tally` sums up the calls that a script has made
+//! at the leader.
 
 use std::collections::BTreeMap;
 use std::ptr;
@@ -15,7 +19,7 @@ pub(crate) struct Statistics {
     /// The figures of each command, sorted by the address of its row in the command table.
     rows: Vec<(&'static Command, Box<Row>)>,
     /// Calls whose duration is not known yet. Each command is listed once.
-    tallies: Vec<(&'static Command, u64)>,
+    untimed: Vec<(&'static Command, u64)>,
     /// The number of error replies, by their first word.
     errors: BTreeMap<String, u64>,
     pub(crate) error_replies: u64,
@@ -32,23 +36,23 @@ pub(super) struct Row {
 }
 
 impl Statistics {
-    /// Counts a successful call. [`Self::share_time`] must follow.
+    /// Counts a successful call without its duration. [`Self::share_time`] must follow.
     #[inline]
-    pub(crate) fn tally(&mut self, command: &'static Command) {
-        match self.tallies.iter_mut().find(|(listed, _)| ptr::eq(*listed, command)) {
+    pub(crate) fn count_untimed(&mut self, command: &'static Command) {
+        match self.untimed.iter_mut().find(|(listed, _)| ptr::eq(*listed, command)) {
             Some((_, calls)) => *calls += 1,
-            None => self.tallies.push((command, 1)),
+            None => self.untimed.push((command, 1)),
         }
     }
 
-    pub(crate) fn has_tallies(&self) -> bool {
-        !self.tallies.is_empty()
+    pub(crate) fn has_untimed(&self) -> bool {
+        !self.untimed.is_empty()
     }
 
-    /// Divides `time` evenly among the tallied calls, and adds them to their rows.
+    /// Divides `time` evenly among the untimed calls, and adds them to their rows.
     pub(crate) fn share_time(&mut self, time: Nanos) {
-        let all: u64 = self.tallies.iter().map(|(_, calls)| calls).sum();
-        while let Some((command, calls)) = self.tallies.pop() {
+        let all: u64 = self.untimed.iter().map(|(_, calls)| calls).sum();
+        while let Some((command, calls)) = self.untimed.pop() {
             self.row(command).add(calls, Nanos(time.0 / all));
         }
     }

@@ -113,10 +113,11 @@ impl Clients {
     fn list_or_kill(&mut self, conn: &mut Connection, name: &str, operands: &[&[u8]]) -> Result<(), Stop> {
         let filters = self.parse_filters(Some(conn.id), name, operands)?;
         let is_here = |id: &u64| self.connections.contains_key(&ConnectionId(*id));
-        let names_own = filters.iter().any(|filter| matches!(filter, Filter::Ids(ids) if ids.iter().all(is_here)));
+        let names_only_local_ids =
+            filters.iter().any(|filter| matches!(filter, Filter::Ids(ids) if ids.iter().all(is_here)));
         // The other members are asked first. The handler runs again when their answer arrives, and would otherwise kill
         // the local connections in its first run and miss them in its count.
-        let elsewhere = if names_own { Bytes::new() } else { self.ask_other_members(conn, name, operands)? };
+        let elsewhere = if names_only_local_ids { Bytes::new() } else { self.ask_other_members(conn, name, operands)? };
         let selected = self.select_clients(Some(conn), &filters);
         if name == "list" {
             let text: String = selected.into_iter().map(|conn| self.describe(conn)).collect();
@@ -151,6 +152,7 @@ impl Clients {
         }
         let mut request = Vec::new();
         encode_request(&[&[subcommand.as_bytes()], operands].concat(), &mut request);
+        // The command then waits only briefly for the owner.
         conn.pending.optional = true;
         match self.ask_owner(conn, Action::ClientList, Batch { commands: request.into(), ..Batch::default() }) {
             Ok(reply) => Ok(reply.bytes),
@@ -245,7 +247,7 @@ impl Filter<'_> {
             Self::Remote(addr) => *addr == conn.client.remote.as_bytes(),
             Self::Local(addr) => *addr == conn.client.local.as_bytes(),
             Self::User(name) => *name == conn.user().as_bytes(),
-            Self::OpenedBy(time) => Some(conn.opened_at) <= *time,
+            Self::OpenedBy(time) => time.is_some_and(|time| conn.opened_at <= time),
         }
     }
 }

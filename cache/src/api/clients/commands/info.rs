@@ -145,6 +145,7 @@ impl Clients {
         if conn.multi.is_some() {
             return Ok(());
         }
+        // The command then waits only briefly for each group.
         conn.pending.optional = true;
         let groups = self.router.groups_shown(conn.client.mode);
 

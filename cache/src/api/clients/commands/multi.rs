@@ -37,7 +37,7 @@ struct Plan {
     memory: Part,
     durable: Part,
     /// For each queued command, its batch and its position there. `None` if it runs at this member, or is denied.
-    sources: Vec<Option<(Class, usize)>>,
+    positions: Vec<Option<(Class, usize)>>,
     /// On the cluster port, the slots of all keys.
     slots: Vec<u16>,
     /// The groups of all keys. An error stands for a command whose keys are in several.
@@ -177,6 +177,7 @@ impl Clients {
     fn run_plan(&mut self, conn: &mut Connection, mut plan: Plan) -> Result<(), Stop> {
         self.redirect(conn, common(plan.slots.iter().copied())?, plan.memory.writes || plan.durable.writes)?;
         let has_run = conn.pending.has_run();
+        // Once a part has run, the transaction keeps its way, even if a move of slots would now make another plan.
         let is_commit = if has_run { conn.pending.is_commit } else { plan.needs_commit() };
         if is_commit {
             return self.run_commit(conn, &plan);
@@ -271,14 +272,14 @@ impl Clients {
         // `multi` stays set, which tells the handlers that they must not wait.
         let Multi { commands, denied, .. } = conn.multi.as_mut().map(mem::take).unwrap_or_default();
         conn.reply().array(commands.len());
-        for (index, ((command, args), source)) in commands.iter().zip(mem::take(&mut plan.sources)).enumerate() {
+        for (index, ((command, args), position)) in commands.iter().zip(mem::take(&mut plan.positions)).enumerate() {
             if let Some(action) = denied.get(&index) {
                 conn.reply().error(format!("{RULES_CHANGED}: no permission to {action}"));
                 continue;
             }
             let start = conn.output.len();
             let args = &slices(args);
-            match source.map(|(class, index)| plan.part(class).reply.part(index)) {
+            match position.map(|(class, index)| plan.part(class).reply.part(index)) {
                 // The outer `Option` says whether the command was in a batch, and the inner one whether it got a reply.
                 Some(Some(reply)) => conn.reply().raw(reply),
                 Some(None) => conn.reply().error(&late_error),
@@ -322,7 +323,7 @@ impl Plan {
     fn empty(conn: &Connection) -> Self {
         let [memory, durable] =
             [Class::Memory, Class::Durable].map(|class| Part { db: conn.any_database(class), ..Part::default() });
-        Self { memory, durable, sources: Vec::new(), slots: Vec::new(), groups: Vec::new(), has_foreign: false }
+        Self { memory, durable, positions: Vec::new(), slots: Vec::new(), groups: Vec::new(), has_foreign: false }
     }
 
     /// Divides the watches and the queued commands by class.
@@ -340,7 +341,7 @@ impl Plan {
         for (index, (command, args)) in multi.commands.iter().enumerate() {
             plan.has_foreign |= command.is_foreign();
             if multi.denied.contains_key(&index) {
-                plan.sources.push(None);
+                plan.positions.push(None);
                 continue;
             }
             let args = slices(args);
@@ -353,7 +354,7 @@ impl Plan {
             if let Some(group) = group_of_keys(map, command, &args).transpose() {
                 plan.groups.push(group);
             }
-            let source = match Route::of(command, db, conn) {
+            let position = match Route::of(command, db, conn) {
                 Route::Here => None,
                 Route::To(class) => {
                     let uses_database = command.is_data() || (command.is_scripting() && !command.changes_functions());
@@ -371,7 +372,7 @@ impl Plan {
                     Some((other, plan.part(other).push(command, &args)))
                 }
             };
-            plan.sources.push(source);
+            plan.positions.push(position);
         }
         plan
     }
@@ -384,7 +385,7 @@ impl Plan {
         for (command, stored) in &multi.commands {
             let args = slices(stored);
             db = selected(conn, command, &args).unwrap_or(db);
-            let source = match Route::of(command, db, conn) {
+            let position = match Route::of(command, db, conn) {
                 Route::Here if !command.is_foreign() => None,
                 _ if command.group() == "pubsub" => {
                     if let Some(group) = group_of_keys(map, command, &args).transpose() {
@@ -397,7 +398,7 @@ impl Plan {
                     Some((Class::Durable, commands.len() - 1))
                 }
             };
-            plan.sources.push(source);
+            plan.positions.push(position);
         }
         (plan, commands)
     }

@@ -30,6 +30,7 @@ impl Clients {
     ) -> Result<(), Stop> {
         let groups = self.router.groups_shown(conn.client.mode);
         match command.name {
+            // Several groups cannot swap their databases at the same moment.
             "swapdb" => return Err(CROSS_SLOT.into()),
             "scan" => return self.scan_groups(conn, &groups, args),
             "cluster|slot-stats" => return self.slot_stats(conn, &groups, args),
@@ -59,8 +60,9 @@ impl Clients {
 
     /// `FLUSHALL` in both classes. The durable class goes first, because only it can refuse.
     pub(crate) fn flush_all(&mut self, conn: &mut Connection, args: &[&[u8]]) -> Result<(), Stop> {
+        let writes = true;
         for class in [Class::Durable, Class::Memory] {
-            self.ask_groups(conn, &self.router.layout.map.groups(), (conn.any_database(class), args), true)?;
+            self.ask_groups(conn, &self.router.layout.map.groups(), (conn.any_database(class), args), writes)?;
         }
         conn.reply().ok();
         Ok(())
@@ -72,6 +74,7 @@ impl Clients {
         let cursor = args.get(1).and_then(|cursor| number(cursor)).ok_or("ERR invalid cursor")?;
         let generation = self.router.layout.generation() % GENERATIONS;
         let start_of = |group: &GroupId| (generation * GROUPS_MAX as u64 + u64::from(group.0)) << 32;
+        // `None` for the cursor 0 or one of another generation. The scan then starts at the first group.
         let current = groups.iter().position(|group| start_of(group) >> 32 == cursor >> 32);
         let Some([group, later @ ..]) = groups.get(current.unwrap_or(0)..) else {
             unreachable!("a port shows a group")
@@ -79,7 +82,8 @@ impl Clients {
 
         let inner = current.map_or(0, |_| cursor as u32).to_string();
         let args: Vec<_> = [b"scan", inner.as_bytes()].into_iter().chain(args.iter().skip(2).copied()).collect();
-        for reply in self.ask_groups(conn, &[*group], (conn.db, &args), false)? {
+        let writes = false;
+        for reply in self.ask_groups(conn, &[*group], (conn.db, &args), writes)? {
             // The reply's third line is the group's cursor, and the rest is the array of keys.
             let mut lines = reply.bytes.splitn(4, |byte| *byte == b'\n');
             let next = match lines.nth(2).and_then(|line| number(line.trim_ascii_end())) {
@@ -98,7 +102,8 @@ impl Clients {
     /// works with a `LIMIT` too: a slot that is among the first of all slots is among the first of its own group.
     fn slot_stats(&mut self, conn: &mut Connection, groups: &[GroupId], args: &[&[u8]]) -> Result<(), Stop> {
         let query = SlotQuery::parse(args)?;
-        let replies = self.ask_groups(conn, groups, (conn.db, args), false)?;
+        let writes = false;
+        let replies = self.ask_groups(conn, groups, (conn.db, args), writes)?;
         let lines = replies.iter().flat_map(|reply| reply.bytes.split(|byte| *byte == b'\n'));
         let numbers: Vec<_> = lines.filter_map(|line| number(line.strip_prefix(b":")?.trim_ascii_end())).collect();
         let counts = numbers.as_chunks().0.iter().map(|[slot, keys]| (*slot as u16, *keys as usize));

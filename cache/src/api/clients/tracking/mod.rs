@@ -60,7 +60,9 @@ struct Tracker {
     /// Whether `CLIENT CACHING` applies to the next command.
     caching: bool,
     is_redirect_broken: bool,
+    /// Whether the client has read a tracked key. `CLIENT RESUME` replaces only a tracker that has not.
     has_read: bool,
+    /// Whether it has read one of the memory class. Only then does a new owner make it drop its cache.
     has_read_memory_class: bool,
     in_flight: Option<InFlight>,
     /// Set if the client has asked to be resumable.
@@ -126,7 +128,9 @@ impl Tracking {
                 }
             }
             // `CLIENT CACHING` covers one command, or a whole transaction.
-            caching &= batch.multi;
+            if !batch.multi {
+                caching = false;
+            }
             ControlFlow::<()>::Continue(())
         });
         tracker.has_read |= in_flight.reads;
@@ -136,7 +140,11 @@ impl Tracking {
     /// Releases the invalidations that have waited for the reply to the connection's command.
     pub(super) fn end_command(&mut self, conn: &Connection) {
         let Some((id, tracker)) = conn.tracker.zip(self.of(conn)) else { return };
-        tracker.caching &= conn.multi.is_some() || conn.last_command.starts_with("client");
+        // `CLIENT CACHING` applies to the next command. So it outlasts `CLIENT` itself, and the queuing of a `MULTI`.
+        let keeps_caching = conn.multi.is_some() || conn.last_command.starts_with("client");
+        if !keeps_caching {
+            tracker.caching = false;
+        }
         let deferred = tracker.in_flight.take().unwrap_or_default().deferred;
         self.outbox.extend(deferred.into_iter().map(|invalidation| (id, invalidation)));
     }
@@ -151,7 +159,8 @@ impl Tracking {
         }
     }
 
-    /// Invalidates the changed keys for the trackers that have read them or have a prefix of them.
+    /// Invalidates the changed keys for the trackers that have read them or have a prefix of them. Here and below, `by`
+    /// is the tracker of the writer, or `None` if it has none.
     pub(super) fn on_changes(&mut self, Changes { keys, all, by }: Changes) {
         if all {
             self.table = Table::default();
@@ -245,6 +254,7 @@ impl Tracking {
         in_flight.deferred_bytes += invalidation.bytes();
         in_flight.deferred.push(invalidation);
         if in_flight.deferred_bytes > DEFERRED_BYTES_MAX {
+            // `aged: 1` makes the next tick send the replacement, because some of the dropped ones may be due.
             *in_flight = InFlight { reads: true, deferred: vec![Invalidation::All], aged: 1, ..InFlight::default() };
         }
     }
@@ -329,10 +339,10 @@ impl Clients {
     fn deliver_invalidation(&mut self, id: TrackerId, mut invalidation: Invalidation) {
         let Some(tracker) = self.tracking.trackers.get_mut(&id) else { return };
         let open = |id| self.connections.get(&id)?.as_deref().filter(|conn| conn.is_open());
-        let source = tracker.conn.and_then(open);
+        let tracked = tracker.conn.and_then(open);
         if tracker.options.broadcast
             && let Invalidation::Keys(keys) = &mut invalidation
-            && let Some(conn) = source
+            && let Some(conn) = tracked
         {
             keys.retain(|key| may_see(conn, key));
             if keys.is_empty() {
@@ -342,14 +352,14 @@ impl Clients {
         if let Some(history) = &mut tracker.history {
             history.push(invalidation.clone());
         }
-        let Some(source) = source.map(|conn| conn.id) else { return };
+        let Some(tracked) = tracked.map(|conn| conn.id) else { return };
         let redirect = tracker.options.redirect;
         self.counters.invalidations += 1;
         if let Some(target) = redirect.filter(|target| open(*target).is_none()) {
             tracker.is_redirect_broken = true;
-            self.push_to(source, |conn| write_broken_redirect(conn, target));
+            self.push_to(tracked, |conn| write_broken_redirect(conn, target));
         } else {
-            self.push_to(redirect.unwrap_or(source), |conn| {
+            self.push_to(redirect.unwrap_or(tracked), |conn| {
                 write_invalidation(conn, &invalidation, redirect.is_some())
             });
         }

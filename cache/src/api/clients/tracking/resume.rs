@@ -115,6 +115,8 @@ impl Clients {
         let new = self.tracking.trackers.get(&new_id)?;
 
         let history = old.history.as_ref().filter(|history| history.ticket == ticket && history.user == conn.user())?;
+        // The new tracker is dropped below, so it must have no reads. With other prefixes, the history would lack
+        // changes that the client now needs.
         if old_id == new_id || new.has_read || old.options.prefixes != new.options.prefixes {
             return None;
         }

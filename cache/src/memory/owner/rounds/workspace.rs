@@ -219,7 +219,7 @@ impl Workspace {
     }
 
     /// Returns the request that commits the round. After a conflict it has no commands, and only alerts the leader.
-    pub(crate) fn commit(&mut self, template: Batch, hold_ms: u64) -> Batch {
+    pub(crate) fn commit(&mut self, template: Batch, delay_writes_ms: u64) -> Batch {
         let is_large =
             |(db, key): &&Key| self.keyspace.stored(*db, key).is_some_and(|entry| entry.bytes() > SMALL_BYTES);
         self.basis.bytes_max = template.bytes_max;
@@ -227,7 +227,7 @@ impl Workspace {
         Batch {
             commands: if self.failure.is_none() { mem::take(&mut self.commands).into() } else { Bytes::new() },
             watches: mem::take(&mut self.watches),
-            ..request(template, Speculation { hold_ms: Some(hold_ms), ..self.basis.clone() })
+            ..request(template, Speculation { delay_writes_ms: Some(delay_writes_ms), ..self.basis.clone() })
         }
     }
 
@@ -340,7 +340,7 @@ pub(super) fn read_findings(result: DurableResult) -> Result<Findings, Failure> 
         DurableResult::Replies(replies) if replies.end == End::Complete => {
             Ok(Findings::decode(&*replies.bytes).expect("this process has encoded it"))
         }
-        DurableResult::Replies(replies) if replies.end == End::Moved => Err(Failure::Moved),
+        DurableResult::Replies(replies) if replies.end == End::TurnedAway => Err(Failure::Moved),
         DurableResult::Refused(error) => Err(Failure::Unavailable(error.into())),
         _ => Err(Failure::Conflict),
     }

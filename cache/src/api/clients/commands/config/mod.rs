@@ -27,7 +27,8 @@ impl Assignments {
     /// Applies an assignment and passes it on, unless this member has a newer one or the value is invalid.
     pub(crate) fn adopt(&mut self, router: &mut Router, assignment: Assignment) {
         let Some(parameter) = Parameter::find(&assignment.name) else { return };
-        let is_new = self.0.get(parameter.name()) < Some(&assignment);
+        // Assignments are ordered by version. The value breaks a tie, so that all members choose the same one.
+        let is_new = self.0.get(parameter.name()).is_none_or(|known| *known < assignment);
         if !is_new {
             return;
         }
@@ -91,6 +92,7 @@ impl Clients {
                 });
             }
         }
+        // Inside a transaction no handler waits. `optional` makes the wait short, and its failure no error.
         if conn.multi.is_none() {
             conn.pending.optional = true;
             self.await_owners(conn)?;

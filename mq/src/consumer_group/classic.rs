@@ -10,6 +10,11 @@
 //!   └────────────────┘        └──────────────────────────────────┴─────────────────────────────────────┘
 //!     nobody is left              a member arrives, changes its protocols, leaves or expires
 //! ```
+//!
+//! Every replica applies the same operations from a replicated log, and `Entry` describes the log entry of one. A *row*
+//! is a stored key and value. Each change is also written to `Rows`, which collects the rows for the next flush and
+//! counts their bytes against the memory limits (`Budget`). A request that must wait for other members gets a `Wait`,
+//! and the caller asks `outcome` about it after each later operation.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -95,6 +100,7 @@ impl ConsumerGroup {
         self.members.is_empty() && self.consumers.is_empty()
     }
 
+    /// Returns the generation and the phase. Waiting requests and timeouts are valid only within one stage.
     pub(super) const fn stage(&self) -> (i32, Phase) {
         (self.header.generation, self.header.phase)
     }
@@ -235,6 +241,7 @@ impl ConsumerGroup {
             let instance_id = group_instance_id.as_deref();
             // An administrator names a static member by its instance id alone.
             let id = self.member_with_instance(instance_id).filter(|_| member_id.is_empty()).unwrap_or(&member_id);
+            // The member may be a consumer under KIP-848. `id` is still empty if only the instance id names it.
             let found = match self.find_consumer(id, instance_id) {
                 Some((owner, _)) if id.is_empty() || id == owner => Ok(owner),
                 Some(_) => Err(ErrorCode::FENCED_INSTANCE_ID),
@@ -255,6 +262,7 @@ impl ConsumerGroup {
         if self.stage() == (expire.generation, expire.phase) {
             // A member's JoinGroup or SyncGroup may have entered the log just before this operation. That member is
             // alive, and stays.
+            // An id that is not in `members` may be that of a consumer under KIP-848, which never waits.
             let silent = |id: &&String| self.members.get(*id).is_none_or(|member| !self.is_waiting(member));
             let ids: Vec<_> = expire.member_ids.iter().filter(silent).cloned().collect();
             self.evict(rows, &ids);
@@ -280,8 +288,11 @@ impl ConsumerGroup {
             Err(code) => return Some(ConsumerGroupReply::Code(code)),
         };
         match wait.stage {
+            // The group is still in the stage that the request waits in.
             stage if stage == self.stage() => None,
+            // A JoinGroup has waited, and the next generation has formed.
             (_, Phase::PreparingRebalance) => Some(ConsumerGroupReply::Joined(self.joined(&wait.member_id))),
+            // A SyncGroup has waited, and the leader has brought the assignment.
             (generation, _) if self.stage() == (generation, Phase::Stable) => {
                 Some(ConsumerGroupReply::Synced(SyncGroupResponse {
                     protocol_type: Some(self.header.protocol_type.clone()),
@@ -290,6 +301,7 @@ impl ConsumerGroup {
                     ..Default::default()
                 }))
             }
+            // A SyncGroup has waited, and another rebalance has begun instead.
             _ => Some(ConsumerGroupReply::Code(ErrorCode::REBALANCE_IN_PROGRESS)),
         }
     }
@@ -419,6 +431,7 @@ impl ConsumerGroup {
             .filter_map(|(_, member)| member.protocols.iter().find(|offer| common.contains(&&offer.name)))
             .collect();
         let count = |name: &&String| votes.iter().filter(|vote| vote.name == **name).count();
+        // `max_by_key` returns the last of equal elements, so the reversal lets the leader's first choice win a tie.
         common.into_iter().rev().max_by_key(count).cloned().unwrap_or_default()
     }
 
@@ -450,11 +463,13 @@ impl ConsumerGroup {
         if shrunk {
             self.rebalance();
         }
+        // The first rebalance stops waiting for more members when the last one has left.
         if self.active().next().is_none() {
             self.end_delay(rows);
         }
     }
 
+    /// Ends the first rebalance's wait for more members, if it is running.
     fn end_delay(&mut self, rows: &mut Rows) {
         if self.delay_ms.is_some() {
             self.delay_ms = None;

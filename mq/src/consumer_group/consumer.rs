@@ -13,6 +13,9 @@
 //!
 //! `coordinator.rs` passes each ConsumerGroupHeartbeat to `heartbeat`. The *header* is the stored row of the consumer
 //! group itself. `members` has the members under the classic protocol, and `consumers` those under KIP-848.
+//!
+//! A *row* is a stored key and value. Each change is also written to `Rows`, which collects the rows for the next flush
+//! and counts their bytes against the memory limits (`Budget`). `Entry` describes the log entry that is being applied.
 
 use std::collections::BTreeMap;
 
@@ -42,6 +45,7 @@ impl ConsumerGroup {
         self.upgrade(rows, entry, heartbeat)?;
         // The group has changed, so the caller must store its header even if the consumer is refused.
         let answer = self.serve_consumer(rows, entry, heartbeat).unwrap_or_else(ConsumerGroupReply::Code);
+        // If the consumer was refused, only classic members remain, and the group returns to their protocol.
         self.downgrade(rows);
         Ok(answer)
     }
@@ -67,10 +71,10 @@ impl ConsumerGroup {
             let resubscribed = self.update_consumer(rows, known_id.as_deref(), &id, new)?;
             self.update_target(rows, entry, &id, resubscribed);
             // A client sends all fields when it joins, and after it has missed a response.
-            let is_full = has_subscription(request) && request.topic_partitions.is_some();
+            let has_all_fields = has_subscription(request) && request.topic_partitions.is_some();
             let (consumer, has_changed) = self.reconcile(rows, &id, owned(request).as_ref())?;
             let assignment = || Assignment { topic_partitions: by_topic(&consumer.assigned).collect() };
-            (consumer.epoch, (is_full || has_changed).then(assignment))
+            (consumer.epoch, (has_all_fields || has_changed).then(assignment))
         };
 
         let is_settled = self.consumers.get(&id).is_none_or(|consumer| consumer.is_at(self.header.generation));
@@ -129,7 +133,8 @@ impl ConsumerGroup {
 
     /// Describes the consumers. Returns `None` under the classic protocol.
     pub(super) fn describe_consumers(&self) -> Option<DescribedConsumerGroup> {
-        let names = self.topics.is_some().then(|| self.topic_names())?;
+        self.topics.as_ref()?;
+        let names = self.topic_names();
         let describe = |partitions| {
             let named = by_topic(partitions).filter_map(|AssignedTopic { topic_id, partitions }| {
                 Some(DescribedAssignedTopic { topic_id, topic_name: names.get(&topic_id)?.to_string(), partitions })
@@ -147,6 +152,7 @@ impl ConsumerGroup {
             subscribed_topic_regex: consumer.with_pattern().map(|extras| extras.matches.pattern.clone()),
             assignment: describe(&consumer.assigned),
             target_assignment: describe(&consumer.target),
+            // 0 is a classic member, and 1 a consumer.
             member_type: consumer.classic().is_none().into(),
         });
         Some(DescribedConsumerGroup {
@@ -163,6 +169,7 @@ impl ConsumerGroup {
     /// Checks the sender's id and epoch. Returns the id under which the group already knows it.
     fn identify(&self, request: &Request) -> Result<Option<String>, ErrorCode> {
         let Some((id, consumer)) = self.find_consumer(&request.member_id, request.instance_id.as_deref()) else {
+            // The search was by instance id if the request has one, so another consumer may still have the member id.
             let is_new = request.member_epoch == JOIN && !self.consumers.contains_key(&request.member_id);
             return if is_new { Ok(None) } else { Err(ErrorCode::UNKNOWN_MEMBER_ID) };
         };
@@ -177,6 +184,7 @@ impl ConsumerGroup {
             JOIN => {}
             _ if is_other => return Err(ErrorCode::FENCED_INSTANCE_ID),
             _ if consumer.classic().is_some() => return Err(ErrorCode::UNKNOWN_MEMBER_ID),
+            // The consumer leaves, or has its current epoch.
             epoch if epoch < JOIN || epoch == consumer.epoch => {}
             // The consumer has missed the response with its new epoch.
             epoch if epoch == consumer.known_epoch && claims_only_own() => {}

@@ -2,6 +2,9 @@
 //!
 //! A partition is in the consumer's `target` when the assignor has chosen it, `assigned` once the consumer was told to
 //! read it, and `revoking` from when the consumer was told to stop until it confirms that.
+//!
+//! A group can have members of both protocols. A member that speaks the classic protocol is then a `Consumer` too, and
+//! keeps the offers of its JoinGroup in `Extras`. A *pattern* is a regular expression that subscribes to topics.
 
 use std::collections::BTreeSet;
 
@@ -66,6 +69,7 @@ impl Consumer {
         self.extras.as_ref()
     }
 
+    /// Returns the extras if the consumer speaks the classic protocol.
     pub(super) fn classic(&self) -> Option<&Extras> {
         self.extras().filter(|extras| !extras.protocols.is_empty())
     }
@@ -75,14 +79,17 @@ impl Consumer {
         self.epoch == RESTART || self.classic().is_some()
     }
 
+    /// Returns the extras if the consumer subscribes by a pattern.
     pub(super) fn with_pattern(&self) -> Option<&Extras> {
         self.extras().filter(|extras| !extras.matches.pattern.is_empty())
     }
 
+    /// Returns the topics that the consumer subscribes to by name.
     pub(super) fn named(&self) -> &BTreeSet<String> {
         self.with_pattern().map_or(&self.topics, |extras| &extras.named)
     }
 
+    /// Returns the size of the pattern and of the classic metadata. Growth is checked against the memory limit.
     pub(super) fn extra_bytes(&self) -> usize {
         self.extras().map_or(0, |it| {
             it.matches.pattern.len() + it.protocols.iter().map(|offer| offer.metadata.len()).sum::<usize>()
@@ -114,6 +121,7 @@ impl Consumer {
             self.topics = BTreeSet::new();
             self.extras = None;
         }
+        // -1 means that the timeout is unchanged.
         if request.rebalance_timeout_ms >= 0 {
             self.rebalance_timeout_ms = request.rebalance_timeout_ms;
         }
@@ -149,6 +157,7 @@ impl Consumer {
     pub(super) fn revoke(&mut self, owned: Option<&Partitions>) -> bool {
         let is_released =
             |revoking: &Partitions| revoking.is_empty() || owned.is_some_and(|owned| owned.is_disjoint(revoking));
+        // An earlier revocation must be confirmed before the next one begins.
         if !is_released(&self.revoking) {
             return false;
         }

@@ -56,7 +56,9 @@ impl Coordinator {
                 group.header.retention_ms = group.header.retention_ms.max(asked_ms);
                 let exists =
                     |name: &str, index| (entry.topic)(name).is_some_and(|it| (0..it.partitions).contains(&index));
-                Ok(ConsumerGroupReply::Committed(group.offsets.commit(rows, request, None, &exists)))
+                // This commit is not part of a transaction.
+                let producer_id = None;
+                Ok(ConsumerGroupReply::Committed(group.offsets.commit(rows, request, producer_id, &exists)))
             }),
             Op::DeleteOffsets(_) if !self.groups.contains_key(id) => Err(ErrorCode::GROUP_ID_NOT_FOUND),
             Op::DeleteOffsets(request) => {
@@ -190,7 +192,8 @@ impl Coordinator {
         self.rows.digest
     }
 
-    /// Stores the offsets of a transaction. The caller guarantees that a marker will follow.
+    /// Stores the offsets of a Kafka transaction as *pending*. The caller guarantees that a marker will follow, which
+    /// commits or drops them.
     pub(crate) fn commit_pending(
         &mut self,
         stamp_ms: u64,
@@ -232,6 +235,7 @@ impl Coordinator {
         }
     }
 
+    /// Returns the response to a waiting JoinGroup or SyncGroup, or `None` if it must wait longer.
     pub(super) fn outcome(&self, wait: &Wait) -> Option<ConsumerGroupReply> {
         let gone = Some(ConsumerGroupReply::Code(ErrorCode::UNKNOWN_MEMBER_ID));
         self.groups.get(&wait.group_id).map_or(gone, |group| group.outcome(wait))
@@ -328,6 +332,7 @@ impl ConsumerGroup {
         entry: Entry<'_>,
         topics: &[TopicPartitions],
     ) -> Result<ConsumerGroupReply, ErrorCode> {
+        // If a subscription cannot be decoded, any topic may be in use.
         let subscribed = self.subscribed_topics().ok_or(ErrorCode::NON_EMPTY_GROUP)?;
         let results = TopicPartitions::results(topics, |name, index| match (entry.topic)(name) {
             Some(_) if subscribed.contains(name) => ErrorCode::GROUP_SUBSCRIBED_TO_TOPIC,

@@ -12,6 +12,10 @@
 //! | Heartbeat | asks the member to join whenever that would move it towards its target              |
 //!
 //! Source: KIP-848, "Supporting Online Consumer Group Upgrade".
+//!
+//! The methods belong to `ConsumerGroup`, and `classic.rs` and `consumer.rs` call them. `members` has the members while
+//! the group uses the classic protocol, and `consumers` has all of them under KIP-848. A consumer's *target* is the
+//! partitions that the coordinator has chosen for it. `Rows` collects the changes to store.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -56,6 +60,7 @@ impl ConsumerGroup {
             // During a rebalance, only the members know who owns what. The client retries.
             return Err(ErrorCode::COORDINATOR_LOAD_IN_PROGRESS);
         } else if !self.is_readable() || !ASSIGNORS.contains(&&*self.header.protocol) {
+            // Only the members understand their subscriptions and assignments, so the coordinator cannot take over.
             return Err(ErrorCode::GROUP_ID_NOT_FOUND);
         }
 
@@ -205,6 +210,7 @@ impl ConsumerGroup {
         self.header.protocol_type == CONSUMER && self.members.values().map(size).sum::<usize>() <= READABLE_BYTES_MAX
     }
 
+    /// Converts a classic member. Returns `None` if its subscription or its assignment cannot be decoded.
     fn to_consumer(&self, member: &Member, entry: Entry<'_>) -> Option<Consumer> {
         let subscription: ClassicSubscription = from_versioned(member.metadata(&self.header.protocol)?)?;
         let assignment = if member.assignment.is_empty() {
@@ -235,12 +241,11 @@ impl ConsumerGroup {
         match self.find_consumer(id, instance_id) {
             // In the classic protocol the newer owner of an instance id always wins, as after a crash.
             found if id.is_empty() => Ok(found),
-            None if id.len() > MEMBER_ID_BYTES_MAX || (instance_id.is_some() && !id.is_empty()) => {
-                Err(ErrorCode::UNKNOWN_MEMBER_ID)
-            }
-            Some((owner, it)) if !it.is_replaceable() || (owner != id && !id.is_empty()) => {
-                Err(ErrorCode::FENCED_INSTANCE_ID)
-            }
+            // The coordinator cannot have issued this id: it is too long, or belongs to a static member, which is
+            // stored in its first step.
+            None if id.len() > MEMBER_ID_BYTES_MAX || instance_id.is_some() => Err(ErrorCode::UNKNOWN_MEMBER_ID),
+            // A running consumer of KIP-848 has the id, or another member has taken over the instance id.
+            Some((owner, it)) if !it.is_replaceable() || owner != id => Err(ErrorCode::FENCED_INSTANCE_ID),
             found => Ok(found),
         }
     }
@@ -260,11 +265,13 @@ impl ConsumerGroup {
 }
 
 impl Consumer {
+    /// Encodes the assigned partitions as a classic group leader would.
     pub(super) fn classic_assignment(&self, names: &BTreeMap<u128, &String>) -> Bytes {
         let assigned = by_topic(&self.assigned).filter_map(|topic| {
             Some(TopicPartitions { name: names.get(&topic.topic_id)?.to_string(), partitions: topic.partitions })
         });
-        to_versioned(0, &ClassicAssignment { assigned: assigned.collect(), user_data: Bytes::new() })
+        let version = 0;
+        to_versioned(version, &ClassicAssignment { assigned: assigned.collect(), user_data: Bytes::new() })
     }
 
     fn with_member(self, member: Member, topics: Vec<String>) -> Self {

@@ -2,6 +2,9 @@
 //!
 //! An offset that is sent in a transaction is pending until the transaction's marker. As in Kafka, the offset that was
 //! sent last wins, whichever transaction commits last.
+//!
+//! `Rows` gets every change too. It collects the rows for the next flush, and counts their bytes against the memory
+//! limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -46,6 +49,7 @@ impl OffsetCommitRequest {
                 partition_index: partition.partition_index,
                 error_code: outcome(&topic.name, partition),
             });
+            // The coordinator knows topics by name, so the id stays unset.
             OffsetCommitResponseTopic { topic_id: 0, name: topic.name.clone(), partitions: partitions.collect() }
         });
         topics.collect()
@@ -81,7 +85,9 @@ impl Offsets {
                 return ErrorCode::INVALID_REQUEST;
             }
             // A plain commit replaces all pending offsets. A transaction replaces only its own.
-            let mut pending = self.pending.get(&key).filter(|_| producer_id.is_some()).cloned().unwrap_or_default();
+            let is_transactional = producer_id.is_some();
+            let mut pending =
+                if is_transactional { self.pending.get(&key).cloned().unwrap_or_default() } else { Vec::new() };
             pending.retain(|other| Some(other.producer_id) != producer_id);
             // Only a commit that needs more memory is checked against the limit, so that consumers go on when it is
             // reached.

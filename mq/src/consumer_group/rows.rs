@@ -1,4 +1,7 @@
 //! The coordinator's rows: their keys, the changes that are not stored yet, their total size and their digest.
+//! A *row* is a key and a value in the state file. The *digest* is a checksum of all rows, by which replicas are
+//! compared. The coordinator calls `put` or `delete` for each change, and `check_room` before it lets a group grow.
+//!
 //! Here a *group* is a consumer group. Share groups keep rows of the same form in a table of their own.
 //!
 //! The limits on bytes are shared among *families*: ids that differ only in generated parts (see [`family`]). So one
@@ -14,14 +17,21 @@ use crate::{SharedLimits, UsageByFamily, family};
 /// Names a row within a group. Stored as the group id's length (16 bits), the id, a kind, and the fields.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Key<'a> {
+    /// The group itself: its generation or epoch, and its phase.
     Header,
+    /// A member of a classic consumer group or of a share group, by its id.
     Member(&'a str),
+    /// The subscribed topics of a group that uses KIP-848.
     Topics,
+    /// How long the first rebalance waits for more members.
     Delay,
     /// The settings, which only a share group has.
     Settings,
+    /// A member under KIP-848, by its id.
     Consumer(&'a str),
+    /// The committed offset in a topic and partition. For a share group, its progress there.
     Offset(&'a str, i32),
+    /// The offsets that open transactions have sent for a topic and partition.
     Pending(&'a str, i32),
 }
 
@@ -82,7 +92,7 @@ struct Usage {
 
 /// What one row adds to the digest and to its budget.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-struct Share {
+struct Footprint {
     hash: u64,
     bytes: usize,
 }
@@ -90,7 +100,7 @@ struct Share {
 /// The accounts of all rows. The values themselves are kept only until they are stored.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Rows {
-    shares: BTreeMap<Bytes, Share>,
+    footprints: BTreeMap<Bytes, Footprint>,
     /// The rows that the next flush writes, or deletes for `None`.
     pub(crate) changed: BTreeMap<Bytes, Option<Bytes>>,
     pub(crate) digest: u64,
@@ -115,8 +125,8 @@ impl Rows {
 
     pub(crate) fn delete(&mut self, group_id: &str, key: Key<'_>) {
         let encoded = key.encode(group_id);
-        if let Some(share) = self.shares.remove(&encoded) {
-            self.replace(group_id, key, share, Share::default());
+        if let Some(footprint) = self.footprints.remove(&encoded) {
+            self.replace(group_id, key, footprint, Footprint::default());
             self.changed.insert(encoded, None);
         }
     }
@@ -129,9 +139,9 @@ impl Rows {
     fn count_as(&mut self, group_id: &str, key: Key<'_>, value: &[u8], bytes: usize) -> Bytes {
         let encoded = key.encode(group_id);
         let hash = crc32c::crc32c_append(crc32c::crc32c(&encoded), value).into();
-        let share = Share { hash, bytes: encoded.len() + bytes + ROW_OVERHEAD_BYTES };
-        let previous = self.shares.insert(encoded.clone(), share).unwrap_or_default();
-        self.replace(group_id, key, previous, share);
+        let footprint = Footprint { hash, bytes: encoded.len() + bytes + ROW_OVERHEAD_BYTES };
+        let previous = self.footprints.insert(encoded.clone(), footprint).unwrap_or_default();
+        self.replace(group_id, key, previous, footprint);
         encoded
     }
 
@@ -148,8 +158,9 @@ impl Rows {
 
         // A family may have used up its share of the limit. A small group that has committed offsets is at work, so it
         // may still grow until the whole limit is reached.
-        let has_room = |usage: &UsageByFamily, bytes, max| {
-            usage.has_room(taker, 1, max) || (own.offsets > 0 && bytes < SMALL_GROUP_BYTES && usage.total() < max)
+        let has_room = |usage: &UsageByFamily, bytes: usize, max: usize| {
+            let is_small_and_working = own.offsets > 0 && bytes < SMALL_GROUP_BYTES;
+            usage.has_room(taker, 1, max) || (is_small_and_working && usage.total() < max)
         };
         let fits_members = has_room(&self.members, own.members, self.limits.member_bytes);
         let (is_too_large, fits) = match budget {
@@ -169,7 +180,7 @@ impl Rows {
     }
 
     /// Updates the digest and the sizes for a row that changes from `old` to `new`.
-    fn replace(&mut self, group_id: &str, key: Key<'_>, old: Share, new: Share) {
+    fn replace(&mut self, group_id: &str, key: Key<'_>, old: Footprint, new: Footprint) {
         self.digest = self.digest.wrapping_sub(old.hash).wrapping_add(new.hash);
         if old.bytes == new.bytes {
             return;

@@ -2,6 +2,10 @@
 //!
 //! Only the leader of the log keeps them, so classic heartbeats never reach the log. When one runs out, the leader
 //! proposes an [`Expire`]. A *stage* is a consumer group's generation together with its phase.
+//!
+//! A *classic* member uses JoinGroup and SyncGroup, and is in the group's `members`. Under KIP-848 all members are in
+//! `consumers`, including classic ones. Such a consumer also times out if it takes too long to give up the partitions
+//! that it is *revoking*.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,14 +21,14 @@ use crate::wire::{ErrorCode, HeartbeatRequest};
 /// Decides when members have timed out. Create it when a term begins and drop it when the term ends.
 #[derive(Debug)]
 pub(crate) struct Timers {
-    clocks: BTreeMap<String, Clock>,
+    by_group: BTreeMap<String, GroupTimeouts>,
     /// When to look at each group next. Heartbeats do not move these times, so they may be early.
     checks: BTreeSet<(Nanos, String)>,
 }
 
 /// The timeouts of one consumer group that has members.
 #[derive(Debug, Default)]
-struct Clock {
+struct GroupTimeouts {
     stage: (i32, Phase),
     stage_began: Nanos,
     /// When each member was last heard from. A member whose request waits is not listed.
@@ -33,7 +37,7 @@ struct Clock {
     revoking: BTreeMap<String, (Partitions, Nanos)>,
     /// Since when each classic member under KIP-848 has been asked to join.
     asked: BTreeMap<String, Nanos>,
-    /// The time of this clock's entry in [`Timers::checks`].
+    /// The time of this group's entry in [`Timers::checks`].
     check_at: Nanos,
     /// The group's `consumer.session.timeout.ms`. Until the first check, the lowest value that it can have applies.
     session_ms: Option<i32>,
@@ -42,7 +46,7 @@ struct Clock {
 impl Timers {
     /// Starts all timeouts in full, because the previous leader may just have heard from every member.
     pub(crate) fn new(now: Nanos, coordinator: &Coordinator) -> Self {
-        let mut timers = Self { clocks: BTreeMap::new(), checks: BTreeSet::new() };
+        let mut timers = Self { by_group: BTreeMap::new(), checks: BTreeSet::new() };
         for group in coordinator.groups.values() {
             timers.follow(now, group);
         }
@@ -73,8 +77,8 @@ impl Timers {
             }
             Op::Join(join) => {
                 self.hear(now, op.group_id(), &join.request.member_id);
-                if let Some(clock) = self.clocks.get_mut(op.group_id()) {
-                    clock.asked.remove(&join.request.member_id);
+                if let Some(timeouts) = self.by_group.get_mut(op.group_id()) {
+                    timeouts.asked.remove(&join.request.member_id);
                 }
             }
             Op::Sync(request) => self.hear(now, op.group_id(), &request.member_id),
@@ -82,9 +86,9 @@ impl Timers {
                 let group_id = op.group_id();
                 let id = &heartbeat.request.member_id;
                 self.hear(now, group_id, id);
-                if let Some(clock) = self.clocks.get(group_id)
+                if let Some(timeouts) = self.by_group.get(group_id)
                     && let Some(group) = coordinator.groups.get(group_id)
-                    && clock.follows(group, id)
+                    && timeouts.is_current_for(group, id)
                 {
                     return;
                 }
@@ -99,8 +103,8 @@ impl Timers {
     /// Extends the sessions and the rebalances by a time during which the leader could not serve requests. The times in
     /// `revoking` and `asked` stay as they are.
     pub(crate) fn extend(&mut self, now: Nanos, span: Nanos) {
-        for clock in self.clocks.values_mut() {
-            for time in clock.heard.values_mut().chain([&mut clock.stage_began]) {
+        for timeouts in self.by_group.values_mut() {
+            for time in timeouts.heard.values_mut().chain([&mut timeouts.stage_began]) {
                 *time = time.after(span).min(now);
             }
         }
@@ -124,19 +128,22 @@ impl Timers {
         for check in due {
             self.checks.remove(&check);
             let (_, id) = check;
-            let (Some(group), Some(clock)) = (coordinator.groups.get(&id), self.clocks.get_mut(&id)) else { continue };
-            clock.session_ms = Some(session_ms(&id));
-            let late = clock.deadlines(group).filter(|(deadline, _)| *deadline <= now);
+            let (Some(group), Some(timeouts)) = (coordinator.groups.get(&id), self.by_group.get_mut(&id)) else {
+                continue;
+            };
+            timeouts.session_ms = Some(session_ms(&id));
+            let late = timeouts.deadlines(group).filter(|(deadline, _)| *deadline <= now);
             let member_ids: Vec<_> = late.map(|(_, id)| id.clone()).collect();
-            if clock.first_deadline(group) > now {
-                clock.check_at = clock.first_deadline(group);
+            if timeouts.first_deadline(group) > now {
+                // Heartbeats have moved the deadline since this check was scheduled.
+                timeouts.check_at = timeouts.first_deadline(group);
             } else {
                 let (generation, phase) = group.stage();
-                let is_overdue = clock.stage_ends(group) <= now;
+                let is_overdue = timeouts.stage_ends(group) <= now;
                 propose(Op::Expire(Expire { group_id: id.clone(), generation, phase, member_ids, is_overdue }));
-                clock.check_at = now.after(PROPOSE_AGAIN_AFTER);
+                timeouts.check_at = now.after(PROPOSE_AGAIN_AFTER);
             }
-            self.checks.insert((clock.check_at, id));
+            self.checks.insert((timeouts.check_at, id));
         }
     }
 
@@ -151,8 +158,8 @@ impl Timers {
         let id = &request.member_id;
         let consumer = group.classic_consumer(id, request.group_instance_id.as_deref(), request.generation_id)?;
         let must_join = group.must_join(consumer);
-        let asked = match self.clocks.get_mut(&group.id) {
-            Some(clock) if must_join => *clock.asked.entry(id.clone()).or_insert(now),
+        let asked = match self.by_group.get_mut(&group.id) {
+            Some(timeouts) if must_join => *timeouts.asked.entry(id.clone()).or_insert(now),
             _ => now,
         };
         if now <= asked.after(span(consumer.rebalance_timeout_ms)) {
@@ -161,52 +168,53 @@ impl Timers {
         if must_join { Err(ErrorCode::REBALANCE_IN_PROGRESS) } else { Ok(()) }
     }
 
+    /// Restarts the session of a member, if it has one.
     fn hear(&mut self, now: Nanos, group_id: &str, member_id: &str) {
-        if let Some(heard) = self.clocks.get_mut(group_id).and_then(|clock| clock.heard.get_mut(member_id)) {
+        if let Some(heard) = self.by_group.get_mut(group_id).and_then(|timeouts| timeouts.heard.get_mut(member_id)) {
             *heard = now;
         }
     }
 
-    /// Brings the group's clock in line with its members and its stage.
+    /// Brings the group's timeouts in line with its members and its stage.
     fn follow(&mut self, now: Nanos, group: &ConsumerGroup) {
-        let mut clock = self.clocks.remove(&group.id).unwrap_or_default();
-        self.checks.remove(&(clock.check_at, group.id.clone()));
+        let mut timeouts = self.by_group.remove(&group.id).unwrap_or_default();
+        self.checks.remove(&(timeouts.check_at, group.id.clone()));
         if group.is_empty() {
             return;
         }
-        if clock.stage != group.stage() {
-            clock.stage = group.stage();
-            clock.stage_began = now;
+        if timeouts.stage != group.stage() {
+            timeouts.stage = group.stage();
+            timeouts.stage_began = now;
         }
 
         // A waiting member has no session. It gets a full one when its request is answered.
-        clock.heard.retain(|id, _| {
+        timeouts.heard.retain(|id, _| {
             group.consumers.contains_key(id) || group.members.get(id).is_some_and(|member| !group.is_waiting(member))
         });
         for (id, member) in &group.members {
-            if !group.is_waiting(member) && !clock.heard.contains_key(id) {
-                clock.heard.insert(id.clone(), now);
+            if !group.is_waiting(member) && !timeouts.heard.contains_key(id) {
+                timeouts.heard.insert(id.clone(), now);
             }
         }
 
-        clock
+        timeouts
             .revoking
             .retain(|id, (partitions, _)| group.consumers.get(id).is_some_and(|it| it.revoking == *partitions));
-        clock.asked.retain(|id, _| group.consumers.contains_key(id));
+        timeouts.asked.retain(|id, _| group.consumers.contains_key(id));
         for (id, consumer) in &group.consumers {
-            clock.heard.entry(id.clone()).or_insert(now);
-            clock.revoking.entry(id.clone()).or_insert_with(|| (consumer.revoking.clone(), now));
+            timeouts.heard.entry(id.clone()).or_insert(now);
+            timeouts.revoking.entry(id.clone()).or_insert_with(|| (consumer.revoking.clone(), now));
         }
 
-        clock.check_at = clock.first_deadline(group);
-        self.checks.insert((clock.check_at, group.id.clone()));
-        self.clocks.insert(group.id.clone(), clock);
+        timeouts.check_at = timeouts.first_deadline(group);
+        self.checks.insert((timeouts.check_at, group.id.clone()));
+        self.by_group.insert(group.id.clone(), timeouts);
     }
 }
 
-impl Clock {
+impl GroupTimeouts {
     /// Whether the consumer's timeouts are current, so that its heartbeat need not visit the other members.
-    fn follows(&self, group: &ConsumerGroup, id: &str) -> bool {
+    fn is_current_for(&self, group: &ConsumerGroup, id: &str) -> bool {
         let (Some((partitions, _)), Some(consumer)) = (self.revoking.get(id), group.consumers.get(id)) else {
             return false;
         };
@@ -246,7 +254,10 @@ impl Clock {
     fn first_deadline(&self, group: &ConsumerGroup) -> Nanos {
         let delay_ends = group.delay_ms.map(|ms| self.stage_began.after(span(ms)));
         let joins_wait = group.header.phase == Phase::PreparingRebalance && group.has_waiting_member();
-        let wait_ends = delay_ends.or_else(|| joins_wait.then(|| self.stage_ends(group)));
+        let wait_ends = match delay_ends {
+            None if joins_wait => Some(self.stage_ends(group)),
+            other => other,
+        };
         self.deadlines(group).map(|(deadline, _)| deadline).chain(wait_ends).min().unwrap_or(Nanos::MAX)
     }
 }

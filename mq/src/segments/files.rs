@@ -112,6 +112,7 @@ impl Files {
         if file.len()? > len { file.set_len(len) } else { Ok(()) }
     }
 
+    /// Returns the free space of the disk, or `u64::MAX` if it reports none.
     pub(super) fn free_bytes(&self) -> Result<u64, DiskError> {
         Ok(self.disk.space()?.map_or(u64::MAX, |space| space.free))
     }

@@ -85,12 +85,15 @@ impl KeptChunks {
         let mut used = BTreeMap::new();
         let mut after = Some(Vec::new());
         let mut rows = StoreBatch::default();
+        // Each slice is committed before the next. The last one is committed below, together with the rows of the
+        // files.
         while let Some(key) = after {
             if !rows.ops.is_empty() {
                 successor.inner.commit(std::mem::take(&mut rows))?;
             }
             after = self.list_slice((&old.locations()?, &*successor.inner.view()?), &key, &mut used, &mut rows)?;
         }
+        // `list_slice` has removed each compacted chunk that it found. The sender has not sent those that remain.
         if !self.compacted.is_empty() {
             return Err(StoreError::Engine("a compacted chunk was replaced while the snapshot arrived".into()));
         }
@@ -115,7 +118,8 @@ impl KeptChunks {
         let mut last = None;
         // The current partition, and the first offset that the snapshot needs of it.
         let mut needed_from = None;
-        old.scan_locations((Excluded(after), Unbounded), false, &mut |key, id, location| {
+        let reverse = false;
+        old.scan_locations((Excluded(after), Unbounded), reverse, &mut |key, id, location| {
             let is_kept = match original(key) {
                 None => {
                     let is_equal = self.compacted.get(key) == Some(&summary(location));
@@ -130,7 +134,8 @@ impl KeptChunks {
                     }
                     let is_needed = needed_from.is_some_and(|(_, start)| start < end);
                     // A chunk that was written after the comparison has come with the snapshot.
-                    is_needed && self.ends.get(&partition) >= Some(&end)
+                    let was_compared = self.ends.get(&partition).is_some_and(|own_end| end <= *own_end);
+                    is_needed && was_compared
                 }
             };
             if is_kept {
@@ -163,7 +168,8 @@ impl PinnedView {
         from: Bound<&[u8]>,
         mut visit: impl FnMut(&[u8], ChunkSummary) -> bool,
     ) -> Result<(), StoreError> {
-        self.scan_locations((from, Unbounded), false, &mut |key, _, location| Ok(visit(key, summary(location))))
+        let reverse = false;
+        self.scan_locations((from, Unbounded), reverse, &mut |key, _, location| Ok(visit(key, summary(location))))
     }
 }
 
@@ -174,6 +180,7 @@ const fn summary(location: Location) -> ChunkSummary {
 /// Splits the key of a chunk that compaction has not written into its partition and its end offset.
 fn original(key: &[u8]) -> Option<(Partition, i64)> {
     let (partition, end) = key.split_last_chunk().filter(|_| !is_compacted(key))?;
+    // The sign bit of the offset is flipped in the key, so that bytes sort like numbers.
     Some((partition.try_into().ok()?, i64::from_be_bytes(*end) ^ i64::MIN))
 }
 
@@ -181,7 +188,8 @@ fn original(key: &[u8]) -> Option<(Partition, i64)> {
 fn last_end(view: &PinnedView, partition: Partition) -> Result<i64, StoreError> {
     let highest = [&partition[..], &[0xff; 8]].concat();
     let mut end = 0;
-    view.scan_locations((Included(&partition), Included(&highest)), true, &mut |key, _, _| {
+    let reverse = true;
+    view.scan_locations((Included(&partition), Included(&highest)), reverse, &mut |key, _, _| {
         end = original(key).map_or(0, |(_, end)| end);
         Ok(false)
     })?;

@@ -70,7 +70,8 @@ pub struct SegmentStore<S: ?Sized> {
     /// The newest links, by the log's name of the file and by topic. Later commits may add chunks to them.
     open_links: Mutex<BTreeMap<(String, u64), SegmentId>>,
     link_warning: Once,
-    /// The number of the next file. It is shared with a successor.
+    /// The number of the next file. It is shared with a *successor*, the store that is to replace this one in the same
+    /// directory.
     next_segment: Arc<AtomicU64>,
     /// Set after a commit with an unknown outcome, or when a successor has taken over. No commit is accepted then.
     poisoned: AtomicBool,
@@ -222,6 +223,7 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
         }
         let mut chunks = Chunks::new();
         chunks.extend(batch.ops.extract_if(.., |(table, ..)| *table == RECORDS).map(|(_, key, chunk)| (key, chunk)));
+        // The queue deletes a topic by emptying its row, and removes the row after the sweep.
         let deleted =
             batch.ops.iter().filter(|(table, _, row)| *table == TOPICS && row.as_ref().is_none_or(Bytes::is_empty));
         let deleted: Topics = deleted.map(|(_, key, _)| topic_of(key)).collect();
@@ -253,6 +255,8 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
         if !has_freed_links && self.pins.is_empty() && removals.is_empty() && deleted.is_empty() {
             return Err(full);
         }
+        // Space matters more than a running snapshot or backup, so the files that only pins keep are removed. The
+        // second call removes those that the removals have just emptied.
         self.pins.release_files();
         self.commit_atomically(StoreBatch::default(), &removals, deleted)?;
         self.pins.release_files();
@@ -261,6 +265,7 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
     }
 
     fn commit_atomically(&self, mut rows: StoreBatch, chunks: &Chunks, deleted: &Topics) -> Result<(), StoreError> {
+        // This path has no access to the log, so it finds no chunk there and appends all of them.
         let changes = self.write_chunks(chunks, deleted, &mut |_| Vec::new(), &mut rows)?;
         let result = self.inner.commit(rows);
         self.finish(&changes, &result);
@@ -431,6 +436,8 @@ impl<S: OrderedStore + ?Sized> OrderedStore for SegmentStore<S> {
 
     fn commit(&self, batch: StoreBatch) -> Result<(), StoreError> {
         self.with_parts(batch, |rows, chunks, deleted| {
+            // A commit without chunks or deleted topics touches no file. If there are pins, it still goes through
+            // `commit_making_room`, which can free their files on a full disk.
             if chunks.is_empty() && deleted.is_empty() && self.pins.is_empty() {
                 self.inner.commit(rows)
             } else {
@@ -445,6 +452,7 @@ impl<S: OrderedStore + ?Sized> OrderedStore for SegmentStore<S> {
 }
 
 impl Segment {
+    /// Whether new chunks may be appended. A *sparse* file is mostly unused, and waits to be emptied.
     const fn takes_chunks(&self) -> bool {
         self.len < SEGMENT_BYTES && !self.is_sparse()
     }
@@ -501,7 +509,8 @@ fn segments(
     count_max: usize,
 ) -> Result<BTreeMap<SegmentId, Segment>, StoreError> {
     let mut found = Vec::new();
-    view.scan(SEGMENTS, range, true, &mut |key, value| {
+    let reverse = true;
+    view.scan(SEGMENTS, range, reverse, &mut |key, value| {
         found.push(SegmentId::from_key(key).zip(Segment::decode(value).ok()).ok_or(CORRUPT));
         found.len() < count_max
     })?;

@@ -40,6 +40,7 @@ impl Pins {
 
     /// Removes a file now, or when the last view that can see it is dropped.
     pub(super) fn remove_when_unpinned(&self, files: &Arc<Files>, id: SegmentId) {
+        // If no pin takes a reference, `unused` is dropped at the end of this function, which removes the file.
         let unused = Arc::new(Unused { files: Arc::clone(files), id });
         for pin in self.live().iter().filter(|pin| id.number < pin.segments_below) {
             lock(&pin.kept).push(Arc::clone(&unused));
@@ -71,6 +72,7 @@ impl Drop for Pins {
 
 impl Drop for Unused {
     fn drop(&mut self) {
+        // A length of 0 removes the file.
         if let Err(error) = self.files.trim(self.id, 0) {
             tracing::warn!(%error, "cannot remove an unused segment file; the next start removes it");
         }

@@ -3,12 +3,12 @@
 //! Large writes and reads of segment files bypass the page cache. This buffer takes its place: it is filled while a
 //! consumer still works on its last response, and consumers at about the same offset share it.
 //!
-//! A *chunk* is a run of one partition's batches. An *extent* here is a run of adjacent chunks in one file, which takes
-//! one read. A view's `prefetch` calls `admit` and loads the extents. Its later scan calls `find` and `fetch`.
+//! A *chunk* is consecutive batches of one partition. A *run* is a series of adjacent chunks in one file, which takes
+//! one read. A view's `prefetch` calls `admit` and loads the runs. Its later scan calls `find` and `fetch`.
 //!
-//! 1. An extent is read once. A second thread that needs it waits for the first.
+//! 1. A run is read once. A second thread that needs it waits for the first.
 //! 2. Only chunks that match their checksums are kept. Any failure is left to an ordinary read, which reports it.
-//! 3. A new extent never displaces one that a consumer is still expected to fetch. Too many consumers therefore lose
+//! 3. A new run never displaces one that a consumer is still expected to fetch. Too many consumers therefore lose
 //!    the read-ahead, but do not make the disk read everything twice.
 //! 4. The memory is freed when no consumer has read old records for [`IDLE_MAX`].
 
@@ -23,10 +23,10 @@ use super::location::{Location, SegmentId};
 
 #[derive(Debug, Default)]
 pub(super) struct ReadAhead {
-    /// The extents, oldest first, each with the value of `offered_bytes` when it came.
-    extents: VecDeque<(u64, Arc<Extent>)>,
+    /// The runs, oldest first, each with the value of `offered_bytes` when it came.
+    runs: VecDeque<(u64, Arc<ChunkRun>)>,
     bytes: u64,
-    /// The size of all extents that were ever offered. It serves as a clock, to recognize an abandoned extent.
+    /// The size of all runs that were ever offered. It serves as a clock, to recognize an abandoned run.
     offered_bytes: u64,
     /// The first call of `free_if_idle` since the last use.
     idle_since: Option<Nanos>,
@@ -34,7 +34,7 @@ pub(super) struct ReadAhead {
 
 /// Chunks that follow each other in one file.
 #[derive(Debug)]
-pub(super) struct Extent {
+pub(super) struct ChunkRun {
     id: SegmentId,
     locations: Vec<Location>,
     chunks: OnceLock<Vec<Bytes>>,
@@ -46,27 +46,27 @@ pub(super) struct Extent {
 pub(super) type ReadBulk<'a> = dyn Fn(SegmentId, u64, usize) -> Option<Bytes> + 'a;
 
 impl ReadAhead {
-    /// Returns the extent that has this chunk.
-    pub(super) fn find(&mut self, id: SegmentId, location: Location) -> Option<Arc<Extent>> {
+    /// Returns the run that has this chunk.
+    pub(super) fn find(&mut self, id: SegmentId, location: Location) -> Option<Arc<ChunkRun>> {
         self.idle_since = None;
-        let mut extents = self.extents.iter().rev().map(|(_, extent)| extent);
-        extents.find(|extent| extent.index_of(id, location).is_some()).cloned()
+        let mut runs = self.runs.iter().rev().map(|(_, run)| run);
+        runs.find(|run| run.index_of(id, location).is_some()).cloned()
     }
 
-    /// Makes room for the chunks that are not here yet. Returns their extents, which are still to be loaded.
-    pub(super) fn admit(&mut self, chunks: Vec<(SegmentId, Location)>) -> Vec<Arc<Extent>> {
-        let mut extents = Vec::<Extent>::new();
+    /// Makes room for the chunks that are not here yet. Returns their runs, which are still to be loaded.
+    pub(super) fn admit(&mut self, chunks: Vec<(SegmentId, Location)>) -> Vec<Arc<ChunkRun>> {
+        let mut runs = Vec::<ChunkRun>::new();
         for (id, location) in chunks {
-            match extents.last_mut() {
+            match runs.last_mut() {
                 Some(last) if last.is_continued_by(id, location) => last.locations.push(location),
                 _ if self.find(id, location).is_some() => {}
-                _ => extents.push(Extent::new(id, location)),
+                _ => runs.push(ChunkRun::new(id, location)),
             }
         }
         let mut admitted = Vec::new();
-        for extent in extents.into_iter().filter(|extent| extent.len() >= EXTENT_BYTES_MIN) {
-            let Some(extent) = self.insert(extent) else { break };
-            admitted.push(extent);
+        for run in runs.into_iter().filter(|run| run.len() >= RUN_BYTES_MIN) {
+            let Some(run) = self.insert(run) else { break };
+            admitted.push(run);
         }
         admitted
     }
@@ -78,32 +78,33 @@ impl ReadAhead {
         }
     }
 
-    /// Adds an extent in place of fetched or abandoned ones. Returns `None` if those leave too little room.
-    fn insert(&mut self, extent: Extent) -> Option<Arc<Extent>> {
-        self.offered_bytes += extent.len();
-        while self.bytes + extent.len() > BUFFER_BYTES {
-            let is_done = |(since, old): &(u64, Arc<Extent>)| {
+    /// Adds a run in place of fetched or abandoned ones. Returns `None` if those leave too little room.
+    fn insert(&mut self, run: ChunkRun) -> Option<Arc<ChunkRun>> {
+        self.offered_bytes += run.len();
+        while self.bytes + run.len() > BUFFER_BYTES {
+            let is_done = |(since, old): &(u64, Arc<ChunkRun>)| {
                 old.is_fetched.load(Ordering::Relaxed) || self.offered_bytes - since > ABANDONED_AFTER_BYTES
             };
-            let index = self.extents.iter().position(is_done)?;
-            let (_, old) = self.extents.remove(index)?;
+            let index = self.runs.iter().position(is_done)?;
+            let (_, old) = self.runs.remove(index)?;
             self.bytes -= old.len();
         }
-        let extent = Arc::new(extent);
-        self.bytes += extent.len();
-        self.extents.push_back((self.offered_bytes, Arc::clone(&extent)));
-        Some(extent)
+        let run = Arc::new(run);
+        self.bytes += run.len();
+        self.runs.push_back((self.offered_bytes, Arc::clone(&run)));
+        Some(run)
     }
 }
 
-impl Extent {
-    /// Reads the extent unless it has been read. Returns the chunks before the first one that is damaged or unreadable.
+impl ChunkRun {
+    /// Reads the run unless it has been read. Returns the chunks before the first one that is damaged or unreadable.
     pub(super) fn load(&self, read: &ReadBulk<'_>) -> &[Bytes] {
         self.chunks.get_or_init(|| {
             let mut rest = read(self.id, self.start(), self.len() as usize).unwrap_or_default();
             let next = |location: &Location| {
                 let len = location.len as usize;
                 let stored = if len < rest.len() { rest.split_to(len) } else { std::mem::take(&mut rest) };
+                // A file that is shared with the log has a batch without its offset, which `with_head` puts back.
                 Some(location.with_head(stored)).filter(|chunk| location.matches(chunk))
             };
             self.locations.iter().map_while(next).collect()
@@ -114,7 +115,8 @@ impl Extent {
     pub(super) fn fetch(&self, read: &ReadBulk<'_>, id: SegmentId, location: Location) -> Option<Bytes> {
         let index = self.index_of(id, location)?;
         let chunk = self.load(read).get(index).cloned();
-        self.is_fetched.fetch_or(index + 1 == self.locations.len(), Ordering::Relaxed);
+        let is_last = index + 1 == self.locations.len();
+        self.is_fetched.fetch_or(is_last, Ordering::Relaxed);
         chunk
     }
 
@@ -135,7 +137,7 @@ impl Extent {
     }
 
     fn is_continued_by(&self, id: SegmentId, next: Location) -> bool {
-        id == self.id && next.position == self.end() && self.len() + next.len <= EXTENT_BYTES_MAX
+        id == self.id && next.position == self.end() && self.len() + next.len <= RUN_BYTES_MAX
     }
 
     fn index_of(&self, id: SegmentId, location: Location) -> Option<usize> {
@@ -145,10 +147,11 @@ impl Extent {
     }
 }
 
-/// The size limit of an extent with more than one chunk.
-const EXTENT_BYTES_MAX: u64 = if cfg!(test) { 1 << 10 } else { 512 << 10 };
+/// The size limit of a run with more than one chunk.
+const RUN_BYTES_MAX: u64 = if cfg!(test) { 1 << 10 } else { 512 << 10 };
 /// Smaller reads are served well by the page cache. This also bounds the search for a chunk.
-const EXTENT_BYTES_MIN: u64 = EXTENT_BYTES_MAX / 8;
-const BUFFER_BYTES: u64 = 64 * EXTENT_BYTES_MAX;
+const RUN_BYTES_MIN: u64 = RUN_BYTES_MAX / 8;
+const BUFFER_BYTES: u64 = 64 * RUN_BYTES_MAX;
+/// A run counts as abandoned if its consumer has not fetched it while this much more was offered.
 const ABANDONED_AFTER_BYTES: u64 = 16 * BUFFER_BYTES;
 pub(super) const IDLE_MAX: Nanos = Nanos::from_secs(30);

@@ -26,7 +26,7 @@ use crate::tables::RECORDS;
 pub(super) struct Run {
     topic: u64,
     /// The files to empty.
-    sources: BTreeSet<SegmentId>,
+    sparse_files: BTreeSet<SegmentId>,
     last_key: Vec<u8>,
 }
 
@@ -38,7 +38,8 @@ impl<S: OrderedStore> SegmentStore<S> {
     /// # Errors
     /// As [`OrderedStore::commit`], or if a chunk is damaged. A full disk is not an error.
     pub fn reclaim(&self) -> Result<bool, StoreError> {
-        if self.files.links.remove_unused(1) {
+        let links_max = 1;
+        if self.files.links.remove_unused(links_max) {
             return Ok(true);
         }
         // A pinned view would keep the old files, so moving chunks would only take more space.
@@ -73,18 +74,18 @@ impl<S: OrderedStore> SegmentStore<S> {
         }
         segments.retain(|(_, segment)| segment.is_sparse());
         segments.sort_by_key(|(_, segment)| segment.used());
-        // The sources may all remain until the end of the run. Their copies must not fill the disk.
+        // The sparse files may all remain until the end of the run. Their copies must not fill the disk.
         let room = self.files.free_bytes()? / 4;
         let mut needed = 0;
-        let mut sources = BTreeSet::new();
+        let mut sparse_files = BTreeSet::new();
         for (id, segment) in &segments {
             needed += segment.used();
             if needed > room {
                 break;
             }
-            sources.insert(*id);
+            sparse_files.insert(*id);
         }
-        Ok((!sources.is_empty()).then(|| Run { topic, sources, last_key: topic.to_be_bytes().into() }))
+        Ok((!sparse_files.is_empty()).then(|| Run { topic, sparse_files, last_key: topic.to_be_bytes().into() }))
     }
 
     /// Adds the next chunks of the run's files to `moves`, and returns whether rows remain.
@@ -94,11 +95,12 @@ impl<S: OrderedStore> SegmentStore<S> {
         let mut reader = self.files.reader();
         let mut cost = 0;
         let mut result = Ok(());
-        self.inner.view()?.scan(RECORDS, (Excluded(&after), Excluded(&below)), false, &mut |key, row| {
+        let reverse = false;
+        self.inner.view()?.scan(RECORDS, (Excluded(&after), Excluded(&below)), reverse, &mut |key, row| {
             key.clone_into(&mut run.last_key);
             cost += ROW_COST_BYTES;
             result = Location::from_row(key, row).and_then(|(id, location)| {
-                if run.sources.contains(&id) {
+                if run.sparse_files.contains(&id) {
                     let chunk = Bytes::copy_from_slice(reader.read(key, id, location)?);
                     moves.ops.push((RECORDS, Bytes::copy_from_slice(key), Some(chunk)));
                     cost += location.len;
@@ -122,6 +124,9 @@ impl Segment {
     }
 }
 
+/// Less unused space than this is not worth a move.
 const UNUSED_BYTES_MIN: u64 = SEGMENT_BYTES / 128;
+/// The work of one call of `reclaim`.
 const SLICE_BYTES: u64 = SEGMENT_BYTES / 32;
+/// What each scanned row counts as, so that a call also ends if it finds nothing to move.
 const ROW_COST_BYTES: u64 = 1 << 10;

@@ -2,6 +2,8 @@
 //!
 //! In the inner store, a row of [`RECORDS`] only says where a chunk of batches lies in a segment file. A reader of this
 //! view gets the chunk itself, verified against its checksum. All other tables pass through.
+//!
+//! `prefetch` loads runs of adjacent chunks into the read-ahead buffer, in which a later `scan_shared` finds them.
 
 use std::ops::Bound::Included;
 use std::sync::Arc;
@@ -26,7 +28,8 @@ pub struct PinnedView {
 impl PinnedView {
     pub(super) fn locate(&self, key: &[u8]) -> Result<Option<(SegmentId, Location)>, StoreError> {
         let mut found = None;
-        self.scan_locations((Included(key), Included(key)), false, &mut |_, id, location| {
+        let reverse = false;
+        self.scan_locations((Included(key), Included(key)), reverse, &mut |_, id, location| {
             found = Some((id, location));
             Ok(false)
         })?;
@@ -66,7 +69,8 @@ impl StoreView for PinnedView {
             return self.inner.get(table, key);
         }
         let mut found = None;
-        self.scan(table, (Included(key), Included(key)), false, &mut |_, chunk| {
+        let reverse = false;
+        self.scan(table, (Included(key), Included(key)), reverse, &mut |_, chunk| {
             found = Some(Bytes::copy_from_slice(chunk));
             false
         })?;
@@ -97,10 +101,11 @@ impl StoreView for PinnedView {
             return self.inner.scan_shared(table, range, visit);
         }
         let mut reader = self.files.reader();
-        self.scan_locations(range, false, &mut |key, id, location| {
-            let extent = lock(&self.files.read_ahead).find(id, location);
+        let reverse = false;
+        self.scan_locations(range, reverse, &mut |key, id, location| {
+            let run = lock(&self.files.read_ahead).find(id, location);
             let read_bulk = |id, at, len| self.files.read_bulk(id, at, len).ok();
-            let chunk = match extent.and_then(|extent| extent.fetch(&read_bulk, id, location)) {
+            let chunk = match run.and_then(|run| run.fetch(&read_bulk, id, location)) {
                 Some(chunk) => chunk,
                 None => reader.read(key, id, location)?.clone(),
             };
@@ -114,14 +119,15 @@ impl StoreView for PinnedView {
         }
         let mut chunks = Vec::new();
         let mut left = bytes as u64;
-        let _reported_by_the_scan = self.scan_locations(range, false, &mut |_, id, location| {
+        let reverse = false;
+        let _reported_by_the_scan = self.scan_locations(range, reverse, &mut |_, id, location| {
             chunks.push((id, location));
             left = left.saturating_sub(location.len);
             Ok(left > 0 && chunks.len() < PREFETCH_CHUNKS_MAX)
         });
-        let extents = lock(&self.files.read_ahead).admit(chunks);
-        for extent in &extents {
-            extent.load(&|id, at, len| self.files.read_bulk(id, at, len).ok());
+        let runs = lock(&self.files.read_ahead).admit(chunks);
+        for run in &runs {
+            run.load(&|id, at, len| self.files.read_bulk(id, at, len).ok());
         }
     }
 

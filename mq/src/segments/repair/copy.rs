@@ -36,7 +36,8 @@ pub(super) fn read(store: &AnySegmentStore, key: &[u8], len: u64) -> Result<Opti
     // The first chunk that reaches the end offset has the last of the bytes.
     let mut last_key = None;
     let highest = [partition, &[0xff; 8]].concat();
-    view.scan_locations((Included(key), Included(&highest)), false, &mut |found, _, _| {
+    let reverse = false;
+    view.scan_locations((Included(key), Included(&highest)), reverse, &mut |found, _, _| {
         last_key = Some(found.to_vec());
         Ok(false)
     })?;
@@ -46,12 +47,15 @@ pub(super) fn read(store: &AnySegmentStore, key: &[u8], len: u64) -> Result<Opti
     let mut missing = len.min(COPY_BYTES_MAX) as usize;
     let mut parts = Vec::new();
     let mut is_intact = true;
-    view.scan_locations((Included(partition), Included(&last_key)), true, &mut |found, id, location| {
+    // The bytes are collected backwards from that chunk.
+    let reverse = true;
+    view.scan_locations((Included(partition), Included(&last_key)), reverse, &mut |found, id, location| {
         let (chunk, matches) = reader.read_unchecked(id, location)?;
         if !matches {
             store.files.report_damage(found);
             is_intact = false;
         }
+        // Only the first chunk visited can reach beyond the end offset. It is cut there.
         let cut = if found > key { position_of(end_offset, chunk, matches) } else { Some(chunk.len()) };
         let Some(part) = cut.and_then(|cut| chunk.get(cut.saturating_sub(missing)..cut)) else { return Ok(false) };
         missing -= part.len();

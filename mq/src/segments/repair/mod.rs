@@ -111,7 +111,7 @@ impl Repairer {
         peers: impl Fn(u32) -> Vec<NodeId>,
     ) -> Vec<(NodeId, RepairMessage)> {
         self.scrub.step(now, stores, &mut self.stats);
-        // A replica that has moved away takes its damage with it.
+        // The damage of a group is forgotten when this member no longer has a replica of it.
         self.damaged.retain(|(group, _), _| stores.contains_key(group));
         for (&group, store) in stores {
             for key in store.files.take_damaged() {
@@ -242,6 +242,8 @@ fn replace(
     copy: &ChunkCopy,
 ) -> Result<bool, StoreError> {
     let needed = needed_offsets(&*store.inner.view()?, key)?;
+    // The peer may have removed the chunk's first batches. If this replica no longer needs them either, the rest is
+    // enough. `needed` is `None` if all of the chunk is needed.
     let chunk = rebuild::whole(own, &copy.bytes, location).or_else(|| rebuild::needed_part(copy, location, needed?));
     let Some(chunk) = chunk else { return Ok(false) };
     store.commit(StoreBatch { ops: vec![(RECORDS, key.clone(), Some(chunk))] }).map(|()| true)

@@ -33,7 +33,7 @@ impl Scrub {
             self.cursor = Some((0, Vec::new()));
         }
         let Some((first, mut last_key)) = self.cursor.take() else { return };
-        // The group has moved away, so the pass continues at the start of the next one.
+        // This member no longer has a replica of the group, so the pass continues at the start of the next one.
         if !stores.contains_key(&first) {
             last_key.clear();
         }
@@ -60,7 +60,8 @@ fn read_slice(
 ) -> Result<(), StoreError> {
     let after = last_key.clone();
     let mut reader = store.files.reader();
-    store.locations()?.scan_locations((Excluded(&after), Unbounded), false, &mut |key, id, location| {
+    let reverse = false;
+    store.locations()?.scan_locations((Excluded(&after), Unbounded), reverse, &mut |key, id, location| {
         match reader.read_unchecked(id, location) {
             Ok((_, true)) => {}
             Ok((_, false)) => store.files.report_damage(key),

@@ -68,6 +68,7 @@ impl UsageByFamily {
     /// Returns whether the taker may add `more` under the limit `max`.
     pub(crate) fn has_room(&self, taker: u64, more: usize, max: usize) -> bool {
         let Some(free) = max.checked_sub(self.total + more) else { return false };
+        // This is rule 2 of the header. A taker that uses nothing yet gets whatever fits.
         self.by_taker.get(&taker).is_none_or(|own| (own + more).div_ceil(SHARE) <= free.saturating_add(1))
     }
 

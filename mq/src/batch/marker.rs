@@ -54,6 +54,7 @@ impl Batch {
 
     /// Builds the control batch that ends a transaction in one partition.
     pub(crate) fn of_marker(Marker { producer_id, epoch, commit }: Marker, timestamp_ms: i64) -> Self {
+        // Both versions are 0, and so is the epoch of the coordinator. A marker has no sequence number (-1).
         let key = vec![0, 0, 0, u8::from(commit)];
         let value = vec![0; 6];
         let record = Record { timestamp_ms, key: Some(key.into()), value: Some(value.into()), ..Record::default() };

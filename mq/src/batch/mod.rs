@@ -48,7 +48,8 @@ impl Batch {
     /// # Errors
     /// Unless `bytes` is exactly one batch that a producer may send.
     pub fn parse(bytes: Bytes) -> Result<Self, BatchError> {
-        Self::parse_within(bytes, &mut { usize::MAX })
+        let mut unlimited_bytes = usize::MAX;
+        Self::parse_within(bytes, &mut unlimited_bytes)
     }
 
     /// Like [`Batch::parse`], and subtracts the decompressed size from a budget that several batches share.
@@ -79,6 +80,7 @@ impl Batch {
         let mut copy = bytes.to_vec();
         // Some clients leave this field unset. The time index needs it, and Kafka corrects it too.
         overwrite(&mut copy, MAX_TIMESTAMP, max_timestamp_ms.to_be_bytes());
+        // The state machine cannot decompress, so this field tells it whether a compacted topic may take the batch.
         overwrite(&mut copy, LEADER_EPOCH, if has_keys { ALL_KEYS } else { [0; 4] });
         Ok(Self::seal(copy))
     }
@@ -172,7 +174,8 @@ impl Batch {
     /// # Errors
     /// If they are malformed, or exceed [`INFLATED_BYTES_MAX`](crate::INFLATED_BYTES_MAX).
     pub fn records(&self) -> Result<Vec<Record>, BatchError> {
-        self.some_records(|_| true, usize::MAX).map(|(records, _)| records)
+        let headers_max = usize::MAX;
+        self.some_records(|_| true, headers_max).map(|(records, _)| records)
     }
 
     /// Decodes the records with the wanted offsets, and returns the size of their buffer too. A decoded record or
@@ -209,7 +212,7 @@ impl Batch {
     /// Returns a header without records that stands for this batch. It keeps the producer's sequence numbers.
     pub(crate) fn rejected(&self, reason: Rejected) -> Self {
         let mut header = self.0.split_at_checked(HEADER_BYTES).expect("the header is whole").0.to_vec();
-        overwrite(&mut header, LEADER_EPOCH, reason.mark());
+        overwrite(&mut header, LEADER_EPOCH, reason.to_header_field());
         Self::seal(header)
     }
 
@@ -346,7 +349,9 @@ impl<'a> BatchView<'a> {
     /// Returns the reason, if this header stands for a rejected batch. A valid batch has a record, so no producer can
     /// forge one.
     pub(crate) fn rejection(self) -> Option<Rejected> {
-        Rejected::ALL.into_iter().find(|reason| self.len() == HEADER_BYTES && self.field(LEADER_EPOCH) == reason.mark())
+        Rejected::ALL
+            .into_iter()
+            .find(|reason| self.len() == HEADER_BYTES && self.field(LEADER_EPOCH) == reason.to_header_field())
     }
 
     /// Whether every record has a key. It is valid for a batch that is not stored yet.

@@ -98,6 +98,7 @@ impl<'a> RecordView<'a> {
         found.map_or(Some(0), |(_, value)| str::from_utf8(value?).ok()?.parse().ok().filter(|time_ms| *time_ms >= 0))
     }
 
+    /// Replaces the timestamp with that of a `LogAppendTime` batch. `None` keeps the record's own.
     pub(super) fn with_time(self, timestamp_ms: Option<i64>) -> Self {
         Self { timestamp_ms: timestamp_ms.unwrap_or(self.timestamp_ms), ..self }
     }
@@ -122,6 +123,7 @@ impl<'a> RecordView<'a> {
 
 /// Appends a record that has its batch's base timestamp and this [`RecordView::content`].
 pub(super) fn put_content(content: &[u8], offset_delta: i64, out: &mut Vec<u8>) {
+    // The two zero bytes are the attributes and the timestamp delta.
     put_number((2 + number_len(offset_delta) + content.len()) as i64, out);
     out.extend([0, 0]);
     put_number(offset_delta, out);

@@ -32,7 +32,7 @@ impl Rejected {
     }
 
     /// Returns what takes the place of the leader epoch in the header.
-    pub(super) const fn mark(self) -> [u8; 4] {
+    pub(super) const fn to_header_field(self) -> [u8; 4] {
         [b'N', b'O', 0, self as u8]
     }
 }

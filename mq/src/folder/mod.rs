@@ -132,6 +132,7 @@ impl Folder {
         if topic.settings.is_tiered() {
             return Err(QueueError::NoBucket.into());
         }
+        // The time serves as the seed of the topic's id.
         self.change(|state, now_ms| match state.queue.create_topic(topic, now_ms) {
             Err(QueueError::TopicExists) => Ok(false),
             created => Ok(created.map(|_| true)?),
@@ -264,6 +265,7 @@ impl Folder {
         let mut next_topic = Some(String::new());
         while let Some(first_topic) = next_topic {
             let now_ms = (self.clock)();
+            // Without a log, one clock serves as both the log time and the time of day.
             let mut cleaner = self.state()?.queue.cleaner(&first_topic, now_ms, now_ms);
             while let Some(cleanups) = cleaner.step() {
                 let is_current = self.change(|state, _| Ok(state.queue.clean(&cleanups)))?;
@@ -298,14 +300,16 @@ impl Folder {
     /// Runs `change` with the current time, and makes its effect durable. It must have no effect if it fails.
     fn change<T>(&mut self, change: impl FnOnce(&mut State, u64) -> Result<T, FolderError>) -> Result<T, FolderError> {
         let result = change(self.state.as_mut().ok_or(StoreError::Poisoned)?, (self.clock)())?;
-        self.checkpoint(false)?;
+        let sweeps = false;
+        self.checkpoint(sweeps)?;
         Ok(result)
     }
 
     /// Removes the rows and files of all records that are gone.
     fn sweep(&mut self) -> Result<(), FolderError> {
         while self.state()?.queue.needs_sweep() {
-            self.checkpoint(true)?;
+            let sweeps = true;
+            self.checkpoint(sweeps)?;
         }
         Ok(())
     }
@@ -340,7 +344,9 @@ impl State {
         if !rows.ops.is_empty() {
             store.commit(rows)?;
         }
-        self.queue.rows_done(0);
+        // A folder keeps no committed records in memory.
+        let recent_bytes_max = 0;
+        self.queue.rows_done(recent_bytes_max);
         Ok(())
     }
 }

@@ -81,7 +81,9 @@ impl Admission<'_> {
     /// Returns the level of compression, or `None` for the codec's default.
     fn level(self, codec: Compression) -> Option<i32> {
         match codec {
+            // -1 selects the default.
             Compression::Gzip => Some(self.settings.get(Setting::GzipLevel) as i32).filter(|level| *level > 0),
+            // Higher levels take seconds for a large batch.
             Compression::Zstd => Some(self.settings.get(Setting::ZstdLevel).min(12) as i32),
             _ => None,
         }

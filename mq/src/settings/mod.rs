@@ -81,6 +81,7 @@ impl Setting {
     /// If `text` is not a valid value.
     pub fn set(self, text: &str) -> Result<SettingEdit, SettingError> {
         let value = self.parse(text.trim())?;
+        // Only a setting that is stored as text has no notation for its integer.
         let text = if self.format(value).is_none() { text.trim() } else { "" };
         Ok(SettingEdit { value: Some(value), text: text.into(), ..self.reset() })
     }
@@ -96,6 +97,7 @@ impl Setting {
     /// If the setting is not a list, or an element is not valid.
     pub fn append(self, text: &str) -> Result<SettingEdit, SettingError> {
         self.check_list()?;
+        // All bits of the old value remain.
         Ok(SettingEdit { kept: !0, ..self.set(text)? })
     }
 
@@ -127,7 +129,9 @@ impl SettingEdit {
     /// Returns the list that the edit makes of `old`. Elements beyond the size limit are dropped: no list has an
     /// effect.
     fn edited_list(&self, old: &str) -> String {
-        let old = old.split(',').filter(|_| self.kept != 0);
+        // `kept` is 0 if the edit replaces the list.
+        let keeps_old = self.kept != 0;
+        let old = old.split(',').filter(|_| keeps_old);
         let mut left_out: BTreeSet<_> = self.removed.split(',').map(str::trim).chain([""]).collect();
         let mut elements = Vec::new();
         let mut bytes = 0;
@@ -159,7 +163,7 @@ impl Settings {
 
     /// Returns whether the default of `setting` comes from the [`BrokerSettings`].
     pub(crate) fn inherits(&self, setting: Setting) -> bool {
-        self.broker_defaults.contains_key(&(setting as u32)) && !self.is_spared(setting)
+        self.broker_defaults.contains_key(&(setting as u32)) && !self.ignores_inherited(setting)
     }
 
     /// Returns the settings after these edits.
@@ -239,11 +243,13 @@ impl Settings {
         self.append_time(now_ms).is_none().then_some(fault)
     }
 
+    /// Sets the target of a delay topic. The 0 only shows that the setting is overridden.
     pub(crate) fn delayed_to(mut self, target: &str) -> Self {
         self.overrides.insert(Setting::DelayTarget as u32, 0);
         Self { delay_target: target.into(), ..self }
     }
 
+    /// Sets `triune.group`, the replicated log that has all partitions.
     pub(crate) fn pinned(mut self, group: i64) -> Self {
         self.overrides.insert(Setting::Group as u32, group);
         self
@@ -258,12 +264,12 @@ impl Settings {
         };
         let number = setting as u32;
         let inherited =
-            || self.broker_defaults.get(&number).copied().or(of_member).filter(|_| !self.is_spared(setting));
+            || self.broker_defaults.get(&number).copied().or(of_member).filter(|_| !self.ignores_inherited(setting));
         self.overrides.get(&number).copied().or_else(inherited).unwrap_or(setting.default_value())
     }
 
     /// Whether `setting` ignores the inherited defaults, because they could remove delayed records or dead letters.
-    fn is_spared(&self, setting: Setting) -> bool {
+    fn ignores_inherited(&self, setting: Setting) -> bool {
         matches!(setting, Setting::CleanupPolicy | Setting::RetentionBytes | Setting::RetentionMs)
             && (!self.delay_target.is_empty() || self.get(Setting::TakesDeadLetters) != 0)
     }

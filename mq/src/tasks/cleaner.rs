@@ -94,7 +94,8 @@ impl CleanerVisit {
         };
         let query = Query::Cleaner { first_topic, time: now.known_time()? };
         self.state = State::Asking;
-        now.call_as_leader(self.group, Call::read::<MqStore>(query, false))
+        let linearizable = false;
+        now.call_as_leader(self.group, Call::read::<MqStore>(query, linearizable))
     }
 }
 

@@ -2,6 +2,8 @@
 //!
 //! The repairer runs on the member's *store thread*, which writes the state files, between two of its flushes. Its
 //! frames bypass the log, because a repair changes no replicated state. They share the connection of snapshots.
+//!
+//! A *group* is one replicated log, with its own state file and segment files. The *bridge* gives access to the member.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};

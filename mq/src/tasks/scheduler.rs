@@ -58,7 +58,8 @@ impl SchedulerTask {
     fn ask(&mut self, now: Now) -> Next {
         let Some(time) = now.time else { return self.start_over(INTERVAL) };
         self.state = State::Asking;
-        Next::Call(Call::read::<MqStore>(Query::Due { now_ms: time.day_ms() }, false).in_group(self.group))
+        let linearizable = false;
+        Next::Call(Call::read::<MqStore>(Query::Due { now_ms: time.day_ms() }, linearizable).in_group(self.group))
     }
 
     fn read_if_due(&mut self, due: Box<Due>) -> Next {
@@ -76,6 +77,7 @@ impl SchedulerTask {
 
     /// Keeps the releases: repeating them is safe, and cheaper than reading their partitions again.
     fn retry_later(&mut self, reason: &TaskError) -> Next {
+        // `Busy` is routine: a backup has paused the queue, or too many messages wait for other groups.
         if *reason != TaskError::Refused(Refusal::Busy) && !self.has_warned {
             self.has_warned = true;
             tracing::warn!(group = self.group.0, %reason, "cannot move delayed records; it will be retried");
@@ -107,6 +109,7 @@ impl Task for SchedulerTask {
         match (&self.state, outcome) {
             (State::Idle, _) => self.ask(now),
             (State::Asking, Ok(Some(QueueReply::Due(due)))) if due.has_delay_topics() => self.read_if_due(due),
+            // The group has no delay topics, or the query or the read has failed.
             (State::Asking, _) | (State::Reading(_), Err(_)) => self.start_over(IDLE_INTERVAL),
             (State::Reading(_), Ok(_)) if self.releases.is_empty() => self.end_round(now),
             (State::Reading(_), Ok(_)) | (State::Retrying, _) => self.log_releases(),

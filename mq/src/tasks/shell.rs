@@ -77,6 +77,8 @@ impl Shell {
 
     /// Runs one scheduler in each group, all at once, because a slow group must not delay the records of others.
     pub(super) async fn run_schedulers(self) {
+        // Groups can be added later, so there is a future for every number that one can have. Each waits until this
+        // member leads its group.
         let possible = GroupLayout { count: GLOBAL_GROUPS_MAX, data_count: DATA_GROUPS_MAX, ..GroupLayout::default() };
         join_all(possible.all().map(|group| self.schedule_while_leading(GroupId(group)))).await;
     }

@@ -113,6 +113,7 @@ impl TierVisit {
                 self.delete_from(now, garbage, 0)
             }
             State::Deleting { garbage, done } if outcome.is_ok() => self.delete_from(now, garbage, done + 1),
+            // A failed deletion ends the phase. Only the keys before it are forgotten.
             State::Deleting { garbage, done } => self.forget(now, garbage, done),
             State::Forgetting { has_deleted_all } => {
                 if let Err(error) = key_in(outcome) {
@@ -129,7 +130,8 @@ impl TierVisit {
     fn find_work(&mut self, now: Now, waiting: State) -> Result<Next, TaskError> {
         let query = Query::Tier { now_ms: now.known_time()?.log_ms, delete_delay_ms: self.delete_delay_ms };
         self.state = waiting;
-        now.call_as_leader(self.group, Call::read::<MqStore>(query, false))
+        let linearizable = false;
+        now.call_as_leader(self.group, Call::read::<MqStore>(query, linearizable))
     }
 
     /// Begins the first of the remaining uploads, or ends their phase.

@@ -147,6 +147,7 @@ impl Client {
 
     /// Starts a download, unless the block has one or too many are under way.
     fn download(&self, state: &mut State, block: &Block, downloads_max: usize) {
+        // A failed download is repeated only after a pause.
         let is_usable = |it: &Download| !matches!(it.result, Some(Err(_))) || it.at.elapsed() < RETRY_PAUSE;
         let under_way = || state.blocks.values().filter(|it| it.result.is_none()).count();
         if state.blocks.get(&cache_key(block)).is_some_and(is_usable) || under_way() >= downloads_max {
@@ -198,12 +199,13 @@ impl Bucket for Client {
     }
 
     fn prefetch(&self, block: &Block) {
+        // Half of the downloads stay free for the blocks that consumers are waiting for.
         self.download(&mut self.0.state.lock(), block, DOWNLOADS_MAX / 2);
     }
 
     fn reject(&self, block: &Block) {
         let mut state = self.0.state.lock();
-        let error = state.lose(block, "an object in the bucket is damaged");
+        let error = state.report_lost(block, "an object in the bucket is damaged");
         if let Some(download) = state.blocks.get_mut(&cache_key(block)) {
             download.result = Some(Err(error));
         }
@@ -242,7 +244,7 @@ impl State {
                 self.stats.downloaded_bytes += bytes.len() as u64;
                 Ok(bytes)
             }
-            Err(Fault::Missing) => Err(self.lose(block, "an object is missing from the bucket, or too short")),
+            Err(Fault::Missing) => Err(self.report_lost(block, "an object is missing from the bucket, or too short")),
             Err(fault @ Fault::Failed(_)) => {
                 self.fail(READ_FAILED, &block.key, &fault);
                 Err(QueueError::BucketUnavailable)
@@ -264,7 +266,11 @@ impl State {
     }
 
     /// Counts and logs an object that is missing or damaged, and returns the error for its reader.
-    fn lose(&mut self, Block { key, partition, object_end_offset, .. }: &Block, message: &'static str) -> QueueError {
+    fn report_lost(
+        &mut self,
+        Block { key, partition, object_end_offset, .. }: &Block,
+        message: &'static str,
+    ) -> QueueError {
         self.stats.lost_reads += 1;
         if self.may_log(message) {
             tracing::error!(

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use triune_mq::consumer_group::{Coordinator, Entry, Heartbeat, Join, Matches, Op, Topic};
 use triune_mq::share::Ack;
 use triune_mq::testing::Pattern;
-use triune_mq::transaction::{self, Action, Participants, Producer};
+use triune_mq::transaction::{self, Action, LocalState, Producer};
 use triune_mq::wire::{
     self, Api, ApiKey, ConsumerGroupHeartbeatRequest, JoinGroupRequest, JoinGroupRequestProtocol, Request,
     SyncGroupRequest, TopicPartitions, Writer,
@@ -134,7 +134,7 @@ pub(super) fn transactions(input: &[u8]) -> bool {
     let [mut coordinator, mut loaded] = <[transaction::Coordinator; 2]>::default();
     for bytes in split(input) {
         let Ok(op) = Cap::BINARY.check(bytes.len(), || transaction::Op::from_bytes(bytes)) else { return false };
-        coordinator.apply(&mut Participants { queue, consumer_groups: groups, stamp_ms: 1 }, &op);
+        coordinator.apply(&mut LocalState { queue, consumer_groups: groups, stamp_ms: 1 }, &op);
     }
     coordinator.take_rows().for_each(|(key, value)| loaded.load_row(&key, &value.unwrap()).unwrap());
     assert_eq!(loaded, coordinator);
@@ -177,11 +177,11 @@ pub(super) fn delivery_seeds() -> Vec<Vec<u8>> {
     sender.delete_topic("first").unwrap();
     sender.forward("t", 0, Batch::build(&[Record::default()], None)).unwrap();
     for op in split(&transaction_seeds().concat()).into_iter().flat_map(transaction::Op::from_bytes) {
-        transactions.apply(&mut Participants { queue: &mut sender, consumer_groups: groups, stamp_ms: 1 }, &op);
+        transactions.apply(&mut LocalState { queue: &mut sender, consumer_groups: groups, stamp_ms: 1 }, &op);
     }
     let next = || {
         let delivery = sender.delivery_for(1, |stream| target.received(stream))?;
-        delivery.apply(&mut Participants { queue: &mut target, consumer_groups: groups, stamp_ms: 1 }, transactions);
+        delivery.apply(&mut LocalState { queue: &mut target, consumer_groups: groups, stamp_ms: 1 }, transactions);
         Some(delivery.to_bytes().into())
     };
     std::iter::from_fn(next).collect()

@@ -164,6 +164,7 @@ impl Queue {
 
         let last_stable_offset = self.last_stable_offset(id);
         let visible_end = if read_committed { last_stable_offset } else { high_watermark };
+        // A partition gets no room if it has nothing to read, or if the request has named it before.
         let mut bytes_max = 0;
         let mut at_least_one = false;
         if wanted.offset < visible_end && budget.served.insert(id) {
@@ -217,6 +218,7 @@ impl FetchPlan {
             next: Vec::new(),
             next_bytes: 0,
             next_blocks: Vec::new(),
+            // The partitions share the limit, and a single one gets half of it.
             blocks_ahead: BLOCKS_AHEAD_MAX / first_blocks.len().max(2),
         };
         let results = self.parts.into_iter().map(|part| reads.finish(part?)).collect();
@@ -293,7 +295,9 @@ impl StoreReads {
         let records = &mut part.fetched.records;
         // The records before a damaged or missing chunk are served. The next fetch starts there and gets the error.
         if records.is_empty() && !part.cursor.is_done() {
-            return read.and(Err(QueueError::Storage));
+            // A read that has found nothing without an error means that the records are missing.
+            read?;
+            return Err(QueueError::Storage);
         }
         if size(records) < SHARED_BYTES_MIN {
             for shared in records.iter_mut() {

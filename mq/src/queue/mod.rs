@@ -89,7 +89,7 @@ pub struct Queue {
     outbox: Outbox,
     /// The offsets of the records that group 0 has sent recently. They are not replicated.
     arrivals: Arrivals,
-    /// What is needed to refuse late requests.
+    /// What recent requests have concerned, so that a client's older request is refused if it arrives after them.
     marks: Marks,
     /// The time of day minus the log time.
     day_offset_ms: i64,
@@ -158,13 +158,14 @@ struct Totals {
     /// Counts all appended records. It is the next position in the total order.
     #[prost(uint64, tag = "5")]
     records: u64,
-    /// No issued producer id at or above this one had state in a deleted topic.
+    /// No issued producer id at or above this one had state in a deleted topic. A new topic takes it as its own
+    /// `remembered_from`, because a producer may continue its sequence from a deleted topic of the same name.
     #[prost(int64, tag = "6")]
     undeleted_from: i64,
     /// `None` while the queue knows of no other group.
     #[prost(message, optional, tag = "20")]
     layout: Option<GroupLayout>,
-    /// The backup that froze the queue last.
+    /// The backup that froze the queue last. Until `frozen_until_ms`, only appends and cleanups are accepted.
     #[prost(uint64, tag = "21")]
     freeze_id: u64,
     #[prost(uint64, tag = "22")]
@@ -282,7 +283,7 @@ impl Queue {
             return false;
         }
         for QuotaChange { key, bytes_per_second } in changes {
-            self.chain([crc32c::crc32c(&rows::encode(&key)).into(), bytes_per_second]);
+            self.add_to_digest([crc32c::crc32c(&rows::encode(&key)).into(), bytes_per_second]);
             let all = Arc::make_mut(&mut self.quotas.0);
             match bytes_per_second {
                 0 => all.remove(&key),
@@ -308,7 +309,7 @@ impl Queue {
     pub(crate) fn alter_brokers(&mut self, change: BrokerChange) {
         self.broker_settings = std::mem::take(&mut self.broker_settings).with(change);
         self.are_broker_settings_changed = true;
-        self.chain([crc32c::crc32c(&rows::encode(&self.broker_settings)).into()]);
+        self.add_to_digest([crc32c::crc32c(&rows::encode(&self.broker_settings)).into()]);
     }
 
     /// Looks up one topic.
@@ -331,12 +332,14 @@ impl Queue {
     /// # Errors
     /// As [`Queue::create_topic`].
     pub(crate) fn validate_topic(&self, topic: &NewTopic) -> Result<TopicDescription, QueueError> {
-        self.topics.check_new(&topic.name, topic.partitions, 0)?;
+        let reserved_partitions = 0;
+        self.topics.check_new(&topic.name, topic.partitions, reserved_partitions)?;
         self.topics.check_new_delay_topic(topic)?;
         self.check_copies(&topic.name, 1)?;
         let NewTopic { name, partitions, settings } = topic.clone();
         let settings = self.broker_settings.for_new_topic(settings);
-        topics::check_tiering(None, &settings)?;
+        let old_settings = None;
+        topics::check_tiering(old_settings, &settings)?;
         Ok(TopicDescription { name, id: [0; 16], partitions, settings, placement: self.place(topic)? })
     }
 
@@ -348,7 +351,7 @@ impl Queue {
         let created = self.validate_topic(topic)?;
         let created = self.topics.create(created, &self.totals, seed);
         self.totals.next_topic += 1;
-        self.chain([seed, crc32c::crc32c(topic.name.as_bytes()).into(), topic.partitions as u64]);
+        self.add_to_digest([seed, crc32c::crc32c(topic.name.as_bytes()).into(), topic.partitions as u64]);
         self.announce(&topic.name);
         Ok(created)
     }
@@ -367,7 +370,11 @@ impl Queue {
     /// If it does not exist, or the number of partitions is out of bounds.
     pub fn alter_topic(&mut self, change: &TopicChange) -> Result<TopicDescription, QueueError> {
         let topic = self.topics.changed(change)?;
-        self.chain([topic.number, topic.partitions as u64, crc32c::crc32c(&rows::encode(&topic.settings)).into()]);
+        self.add_to_digest([
+            topic.number,
+            topic.partitions as u64,
+            crc32c::crc32c(&rows::encode(&topic.settings)).into(),
+        ]);
         let altered = self.topics.put(topic);
         self.announce(&change.name);
         Ok(altered)
@@ -388,7 +395,7 @@ impl Queue {
         // had.
         let dropped = if self.totals.layout.is_some() { Some(i64::MAX) } else { dropped };
         self.totals.undeleted_from = self.totals.undeleted_from.max(self.id_above(dropped));
-        self.chain([topic.number]);
+        self.add_to_digest([topic.number]);
         self.announce(name);
         Ok(topic.describe())
     }
@@ -413,7 +420,7 @@ impl Queue {
         let next = self.totals.next_producer_id;
         let id = next + (i64::from(index) - next).rem_euclid(count.into());
         self.totals.next_producer_id = id + 1;
-        self.chain([id.cast_unsigned()]);
+        self.add_to_digest([id.cast_unsigned()]);
         id
     }
 
@@ -464,6 +471,7 @@ impl Queue {
 
         let remembered_from = self.totals.remembered_from.max(topic.remembered_from);
         let is_paced = self.admit_producer(id, sequence, now_ms)?;
+        // If the queue has issued this id and dropped none of its state, a first batch must have sequence number 0.
         let is_remembered = (remembered_from..self.issued_below()).contains(&sequence.producer_id);
         let span = producers::Span::new(sequence, batch.last_offset_delta(), end_offset, append_time_ms);
         if let Some(first) = self.producers.check(id, sequence, span, is_remembered)? {
@@ -475,6 +483,7 @@ impl Queue {
         if append.batch.transaction().is_some() {
             self.isolation.begin(id, sequence.producer_id, end_offset);
         } else if self.isolation.first_offset(id, sequence.producer_id).is_some() {
+            // The producer has an open transaction here. If that aborted, consumers would skip this batch too.
             return Err(OUTSIDE_TRANSACTION);
         }
         self.producers.record(id, sequence, span, now_ms);
@@ -486,7 +495,8 @@ impl Queue {
         Ok(self.push_at(id, batch, append_time_ms))
     }
 
-    /// Returns a bound on the producer ids that were issued. A group does not know how many the others have issued.
+    /// Returns a bound on the producer ids that were issued. A group does not know how many the others have issued, so
+    /// with several groups every plausible id counts as issued.
     const fn issued_below(&self) -> i64 {
         if self.totals.layout.is_some() { i64::MAX / 2 } else { self.totals.next_producer_id }
     }
@@ -644,7 +654,7 @@ impl Queue {
     fn push(&mut self, id: PartitionId, batch: BatchView<'_>) -> Appended {
         let offsets = self.partitions.append(id, batch, self.totals.records);
         self.totals.records = self.totals.records.wrapping_add(offsets.end.abs_diff(offsets.start));
-        self.chain([id.topic, id.index as u64, offsets.start.cast_unsigned(), batch.crc().into()]);
+        self.add_to_digest([id.topic, id.index as u64, offsets.start.cast_unsigned(), batch.crc().into()]);
         self.appended(id, offsets.start)
     }
 
@@ -663,7 +673,7 @@ impl Queue {
     }
 
     /// Mixes a description of a change into the digest.
-    fn chain<const N: usize>(&mut self, words: [u64; N]) {
+    fn add_to_digest<const N: usize>(&mut self, words: [u64; N]) {
         for word in words {
             self.totals.digest = (self.totals.digest ^ !word).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29);
         }

@@ -94,12 +94,14 @@ struct TimeSearch {
     wants_highest: bool,
     /// The first record with the highest timestamp so far.
     best: Option<FoundOffset>,
+    /// The highest timestamp so far, or `None` before the first record.
     highest_ms: Option<i64>,
     read_bytes: usize,
 }
 
 impl Queue {
-    /// Looks up offsets. It may seal chunks, which changes no result. Each search by time can read 1 MiB from disk.
+    /// Looks up offsets. It may *seal* the newest chunk, so that later appends begin another one. That changes no
+    /// result. Each search by time can read 1 MiB from disk.
     pub fn list_offsets(&mut self, queries: &[OffsetQuery]) -> OffsetsPlan {
         OffsetsPlan { searches: queries.iter().map(|query| self.search(query)).collect(), store: self.store.clone() }
     }
@@ -145,11 +147,13 @@ impl Queue {
             OffsetTarget::MaxTimestamp => partition.end().max_timestamp_ms.unwrap_or(0),
             OffsetTarget::Time(timestamp_ms) => timestamp_ms,
         };
-        if partition.end().max_timestamp_ms < Some(timestamp_ms) {
+        let has_reached_time = partition.end().max_timestamp_ms.is_some_and(|ms| ms >= timestamp_ms);
+        if !has_reached_time {
             return Ok(Search::Done { offset: -1 });
         }
+        // `evicted` describes the records that have left memory.
         let evicted = partition.evicted();
-        let in_store = evicted.max_timestamp_ms >= Some(timestamp_ms);
+        let in_store = evicted.max_timestamp_ms.is_some_and(|ms| ms >= timestamp_ms);
         // The plan can share a sealed chunk, but would have to copy the open one.
         self.partitions.seal(id);
         Ok(Search::ByTime(Box::new(TimeSearch {
@@ -254,14 +258,16 @@ impl TimeSearch {
 
     /// Makes `record` the best one if `timestamp_ms` is the highest so far.
     fn consider(&mut self, timestamp_ms: i64, record: FoundOffset) {
-        if record.offset >= self.offset && self.highest_ms < Some(timestamp_ms) && !self.is_over() {
+        let is_highest = self.highest_ms.is_none_or(|highest_ms| highest_ms < timestamp_ms);
+        if record.offset >= self.offset && is_highest && !self.is_over() {
             self.highest_ms = Some(timestamp_ms);
             self.best = Some(record);
         }
     }
 
     fn is_over(&self) -> bool {
-        self.highest_ms >= Some(self.timestamp_ms) || self.read_bytes >= READ_BYTES_MAX
+        let is_found = self.highest_ms.is_some_and(|highest_ms| highest_ms >= self.timestamp_ms);
+        is_found || self.read_bytes >= READ_BYTES_MAX
     }
 }
 

@@ -1,20 +1,21 @@
 //! The total order of all records in one group, so that a consumer can read several partitions in the order of the
 //! appends.
 //!
-//! A *group* is one replicated log. Each append calls `Marks::note`. The request FetchOrder calls `Queue::total_order`,
-//! and finishes the resulting `OrderPlan` on a thread that may read the disk.
+//! A *group* is one replicated log. Each append calls `RunStarts::note`. The request FetchOrder calls
+//! `Queue::total_order`, and finishes the resulting `OrderPlan` on a thread that may read the disk.
 //!
 //! A record's *position* is the number of records that the group had appended before it. A *run* is a series of records
 //! with consecutive positions in one partition. The difference between position and offset, its *shift*, is constant
-//! within a run, so a partition stores one *mark* of a few bytes for each run:
+//! within a run, so a partition stores one *run start* of a few bytes for each run:
 //!
 //! ```text
 //! position      0  1  2  3  4  5
-//! partition A   0  1        2          marks: offset 2 has shift 2
-//! partition B         0  1     2       marks: offset 0 has shift 2, offset 2 has shift 3
+//! partition A   0  1        2          starts: offset 2 has shift 2
+//! partition B         0  1     2       starts: offset 0 has shift 2, offset 2 has shift 3
 //! ```
-//! 1. The newest marks are part of the partition's row, so most checkpoints write no further row for them.
-//! 2. The marks of records that were removed or compacted are deleted with them. Compacted records count as position 0.
+//! 1. The newest run starts are part of the partition's row, so most checkpoints write no further row for them.
+//! 2. The run starts of records that were removed or compacted are deleted with them. Compacted records count as
+//!    position 0.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -65,13 +66,13 @@ struct Part {
     compacted_end: i64,
     /// The last stable offset. No run goes beyond it.
     stable_end: i64,
-    /// The marks that the store may lack, by the offset at which their last run ends.
+    /// The run starts that the store may lack, by the offset at which their last run ends.
     recent: BTreeMap<i64, Bytes>,
 }
 
-/// The newest marks of a partition.
+/// The newest run starts of a partition.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub(super) struct Marks {
+pub(super) struct RunStarts {
     /// Pairs of varints: an offset and a shift, each as the difference from the pair before.
     #[prost(bytes = "vec", tag = "1")]
     encoded: Vec<u8>,
@@ -98,8 +99,8 @@ impl Queue {
                 return Err(QueueError::OffsetOutOfRange);
             }
             if !unread.is_empty() && seen.insert(id) {
-                let rows = self.partitions.unstored_marks(id, compacted_end.max(*offset)).take(ROWS_MAX);
-                let recent = rows.chain([(unread.end, partition.marks.encoded.clone().into())]).collect();
+                let rows = self.partitions.unstored_run_starts(id, compacted_end.max(*offset)).take(ROWS_MAX);
+                let recent = rows.chain([(unread.end, partition.run_starts.encoded.clone().into())]).collect();
                 parts.push(Part { query, id, unread, compacted_end, stable_end: self.last_stable_offset(id), recent });
             }
         }
@@ -134,14 +135,16 @@ impl Part {
     ///
     /// Returns a position below which it has left out no record: `u64::MAX` if it has listed all.
     fn list_runs(mut self, store: &Store, runs_max: usize, out: &mut Vec<(u64, Run)>) -> Result<u64, QueueError> {
-        // Compacted records have lost their marks, and form one run at position 0.
+        // Compacted records have lost their run starts, and form one run at position 0.
         let mut next = self.unread.start.max(self.compacted_end);
         if self.unread.start < next {
             out.push((0, Run { query: self.query, offsets: self.unread.start..next }));
         }
+        // A run start takes at least two bytes, which bounds the runs in a row. One more row is read because the first
+        // may end just after `next`.
         let rows_max = runs_max.div_ceil(ROW_BYTES / 2).min(ROWS_MAX - 1) + 1;
-        self.recent.extend(store.read_marks(self.id, next, rows_max)?);
-        let runs = self.recent.iter().take(rows_max).flat_map(|(end, marks)| decode(marks, *end));
+        self.recent.extend(store.read_run_starts(self.id, next, rows_max)?);
+        let runs = self.recent.iter().take(rows_max).flat_map(|(end, run_starts)| decode(run_starts, *end));
         let out_max = out.len() + runs_max;
         let mut next_position = 0;
         for (run_end, shift) in runs {
@@ -156,6 +159,7 @@ impl Part {
                 next = visible.end;
                 next_position = shift.wrapping_add_signed(next);
             }
+            // The run was cut short by an open transaction, or the list is full.
             if next < end {
                 break;
             }
@@ -165,13 +169,14 @@ impl Part {
     }
 }
 
-impl Marks {
+impl RunStarts {
     pub(super) const NONE: Self = Self { encoded: Vec::new(), last_offset: 0, last_shift: 0 };
 
-    /// Notes the position of the next batch. Returns the earlier marks if they fill a row, which ends at `offset`.
+    /// Notes the position of the next batch. Returns the earlier run starts if they fill a row, which ends at `offset`.
     pub(super) fn note(&mut self, offset: i64, position: u64) -> Option<Bytes> {
         let offset = offset.cast_unsigned();
         let shift = position.wrapping_sub(offset);
+        // No other partition was appended to since the last batch, so the run continues.
         if shift == self.last_shift {
             return None;
         }
@@ -185,20 +190,20 @@ impl Marks {
     }
 }
 
-/// Lists the end offset and the shift of each run. The records before the first mark have shift 0.
-fn decode(mut marks: &[u8], end: i64) -> impl Iterator<Item = (i64, u64)> {
+/// Lists the end offset and the shift of each run. The records before the first run start have shift 0.
+fn decode(mut run_starts: &[u8], end: i64) -> impl Iterator<Item = (i64, u64)> {
     let mut current = Some((0_i64, 0_u64));
     std::iter::from_fn(move || {
         let (offset, shift) = current?;
-        let step = decode_varint(&mut marks).ok().zip(decode_varint(&mut marks).ok());
+        let step = decode_varint(&mut run_starts).ok().zip(decode_varint(&mut run_starts).ok());
         current = step.map(|(offsets, shifts)| (offset.wrapping_add_unsigned(offsets), shift.wrapping_add(shifts)));
         Some((current.map_or(end, |(offset, _)| offset), shift))
     })
 }
 
-/// About the most that the marks add to a partition's row and to its memory.
+/// About the most that the run starts add to a partition's row and to its memory.
 const ROW_BYTES: usize = if cfg!(test) { 8 } else { 256 };
-/// The most rows of marks that a plan reads for one partition.
+/// The most rows of run starts that a plan reads for one partition.
 const ROWS_MAX: usize = 16;
 /// About the most runs in one plan.
 const RUNS_MAX: usize = if cfg!(test) { 12 } else { 1 << 16 };

@@ -20,7 +20,7 @@ use prost::Message;
 
 use super::cleanup::Progress;
 use super::delay::Schedule;
-use super::order::Marks;
+use super::order::RunStarts;
 use super::rows::Prefix;
 use crate::batch::BatchView;
 
@@ -38,13 +38,14 @@ pub(super) struct Partition {
     /// How far retention and compaction have come. `None` before the first of them.
     progress: Option<Box<Progress>>,
     /// Where the newest records stand in the order of appends across partitions (`order.rs`).
-    pub(super) marks: Marks,
+    pub(super) run_starts: RunStarts,
     /// Which records have been moved to the target. Only a delay topic has it.
     pub(super) schedule: Option<Box<Schedule>>,
     /// Below this offset the store has compacted chunks, so those in memory are outdated.
     pub(super) committed_compacted_end: i64,
     /// The partition's end offset when its last compacted chunk was applied, or 0 if there was none since loading.
-    /// Reads below it go to the store, even if memory has the chunks, so that a read ends with a record.
+    /// Reads below it go to the store, even if memory has the chunks. A read takes from only one of the two, and the
+    /// compacted chunks may end in an empty batch. The store's read then continues to the next record.
     pub(super) end_at_compaction: i64,
 }
 
@@ -58,7 +59,7 @@ pub(super) struct Row {
     #[prost(int64, optional, tag = "3")]
     max_timestamp_ms: Option<i64>,
     #[prost(message, required, tag = "4")]
-    marks: Marks,
+    run_starts: RunStarts,
     #[prost(message, optional, boxed, tag = "5")]
     schedule: Option<Box<Schedule>>,
 }
@@ -67,13 +68,19 @@ impl Partition {
     pub(super) const EMPTY: Self = Self::ending_at(Prefix { end_offset: 0, bytes: 0, max_timestamp_ms: None });
 
     /// Makes a partition whose records are all in the store.
-    pub(super) fn stored(Row { end_offset, bytes, max_timestamp_ms, marks, schedule }: Row) -> Self {
-        Self { marks, schedule, ..Self::ending_at(Prefix { end_offset, bytes, max_timestamp_ms }) }
+    pub(super) fn stored(Row { end_offset, bytes, max_timestamp_ms, run_starts, schedule }: Row) -> Self {
+        Self { run_starts, schedule, ..Self::ending_at(Prefix { end_offset, bytes, max_timestamp_ms }) }
     }
 
     pub(super) fn row(&self) -> Row {
         let Prefix { end_offset, bytes, max_timestamp_ms } = self.end;
-        Row { end_offset, bytes, max_timestamp_ms, marks: self.marks.clone(), schedule: self.schedule.clone() }
+        Row {
+            end_offset,
+            bytes,
+            max_timestamp_ms,
+            run_starts: self.run_starts.clone(),
+            schedule: self.schedule.clone(),
+        }
     }
 
     const fn ending_at(end: Prefix) -> Self {
@@ -83,7 +90,7 @@ impl Partition {
             open: Vec::new(),
             end,
             progress: None,
-            marks: Marks::NONE,
+            run_starts: RunStarts::NONE,
             schedule: None,
             committed_compacted_end: 0,
             end_at_compaction: 0,
@@ -112,7 +119,8 @@ impl Partition {
         self.bytes().min(self.total_bytes().saturating_sub(self.progress().local_start_bytes))
     }
 
-    /// The size that the partition would have if nothing had been removed.
+    /// The size that the partition would have if nothing had been removed. `grown_bytes` is what compaction has added
+    /// by compressing worse than the producer.
     pub(super) fn total_bytes(&self) -> u64 {
         self.end.bytes + self.progress().grown_bytes
     }
@@ -270,7 +278,9 @@ impl Cursor {
             }
             if self.has_room_for(batch.len()) {
                 // A batch that compaction has emptied is no progress for a consumer that advances only by records.
-                self.at_least_one &= batch.count() == 0;
+                if batch.count() != 0 {
+                    self.at_least_one = false;
+                }
                 len += batch.len();
                 self.offset = batch.end_offset();
             }

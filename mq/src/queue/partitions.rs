@@ -4,8 +4,9 @@
 //! it into a checkpoint, and *committed* when `rows_done` reports that checkpoint as durable.
 //!
 //! `Queue` calls this file for each append, cleanup and checkpoint. A *checkpoint* writes the changed rows to the
-//! store. The *time index* (`TIMES`) has a row for each MiB of a partition, with the highest timestamp so far. *Marks*
-//! (`ORDER`) record the order of appends across partitions. The *sweep* deletes the rows of records that are gone.
+//! store. The *time index* (`TIMES`) has a row for each MiB of a partition, with the highest timestamp so far. *Run
+//! starts* (`ORDER`) record the order of appends across partitions. The *sweep* deletes the rows of records that are
+//! gone.
 //!
 //! Chunks leave memory in the order in which they were sealed, and only after they are committed.
 
@@ -36,7 +37,7 @@ pub(super) struct Partitions {
     grown: BTreeSet<PartitionId>,
     cleaned: Cleaned,
     /// The rows of `ORDER` that are not committed yet, by partition and end offset.
-    unstored_marks: BTreeMap<(PartitionId, i64), Bytes>,
+    unstored_run_starts: BTreeMap<(PartitionId, i64), Bytes>,
     /// The partitions for which the store may have chunks that are no longer needed.
     pub(super) unswept: BTreeSet<PartitionId>,
     /// Whether a topic was deleted since the last `take_changes`.
@@ -46,7 +47,8 @@ pub(super) struct Partitions {
     taken: Taken,
 }
 
-/// The partitions whose progress has changed, each with its uncompacted offsets if it got compacted chunks.
+/// The partitions that retention, compaction or a deletion has changed. One that got compacted chunks has the range
+/// from their end to its own end, and the others have `None`.
 type Cleaned = BTreeMap<PartitionId, Option<Range<i64>>>;
 
 /// The sealed chunks in memory.
@@ -85,6 +87,7 @@ impl Partitions {
             all.set_progress(id, progress);
             Ok(())
         })?;
+        // `set_progress` has noted the loaded rows as changed, but the store has them.
         all.cleaned.clear();
         Ok(all)
     }
@@ -118,9 +121,9 @@ impl Partitions {
         self.unwritten_bytes
     }
 
-    /// Lists the uncommitted rows of marks that end above `offset`, each with its end.
-    pub(super) fn unstored_marks(&self, id: PartitionId, offset: i64) -> impl Iterator<Item = (i64, Bytes)> {
-        self.unstored_marks.range((id, offset + 1)..=(id, i64::MAX)).map(|((_, end), row)| (*end, row.clone()))
+    /// Lists the uncommitted rows of run starts that end above `offset`, each with its end.
+    pub(super) fn unstored_run_starts(&self, id: PartitionId, offset: i64) -> impl Iterator<Item = (i64, Bytes)> {
+        self.unstored_run_starts.range((id, offset + 1)..=(id, i64::MAX)).map(|((_, end), row)| (*end, row.clone()))
     }
 
     /// Appends a batch, and returns the offsets of its records. `position` is the place of the first in the total
@@ -131,8 +134,8 @@ impl Partitions {
             self.chunks.seal(id, partition);
         }
         let before = partition.end();
-        if let Some(row) = partition.marks.note(before.end_offset, position) {
-            self.unstored_marks.insert((id, before.end_offset), row.clone());
+        if let Some(row) = partition.run_starts.note(before.end_offset, position) {
+            self.unstored_run_starts.insert((id, before.end_offset), row.clone());
             self.chunks.put(tables::ORDER, id, before.end_offset, Some(row));
         }
         partition.append(batch);
@@ -199,12 +202,13 @@ impl Partitions {
     pub(super) fn delete_topic(&mut self, topic: u64) {
         for (id, partition) in self.by_id.extract_if(PartitionId::all_of(topic), |_, _| true) {
             self.stored_bytes -= partition.local_bytes();
+            // The partition is gone, so `take_rows` removes its rows in `CLEANUPS` and `PARTITIONS`.
             self.cleaned.insert(id, None);
             self.dirty.insert(id);
             self.grown.remove(&id);
         }
         self.topic_deleted = true;
-        self.unstored_marks.retain(|(id, _), _| id.topic != topic);
+        self.unstored_run_starts.retain(|(id, _), _| id.topic != topic);
         // The sweep deletes only the rows that it finds in the store. A checkpoint that a full disk has rejected is
         // committed later, perhaps after the sweep, and would leave rows of this topic forever. So each taken row gets
         // a removal here.
@@ -248,7 +252,7 @@ impl Partitions {
         self.unwritten_bytes -= taken.bytes;
         for (_, key) in taken.keys.values().flatten().filter(|(table, _)| *table == tables::ORDER) {
             if let Some(key) = PartitionId::from_key_with(key) {
-                self.unstored_marks.remove(&key);
+                self.unstored_run_starts.remove(&key);
             }
         }
         for (id, uncompacted) in taken.cleaned {

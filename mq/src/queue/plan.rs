@@ -83,14 +83,17 @@ impl Store {
         }
     }
 
-    /// Visits the rows of the time index that state a size, oldest first, while `visit` returns true.
+    /// Visits the rows of the time index that state a size, oldest first, while `visit` returns true. The *time index*
+    /// has a row for each MiB of a partition. Each gives the size and the highest timestamp of all records below an
+    /// offset.
     pub(super) fn scan_time_index(
         &self,
         id: PartitionId,
         visit: &mut dyn FnMut(Prefix) -> bool,
     ) -> Result<(), QueueError> {
+        let reverse = false;
         let scanned = self.rows.view().and_then(|view| {
-            view.scan(tables::TIMES, rows::between(&id.key(), &id.key_with(i64::MAX)), false, &mut |key, mut row| {
+            view.scan(tables::TIMES, rows::between(&id.key(), &id.key_with(i64::MAX)), reverse, &mut |key, mut row| {
                 let Ok(end_offset) = row.try_get_i64() else { return true };
                 let Ok(bytes) = row.try_get_u64() else { return true };
                 visit(Prefix { end_offset, bytes, max_timestamp_ms: PartitionId::from_key_with(key).map(|(_, ms)| ms) })
@@ -99,9 +102,9 @@ impl Store {
         scanned.map_err(|error| failed(id, &error))
     }
 
-    /// Returns the first rows of marks that end above `offset`, each with its end. Marks record the order of appends
-    /// across partitions.
-    pub(super) fn read_marks(
+    /// Returns the first rows of run starts that end above `offset`, each with its end. Run starts record the order of
+    /// appends across partitions.
+    pub(super) fn read_run_starts(
         &self,
         id: PartitionId,
         offset: i64,
@@ -110,8 +113,9 @@ impl Store {
         let from = id.key_with(offset + 1);
         let below = id.key_with(i64::MAX);
         let mut found = Vec::new();
+        let reverse = false;
         let scanned = self.rows.view().and_then(|view| {
-            view.scan(tables::ORDER, rows::between(&from, &below), false, &mut |key, row| {
+            view.scan(tables::ORDER, rows::between(&from, &below), reverse, &mut |key, row| {
                 if let Some((_, end)) = PartitionId::from_key_with(key) {
                     found.push((end, Bytes::copy_from_slice(row)));
                 }
@@ -126,8 +130,10 @@ impl Store {
         let from = id.key();
         let below = id.key_with(timestamp_ms);
         let mut offset = 0;
+        // Only the last row before the timestamp is read.
+        let reverse = true;
         let scanned = self.rows.view().and_then(|view| {
-            view.scan(tables::TIMES, rows::between(&from, &below), true, &mut |_, value| {
+            view.scan(tables::TIMES, rows::between(&from, &below), reverse, &mut |_, value| {
                 offset = rows::time_index_offset(value);
                 false
             })

@@ -44,6 +44,7 @@ impl<T: Copy + Ord> Polls<T> {
     /// Answers a fetch, or returns `None` and keeps it for [`Polls::wake`].
     pub(crate) fn fetch(&mut self, queue: &Queue, now: Nanos, ticket: T, fetch: Fetch) -> Option<FetchPlan> {
         let plan = queue.fetch(&fetch);
+        // A fetch that has an error or leaves records unread gains nothing by waiting, so it lacks 0 bytes.
         let missing_bytes = plan.bytes_if_caught_up().map_or(0, |bytes| fetch.bytes_min.saturating_sub(bytes)) as u64;
         if missing_bytes == 0 || fetch.wait == Nanos::ZERO || fetch.partitions.is_empty() {
             return Some(plan);

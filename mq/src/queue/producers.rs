@@ -52,7 +52,7 @@ struct Producer {
     /// The last batches, oldest first.
     #[prost(message, repeated, tag = "2")]
     batches: Vec<Span>,
-    /// The time of the last append. Whole seconds spare most appends an update of `by_age`.
+    /// The log time of the last append. Whole seconds spare most appends an update of `by_age`.
     #[prost(uint64, tag = "3")]
     used_secs: u64,
     /// Set in the row of a refusal: a batch with this first sequence number was refused at `used_secs`.
@@ -175,6 +175,7 @@ impl Producers {
             // Sequence numbers wrap, so half of them count as later.
             (1..1 << 30).contains(&distance)
         } else {
+            // A new epoch must begin at 0. Any other number means that an earlier batch is missing.
             sequence.first != 0
         };
         Some(if overtakes { AfterRefusal::Overtakes } else { AfterRefusal::Retries })
@@ -272,6 +273,7 @@ impl Producers {
         }
         let first = self.expire_oldest(now_ms / 1000);
         let second = self.expire_oldest(now_ms / 1000);
+        // `None` is lower than any id.
         first.max(second)
     }
 

@@ -62,7 +62,7 @@ struct Mark {
 }
 
 impl Queue {
-    /// Counts the marks that were ever set in this group.
+    /// Counts the marks that were ever set in this replicated log.
     pub(crate) fn marks(&self) -> u64 {
         self.marks.by_number.last_key_value().map_or(0, |(number, _)| *number)
     }
@@ -74,6 +74,7 @@ impl Queue {
         let oldest = by_number.keys().next().filter(|_| by_number.len() >= MARKS_MAX);
         stamp.checked.iter().any(|subject| match by_subject.get(subject) {
             Some(mark) => mark.number > stamp.seen && mark.connection != stamp.connection,
+            // The subject may have had a mark that is forgotten. Its number was below `oldest`.
             None => oldest.is_some_and(|oldest| oldest - 1 > stamp.seen),
         })
     }
@@ -82,7 +83,7 @@ impl Queue {
     pub(crate) fn mark(&mut self, subjects: &[u64], connection: u64) {
         for &subject in subjects {
             let number = self.marks() + 1;
-            self.chain([subject]);
+            self.add_to_digest([subject]);
             let Marks { by_subject, by_number, dirty } = &mut self.marks;
             if let Some(old) = by_subject.insert(subject, Mark { number, connection }) {
                 by_number.remove(&old.number);
@@ -103,7 +104,8 @@ impl Marks {
     pub(super) fn load(view: &dyn StoreView) -> Result<Self, StoreError> {
         let mut all = Self::default();
         let mut valid = true;
-        view.scan(tables::TOTALS, (Included(&[KEY_PREFIX]), Excluded(&[KEY_PREFIX + 1])), false, &mut |key, row| {
+        let reverse = false;
+        view.scan(tables::TOTALS, (Included(&[KEY_PREFIX]), Excluded(&[KEY_PREFIX + 1])), reverse, &mut |key, row| {
             let subject = key.last_chunk().copied().map(u64::from_be_bytes);
             match subject.zip(Mark::decode(row).ok()) {
                 Some((subject, mark)) if mark.number > 0 => {

@@ -41,7 +41,8 @@ impl Sweep<'_> {
         // On a full disk, the store commits the removals before the rest of the checkpoint. So an original chunk goes
         // only when the compacted chunk that replaces it is already committed.
         let original_end = trimmed_end.max(partition.committed_compacted_end);
-        // The time index and the marks still serve the records in the bucket.
+        // The time index (`TIMES`) and the order of appends (`ORDER`) still serve the records in the bucket, so
+        // `local_start` applies only to `RECORDS`.
         let local_start = partition.progress().local_start;
         // A read that was planned earlier may still look here for records that are now only in the bucket. Gaps among
         // compacted chunks are normal, so it would skip them without an error. These chunks therefore stay until
@@ -58,7 +59,9 @@ impl Sweep<'_> {
             }
         }
         let Self { view, batch, budget } = self;
-        view.scan(TIMES, rows::between(&id.key(), &id.key_with(i64::MAX)), false, &mut |key, row| {
+        // The time index is sorted by timestamp, so the offset is in the value of each row.
+        let reverse = false;
+        view.scan(TIMES, rows::between(&id.key(), &id.key_with(i64::MAX)), reverse, &mut |key, row| {
             rows::time_index_offset(row) <= trimmed_end && remove(TIMES, key, batch, budget)
         })?;
         Ok(*budget > 0)

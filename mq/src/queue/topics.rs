@@ -103,7 +103,8 @@ pub(crate) struct Topic {
     /// The partition for the next record that has neither partition nor key.
     #[prost(int32, tag = "5")]
     round_robin: i32,
-    /// A producer with a lower id may continue its sequence from a deleted topic of the same name.
+    /// A producer with a lower id may continue its sequence from a deleted topic of the same name. Its first batch here
+    /// need not have sequence number 0.
     #[prost(int64, tag = "6")]
     pub(super) remembered_from: i64,
     #[prost(message, required, tag = "7")]
@@ -209,6 +210,7 @@ impl Topics {
     }
 
     pub(super) fn by_id(&self, id: u128) -> Option<TopicDescription> {
+        // The low half of an id is the number with its highest bit set (see `describe`).
         let topic = self.by_number(id as u64 & !(1 << 63))?.describe();
         (topic.id == id.to_be_bytes()).then_some(topic)
     }
@@ -266,6 +268,7 @@ impl Topics {
         let partitions = change.partitions.unwrap_or(old.partitions);
         check_count(partitions)?;
         self.check_room(&old.name, partitions - old.partitions)?;
+        // `triune.group` pins all partitions to one group, or is -1 if they are spread.
         let pin = old.settings.get(Setting::Group);
         let settings = match old.settings.clone().with(&change.edits) {
             new if new.get(Setting::Group) == pin => new,

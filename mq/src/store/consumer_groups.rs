@@ -89,6 +89,7 @@ impl ConsumerGroups {
     ) -> QueueReply {
         let entry = Entry {
             stamp_ms: origin.stamp_ms,
+            // The index differs for each entry of this log, and the random seed keeps other logs' numbers apart.
             unique: u128::from(origin.seed) << 64 | u128::from(origin.index.0),
             topic: &|name| {
                 queue

@@ -21,7 +21,7 @@ use triune_transport::Nanos;
 
 use super::{MqStore, Op, QueueReply};
 use crate::queue::groups::outbox::TOPICS;
-use crate::transaction::{Action, Participants};
+use crate::transaction::{Action, LocalState};
 use crate::{Delivery, GLOBAL_GROUPS_MAX, GroupLayout, Positions, consumer_group};
 
 /// The place of one store among the groups, and its answers that wait for other groups.
@@ -84,6 +84,7 @@ impl CrossGroup {
 impl MqStore {
     /// Returns the queue's layout, or `None` until the queue knows of the other groups.
     pub(crate) fn layout(&self) -> Option<GroupLayout> {
+        // Until then, its layout has only one group.
         Some(self.queue.layout()).filter(|layout| layout.count == self.cross_group.count)
     }
 
@@ -107,6 +108,8 @@ impl MqStore {
             }
         }
 
+        // An answer is due when all its messages have arrived. After the wait for all groups, a change of topics is
+        // also due when the groups that it concerns have it.
         let is_due = |ticket: &Ticket, (sent, _): &mut (Positions, QueueReply)| {
             let has_arrived = |group: &u32| topics.get(group).is_some_and(|count| *count >= sent.get(TOPICS));
             let is_enough = |wait: &TopicWait| wait.all_until.is_none() && wait.concerned.iter().all(has_arrived);
@@ -123,9 +126,9 @@ impl MqStore {
     pub(super) fn await_receipts(&mut self, ticket: Ticket, sent: Positions) -> Option<QueueReply> {
         // Messages leave the outbox only after they have arrived, so an empty one leaves nothing to wait for.
         if !self.queue.has_messages() {
-            return Some(QueueReply::Flushed);
+            return Some(QueueReply::Delivered);
         }
-        self.cross_group.undelivered.insert(ticket, (sent, QueueReply::Flushed));
+        self.cross_group.undelivered.insert(ticket, (sent, QueueReply::Delivered));
         None
     }
 
@@ -150,16 +153,16 @@ impl MqStore {
 
     /// Makes the groups agree again after this member was made a cluster of its own. They may lack different entries.
     pub(crate) fn on_forced_recovery(&mut self, stamp_ms: u64) {
-        let mut all =
-            Participants { queue: &mut self.queue, consumer_groups: &mut self.consumer_groups.coordinator, stamp_ms };
-        all.resynchronize(&mut self.transactions.coordinator);
+        let mut local =
+            LocalState { queue: &mut self.queue, consumer_groups: &mut self.consumer_groups.coordinator, stamp_ms };
+        local.resynchronize(&mut self.transactions.coordinator);
     }
 
     /// Makes a data group agree with the others again after it was recovered by force, and may have lost entries.
     pub(super) fn on_group_recovered(&mut self, group: u32, stamp_ms: u64) {
-        let mut all =
-            Participants { queue: &mut self.queue, consumer_groups: &mut self.consumer_groups.coordinator, stamp_ms };
-        all.resynchronize_data_group(&mut self.transactions.coordinator, group);
+        let mut local =
+            LocalState { queue: &mut self.queue, consumer_groups: &mut self.consumer_groups.coordinator, stamp_ms };
+        local.resynchronize_data_group(&mut self.transactions.coordinator, group);
     }
 
     /// Checks that this group can apply the operation now. The Kafka API repeats one that is refused as `Busy`.
@@ -227,6 +230,7 @@ impl MqStore {
             let existing = names.iter().filter_map(|name| self.queue.topic(name));
             let topics = results.iter().flatten().cloned().chain(existing);
             let groups = topics.flat_map(|topic| topic.groups()).chain(0..layout.count);
+            // Group 0 is the sender, and has the change already.
             let concerned = groups.filter(|group| *group != 0).collect();
             let all_until = Some(now.after(UNCONCERNED_WAIT_MAX));
             self.cross_group.topic_changes.insert(ticket, TopicWait { all_until, concerned });
@@ -261,9 +265,9 @@ impl MqStore {
     }
 
     pub(super) fn deliver(&mut self, delivery: &Delivery, stamp_ms: u64) -> QueueReply {
-        let mut all =
-            Participants { queue: &mut self.queue, consumer_groups: &mut self.consumer_groups.coordinator, stamp_ms };
-        let deleted_topics = delivery.apply(&mut all, &mut self.transactions.coordinator);
+        let mut local =
+            LocalState { queue: &mut self.queue, consumer_groups: &mut self.consumer_groups.coordinator, stamp_ms };
+        let deleted_topics = delivery.apply(&mut local, &mut self.transactions.coordinator);
         for topic in &deleted_topics {
             self.topic_deleted(topic);
         }

@@ -8,7 +8,8 @@
 //! some members have it. A transaction has two *branches* of steps, of which its compares select one. The steps for one
 //! group are a *subtransaction*, identified by its *position* among group 0's messages to that group.
 //!
-//! The `false` in each `Call::read` selects a read of the local replica, which is not linearizable.
+//! The *topology* is what this member knows of the cluster. It has the leaders, the *placement* table with a row for
+//! each data group, and the data groups that are `short` of disk space.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -40,7 +41,7 @@ pub async fn check_room(bridge: &Bridge, txn: &Txn) -> Result<(), Refusal> {
     }
     // Until the queue is spread over several groups, the layout is `None`. Group 0 then has all offsets and checks them
     // itself.
-    let reply = bridge.ask(Call::read::<MqStore>(Query::Layout, false)).await?;
+    let reply = bridge.ask(local_read(Query::Layout)).await?;
     let Some(QueueReply::Layout(Some(layout))) = reply.answer() else { return Ok(()) };
     let mut by_group = BTreeMap::<_, Vec<_>>::new();
     for offset in offsets {
@@ -49,7 +50,7 @@ pub async fn check_room(bridge: &Bridge, txn: &Txn) -> Result<(), Refusal> {
     // Group 0 checks its own offsets when it applies the transaction.
     by_group.remove(&0);
     for (index, offsets) in by_group {
-        bridge.ask(Call::read::<MqStore>(Query::Room(offsets), false).in_group(GroupId(index))).await?;
+        bridge.ask(local_read(Query::Room(offsets)).in_group(GroupId(index))).await?;
     }
     Ok(())
 }
@@ -65,7 +66,7 @@ async fn check_data_groups(bridge: &Bridge, txn: &Txn) -> Result<(), Refusal> {
 
     let records: Vec<_> = txn.all_steps().filter_map(Step::as_publish).collect();
     let query = Query::Topics(Some(records.iter().map(|record| record.topic.clone()).collect()));
-    let reply = bridge.ask(Call::read::<MqStore>(query, false)).await?;
+    let reply = bridge.ask(local_read(query)).await?;
     let Some(QueueReply::Topics(topics)) = reply.answer() else { return Ok(()) };
     let mut groups = BTreeSet::new();
     for (record, topic) in records.into_iter().zip(topics) {
@@ -129,13 +130,13 @@ pub async fn delivered(bridge: &Bridge, mut decided: Decided) -> Result<Vec<Publ
 /// offsets.
 pub fn remote_arrival(group: u32, position: u64) -> [Call; 2] {
     let ask = Call::ask::<MqStore>(&Question::Arrival(position).into()).in_group(GroupId(group));
-    [Call::read::<MqStore>(Query::Receipt { group, position }, false), ask]
+    [local_read(Query::AwaitDelivery { group, position }), ask]
 }
 
 /// Waits until `group` has applied the subtransaction at `position`, and returns the offsets of its records.
 async fn arrival(bridge: &Bridge, group: u32, position: u64) -> Result<Reply, Refusal> {
     // The local replica is enough: it applies only what is committed.
-    match bridge.ask(Call::read::<MqStore>(Query::Arrival(position), false).in_group(GroupId(group))).await {
+    match bridge.ask(local_read(Query::Arrival(position)).in_group(GroupId(group))).await {
         Err(Refusal::NotHosted(_)) => {
             let [receipt, offsets] = remote_arrival(group, position);
             bridge.ask(receipt).await?;
@@ -143,4 +144,10 @@ async fn arrival(bridge: &Bridge, group: u32, position: u64) -> Result<Reply, Re
         }
         reply => reply,
     }
+}
+
+/// Returns a read of the local replica, which may lag.
+fn local_read(query: Query) -> Call {
+    let linearizable = false;
+    Call::read::<MqStore>(query, linearizable)
 }

@@ -4,6 +4,9 @@
 //! A *group* is one replicated log, and each query goes to one of them. *Log time* is the time in the entries: it
 //! measures elapsed time and never goes back. The *time of day* is what the timestamps of records are compared with.
 //!
+//! Groups send each other messages, and a message's *position* is its number among those to one receiver. Every member
+//! has group 0, but only some have a given *data group*, which has only partitions.
+//!
 //! Writes are in [`Op`](super::Op). A list of results is in the order of the request. A *plan* is a read whose records
 //! may still be on disk: the caller finishes it on another thread.
 
@@ -79,11 +82,10 @@ pub enum Query {
     /// Waits until this group has applied its steps of a transaction across stores, without a time limit. The number is
     /// their position among the messages from group 0, as [`Decided::awaited`] returns it.
     Arrival(u64),
-    /// Waits until the other groups have applied all that this one has sent so far, without a time limit. It has
-    /// nothing to do with a flush to the state file.
-    Flush,
-    /// Like [`Query::Flush`], for one message. It serves a member that has no replica of the receiving group.
-    Receipt {
+    /// Waits until the other groups have applied all that this one has sent so far, without a time limit.
+    AwaitDeliveries,
+    /// Like [`Query::AwaitDeliveries`], for one message. It serves a member that has no replica of the receiving group.
+    AwaitDelivery {
         /// The receiver, from [`Decided::awaited`].
         group: u32,
         /// The position of the message, from [`Decided::awaited`].
@@ -140,8 +142,8 @@ pub enum QueueReply {
     /// The offsets that this group has given the records of a transaction across stores. `None` for a record whose
     /// topic was deleted. Pass them to [`Decided::arrived`].
     Arrival(Vec<Option<i64>>),
-    /// Answers [`Query::Flush`] and [`Query::Receipt`].
-    Flushed,
+    /// Answers [`Query::AwaitDeliveries`] and [`Query::AwaitDelivery`].
+    Delivered,
     /// Answers [`Query::Room`].
     HasRoom,
     /// The plan of a fetch. The API finishes it, so that the member never reads segment files.

@@ -65,7 +65,7 @@ use self::rights::{Need, Target};
 pub use self::shares::ShareQuery;
 use self::transactions::Transactions;
 use crate::consumer_group::Coordinator;
-use crate::transaction::{self, Participants};
+use crate::transaction::{self, LocalState};
 use crate::{
     Polls, Positions, Queue, QueueError, QueueStats, SegmentStore, SharedLimits, TopicDescription, TxnError, tables,
 };
@@ -186,7 +186,7 @@ impl Engine for MqStore {
     }
 
     fn set_limits(&mut self, limits: &LimitValues) {
-        for (limit, max) in rows_of(&mut self.shared_limits) {
+        for (limit, max) in with_limit_rows(&mut self.shared_limits) {
             *max = limits.len(limit);
         }
         self.shared_limits.apply(
@@ -205,7 +205,7 @@ impl Engine for MqStore {
     /// Selects the queries that are served during a shutdown. They fetch the result of a transaction across stores that
     /// is already committed.
     fn is_continuation(query: &Query) -> bool {
-        matches!(query, Query::Arrival(_) | Query::Receipt { .. })
+        matches!(query, Query::Arrival(_) | Query::AwaitDelivery { .. })
     }
 
     fn admit(op: &mut Op, limits: &Limits, _: &mut Rng) -> Result<(), Refusal> {
@@ -333,14 +333,14 @@ impl Engine for MqStore {
                 return Ok(self.throttle(cx, origin, QueueReply::Released));
             }
             Op::ProduceAs(sender, appends) => {
-                let all = Participants { queue, consumer_groups: &mut self.consumer_groups.coordinator, stamp_ms };
-                let answer = self.transactions.produce(cx.now, all, &sender, &appends);
+                let local = LocalState { queue, consumer_groups: &mut self.consumer_groups.coordinator, stamp_ms };
+                let answer = self.transactions.produce(cx.now, local, &sender, &appends);
                 return Ok(self.throttle(cx, origin, answer));
             }
             Op::Transaction(op) => {
                 let before = queue.sent();
-                let all = Participants { queue, consumer_groups: &mut self.consumer_groups.coordinator, stamp_ms };
-                let answer = self.transactions.apply(cx.now, all, &op);
+                let local = LocalState { queue, consumer_groups: &mut self.consumer_groups.coordinator, stamp_ms };
+                let answer = self.transactions.apply(cx.now, local, &op);
                 if awaits_delivery && origin.ticket.is_some() {
                     // The answer waits only for the groups that this transaction has messages for. Otherwise one group
                     // without a leader would hold up all transactions.
@@ -409,8 +409,8 @@ impl Engine for MqStore {
                 QueueReply::Lag(self.consumer_groups.coordinator.lag(topics, offsets, LAG_ROWS_MAX).into())
             }
             Query::Fetch(fetch) => return Ok(self.polls.fetch(queue, cx.now, ticket, fetch).map(QueueReply::Fetch)),
-            Query::Flush => return Ok(self.await_receipts(ticket, self.queue.sent())),
-            Query::Receipt { group, position } => {
+            Query::AwaitDeliveries => return Ok(self.await_receipts(ticket, self.queue.sent())),
+            Query::AwaitDelivery { group, position } => {
                 return Ok(self.await_receipts(ticket, Positions::after(group, position)));
             }
             Query::Room(offsets) => {
@@ -467,6 +467,7 @@ impl Engine for MqStore {
         let deadlines = [
             self.polls.next_deadline(),
             self.release_at,
+            // `Nanos::ZERO` asks for a turn at once.
             has_unreported_marks.then_some(Nanos::ZERO),
             self.cross_group.next_deadline(),
             self.relay.next_deadline(),
@@ -493,7 +494,9 @@ impl Engine for MqStore {
             self.release_producers(cx);
         }
         if self.queue.needs_sweep() {
-            cx.request_flush(false);
+            // Each flush sweeps only some rows, so another one must follow even if no entry is applied.
+            let urgent = false;
+            cx.request_flush(urgent);
         }
     }
 
@@ -525,7 +528,7 @@ impl Engine for MqStore {
         let mut limits = self.shared_limits;
         let mut used =
             SharedLimits::used(&self.queue, &self.consumer_groups.coordinator, &self.transactions.coordinator);
-        for ((limit, used), (_, max)) in rows_of(&mut used).into_iter().zip(rows_of(&mut limits)) {
+        for ((limit, used), (_, max)) in with_limit_rows(&mut used).into_iter().zip(with_limit_rows(&mut limits)) {
             status.usage.record(limit.setting, *used as u64, *max as u64);
         }
     }
@@ -534,6 +537,7 @@ impl Engine for MqStore {
         self.queue.stats().stored_bytes
     }
 
+    /// Takes the receipts that the leader of a data group has published to all members.
     fn on_gossip(&mut self, group: GroupId, gossip: Bytes) {
         if let Ok(received) = prost::Message::decode(gossip) {
             self.relay.heard.insert(group, received);
@@ -542,11 +546,13 @@ impl Engine for MqStore {
 
     /// Whether the records of all the queue's groups on this member have reached the quota.
     fn is_full<'a>(groups: impl Iterator<Item = &'a Self>) -> bool {
+        // The queue does not use the global groups beyond its limit.
         let mut stores = groups.take_while(|store| store.cross_group.has_queue).peekable();
         let quota_bytes = stores.peek().map_or(u64::MAX, |first| first.limits.quota_bytes);
         stores.map(|store| store.queue.stats().stored_bytes).sum::<u64>() >= quota_bytes
     }
 
+    /// Carries messages between the groups of this member. It is called at the end of each turn.
     fn coordinate(groups: &mut impl Groups<Self>) {
         relay::run(groups);
     }
@@ -571,7 +577,8 @@ impl MqStore {
         let Some(ticket) = origin.ticket.filter(|_| self.is_backlogged()) else { return Step::Done(answer) };
         self.throttled.insert(ticket, answer);
         self.release_at.get_or_insert(cx.now.after(THROTTLE_MAX));
-        cx.request_flush(true);
+        let urgent = true;
+        cx.request_flush(urgent);
         Step::Deferred
     }
 
@@ -595,7 +602,7 @@ impl MqStore {
 }
 
 /// Pairs each amount with its row in the table of limits.
-const fn rows_of(amounts: &mut SharedLimits) -> [(Limit, &mut usize); 9] {
+const fn with_limit_rows(amounts: &mut SharedLimits) -> [(Limit, &mut usize); 9] {
     [
         (limits::PRODUCER_STATES, &mut amounts.producer_states),
         (limits::TRANSACTIONAL_IDS, &mut amounts.transactional_ids),

@@ -10,6 +10,9 @@
 //! A produce operation lists its destinations in the head. Its batches follow in the same order as payload sections.
 //! A large batch is a section of its own and is not copied. Consecutive small ones are copied into one section, because
 //! each section costs a checksum and a place in the log's index.
+//!
+//! A *delay topic* keeps each record until it is due. A *dead letter* is the record that a share group appends to
+//! another topic when a record has failed for good.
 
 use std::ops::RangeInclusive;
 
@@ -279,6 +282,7 @@ impl Operation for Op {
         }
     }
 
+    /// An operation that appends records must leave disk space for the other stores, and is refused at the quota.
     fn space(&self) -> Space {
         if self.appends_records() { Space::Spare } else { Space::Any }
     }

@@ -70,7 +70,7 @@ struct Findings {
 struct Receipts {
     sender: GroupId,
     positions: Positions,
-    /// How many changes of topics each concerned group has received.
+    /// How many changes of topics have arrived, in each group that a waiting change of topics must reach.
     topics: BTreeMap<u32, u64>,
 }
 

@@ -88,8 +88,8 @@ impl Join {
             return JoinStep::Joined;
         }
         let query = Query::Transaction(transaction::Query::Joined(self.op.clone().into()));
-        // `false` selects a read that is not linearizable.
-        JoinStep::Ask(self.branch, Call::read::<MqStore>(query, false))
+        let linearizable = false;
+        JoinStep::Ask(self.branch, Call::read::<MqStore>(query, linearizable))
     }
 
     /// Takes the result of the last [`JoinStep::Ask`], and returns the next step.
@@ -116,8 +116,9 @@ impl Join {
     /// Returns the call that fails if the producer is fenced, and succeeds if it has only failed to join.
     pub(crate) fn explain(self) -> (GroupId, Call) {
         let check = transaction::Query::Check(self.op.transactional_id, self.op.producer);
-        // `true` makes the read linearizable, because a lagging replica may not know that the producer is fenced.
-        (self.coordinator, Call::read::<MqStore>(Query::Transaction(check), true))
+        // A lagging replica may not know that the producer is fenced.
+        let linearizable = true;
+        (self.coordinator, Call::read::<MqStore>(Query::Transaction(check), linearizable))
     }
 }
 

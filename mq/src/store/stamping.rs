@@ -30,6 +30,7 @@ pub struct Progress(Arc<BTreeMap<GroupId, Position>>);
 /// The term of one group, and its number of marks.
 #[derive(Clone, Copy, Debug, Default)]
 struct Position {
+    /// The term.
     epoch: u64,
     marks: u64,
 }
@@ -122,6 +123,8 @@ impl Connection {
             true if !self.is_answered => 0,
             // The client still waits, and no election has passed since the request can have been sent.
             false if now.epoch == self.idle.of(group).epoch && !op.has_one_connection() => now.marks,
+            // Only the moment before the last response is safe. The same holds for the operations of a Kafka
+            // transaction, for which that moment is enough: their client uses one connection at a time.
             _ => self.before.of(group).marks,
         };
         Op::Stamped((stamp, op).into())

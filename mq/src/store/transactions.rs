@@ -2,14 +2,14 @@
 //! transactional ids that hash to its *group*, that is its replicated log.
 //!
 //! Every replica applies the operations. Only the leader has timers, and proposes the abort of a transaction that has
-//! timed out. `Participants` lends the coordinator the queue and the consumer groups, in which it writes its markers.
+//! timed out. `LocalState` lends the coordinator the queue and the consumer groups, in which it writes its markers.
 
 use triune_member::store::Context;
 use triune_storage::StoreBatch;
 use triune_transport::Nanos;
 
 use super::{MqStore, Op, QueueReply};
-use crate::transaction::{self, Coordinator, Participants, Sender, Timers};
+use crate::transaction::{self, Coordinator, LocalState, Sender, Timers};
 use crate::{Append, tables};
 
 /// The transactional ids that one group coordinates.
@@ -29,8 +29,8 @@ impl Transactions {
         self.coordinator = coordinator;
     }
 
-    pub(super) fn apply(&mut self, now: Nanos, mut all: Participants<'_>, op: &transaction::Op) -> QueueReply {
-        let answer = self.coordinator.apply(&mut all, op);
+    pub(super) fn apply(&mut self, now: Nanos, mut local: LocalState<'_>, op: &transaction::Op) -> QueueReply {
+        let answer = self.coordinator.apply(&mut local, op);
         self.follow(now, &op.transactional_id);
         QueueReply::Transaction(answer)
     }
@@ -39,11 +39,11 @@ impl Transactions {
     pub(super) fn produce(
         &mut self,
         now: Nanos,
-        mut all: Participants<'_>,
+        mut local: LocalState<'_>,
         sender: &Sender,
         appends: &[Append],
     ) -> QueueReply {
-        let results = appends.iter().map(|append| self.coordinator.append(&mut all, sender, append)).collect();
+        let results = appends.iter().map(|append| self.coordinator.append(&mut local, sender, append)).collect();
         self.follow(now, &sender.transactional_id);
         QueueReply::Produce(results)
     }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::participants::Participants;
+use super::participants::LocalState;
 use crate::Marker;
 use crate::branch::{Branch, Participant, Producer};
 use crate::wire::{DecodeError, ErrorCode, from_stored, to_stored};
@@ -32,17 +32,17 @@ impl Branches {
     }
 
     /// Removes the branch of `id`, and writes the marker to its participants.
-    pub(crate) fn end(&mut self, all: &mut Participants<'_>, id: String, marker: Marker) {
+    pub(crate) fn end(&mut self, local: &mut LocalState<'_>, id: String, marker: Marker) {
         let branch = self.by_id.remove(&id).unwrap_or_default();
-        all.write_markers(&id, marker, branch.participants);
+        local.write_markers(&id, marker, branch.participants);
         self.dirty.insert(id);
     }
 
     /// Aborts the branches of all transactions that the group `coordinator` coordinates.
-    pub(crate) fn abort_all(&mut self, all: &mut Participants<'_>, coordinator: u32) {
-        let selected = self.by_id.iter().filter(|(id, _)| all.queue.layout().of_name(id) == coordinator);
+    pub(crate) fn abort_all(&mut self, local: &mut LocalState<'_>, coordinator: u32) {
+        let selected = self.by_id.iter().filter(|(id, _)| local.queue.layout().of_name(id) == coordinator);
         for (id, producer) in selected.map(|(id, branch)| (id.clone(), branch.producer)).collect::<Vec<_>>() {
-            self.end(all, id, Marker { producer_id: producer.id, epoch: producer.epoch, commit: false });
+            self.end(local, id, Marker { producer_id: producer.id, epoch: producer.epoch, commit: false });
         }
     }
 

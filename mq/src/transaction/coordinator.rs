@@ -5,6 +5,9 @@
 //! some of those. Such a group accepts the transaction's writes through a *branch* (`branches.rs`), which a *join*
 //! message creates. The limits are counted by *family*: ids that differ only in generated parts share their part of a
 //! limit.
+//!
+//! The queue's store calls it for each log entry and each read. `LocalState` lends it this group's partitions and
+//! consumer groups, and the *log time* of the entry (`stamp_ms`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +15,7 @@ use bytes::Bytes;
 
 use super::branches::{self, Branches};
 use super::op::{Action, Op, Query, Sender, TransactionReply};
-use super::participants::Participants;
+use super::participants::LocalState;
 use super::state::{Scope, Transaction};
 use crate::branch::{Branch, Participant, Producer};
 use crate::queue::groups::message::Message;
@@ -41,8 +44,8 @@ pub struct Coordinator {
 
 impl Coordinator {
     /// Applies a logged operation. The leader's timers must follow it afterwards.
-    pub fn apply(&mut self, all: &mut Participants<'_>, op: &Op) -> TransactionReply {
-        self.try_apply(all, op).unwrap_or_else(TransactionReply::Failed)
+    pub fn apply(&mut self, local: &mut LocalState<'_>, op: &Op) -> TransactionReply {
+        self.try_apply(local, op).unwrap_or_else(TransactionReply::Failed)
     }
 
     /// Appends a batch of a request with a transactional id. The leader's timers must follow this too.
@@ -51,39 +54,44 @@ impl Coordinator {
     /// As [`Queue::append`](crate::Queue::append), or if the batch is not part of the id's ongoing transaction.
     pub fn append(
         &mut self,
-        all: &mut Participants<'_>,
+        local: &mut LocalState<'_>,
         sender: &Sender,
         append: &Append,
     ) -> Result<Appended, QueueError> {
-        let Some(producer) = Producer::of(&append.batch) else { return all.queue.append(append, all.stamp_ms) };
-        all.queue.check_local(&append.topic, append.partition)?;
+        let Some(producer) = Producer::of(&append.batch) else { return local.queue.append(append, local.stamp_ms) };
+        local.queue.check_local(&append.topic, append.partition)?;
 
         let id = &sender.transactional_id;
         let partition = Participant::Partition(append.topic.clone(), append.partition);
-        let admitted = if all.coordinates(id) {
-            self.check(id, producer).and_then(|()| self.include(id, vec![partition], sender.v2, all.stamp_ms))
+        let admitted = if local.coordinates(id) {
+            // In version 2 of the protocol, a batch adds its own partition. Older clients must have added it before.
+            self.check(id, producer).and_then(|()| self.include(id, vec![partition], sender.v2, local.stamp_ms))
         } else {
             self.branches.check(id, producer, &[partition])
         };
 
         // The producer retries this batch, and its later batches must not overtake it.
         if admitted == Err(NO_ROOM) {
-            all.queue.await_retry(append, all.stamp_ms);
+            local.queue.await_retry(append, local.stamp_ms);
         }
         admitted.map_err(|code| match code {
             ErrorCode::PRODUCER_FENCED => QueueError::StaleProducerEpoch,
             NO_ROOM => QueueError::TooManyParticipants,
             code => QueueError::Transaction(code),
         })?;
-        all.queue.append_admitted(append, all.stamp_ms)
+        local.queue.append_admitted(append, local.stamp_ms)
     }
 
     /// Before an abort, sends its marks to the other groups of the transaction. A *mark* makes a group refuse the
     /// producer's older requests that arrive late. A batch or an offset that is still on its way there could otherwise
     /// enter the next transaction.
     pub(crate) fn mark_branches(&self, queue: &mut Queue, op: &Op, subjects: &[u64]) {
-        let aborted = self.by_id.get(&op.transactional_id).filter(|it| op.aborts() && it.producer == op.producer);
-        for participant in aborted.into_iter().flat_map(|it| it.participants.range(Participant::Group(0)..)) {
+        let Some(transaction) = self.by_id.get(&op.transactional_id) else { return };
+        if !op.aborts() || transaction.producer != op.producer {
+            return;
+        }
+        // Groups sort after all other participants.
+        for participant in transaction.participants.range(Participant::Group(0)..) {
             if let Participant::Group(group) = participant {
                 queue.send(*group, &Message::Mark(subjects.to_vec()));
             }
@@ -155,10 +163,10 @@ impl Coordinator {
     }
 
     /// Aborts every ongoing transaction, as if it had timed out.
-    pub(crate) fn abort_all(&mut self, all: &mut Participants<'_>) {
+    pub(crate) fn abort_all(&mut self, local: &mut LocalState<'_>) {
         let ongoing = self.by_id.iter().filter(|(_, transaction)| transaction.is_ongoing());
         for (transactional_id, number) in ongoing.map(|(id, it)| (id.clone(), it.number)).collect::<Vec<_>>() {
-            self.apply(all, &Op { transactional_id, action: Action::Expire { number }, ..Op::default() });
+            self.apply(local, &Op { transactional_id, action: Action::Expire { number }, ..Op::default() });
         }
     }
 
@@ -166,37 +174,37 @@ impl Coordinator {
     ///
     /// Other groups may have batches of the lost epochs. Issuing such an epoch again would make new batches pass for
     /// duplicates.
-    pub(crate) fn replace_producers(&mut self, all: &mut Participants<'_>) {
+    pub(crate) fn replace_producers(&mut self, local: &mut LocalState<'_>) {
         for id in self.by_id.keys().cloned().collect::<Vec<_>>() {
-            let producer = Producer { id: all.queue.init_producer(), epoch: 0 };
+            let producer = Producer { id: local.queue.init_producer(), epoch: 0 };
             let replace = |transaction: &mut Transaction| {
                 transaction.producer = producer;
                 Ok(())
             };
-            self.change(&id, all.stamp_ms, replace).expect("the id exists");
+            self.change(&id, local.stamp_ms, replace).expect("the id exists");
         }
     }
 
-    fn try_apply(&mut self, all: &mut Participants<'_>, op: &Op) -> Result<TransactionReply, ErrorCode> {
+    fn try_apply(&mut self, local: &mut LocalState<'_>, op: &Op) -> Result<TransactionReply, ErrorCode> {
         let id = &op.transactional_id;
         let sender = op.producer;
-        let stamp_ms = all.stamp_ms;
-        if !all.coordinates(op.routing_name()) {
+        let stamp_ms = local.stamp_ms;
+        if !local.coordinates(op.routing_name()) {
             return Err(ErrorCode::NOT_COORDINATOR);
         }
-        let scope = &mut Scope { id, participants: all };
+        let scope = &mut Scope { id, local };
         match &op.action {
             Action::Init { timeout_ms } => {
                 self.create(id, *timeout_ms, stamp_ms)?;
                 self.change(id, stamp_ms, |transaction| transaction.init(scope, sender, *timeout_ms))
             }
-            Action::AddPartitions(topics) => self.add_partitions(all, op, topics),
+            Action::AddPartitions(topics) => self.add_partitions(local, op, topics),
             Action::AddConsumerGroup(group_id) => {
                 consumer_group::check_id(group_id)?;
-                self.add(all, op, vec![Participant::ConsumerGroup(group_id.clone())])?;
+                self.add(local, op, vec![Participant::ConsumerGroup(group_id.clone())])?;
                 Ok(TransactionReply::Producer(sender))
             }
-            Action::CommitOffsets(request) => self.commit_offsets(all, op, request),
+            Action::CommitOffsets(request) => self.commit_offsets(local, op, request),
             Action::End { commit } => {
                 self.change(id, stamp_ms, |transaction| transaction.end(scope, sender, *commit, op.v2))
             }
@@ -229,62 +237,63 @@ impl Coordinator {
 
     fn add_partitions(
         &mut self,
-        all: &mut Participants<'_>,
+        local: &mut LocalState<'_>,
         op: &Op,
         topics: &[TopicPartitions],
     ) -> Result<TransactionReply, ErrorCode> {
         let named = || topics.iter().flat_map(|topic| topic.partitions.iter().map(|index| (&topic.name, *index)));
-        let code = if named().all(|(topic, index)| all.queue.has_partition(topic, index)) {
-            self.add(all, op, Participant::partitions(topics))?;
+        let code = if named().all(|(topic, index)| local.queue.has_partition(topic, index)) {
+            self.add(local, op, Participant::partitions(topics))?;
             ErrorCode::NONE
         } else {
             ErrorCode::OPERATION_NOT_ATTEMPTED
         };
         let outcome = |topic: &str, index| {
-            if all.queue.has_partition(topic, index) { code } else { ErrorCode::UNKNOWN_TOPIC_OR_PARTITION }
+            if local.queue.has_partition(topic, index) { code } else { ErrorCode::UNKNOWN_TOPIC_OR_PARTITION }
         };
         Ok(TransactionReply::Partitions(TopicPartitions::results(topics, outcome)))
     }
 
     fn commit_offsets(
         &mut self,
-        all: &mut Participants<'_>,
+        local: &mut LocalState<'_>,
         op: &Op,
         request: &OffsetCommitRequest,
     ) -> Result<TransactionReply, ErrorCode> {
         consumer_group::check_id(&request.group_id)?;
         let id = &op.transactional_id;
         let consumer_group = vec![Participant::ConsumerGroup(request.group_id.clone())];
-        if all.coordinates(id) {
+        if local.coordinates(id) {
             self.check(id, op.producer)?;
-            self.include(id, consumer_group, op.v2, all.stamp_ms)?;
+            self.include(id, consumer_group, op.v2, local.stamp_ms)?;
         } else {
             self.branches.check(id, op.producer, &consumer_group)?;
         }
-        let exists = |topic: &str, index| all.queue.has_partition(topic, index);
-        let results = all.consumer_groups.commit_pending(all.stamp_ms, request, op.producer.id, &exists);
+        let exists = |topic: &str, index| local.queue.has_partition(topic, index);
+        let results = local.consumer_groups.commit_pending(local.stamp_ms, request, op.producer.id, &exists);
         Ok(TransactionReply::Partitions(results))
     }
 
     /// Adds participants to the transaction, and sends a join to the other groups that have some of them.
     ///
     /// A join is sent even for known participants, because a topic may have been created again in other groups.
-    fn add(&mut self, all: &mut Participants<'_>, op: &Op, mut wanted: Vec<Participant>) -> Result<(), ErrorCode> {
+    fn add(&mut self, local: &mut LocalState<'_>, op: &Op, mut wanted: Vec<Participant>) -> Result<(), ErrorCode> {
         let id = &op.transactional_id;
         let producer = op.producer;
         self.check(id, producer)?;
 
         let mut joins = BTreeMap::<_, BTreeSet<_>>::new();
         for participant in &wanted {
-            if let Some(group) = all.other_group(participant) {
+            if let Some(group) = local.other_group(participant) {
                 joins.entry(group).or_default().insert(participant.clone());
             }
         }
 
         wanted.extend(joins.keys().copied().map(Participant::Group));
-        self.include(id, wanted, true, all.stamp_ms)?;
+        let may_add = true;
+        self.include(id, wanted, may_add, local.stamp_ms)?;
         for (group, participants) in joins {
-            all.queue.send(group, &Message::Join(id.clone(), Branch { producer, participants }));
+            local.queue.send(group, &Message::Join(id.clone(), Branch { producer, participants }));
         }
         Ok(())
     }

@@ -7,39 +7,44 @@
 //!
 //! A *data group*, which has only partitions, can also be recovered alone, or lose everything. So it learns of either
 //! kind of recovery from group 0.
+//!
+//! The queue's store calls this file. `LocalState` is this group's partitions and consumer groups.
 
 use super::coordinator::Coordinator;
-use super::participants::Participants;
+use super::participants::LocalState;
 use crate::queue::groups::message::{ALL_GROUPS, Message};
 use crate::{Delivery, FIRST_DATA_GROUP, TopicDescription};
 
 impl Delivery {
     /// Applies the messages that are new. Returns the topics that they deleted.
-    pub fn apply(&self, all: &mut Participants<'_>, transactions: &mut Coordinator) -> Vec<TopicDescription> {
+    pub fn apply(&self, local: &mut LocalState<'_>, transactions: &mut Coordinator) -> Vec<TopicDescription> {
         let mut deleted = Vec::new();
         for message @ (position, _) in self.messages() {
-            match self.receive(all.queue, message, &mut deleted) {
-                Some(Message::ResetShare(reset)) => all.queue.reset_windows(&reset),
-                Some(Message::DeleteShare(id)) => all.queue.shares.forget(&id, |_| true),
+            match self.receive(local.queue, message, &mut deleted) {
+                Some(Message::ResetShare(reset)) => local.queue.reset_windows(&reset),
+                Some(Message::DeleteShare(id)) => local.queue.shares.forget(&id, |_| true),
                 Some(Message::Subtransaction(subtransaction)) => {
-                    subtransaction.arrive(all.queue, all.consumer_groups, position, all.stamp_ms)
+                    subtransaction.arrive(local.queue, local.consumer_groups, position, local.stamp_ms)
                 }
-                Some(Message::AbortAll) => transactions.branches.abort_all(all, self.sender()),
+                Some(Message::AbortAll) => transactions.branches.abort_all(local, self.sender()),
                 Some(Message::Recovered(lost)) => {
                     // A recovered data group may have lost the abort of a branch, which is its part of a transaction.
                     // The producer's next commit would then commit the aborted records too. So it aborts all its
                     // branches.
-                    let layout = all.queue.layout();
-                    if layout.index >= FIRST_DATA_GROUP && [layout.index, ALL_GROUPS].contains(&lost) {
+                    let layout = local.queue.layout();
+                    let is_data_group = layout.index >= FIRST_DATA_GROUP;
+                    let was_recovered = lost == layout.index || lost == ALL_GROUPS;
+                    if is_data_group && was_recovered {
                         for coordinator in 0..layout.count {
-                            transactions.branches.abort_all(all, coordinator);
+                            transactions.branches.abort_all(local, coordinator);
                         }
                     }
-                    all.on_recovered(transactions);
+                    local.on_recovered(transactions);
                 }
                 Some(Message::Join(id, branch)) => transactions.branches.join(id, branch),
-                Some(Message::End(id, marker)) => transactions.branches.end(all, id, marker),
+                Some(Message::End(id, marker)) => transactions.branches.end(local, id, marker),
                 Some(_) => unreachable!("the queue takes its own messages"),
+                // The queue has applied the message itself, or had received it before.
                 None => {}
             }
         }
@@ -47,7 +52,7 @@ impl Delivery {
     }
 }
 
-impl Participants<'_> {
+impl LocalState<'_> {
     /// Makes this group agree with the others after a forced recovery. Call it in every group but the data groups, at
     /// the first entry after the loss.
     ///
@@ -70,6 +75,7 @@ impl Participants<'_> {
         }
     }
 
+    /// Aborts the transactions that this group coordinates, because the recovered group may have lost their records.
     fn on_recovered(&mut self, transactions: &mut Coordinator) {
         transactions.abort_all(self);
         self.queue.on_recovered();

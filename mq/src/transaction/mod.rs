@@ -31,5 +31,5 @@ mod timers;
 pub use crate::branch::Producer;
 pub use coordinator::Coordinator;
 pub use op::{Action, Op, Query, Sender, TransactionReply};
-pub use participants::Participants;
+pub use participants::LocalState;
 pub(crate) use timers::Timers;

@@ -10,7 +10,7 @@ use crate::{Marker, Queue, consumer_group};
 
 /// The state that transactions write to, while one log entry is applied.
 #[derive(Debug)]
-pub struct Participants<'a> {
+pub struct LocalState<'a> {
     /// Stores batches and markers, and issues producer ids.
     pub queue: &'a mut Queue,
     /// Stores offsets.
@@ -19,7 +19,7 @@ pub struct Participants<'a> {
     pub stamp_ms: u64,
 }
 
-impl Participants<'_> {
+impl LocalState<'_> {
     /// Whether this group coordinates the transactional id or consumer group with this name.
     pub(super) fn coordinates(&self, id: &str) -> bool {
         self.queue.layout().of_name(id) == self.queue.layout().index

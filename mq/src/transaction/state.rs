@@ -2,10 +2,13 @@
 //!
 //! `mod.rs` draws the states. A producer is an id with an epoch, and raising the epoch *fences* the requests that still
 //! have the old one. `v2` is version 2 of the protocol (KIP-890), in which every transaction raises it.
+//!
+//! `coordinator.rs` calls it for each operation. A transaction's *participants* are what it has written to: partitions,
+//! consumer groups, and other replicated logs. Each gets a *marker* with the outcome.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::participants::Participants;
+use super::participants::LocalState;
 use crate::Marker;
 use crate::branch::{Participant, Producer};
 use crate::wire::{DecodeError, DescribedTransaction, ErrorCode, Reader, TopicPartitions, Wire, Writer, messages};
@@ -33,7 +36,8 @@ messages! {
 /// What a transaction needs to send its markers.
 pub(super) struct Scope<'a, 'b> {
     pub(super) id: &'a str,
-    pub(super) participants: &'a mut Participants<'b>,
+    /// The partitions and consumer groups of this replicated log, and its messages to the other logs.
+    pub(super) local: &'a mut LocalState<'b>,
 }
 
 /// The state of a transaction. Clients see the names of the variants, which are Kafka's.
@@ -86,10 +90,12 @@ impl Transaction {
         // A sender with the previous identity repeats this request, or its transaction has timed out. The epoch was
         // raised for it already, so it is not raised again.
         if !self.is_previous(sender) {
-            if sender.id >= 0 && self.producer.id >= 0 && sender != self.producer {
+            // An id of -1 means none: the client is new, or the transactional id is.
+            let both_have_ids = sender.id >= 0 && self.producer.id >= 0;
+            if both_have_ids && sender != self.producer {
                 return Err(ErrorCode::PRODUCER_FENCED);
             }
-            self.decide(scope, false, Epoch::Raised);
+            self.abort(scope, Epoch::Raised);
             self.previous = sender;
         }
         self.state = State::Empty;
@@ -137,7 +143,7 @@ impl Transaction {
         let has_timed_out = self.is_previous(sender) && self.state == State::CompleteAbort;
         if !has_timed_out {
             self.check(sender)?;
-            self.decide(scope, false, Epoch::Kept);
+            self.abort(scope, Epoch::Kept);
         }
         Ok(())
     }
@@ -148,7 +154,7 @@ impl Transaction {
         if !self.is_ongoing() || number != self.number {
             return Err(ErrorCode::INVALID_TXN_STATE);
         }
-        self.decide(scope, false, Epoch::Raised);
+        self.abort(scope, Epoch::Raised);
         Ok(())
     }
 
@@ -189,8 +195,14 @@ impl Transaction {
         crc32c::crc32c_append(crc32c::crc32c(id.as_bytes()), words.map(u64::to_be_bytes).as_flattened()).into()
     }
 
+    /// Whether the sender still has the identity from before the last new epoch.
     fn is_previous(&self, sender: Producer) -> bool {
         sender.id >= 0 && sender == self.previous
+    }
+
+    fn abort(&mut self, scope: &mut Scope<'_, '_>, epoch: Epoch) {
+        let commit = false;
+        self.decide(scope, commit, epoch);
     }
 
     /// Ends the transaction, and writes the marker to all its participants.
@@ -201,12 +213,12 @@ impl Transaction {
             self.producer.epoch += 1;
         }
         let marker = Marker { producer_id: self.producer.id, epoch: self.producer.epoch, commit };
-        scope.participants.write_markers(scope.id, marker, std::mem::take(&mut self.participants));
+        scope.local.write_markers(scope.id, marker, std::mem::take(&mut self.participants));
 
         // A new transactional id has no producer id yet (-1). An old one needs another when its epochs run out: the
         // highest is reserved for the last marker of a producer id.
         if self.producer.id < 0 || self.producer.epoch == i16::MAX {
-            self.producer = Producer { id: scope.participants.queue.init_producer(), epoch: 0 };
+            self.producer = Producer { id: scope.local.queue.init_producer(), epoch: 0 };
         }
     }
 }

@@ -106,7 +106,7 @@ impl Sink for StoreSink {
     async fn flush(&self) -> Result<(), String> {
         let Commits { bridge, bound_keys, .. } = &*self.commits;
         let flush = async {
-            let read = bridge.call(MemberCall::read::<MqStore>(mq::Query::Flush, true), None, false);
+            let read = bridge.call(MemberCall::read::<MqStore>(mq::Query::AwaitDeliveries, true), None, false);
             let (header, _) =
                 timeout(FLUSH_TIMEOUT, read).await.or(Err(Refusal::TimedOut))?.map_err(|it| it.refusal)?;
             if bound_keys.bindings.is_empty() { Ok(()) } else { bound_keys.sync(header.revision).await }

@@ -111,11 +111,11 @@ fn a_flush_waits_for_the_transactions_of_other_members() {
     write(c, 2, Op::Freeze { id: 1, ms: 60_000 }).unwrap();
     let success = vec![Publish { partition: Some(2), ..Publish::new("t", "") }.into()];
     c.call(1, Call::write(Op::Txn(Txn { success, ..Txn::default() }))).unwrap();
-    let flush = c.ask(0, read_call(Query::Flush, true));
+    let flush = c.ask(0, read_call(Query::AwaitDeliveries, true));
     c.run_for(Nanos::from_secs(2));
     assert!(!c.nodes[0].answers.contains_key(&flush));
     write(c, 2, Op::Freeze { id: 1, ms: 0 }).unwrap();
-    assert_eq!((c.answer(0, flush).1, stable_offsets(c)), (Ok(Reply::Mq(QueueReply::Flushed)), [0, 0, 1]));
+    assert_eq!((c.answer(0, flush).1, stable_offsets(c)), (Ok(Reply::Mq(QueueReply::Delivered)), [0, 0, 1]));
 }
 
 #[test]

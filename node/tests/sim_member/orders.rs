@@ -119,7 +119,7 @@ impl Orders {
 
     pub fn arrived(&mut self, id: RequestId, now: Nanos, result: Result<Reply, Refusal>, counters: &mut Counters) {
         let (order, mut decided, remote) = self.open.remove(&id).expect("the caller checked");
-        if let Err(Refusal::NotHosted(_)) | Ok(Reply::Mq(mq::QueueReply::Flushed)) = result {
+        if let Err(Refusal::NotHosted(_)) | Ok(Reply::Mq(mq::QueueReply::Delivered)) = result {
             return self.undelivered.push((order, decided, Some(result.is_ok().into())));
         }
         if let Ok(Reply::Mq(mq::QueueReply::Arrival(offsets))) = result {

@@ -5,7 +5,8 @@
 //! ```
 //! The cleaner makes a [`Pass`] for a partition whose [`Job`] needs compaction, and logs each rewritten chunk as a
 //! [`Cleanup`]. A *chunk* is a run of batches that is stored as one row. Earlier passes have compacted the records
-//! below `compacted_end`, and those above it are *dirty*.
+//! below `compacted_end`, and those above it are *dirty*. Retention has removed those below `trimmed_end`. A `Job` is a
+//! copy of the partition's state, and its `Progress` has these bounds.
 //!
 //! 1. Records keep their offsets, their order and their bytes. The newest record of a pass always stays.
 //! 2. Rewriting goes from the oldest record to the newest. So wherever a pass is abandoned, no record below
@@ -97,10 +98,9 @@ impl Job {
     /// Whether the time in `setting` has passed since the last compaction, or since the oldest record if there was
     /// none.
     fn has_waited(&self, setting: Setting) -> bool {
-        self.progress
-            .compacted_ms
-            .or(self.progress.oldest_ms.map(|ms| self.log_ms(ms)))
-            .is_some_and(|ms| self.has_elapsed(setting, ms))
+        let oldest_record_ms = self.progress.oldest_ms.map(|ms| self.log_ms(ms));
+        let since_ms = self.progress.compacted_ms.or(oldest_record_ms);
+        since_ms.is_some_and(|ms| self.has_elapsed(setting, ms))
     }
 
     fn are_tombstones_due(&self) -> bool {
@@ -151,6 +151,7 @@ impl Pass {
         self.rewrite()
     }
 
+    /// Notes the keys of the next dirty batches, and chooses the next phase when there are no more.
     fn map(&mut self) -> Result<(), QueueError> {
         let mut read_bytes = 0;
         let mut ended = false;
@@ -212,6 +213,7 @@ impl Pass {
             for batch in BatchView::all(chunk).take_while(|batch| batch.end_offset() <= end) {
                 self.rewrite_batch(batch, &mut step);
             }
+            // An earlier pass wrote this chunk, so the new one replaces its row.
             if self.rewritten_end <= next.compacted_end {
                 step.replaced.push(self.rewritten_end);
                 step.reread_bytes = step.read_bytes;
@@ -243,6 +245,7 @@ impl Pass {
         Ok(Some(Cleanup { replaced: step.replaced, chunk: step.chunk.into(), ..self.job.advance(next) }))
     }
 
+    /// Appends what remains of a batch to the new chunk. `stamp` copies a batch unchanged.
     fn rewrite_batch(&mut self, batch: BatchView<'_>, step: &mut Rewrite) {
         // A batch without records is kept only while it is the last of its chunk.
         let start = step.empty_tail.take().unwrap_or(step.chunk.len());
@@ -267,7 +270,10 @@ impl Pass {
     fn filter(&mut self, batch: BatchView<'_>, step: &mut Rewrite) -> Option<Batch> {
         // An earlier pass may have skipped this batch, and left records in it that newer ones replace. This pass has
         // not mapped those keys, so removing a later tombstone could bring an old value back.
-        self.passed_skipped |= batch.compression() != Compression::None && batch.base_offset() < self.skipped_end;
+        let may_have_been_skipped = batch.compression() != Compression::None && batch.base_offset() < self.skipped_end;
+        if may_have_been_skipped {
+            self.passed_skipped = true;
+        }
         let inflated = batch.inflate().ok()?;
         let is_aborted = self.job.aborted.contain(batch);
         step.inflated_bytes += inflated.len();
@@ -295,11 +301,14 @@ impl Pass {
     /// Ends the pass, and notes in `next` when the next one is due.
     fn finish(&mut self, next: &mut Progress) {
         self.phase = Phase::Done;
+        // A pass with a full map has left dirty records, so it does not restart the wait for the next pass.
         if !self.is_map_full() {
             next.compacted_ms = Some(self.job.now_ms);
         }
-        // A running wait is not extended, or frequent passes would keep tombstones forever.
-        if self.job.expired_tombstones_end() == next.tombstones_end {
+        // The tombstones below `tombstones_end` wait for `delete.retention.ms`, counted from `tombstones_ms`. A running
+        // wait is not extended, or frequent passes would keep tombstones forever. Both sides are 0 if none wait.
+        let is_wait_over = self.job.expired_tombstones_end() == next.tombstones_end;
+        if is_wait_over {
             next.tombstones_ms = self.job.now_ms;
             next.tombstones_end = if self.kept_tombstone { self.mapped_end } else { 0 };
         }

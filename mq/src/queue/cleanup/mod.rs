@@ -57,8 +57,10 @@ pub struct DeleteRecords {
 pub struct Cleanup {
     #[prost(string, tag = "1")]
     topic: String,
+    /// Tells the topic from an earlier or later one of the same name.
     #[prost(uint64, tag = "2")]
     topic_number: u64,
+    /// The number of the topic's changes when the step was made.
     #[prost(uint64, tag = "3")]
     topic_version: u64,
     #[prost(int32, tag = "4")]
@@ -111,6 +113,7 @@ pub(super) struct Progress {
     /// The tombstones below this offset were compacted by `tombstones_ms`. 0 if none wait for their removal.
     #[prost(int64, tag = "9")]
     tombstones_end: i64,
+    /// The log time from which `delete.retention.ms` counts for those tombstones.
     #[prost(int64, tag = "10")]
     tombstones_ms: i64,
     /// The size of the first remaining batch, or 0 if unknown. It serves retention by size as `oldest_ms` does by time.
@@ -160,6 +163,7 @@ struct Job {
     progress: Progress,
     /// All bytes that were ever appended.
     appended_bytes: u64,
+    /// The last stable offset.
     stable_end: i64,
     /// The aborted transactions that compaction has not passed yet.
     aborted: AbortedRanges,
@@ -186,7 +190,7 @@ impl Queue {
             return Err(QueueError::OffsetOutOfRange);
         }
         self.partitions.set_progress(id, partition.progress().with_start(below));
-        self.chain([id.topic, id.index as u64, below.cast_unsigned()]);
+        self.add_to_digest([id.topic, id.index as u64, below.cast_unsigned()]);
         Ok(self.partitions.get(id).start_offset())
     }
 
@@ -234,7 +238,7 @@ impl Queue {
         self.partitions.clean(id, cleanup);
         self.manifest.trim(id, if is_detached { i64::MAX } else { progress.trimmed_end });
         self.isolation.forget_aborted((id, i64::MIN)..(id, progress.trimmed_end));
-        self.chain([id.topic, id.index as u64, progress.removed_bytes, crc32c::crc32c(&cleanup.chunk).into()]);
+        self.add_to_digest([id.topic, id.index as u64, progress.removed_bytes, crc32c::crc32c(&cleanup.chunk).into()]);
         true
     }
 

@@ -29,6 +29,7 @@ impl Job {
     pub(super) fn needs_trim(&self) -> bool {
         let Progress { start_offset, trimmed_end, removed_bytes, oldest_ms, first_bytes, .. } = self.progress;
         let has_deleted_records = start_offset > trimmed_end;
+        // `first_bytes` is the size of the first batch, or 0 if that is unknown. A batch has at least one byte.
         let is_too_large = self.leaves_enough(removed_bytes + first_bytes.max(1));
         let may_be_too_old = match oldest_ms {
             Some(oldest_ms) => self.is_expired(oldest_ms),
@@ -46,6 +47,7 @@ impl Job {
         }
         let mut next = Progress { oldest_ms: None, first_bytes: 0, ..self.progress };
         self.skip_extents(&mut next);
+        // Local records can go only after all that are only in the bucket.
         if next.trimmed_end >= next.local_start {
             self.skip_by_index(&mut next)?;
             let mut bytes = next.removed_bytes;
@@ -110,6 +112,7 @@ impl Job {
             if prefix.end_offset <= next.trimmed_end.max(next.compacted_end) {
                 return true;
             }
+            // `removed_bytes` also counts what compaction has added by compressing worse than the producer.
             let prefix = Prefix { bytes: prefix.bytes + next.grown_bytes, ..prefix };
             let removable = self.is_removable(prefix);
             if removable {
@@ -132,6 +135,7 @@ impl Job {
         if next.first_bytes == 0 {
             next.first_bytes = batch.len() as u64;
         }
+        // A batch without a timestamp does not end the search, because it expires with a later one.
         next.oldest_ms = batch.time_ms();
         next.oldest_ms.is_some()
     }

@@ -111,10 +111,12 @@ struct Job {
     target: Topic,
     schedule: Schedule,
     start_offset: i64,
+    /// The last stable offset.
     stable_end: i64,
     aborted: AbortedRanges,
+    /// The records below this offset have left memory, and are read from the store.
     evicted_end: i64,
-    /// The chunks from `evicted_end` on, each with its end offset.
+    /// The runs of batches from `evicted_end` on, each with its end offset.
     in_memory: Vec<(i64, Bytes)>,
 }
 
@@ -183,7 +185,12 @@ impl Queue {
             self.partitions.set_progress(id, progress.with_start(release.start_after));
         }
         let released = release.after.released.map_or(-1, |slot| slot.offset);
-        self.chain([id.topic, id.index as u64, release.after.scanned_end.cast_unsigned(), released.cast_unsigned()]);
+        self.add_to_digest([
+            id.topic,
+            id.index as u64,
+            release.after.scanned_end.cast_unsigned(),
+            released.cast_unsigned(),
+        ]);
     }
 
     /// Returns the work for one partition, if it has new or due records and its target exists.

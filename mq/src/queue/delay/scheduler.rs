@@ -21,7 +21,7 @@ use crate::batch::record::RecordView;
 use crate::queue::rows::PartitionId;
 use crate::{Batch, Compression, QueueError, Setting, partition_for_key};
 
-/// Works out the [`Release`]s of one group. It belongs on a thread that may block.
+/// Works out the [`Release`]s of one replicated log. It belongs on a thread that may block.
 ///
 /// It remembers up to a million waiting records, in about 50 MB. With more, it reads their partitions repeatedly.
 #[derive(Debug, Default)]
@@ -45,8 +45,8 @@ struct Waiting {
     retry_at_ms: i64,
 }
 
-/// The state of one [`Scheduler::step`].
-struct Step {
+/// How much one [`Scheduler::step`] has read and moved so far, in all partitions.
+struct StepBudget {
     now_ms: i64,
     index_len_max: usize,
     read_bytes: usize,
@@ -70,8 +70,10 @@ impl Scheduler {
     pub fn step(&mut self, Due { now_ms, partitions, mut jobs }: Due) -> Vec<Release> {
         self.partitions.retain(|id, _| partitions.contains(id));
         let index_len_max = INDEXED_MAX.div_ceil(partitions.len().max(1));
-        let mut step = Step { now_ms, index_len_max, read_bytes: 0, moved_bytes: 0, is_behind: false };
-        jobs.sort_by_key(|job| (Some(job.id) <= self.last_served, job.id));
+        let mut step = StepBudget { now_ms, index_len_max, read_bytes: 0, moved_bytes: 0, is_behind: false };
+        // The partitions up to the last one served go to the end of the line.
+        let had_its_turn = |id: PartitionId| self.last_served.is_some_and(|last| id <= last);
+        jobs.sort_by_key(|job| (had_its_turn(job.id), job.id));
         let mut releases = Vec::new();
         for job in jobs {
             if step.is_full() {
@@ -97,7 +99,7 @@ impl Scheduler {
 
 impl Waiting {
     /// Does one step in one partition, and returns the release if its schedule changes.
-    fn advance(&mut self, job: &Job, step: &mut Step) -> Result<Option<Release>, QueueError> {
+    fn advance(&mut self, job: &Job, step: &mut StepBudget) -> Result<Option<Release>, QueueError> {
         // The partition pauses after a failed read. The range has a lower bound because the time of day may have been
         // set back since, which would otherwise prolong the pause.
         if (self.retry_at_ms - RETRY_MS..self.retry_at_ms).contains(&step.now_ms) {
@@ -131,14 +133,16 @@ impl Waiting {
     }
 
     /// Indexes the records that wait. A new record whose slot has already passed moves at once.
-    fn scan(&mut self, job: &Job, step: &mut Step, moved: &mut Vec<Moved>) -> Result<(), QueueError> {
+    fn scan(&mut self, job: &Job, step: &mut StepBudget, moved: &mut Vec<Moved>) -> Result<(), QueueError> {
         let Schedule { scanned_end, released, .. } = self.schedule;
         self.indexed_end = self.indexed_end.max(job.start_offset);
         while self.indexed_end < job.stable_end && !step.is_full() {
             let mut stopped_at = None;
             let (end, read_bytes) = job.visit_chunk(self.indexed_end..job.stable_end, &mut |codec, record| {
+                // A record without a due time is due at once.
                 let slot = Slot { due_ms: record.deliver_at_ms().unwrap_or(0), offset: record.offset };
-                if Some(slot) > released {
+                let still_waits = released.is_none_or(|released| slot > released);
+                if still_waits {
                     self.index.insert(slot, record.content.len(), step.index_len_max);
                 } else if slot.offset >= scanned_end {
                     // This record is new, and its slot is not above `released`, so it must move when the scan passes
@@ -164,7 +168,7 @@ impl Waiting {
 
     /// Moves the indexed records that are due. It has limits of its own, so that a flood of new records does not delay
     /// them.
-    fn take_due(&mut self, job: &Job, step: &mut Step, moved: &mut Vec<Moved>) -> Result<(), QueueError> {
+    fn take_due(&mut self, job: &Job, step: &mut StepBudget, moved: &mut Vec<Moved>) -> Result<(), QueueError> {
         let mut offsets = Vec::new();
         let mut bytes = 0;
         // One record can have 32 MiB, and two of them would not fit into a log entry.
@@ -204,7 +208,7 @@ impl Waiting {
     }
 }
 
-impl Step {
+impl StepBudget {
     /// Whether the step has reached a limit. Only a caller with more work asks, so a yes also sets `is_behind`.
     const fn is_full(&mut self) -> bool {
         let is_full = self.read_bytes >= READ_BYTES_MAX || self.moved_bytes >= MOVED_BYTES_MAX;
@@ -245,7 +249,8 @@ impl Job {
         if end > offsets.start { Ok((end, read_bytes)) } else { Err(QueueError::Storage) }
     }
 
-    /// Returns the chunk with this offset, from memory or from the store.
+    /// Returns the *chunk*, a stored run of batches, that has this offset. It is in memory from `evicted_end` on, and
+    /// otherwise in the store on disk.
     fn chunk_at(&self, offset: i64) -> Result<Bytes, QueueError> {
         if offset >= self.evicted_end {
             let at = self.in_memory.partition_point(|(end, _)| *end <= offset);

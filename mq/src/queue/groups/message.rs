@@ -22,7 +22,8 @@ use crate::{Append, Batch, Marker, Queue, TOPIC_PARTITIONS_MAX, TopicDescription
 
 /// One message from a group to another.
 pub(crate) enum Message {
-    /// The first message to every group. Producer ids below `next_producer_id` are taken.
+    /// The first message to every group. It lists the groups, and tells the receiver its own number. Producer ids below
+    /// `next_producer_id` are taken.
     Open {
         layout: GroupLayout,
         next_producer_id: i64,
@@ -35,14 +36,15 @@ pub(crate) enum Message {
     /// Aborts all transactions that the sender coordinates.
     AbortAll,
     /// The data group with this number, or [`ALL_GROUPS`], was recovered by force and may have lost any of its entries.
-    /// Group 0 sends the topic table again before this message.
+    /// Group 0 sends the topic table again before this message. A *data group* has only partitions, and a forced
+    /// recovery continues it from one surviving replica.
     Recovered(u32),
     /// Adds partitions or consumer groups of the receiver to the Kafka transaction of this transactional id.
     Join(String, Branch),
     /// Ends the transaction of this transactional id with the marker.
     End(String, Marker),
-    /// Passes on the marks of a request that the sender has applied, so that the receiver too refuses the older
-    /// requests of that client. The numbers are the subjects of a `RequestStamp`.
+    /// Makes the receiver refuse a producer's requests that were sent before its abort and arrive late. Each number is
+    /// the hash of something that the abort concerns, and gets a *mark* (see `request_stamp.rs`).
     Mark(Vec<u64>),
     /// Appends a batch to the topic with this number, and not to a later one of the same name.
     Append(u64, Append),
@@ -91,7 +93,7 @@ impl Delivery {
         if !queue.outbox.receive(self.stream, position) {
             return None;
         }
-        queue.chain([position, crc32c::crc32c(bytes).into()]);
+        queue.add_to_digest([position, crc32c::crc32c(bytes).into()]);
         match from_stored(bytes.clone()).expect("messages are checked when they are read") {
             Message::Open { layout, next_producer_id } => {
                 queue.totals.layout = Some(GroupLayout { index: self.to, ..layout });
@@ -104,6 +106,7 @@ impl Delivery {
                 }
             }
             Message::Append(number, Append { topic, partition, batch }) => {
+                // The batch is dropped if its topic was deleted while the message was on its way.
                 if let Ok(id) = queue.topics.partition(&topic, partition)
                     && id.topic == number
                 {
@@ -119,7 +122,11 @@ impl Delivery {
                     }
                 }
             }
-            Message::Mark(subjects) => queue.mark(&subjects, 0),
+            Message::Mark(subjects) => {
+                // The request came through no connection to this group, so its marks refuse those of every connection.
+                let no_connection = 0;
+                queue.mark(&subjects, no_connection);
+            }
             other @ (Message::ResetShare(_)
             | Message::DeleteShare(_)
             | Message::Subtransaction(_)

@@ -129,11 +129,12 @@ impl Queue {
     ///
     /// While all groups are frozen, checkpoints from different moments fit together.
     pub(crate) fn freeze(&mut self, id: u64, span_ms: u64, now_ms: u64) -> bool {
+        // Only its own backup may extend or end a freeze. Without one, there is nothing to end.
         let is_allowed = if self.is_frozen(now_ms) { self.totals.freeze_id == id } else { span_ms > 0 };
         if is_allowed {
             self.totals.freeze_id = id;
             self.totals.frozen_until_ms = now_ms.saturating_add(span_ms);
-            self.chain([id, span_ms]);
+            self.add_to_digest([id, span_ms]);
         }
         is_allowed
     }
@@ -186,6 +187,7 @@ impl Queue {
         match u32::try_from(topic.settings.get(Setting::Group)) {
             Ok(first) if layout.all().any(|index| index == first) => Ok(Placement { first, ..Placement::default() }),
             Ok(_) => Err(QueueError::NoSuchGroup),
+            // The queue has only group 0.
             Err(_) if layout.total() == 1 => Ok(Placement::default()),
             Err(_) => Ok(Placement { first: self.topics.partitions() as u32 % cycle, cycle, base }),
         }
@@ -209,6 +211,7 @@ impl Queue {
     fn announce_all(&mut self) {
         let topics: BTreeMap<_, _> = self.topics.iter().map(|topic| (topic.number, topic.clone())).collect();
         self.broadcast(&Message::Open { layout: self.layout(), next_producer_id: self.totals.next_producer_id });
+        // A receiver may have topics that group 0 has lost in a forced recovery, or whose deletion it has missed.
         self.broadcast(&Message::KeepTopics(topics.keys().copied().collect()));
         for topic in topics.into_values() {
             self.broadcast(&Message::PutTopic(topic));
@@ -224,6 +227,9 @@ impl Queue {
             return;
         }
         self.totals.next_topic = self.totals.next_topic.max(copy.number.saturating_add(1));
+        // A producer with an id below `remembered_from` may continue its sequence numbers from a deleted topic of this
+        // name. Each group has its own bound, so a known topic keeps it, and a new one also covers this group's
+        // deletions.
         copy.remembered_from = known.unwrap_or(copy.remembered_from.max(self.totals.undeleted_from));
         copy.copy_in = self.layout().index;
         self.topics.put(copy);

@@ -8,6 +8,8 @@
 //! send ─▶ kept ─ delivery_for, through the receiver's log ─▶ receive ─ receipts, through the sender's log ─▶ trim
 //! ```
 //! A *stream* has the number of the group at its other end, or [`TOPICS`]. Its messages have rising *positions*.
+//! `TOPICS` carries the changes of topics from group 0 to all others. A *data group* has only partitions, and
+//! coordinates no transactions.
 //!
 //! A *forced recovery* continues a group from one surviving replica. It can lose entries, so a group may have sent more
 //! than its state shows. It then *skips* far ahead in each stream, so that no receiver takes a new message for one that
@@ -172,21 +174,21 @@ impl Queue {
 
     /// Returns whether [`Queue::trim`] would remove anything.
     pub(crate) fn can_trim(&self, receipts: &Positions) -> bool {
-        self.outbox.active().any(|(number, stream)| receipts.0.get(&number) > Some(&stream.first()))
+        self.outbox.active().any(|(number, stream)| receipts.get(number) > stream.first())
     }
 
     /// Removes the messages that have arrived.
     pub(crate) fn trim(&mut self, receipts: &Positions) {
         for (&number, &received) in &receipts.0 {
             self.outbox.trim(number, received);
-            self.chain([number.into(), received]);
+            self.add_to_digest([number.into(), received]);
         }
     }
 
     /// Puts a message for the group `to` into the outbox, and returns its position in the stream.
     pub(crate) fn send(&mut self, to: u32, message: &Message) -> u64 {
         let message = to_stored(message);
-        self.chain([to.into(), crc32c::crc32c(&message).into()]);
+        self.add_to_digest([to.into(), crc32c::crc32c(&message).into()]);
         let row = rows::encode(&Row { message: message.clone(), ..Row::default() });
         let stream = self.outbox.streams.entry(to).or_default();
         let position = stream.end;
@@ -196,7 +198,9 @@ impl Queue {
         position
     }
 
-    /// Passes all numbers that lost entries can have used, and tells the other groups. Returns whether there are any.
+    /// After a forced recovery, skips all producer ids, topic numbers and positions that the lost entries can have
+    /// used. The other groups are told to abort the transactions that this one coordinates. Returns whether there are
+    /// other groups.
     pub(crate) fn skip_ahead(&mut self) -> bool {
         self.totals.skip_producer_ids();
         let Some(layout) = self.totals.layout else { return false };
@@ -211,11 +215,13 @@ impl Queue {
         true
     }
 
-    /// Replaces the changes of topics that are on their way with the whole table. Call it in group 0.
+    /// Replaces the changes of topics that are on their way with the whole table. Call it in group 0. `recovered` is
+    /// the data group that has lost entries, or `ALL_GROUPS`.
     pub(crate) fn announce_again(&mut self, recovered: u32) {
         // The table does not show deletions and recoveries, so those that are on their way are sent again. While the
         // outbox has a deletion, `is_deleting` keeps a new topic from taking its name.
-        let kept = self.outbox.streams.get(&TOPICS).filter(|_| self.layout().data_count > 0).map(|it| it.kept.values());
+        let has_data_groups = self.layout().data_count > 0;
+        let kept = self.outbox.streams.get(&TOPICS).filter(|_| has_data_groups).map(|it| it.kept.values());
         let kept = kept.into_iter().flatten().filter_map(|message| from_stored(message.clone()).ok());
         let mut deletions = Vec::new();
         let mut recoveries = Vec::new();
@@ -226,10 +232,11 @@ impl Queue {
                 _ => {}
             }
         }
-        if self.layout().data_count > 0 {
+        if has_data_groups {
             recoveries.push(Message::Recovered(recovered));
         }
 
+        // This drops every kept message of the stream.
         self.outbox.trim(TOPICS, u64::MAX);
         self.outbox.skip_ahead(TOPICS);
         for deletion in &deletions {
@@ -252,7 +259,8 @@ impl Queue {
             return;
         }
 
-        // Any producer may have had state in the lost entries.
+        // Any producer may have had state in the lost entries, so every issued id may now continue at any sequence
+        // number.
         self.totals.remembered_from = self.totals.remembered_from.max(self.totals.next_producer_id);
         // A data group that has lost everything has also forgotten its earlier skips. The stream of topics has skipped
         // at each recovery too, so its position makes up for them.

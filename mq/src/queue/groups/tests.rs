@@ -7,7 +7,7 @@ use bytes::Bytes;
 use triune_storage::{MemStore, StoreBatch};
 
 use super::*;
-use crate::transaction::{Action, Coordinator, Op, Participants, Producer, Sender, TransactionReply};
+use crate::transaction::{Action, Coordinator, LocalState, Op, Producer, Sender, TransactionReply};
 use crate::wire::{ErrorCode, TopicPartitions};
 use crate::{Delivery, Record, Sequence, Settings, TopicChange, consumer_group};
 
@@ -24,8 +24,8 @@ impl Replica {
     }
 
     /// Restarts from its rows after each step.
-    fn step<R>(&mut self, step: impl FnOnce(&mut Participants<'_>, &mut Coordinator) -> R) -> R {
-        let all = &mut Participants {
+    fn step<R>(&mut self, step: impl FnOnce(&mut LocalState<'_>, &mut Coordinator) -> R) -> R {
+        let all = &mut LocalState {
             queue: &mut self.queue,
             consumer_groups: &mut consumer_group::Coordinator::default(),
             stamp_ms: 1,

@@ -115,6 +115,7 @@ impl Queue {
         self.shares.forget(group_id, |topic| names.contains(topic));
         for (partition, offset) in starts {
             let Some(place) = self.place_of(*partition) else { continue };
+            // Replacing a window needs no more memory. A new one is left out if the share group has no room.
             if self.shares.window(group_id, &place).is_some() || self.shares.has_room(group_id) {
                 self.shares.put_window(group_id, place.name, Window::new(*offset));
             }

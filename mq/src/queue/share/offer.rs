@@ -1,4 +1,4 @@
-//! What a member reads before it logs an operation of a share group: records to acquire, and copies for dead letters.
+//! What a server reads before it logs an operation of a share group: records to acquire, and copies for dead letters.
 //!
 //! The ShareFetch handler calls it for one *group*, that is one replicated log. An *outlook* says what a consumer could
 //! get there. An *offer* has the batches, and a *claim* lists the offsets that the log entry should lock.
@@ -123,17 +123,20 @@ impl Queue {
             let Place { name: (topic, index), offsets } = &place;
             let (stable_offset, record_bytes) = self.stable_offset_and_record_bytes(topic, *index);
             let end = if rules.read_committed { stable_offset } else { offsets.end };
+            // Nothing is delivered from this offset on, because too many earlier records are unfinished.
             let limit = window.limit(rules, self.shares.has_room(group_id));
             let at = |offset, bytes_max| FetchPartition { topic: topic.clone(), partition: *index, offset, bytes_max };
             let ranges = available(window, end, poll);
             match ranges.first().map(|(first, _)| first.start) {
                 Some(first) if first < limit && wanted > 0 => {
                     let count = ranges.iter().map(|(it, _)| (it.end.min(limit) - it.start).max(0)).sum::<i64>();
+                    // `record_bytes` is an average, so the read allows for records of twice that size.
                     let bytes = record_bytes.saturating_mul(2 * count.min(wanted) as usize).max(READ_BYTES_MIN);
                     fetch.partitions.push(at(first.max(offsets.start), bytes));
                     vacancies.push(Vacancies { partition, ranges });
                     wanted -= count;
                 }
+                // Nothing is available, but a new record would be. The caller waits for one at the end.
                 None if end < limit => idle.push(at(end, 0)),
                 // The window is full, or earlier partitions have enough records.
                 _ => {}
@@ -165,6 +168,7 @@ impl Queue {
 /// As in Kafka, a record is alone in its last delivery, so that it does not fail for another record's fault.
 fn available(window: &Window, end: i64, Poll { rules, now_ms, .. }: &Poll) -> Vec<(Range<i64>, bool)> {
     let spans = window.spans(0..end).filter(|(_, span)| span.state(rules, *now_ms) == State::Available);
+    // With a limit of two deliveries, no record is delivered alone.
     spans.map(|(offsets, span)| (offsets, span.deliveries >= (rules.deliveries_max - 1).max(2))).collect()
 }
 
@@ -200,6 +204,7 @@ impl Vacancies {
         let mut offer = Offer { claim: Claim { partition: self.partition, pieces: Vec::new() }, batches: Vec::new() };
         let mut filter = CommittedFilter::new(fetched.aborted.iter().map(|it| (it.producer_id, it.first_offset)));
         let mut offset = fetched.log_start_offset;
+        // Retention has removed the records below the start offset.
         self.claim_gap(0..offset, &mut offer);
         // The fetch began at the first vacancy, so whatever is missing before a batch is a gap.
         for batch in fetched.batches() {
@@ -215,12 +220,13 @@ impl Vacancies {
                 self.claim_gap(offset..run.start, &mut offer);
                 for (offsets, is_alone) in self.within(run.start.max(offset)..run.end) {
                     let has_records = offer.claim.pieces.iter().any(|piece| piece.has_records);
+                    // A record that must be delivered alone waits for the next offer if this one has others.
                     if (is_alone && has_records) || offer.claim.pieces.len() >= PIECES_MAX {
                         return offer;
                     }
                     let count_max = if whole_batches { i64::MAX } else { *left };
                     let count = (offsets.end - offsets.start).min(if is_alone { 1 } else { count_max });
-                    offer.push(offsets.start..offsets.start + count, true);
+                    offer.push(Piece { offsets: offsets.start..offsets.start + count, has_records: true });
                     *left -= count;
                     if is_alone || (*left <= 0 && !whole_batches) {
                         return offer;
@@ -235,7 +241,7 @@ impl Vacancies {
     /// Claims the available ones among offsets without records, so that they become done.
     fn claim_gap(&self, gap: Range<i64>, offer: &mut Offer) {
         for (offsets, _) in self.within(gap) {
-            offer.push(offsets, false);
+            offer.push(Piece { offsets, has_records: false });
         }
     }
 
@@ -276,7 +282,7 @@ impl Offer {
     }
 
     /// Adds offsets to the claim, and joins them with the last piece if it is of the same kind.
-    fn push(&mut self, offsets: Range<i64>, has_records: bool) {
+    fn push(&mut self, Piece { offsets, has_records }: Piece) {
         let pieces = &mut self.claim.pieces;
         match pieces.last_mut().filter(|last| last.offsets.end == offsets.start && last.has_records == has_records) {
             Some(last) => last.offsets.end = offsets.end,

@@ -1,8 +1,9 @@
 //! Applies the two operations of a share group on records: `Acquire` locks them, and `Settle` ends their locks.
 //!
 //! Each changes a copy of the partition's [`Window`] and then stores it. A record that *fails*, because it is rejected
-//! or has had its last delivery, becomes done in the entry that appends its dead letter. If the letter needs a copy of
-//! the record that the operation lacks, the record stays as it is. The reply's [`Rest`] then names it for another try.
+//! or has had its last delivery, becomes done in the entry that appends its *dead letter*, a record about it in the
+//! share group's dead-letter topic. If the letter needs a copy of the record that the operation lacks, the record stays
+//! as it is. The reply's [`Rest`] then names it for another try.
 //!
 //! `Queue::apply_share` calls it on every replica. A *claim* lists the offsets that a server has read for a consumer,
 //! and a *settlement* has the acknowledgements for one partition. A *window* is the share group's progress in a
@@ -21,7 +22,7 @@ use crate::wire::{AcquiredRecords, ErrorCode};
 use crate::{Batch, Compression, Queue, QueueError, Record, Setting};
 
 /// The settlement of one partition while it is applied.
-struct Turn<'a> {
+struct Settling<'a> {
     op: &'a Settle,
     settlement: &'a Settlement,
     now_ms: u64,
@@ -68,24 +69,25 @@ impl Queue {
         let place = self.place_of(settlement.partition).ok_or(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION)?;
         let window = self.shares.window(&op.group_id, &place).ok_or(ErrorCode::INVALID_RECORD_STATE)?.clone();
         let rest = Rest::default();
-        let mut turn = Turn { op, settlement, now_ms, place, window, rest, is_refused: false, letters_left };
+        let mut settling = Settling { op, settlement, now_ms, place, window, rest, is_refused: false, letters_left };
         if settlement.acks.is_empty() {
-            turn.settle_exhausted(self);
+            settling.settle_exhausted(self);
         } else {
-            turn.check_acks()?;
+            settling.check_acks()?;
             for ack in &settlement.acks {
-                turn.acknowledge(self, ack);
+                settling.acknowledge(self, ack);
             }
         }
 
-        self.shares.put_window(&op.group_id, turn.place.name, turn.window);
-        if turn.is_refused { Err(ErrorCode::INVALID_CONFIG) } else { Ok(turn.rest) }
+        self.shares.put_window(&op.group_id, settling.place.name, settling.window);
+        if settling.is_refused { Err(ErrorCode::INVALID_CONFIG) } else { Ok(settling.rest) }
     }
 
     /// Locks the available records of a claim, as far as the window allows.
     fn acquire_claim(&mut self, op: &Acquire, claim: &Claim, now_ms: u64) -> Vec<AcquiredRecords> {
         let Some(place) = self.place_of(claim.partition) else { return Vec::new() };
         let Some(mut window) = self.shares.window(&op.group_id, &place).cloned() else { return Vec::new() };
+        // A share group that has used up its memory may deliver records again, but its window does not grow.
         let has_room = self.shares.has_room(&op.group_id);
         let mut acquired = Vec::new();
         let locked_until_ms = now_ms.saturating_add_signed(op.rules.lock_ms.into());
@@ -134,7 +136,7 @@ impl Queue {
     }
 }
 
-impl Turn<'_> {
+impl Settling<'_> {
     /// Checks that the acknowledgements ascend, and that the member has the lock of every record in them.
     fn check_acks(&self) -> Result<(), ErrorCode> {
         let Settle { rules, holder, .. } = self.op;
@@ -162,6 +164,7 @@ impl Turn<'_> {
                     self.window.set(offsets, Span { locked_until_ms, holder: self.op.holder, ..span });
                 }
                 Verdict::Release if span.deliveries < rules.deliveries_max => self.window.set(offsets, span.released()),
+                // The record is rejected, or released after its last delivery.
                 verdict => {
                     let cause = if verdict == Verdict::Reject { REJECTED } else { EXHAUSTED };
                     let left = self.fail(queue, offsets, span, cause);
@@ -203,7 +206,8 @@ impl Turn<'_> {
             if is_ready {
                 *self.letters_left -= 1;
                 let letter = self.letter(offset, span, cause, queue.day_ms(self.now_ms));
-                let posted = queue.post_letter(&rules.dead_letter_topic, self.place.name.1 % partitions, letter, copy);
+                let (_, own_index) = self.place.name;
+                let posted = queue.post_letter(&rules.dead_letter_topic, own_index % partitions, letter, copy);
                 if posted.is_ok() {
                     self.window.set(offset..offset + 1, Span::DONE);
                     continue;

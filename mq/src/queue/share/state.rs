@@ -51,7 +51,8 @@ impl Shares {
     pub(crate) fn load(view: &dyn StoreView) -> Result<Self, StoreError> {
         let mut shares = Self::default();
         let mut intact = true;
-        view.scan(tables::SHARES, (Bound::Unbounded, Bound::Unbounded), false, &mut |key, value| {
+        let reverse = false;
+        view.scan(tables::SHARES, (Bound::Unbounded, Bound::Unbounded), reverse, &mut |key, value| {
             intact = shares.load_row(key, Bytes::copy_from_slice(value)).is_ok();
             intact
         })?;

@@ -9,8 +9,8 @@
 //!
 //! 1. Spans cover the offsets from the start to the end without gaps, and the first one is not done.
 //! 2. A lock that has ended stays in its span. The time decides how the span is read.
-//! 3. At most `window_max` records below the limit are not done. Kafka counts the done ones too, which lets the slowest
-//!    consumer set the pace of the whole partition.
+//! 3. Nothing is delivered from the *limit* on. At most `window_max` records below it are not done. Kafka counts the
+//!    done ones too, which lets the slowest consumer set the pace of the whole partition.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -87,6 +87,7 @@ impl Window {
     pub(super) fn limit(&self, rules: &Rules, has_room: bool) -> i64 {
         let done = self.stored().filter(|(_, span)| span.is_done).map(|(offsets, _)| offsets.end - offsets.start);
         let limit = self.start + done.sum::<i64>() + i64::from(rules.window_max);
+        // An empty window may still deliver one record, so that the share group makes progress.
         if has_room { limit } else { limit.min(self.end().max(self.start + 1)) }
     }
 
@@ -141,6 +142,7 @@ impl Wire for Window {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         let window = Self { start: reader.read()?, spans: reader.read()? };
         let is_valid = window.start >= 0 && window.spans.keys().all(|end| *end > window.start);
+        // The bound lies above `OFFSET_MAX`, and leaves room so that sums of offsets cannot overflow.
         let is_valid = is_valid && window.end() < i64::MAX / 4 * 3;
         if is_valid { Ok(window) } else { Err(DecodeError::Malformed("invalid offsets of a share group")) }
     }

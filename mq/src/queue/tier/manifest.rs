@@ -48,7 +48,8 @@ pub(in crate::queue) struct Extent {
     /// The first offset that the extent serves. It may lie inside the first batch.
     #[prost(int64, tag = "4")]
     pub(super) start_offset: i64,
-    /// What the partition counts as removed once this extent is gone.
+    /// The size of all the partition's batches up to the end of this extent, including removed ones. Retention by size
+    /// counts this much as removed once the extent is gone.
     #[prost(uint64, tag = "5")]
     pub(in crate::queue) end_bytes: u64,
     /// The highest timestamp. A batch without one counts with the time of its upload.
@@ -83,6 +84,7 @@ impl Manifest {
     pub(in crate::queue) fn load(view: &dyn StoreView) -> Result<Self, StoreError> {
         let mut all = Self::default();
         rows::load(view, OBJECTS, |key, object: Object| {
+            // The extents are counted again as they are added below.
             all.put_object(str::from_utf8(key).or(Err(Malformed))?, Object { extents: 0, ..object });
             Ok(())
         })?;

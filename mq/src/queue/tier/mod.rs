@@ -8,8 +8,9 @@
 //!                └───────────── the upload fails, or its leader does ───────▲
 //! ```
 //! The embedder asks for the [`Work`], does it, and logs each [`Op`]. An *object* in the bucket has batches of one
-//! topic, and an *extent* is its part for one partition. An object without extents is *retired*, and deleted after a
-//! delay. `now_ms` is the time in the log entry, and `day_ms` the time of day.
+//! topic, and an *extent* is its part for one partition. Retention has removed the records below `trimmed_end`, and
+//! those below `local_start` have no local copy. An object without extents is *retired*, and deleted after a delay.
+//! `now_ms` is the time in the log entry, and `day_ms` the time of day.
 //!
 //! 1. An object has its row before it is put, and until it is deleted. So the bucket is never listed.
 //! 2. A key is reserved once, and gets one content.
@@ -100,7 +101,7 @@ impl Queue {
     ///
     /// `now_ms` and the random `seed` must be equal on all replicas.
     pub fn apply_tier(&mut self, op: &Op, now_ms: u64, seed: u64) -> Option<String> {
-        self.chain([crc32c::crc32c(&op.to_bytes()).into(), now_ms]);
+        self.add_to_digest([crc32c::crc32c(&op.to_bytes()).into(), now_ms]);
         match op {
             Op::Reserve(prefix) => {
                 let key = format!("{prefix}{now_ms}-{seed:016x}");
@@ -157,6 +158,7 @@ impl Queue {
             let trimmed_end = self.partitions.get(id).progress().trimmed_end;
             let follows = match self.manifest.last(id) {
                 Some(last) => last.end_offset() == extent.start_offset,
+                // A first extent must contain the oldest record. Retention may have advanced during the upload.
                 None => (extent.start_offset..extent.end_offset()).contains(&trimmed_end),
             };
             if follows {
@@ -173,7 +175,7 @@ impl Queue {
         for (id, offset, bytes) in expired {
             let progress = self.partitions.get(id).progress().with_local_start(offset, bytes);
             self.partitions.set_progress(id, progress);
-            self.chain([id.topic, id.index as u64, offset.cast_unsigned()]);
+            self.add_to_digest([id.topic, id.index as u64, offset.cast_unsigned()]);
         }
     }
 

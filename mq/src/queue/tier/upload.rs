@@ -48,6 +48,7 @@ struct Tail {
     start_offset: i64,
     /// The size of all that precedes the tail.
     start_bytes: u64,
+    /// The last stable offset. Records of open transactions are not uploaded.
     stable_end: i64,
     bytes: u64,
     /// Whether the tail should be uploaded even if the object stays small.
@@ -106,6 +107,7 @@ impl Upload {
         let position = object.len() as u64;
         let start_offset = tail.start_offset;
         let mut extent = Extent { partition: tail.id.index, position, start_offset, ..Extent::default() };
+        // A failed read is logged by the store. The extent then has the batches before the failure.
         let _logged = self.store.read(tail.id, start_offset, &mut |chunk| {
             for batch in BatchView::all(chunk) {
                 let is_full = !object.is_empty() && object.len() + batch.len() > OBJECT_BYTES;
@@ -140,6 +142,7 @@ impl Tail {
         let partition = queue.partitions.get(id);
         let last = queue.manifest.last(id);
         let settings = &topic.settings;
+        // Without an extent, the tail begins at the oldest record that retention has left.
         let start_offset = last.map_or(partition.progress().trimmed_end, Extent::end_offset);
         let start_bytes = last.map_or(partition.progress().removed_bytes, |last| last.end_bytes);
         let stable_end = queue.last_stable_offset(id);

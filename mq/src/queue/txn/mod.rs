@@ -162,6 +162,7 @@ impl Queue {
         // A backup freezes the queue while it takes a view of each group. Commits of offsets wait meanwhile. The backup
         // could otherwise have an offset without the records before it, if those are in another group.
         let awaits_backup = self.is_frozen(now_ms) && steps.iter().any(|step| matches!(step, Step::Commit(_)));
+        // Another group may still have a deleted topic of the same name, and would delete new records with it.
         let awaits_deletion = !created.is_empty() && self.is_deleting(&created);
         let sends_messages = || !created.is_empty() || steps.iter().any(|step| self.may_send(step));
         if awaits_backup || awaits_deletion {
@@ -230,7 +231,9 @@ impl Queue {
     ///
     /// Only memory holds them. The list is empty if they arrived before this replica was loaded, or long ago.
     pub(crate) fn arrival(&self, position: u64) -> Option<Vec<Option<i64>>> {
-        (position < self.outbox.received(0)).then(|| self.arrivals.get(position))
+        let first_group = 0;
+        let has_arrived = position < self.outbox.received(first_group);
+        has_arrived.then(|| self.arrivals.get(position))
     }
 
     /// Checks one record. `created` collects the topics that the transaction must create.
@@ -248,7 +251,9 @@ impl Queue {
         // A record for a delay topic must also suit its target.
         let target = topic.and_then(|topic| self.topics.target_of(topic));
         let settings = [settings, target.map_or(settings, |target| &target.settings)];
-        let bytes = (HEADER_BYTES + step.record(0).encoded_len()) as i64;
+        // The size of a batch with only this record, which does not depend on the timestamp.
+        let timestamp_ms = 0;
+        let bytes = (HEADER_BYTES + step.record(timestamp_ms).encoded_len()) as i64;
         let reserved = created.len() as i32 * txn.partitions_default;
         if topic.is_none() && created.insert(&step.topic) {
             self.topics.check_new(&step.topic, txn.partitions_default, reserved)?;

@@ -6,7 +6,7 @@ use triune_sim::Rng;
 use triune_storage::{MemStore, StoreBatch};
 
 use super::*;
-use crate::transaction::Participants;
+use crate::transaction::LocalState;
 use crate::wire::{JoinGroupRequest, JoinGroupRequestProtocol, OffsetFetchRequest};
 use crate::{Batch, Delivery, Fetch, FetchPartition, Plan, SharedLimits, TopicChange};
 
@@ -40,7 +40,7 @@ impl Cluster {
     }
 
     fn receive(&mut self, to: usize, delivery: &Delivery) {
-        let all = &mut Participants {
+        let all = &mut LocalState {
             queue: &mut self.queues[to],
             consumer_groups: &mut self.consumer_groups[to],
             stamp_ms: 2,

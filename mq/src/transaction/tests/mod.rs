@@ -46,7 +46,7 @@ impl Broker {
     }
 
     fn apply(&mut self, op: &Op) -> Result<Producer, ErrorCode> {
-        let all = &mut Participants {
+        let all = &mut LocalState {
             queue: &mut self.queue,
             consumer_groups: &mut self.consumer_groups,
             stamp_ms: self.now.as_millis(),
@@ -72,7 +72,7 @@ impl Broker {
     }
 
     fn send(&mut self, id: &str, append: &Append) -> Result<i64, QueueError> {
-        let all = &mut Participants {
+        let all = &mut LocalState {
             queue: &mut self.queue,
             consumer_groups: &mut self.consumer_groups,
             stamp_ms: self.now.as_millis(),

@@ -10,7 +10,7 @@ use triune_storage::{MemStore, OrderedStore, StoreBatch};
 
 use super::Verdict::*;
 use super::*;
-use crate::transaction::{Coordinator, Participants};
+use crate::transaction::{Coordinator, LocalState};
 use crate::wire::{AcknowledgementBatch, ConsumerGroupHeartbeatResponse, ErrorCode, ShareGroupHeartbeatRequest};
 use crate::{
     Append, Batch, Compression, DeleteRecords, Fetch, FetchPartition, Marker, NewTopic, OffsetTarget, Plan, Queue,
@@ -75,7 +75,7 @@ impl Cluster {
             self.queues[from].delivery_for(to as u32, |it| self.queues[to].received(it)).filter(|_| from != to)
         {
             let consumer_groups = &mut consumer_group::Coordinator::default();
-            let all = &mut Participants { queue: &mut self.queues[to], consumer_groups, stamp_ms: self.now_ms };
+            let all = &mut LocalState { queue: &mut self.queues[to], consumer_groups, stamp_ms: self.now_ms };
             (0..2).for_each(|_| drop(delivery.apply(all, &mut Coordinator::default())));
         }
         let receipts = self.queues[from].receipts(|to, it| self.queues[to as usize].received(it));

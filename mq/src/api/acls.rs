@@ -2,6 +2,11 @@
 //!
 //! The ACLs of `User:ann` are the permissions of a role with that name, which is granted to the user `ann`. A
 //! description also shows what her other roles allow, but DeleteAcls cannot take that away.
+//!
+//! A role has etcd's permissions: read, write or both, on a key or a prefix. Two kinds of key concern the queue.
+//! `.triune/acl/<target>/<need>/<name>` encodes one ACL, where the *target* is Kafka's resource type and the *need* is
+//! its operation. A key such as `.triune/mq/<topic>` is a general right to that name, and is described as the ACLs that
+//! follow from it. `by` is the user that makes a change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,7 +28,8 @@ use crate::wire::{
 struct Entry<'a> {
     acl: Acl,
     user: &'a str,
-    /// The role that grants the ACL, unless that is the user's own role for ACLs.
+    /// The role that grants the ACL, if DeleteAcls cannot revoke it: the role is not the user's own role for ACLs, or
+    /// the ACL only follows from a general right.
     other_role: Option<&'a str>,
 }
 
@@ -176,6 +182,7 @@ impl KafkaApi {
 impl Entry<'_> {
     fn binding(&self) -> AclBinding {
         let Acl { target, ref name, is_prefix, need } = self.acl;
+        // Kafka's wildcard, the literal name `*`, is stored as the empty prefix.
         let is_any = is_prefix && name.is_empty();
         AclBinding {
             resource_type: target as i8,
@@ -214,7 +221,8 @@ fn find<'a>(accounts: &'a Accounts, filter: &AclFilter) -> BTreeSet<Entry<'a>> {
     let entries = own.chain(granted).flat_map(|(user, role)| {
         role.permissions.iter().flat_map(move |permission| {
             let (acls, is_acl) = to_acls(permission);
-            let other_role = Some(role.name.as_str()).filter(|name| !is_acl || name.strip_prefix(USER) != Some(user));
+            let is_revocable = is_acl && role.name.strip_prefix(USER) == Some(user);
+            let other_role = if is_revocable { None } else { Some(role.name.as_str()) };
             acls.into_iter().map(move |acl| Entry { acl, user, other_role })
         })
     });
@@ -223,14 +231,16 @@ fn find<'a>(accounts: &'a Accounts, filter: &AclFilter) -> BTreeSet<Entry<'a>> {
 
 /// Returns what a permission allows in the queue, and whether it is an ACL itself.
 fn to_acls(Permission { kind, key, range_end }: &Permission) -> (Vec<Acl>, bool) {
-    let rest = |namespace: &str| key.strip_prefix(format!(".triune/{namespace}/").as_bytes());
+    let key_within = |namespace: &str| key.strip_prefix(format!(".triune/{namespace}/").as_bytes());
+    // A permission allows an access unless it is for the other access only.
     let has = |access| *kind != if access == Access::Read { Permission::WRITE } else { Permission::READ };
     let is_prefix = !range_end.is_empty();
-    if let Some(rest) = rest(ACL_NAMESPACE) {
+    // An encoded ACL is stored as the right to read its key, whatever operation it allows.
+    if let Some(rest) = key_within(ACL_NAMESPACE) {
         return (Acl::parse(rest, is_prefix).into_iter().filter(|_| has(Access::Read)).collect(), true);
     }
 
-    let named = Target::ALL.into_iter().find_map(|(target, _)| Some((target, rest(target.namespace()?)?)));
+    let named = Target::ALL.into_iter().find_map(|(target, _)| Some((target, key_within(target.namespace()?)?)));
     let Some((target, name)) = named else { return (Vec::new(), false) };
     let needs: &[Need] = match target {
         _ if *kind == Permission::READ_WRITE => &[Need::All],

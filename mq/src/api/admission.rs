@@ -1,6 +1,8 @@
 //! Passes produced batches through their topic's [`Admission`], and remembers the topics' settings for that.
 //!
-//! An admission checks a batch against its topic's settings, and may rewrite it, before it is logged.
+//! An admission checks a batch against its topic's settings, and may rewrite it, before it is logged. It *concerns* a
+//! batch that it might change. A rejected batch is still logged, as a header that has the reason and the producer's
+//! sequence numbers but no records. `produce.rs` gets an `Admitter` and passes each batch through it.
 //!
 //! The settings are those of the local replica of group 0, the replicated log with the topic table, so a change takes
 //! effect a moment later on a member that lags. But producers do not send a rejected batch again, so a rejection is
@@ -72,7 +74,8 @@ impl Admitter<'_> {
         // This replica's settings may be old, so a rejection is confirmed once with the current ones.
         if admitted.is_rejected() && !self.are_current {
             self.are_current = true;
-            if let Some(current) = self.kafka.settings_of(&self.topics, true).await {
+            let linearizable = true;
+            if let Some(current) = self.kafka.settings_of(&self.topics, linearizable).await {
                 self.settings = current;
                 admitted = self.admitted(append).await;
             }
@@ -104,7 +107,8 @@ impl KafkaApi {
             return None;
         }
         let topics = distinct(appends.iter().map(|append| append.topic.clone()));
-        let settings = Box::pin(self.settings_of(&topics, false)).await.unwrap_or_default();
+        let linearizable = false;
+        let settings = Box::pin(self.settings_of(&topics, linearizable)).await.unwrap_or_default();
         Some(Admitter { kafka: self, topics, settings, are_current: false })
     }
 

@@ -3,6 +3,10 @@
 //!
 //! The transaction's part in that group is its *branch*. The coordinator must first *join* the branch, and the group
 //! must have learned of that, before the group takes the transaction's writes.
+//!
+//! `produce.rs` calls `append_to_branch`, and `transactions.rs` calls `write_transaction`. A group refuses a write to a
+//! branch that it does not know with `NOT_JOINED`. It cannot tell whether the producer is fenced, so the coordinator is
+//! then asked for the reason.
 
 use triune_member::api::Refusal;
 use triune_transport::GroupId;
@@ -28,12 +32,14 @@ impl KafkaApi {
         if let Err(refusal) = self.check_data_group(group) {
             return all_refused(appends.len(), &refusal, Kind::Produce);
         }
+        // There is no join if none of the batches is transactional. They are then appended without a sender.
         let Some(mut join) = Join::of_appends(self.layout(), group, sender, &appends) else {
             return self.append(group, None, appends).await;
         };
 
         match self.join_branch(&mut join).await {
             JoinStep::Joined => {}
+            // A full or corrupt disk is reported as for any Produce. As a coordinator's error it would hide the cause.
             JoinStep::Refused(refusal @ (Refusal::NoSpace | Refusal::Corrupt)) => {
                 return all_refused(appends.len(), &refusal, Kind::Produce);
             }
@@ -91,6 +97,7 @@ impl KafkaApi {
     }
 }
 
+/// Returns the code for a join that has ended without success.
 fn code_of(failure: JoinStep) -> ErrorCode {
     match failure {
         JoinStep::Failed(code) => code,
@@ -99,6 +106,7 @@ fn code_of(failure: JoinStep) -> ErrorCode {
     }
 }
 
+/// Returns the error in the coordinator's answer. If it has none, the producer is valid and has only failed to join.
 fn failure_of(result: Result<mq::QueueReply, Refusal>) -> ErrorCode {
     if let TransactionReply::Failed(code) = transaction_answer(result) { code } else { NOT_JOINED }
 }

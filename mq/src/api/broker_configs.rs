@@ -4,6 +4,9 @@
 //! - The [`STORED`] ones tune parts of Kafka that do not exist here. They can be changed for all brokers or for one,
 //!   and have no effect.
 //! - The others show a member's flags, and are read-only.
+//!
+//! `configs.rs` calls this file for a resource of Kafka's type `BROKER`. The resource's name is a broker's id, or is
+//! empty for all brokers. A *tiered* topic moves its old records to a *bucket* of an object store.
 
 use triune_member::placement::FIRST_DATA_GROUP;
 use triune_storage::layout;
@@ -47,6 +50,7 @@ impl KafkaApi {
         });
 
         let configs = defaults.chain(stored).chain(read_only);
+        // For the empty name, only the settings that were changed for all brokers are listed.
         Ok(configs.filter(|config| !broker.is_empty() || config.config_source == Source::AllBrokers as i8).collect())
     }
 
@@ -64,6 +68,7 @@ impl KafkaApi {
 
         let mut change = BrokerChange::default();
         if omitted == Omitted::Reset {
+            // An empty value removes the stored setting.
             change.stored.extend(STORED.iter().map(|(name, ..)| (key(broker, name), String::new())));
             if broker.is_empty() {
                 change.topic_defaults.extend(Setting::ALL.iter().map(|setting| setting.reset()));
@@ -129,6 +134,7 @@ impl KafkaApi {
         } else if let Some((_, kind, _)) = STORED.iter().find(|(stored, ..)| *stored == name) {
             change.stored.insert(key(broker, name), if deletes { String::new() } else { stored_value(*kind, config)? });
         } else if !deletes {
+            // Any other setting is read-only or unknown. Deleting it changes nothing, and is allowed.
             let advice = self.broker_flags(broker).into_iter().find(|flag| flag.name == name).map(|flag| flag.advice);
             return Err(match (for_topics, advice) {
                 (Some(_), _) => "is a default for topics, which belong to no broker; set it for all brokers".into(),

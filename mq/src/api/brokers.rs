@@ -86,14 +86,16 @@ impl KafkaApi {
 
         let find = |wanted| all.iter().find(|(node, _)| *node == wanted);
         let own = find(topology.node)?;
-        let mut others = all.iter().filter(|(node, _)| !topology.stuck.contains(node)).cycle();
+        let mut candidates = all.iter().filter(|(node, _)| !topology.stuck.contains(node)).cycle();
+        // The substitute of a member that is cut off changes every second, so that a client tries each member.
         let turn = self.opened.elapsed().as_secs() as usize % all.len();
-        let substitute = if self.is_cut_off() { others.nth(turn).unwrap_or(own) } else { own };
+        let substitute = if self.is_cut_off() { candidates.nth(turn).unwrap_or(own) } else { own };
 
         // A leader that was probed is named if it has answered. No probe is made in a group where this member may lag,
         // because the read would fail anyway. There a connection to the leader is enough.
-        let is_named = |group, node| {
-            answers.get(&node).copied().unwrap_or_else(|| self.may_lag_in(group) && self.reaches(&topology, node))
+        let is_named = |group, node| match answers.get(&node) {
+            Some(has_answered) => *has_answered,
+            None => self.may_lag_in(group) && self.reaches(&topology, node),
         };
         let leaders = self.global_groups().map(|group| topology.leader_of(group).filter(|node| is_named(group, *node)));
         let leaders: Vec<_> = leaders.map(|leader| leader.and_then(find).unwrap_or(substitute).1.clone()).collect();
@@ -125,7 +127,8 @@ impl KafkaApi {
 
     /// Lists the ids of the brokers whose removal this member learned of within [`REMOVED_LISTED_FOR`].
     pub(super) async fn removed_lately(&self) -> Vec<i32> {
-        let call = Call::read::<system::SystemStore>(system::Query::RemovedOrdinals, false);
+        let linearizable = false;
+        let call = Call::read::<system::SystemStore>(system::Query::RemovedOrdinals, linearizable);
         let Ok(Some(system::MembershipReply::Ordinals(ordinals))) = self.bridge.ask(call).await.map(Reply::answer)
         else {
             return Vec::new();
@@ -160,6 +163,7 @@ impl KafkaApi {
         let topology = self.bridge.topology();
         let topology = topology.borrow();
         let row = topology.placement.rows.get(&group);
+        // The placement table has a row with the voters of each group. Without a row, all members but learners vote.
         let votes = |it: &MemberRecord| row.map_or(!it.learner, |row| row.voters().any(|voter| voter == it.node()));
         let living = topology.members.iter().filter(|member| votes(member) && self.reaches(&topology, member.node()));
         let mut brokers = living.filter_map(|member| self.broker(&topology, member));
@@ -171,6 +175,7 @@ impl KafkaApi {
         let topology = self.bridge.topology();
         let topology = topology.borrow();
         let voters = topology.members.iter().filter(|member| !member.learner).count();
+        // The placement table is used once data groups exist. New topics then go to those.
         let replicas = if topology.placement.is_used() { voters.min(DATA_VOTERS) } else { voters };
         replicas / 2 + 1
     }
@@ -180,6 +185,7 @@ impl KafkaApi {
         let topology = self.bridge.topology();
         let topology = topology.borrow();
         let row = topology.placement.rows.get(&group).filter(|_| is_data_group(group));
+        // Every member stores a global group. A data group counts the members that it has after any move in progress.
         row.map_or(topology.members.len(), |row| row.target().count()) as i16
     }
 
@@ -189,6 +195,7 @@ impl KafkaApi {
         let topology = topology.borrow();
         let is_own =
             |id| topology.members.iter().any(|member| member.node() == topology.node && member.ordinal as i32 == id);
+        // A client names both the cluster and the broker, or neither. -1 stands for no broker.
         match (&request.cluster_id, request.node_id) {
             (None, -1) => ErrorCode::NONE,
             (None, _) | (_, -1) => ErrorCode::INVALID_REQUEST,
@@ -253,7 +260,9 @@ impl KafkaApi {
         }
         let probes = first_groups.into_iter().map(|(leader, group)| async move {
             let leader = leader?;
-            let probe = Call::read::<MqStore>(Query::Layout, true);
+            // Any query will do, because a linearizable read needs an answer from the leader.
+            let linearizable = true;
+            let probe = Call::read::<MqStore>(Query::Layout, linearizable);
             Some((leader, self.call_in(group, probe, LEADER_ANSWERS_WITHIN).await.is_ok()))
         });
         join_all(probes).await.into_iter().flatten().collect()

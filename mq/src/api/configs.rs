@@ -62,6 +62,7 @@ impl KafkaApi {
         let mut seen = BTreeSet::new();
         request.resources.retain(|resource| seen.insert((resource.resource_type, resource.resource_name.clone())));
 
+        // One read looks up every name as a topic. The results for brokers and groups are ignored.
         let names = request.resources.iter().map(|resource| lookup_name(&resource.resource_name).into()).collect();
         let topics = topics_of(self.read(Query::Topics(Some(names))).await, request.resources.len(), Kind::Metadata);
 
@@ -169,8 +170,8 @@ impl KafkaApi {
         Ok(TopicChange { name: resource.resource_name.clone(), partitions: None, edits: all })
     }
 
-    /// Fails if this member has no bucket. That is a local setting, so the queue cannot check it when it applies a
-    /// change.
+    /// Fails if this member has no *bucket*, the object store for tiered topics. That is a local setting, so the queue
+    /// cannot check it when it applies a change.
     pub(super) fn require_bucket(&self) -> Result<(), Rejection> {
         if self.settings.bucket.is_none() { Err(QueueError::NoBucket.into()) } else { Ok(()) }
     }
@@ -182,7 +183,8 @@ impl KafkaApi {
         validate_only: bool,
     ) -> Results<TopicDescription> {
         let check = |topic: TopicDescription| Ok(topic.settings.check().map(|()| topic)?);
-        let tried = self.alter_topics(changes.clone(), true).await.into_iter().map(|it| it.and_then(check));
+        let dry_run = true;
+        let tried = self.alter_topics(changes.clone(), dry_run).await.into_iter().map(|it| it.and_then(check));
         if validate_only {
             return tried.collect();
         }
@@ -190,7 +192,8 @@ impl KafkaApi {
         if valid.iter().all(Result::is_err) {
             return valid.into_iter().filter_map(Result::err).map(Err).collect();
         }
-        self.alter_topics(valid, false).await
+        let dry_run = false;
+        self.alter_topics(valid, dry_run).await
     }
 }
 
@@ -233,7 +236,10 @@ pub(super) fn edit(setting: Setting, config: &AlterableConfig, majority: usize) 
     let edit = match (config.config_operation, &config.value) {
         (AlterableConfig::DELETE, _) => return Ok(setting.reset()),
         (_, None) => return Err("needs a value".into()),
-        (_, Some(text)) if setting == Setting::MinInsyncReplicas && text.trim().parse().ok() > Some(majority) => {
+        (_, Some(text))
+            if setting == Setting::MinInsyncReplicas
+                && text.trim().parse::<usize>().is_ok_and(|count| count > majority) =>
+        {
             return Err(format!(
                 "must be at most {majority}, because a majority of the replicas acknowledges each record"
             ));

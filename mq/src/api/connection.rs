@@ -128,6 +128,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
             frame = next => frame?,
             never = request_stamp::follow_terms(self.kafka) => match never {},
         };
+        // A client that needs no SASL exchange, such as one with a certificate, counts as logged in from its first
+        // request on.
         if !self.place.has_logged_in() && self.session.rights().is_some() {
             self.place.log_in();
         }
@@ -135,6 +137,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         // Requests that precede a bad one are still answered.
         let outcome = self.handle(frame).await;
         self.turn = None;
+        // If no further request has arrived, the client still waits for this response. Its next request is then newer
+        // than all that the member has applied by now.
         request_stamp::update(|connection| {
             connection.before_response(request_stamp::now(self.kafka), || self.frames.is_quiet())
         });
@@ -175,6 +179,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
                 self.session.is_librdkafka =
                     software.iter().any(|text| text.contains("rdkafka") || text.starts_with("confluent-kafka"));
                 self.session.merges_brokers = is_before_2_10(&software[1]);
+                // This is not one of the fetch-only connections of kafkajs.
                 self.members_down = None;
                 out.response(&header, &api_versions(code));
                 ErrorCode::NONE
@@ -281,6 +286,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         let mut throttle_time_ms = self.charge_produce(bucket.as_ref(), &request);
         let mut run = vec![(header, request)];
         let mut decode_error = None;
+        // The run ends with the request that exceeds the quota, because the later ones must wait for their turn.
         while throttle_time_ms == 0 && run.len() < RUN_REQUESTS_MAX {
             let Some(frame) = self.frames.next_buffered(is_produce) else { break };
             match self.decode(frame) {
@@ -391,7 +397,8 @@ async fn dispatch<'a>(
         }
         Request::EndTxn(request) => {
             // After a failed AddPartitionsToTxn, an abort may find no open transaction. With `may_cancel`, it succeeds
-            // all the same.
+            // all the same. librdkafka always gets that, because it gives up for good after a failed abort. Other
+            // clients get it only after such a failure on this connection.
             let failure = session.failed_to_add.take().filter(|_| !request.committed && !session.is_librdkafka);
             let may_cancel = failure.is_some() || session.is_librdkafka;
             if let Some(moment) = failure {

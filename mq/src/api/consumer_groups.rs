@@ -3,6 +3,9 @@
 //! A consumer group's state is in the *global group* that its id hashes to, which is one of the replicated logs that
 //! every member has. The handlers here check the rights, log or read there, and adapt the reply to the request's
 //! version.
+//!
+//! Kafka's *members* of a consumer group are its consumers. A server is *cut off* if it has long had no leader, or its
+//! disk is full.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -44,6 +47,7 @@ impl KafkaApi {
             request,
             client_id: String::from_utf8_lossy(&header.client_id).into(),
             client_host: format!("/{address}"),
+            // From version 4 on, a new consumer first gets its id, and then joins again with it (KIP-394).
             two_steps: header.version >= 4,
             initial_delay_ms: self.settings.initial_rebalance_delay_ms.into(),
             can_skip_assignment: header.version >= 9,
@@ -76,6 +80,7 @@ impl KafkaApi {
             let task = tokio::spawn(async move { super::call_patiently(&bridge, group, call, LEADER_WAIT_MAX).await });
             match timeout(HEARTBEAT_WAIT_MAX, task).await {
                 Ok(Ok(answer)) => self.count_reply_code(&consumer_group_answer(answer)),
+                // The leader is slow. That counts as success, as a missing leader does.
                 _ => ErrorCode::NONE,
             }
         } else if self.is_cut_off() {
@@ -121,7 +126,8 @@ impl KafkaApi {
     ) -> ConsumerGroupDescribeResponse {
         let answers = self.for_each_consumer_group(request.group_ids, |id| {
             rights.consumer_group(Need::Describe, &id)?;
-            Ok(Call::read::<MqStore>(mq::Query::ConsumerGroup(Query::DescribeConsumers(id).into()), true))
+            let linearizable = true;
+            Ok(Call::read::<MqStore>(mq::Query::ConsumerGroup(Query::DescribeConsumers(id).into()), linearizable))
         });
         let groups = answers.await.into_iter().map(|(group_id, answer)| {
             let error_code = match answer {
@@ -242,6 +248,8 @@ impl KafkaApi {
             topic.topic_id = ids.restore(&topic.name, topic.partitions.iter_mut().map(|it| &mut it.error_code));
         }
 
+        // A request for all offsets has supplied no ids, so they are looked up. A topic that is not found keeps the id
+        // 0, and is left out.
         if wants_all {
             let names: Vec<_> = response.topics.iter().map(|topic| topic.name.clone()).collect();
             let found = self.find_topics(rights, &names).await;
@@ -315,6 +323,7 @@ impl KafkaApi {
             }
         }
 
+        // Clients ask every broker and concatenate the lists, so only one broker returns any.
         if !self.answers_lists().await {
             groups.clear();
         }
@@ -334,7 +343,8 @@ impl KafkaApi {
     ) -> DescribeGroupsResponse {
         let answers = self.for_each_consumer_group(request.groups, |id| {
             rights.consumer_group(Need::Describe, &id)?;
-            Ok(Call::read::<MqStore>(mq::Query::ConsumerGroup(Query::Describe(id).into()), true))
+            let linearizable = true;
+            Ok(Call::read::<MqStore>(mq::Query::ConsumerGroup(Query::Describe(id).into()), linearizable))
         });
         let groups = answers.await.into_iter().map(|(group_id, answer)| match answer {
             ConsumerGroupReply::Described(group) if version >= 6 && group.group_state == "Dead" => {
@@ -359,7 +369,8 @@ impl KafkaApi {
         DeleteGroupsResponse { throttle_time_ms: 0, results: answers.await.into_iter().map(result).collect() }
     }
 
-    /// Logs the operation. If it has to wait for other members of the consumer group, it waits at this replica.
+    /// Logs the operation. A join or a sync may have to wait for the other consumers. The queue then answers `Wait`,
+    /// and a read of the local replica waits for the outcome.
     async fn change_consumer_group(&self, rights: &Rights, op: Op) -> ConsumerGroupReply {
         if let Err(code) = rights.consumer_group(Need::Read, op.group_id()) {
             return ConsumerGroupReply::Code(code);

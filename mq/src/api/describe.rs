@@ -32,13 +32,14 @@ impl KafkaApi {
         request: DescribeClusterRequest,
     ) -> Result<DescribeClusterResponse, Closed> {
         let mut response = DescribeClusterResponse::default();
+        // The default type is that of brokers. There are no separate controllers to describe.
         if request.endpoint_type != response.endpoint_type {
             let (error_code, error_message) = self.outcome::<()>(Err(ErrorCode::MISMATCHED_ENDPOINT_TYPE.into()));
             return Ok(DescribeClusterResponse { error_code, error_message, ..response });
         }
 
         let brokers = self.brokers().await.ok_or(Closed::NoCluster)?;
-        let with = |is_fenced| {
+        let with_fenced = |is_fenced| {
             move |MetadataResponseBroker { node_id, host, port, rack }| DescribeClusterBroker {
                 broker_id: node_id,
                 host,
@@ -47,9 +48,9 @@ impl KafkaApi {
                 is_fenced,
             }
         };
-        response.brokers.extend(brokers.all.into_iter().map(with(false)));
+        response.brokers.extend(brokers.all.into_iter().map(with_fenced(false)));
         if request.include_fenced_brokers {
-            response.brokers.extend(brokers.dead.into_iter().map(with(true)));
+            response.brokers.extend(brokers.dead.into_iter().map(with_fenced(true)));
         }
         if request.include_cluster_authorized_operations {
             response.cluster_authorized_operations = rights.cluster_operations();
@@ -253,14 +254,17 @@ impl KafkaApi {
         let names = topics.iter().map(|topic| topic.name.clone());
         let groups: BTreeSet<_> = topics.iter().flat_map(TopicDescription::groups).map(GroupId).collect();
         for group in groups.into_iter().filter(|group| self.hosts(*group)) {
-            let call = Call::read::<MqStore>(Query::Sizes(names.clone().collect()), false);
+            let linearizable = false;
+            let call = Call::read::<MqStore>(Query::Sizes(names.clone().collect()), linearizable);
             let found = match self.call_in(group, call, LEADER_WAIT_MAX).await {
                 Ok(QueueReply::Sizes(found)) => found,
                 Ok(other) => unexpected(&other),
+                // The group's replica has left this member since the check above.
                 Err(Refusal::NotHosted(_)) => continue,
                 Err(refusal) => return Err(Closed::Refused(refusal)),
             };
             for ((known, topic), sizes) in all.iter_mut().zip(topics).zip(found) {
+                // A group reports a size for every partition of the topic. Only those that are placed in it count.
                 known.extend((0..).zip(sizes).filter(|(index, _)| topic.placement.group_of(*index) == group.0));
             }
         }

@@ -44,6 +44,7 @@ impl KafkaApi {
         mut request: FetchRequest,
         room: &mut Option<SemaphorePermit<'a>>,
     ) -> FetchResponse {
+        // An epoch above 0 continues a fetch session.
         if request.session_epoch > 0 {
             let error_code = self.metrics.count(ErrorCode::FETCH_SESSION_ID_NOT_FOUND);
             return FetchResponse { error_code, ..Default::default() };
@@ -56,7 +57,8 @@ impl KafkaApi {
             tokio::time::sleep(ERROR_DELAY).await;
         }
 
-        // A consumer gets only the offsets of the partitions that it should read elsewhere.
+        // For a partition with a broker in the consumer's rack, the response names that broker and has no records. It
+        // is sent without waiting, and reads as little as possible if that applies to all partitions.
         let nearer = self.nearer_brokers(&request).await;
         if nearer.iter().any(Option::is_some) {
             request.max_wait_ms = 0;
@@ -83,6 +85,7 @@ impl KafkaApi {
             tokio::time::sleep(ERROR_DELAY).await;
         }
 
+        // The denied topics go last, where the results of the others have ended.
         request.topics.extend(denied);
         let denials = std::iter::repeat_with(|| Err(ErrorCode::TOPIC_AUTHORIZATION_FAILED.into()));
         let mut response = self.fetch_response(request, results.into_iter().chain(denials));
@@ -175,12 +178,13 @@ impl KafkaApi {
                 query.target = OffsetTarget::LastStable;
             }
         }
-        let mut found =
-            match self.call_in(group, Call::read::<MqStore>(Query::Offsets(queries), true), LEADER_WAIT_MAX).await {
-                Ok(QueueReply::Offsets(plan)) => each(finish(plan).await),
-                Ok(other) => unexpected(&other),
-                Err(refusal) => all_refused(count, &refusal, Kind::Read),
-            };
+        let linearizable = true;
+        let call = Call::read::<MqStore>(Query::Offsets(queries), linearizable);
+        let mut found = match self.call_in(group, call, LEADER_WAIT_MAX).await {
+            Ok(QueueReply::Offsets(plan)) => each(finish(plan).await),
+            Ok(other) => unexpected(&other),
+            Err(refusal) => all_refused(count, &refusal, Kind::Read),
+        };
         // An offset at or after the end becomes the end, or "not found" if it belongs to a record.
         let ends = found.split_off(count);
         for (end, found) in ends.into_iter().zip(&mut found) {
@@ -212,6 +216,7 @@ impl KafkaApi {
     ) -> Results<Fetched> {
         let fetch = to_fetch(request);
         let began = Instant::now();
+        // The queue is *spread* if it uses more groups than the first.
         let (mut results, cut_off) = if self.is_spread() {
             Box::pin(self.fetch_from_groups(fetch, room)).await
         } else {
@@ -273,15 +278,15 @@ impl KafkaApi {
             fetch.wait = fetch.wait.min(ERROR_DELAY.into());
         }
 
-        let of = |part: &Part<FetchPartition>| Fetch { partitions: part.items.clone(), ..fetch.clone() };
+        let fetch_of = |part: &Part<FetchPartition>| Fetch { partitions: part.items.clone(), ..fetch.clone() };
         let cut_off =
             || Vec::from_iter(parts.iter().filter(|it| self.is_cut_off_in(it.group)).flat_map(|it| it.places.clone()));
         match parts.as_slice() {
-            [only] => return (self.fetch_in(only.group, of(only), || of(only), room).await, cut_off()),
+            [only] => return (self.fetch_in(only.group, fetch_of(only), || fetch_of(only), room).await, cut_off()),
             _ if hosted.is_empty() => {}
             // This only waits. The plans are made again below, within the limit that is left for each.
             _ => {
-                let _ = select_all(hosted.iter().map(|part| Box::pin(self.plan(part.group, of(part))))).await;
+                let _ = select_all(hosted.iter().map(|part| Box::pin(self.plan(part.group, fetch_of(part))))).await;
             }
         }
 
@@ -291,8 +296,11 @@ impl KafkaApi {
         // The earliest place in the request that has records so far, or `usize::MAX` if none has.
         let mut first_served = usize::MAX;
         for part in &parts {
-            let rest =
-                |bytes_max: usize| Fetch { bytes_max: bytes_max.saturating_sub(used), wait: Nanos::ZERO, ..of(part) };
+            let rest = |bytes_max: usize| Fetch {
+                bytes_max: bytes_max.saturating_sub(used),
+                wait: Nanos::ZERO,
+                ..fetch_of(part)
+            };
             let mut answer = self.plan(part.group, rest(bytes_max)).await;
             if let Ok(QueueReply::Fetch(plan)) = &answer
                 && !self.reserve(used + plan.bytes_max(), room)
@@ -311,6 +319,7 @@ impl KafkaApi {
                     drop_records(fetched);
                     continue;
                 } else if exceeds {
+                    // This partition precedes all that were served, so its batch replaces their records.
                     for earlier in all.iter_mut().flatten().flatten() {
                         drop_records(earlier);
                     }
@@ -326,7 +335,8 @@ impl KafkaApi {
 
     /// Asks the local replica of `group` for the plan of a fetch. It waits as long as `fetch` says.
     pub(super) async fn plan(&self, group: GroupId, fetch: Fetch) -> Result<QueueReply, Refusal> {
-        self.call_in(group, Call::read::<MqStore>(Query::Fetch(fetch), false), LEADER_WAIT_MAX).await
+        let linearizable = false;
+        self.call_in(group, Call::read::<MqStore>(Query::Fetch(fetch), linearizable), LEADER_WAIT_MAX).await
     }
 
     /// Grows `room` for a response of this size. Returns false if the budget is used up.
@@ -351,6 +361,8 @@ impl KafkaApi {
     pub(super) fn reserve_after_read<'a>(&'a self, bytes: usize, room: &mut Option<SemaphorePermit<'a>>) -> bool {
         let reserved = room.as_ref().map_or(SMALL_BYTES_MAX, SemaphorePermit::num_permits);
         let budget = self.bridge.gauges().max(limits::FETCH_RESPONSE_BYTES);
+        // One batch of the default size may exceed the room. A response that is larger than the whole budget takes all
+        // of it, or it could never be sent.
         bytes <= reserved + BATCH_BYTES_DEFAULT || self.reserve(bytes.min(budget), room)
     }
 

@@ -69,7 +69,7 @@ pub(super) struct Frames<'a, S> {
     buffer: BytesMut,
     /// The error that ended the stream while reading ahead. It is reported after the buffered frames.
     ended: Option<Closed>,
-    /// The room to offer the next read. It follows the traffic, so that quiet connections stay small.
+    /// The free capacity to offer the next read. It follows the traffic, so that quiet connections stay small.
     read_bytes: usize,
     /// The size of the last frame, as a guess at the next one.
     frame_bytes: usize,
@@ -103,7 +103,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
         Ok(self.next_buffered(|_| true).expect("the whole frame has arrived"))
     }
 
-    /// Reads as much of the next frame as needs no room in the budget. Returns that part unless it is all.
+    /// Reads as much of the next frame as needs no room in the budget. Returns `None` if the whole frame has arrived.
+    /// Otherwise the frame is large, and the result is its beginning, which has the request's header.
     pub(super) async fn peek_large(&mut self, bytes_max: usize) -> Result<Option<&[u8]>, Closed> {
         if self.reserved.is_some() {
             self.reserved = None;
@@ -147,7 +148,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
         std::future::pending().await
     }
 
-    /// Whether all bytes that have arrived belong to frames that were returned.
+    /// Whether the client has sent nothing beyond the frames that were returned. `Presence` looks at the socket of this
+    /// task's connection, without reading from it.
     pub(super) fn is_quiet(&mut self) -> bool {
         let has_no_input = self.ahead.is_empty() && self.buffer.is_empty() && self.ended.is_none();
         if !has_no_input || Presence::current().unread() != Unread::Nothing {
@@ -223,7 +225,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
         if let Some(closed) = self.ended.take() {
             return Err(closed);
         }
-        if self.buffer.capacity() - self.buffer.len() < self.room_needed().min(self.read_bytes) {
+        if self.buffer.capacity() - self.buffer.len() < self.capacity_needed().min(self.read_bytes) {
             self.buffer.reserve(self.read_bytes);
         }
 
@@ -231,15 +233,15 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
         let is_large = self.frame_bytes.max(self.announced().unwrap_or(0)) >= LARGE_FRAME_BYTES_MIN;
         let limit = if is_large && self.missing() > 0 { self.missing() + READ_BYTES_MIN } else { usize::MAX };
         let count = self.stream.read_buf(&mut (&mut self.buffer).limit(limit)).await?;
-        // The next read gets four times the room that this one used. That room shrinks by at most an eighth each time.
+        // The next read gets four times the bytes that this one used. That size shrinks by at most an eighth each time.
         self.read_bytes = (4 * count).max(self.read_bytes / 8 * 7).clamp(READ_BYTES_MIN, READ_AHEAD_BYTES / 2);
         if count == 0 { Err(Closed::ByClient) } else { Ok(()) }
     }
 
-    /// Returns the free room that the next read should find in the buffer.
+    /// Returns the free capacity that the next read should find in the buffer.
     ///
     /// Growing the buffer copies it. So it grows before a large frame begins, and afterwards only if that does not fit.
-    fn room_needed(&self) -> usize {
+    fn capacity_needed(&self) -> usize {
         match self.missing() {
             missing @ 1.. if self.buffer.len() > CHEAP_COPY_BYTES_MAX => missing,
             // Only an earlier large frame makes the announced size credible.

@@ -29,7 +29,7 @@ use crate::{Batch, BatchError, CommittedFilter, QueueError, Record, TopicDescrip
 #[derive(Debug)]
 pub struct Inspector {
     monitor: Monitor,
-    /// The last report and its time. A report takes milliseconds of the member's turn, so all users share one.
+    /// The last report and its time. A report takes milliseconds of the member's thread, so all users share one.
     last_report: Mutex<Option<(Instant, Arc<LagReport>)>>,
 }
 

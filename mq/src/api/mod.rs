@@ -280,13 +280,15 @@ impl KafkaApi {
 
     /// Makes a linearizable read, which sees every write that was acknowledged before.
     async fn read(&self, query: Query) -> Result<QueueReply, Refusal> {
-        self.call(Call::read::<MqStore>(query, true), LEADER_WAIT_MAX).await
+        let linearizable = true;
+        self.call(Call::read::<MqStore>(query, linearizable), LEADER_WAIT_MAX).await
     }
 
     /// Reads this member's replica. The read needs no leader, may see old state, and waits as long as the query asks
     /// for.
     async fn read_local(&self, query: Query) -> Result<QueueReply, Refusal> {
-        self.call(Call::read::<MqStore>(query, false), LEADER_WAIT_MAX).await
+        let linearizable = false;
+        self.call(Call::read::<MqStore>(query, linearizable), LEADER_WAIT_MAX).await
     }
 
     /// Makes a call in `group`, and waits up to `wait_max` for a leader. A write gets its connection's stamp.
@@ -314,7 +316,11 @@ async fn call_patiently(
     let is_local = is_local(&call);
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
-        match bridge.call(call.clone().in_group(group), (!is_local).then(|| left.into()), false).await {
+        // A local read needs no leader, and a long poll sets its own time limit.
+        let within = if is_local { None } else { Some(left.into()) };
+        // The call waits for an election, instead of failing at once without a leader.
+        let needs_leader = false;
+        match bridge.call(call.clone().in_group(group), within, needs_leader).await {
             Ok((_, reply)) => return Ok(reply.answer().expect("the queue answers its own calls")),
             Err(error) if error.refusal == Refusal::Busy && left > 2 * BUSY_PAUSE => sleep(BUSY_PAUSE).await,
             Err(error) => return Err(error.refusal),

@@ -92,6 +92,7 @@ impl Monitor {
     pub(super) async fn lag(&self) -> Option<Vec<LagReport>> {
         let QueueReply::Layout(Some(layout)) = self.ask_first(Query::Layout).await? else { return None };
         let mut reports = Vec::new();
+        // These are the *global* groups. Every member has them, and they hold the consumer groups.
         for group in 0..layout.count {
             let QueueReply::Lag(report) = ask(&self.bridge, group, Query::Lag).await? else { return None };
             reports.push(*report);
@@ -166,6 +167,7 @@ impl Monitor {
 /// Answers another member's monitor.
 async fn serve(bridge: Arc<Bridge>, body: Bytes) -> Bytes {
     let response = async { respond(&bridge, Request::decode(body).ok()?).await };
+    // The default response has `is_served` false, so the other monitor asks the next voter.
     response.await.unwrap_or_default().encode_to_vec().into()
 }
 
@@ -191,8 +193,10 @@ async fn respond(bridge: &Bridge, Request { group, topic, partition, offset }: R
 }
 
 async fn ask(bridge: &Bridge, group: u32, query: Query) -> Option<QueueReply> {
-    let call =
-        bridge.call(Call::read::<MqStore>(query, false).in_group(GroupId(group)), Some(READ_TIMEOUT.into()), false);
+    let linearizable = false;
+    let needs_leader = false;
+    let read = Call::read::<MqStore>(query, linearizable).in_group(GroupId(group));
+    let call = bridge.call(read, Some(READ_TIMEOUT.into()), needs_leader);
     let (_, reply) = timeout(READ_TIMEOUT, call).await.ok()?.ok()?;
     reply.answer()
 }

@@ -39,16 +39,19 @@ impl KafkaApi {
         }
 
         // The read is linearizable, because a replica that lags would report the consumer's offsets as out of range.
-        let answer =
-            self.call_in(part.group, Call::read::<MqStore>(Query::Order(part.items), true), LEADER_WAIT_MAX).await;
+        let linearizable = true;
+        let call = Call::read::<MqStore>(Query::Order(part.items), linearizable);
+        let answer = self.call_in(part.group, call, LEADER_WAIT_MAX).await;
         let plan = match answer.map_err(|refusal| Rejection::refused(&refusal, Kind::Read))? {
             QueueReply::Order(plan) => plan?,
             other => unexpected(&other),
         };
+        // The answer is a plan. Finishing it may read from the disk, so that runs on another thread.
         Ok(blocking(&READERS, || plan.finish()).await?)
     }
 }
 
+/// Limits the threads that finish plans.
 static READERS: Semaphore = Semaphore::const_new(2);
 const PARTITIONS_MAX: usize = crate::TOPIC_PARTITIONS_MAX as usize;
 const SEVERAL_GROUPS: &str = "these partitions are in different groups, so they have no common order; create the \

@@ -1,4 +1,8 @@
 //! CreatePartitions, DeleteRecords and OffsetForLeaderEpoch.
+//!
+//! Each handler checks the rights, and passes the items that are left to the queue. `passed` separates those items, and
+//! `merge` puts their results back in place. `scatter` divides partitions by their *group*, that is their replicated
+//! log.
 
 use std::collections::BTreeSet;
 
@@ -109,6 +113,7 @@ impl KafkaApi {
     ) -> Results<TopicDescription> {
         let mut seen = BTreeSet::new();
         let mut repeated = BTreeSet::new();
+        // `lookup_name` has replaced each invalid name by the empty one. Those are not repetitions of one topic.
         for TopicChange { name, .. } in changes.iter().flatten().filter(|change| !change.name.is_empty()) {
             if !seen.insert(name) {
                 repeated.insert(name.clone());
@@ -123,6 +128,7 @@ impl KafkaApi {
         let (checks, valid) = passed(changes.collect());
 
         let count = valid.len();
+        // Without a valid change there is nothing to log.
         let answer = if validate_only || count == 0 {
             self.read(Query::ValidateChanges(valid)).await
         } else {

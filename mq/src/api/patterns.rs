@@ -1,6 +1,9 @@
 //! Matches clients' regular expressions, on threads that may block.
 //!
 //! A consumer sends its pattern once. Each heartbeat matches it again, so it follows new topics and changed rights.
+//!
+//! The handler of ConsumerGroupHeartbeat calls `subscription`, and logs the resulting `Matches` with the heartbeat.
+//! ListTransactions uses `select`.
 
 use std::time::{Duration, Instant};
 

@@ -68,6 +68,7 @@ impl KafkaApi {
                             Box::pin(self.record_errors(&topic.name, partition.records, lacks_keys, errors_left)).await;
                         errors_left -= response.record_errors.len();
                     } else if header.version < 4 {
+                        // These versions do not know KAFKA_STORAGE_ERROR, and would not retry it.
                         response.error_code = without_storage_error(response.error_code);
                     }
                     partition_responses.push(response);
@@ -108,6 +109,7 @@ impl KafkaApi {
         rights: &Rights,
         run: &[(RequestHeader, ProduceRequest)],
     ) -> Results<Appended> {
+        // `v2` is the second transaction protocol (KIP-890), in which a Produce adds its partitions to the transaction.
         let sender = run.first().and_then(|(header, request)| {
             Some(Sender { transactional_id: request.transactional_id.clone()?, v2: header.version >= 12 })
         });
@@ -118,6 +120,7 @@ impl KafkaApi {
         let mut appends = Vec::with_capacity(run.len());
         let mut checks = Vec::with_capacity(run.len());
         for (header, request) in run {
+            // All batches of one request share this limit on their decompressed size.
             let mut budget_bytes = REQUEST_INFLATED_BYTES_MAX;
             for topic in &request.topic_data {
                 let allowed = may_send.and(rights.topic(Need::Write, &topic.name));

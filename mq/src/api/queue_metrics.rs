@@ -2,6 +2,9 @@
 //!
 //! Offsets and consumer lag have the names of `kafka_exporter`. Only the leader of group 0 exports them, so that sums
 //! over all members count each series once.
+//!
+//! Group 0 is the replicated log with the topic table. The *bucket* is the object store of tiered topics. A *chunk* is
+//! a checksummed piece of a partition's records, and the *scrub* reads all chunks in the background to find damage.
 
 use prometheus_client::metrics::gauge::ConstGauge;
 use triune_listener::metrics::{Collector, Page};
@@ -24,6 +27,7 @@ impl Collector for QueueMetrics {
     async fn collect(&self, page: &mut Page, member: Option<(&Header, &Status)>) {
         export_repair(page, self.tasks.repair_stats());
         export_bucket(page, self.tasks.bucket_stats());
+        // The status is missing if the member has not answered.
         let Some((_, status)) = member else { return };
         export_queue(page, &status.reports.get());
         if status.role == Role::Leader

@@ -18,6 +18,7 @@ impl KafkaApi {
     /// Follows the quotas of the local replica. It never returns.
     pub(super) async fn watch_quotas(&self) {
         loop {
+            // Without clients, no quota is needed. A new connection reads the quotas itself.
             if self.metrics.connections.get() > 0 {
                 self.refresh_quotas().await;
             }
@@ -102,6 +103,7 @@ impl KafkaApi {
     }
 }
 
+/// Unpacks a reply with all quotas. The queue answers `None` to a change that would exceed the limit on their number.
 fn quotas_of(answer: QueueReply) -> Result<Quotas, Rejection> {
     match answer {
         QueueReply::Quotas(quotas) => quotas.ok_or_else(too_many),
@@ -121,6 +123,7 @@ fn changes(rights: &Rights, entry: &QuotaAlteration) -> Result<Vec<QuotaChange>,
             Err(invalid("the supported quotas are producer_byte_rate and consumer_byte_rate"))
         } else if op.remove || (rate >= 1.0 && rate.fract() == 0.0) {
             let key = QuotaKey { entity: entity.clone(), consumes: op.key == CONSUMER_RATE };
+            // A rate of 0 removes the quota.
             Ok(QuotaChange { key, bytes_per_second: if op.remove { 0 } else { rate as u64 } })
         } else {
             Err(invalid("a quota must be a positive integer"))

@@ -46,6 +46,7 @@ impl KafkaApi {
                 return running.iter().cycle().nth(self.opened.elapsed().as_secs() as usize % DATA_VOTERS).copied();
             }
             let is_own = |node| node == topology.node && !self.may_lag_in(group);
+            // `false` sorts first, so both criteria are negated.
             running.iter().copied().min_by_key(|node| (!self.reaches(topology, *node), !is_own(*node)))
         };
         let id_of = |node: &NodeId| topology.members.iter().find(|it| it.node() == *node).map(|it| it.ordinal as i32);
@@ -73,7 +74,8 @@ impl KafkaApi {
         !is_data_group(group) || self.bridge.topology().borrow().hosts(group)
     }
 
-    /// Whether a consumer that finds nothing new in this group should look elsewhere.
+    /// Whether this member's replica of the group gets no new records, because there is no leader or its disk is full
+    /// (`stuck`). A consumer that finds nothing new should then look elsewhere.
     pub(super) fn is_cut_off_in(&self, group: GroupId) -> bool {
         if !is_data_group(group) {
             return self.is_cut_off();

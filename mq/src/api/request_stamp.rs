@@ -6,7 +6,7 @@
 //!
 //! An applied request leaves numbered *marks*. The member's *progress* is the term and the number of marks in each of
 //! its replicated logs. A *stamp* has the number of marks from a moment when the client still waited, and a higher mark
-//! on the same subject refuses the write.
+//! on the same subject, such as the producer's transaction, refuses the write. `Presence` looks at the client's socket.
 
 use std::cell::RefCell;
 use std::convert::Infallible;
@@ -81,7 +81,8 @@ pub(super) fn add(kafka: &KafkaApi, group: GroupId, call: Call) -> Call {
     Call::write(CONNECTION.with(|connection| connection.borrow().stamped((stamp, op), group, &now, has_hung_up)))
 }
 
-/// Tells the current connection's state that a call has failed.
+/// Tells the current connection's state that a call has failed. After an unknown outcome, the connection takes a new
+/// random id, so that the client's next write can overtake the one that may still be on its way.
 pub(super) fn after_failure(refusal: &Refusal) {
     update(|connection| connection.after_failure(refusal, || u64::from_le_bytes(random())));
 }

@@ -1,6 +1,10 @@
 //! What the user of a request may do with topics, consumer groups and transactional ids.
 //!
 //! Each handler checks a name before it looks the name up, so a refusal does not tell whether the resource exists.
+//!
+//! A `Need` is one of Kafka's operations, and a `Target` one of its resource types. A user has a right through an ACL,
+//! or through a permission on a key in the target's *namespace*, such as `.triune/mq/<topic>`. `store/rights.rs`
+//! evaluates both.
 
 use std::sync::Arc;
 
@@ -67,8 +71,9 @@ impl Rights {
     /// Checks the right to get a producer id, which follows from the right to write to any topic (KIP-679).
     pub(super) fn producer_id(&self) -> Result<(), ErrorCode> {
         let Self::Of(account) = self else { return Ok(()) };
-        let has_names = Target::Topic.namespace().is_some_and(|it| account.names(Access::Write, it).next().is_some());
-        if has_names || rights::acls(account, Need::Write, Target::Topic).next().is_some() {
+        let has_topic_permission =
+            Target::Topic.namespace().is_some_and(|it| account.names(Access::Write, it).next().is_some());
+        if has_topic_permission || rights::acls(account, Need::Write, Target::Topic).next().is_some() {
             return Ok(());
         }
         self.cluster(Need::IdempotentWrite)

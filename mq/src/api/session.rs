@@ -33,8 +33,9 @@ pub(super) struct Session<'a> {
     /// Whether the client is librdkafka before 2.10, which takes two brokers with one address for one. It also keeps
     /// brokers that have disappeared.
     pub(super) merges_brokers: bool,
-    /// How much the member had applied when the last AddPartitionsToTxn failed. An abort that follows is stamped with
-    /// it. `None` if none has failed since the last EndTxn.
+    /// How much the member had applied when the last AddPartitionsToTxn failed. An abort that follows carries this, so
+    /// that the queue refuses it if the producer has gone on through another connection. `None` if none has failed
+    /// since the last EndTxn.
     pub(super) failed_to_add: Option<crate::store::stamping::Progress>,
     /// Whether the client has sent a TxnOffsetCommit.
     pub(super) has_sent_offsets: bool,
@@ -64,6 +65,7 @@ impl<'a> Session<'a> {
         };
         let address = client.remote.ip();
         let mut accounts = logins.subscribe();
+        // This makes the first call of `rights` look them up.
         accounts.mark_changed();
         Self {
             address,
@@ -147,6 +149,8 @@ impl<'a> Session<'a> {
     async fn scram_first(&mut self, mechanism: Mechanism, token: &[u8]) -> Option<String> {
         let first = ClientFirst::parse(token)?;
         let accounts = self.logins.catch_up().await;
+        // An unknown or disabled user gets a made-up verifier, so that the answer does not reveal whether the user
+        // exists. This member's user table may lag, so it has caught up first.
         let decoy = sasl::decoy(mechanism, accounts.seed(), &first.name);
         let user = accounts.user(&first.name).map(|account| &account.user).filter(|user| !user.disabled);
         let verifier = user.and_then(|user| sasl::verifier(&user.passwords, mechanism)).unwrap_or(&decoy);

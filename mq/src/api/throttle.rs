@@ -78,6 +78,8 @@ impl Throttle {
         let quotas = self.quotas.lock().clone();
         let consumes = header.key != ApiKey::Produce;
         let (key, &bytes_per_second) = quotas.find(&user, &client_id, consumes)?;
+        // A default quota applies to each client separately. So the bucket has the client's own names, for those parts
+        // that the quota has.
         let entity = Entity {
             user: key.entity.user.as_ref().map(|_| user.into()),
             client_id: key.entity.client_id.as_ref().map(|_| client_id.into()),

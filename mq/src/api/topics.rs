@@ -33,12 +33,14 @@ impl KafkaApi {
         // the reads below.
         let brokers = self.brokers().await.ok_or(Closed::NoCluster)?;
 
-        // librdkafka looks for a new coordinator for a transaction's offsets only while it still knows the old one.
-        // Requests without topics get only the living brokers, because administrative clients go on to ask each of
-        // them.
+        // A *dead* broker is a member that is down, and a *removed* one has left the cluster. Both are normally left
+        // out. But librdkafka looks for a new coordinator for a transaction's offsets only while it still knows the old
+        // one, so they are listed for it. Requests without topics get only the living brokers, because administrative
+        // clients go on to ask each of them.
         let keeps_dead = is_librdkafka && request.topics.as_ref().is_some_and(|topics| !topics.is_empty());
         // librdkafka asks with an empty list of topics when its new coordinator is a broker that it does not know yet.
         let keeps_removed = keeps_dead || (is_librdkafka && request.topics.is_some() && brokers.all.len() > 1);
+        // A removed broker is listed with the address of a living one. librdkafka before 2.10 would merge the two.
         let removed = if keeps_removed && !merges_brokers { self.removed_brokers(&brokers).await } else { Vec::new() };
 
         let describe = |topic: &TopicDescription| MetadataResponseTopic {
@@ -63,6 +65,7 @@ impl KafkaApi {
                 let all = self.all_topics(rights).await?;
                 let by_id: BTreeMap<_, _> = all.iter().map(|topic| (u128::from_be_bytes(topic.id), topic)).collect();
                 let ids: BTreeSet<_> = topics.iter().map(|topic| topic.topic_id).filter(|id| *id != 0).collect();
+                // A topic's name can be null only from version 12 on.
                 let unknown = |id| failed((version < 12).then(String::new), id, ErrorCode::UNKNOWN_TOPIC_ID);
                 ids.into_iter().map(|id| by_id.get(&id).copied().map_or_else(|| unknown(id), describe)).collect()
             }
@@ -175,7 +178,8 @@ impl KafkaApi {
 
     /// Looks topics up locally. It takes a quorum to say that one does not exist, because this replica may lag.
     pub(super) async fn find_topics(&self, rights: &Rights, names: &[String]) -> Results<TopicDescription> {
-        self.find_or_create_topics(rights, names, false).await
+        let create = false;
+        self.find_or_create_topics(rights, names, create).await
     }
 
     /// Like [`Self::find_topics`]. With `create`, it creates the missing topics, if this member's settings allow that.
@@ -278,7 +282,8 @@ fn validate(rights: &Rights, topic: &CreatableTopic, majority: usize) -> Result<
     check_topic_name(&topic.name)?;
     let settings = configs::parse(&topic.configs, majority)?;
     if let Some(target) = settings.delay_target() {
-        // The creator of a delay topic chooses where its records go, so the right to create must not be enough.
+        // A *delay topic* moves its records to a target topic after a delay. Its creator chooses where they go, so the
+        // right to create must not be enough.
         rights.topic(Need::Read, &topic.name).and(rights.topic(Need::Write, target))?;
     }
     if settings.overrides(Setting::DelayTarget) && settings.delay_target().is_none() {

@@ -2,6 +2,9 @@
 //!
 //! A transaction's coordinator is the *global group* that its id hashes to, which is one of the replicated logs that
 //! every member has. `branches.rs` writes to the other groups.
+//!
+//! `v2` marks a request of the second transaction protocol (KIP-890). *Log time* is the clock of the replicated logs,
+//! which does not jump when the time of day is set.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -105,7 +108,10 @@ impl KafkaApi {
         };
         let mut topics = match answer {
             TransactionReply::Partitions(topics) => topics,
-            other => commit.results(|_, _| self.code_and_producer(&other, false).0),
+            other => {
+                let knows_fenced = false;
+                commit.results(|_, _| self.code_and_producer(&other, knows_fenced).0)
+            }
         };
 
         // Version 6 added this error (KIP-1319).
@@ -155,7 +161,10 @@ impl KafkaApi {
         let ids_in = |group| ids.iter().filter(|id| self.group_of_name(id) == group).cloned().collect();
         let mut transaction_states = match self.read_transactions(|group| Query::Describe(ids_in(group))).await {
             TransactionReply::Described(states) => states,
-            other => ids.into_iter().map(|id| failed(id, self.code_and_producer(&other, true).0)).collect(),
+            other => {
+                let knows_fenced = true;
+                ids.into_iter().map(|id| failed(id, self.code_and_producer(&other, knows_fenced).0)).collect()
+            }
         };
         // The coordinator keeps log time, and clients expect the time of day.
         let day_offset_ms = self.bridge.clock.now().day_offset_ms;
@@ -179,11 +188,13 @@ impl KafkaApi {
         let now_ms = self.bridge.clock.now().log_ms.cast_signed();
         let before_ms = if request.duration_filter < 0 { i64::MAX } else { now_ms - request.duration_filter };
         let mut transaction_states = match self.read_transactions(|_| Query::List(before_ms)).await {
+            // Clients ask every broker and concatenate the lists, so only one broker returns any.
             TransactionReply::Listed(states) if self.answers_lists().await => states,
             TransactionReply::Listed(_) => Vec::new(),
             other => {
+                let knows_fenced = true;
                 return ListTransactionsResponse {
-                    error_code: self.code_and_producer(&other, true).0,
+                    error_code: self.code_and_producer(&other, knows_fenced).0,
                     ..Default::default()
                 };
             }
@@ -242,7 +253,8 @@ impl KafkaApi {
     /// Describes the producers of `partitions`, which must be distinct.
     async fn read_producers(&self, group: GroupId, partitions: Vec<(String, i32)>) -> Results<PartitionProducers> {
         let query = mq::Query::Producers(by_topic(&partitions, |it| (&it.0, it.1)));
-        match self.call_in(group, Call::read::<MqStore>(query, true), LEADER_WAIT_MAX).await {
+        let linearizable = true;
+        match self.call_in(group, Call::read::<MqStore>(query, linearizable), LEADER_WAIT_MAX).await {
             Ok(mq::QueueReply::Producers(topics)) => topics.into_iter().flat_map(|it| it.partitions).map(Ok).collect(),
             Ok(other) => unexpected(&other),
             Err(refusal) => all_refused(partitions.len(), &refusal, Kind::Read),

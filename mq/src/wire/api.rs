@@ -176,6 +176,7 @@ impl RequestHeader {
     /// Reads the header from the start of a frame without its size. Returns `None` if [`Request::decode`] would fail
     /// there.
     pub(crate) fn peek(start: &[u8]) -> Option<Self> {
+        // The longest header: 8 bytes of numbers, and a client id with its length of 2 bytes.
         const BYTES_MAX: usize = 10 + i16::MAX as usize;
         Self::read(&mut Reader::new(Bytes::copy_from_slice(start.get(..BYTES_MAX).unwrap_or(start)))).ok()
     }

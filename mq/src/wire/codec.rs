@@ -2,6 +2,8 @@
 //!
 //! Lengths have two encodings. Classic versions use a signed integer, with -1 for null. Flexible versions (KIP-482) use
 //! a varint of the length plus one, and end each structure with a list of tagged fields.
+//!
+//! The queue also uses the classic encoding for its own log entries and rows: the *stored* values.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -57,6 +59,7 @@ pub struct Reader {
 
 impl Reader {
     pub(super) fn new(input: Bytes) -> Self {
+        // The memory limit follows the input, so that a small frame cannot cause a large allocation.
         let heap_bytes_left = input.len().saturating_mul(16).saturating_add(2 << 10);
         Self { input, version: 0, flexible: false, heap_bytes_left, elements_left: usize::MAX }
     }
@@ -135,7 +138,7 @@ impl Reader {
 #[derive(Debug, Default)]
 pub struct Writer {
     buffer: Vec<u8>,
-    /// Large values, each with the position in `buffer` where it belongs.
+    /// Large values, which are referenced instead of copied, each with the position in `buffer` where it belongs.
     shared: Vec<(usize, Bytes)>,
     shared_bytes: usize,
     pub(crate) version: i16,
@@ -202,7 +205,7 @@ impl Writer {
         }
     }
 
-    /// Writes one variant of a stored enum.
+    /// Writes a kind and then its body: a variant of a stored enum, or a nullable structure that is present.
     pub(crate) fn variant(&mut self, kind: i8, body: &impl Wire) {
         kind.encode(self);
         body.encode(self);

@@ -43,6 +43,7 @@ messages! {
 
 impl Wire for Option<Assignment> {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        // A nullable structure starts with one byte: -1 for null, and 1 if the structure follows.
         (reader.read::<i8>()? >= 0).then(|| reader.read()).transpose()
     }
 

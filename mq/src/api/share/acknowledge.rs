@@ -204,13 +204,14 @@ impl KafkaApi {
         let group_id = consumer.name.0.clone();
         let holder = consumer.holder;
         let ends_session = session == SessionState::Ended;
-        let blank = Settle { group_id, holder, rules, ends_session, settlements: Vec::new() };
+        // All entries of this settlement have these fields in common.
+        let template = Settle { group_id, holder, rules, ends_session, settlements: Vec::new() };
         let partitions = settlements.iter().map(|it| it.partition).collect::<Vec<_>>();
         let mut results = Vec::new();
-        let rests = self.log_settle(group, Settle { settlements, ..blank.clone() }).await;
+        let rests = self.log_settle(group, Settle { settlements, ..template.clone() }).await;
         for (partition, rest) in partitions.into_iter().zip(rests) {
             results.push(match rest {
-                Ok(rest) => self.settle_rest(group, &blank, partition, rest).await,
+                Ok(rest) => self.settle_rest(group, &template, partition, rest).await,
                 Err(rejection) => Err(rejection),
             });
         }
@@ -222,18 +223,18 @@ impl KafkaApi {
     async fn settle_rest(
         &self,
         group: GroupId,
-        blank: &Settle,
+        template: &Settle,
         partition: Partition,
         mut rest: Rest,
     ) -> Result<(), Rejection> {
         while !rest.offsets.is_empty() {
-            let copies = if blank.rules.copies_records {
+            let copies = if template.rules.copies_records {
                 self.read_copies(group, partition, &rest).await?
             } else {
                 Copies::new()
             };
             let settlements = vec![Settlement { partition, acks: rest.acks.clone(), copies }];
-            let next = self.log_settle(group, Settle { settlements, ..blank.clone() }).await.remove(0)?;
+            let next = self.log_settle(group, Settle { settlements, ..template.clone() }).await.remove(0)?;
             // Without progress, this loop would never end.
             if next == rest {
                 return Err(QueueError::Storage.into());
@@ -255,6 +256,7 @@ impl KafkaApi {
         let count = settle.settlements.len();
         let group_id = settle.group_id.clone();
         let topic = settle.rules.dead_letter_topic.clone();
+        // The queue answers INVALID_CONFIG if the dead-letter topic cannot take a record.
         let explain = |code| {
             if code != ErrorCode::INVALID_CONFIG {
                 return Rejection::from(code);
@@ -263,6 +265,7 @@ impl KafkaApi {
             Rejection::new(code, format!("{topic}: {UNUSABLE}"))
         };
 
+        // A second attempt is prepared for a full disk. It needs an operation that does not ask for copies already.
         let fallback = (!settle.rules.copies_records).then(|| settle.clone());
         let mut outcome = self.write_share(group, Op::Settle(settle)).await;
         if let (Err(Refusal::NoSpace), Some(mut settle)) = (&outcome, fallback) {

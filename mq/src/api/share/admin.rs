@@ -130,6 +130,7 @@ impl KafkaApi {
         let group_id = request.group_id;
         let names = distinct(request.topics.into_iter().map(|it| it.topic_name));
         let topics = self.readable_topics(rights, &names).await;
+        // A `Reset` forgets the offsets of these topics. The share group's coordinator passes it on to their groups.
         let forgotten = topics.iter().flatten().map(id_of).collect();
         let code = match rights.consumer_group(Need::Delete, &group_id) {
             Ok(()) => code_in(&self.coordinate(Op::Reset(Reset { group_id, forgotten, ..Reset::default() })).await),
@@ -175,10 +176,10 @@ impl KafkaApi {
         let table = self.bridge.topology().borrow().placement.clone();
         let question = Call::ask::<MqStore>(&Question::ShareOffsets(id.into()).into());
         let questions = table.data_rows().map(|(group, _)| self.call_in(group, question.clone(), LEADER_WAIT_MAX));
-        let placed =
+        let of_data_groups =
             try_join_all(Vec::from_iter(questions)).await.map_err(|refusal| code_of(&refusal, Kind::ConsumerGroup))?;
         let mut all = BTreeMap::<_, ShareOffsetsTopic>::new();
-        for answer in global.into_iter().chain(placed.into_iter().map(share_answer)) {
+        for answer in global.into_iter().chain(of_data_groups.into_iter().map(share_answer)) {
             if let ShareReply::Code(code) = answer {
                 return Err(code);
             }
@@ -242,7 +243,8 @@ impl KafkaApi {
             code_in(&self.coordinate(Op::Reset(reset)).await).into_result()?;
         }
 
-        // The result is read back, because a group without room for another partition cannot tell the coordinator.
+        // The coordinator passes the offsets on to the groups of their partitions. A group that has reached its limit
+        // on offsets drops a new one, and cannot tell the coordinator. So the result is read back.
         let stored = self.share_offsets(&group_id).await?;
         let results = topics.into_iter().zip(&found).map(|(topic, found)| {
             let partitions = topic.partitions.iter().map(|it| {

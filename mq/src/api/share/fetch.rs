@@ -36,6 +36,7 @@ use crate::{Fetch, OffsetQuery};
 #[derive(Default)]
 struct Found<'k> {
     partitions: BTreeMap<Partition, ShareFetchedPartition>,
+    /// The response's share of the memory budget for fetched records, which all connections use.
     room: Option<SemaphorePermit<'k>>,
 }
 
@@ -83,6 +84,8 @@ impl KafkaApi {
         let named = partitions_of(&request.topics);
         let epoch = request.share_session_epoch;
         let name = name_of(rights, request.group_id.take(), request.member_id.take())?;
+        // The session limits how many unknown or forbidden partitions it keeps, so those are found before it is
+        // changed.
         let known = self.share_topics(named.iter().map(|(id, _)| *id)).await;
         let unusable = named.iter().copied().filter(|it| known.group_of(rights, *it).is_err()).collect();
         let consumer = self.enter_session(name, session, &request, unusable)?;
@@ -110,6 +113,7 @@ impl KafkaApi {
         } else if is_unavailable {
             found.fail(&consumer.partitions, unavailable(Refusal::NoLeader));
         } else if !request.is_renew_ack && request.max_records > 0 {
+            // Only this case acquires records. A request that renews locks, or asks for 0 records, only acknowledges.
             let poll = Poll {
                 group_id: consumer.name.0.clone(),
                 rules,
@@ -208,6 +212,8 @@ impl KafkaApi {
         poll: Poll,
     ) -> Result<Acquisition, ErrorCode> {
         let consumer = search.consumer;
+        // The consumers of one share group at this member take turns. Otherwise all of them would claim the same
+        // records.
         let _turn = consumer.peers.turn_in(group).lock_owned().await;
         let mut outlook = self.outlook(group, &poll).await?;
         let settles = !outlook.exhausted.is_empty() && !search.has_settled.contains(&group);
@@ -222,6 +228,8 @@ impl KafkaApi {
             outlook = self.outlook(group, &poll).await?;
         }
 
+        // `idle` has the ends of the partitions in which a new record could be delivered at once. `plan` reads the
+        // records that are available now.
         let Outlook { idle, next_expiry_ms, plan, .. } = outlook;
         let mut retry = next_expiry_ms
             .map_or(PAUSE_MAX, |at| Duration::from_millis(at.saturating_sub(self.bridge.clock.now().log_ms) + 1));
@@ -264,7 +272,8 @@ impl KafkaApi {
         let mut starts = BTreeMap::new();
         let target = settings.first_record(self.bridge.clock.now().day_ms());
         let query = |it: &Partition| OffsetQuery { topic: search.topics.name(it.0).into(), partition: it.1, target };
-        let found = self.find_offsets(group, partitions.iter().map(query).collect(), false).await;
+        let read_committed = false;
+        let found = self.find_offsets(group, partitions.iter().map(query).collect(), read_committed).await;
         for (partition, found) in partitions.iter().zip(found) {
             let offset = found.map_err(|Rejection { code, .. }| code)?.offset;
             starts.insert(*partition, offset);
@@ -301,6 +310,8 @@ impl KafkaApi {
             return Ok(false);
         }
         let Consumer { name, holder, .. } = search.consumer;
+        // The session notes the partitions first, so that its end releases the locks even if the claim's outcome is
+        // unknown.
         self.share_sessions.will_lock(name, offers.iter().map(|offer| offer.claim.partition));
         let claims = offers.iter().map(|offer| offer.claim.clone()).collect();
         let acquire = Acquire { group_id: name.0.clone(), holder: *holder, rules: poll.rules.clone(), claims };

@@ -135,9 +135,9 @@ impl Sessions {
         }
 
         let added: Vec<_> = change.added.into_iter().filter(|it| !session.wanted.contains(it)).collect();
-        let taker = family(&name.0);
+        let group_family = family(&name.0);
         let old_size = session.size();
-        let fits = sizes.has_room(taker, added.len(), *size_max) && old_size + added.len() <= SESSION_SIZE_MAX;
+        let fits = sizes.has_room(group_family, added.len(), *size_max) && old_size + added.len() <= SESSION_SIZE_MAX;
         if !added.is_empty() && !fits {
             return Err(ErrorCode::SHARE_SESSION_LIMIT_REACHED);
         }
@@ -152,7 +152,8 @@ impl Sessions {
             session.wanted.remove(partition);
             session.unusable.remove(partition);
         }
-        sizes.resize(taker, old_size, session.size());
+        sizes.resize(group_family, old_size, session.size());
+        // The epoch wraps to 1, because 0 opens a session.
         session.next_epoch = session.next_epoch.checked_add(1).unwrap_or(1);
 
         let mut partitions: Vec<_> = session.wanted.iter().copied().collect();
@@ -164,13 +165,13 @@ impl Sessions {
     pub(super) fn will_lock(&self, name: &Name, partitions: impl Iterator<Item = Partition>) {
         let Table { by_name, sizes, size_max, .. } = &mut *self.0.lock();
         let Some(session) = by_name.get_mut(name) else { return };
-        let taker = family(&name.0);
+        let group_family = family(&name.0);
         for partition in partitions {
-            if !sizes.has_room(taker, 1, *size_max) {
+            if !sizes.has_room(group_family, 1, *size_max) {
                 continue;
             }
             if session.used.insert(partition) {
-                sizes.resize(taker, 0, 1);
+                sizes.resize(group_family, 0, 1);
             }
         }
     }
@@ -211,11 +212,14 @@ impl Session {
 pub(super) const OPEN: i32 = 0;
 /// The epoch of the request that closes a session.
 pub(super) const CLOSE: i32 = -1;
+/// The estimated memory of one partition in a session. It is the unit of all sizes in this file.
 const PARTITION_BYTES: usize = 50;
+/// The size of a session without partitions.
 const EMPTY_SIZE: usize = 100;
 const SESSION_SIZE_MAX: usize = 50_000;
 /// The most sessions of one connection. A consumer needs one.
 const CONNECTION_SESSIONS_MAX: usize = 4;
+/// The most partitions of a session that were missing or forbidden when it added them.
 const UNUSABLE_MAX: usize = 100;
 
 #[cfg(test)]

@@ -1,4 +1,7 @@
 //! The Auth service: logins, and the administration of the users and roles of all ports.
+//!
+//! The router calls `auth` for every method of the service. `Logins` has this member's copy of the user table, and logs
+//! its changes. The copy may lag, and `catch_up` waits until it has the changes that were acknowledged so far.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -33,6 +36,7 @@ impl EtcdApi {
                 let pb::AuthUserRevokeRoleRequest { name, role } = parse(request)?;
                 auth.edit(&name, Edit::RevokeRole(role)).await
             }
+            // The members were started with a root password, which keeps authentication on.
             "AuthDisable" if auth.logins.is_required() => return Err(Status::failed_precondition(REQUIRED)),
             _ => auth.logins.change(&auth.caller, operation(method, request)?).await,
         };
@@ -61,6 +65,8 @@ impl Auth<'_> {
         request: Request<pb::AuthenticateRequest>,
     ) -> Result<pb::AuthenticateResponse, Refusal> {
         if !self.logins.catch_up().await.is_enabled() {
+            // A member whose table may have missed a change answers `NotReady` instead, so that the client tries
+            // another.
             return Err(self.logins.if_ready(AuthError::NotEnabled).into());
         }
         let from = remote_ip(request.extensions());
@@ -108,6 +114,7 @@ impl Auth<'_> {
             }),
             "RoleGet" => {
                 let granted = &accounts.role(&name).ok_or_else(|| status(AuthError::RoleNotFound))?.permissions;
+                // The role `root` stores no permissions. As in etcd, it is shown with one for all keys.
                 let all = Permission { kind: Permission::READ_WRITE, key: Vec::new(), range_end: vec![0] };
                 let granted = if name == ROOT { vec![all] } else { granted.clone() };
                 let encode = |p: Permission| pb::Permission {
@@ -214,6 +221,8 @@ fn respond(message: impl Message) -> Result<http::Response<Body>, Status> {
 const REQUIRED: &str = "etcdserver: authentication is required; restart the members without --root-password-file first";
 
 /// Refuses a permission under `.triune/` that no store would understand. It would grant nothing.
+///
+/// Keys with that prefix stand for the resources of the other ports: `.triune/mq/orders` is the topic `orders`.
 fn check_named(key: &[u8]) -> Result<(), &'static str> {
     let Some(rest) = key.strip_prefix(b".triune/") else { return Ok(()) };
     let mut parts = rest.splitn(2, |byte| *byte == b'/');

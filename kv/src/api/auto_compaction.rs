@@ -36,7 +36,8 @@ pub(crate) async fn run(bridge: Arc<Bridge>, keep: Keep, clock: impl Fn() -> Nan
 /// Returns whether the history is now compacted up to `revision`, by this call or an earlier one.
 async fn compact(bridge: &Bridge, revision: i64) -> bool {
     let call = Call::write(kv::Op::Compact(CompactOp { revision, ..CompactOp::default() }));
-    match bridge.call(call, Some(CALL_TIMEOUT.into()), false).await {
+    let needs_leader = false;
+    match bridge.call(call, Some(CALL_TIMEOUT.into()), needs_leader).await {
         Ok(_) => {
             tracing::info!(revision, "auto-compaction completed");
             true

@@ -2,6 +2,8 @@
 //!
 //! While all connections together hold more than the limit, a connection that already has [`MESSAGES_FREE`] such
 //! messages gets no further one. So a client that stalls is refused, and the others are not.
+//!
+//! The router, the reader of requests and the JSON gateway take a `Charge` for each message that they keep in memory.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -91,6 +93,7 @@ impl Drop for Charge {
     fn drop(&mut self) {
         let mut usage = self.buffers.0.lock();
         usage.bytes -= self.bytes;
+        // Decrements the connection's count. Its entry stays removed if this was its last message.
         if let Some(messages @ 2..) = usage.messages.remove(&self.owner) {
             usage.messages.insert(self.owner, messages - 1);
         }

@@ -27,7 +27,7 @@ impl pb::cluster_server::Cluster for EtcdApi {
             return Err(mismatch());
         };
         let mut response = Response::new(pb::MemberAddResponse {
-            header: bare(h),
+            header: header_without_revision(h),
             member: Some(member(*added, self.config.peer_scheme)),
             members: list(members, self.config.peer_scheme),
         });
@@ -74,7 +74,7 @@ impl pb::cluster_server::Cluster for EtcdApi {
         let names =
             Vec::from_iter(unstarted.flat_map(|member| format!("{}={}", member.member_id, member.name).parse()));
         let members = list(members, self.config.peer_scheme);
-        let mut response = Response::new(pb::MemberListResponse { header: bare(h), members });
+        let mut response = Response::new(pb::MemberListResponse { header: header_without_revision(h), members });
         for name in names {
             response.metadata_mut().append(NAME_HEADER, name);
         }
@@ -103,14 +103,16 @@ impl EtcdApi {
         call: Call,
     ) -> Result<(Option<pb::ResponseHeader>, Vec<pb::Member>), Status> {
         match self.ask_store(options, call).await? {
-            (h, system::MembershipReply::MemberList(members)) => Ok((bare(h), list(members, self.config.peer_scheme))),
+            (h, system::MembershipReply::MemberList(members)) => {
+                Ok((header_without_revision(h), list(members, self.config.peer_scheme)))
+            }
             _ => Err(mismatch()),
         }
     }
 }
 
 /// As in etcd, the header of a membership response has no revision.
-const fn bare(h: Header) -> Option<pb::ResponseHeader> {
+const fn header_without_revision(h: Header) -> Option<pb::ResponseHeader> {
     header(Header { revision: 0, ..h })
 }
 

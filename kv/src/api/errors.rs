@@ -1,5 +1,7 @@
 //! Maps each refusal to a gRPC code and etcd's text. Client libraries compare the texts, so they must match
 //! `api/v3rpc/rpctypes/error.go` of etcd 3.5 exactly.
+//!
+//! A `Refusal` is the member's error for a call. Every handler of the port passes it through `status_of`.
 
 use tonic::{Code, Status};
 use triune_member::api::{AuthError, Refusal};
@@ -23,7 +25,7 @@ pub fn status_of(refusal: &Refusal) -> Status {
     if let Refusal::Defragment(_) = refusal {
         return Status::failed_precondition(format!("etcdserver: {refusal}"));
     }
-    let (code, text) = entry(refusal);
+    let (code, text) = code_and_text(refusal);
     Status::new(code, text)
 }
 
@@ -45,8 +47,9 @@ fn auth_status(error: AuthError) -> Status {
 }
 
 /// The code and the text of a refusal that carries no text of its own.
-fn entry(refusal: &Refusal) -> (Code, &'static str) {
+fn code_and_text(refusal: &Refusal) -> (Code, &'static str) {
     match refusal {
+        // `Own` carries the error of a store, which on this port is a `KvError`.
         Refusal::Own(_) => kv(refusal.as_own().unwrap_or(&KvError::Unnamed)),
         Refusal::NoLeader => (Code::Unavailable, "etcdserver: no leader"),
         // The write timed out before it reached a leader, and has no effect. etcd's Go client repeats a write after

@@ -24,7 +24,8 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 impl EtcdApi {
     async fn serving(&self) -> ServingStatus {
-        match self.bridge.call(Call::Health, Some(CHECK_TIMEOUT), false).await {
+        let needs_leader = false;
+        match self.bridge.call(Call::Health, Some(CHECK_TIMEOUT), needs_leader).await {
             Ok(_) => ServingStatus::Serving,
             Err(_) => ServingStatus::NotServing,
         }
@@ -58,6 +59,8 @@ impl Health for EtcdApi {
                 tokio::time::sleep(WATCH_INTERVAL).await;
             }
         });
+        // `holding` keeps the request's extensions, so that an anonymous caller counts against its limit until the
+        // stream ends.
         Ok(holding(request.into_parts().1, Box::pin(changes)))
     }
 }

@@ -37,6 +37,7 @@ impl pb::kv_server::Kv for EtcdApi {
         let mut encoded = Encoded::default();
         encoded.push(&first)?;
         while let Some(unread) = rest {
+            // The caller's rights, deadline and need for a leader apply to the first chunk only.
             let (chunk, more) = self.range_chunk(&CallOptions::default(), rest_call(unread)).await?;
             encoded.push(&chunk)?;
             rest = more;
@@ -52,9 +53,9 @@ impl pb::kv_server::Kv for EtcdApi {
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
         let unsupported = || Status::unimplemented("RangeStream does not support custom sort orders");
         let order = request.get_ref().sort_order();
-        let is_sorted = request.get_ref().sort_target() != SortTarget::Key;
+        let has_other_sort_target = request.get_ref().sort_target() != SortTarget::Key;
         // As in etcd, another target than the key is accepted only without an explicit order.
-        if order == SortOrder::Descend || (order == SortOrder::Ascend && is_sorted) {
+        if order == SortOrder::Descend || (order == SortOrder::Ascend && has_other_sort_target) {
             return Err(unsupported());
         }
 
@@ -68,9 +69,10 @@ impl pb::kv_server::Kv for EtcdApi {
             if let Some(rest) = &mut rest {
                 // A sorted range of more than one chunk is refused. Its sorted rest would stay in memory for as long as
                 // the client takes to read it.
-                if is_sorted {
+                if has_other_sort_target {
                     return Err(unsupported());
                 }
+                // The client may take any time, so the read must not delay the removal of compacted rows.
                 rest.pace_by_client();
             }
             let response = pb::RangeStreamResponse { range_response: Some(chunk) };
@@ -191,7 +193,9 @@ fn range_call(op: pb::RangeRequest) -> Call {
 }
 
 fn rest_call(rest: Box<kv::RangeRest>) -> Call {
-    Call::read::<kv::KvStore>(kv::Query::RangeRest(rest), false)
+    // The first chunk has fixed the revision, so the later ones need no leader.
+    let linearizable = false;
+    Call::read::<kv::KvStore>(kv::Query::RangeRest(rest), linearizable)
 }
 
 /// Estimates the work of encoding pairs, in bytes copied. Stops counting once the answer is sure to be large.

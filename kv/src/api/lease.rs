@@ -61,6 +61,8 @@ impl pb::lease_server::Lease for EtcdApi {
         let pb::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
         match self.ask_store(&options, Call::ask::<kv::KvStore>(&kv::Request::time_to_live(id, keys))).await? {
             (h, kv::KvReply::LeaseTimeToLive { id, ttl, granted, keys }) => {
+                // The question has reached the leader without its user, so the right to see the lease's keys is checked
+                // here.
                 let may_read =
                     |account: &Account| keys.iter().all(|key| account.allows(Access::Read, Resource::Keys(key, &[])));
                 self.logins.accounts().authorize(&options.principal, may_read).map_err(status)?;
@@ -80,7 +82,9 @@ impl pb::lease_server::Lease for EtcdApi {
         &self,
         request: Request<pb::LeaseLeasesRequest>,
     ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
-        match self.ask_store(&CallOptions::of(&request), Call::read::<kv::KvStore>(kv::Query::Leases, true)).await? {
+        let linearizable = true;
+        let call = Call::read::<kv::KvStore>(kv::Query::Leases, linearizable);
+        match self.ask_store(&CallOptions::of(&request), call).await? {
             (h, kv::KvReply::Leases(ids)) => {
                 let leases = ids.into_iter().map(|id| pb::LeaseStatus { id }).collect();
                 Ok(Response::new(pb::LeaseLeasesResponse { header: header(h), leases }))
@@ -122,9 +126,12 @@ impl EtcdApi {
         let id = request.map_err(decoding::translate)?.id;
 
         // A renewal reaches the leader without its user. Unless the caller may do everything, check its rights first.
-        if self.logins.accounts().authorize(&options.principal, |_| false).is_err() {
+        let may_do_everything = self.logins.accounts().authorize(&options.principal, |_| false).is_ok();
+        if !may_do_everything {
+            let linearizable = true;
             let check = || {
-                Call::read::<kv::KvStore>(kv::Query::CheckLease(Access::Write, id), true).by(options.principal.clone())
+                Call::read::<kv::KvStore>(kv::Query::CheckLease(Access::Write, id), linearizable)
+                    .by(options.principal.clone())
             };
             retry_busy(|| self.bridge.call(check(), None, options.needs_leader).map_err(|error| error.refusal)).await?;
         }

@@ -5,6 +5,9 @@
 //! ```text
 //! port: HTTP/2 ─▶ (gateway: JSON) ─▶ router: login, limits ─▶ a service of EtcdApi ─▶ Bridge ─▶ member
 //! ```
+//!
+//! The *member* is this server's part of the cluster, and the `Bridge` carries calls to it. A `Host` collects the
+//! stores and ports of a member before it starts.
 
 mod auth;
 mod auto_compaction;

@@ -62,13 +62,17 @@ async fn admit(logins: &Logins, audience: Audience, incoming: &mut Incoming) -> 
             incoming.extensions.insert(principal);
             return Ok(None);
         }
+        // The caller has no login and needs none, so the limits of guests do not apply.
         Ok(None) if audience != Audience::Anyone || !logins.accounts().is_enabled() => return Ok(None),
+        // The method needs a login, and the caller is refused. Its body is read first, because some clients report a
+        // reset stream instead of the error. That takes time, so it needs a place as a guest.
         Err(error) if audience != Audience::Anyone => {
             if let Some(_guest) = logins.admit_guest(remote_ip(&incoming.extensions)) {
                 Box::pin(incoming.discard()).await;
             }
             return Err(error.into());
         }
+        // Anyone may call the method, so the caller continues as a guest.
         Ok(None) => {}
         // `Watch` reports the reason when the client creates a watch.
         Err(error) => {
@@ -86,6 +90,7 @@ async fn admit(logins: &Logins, audience: Audience, incoming: &mut Incoming) -> 
 async fn serve(etcd: &EtcdApi, path: &str, mut incoming: Incoming) -> Result<Response<Body>, Status> {
     let owner = incoming.owner();
     let audience = audience_of(path);
+    // A guest counts against its limit until the handler has returned.
     let _guest = admit(&etcd.logins, audience, &mut incoming).await.map_err(status)?;
     let call = etcd.calls.admit(owner, path)?;
     let mut response = dispatch(etcd, path, audience, incoming).await?;
@@ -111,7 +116,8 @@ async fn dispatch(
         _ => incoming.message(&etcd.buffers).await?,
     };
     // Check the login again: a client can send its headers, and delay its message until after a revocation. The KV
-    // service needs no second check, because the member makes one for keys and leases.
+    // service needs no second check, because the member makes one for keys and leases. `authorize` always accepts
+    // `root`, and asks the closure about any other user.
     if audience != Audience::Anyone && !path.starts_with("/etcdserverpb.KV/") {
         logins
             .accounts()

@@ -41,6 +41,8 @@ impl pb::watch_server::Watch for EtcdApi {
             && let Err(error) = watched.check_all(&*logins.catch_up().await)
         {
             let (_, extensions, requests) = request.into_parts();
+            // The router has left the reason for a failed login in the extensions. A member that may have missed a
+            // change of the users answers `NotReady`, so that the client tries another.
             return match logins.if_ready(extensions.get().copied().unwrap_or(error)) {
                 AuthError::NotReady => Err(status(AuthError::NotReady)),
                 error => Ok(streams::holding(extensions, streams::spawn(1, |out| refuse(requests, error, out)))),
@@ -120,7 +122,8 @@ async fn run(
     }
 }
 
-/// Returns whether the user may create this watch.
+/// Returns whether the user may create this watch, and records the request. This member's user table may lag, so a
+/// refusal is checked again after catching up.
 async fn admit(etcd: &EtcdApi, watched: &mut Watched, create: &mvcc::WatchCreate) -> bool {
     let mut verdict = watched.check(&etcd.logins.accounts(), create);
     if verdict.is_err() {

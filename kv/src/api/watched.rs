@@ -1,4 +1,7 @@
 //! The ranges that one stream watches, so that they can be checked again when the user table changes.
+//!
+//! The stream's task in `watch.rs` reports each request to create a watch, and each response. A request that it refuses
+//! itself never reaches the member, but its refusal must still be sent in the order of the requests.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,7 +14,8 @@ use crate::mvcc::{WatchCreate, WatchResponse};
 #[derive(Debug)]
 pub(super) struct Watched {
     principal: Principal,
-    /// Requests to create a watch that have no response yet. Clients match responses to them by their order.
+    /// Requests to create a watch that have no response yet: the range of each that was passed on, or the reason why it
+    /// was refused. Clients match responses to them by their order.
     pending: VecDeque<Result<Range, AuthError>>,
     /// The ranges of the running watches, by watch id.
     active: BTreeMap<i64, Range>,

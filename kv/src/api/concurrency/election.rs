@@ -78,11 +78,14 @@ impl Caller {
                 out.send(pb::LeaderResponse { header: header(h), kv }).await?;
             }
             let watch = WatchCreate { key, range_end, start_revision: h.revision + 1, ..Default::default() };
+            // The next round reads at the revision of that change, so that it misses no leader. `None` means that the
+            // change is compacted.
             revision = self.next_change(watch).await?;
         }
     }
 
-    /// Reads at a revision that this member has applied, or else at the newest. The header has the revision read.
+    /// Reads the leader's key at a revision that this member has applied, or with `None` at the newest. The header has
+    /// the revision that was read.
     async fn leader_at(&self, name: &[u8], revision: Option<Revision>) -> Result<(Header, Option<KeyValue>), Status> {
         let read = RangeOp { revision: revision.unwrap_or(0), serializable: revision.is_some(), ..oldest(name) };
         let (h, result) = self.txn(None, vec![Step::RequestRange(read)]).await?;

@@ -82,6 +82,7 @@ impl Caller {
         let steps = vec![Step::RequestPut(put), get(&key), Step::RequestRange(oldest(name))];
         let (header, joined) = self.txn(None, steps).await?;
 
+        // Step 1 has read the candidate's own key, and step 2 the oldest key of the list.
         let own = first_key(&joined, 1).ok_or_else(mismatch)?;
         let is_first = first_key(&joined, 2).is_some_and(|first| first.key == key);
         if is_first && own.version > 1 {
@@ -90,6 +91,8 @@ impl Caller {
             return Ok(Some((header, own)));
         }
 
+        // Cancellation is checked first, so that a caller that has left does not get the lock. A candidate that is
+        // first already does not wait.
         let result = tokio::select! {
             biased;
             () = cancelled => Err(Status::cancelled("the call was cancelled")),
@@ -97,6 +100,8 @@ impl Caller {
             result = self.wait_until_first(name, &own) => result,
         };
         if result.is_err() {
+            // The key is deleted only if no later call has written it (invariant 3). The deletion waits for a leader,
+            // even if the client would not.
             let unchanged = equals(&key, CompareTarget::Mod, TargetUnion::ModRevision(own.mod_revision));
             self.options.needs_leader = false;
             if let Err(status) = self.txn(Some(unchanged), vec![delete(&key)]).await {
@@ -145,6 +150,7 @@ impl Caller {
         }
     }
 
+    /// Returns `lease`, or grants a new one if it is 0.
     async fn lease_or_new(&self, lease: i64) -> Result<i64, Status> {
         if lease != 0 {
             return Ok(lease);

@@ -129,6 +129,8 @@ impl AuthorityRewriter {
 
 /// The payload of a HEADERS frame with its `:authority` replaced; `None` if it is valid or cannot be parsed.
 fn rewritten(payload: &Bytes, flags: u8) -> Option<BytesMut> {
+    // The header block follows one byte with the length of the padding, and five bytes of priority, if the flags say
+    // so.
     let before = usize::from(flags & PADDED != 0) + if flags & PRIORITY != 0 { 5 } else { 0 };
     let padding = if flags & PADDED != 0 { usize::from(*payload.first()?) } else { 0 };
     let end = payload.len().checked_sub(padding)?;
@@ -164,6 +166,7 @@ fn bad_authority(block: &[u8]) -> Option<(usize, usize)> {
         };
         let (name, taken) = integer(block.get(at..)?, bits)?;
         at += taken;
+        // Index 0 means that the name follows as a string. Index 1 is `:authority`.
         if name == 0 {
             at += string(block.get(at..)?)?.0;
         }

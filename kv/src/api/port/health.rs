@@ -25,9 +25,12 @@ use crate::store as kv;
 pub(super) fn routes(bridge: Arc<Bridge>) -> Router {
     let mut router = Router::new().route("/health", get(health));
     for (path, checks) in [("/livez", LIVE), ("/readyz", READY)] {
-        router = router.route(path, endpoint(checks, true));
+        let excludable = true;
+        router = router.route(path, endpoint(checks, excludable));
         for check in checks {
-            router = router.route(&format!("{path}/{}", check.name()), endpoint(std::slice::from_ref(check), false));
+            let excludable = false;
+            let single = endpoint(std::slice::from_ref(check), excludable);
+            router = router.route(&format!("{path}/{}", check.name()), single);
         }
     }
     router.with_state(bridge)
@@ -60,12 +63,18 @@ impl Check {
             }
             // A long log entry blocks reads, but the member counts as alive. A failed probe would restart it, and it
             // would only apply that entry again.
-            Self::SerializableRead => tokio::select! {
-                result = read(bridge, true) => result,
-                () = is_applying(bridge) => Ok(()),
-            },
+            Self::SerializableRead => {
+                let serializable = true;
+                tokio::select! {
+                    result = read(bridge, serializable) => result,
+                    () = is_applying(bridge) => Ok(()),
+                }
+            }
             Self::LinearizableRead => {
-                read(bridge, false).await?;
+                let serializable = false;
+                read(bridge, serializable).await?;
+                // The read covers only the main log. The member must also have caught up in its other *groups*, that is
+                // replicated logs.
                 if let Some(group) = bridge.lagging_group() {
                     return Err(format!("catching up in group {}", group.0));
                 }
@@ -132,6 +141,7 @@ async fn check_health(bridge: &Bridge, uri: &Uri) -> Result<(), String> {
     if let Some((_, alarm)) = status.alarms.iter().find(|(_, alarm)| !is_excluded(uri, alarm.name())) {
         return Err(format!("ALARM {}", alarm.name()));
     }
+    // Without a quorum of disks that have space, writes are refused. That is reported as etcd's alarm.
     if status.room.quorum >= DiskLevel::Full && !is_excluded(uri, AlarmKind::NoSpace.name()) {
         return Err(format!("ALARM {}", AlarmKind::NoSpace.name()));
     }
@@ -164,8 +174,9 @@ async fn is_applying(bridge: &Bridge) {
 }
 
 async fn ask(bridge: &Bridge, call: Call) -> Result<Reply, String> {
+    let needs_leader = false;
     // The outer timeout is for a member that is stuck, and so cannot enforce the inner one.
-    let refusal = match tokio::time::timeout(WITHIN, bridge.call(call, Some(WITHIN.into()), false)).await {
+    let refusal = match tokio::time::timeout(WITHIN, bridge.call(call, Some(WITHIN.into()), needs_leader)).await {
         Ok(Ok((_, reply))) => return Ok(reply),
         Ok(Err(error)) => error.refusal,
         Err(_) => Refusal::TimedOut,

@@ -68,6 +68,7 @@ pub(super) async fn serve_grpc(
 }
 
 /// Returns after a period of [`LOGIN_TIMEOUT`] at whose end a login is required and missing. Otherwise never returns.
+/// `place` is the connection's slot in the listener, which records its first valid login.
 async fn login_overdue(place: &Place, accounts: &watch::Receiver<Arc<Accounts>>) {
     while !place.has_logged_in() {
         sleep(LOGIN_TIMEOUT).await;
@@ -78,7 +79,8 @@ async fn login_overdue(place: &Place, accounts: &watch::Receiver<Arc<Accounts>>)
     std::future::pending().await
 }
 
-/// A client's socket, with the handshake timeout and the repair of `:authority`.
+/// A client's socket, with the handshake timeout. Its *rewriter* replaces the invalid `:authority` header of some etcd
+/// clients, which the HTTP/2 library would reject.
 struct ClientSocket {
     stream: ClientStream,
     /// Bytes that must still arrive before the deadline.

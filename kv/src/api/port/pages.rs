@@ -35,6 +35,7 @@ impl Routes {
     fn call_gateway(&self, request: Request<Body>) -> BoxFuture<Response<Body>, Infallible> {
         match gateway::translate_request(&self.grpc, request) {
             Ok((exchange, request)) => {
+                // The request now has a gRPC path, so this second pass through the routes reaches the gRPC router.
                 let response = Measured::new(self.clone(), Arc::clone(&self.metrics)).call(request);
                 Box::pin(async move { Ok(gateway::translate_response(exchange, response.await?.map(Body::new)).await) })
             }

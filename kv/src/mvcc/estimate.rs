@@ -8,24 +8,30 @@ use super::index::Span;
 use super::op::{CompareTarget, RangeOp, Request, RequestOp, Revision, SortOrder, SortTarget, TxnOp};
 use super::store::Store;
 
+/// The number with which a request selects the current revision.
+const CURRENT_REVISION: Revision = 0;
+
 /// The running total for one path through a transaction.
 struct Estimate<'a> {
     store: &'a Store,
     /// In the units of [`Budget`](super::Budget).
     work: usize,
     work_max: usize,
-    /// What the earlier puts may add to any read.
-    written: usize,
+    /// The work that the pairs of the earlier puts add to any later read of rows. They are not in the index yet.
+    written_work: usize,
     /// Whether an earlier step deleted a range.
     has_deleted: bool,
 }
 
 impl Store {
-    /// Estimates the compares and the longer branch in the units of [`Budget`](super::Budget), up to a little above
-    /// `work_max`. That takes at most a quarter of the work. The first deletion of a range is free.
+    /// Estimates the work of the compares and of the more expensive branch, in the units of [`Budget`](super::Budget).
+    /// It stops a little above `work_max`.
+    ///
+    /// Each key counts four times what its visit here costs, so the estimate takes at most a quarter of the work that
+    /// it reports. The first deletion of a range is not counted.
     #[must_use]
     pub(crate) fn reading_work(&self, op: &TxnOp, work_max: usize) -> usize {
-        let mut estimate = Estimate { store: self, work: 0, work_max, written: 0, has_deleted: false };
+        let mut estimate = Estimate { store: self, work: 0, work_max, written_work: 0, has_deleted: false };
         estimate.txn(op);
         estimate.work
     }
@@ -36,13 +42,14 @@ impl Estimate<'_> {
     fn txn(&mut self, op: &TxnOp) {
         for compare in &op.compares {
             let needs_rows = matches!(compare.target(), CompareTarget::Value | CompareTarget::Lease);
-            self.walk(Span::new(&compare.key, &compare.range_end), 0, if needs_rows { usize::MAX } else { 0 });
+            let rows = if needs_rows { usize::MAX } else { 0 };
+            self.walk(Span::new(&compare.key, &compare.range_end), CURRENT_REVISION, rows);
         }
         let mut other = Self { ..*self };
         self.branch(&op.success);
         other.branch(&op.failure);
         self.work = self.work.max(other.work);
-        self.written = self.written.max(other.written);
+        self.written_work = self.written_work.max(other.written_work);
         self.has_deleted |= other.has_deleted;
     }
 
@@ -52,12 +59,16 @@ impl Estimate<'_> {
                 Request::Txn(op) => self.txn(op),
                 Request::Range(op) => self.walk(Span::new(&op.key, &op.range_end), op.revision, rows_read(op)),
                 Request::Put(op) => {
-                    self.written += (op.key.len() + op.value.len()) / 64;
-                    self.walk(Span::Point(&op.key), 0, usize::from(op.prev_kv || op.ignore_value));
+                    self.written_work += (op.key.len() + op.value.len()) / 64;
+                    let rows = usize::from(op.prev_kv || op.ignore_value);
+                    self.walk(Span::Point(&op.key), CURRENT_REVISION, rows);
                 }
                 Request::DeleteRange(op) if op.range_end.is_empty() => {}
                 // Later deletions may visit the same keys again.
-                Request::DeleteRange(op) if self.has_deleted => self.walk(Span::new(&op.key, &op.range_end), 0, 0),
+                Request::DeleteRange(op) if self.has_deleted => {
+                    let rows = 0;
+                    self.walk(Span::new(&op.key, &op.range_end), CURRENT_REVISION, rows);
+                }
                 Request::DeleteRange(_) => self.has_deleted = true,
             }
         }
@@ -66,9 +77,9 @@ impl Estimate<'_> {
     /// Visits a range, of which up to `rows` pairs are read. `revision` 0 is the current one.
     fn walk(&mut self, span: Span<'_>, revision: Revision, mut rows: usize) {
         let Store { index, compacted, revision: current, .. } = self.store;
-        // Any other number is 0, which means the current revision, or makes the request fail.
+        // A revision outside the readable history either selects the current one or makes the request fail.
         let revision = if (*compacted.max(&1)..=*current).contains(&revision) { revision } else { *current };
-        self.work += cost::TREE + if rows > 0 { self.written } else { 0 };
+        self.work += cost::TREE + if rows > 0 { self.written_work } else { 0 };
         for (_, versions) in index.range(span) {
             if self.work > self.work_max {
                 return;

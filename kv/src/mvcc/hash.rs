@@ -1,7 +1,7 @@
 //! `HashKV`: a checksum of the history above the compaction. It does not depend on which rows are on disk yet, or on
 //! the *sweep*, which removes the compacted rows in the background.
 //!
-//! The hash reads every row, so it runs in *slices*: each call of `hash_on` does the work that its `Budget` allows.
+//! The hash reads every row, so it runs in *slices*: each call of `hash_step` does the work that its `Budget` allows.
 //! Entries applied between two slices do not change it. If the sweep of a later compaction begins, the hash starts
 //! again; a [`HistoryPin`](super::HistoryPin) prevents that by delaying the sweep.
 
@@ -13,7 +13,7 @@ use super::outcome::HashKv;
 use super::revision::Rev;
 use super::store::{Change, Store, row_key, row_value};
 
-/// A hash in progress. [`Store::hash_begin`] creates it, and `Store::hash_on` continues it.
+/// A hash in progress. [`Store::hash_begin`] creates it, and `Store::hash_step` continues it.
 #[derive(Clone, Debug)]
 pub(crate) struct HashWalk {
     hash_revision: Revision,
@@ -35,7 +35,7 @@ impl Store {
     pub fn hash_kv(&self, revision: Revision) -> Result<HashKv, RangeError> {
         let mut walk = self.hash_begin(revision)?;
         loop {
-            if let Some(hash) = self.hash_on(&mut walk, &mut Budget::unlimited())? {
+            if let Some(hash) = self.hash_step(&mut walk, &mut Budget::unlimited())? {
                 return Ok(hash);
             }
         }
@@ -65,7 +65,7 @@ impl Store {
     /// # Errors
     /// As a range at that revision, which a compaction may make unreadable meanwhile, and when the underlying store
     /// fails.
-    pub(crate) fn hash_on(&self, walk: &mut HashWalk, budget: &mut Budget) -> Result<Option<HashKv>, RangeError> {
+    pub(crate) fn hash_step(&self, walk: &mut HashWalk, budget: &mut Budget) -> Result<Option<HashKv>, RangeError> {
         // The sweep of a later compaction has begun to remove rows that this walk would count.
         if walk.compacted < self.intact_from() {
             *walk = self.hash_begin(walk.hash_revision)?;

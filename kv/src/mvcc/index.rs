@@ -1,7 +1,7 @@
 //! The in-memory key index. It maps each key to the rows that hold its versions.
 //!
 //! A *point* names one version: `main` is its revision, and `sub` its position in that revision. After a compaction,
-//! the store calls `sweep` on some keys at a time, and deletes the rows of the points that it gets back (`doomed`).
+//! the store calls `sweep` on some keys at a time, and deletes the rows of the points that it gets back (`obsolete`).
 //!
 //! An entry costs 56 bytes plus its key, and 16 bytes for each additional uncompacted version.
 //!
@@ -22,7 +22,7 @@ pub(crate) struct Point {
     main: Revision,
     sub: u32,
     /// Bytes of its row; the top bit says it is a tombstone.
-    bytes_mark: u32,
+    bytes_and_flag: u32,
 }
 
 const TOMBSTONE_BIT: u32 = 1 << 31;
@@ -30,7 +30,7 @@ const TOMBSTONE_BIT: u32 = 1 << 31;
 impl Point {
     pub(crate) fn new(rev: Rev, tombstone: bool, bytes: u64) -> Self {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(TOMBSTONE_BIT - 1);
-        Self { main: rev.main, sub: rev.sub, bytes_mark: if tombstone { bytes | TOMBSTONE_BIT } else { bytes } }
+        Self { main: rev.main, sub: rev.sub, bytes_and_flag: if tombstone { bytes | TOMBSTONE_BIT } else { bytes } }
     }
 
     pub(crate) const fn rev(self) -> Rev {
@@ -38,11 +38,11 @@ impl Point {
     }
 
     pub(crate) const fn is_tombstone(self) -> bool {
-        self.bytes_mark & TOMBSTONE_BIT != 0
+        self.bytes_and_flag & TOMBSTONE_BIT != 0
     }
 
     pub(crate) const fn bytes(self) -> u64 {
-        (self.bytes_mark & !TOMBSTONE_BIT) as u64
+        (self.bytes_and_flag & !TOMBSTONE_BIT) as u64
     }
 
     pub(crate) fn row_key(self) -> Vec<u8> {
@@ -98,18 +98,20 @@ impl Versions {
         self.head = point;
     }
 
-    /// Moves the versions that a compaction at `at` removes into `doomed`. Returns whether none remain.
+    /// Moves the versions that a compaction at `at` removes into `obsolete`. Returns whether none remain.
     ///
     /// Versions from `at` on remain, for watches. If there is none at `at`, the last earlier one also remains, for
     /// reads, unless it is a tombstone.
-    fn compact(&mut self, at: Revision, doomed: &mut Vec<Point>) -> bool {
+    fn compact(&mut self, at: Revision, obsolete: &mut Vec<Point>) -> bool {
         if let Some(older) = self.older.as_deref_mut() {
             let below = older.partition_point(|point| point.main < at);
             let after = older.get(below).copied().unwrap_or(self.head);
             let last = below.checked_sub(1).and_then(|last| older.get(last));
-            // Where the head itself is below `at`, it is the last one, and `after` is the head.
+            // `last` is the newest of the older versions below `at`, and `after` the one that follows it. A read at
+            // `at` finds `last` only if `after` is above `at`. If the head itself is below `at`, it is `after`, and no
+            // older version stays.
             let is_last_readable = after.main > at && last.is_some_and(|last| !last.is_tombstone());
-            doomed.extend(older.drain(..below - usize::from(is_last_readable)));
+            obsolete.extend(older.drain(..below - usize::from(is_last_readable)));
 
             if older.is_empty() {
                 self.older = None;
@@ -120,7 +122,7 @@ impl Versions {
 
         let gone = self.older.is_none() && self.head.is_tombstone() && self.head.main < at;
         if gone {
-            doomed.push(self.head);
+            obsolete.push(self.head);
         }
         gone
     }
@@ -192,14 +194,14 @@ impl KeyIndex {
         from: Option<&[u8]>,
         at: Revision,
         keys_max: usize,
-        doomed: &mut Vec<Point>,
+        obsolete: &mut Vec<Point>,
     ) -> Option<Box<[u8]>> {
         let start = from.map_or(Bound::Unbounded, Bound::Excluded);
         let mut gone = Vec::new();
         let mut last = None;
         let mut seen = 0;
         for (key, versions) in self.keys.range_mut::<[u8], _>((start, Bound::Unbounded)) {
-            if versions.compact(at, doomed) {
+            if versions.compact(at, obsolete) {
                 gone.push(key.clone());
             }
             seen += 1;
@@ -240,9 +242,9 @@ mod tests {
     }
 
     fn sweep(index: &mut KeyIndex, at: i64) -> Vec<i64> {
-        let mut doomed = Vec::new();
-        assert_eq!(index.sweep(None, at, usize::MAX, &mut doomed), None);
-        doomed.iter().map(|point| point.main).collect()
+        let mut obsolete = Vec::new();
+        assert_eq!(index.sweep(None, at, usize::MAX, &mut obsolete), None);
+        obsolete.iter().map(|point| point.main).collect()
     }
 
     #[test]
@@ -259,13 +261,13 @@ mod tests {
 
     #[test]
     fn a_sweep_leaves_what_is_still_readable() {
-        let check = |at: i64, doomed: &[i64], left: &[i64]| {
+        let check = |at: i64, obsolete: &[i64], left: &[i64]| {
             let mut index = KeyIndex::default();
             put(&mut index, "k", 2, 1);
             put(&mut index, "k", 4, 2);
             delete(&mut index, "k", 6);
             put(&mut index, "k", 8, 1);
-            assert_eq!(sweep(&mut index, at), doomed, "doomed at {at}");
+            assert_eq!(sweep(&mut index, at), obsolete, "obsolete at {at}");
             assert_eq!(mains(&index, "k"), left, "left at {at}");
         };
         check(1, &[], &[2, 4, 6, 8]);
@@ -296,15 +298,15 @@ mod tests {
             delete(&mut index, &format!("k{n}"), 2 * n + 3);
         }
         let mut cursor = None;
-        let mut doomed = Vec::new();
+        let mut obsolete = Vec::new();
         let mut slices = 0;
         loop {
-            cursor = index.sweep(cursor.as_deref(), 100, 3, &mut doomed);
+            cursor = index.sweep(cursor.as_deref(), 100, 3, &mut obsolete);
             slices += 1;
             if cursor.is_none() {
                 break;
             }
         }
-        assert_eq!((slices, doomed.len(), index.len()), (4, 20, 0));
+        assert_eq!((slices, obsolete.len(), index.len()), (4, 20, 0));
     }
 }

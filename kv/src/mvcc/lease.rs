@@ -186,7 +186,9 @@ struct Timer {
     deadline: Nanos,
     /// The next checkpoint, expiry or retry.
     due: Nanos,
+    /// Whether the lease was returned for revocation. It can no longer be renewed.
     expired: bool,
+    /// Whether the log has a checkpoint of this lease, which the next renewal must clear.
     checkpointed: bool,
 }
 
@@ -352,6 +354,8 @@ impl LeaseClock {
 }
 
 impl Timer {
+    /// A timer that expires at `deadline`. Its first checkpoint is due one interval after the start of its time to
+    /// live.
     fn starting(ttl_s: i64, deadline: Nanos, checkpointed: bool) -> Self {
         let from = deadline.since(seconds(ttl_s));
         Self { ttl_s, deadline, due: Self::next_due(from, deadline), expired: false, checkpointed }

@@ -64,14 +64,17 @@ impl Reader<'_> {
         let mut wants_more = true;
 
         // The changes before the tail are only on disk.
-        let split = store.tail.first();
-        if split.is_none_or(|first| first > start) {
+        let tail_start = store.tail.first();
+        if tail_start.is_none_or(|first| first > start) {
             let table = store.tables.revisions;
-            let to = split.map(|first| first.row_key(false));
+            // Without the mark of a tombstone, a row key is the lowest that its change can have.
+            let tombstone = false;
+            let to = tail_start.map(|first| first.row_key(tombstone));
             let to = to.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-            let from = start.row_key(false);
+            let from = start.row_key(tombstone);
+            let reverse = false;
             let mut corrupt = false;
-            self.view()?.scan(table, (Bound::Included(&from), to), false, &mut |key, row| {
+            self.view()?.scan(table, (Bound::Included(&from), to), reverse, &mut |key, row| {
                 match decode_change(key, row) {
                     Some(change) => wants_more = visit(&change),
                     None => corrupt = true,

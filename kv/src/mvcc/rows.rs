@@ -53,6 +53,7 @@ impl MarkRow {
     pub fn read(view: &dyn StoreView, tables: Tables) -> Result<Self, OpenError> {
         match view.get(tables.mark, MARK_KEY)?.map_or(Ok(Self::BLANK), Self::decode) {
             Ok(mark) if mark.format > FORMAT => Err(OpenError::Newer { found: mark.format, known: FORMAT }),
+            // Revisions start at 1. The upper bound keeps later additions from overflowing.
             Ok(mark) if (1..=i64::MAX / 2).contains(&mark.revision) => Ok(mark),
             _ => Err(OpenError::Corrupt { table: tables.mark.0 }),
         }

@@ -64,7 +64,9 @@ pub struct FlushMark {
     pub applied: Index,
     /// The revision after that entry.
     pub revision: Revision,
+    /// The number of the batch.
     seq: u64,
+    /// The newest compaction whose rows are all removed once this flush is durable.
     swept: Revision,
 }
 
@@ -96,9 +98,10 @@ pub struct Store {
     sweep: Sweep,
     /// The number of batches taken, which tells their marks apart.
     flush_seq: u64,
+    /// The batch that was taken, and is not yet reported as flushed or refused.
     in_flight: Option<FlushMark>,
     /// Whether the last batch was refused, and nothing was flushed since.
-    refused: bool,
+    was_flush_refused: bool,
     /// The contents of the mark row on disk.
     durable: Durable,
 }
@@ -173,13 +176,14 @@ impl Store {
             sweep: Sweep {
                 done: mark.swept,
                 at: pending,
+                // The disk does not say how far an unfinished sweep has come, so it counts as begun.
                 begun: mark.compacted,
                 pin: HistoryPin(Arc::new(mark.compacted)),
                 old_pins: Vec::new(),
             },
             flush_seq: 0,
             in_flight: None,
-            refused: false,
+            was_flush_refused: false,
             durable: Durable { applied, swept: mark.swept },
         };
         store.restore_leases(&*view)?;
@@ -281,15 +285,15 @@ impl Store {
             return None;
         }
 
-        let mut doomed = Vec::new();
-        let swept = self.sweep_slice(&mut doomed);
+        let mut obsolete = Vec::new();
+        let swept = self.sweep_slice(&mut obsolete);
 
         let mut ops = Vec::new();
         let table = self.tables.revisions;
-        for change in self.tail.depart() {
+        for change in self.tail.begin_flush() {
             ops.push((table, row_key(change), Some(row_value(change))));
         }
-        for point in doomed {
+        for point in obsolete {
             ops.push((table, point.row_key().into(), None));
         }
         for id in self.leases.take_dirty() {
@@ -324,9 +328,9 @@ impl Store {
     pub fn flushed(&mut self, mark: FlushMark) {
         assert_eq!(self.in_flight, Some(mark), "a batch is flushed once, in order");
         self.in_flight = None;
-        self.refused = false;
+        self.was_flush_refused = false;
         self.durable = Durable { applied: mark.applied, swept: mark.swept };
-        self.tail.arrive(self.limits.cache_bytes_max);
+        self.tail.finish_flush(self.limits.cache_bytes_max);
     }
 
     /// Reports that the batch of `mark` was not written because the disk is full. Its rows must be committed with the
@@ -337,7 +341,7 @@ impl Store {
     pub fn flush_refused(&mut self, mark: FlushMark) {
         assert_eq!(self.in_flight, Some(mark), "a batch is refused once, and only while it is out");
         self.in_flight = None;
-        self.refused = true;
+        self.was_flush_refused = true;
     }
 
     /// The last entry known to be on disk: the log may be cut up to here.
@@ -465,20 +469,26 @@ impl Store {
         }
     }
 
-    /// Sweeps some keys, and adds the versions to remove to `doomed`. Returns the compaction whose removal is complete
-    /// once those are gone.
-    fn sweep_slice(&mut self, doomed: &mut Vec<Point>) -> Revision {
+    /// Sweeps some keys, and adds the versions to remove to `obsolete`. Returns the compaction whose removal is
+    /// complete once those are gone.
+    fn sweep_slice(&mut self, obsolete: &mut Vec<Point>) -> Revision {
         // Use small slices on a full disk, because removing a row may allocate a page before it frees one.
-        let keys_max = if self.refused { SWEEP_KEYS_FULL } else { usize::MAX }.min(self.limits.sweep_keys_max);
+        let keys_max = if self.was_flush_refused {
+            SWEEP_KEYS_FULL.min(self.limits.sweep_keys_max)
+        } else {
+            self.limits.sweep_keys_max
+        };
         // A long read may still need what the compaction removes (invariant 5).
         self.sweep.old_pins.retain(|(_, pin)| pin.strong_count() > 0);
+        // The oldest pin allows sweeps up to the compaction at which it was taken. Without a pin, all are allowed.
         let pinned = self.sweep.old_pins.first().map_or(Revision::MAX, |(compacted, _)| *compacted);
         if let Some((at, from)) = self.sweep.at.take_if(|(at, _)| *at <= pinned) {
             self.sweep.begun = at;
-            match self.index.sweep(from.as_deref(), at, keys_max, doomed) {
+            match self.index.sweep(from.as_deref(), at, keys_max, obsolete) {
                 Some(last) => self.sweep.at = Some((at, Some(last))),
                 None => {
                     self.sweep.done = at;
+                    // A compaction that has arrived during this sweep is swept next.
                     self.sweep.at = (at < self.compacted).then_some((self.compacted, None));
                 }
             }
@@ -540,7 +550,8 @@ pub(super) fn decode_change(key: &[u8], row: &[u8]) -> Option<Change> {
 pub(super) fn decode_change_shared(key: &[u8], row: Bytes) -> Option<Change> {
     let (rev, tombstone) = Rev::parse(key)?;
     let mut kv = KeyValue::decode(row).ok()?;
-    if tombstone == (kv.version > 0) || kv.version < 0 || kv.key.is_empty() {
+    let has_valid_version = if tombstone { kv.version == 0 } else { kv.version > 0 };
+    if !has_valid_version || kv.key.is_empty() {
         return None;
     }
     kv.mod_revision = rev.main;

@@ -1,7 +1,7 @@
 //! The newest changes in memory: all unflushed ones, and a bounded cache of flushed ones.
 //!
-//! A *flush* writes changes to the disk. `Store` pushes each change as *pending*, calls `depart` when it builds the
-//! batch of a flush, and `arrive` when that batch is durable.
+//! A *flush* writes changes to the disk. `Store` pushes each change as *pending*, calls `begin_flush` when it builds
+//! the batch of a flush, and `finish_flush` when that batch is durable.
 //!
 //! ```text
 //!        ◀─ cached, evictable ─▶◀─ in flight ─▶◀─ pending ─▶
@@ -43,9 +43,10 @@ impl Change {
 
 #[derive(Debug, Default)]
 pub(crate) struct Tail {
-    // The numbers of changes in the first two parts of the drawing above.
     changes: VecDeque<Change>,
+    /// The number of changes at the front that are on disk too.
     cached: usize,
+    /// The number of changes after those, which a flush is writing. The rest is pending.
     in_flight: usize,
     /// The size of the flushed changes.
     cached_bytes: usize,
@@ -90,17 +91,18 @@ impl Tail {
         self.changes.len() > self.cached + self.in_flight
     }
 
-    /// Marks pending changes as in flight, after any left by a refused flush.
-    pub(crate) fn depart(&mut self) -> impl Iterator<Item = &Change> {
+    /// Marks the pending changes as in flight, and returns them. If the disk has refused the last flush, its changes
+    /// stay in flight too. They are not returned again, because the caller still has their rows.
+    pub(crate) fn begin_flush(&mut self) -> impl Iterator<Item = &Change> {
         let from = self.cached + self.in_flight;
         self.in_flight = self.changes.len() - self.cached;
         self.changes.range(from..)
     }
 
     /// Marks the changes in flight as flushed and evictable.
-    pub(crate) fn arrive(&mut self, cache_bytes_max: usize) {
-        let landed = self.changes.range(self.cached..self.cached + self.in_flight);
-        self.cached_bytes += landed.map(Change::cost).sum::<usize>();
+    pub(crate) fn finish_flush(&mut self, cache_bytes_max: usize) {
+        let flushed = self.changes.range(self.cached..self.cached + self.in_flight);
+        self.cached_bytes += flushed.map(Change::cost).sum::<usize>();
         self.cached += std::mem::take(&mut self.in_flight);
         while self.cached_bytes > cache_bytes_max
             && self.cached > 0

@@ -40,7 +40,9 @@ pub(super) struct TxnRun {
     choice: Option<Choice>,
     /// The rest of each chosen branch that is not in `path` yet, outermost first.
     branches: Vec<std::vec::IntoIter<RequestOp>>,
+    /// The steps that are chosen and have not run yet.
     path: VecDeque<Step>,
+    /// The range read that is in progress.
     scan: Option<Box<RangeScan>>,
     /// The answers of the transactions that have begun and not ended, outermost first.
     open: Vec<TxnResult>,
@@ -54,6 +56,7 @@ pub(super) enum Next {
     Done(TxnResult),
 }
 
+/// One step of the path. `Begin` and `End` enclose the steps of one transaction, outermost or nested.
 #[derive(Debug)]
 enum Step {
     Begin { succeeded: bool, steps: usize },
@@ -234,6 +237,7 @@ impl TxnRun {
                 self.scan = None;
                 self.record(OpResult::Range(result));
             }
+            // An `End` costs nothing, so a transaction that has done all its work does not pause before it.
             if budget.is_spent() && !matches!(self.path.front(), Some(Step::End)) {
                 return Ok(Next::Paused);
             }
@@ -283,6 +287,7 @@ impl Choice {
                 Ok(holds)
             })?;
 
+            // The budget is spent in the middle of the range.
             if holds && !cursor.is_done() {
                 return Ok(None);
             }

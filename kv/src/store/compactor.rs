@@ -26,50 +26,51 @@ pub enum Keep {
 pub(crate) struct Compactor {
     keep: Keep,
     /// Samples of the revision at intervals of [`Compactor::every`], the oldest first. Only for [`Keep::Time`].
-    seen: VecDeque<i64>,
+    samples: VecDeque<i64>,
     /// When the next sample is due.
-    look_at: Nanos,
+    sample_at: Nanos,
     /// The time of the last compaction, or of the start.
-    done_at: Nanos,
-    /// The revision of the last compaction.
-    done: i64,
+    compacted_at: Nanos,
+    /// The revision of the last compaction, or 0 before the first.
+    compacted_to: i64,
 }
 
 impl Compactor {
     /// Starts the first interval at `now`.
     pub(crate) const fn new(keep: Keep, now: Nanos) -> Self {
-        Self { keep, seen: VecDeque::new(), look_at: now, done_at: now, done: 0 }
+        Self { keep, samples: VecDeque::new(), sample_at: now, compacted_at: now, compacted_to: 0 }
     }
 
     /// Records the current revision. On the leader, returns the revision to compact to when a compaction is due.
     pub(crate) fn step(&mut self, now: Nanos, revision: i64, leads: bool) -> Option<i64> {
-        if now < self.look_at {
+        if now < self.sample_at {
             return None;
         }
 
-        self.look_at = now.after(self.every());
+        self.sample_at = now.after(self.every());
 
         let target = match self.keep {
             Keep::Revisions(count) => revision.saturating_sub(i64::try_from(count).unwrap_or(i64::MAX)),
             Keep::Time(_) => {
-                self.seen.push_back(revision);
-                if self.seen.len() <= self.marks() || now.since(self.done_at) < self.interval() {
+                // The oldest sample is the target. It is old enough once a full retention period of samples follows it.
+                self.samples.push_back(revision);
+                if self.samples.len() <= self.samples_needed() || now.since(self.compacted_at) < self.interval() {
                     return None;
                 }
-                while self.seen.len() > self.marks() + 1 {
-                    self.seen.pop_front();
+                while self.samples.len() > self.samples_needed() + 1 {
+                    self.samples.pop_front();
                 }
-                self.seen.front().copied().unwrap_or(0)
+                self.samples.front().copied().unwrap_or(0)
             }
         };
 
-        (leads && target > 0 && target != self.done).then_some(target)
+        (leads && target > 0 && target != self.compacted_to).then_some(target)
     }
 
     /// Records that the history is compacted up to `revision`.
     pub(crate) const fn compacted(&mut self, now: Nanos, revision: i64) {
-        self.done_at = now;
-        self.done = revision;
+        self.compacted_at = now;
+        self.compacted_to = revision;
     }
 
     /// The interval between samples of the revision.
@@ -89,9 +90,9 @@ impl Compactor {
     }
 
     /// The number of samples that cover the retention period.
-    fn marks(&self) -> usize {
+    fn samples_needed(&self) -> usize {
         match self.keep {
-            Keep::Time(keep) => usize::try_from(keep.0 / self.every().0).unwrap_or(usize::MAX).min(MARKS_MAX),
+            Keep::Time(keep) => usize::try_from(keep.0 / self.every().0).unwrap_or(usize::MAX).min(SAMPLES_MAX),
             Keep::Revisions(_) => 0,
         }
     }
@@ -100,7 +101,7 @@ impl Compactor {
 const TIME_EVERY_MAX: Nanos = Nanos::from_secs(3_600);
 const REVISION_EVERY: Nanos = Nanos::from_secs(300);
 /// The limit on samples: eleven years at the longest interval.
-const MARKS_MAX: usize = 1_000_000;
+const SAMPLES_MAX: usize = 1_000_000;
 
 #[cfg(test)]
 mod tests {

@@ -20,8 +20,10 @@ use crate::mvcc::{self, LeaseId, Renewal};
 pub struct Request {
     #[prost(sfixed64, tag = "1")]
     pub(crate) id: LeaseId,
+    /// Whether to renew the lease. Otherwise the question is how long it has left.
     #[prost(bool, tag = "2")]
     renew: bool,
+    /// Whether the answer lists the lease's keys.
     #[prost(bool, tag = "3")]
     keys: bool,
 }
@@ -47,6 +49,7 @@ pub struct Response {
     renew: bool,
     #[prost(sint64, tag = "3")]
     ttl: i64,
+    /// The time to live that the lease was granted, in seconds.
     #[prost(int64, tag = "4")]
     granted: i64,
     #[prost(bytes = "bytes", repeated, tag = "5")]

@@ -88,7 +88,7 @@ pub struct KvStore {
     /// What entries may still do in this turn.
     write_budget: Budget,
     /// Physical compactions that wait until the compacted rows are removed.
-    removals: Vec<Ticket>,
+    physical_compactions: Vec<Ticket>,
     /// The flush whose rows the member is writing.
     flush_in_flight: Option<mvcc::FlushMark>,
     /// The work that long reads may do in one turn. Writes get a multiple of it.
@@ -143,9 +143,10 @@ impl Engine for KvStore {
             lease_clock: mvcc::LeaseClock::new(),
             paused: None,
             write_budget: write_budget(limits.slice_work),
-            removals: Vec::new(),
+            physical_compactions: Vec::new(),
             flush_in_flight: None,
             slice_work: limits.slice_work,
+            // `set_limits` supplies the replicated value.
             work_max: usize::MAX,
             peak_work: Cell::new(0),
             peak_since: setup.now,
@@ -191,6 +192,7 @@ impl Engine for KvStore {
         let store = &mut self.store;
         self.watches.on_write(cx.now);
 
+        // An operation that can touch any number of keys runs in slices. The others end here.
         let sliced = match op {
             Op::DeleteRange(op) => SlicedWrite::Delete(mvcc::DeleteWrite::new(store, index, op)),
             Op::Txn(op) | Op::Sequence(op) => SlicedWrite::Txn(mvcc::TxnWrite::new(store, index, op)),
@@ -246,7 +248,7 @@ impl Engine for KvStore {
     }
 
     fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
-        self.removals.retain(|ticket| !tickets.contains(ticket));
+        self.physical_compactions.retain(|ticket| !tickets.contains(ticket));
         self.reads.cancel(tickets);
     }
 
@@ -275,6 +277,7 @@ impl Engine for KvStore {
     }
 
     fn next_turn(&self) -> Option<Nanos> {
+        // The time zero has passed, so it asks for another turn at once.
         if self.reads.has_work() { Some(Nanos::ZERO) } else { self.watches.next_turn() }
     }
 
@@ -295,12 +298,13 @@ impl Engine for KvStore {
         }
 
         if self.store.compaction_done() {
-            for ticket in self.removals.drain(..) {
+            for ticket in self.physical_compactions.drain(..) {
                 cx.answer(ticket, Ok(KvReply::Compact));
             }
         } else {
             // Each flush removes a slice of the compacted rows, so ask for another. It is urgent if a client waits.
-            cx.request_flush(!self.removals.is_empty());
+            let urgent = !self.physical_compactions.is_empty();
+            cx.request_flush(urgent);
         }
     }
 
@@ -364,9 +368,10 @@ impl KvStore {
 
         // A physical compaction is answered in `rows_done`. Only the member that the client called has a ticket.
         if let Some(ticket) = origin.ticket {
-            self.removals.push(ticket);
+            self.physical_compactions.push(ticket);
         }
-        cx.request_flush(true);
+        let urgent = true;
+        cx.request_flush(urgent);
         Ok(Step::Deferred)
     }
 }

@@ -124,6 +124,8 @@ impl Reads {
 
     /// Call this before a compaction is applied, so that the hash at its revision stays the same afterwards.
     pub(super) fn before_compaction(&mut self, store: &Store, revision: mvcc::Revision) {
+        // Only a compaction that will succeed gets a hash. `compacted` is -1 before the first one, and to `hash_begin`
+        // 0 would mean the current revision.
         if revision > store.compacted().max(0)
             && let Ok(walk) = store.hash_begin(revision)
         {
@@ -164,7 +166,7 @@ impl Reads {
                 Some(result) => return Ok(Some(KvReply::Txn(result))),
                 None => Scan::Txn(scan),
             },
-            Scan::Hash(mut walk) => match store.hash_on(&mut walk, budget)? {
+            Scan::Hash(mut walk) => match store.hash_step(&mut walk, budget)? {
                 Some(hash) => return Ok(Some(hash_reply(hash))),
                 None => Scan::Hash(walk),
             },
@@ -178,7 +180,7 @@ impl Reads {
     fn hash_compaction(&mut self, store: &Store) -> Result<(), StoreError> {
         for (_, hash) in &mut self.compactions {
             let CompactionHash::Running(walk, _) = hash else { continue };
-            match store.hash_on(walk, &mut Budget::new(self.limits.slice_work)) {
+            match store.hash_step(walk, &mut Budget::new(self.limits.slice_work)) {
                 Ok(Some(done)) => *hash = CompactionHash::Done(done),
                 Ok(None) => {}
                 Err(mvcc::RangeError::Store(error)) => return Err(error),

@@ -33,6 +33,7 @@ impl Checker<'_> {
             Query::Txn(op) => self.txn(op),
             Query::Leases => self.store.leases().iter().try_for_each(|lease| self.lease(Read, lease.id)),
             Query::CheckLease(access, id) => self.lease(*access, *id),
+            // The member does not ask about a `RangeRest`, because the range's first query has passed this check.
             Query::RangeRest(_) | Query::HashKv(_) => Err(AuthError::PermissionDenied.into()),
         }
     }

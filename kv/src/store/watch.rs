@@ -75,7 +75,7 @@ pub(super) struct Watches {
     ready: Vec<StreamKey>,
     /// The first stream that the last turn had no time for.
     feed_from: StreamKey,
-    /// Whether the last turn left work that can be done at once.
+    /// Whether the last turn left work that can be done at once. `next_turn` then returns the time zero.
     has_backlog: bool,
     last_write_at: Nanos,
     /// Watches that are behind get their next slice no earlier than this.
@@ -100,6 +100,7 @@ struct Stream {
 impl Watches {
     pub(super) fn new(store: &Store, limits: &Limits, setup: &Setup) -> Self {
         let mut hub = mvcc::WatcherHub::new(mvcc::WatchLimits::default());
+        // This tells the new hub the store's current revision.
         hub.resync(store);
         Self {
             hub,
@@ -182,6 +183,7 @@ impl Watches {
         }
         let fed_bytes = self.feed(cx, store);
 
+        // Without writers, catching up delays nobody, so the next slice follows at once.
         if now.since(self.last_write_at) >= WRITERS_GONE {
             self.catch_up_at = now;
             self.has_backlog |= self.hub.is_catching_up();

@@ -10,6 +10,9 @@
 //! 1. A scan reads one revision. Entries applied between two slices do not change its answer.
 //! 2. A scan does not borrow the store or keep a view of the disk between slices.
 //! 3. A scan that loses its revision to the sweep fails. A [`HistoryPin`](super::HistoryPin) prevents that.
+//!
+//! A `Point` is the index's reference to one version of a key. The batch is *sealed* when it takes no more points. Its
+//! rows are then read and handed out, before the selection continues.
 
 mod batch;
 mod select;

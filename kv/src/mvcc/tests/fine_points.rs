@@ -598,7 +598,7 @@ fn a_hash_in_slices_is_the_hash_at_its_beginning() {
     let mut walk = world.store.hash_begin(0).unwrap();
     let mut slices = 1;
     let found = loop {
-        match world.store.hash_on(&mut walk, &mut Budget::new(64)).unwrap() {
+        match world.store.hash_step(&mut walk, &mut Budget::new(64)).unwrap() {
             Some(found) => break found,
             None => slices += 1,
         }
@@ -612,23 +612,23 @@ fn a_hash_in_slices_is_the_hash_at_its_beginning() {
 
     let mut walk = world.store.hash_begin(0).unwrap();
     let revision = world.store.revision();
-    assert_eq!(world.store.hash_on(&mut walk, &mut Budget::new(64)).unwrap(), None);
+    assert_eq!(world.store.hash_step(&mut walk, &mut Budget::new(64)).unwrap(), None);
     world.compact(12).unwrap();
     world.flush();
     let found = loop {
-        if let Some(found) = world.store.hash_on(&mut walk, &mut Budget::new(64)).unwrap() {
+        if let Some(found) = world.store.hash_step(&mut walk, &mut Budget::new(64)).unwrap() {
             break found;
         }
     };
     assert_eq!(found, world.store.hash_kv(revision).unwrap(), "it began again");
 
     let mut walk = world.store.hash_begin(0).unwrap();
-    assert_eq!(world.store.hash_on(&mut walk, &mut Budget::new(64)).unwrap(), None);
+    assert_eq!(world.store.hash_step(&mut walk, &mut Budget::new(64)).unwrap(), None);
     world.put("k1", "newest");
     world.compact(revision + 1).unwrap();
     world.flush();
     assert_eq!(
-        world.store.hash_on(&mut walk, &mut Budget::new(64)),
+        world.store.hash_step(&mut walk, &mut Budget::new(64)),
         Err(RangeError::Compacted { compacted: revision + 1 })
     );
 }

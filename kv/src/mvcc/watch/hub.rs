@@ -16,7 +16,7 @@
 //!
 //! Invariants:
 //! 1. A stream's `heads` holds (seq of the first queued item, watch) of exactly its watches with a non-empty queue.
-//! 2. A live watch has, in its queue or delivered, every event ≥ its start and ≤ `seen`.
+//! 2. A live watch has, in its queue or delivered, every event ≥ its start and ≤ `notified`.
 //! 3. A progress message of a stream leaves only while all its watches are live, after all they had queued.
 //! 4. A watch that is behind either has one batch in its queue or is known to `catch_up`, never both.
 
@@ -44,6 +44,7 @@ pub struct WatcherHub {
     limits: WatchLimits,
     streams: BTreeMap<StreamKey, Stream>,
     watchers: BTreeMap<WatcherKey, Watcher>,
+    /// The watches by their key ranges. Its `stab` visits those that cover a key.
     spans: SpanIndex,
     catch_up: CatchUp,
     /// A large revision that [`WatcherHub::publish`] has not finished.
@@ -53,7 +54,7 @@ pub struct WatcherHub {
     /// Streams whose progress waits for a watch that has not started.
     waiting: BTreeSet<StreamKey>,
     /// The revision of the last event handed in.
-    seen: Revision,
+    notified: Revision,
     streams_opened: u64,
     watchers_made: u64,
     /// Numbers everything that is queued, so that a stream sends it in that order.
@@ -92,7 +93,7 @@ struct Watcher {
     live: bool,
     /// Whether the watch has filled a response from history, so that it probably fills the next one soon.
     dense: bool,
-    /// The requested start revision. No progress is reported before it.
+    /// The requested start revision, or 0 for the next one. No progress is reported before it.
     start: Revision,
     /// The first revision that is neither delivered nor queued.
     next: Revision,
@@ -146,7 +147,7 @@ impl WatcherHub {
             Ok(id) => (id, None),
             Err(reason) => (WATCH_ID_NONE, Some(reason)),
         };
-        let response = WatchResponse { created: true, canceled, ..quiet(watch_id, store.revision()) };
+        let response = WatchResponse { created: true, canceled, ..empty_response(watch_id, store.revision()) };
         self.queue_response(stream, response);
     }
 
@@ -154,7 +155,7 @@ impl WatcherHub {
     pub fn cancel(&mut self, stream: StreamKey, store: &Store, watch_id: WatchId) {
         if self.drop_watch(stream, watch_id) {
             let canceled = Some(CancelReason::Requested);
-            self.queue_response(stream, WatchResponse { canceled, ..quiet(watch_id, store.revision()) });
+            self.queue_response(stream, WatchResponse { canceled, ..empty_response(watch_id, store.revision()) });
         }
     }
 
@@ -166,16 +167,18 @@ impl WatcherHub {
     pub fn notify(&mut self, store: &Store, events: &Events) -> Result<(), StoreError> {
         let Some(revision) = events.first().map(|event| event.kv.mod_revision) else { return Ok(()) };
         debug_assert_eq!(revision, store.revision(), "events are handed in after each apply");
-        self.seen = revision;
+        self.notified = revision;
         self.catch_up.keep_pace(events.len(), bytes_of(events));
 
+        // `Cuts` builds the part of the events that a watch wants, once for all watches that want the same part.
         let mut cuts = Cuts::new(store, events);
         if let [event] = &**events {
             // The common case allocates only in the queues.
             let mut concerned = Vec::new();
             self.spans.stab(&event.kv.key, &mut |watcher| concerned.push(watcher));
             for watcher in concerned {
-                self.offer(watcher, revision, &[0], &mut cuts)?;
+                let only_event = [0];
+                self.offer(watcher, revision, &only_event, &mut cuts)?;
             }
         } else {
             let mut concerned: BTreeMap<WatcherKey, Vec<u32>> = BTreeMap::new();
@@ -186,6 +189,7 @@ impl WatcherHub {
                 self.offer(watcher, revision, &which, &mut cuts)?;
             }
         }
+        // This revision may be the start that a progress request has waited for.
         self.ready.extend(&self.waiting);
         Ok(())
     }
@@ -213,7 +217,7 @@ impl WatcherHub {
             watcher.quiet = true;
         }
         for (stream, id) in due {
-            self.queue_response(stream, quiet(id, store.revision()));
+            self.queue_response(stream, empty_response(id, store.revision()));
         }
     }
 
@@ -223,13 +227,13 @@ impl WatcherHub {
             self.watchers.iter().filter(|(_, watcher)| watcher.live).map(|(key, _)| *key).collect();
         for key in live {
             let Some(watcher) = self.watchers.get_mut(&key) else { continue };
-            watcher.next = watcher.next.max(self.seen + 1);
+            watcher.next = watcher.next.max(self.notified + 1);
             // A watch that starts in the future keeps waiting.
             if watcher.next <= store.revision() || !watcher.queue.is_empty() {
                 self.fall_behind(key);
             }
         }
-        self.seen = store.revision();
+        self.notified = store.revision();
     }
 
     /// The streams that have something to send.
@@ -296,7 +300,7 @@ impl WatcherHub {
             chosen => chosen,
         };
 
-        self.seen = self.seen.max(store.revision());
+        self.notified = self.notified.max(store.revision());
         let live = watch_request.start_revision == 0 || watch_request.start_revision > store.revision();
         let next =
             if live { watch_request.start_revision.max(store.revision() + 1) } else { watch_request.start_revision };
@@ -370,9 +374,11 @@ impl WatcherHub {
     ) -> Result<(), StoreError> {
         let Some(watcher) = self.watchers.get_mut(&key) else { return Ok(()) };
         if !watcher.live {
+            // The watch will read these events from the history, so catching up gets more budget.
             self.catch_up.keep_pace(which.len(), 0);
             return Ok(());
         }
+        // The watch starts at a later revision.
         if revision < watcher.next {
             return Ok(());
         }
@@ -435,7 +441,7 @@ impl WatcherHub {
         }
         if least == progress {
             let (_, revision) = state.progress.take()?;
-            out.push(quiet(WATCH_ID_NONE, revision));
+            out.push(empty_response(WATCH_ID_NONE, revision));
             return Some(CONTROL_BYTES);
         }
 
@@ -520,7 +526,9 @@ impl Stream {
     /// Counts one more watch as behind. A queued progress message would promise events that the watch lacks.
     fn fall_behind(&mut self) {
         self.behind += 1;
-        self.progress_wanted |= self.progress.take().is_some();
+        if self.progress.take().is_some() {
+            self.progress_wanted = true;
+        }
     }
 
     fn draw_id(&mut self) -> WatchId {
@@ -544,7 +552,7 @@ impl Watcher {
 /// Makes the responses for some events: one, or fragments where the watch allows them.
 fn respond(watcher: &Watcher, revision: Revision, events: Events, fragment_bytes: usize, out: &mut Vec<WatchResponse>) {
     if !watcher.fragment || bytes_of(&events) < fragment_bytes || events.len() < 2 {
-        out.push(WatchResponse { events, ..quiet(watcher.id, revision) });
+        out.push(WatchResponse { events, ..empty_response(watcher.id, revision) });
         return;
     }
     let mut rest = &*events;
@@ -557,12 +565,16 @@ fn respond(watcher: &Watcher, revision: Revision, events: Events, fragment_bytes
         let count = rest.iter().take_while(fits).count().max(1);
         let (part, left) = rest.split_at(count);
         rest = left;
-        out.push(WatchResponse { events: part.into(), fragment: !rest.is_empty(), ..quiet(watcher.id, revision) });
+        out.push(WatchResponse {
+            events: part.into(),
+            fragment: !rest.is_empty(),
+            ..empty_response(watcher.id, revision)
+        });
     }
 }
 
 /// An empty response, which reports progress.
-fn quiet(watch_id: WatchId, revision: Revision) -> WatchResponse {
+fn empty_response(watch_id: WatchId, revision: Revision) -> WatchResponse {
     WatchResponse {
         watch_id,
         revision,

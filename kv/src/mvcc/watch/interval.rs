@@ -235,6 +235,7 @@ fn stab(tree: Option<&Node>, key: &[u8], visit: &mut dyn FnMut(WatcherKey)) {
     }
 }
 
+/// Scrambles a counter into a priority, with the multipliers of `SplitMix64`.
 const fn mix(n: u64) -> u64 {
     let z = n.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

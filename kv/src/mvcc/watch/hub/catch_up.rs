@@ -27,7 +27,7 @@ use std::collections::BTreeSet;
 use triune_storage::StoreError;
 
 use super::gather::{Batch, Gathering};
-use super::{Watcher, WatcherHub, quiet};
+use super::{Watcher, WatcherHub, empty_response};
 use crate::mvcc::budget::{Budget, cost};
 use crate::mvcc::index::Point;
 use crate::mvcc::op::Revision;
@@ -153,13 +153,17 @@ impl WatcherHub {
             let canceled = Some(CancelReason::Compacted);
             let compact_revision = store.compacted();
             self.drop_watch(stream, id);
-            self.queue_response(stream, WatchResponse { canceled, compact_revision, ..quiet(id, store.revision()) });
+            self.queue_response(
+                stream,
+                WatchResponse { canceled, compact_revision, ..empty_response(id, store.revision()) },
+            );
         } else if let Some(points) = self.few_changes(watcher, store) {
             let mut reader = store.reader();
             let changes: Result<Vec<_>, _> = points.into_iter().map(|point| reader.charged(point, budget)).collect();
             let batch = Batch::of_changes(store, watcher, &changes?, budget)?;
             self.deliver(key, batch, store.revision(), store);
         } else if watcher.dense || store.revision() - watcher.next < self.limits.catch_up_revisions as Revision {
+            // A `dense` watch has filled a response from history before, and probably fills the next one soon.
             self.catch_up.short.waiting.insert((watcher.next, key));
         } else {
             self.catch_up.long.waiting.insert((watcher.next, key));
@@ -191,6 +195,8 @@ impl WatcherHub {
         };
 
         let is_out_of_history = at.main > store.revision() || at.main < store.compacted();
+        // The pass has reached the present, or a compaction has overtaken it. Its watches leave one by one, and
+        // `receive` cancels those that need compacted revisions.
         if is_out_of_history {
             self.leave_pass(first, store, budget);
         } else if at.sub == 0
@@ -244,6 +250,7 @@ impl WatcherHub {
         match batch {
             Some(batch) => self.enqueue(key, upto, batch),
             None if watcher.live => {}
+            // The watch has no events so far and is still behind, so it arrives again.
             None => self.catch_up.add(key),
         }
     }

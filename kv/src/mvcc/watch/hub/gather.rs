@@ -26,6 +26,7 @@ pub(super) struct Batch {
     pub(super) bytes: usize,
 }
 
+/// How a batch shares its events with the batches of other watches.
 #[derive(Clone, Debug)]
 enum Sharing {
     WholeList(Events),
@@ -100,6 +101,7 @@ impl Gathering {
         limits: &WatchLimits,
         budget: &mut Budget,
     ) -> Result<(), StoreError> {
+        // If the scan runs to its end, the pass continues at `end`. An early stop lowers `next` again.
         let start = std::mem::replace(&mut self.next, Rev::new(end, 0));
         let mut reader = store.reader();
         let mut receivers = Vec::new();
@@ -154,7 +156,9 @@ impl Gathering {
     fn add(&mut self, key: WatcherKey, event: Arc<Event>, limits: &WatchLimits) {
         let gathered = self.gathered.entry(key).or_default();
         let was_full = gathered.is_full(limits);
-        gathered.revisions += usize::from(gathered.last_revision != event.kv.mod_revision);
+        if gathered.last_revision != event.kv.mod_revision {
+            gathered.revisions += 1;
+        }
         gathered.last_revision = event.kv.mod_revision;
         gathered.bytes += event.bytes() + EVENT_BYTES;
         gathered.events.push(event);

@@ -2,6 +2,9 @@
 //! of `publish` does what its `Budget` allows.
 //!
 //! Watches with the same range and options get the same response. It is gathered once, for one of them.
+//!
+//! `Gathering` reads the revision's changes and sorts them into a batch for each watch. `notified` is the last revision
+//! that was handed out.
 
 use std::collections::BTreeMap;
 
@@ -35,8 +38,8 @@ impl WatcherHub {
         let revision = store.revision();
         let changes = store.last_changes;
         // A write that has changed no key makes no new revision, and has nothing to publish.
-        if self.watchers.is_empty() || revision <= self.seen {
-            self.seen = revision;
+        if self.watchers.is_empty() || revision <= self.notified {
+            self.notified = revision;
             return Ok(true);
         }
 
@@ -55,7 +58,8 @@ impl WatcherHub {
             return Ok(false);
         }
 
-        self.seen = revision;
+        self.notified = revision;
+        // The watches that are behind have more history to read now, and get more budget for it.
         self.catch_up.keep_pace(changes, 0);
         for (first, batch) in work.gathering.into_batches() {
             let shared = Batch::new(batch.into_events());
@@ -63,6 +67,7 @@ impl WatcherHub {
                 self.enqueue(key, revision, shared.clone());
             }
         }
+        // This revision may be the start that a stream's progress request has waited for.
         self.ready.extend(&self.waiting);
         Ok(true)
     }

@@ -38,7 +38,8 @@ impl Default for Clock {
 }
 
 impl Clock {
-    /// A clock that shows `skew` at true time zero and drifts by `drift_ppm` (at most ±200,000).
+    /// Creates a clock whose monotonic time is `skew` at true time zero, and which drifts by `drift_ppm` (at most
+    /// ±200,000).
     pub fn new(skew: Nanos, drift_ppm: i32) -> Self {
         Self {
             base_true: Nanos::ZERO,
@@ -57,6 +58,7 @@ impl Clock {
 
     /// The first true instant at which the monotonic clock shows at least `local`: when a timer fires.
     pub fn true_time_of(&self, local: Nanos) -> Nanos {
+        // `Nanos::MAX` is a deadline that never comes, however fast the clock runs.
         if local == Nanos::MAX {
             return Nanos::MAX;
         }

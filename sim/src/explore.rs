@@ -2,7 +2,8 @@
 //!
 //! Random seeds find likely bugs; exhaustive search finds every violation within a small scope. A [`World`] is a
 //! cloneable state that lists its enabled actions, applies one, and checks its invariants. [`Explorer::run`] visits
-//! each reachable state once.
+//! each reachable state once, beginning with the initial states (the *roots*). A state without an enabled action is *at
+//! rest*.
 //!
 //! 1. States are distinguished by [`World::fingerprint`] alone. Whatever can influence what happens later, or whether a
 //!    check holds, must be in it. [`Explorer::twins_every`] checks that on samples: two states with one fingerprint
@@ -409,13 +410,15 @@ impl<'a, W: World> Search<'a, W> {
         if actions.is_empty() {
             self.explored.at_rest += 1;
             if let Err(message) = catching_panics(|| world.check_at_rest()) {
-                self.violated(message, Some(id), 0);
+                let unused_root = 0;
+                self.violated(message, Some(id), unused_root);
             }
         }
         let faults: Vec<bool> = match self.graph {
             Some(_) => actions.iter().map(|action| world.is_fault(action)).collect(),
             None => Vec::new(),
         };
+        // Without actions this wraps, but the loop does not run.
         let last = actions.len().wrapping_sub(1);
         let mut world = Some(world);
         for (choice, action) in actions.iter().enumerate() {
@@ -488,6 +491,7 @@ impl<'a, W: World> Search<'a, W> {
 
     /// Ends the search if it has reached its limit of states or memory. Returns whether it has.
     fn stop_at_limit(&mut self) -> bool {
+        // `Id::MAX` is not an id: it marks an empty slot in `Visited`.
         let limit = self.explorer.states_max.min(u64::from(Id::MAX) - 1);
         let over = self.explored.states >= limit || self.explored.bytes_max > self.explorer.bytes_max;
         if over {
@@ -541,6 +545,7 @@ impl<'a, W: World> Search<'a, W> {
         if self.explored.ended == Ended::Exhausted
             && let Some(graph) = self.graph.take()
         {
+            // `trapped` makes a reversed copy of the graph.
             let bytes = self.visited.bytes() + 2 * graph.bytes();
             self.explored.bytes_max = self.explored.bytes_max.max(bytes);
             let (states, first) = graph.trapped();

@@ -1,8 +1,10 @@
-//! Fault injection: which faults occur, when, and how many at once. The embedder executes each [`Fault`].
+//! Fault injection: which faults occur, when, and how many at once. The simulation that uses this crate (the
+//! *embedder*) executes each [`Fault`].
 //!
 //! A [`Swarm`] is one seed's choice of fault classes and their strengths. A fixed mix would hide the bugs that need one
 //! fault in isolation. [`Chaos`] draws faults from a swarm over time, but only those that a cluster can survive. When it
-//! is finished, all nodes or a random quorum recover, and the system must then make progress.
+//! is finished, all nodes or a random quorum recover, and the system must then make progress: that is the *liveness
+//! phase*. The nodes that recover are its *core*.
 //!
 //! 1. At most a minority of the nodes is *damaged* at a time, by a flipped bit, a misdirected write, a failed sync or a
 //!    lost disk. A node counts as damaged until [`Chaos::repaired`].
@@ -23,7 +25,7 @@ use crate::{EventQueue, NetConfig, Ppm, Rng, Topology};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[non_exhaustive]
 pub enum FaultClass {
-    /// Frames lost; with sessions, links that break.
+    /// Lost frames. In a network with *sessions*, whose links behave like TCP connections, a loss breaks the link.
     Loss,
     /// Frames delivered twice (networks without sessions).
     Duplication,
@@ -200,8 +202,8 @@ pub enum Fault {
     FailRead(NodeId),
     /// The disk is full (`SimDisk::set_capacity` with what is used).
     Fill(NodeId),
-    /// The node's disk has space again.
-    Drain(NodeId),
+    /// The node's disk has space again. This ends a `Fill`.
+    FreeSpace(NodeId),
     /// The node dies, and its disk is replaced by a blank one.
     LoseDisk(NodeId),
     /// The node's clock drifts by this many ppm from now on (`Clock::set_drift`).
@@ -216,17 +218,19 @@ pub struct Chaos {
     swarm: Swarm,
     members: Vec<NodeId>,
     rng: Rng,
-    events: EventQueue<Step>,
+    events: EventQueue<Scheduled>,
+    /// The nodes that may have lost durable data, and are not repaired yet.
     damaged: BTreeSet<NodeId>,
     drawn: u64,
 }
 
+/// An event in the queue of `Chaos`.
 #[derive(Clone, Debug)]
-enum Step {
+enum Scheduled {
     /// Time to draw a new fault.
     Draw,
     /// A fault that an earlier draw has scheduled, usually to end its own.
-    Do(Fault),
+    Fault(Fault),
 }
 
 impl Chaos {
@@ -256,10 +260,10 @@ impl Chaos {
 
     /// Returns a fault that is due by `now`. Call it until it returns `None`.
     pub fn next(&mut self, now: Nanos) -> Option<Fault> {
-        while let Some((at, step)) = self.events.pop_until(now) {
-            match step {
-                Step::Do(fault) => return Some(fault),
-                Step::Draw => {
+        while let Some((at, scheduled)) = self.events.pop_until(now) {
+            match scheduled {
+                Scheduled::Fault(fault) => return Some(fault),
+                Scheduled::Draw => {
                     self.schedule_draw(at);
                     if let Some(fault) = self.draw(at) {
                         self.drawn += 1;
@@ -295,7 +299,12 @@ impl Chaos {
         let mut faults = vec![Fault::Heal];
         for node in &self.members {
             if core.is_none_or(|core| core.contains(node)) {
-                faults.extend([Fault::Drain(*node), Fault::Drift(*node, 0), Fault::Resume(*node), Fault::Start(*node)]);
+                faults.extend([
+                    Fault::FreeSpace(*node),
+                    Fault::Drift(*node, 0),
+                    Fault::Resume(*node),
+                    Fault::Start(*node),
+                ]);
             } else {
                 faults.push(Fault::PowerLoss(*node));
             }
@@ -315,7 +324,7 @@ impl Chaos {
     fn schedule_draw(&mut self, now: Nanos) {
         if self.swarm.classes.keys().any(|class| class.is_event()) {
             let gap = self.rng.exponential(self.swarm.gap_mean);
-            self.events.push(now.after(gap), Step::Draw);
+            self.events.push(now.after(gap), Scheduled::Draw);
         }
     }
 
@@ -330,6 +339,7 @@ impl Chaos {
         if class.damages() && !self.may_damage(node) {
             return None;
         }
+        // A temporary fault lasts 10 ms, and on average a second longer.
         let ends_at = now.after(Nanos::from_millis(10)).after(self.rng.exponential(Nanos::from_secs(1)));
         if class.damages() {
             self.damaged.insert(node);
@@ -353,9 +363,9 @@ impl Chaos {
             FaultClass::PowerLossOfAll => {
                 for member in self.members.clone() {
                     if member != node {
-                        self.events.push(now, Step::Do(Fault::PowerLoss(member)));
+                        self.events.push(now, Scheduled::Fault(Fault::PowerLoss(member)));
                         let start = ends_at.after(self.rng.exponential(Nanos::from_millis(200)));
-                        self.events.push(start, Step::Do(Fault::Start(member)));
+                        self.events.push(start, Scheduled::Fault(Fault::Start(member)));
                     }
                 }
                 (Fault::PowerLoss(node), Some(Fault::Start(node)))
@@ -367,14 +377,14 @@ impl Chaos {
             FaultClass::SyncError => (Fault::FailSync(node), Some(Fault::Start(node))),
             FaultClass::WriteError => (Fault::FailWrite(node), Some(Fault::Start(node))),
             FaultClass::ReadError => (Fault::FailRead(node), Some(Fault::Start(node))),
-            FaultClass::NoSpace => (Fault::Fill(node), Some(Fault::Drain(node))),
+            FaultClass::NoSpace => (Fault::Fill(node), Some(Fault::FreeSpace(node))),
             FaultClass::LostDisk => (Fault::LoseDisk(node), Some(Fault::Start(node))),
             // Up to 0.1 % fast or slow, and a jump of up to an hour in either direction.
             FaultClass::Drift => (Fault::Drift(node, self.rng.range(0, 2_000) as i32 - 1_000), None),
             FaultClass::WallJump => (Fault::JumpWall(node, self.rng.range(0, 7_200_000) as i64 - 3_600_000), None),
         };
         if let Some(undo) = undo {
-            self.events.push(ends_at, Step::Do(undo));
+            self.events.push(ends_at, Scheduled::Fault(undo));
         }
         Some(fault)
     }

@@ -364,7 +364,7 @@ impl Net {
         self.reconnect_all(now, out);
     }
 
-    /// Holds up frames sent from `from` to `to` until `until`; none is lost and no session ends.
+    /// Holds up (*clogs*) the frames sent from `from` to `to` until `until`; none is lost and no session ends.
     pub fn clog(&mut self, from: NodeId, to: NodeId, until: Nanos) {
         self.clogged.insert((from, to), until);
     }
@@ -498,6 +498,7 @@ impl Net {
 
     fn on_up<F>(&mut self, key: LinkKey, session: LinkSession, alive: bool) -> Option<NetEvent<F>> {
         let link = self.links.get_mut(&key)?;
+        // The session may have been cut while its `Up` was in flight. The receiver then never sees it.
         if !alive || session.0 <= link.ended {
             return None;
         }
@@ -509,6 +510,7 @@ impl Net {
     fn on_down<F>(&mut self, key: LinkKey, session: LinkSession) -> Option<NetEvent<F>> {
         let link = self.links.get_mut(&key)?;
         link.ended = link.ended.max(session.0);
+        // The receiver never saw this session begin, or has crashed since, so it gets no `Down`.
         if link.open != Some(session.0) {
             return None;
         }
@@ -529,6 +531,7 @@ impl Net {
         let link = self.links.get_mut(&key)?;
         let under_way = link.under_way(channel);
         *under_way = under_way.saturating_sub(1);
+        // With sessions, a block has already raised `ended`. Without them, the block is checked here.
         let valid = if sessions { link.open == Some(session.0) && session.0 > link.ended } else { !blocked };
         if !alive || !valid {
             self.stats.lost += 1;
@@ -545,6 +548,7 @@ impl Net {
         let down = now.after(self.rng.span(Nanos::ZERO, self.config.detect_max));
         let noticed_at = now.after(self.rng.span(Nanos::ZERO, self.config.detect_max));
         let Some(link) = self.links.get_mut(&key) else { return };
+        // This comes before the check of the state, because a link that is already broken can have frames in flight.
         if in_flight == InFlight::Lost {
             link.ended = link.ended.max(link.session);
         }

@@ -11,6 +11,9 @@
 //!    write a later one. (A serializable read may be old; it must still be true.)
 //! 5. Every revision has one cause: an acknowledged write, or an unknown one used at most once, or the end of a lease
 //!    that may end by itself, which removes exactly the keys bound to it.
+//!
+//! A *history* is the calls of all clients, with their times and answers. An *unknown* write got no answer, so it took
+//! effect once or never. The *model* is the reference store in `order/model.rs`.
 
 mod model;
 
@@ -247,15 +250,17 @@ impl Check<'_> {
         // An effective write is evaluated on the previous revision. Anything else is a read at its own.
         let written = self.timeline.effect(op, revision - 1, revision);
         let read = self.timeline.effect(op, revision, revision);
-        let writes = op.may_write() && !written.events.is_empty() && written.agrees(reply);
-        let reads = read.events.is_empty() && read.agrees(reply);
-        // A revoke counts as a write if the revision matches its effect and is unclaimed.
+        let fits_as_write = op.may_write() && !written.events.is_empty() && written.agrees(reply);
+        let fits_as_read = read.events.is_empty() && read.agrees(reply);
+        // Both can be true for a revoke, whose answer has no results: it may have removed the keys at this revision, or
+        // found them already gone. It counts as the write if the revision has exactly its effect, has no other owner,
+        // and was not seen before the call.
         let is_unclaimed = !self.claimed.contains_key(&revision) && self.seen(number) < revision;
         let fits_revision = || is_unclaimed && self.timeline.events(revision) == written.events;
-        if writes && (!reads || fits_revision()) {
+        if fits_as_write && (!fits_as_read || fits_revision()) {
             return self.claim(number, revision, &written);
         }
-        if reads {
+        if fits_as_read {
             self.report.reads += 1;
             return Ok(());
         }
@@ -306,25 +311,27 @@ impl Check<'_> {
     fn check_causes(&mut self, revisions: &[Revision], may_end: impl Fn(i64) -> bool) -> Result<(), Violation> {
         let unknown: Vec<_> =
             self.history.iter().enumerate().filter(|(_, o)| o.ret.is_none() && o.op.may_write()).collect();
+        // For each unclaimed revision, the numbers of the unknown writes that would have exactly its effect.
         let mut causes: BTreeMap<i64, Vec<usize>> = BTreeMap::new();
         for revision in revisions.iter().filter(|r| !self.claimed.contains_key(&r.revision)) {
-            let number = revision.revision;
-            let events = self.timeline.events(number);
+            let revision = revision.revision;
+            let events = self.timeline.events(revision);
             let could_cause = |(n, o): &&(usize, &Operation<Op, Reply>)| {
-                self.seen(*n) < number && self.timeline.effect(&o.op, number - 1, number).events == events
+                self.seen(*n) < revision && self.timeline.effect(&o.op, revision - 1, revision).events == events
             };
             let candidates: Vec<usize> = unknown.iter().filter(could_cause).map(|(n, _)| *n).collect();
-            causes.insert(number, candidates);
+            causes.insert(revision, candidates);
         }
 
+        // The revision that each unknown write is matched with, by the number of the write.
         let mut used: BTreeMap<usize, i64> = BTreeMap::new();
-        for number in causes.keys().copied().collect::<Vec<_>>() {
-            if assign(number, &causes, &mut used, &mut BTreeSet::new()) {
+        for revision in causes.keys().copied().collect::<Vec<_>>() {
+            if assign(revision, &causes, &mut used, &mut BTreeSet::new()) {
                 continue;
             }
-            if !self.timeline.ended_lease(number).is_some_and(&may_end) {
-                let found = format!("{:?}", self.timeline.events(number));
-                return Err(Violation::NoCause { revision: number, found });
+            if !self.timeline.ended_lease(revision).is_some_and(&may_end) {
+                let found = format!("{:?}", self.timeline.events(revision));
+                return Err(Violation::NoCause { revision, found });
             }
             self.report.leases_ended += 1;
         }

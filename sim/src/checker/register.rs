@@ -124,6 +124,7 @@ impl<V: Clone + Eq> RegisterState<V> {
             (Expect::Version(version), Some(cell)) => known(cell.version == *version),
             (Expect::ModRevision(revision), Some(cell)) => match cell.mod_revision {
                 Some(known_revision) => known(known_revision == *revision),
+                // The last write's revision is not known, but it is above the floor.
                 None if *revision > self.floor => Comparison::Unknown,
                 None => Comparison::False,
             },
@@ -185,6 +186,8 @@ impl<V: Clone + Eq + Hash + fmt::Debug> Model for Register<V> {
 
     fn step(&self, state: &Self::State, op: &Self::Op, ret: Option<&Self::Ret>) -> Option<Self::State> {
         match (op, ret) {
+            // Without `ret`, the outcome is unknown. The result is then the state if the operation took effect, or
+            // `None` if it would change nothing, as for a get.
             (RegisterOp::Put(value), None) => state.written(value, None),
             (RegisterOp::Put(value), Some(RegisterRet::Put { revision })) => state.written(value, *revision),
             (RegisterOp::Cas { expect, value }, None) => match state.compare(expect) {

@@ -84,7 +84,7 @@ pub struct Hindsight<O> {
 /// How far to search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// States kept per key; the search gives up beyond. Default 4 million.
+    /// Configurations kept per key; the search gives up beyond. Default 4 million.
     pub states_max: usize,
 }
 
@@ -216,6 +216,7 @@ fn check_refs<M: Model>(model: &M, history: &[&Operation<M::Op, M::Ret>], limits
 fn shortest<M: Model>(model: &M, history: &[&Operation<M::Op, M::Ret>], limits: Limits) -> Counterexample<M> {
     let mut returns: Vec<_> = history.iter().filter_map(|o| o.ret.as_ref().map(|(at, _)| *at)).collect();
     returns.sort_unstable();
+    // A search that is cut short counts as a pass here, so that the prefix found is a certain violation.
     let holds_until = returns
         .partition_point(|until| !matches!(Search::new(model, history, Some(*until)).run(limits), Outcome::Exhausted));
     let mut search = Search::new(model, history, returns.get(holds_until).copied());
@@ -308,6 +309,7 @@ impl<'a, M: Model> Search<'a, M> {
         called.sort_by_key(|o| o.call);
         let answer = |o: &'a Operation<M::Op, M::Ret>| o.ret.as_ref().filter(|(at, _)| *at <= until);
         let visible: Vec<_> = called.iter().map(|o| (&o.op, answer(o).map(|(_, ret)| ret))).collect();
+        // The order number and the index of each item that has one. Sorted, they give the ranks.
         let mut ranked = Vec::new();
         let mut items = Vec::with_capacity(called.len());
         for (operation, Hindsight { op, order }) in called.into_iter().zip(model.hindsight(&visible)) {

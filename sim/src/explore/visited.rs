@@ -10,6 +10,7 @@
 /// A state's number, in the order of discovery.
 pub(super) type Id = u32;
 
+/// Stands for no state: in a free slot of the hash table, and as the parent of a root.
 const EMPTY: Id = Id::MAX;
 const SLOTS_MIN: usize = 1 << 10;
 

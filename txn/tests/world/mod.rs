@@ -626,7 +626,7 @@ impl<P: Protocol> World<P> {
             Fault::FailSync(id) => self.members[self.index[id.0 as usize]].log.fails = Some(DiskOp::Sync),
             Fault::FailWrite(id) => self.members[self.index[id.0 as usize]].log.fails = Some(DiskOp::Write),
             Fault::Fill(id) => self.members[self.index[id.0 as usize]].log.is_full = true,
-            Fault::Drain(id) => self.members[self.index[id.0 as usize]].log.is_full = false,
+            Fault::FreeSpace(id) => self.members[self.index[id.0 as usize]].log.is_full = false,
             fault => panic!("a fault that is not on: {fault:?}"),
         }
         self.schedule();

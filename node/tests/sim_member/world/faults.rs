@@ -222,7 +222,7 @@ impl World {
                 self.nodes[n].disk.set_capacity(Some(used));
                 self.nodes[n].full = true;
             }
-            Fault::Drain(id) => {
+            Fault::FreeSpace(id) => {
                 let n = find(self, id);
                 self.nodes[n].disk.set_capacity(None);
                 self.nodes[n].full = false;

@@ -64,7 +64,7 @@ impl World {
         self.expect("a quorum serves", Nanos::from_secs(20), |w| w.each_answers(&core))?;
         let ids: Vec<NodeId> = self.nodes.iter().map(|node| node.id).collect();
         for id in ids {
-            for fault in [Fault::Drain(id), Fault::Resume(id), Fault::Start(id)] {
+            for fault in [Fault::FreeSpace(id), Fault::Resume(id), Fault::Start(id)] {
                 self.carry_out(fault)?;
             }
         }
@@ -133,7 +133,7 @@ impl World {
         })?;
         self.counters.hit("full member dropped behind");
         self.nodes[full].stores_full = false;
-        self.carry_out(Fault::Drain(id))?;
+        self.carry_out(Fault::FreeSpace(id))?;
         self.input(full, MachineInput::Request(Request::SnapshotRefused(false)))?;
         self.expect("the member serves again once it has room", Nanos::from_secs(30), |w| w.each_answers(all))
     }

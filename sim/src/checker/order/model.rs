@@ -199,7 +199,8 @@ impl Op {
         }
     }
 
-    /// A quick check of whether `events` can be this operation's effect.
+    /// A quick check of whether `events` can be this operation's effect. There must be an event, and a plain put must
+    /// have its own key and value. `Timeline::effect` makes the exact check.
     pub(super) fn may_produce(&self, events: &[Event]) -> bool {
         let puts = |event: &Event| match (self, event) {
             (Self::Txn { compares, success, .. }, Event::Put(kv)) if compares.is_empty() => match success.as_slice() {

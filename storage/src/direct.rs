@@ -38,6 +38,8 @@ impl<'a> DirectFile<'a> {
     pub(crate) fn read(&self, offset: u64, len: usize) -> io::Result<Bytes> {
         let skipped = (offset % BLOCK_BYTES as u64) as usize;
         let mut buffer = with_aligned_room((skipped + len).next_multiple_of(BLOCK_BYTES));
+        // The buffer begins with padding that aligns the rest. `skipped` bytes of the first block follow, and then
+        // those that were asked for.
         let padding = buffer.len();
         let first_block = offset - skipped as u64;
 
@@ -61,6 +63,7 @@ impl<'a> DirectFile<'a> {
         while left > 0 {
             let to_boundary = (offset.next_multiple_of(BLOCK_BYTES as u64) - offset) as usize;
             let whole_blocks = left.min(WRITE_BYTES_MAX) / BLOCK_BYTES;
+            // The three cases are the three parts in the drawing above.
             let (file, len) = if to_boundary > 0 {
                 (self.cached, left.min(to_boundary))
             } else if whole_blocks > 0 {

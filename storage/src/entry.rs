@@ -14,7 +14,7 @@ pub struct Entry {
     pub position: Position,
     /// The protocol's entry type, such as command or configuration. Storage does not interpret it.
     pub kind: u8,
-    /// The command's envelope and head.
+    /// The part of the entry that every command has: its encoding without the bulk payload.
     pub head: Bytes,
     /// Bulk payload, in parts that are stored separately. Usually empty, and at most 65,529.
     pub sections: Vec<Bytes>,
@@ -34,9 +34,10 @@ impl Entry {
 pub struct StreamBatch {
     /// The log to write to.
     pub stream: StreamId,
-    /// The replica's consecutive write number.
+    /// The number of this write among the replica's writes. The replica learns by it which writes are durable.
     pub seq: IoSeq,
-    /// The writer's epoch, so that a late completion cannot confirm an overwritten suffix.
+    /// The replica's epoch (Raft's term) at this write. The report that the write is durable can arrive after a newer
+    /// leader has overwritten these entries, and the epoch shows that it does not confirm the new ones.
     pub epoch: Epoch,
     /// Forgets all entries, because a snapshot at this position replaces them. The next entry follows it.
     pub reset: Option<Position>,

@@ -1,6 +1,7 @@
 //! A file wrapper that intercepts allocations and syncs, and forwards everything else.
 //!
-//! A defragmentation uses it to keep its copy out of the last free space, and the lossy disk to fail syncs.
+//! `redb_store/defrag.rs` uses it so that its copy of a store cannot take the disk's last free space. `lossy.rs` uses
+//! it to make syncs fail in tests.
 
 use std::{fmt, sync::Arc};
 

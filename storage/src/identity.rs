@@ -4,7 +4,7 @@
 //! cannot vote twice in one term. In *formation*, the first members exchange their disk ids to become one cluster.
 //!
 //! The file is replaced atomically (write `identity.new`, sync, rename, sync the directory) before the first vote and
-//! at the `listed` and `formed` steps of cluster formation. `disk` changes only when a new cluster is forced after the
+//! when formation sets the fields `listed` and `formed`. `disk` changes only when a new cluster is forced after the
 //! loss of a majority, so that the old cluster cannot mistake the directory for its member.
 //!
 //! ```text
@@ -50,7 +50,7 @@ pub struct Identity {
     /// The member ID that etcd clients see, or 0 until it is known.
     #[prost(uint64, tag = "8")]
     pub member: u64,
-    /// The disk id under which the log was created, or 0 if that is `disk`.
+    /// The disk id under which the log was created, or 0 if that is `disk`. The log's checksums are salted with it.
     #[prost(uint64, tag = "9")]
     pub log_salt: u64,
     /// Set while a new cluster is being forced from this directory. A normal start is not allowed until that finishes.
@@ -65,14 +65,15 @@ pub struct Identity {
     /// The consensus protocols, as written in the settings.
     #[prost(string, tag = "13")]
     pub protocols: String,
-    /// The number of groups at the first start.
+    /// The number of groups (replicated logs) at the first start.
     #[prost(uint32, tag = "14")]
     pub groups: u32,
     /// The ids of the member's stores, sorted. Empty until they are recorded.
     #[prost(uint32, repeated, tag = "15")]
     pub stores: Vec<u32>,
-    /// The oldest cluster version of the build that created the directory. A build that no longer reads it refuses the
-    /// directory before it opens any other file.
+    /// The oldest cluster version that the build which created the directory could read. A *cluster version* numbers
+    /// the formats of the data. A build that no longer reads this one refuses the directory before it opens any other
+    /// file.
     #[prost(uint32, tag = "16")]
     pub format: u32,
 }

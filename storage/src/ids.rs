@@ -2,13 +2,12 @@
 
 use std::fmt;
 
-/// Identifies one of the logs that share a write-ahead log. A member uses one stream for each group.
+/// Identifies one of the logs that share a write-ahead log. A member uses one stream for each consensus group.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct StreamId(pub u32);
 
 /// The number of a replica's write, counted from 1 without gaps. 0 means "nothing to wait for".
-///
-/// A completion of `n` covers every number ≤ `n`.
+/// The report that write `n` is durable also covers all earlier writes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct IoSeq(pub u64);
 

@@ -13,13 +13,17 @@
 //! cache/                the cache's saved memory class
 //! retired-<disk id>/    the data of a disk ID that may no longer vote, kept for an operator
 //! ```
+//!
+//! A *group* is one replicated log, and its *store* has the state after the applied entries. The *disk ID* is a random
+//! number that is drawn for each empty directory, and other members know a voter by it. The *memory class* is the
+//! cache's databases that are not written to the log.
 
 use crate::{Disk, DiskError};
 
 /// The file that a process locks while it uses the directory.
 pub const LOCK: &str = "LOCK";
-/// Marks a directory that `triune dev` created and may empty.
-pub const DEV_MARK: &str = "CREATED-BY-DEV";
+/// The marker file of a directory that `triune dev` created and may empty.
+pub const DEV_MARKER: &str = "CREATED-BY-DEV";
 /// The file that stores the [`Identity`](crate::Identity).
 pub const IDENTITY: &str = "identity";
 /// The identity file while it is written.
@@ -51,7 +55,7 @@ pub fn group_successor(id: u32) -> String {
     format!("{GROUPS}/{id}/state.new")
 }
 
-/// Sets all data aside, so that the member can come back with a new disk id: everything but `LOCK`, [`DEV_MARK`]
+/// Sets all data aside, so that the member can come back with a new disk id: everything but `LOCK`, [`DEV_MARKER`]
 /// and what was retired before goes into `retired-<disk id>/`. `identity` moves first, so an interruption never leaves
 /// an identity without its log. Close all files before the call, and call again after an interruption.
 ///
@@ -63,7 +67,7 @@ pub fn retire(disk: &dyn Disk, disk_id: u64) -> Result<String, DiskError> {
     disk.sync_dir("")?;
 
     let mut names = disk.list("")?;
-    names.retain(|name| name != LOCK && name != DEV_MARK && !name.starts_with("retired-"));
+    names.retain(|name| name != LOCK && name != DEV_MARKER && !name.starts_with("retired-"));
     names.sort_by_key(|name| name != IDENTITY);
     for name in &names {
         disk.rename(name, &format!("{target}/{name}"))?;

@@ -101,9 +101,10 @@ struct Names {
     pending: Vec<NameOp>,
 }
 
+/// A change of a name that waits for a sync of its directory.
 #[derive(Clone)]
 enum NameOp {
-    Link(String, Arc<Mutex<Inode>>),
+    Create(String, Arc<Mutex<Inode>>),
     Rename(String, String),
     Remove(String),
 }
@@ -112,7 +113,7 @@ impl NameOp {
     /// Whether a sync of `dir` covers the operation.
     fn touches(&self, dir: &str) -> bool {
         match self {
-            Self::Link(path, _) | Self::Remove(path) => parent(path) == dir,
+            Self::Create(path, _) | Self::Remove(path) => parent(path) == dir,
             Self::Rename(from, to) => parent(from) == dir || parent(to) == dir,
         }
     }
@@ -120,7 +121,7 @@ impl NameOp {
     /// Whether the operation concerns a path below a directory, which is given with its final slash.
     fn is_below(&self, below: &str) -> bool {
         match self {
-            Self::Link(path, _) | Self::Remove(path) => path.starts_with(below),
+            Self::Create(path, _) | Self::Remove(path) => path.starts_with(below),
             Self::Rename(from, to) => from.starts_with(below) || to.starts_with(below),
         }
     }
@@ -168,6 +169,7 @@ impl Shared {
             return Err(DiskError::Io { path: path.to_owned(), op: "sync", reason });
         }
         // The identity is always synced, so that tests see lost data instead of a new member.
+        // The empty path is the data directory, whose sync makes the identity's name durable.
         let is_identity = path.is_empty() || path == layout::IDENTITY || path == layout::IDENTITY_NEW;
         Ok(!self.mode.nosync || is_identity)
     }
@@ -205,12 +207,13 @@ impl Shared {
                 return Err(error);
             }
         }
+        // A name stays hidden only until its removal or rename has reached the real disk.
         let still_pending: BTreeSet<String> = names
             .pending
             .iter()
             .filter_map(|op| match op {
                 NameOp::Rename(path, _) | NameOp::Remove(path) => Some(path.clone()),
-                NameOp::Link(..) => None,
+                NameOp::Create(..) => None,
             })
             .collect();
         names.hidden.retain(|path| still_pending.contains(path));
@@ -219,7 +222,7 @@ impl Shared {
 
     fn apply_name(&self, op: &NameOp) -> Result<(), DiskError> {
         match op {
-            NameOp::Link(path, inode) => {
+            NameOp::Create(path, inode) => {
                 let real = self.under.open(path, OpenMode::Create)?;
                 lock(inode).materialize(real)
             }
@@ -254,7 +257,7 @@ impl Disk for LossyDisk {
             (None, OpenMode::Create | OpenMode::CreateNew) => {
                 let inode = Arc::new(Mutex::new(Inode::default()));
                 names.files.insert(path.to_owned(), Arc::clone(&inode));
-                names.pending.push(NameOp::Link(path.to_owned(), Arc::clone(&inode)));
+                names.pending.push(NameOp::Create(path.to_owned(), Arc::clone(&inode)));
                 inode
             }
         };
@@ -377,6 +380,7 @@ impl Inode {
 
     fn read(&self, offset: u64, buf: &mut [u8]) -> Result<usize, DiskError> {
         let wanted = usize::try_from(self.len.saturating_sub(offset)).unwrap_or(usize::MAX).min(buf.len());
+        // Nothing was written, cut or added since the last sync, so the real file has the current bytes.
         if self.dirty.is_empty()
             && self.len == self.len_min
             && let (Some(real), Some(target)) = (&self.real, buf.get_mut(..wanted))
@@ -465,6 +469,7 @@ impl Inode {
 
     /// Brings the real file to the current length and contents, and syncs it.
     fn write_back(&self, real: &dyn DiskFile, pages: &Pages) -> Result<(), DiskError> {
+        // If the file was cut and has grown again, the bytes that were cut must not come back.
         if real.len()? > self.len_min {
             real.set_len(self.len_min)?;
         }

@@ -51,6 +51,7 @@ pub struct RedbStore {
     /// The commits that a running defragmentation has yet to copy, or `None` if none runs. Each commit and each step of
     /// a defragmentation keeps this locked throughout.
     journal: Mutex<Option<Journal>>,
+    /// Whether a write has failed for another reason than a full disk. All later commits then fail.
     poisoned: AtomicBool,
 }
 
@@ -90,6 +91,7 @@ impl RedbStore {
             return Err(StoreError::Poisoned);
         }
         let mut database = engine.database.write().unwrap_or_else(PoisonError::into_inner);
+        // Compacting needs the database to itself. Dropping it closes it, and open views then fail as in rule 3.
         *database = None;
         let compacted = engine.open_and_compact();
         if compacted.as_ref().is_err_and(|error| !error.is_full()) {
@@ -110,6 +112,7 @@ impl RedbStore {
     fn begin_read(&self) -> Result<RedbView, StoreError> {
         let engine = self.engine();
         let snapshot = match engine.snapshot() {
+            // A commit may just have found the disk full. redb then fails all reads until that commit has reopened it.
             Err(StoreError::Engine(_)) => engine.snapshot_after_commit()?,
             done => done?,
         };
@@ -184,8 +187,8 @@ impl Engine {
             tracing::warn!(%error, "the store could not be reopened after the disk filled up");
             return Ok(());
         }
-        // redb frees those pages only at the end of a commit, which is too late for a batch that needs them. This commit
-        // changes no row, so it is not counted.
+        // redb frees the pages that views have held only at the end of a commit, which is too late for a batch that
+        // needs them. So an empty batch is committed now. It changes no row, so `commits` does not count it.
         match self.with_database(|database| write(database, &StoreBatch::default())) {
             Err(StoreError::Disk(DiskError::NoSpace { .. })) => self.close(),
             result => result?,
@@ -259,6 +262,7 @@ impl OrderedStore for RedbStore {
         if let Some(journal) = &mut *journal {
             journal.record(batch, &done);
         }
+        // `done` is the result of this batch, and `usable` says whether the store can take another one.
         let usable = match &done {
             Err(StoreError::Disk(DiskError::NoSpace { .. })) => engine.reopen_on_full_disk(),
             done => done.clone(),

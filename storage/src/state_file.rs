@@ -8,6 +8,10 @@
 //! ```text
 //! sender:    pinned_view ─ rows and summaries ─────▶ receiver: successor ─ keep ─ the missing chunks ─ hand_over
 //! ```
+//!
+//! A *summary* is a chunk's length and checksum, by which the receiver recognizes a chunk that it has. The queue's
+//! record batches are chunks. They reach a member as *sections*, the bulk payload of log entries, so a state file may
+//! keep a chunk in the log's file instead of writing it again (`FindInLog`).
 
 use std::any::Any;
 use std::ops::Bound;
@@ -103,7 +107,8 @@ impl std::fmt::Debug for Staged<'_> {
 
 /// A view of a [`StateFile`] that can also list the chunks without reading them.
 pub trait StateView: StoreView {
-    /// The table whose values are chunks. Keys that differ only in their last eight bytes are sent together.
+    /// The table whose values are chunks. Chunks whose keys differ only in their last eight bytes are sent together in
+    /// a snapshot.
     fn chunk_table(&self) -> Option<Table>;
 
     /// Visits the chunks in the order of their keys until `visit` returns false, without reading their bytes.

@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use crate::DiskError;
 
-/// A table's number. The embedder assigns them; 0 is reserved for the store's own marks.
+/// A table's number. The embedder assigns them; 0 is reserved for a store's own metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Table(pub u8);
 

@@ -1,6 +1,6 @@
-//! The data directories of `triune dev`, and the mark that separates them from those of `triune start`.
+//! The data directories of `triune dev`, and the marker that separates them from those of `triune start`.
 //!
-//! The mark is the file [`DEV_MARK`] in each member's directory. It lists the members and their peer addresses.
+//! The marker is the file [`DEV_MARKER`] in each member's directory. It lists the members and their peer addresses.
 //!
 //! 1. `dev` marks only an empty directory, and uses or empties only a marked one.
 //! 2. `start` rejects a marked directory, so its data is never within reach of `dev --fresh`.
@@ -13,12 +13,13 @@ use std::path::Path;
 use anyhow::{Context as _, ensure};
 use tokio::sync::watch;
 use triune_member::host::{End, lock};
-use triune_storage::layout::{DEV_MARK, GROUPS, IDENTITY, LOCK};
+use triune_storage::layout::{DEV_MARKER, GROUPS, IDENTITY, LOCK};
 
 use crate::config::{Dev, Origin, Resolved, Setting};
 
 /// Creates and marks the members' directories and the default bucket. With `--fresh`, empties them first.
 pub(super) async fn prepare(dev: &Dev, stop: &watch::Receiver<bool>) -> Result<(), End> {
+    // Only a member's own data directory has this folder. The root of `dev` has one directory for each member.
     if Path::new(&dev.root).join(GROUPS).is_dir() {
         return Err(End::refused(format!("{} holds the data of one member; run it with `triune start`", dev.root)));
     }
@@ -30,8 +31,10 @@ pub(super) async fn prepare(dev: &Dev, stop: &watch::Receiver<bool>) -> Result<(
         let unused = (1..=Dev::MEMBERS_MAX).skip(dirs.len());
         dirs.extend(unused.map(|n| first.node.data_dir.with_file_name(format!("m{n}"))).filter(|dir| is_marked(dir)));
     }
-    let members = mark_text(dev);
+    let members = marker_text(dev);
     let is_default = |it: &Setting| it.key == "mq.bucket" && it.origin == Origin::Default;
+    // The *bucket* is the folder that stands in for the queue's object storage. One that the operator has chosen is
+    // left alone.
     let bucket = dev.members.iter().flat_map(Resolved::settings).any(is_default).then(|| Dev::bucket_under(&dev.root));
     let check_all = || {
         for dir in dirs.iter().chain(&bucket) {
@@ -56,7 +59,8 @@ pub(super) async fn prepare(dev: &Dev, stop: &watch::Receiver<bool>) -> Result<(
 
 /// Whether `dev` can run in its directories without deleting anything.
 pub(crate) fn are_usable(dev: &Dev) -> bool {
-    dev.members.iter().all(|member| check(&member.node.data_dir, &mark_text(dev), false).is_ok())
+    let fresh = false;
+    dev.members.iter().all(|member| check(&member.node.data_dir, &marker_text(dev), fresh).is_ok())
 }
 
 /// Fails if `dir` belongs to `triune dev`.
@@ -64,20 +68,20 @@ pub(super) fn reject_marked(dir: &Path) -> anyhow::Result<()> {
     ensure!(
         !is_marked(dir),
         "data directory {} belongs to `triune dev`, which deletes it with --fresh; choose another --data-dir, or delete \
-         the file {DEV_MARK} in it to take it over",
+         the file {DEV_MARKER} in it to take it over",
         dir.display()
     );
     Ok(())
 }
 
-/// Returns the contents of the mark: each member's name and peer address.
-fn mark_text(dev: &Dev) -> String {
+/// Returns the contents of the marker: each member's name and peer address.
+fn marker_text(dev: &Dev) -> String {
     let members = dev.members.iter().map(|member| format!("{} {}", member.node.name, member.peer_port().advertise));
     members.collect::<Vec<_>>().join(", ")
 }
 
 fn is_marked(dir: &Path) -> bool {
-    dir.join(DEV_MARK).is_file()
+    dir.join(DEV_MARKER).is_file()
 }
 
 /// Fails unless `dev` may use `dir` for these `members`. It changes nothing.
@@ -90,7 +94,8 @@ fn check(dir: &Path, members: &str, fresh: bool) -> anyhow::Result<()> {
             "{path} was not created by `triune dev` and is not empty; nothing was deleted. Choose another --data-dir"
         );
     } else if !fresh && dir.join(IDENTITY).exists() {
-        let before = fs::read_to_string(dir.join(DEV_MARK)).with_context(unreadable)?;
+        // The identity file shows that a member has run here. Its data is tied to the members of that run.
+        let before = fs::read_to_string(dir.join(DEV_MARKER)).with_context(unreadable)?;
         ensure!(
             before == members,
             "{path} belongs to a cluster with different members ({before}); use the same --members and --port-offset as \
@@ -112,20 +117,20 @@ fn claim(dir: &Path, members: &str, fresh: bool) -> io::Result<()> {
         }
     }
     if !dir.join(IDENTITY).exists() {
-        let mut mark = File::create(dir.join(DEV_MARK))?;
-        mark.write_all(members.as_bytes())?;
-        mark.sync_all()?;
+        let mut marker = File::create(dir.join(DEV_MARKER))?;
+        marker.write_all(members.as_bytes())?;
+        marker.sync_all()?;
     }
     File::open(dir)?.sync_all()
 }
 
-/// Lists everything in `dir` except the lock and the mark. A missing directory is empty.
+/// Lists everything in `dir` except the lock and the marker. A missing directory is empty.
 fn contents(dir: &Path) -> io::Result<Vec<DirEntry>> {
     if !dir.try_exists()? {
         return Ok(Vec::new());
     }
     let mut entries = fs::read_dir(dir)?.collect::<io::Result<Vec<_>>>()?;
-    entries.retain(|entry| entry.file_name() != LOCK && entry.file_name() != DEV_MARK);
+    entries.retain(|entry| entry.file_name() != LOCK && entry.file_name() != DEV_MARKER);
     Ok(entries)
 }
 

@@ -347,7 +347,7 @@ fn dev_and_start_leave_each_others_data_alone() {
         );
 
         cluster.kill(1);
-        std::fs::write(cluster.data(1).join(triune_storage::layout::DEV_MARK), "").unwrap();
+        std::fs::write(cluster.data(1).join(triune_storage::layout::DEV_MARKER), "").unwrap();
         cluster.launch(1);
         until_async("start exits", || std::future::ready(cluster.exited(1))).await;
         assert!(cluster.log_text(1).contains("belongs to `triune dev`"), "{}", cluster.log_tail(1));

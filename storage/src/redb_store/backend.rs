@@ -36,6 +36,8 @@ impl Backend {
         if before < len {
             self.file.allocate(len.min(before.saturating_add(self.margin_bytes)))?;
         }
+        // Space beyond a cut is gone, and space beyond the old end may not be reserved, so a write there must renew the
+        // margin.
         self.reserved.fetch_min(before.min(len), Ordering::Relaxed);
         self.file.set_len(len)
     }
@@ -43,12 +45,14 @@ impl Backend {
     /// Reserves a new margin beyond the offset `written`, once half of the old one is used.
     fn renew_margin(&self, written: u64) -> Result<(), DiskError> {
         let margin = self.margin_bytes;
+        // No renewal is needed within the first margin of the file. That includes every write of a dense backend, whose
+        // margin is `u64::MAX`.
         if written < margin || written + margin / 2 <= self.reserved.load(Ordering::Relaxed) {
             return Ok(());
         }
         self.reserved.store(written + margin, Ordering::Relaxed);
         match self.file.allocate((written + margin).min(self.file.len()?)) {
-            // The rest of the margin is there for this case.
+            // The disk is full. The write goes on, into the half of the old margin that is still reserved.
             Err(DiskError::NoSpace { .. }) => Ok(()),
             done => done,
         }

@@ -45,7 +45,8 @@ impl Defragmentation {
     /// # Errors
     /// When the store is already being defragmented, and as [`Defragmentation::step`].
     pub fn begin(store: Arc<RedbStore>, disk: Arc<dyn Disk>) -> Result<Self, StoreError> {
-        // A store can fill its disk to the last block, and deleting its rows frees none of them.
+        // A store can fill its disk to the last block, and deleting its rows does not shrink its file. A copy could
+        // then never begin, so the file is first shrunk in place.
         if disk.space()?.is_some_and(|space| space.free < START_BYTES) {
             store.compact_in_place()?;
         }
@@ -115,6 +116,7 @@ impl Defragmentation {
         let used = file.len()?;
         let bytes = used + (used / 8).next_multiple_of(SPARE_UNIT_BYTES);
         let old = self.store.engine();
+        // The copy would save nothing, so it is given up. `drop` removes it.
         if bytes >= old.file.len()? {
             return Ok(Phase::Ended);
         }
@@ -201,7 +203,8 @@ impl Target {
             // Only the cursor's own table is continued. The later ones are read from their start.
             let after = after.take();
             let range = (after.as_deref().map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
-            view.scan(table, range, false, &mut |key, value| {
+            let reverse = false;
+            view.scan(table, range, reverse, &mut |key, value| {
                 batch.ops.push((table, Bytes::copy_from_slice(key), Some(Bytes::copy_from_slice(value))));
                 bytes = bytes.saturating_sub(key.len() + value.len());
                 bytes > 0
@@ -224,7 +227,8 @@ struct SpaceReserve {
 impl Guard for SpaceReserve {
     fn allocate(&self, file: &dyn DiskFile, len: u64) -> Result<(), DiskError> {
         let growth = len.saturating_sub(file.len()?);
-        // A small copy is soon done, and is the way out for an emptied store that has filled its disk.
+        // A small copy leaves only as much free as its own size. Otherwise a store that has filled its disk and was
+        // then emptied could never be copied.
         let reserve = RESERVE_BYTES_MAX.min(len);
         if self.disk.space()?.is_some_and(|space| space.free < growth + reserve.min(space.total / 8)) {
             return Err(DiskError::NoSpace { path: self.path.clone() });

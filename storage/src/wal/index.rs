@@ -73,6 +73,7 @@ impl StreamLog {
 
     /// The slot of an intact entry.
     pub(super) fn slot(&self, index: Index) -> Option<&Slot> {
+        // For a released index, `slots_from` begins at the first slot, which belongs to another entry.
         self.slots_from(index).next().filter(|_| index > self.base.index)
     }
 

@@ -1,6 +1,9 @@
 //! A look inside the log, for tests and fuzzers: where an entry's bytes are, and which segments exist.
 //!
 //! A [`Pin`] keeps segments open as a slow reader would, so that a test can check that they are not reused meanwhile.
+//!
+//! A *stream* is the log of one replica, and a *segment* is one file of the log. A *piece* is an entry's head or one of
+//! its payload sections. To *release* entries is to discard them, up to the stream's *base*.
 
 use std::fmt;
 use std::ops::RangeInclusive;

@@ -33,7 +33,8 @@ pub const LENT_BYTES_MIN: usize = if cfg!(test) { 1 << 10 } else { 64 << 10 };
 #[derive(Debug)]
 pub struct LoggedSections<'a> {
     log: &'a WalReader,
-    /// The sections by their *body*: their bytes after the first [`CHUNK_HEAD_BYTES`].
+    /// The sections by their *body*: their bytes after the first [`CHUNK_HEAD_BYTES`]. A store may change those first
+    /// bytes when it makes a chunk, so only the body identifies the section.
     by_body: BTreeMap<&'a [u8], Vec<Place<'a>>>,
 }
 
@@ -84,7 +85,8 @@ impl<'a> LoggedSections<'a> {
         ranges
     }
 
-    /// Takes one section with the body of `chunk`. It adds to the credit even if its segment is not lent.
+    /// Takes one section with the body of `chunk`. It adds to the credit even if its segment is not lent, because
+    /// otherwise lending could never begin.
     fn lend(&mut self, chunk: &[u8]) -> Option<LogRange> {
         let Place { stream, entry, offset } = self.by_body.get_mut(body(chunk)?)?.pop()?;
         self.log.shared.lending.credit.fetch_add(chunk.len() as u64, Ordering::Relaxed);

@@ -161,6 +161,8 @@ impl BatchSize {
 #[derive(Clone, Copy)]
 struct Content<'a> {
     flags: u16,
+    /// The writes of streams. It is empty in a checkpoint, and in a batch that only records bases, an opening or a
+    /// shutdown.
     batches: &'a [StreamBatch],
     /// Whether to record the base of each stream in `released`.
     bases: bool,
@@ -197,24 +199,26 @@ impl Wal {
         for dir in dir_and_ancestors(dir) {
             disk.sync_dir(dir)?;
         }
-        if let Some(tail) = &replay.tail {
+        if let Some(end) = &replay.end {
             // After a failed sync the cache may count these pages as clean, so a sync alone would not write them.
-            if let Some((start, bytes)) = &tail.unproven {
-                tail.segment.file.write_at(*start, bytes)?;
+            if let Some((start, bytes)) = &end.unproven {
+                end.segment.file.write_at(*start, bytes)?;
             }
-            tail.segment.file.sync()?;
+            end.segment.file.sync()?;
         }
 
         let mut wal = Self::from_replay(disk, dir, config, &replay)?;
-        if let Some(tail) = &replay.tail
-            && let Some(bytes) = &tail.unproven_file
+        if let Some(end) = &replay.end
+            && let Some(bytes) = &end.unproven_file
         {
-            wal.rewrite_segment(&tail.segment, bytes)?;
+            wal.rewrite_segment(&end.segment, bytes)?;
+            // The segment's name is durable now, so the pool may remove the older segments that `from_replay` kept.
             wal.pool = Pool::open(Arc::clone(&wal.disk), dir, &wal.config, replay.first_segment)?;
         }
 
-        // A batch that looks torn may be durable and damaged. If it was lent, the rest of it is still in use, so it must
-        // not be overwritten. Treating the segment as full makes the next batch roll.
+        // A batch that looks torn may have been synced, and damaged later. If the file has a second name, a state file
+        // may still use the intact bytes of that batch, so they must not be overwritten. Treating the segment as full
+        // makes the next batch roll.
         if recovered.verdicts.batches_torn > 0
             && let Some(segment) = &wal.segment
             && segment.file.is_linked()?
@@ -247,9 +251,9 @@ impl Wal {
             index.streams.insert(*id, stream.log.clone());
         }
         index.segments = replay.segments.range(replay.first_segment..).map(|(k, v)| (*k, Arc::clone(v))).collect();
-        let tail = replay.tail.as_ref();
+        let end = replay.end.as_ref();
         // If the last segment's name is lost after all, the older segments are needed again. So they stay for now.
-        let is_name_unproven = tail.is_some_and(|tail| tail.unproven_file.is_some());
+        let is_name_unproven = end.is_some_and(|end| end.unproven_file.is_some());
         // With 0, the pool removes no segment.
         let free_below = if is_name_unproven { 0 } else { replay.first_segment };
         let pool = Pool::open(Arc::clone(&disk), dir, &config, free_below)?;
@@ -258,8 +262,8 @@ impl Wal {
             dir: dir.to_owned(),
             shared: Arc::new(Shared { index: RwLock::new(index), lending: Lending::default() }),
             pool,
-            segment: tail.map(|tail| Arc::clone(&tail.segment)),
-            position: tail.map_or(0, |tail| tail.position),
+            segment: end.map(|end| Arc::clone(&end.segment)),
+            position: end.map_or(0, |end| end.position),
             last_segment: replay.last_segment,
             next_seq: replay.seq + 1,
             chain: replay.chain.unwrap_or(0),
@@ -281,7 +285,8 @@ impl Wal {
     /// Recreates `segment` from `bytes`, because its name may not be durable. Its directory sync may have failed, and a
     /// later successful sync proves nothing about that name. Only a batch after the checkpoint does.
     fn rewrite_segment(&mut self, segment: &Segment, bytes: &[u8]) -> Result<(), DiskError> {
-        let (path, file) = self.pool.take(segment.size, true)?;
+        let may_use_reserve = true;
+        let (path, file) = self.pool.take(segment.size, may_use_reserve)?;
         file.write_at(0, bytes)?;
         let Segment { seq, size, salt, .. } = *segment;
         let segment = Arc::new(Segment { seq, path: segment.path.clone(), file, size, salt, is_lent: false });
@@ -291,10 +296,13 @@ impl Wal {
         Ok(())
     }
 
-    /// Durably marks this opening, so that truncated batches can no longer join the chain.
+    /// Writes and syncs an empty batch with the new boot number, at the place where recovery has ended the log. Batches
+    /// that recovery has cut off may still lie behind it. They do not repeat its checksum, so no later recovery accepts
+    /// them.
     fn write_open_marker(&mut self) -> Result<(), OpenError> {
         let content = Content { flags: FLAG_OPEN, batches: &[], bases: false, tables: false };
-        let written = self.put(content, true).and_then(|_| self.sync());
+        let may_use_reserve = true;
+        let written = self.put(content, may_use_reserve).and_then(|_| self.sync());
         written.map_err(|error| match error {
             WalError::Disk(error) => OpenError::Disk(error),
             _ => OpenError::Disk(DiskError::NoSpace { path: self.dir.clone() }),
@@ -307,7 +315,8 @@ impl Wal {
     /// # Errors
     /// See [`WalError`]. After `NoSpace`, `TooLarge` and `Gap` nothing has changed.
     pub fn append(&mut self, batches: &[StreamBatch]) -> Result<Appended, WalError> {
-        self.append_with(batches, false)
+        let may_use_reserve = false;
+        self.append_with(batches, may_use_reserve)
     }
 
     /// Like [`append`](Self::append), but may use the reserved segment when the disk is full. It is meant for writes
@@ -316,7 +325,8 @@ impl Wal {
     /// # Errors
     /// See [`WalError`].
     pub fn append_reserved(&mut self, batches: &[StreamBatch]) -> Result<Appended, WalError> {
-        self.append_with(batches, true)
+        let may_use_reserve = true;
+        self.append_with(batches, may_use_reserve)
     }
 
     /// Syncs the pending releases and tries to replace the reserve, so that an idle log notices free space.
@@ -344,9 +354,9 @@ impl Wal {
         match self.put(content, may_use_reserve) {
             // The disk is full, but writing a pending release may free a segment.
             Err(WalError::NoSpace) if may_use_reserve && !self.released.is_empty() => {
-                self.put(Content { batches: &[], ..content }, true)?;
+                self.put(Content { batches: &[], ..content }, may_use_reserve)?;
                 self.sync()?;
-                self.put(content, true)
+                self.put(content, may_use_reserve)
             }
             done => done,
         }
@@ -360,8 +370,7 @@ impl Wal {
         if self.poisoned {
             return Err(WalError::Poisoned);
         }
-        // The file is synced only if a batch was written since the last sync.
-        if self.durable + 1 < self.next_seq {
+        if self.has_unsynced_batch() {
             if let Some(segment) = &self.segment {
                 segment.file.sync().map_err(|error| poison(&mut self.poisoned, error))?;
                 self.shared.lending.set_durable_end(segment.seq, self.position);
@@ -404,7 +413,8 @@ impl Wal {
             return Err(WalError::Poisoned);
         }
         let content = Content { flags: FLAG_CLEAN, batches: &[], bases: true, tables: false };
-        match self.put(content, true) {
+        let may_use_reserve = true;
+        match self.put(content, may_use_reserve) {
             // On a full disk the marker is left out. The next opening then recovers as after a crash.
             Ok(_) | Err(WalError::NoSpace) => self.sync(),
             Err(error) => Err(error),
@@ -454,18 +464,24 @@ impl Wal {
         }
     }
 
+    /// Whether a batch was written since the last sync.
+    const fn has_unsynced_batch(&self) -> bool {
+        self.durable + 1 < self.next_seq
+    }
+
     /// Encodes and writes one batch, in a new segment if need be.
     fn put(&mut self, mut content: Content<'_>, may_use_reserve: bool) -> Result<Appended, WalError> {
         let mut sizes = self.measure(content)?;
         // Writes of streams leave the end of the segment free. So a batch that only records a release, an opening or a
         // shutdown still fits when the disk has no room for a new segment.
-        let kept_free = if content.batches.is_empty() { 0 } else { MARKS_BYTES };
+        let kept_free = if content.batches.is_empty() { 0 } else { KEPT_FREE_BYTES };
         let end = self.position + sizes.total() + kept_free;
         let fits = self.segment.as_ref().is_some_and(|segment| end <= segment.size);
         if !fits {
             self.roll(content.flags & FLAG_OPEN, sizes.total(), may_use_reserve)?;
             if content.batches.is_empty() && content.flags & FLAG_CLEAN == 0 {
-                // The checkpoint already contains everything.
+                // Without writes of streams, the batch would record only bases or an opening. The checkpoint has
+                // recorded both.
                 return Ok(Appended { seq: self.next_seq - 1, bytes: self.position });
             }
             // The checkpoint has recorded the bases.
@@ -668,6 +684,7 @@ impl Wal {
 
     /// The oldest segment that any stream needs; `current` if none needs an older one.
     fn needed_from(&self, current: u64) -> u64 {
+        // Only the current segment is in use, so the streams need not be searched.
         if self.released.is_empty() && self.first_segment == current {
             return current;
         }
@@ -677,11 +694,12 @@ impl Wal {
         oldest.unwrap_or(current).min(current).max(self.first_segment)
     }
 
-    /// Ends the current segment durably and begins the next one with a checkpoint of every stream.
+    /// Ends the current segment durably and begins the next one with a checkpoint of every stream. The checkpoint gets
+    /// `flags` too, and `needed` bytes fit behind it.
     fn roll(&mut self, flags: u16, needed: u64, may_use_reserve: bool) -> Result<(), WalError> {
         // Recovery takes the existence of the next segment as proof that all batches before it are durable.
         if let Some(segment) = &self.segment
-            && self.durable + 1 < self.next_seq
+            && self.has_unsynced_batch()
         {
             segment.file.sync().map_err(|error| poison(&mut self.poisoned, error))?;
             self.durable = self.next_seq - 1;
@@ -691,7 +709,7 @@ impl Wal {
         let flags = flags | FLAG_CHECKPOINT | doubt;
         let content = Content { flags, batches: &[], bases: false, tables: true };
         let sizes = self.measure(content)?;
-        let size = self.config.segment_bytes.max(DATA_START + sizes.total() + needed + MARKS_BYTES);
+        let size = self.config.segment_bytes.max(DATA_START + sizes.total() + needed + KEPT_FREE_BYTES);
         if size > SEGMENT_BYTES_MAX {
             return Err(WalError::TooLarge { bytes: size, bytes_max: SEGMENT_BYTES_MAX });
         }
@@ -702,6 +720,7 @@ impl Wal {
         // Such a file is never reused, so it is not made for a write that must succeed on a full disk.
         let is_lent = !may_use_reserve && lending.can_pay(lent_bytes) && self.pool.has_room_for(lent_bytes);
         let size = if is_lent { size.max(lent_bytes) } else { size };
+        // The state files earn a credit by asking for bytes of the log. Every new segment uses some up, lent or not.
         lending.pay(size, lent_bytes);
         let taken = if is_lent { self.pool.make(size) } else { self.pool.take(size, may_use_reserve) };
         let (path, file) = taken.map_err(|error| poison_unless_full(&mut self.poisoned, error))?;
@@ -837,7 +856,7 @@ const SEGMENT_BYTES_MIN: u64 = 8 << 10;
 const SEGMENT_BYTES_MAX: u64 = 1 << 30;
 /// The space at the end of a segment that is kept for releases and open markers. A completely full disk can then still
 /// record the release that frees a segment.
-const MARKS_BYTES: u64 = format::BLOCK as u64;
+const KEPT_FREE_BYTES: u64 = format::BLOCK as u64;
 /// Payload pieces below this are copied beside their headers; larger ones are written from where they are.
 const COPY_BYTES_MAX: usize = 2048;
 

@@ -9,7 +9,8 @@
 //!                                 else room:       wal/spare-<n>  ──taken──▶ in use
 //!                                 else:            removed
 //! ```
-//! Their names need not be durable: a freed segment that shows up again is older than the first one needed.
+//! These renames are not synced. After a power loss a freed segment may have its old name again, which is harmless: the
+//! log records the first segment that it needs, and `open` removes all older ones.
 
 use std::sync::Arc;
 
@@ -171,6 +172,7 @@ impl Pool {
             self.spares.push(path);
         } else {
             self.disk.remove(&segment.path)?;
+            // The space that has just become free may be enough for a missing reserve.
             self.fill_reserve()?;
         }
         Ok(())

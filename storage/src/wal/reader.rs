@@ -36,7 +36,8 @@ impl WalReader {
         Self { shared }
     }
 
-    /// Reads entries from `range`, up to `bytes_max` of payload but at least one. Stops before a hole. Costs two disk
+    /// Reads entries from `range`, up to `bytes_max` of payload but at least one. Stops before a *hole*, which is an
+    /// entry lost to damage. Costs two disk
     /// reads per group commit; payloads share the read buffers.
     ///
     /// # Errors
@@ -62,6 +63,7 @@ impl WalReader {
     fn spans(&self, stream: StreamId, range: &RangeInclusive<Index>, bytes_max: usize) -> Result<Vec<Span>, ReadError> {
         let shared = self.shared.read();
         let mut index = *range.start();
+        // Only the error matters here: it says why the first entry cannot be read.
         live_slot(&shared, stream, index)?;
         let Some(log) = shared.streams.get(&stream) else { return Ok(Vec::new()) };
         let mut spans: Vec<Span> = Vec::new();
@@ -106,9 +108,10 @@ impl Span {
         let (Some(first), Some(last)) = (self.slots.first(), self.slots.last()) else { return Ok(()) };
         let records_len = (last.record - first.record) as usize + entry_record_len(last.sections.into());
         let payload_len = (last.data - first.data) as usize + last.len as usize;
+        // The distance from the first record to the first payload. It includes the records of the span.
         let between = first.data.saturating_sub(first.record) as usize;
         if between < records_len {
-            // The writer puts a batch's payload after its records.
+            // The writer puts a batch's payload after its records, so these offsets come from a damaged record.
             return Err(ReadError::Faulty { stream, index: self.first });
         }
 

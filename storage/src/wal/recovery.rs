@@ -52,7 +52,7 @@ pub(super) struct Replay {
     pub(super) first_segment: u64,
     pub(super) last_segment: u64,
     /// Where writing continues; `None` when the last segment is unusable.
-    pub(super) tail: Option<LastSegment>,
+    pub(super) end: Option<LastSegment>,
     /// A lost batch may have held the only writes of an unknown stream.
     pub(super) doubt: bool,
     /// Whether the last batch was written by a clean shutdown.
@@ -62,7 +62,7 @@ pub(super) struct Replay {
     verdicts: Verdicts,
     /// The number of faulty batches in each segment.
     faulty_in: BTreeMap<u64, u64>,
-    /// The write whose entries are being read: its stream and last index.
+    /// The write whose entries are being read: its stream, and the last index that its record announces.
     open_write: Option<(StreamId, Index)>,
 }
 
@@ -144,7 +144,9 @@ fn replay_from(files: &[OpenedFile], from: u64) -> Result<Replay, OpenError> {
         let next = files.iter().skip(i + 1).find_map(|f| f.header);
         // 0 proves nothing: batches are numbered from 1.
         let proven = next.map_or(0, |h| h.first_batch.saturating_sub(1));
-        replay.read_segment(opened, proven, i == 0, i + 1 == files.len())?;
+        let is_first = i == 0;
+        let is_last = i + 1 == files.len();
+        replay.read_segment(opened, proven, is_first, is_last)?;
     }
     Ok(replay)
 }
@@ -181,7 +183,7 @@ impl Replay {
             self.record_loss(self.last_segment + 1, 1);
         }
         self.last_segment = opened.seq;
-        self.tail = None;
+        self.end = None;
         let Some(header) = opened.header else {
             tracing::warn!(segment = opened.seq, "log segment header is damaged");
             self.record_loss(opened.seq, 1);
@@ -190,6 +192,7 @@ impl Replay {
 
         // The header says which batch came before it. If the scan has not reached that one, batches are missing.
         let before = header.first_batch.saturating_sub(1);
+        // That is normal for the first segment, whose predecessors were freed.
         if !is_first && before > self.seq {
             self.record_loss(opened.seq, before - self.seq);
         }
@@ -211,7 +214,7 @@ impl Replay {
             let unproven = unproven.and_then(|start| Some((start as u64, bytes.get(start..end)?.to_vec())));
             let unproven_file =
                 if self.seq <= header.first_batch { bytes.get(..end).map(<[u8]>::to_vec) } else { None };
-            self.tail =
+            self.end =
                 Some(LastSegment { segment: Arc::clone(&segment), position: end as u64, unproven, unproven_file });
         }
         self.segments.insert(opened.seq, segment);
@@ -267,7 +270,8 @@ impl Replay {
         self.first_segment = self.first_segment.max(header.first_segment);
         self.clean = header.flags & FLAG_CLEAN != 0;
         if header.flags & FLAG_CHECKPOINT != 0 {
-            // It lists every stream its writer knew.
+            // A checkpoint lists every stream that its writer knew, so earlier damage can no longer hide one. Its flag
+            // says whether that writer was in doubt itself.
             self.doubt = header.flags & FLAG_DOUBT != 0;
         }
     }
@@ -303,6 +307,8 @@ impl Replay {
         self.apply_records(segment, bytes, at..end, &(last_intact..upto));
         self.seq = upto;
         self.chain = None;
+        // No intact batch follows, so the boot, the watermark and the first needed segment come from the last intact
+        // header. `adopt_header` also sets `seq`, which must stay at the end of the damage.
         if let (None, Some(header)) = (next, evidence.and_then(|e| e.header)) {
             self.adopt_header(&header);
             self.seq = upto;
@@ -442,6 +448,7 @@ impl Replay {
 
 impl StreamReplay {
     fn on_write(&mut self, write: &WriteRecord, bytes: &[u8]) {
+        // Each write of a stream carries a count that rises by one.
         let has_lost_write = write.count != self.count.wrapping_add(1);
         // The count has no gap, so the damage contained no write of this stream.
         if !has_lost_write && self.doubt == Some(Doubt::Suspect) {
@@ -452,6 +459,7 @@ impl StreamReplay {
         }
         if let Some(index) = write.truncate_from {
             self.log.truncate_from(index);
+            // The entries that were cut off can no longer be stale.
             if let Some(Doubt::Tainted(upto)) = &mut self.doubt {
                 *upto = index.prev().min(*upto);
             }
@@ -472,7 +480,8 @@ impl StreamReplay {
             self.doubt = None;
         }
         if let Some(piece) = write.state {
-            self.take_state(Some(piece), false, bytes);
+            let known_faulty = false;
+            self.take_state(Some(piece), known_faulty, bytes);
         }
         self.seq = write.seq;
         self.epoch = write.epoch;
@@ -508,6 +517,7 @@ impl StreamReplay {
         } else if table.base.index > self.log.base.index {
             self.log.release(table.base);
         }
+        // Make the stream end where the checkpoint says. Entries that the scan has not found become holes.
         self.log.truncate_from(table.last.index.next());
         self.log.push_holes(table.last.index);
         let has_lost_write = is_known && table.count != self.count;
@@ -561,7 +571,8 @@ fn next_whole(bytes: &[u8], candidates: &[Candidate], last_intact: u64, proof: u
     candidates.iter().copied().find(|c| {
         let Some(h) = c.header else { return false };
         let covered = h.seq <= proof || h.watermark > last_intact;
-        // Stale bytes of an earlier boot claim numbers that the newer boot used again.
+        // A batch that an earlier recovery cut off can have a number that the next boot used again. So from
+        // `boot_first` on, only the batches of the boot of `best` count.
         let same_history = h.boot <= best.boot && (h.seq < best.boot_first || h.boot == best.boot);
         covered && same_history && verify(bytes, c.start, &h, salt).is_some()
     })

@@ -2,7 +2,9 @@
 //!
 //! A *stream* is the log of one replica. All streams share the *segments*, which are the log's files, and a *batch* is
 //! one write to a segment. A damaged batch is *faulty* if a later write proves that it was synced. Otherwise it is
-//! *torn*, and recovery cuts it off. A stream is in *doubt* if a damaged batch may have held a whole write of it.
+//! *torn*, and recovery cuts it off. A stream is in *doubt* if a damaged batch may have held a whole write of it. A
+//! batch's *watermark* is the last batch that was durable when it was written, and gives that proof. The *hard state*
+//! is what a replica stores beside its entries, such as its term and vote.
 
 use std::collections::BTreeMap;
 

@@ -113,10 +113,14 @@ impl Member {
         ["Name", "Role", "Version", "Groups led", "Lag", "Answer", "Log sync", "Disk free", "Peer address"];
 
     fn new(record: &MemberRecord, answer: &Answer, all: &[Answer], now_ms: u64) -> Self {
+        // The report of a silent member is an old one, so none of its figures are shown.
         let report = answer.took.map(|_| &answer.report);
         // Compare only with members that answered at about the same time or earlier. A later answer has higher indexes,
         // and would make this member look behind.
-        let peers = all.iter().filter(|it| it.took.zip(answer.took).is_some_and(|(it, own)| it <= own + SAME_MOMENT));
+        let peers = all.iter().filter(|peer| match (peer.took, answer.took) {
+            (Some(peer_took), Some(own_took)) => peer_took <= own_took + SAME_MOMENT,
+            _ => false,
+        });
         // A member's lag is measured against the highest commit index that any replica of the group has reported.
         let commit = |group| peers.clone().filter_map(|it| it.report.commit(group)).max();
         let lag = |report: &Report| {
@@ -191,6 +195,7 @@ fn merge_events(mut events: Vec<Event>) -> Vec<Event> {
     for event in events {
         let mut recent = merged.iter_mut().rev().take_while(|known| event.at_ms - known.at_ms < SAME_EVENT_MS);
         let known = recent.find(|known| known.text == event.text);
+        // A member that is already listed has noticed it a second time, so this is a new event.
         match known.filter(|known| event.members.iter().all(|name| !known.members.contains(name))) {
             Some(known) => add_names(&mut known.members, event.members),
             None => merged.push(event),
@@ -206,8 +211,11 @@ fn add_names(names: &mut Vec<String>, more: Vec<String>) {
     names.dedup();
 }
 
+/// Equal texts of different members are one event if they are less than this far apart.
 const SAME_EVENT_MS: u64 = 10_000;
+/// How much later another answer may arrive and still count for the lag of a member.
 const SAME_MOMENT: Duration = Duration::from_millis(50);
+/// A member whose answer takes this long is reported as slow.
 const SLOW_MS: u64 = 250;
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
-//! Adds the console to a member. [`Console`] is the crate's entry: it has the pages, and the two views that the admin API
-//! and the metrics share with them.
+//! Adds the console to a member. The *console* is a set of read-only web pages about the cluster. [`Console`] is the
+//! crate's entry: it has the pages, and two descriptions that the admin API and the metrics use too. `Cluster`
+//! describes the members, and `Groups` says which of them store each *group* (a replicated log).
 
 use std::sync::Arc;
 

@@ -1,8 +1,9 @@
 //! Describes where the groups are and how they move, for the console, the admin API, `triune group` and the metrics.
 //!
 //! A *group* is one replicated log. Every member stores the *global* groups, while a *data group* holds only partitions
-//! and is stored on its voters. A *move* changes a group's voters. The member knows disks by number; this module gives
-//! them the names of their members.
+//! and is stored on its voters. A *move* changes a group's voters. A voter is identified by the ID of its data
+//! directory (its *disk*), so a member that loses its data returns as another voter. This module shows each disk under
+//! the name of its member.
 
 use serde::{Deserialize, Serialize};
 use triune_member::placement::{GroupPlacement, PlacementStatus, Wait, is_data_group};
@@ -49,7 +50,7 @@ pub struct Group {
     pub bytes_left: Option<u64>,
     /// Why its move has not begun or cannot go on.
     pub waits_for: Option<String>,
-    /// Whether it waits for more than its turn, so that an operator may have to act.
+    /// Whether its move waits for something other than earlier moves, so that an operator may have to act.
     pub is_blocked: bool,
     /// Whether one of its voters is lost, and not replaced yet.
     pub has_lost_disk: bool,
@@ -67,7 +68,7 @@ pub struct Share {
     pub zone: Option<String>,
     /// Whether its process has ever joined and announced itself. Until then it gets no groups.
     pub is_started: bool,
-    /// Whether it is being drained.
+    /// Whether it is being removed, and its groups are moving to other members.
     pub is_leaving: bool,
     /// The data groups that it votes in.
     pub data_groups: u64,
@@ -200,7 +201,13 @@ impl Share {
     /// Returns its row in a table for people.
     pub fn cells(&self) -> [String; 5] {
         let name = if self.name.is_empty() { &self.id } else { &self.name };
-        let state = self.is_leaving.then_some("leaving").or((!self.is_started).then_some("unstarted"));
+        let state = if self.is_leaving {
+            Some("leaving")
+        } else if self.is_started {
+            None
+        } else {
+            Some("unstarted")
+        };
         let [zone, state] = [self.zone.clone(), state.map(str::to_owned)].map(or_dash);
         [name.clone(), zone, count(self.data_groups), size(self.bytes), state]
     }

@@ -30,6 +30,7 @@ use crate::report::{Event, HISTORY_MS, INTERVAL_MS, LOG, Point, Problem, Report,
 #[derive(Debug)]
 pub(crate) struct Recorder {
     pub(crate) name: String,
+    /// The handle through which tasks call the member's state machine.
     pub(crate) bridge: Arc<Bridge>,
     disk: Arc<Metrics>,
     collectors: Collectors,
@@ -70,6 +71,7 @@ impl Recorder {
             let elapsed = sampled.elapsed();
             sampled += elapsed;
             for (name, now) in &totals {
+                // A series that is new in this sample is compared with itself, so it begins at a rate of 0.
                 self.add_point(name, point(self.now_ms(), before.get(name).copied().unwrap_or(*now), *now, elapsed));
             }
 
@@ -115,10 +117,11 @@ impl Recorder {
     pub(crate) async fn groups(&self) -> Result<Groups, Refusal> {
         // Read the members from this member's applied state, which needs no leader. `Bridge::topology` is a copy of
         // that table and may lag, so a client that waits for a removal could see an older table there.
+        let linearizable = false;
         let calls = join3(
             self.bridge.ask(Call::Placement),
-            self.bridge.ask(Call::MemberList { linearizable: false }),
-            self.bridge.ask(Call::read::<MqStore>(Query::Layout, false)),
+            self.bridge.ask(Call::MemberList { linearizable }),
+            self.bridge.ask(Call::read::<MqStore>(Query::Layout, linearizable)),
         );
         let (status, members, queue) = tokio::time::timeout(GROUPS_TIMEOUT, calls).await.or(Err(Refusal::TimedOut))?;
         let (Reply::Placement(status), Some(MembershipReply::MemberList(mut members)), Some(QueueReply::Layout(queue))) =
@@ -134,8 +137,8 @@ impl Recorder {
 
     /// Returns the groups if the cluster has data groups. Without them, the member's own status covers all groups.
     async fn placed_groups(&self) -> Option<Groups> {
-        let is_placed = self.bridge.topology().borrow().placement.is_used();
-        if is_placed { self.groups().await.ok() } else { None }
+        let has_data_groups = self.bridge.topology().borrow().placement.is_used();
+        if has_data_groups { self.groups().await.ok() } else { None }
     }
 
     /// The cluster's time in ms since 1970, so that the points of all members line up.

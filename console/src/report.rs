@@ -38,7 +38,7 @@ impl Report {
 /// The points of each store and of the [`LOG`], oldest first.
 pub(crate) type Series = BTreeMap<String, VecDeque<Point>>;
 
-/// A member's role in group 0.
+/// A member's role in group 0, which has the member table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]

@@ -23,6 +23,7 @@ use crate::report::Report;
 #[derive(Debug)]
 pub(crate) struct StatusPoll {
     pub(crate) recorder: Arc<Recorder>,
+    /// Carries requests and responses between members, outside the log.
     relay: Arc<Relay>,
     /// The lock lets concurrent visitors share one poll.
     last: Mutex<Last>,

@@ -30,7 +30,7 @@ async fn content(visit: &Visit, database: u8) -> Result<Markup, Failure> {
     }
     visit.require_current_users()?;
     let commands: [[&[u8]; 2]; 3] = [[b"SELECT", database.as_bytes()], [b"TYPE", key], [b"PTTL", key]];
-    // A user of database 0 may lack the right to `SELECT`.
+    // A connection begins in database 0, and a user of only that database may lack the right to `SELECT`.
     let [_select, without_select @ ..] = &commands;
     let commands: &[_] = if database == "0" { without_select } else { &commands };
     let replies = timeout(TIMEOUT, call(visit, commands)).await;

@@ -24,7 +24,8 @@ async fn content(visit: &Visit) -> Result<Markup, Failure> {
     // The list begins at the prefix, or after the previous page. No key is empty, so the lowest is one zero byte.
     let key = Bytes::copy_from_slice(prefix.max(visit.bytes("from")).max(&[0]));
     let range = RangeOp { key, range_end: prefix_end(prefix).into(), limit: ROWS_MAX as i64, ..RangeOp::default() };
-    let call = Call::read::<KvStore>(Query::Range(range), false).by(visit.visitor.principal.clone());
+    let linearizable = false;
+    let call = Call::read::<KvStore>(Query::Range(range), linearizable).by(visit.visitor.principal.clone());
     // With large values, the store returns a first chunk and does not count the keys.
     let (pairs, total) = match visit.bridge().ask(call).await.map(|reply| reply.answer()) {
         Ok(Some(KvReply::Range(found))) => (found.kvs, Some(found.count)),
@@ -63,6 +64,7 @@ fn denied(visit: &Visit) -> Result<Markup, Failure> {
     let accounts = visit.site.logins.accounts();
     let roles =
         visit.visitor.account.iter().flat_map(|account| &account.user.roles).filter_map(|name| accounts.role(name));
+    // Only permissions on a whole prefix can become links. Those under `.triune/` are rights in the other stores.
     let readable = roles.flat_map(|role| &role.permissions).filter(|Permission { kind, key, range_end }| {
         *kind != Permission::WRITE && !key.starts_with(b".triune/") && *range_end == prefix_end(key)
     });

@@ -20,7 +20,7 @@ pub(super) async fn topics(visit: Visit) -> Response {
         let mut report = inspector(&visit)?.lag(&visit.visitor).await?;
         let filter = visit.text("filter");
         report.topics.retain(|(name, _)| name.contains(&filter));
-        let (topics, pager) = visit.part(&report.topics);
+        let (topics, pager) = visit.paginate(&report.topics);
         Ok(html! {
             (truncation(&report))
             @if report.is_truncated && !filter.is_empty() { p { "Try the whole name: " (topic_link(&filter)) } }
@@ -51,7 +51,7 @@ pub(super) async fn topic(visit: Visit) -> Response {
         let records = records(&visit, &topic, partition, stored).await.unwrap_or_else(|failure| failure.markup());
         let settings = Setting::ALL.iter().filter(|setting| topic.settings.overrides(**setting));
         let offsets = Vec::from_iter(offsets.into_iter().enumerate());
-        let (offsets, pager) = visit.part(&offsets);
+        let (offsets, pager) = visit.paginate(&offsets);
         Ok(html! {
             p.dim { @for setting in settings { code { (setting.name()) "=" (topic.settings.text(*setting)) } " " } }
             h2 { "Committed records of partition " (partition) }
@@ -88,6 +88,7 @@ async fn records(
     stored: Option<Range<i64>>,
 ) -> Result<Markup, Failure> {
     let stored = stored.ok_or(InspectError::Queue(QueueError::UnknownTopicOrPartition))?;
+    // The offset comes from the URL, so it is limited to the stored range.
     let first = visit.number("offset").unwrap_or(stored.end - RECORDS_MAX).min(stored.end).max(stored.start);
     let (records, next) =
         inspector(visit)?.records(&visit.visitor, topic, partition.into(), first..first + RECORDS_MAX).await?;
@@ -126,7 +127,7 @@ pub(super) async fn consumer_groups(visit: Visit) -> Response {
         let filter = visit.text("filter");
         report.groups.retain(|group| group.id.contains(&filter));
         report.groups.sort_by_cached_key(|group| (Reverse(lag(group)), group.id.clone()));
-        let (groups, pager) = visit.part(&report.groups);
+        let (groups, pager) = visit.paginate(&report.groups);
         Ok(html! {
             (truncation(&report))
             table {
@@ -156,7 +157,7 @@ pub(super) async fn consumer_group(visit: Visit) -> Response {
         let rows = group.topics.iter().flat_map(|(topic, partitions)| partitions.iter().map(move |at| (topic, at)));
         let mut rows = Vec::from_iter(rows);
         rows.sort_by_key(|(_, at)| Reverse(at.lag));
-        let (rows, pager) = visit.part(&rows);
+        let (rows, pager) = visit.paginate(&rows);
         Ok(html! {
             p.dim { "Consumers: " (group.members) ". Lag: " (count(lag(group))) "." }
             table {

@@ -1,4 +1,5 @@
-//! The page that lists the SQL databases whose transactions take effect in the cluster.
+//! The page that lists the SQL databases whose transactions take effect in the cluster. Each is called a *source*, and
+//! its *backlog* is the committed transactions that Triune has not applied yet.
 
 use axum::response::Response;
 use maud::{Markup, html};

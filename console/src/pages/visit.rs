@@ -49,6 +49,8 @@ impl FromRequestParts<Site> for Visit {
         let had_current_users = site.logins.is_ready();
         let visitor = Visitor::from_request_parts(request, site).await?;
         let client = Arc::clone(http::client(&request.extensions).expect("the listener adds the client"));
+        // Another site's page can point its own host name at this port (DNS rebinding). Without users, no login would
+        // stop it.
         if visitor.may_be_rebound(request) {
             return Err((StatusCode::FORBIDDEN, "without users, open the console as localhost or by IP address\n")
                 .into_response());
@@ -86,7 +88,7 @@ impl Visit {
     }
 
     /// Returns the part of a long table that was asked for, and the links to its other parts.
-    pub(super) fn part<'a, T>(&self, rows: &'a [T]) -> (&'a [T], Markup) {
+    pub(super) fn paginate<'a, T>(&self, rows: &'a [T]) -> (&'a [T], Markup) {
         let first = self.number("skip").filter(|skip| *skip < rows.len()).unwrap_or(0);
         let end = rows.len().min(first + ROWS_MAX);
         let links = html! {

@@ -20,7 +20,7 @@ use triune_member::store::Op;
 use triune_member::{Bridge, Observer};
 use triune_txn::global::Transaction;
 
-/// What a port that writes to the key-value store must do for `cache.bind`.
+/// Finds the writes that change a key which the cache shows. A port calls `sync` before it answers such a write.
 #[derive(Debug)]
 pub(crate) struct BoundKeys {
     pub(crate) bindings: Bindings,
@@ -84,7 +84,8 @@ impl Source for KvSource {
         let key = load.source_key.clone().unwrap_or_else(|| "\0".into());
         let query = kv::Query::Range(RangeOp { key, count_only: load.source_key.is_none(), ..RangeOp::default() });
         Box::pin(async move {
-            match bridge.ask(Call::read::<KvStore>(query, true)).await.map(Reply::answer) {
+            let linearizable = true;
+            match bridge.ask(Call::read::<KvStore>(query, linearizable)).await.map(Reply::answer) {
                 Ok(Some(kv::KvReply::Range(range))) => {
                     let value = range.kvs.into_iter().next().map(|kv| kv.value);
                     Some(SourceValue { revision: range.revision.cast_unsigned(), value })
@@ -110,9 +111,11 @@ impl Observer for SourceChanges {
             Some(kv::Event::Changed { revision, changes }) => {
                 SourceEvent::Changed(revision.cast_unsigned(), changes.clone())
             }
+            // The store cannot name the keys that have changed, so no copy can be trusted.
             Some(kv::Event::AnyChanged) => SourceEvent::Reset,
             _ => return Some(output),
         };
+        // The event is only for the cache, so `None` keeps it from later observers.
         self.0.source_event(change);
         None
     }

@@ -39,11 +39,13 @@ pub async fn assemble(settings: &[(&str, String)]) -> anyhow::Result<Host> {
     }
     let config = Resolved::start(&Layers::read(None, std::iter::empty(), flags)?)?;
     let (_never_sent, stop) = watch::channel(false);
-    let (host, _certificates) = crate::run::assemble(&config, 100, &stop).await?;
+    let connections_max = 100;
+    let (host, _certificates) = crate::run::assemble(&config, connections_max, &stop).await?;
     Ok(host)
 }
 
-/// Backup files in memory.
+/// Backup files in memory. *Rows* are the keys and values of a member's state file, and *group 0* is the replicated log
+/// that has the key-value store. A *body* is a file without its trailer, the final checksum.
 #[cfg(feature = "all-stores")]
 pub mod backup {
     use std::io::{Cursor, Write as _};
@@ -59,9 +61,10 @@ pub mod backup {
     /// Removes what ties the rows of group 0 to their cluster, as a restore does.
     ///
     /// # Errors
-    /// If the store fails or a mark is invalid.
+    /// If the store fails, or the row with the applied index is invalid.
     pub fn detach(rows: &dyn OrderedStore) -> anyhow::Result<()> {
-        Ok(restore::detach(FIRST_GROUP, rows, 0)?)
+        let revision_bump = 0;
+        Ok(restore::detach(FIRST_GROUP, rows, revision_bump)?)
     }
 
     /// Takes group 0 of a file through every step of a restore.
@@ -94,6 +97,7 @@ pub mod backup {
 
     /// Makes a file of a body that a fuzzer has changed, with valid checksums, so that its rows are reached.
     pub fn with_checksums(mut body: Vec<u8>) -> Vec<u8> {
+        // Any other body is etcd's bbolt file, whose two meta pages have checksums of their own.
         if !body.starts_with(b"TRIUNE") {
             for meta_page in body.chunks_exact_mut(bbolt::PAGE_BYTES_MIN as usize).take(2) {
                 let (fields, checksum) = meta_page.get_mut(16..80).expect("a page has 128 bytes").split_at_mut(56);

@@ -45,7 +45,8 @@ async fn readyz(State(logins): State<Logins>) -> Response {
 
 /// Lists this member's view of every group as a JSON array, one group per line.
 async fn groups(_: Authorized, State(logins): State<Logins>) -> Response {
-    match logins.bridge().call(Call::Groups, Some(Nanos::from(STATUS_TIMEOUT)), false).await {
+    let needs_leader = false;
+    match logins.bridge().call(Call::Groups, Some(Nanos::from(STATUS_TIMEOUT)), needs_leader).await {
         Ok((_, Reply::Groups(groups))) => {
             let lines: Vec<String> = groups.iter().flat_map(serde_json::to_string).collect();
             let text = format!("[\n{}\n]\n", lines.join(",\n"));
@@ -57,7 +58,8 @@ async fn groups(_: Authorized, State(logins): State<Logins>) -> Response {
 
 /// Sends a command that changes nothing through a group's log; answers when it is applied here.
 async fn probe(_: Authorized, State(logins): State<Logins>, Path(group): Path<u32>) -> Response {
-    match logins.bridge().call(Call::Probe { group }, Some(Nanos::from(PROBE_TIMEOUT)), false).await {
+    let needs_leader = false;
+    match logins.bridge().call(Call::Probe { group }, Some(Nanos::from(PROBE_TIMEOUT)), needs_leader).await {
         Ok((_, Reply::Probe { index, .. })) => {
             let text = format!("{{\"group\":{group},\"index\":{index}}}\n");
             ([(header::CONTENT_TYPE, "application/json")], text).into_response()

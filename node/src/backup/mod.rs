@@ -123,8 +123,8 @@ impl Verified {
     }
 }
 
-/// Returns the log index, the revision and the compaction of group 0's rows.
-fn kv_mark(view: &dyn StoreView) -> Result<MarkRow, StateError> {
+/// Reads the key-value store's row of metadata: its applied log index, its revision and its compaction.
+fn kv_metadata(view: &dyn StoreView) -> Result<MarkRow, StateError> {
     MarkRow::read(view, triune_kv::store::TABLES).map_err(StateError::invalid)
 }
 

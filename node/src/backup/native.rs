@@ -20,7 +20,7 @@ use triune_mq::GLOBAL_GROUPS_MAX;
 use triune_storage::{OrderedStore, StateView, StoreBatch, StoreView};
 use triune_transport::{ClusterId, GroupId};
 
-use super::{Error, Importer, READ_BYTES, ReadSeek, TRAILER_BYTES, kv_mark};
+use super::{Error, Importer, READ_BYTES, ReadSeek, TRAILER_BYTES, kv_metadata};
 use crate::stores;
 
 /// The first [`HEADER_BYTES`] of a backup. They describe it without reading its rows.
@@ -34,7 +34,8 @@ pub(crate) struct Header {
     pub(crate) index: u64,
     /// The key-value store's revision at `index`.
     pub(crate) revision: i64,
-    /// The number of global groups, from 1 to [`GLOBAL_GROUPS_MAX`]. Further ones hold no data.
+    /// The number of global groups, from 1 to [`GLOBAL_GROUPS_MAX`]. A cluster can have more, but those hold no data
+    /// and are left out.
     pub(crate) groups: u32,
     /// The number of data groups, at most [`DATA_GROUPS_MAX`].
     pub(crate) data_groups: u32,
@@ -42,17 +43,17 @@ pub(crate) struct Header {
 
 impl Header {
     /// Measures the backup of these global groups, and of data groups whose snapshots have `data_bytes`. It visits
-    /// every row, but reads no segment file.
+    /// every row, but does not read the queue's records.
     pub(crate) fn of(views: &[&dyn StateView], data_bytes: &[u64], cluster: ClusterId) -> Result<Self, Error> {
-        let mark = kv_mark(*views.first().expect("a backup has group 0"))?;
+        let metadata = kv_metadata(*views.first().expect("a backup has group 0"))?;
         let tables = stores::list().state_tables();
         let global_bytes: u64 = views.iter().map(|view| snapshot::length(*view, &tables)).sum::<Result<_, _>>()?;
         let framing_bytes = HEADER_BYTES + (views.len() + data_bytes.len()) * LENGTH_BYTES + TRAILER_BYTES;
         Ok(Self {
             file_bytes: global_bytes + data_bytes.iter().sum::<u64>() + framing_bytes as u64,
             cluster,
-            index: mark.applied,
-            revision: mark.revision,
+            index: metadata.applied,
+            revision: metadata.revision,
             groups: views.len() as u32,
             data_groups: data_bytes.len() as u32,
         })

@@ -19,7 +19,7 @@ use triune_mq::{GLOBAL_GROUPS_MAX, Queue};
 use triune_storage::OrderedStore;
 use triune_transport::GroupId;
 
-use super::{ReadSeek, Verified, kv_mark};
+use super::{ReadSeek, Verified, kv_metadata};
 use crate::stores;
 
 /// Restores `backup` into the empty directory `dir`, and returns the revision. A failed attempt removes what it wrote.
@@ -37,6 +37,8 @@ pub(crate) fn run(
     let groups = backup.groups();
     let mut revision = 0;
     let data_groups = backup.data_groups().count();
+    // `restore` prepares the directory, and passes the store of each group in `files`. The closure fills them, and
+    // returns a line that describes the backup.
     host::restore::restore(dir, &stores, groups, share.filter(|_| data_groups > 0), |files| {
         for group in backup.data_groups().filter(|group| share.is_none_or(|share| share.has(*group))) {
             files.add(group)?;
@@ -45,7 +47,7 @@ pub(crate) fn run(
             backup.import(file, group, &**rows)?;
             detach(group, &**rows, revision_bump)?;
             if group == FIRST_GROUP {
-                revision = kv_mark(&*rows.view()?)?.revision;
+                revision = kv_metadata(&*rows.view()?)?.revision;
                 // Group 0 must list all data groups of the backup, also those that this founder does not import.
                 founding::reserve(&**rows, backup.data_groups())?;
             }
@@ -63,19 +65,19 @@ pub(crate) fn run(
 /// Removes what ties imported rows to their old cluster: its members, alarms, sessions and producer ids.
 pub(crate) fn detach(group: GroupId, rows: &dyn OrderedStore, revision_bump: i64) -> Result<(), StateError> {
     let view = rows.view()?;
-    // A *mark* is the row with the last log index that the rows include. An etcd snapshot lacks the group's own mark,
-    // so the index comes from that of the key-value store.
-    let mark = if group == FIRST_GROUP { Some(kv_mark(&*view)?) } else { None };
-    let mut batch = restore::detach(&*view, mark.as_ref().map(|mark| mark.applied))?;
+    // A group has a row of metadata with the last log index that its rows include. An etcd snapshot lacks that row, so
+    // for group 0 the index comes from the key-value store's own metadata.
+    let metadata = if group == FIRST_GROUP { Some(kv_metadata(&*view)?) } else { None };
+    let mut batch = restore::detach(&*view, metadata.as_ref().map(|metadata| metadata.applied))?;
     // The old cluster may have issued more producer ids after the backup. A repeated id would drop batches as
     // duplicates.
     Queue::skip_producer_ids(&*view, &mut batch)?;
-    if let Some(mut mark) = mark {
+    if let Some(mut metadata) = metadata {
         if revision_bump > 0 {
-            mark.revision = mark.revision.saturating_add(revision_bump);
-            mark.compacted = mark.revision;
+            metadata.revision = metadata.revision.saturating_add(revision_bump);
+            metadata.compacted = metadata.revision;
         }
-        batch.ops.push(mark.row(triune_kv::store::TABLES));
+        batch.ops.push(metadata.row(triune_kv::store::TABLES));
     }
     drop(view);
     Ok(rows.commit(batch)?)

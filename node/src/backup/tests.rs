@@ -55,7 +55,7 @@ fn an_unfinished_compaction_is_kept_and_a_disabled_user_does_not_reach_etcd() {
         let (file, store) = (&mut Cursor::new(file), MemStore::new());
         Verified::check(file).unwrap().import(file, GroupId(0), &store).unwrap();
         let view = &*store.view().unwrap();
-        let (mark, accounts) = (kv_mark(view).unwrap(), Accounts::read(view).unwrap());
+        let (mark, accounts) = (kv_metadata(view).unwrap(), Accounts::read(view).unwrap());
         assert_eq!((mark.revision, mark.compacted, mark.swept), (7, 4, -1));
         assert_eq!((accounts.is_enabled(), accounts.users().count()), (true, users));
     }

@@ -140,7 +140,8 @@ impl HttpPort {
         Ok(admin)
     }
 
-    /// If only the etcd port is forwarded to this machine, the admin port's number may belong to another cluster here.
+    /// Fails unless this port belongs to the cluster of the port `etcd`. If only the etcd port is forwarded to this
+    /// machine, the admin port's number may belong to another cluster here.
     async fn check_same_cluster(&self, etcd: &Self, of_etcd: Location) -> anyhow::Result<()> {
         let own = self.connect().await?.locate().await?.filter(|location| location.is_admin_port);
         let own = own.with_context(|| format!("{} is not an admin port", self.addr))?;
@@ -229,7 +230,8 @@ impl Connection<'_> {
         let _ = self.stream.flush().await;
 
         let mut bytes = Vec::with_capacity(4096);
-        // A server of another protocol may keep the connection open, so its first byte ends the read.
+        // A response begins with `HTTP`. A server of another protocol may keep the connection open, so any other first
+        // byte ends the read.
         while bytes.first().is_none_or(|first| *first == b'H') && bytes.len() < RESPONSE_BYTES_MAX {
             match self.stream.read_buf(&mut bytes).await {
                 // In TLS 1.3, a server rejects the client's certificate only after the handshake.
@@ -243,7 +245,7 @@ impl Connection<'_> {
 }
 
 impl Request<'_> {
-    /// The host is an IP address, because a member without users takes a name for DNS rebinding.
+    /// The host is an IP address, because a member without users rejects a host name as an attempt at DNS rebinding.
     fn encode(&self, host: SocketAddr) -> String {
         let method = if self.change.is_some() { "POST" } else { "GET" };
         let mut text = format!("{method} {} HTTP/1.0\r\nHost: {host}\r\n", self.path);

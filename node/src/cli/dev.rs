@@ -80,7 +80,8 @@ fn working_command(mut layers: Layers, members: u16, tls: bool) -> Option<String
     let (offset, dev) = loop {
         let offset = offsets.next()?;
         layers.set_flag("node.port_offset", offset.to_string());
-        if let Ok(dev) = Dev::resolve(&layers, false, members, tls)
+        let fresh = false;
+        if let Ok(dev) = Dev::resolve(&layers, fresh, members, tls)
             && port_in_use(&dev).is_none()
         {
             break (offset, dev);

@@ -2,7 +2,8 @@
 //! the work, through a Redis port.
 //!
 //! An import loads an RDB file, or *follows* a running server as its replica. A signal then makes it *switch over*: it
-//! applies the last changes, and gives the keys their true deadlines.
+//! applies the last changes, and gives the keys their true deadlines. Until then it keeps them from expiring, because
+//! the source may still change those deadlines.
 
 use std::fs::File;
 use std::io::{BufReader, BufWriter};

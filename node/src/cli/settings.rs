@@ -1,4 +1,5 @@
-//! Generates the flags of `start` and `dev` from the table of settings.
+//! Generates the flags of `start` and `dev` from the table of settings. The two differ only in the settings that apply
+//! to one member, such as its name and addresses: `dev` chooses those itself.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -91,7 +91,8 @@ fn run_many<S: Subject>(options: &Options) -> Summary {
         progress.add(ran.as_ref().map_or(0, |run| run.steps));
         ran
     };
-    let summary = options.seeds_plan().run_on_threads(options.threads.into(), None, run);
+    let time_budget = None;
+    let summary = options.seeds_plan().run_on_threads(options.threads.into(), time_budget, run);
     progress.end(summary.steps);
     summary
 }
@@ -107,6 +108,8 @@ impl Options {
         }
     }
 
+    /// Returns which seeds to run. `plan` says what happens within each, and limits its steps, so `steps_max` is 0: no
+    /// limit on the total.
     fn seeds_plan(&self) -> Seeds {
         Seeds { first_seed: self.seed, seeds: self.seeds, steps_max: 0, replay: self.replay() }
     }

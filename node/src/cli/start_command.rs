@@ -68,10 +68,8 @@ impl StartCommand {
                 flags.push((key.flag.to_owned(), value.to_owned()));
             }
         }
-        Self {
-            flags,
-            insecure: addrs.iter().any(|(listener, addr)| !addr.is_loopback() && !is_protected(*listener, settings)),
-        }
+        let insecure = addrs.iter().any(|(listener, addr)| !addr.is_loopback() && !is_protected(*listener, settings));
+        Self { flags, insecure }
     }
 }
 
@@ -95,6 +93,7 @@ impl NewMember {
         let peer = &self.peer_addr;
         let loopback = HostPort::from(SocketAddr::from((Ipv4Addr::LOCALHOST, peer.port())));
         let shift = i32::from(peer.port()) - i32::from(Listener::Peer.default_port());
+        // If this process can bind the peer address, the new member will run on this machine.
         let is_local = can_listen(peer);
         let mut taken = self.known_ports(members);
         let mut choose = |listener: Listener| {
@@ -110,6 +109,7 @@ impl NewMember {
         };
         let listeners = settings.iter().find_map(|setting| setting.strip_prefix("node.listeners="));
         let listeners = Api::parse_list(listeners.unwrap_or(&Api::built())).ok();
+        // The list is invalid if it names a store that this binary lacks. All ports then get an address.
         let is_open = |listener: Listener| listeners.as_ref().is_none_or(|open| listener.is_open(open));
 
         let mut addrs = Vec::new();

@@ -28,7 +28,8 @@ pub(super) async fn granted_ttls(etcd: &EtcdApi, options: &CallOptions, txn: &Tx
         if put.lease == 0 || !put.key.starts_with(kv::CACHE_PREFIX.as_bytes()) || ttls.contains_key(&put.lease) {
             continue;
         }
-        let question = Call::ask::<KvStore>(&kv::Request::time_to_live(put.lease, false));
+        let with_keys = false;
+        let question = Call::ask::<KvStore>(&kv::Request::time_to_live(put.lease, with_keys));
         match etcd.ask_store(options, question).await?.1 {
             kv::KvReply::LeaseTimeToLive { granted: seconds @ 1.., .. } => {
                 ttls.insert(put.lease, seconds.cast_unsigned().saturating_mul(1_000));
@@ -45,13 +46,13 @@ pub(super) type TtlsMs = BTreeMap<i64, u64>;
 /// Where the response to each step of the original transaction comes from.
 #[derive(Debug)]
 pub(super) struct Layout {
-    success: Vec<Source>,
-    failure: Vec<Source>,
+    success: Vec<ResponseFrom>,
+    failure: Vec<ResponseFrom>,
 }
 
 /// The store that answers one step, and what its response needs from the request.
 #[derive(Debug)]
-enum Source {
+enum ResponseFrom {
     Kv,
     CacheGet {
         key: Bytes,
@@ -67,7 +68,8 @@ enum Source {
     CacheCommand {
         key: Bytes,
     },
-    /// A record of the queue. If the client asked for `prev_kv`, `shown` is the key under which it gets the record's place.
+    /// A record of the queue. If the client asked for `prev_kv`, `shown` is the key under which it gets
+    /// `<partition>/<offset>` of the record.
     Record {
         is_tombstone: bool,
         shown: Option<Bytes>,
@@ -79,7 +81,8 @@ enum Source {
 pub(super) fn split(txn: TxnOp, ttls: &TtlsMs) -> Result<(Transaction, Layout), Refusal> {
     check_compares(&txn)?;
     let mut transaction = Transaction::default();
-    // The key-value store always takes part: it supplies the revision.
+    // `part` adds a store's part of the transaction if it is missing. The key-value store always has one, because it
+    // supplies the revision.
     transaction.part::<TxnOp>();
     for compare in txn.compares {
         match Address::parse(&compare.key)? {
@@ -115,44 +118,44 @@ fn check_compares(txn: &TxnOp) -> Result<(), Refusal> {
 }
 
 /// Adds a step to the store that its key addresses.
-fn add(to: &mut Transaction, branch: Branch, step: RequestOp, ttls: &TtlsMs) -> Result<Source, Refusal> {
+fn add(to: &mut Transaction, branch: Branch, step: RequestOp, ttls: &TtlsMs) -> Result<ResponseFrom, Refusal> {
     let key = key_of(&step).cloned().unwrap_or_default();
     Ok(match (Address::parse(&key)?, step.request) {
         (Address::Cache(target), Some(Request::Range(range))) => {
             to.push::<cache_txn::Txn>(branch, target.get(&range)?);
-            Source::CacheGet { key, keys_only: range.keys_only, count_only: range.count_only }
+            ResponseFrom::CacheGet { key, keys_only: range.keys_only, count_only: range.count_only }
         }
         (Address::Cache(target), Some(Request::Put(put))) if target.is_command() => {
             to.push::<cache_txn::Txn>(branch, target.command(put)?);
-            Source::CacheCommand { key }
+            ResponseFrom::CacheCommand { key }
         }
         (Address::Cache(target), Some(Request::Put(put))) => {
             to.push::<cache_txn::Txn>(branch, target.set(ttls.get(&put.lease).copied(), put)?);
-            Source::CacheSet { key }
+            ResponseFrom::CacheSet { key }
         }
         (Address::Cache(target), Some(Request::DeleteRange(delete))) => {
             to.push::<cache_txn::Txn>(branch, target.delete(&delete)?);
-            Source::CacheDelete { key }
+            ResponseFrom::CacheDelete { key }
         }
         (Address::Queue(target), Some(Request::Put(put))) => {
             let shown = put.prev_kv.then_some(key);
             to.push::<triune_mq::Txn>(branch, target.publish(put)?);
-            Source::Record { is_tombstone: false, shown }
+            ResponseFrom::Record { is_tombstone: false, shown }
         }
         (Address::Queue(target), Some(Request::DeleteRange(delete))) => {
             to.push::<triune_mq::Txn>(branch, target.tombstone(&delete)?);
-            Source::Record { is_tombstone: true, shown: delete.prev_kv.then_some(key) }
+            ResponseFrom::Record { is_tombstone: true, shown: delete.prev_kv.then_some(key) }
         }
         (Address::Offset(target), Some(Request::Put(put))) => {
             to.push::<triune_mq::Txn>(branch, target.commit(&put)?);
-            Source::Offset
+            ResponseFrom::Offset
         }
         (Address::Queue(_) | Address::Offset(_), _) => {
             return Err(invalid(&key, "a queue key can only be written; read it with a Kafka client"));
         }
         (_, request) => {
             to.push::<TxnOp>(branch, RequestOp { request });
-            Source::Kv
+            ResponseFrom::Kv
         }
     })
 }
@@ -169,12 +172,13 @@ impl Layout {
         let pair =
             |key, value: Option<Bytes>| value.map(|value| KeyValue { key, value, version: 1, ..KeyValue::default() });
         let mut merged = Vec::new();
-        for source in if succeeded { self.success } else { self.failure } {
-            merged.push(match source {
-                Source::Kv => responses.next()?,
-                Source::Offset => OpResult::Put(PutResult { revision, prev_kv: None }),
-                Source::Record { is_tombstone, shown } => {
+        for from in if succeeded { self.success } else { self.failure } {
+            merged.push(match from {
+                ResponseFrom::Kv => responses.next()?,
+                ResponseFrom::Offset => OpResult::Put(PutResult { revision, prev_kv: None }),
+                ResponseFrom::Record { is_tombstone, shown } => {
                     let Published { partition, offset } = records.next()?;
+                    // The offset is unknown if the topic was deleted first, or if the replica no longer remembers it.
                     let place = || format!("{partition}/{}", offset.unwrap_or(-1)).into();
                     let prev_kv = shown.and_then(|key| pair(key, Some(place())));
                     if is_tombstone {
@@ -188,18 +192,18 @@ impl Layout {
                     }
                 }
                 // The command's reply is shown even without `prev_kv`, because it may be an error.
-                Source::CacheCommand { key } => {
+                ResponseFrom::CacheCommand { key } => {
                     OpResult::Put(PutResult { revision, prev_kv: pair(key, Some(cached.next()?.reply)) })
                 }
-                Source::CacheSet { key } => {
+                ResponseFrom::CacheSet { key } => {
                     OpResult::Put(PutResult { revision, prev_kv: pair(key, cached.next()?.value) })
                 }
-                Source::CacheDelete { key } => {
+                ResponseFrom::CacheDelete { key } => {
                     let cache_txn::StepResult { existed, value, .. } = cached.next()?;
                     let prev_kvs = Vec::from_iter(pair(key, value));
                     OpResult::DeleteRange(DeleteRangeResult { revision, deleted: existed.into(), prev_kvs })
                 }
-                Source::CacheGet { key, keys_only, count_only } => {
+                ResponseFrom::CacheGet { key, keys_only, count_only } => {
                     let cache_txn::StepResult { existed, value, .. } = cached.next()?;
                     let value = value.filter(|_| !count_only).map(|value| if keys_only { Bytes::new() } else { value });
                     let kvs = Vec::from_iter(pair(key, value));

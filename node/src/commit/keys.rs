@@ -7,7 +7,8 @@
 //! .triune/group/<consumer group>/<topic>/<partition>
 //! ```
 //! Parameters are percent-encoded, as in a URL (RFC 3986, section 3.3).
-//! An option that has no meaning for the cache or the queue is refused, never ignored.
+//! A *step* is one operation of a branch of the transaction. An option that has no meaning for the cache or the queue
+//! is refused, never ignored.
 
 use std::str::FromStr;
 

@@ -52,7 +52,7 @@ pub(crate) enum CommitError {
     /// Nothing has changed, and a retry would fail too.
     Rejected(String),
     /// Nothing has changed. A retry may succeed.
-    Passing(String),
+    Transient(String),
     /// The transaction may have taken effect.
     Unknown,
 }
@@ -83,7 +83,8 @@ impl Commits {
         Ok((committed.header, layout.merge(committed, records).ok_or_else(mismatch)?))
     }
 
-    /// Adds Redis commands to `transaction` and commits it. Returns their replies, or `None` if a guard has failed.
+    /// Adds Redis commands to `transaction` and commits it. Returns their replies, or `None` if a condition of the
+    /// transaction, such as `WATCH`, has failed.
     pub(crate) async fn run_commands(
         &self,
         mut transaction: Transaction,
@@ -105,6 +106,7 @@ impl Commits {
         mut transaction: Transaction,
         options: Options,
     ) -> Result<(Committed, Vec<Published>), Error> {
+        // The client must not be answered while the cache can still return the old value of a bound key.
         let needs_sync = self.bound_keys.are_written_in(&transaction)?;
         if transaction.get::<cache_txn::Txn>().is_some() {
             transaction.part::<cache_txn::Txn>().bytes_max = self.bound_keys.cache.txn_bytes_max();
@@ -130,6 +132,7 @@ impl Commits {
 #[tonic::async_trait]
 impl cache_service::Commits for Commits {
     async fn exec(&self, exec: Exec) -> Result<Option<Vec<Bytes>>, ExecError> {
+        // The cache passes `SOURCE.WAIT` here like a transaction of one command. It only waits, and commits nothing.
         if let [(_, command)] = &exec.commands[..]
             && let Some((name, args)) = command.split_first()
             && name.eq_ignore_ascii_case(b"SOURCE.WAIT")
@@ -137,7 +140,7 @@ impl cache_service::Commits for Commits {
             return redis::wait(&self.sources, args).await.map(|reply| Some(vec![reply])).map_err(ExecError::Refused);
         }
         self.run_commands(Transaction::default(), exec).await.map_err(|error| match error {
-            CommitError::Rejected(text) | CommitError::Passing(text) => ExecError::Refused(text),
+            CommitError::Rejected(text) | CommitError::Transient(text) => ExecError::Refused(text),
             CommitError::Unknown => ExecError::Unknown,
         })
     }
@@ -147,7 +150,7 @@ impl From<Error> for CommitError {
     fn from(error: Error) -> Self {
         let Error::Refused(refusal) = error else { return Self::Unknown };
         match refusal {
-            _ if refusal.as_own::<RetryReason>().is_some() => Self::Passing(format!("TRYAGAIN {refusal}")),
+            _ if refusal.as_own::<RetryReason>().is_some() => Self::Transient(format!("TRYAGAIN {refusal}")),
             Refusal::Denied(_) | Refusal::Auth(AuthError::PermissionDenied) => {
                 Self::Rejected(format!("NOPERM {refusal}"))
             }
@@ -156,13 +159,13 @@ impl From<Error> for CommitError {
             }
             // A missing or disabled user is a mistake in the setup. With `Rejected`, a SQL source would give up every
             // transaction that it has, instead of waiting for the fix.
-            Refusal::Auth(_) => Self::Passing(format!("NOPERM {refusal}")),
+            Refusal::Auth(_) => Self::Transient(format!("NOPERM {refusal}")),
             // The text of this refusal already begins with a Redis error code.
             _ if refusal == cache_store::refusal(cache_txn::TxnError::OutOfMemory) => {
-                Self::Passing(refusal.to_string())
+                Self::Transient(refusal.to_string())
             }
-            Refusal::Exhausted(_) | Refusal::NoSpace | Refusal::Corrupt => Self::Passing(format!("ERR {refusal}")),
-            _ => Self::Passing(format!("TRYAGAIN {refusal}")),
+            Refusal::Exhausted(_) | Refusal::NoSpace | Refusal::Corrupt => Self::Transient(format!("ERR {refusal}")),
+            _ => Self::Transient(format!("TRYAGAIN {refusal}")),
         }
     }
 }

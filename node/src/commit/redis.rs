@@ -6,6 +6,9 @@
 //!
 //! `Commits::run_commands` calls `translate`, commits, and then calls `Layout::replies`. A *cursor* is a named number
 //! that makes a transaction idempotent. A missing one is 0, and setting it to 0 deletes it.
+//!
+//! Each store has a *part* of the transaction, which is selected by its type: `Sequence` for the key-value store,
+//! `CursorTxn` for the cursors, and a `Txn` each for the cache and the queue. A *step* is one operation in a part.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -94,6 +97,7 @@ fn add(to: &mut Transaction, db: u8, args: &[Bytes]) -> Result<Reply, String> {
         b"MQ.COMMIT" => commit_offset(to, rest),
         b"TXN.ONCE" => once(to, rest),
         b"TXN.ADVANCE" => advance(to, rest),
+        // Both read the cursor. `TXN.FORGET` also sets it to 0, which deletes it.
         b"TXN.CURSOR" => cursor(to, rest, None, Reply::Cursor),
         b"TXN.FORGET" => cursor(to, rest, Some(0), Reply::Forgotten),
         _ => {
@@ -189,7 +193,9 @@ fn once(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
     if seconds == 0 {
         return Err("the id must be remembered for at least one second".into());
     }
-    Ok(guarded(to, 0, CursorStep { name, value: Some(1), ttl_ms: Some(u64::from(seconds) * 1_000) }))
+    // The id is a cursor that must be missing (0), and that is then 1 until it expires.
+    let at_most = 0;
+    Ok(guarded(to, at_most, CursorStep { name, value: Some(1), ttl_ms: Some(u64::from(seconds) * 1_000) }))
 }
 
 /// `TXN.ADVANCE name bound value`: the transaction fails if the cursor is above the bound, and otherwise sets it.
@@ -197,7 +203,8 @@ fn advance(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
     let name = args.text("name")?;
     let at_most = args.number("bound")?;
     let next = args.number::<u64>("new value")?;
-    // A cursor that went back would let old work pass again. RESP's integers are signed.
+    // If a cursor could fall, a transaction that has already committed would pass its guard again. The upper limit
+    // exists because RESP's integers are signed.
     if !(at_most..=i64::MAX.cast_unsigned()).contains(&next) {
         return Err("the new value must be at least the bound, and below 2^63".into());
     }

@@ -75,7 +75,8 @@ impl Resolved {
     /// # Errors
     /// Reports the first invalid setting.
     pub(crate) fn start(layers: &Layers) -> Result<Self, ConfigError> {
-        Self::of_member(Texts { layers, defaults: Vec::new() }, 0)
+        let index = 0;
+        Self::of_member(Texts { layers, defaults: Vec::new() }, index)
     }
 
     /// The effective settings, in the order of [`keys::KEYS`].
@@ -97,6 +98,7 @@ impl Resolved {
         let is_set = |it: &Setting| it.origin != Origin::Default || (it.key == "mq.bucket" && !it.value.is_empty());
         let is_shared = |it: &&Setting| is_set(it) && keys::find(it.key).is_some_and(|key| key.is_shared);
         let is_exposed = |listener: &Listener| {
+            // The admin port has no advertised address, so it never counts as exposed.
             listener.advertise_key().and(self.port(*listener)).is_some_and(|port| !port.advertise.is_loopback())
         };
         let shared = self.settings.iter().filter(is_shared).map(|setting| format!("{}={}", setting.key, setting.value));
@@ -153,10 +155,12 @@ impl Resolved {
             settings: KEYS.iter().map(|key| texts.setting(key.path)).collect(),
         };
 
+        // `consensus.protocol` can name a protocol for single groups (replicated logs), which must exist.
         if resolved.consensus.protocols.group_max().is_some_and(|group| group.0 >= resolved.node.groups) {
             return Err(texts.refuse(Invalid { path: "consensus.protocol", expected: "only groups below node.groups" }));
         }
         let own = &resolved.peer_port().advertise;
+        // With `--initial-cluster`, the member may form a cluster instead of joining one, so it can list only itself.
         if !resolved.is_set("node.initial_cluster") && resolved.node.join == [own.clone()] {
             return Err(ConfigError::JoinSelf { own: own.to_string() });
         }
@@ -241,7 +245,7 @@ impl Dev {
         Ok(Self { fresh, root: root.to_owned(), members: members.collect::<Result<_, _>>()? })
     }
 
-    /// Returns the folder that is the members' bucket by default.
+    /// Returns the folder that stands in for the queue's object storage (`mq.bucket`) by default.
     pub(crate) fn bucket_under(root: &str) -> PathBuf {
         std::path::absolute(Path::new(root).join("bucket")).unwrap_or_default()
     }
@@ -297,6 +301,7 @@ impl Texts<'_> {
             ("tls.peer_cert", "tls.peer_key"),
             ("tls.peer_key", "tls.peer_ca"),
         ];
+        // `auth.jwt_method` has a default, so it needs a key only if the operator has written it.
         let jwt = self.layers.find("auth.jwt_method").map(|_| ("auth.jwt_method", "auth.jwt_key"));
         let is_broken = |(key, required): &(&str, &str)| !self.text(key).is_empty() && self.text(required).is_empty();
         if let Some((key, required)) = REQUIRES.into_iter().chain(jwt).find(is_broken) {

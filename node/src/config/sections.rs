@@ -1,7 +1,8 @@
 //! The settings of the binary itself, one struct for each section of the configuration file.
 //!
 //! Each row of `settings!` has the text of `--help`, the field, its parser, and its key: the path in the file, the flag
-//! and the default. `triune member add` copies a `shared` setting to the new member, but not a `local` one.
+//! and the default. `triune member add` copies a `shared` setting to the new member, but not a `local` one. A
+//! `per_member` setting is rejected by `triune dev`, which chooses it for each of its members.
 
 use std::collections::BTreeSet;
 use std::net::Ipv6Addr;
@@ -108,6 +109,7 @@ impl Tls {
     pub(crate) fn clients(&self) -> Option<ClientTls> {
         let client_auth = match (self.client_auth, self.ca.clone()) {
             (Some(true), Some(ca)) => ClientAuth::Required { ca },
+            // `None` is the value `optional`.
             (None, Some(ca)) => ClientAuth::Optional { ca },
             _ => ClientAuth::Off,
         };

@@ -49,6 +49,7 @@ fn similar_setting(name: &str) -> Option<String> {
 /// Returns the known variable that `name` most resembles. Accepts a typing mistake in every six letters, and a name whose end is missing or too long.
 fn nearest(name: &str, known: impl IntoIterator<Item = String>) -> Option<String> {
     let written = name.strip_prefix(PREFIX)?.to_uppercase();
+    // The common start must have at least two words, because one word says too little.
     let extends = |long: &str, short: &str| long.starts_with(short) && short.contains('_');
     let distance = |known: String| {
         let wanted = known.strip_prefix(PREFIX)?;

@@ -64,6 +64,7 @@ pub(crate) async fn assemble(
     if let Some(backup) = host.restored_from()? {
         crate::backup::restore::check_groups(&backup, config.node.groups)?;
     }
+    // A directory that was restored from a backup has the rows of all stores.
     if !cfg!(feature = "all-stores") && host.has_unknown_stores()? {
         return Err(End::refused(
             "this data directory has all three stores, but this binary was built with fewer".into(),

@@ -65,12 +65,12 @@ pub(crate) fn run(dev: Dev) -> ExitCode {
     }
 
     // All members stop on a signal, and also if one of them cannot start.
-    let (end, stop) = watch::channel(false);
-    let end_on_signal = end.clone();
+    let (stop_all, stop) = watch::channel(false);
+    let stop_on_signal = stop_all.clone();
     let mut signal = signalled;
     signals.spawn(async move {
         let _ever = signal.wait_for(|stop| *stop).await;
-        end_on_signal.send_replace(true);
+        stop_on_signal.send_replace(true);
     });
 
     let (reporter, reports) = mpsc::channel();
@@ -84,14 +84,14 @@ pub(crate) fn run(dev: Dev) -> ExitCode {
         match thread.spawn(move || supervise(at, member, files, &stop, &reporter)) {
             Ok(thread) => threads.push(thread),
             Err(error) => {
-                end.send_replace(true);
+                stop_all.send_replace(true);
                 return fail(&error.into());
             }
         }
     }
     // The reports end when the last thread has dropped its sender.
     drop(reporter);
-    let code = monitor(&dev, &reports, &end);
+    let code = monitor(&dev, &reports, &stop_all);
     for thread in threads {
         let _panicked = thread.join();
     }
@@ -99,13 +99,13 @@ pub(crate) fn run(dev: Dev) -> ExitCode {
 }
 
 /// Handles the members' reports until all have stopped.
-fn monitor(dev: &Dev, reports: &mpsc::Receiver<Report>, end: &watch::Sender<bool>) -> ExitCode {
+fn monitor(dev: &Dev, reports: &mpsc::Receiver<Report>, stop_all: &watch::Sender<bool>) -> ExitCode {
     let mut starting = BTreeSet::from_iter(0..dev.members.len());
     let mut ready = BTreeMap::new();
     let mut code = ExitCode::SUCCESS;
     let mut give_up = |error: anyhow::Error| {
         code = fail(&error);
-        end.send_replace(true);
+        stop_all.send_replace(true);
     };
     for report in reports {
         let at = match report {
@@ -167,7 +167,7 @@ fn supervise(
     reporter: &mpsc::Sender<Report>,
 ) {
     let mut pause = PAUSE_MIN;
-    let mut first = true;
+    let mut is_first_run = true;
     while !*stop.borrow() {
         let began = Instant::now();
         let Some(end) = run_once(at, &member, files, stop, reporter) else { break };
@@ -178,11 +178,14 @@ fn supervise(
                 let _gone = reporter.send(Report::Removed(at));
                 break;
             }
-            End::Refused(error) if first => {
+            // A member that cannot start at all has a bad setting or a busy port, and stops the cluster. On a restart,
+            // it tries again.
+            End::Refused(error) if is_first_run => {
                 let _gone = reporter.send(Report::Refused(member.node.name.clone(), error));
                 break;
             }
-            // `AddedAgain`: the member was removed and added again. Either way it restarts with an empty directory.
+            // The data is damaged, or the member was removed and added again. `retire` moves the data aside, so that it
+            // restarts with an empty directory.
             End::Damaged(_) | End::AddedAgain => {
                 tracing::error!("{end}");
                 if let Err(error) = retire(&settings::member(&member)) {
@@ -192,7 +195,7 @@ fn supervise(
             End::Poisoned(_) | End::Panicked(_) | End::Refused(_) => tracing::error!("{end}"),
         }
 
-        first = false;
+        is_first_run = false;
         // The injected fault must not strike the restarted member again.
         member.storage.disk.fail_sync = None;
         if began.elapsed() >= STABLE_AFTER {
@@ -227,7 +230,8 @@ fn run_once(
     let ready = move |cluster| {
         let _gone = reporter.send(Report::Ready(at, cluster));
     };
-    let end = runtime.block_on(run_member(member, files, stop.clone(), false, ready));
+    let shows_progress = false;
+    let end = runtime.block_on(run_member(member, files, stop.clone(), shows_progress, ready));
     runtime.shutdown_timeout(DROP_TIMEOUT);
     Some(end)
 }

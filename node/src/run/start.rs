@@ -69,6 +69,7 @@ async fn run_until_end(config: &Resolved, files: OpenFiles) -> End {
             End::Damaged(reason) => {
                 tracing::error!(reason, "the data is damaged; this member stops voting until it is restored");
             }
+            // The member was removed, and has been added again. It must join without its old data.
             End::AddedAgain => {}
             _ => return end,
         }

@@ -57,7 +57,7 @@ impl Sink for StoreSink {
             }
             Ok(None) => Outcome::Overtaken,
             Err(CommitError::Rejected(reason)) => Outcome::Refused(reason),
-            Err(CommitError::Passing(reason)) => Outcome::Failed(reason),
+            Err(CommitError::Transient(reason)) => Outcome::Failed(reason),
             Err(CommitError::Unknown) => Outcome::Failed("a commit was not confirmed in time".into()),
         }
     }
@@ -67,6 +67,7 @@ impl Sink for StoreSink {
     /// Keys that the user may not delete are left out, because one of them would make all deletions fail.
     async fn invalidations(&self, source: &str, calls: Vec<Call>) -> Result<Vec<Call>, String> {
         let store = Handle::<CacheStore>::new(Arc::clone(&self.commits.bridge));
+        // `classes` says of each cache database whether it is durable or kept only in memory.
         let classes = match store.read_local(cache::Query::Ownership).await.map_err(|refusal| refusal.to_string())? {
             CacheReply::Ownership(ownership) => ownership.layout.classes(),
             other => unreachable!("{other:?} does not answer the query"),
@@ -76,8 +77,8 @@ impl Sink for StoreSink {
         let rules =
             accounts.user(source).filter(|user| accounts.is_enabled() && !user.is_root()).map(|it| rules_of(it));
         let mut deletions = Vec::new();
-        // Two kinds of call count: the deletions of `triune.track`, and commands on databases that are kept only in
-        // memory.
+        // Two kinds of call count. The first is the deletions with which the SQL function `triune.track` invalidates
+        // the keys of a changed row. The second is any command on a database that is kept only in memory.
         for call in calls.iter().filter(|call| call.invalidates || classes.of(call.db) == Class::Memory) {
             let args = Vec::from_iter(call.args.iter().map(|arg| &arg[..]));
             let Ok(command) = Command::resolve(&args) else { continue };
@@ -106,7 +107,11 @@ impl Sink for StoreSink {
     async fn flush(&self) -> Result<(), String> {
         let Commits { bridge, bound_keys, .. } = &*self.commits;
         let flush = async {
-            let read = bridge.call(MemberCall::read::<MqStore>(mq::Query::AwaitDeliveries, true), None, false);
+            // The queue answers this read once the other groups have applied all records that group 0 has sent them.
+            let linearizable = true;
+            let within = None;
+            let needs_leader = false;
+            let read = bridge.call(MemberCall::read::<MqStore>(mq::Query::AwaitDeliveries, linearizable), within, needs_leader);
             let (header, _) =
                 timeout(FLUSH_TIMEOUT, read).await.or(Err(Refusal::TimedOut))?.map_err(|it| it.refusal)?;
             if bound_keys.bindings.is_empty() { Ok(()) } else { bound_keys.sync(header.revision).await }

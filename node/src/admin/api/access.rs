@@ -46,6 +46,7 @@ impl FromRequestParts<AdminApi> for Root {
         }
 
         let visitor = Visitor::identify(&api.logins, request).await?;
+        // Another site's page can point its own host name at this port (DNS rebinding), and then read the answers.
         if visitor.may_be_rebound(request) {
             return Err(forbidden("without users, address the admin API as localhost or by IP address"));
         }
@@ -56,6 +57,7 @@ impl FromRequestParts<AdminApi> for Root {
 }
 
 impl Root {
+    /// Returns the handle through which calls reach the member's state machine.
     pub(super) fn bridge(&self) -> &Bridge {
         self.api.logins.bridge()
     }
@@ -74,7 +76,7 @@ impl Root {
     }
 
     /// Waits until the member table has the addresses and zones of all founding members. The choice of voters for new
-    /// groups depends on them. Only a member that has just started has to wait.
+    /// groups (replicated logs) depends on them. Only a member that has just started has to wait.
     pub(super) async fn await_member_table(&self) -> Result<(), ApiError> {
         let is_complete = async || self.bridge().status().await.is_some_and(|(_, status)| status.is_announced);
         let completion = async {
@@ -166,7 +168,7 @@ fn forbidden(message: &str) -> ApiError {
 const BODY_BYTES_MAX: usize = 16 << 10;
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 const MEMBER_TABLE_POLL: Duration = Duration::from_millis(20);
-/// Longer than a member waits for a founder that does not run.
+/// Longer than a member of a new cluster waits for the addresses of another founding member that does not run.
 const MEMBER_TABLE_TIMEOUT: Duration = Duration::from_secs(6);
 
 #[cfg(test)]

@@ -89,6 +89,7 @@ async fn local_groups(root: &Root) -> Answer<Groups> {
     root.api.console.groups().await.map(Json).map_err(ApiError::of_read)
 }
 
+/// Returns the ID of the named member's data directory (its *disk*). The placement table lists voters by that ID.
 fn disk_of(topology: &Topology, name: &str) -> Result<NodeId, ApiError> {
     match topology.members.iter().find(|member| member.name == name) {
         Some(member) => Ok(member.node()),

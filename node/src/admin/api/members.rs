@@ -27,7 +27,8 @@ pub(super) async fn remove(
 
     let mut topology = root.bridge().topology();
     let is_leaving = |now: &Topology| now.members.iter().any(|member| member.member_id == id && member.is_leaving());
-    // The call is answered only at the end of the removal. Dropping it does not undo an entry that is applied.
+    // The call is answered only at the end of the removal, so the handler also watches the member table. Once the
+    // member is listed as leaving, the removal is in the log, and dropping the call does not stop it.
     let is_removed = tokio::select! {
         true = async { topology.wait_for(is_leaving).await.is_ok() } => false,
         result = root.call(Call::MemberRemove { member: id }) => match result {
@@ -41,6 +42,7 @@ pub(super) async fn remove(
     Ok((StatusCode::ACCEPTED, Json(Removal { id: format!("{id:016x}"), is_removed })))
 }
 
+/// Cancels the removal of a member whose groups are still moving away.
 pub(super) async fn keep(root: Root, Body(request): Body<SelectMember>) -> Answer<Groups> {
     root.catch_up().await?;
     let member = find(&root, &request.member).await?;

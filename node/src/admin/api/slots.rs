@@ -35,6 +35,7 @@ pub(super) async fn rebalance(root: Root, _: Body<Empty>) -> Answer<Slots> {
     change_goal(&root, Step::Rebalance(owners.len() as u32), &owners).await
 }
 
+/// Logs `step`, the command that changes the goal, and answers with the slots after it.
 async fn change_goal(root: &Root, step: Step, owners: &[Option<String>]) -> Answer<Slots> {
     tracing::info!(?step, "changing the slot map");
     root.change(Call::write(Op::Step(step))).await?;
@@ -47,14 +48,17 @@ async fn owners(root: &Root) -> Result<Vec<Option<String>>, ApiError> {
     root.catch_up().await?;
     let Reply::Groups(groups) = root.read(Call::Groups).await? else { return Err(ApiError::unexpected_reply()) };
     let members = root.topology().members;
-    // Disk 0 stands both for no leader and for a member that has not started.
+    // A leader is identified by the ID of its data directory, its *disk*. A group without a leader has 0 there, and so
+    // has a member that has not started. The two must not match.
     let name_of = |disk| members.iter().find(|member| disk != 0 && member.disk == disk).map(|it| it.name.clone());
+    // The groups are in the order of their numbers, and only the first `GROUPS_MAX` can have slots.
     let with_slots = groups.iter().take_while(|status| (status.group as usize) < GROUPS_MAX);
     Ok(with_slots.map(|status| name_of(status.leader_disk)).collect())
 }
 
 async fn describe(root: &Root, owners: &[Option<String>]) -> Answer<Slots> {
-    let reply = root.read(Call::read::<CacheStore>(Query::Ownership, true)).await?;
+    let linearizable = true;
+    let reply = root.read(Call::read::<CacheStore>(Query::Ownership, linearizable)).await?;
     let Some(CacheReply::Ownership(ownership)) = reply.answer() else { return Err(ApiError::unexpected_reply()) };
     let mut ranges = Vec::new();
     for span in ownership.layout.map.spans() {

@@ -23,7 +23,8 @@ pub(super) async fn resume(root: Root, Body(Name { name }): Body<Name>) -> Answe
         return Err(ApiError::conflict(format!("no source named {name} is stopped")));
     }
     tracing::warn!(source = name, "an operator has resumed the source");
-    // A wait makes the leader notice at once that the source was resumed. The status shows how it went.
+    // The leader reads the sources. Asking it to wait for this one makes it notice the change at once. The result of
+    // the wait is dropped, because the statuses below show the outcome.
     let _ = root.api.sources.wait(&name, RESUME_WAIT).await;
     statuses(&root).await.map_err(ApiError::after_change)
 }

@@ -1,4 +1,5 @@
-//! The metrics of the shared limits, and the warning before one is reached.
+//! The metrics of the limits that all clients share, such as the number of connections, and the warning before one is
+//! reached.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

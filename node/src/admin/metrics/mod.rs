@@ -121,8 +121,9 @@ fn export_consensus(page: &mut Page, header: &Header, status: &Status) {
     page.gauge("etcd_server_proposals_committed_total", "The last index known to be committed", status.commit);
     page.gauge("etcd_server_proposals_applied_total", "The last index applied", status.applied);
     page.gauge("etcd_server_proposals_pending", "Requests that wait for the leader or a quorum", status.pending);
-    page.counter("etcd_server_proposals_failed", "Proposals that failed or timed out", status.proposals.1);
-    page.counter("triune_proposals", "Proposals made at this member", status.proposals.0);
+    let (proposals, proposals_failed) = status.proposals;
+    page.counter("etcd_server_proposals_failed", "Proposals that failed or timed out", proposals_failed);
+    page.counter("triune_proposals", "Proposals made at this member", proposals);
     page.gauge("triune_caught_up", "Whether all committed entries are applied", u64::from(status.caught_up));
     page.gauge("triune_groups", "Groups with a replica here", status.groups);
     page.gauge("triune_groups_led", "Groups that this member leads", status.groups_led);
@@ -137,6 +138,7 @@ fn export_consensus(page: &mut Page, header: &Header, status: &Status) {
 
 fn export_space(page: &mut Page, status: &Status) {
     let alarms = [AlarmKind::NoSpace, AlarmKind::Corrupt].map(|kind| {
+        // Kinds are compared by name, because the alarm of the quota is also called NOSPACE.
         let count = status.alarms.iter().filter(|(_, active)| active.name() == kind.name()).count();
         ([("kind", kind.name().to_lowercase())], ConstGauge::new(count))
     });

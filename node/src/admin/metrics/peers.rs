@@ -1,6 +1,7 @@
 //! Metrics of the network between members, and the probe that measures round trips.
 //!
-//! The transport identifies a peer by its disk id. As in etcd, the label `To` holds the member id.
+//! The transport identifies a peer by its *disk id*, which changes when the member starts with an empty data directory.
+//! As in etcd, the label `To` holds the member id.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

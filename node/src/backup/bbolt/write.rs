@@ -85,7 +85,7 @@ impl<'a> Writer<'a> {
         if HEADER_BYTES + node.bytes <= page_bytes || node.elements.len() < 2 * ELEMENTS_MIN {
             return Ok(());
         }
-        // The next node may be the last of its level, so it starts with the minimum.
+        // The last `ELEMENTS_MIN` elements stay for the next node, because it may get no others.
         let full: Vec<_> = node.elements.drain(..node.elements.len() - ELEMENTS_MIN).collect();
         node.bytes = node.elements.iter().map(Element::bytes).sum();
         let parent = self.write_node(level, full)?;

@@ -41,6 +41,7 @@ pub(super) fn write_buckets(accounts: &Accounts, file: &mut Writer<'_>) -> std::
 
     // etcd cannot disable a user, so a disabled one is left out.
     for User { name, passwords, roles, .. } in accounts.users().map(|account| &account.user).filter(|u| !u.disabled) {
+        // A Triune user can have several passwords, and an etcd user only one. The last one with a bcrypt hash is kept.
         let bcrypt = passwords.iter().map(|password| password.bcrypt.clone()).rfind(|hash| !hash.is_empty());
         let no_password = Some(bcrypt.is_none());
         let user =
@@ -69,7 +70,8 @@ impl Import {
     }
 
     pub(super) fn into_rows(mut self) -> StoreBatch {
-        // etcd accepts no token from before its last change, so none of those may become valid again.
+        // etcd rejects a token that is older than the last change of any user or role. Triune keeps such a limit for
+        // each user, so all get the snapshot's revision. Otherwise an old token would become valid again.
         let revision = self.revision.max(1);
         for user in &mut self.users {
             user.revision = revision;

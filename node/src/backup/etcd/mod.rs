@@ -1,6 +1,7 @@
 //! etcd's snapshot: a [bbolt] file with the key-value store, its leases, and the users and roles.
 //!
-//! The bucket `key` has the same rows as Triune's history. Members and alarms are not converted in either direction.
+//! A *row* is a key with its value in Triune's state file, and a *view* is an unchanging read of the rows. The bucket
+//! `key` has the same rows as Triune's table of revisions. Members and alarms are not converted in either direction.
 //!
 //! Source: `server/storage/schema` of etcd 3.7. These buckets are the same in 3.4.
 
@@ -19,7 +20,7 @@ use triune_storage::{OrderedStore, StoreView, Table};
 
 use super::bbolt::{self, Meta, Writer};
 use super::{Error, Importer, ReadSeek};
-use crate::backup::kv_mark;
+use crate::backup::kv_metadata;
 
 /// The page size that etcd uses on most machines. It can read any other.
 pub(crate) const PAGE_BYTES: u32 = 4096;
@@ -59,11 +60,12 @@ fn write_buckets(view: &dyn StoreView, mut file: Writer<'_>) -> Result<Meta, Err
     })?;
     file.end_bucket(LEASE)?;
 
-    // The store's mark row has the compaction in force (`compacted`), and the last one whose rows are all removed
-    // (`swept`). If the two differ, etcd finishes the compaction at its first start.
-    let mark = kv_mark(view)?;
-    for (key, revision) in [(FINISHED_COMPACTION, mark.swept), (SCHEDULED_COMPACTION, mark.compacted)] {
+    // The store's row of metadata (`MarkRow`) has the compaction in force (`compacted`), and the last one whose rows
+    // are all removed (`swept`). If the two differ, etcd finishes the compaction at its first start.
+    let metadata = kv_metadata(view)?;
+    for (key, revision) in [(FINISHED_COMPACTION, metadata.swept), (SCHEDULED_COMPACTION, metadata.compacted)] {
         if revision > 0 {
+            // etcd's encoding of a revision: the main revision, an underscore, and the sub-revision 0.
             file.put(key, &[&revision.to_be_bytes()[..], b"_", &[0; 8]].concat())?;
         }
     }
@@ -76,7 +78,8 @@ fn write_buckets(view: &dyn StoreView, mut file: Writer<'_>) -> Result<Meta, Err
     Ok(file.finish()?)
 }
 
-/// Writes the snapshot's keys, leases and users to `store`, as the rows of group 0.
+/// Writes the snapshot's keys, leases and users to `store`, as the rows of group 0, the replicated log that has the
+/// key-value store.
 pub(super) fn import(file: &mut dyn ReadSeek, store: &dyn OrderedStore) -> Result<(), Error> {
     let (mut reader, buckets) = bbolt::Reader::open(file)?;
     if ![KEY, META].iter().all(|required| buckets.iter().any(|(name, _)| name == required)) {
@@ -85,29 +88,29 @@ pub(super) fn import(file: &mut dyn ReadSeek, store: &dyn OrderedStore) -> Resul
 
     let mut rows = Importer::new(store);
     let mut accounts = auth::Import::default();
-    let mut mark = MarkRow { applied: IMPORT_INDEX, ..MarkRow::BLANK };
+    let mut metadata = MarkRow { applied: IMPORT_INDEX, ..MarkRow::BLANK };
     for (name, bucket) in buckets {
         let name = String::from_utf8_lossy(&name);
         reader.scan(bucket, &mut |key, value| match &*name {
-            KEY => import_change(&mut rows, &mut mark.revision, key, value),
+            KEY => import_change(&mut rows, &mut metadata.revision, key, value),
             LEASE => {
                 let Lease { ttl_s, remaining_s, .. } = Lease::decode(value)?;
                 let row = LeaseRow { ttl_s, remaining_s, granted: IMPORT_INDEX };
                 rows.push((TABLES.leases, key, Some(row.encode_to_vec().into())))
             }
             META if key == FINISHED_COMPACTION || key == SCHEDULED_COMPACTION => {
-                mark.compacted = mark.compacted.max(leading_number(&value)?);
+                metadata.compacted = metadata.compacted.max(leading_number(&value)?);
                 Ok(())
             }
             _ => accounts.add(&name, &key, &value),
         })?;
     }
     // etcd does not store its revision, and a compaction may have removed the last change.
-    mark.revision = mark.revision.max(mark.compacted);
+    metadata.revision = metadata.revision.max(metadata.compacted);
     for row in accounts.into_rows().ops {
         rows.push(row)?;
     }
-    rows.push(mark.row(TABLES))?;
+    rows.push(metadata.row(TABLES))?;
     rows.commit()
 }
 
@@ -128,7 +131,8 @@ fn scan(
     mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), Error>,
 ) -> Result<(), Error> {
     let mut result = Ok(());
-    view.scan(table, (Unbounded, Unbounded), false, &mut |key, value| {
+    let reverse = false;
+    view.scan(table, (Unbounded, Unbounded), reverse, &mut |key, value| {
         result = visit(key, value);
         result.is_ok()
     })?;

@@ -107,6 +107,7 @@ impl Backup {
         let (View { groups, disk, .. }, parts) = self.view_from(index).await?;
         // The request may have been admitted before this member had the user table.
         self.check_rights()?;
+        // Only `send` can succeed. The other two run until they find a reason to cancel the backup.
         tokio::select! {
             result = self.send(responder, groups, &parts, cluster, permit) => result,
             result = self.supervise(&*disk) => result,
@@ -151,14 +152,16 @@ impl Backup {
     async fn catch_up(&self) -> Result<(ClusterId, u64), Status> {
         let bridge = self.logins.bridge();
         // Only the wait matters: once the health check has passed, this member has applied every acknowledged write.
-        match bridge.call(Call::Health, self.allow_stale.then_some(QUORUM_TIMEOUT), false).await {
+        let needs_leader = false;
+        match bridge.call(Call::Health, self.allow_stale.then_some(QUORUM_TIMEOUT), needs_leader).await {
             Ok(_) => {}
             Err(_) if self.allow_stale => tracing::warn!("cannot reach a quorum; this backup may lack recent writes"),
             Err(error) => return Err(status_of(&error.refusal)),
         }
 
+        let within = None;
         let (header, reply) =
-            bridge.call(Call::Status, None, false).await.map_err(|error| status_of(&error.refusal))?;
+            bridge.call(Call::Status, within, needs_leader).await.map_err(|error| status_of(&error.refusal))?;
         let Reply::Status(status) = reply else { return Err(mismatch()) };
         if status.applied == 0 {
             return Err(failed("this member has no data yet"));
@@ -175,7 +178,8 @@ impl Backup {
         let bridge = self.logins.bridge();
         let is_etcd = matches!(self.format, Format::Etcd);
         let global = views::global_groups(bridge).await?;
-        // One group is consistent by itself, and needs no pause.
+        // One group is consistent by itself, and needs no pause. etcd's snapshot has only group 0, which has the
+        // key-value store.
         if is_etcd || global.len() == 1 {
             let view = timeout(FLUSH_TIMEOUT, views::flushed(bridge, &[(FIRST_GROUP, index)].into())).await;
             let view = view.map_err(|_| status_of(&Refusal::TimedOut))??;
@@ -191,6 +195,7 @@ impl Backup {
         }
         // A user without the right to a backup must not pause the queue.
         self.check_rights()?;
+        // `consistent` repeats its attempt while cache slots move between groups, so only this timeout ends it.
         let views = timeout(FLUSH_TIMEOUT, pause::consistent(bridge, &self.shared.relay, &global)).await;
         views.map_err(|_| failed("cache slots keep moving, or a disk is too slow; try again later"))?
     }

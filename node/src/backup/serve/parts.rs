@@ -81,7 +81,9 @@ impl Parts {
         let answers = join_all(self.0.iter().map(|part| part.ask(step, STEP_TIMEOUT))).await;
         let mut are_all_frozen = true;
         for answer in answers {
-            are_all_frozen &= answer?.is_frozen;
+            if !answer?.is_frozen {
+                are_all_frozen = false;
+            }
         }
         Ok(are_all_frozen)
     }
@@ -141,6 +143,7 @@ impl Part {
             match &self.source {
                 Source::Here(source) => Some(source.serve(request).await),
                 Source::Peer(relay, disk) => {
+                    // The relay repeats a request that has no response after an eighth of the limit.
                     Response::decode(relay.ask_patiently(*disk, request.encode_to_vec().into(), limit / 8).await).ok()
                 }
             }
@@ -158,8 +161,8 @@ impl Part {
 
 /// Chooses the member from which to read a group, or `None` if the group has no leader or no usable voter.
 ///
-/// The best voter stays in the cluster, and keeps the group after any move that is under way (the row's *target*).
-/// Among those it is this member, which needs no network, and then the leader.
+/// The best voter stays in the cluster, and keeps the group after any move that is under way (the *target* in the
+/// group's row of the placement table). Among those it is this member, which needs no network, and then the leader.
 fn best_voter<'a>(bridge: &Bridge, topology: &'a Topology, group: GroupId) -> Option<&'a MemberRecord> {
     let row = topology.placement.rows.get(&group)?;
     let leader = topology.leader_of(group)?;
@@ -174,7 +177,11 @@ fn best_voter<'a>(bridge: &Bridge, topology: &'a Topology, group: GroupId) -> Op
     };
     topology.members.iter().filter(|member| is_able(member.node())).max_by_key(|member| {
         let disk = member.node();
-        (!member.is_leaving(), row.target().any(|it| it == disk), disk == topology.node, disk == leader)
+        let stays = !member.is_leaving();
+        let keeps_group = row.target().any(|it| it == disk);
+        let is_here = disk == topology.node;
+        // Tuples compare from the left, and `true` is greater.
+        (stays, keeps_group, is_here, disk == leader)
     })
 }
 

@@ -53,7 +53,7 @@ pub(super) async fn consistent(
         // Group 0 is frozen first and released last. A second backup fails to freeze it and tries again, so they take
         // turns.
         if slots.phase() == Phase::Settled && freeze.begin(&[FIRST_GROUP]).await? {
-            // While group 0 has all slots, no transaction spans groups.
+            // While group 0 has all cache slots, no transaction spans groups, so there are no decisions to pause.
             let has_decisions = slots.map.sole_group() != Some(FIRST_GROUP);
             let view = while_frozen(freeze, global, &parts, has_decisions).await;
             let first_lasted = freeze.end(&[FIRST_GROUP]).await;
@@ -103,7 +103,9 @@ async fn while_frozen(
 
 /// Combines the answers of the global groups and of the data groups.
 fn both((global, data): (Result<bool, Status>, Result<bool, Status>)) -> Result<bool, Status> {
-    Ok(global? & data?)
+    let is_global_frozen = global?;
+    let is_data_frozen = data?;
+    Ok(is_global_frozen && is_data_frozen)
 }
 
 /// Pauses group 0's decisions on transactions across groups while it awaits `views`. Returns `None` unless the pause has
@@ -128,11 +130,13 @@ async fn without_decisions(
 
 /// Reads linearizably which group has each cache slot, and whether slots are moving.
 async fn slot_layout(bridge: &Bridge) -> Result<Layout, Status> {
-    match call(bridge, FIRST_GROUP, Call::read::<cache::CacheStore>(cache::Query::Ownership, true)).await?.answer() {
+    let linearizable = true;
+    let read = Call::read::<cache::CacheStore>(cache::Query::Ownership, linearizable);
+    match call(bridge, FIRST_GROUP, read).await?.answer() {
         Some(cache::CacheReply::Ownership(ownership)) => Ok(ownership.layout),
         _ => Err(mismatch()),
     }
 }
 
-/// How often a failed attempt is repeated. It is few, because each attempt pauses the consumers.
+/// How often a failed attempt is repeated. The number is small, because each attempt pauses the consumers.
 const RETRIES_MAX: u32 = 2;

@@ -48,14 +48,20 @@ pub(super) struct Request {
     pub(super) offset: u64,
 }
 
+/// What a request asks of a source. A backup sends them in this order, and `KeepAlive` in between.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
 pub(super) enum Step {
+    /// Does nothing, but keeps the source from expiring.
     KeepAlive = 0,
     Freeze = 1,
+    /// Takes a view of each group.
     View = 2,
+    /// Ends the freeze. The views stay.
     Release = 3,
+    /// Computes the length of each view's encoding, its *snapshot*.
     Measure = 4,
     Read = 5,
+    /// Drops the views.
     Close = 6,
 }
 

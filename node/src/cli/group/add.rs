@@ -1,6 +1,7 @@
 //! `triune group add`: chooses a number of data groups, says what they will change, and adds them.
 //!
-//! A *data group* stores partitions on three members only, so the queue can grow with the members. Groups cannot be removed.
+//! A *data group* is a replicated log that stores queue partitions on three members only, so the queue can grow with
+//! the members. Groups cannot be removed.
 
 use std::collections::BTreeSet;
 
@@ -71,6 +72,7 @@ fn plan(groups: &Groups, total: u32) -> String {
     let total = total as usize;
     let members = groups.members.iter().filter(|it| it.is_started && !it.is_leaving).count().max(1);
     let voters = DATA_VOTERS.min(members);
+    // This also counts the groups that are not data groups.
     let all = groups.groups.len() - before + total;
 
     let mut lines = vec![

@@ -76,6 +76,7 @@ pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
         }
         Action::Add(options) => add::run(options).await?,
         Action::Pace { rate, pause, resume, target } => {
+            // `None` keeps the present value.
             let is_paused = (pause || resume).then_some(pause);
             pace(&target, SetPace { bytes_per_s: rate, is_paused }).await?.summary()
         }

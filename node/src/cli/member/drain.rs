@@ -20,14 +20,15 @@ use crate::cli::client::Target;
 use crate::cli::group::add::grow;
 use crate::cli::group::follow::follow_with;
 
-/// A cluster that has data groups.
-pub(super) struct Placed {
+/// A client of the admin API, for a cluster that has data groups. It reads and changes their *placement*: which members
+/// store each group.
+pub(super) struct PlacementClient {
     admin: AdminClient,
     /// The latest state that the cluster has reported.
     groups: Groups,
 }
 
-impl Placed {
+impl PlacementClient {
     /// Returns `None` if the cluster has no data groups, or is not Triune. Only a cluster with data groups needs its
     /// admin port for this.
     pub(super) async fn find(server: &Server, target: &Target) -> anyhow::Result<Option<Self>> {

@@ -2,7 +2,7 @@
 //!
 //! The commands use etcd's API, so they work with any etcd-compatible server. A cluster with *data groups* (replicated
 //! logs of queue partitions, each on some members) must first move them off a member that leaves. `drain.rs` follows
-//! that through the admin API. `Placed::find` returns `None` for any other cluster.
+//! that through the admin API. `PlacementClient::find` returns `None` for any other cluster.
 
 #[cfg_attr(not(feature = "all-stores"), path = "no_drain.rs")]
 mod drain;
@@ -25,7 +25,7 @@ use triune_kv::pb::etcdserverpb::{
 };
 use triune_listener::HostPort;
 
-use self::drain::Placed;
+use self::drain::PlacementClient;
 use super::client::{Channel, Target, refused};
 use super::output::print_line;
 use super::start_command::{NewMember, StartCommand, connectable, host_port};
@@ -110,9 +110,9 @@ async fn list(common: CommonOptions) -> anyhow::Result<()> {
     let MemberList { header, members } = server.members().await?;
     let mut all_progress = all_progress(&members, &common.target).await;
     // Any user may list the members, but only root can see through the admin API which of them are leaving.
-    if let Ok(Some(placed)) = Placed::find(&server, &common.target).await {
+    if let Ok(Some(placement)) = PlacementClient::find(&server, &common.target).await {
         for (member, progress) in members.iter().zip(&mut all_progress) {
-            progress.is_leaving = placed.is_leaving(member);
+            progress.is_leaving = placement.is_leaving(member);
         }
     }
 
@@ -148,7 +148,7 @@ async fn add(Add { new, learner, common }: Add) -> anyhow::Result<()> {
         );
     }
     // This only selects the advice below, so a failure must not prevent the addition.
-    let placed = Placed::find(&server, &common.target).await;
+    let placement = PlacementClient::find(&server, &common.target).await;
 
     let request = add_request(name, peer_url(peer_addr, before.first()), learner)?;
     let response = server.client().member_add(request).await.map_err(|status| server.refused(&status))?;
@@ -163,13 +163,13 @@ async fn add(Add { new, learner, common }: Add) -> anyhow::Result<()> {
         return print_json(answer.header.unwrap_or_default(), &json!({ "member": member, "start": start.to_string() }));
     }
 
-    let next = match placed {
+    let next = match placement {
         Ok(Some(_)) | Err(_) => "it gets its share of the groups once it runs",
         Ok(None) if learner => "it becomes a voter after `triune member promote`",
         Ok(None) => "it becomes a voter once it has caught up",
     };
     print_line(&format!("member {} added; {next}. Start it with:\n\n  {start}\n", id_text(member.id)));
-    if new.mq_rack.is_none() && matches!(placed, Ok(Some(placed)) if placed.has_zones()) {
+    if new.mq_rack.is_none() && matches!(placement, Ok(Some(placement)) if placement.has_zones()) {
         print_line("Other members have a zone. Add --mq-rack ZONE to this command.");
     }
     if uses_tls {
@@ -184,8 +184,8 @@ async fn add(Add { new, learner, common }: Add) -> anyhow::Result<()> {
 async fn remove(Change { member, common }: Change) -> anyhow::Result<()> {
     let server = Server::connect(&common.target).await?;
     let member = server.find(&member).await?;
-    let after = match Placed::find(&server, &common.target).await? {
-        Some(placed) => placed.remove(&server, &common.target, &[&member]).await?,
+    let after = match PlacementClient::find(&server, &common.target).await? {
+        Some(placement) => placement.remove(&server, &common.target, &[&member]).await?,
         None => {
             let _bar = progress::bar("draining", Unit::None, None).with_message(member.name.escape_debug().to_string());
             server.remove(&common.target, &member).await?
@@ -198,16 +198,18 @@ async fn remove(Change { member, common }: Change) -> anyhow::Result<()> {
 async fn keep(Change { member, common }: Change) -> anyhow::Result<()> {
     let server = Server::connect(&common.target).await?;
     let member = server.find(&member).await?;
-    let placed = Placed::find(&server, &common.target).await?.filter(|placed| placed.is_leaving(&member));
-    let mut placed = placed.with_context(|| format!("found no removal of {} to cancel", label(&member)))?;
-    placed.keep(&member).await?;
+    let placement =
+        PlacementClient::find(&server, &common.target).await?.filter(|placement| placement.is_leaving(&member));
+    let mut placement = placement.with_context(|| format!("found no removal of {} to cancel", label(&member)))?;
+    placement.keep(&member).await?;
     common.report(&server.members().await?, &format!("{} stays", title(&member)))
 }
 
 async fn promote(Change { member, common }: Change) -> anyhow::Result<()> {
     let server = Server::connect(&common.target).await?;
     let member = server.find(&member).await?;
-    let has_data_groups = !matches!(Placed::find(&server, &common.target).await, Ok(None));
+    // `find` fails only after the server has said that it has data groups.
+    let has_data_groups = !matches!(PlacementClient::find(&server, &common.target).await, Ok(None));
     ensure!(!has_data_groups, "a cluster with data groups chooses its voters itself");
 
     let request = MemberPromoteRequest { id: member.id };
@@ -365,7 +367,8 @@ async fn wait_until_removed(target: &Target, before: &MemberList, removed: &[&Me
 
 /// Returns the first list of an endpoint that is of the same cluster as `before`, and has none of `removed`.
 async fn list_without(target: &Target, before: &MemberList, removed: &[&Member]) -> Option<MemberList> {
-    // A removed member accepts connections until it has stopped, but no longer answers. The members that stay are last.
+    // A removed member accepts connections until it has stopped, but no longer answers. The callers put the members
+    // that stay at the end of the endpoints, so the search begins there.
     for endpoint in target.endpoints().iter().rev() {
         let Ok(channel) = target.connect(endpoint).await else { continue };
         let Ok(list) = (Server { endpoint: endpoint.clone(), channel }).members().await else { continue };
@@ -433,6 +436,7 @@ async fn all_progress(members: &[Member], target: &Target) -> Vec<Progress> {
         });
     }
     let answers = requests.join_all().await;
+    // The lag is measured against the highest commit index. In a status, leader 0 means that there is none.
     let top = answers.iter().filter_map(|(_, status)| status.as_ref()).map(|status| status.raft_index).max();
     let mut all_progress = vec![Progress::default(); members.len()];
     for (at, status) in answers {

@@ -1,13 +1,14 @@
 //! Stands in for `drain.rs` in a binary that lacks a store. Such a binary has no admin API and knows nothing of data
-//! groups, so `find` never yields a value, and the methods cannot be reached.
+//! groups (replicated logs that only some members store), so `find` never yields a value, and the methods cannot be
+//! reached.
 
 use triune_kv::pb::etcdserverpb::Member;
 
 use super::{MemberList, Server, Target};
 
-pub(super) enum Placed {}
+pub(super) enum PlacementClient {}
 
-impl Placed {
+impl PlacementClient {
     pub(super) async fn find(_: &Server, _: &Target) -> anyhow::Result<Option<Self>> {
         Ok(None)
     }

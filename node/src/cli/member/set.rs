@@ -2,13 +2,16 @@
 //! remember nothing.
 //!
 //! It checks the list, adds *data groups* (replicated logs of queue partitions) if asked to, and then adds or removes
-//! members. `Placed` stands for a cluster with data groups, where a removal first moves them to other members.
+//! members. A `PlacementClient` exists only for a cluster with data groups, where a removal first moves them to other
+//! members.
 
 use anyhow::{Context as _, anyhow, ensure};
 use clap::Args;
 use triune_kv::pb::etcdserverpb::{Member, MemberRemoveRequest};
 
-use super::{CommonOptions, MemberList, Placed, Server, add_request, addresses, all_progress, label, peer_url};
+use super::{
+    CommonOptions, MemberList, PlacementClient, Server, add_request, addresses, all_progress, label, peer_url,
+};
 use crate::cli::client::Target;
 use crate::config::{InitialMember, check_distinct, parse_members};
 
@@ -43,38 +46,39 @@ pub(super) async fn run(Options { members, require_healthy, data_groups, common 
 
     let mut changes = Vec::new();
     if let Some(total) = data_groups
-        && Placed::grow(&common.target, total, &surplus).await?
+        && PlacementClient::grow(&common.target, total, &surplus).await?
     {
         changes.push(format!("new topics use {total} data groups"));
     }
-    let mut placed = Placed::find(&server, &common.target).await?;
-    if let Some(placed) = &mut placed {
+    let mut placement = PlacementClient::find(&server, &common.target).await?;
+    if let Some(placement) = &mut placement {
         let kept = Vec::from_iter(members.iter().filter(|member| !surplus.contains(member)).cloned());
         if require_healthy {
             check_hosts(&kept, &common.target).await?;
         }
         for member in &kept {
-            if placed.is_leaving(member) {
-                placed.keep(member).await?;
+            if placement.is_leaving(member) {
+                placement.keep(member).await?;
                 changes.push(format!("member {} stays; its removal is cancelled", label(member)));
             }
         }
     }
 
-    let next = if placed.is_some() {
+    let next = if placement.is_some() {
         "gets its share of the groups once it runs"
     } else {
         "becomes a voter once it has started and caught up"
     };
     for InitialMember { name, peer } in missing {
-        let request = add_request(name, peer_url(peer, members.first()), false)?;
+        let is_learner = false;
+        let request = add_request(name, peer_url(peer, members.first()), is_learner)?;
         server.client().member_add(request).await.map_err(|status| server.refused(&status))?;
         changes.push(format!("member {name} added; it {next}"));
     }
 
     changes.extend(surplus.iter().map(|member| format!("member {} removed", label(member))));
-    let after = match placed {
-        Some(placed) => placed.remove(&server, &common.target, &surplus).await?,
+    let after = match placement {
+        Some(placement) => placement.remove(&server, &common.target, &surplus).await?,
         None => remove_all(&server, &common.target, surplus).await?,
     };
     if changes.is_empty() {
@@ -103,6 +107,7 @@ fn compare<'a>(
     members: &'a [Member],
     wanted: &'a [InitialMember],
 ) -> anyhow::Result<(Vec<&'a InitialMember>, Vec<&'a Member>)> {
+    // A member that was added without a name has none until it starts, so its address identifies it.
     let is = |member: &Member, it: &InitialMember| match member.name.as_str() {
         "" => addresses(&member.peer_ur_ls) == it.peer.as_str(),
         name => name == it.name,
@@ -133,10 +138,11 @@ async fn check_voters(kept: &[Member], needs_all: bool, target: &Target) -> anyh
     Ok(())
 }
 
-/// Fails if one of the `kept` members has run before and is unreachable now. This includes the learners of group 0,
-/// because they vote in data groups. A member without client URLs has never run.
+/// Fails if one of the `kept` members has run before and is unreachable now. This includes the members that etcd's API
+/// lists as learners, because they vote in data groups. A member without client URLs has never run.
 async fn check_hosts(kept: &[Member], target: &Target) -> anyhow::Result<()> {
     let progress = kept.iter().zip(all_progress(kept, target).await);
+    // `leads` is `None` if the member has not answered.
     let down = progress.filter(|(member, progress)| progress.leads.is_none() && !member.client_ur_ls.is_empty());
     let down = Vec::from_iter(down.map(|(member, _)| label(member)));
     ensure!(
@@ -165,6 +171,7 @@ async fn remove_others(server: &Server, mut members: Vec<&Member>) -> anyhow::Re
     while let Some(member) = members.pop() {
         match server.client().member_remove(MemberRemoveRequest { id: member.id }).await {
             Ok(_) => refusals = 0,
+            // Once every remaining member has been refused in a row, no order works.
             Err(status) if status.message().contains("unhealthy") && refusals < members.len() => {
                 refusals += 1;
                 members.insert(0, member);

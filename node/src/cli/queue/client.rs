@@ -74,7 +74,8 @@ impl Client {
         })
     }
 
-    /// Sends a request in the newest version. If the connection fails, it tries each known member once.
+    /// Sends a request in the newest version that identifies topics by name, so `topic_id` is always 0. If the
+    /// connection fails, it tries each known member once.
     pub(super) fn call<A: Api>(&mut self, request: &A) -> anyhow::Result<A::Response> {
         decode::<A>(self.exchange(&encode(request))?)
     }
@@ -113,13 +114,15 @@ impl Client {
         Ok(())
     }
 
-    /// Routes each partition to its running replica with this place in the list, where the leader is first. If the list
-    /// has no such place, all replicas have refused, and the last reason is the error.
+    /// Routes each partition to the replica at index `place` of its in-sync replicas, where the leader is first. Each
+    /// round of `at_replicas` thus tries the next one. If the list is shorter, all replicas have refused, and the last
+    /// reason is the error.
     fn reroute(&mut self, refused: Refused, place: usize) -> anyhow::Result<Vec<Partition>> {
         let names: BTreeSet<_> = refused.iter().map(|((name, _), _)| name.clone()).collect();
         let mut topics = BTreeMap::new();
         for name in names {
-            let metadata = self.metadata(&name, false)?;
+            let create = false;
+            let metadata = self.metadata(&name, create)?;
             topics.insert(name, metadata);
         }
 
@@ -202,7 +205,9 @@ impl Client {
             for found in client.call(&request)?.topics.into_iter().flat_map(|topic| topic.partitions) {
                 let index = found.partition_index;
                 match found.error_code.into_result().with_context(|| format!("partition {index} of {topic}")) {
-                    Err(error) if is_local(found.error_code) => refused.push(((topic.into(), index), error)),
+                    Err(error) if may_succeed_elsewhere(found.error_code) => {
+                        refused.push(((topic.into(), index), error));
+                    }
                     Err(error) => return Err(error),
                     Ok(()) => {
                         offsets.insert(index, found.offset);
@@ -260,7 +265,7 @@ pub(super) fn select_partitions(topic: &MetadataResponseTopic, chosen: Option<u1
 }
 
 /// Whether a read may succeed at another member, because this one lacks the partition, lags or has damaged records.
-pub(super) const fn is_local(code: ErrorCode) -> bool {
+pub(super) const fn may_succeed_elsewhere(code: ErrorCode) -> bool {
     matches!(code, ErrorCode::NOT_LEADER_OR_FOLLOWER | ErrorCode::KAFKA_STORAGE_ERROR)
 }
 
@@ -271,7 +276,8 @@ pub(super) fn check(code: ErrorCode, message: Option<String>) -> anyhow::Result<
 
 /// Greets the member, and logs in with SASL PLAIN (RFC 4616). A refusal has the kind `PermissionDenied`.
 fn log_in(mut stream: Stream, login: Option<(&str, &str)>) -> io::Result<Stream> {
-    // Without this greeting, a member may take the client for kafkajs, and refuse a Fetch.
+    // `ApiVersions` comes first, as with other clients. Without it, a member may take the client for kafkajs, and
+    // refuse a Fetch.
     round_trip(&mut stream, &encode(&ApiVersionsRequest::default()))?;
     let Some((user, password)) = login else { return Ok(stream) };
     // What follows a colon is probably a password.
@@ -318,7 +324,7 @@ fn round_trip(stream: &mut Stream, request: &[u8]) -> io::Result<Vec<u8>> {
 pub(super) const READ_COMMITTED: i8 = 1;
 /// Kafka's special timestamps ask for an end of the partition: this one for its first offset.
 const EARLIEST: i64 = -2;
-/// Like [`EARLIEST`], without the records that are only in the bucket (KIP-405).
+/// Like [`EARLIEST`], without the records that are only in object storage (KIP-405).
 pub(super) const EARLIEST_LOCAL: i64 = -4;
 const LATEST: i64 = -1;
 /// A member holds a request for up to 10 s during an election.

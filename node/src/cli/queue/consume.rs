@@ -15,7 +15,9 @@ use serde_json::{Value, json};
 use triune_mq::wire::{FetchOrderPartition, FetchOrderRequest, FetchPartition, FetchRequest, FetchTopic};
 use triune_mq::{Batch, CommittedFilter, Record};
 
-use super::client::{Brokers, Client, Partition, READ_COMMITTED, Refused, check, is_local, select_partitions};
+use super::client::{
+    Brokers, Client, Partition, READ_COMMITTED, Refused, check, may_succeed_elsewhere, select_partitions,
+};
 use crate::progress::{self, Unit};
 
 #[derive(Debug, Args)]
@@ -89,9 +91,11 @@ pub(crate) fn run(options: Options) -> anyhow::Result<()> {
     let mut client = Client::new(brokers)?;
     let mut cursors = BTreeMap::new();
     for topic in BTreeSet::from_iter(topics) {
-        let partitions = select_partitions(&client.topic(&topic, false)?, partition)?;
+        let create = false;
+        let partitions = select_partitions(&client.topic(&topic, create)?, partition)?;
         for (index, stored) in partitions.clone().zip(client.offsets(&topic, partitions)?) {
-            let start = if offset < 0 { stored.end + offset } else { offset }.max(stored.start).min(stored.end);
+            let requested = if offset < 0 { stored.end + offset } else { offset };
+            let start = requested.max(stored.start).min(stored.end);
             let wanted = start..if follow { i64::MAX } else { stored.end };
             cursors.insert((topic.clone(), index), Cursor { wanted, fetched_end: start, batches: VecDeque::new() });
         }
@@ -99,7 +103,7 @@ pub(crate) fn run(options: Options) -> anyhow::Result<()> {
 
     let available = cursors.values().map(|it| it.wanted.end.abs_diff(it.wanted.start)).fold(0, u64::saturating_add);
     let records_max = count.map_or(available, |count| count.min(available));
-    // The reader of a pipe may print to the same terminal.
+    // The bar is shown only if stdout is a file. The reader of a pipe may print to the terminal that has the bar.
     let is_to_file = fstat(io::stdout()).is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode).is_file());
     let total = (!follow).then_some(records_max);
     let bar =
@@ -112,7 +116,7 @@ impl Consumer {
     fn run(mut self, total_order: bool) -> anyhow::Result<()> {
         loop {
             self.cursors.retain(|_, cursor| cursor.next_offset() < cursor.wanted.end);
-            // In a compacted topic, some offsets have no record.
+            // `records_max` counts offsets. In a compacted topic some have no record, so the cursors can end first.
             if self.cursors.is_empty() || self.printer.is_done() {
                 return Ok(());
             }
@@ -144,7 +148,9 @@ impl Consumer {
             let response = client.call(&request)?;
             runs = response.runs;
             match check(response.error_code, response.error_message).context("cannot read in total order") {
-                Err(error) if is_local(response.error_code) => Ok(first.iter().cloned().zip([error]).collect()),
+                Err(error) if may_succeed_elsewhere(response.error_code) => {
+                    Ok(first.iter().cloned().zip([error]).collect())
+                }
                 result => result.map(|()| Refused::new()),
             }
         })?;
@@ -173,7 +179,8 @@ impl Consumer {
         let count = wanted.len();
         let before = ends(&self.cursors);
         self.client.at_replicas(wanted, |client, partitions| {
-            // A wait at one member delays the records of the others. With several members, only an idle consumer waits.
+            // If one member serves all wanted partitions, the fetch waits there for records. With several members, such
+            // a wait would delay the records of the others, so only an idle consumer waits, and briefly.
             let wait_ms = if partitions.len() == count {
                 2_000
             } else if self.is_idle {
@@ -221,7 +228,7 @@ fn fetch(
             let cursor = cursors.get_mut(&name).context(UNEXPECTED_PARTITION)?;
             let place = || format!("cannot read offset {} of partition {} of {}", cursor.fetched_end, name.1, name.0);
             match fetched.error_code.into_result().with_context(place) {
-                Err(error) if is_local(fetched.error_code) => refused.push((name, error)),
+                Err(error) if may_succeed_elsewhere(fetched.error_code) => refused.push((name, error)),
                 result => result?,
             }
             let aborted = fetched.aborted_transactions.into_iter().flatten();

@@ -52,7 +52,8 @@ struct Producer {
 
 pub(crate) fn run(options: Options) -> anyhow::Result<()> {
     let mut client = Client::new(options.brokers)?;
-    let partitions = select_partitions(&client.topic(&options.topic, true)?, options.partition)?;
+    let create = true;
+    let partitions = select_partitions(&client.topic(&options.topic, create)?, options.partition)?;
     let identity = client.call(&InitProducerIdRequest::default())?;
     identity.error_code.into_result().context("cannot get a producer id")?;
     let interactive = io::stdin().is_terminal();

@@ -151,13 +151,15 @@ fn list(client: &mut Client) -> anyhow::Result<Listing<2>> {
 }
 
 fn describe(client: &mut Client, name: &str) -> anyhow::Result<Listing<6>> {
-    let topic = client.topic(name, false)?;
+    let create = false;
+    let topic = client.topic(name, create)?;
     let all = select_partitions(&topic, None)?;
     let offsets = client.offsets(name, all.clone())?.into_iter().zip(client.offsets_at(name, all, EARLIEST_LOCAL)?);
     let mut listing =
         Listing::new(["PARTITION", "LEADER", "REPLICAS", "FIRST OFFSET", "FIRST LOCAL OFFSET", "NEXT OFFSET"]);
     for (partition, (Range { start, end }, local)) in topic.partitions.into_iter().zip(offsets) {
-        // The first local offset was read last, and more records may have come and gone meanwhile.
+        // Records below the first local offset are only in object storage. That offset was read last, so it may have
+        // passed `end` meanwhile.
         let local = local.min(end);
         listing.push([
             partition.partition_index.into(),

@@ -141,7 +141,9 @@ impl<'a> Auth<'a> {
 
     /// Gives the user a role of its own with the `permissions`, and the existing `roles`.
     ///
-    /// The user's own role is granted only when it is complete, because a SQL source starts as soon as its user has one.
+    /// The user's own role is granted only when it is complete, because a SQL source (`--source`) acts as a user, and
+    /// begins to apply transactions as soon as that user has a role. With half of its rights, it would reject some of
+    /// them.
     async fn grant(&self, user: &str, permissions: Vec<Permission>, roles: &[String]) -> anyhow::Result<()> {
         // If another tool deleted an earlier user of this name, its role still exists.
         self.delete_own_role(user).await?;

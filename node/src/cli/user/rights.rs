@@ -62,7 +62,8 @@ impl Rights {
         ];
         let mut permissions = Vec::new();
         for (space, names) in SPACES.iter().zip(names) {
-            // To read in a consumer group is to take its partitions and move its offsets.
+            // The right to read in a consumer group lets a user take its partitions and move its offsets. So with
+            // `--read-only`, a prefix grants no consumer groups: they must be named.
             let is_included = !(is_read_only && space.option == "consumer-group");
             let by_prefix = prefixes.iter().filter(|_| is_included).filter_map(|prefix| space.name_for(prefix));
             permissions.extend(by_prefix.chain(names.iter().cloned()).map(|name| space.permission(&name, perm_type)));
@@ -83,6 +84,7 @@ pub(super) fn describe(Permission { perm_type, key, range_end }: &Permission) ->
     let end = String::from_utf8_lossy(range_end);
     let named = SPACES.iter().find_map(|space| Some((space.option, key.strip_prefix(space.key)?)));
     let (option, name) = named.unwrap_or_default();
+    // As in etcd, an empty end means a single key, and a zero byte means no upper limit.
     let name = match (name, &*end) {
         (_, "") => name.to_owned(),
         ("" | "\0", "\0") => "*".to_owned(),
@@ -105,6 +107,7 @@ struct Space {
 impl Space {
     /// Returns the name that matches everything with this prefix, or `None` if nothing of this kind can have it.
     fn name_for(&self, prefix: &str) -> Option<String> {
+        // The letter stands for the rest of a name, because the prefix alone may be empty.
         if self.option == "topic" && check_topic_name(&format!("{prefix}x")).is_err() {
             return None;
         }

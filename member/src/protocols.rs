@@ -33,7 +33,7 @@ impl ProtocolKind {
 
     /// The name in settings, data directories and the table of groups.
     #[must_use]
-    pub const fn name(self) -> &'static str {
+    pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Raft => Raft::NAME,
             Self::Paxos => Paxos::NAME,
@@ -88,7 +88,7 @@ pub struct Protocols {
 impl Protocols {
     /// Returns the group's exception, or else the default.
     #[must_use]
-    pub fn of(&self, group: GroupId) -> ProtocolKind {
+    pub(crate) fn of(&self, group: GroupId) -> ProtocolKind {
         self.exceptions.get(&group).copied().unwrap_or(self.default)
     }
 

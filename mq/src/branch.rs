@@ -19,7 +19,7 @@ messages! {
 
 impl Producer {
     /// Returns the producer of a batch, or `None` unless the batch is transactional.
-    pub fn of(batch: &crate::Batch) -> Option<Self> {
+    pub(crate) fn of(batch: &crate::Batch) -> Option<Self> {
         batch.transaction().map(|sequence| Self { id: sequence.producer_id, epoch: sequence.epoch })
     }
 }

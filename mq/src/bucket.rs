@@ -42,7 +42,7 @@ pub struct Block {
 
 impl Block {
     /// Returns the size of the block in bytes.
-    pub const fn size(&self) -> usize {
+    pub(crate) const fn size(&self) -> usize {
         (self.bytes.end - self.bytes.start) as usize
     }
 

@@ -40,7 +40,7 @@ impl Counters {
     }
 
     /// Adds each count of `other` to this one's.
-    pub fn merge(&mut self, other: &Self) {
+    pub(crate) fn merge(&mut self, other: &Self) {
         for (name, n) in &other.counts {
             self.add(name, *n);
         }

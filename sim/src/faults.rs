@@ -90,7 +90,7 @@ impl FaultClass {
     ];
 
     /// Whether a fault of this class may destroy durable data, so that its node counts as damaged.
-    pub const fn damages(self) -> bool {
+    pub(crate) const fn damages(self) -> bool {
         matches!(self, Self::BitFlip | Self::Misdirected | Self::SyncError | Self::LostDisk)
     }
 
@@ -115,7 +115,7 @@ impl Swarm {
     }
 
     /// Exactly these classes, at full strength.
-    pub fn of(classes: &[FaultClass], gap_mean: Nanos) -> Self {
+    pub(crate) fn of(classes: &[FaultClass], gap_mean: Nanos) -> Self {
         Self { classes: classes.iter().map(|class| (*class, Ppm::ALWAYS)).collect(), gap_mean }
     }
 

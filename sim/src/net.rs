@@ -329,7 +329,7 @@ impl Net {
     }
 
     /// Stops frames from `from` to `to`, those under way included. The other direction is unaffected.
-    pub fn block<F>(&mut self, now: Nanos, from: NodeId, to: NodeId, out: &mut Vec<Delivery<F>>) {
+    pub(crate) fn block<F>(&mut self, now: Nanos, from: NodeId, to: NodeId, out: &mut Vec<Delivery<F>>) {
         if from == to || !self.blocked.insert((from, to)) {
             return;
         }

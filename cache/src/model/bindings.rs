@@ -39,7 +39,7 @@ impl Bindings {
     }
 
     /// The database of each binding.
-    pub fn databases(&self) -> impl Iterator<Item = u8> {
+    pub(crate) fn databases(&self) -> impl Iterator<Item = u8> {
         self.0.iter().map(|binding| binding.db)
     }
 

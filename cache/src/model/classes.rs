@@ -44,7 +44,7 @@ impl Classes {
     }
 
     /// Iterates over the databases of one class, in ascending order.
-    pub fn databases(self, class: Class) -> impl Iterator<Item = u8> {
+    pub(crate) fn databases(self, class: Class) -> impl Iterator<Item = u8> {
         (0..DATABASES).filter(move |db| self.of(*db) == class)
     }
 

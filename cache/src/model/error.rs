@@ -10,7 +10,7 @@ pub struct Error(Cow<'static, [u8]>);
 
 impl Error {
     /// The keyspace is above its limit and nothing can be evicted.
-    pub const OOM: Self = Self::new("OOM command not allowed when used memory > 'maxmemory'.");
+    pub(crate) const OOM: Self = Self::new("OOM command not allowed when used memory > 'maxmemory'.");
     pub(crate) const TOO_MUCH_WORK: Self = Self::new(
         "ERR the request would hold up the log for too long and was not run; split it, or raise --cache-work-max",
     );

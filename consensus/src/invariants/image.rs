@@ -82,7 +82,7 @@ impl Image {
 
     /// Whether the log or the state machine contains this committed position. A damaged entry counts, because its
     /// replica casts no vote that could lose it.
-    pub fn contains(&self, position: Position) -> bool {
+    pub(crate) fn contains(&self, position: Position) -> bool {
         position.index <= self.base.index.max(self.applied.index)
             || self.entry(position.index).is_some_and(|e| e.position == position)
     }

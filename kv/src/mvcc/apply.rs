@@ -100,7 +100,7 @@ impl Store {
     ///
     /// # Errors
     /// [`LeaseRevokeError`].
-    pub fn apply_lease_revoke(
+    pub(crate) fn apply_lease_revoke(
         &mut self,
         index: Index,
         op: &LeaseRevokeOp,
@@ -113,7 +113,7 @@ impl Store {
     ///
     /// # Errors
     /// None.
-    pub fn apply_lease_checkpoint(
+    pub(crate) fn apply_lease_checkpoint(
         &mut self,
         index: Index,
         op: &LeaseCheckpointOp,

@@ -11,13 +11,13 @@ pub struct Budget(usize);
 impl Budget {
     /// Allows `units` of work.
     #[must_use]
-    pub const fn new(units: usize) -> Self {
+    pub(crate) const fn new(units: usize) -> Self {
         Self(units)
     }
 
     /// Lets any operation run to its end.
     #[must_use]
-    pub const fn unlimited() -> Self {
+    pub(crate) const fn unlimited() -> Self {
         Self(usize::MAX)
     }
 

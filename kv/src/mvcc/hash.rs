@@ -32,7 +32,7 @@ impl Store {
     ///
     /// # Errors
     /// The errors of a range read at that revision.
-    pub fn hash_kv(&self, revision: Revision) -> Result<HashKv, RangeError> {
+    pub(crate) fn hash_kv(&self, revision: Revision) -> Result<HashKv, RangeError> {
         let mut walk = self.hash_begin(revision)?;
         loop {
             if let Some(hash) = self.hash_step(&mut walk, &mut Budget::unlimited())? {

@@ -56,12 +56,12 @@ pub struct LeaseTable {
 impl LeaseTable {
     /// The lease with this number.
     #[must_use]
-    pub fn get(&self, id: LeaseId) -> Option<&Lease> {
+    pub(crate) fn get(&self, id: LeaseId) -> Option<&Lease> {
         self.leases.get(&id)
     }
 
     /// All leases, by number.
-    pub fn iter(&self) -> impl Iterator<Item = &Lease> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Lease> {
         self.leases.values()
     }
 
@@ -195,13 +195,13 @@ struct Timer {
 impl LeaseClock {
     /// A clock of a member that does not lead.
     #[must_use]
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self::default()
     }
 
     /// Starts the clock on a new leader. Each lease gets its time plus `extend`, the election timeout during which
     /// renewal was impossible. At most 750 leases expire per second.
-    pub fn promote(&mut self, now: Nanos, table: &LeaseTable, extend: Nanos) {
+    pub(crate) fn promote(&mut self, now: Nanos, table: &LeaseTable, extend: Nanos) {
         self.demote();
         self.leading = true;
 
@@ -227,7 +227,7 @@ impl LeaseClock {
     }
 
     /// Stops the clock when leadership is lost.
-    pub fn demote(&mut self) {
+    pub(crate) fn demote(&mut self) {
         *self = Self::default();
     }
 
@@ -247,19 +247,19 @@ impl LeaseClock {
     }
 
     /// Starts tracking a lease after its grant is applied.
-    pub fn granted(&mut self, now: Nanos, id: LeaseId, ttl_s: i64) {
+    pub(crate) fn granted(&mut self, now: Nanos, id: LeaseId, ttl_s: i64) {
         if self.leading {
             self.insert(id, Timer::starting(ttl_s, now.after(seconds(ttl_s)), false));
         }
     }
 
     /// Stops tracking a lease after its revoke is applied.
-    pub fn revoked(&mut self, id: LeaseId) {
+    pub(crate) fn revoked(&mut self, id: LeaseId) {
         self.remove(id);
     }
 
     /// Restarts the time of a lease for a keep-alive. The caller has just proved that this member leads.
-    pub fn renew(&mut self, now: Nanos, id: LeaseId) -> Renewal {
+    pub(crate) fn renew(&mut self, now: Nanos, id: LeaseId) -> Renewal {
         if !self.leading {
             return Renewal::NotLeader;
         }
@@ -273,7 +273,7 @@ impl LeaseClock {
 
     /// The time left; `None` for an unknown lease, zero for one that ran out.
     #[must_use]
-    pub fn remaining(&self, now: Nanos, id: LeaseId) -> Option<Nanos> {
+    pub(crate) fn remaining(&self, now: Nanos, id: LeaseId) -> Option<Nanos> {
         self.timers.get(&id).map(|timer| timer.deadline.since(now))
     }
 
@@ -287,7 +287,7 @@ impl LeaseClock {
 
     /// Returns up to `max` expired leases to revoke. Each is returned again after 3 s, in case its
     /// proposal was lost.
-    pub fn expired(&mut self, now: Nanos, max: usize) -> Vec<LeaseId> {
+    pub(crate) fn expired(&mut self, now: Nanos, max: usize) -> Vec<LeaseId> {
         let mut ids = Vec::new();
         while ids.len() < max
             && let Some(id) = self.next_due(now)
@@ -308,7 +308,7 @@ impl LeaseClock {
 
     /// Up to `max` leases whose remaining time is to be recorded, with the seconds. Call before
     /// [`LeaseClock::expired`]. Only leases longer than five minutes get checkpoints.
-    pub fn checkpoints(&mut self, now: Nanos, max: usize) -> Vec<(LeaseId, i64)> {
+    pub(crate) fn checkpoints(&mut self, now: Nanos, max: usize) -> Vec<(LeaseId, i64)> {
         let due: Vec<LeaseId> = self
             .queue
             .iter()
@@ -331,7 +331,7 @@ impl LeaseClock {
 
     /// When [`LeaseClock::checkpoints`] or [`LeaseClock::expired`] next has work.
     #[must_use]
-    pub fn next_deadline(&self) -> Option<Nanos> {
+    pub(crate) fn next_deadline(&self) -> Option<Nanos> {
         self.queue.first().map(|(due, _)| *due)
     }
 

@@ -316,7 +316,7 @@ impl From<Request> for RequestOp {
 impl TxnOp {
     /// Whether no branch, nested ones included, holds a write: such a transaction needs no log entry.
     #[must_use]
-    pub fn is_read_only(&self) -> bool {
+    pub(crate) fn is_read_only(&self) -> bool {
         self.success.iter().chain(&self.failure).all(|op| match &op.request {
             Some(Request::Put(_) | Request::DeleteRange(_)) => false,
             Some(Request::Txn(txn)) => txn.is_read_only(),

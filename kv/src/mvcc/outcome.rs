@@ -27,7 +27,7 @@ pub struct Event {
 impl Event {
     /// Whether this change created its key.
     #[must_use]
-    pub fn is_create(&self) -> bool {
+    pub(crate) fn is_create(&self) -> bool {
         self.kind == EventKind::Put && self.kv.create_revision == self.kv.mod_revision
     }
 

@@ -193,7 +193,7 @@ impl Store {
 
     /// The last entry applied, or skipped.
     #[must_use]
-    pub const fn applied(&self) -> Index {
+    pub(crate) const fn applied(&self) -> Index {
         self.applied
     }
 
@@ -205,19 +205,19 @@ impl Store {
 
     /// The compaction in force, -1 if there never was one: the oldest revision that can be read.
     #[must_use]
-    pub const fn compacted(&self) -> Revision {
+    pub(crate) const fn compacted(&self) -> Revision {
         self.compacted
     }
 
     /// A chain over (index, effects) of all entries applied: equal at equal index on every member.
     #[must_use]
-    pub const fn digest(&self) -> u64 {
+    pub(crate) const fn digest(&self) -> u64 {
         self.digest.value()
     }
 
     /// Bytes of all rows that can still be read, for the quota. Equal at equal index on every member.
     #[must_use]
-    pub fn approx_bytes(&self) -> u64 {
+    pub(crate) fn approx_bytes(&self) -> u64 {
         self.bytes + LEASE_BYTES * self.leases.len() as u64
     }
 
@@ -254,21 +254,21 @@ impl Store {
     }
 
     /// Skips an entry that does not concern this store.
-    pub fn skip(&mut self, index: Index) {
+    pub(crate) fn skip(&mut self, index: Index) {
         assert!(index >= self.applied, "entries are applied in order");
         self.applied = index;
     }
 
     /// Whether all compacted rows are removed from disk. A physical compaction waits for this.
     #[must_use]
-    pub const fn compaction_done(&self) -> bool {
+    pub(crate) const fn compaction_done(&self) -> bool {
         self.durable.swept >= self.compacted
     }
 
     /// Whether [`Store::take_flush`] has changes to write or a compaction to sweep. False while a batch is outstanding.
     /// Keep flushing while it is true, even if the store is idle, because flushes advance the sweep.
     #[must_use]
-    pub fn wants_flush(&self) -> bool {
+    pub(crate) fn wants_flush(&self) -> bool {
         let changed = self.tail.has_pending() || self.leases.is_dirty() || self.applied != self.durable.applied;
         let sweeping = self.sweep.at.is_some() || self.sweep.done != self.durable.swept;
         self.in_flight.is_none() && (changed || sweeping)
@@ -338,7 +338,7 @@ impl Store {
     ///
     /// # Panics
     /// If `mark` does not belong to the outstanding batch.
-    pub fn flush_refused(&mut self, mark: FlushMark) {
+    pub(crate) fn flush_refused(&mut self, mark: FlushMark) {
         assert_eq!(self.in_flight, Some(mark), "a batch is refused once, and only while it is out");
         self.in_flight = None;
         self.was_flush_refused = true;
@@ -346,7 +346,7 @@ impl Store {
 
     /// The last entry known to be on disk: the log may be cut up to here.
     #[must_use]
-    pub const fn durable(&self) -> Index {
+    pub(crate) const fn durable(&self) -> Index {
         self.durable.applied
     }
 

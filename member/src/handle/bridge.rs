@@ -397,7 +397,7 @@ impl Bridge {
     }
 
     /// The member ended: every waiter learns that its outcome is unknown.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         self.calls.lock().clear();
         let mut observers = self.observers.write();
         for observer in &std::mem::take(&mut *observers) {

@@ -83,7 +83,7 @@ impl StateFiles {
     }
 
     /// Lists the open files in the order of their groups.
-    pub fn iter(&self) -> impl Iterator<Item = &Arc<dyn StateFile>> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Arc<dyn StateFile>> {
         self.by_group().map(|(_, file)| file)
     }
 

@@ -66,7 +66,7 @@ impl Placement {
     }
 
     /// Whether any group may still need this disk.
-    pub fn names(&self, disk: NodeId) -> bool {
+    pub(crate) fn names(&self, disk: NodeId) -> bool {
         self.rows.values().any(|row| row.names(disk))
     }
 }

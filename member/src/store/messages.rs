@@ -152,7 +152,7 @@ pub struct LeaderRequest {
 
 impl LeaderRequest {
     /// Addresses `request` to the store `E`.
-    pub fn new<E: LeaderState>(request: &E::Request) -> Self {
+    pub(crate) fn new<E: LeaderState>(request: &E::Request) -> Self {
         Self { question: Question { store: id_of::<E>(), body: request.encode_to_vec().into() }, wait_max: E::WAIT_MAX }
     }
 
@@ -206,7 +206,7 @@ pub struct Event(OneWay);
 
 impl Event {
     /// Marks `event` as coming from the store `E`.
-    pub fn new<E: Engine>(event: E::Event) -> Self {
+    pub(crate) fn new<E: Engine>(event: E::Event) -> Self {
         Self(OneWay { store: id_of::<E>(), value: Box::new(event) })
     }
 

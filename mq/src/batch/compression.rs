@@ -23,7 +23,7 @@ pub enum Compression {
 
 impl Compression {
     /// All codecs, in the order of their numbers.
-    pub const ALL: [Self; 5] = [Self::None, Self::Gzip, Self::Snappy, Self::Lz4, Self::Zstd];
+    pub(crate) const ALL: [Self; 5] = [Self::None, Self::Gzip, Self::Snappy, Self::Lz4, Self::Zstd];
 
     /// Decompresses the records of a batch. The input must be exactly one frame.
     pub(super) fn decode(self, mut input: &[u8]) -> Result<Vec<u8>, BatchError> {

@@ -48,7 +48,7 @@ impl Batch {
     }
 
     /// Returns the producer if the batch is part of a transaction.
-    pub fn transaction(&self) -> Option<Sequence> {
+    pub(crate) fn transaction(&self) -> Option<Sequence> {
         self.view().sequence().filter(|_| self.view().attributes() & TRANSACTIONAL != 0)
     }
 

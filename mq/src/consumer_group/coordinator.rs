@@ -188,7 +188,7 @@ impl Coordinator {
     }
 
     /// Returns a checksum of the whole state, which is 0 without groups.
-    pub const fn digest(&self) -> u64 {
+    pub(crate) const fn digest(&self) -> u64 {
         self.rows.digest
     }
 

@@ -40,7 +40,7 @@ messages! {
 
 impl OffsetCommitRequest {
     /// Builds the topics of the response from the outcome of each partition.
-    pub fn results(
+    pub(crate) fn results(
         &self,
         mut outcome: impl FnMut(&str, &OffsetCommitRequestPartition) -> ErrorCode,
     ) -> Vec<OffsetCommitResponseTopic> {

@@ -155,7 +155,7 @@ impl Query {
 
 impl Op {
     /// Returns the group that the operation changes.
-    pub fn group_id(&self) -> &str {
+    pub(crate) fn group_id(&self) -> &str {
         match self {
             Self::Join(Join { request: JoinGroupRequest { group_id, .. }, .. })
             | Self::Sync(SyncGroupRequest { group_id, .. })

@@ -227,7 +227,7 @@ impl Queue {
     ///
     /// # Panics
     /// If an invariant is broken, which is a bug in this crate.
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         let topics: BTreeSet<_> = self.topics.iter().map(|topic| topic.number).collect();
         self.partitions.check_invariants(&topics);
         self.isolation.check_invariants(|id| self.partitions.get(id).end_offset());
@@ -242,7 +242,7 @@ impl Queue {
     }
 
     /// Returns whether the store may still hold records that were deleted, have expired or were compacted.
-    pub fn needs_sweep(&self) -> bool {
+    pub(crate) fn needs_sweep(&self) -> bool {
         self.topics.first_deleted().is_some() || !self.partitions.unswept.is_empty()
     }
 
@@ -313,7 +313,7 @@ impl Queue {
     }
 
     /// Looks up one topic.
-    pub fn topic(&self, name: &str) -> Option<TopicDescription> {
+    pub(crate) fn topic(&self, name: &str) -> Option<TopicDescription> {
         self.topics.get(name).map(topics::Topic::describe)
     }
 
@@ -323,7 +323,7 @@ impl Queue {
     }
 
     /// Lists all topics by name.
-    pub fn topics(&self) -> impl Iterator<Item = TopicDescription> {
+    pub(crate) fn topics(&self) -> impl Iterator<Item = TopicDescription> {
         self.topics.iter().map(topics::Topic::describe)
     }
 
@@ -368,7 +368,7 @@ impl Queue {
     ///
     /// # Errors
     /// If it does not exist, or the number of partitions is out of bounds.
-    pub fn alter_topic(&mut self, change: &TopicChange) -> Result<TopicDescription, QueueError> {
+    pub(crate) fn alter_topic(&mut self, change: &TopicChange) -> Result<TopicDescription, QueueError> {
         let topic = self.topics.changed(change)?;
         self.add_to_digest([
             topic.number,
@@ -550,7 +550,7 @@ impl Queue {
     }
 
     /// Returns the size of the batches that no finished checkpoint contains. They cannot leave memory.
-    pub const fn unwritten_bytes(&self) -> usize {
+    pub(crate) const fn unwritten_bytes(&self) -> usize {
         self.partitions.unwritten_bytes()
     }
 
@@ -560,7 +560,7 @@ impl Queue {
     }
 
     /// Returns figures for monitoring, in constant time.
-    pub fn stats(&self) -> QueueStats {
+    pub(crate) fn stats(&self) -> QueueStats {
         let (objects, tiered_bytes) = self.manifest.size();
         QueueStats {
             objects,

@@ -116,7 +116,7 @@ impl OrderPlan {
     ///
     /// # Errors
     /// If the store cannot be read.
-    pub fn finish(self) -> Result<Vec<Run>, QueueError> {
+    pub(crate) fn finish(self) -> Result<Vec<Run>, QueueError> {
         let runs_max = (RUNS_MAX / self.parts.len().max(1)).max(2);
         let mut runs = Vec::new();
         // From this position on, some partition has records that are not listed, so the order would have holes.

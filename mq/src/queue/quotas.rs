@@ -50,7 +50,7 @@ pub struct Quotas(pub(super) Arc<BTreeMap<QuotaKey, u64>>);
 
 impl Quotas {
     /// Lists the quotas by entity.
-    pub fn iter(&self) -> impl ExactSizeIterator<Item = (&QuotaKey, &u64)> {
+    pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = (&QuotaKey, &u64)> {
         self.0.iter()
     }
 

@@ -74,7 +74,7 @@ pub struct TopicDescription {
 
 impl TopicDescription {
     /// Lists the groups that hold its partitions, each once.
-    pub fn groups(&self) -> impl Iterator<Item = u32> + use<> {
+    pub(crate) fn groups(&self) -> impl Iterator<Item = u32> + use<> {
         let placement = self.placement;
         (0..self.partitions).take(placement.cycle.max(1) as usize).map(move |index| placement.group_of(index))
     }

@@ -21,7 +21,7 @@ type Segments = SegmentStore<Arc<dyn OrderedStore>>;
 
 impl Segments {
     /// Returns the segment store behind a state file, or `None` for a state file of another kind.
-    pub fn of(file: &dyn StateFile) -> Option<&Self> {
+    pub(crate) fn of(file: &dyn StateFile) -> Option<&Self> {
         (file as &dyn Any).downcast_ref()
     }
 }

@@ -19,7 +19,7 @@ pub struct Admission<'a> {
 
 impl Admission<'_> {
     /// Returns false if [`Admission::admit`] would return the batch unchanged. It takes constant time.
-    pub fn concerns(self, batch: &Batch) -> bool {
+    pub(crate) fn concerns(self, batch: &Batch) -> bool {
         self.is_too_large(batch) || self.other_codec(batch).is_some() || self.limits_records(batch)
     }
 
@@ -27,7 +27,7 @@ impl Admission<'_> {
     ///
     /// If the settings reject it, that is only its header. Append it all the same: it may repeat
     /// a batch that is stored, and then its producer must learn that instead of the error.
-    pub fn admit(self, batch: &Batch) -> Batch {
+    pub(crate) fn admit(self, batch: &Batch) -> Batch {
         self.try_admit(batch).unwrap_or_else(|reason| batch.rejected(reason))
     }
 

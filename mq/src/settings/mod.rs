@@ -87,7 +87,7 @@ impl Setting {
     }
 
     /// Restores the default.
-    pub const fn reset(self) -> SettingEdit {
+    pub(crate) const fn reset(self) -> SettingEdit {
         SettingEdit { setting: self as u32, value: None, kept: 0, text: String::new(), removed: String::new() }
     }
 
@@ -95,7 +95,7 @@ impl Setting {
     ///
     /// # Errors
     /// If the setting is not a list, or an element is not valid.
-    pub fn append(self, text: &str) -> Result<SettingEdit, SettingError> {
+    pub(crate) fn append(self, text: &str) -> Result<SettingEdit, SettingError> {
         self.check_list()?;
         // All bits of the old value remain.
         Ok(SettingEdit { kept: !0, ..self.set(text)? })
@@ -105,7 +105,7 @@ impl Setting {
     ///
     /// # Errors
     /// If the setting is not a list, or `text` is longer than any list.
-    pub fn subtract(self, text: &str) -> Result<SettingEdit, SettingError> {
+    pub(crate) fn subtract(self, text: &str) -> Result<SettingEdit, SettingError> {
         self.check_list()?;
         if text.len() > REPLICAS_BYTES_MAX {
             return Err(self.expects(format!("changed by at most {REPLICAS_BYTES_MAX} bytes at a time")));
@@ -196,7 +196,7 @@ impl Settings {
     /// No default removes records from a delay topic or a topic for dead letters, because they still wait to be
     /// handled.
     #[must_use]
-    pub fn with_defaults(self, defaults: TopicDefaults) -> Self {
+    pub(crate) fn with_defaults(self, defaults: TopicDefaults) -> Self {
         let TopicDefaults { retention_ms, timestamp_after_max_ms } = defaults;
         Self { retention_ms_default: retention_ms, timestamp_after_max_ms_default: timestamp_after_max_ms, ..self }
     }
@@ -206,7 +206,7 @@ impl Settings {
     /// # Errors
     /// If the two bounds on the time of compaction contradict each other, or the disks are to keep more of a tiered
     /// topic than its total retention does.
-    pub fn check(&self) -> Result<(), SettingError> {
+    pub(crate) fn check(&self) -> Result<(), SettingError> {
         if self.get(Setting::MinCompactionLagMs) > self.get(Setting::MaxCompactionLagMs) {
             return Err(Setting::MinCompactionLagMs.expects("at most max.compaction.lag.ms"));
         }
@@ -223,7 +223,7 @@ impl Settings {
     }
 
     /// Returns the topic to which a delay topic moves its records, or `None` for any other topic.
-    pub fn delay_target(&self) -> Option<&str> {
+    pub(crate) fn delay_target(&self) -> Option<&str> {
         Some(self.delay_target.as_str()).filter(|target| !target.is_empty())
     }
 

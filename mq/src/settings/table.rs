@@ -152,7 +152,7 @@ pub(crate) enum Kind {
 
 impl Setting {
     /// Looks up a setting by [`Setting::name`].
-    pub fn named(name: &str) -> Option<Self> {
+    pub(crate) fn named(name: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|setting| setting.name() == name)
     }
 

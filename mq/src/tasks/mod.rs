@@ -43,12 +43,12 @@ pub struct Tasks {
 
 impl Tasks {
     /// Returns the damage that the member has found and repaired so far.
-    pub fn repair_stats(&self) -> RepairStats {
+    pub(crate) fn repair_stats(&self) -> RepairStats {
         self.repair.stats()
     }
 
     /// Returns the member's traffic with the bucket so far.
-    pub fn bucket_stats(&self) -> BucketStats {
+    pub(crate) fn bucket_stats(&self) -> BucketStats {
         self.bucket.stats()
     }
 }

@@ -52,7 +52,7 @@ impl Coordinator {
     ///
     /// # Errors
     /// As [`Queue::append`](crate::Queue::append), or if the batch is not part of the id's ongoing transaction.
-    pub fn append(
+    pub(crate) fn append(
         &mut self,
         local: &mut LocalState<'_>,
         sender: &Sender,
@@ -99,7 +99,7 @@ impl Coordinator {
     }
 
     /// Answers a query. It takes time in proportion to the answer, or to all ids for [`Query::List`].
-    pub fn read(&self, query: Query) -> TransactionReply {
+    pub(crate) fn read(&self, query: Query) -> TransactionReply {
         match query {
             Query::Check(id, sender) => {
                 self.check(&id, sender).map_or_else(TransactionReply::Failed, |()| TransactionReply::Producer(sender))
@@ -158,7 +158,7 @@ impl Coordinator {
     }
 
     /// Returns a checksum of the state, which is 0 without transactional ids.
-    pub const fn digest(&self) -> u64 {
+    pub(crate) const fn digest(&self) -> u64 {
         self.digest
     }
 

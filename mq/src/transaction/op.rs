@@ -98,7 +98,7 @@ impl Op {
     }
 
     /// Whether the producer asks to abort its transaction.
-    pub const fn aborts(&self) -> bool {
+    pub(crate) const fn aborts(&self) -> bool {
         matches!(self.action, Action::End { commit: false } | Action::Cancel)
     }
 

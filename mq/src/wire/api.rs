@@ -240,7 +240,7 @@ impl Writer {
     ///
     /// # Panics
     /// If the frame exceeds 2 GiB.
-    pub fn response(&mut self, request: &RequestHeader, body: &impl Wire) {
+    pub(crate) fn response(&mut self, request: &RequestHeader, body: &impl Wire) {
         self.version = request.version;
         self.flexible = request.key.is_flexible(request.version);
         self.frame(|writer| {

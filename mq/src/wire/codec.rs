@@ -168,7 +168,7 @@ impl Writer {
     }
 
     /// Discards the output and keeps up to 16 KiB of memory for the next.
-    pub fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.buffer.clear();
         self.buffer.shrink_to(16 << 10);
         self.shared = Vec::new();

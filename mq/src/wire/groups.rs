@@ -289,7 +289,7 @@ messages! {
 
 impl TopicPartitions {
     /// Builds the topics of a response from the outcome of each partition.
-    pub fn results(topics: &[Self], outcome: impl Fn(&str, i32) -> ErrorCode) -> Vec<OffsetCommitResponseTopic> {
+    pub(crate) fn results(topics: &[Self], outcome: impl Fn(&str, i32) -> ErrorCode) -> Vec<OffsetCommitResponseTopic> {
         let results = topics.iter().map(|Self { name, partitions }| {
             let result = |&partition_index| OffsetCommitResponsePartition {
                 partition_index,

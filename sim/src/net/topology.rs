@@ -40,7 +40,7 @@ pub enum Topology {
 
 impl Topology {
     /// Whether frames from `from` to `to` pass.
-    pub fn connects(&self, from: NodeId, to: NodeId) -> bool {
+    pub(crate) fn connects(&self, from: NodeId, to: NodeId) -> bool {
         if from == to {
             return true;
         }
@@ -65,7 +65,7 @@ impl Topology {
     }
 
     /// A random shape over `members`; `None` with fewer than two.
-    pub fn draw(rng: &mut Rng, members: &[NodeId]) -> Option<Self> {
+    pub(crate) fn draw(rng: &mut Rng, members: &[NodeId]) -> Option<Self> {
         if members.len() < 2 {
             return None;
         }

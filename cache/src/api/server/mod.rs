@@ -213,7 +213,7 @@ impl Server {
     }
 
     /// Returns the current `maxmemory`, or 0 for no limit.
-    pub fn maxmemory(&self) -> u64 {
+    pub(crate) fn maxmemory(&self) -> u64 {
         self.clients.router.settings.maxmemory
     }
 
@@ -222,7 +222,7 @@ impl Server {
     /// Defragmentation depends on memory addresses, which are not deterministic, so it changes no other state. The
     /// embedder calls it between steps. [`step`](Self::step) does a slice only between two rounds of scripts, when the
     /// embedder has no chance to.
-    pub fn defragment(&mut self) -> bool {
+    pub(crate) fn defragment(&mut self) -> bool {
         self.clients.router.defragment()
     }
 

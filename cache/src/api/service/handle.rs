@@ -182,7 +182,7 @@ impl CacheService {
     }
 
     /// Returns the last figures.
-    pub fn figures(&self) -> Figures {
+    pub(crate) fn figures(&self) -> Figures {
         self.shared.figures.lock().clone()
     }
 

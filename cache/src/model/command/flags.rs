@@ -9,11 +9,11 @@ pub struct Flags(pub(crate) u32);
 
 impl Flags {
     /// The command may change data.
-    pub const WRITE: Self = Self(1 << 0);
+    pub(crate) const WRITE: Self = Self(1 << 0);
     /// The command reads data and changes none.
-    pub const READONLY: Self = Self(1 << 1);
+    pub(crate) const READONLY: Self = Self(1 << 1);
     /// The command may add data, so it is refused above `maxmemory`.
-    pub const DENYOOM: Self = Self(1 << 2);
+    pub(crate) const DENYOOM: Self = Self(1 << 2);
     /// The command is meant for operators.
     pub const ADMIN: Self = Self(1 << 3);
     /// The command concerns channels.

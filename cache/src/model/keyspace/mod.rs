@@ -308,7 +308,7 @@ impl Keyspace {
     }
 
     /// Iterates over the keys of a database in the order of `SCAN`.
-    pub fn keys(&self, db: u8, now_ms: u64) -> impl Iterator<Item = &[u8]> {
+    pub(crate) fn keys(&self, db: u8, now_ms: u64) -> impl Iterator<Item = &[u8]> {
         self.databases[db]
             .iter()
             .filter(move |entry| !self.is_stray(db, entry) && self.is_visible(entry, now_ms))

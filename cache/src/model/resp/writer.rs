@@ -62,12 +62,12 @@ impl<'a> Writer<'a> {
     }
 
     /// Writes a length or a number of elements as an integer.
-    pub fn count(&mut self, count: usize) {
+    pub(crate) fn count(&mut self, count: usize) {
         self.header(b':', count);
     }
 
     /// Writes a binary string.
-    pub fn bulk(&mut self, bytes: &[u8]) {
+    pub(crate) fn bulk(&mut self, bytes: &[u8]) {
         self.buffer.reserve(bytes.len() + 16);
         self.header(b'$', bytes.len());
         self.raw(bytes);
@@ -80,7 +80,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Writes null in place of a string.
-    pub fn null(&mut self) {
+    pub(crate) fn null(&mut self) {
         self.raw(if self.is_resp3() { b"_\r\n" } else { b"$-1\r\n" });
     }
 

@@ -176,7 +176,7 @@ pub struct Eviction {
 
 impl Eviction {
     /// Whether the eviction names no key. It then only sets the policy.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.victims.is_empty()
     }
 }

@@ -48,7 +48,7 @@ impl Step {
     }
 
     /// Iterates over the keys that the step names. `MOVE` and `COPY` may also use them in a second database.
-    pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &Bytes> {
         let named = self.request().map_or_else(Vec::new, |(command, args)| {
             // The keys come in the order of the arguments, so one pass finds them all.
             let mut rest = self.args.iter();

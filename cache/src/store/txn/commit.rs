@@ -53,7 +53,7 @@ impl Commit {
     }
 
     /// Returns a result for each step of the branch, once it has run.
-    pub fn finish(self) -> Vec<StepResult> {
+    pub(crate) fn finish(self) -> Vec<StepResult> {
         let Self { txn, succeeded, commands, results, .. } = self;
         let durable = match commands {
             Some(Commands { run, positions }) => {

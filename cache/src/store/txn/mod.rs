@@ -46,7 +46,7 @@ impl TxnId {
     }
 
     /// The group whose owner has the keys.
-    pub const fn group(self) -> GroupId {
+    pub(crate) const fn group(self) -> GroupId {
         GroupId((self.0 >> 48) as u32)
     }
 }
@@ -317,7 +317,7 @@ impl Txn {
     }
 
     /// Whether a branch sets a key, or has another command that may add data.
-    pub fn adds_data(&self) -> bool {
+    pub(crate) fn adds_data(&self) -> bool {
         self.all_steps().any(Step::adds_data)
             || self.writeback.as_ref().is_some_and(|it| it.writes(true).adds_data || it.writes(false).adds_data)
     }
@@ -391,7 +391,7 @@ impl Compare {
     }
 
     /// Returns the key, which decides the group that evaluates the condition.
-    pub fn key(&self) -> &Bytes {
+    pub(crate) fn key(&self) -> &Bytes {
         &self.key
     }
 

@@ -126,7 +126,7 @@ impl WatcherHub {
     }
 
     /// Closes a stream and its watches without further responses.
-    pub fn close_stream(&mut self, stream: StreamKey) {
+    pub(crate) fn close_stream(&mut self, stream: StreamKey) {
         let Some(closed) = self.streams.remove(&stream) else { return };
         self.ready.remove(&stream);
         self.waiting.remove(&stream);
@@ -152,7 +152,7 @@ impl WatcherHub {
     }
 
     /// Cancels a watch and queues the response. An unknown id is ignored, as in etcd.
-    pub fn cancel(&mut self, stream: StreamKey, store: &Store, watch_id: WatchId) {
+    pub(crate) fn cancel(&mut self, stream: StreamKey, store: &Store, watch_id: WatchId) {
         if self.drop_watch(stream, watch_id) {
             let canceled = Some(CancelReason::Requested);
             self.queue_response(stream, WatchResponse { canceled, ..empty_response(watch_id, store.revision()) });
@@ -196,7 +196,7 @@ impl WatcherHub {
 
     /// Requests one progress response with [`WATCH_ID_NONE`], sent when all watches of the stream are caught up and
     /// past their start revision. A stream without watches gets none, as in etcd.
-    pub fn request_progress(&mut self, stream: StreamKey) {
+    pub(crate) fn request_progress(&mut self, stream: StreamKey) {
         if let Some(state) = self.streams.get_mut(&stream)
             && !state.watches.is_empty()
         {
@@ -207,7 +207,7 @@ impl WatcherHub {
 
     /// Sends progress to watches that requested it and had no event since the last tick. Call it about every ten
     /// minutes.
-    pub fn tick_progress(&mut self, store: &Store) {
+    pub(crate) fn tick_progress(&mut self, store: &Store) {
         let mut due = Vec::new();
         for watcher in self.watchers.values_mut().filter(|watcher| watcher.progress_notify) {
             let idle = watcher.live && watcher.queue.is_empty() && watcher.start <= store.revision();
@@ -222,7 +222,7 @@ impl WatcherHub {
     }
 
     /// Makes every live watch catch up from the store, after a snapshot has replaced it.
-    pub fn resync(&mut self, store: &Store) {
+    pub(crate) fn resync(&mut self, store: &Store) {
         let live: Vec<WatcherKey> =
             self.watchers.iter().filter(|(_, watcher)| watcher.live).map(|(key, _)| *key).collect();
         for key in live {
@@ -237,7 +237,7 @@ impl WatcherHub {
     }
 
     /// The streams that have something to send.
-    pub fn ready(&self) -> impl Iterator<Item = StreamKey> + '_ {
+    pub(crate) fn ready(&self) -> impl Iterator<Item = StreamKey> + '_ {
         self.ready.iter().copied()
     }
 
@@ -249,7 +249,7 @@ impl WatcherHub {
 
     /// The number of queued control responses. Stop reading the stream's requests while it is high.
     #[must_use]
-    pub fn control_len(&self, stream: StreamKey) -> usize {
+    pub(crate) fn control_len(&self, stream: StreamKey) -> usize {
         self.streams.get(&stream).map_or(0, |stream| stream.control.len())
     }
 

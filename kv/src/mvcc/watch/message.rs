@@ -82,7 +82,7 @@ pub struct WatchResponse {
 impl WatchResponse {
     /// Whether this is only a progress notification.
     #[must_use]
-    pub fn is_progress(&self) -> bool {
+    pub(crate) fn is_progress(&self) -> bool {
         self.events.is_empty() && !self.created && self.canceled.is_none() && self.compact_revision == 0
     }
 }

@@ -118,7 +118,7 @@ impl Incoming {
     }
 
     /// Returns the size of the chunks that are still to come, or `None` until their list has arrived.
-    pub fn missing_bytes(&self) -> Option<u64> {
+    pub(crate) fn missing_bytes(&self) -> Option<u64> {
         let sizes = self.missing.iter().map(|range| range.end - range.start.max(self.upto));
         matches!(self.phase, Phase::Frames).then(|| sizes.sum())
     }

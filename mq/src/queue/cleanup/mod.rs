@@ -291,12 +291,12 @@ impl Cleaner {
     }
 
     /// Returns whether [`Cleaner::step`] would return `None`.
-    pub fn is_done(&self) -> bool {
+    pub(crate) fn is_done(&self) -> bool {
         self.to_trim.is_empty() && self.to_compact.is_empty() && self.pass.is_none()
     }
 
     /// Returns where the next [`Queue::cleaner`] continues, or `None` after the last topic.
-    pub fn next_topic(&self) -> Option<&str> {
+    pub(crate) fn next_topic(&self) -> Option<&str> {
         self.next_topic.as_deref()
     }
 

@@ -122,12 +122,12 @@ struct Job {
 
 impl Due {
     /// Returns whether this group holds any partition of a delay topic.
-    pub fn has_delay_topics(&self) -> bool {
+    pub(crate) fn has_delay_topics(&self) -> bool {
         !self.partitions.is_empty()
     }
 
     /// Returns whether [`Scheduler::step`] would read records.
-    pub const fn has_work(&self) -> bool {
+    pub(crate) const fn has_work(&self) -> bool {
         !self.jobs.is_empty()
     }
 }
@@ -138,7 +138,7 @@ impl Queue {
     }
 
     /// Finds the work for a [`Scheduler`]. The records of a topic whose target is missing wait.
-    pub fn due(&self, now_ms: u64) -> Due {
+    pub(crate) fn due(&self, now_ms: u64) -> Due {
         let mut due = Due { now_ms: now_ms.cast_signed(), partitions: BTreeSet::new(), jobs: Vec::new() };
         for topic in self.topics.delay_topics() {
             for id in (0..topic.partitions).filter_map(|index| topic.partition(index).ok()) {
@@ -154,7 +154,7 @@ impl Queue {
     /// Applies the result of a [`Scheduler::step`], and skips the parts that are outdated.
     ///
     /// Do not call it while the outbox is full.
-    pub fn release(&mut self, releases: &[Release]) {
+    pub(crate) fn release(&mut self, releases: &[Release]) {
         for release in releases {
             self.release_partition(release);
         }

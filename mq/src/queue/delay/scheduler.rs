@@ -67,7 +67,7 @@ impl Scheduler {
     ///
     /// If they are not applied before the next [`Queue::due`](crate::Queue::due), their partitions are read again. A
     /// partition that cannot be read is logged, and skipped for a second.
-    pub fn step(&mut self, Due { now_ms, partitions, mut jobs }: Due) -> Vec<Release> {
+    pub(crate) fn step(&mut self, Due { now_ms, partitions, mut jobs }: Due) -> Vec<Release> {
         self.partitions.retain(|id, _| partitions.contains(id));
         let index_len_max = INDEXED_MAX.div_ceil(partitions.len().max(1));
         let mut step = StepBudget { now_ms, index_len_max, read_bytes: 0, moved_bytes: 0, is_behind: false };
@@ -92,7 +92,7 @@ impl Scheduler {
     }
 
     /// Returns whether the last step has left work, so that the next one should follow without a pause.
-    pub const fn is_behind(&self) -> bool {
+    pub(crate) const fn is_behind(&self) -> bool {
         self.is_behind
     }
 }

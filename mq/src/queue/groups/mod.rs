@@ -56,7 +56,7 @@ pub struct GroupLayout {
 
 impl GroupLayout {
     /// Lists the numbers of all groups.
-    pub fn all(self) -> impl Iterator<Item = u32> {
+    pub(crate) fn all(self) -> impl Iterator<Item = u32> {
         (0..self.count).chain(FIRST_DATA_GROUP..FIRST_DATA_GROUP + self.data_count)
     }
 
@@ -81,7 +81,7 @@ impl GroupLayout {
 impl Queue {
     /// Returns this queue's place among the groups. It is the only group until it is spread, or gets its first
     /// delivery.
-    pub fn layout(&self) -> GroupLayout {
+    pub(crate) fn layout(&self) -> GroupLayout {
         self.totals.layout.unwrap_or_default()
     }
 

@@ -174,7 +174,7 @@ fn available(window: &Window, end: i64, Poll { rules, now_ms, .. }: &Poll) -> Ve
 
 impl OfferPlan {
     /// Lists the partitions that have available records.
-    pub fn partitions(&self) -> Vec<Partition> {
+    pub(crate) fn partitions(&self) -> Vec<Partition> {
         self.vacancies.iter().map(|it| it.partition).collect()
     }
 }

@@ -84,7 +84,7 @@ impl Op {
 
 impl Queue {
     /// Finds the work for tiered storage, in time linear in the number of topics, tiered partitions and unused objects.
-    pub fn tier_work(&self, now_ms: u64, delete_delay_ms: u64) -> Work {
+    pub(crate) fn tier_work(&self, now_ms: u64, delete_delay_ms: u64) -> Work {
         let day_ms = self.day_ms(now_ms).cast_signed();
         let is_garbage = |retired_ms: u64| retired_ms.saturating_add(delete_delay_ms) <= now_ms;
         let garbage = self.manifest.unused().filter(|(_, retired_ms)| retired_ms.is_some_and(is_garbage));
@@ -100,7 +100,7 @@ impl Queue {
     /// now in use.
     ///
     /// `now_ms` and the random `seed` must be equal on all replicas.
-    pub fn apply_tier(&mut self, op: &Op, now_ms: u64, seed: u64) -> Option<String> {
+    pub(crate) fn apply_tier(&mut self, op: &Op, now_ms: u64, seed: u64) -> Option<String> {
         self.add_to_digest([crc32c::crc32c(&op.to_bytes()).into(), now_ms]);
         match op {
             Op::Reserve(prefix) => {

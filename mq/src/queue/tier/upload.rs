@@ -72,19 +72,19 @@ impl Upload {
     }
 
     /// Returns the name of the topic.
-    pub fn topic(&self) -> &str {
+    pub(crate) fn topic(&self) -> &str {
         &self.topic.name
     }
 
     /// Returns whether one object is too small for all the records.
-    pub fn leaves_records(&self) -> bool {
+    pub(crate) fn leaves_records(&self) -> bool {
         self.tails.iter().map(|tail| tail.bytes).sum::<u64>() > OBJECT_BYTES as u64
     }
 
     /// Reads about 64 MiB at most from the store. Returns `None` if no checkpoint has the records yet.
     ///
     /// A partition that cannot be read is logged, and contributes the batches before the fault.
-    pub fn build(&self) -> Option<(Bytes, Uploaded)> {
+    pub(crate) fn build(&self) -> Option<(Bytes, Uploaded)> {
         let bytes = self.tails.iter().map(|tail| tail.bytes).sum::<u64>().min(OBJECT_BYTES as u64);
         let mut object = Vec::with_capacity(bytes as usize);
         let mut extents = Vec::new();

@@ -96,7 +96,7 @@ struct Damage {
 
 impl Repairer {
     /// The pause between two calls of [`Repairer::tick`].
-    pub const TICK: Nanos = Nanos::from_millis(200);
+    pub(crate) const TICK: Nanos = Nanos::from_millis(200);
 
     /// A scrub starts with the first tick, and then once in each `scrub_interval`. With `None`, only reads find damage.
     pub fn new(scrub_interval: Option<Nanos>) -> Self {

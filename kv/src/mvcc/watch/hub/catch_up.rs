@@ -120,7 +120,7 @@ impl Lane {
 impl WatcherHub {
     /// Whether [`WatcherHub::catch_up`] has work. Creating a watch, an apply or a poll can make this true.
     #[must_use]
-    pub fn is_catching_up(&self) -> bool {
+    pub(crate) fn is_catching_up(&self) -> bool {
         !self.catch_up.is_empty()
     }
 
@@ -128,7 +128,7 @@ impl WatcherHub {
     ///
     /// # Errors
     /// A failure of the disk.
-    pub fn catch_up(&mut self, store: &Store, budget: &mut Budget) -> Result<(), StoreError> {
+    pub(crate) fn catch_up(&mut self, store: &Store, budget: &mut Budget) -> Result<(), StoreError> {
         budget.grant(std::mem::take(&mut self.catch_up.allowance));
         self.catch_up.is_short_turn = !self.catch_up.is_short_turn;
         while self.is_catching_up() && !budget.is_spent() {

@@ -143,8 +143,10 @@ impl Part {
             match &self.source {
                 Source::Here(source) => Some(source.serve(request).await),
                 Source::Peer(relay, disk) => {
-                    // The relay repeats a request that has no response after an eighth of the limit.
-                    Response::decode(relay.ask_patiently(*disk, request.encode_to_vec().into(), limit / 8).await).ok()
+                    // The relay repeats a request that has no response after this pause. A step without a time limit
+                    // needs that too, or one lost frame would stall the backup while the keep-alives succeed.
+                    let pause = limit.min(STALL_TIMEOUT) / 8;
+                    Response::decode(relay.ask_patiently(*disk, request.encode_to_vec().into(), pause).await).ok()
                 }
             }
         };

@@ -10,24 +10,7 @@
 //! assert_eq!(squares.get(&3), Some(9));
 //! ```
 //!
-//! The model below the server runs Redis commands on an in-memory keyspace, alone or as a replicated state machine. It opens no socket and
-//! reads no clock. The caller passes in bytes and the time, and gets bytes back.
-//!
-//! ```
-//! use triune_cache::{Call, Command, Keyspace, Parser, Protocol, Writer};
-//!
-//! let mut keyspace = Keyspace::new(7); // Use a secret random seed in a server.
-//! let (mut parser, mut replies) = (Parser::default(), Vec::new());
-//! let mut input: &[u8] = b"SET visits 41\r\nINCR visits\r\n";
-//! while let Some(request) = parser.parse(input)? {
-//!     let command = Command::resolve(&request)?;
-//!     let call = Call { command, args: &request, db: 0, now_ms: 0, in_multi: false };
-//!     keyspace.execute(call, &mut Writer::new(&mut replies, Protocol::Resp2));
-//!     input = &input[request.consumed..];
-//! }
-//! assert_eq!(replies, b"+OK\r\n:42\r\n");
-//! # Ok::<(), Box<dyn std::error::Error>>(())
-//! ```
+//! The pure state machines below the server are in `testing` (feature `testing`), for tests, fuzzers and simulators.
 //!
 //! # Reading order
 //!
@@ -35,10 +18,10 @@
 //!
 //! | folder | contents |
 //! |---|---|
-//! | `model/` | Redis in memory: [`Parser`], [`Command`], [`Keyspace`], values, RDB, Lua, and the [`local`] cache |
+//! | `model/` | Redis in memory: `Parser`, [`Command`], `Keyspace`, values, RDB, Lua, and the [`local`] cache |
 //! | `store/` | the durable class: a keyspace that is driven by a log, and its transactions |
 //! | `memory/` | the memory class: the owner of each group's values, and the way to it |
-//! | `api/` | the Redis server: connections, [`server::Server`], and the thread that runs it |
+//! | `api/` | the Redis server: connections, `Server`, and the thread that runs it |
 //! | `migrate/` | import from Redis or Valkey, and export (feature `server`) |
 //!
 //! To add a data command, write a function in `model/families/` and a row in `model/command/data.rs`. Byte accounting,
@@ -87,21 +70,29 @@ pub mod store;
 pub mod testing;
 pub mod txn;
 
-pub use api::server;
+/// Redis' access control lists: which commands a user may run, on which keys and channels.
+pub mod acl {
+    pub use crate::model::acl::{Grant, RuleError, Rules};
+}
+
 #[cfg(feature = "server")]
 pub use api::{config, service};
+pub use memory::messages::{Load, Mode, SourceEvent, SourceValue};
 pub use model::bindings::Bindings;
 pub use model::classes::{Class, Classes, DATABASES};
-pub use model::command::{Call, Command, Flags};
+pub(crate) use model::command::Call;
+pub use model::command::{Command, Flags};
 pub use model::error::Error;
-pub use model::families::Outcome;
+pub(crate) use model::families::Outcome;
 pub(crate) use model::fill::{Claim, FillToken, Fills};
 pub(crate) use model::glob::glob_match;
-pub use model::keyspace::{ChangedKeys, DatabaseStats, EventClasses, Keyspace, Policy, Stats, UnknownPolicy, Watch};
+pub(crate) use model::keyspace::Keyspace;
+pub use model::keyspace::{ChangedKeys, DatabaseStats, EventClasses, Policy, Stats, UnknownPolicy, Watch};
 pub(crate) use model::number::parse_int;
-pub use model::resp::{Parser, Protocol, ProtocolError, Request, Writer, encode_request};
+pub(crate) use model::resp::Parser;
+pub use model::resp::{Protocol, Writer, encode_request};
 pub use model::slot::{SLOTS, slot};
-pub use model::{acl, local, partition};
+pub use model::{local, partition};
 pub use store::durable::{Batch, Budget, End, Eviction, Replies, Speculation};
 #[cfg(feature = "server")]
 pub use triune_listener as listener;

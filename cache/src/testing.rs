@@ -1,10 +1,82 @@
 //! The parts below the server, for tests, fuzzers and simulators (feature `testing`). They can change in any release.
 //!
 //! [`Durable`] is one replica of the durable class, without a member or a log around it.
+//!
+//! [`Keyspace`] runs Redis commands in memory. It opens no socket and reads no clock.
+//! The caller passes in bytes and the time, and gets bytes back.
+//!
+//! ```
+//! use triune_cache::testing::{Call, Keyspace, Parser};
+//! use triune_cache::{Command, Protocol, Writer};
+//!
+//! let mut keyspace = Keyspace::new(7); // Use a secret random seed in a server.
+//! let (mut parser, mut replies) = (Parser::default(), Vec::new());
+//! let mut input: &[u8] = b"SET visits 41\r\nINCR visits\r\n";
+//! while let Some(request) = parser.parse(input)? {
+//!     let command = Command::resolve(&request)?;
+//!     let call = Call { command, args: &request, db: 0, now_ms: 0, in_multi: false };
+//!     keyspace.execute(call, &mut Writer::new(&mut replies, Protocol::Resp2));
+//!     input = &input[request.consumed..];
+//! }
+//! assert_eq!(replies, b"+OK\r\n:42\r\n");
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! [`server::Server`] is the whole Redis server in the same style. A command on a durable database, or on a key of
+//! another member, produces an effect that the caller carries out.
+//!
+//! ```
+//! use triune_cache::partition::StepResult;
+//! use triune_cache::testing::server::{Client, Clock, DurableResult, Effect, Input, Lease, Reading, Server, Settings};
+//! use triune_transport::{GroupId, Nanos};
+//!
+//! /// Time stands still, and this member's lease for term 1 never ends.
+//! struct Fixed;
+//!
+//! impl Clock for Fixed {
+//!     fn read(&self) -> Reading {
+//!         let mut reading = Reading::default();
+//!         reading.leases[0] = Some(Lease { epoch: 1, until: Nanos::MAX });
+//!         reading
+//!     }
+//! }
+//!
+//! // A cluster of one member, which leads group 0 and therefore owns its keys.
+//! let settings = Settings::default();
+//! let node = settings.node;
+//! let mut server = Server::new(settings, &Fixed);
+//! server.step(&Fixed, Input::Leader(GroupId(0), Some(node), 1));
+//! server.step(&Fixed, Input::Begin(GroupId(0), 1));
+//!
+//! // An owner logs a claim before it serves. There is no log here, so answer that it is the first.
+//! let mut effects = Vec::new();
+//! server.take_effects(&mut effects);
+//! for effect in effects {
+//!     if let Effect::Durable(call, ..) = effect {
+//!         server.step(&Fixed, Input::Durable(call, DurableResult::Step(StepResult::OwnerNumber(1))));
+//!     }
+//! }
+//!
+//! let (connection, mut output) = (server.connect(Client::default()), Vec::new());
+//! server.receive(&Fixed, connection, b"SET visits 41\r\nINCR visits\r\n");
+//! server.take_output(connection, &mut output);
+//! assert_eq!(output, b"+OK\r\n:42\r\n");
+//! ```
 
 #[cfg(feature = "replicated")]
 pub use crate::api::hosting;
+pub use crate::api::server;
+#[cfg(feature = "server")]
+pub use crate::migrate::import::verify;
+pub use crate::model::command::Call;
 pub use crate::model::error::FormatError;
-pub use crate::model::keyspace::{DeadRows, Garbage};
+pub use crate::model::families::Outcome;
+pub use crate::model::keyspace::{DeadRows, Garbage, Keyspace};
+pub use crate::model::resp::{Parser, ProtocolError, Request};
 pub use crate::store::durable::{Checkpoint, Durable, Loader, Run, Scan, Stamp};
 pub use crate::store::txn::Commit;
+
+/// The user table as the server sees it, and the changes that it asks for.
+pub mod acl {
+    pub use crate::model::acl::{Password, PasswordChange, RuleSource, Secret, Update, User, Users};
+}

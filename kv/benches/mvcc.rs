@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use triune_kv::mvcc::{
-    Compare, CompareOperand, CompareResult, CompareTarget, PutOp, RangeOp, Request, Store, StoreLimits, Tables, TxnOp,
-    WatchCreate, WatchLimits, WatcherHub,
+    Compare, CompareOperand, CompareResult, CompareTarget, PutOp, RangeOp, Request, Tables, TxnOp, WatchCreate,
 };
+use triune_kv::testing::{Store, StoreLimits, WatchLimits, WatcherHub};
 use triune_storage::{Index, MemStore, OrderedStore, Table};
 
 const TABLES: Tables = Tables { revisions: Table(1), leases: Table(2), mark: Table(3) };

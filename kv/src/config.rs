@@ -5,7 +5,7 @@ use std::time::Duration;
 use triune_member::settings::{Invalid, Parsed, positive, positive_size, shared, size};
 use triune_member::sizes::REQUEST_BYTES_CEILING;
 
-use crate::store::Keep;
+use crate::store::compactor::Keep;
 
 triune_member::settings! {
     /// The section `etcd` of a configuration file.
@@ -35,7 +35,7 @@ impl Settings {
     ///
     /// # Errors
     /// If the retention does not fit the mode.
-    pub fn history(&self) -> Result<Option<Keep>, Invalid> {
+    pub(crate) fn history(&self) -> Result<Option<Keep>, Invalid> {
         let invalid = |expected| Invalid { path: "etcd.auto_compaction_retention", expected };
         let time = match (self.auto_compaction_mode, self.auto_compaction_retention) {
             (CompactionMode::Revision, Retention::Number(count)) => {

@@ -12,12 +12,15 @@
 
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
-use triune_storage::Identity;
+use triune_consensus::Configuration;
+use triune_storage::{Identity, OrderedStore, Table};
 use triune_transport::{GroupId, NodeId};
 
+use crate::error::StateError;
 use crate::format::command::{Command, ControlOp, Envelope, Probe};
 pub use crate::format::shared::GroupRows;
 pub use crate::format::transfer::{Incoming, Outgoing, ReceiveError, Received, StorePair};
+use crate::format::{mark, restore};
 use crate::formation::{Formation, Members, Request, RequestFrame, Response, ResponseFrame, announcement};
 use crate::ids::CommandId;
 use crate::list::StoreList;
@@ -25,6 +28,20 @@ use crate::machine::forward::{self, Forward, Rejection};
 pub use crate::machine::{FirstGroup, Member, MemberConfig, MemberError, MemberLimits, OtherGroups, Part};
 use crate::system::MemberRecord;
 use crate::system::op::ConfigContext;
+pub use crate::system::record::FormedMember;
+
+/// The table of a group's mark, and in group 0 of the system's rows.
+pub const MARK_TABLE: Table = mark::MARK_TABLE;
+/// The table of a group's sessions.
+pub const SESSION_TABLE: Table = mark::SESSION_TABLE;
+
+/// Records the founding voters in rows that were [detached](restore::detach) from their cluster.
+///
+/// # Errors
+/// If the store fails, or the rows have no mark.
+pub fn attach(store: &dyn OrderedStore, voters: Configuration) -> Result<(), StateError> {
+    restore::attach(store, voters)
+}
 
 /// Returns whether a frame of the forward channel decodes. Members pass requests to a group's leader on that channel.
 pub fn forward(stores: &StoreList, frame: Bytes) -> bool {

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use triune_mq::{Append, Batch, Fetch, FetchPartition, Folder, NewTopic, Plan, Queue, Record, SegmentStore};
+use triune_mq::testing::{Queue, SegmentStore};
+use triune_mq::{Append, Batch, Fetch, FetchPartition, Folder, NewTopic, Plan, Record};
 use triune_storage::{MemDisk, MemStore, OrderedStore, StoreBatch};
 
 /// Batches per checkpoint and per fetch.

@@ -1,7 +1,7 @@
 //! The fixed bounds of batches, topics and *groups*, which are the queue's replicated logs. No setting changes them.
 
 /// The default of Kafka's `max.message.bytes`, which adds an offset and a length to 1 MiB.
-pub const BATCH_BYTES_DEFAULT: usize = (1 << 20) + 12;
+pub(crate) const BATCH_BYTES_DEFAULT: usize = (1 << 20) + 12;
 
 /// The highest `max.message.bytes`. A batch is one log entry, and delays the entries behind it.
 pub const BATCH_BYTES_MAX: usize = 32 << 20;
@@ -10,14 +10,14 @@ pub const BATCH_BYTES_MAX: usize = 32 << 20;
 pub const INFLATED_BYTES_MAX: usize = BATCH_BYTES_MAX;
 
 /// The most partitions that one topic can have.
-pub const TOPIC_PARTITIONS_MAX: i32 = 10_000;
+pub(crate) const TOPIC_PARTITIONS_MAX: i32 = 10_000;
 
 /// The most global groups, which every member has, that the queue uses. Every group has a copy of the topic table, so
 /// more would cost memory and spread the work no further.
 pub const GLOBAL_GROUPS_MAX: u32 = 64;
 
 /// The number of the first data group. Data groups have only partitions, and can be added later.
-pub const FIRST_DATA_GROUP: u32 = 2_000;
+pub(crate) const FIRST_DATA_GROUP: u32 = 2_000;
 
 /// The most data groups.
-pub const DATA_GROUPS_MAX: u32 = 256;
+pub(crate) const DATA_GROUPS_MAX: u32 = 256;

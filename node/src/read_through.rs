@@ -10,9 +10,8 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use tokio::time::{sleep, timeout};
-use triune_cache::server::{Load, SourceEvent, SourceValue};
 use triune_cache::service::{CacheService, Source};
-use triune_cache::{Bindings, Class};
+use triune_cache::{Bindings, Class, Load, SourceEvent, SourceValue};
 use triune_kv::mvcc::{RangeOp, Request, TxnOp};
 use triune_kv::store::{self as kv, KvStore};
 use triune_member::api::{Call, Output, Refusal, Reply};

@@ -115,7 +115,7 @@ impl Swarm {
     }
 
     /// Exactly these classes, at full strength.
-    pub(crate) fn of(classes: &[FaultClass], gap_mean: Nanos) -> Self {
+    pub fn of(classes: &[FaultClass], gap_mean: Nanos) -> Self {
         Self { classes: classes.iter().map(|class| (*class, Ppm::ALWAYS)).collect(), gap_mean }
     }
 

@@ -1,4 +1,4 @@
-//! Translates between a [`Server`](crate::server::Server) and the member that it runs on: the member's outputs become
+//! Translates between a [`Server`](crate::api::server::Server) and the member that it runs on: the member's outputs become
 //! the server's inputs, and the server's durable requests become calls to the member.
 //!
 //! The server speaks Redis' protocol and holds the unreplicated databases. The *member* runs the replicated logs, one
@@ -13,7 +13,8 @@ use triune_member::store as stores;
 use triune_member::system::MemberRecord;
 use triune_transport::{Channel, GroupId, NodeId, ServiceId};
 
-use crate::api::server::{DurableRequest, DurableResult, Input, Member, TxnId};
+use crate::api::server::{DurableRequest, DurableResult, Input, Member};
+use crate::memory::messages::TxnId;
 use crate::model::error::LOADING;
 use crate::model::partition::StepResult;
 use crate::store::txn::Txn;
@@ -42,7 +43,7 @@ pub fn input_of(output: Output) -> (Option<Input>, Option<Output>) {
     }
 }
 
-/// Returns what the member must be told for [`Effect::Prepared`](crate::server::Effect::Prepared).
+/// Returns what the member must be told for [`Effect::Prepared`](crate::api::server::Effect::Prepared).
 pub fn prepared(id: TxnId, txn: Txn) -> Request {
     Request::Store {
         group: id.group(),

@@ -60,6 +60,7 @@ struct DryRun;
 ///
 /// # Errors
 /// [`Error::File`], or [`Error::NotDurable`] for a database above 15.
+#[cfg(feature = "testing")]
 pub fn verify(file: impl BufRead) -> Result<(), Error> {
     let databases = Databases {
         chosen: BTreeMap::new(),

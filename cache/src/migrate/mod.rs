@@ -20,7 +20,7 @@ mod connection;
 mod databases;
 mod expiry_pause;
 mod export;
-mod import;
+pub(crate) mod import;
 mod pipeline;
 mod replica;
 mod values;
@@ -30,7 +30,7 @@ use std::io;
 pub use connection::Server;
 pub use databases::Existing;
 pub use export::export;
-pub use import::{Import, Summary, verify};
+pub use import::{Import, Summary};
 
 pub use crate::model::rdb::{FileError, Product};
 

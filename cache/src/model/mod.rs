@@ -19,7 +19,7 @@
 //! | `acl/` | what a user may do |
 //! | `waiters.rs`, `prefetch.rs` | the queues of blocked commands, and the look-ahead in a pipeline |
 
-pub mod acl;
+pub(crate) mod acl;
 pub(crate) mod bindings;
 pub(crate) mod classes;
 pub(crate) mod command;

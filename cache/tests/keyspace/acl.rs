@@ -4,8 +4,11 @@
 use std::sync::Arc;
 
 use triune_cache::Command;
-use triune_cache::acl::{Rules, User, Users};
-use triune_cache::server::{self, Clock, ConnectionId, Effect, Input, Reading, Server, UserRequest, UserResult};
+use triune_cache::acl::Rules;
+use triune_cache::testing::acl::{User, Users};
+use triune_cache::testing::server::{
+    self, Clock, ConnectionId, Effect, Input, Reading, Server, UserRequest, UserResult,
+};
 
 use crate::differential::{Redis, read_reply};
 use crate::grammar::Grammar;

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use triune_cache::acl::{Grant, Rules, User, Users};
-use triune_cache::server::{Client, DurableResult, Effect, Input, Mode, UserRequest, UserResult};
-use triune_cache::{Command, End, Flags, Replies};
+use triune_cache::acl::{Grant, Rules};
+use triune_cache::testing::acl::{User, Users};
+use triune_cache::testing::server::{Client, DurableResult, Effect, Input, UserRequest, UserResult};
+use triune_cache::{Command, End, Flags, Mode, Replies};
 
 use crate::cluster::{Cluster, Conn};
 

@@ -1,8 +1,8 @@
 //! `CONFIG`, keyspace notifications, statistics, and the commands that control other clients.
 
-use triune_cache::server::{Effect, Input, Member, Mode, Server, Settings};
+use triune_cache::testing::server::{Effect, Input, Member, Server, Settings};
 use triune_cache::testing::{Durable, Stamp};
-use triune_cache::{Batch, Command};
+use triune_cache::{Batch, Command, Mode};
 use triune_transport::NodeId;
 
 use crate::cluster::{Cluster, Conn, FIRST, Node, TestClock, id};

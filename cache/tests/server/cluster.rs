@@ -4,10 +4,11 @@ use std::cell::Cell;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use triune_cache::Mode;
 use triune_cache::partition::{Ownership, Step, StepResult};
-use triune_cache::server::{
-    Client, Clock, ConnectionId, DurableRequest, DurableResult, Effect, Flow, Input, Lease, Member, Mode, Reading,
-    Server, Settings,
+use triune_cache::testing::server::{
+    Client, Clock, ConnectionId, DurableRequest, DurableResult, Effect, Flow, Input, Lease, Member, Reading, Server,
+    Settings,
 };
 use triune_transport::{GroupId, Nanos, NodeId};
 

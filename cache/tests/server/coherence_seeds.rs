@@ -7,7 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
-use triune_cache::server::{Effect, Input, Load, Settings, SourceEvent, SourceValue, TxnId};
+use triune_cache::testing::server::{Effect, Input, Settings};
+use triune_cache::txn::TxnId;
+use triune_cache::{Load, SourceEvent, SourceValue};
 use triune_sim::Rng;
 use triune_transport::Nanos;
 

@@ -1,7 +1,7 @@
 //! Commands in a healthy cluster, at the owner and through other members.
 
-use triune_cache::server::{DurableResult, Effect, Input, Mode, UserResult};
-use triune_cache::{Command, End, Replies};
+use triune_cache::testing::server::{DurableResult, Effect, Input, UserResult};
+use triune_cache::{Command, End, Mode, Replies};
 use triune_sim::Rng;
 
 use crate::cluster::Cluster;

@@ -1,10 +1,10 @@
 //! Transactions that go to the embedder. The test plays it.
 
 use bytes::Bytes;
-use triune_cache::server::{CommitRequest, DurableResult, Effect, Input, Mode, Settings, TxnId};
+use triune_cache::testing::server::{CommitRequest, DurableResult, Effect, Input, Settings};
 use triune_cache::testing::{Durable, Stamp};
-use triune_cache::txn::{Step, Txn};
-use triune_cache::{End, Replies};
+use triune_cache::txn::{Step, Txn, TxnId};
+use triune_cache::{End, Mode, Replies};
 
 use crate::access::user;
 use crate::cluster::{Cluster, Conn, Node};

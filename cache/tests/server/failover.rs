@@ -1,8 +1,8 @@
 //! Leases, elections, broken links and key locks, one rule in each test.
 
-use triune_cache::server::{DurableResult, Effect, Input, Mode, TxnId};
-use triune_cache::txn::{Step, Txn};
-use triune_cache::{End, Replies};
+use triune_cache::testing::server::{DurableResult, Effect, Input};
+use triune_cache::txn::{Step, Txn, TxnId};
+use triune_cache::{End, Mode, Replies};
 use triune_transport::Nanos;
 
 use crate::cluster::{Cluster, FIRST, id};

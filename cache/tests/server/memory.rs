@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use triune_cache::encode_request;
-use triune_cache::server::{Flow, Input, MemoryUsage, Settings};
+use triune_cache::testing::server::{Flow, Input, MemoryUsage, Settings};
 use triune_sim::Rng;
 use triune_transport::Nanos;
 

@@ -1,6 +1,7 @@
 //! Near copies: when they answer, and what a write waits for.
 
-use triune_cache::server::{Effect, Input, Settings, TxnId};
+use triune_cache::testing::server::{Effect, Input, Settings};
+use triune_cache::txn::TxnId;
 use triune_transport::Nanos;
 
 use crate::cluster::{Cluster, Conn, Node};

@@ -1,6 +1,7 @@
 //! Bound keys. The test plays the source.
 
-use triune_cache::server::{Effect, Input, Load, Settings, SourceEvent, SourceValue};
+use triune_cache::testing::server::{Effect, Input, Settings};
+use triune_cache::{Load, SourceEvent, SourceValue};
 
 use crate::cluster::Cluster;
 use crate::near::{heat, settings, start};

@@ -11,7 +11,8 @@
 
 use std::collections::BTreeSet;
 
-use triune_cache::server::{Effect, Input, TxnId};
+use triune_cache::testing::server::{Effect, Input};
+use triune_cache::txn::TxnId;
 use triune_sim::Rng;
 use triune_transport::Nanos;
 

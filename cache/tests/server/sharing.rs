@@ -1,6 +1,6 @@
 //! Durable pipelines of several connections in one request.
 
-use triune_cache::server::{DurableRequest, DurableResult, Effect, Input};
+use triune_cache::testing::server::{DurableRequest, DurableResult, Effect, Input};
 use triune_cache::testing::{Durable, Stamp};
 use triune_cache::{Batch, End, Replies};
 

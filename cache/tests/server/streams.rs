@@ -1,6 +1,6 @@
 //! Blocking reads of streams, at the owner and through the log.
 
-use triune_cache::server::{DurableRequest, DurableResult, Effect, Input};
+use triune_cache::testing::server::{DurableRequest, DurableResult, Effect, Input};
 use triune_cache::testing::{Durable, Stamp};
 
 use crate::cluster::{Cluster, Conn, id};

@@ -1,6 +1,6 @@
 //! `CLIENT TRACKING` across members, and `CLIENT RESUME`. Redis' own suite covers the options.
 
-use triune_cache::server::Input;
+use triune_cache::testing::server::Input;
 
 use crate::cluster::{Cluster, Conn};
 use crate::near::{settings, start};

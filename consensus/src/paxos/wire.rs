@@ -187,7 +187,7 @@ pub enum PaxosMsg {
 
 impl PaxosMsg {
     /// The ballot that the sender has durably promised, if the message carries it.
-    pub(crate) const fn ballot(&self) -> Option<Epoch> {
+    pub const fn ballot(&self) -> Option<Epoch> {
         match self {
             Self::Prepare { ballot, .. }
             | Self::Promise { ballot, .. }

@@ -264,7 +264,7 @@ pub enum ZabMsg {
 
 impl ZabMsg {
     /// The epoch that this message commits its sender to, if any.
-    pub(crate) const fn epoch(&self) -> Option<Epoch> {
+    pub const fn epoch(&self) -> Option<Epoch> {
         match self {
             Self::Look { .. } | Self::Sync { .. } | Self::SyncReply { .. } => None,
             Self::Cepoch { accepted: epoch, .. }

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use triune_mq::testing::Queue;
 use triune_mq::{
-    Append, Batch, Compression, Fetch, FetchPartition, NewTopic, OffsetQuery, OffsetTarget, Plan, Queue, Record,
-    Sequence,
+    Append, Batch, Compression, Fetch, FetchPartition, NewTopic, OffsetQuery, OffsetTarget, Plan, Record, Sequence,
 };
 use triune_storage::MemStore;
 

@@ -23,7 +23,7 @@ impl Cap {
     /// bytes in memory, and a vector starts with room for four.
     pub(crate) const REPEATED: Self = Self { factor: 256, constant: 4 << 10 };
     /// A compressed record batch: the limit of its records in a vector that doubles, and the codec's buffers.
-    pub(crate) const INFLATED: Self = Self { factor: 16, constant: 4 * triune_mq::INFLATED_BYTES_MAX };
+    pub(crate) const INFLATED: Self = Self { factor: 16, constant: 4 * triune_mq::testing::INFLATED_BYTES_MAX };
     /// A restore: such protobuf in users and roles, and the buffers for reading a file.
     pub(crate) const RESTORE: Self = Self { factor: 256, constant: 192 << 10 };
 

@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use prost::Message;
-use triune_kv::api::fuzz::{self, rewrite_authority};
-use triune_kv::mvcc::{self, RequestLimits};
 use triune_kv::pb::{etcdserverpb as pb, health, v3electionpb, v3lockpb};
+use triune_kv::testing::fuzz::{self, rewrite_authority};
+use triune_kv::testing::{RequestLimits, check_delete_range, check_put, check_range, check_txn};
 
 use super::cap::Cap;
 use super::{PAYLOAD, select, with_selector};
@@ -14,9 +14,9 @@ type Decoder = fn(Bytes) -> bool;
 /// Indexed by the selector.
 const REQUESTS: &[(Cap, Decoder)] = &[
     (Cap::REPEATED, |body| pb::TxnRequest::decode(body).is_ok_and(is_valid_txn)),
-    (Cap::BINARY, |body| pb::RangeRequest::decode(body).is_ok_and(|op| mvcc::check_range(&op).is_ok())),
-    (Cap::BINARY, |body| pb::PutRequest::decode(body).is_ok_and(|op| mvcc::check_put(&op).is_ok())),
-    (Cap::BINARY, |body| pb::DeleteRangeRequest::decode(body).is_ok_and(|op| mvcc::check_delete_range(&op).is_ok())),
+    (Cap::BINARY, |body| pb::RangeRequest::decode(body).is_ok_and(|op| check_range(&op).is_ok())),
+    (Cap::BINARY, |body| pb::PutRequest::decode(body).is_ok_and(|op| check_put(&op).is_ok())),
+    (Cap::BINARY, |body| pb::DeleteRangeRequest::decode(body).is_ok_and(|op| check_delete_range(&op).is_ok())),
     (Cap::BINARY, |body| str::from_utf8(&body).is_ok_and(fuzz::timeout)),
     (Cap::REPEATED, decodes::<pb::MemberAddRequest>),
     (Cap::REPEATED, decodes::<pb::MemberUpdateRequest>),
@@ -57,7 +57,7 @@ fn decodes<M: Message + Default>(body: Bytes) -> bool {
 }
 
 fn is_valid_txn(request: pb::TxnRequest) -> bool {
-    mvcc::check_txn(&fuzz::txn(request), &RequestLimits::default()).is_ok()
+    check_txn(&fuzz::txn(request), &RequestLimits::default()).is_ok()
 }
 
 pub(super) fn request_seeds() -> Vec<Vec<u8>> {

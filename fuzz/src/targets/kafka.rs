@@ -3,15 +3,19 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use triune_mq::consumer_group::{Coordinator, Entry, Heartbeat, Join, Matches, Op, Topic};
+use triune_mq::consumer_group::{Heartbeat, Join, Matches, Op};
 use triune_mq::share::Ack;
 use triune_mq::testing::Pattern;
-use triune_mq::transaction::{self, Action, LocalState, Producer};
+use triune_mq::testing::Queue;
+use triune_mq::testing::consumer_group::{Coordinator, Entry, Topic};
+use triune_mq::testing::transaction::{Coordinator as Transactions, LocalState, deliver};
+use triune_mq::testing::wire::Request;
+use triune_mq::transaction::{self, Action, Producer};
 use triune_mq::wire::{
-    self, Api, ApiKey, ConsumerGroupHeartbeatRequest, JoinGroupRequest, JoinGroupRequestProtocol, Request,
-    SyncGroupRequest, TopicPartitions, Writer,
+    self, Api, ApiKey, ConsumerGroupHeartbeatRequest, JoinGroupRequest, JoinGroupRequestProtocol, SyncGroupRequest,
+    TopicPartitions, Writer,
 };
-use triune_mq::{Batch, Delivery, NewTopic, Queue, Record};
+use triune_mq::{Batch, Delivery, NewTopic, Record};
 use triune_storage::MemStore;
 
 use super::cap::Cap;
@@ -131,7 +135,7 @@ fn decodes<A: Api>(frame: Bytes) -> bool {
 pub(super) fn transactions(input: &[u8]) -> bool {
     let (queue, groups) = (&mut Queue::load(Arc::new(MemStore::new())).unwrap(), &mut Coordinator::default());
     queue.create_topic(&NewTopic::new("t", 2), 0).unwrap();
-    let [mut coordinator, mut loaded] = <[transaction::Coordinator; 2]>::default();
+    let [mut coordinator, mut loaded] = <[Transactions; 2]>::default();
     for bytes in split(input) {
         let Ok(op) = Cap::BINARY.check(bytes.len(), || transaction::Op::from_bytes(bytes)) else { return false };
         coordinator.apply(&mut LocalState { queue, consumer_groups: groups, stamp_ms: 1 }, &op);
@@ -169,7 +173,7 @@ pub(super) fn delivery(input: &[u8]) -> bool {
 
 pub(super) fn delivery_seeds() -> Vec<Vec<u8>> {
     let [mut sender, mut target] = [(); 2].map(|()| Queue::load(Arc::new(MemStore::new())).unwrap());
-    let (groups, transactions) = (&mut Coordinator::default(), &mut transaction::Coordinator::default());
+    let (groups, transactions) = (&mut Coordinator::default(), &mut Transactions::default());
     sender.spread(2, true, 0);
     for name in ["first", "t"] {
         sender.create_topic(&NewTopic::new(name, 1), 0).unwrap();
@@ -181,7 +185,7 @@ pub(super) fn delivery_seeds() -> Vec<Vec<u8>> {
     }
     let next = || {
         let delivery = sender.delivery_for(1, |stream| target.received(stream))?;
-        delivery.apply(&mut LocalState { queue: &mut target, consumer_groups: groups, stamp_ms: 1 }, transactions);
+        deliver(&delivery, &mut LocalState { queue: &mut target, consumer_groups: groups, stamp_ms: 1 }, transactions);
         Some(delivery.to_bytes().into())
     };
     std::iter::from_fn(next).collect()

@@ -43,7 +43,7 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
 }
 
 pub(super) fn file(input: &[u8]) -> bool {
-    Cap::BUFFERED.check(4096 * (input.len() + 16), || triune_cache::migrate::verify(input)).is_ok()
+    Cap::BUFFERED.check(4096 * (input.len() + 16), || triune_cache::testing::verify(input)).is_ok()
 }
 
 /// A checksum of 0 is not checked.

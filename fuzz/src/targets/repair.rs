@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use prost::Message as _;
 use triune_mq::testing::tables::RECORDS;
-use triune_mq::{Append, Batch, NewTopic, Queue, Record, RepairMessage, Repairer, SegmentStore};
+use triune_mq::testing::{Queue, RepairMessage, Repairer, SegmentStore};
+use triune_mq::{Append, Batch, NewTopic, Record};
 use triune_storage::{MemDisk, MemStore, OrderedStore as _, StoreBatch};
 use triune_transport::{Nanos, NodeId};
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use triune_cache::acl::Rules;
-use triune_cache::testing::{Durable, Loader, Stamp};
-use triune_cache::{Batch, Command, Parser, ProtocolError, encode_request};
+use triune_cache::testing::{Durable, Loader, Parser, ProtocolError, Stamp};
+use triune_cache::{Batch, Command, encode_request};
 
 use super::cap::Cap;
 

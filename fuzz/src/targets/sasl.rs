@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use triune_listener::login::Mechanism::Sha256;
 use triune_member::users::Scram;
-use triune_mq::api::sasl::{ClientFirst, plain};
+use triune_mq::testing::sasl::{ClientFirst, plain};
 
 use super::cap::Cap;
 use super::{join, split};

@@ -3,10 +3,10 @@
 use std::cell::RefCell;
 
 use triune_cache::partition::{Ownership, StepResult};
-use triune_cache::server::{
+use triune_cache::testing::Durable;
+use triune_cache::testing::server::{
     Client, Clock, DurableRequest, DurableResult, Effect, Input, Lease, Question, Reading, ScriptHost, Server, Settings,
 };
-use triune_cache::testing::Durable;
 use triune_cache::{Budget, encode_request};
 use triune_transport::{GroupId, Nanos, NodeId};
 

@@ -6,8 +6,9 @@ use triune_mq::share::{
     Ack, Acquire, Claim, Configure, GroupSettings, Heartbeat, Holder, Op, Piece, Reset, Rules, Settle, Settlement,
     Start, Verdict,
 };
+use triune_mq::testing::Queue;
 use triune_mq::wire::ShareGroupHeartbeatRequest;
-use triune_mq::{Append, Batch, NewTopic, Queue, Record, Setting, Settings};
+use triune_mq::{Append, Batch, NewTopic, Record, Setting, Settings};
 use triune_storage::{MemStore, OrderedStore as _, StoreBatch};
 
 use super::cap::Cap;

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use triune_cache::partition::{GROUPS_MAX, Step};
-use triune_cache::server::{
+use triune_cache::testing::server::{
     Client, Clock, DurableRequest, DurableResult, Effect, Input, Lease, Reading, Server, Settings,
 };
 use triune_cache::testing::{Durable, Stamp};

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use triune_consensus::SnapshotMeta;
 use triune_member::ClusterVersion;
-use triune_member::format::mark::MARK_TABLE;
-use triune_member::testing::{Incoming, Outgoing, StorePair};
+use triune_member::testing::{Incoming, MARK_TABLE, Outgoing, StorePair};
 use triune_mq::testing::tables::RECORDS;
-use triune_mq::{Append, Batch, NewTopic, Queue, Record, SegmentStore};
+use triune_mq::testing::{Queue, SegmentStore};
+use triune_mq::{Append, Batch, NewTopic, Record};
 use triune_node::testing::stores;
 use triune_storage::{MemDisk, MemStore, OrderedStore, StoreBatch};
 

@@ -7,14 +7,15 @@
 use triune_storage::{Index, StoreError};
 
 use super::budget::Budget;
-use super::error::{ApplyError, CompactError, LeaseGrantError, LeaseRevokeError, NoRefusal, PutError, TxnError};
-use super::op::{CompactOp, DeleteRangeOp, LeaseCheckpointOp, LeaseGrantOp, LeaseId, LeaseRevokeOp, PutOp, TxnOp};
+use super::error::{ApplyError, CompactError, LeaseGrantError, NoRefusal, PutError, TxnError};
+use super::op::{CompactOp, DeleteRangeOp, LeaseCheckpointOp, LeaseGrantOp, LeaseId, PutOp, TxnOp};
 use super::outcome::{
-    Applied, CompactResult, DeleteRangeResult, Events, LeaseCheckpointResult, LeaseGrantResult, LeaseRevokeResult,
-    PutResult, TxnResult,
+    Applied, CompactResult, DeleteRangeResult, Events, LeaseCheckpointResult, LeaseGrantResult, PutResult, TxnResult,
 };
 use super::store::{Store, Write};
-use super::write::{DeleteWrite, RevokeWrite, TxnWrite, WriteStep};
+use super::write::{DeleteWrite, TxnWrite, WriteStep};
+#[cfg(test)]
+use super::{error::LeaseRevokeError, op::LeaseRevokeOp, outcome::LeaseRevokeResult, write::RevokeWrite};
 
 /// The result of applying a logged operation.
 pub type ApplyResult<T, E> = Result<Applied<T>, ApplyError<E>>;
@@ -96,10 +97,11 @@ impl Store {
         Ok(Applied { result, events: Events::default() })
     }
 
-    /// Ends a lease and deletes its keys in one revision.
+    /// Ends a lease and deletes its keys in one revision, in one call. The server does this in slices.
     ///
     /// # Errors
     /// [`LeaseRevokeError`].
+    #[cfg(test)]
     pub(crate) fn apply_lease_revoke(
         &mut self,
         index: Index,

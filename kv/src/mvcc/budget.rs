@@ -6,7 +6,7 @@
 /// The store has no clock, so it counts instead. One unit is the work of visiting one key in the index, roughly 20 ns.
 /// A call with at least one unit makes progress. It overdraws its budget by at most one row.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Budget(usize);
+pub(crate) struct Budget(usize);
 
 impl Budget {
     /// Allows `units` of work.

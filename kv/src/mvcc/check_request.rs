@@ -86,7 +86,7 @@ pub(crate) fn check_sequence(op: &TxnOp) -> Result<(), RequestError> {
 
 /// Raises a lease's TTL to the minimum. The proposer does this, so that members with different settings apply the same
 /// value.
-pub fn floor_ttl(op: &mut LeaseGrantOp, limits: &RequestLimits) {
+pub(crate) fn floor_ttl(op: &mut LeaseGrantOp, limits: &RequestLimits) {
     op.ttl_s = op.ttl_s.max(limits.lease_ttl_min_s);
 }
 

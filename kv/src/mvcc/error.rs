@@ -122,7 +122,7 @@ pub enum LeaseGrantError {
 /// Why a lease was not revoked or checkpointed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum LeaseRevokeError {
+pub(crate) enum LeaseRevokeError {
     /// etcd: `etcdserver: requested lease not found`.
     #[error("requested lease not found")]
     LeaseNotFound,

@@ -32,6 +32,7 @@ impl Store {
     ///
     /// # Errors
     /// The errors of a range read at that revision.
+    #[cfg(test)]
     pub(crate) fn hash_kv(&self, revision: Revision) -> Result<HashKv, RangeError> {
         let mut walk = self.hash_begin(revision)?;
         loop {
@@ -41,7 +42,7 @@ impl Store {
         }
     }
 
-    /// Begins the same hash in slices.
+    /// Begins to hash the rows up to `revision` (0: the current one) in slices. `hash_step` continues.
     ///
     /// # Errors
     /// The same as for a range at that revision.

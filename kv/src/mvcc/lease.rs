@@ -18,7 +18,7 @@ use super::op::LeaseId;
 
 /// A lease, as every member sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Lease {
+pub(crate) struct Lease {
     /// Unique among the live leases.
     pub id: LeaseId,
     /// Seconds granted.
@@ -147,7 +147,7 @@ impl LeaseTable {
 
 /// The result of a keep-alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Renewal {
+pub(crate) enum Renewal {
     /// The TTL restarts. If `checkpointed` is set, propose a checkpoint of 0 to clear the outdated one.
     Renewed {
         /// Seconds granted, the answer to the client.
@@ -173,7 +173,7 @@ pub enum Renewal {
 ///         demote
 /// ```
 #[derive(Clone, Debug, Default)]
-pub struct LeaseClock {
+pub(crate) struct LeaseClock {
     leading: bool,
     timers: BTreeMap<LeaseId, Timer>,
     /// The entries of `timers`, ordered by due time.

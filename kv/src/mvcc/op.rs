@@ -279,7 +279,7 @@ pub struct LeaseRevokeOp {
     /// The lease to revoke.
     #[prost(int64, tag = "1")]
     pub id: LeaseId,
-    /// Revoke only the lease granted at this log index ([`super::Lease::granted`]); 0 matches any. An expiry sets it,
+    /// Revoke only the lease granted at this log index (`Lease::granted`); 0 matches any. An expiry sets it,
     /// so that it cannot revoke a newer lease with the same id.
     #[prost(fixed64, tag = "2")]
     pub granted: u64,

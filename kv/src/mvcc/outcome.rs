@@ -128,7 +128,7 @@ pub struct LeaseGrantResult {
 
 /// Answer to a revoke.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LeaseRevokeResult {
+pub(crate) struct LeaseRevokeResult {
     /// The store's revision after it.
     pub revision: Revision,
     /// The number of keys deleted with the lease.
@@ -137,14 +137,14 @@ pub struct LeaseRevokeResult {
 
 /// Answer to a lease checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LeaseCheckpointResult {
+pub(crate) struct LeaseCheckpointResult {
     /// The current revision.
     pub revision: Revision,
 }
 
 /// The hash of all revisions above the compaction, up to one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct HashKv {
+pub(crate) struct HashKv {
     /// CRC-32C over the rows, the bytes and order etcd hashes.
     pub hash: u32,
     /// The compaction in force; -1 if there never was one.

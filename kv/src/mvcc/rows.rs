@@ -22,7 +22,7 @@ pub struct MarkRow {
     /// The oldest revision that can be read, or -1 before the first compaction.
     #[prost(sint64, tag = "4")]
     pub compacted: i64,
-    /// The hash of all entries applied so far, which members compare: [`Store::digest`](super::Store::digest).
+    /// The hash of all entries applied so far, which members compare: `Store::digest`.
     #[prost(fixed64, tag = "5")]
     pub digest: u64,
     /// The newest compaction whose rows are all removed, or -1.

@@ -76,7 +76,7 @@ pub struct FlushMark {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct HistoryPin(Arc<Revision>);
 
-/// The multi-version store. One owner; see the [module](super) for the order of calls.
+/// The multi-version store. It has one owner. `mvcc/mod.rs` gives the order of calls.
 #[derive(Debug)]
 pub struct Store {
     pub(super) disk: Arc<dyn OrderedStore>,
@@ -234,7 +234,7 @@ impl Store {
     }
 
     /// The tables whose rows, together, are the state: what a snapshot carries. Install = import into a blank store
-    /// and open that one; see [`WatcherHub::resync`](super::WatcherHub::resync).
+    /// and open that one; see `WatcherHub::resync`.
     #[must_use]
     pub const fn tables(&self) -> [Table; 3] {
         [self.tables.revisions, self.tables.leases, self.tables.mark]
@@ -346,6 +346,7 @@ impl Store {
 
     /// The last entry known to be on disk: the log may be cut up to here.
     #[must_use]
+    #[cfg(test)]
     pub(crate) const fn durable(&self) -> Index {
         self.durable.applied
     }

@@ -126,7 +126,7 @@ pub struct Limits {
     /// The interval of progress notifications for watches that want them. Default 10 min, as in etcd.
     pub progress_every: Nanos,
     /// The work that long reads may do in one *turn*, a run of the member over its waiting inputs. It is in units of
-    /// [`mvcc::Budget`], and at least 1. Large writes and watches that catch up get fixed multiples of it. Default
+    /// `mvcc::Budget`, and at least 1. Large writes and watches that catch up get fixed multiples of it. Default
     /// 8,192: up to half a millisecond.
     pub slice_work: usize,
     /// A range with more bytes is answered in chunks. Default 256 KiB.

@@ -19,7 +19,7 @@ mod messages;
 mod participant;
 mod reads;
 mod rights;
-mod watch;
+pub(crate) mod watch;
 mod writes;
 
 use std::cell::Cell;
@@ -39,14 +39,13 @@ use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, Table};
 use triune_transport::Nanos;
 
 use crate::mvcc::{self, Budget};
-pub use compactor::Keep;
 pub use error::KvError;
 pub use lease::{Request, Response};
 pub use messages::{CACHE_PREFIX, KvReply, Limits, OFFSET_PREFIX, Op, QUEUE_PREFIX, Query, RangeRest};
 pub use participant::Sequence;
 use reads::Reads;
 use watch::Watches;
-pub use watch::{Event, Input, StreamId, WATCH_CREDIT_BYTES, WatchRequest};
+pub use watch::{Event, Input, StreamId, WatchRequest};
 use writes::{Sliced, SlicedWrite};
 
 /// The tables of the key-value store in group 0's file.
@@ -78,7 +77,7 @@ pub fn watch(stream: StreamId, request: WatchRequest) -> triune_member::api::Req
 #[derive(Debug)]
 pub struct KvStore {
     /// The replicated state. Everything else is local.
-    pub store: mvcc::Store,
+    pub(crate) store: mvcc::Store,
     watches: Watches,
     reads: Reads,
     /// The expiry times of the leases. It runs only at the leader.
@@ -106,6 +105,10 @@ pub struct KvStore {
     reported_revision: mvcc::Revision,
 }
 
+/// The state that the member has loaded from the rows of a [`KvStore`].
+#[derive(Debug)]
+pub struct Stored(mvcc::Store);
+
 impl Engine for KvStore {
     type Op = Op;
     type Query = Query;
@@ -113,14 +116,14 @@ impl Engine for KvStore {
     type Input = Input;
     type Event = Event;
     type Settings = Limits;
-    type Stored = mvcc::Store;
+    type Stored = Stored;
 
     const TABLES: &'static [Table] = &[TABLES.revisions, TABLES.leases, TABLES.mark];
     const IN_EVERY_GROUP: bool = false;
     // One HTTP/2 connection can make any number of calls at once, so they get only a part of the member's room.
     const IS_MULTIPLEXED: bool = true;
 
-    fn load(rows: &Arc<dyn OrderedStore>) -> Result<mvcc::Store, StateError> {
+    fn load(rows: &Arc<dyn OrderedStore>) -> Result<Stored, StateError> {
         let store =
             mvcc::Store::open(Arc::clone(rows), TABLES, mvcc::StoreLimits::default()).map_err(StateError::invalid)?;
         let index = applied_mark(&*rows.view()?)?.map(|mark| mark.position.index).unwrap_or_default();
@@ -130,10 +133,10 @@ impl Engine for KvStore {
             let reason = format!("the key-value store is at index {own}, but its group is at index {group}");
             return Err(StateError::Invalid(reason));
         }
-        Ok(store)
+        Ok(Stored(store))
     }
 
-    fn new(store: mvcc::Store, limits: &Limits, setup: &Setup) -> Self {
+    fn new(Stored(store): Stored, limits: &Limits, setup: &Setup) -> Self {
         Self {
             watches: Watches::new(&store, limits, setup),
             followed: limits.followed.clone(),
@@ -154,7 +157,7 @@ impl Engine for KvStore {
         }
     }
 
-    fn install(&mut self, cx: &mut Context<Self>, store: mvcc::Store) {
+    fn install(&mut self, cx: &mut Context<Self>, Stored(store): Stored) {
         self.store = store;
         self.flush_in_flight = None;
         self.watches.hub.resync(&self.store);

@@ -22,9 +22,9 @@ use crate::time::Time;
 use crate::version::ClusterVersion;
 
 /// Holds the mark under the key `mark`. In group 0 the system tables use its other keys.
-pub const MARK_TABLE: Table = Table(4);
+pub(crate) const MARK_TABLE: Table = Table(4);
 /// Holds one row for each open session.
-pub const SESSION_TABLE: Table = Table(5);
+pub(crate) const SESSION_TABLE: Table = Table(5);
 
 /// Returns the position and configuration of the state in `view`, or `None` if it is blank.
 ///

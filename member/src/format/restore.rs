@@ -26,7 +26,7 @@ use crate::error::StateError;
 ///
 /// # Errors
 /// If the store fails, or the rows have no mark.
-pub fn attach(store: &dyn OrderedStore, voters: Configuration) -> Result<(), StateError> {
+pub(crate) fn attach(store: &dyn OrderedStore, voters: Configuration) -> Result<(), StateError> {
     let mark = Mark::read(&*store.view()?)?.ok_or_else(missing_mark)?;
     Ok(store.commit(StoreBatch { ops: vec![Mark { config: voters.into(), ..mark }.row()] })?)
 }

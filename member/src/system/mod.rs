@@ -13,7 +13,8 @@ mod membership;
 pub mod op;
 mod placement;
 pub(crate) mod reconcile;
-mod record;
+#[cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "`testing` exports `FormedMember`"))]
+pub(crate) mod record;
 #[cfg(test)]
 mod replacements;
 mod tables;
@@ -40,8 +41,8 @@ use crate::store::{
 use crate::version::ClusterVersion;
 pub use op::Op;
 use op::{ConfigContext, MemberChange};
-pub use record::{ClientAddrs, FormedMember, MemberRecord};
-pub(crate) use record::{Intent, first_records};
+pub use record::{ClientAddrs, MemberRecord};
+pub(crate) use record::{FormedMember, Intent, first_records};
 pub use tables::System;
 pub(crate) use tables::{VOTERS_MAX, alarm_number, member_table};
 

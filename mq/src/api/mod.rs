@@ -45,11 +45,7 @@ mod replicas;
 mod request_stamp;
 mod rights;
 mod routing;
-#[cfg(feature = "testing")]
-pub mod sasl;
-#[cfg(not(feature = "testing"))]
-#[allow(unreachable_pub, reason = "only the fuzzer needs its parsers from outside")]
-mod sasl;
+pub(crate) mod sasl;
 mod session;
 mod share;
 mod throttle;

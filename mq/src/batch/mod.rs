@@ -172,7 +172,7 @@ impl Batch {
     /// it is compressed.
     ///
     /// # Errors
-    /// If they are malformed, or exceed [`INFLATED_BYTES_MAX`](crate::INFLATED_BYTES_MAX).
+    /// If they are malformed, or exceed `INFLATED_BYTES_MAX`.
     pub fn records(&self) -> Result<Vec<Record>, BatchError> {
         let headers_max = usize::MAX;
         self.some_records(|_| true, headers_max).map(|(records, _)| records)

@@ -19,26 +19,25 @@
 //! In the classic protocol the clients run the assignor, and metadata and assignments are opaque. With KIP-848 the
 //! coordinator runs it. Any heartbeat can change the state then, so each is a log entry, like a commit of offsets.
 
-mod assignor;
+pub(crate) mod assignor;
 mod classic;
 mod consumer;
 mod consumer_state;
-mod coordinator;
+pub(crate) mod coordinator;
 mod lag;
 mod migration;
 mod offsets;
-mod op;
+pub(crate) mod op;
 pub(crate) mod rows;
 #[cfg(test)]
 mod tests;
 mod timers;
 mod waiters;
 
-pub use self::op::Entry;
-pub use assignor::Topic;
+pub(crate) use self::op::Entry;
+pub(crate) use assignor::Topic;
 pub(crate) use consumer::HEARTBEAT_INTERVAL_MS;
-pub use coordinator::Coordinator;
-pub(crate) use coordinator::check_id;
+pub(crate) use coordinator::{Coordinator, check_id};
 pub use lag::{ConsumerGroupLag, LagReport, PartitionLag};
 pub use op::{ConsumerGroupReply, Expire, Heartbeat, Join, Matches, Op, Phase, Query, Wait};
 pub(crate) use timers::Timers;

@@ -5,7 +5,7 @@
 //! original ones. The oldest records of a tiered topic are only in the *bucket*. An *extent* is one partition's part of
 //! an object there, and is read in *blocks*.
 //!
-//! [`Queue::fetch`] takes what is in memory, and returns a [`FetchPlan`] with one [`Part`] for each partition.
+//! `Queue::fetch` takes what is in memory, and returns a [`FetchPlan`] with one [`Part`] for each partition.
 //! Finishing the plan reads the rest from the store or from the bucket, on a thread that may block. It also guesses
 //! what the consumer will ask for next, as a [`Prefetch`].
 //!
@@ -29,7 +29,7 @@ use crate::{Aborted, Batch, Block, QueueError};
 pub struct Fetch {
     /// Where to read. If a partition repeats, only its first occurrence gets records.
     pub partitions: Vec<FetchPartition>,
-    /// A replicated queue waits until this much is available. [`Queue::fetch`] ignores it.
+    /// A replicated queue waits until this much is available. `Queue::fetch` ignores it.
     pub bytes_min: usize,
     /// The limit for all partitions together. The queue lowers it to 16 MiB.
     pub bytes_max: usize,

@@ -192,6 +192,19 @@ impl Totals {
     }
 }
 
+/// Prepares restored rows: skips the producer ids that the old cluster may have issued after its backup. Two
+/// producers with one id would have their batches dropped as duplicates. It also ends the backup's freeze.
+///
+/// # Errors
+/// If the store fails or the row is damaged.
+pub fn skip_producer_ids(view: &dyn StoreView, batch: &mut StoreBatch) -> Result<(), StoreError> {
+    let mut totals = Totals::load(view)?;
+    totals.skip_producer_ids();
+    totals.frozen_until_ms = 0;
+    batch.ops.push((tables::TOTALS, Bytes::new(), Some(rows::encode(&totals))));
+    Ok(())
+}
+
 impl Queue {
     /// Reads the last checkpoint, except for the records. An empty store gives an empty queue.
     ///
@@ -398,19 +411,6 @@ impl Queue {
         self.add_to_digest([topic.number]);
         self.announce(name);
         Ok(topic.describe())
-    }
-
-    /// Prepares restored rows: skips the producer ids that the old cluster may have issued after its backup. Two
-    /// producers with one id would have their batches dropped as duplicates. It also ends the backup's freeze.
-    ///
-    /// # Errors
-    /// If the store fails or the row is damaged.
-    pub fn skip_producer_ids(view: &dyn StoreView, batch: &mut StoreBatch) -> Result<(), StoreError> {
-        let mut totals = Totals::load(view)?;
-        totals.skip_producer_ids();
-        totals.frozen_until_ms = 0;
-        batch.ops.push((tables::TOTALS, Bytes::new(), Some(rows::encode(&totals))));
-        Ok(())
     }
 
     /// Issues a new id for an idempotent producer, which starts at epoch 0.

@@ -42,11 +42,11 @@ pub struct OrderQuery {
 
 /// Records of one partition that follow each other in the total order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Run {
+pub(crate) struct Run {
     /// The index of the partition's [`OrderQuery`].
-    pub query: usize,
+    pub(crate) query: usize,
     /// The offsets of the records, including markers and aborted records.
-    pub offsets: Range<i64>,
+    pub(crate) offsets: Range<i64>,
 }
 
 /// A read of the total order, which may still need the store. It does not borrow the queue.

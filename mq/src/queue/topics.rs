@@ -28,7 +28,7 @@ pub struct NewTopic {
     /// A name that [`check_topic_name`] accepts.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// From 1 to [`TOPIC_PARTITIONS_MAX`].
+    /// From 1 to `TOPIC_PARTITIONS_MAX`.
     #[prost(int32, tag = "2")]
     pub partitions: i32,
     /// The topic's settings, which can be changed later.

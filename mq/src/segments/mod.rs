@@ -177,6 +177,7 @@ impl<S: OrderedStore> SegmentStore<S> {
     }
 
     /// Returns the wrapped store, for maintenance that keeps its rows as they are.
+    #[cfg(feature = "testing")]
     pub const fn inner(&self) -> &S {
         &self.inner
     }

@@ -10,7 +10,7 @@ use crate::{Batch, Compression, INFLATED_BYTES_MAX};
 ///
 /// [`Queue::append`](crate::Queue::append) applies the other settings. It never looks inside a compressed batch.
 #[derive(Clone, Copy, Debug)]
-pub struct Admission<'a> {
+pub(crate) struct Admission<'a> {
     /// The settings of the batch's topic.
     pub settings: &'a Settings,
     /// The time of day.

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message;
 
-pub use self::admission::Admission;
+pub(crate) use self::admission::Admission;
 pub use self::broker::{BrokerChange, BrokerSettings};
 pub(crate) use self::table::Kind;
 pub use self::table::Setting;

@@ -121,7 +121,7 @@ table! {
     SegmentJitterMs = 36, "segment.jitter.ms", "log.roll.jitter.ms", Long(0), 0;
     /// The time between two compactions or uploads of a partition that stays below [`Setting::SegmentBytes`].
     SegmentMs = 9, "segment.ms", "log.roll.ms", Long(1), 7 * DAY_MS;
-    /// The topic to which a [`Scheduler`](crate::Scheduler) moves each record when it is due, or empty. It is fixed
+    /// The topic to which a `Scheduler` moves each record when it is due, or empty. It is fixed
     /// when the topic is created.
     DelayTarget = 41, "triune.delay.target", "", Topic, 0;
     /// The group, that is the replicated log, of all partitions. -1 spreads them. It is fixed when the topic is

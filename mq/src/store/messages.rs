@@ -121,7 +121,7 @@ pub enum QueueReply {
     /// The work for tiered storage. The caller does it and logs its steps.
     TierWork(tier::Work),
     /// The key that a step of tiered storage has reserved or put into use. See
-    /// [`Queue::apply_tier`](crate::Queue::apply_tier).
+    /// `Queue::apply_tier`.
     Tiered(Option<String>),
     /// The plan that finds the total order.
     Order(Result<OrderPlan, QueueError>),

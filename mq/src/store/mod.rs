@@ -2,7 +2,7 @@
 //!
 //! The member keeps one `MqStore` for each *group*, that is each replicated log, and calls it through the traits
 //! `Engine` and `LeaderState`. An API sends it an [`Op`] through the log or a [`Query`] directly, and gets a
-//! [`QueueReply`]. The store passes them on to the [`Queue`] and to the coordinators of consumer groups and of Kafka
+//! [`QueueReply`]. The store passes them on to the `Queue` and to the coordinators of consumer groups and of Kafka
 //! transactions, which know nothing of the member.
 //!
 //! For an operation, the member calls `admit` before it is logged. Every replica then calls `check`, which may refuse
@@ -97,6 +97,10 @@ pub struct MqStore {
     marks_reported: u64,
 }
 
+/// What a [`MqStore`] loads from its rows.
+#[derive(Debug)]
+pub struct Stored(Queue, Coordinator, transaction::Coordinator);
+
 impl Engine for MqStore {
     type Op = Op;
     type Query = Query;
@@ -104,7 +108,7 @@ impl Engine for MqStore {
     type Input = Input;
     type Event = Event;
     type Settings = Limits;
-    type Stored = (Queue, Coordinator, transaction::Coordinator);
+    type Stored = Stored;
 
     const TABLES: &'static [Table] = &[
         tables::TOTALS,
@@ -145,15 +149,15 @@ impl Engine for MqStore {
         Ok(Some(Arc::new(SegmentStore::open(Arc::clone(rows), Arc::clone(disk), &dir)?)))
     }
 
-    fn load(rows: &Arc<dyn OrderedStore>) -> Result<Self::Stored, StateError> {
-        Ok((
+    fn load(rows: &Arc<dyn OrderedStore>) -> Result<Stored, StateError> {
+        Ok(Stored(
             Queue::load(Arc::clone(rows))?,
             consumer_groups::load(&**rows, tables::CONSUMER_GROUPS, Coordinator::load_row)?,
             consumer_groups::load(&**rows, tables::TRANSACTIONS, transaction::Coordinator::load_row)?,
         ))
     }
 
-    fn new((mut queue, coordinator, transactions): Self::Stored, limits: &Limits, setup: &Setup) -> Self {
+    fn new(Stored(mut queue, coordinator, transactions): Stored, limits: &Limits, setup: &Setup) -> Self {
         queue.set_bucket(limits.bucket.clone());
         let cross_group = CrossGroup::new(setup);
         let sharing_groups = if cross_group.is_data { DATA_GROUPS_EXPECTED } else { cross_group.count as usize };
@@ -173,7 +177,7 @@ impl Engine for MqStore {
         }
     }
 
-    fn install(&mut self, cx: &mut Context<Self>, (queue, coordinator, transactions): Self::Stored) {
+    fn install(&mut self, cx: &mut Context<Self>, Stored(queue, coordinator, transactions): Stored) {
         self.queue = queue;
         self.queue.set_bucket(self.limits.bucket.clone());
         cx.emit(Event::TopicsChanged);

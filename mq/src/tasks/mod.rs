@@ -6,13 +6,13 @@
 //! | delayed records | `scheduler.rs` | `shell.rs` |
 //! | tiered storage | `tier.rs` | `shell.rs`, `bucket/` |
 //! | repair of damaged records | `segments/repair` | `repair.rs` |
-//! | reads from segment files and the bucket | the queue's plans | [`reads`] |
+//! | reads from segment files and the bucket | the queue's plans | `reads.rs` |
 //!
 //! The first three are pure state machines (see `task.rs`), which the simulator runs too.
 
 mod bucket;
 pub(crate) mod cleaner;
-pub mod reads;
+pub(crate) mod reads;
 mod repair;
 pub(crate) mod scheduler;
 mod shell;
@@ -26,7 +26,7 @@ use triune_member::Handle;
 use triune_member::host::Host;
 use triune_member::system::ClientAddrs;
 
-pub use self::bucket::BucketStats;
+pub(crate) use self::bucket::BucketStats;
 use self::bucket::Client;
 use self::repair::Repair;
 use self::shell::Shell;

@@ -18,7 +18,7 @@ static PREFETCHERS: Semaphore = Semaphore::const_new(4);
 ///
 /// # Cancel safety
 /// A read that has begun runs to its end, and its results are dropped.
-pub async fn finish<P: Plan>(plan: P) -> Vec<Result<P::Item, QueueError>> {
+pub(crate) async fn finish<P: Plan>(plan: P) -> Vec<Result<P::Item, QueueError>> {
     if !plan.is_slow() {
         return plan.finish();
     }
@@ -26,7 +26,7 @@ pub async fn finish<P: Plan>(plan: P) -> Vec<Result<P::Item, QueueError>> {
 }
 
 /// Like [`finish`], and starts to read what the consumer will probably fetch next.
-pub async fn finish_fetch(plan: FetchPlan) -> Vec<Result<Fetched, QueueError>> {
+pub(crate) async fn finish_fetch(plan: FetchPlan) -> Vec<Result<Fetched, QueueError>> {
     if !plan.is_slow() {
         return plan.finish();
     }

@@ -17,7 +17,7 @@ use crate::{Delivery, FIRST_DATA_GROUP, TopicDescription};
 
 impl Delivery {
     /// Applies the messages that are new. Returns the topics that they deleted.
-    pub fn apply(&self, local: &mut LocalState<'_>, transactions: &mut Coordinator) -> Vec<TopicDescription> {
+    pub(crate) fn apply(&self, local: &mut LocalState<'_>, transactions: &mut Coordinator) -> Vec<TopicDescription> {
         let mut deleted = Vec::new();
         for message @ (position, _) in self.messages() {
             match self.receive(local.queue, message, &mut deleted) {

@@ -19,17 +19,17 @@
 //! These are not the transactions across stores ([`Txn`](crate::Txn)), which take one entry and need no markers.
 
 mod branches;
-mod coordinator;
+pub(crate) mod coordinator;
 mod cross_group;
 mod op;
-mod participants;
+pub(crate) mod participants;
 mod state;
 #[cfg(test)]
 mod tests;
 mod timers;
 
 pub use crate::branch::Producer;
-pub use coordinator::Coordinator;
+pub(crate) use coordinator::Coordinator;
 pub use op::{Action, Op, Query, Sender, TransactionReply};
-pub use participants::LocalState;
+pub(crate) use participants::LocalState;
 pub(crate) use timers::Timers;

@@ -12,7 +12,8 @@
 //! Messages and fields have the names of Apache Kafka's protocol guide, which describes them. To add an API, declare
 //! its two messages and add a line to the table in `api.rs`.
 //!
-//! The messages that a simple client needs are public. The feature `testing` adds all others, and the broker's decoder.
+//! This module has the messages that a simple client needs, and those that the store's messages contain.
+//! `testing::wire` has all others, and the broker's decoder.
 //!
 //! ```
 //! use triune_mq::wire::{ApiVersionsRequest, Writer};
@@ -30,6 +31,8 @@
 mod acls;
 mod admin;
 mod api;
+#[cfg(feature = "testing")]
+pub(crate) mod broker;
 mod cluster;
 mod codec;
 mod consumers;
@@ -45,23 +48,59 @@ mod shares;
 mod tests;
 mod transactions;
 
-pub use acls::*;
-pub use admin::*;
-#[cfg(feature = "testing")]
-pub use api::Request;
-#[cfg(not(feature = "testing"))]
-pub(crate) use api::Request;
-pub use api::{Api, ApiKey, RequestHeader, decode_response};
-pub use cluster::*;
+pub(crate) use acls::*;
+pub(crate) use admin::*;
+pub use admin::{
+    AlterConfigsResourceResponse, AlterConfigsResponse, AlterableConfig, CreatePartitionsAssignment,
+    CreatePartitionsRequest, CreatePartitionsResponse, CreatePartitionsTopic, CreatePartitionsTopicResult,
+    IncrementalAlterConfigsRequest, IncrementalAlterConfigsResource, RESOURCE_TOPIC,
+};
+pub use api::{Api, ApiKey, decode_response};
+pub(crate) use api::{Request, RequestHeader};
+pub(crate) use cluster::*;
+pub use cluster::{
+    ApiVersion, ApiVersionsRequest, ApiVersionsResponse, CreatableReplicaAssignment, CreatableTopic,
+    CreatableTopicConfig, CreatableTopicConfigs, CreatableTopicResult, CreateTopicsRequest, CreateTopicsResponse,
+    DeletableTopicResult, DeleteTopicState, DeleteTopicsRequest, DeleteTopicsResponse, DescribeConfigsRequest,
+    DescribeConfigsResource, DescribeConfigsResourceResult, DescribeConfigsResponse, DescribeConfigsResult,
+    DescribeConfigsSynonym, Feature, MetadataRequest, MetadataRequestTopic, MetadataResponse, MetadataResponseBroker,
+    MetadataResponsePartition, MetadataResponseTopic,
+};
 pub use codec::{DecodeError, Reader, Records, Wire, Writer};
 pub(crate) use codec::{from_stored, from_versioned, messages, to_stored, to_versioned};
-pub use consumers::*;
-pub use describe::*;
+pub(crate) use consumers::*;
+pub use consumers::{
+    AssignedTopic, Assignment, ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, DescribedAssignedTopic,
+    DescribedAssignment, DescribedConsumer, DescribedConsumerGroup,
+};
+pub(crate) use describe::*;
 pub use error_code::ErrorCode;
-pub use groups::*;
-pub use order::*;
-pub use quotas::*;
-pub use records::*;
-pub use sasl::*;
-pub use shares::*;
-pub use transactions::*;
+pub(crate) use groups::*;
+pub use groups::{
+    DescribeGroupsRequest, DescribeGroupsResponse, DescribedGroup, DescribedGroupMember, HeartbeatRequest,
+    HeartbeatResponse, JoinGroupRequest, JoinGroupRequestProtocol, JoinGroupResponse, JoinGroupResponseMember,
+    LeaveGroupRequest, LeaveGroupResponse, ListGroupsRequest, ListGroupsResponse, ListedGroup, MemberIdentity,
+    MemberResponse, OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetCommitResponse,
+    OffsetCommitResponsePartition, OffsetCommitResponseTopic, OffsetDeleteRequest, OffsetDeleteResponse,
+    OffsetFetchRequest, OffsetFetchRequestGroup, OffsetFetchRequestTopic, OffsetFetchResponse,
+    OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponseTopic, SyncGroupRequest,
+    SyncGroupRequestAssignment, SyncGroupResponse, TopicPartitions,
+};
+pub use order::{FetchOrderPartition, FetchOrderRequest, FetchOrderResponse, FetchOrderRun};
+pub(crate) use quotas::*;
+pub use records::{
+    AbortedTransaction, BatchIndexAndErrorMessage, FetchPartition, FetchPartitionResponse, FetchRequest, FetchResponse,
+    FetchTopic, FetchableTopicResponse, ForgottenTopic, InitProducerIdRequest, InitProducerIdResponse,
+    ListOffsetsPartition, ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic,
+    ListOffsetsTopicResponse, PartitionProduceData, PartitionProduceResponse, ProduceRequest, ProduceResponse,
+    TopicProduceData, TopicProduceResponse,
+};
+pub(crate) use sasl::*;
+pub use sasl::{SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest, SaslHandshakeResponse};
+pub(crate) use shares::*;
+pub use shares::{
+    AcknowledgementBatch, AcquiredRecords, DescribedShareGroup, DescribedShareMember, ShareGroupDescribeRequest,
+    ShareGroupDescribeResponse, ShareGroupHeartbeatRequest, ShareOffsetsPartition, ShareOffsetsTopic,
+};
+pub(crate) use transactions::*;
+pub use transactions::{DescribedTransaction, ListedTransaction, PartitionProducers, ProducerState, TopicProducers};

@@ -15,7 +15,7 @@ use triune_member::format::restore;
 use triune_member::host::{self, End};
 use triune_member::store::StateError;
 use triune_member::system::founding::{self, Share};
-use triune_mq::{GLOBAL_GROUPS_MAX, Queue};
+use triune_mq::{GLOBAL_GROUPS_MAX, skip_producer_ids};
 use triune_storage::OrderedStore;
 use triune_transport::GroupId;
 
@@ -71,7 +71,7 @@ pub(crate) fn detach(group: GroupId, rows: &dyn OrderedStore, revision_bump: i64
     let mut batch = restore::detach(&*view, metadata.as_ref().map(|metadata| metadata.applied))?;
     // The old cluster may have issued more producer ids after the backup. A repeated id would drop batches as
     // duplicates.
-    Queue::skip_producer_ids(&*view, &mut batch)?;
+    skip_producer_ids(&*view, &mut batch)?;
     if let Some(mut metadata) = metadata {
         if revision_bump > 0 {
             metadata.revision = metadata.revision.saturating_add(revision_bump);

@@ -3,10 +3,11 @@
 use std::io::Cursor;
 use std::sync::Arc;
 
-use triune_kv::mvcc::{CompactOp, PutOp, Store, StoreLimits};
+use triune_kv::mvcc::{CompactOp, PutOp};
 use triune_kv::store::TABLES;
+use triune_kv::testing::{Store, StoreLimits};
 use triune_member::users::{Accounts, User};
-use triune_mq::SegmentStore;
+use triune_mq::testing::SegmentStore;
 use triune_storage::{Index, MemDisk, MemStore};
 use triune_transport::ClusterId;
 

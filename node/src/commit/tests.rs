@@ -2,10 +2,10 @@
 
 use triune_cache::store as cache;
 use triune_cache::txn::{Step, StepResult, Test};
-use triune_kv::api::spans_stores;
 use triune_kv::mvcc::{Compare, CompareOperand, CompareResult, CompareTarget, DeleteRangeOp, PutOp, RangeOp};
 use triune_kv::mvcc::{KeyValue, OpResult, PutResult, Request};
 use triune_kv::store as kv;
+use triune_kv::testing::spans_stores;
 use triune_member::api::{Call, Reply};
 use triune_member::store::Op;
 use triune_mq::store as mq;

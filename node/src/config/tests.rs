@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use triune_cache::config::MemoryLimit;
-use triune_kv::store::Keep;
+use triune_kv::testing::{Keep, history};
 use triune_listener::HostPort;
 use triune_transport::Nanos;
 
@@ -106,7 +106,7 @@ fn invalid_settings_are_rejected_with_advice() {
 
 #[test]
 fn auto_compaction_is_parsed_as_in_etcd() {
-    let kept = |written: &[(&str, &str)]| start(written).unwrap().kv.history().unwrap();
+    let kept = |written: &[(&str, &str)]| history(&start(written).unwrap().kv).unwrap();
     let hours = |n: u64| Some(Keep::Time(Nanos::from_secs(n * 3_600)));
     let (mode, retention) = ("etcd.auto_compaction_mode", "etcd.auto_compaction_retention");
     assert_eq!(kept(&[]), None);

@@ -152,7 +152,7 @@ async fn add_cache(
     listeners: &Listeners,
     config: &Resolved,
 ) -> anyhow::Result<triune_cache::service::CacheService> {
-    use triune_cache::server::Mode;
+    use triune_cache::Mode;
     let source = cfg_select! {
         feature = "all-stores" => Some(Arc::new(read_through::KvSource) as _),
         _ => None,

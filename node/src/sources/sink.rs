@@ -111,7 +111,11 @@ impl Sink for StoreSink {
             let linearizable = true;
             let within = None;
             let needs_leader = false;
-            let read = bridge.call(MemberCall::read::<MqStore>(mq::Query::AwaitDeliveries, linearizable), within, needs_leader);
+            let read = bridge.call(
+                MemberCall::read::<MqStore>(mq::Query::AwaitDeliveries, linearizable),
+                within,
+                needs_leader,
+            );
             let (header, _) =
                 timeout(FLUSH_TIMEOUT, read).await.or(Err(Refusal::TimedOut))?.map_err(|it| it.refusal)?;
             if bound_keys.bindings.is_empty() { Ok(()) } else { bound_keys.sync(header.revision).await }

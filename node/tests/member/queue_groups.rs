@@ -130,7 +130,7 @@ fn the_quota_and_a_deletion_cover_all_groups() {
         [None, None, Some(Refusal::NoSpace)]
     );
     let Ok(Reply::Status(status)) = c.call(0, Call::Status) else { panic!("no status") };
-    let queue: triune_mq::QueueStats = status.reports.get();
+    let queue: triune_mq::testing::QueueStats = status.reports.get();
     assert_eq!((queue.topics, queue.records_total), (1, 2));
     write(c, 0, Op::DeleteTopics(vec!["t".into()])).unwrap();
     write(c, 0, produce(0)).unwrap();

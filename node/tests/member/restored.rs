@@ -3,8 +3,8 @@
 use triune_consensus::Configuration;
 use triune_member::ClusterVersion;
 use triune_member::api::{AlarmAction, AlarmKind, Call, Fatal};
-use triune_member::format::{restore, snapshot};
-use triune_member::testing::{MemberError, MemberLimits};
+use triune_member::format::snapshot;
+use triune_member::testing::{MemberError, MemberLimits, attach};
 use triune_storage::StoreBatch;
 use triune_transport::{Nanos, NodeId};
 
@@ -84,7 +84,7 @@ fn restored(rows: &StoreBatch, protocol: &str, size: usize) -> Cluster {
         let store = &*c.nodes[n].disk.files.first;
         store.commit(rows.clone()).unwrap();
         triune_node::testing::backup::detach(store).unwrap();
-        restore::attach(store, Configuration::of(c.nodes.iter().map(|node| node.id))).unwrap();
+        attach(store, Configuration::of(c.nodes.iter().map(|node| node.id))).unwrap();
         c.start(n);
     }
     c

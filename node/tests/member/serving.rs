@@ -3,6 +3,7 @@
 use triune_consensus::MachineInput;
 use triune_kv::mvcc;
 use triune_kv::store::{self as kv, KvError, StreamId, WatchRequest};
+use triune_kv::testing::WATCH_CREDIT_BYTES;
 use triune_member::api::*;
 use triune_member::system;
 use triune_member::testing::{self, MemberLimits};
@@ -408,7 +409,7 @@ fn a_slow_watch_stops_at_its_credit_and_loses_nothing() {
     c.run_for(secs(1));
     let (told, owed) = (events(&c, 0, 1).len(), c.nodes[0].owed[&StreamId(1)]);
     assert!(told < 40, "{told}");
-    assert!((kv::WATCH_CREDIT_BYTES..=kv::WATCH_CREDIT_BYTES + 200_000).contains(&owed), "{owed}");
+    assert!((WATCH_CREDIT_BYTES..=WATCH_CREDIT_BYTES + 200_000).contains(&owed), "{owed}");
     c.hold_credit = false;
     c.watch(0, 1, WatchRequest::Taken { bytes: owed });
     c.run_for(secs(1));

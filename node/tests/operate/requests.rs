@@ -40,7 +40,7 @@ fn nested_transactions_are_applied_up_to_the_limit_and_rejected_beyond_it() {
         let innermost = txn(request_op::Request::RequestPut(put_of(depth)));
         (1..depth).fold(innermost, |inner, _| txn(request_op::Request::RequestTxn(inner)))
     };
-    let depth_max = triune_kv::mvcc::RequestLimits::default().txn_depth_max;
+    let depth_max = triune_kv::testing::RequestLimits::default().txn_depth_max;
     with_member(async |cluster, channel| {
         let mut client = KvClient::new(channel.clone());
         for depth in [depth_max + 1, 60] {

@@ -14,9 +14,10 @@ use std::sync::Arc;
 use triune_member::api::{Call, Refusal, RequestId, Time};
 use triune_mq::Setting::*;
 use triune_mq::store::{Op, QueueReply};
+use triune_mq::testing::Queue;
 use triune_mq::testing::tasks::{CleanerVisit, Next};
 use triune_mq::{
-    Append, Batch, Cleanup, DeleteRecords, Fetch, FetchPartition, NewTopic, Plan, Queue, Record, Sequence, Settings,
+    Append, Batch, Cleanup, DeleteRecords, Fetch, FetchPartition, NewTopic, Plan, Record, Sequence, Settings,
     TopicChange,
 };
 use triune_sim::{Counters, Rng};

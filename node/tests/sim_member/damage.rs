@@ -12,7 +12,7 @@ use std::sync::Arc;
 use triune_consensus::Position;
 use triune_member::format::mark::applied_mark;
 use triune_mq::testing::tables::{RECORDS, TOPICS};
-use triune_mq::{AnySegmentStore, RepairMessage, Repairer, SegmentStore};
+use triune_mq::testing::{AnySegmentStore, RepairMessage, Repairer, SegmentStore};
 use triune_sim::{Counters, Rng};
 use triune_storage::{Disk, Fate, KeyRange, MemDisk, OpenMode, OrderedStore};
 use triune_transport::{GroupId, Nanos, NodeId};

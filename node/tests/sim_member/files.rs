@@ -8,7 +8,7 @@ use triune_consensus::{Position, SnapshotEvent, SnapshotMeta, SnapshotOp};
 use triune_member::api::{FIRST_GROUP, Flush, Request};
 use triune_member::testing::{GroupRows, Incoming, Outgoing, ReceiveError, StorePair};
 use triune_member::{StoreList, StoredState};
-use triune_mq::SegmentStore;
+use triune_mq::testing::SegmentStore;
 use triune_storage::{
     CHUNK_HEAD_BYTES, Disk as _, DiskError, Fate, LogRange, LsmConfig, LsmStore, MemDisk, MemStore, OpenMode,
     OrderedStore, StateFile as _, StoreError,

@@ -11,9 +11,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use triune_member::api::{Call, Refusal, RequestId};
 use triune_mq::store::{Op, Query, QueueReply};
+use triune_mq::testing::Queue;
 use triune_mq::{
     Append, Batch, BrokerChange, Compression, Entity, Fetch, FetchPartition, Fetched, GroupLayout, NewTopic, Placement,
-    Plan, Publish, Queue, QueueError, QuotaChange, QuotaKey, Record, Sequence, Setting, Txn,
+    Plan, Publish, QueueError, QuotaChange, QuotaKey, Record, Sequence, Setting, Txn,
 };
 use triune_sim::{Counters, Rng};
 use triune_storage::OrderedStore;

@@ -13,7 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use triune_cache::server::ConnectionId;
+use triune_cache::testing::server::ConnectionId;
 use triune_sim::{Counters, Rng};
 use triune_transport::{GroupId, Nanos};
 

@@ -14,11 +14,12 @@ use bytes::Bytes;
 use triune_member::api::{Call, Refusal, RequestId, Time};
 use triune_mq::Setting::{Group, LocalRetentionBytes, RemoteStorageEnable};
 use triune_mq::store::{Op, Query, QueueReply};
+use triune_mq::testing::Queue;
 use triune_mq::testing::tasks::{Next, TierVisit};
 use triune_mq::tier;
 use triune_mq::{
-    Append, Batch, Block, Bucket, Fetch, FetchPartition, FetchPlan, NewTopic, Plan, Queue, QueueError, Record,
-    Sequence, Settings,
+    Append, Batch, Block, Bucket, Fetch, FetchPartition, FetchPlan, NewTopic, Plan, QueueError, Record, Sequence,
+    Settings,
 };
 use triune_sim::{Counters, Rng};
 use triune_storage::OrderedStore;

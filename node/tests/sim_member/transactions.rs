@@ -16,14 +16,15 @@ use std::sync::Arc;
 use triune_member::api::{Call, Output, Refusal, RequestId};
 use triune_member::store::Ops;
 use triune_mq::store::{Op, Query, QueueReply};
+use triune_mq::testing::Queue;
 use triune_mq::testing::routing::{self, Join, JoinStep};
 use triune_mq::testing::stamping::{Connection, Progress};
 use triune_mq::testing::tables;
 use triune_mq::transaction::{self, Action, Producer, Sender};
 use triune_mq::wire;
 use triune_mq::{
-    Append, Batch, CommittedFilter, Fetch, FetchPartition, GroupLayout, NewTopic, Placement, Plan, Queue, QueueError,
-    Record, Sequence, consumer_group,
+    Append, Batch, CommittedFilter, Fetch, FetchPartition, GroupLayout, NewTopic, Placement, Plan, QueueError, Record,
+    Sequence, consumer_group,
 };
 use triune_sim::{Counters, Rng};
 use triune_storage::OrderedStore;
@@ -313,7 +314,7 @@ fn offset_commit(committed_offset: i64) -> wire::OffsetCommitRequest {
 }
 
 fn committed_offset(rows: &dyn OrderedStore) -> Option<i64> {
-    let mut groups = consumer_group::Coordinator::default();
+    let mut groups = triune_mq::testing::consumer_group::Coordinator::default();
     scan(rows, tables::CONSUMER_GROUPS, |key, row| groups.load_row(key, row).unwrap());
     let request = wire::OffsetFetchRequest { group_id: GROUP.into(), topics: None, ..Default::default() };
     let consumer_group::ConsumerGroupReply::Offsets(topics) = groups.read(consumer_group::Query::Offsets(request))

@@ -97,11 +97,11 @@ impl StoreLimits {
 }
 
 pub(crate) trait WithKv {
-    fn kv(&self) -> &triune_kv::mvcc::Store;
+    fn kv(&self) -> &triune_kv::testing::Store;
 }
 
 impl WithKv for Member {
-    fn kv(&self) -> &triune_kv::mvcc::Store {
-        &self.store::<KvStore>().unwrap().store
+    fn kv(&self) -> &triune_kv::testing::Store {
+        triune_kv::testing::model(self.store::<KvStore>().unwrap())
     }
 }

@@ -29,7 +29,7 @@ impl SimDisk {
     }
 
     /// Sets which faults happen by chance from now on.
-    pub(crate) fn set_faults(&self, faults: DiskFaults) {
+    pub fn set_faults(&self, faults: DiskFaults) {
         self.device().faults = faults;
     }
 
@@ -80,7 +80,7 @@ impl SimDisk {
 
     /// Flips a random bit in `range` of a file's durable image, or of a random file if `path` is `None`. Returns the
     /// location.
-    pub(crate) fn flip_random(&self, path: Option<&str>, range: std::ops::Range<u64>, rng: &mut Rng) -> Option<(String, u64)> {
+    pub fn flip_random(&self, path: Option<&str>, range: std::ops::Range<u64>, rng: &mut Rng) -> Option<(String, u64)> {
         let mut device = self.device();
         let mut files = device.image.durable_lengths();
         files.retain(|(name, len)| path.is_none_or(|path| path == name) && *len > range.start);

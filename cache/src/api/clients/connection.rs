@@ -47,7 +47,7 @@ pub(crate) struct Connection {
     pub(super) output: Vec<u8>,
     /// The size of the buffer that the embedder is writing.
     pub(super) unsent_bytes: usize,
-    /// This connection's part of [`MemoryUsage::clients`](crate::server::MemoryUsage::clients).
+    /// This connection's part of [`MemoryUsage::clients`](crate::api::server::MemoryUsage::clients).
     pub(super) counted_bytes: u64,
     pub(super) flow: Flow,
 

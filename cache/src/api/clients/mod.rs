@@ -67,7 +67,7 @@ pub(crate) struct Clients {
 
     /// An entry is `None` while [`Self::with_connection`] has borrowed it.
     connections: BTreeMap<ConnectionId, Option<Box<Connection>>>,
-    /// The bytes in the buffers of all connections, for [`MemoryUsage::clients`](crate::server::MemoryUsage::clients).
+    /// The bytes in the buffers of all connections, for [`MemoryUsage::clients`](crate::api::server::MemoryUsage::clients).
     client_bytes: u64,
     /// The connections whose call has ended. [`Self::resume`] dispatches them.
     runnable: VecDeque<ConnectionId>,

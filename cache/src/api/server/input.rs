@@ -1,4 +1,4 @@
-//! The events that a [`Server`](crate::server::Server) takes from its embedder, the program that runs it on sockets
+//! The events that a [`Server`](crate::api::server::Server) takes from its embedder, the program that runs it on sockets
 //! and connects it to a member.
 //!
 //! A *group* is one replicated log. *Durable* keys go through it. *Memory-class* keys exist only at the group's leader,
@@ -26,25 +26,25 @@ pub enum Input {
     /// its order with `Begin` and `Conclude`.
     Ownership(GroupId, Box<Ownership>),
     /// The leadership of this term is about to be transferred. Copy the values to one of these members, preferably the
-    /// first, and answer with [`Effect::HandedOver`](crate::server::Effect::HandedOver) unless the term ends.
+    /// first, and answer with [`Effect::HandedOver`](crate::api::server::Effect::HandedOver) unless the term ends.
     HandOver(GroupId, u64, Vec<NodeId>),
     /// This member shuts down, so it accepts no further handover.
     Stopping,
     /// The complete member list has changed.
     Members(Vec<Member>),
-    /// Another member's [`Effect::Send`](crate::server::Effect::Send) has arrived.
+    /// Another member's [`Effect::Send`](crate::api::server::Effect::Send) has arrived.
     Frame(NodeId, Bytes),
     /// The connection from this member broke. The hint is optional, but it is faster than a timeout.
     PeerDown(NodeId),
-    /// Lock the transaction's memory-class keys and answer with [`Effect::Prepared`](crate::server::Effect::Prepared).
+    /// Lock the transaction's memory-class keys and answer with [`Effect::Prepared`](crate::api::server::Effect::Prepared).
     Prepare(TxnId, Txn),
     /// Lock the memory-class keys of a transaction that has voted in an earlier term and has no outcome yet. This
     /// precedes `Begin` of the given term.
     RestoreLocks(u64, TxnId, Txn),
     /// Unlock the transaction's keys. The flag says whether its compares were true. `None` if it was not executed.
     Conclude(TxnId, Option<bool>),
-    /// The result of the [`Effect::Durable`](crate::server::Effect::Durable) or
-    /// [`Effect::Commit`](crate::server::Effect::Commit) with this number.
+    /// The result of the [`Effect::Durable`](crate::api::server::Effect::Durable) or
+    /// [`Effect::Commit`](crate::api::server::Effect::Commit) with this number.
     Durable(u64, DurableResult),
     /// Blocked commands may continue at these durable keys. `None` stands for too many to list.
     DurableReady(Option<Vec<(u8, Bytes)>>),
@@ -56,14 +56,14 @@ pub enum Input {
     DurableChanges(ChangedKeys),
     /// A change or a value of the *source*, the store that the keys of `--cache-bind` read through to.
     Source(SourceEvent),
-    /// A write to the source waits for an [`Effect::Synced`](crate::server::Effect::Synced) of this revision or a later
+    /// A write to the source waits for an [`Effect::Synced`](crate::api::server::Effect::Synced) of this revision or a later
     /// one.
     Sync(u64),
     /// The result of [`Round::run`].
     Scripts(Box<Round>),
     /// The user table has changed. It must precede the result of the request that changed it.
     Users(Users),
-    /// The result of the [`Effect::User`](crate::server::Effect::User) with this number.
+    /// The result of the [`Effect::User`](crate::api::server::Effect::User) with this number.
     User(u64, UserResult),
     /// The client has closed its side. Commands that it sent before still run, unless they have to wait.
     EndOfInput(ConnectionId),

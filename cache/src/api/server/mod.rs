@@ -32,9 +32,8 @@ use crate::api::clients::Clients;
 pub(crate) use crate::memory::messages::Departure;
 use crate::memory::messages::TICK;
 pub use crate::memory::messages::{
-    Capacities, Client, Clock, CommitRequest, ConnectionId, Counters, DurableRequest, DurableResult, Flow, Lease, Load,
-    Member, MemoryUsage, Mode, ProcessUsage, Reading, Settings, SourceEvent, SourceValue, Tuning, TxnId, UserRequest,
-    UserResult,
+    Capacities, Client, Clock, CommitRequest, ConnectionId, Counters, DurableRequest, DurableResult, Flow, Lease,
+    Member, MemoryUsage, ProcessUsage, Reading, Settings, Tuning, UserRequest, UserResult,
 };
 use crate::memory::owner::Owner;
 pub use crate::memory::owner::{Effect, Question, Round, ScriptHost};

@@ -53,7 +53,7 @@ pub enum ExecError {
     Unknown,
 }
 
-/// Carries out [`Effect::Commit`](crate::server::Effect::Commit), or refuses it if the program has no [`Commits`].
+/// Carries out [`Effect::Commit`](crate::api::server::Effect::Commit), or refuses it if the program has no [`Commits`].
 pub(super) async fn call(commits: Option<Arc<dyn Commits>>, request: CommitRequest) -> DurableResult {
     let Some(commits) = commits else { return DurableResult::Refused(ONLY_CACHE.into()) };
     let CommitRequest { by, resp3, watches, tracker, commands } = request;

@@ -24,7 +24,8 @@ use triune_transport::tcp::starts_tls;
 
 use super::handle::Shared;
 use super::users::UserFeed;
-use crate::api::server::{self, Clock, ConnectionId, Flow, Input, Mode, Server, Settings};
+use crate::api::server::{self, Clock, ConnectionId, Flow, Input, Server, Settings};
+use crate::memory::messages::Mode;
 
 /// What the tasks of the service's thread share.
 pub(super) struct Redis {

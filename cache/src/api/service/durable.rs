@@ -1,4 +1,4 @@
-//! Carries out [`Effect::Durable`](crate::server::Effect::Durable): sends a request of the durable class to the member.
+//! Carries out [`Effect::Durable`](crate::api::server::Effect::Durable): sends a request of the durable class to the member.
 //!
 //! The *durable class* is the databases that are replicated through the log. The *member* runs that log, and the
 //! `Bridge` is the way to call it. The event loop and the threads of scripts use this file.

@@ -32,7 +32,8 @@ use super::scripts::{Asked, Host};
 use super::users::{self, UserFeed};
 use super::{Source, durable, saved};
 use crate::api::hosting::{self, SERVICE};
-use crate::api::server::{DurableRequest, Effect, Input, Mode, Settings, SourceEvent};
+use crate::api::server::{DurableRequest, Effect, Input, Settings};
+use crate::memory::messages::{Mode, SourceEvent};
 
 pub(super) struct EventLoop {
     redis: Rc<Redis>,

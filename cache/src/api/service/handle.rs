@@ -26,7 +26,8 @@ use triune_transport::{GroupId, Nanos, NodeId, Service};
 use super::commits::Commits;
 use crate::Stats;
 use crate::api::hosting;
-use crate::api::server::{Capacities, Clock, Counters, Departure, Input, Lease, Mode, Reading, SourceEvent};
+use crate::api::server::{Capacities, Clock, Counters, Departure, Input, Lease, Reading};
+use crate::memory::messages::{Mode, SourceEvent};
 use crate::model::partition::GROUPS_MAX;
 
 /// The way to one member's cache thread. A clone is cheap.
@@ -56,7 +57,7 @@ pub(super) struct Shared {
     pub(super) wants_durable_changes: AtomicBool,
     /// The server's current `maxmemory`, for transactions across stores. 0 means no limit.
     pub(super) txn_bytes_max: AtomicU64,
-    /// The last [`Effect::Synced`](crate::server::Effect::Synced).
+    /// The last [`Effect::Synced`](crate::api::server::Effect::Synced).
     pub(super) synced_revision: watch::Sender<u64>,
     /// The monotonic clock by which leases end.
     pub(super) now: fn() -> Nanos,
@@ -88,7 +89,7 @@ pub(crate) struct Port {
 
 /// The service's metrics, refreshed ten times a second.
 #[derive(Clone, Debug, Default, serde::Serialize)]
-pub struct Figures {
+pub(crate) struct Figures {
     pub(crate) counters: Counters,
     pub(crate) clients: usize,
     pub(crate) used: Capacities,

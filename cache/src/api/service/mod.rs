@@ -1,4 +1,4 @@
-//! The Redis service: one thread that owns the cache's [`Server`](crate::server::Server) and its sockets.
+//! The Redis service: one thread that owns the cache's `Server` and its sockets.
 //!
 //! ```text
 //! clients ◀─▶ connection tasks ◀─▶ Server ◀─▶ event loop ◀── CacheService ◀── the member, the peer transport
@@ -39,11 +39,12 @@ use triune_transport::Nanos;
 
 pub use self::commits::{Commits, Exec, ExecError};
 use self::event_loop::EventLoop;
+pub use self::handle::CacheService;
 use self::handle::Port;
-pub use self::handle::{CacheService, Figures};
 use crate::api::config::Settings;
 use crate::api::hosting::{CLUSTER_ADDRESS, SERVICE, STANDALONE_ADDRESS};
-use crate::api::server::{self, Capacities, Load, Mode, Round, SourceValue};
+use crate::api::server::{self, Capacities, Round};
+use crate::memory::messages::{Load, Mode, SourceValue};
 use crate::store::{CacheDecisions, CacheStore, Limits, limits};
 use crate::{Budget, Classes};
 

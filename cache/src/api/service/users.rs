@@ -45,7 +45,7 @@ impl UserFeed {
     }
 }
 
-/// Carries out [`Effect::User`](crate::server::Effect::User).
+/// Carries out [`Effect::User`](crate::api::server::Effect::User).
 pub(super) async fn call(logins: Logins, request: UserRequest) -> UserResult {
     let logins = &logins;
     let changed = match request {

@@ -1,5 +1,5 @@
-//! What a [`Server`](crate::server::Server) and its embedder tell each other, apart from
-//! [`Input`](crate::server::Input) and [`Effect`](crate::server::Effect) themselves.
+//! What a [`Server`](crate::api::server::Server) and its embedder tell each other, apart from
+//! [`Input`](crate::api::server::Input) and [`Effect`](crate::api::server::Effect) themselves.
 //!
 //! The server is a state machine without I/O, and the *embedder* is the program that runs it on sockets. A *group* is
 //! one replicated log. Databases of the *durable class* go through that log. Those of the *memory class* exist only at
@@ -91,7 +91,7 @@ pub struct Client {
     /// The rules of the port that accepted the connection.
     pub mode: Mode,
     /// The name in a verified client certificate. It counts as a login while
-    /// [`Users::login_required`](crate::acl::Users::login_required) is set.
+    /// [`Users::login_required`](crate::model::acl::Users::login_required) is set.
     pub user: Option<String>,
     /// The client's `host:port`.
     pub remote: String,
@@ -102,7 +102,7 @@ pub struct Client {
 /// A member as Cluster and Sentinel clients see it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// The member's [`Settings::node`](crate::server::Settings::node).
+    /// The member's [`Settings::node`](crate::api::server::Settings::node).
     pub node: NodeId,
     /// The advertised host and port for [`Mode::Cluster`], or `None` if that port is closed.
     pub cluster_addr: Option<(String, u16)>,
@@ -119,7 +119,7 @@ pub(crate) enum Departure {
     Idle,
     /// Stopping now could lose values.
     Busy,
-    /// No member takes the remaining values. Keep the leaderships, stop, and [save](crate::server::Server::save) them.
+    /// No member takes the remaining values. Keep the leaderships, stop, and [save](crate::api::server::Server::save) them.
     Stranded,
 }
 
@@ -183,7 +183,7 @@ pub struct CommitRequest {
 
 /// Work for `AUTH` and `ACL` that needs the log, a slow hash or a secure random source.
 #[derive(Debug)]
-#[expect(missing_docs, reason = "the variants explain their fields")]
+#[allow(missing_docs, reason = "the variants explain their fields")]
 pub enum UserRequest {
     /// Check a password. `remote` is [`Client::remote`], for slowing down repeated failures.
     LogIn { name: String, password: Password, remote: String },
@@ -219,10 +219,10 @@ pub enum UserResult {
 pub enum Flow {
     /// Write the output and go on reading.
     Open,
-    /// Commands wait for room in the output. Call [`Server::receive`](crate::server::Server::receive), even without new
+    /// Commands wait for room in the output. Call [`Server::receive`](crate::api::server::Server::receive), even without new
     /// bytes.
     Resume,
-    /// Write the output, but read nothing until the next [`Effect::Wake`](crate::server::Effect::Wake): enough commands
+    /// Write the output, but read nothing until the next [`Effect::Wake`](crate::api::server::Effect::Wake): enough commands
     /// are waiting.
     Pause,
     /// Write the output, then close.

@@ -1,4 +1,4 @@
-//! The types that the parts of a [`Server`](crate::server::Server) share. They have no state and make no decisions.
+//! The types that the parts of a [`Server`](crate::api::server::Server) share. They have no state and make no decisions.
 //!
 //! `settings`, `embedder` and `source` have the types that the *embedder* sees, the program that runs the server. The
 //! others travel between members, over a *link*: the ordered stream from a member to the *owner*, the leader that holds
@@ -31,7 +31,7 @@ pub(crate) use self::wire::{
     Action, Assignment, ChunkAck, ChunkMessage, ClientListAnswer, ClientListQuery, Envelope, Job, Reply, Status,
     ToClients, ToOwner, Usage, for_each_command,
 };
-pub use crate::store::txn::TxnId;
+pub(crate) use crate::store::txn::TxnId;
 
 /// The group of the users, of transactions across stores, and of commands without keys.
 pub(crate) const FIRST: GroupId = GroupId(0);

@@ -1,4 +1,4 @@
-//! The settings of a [`Server`](crate::server::Server), and the limits that follow from them.
+//! The settings of a [`Server`](crate::api::server::Server), and the limits that follow from them.
 //!
 //! Each database has a *class*. Durable ones are replicated through the log. Memory ones exist only at the *owner*, the
 //! leader of their group. The *embedder*, the program that runs the server, fills in `Settings` at the start, and
@@ -24,9 +24,9 @@ pub struct Settings {
     /// The classes that a new cluster gets, and that empty databases change to when this member begins to own group 0.
     /// With `None` a new cluster has only durable databases, and nothing changes.
     pub classes: Option<Classes>,
-    /// The database that [`Mode::Cluster`](crate::server::Mode::Cluster) serves.
+    /// The database that [`Mode::Cluster`](crate::Mode::Cluster) serves.
     pub cluster_database: u8,
-    /// The memory limit in bytes, or 0 for no limit. It covers [`MemoryUsage`](crate::server::MemoryUsage), and
+    /// The memory limit in bytes, or 0 for no limit. It covers [`MemoryUsage`](crate::api::server::MemoryUsage), and
     /// separately the durable class.
     pub maxmemory: u64,
     /// What the memory class does at the limit.

@@ -46,7 +46,7 @@ pub enum SourceEvent {
     Changed(u64, Vec<(Bytes, Option<Bytes>)>),
     /// Any key may have changed.
     Reset,
-    /// Answers [`Effect::Load`](crate::server::Effect::Load), with `None` if the read failed. It must follow the
+    /// Answers a [`Load`], with `None` if the read failed. It must follow the
     /// changes up to its revision.
     Loaded(Load, Option<SourceValue>),
 }

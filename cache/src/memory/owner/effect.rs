@@ -1,4 +1,4 @@
-//! What a [`Server`](crate::server::Server) asks of its embedder. It is defined here because it can carry an owner's
+//! What a [`Server`](crate::api::server::Server) asks of its embedder. It is defined here because it can carry an owner's
 //! [`Round`].
 //!
 //! The server is a state machine without I/O. The *embedder* is the program that runs it: it takes the effects after a
@@ -15,18 +15,18 @@ use crate::store::txn::Txn;
 /// What the embedder must do.
 #[derive(Debug)]
 pub enum Effect {
-    /// Call [`Server::take_output`](crate::server::Server::take_output) for this connection.
+    /// Call [`Server::take_output`](crate::api::server::Server::take_output) for this connection.
     Wake(ConnectionId),
     /// Send a frame to another member. It may be lost, repeated or reordered.
     Send(NodeId, Bytes),
-    /// Carry out the request and answer with [`Input::Durable`](crate::server::Input::Durable) under the same number.
+    /// Carry out the request and answer with [`Input::Durable`](crate::api::server::Input::Durable) under the same number.
     Durable(u64, GroupId, DurableRequest),
-    /// Commit the commands and answer with [`Input::Durable`](crate::server::Input::Durable) under the same number.
+    /// Commit the commands and answer with [`Input::Durable`](crate::api::server::Input::Durable) under the same number.
     Commit(u64, CommitRequest),
-    /// Carry out the request and answer with [`Input::User`](crate::server::Input::User) under the same number.
+    /// Carry out the request and answer with [`Input::User`](crate::api::server::Input::User) under the same number.
     User(u64, UserRequest),
     /// Read the *source*, the store that the cache reads through to, and answer with
-    /// [`SourceEvent::Loaded`](crate::server::SourceEvent::Loaded).
+    /// [`SourceEvent::Loaded`](crate::SourceEvent::Loaded).
     Load(Load),
     /// No member can return a value that the source had before this revision any more. Acknowledge the writes to the
     /// source that wait for this.

@@ -61,7 +61,7 @@ pub(crate) struct Router {
     /// A count that rises whenever this member learns something about slots, or a transaction releases durable keys. A
     /// command that a group has turned away waits until it changes.
     pub(crate) routing_updates: u64,
-    /// The bytes in the buffers of all links, for [`MemoryUsage::links`](crate::server::MemoryUsage::links).
+    /// The bytes in the buffers of all links, for [`MemoryUsage::links`](crate::api::server::MemoryUsage::links).
     pub(crate) link_bytes: u64,
     /// The highest revision for which a writer at this member has asked for a sync.
     sync_revision: u64,

@@ -34,7 +34,7 @@ use crate::model::partition::{Layout, Ownership, StepResult};
 pub(crate) struct Transfers {
     successions: PerGroup<Succession>,
     /// How often an owner on this member has begun without the previous owner's values. It is reported as
-    /// [`Counters::memory_losses`](crate::server::Counters::memory_losses).
+    /// [`Counters::memory_losses`](crate::api::server::Counters::memory_losses).
     pub(crate) memory_losses: u64,
     /// Whether this member is shutting down. It then refuses handovers from others, and its own do not wait for a busy
     /// script.

@@ -132,7 +132,7 @@ impl Command {
         )
     }
 
-    /// Whether [`Keyspace::execute`](crate::Keyspace::execute) runs the command.
+    /// Whether `Keyspace::execute` runs the command.
     pub fn is_data(&self) -> bool {
         self.handler.is_some()
     }

@@ -133,7 +133,7 @@ impl Default for Limits {
 }
 
 /// The cache asks its leader nothing through the member.
-pub type Request = ();
+pub(crate) type Request = ();
 
 impl From<()> for CacheReply {
     fn from((): ()) -> Self {

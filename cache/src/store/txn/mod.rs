@@ -274,6 +274,7 @@ pub enum TxnError {
 
 impl Txn {
     /// Creates a transaction without a limit that the leader has not evaluated yet.
+    #[cfg(feature = "testing")]
     pub fn new(compares: Vec<Compare>, success: Vec<Step>, failure: Vec<Step>) -> Self {
         Self { compares, success, failure, revision: crate::Batch::REVISION, ..Self::default() }
     }

@@ -2,8 +2,11 @@
 
 use std::sync::Arc;
 
-use triune_cache::acl::{Grant, Rules, User};
-use triune_cache::server::{Effect, Input, Mode, TxnId};
+use triune_cache::Mode;
+use triune_cache::acl::{Grant, Rules};
+use triune_cache::testing::acl::User;
+use triune_cache::testing::server::{Effect, Input};
+use triune_cache::txn::TxnId;
 use triune_transport::Nanos;
 
 use super::{World, assert_has};

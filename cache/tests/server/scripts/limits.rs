@@ -1,6 +1,6 @@
 //! Scripts when memory or the disk is full, and under steady load.
 
-use triune_cache::server::{DurableRequest, DurableResult, Effect, Input, Settings};
+use triune_cache::testing::server::{DurableRequest, DurableResult, Effect, Input, Settings};
 use triune_cache::{Batch, Speculation};
 
 use super::{World, assert_has};

@@ -1,6 +1,6 @@
 //! Scripts under the memory limit and the pacing of links.
 
-use triune_cache::server::Settings;
+use triune_cache::testing::server::Settings;
 
 use super::World;
 use crate::memory::MIB;

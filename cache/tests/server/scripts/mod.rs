@@ -8,7 +8,7 @@ mod seeds;
 
 use std::thread;
 
-use triune_cache::server::{
+use triune_cache::testing::server::{
     Clock, DurableRequest, DurableResult, Effect, Input, Question, Reading, Round, ScriptHost, Server, Settings,
 };
 use triune_cache::testing::{Durable, Stamp};

@@ -6,8 +6,8 @@ mod grammar;
 
 use std::collections::BTreeMap;
 
-use triune_cache::server::{DurableResult, Effect, Input};
 use triune_cache::testing::Durable;
+use triune_cache::testing::server::{DurableResult, Effect, Input};
 use triune_sim::Rng;
 
 use self::grammar::Grammar;

@@ -1,7 +1,7 @@
 //! Which databases are durable: the default, changes, and the loss of the others.
 
-use triune_cache::Classes;
-use triune_cache::server::{Mode, Settings};
+use triune_cache::testing::server::Settings;
+use triune_cache::{Classes, Mode};
 
 use super::world::World;
 

@@ -6,8 +6,10 @@ mod world;
 
 use std::collections::BTreeSet;
 
+use triune_cache::Mode;
 use triune_cache::partition::Phase;
-use triune_cache::server::{Input, Mode, Settings, TxnId};
+use triune_cache::testing::server::{Input, Settings};
+use triune_cache::txn::TxnId;
 use triune_transport::{GroupId, Nanos};
 
 use self::world::World;

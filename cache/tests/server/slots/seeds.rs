@@ -12,8 +12,10 @@
 
 use std::collections::VecDeque;
 
+use triune_cache::Mode;
 use triune_cache::partition::Phase;
-use triune_cache::server::{Input, Mode, Settings, TxnId};
+use triune_cache::testing::server::{Input, Settings};
+use triune_cache::txn::TxnId;
 use triune_transport::Nanos;
 
 use super::world::World;

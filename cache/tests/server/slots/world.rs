@@ -5,13 +5,13 @@ use std::mem;
 
 use bytes::Bytes;
 use triune_cache::partition::{Layout, Span, Step, StepResult};
-use triune_cache::server::{
-    self, Client, Clock, CommitRequest, DurableRequest, DurableResult, Effect, Flow, Input, Lease, Mode, Question,
-    Reading, Round, ScriptHost, Server, Settings, TxnId,
+use triune_cache::testing::server::{
+    self, Client, Clock, CommitRequest, DurableRequest, DurableResult, Effect, Flow, Input, Lease, Question, Reading,
+    Round, ScriptHost, Server, Settings,
 };
 use triune_cache::testing::{Durable, Loader, Stamp};
-use triune_cache::txn::Txn;
-use triune_cache::{Budget, Classes, End, Replies};
+use triune_cache::txn::{Txn, TxnId};
+use triune_cache::{Budget, Classes, End, Mode, Replies};
 use triune_sim::Rng;
 use triune_transport::{GroupId, Nanos};
 

@@ -6,10 +6,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use triune_mq::testing::tables::{self, RECORDS};
-use triune_mq::{
-    Append, Batch, DeleteRecords, Fetch, FetchPartition, NewTopic, Plan as _, Queue, Record, SegmentStore, Setting,
-    Settings,
-};
+use triune_mq::testing::{Queue, SegmentStore};
+use triune_mq::{Append, Batch, DeleteRecords, Fetch, FetchPartition, NewTopic, Plan as _, Record, Setting, Settings};
 use triune_sim::{Counters, Rng};
 use triune_storage::{Disk as _, Fate, MemDisk, MemStore, OrderedStore, StoreBatch, Table};
 

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use triune_consensus::{FetchId, Index};
-use triune_mq::SegmentStore;
+use triune_mq::testing::SegmentStore;
 use triune_mq::testing::tables::{RECORDS, SEGMENTS, TOPICS};
 use triune_storage::{
     Disk, DiskError, MemDisk, MemStore, OrderedStore, StateFile, StoreBatch, StoreView, Table, layout,

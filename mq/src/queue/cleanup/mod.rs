@@ -273,7 +273,7 @@ impl Queue {
 }
 
 impl Cleaner {
-    /// Reads a bounded amount, and returns cleanups for [`Queue::clean`], possibly none. Returns `None` at the end.
+    /// Reads a bounded amount, and returns cleanups for `Queue::clean`, possibly none. Returns `None` at the end.
     ///
     /// Each step builds on the earlier ones. Drop the cleaner unless `clean` is known to have returned true.
     /// A partition that cannot be read is logged and skipped.

@@ -26,7 +26,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use prost::Message;
 
-pub use self::scheduler::Scheduler;
+pub(crate) use self::scheduler::Scheduler;
 use super::Queue;
 use super::isolation::AbortedRanges;
 use super::plan::Store;
@@ -43,7 +43,7 @@ pub struct Due {
     jobs: Vec<Job>,
 }
 
-/// One step of a [`Scheduler`] in one partition.
+/// One step of a `Scheduler` in one partition.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Release {
     #[prost(string, tag = "1")]
@@ -137,7 +137,7 @@ impl Queue {
         self.topics.delay_partitions.total()
     }
 
-    /// Finds the work for a [`Scheduler`]. The records of a topic whose target is missing wait.
+    /// Finds the work for a `Scheduler`. The records of a topic whose target is missing wait.
     pub(crate) fn due(&self, now_ms: u64) -> Due {
         let mut due = Due { now_ms: now_ms.cast_signed(), partitions: BTreeSet::new(), jobs: Vec::new() };
         for topic in self.topics.delay_topics() {

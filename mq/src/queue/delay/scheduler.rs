@@ -25,7 +25,7 @@ use crate::{Batch, Compression, QueueError, Setting, partition_for_key};
 ///
 /// It remembers up to a million waiting records, in about 50 MB. With more, it reads their partitions repeatedly.
 #[derive(Debug, Default)]
-pub struct Scheduler {
+pub(crate) struct Scheduler {
     partitions: BTreeMap<PartitionId, Waiting>,
     /// The next step begins after this partition, so that a busy one does not starve the others.
     last_served: Option<PartitionId>,

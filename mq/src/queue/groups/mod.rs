@@ -48,7 +48,7 @@ pub struct GroupLayout {
     /// before the queue was spread, as in the backup of a cluster with one group. Coordinators never move.
     #[prost(bool, tag = "3")]
     pub first_coordinates_all: bool,
-    /// The number of data groups, which are numbered from [`FIRST_DATA_GROUP`] on. If there are any, they get the new
+    /// The number of data groups, which are numbered from `FIRST_DATA_GROUP` on. If there are any, they get the new
     /// topics.
     #[prost(uint32, tag = "4")]
     pub data_count: u32,

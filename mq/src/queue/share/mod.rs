@@ -8,7 +8,7 @@
 //!               │                               ├─ reject, or release of the last delivery ─▶ done, and a dead letter
 //!               └─ marker, aborted, gone ─▶ done └─ the last lock ends ─▶ exhausted ─────────▶ done, and a dead letter
 //! ```
-//! The state is part of the [`Queue`](crate::Queue). A *group* alone is one replicated log of the queue. With several
+//! The state is part of the `Queue`. A *group* alone is one replicated log of the queue. With several
 //! groups, a share group's members and settings are in the group that its name selects. Its progress in a partition, a
 //! *window*, is in the group of that partition.
 //!

@@ -62,7 +62,7 @@ pub struct Outlook {
     pub plan: OfferPlan,
 }
 
-/// Yields an [`Offer`] for each of its [partitions](OfferPlan::partitions).
+/// Yields an [`Offer`] for each of its partitions.
 #[derive(Clone, Debug, PartialEq)]
 pub struct OfferPlan {
     fetch: FetchPlan,

@@ -26,15 +26,15 @@ use crate::{Block, Bucket, QueueError};
 
 /// One member's traffic with the bucket since it started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct BucketStats {
+pub(crate) struct BucketStats {
     /// The total size of the objects that the member has put.
-    pub uploaded_bytes: u64,
+    pub(crate) uploaded_bytes: u64,
     /// The total size of the blocks that the member has downloaded.
-    pub downloaded_bytes: u64,
+    pub(crate) downloaded_bytes: u64,
     /// Requests that have failed, and reads that were too slow.
-    pub errors: u64,
+    pub(crate) errors: u64,
     /// Reads that found their object missing or damaged.
-    pub lost_reads: u64,
+    pub(crate) lost_reads: u64,
 }
 
 /// The member's connection to its bucket. Clones share the backend, the cache and the counters.

@@ -3,6 +3,7 @@
 use std::io::{Read as _, Write as _};
 
 use triune_mq::Batch;
+use triune_mq::testing::wire::*;
 use triune_mq::wire::*;
 
 use super::client::{Client, batch, produce, record};

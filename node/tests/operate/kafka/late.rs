@@ -4,6 +4,7 @@ use std::io::Write as _;
 
 use triune_kv::pb::etcdserverpb::PutRequest;
 use triune_kv::pb::etcdserverpb::kv_client::KvClient;
+use triune_mq::testing::wire::*;
 use triune_mq::wire::*;
 use triune_mq::{Batch, CommittedFilter, Sequence, partition_for_key};
 

@@ -4,6 +4,7 @@
 use std::io::Write as _;
 use std::time::Instant;
 
+use triune_mq::testing::wire::*;
 use triune_mq::wire::*;
 use triune_mq::{Batch, Record, Sequence};
 

@@ -8,6 +8,7 @@ use tonic::transport::Channel;
 use triune_kv::pb::etcdserverpb as pb;
 use triune_kv::pb::etcdserverpb::auth_client::AuthClient;
 use triune_listener::login::Mechanism;
+use triune_mq::testing::wire::*;
 use triune_mq::wire::*;
 
 use super::admin::{set_quota, subscribe, use_by_id};

@@ -2,6 +2,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use triune_mq::testing::wire::*;
 use triune_mq::wire::*;
 use triune_mq::{Batch, Compression, Record};
 

@@ -3,6 +3,7 @@
 use std::ops::RangeInclusive;
 
 use triune_mq::partition_for_key;
+use triune_mq::testing::wire::*;
 use triune_mq::wire::*;
 
 use super::client::{Client, batch, fetch, produce};

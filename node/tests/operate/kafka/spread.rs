@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use triune_mq::partition_for_key;
+use triune_mq::testing::wire::*;
 use triune_mq::wire::*;
 
 use super::client::{Client, batch, fetch, produce};

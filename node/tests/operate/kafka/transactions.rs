@@ -3,6 +3,7 @@
 
 use std::process::Command;
 
+use triune_mq::testing::wire::*;
 use triune_mq::wire::*;
 use triune_mq::{Batch, Sequence, partition_for_key};
 

@@ -25,7 +25,7 @@ use bytes::Bytes;
 use triune_consensus::{MachineInput, Position, SnapshotEvent};
 use triune_member::api::{Request, RequestId, StoreFile};
 use triune_member::placement::is_data_group;
-use triune_member::system::FormedMember;
+use triune_member::testing::FormedMember;
 use triune_sim::checker::order::Revision;
 use triune_sim::{Chaos, Counters, Delivery, EventQueue, FaultClass, Net, Rng, SeedRun, Swarm, Trace};
 use triune_transport::{GroupId, Nanos, NodeId};

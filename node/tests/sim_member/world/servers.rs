@@ -4,10 +4,10 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::ControlFlow::{Break, Continue};
 
-use triune_cache::server::{
+use triune_cache::testing::hosting::{self, DurableCall, SERVICE};
+use triune_cache::testing::server::{
     Client, Clock, ConnectionId, DurableRequest, Effect, Flow, Input, Lease, Reading, Server, Settings,
 };
-use triune_cache::testing::hosting::{self, DurableCall, SERVICE};
 use triune_consensus::{MachineEffect, MachineInput};
 use triune_member::api::{Call, Output, Refusal, Reply, Request, RequestId};
 use triune_transport::{GroupId, Nanos};

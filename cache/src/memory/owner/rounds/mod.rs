@@ -43,9 +43,9 @@ use crate::model::script::Runtime;
 
 /// What a [`Round`] needs from the embedder. The methods block until they have the result.
 pub trait ScriptHost: Clock {
-    /// Carries out a request as for [`Effect::Durable`](crate::server::Effect::Durable).
+    /// Carries out a request as for [`Effect::Durable`](crate::api::server::Effect::Durable).
     fn durable(&mut self, group: GroupId, request: DurableRequest) -> DurableResult;
-    /// Returns the result of [`Server::answer`](crate::server::Server::answer), or nothing if the server has stopped.
+    /// Returns the result of [`Server::answer`](crate::api::server::Server::answer), or nothing if the server has stopped.
     fn ask(&mut self, question: Question) -> Vec<u8>;
     /// Writes a line of `redis.log`. The level is from 0 (debug) to 3 (warning).
     fn log(&mut self, level: u8, line: &str);

@@ -1,7 +1,7 @@
 //! Which databases are durable, and the two that clients cannot see.
 //!
 //! Each of the 16 databases has a [`Class`]: its keys are either replicated through the log or only in the memory of
-//! one member. Two more durable databases keep the functions and the receipts of scripts.
+//! one member. Two more durable databases keep Redis' functions, and the outcome of each connection's last script.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,9 +1,11 @@
 //! The keys that expire, in the order of their deadlines. The keyspace and the local cache share it.
 //!
-//! A deadline is the last millisecond in which its key exists. The index holds hashes, so it copies no key.
+//! A deadline is the last millisecond in which its key exists. The index holds hashes, so it copies no key. A *table*
+//! is the hash table of one database, and is named by its number.
 //!
 //! `now_ms` measures elapsed time, and so do most deadlines. One that a client gave as a time of day has the bit
-//! [`ABSOLUTE`], and moves against the others when the time of day is stepped.
+//! [`ABSOLUTE`], and moves against the others when the time of day is stepped. These are the two *kinds* of deadline.
+//! The index sorts all of the first kind before all of the second, so most queries look at two ranges.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -18,16 +20,16 @@ pub(crate) trait Expiring: Item {
 /// Marks a deadline in milliseconds since 1970. The other bits hold any time that Redis accepts.
 pub(crate) const ABSOLUTE: u64 = 1 << 63;
 
-/// One item of the index: a deadline, a table and a hash. It has nothing to do with the hash slots of a cluster.
-pub(crate) type Slot = (u64, u8, u32);
+/// A deadline, the number of a table, and the hash of a key in that table.
+pub(crate) type IndexEntry = (u64, u8, u32);
 
 /// An index for each table, so that a table can be emptied at once.
 #[derive(Debug, Default)]
 pub(crate) struct Deadlines {
     tables: Vec<Index>,
     /// The earliest deadline of each kind, with its table and its hash. Every command asks for them.
-    first_relative: Option<Slot>,
-    first_absolute: Option<Slot>,
+    first_relative: Option<IndexEntry>,
+    first_absolute: Option<IndexEntry>,
     /// The time of day minus `now_ms`. While it is `None`, the two are one clock and no deadline is marked.
     pub(crate) day_offset_ms: Option<i64>,
 }
@@ -54,7 +56,8 @@ impl Deadlines {
         // Keep the earliest deadlines up to date. Only the loss of one needs a search.
         let before = before.map(|deadline| (deadline, table, hash));
         let after = after.map(|deadline| (deadline, table, hash));
-        if before.is_some() && [self.first_relative, self.first_absolute].contains(&before) {
+        let was_earliest = before.is_some() && [self.first_relative, self.first_absolute].contains(&before);
+        if was_earliest {
             self.find_first();
         } else if let Some(after) = after {
             let first = if after.0 < ABSOLUTE { &mut self.first_relative } else { &mut self.first_absolute };
@@ -77,6 +80,7 @@ impl Deadlines {
     /// Converts a deadline, or `now_ms`, to the time of day.
     pub(crate) fn day_ms(&self, time: u64) -> u64 {
         let convert = || time.saturating_add_signed(self.day_offset_ms.unwrap_or(0)).min(!ABSOLUTE);
+        // A deadline with the bit `ABSOLUTE` is a time of day already.
         time.checked_sub(ABSOLUTE).unwrap_or_else(convert)
     }
 
@@ -87,7 +91,7 @@ impl Deadlines {
 
     /// Finds the key with the earliest deadline.
     pub(crate) fn first<T: Expiring>(&self, tables: &[Table<T>]) -> Option<(u8, Place)> {
-        self.earliest().map(|slot| find(tables, slot))
+        self.earliest().map(|earliest| find(tables, earliest))
     }
 
     /// Like [`Self::first`], if that key has expired.
@@ -96,13 +100,15 @@ impl Deadlines {
     }
 
     /// Iterates over the deadlines, tables and hashes of the keys that have expired, table by table.
-    pub(crate) fn expired(&self, now_ms: u64) -> impl Iterator<Item = Slot> {
+    pub(crate) fn expired(&self, now_ms: u64) -> impl Iterator<Item = IndexEntry> {
         let all = || self.ranges(0..now_ms).into_iter().flat_map(|range| self.within(range));
-        self.next_expiry().is_some_and(|at| at <= now_ms).then(all).into_iter().flatten()
+        // Usually nothing has expired, and no table needs to be searched.
+        let has_expired = self.next_expiry().is_some_and(|at| at <= now_ms);
+        has_expired.then(all).into_iter().flatten()
     }
 
     /// Iterates over a range of deadlines, table by table.
-    pub(crate) fn within(&self, Range { start, end }: Range<u64>) -> impl Iterator<Item = Slot> {
+    pub(crate) fn within(&self, Range { start, end }: Range<u64>) -> impl Iterator<Item = IndexEntry> {
         let tables = self.tables.iter().zip(0..);
         tables.flat_map(move |(index, table)| {
             index.range((start, 0)..(end, 0)).map(move |(&(at, hash), _)| (at, table, hash))
@@ -122,12 +128,13 @@ impl Deadlines {
     /// The deadlines of each kind that [`Self::resolve`] puts into `span`.
     pub(crate) fn ranges(&self, span: Range<u64>) -> [Range<u64>; 2] {
         let of_day = |time| ABSOLUTE | self.day_ms(time);
+        // `resolve` turns every time of day before the start of the clock into 0, so a span from 0 includes them all.
         let first_of_day = if span.start == 0 { ABSOLUTE } else { of_day(span.start) };
         [span.start..span.end.min(ABSOLUTE), first_of_day..of_day(span.end)]
     }
 
     /// Returns the deadline that passes first, of either kind.
-    pub(crate) fn earliest(&self) -> Option<Slot> {
+    pub(crate) fn earliest(&self) -> Option<IndexEntry> {
         let firsts = self.first_relative.into_iter().chain(self.first_absolute);
         firsts.min_by_key(|(deadline, ..)| self.resolve(*deadline))
     }
@@ -152,8 +159,8 @@ pub(crate) fn resolve(deadline: u64, day_offset_ms: Option<i64>) -> u64 {
     }
 }
 
-/// Finds the item that a slot of the index stands for.
-pub(crate) fn find<T: Expiring>(tables: &[Table<T>], (deadline, table, hash): Slot) -> (u8, Place) {
+/// Finds the item that an entry of the index stands for.
+pub(crate) fn find<T: Expiring>(tables: &[Table<T>], (deadline, table, hash): IndexEntry) -> (u8, Place) {
     let place =
         tables.get(usize::from(table)).and_then(|items| items.find(hash, |item| item.deadline() == Some(deadline)));
     (table, place.expect("every deadline belongs to an item"))

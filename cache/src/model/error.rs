@@ -23,6 +23,7 @@ impl Error {
     pub(crate) const OVERFLOW: Self = Self::new("ERR increment or decrement would overflow");
     pub(crate) const OUT_OF_RANGE: Self = Self::new("ERR value is out of range");
     pub(crate) const NO_SUCH_KEY: Self = Self::new("ERR no such key");
+    /// A *group* is one replicated log, with a part of the hash slots. A command runs in only one.
     pub(crate) const OTHER_GROUP: Self =
         Self::new("CROSSSLOT The command can reach keys in the slots of another group");
     /// The key only shows a key of the key-value store, so a write to the cache would make the two differ.
@@ -74,5 +75,5 @@ pub(crate) fn printable(arg: &[u8]) -> String {
     String::from_utf8_lossy(arg.get(..128).unwrap_or(arg)).replace(['\r', '\n'], " ")
 }
 
-/// The reply while a group has no leader. Clients know it from a Redis that is starting, and retry.
+/// The reply while a replicated log has no leader. Clients know it from a Redis that is starting, and retry.
 pub(crate) const LOADING: &str = "LOADING Redis is loading the dataset in memory";

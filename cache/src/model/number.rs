@@ -94,6 +94,7 @@ fn split_sign(text: &str) -> (i8, &str) {
 
 /// Calls `use_text` with the fewest digits that give the same number again. Redis' rules decide about the exponent.
 pub(crate) fn with_float_text(value: f64, use_text: impl FnOnce(&[u8])) {
+    // A whole number prints as an integer. Comparing the bits keeps -0 out of this case.
     if value.abs() <= (i64::MAX / 2) as f64 && (value as i64 as f64).to_bits() == value.to_bits() {
         return use_text(&Digits::new(value as i64));
     }
@@ -144,6 +145,7 @@ impl Operand {
     pub(crate) fn parse(text: &[u8]) -> Option<Self> {
         let text = str::from_utf8(text).ok().filter(|text| text.len() < 5 * 1024)?;
         let rounded = strtod(text.as_bytes())?;
+        // `strtod` has checked the syntax, so an `i` means infinity and an `x` a hexadecimal number.
         if text.contains(['i', 'I']) {
             Some(Self::Infinite)
         } else if text.contains(['x', 'X']) {
@@ -162,6 +164,7 @@ impl Operand {
             coarse = Decimal { mantissa: coarse.mantissa * 10, exponent: coarse.exponent - 1 };
         }
         coarse.mantissa += fine.round(coarse.exponent).mantissa;
+        // Redis prints 17 decimal places.
         coarse.round(coarse.exponent.max(-17)).in_range().map(|sum| sum.to_string())
     }
 }
@@ -214,6 +217,7 @@ impl fmt::Display for Decimal {
     }
 }
 
+/// From here on, a mantissa has all its 36 digits.
 const MANTISSA_FULL: i128 = 10i128.pow(35);
 
 #[cfg(test)]

@@ -7,8 +7,9 @@
 //!      evicted, hash kept as a ghost ── set again ─┘
 //! ```
 //!
-//! A queue holds tickets, not keys. Deleting a key leaves its ticket behind; a ticket is valid only while an item
-//! with its hash carries its tag. Items live in the caller's tables, which tickets name by their index.
+//! The items live in the caller's hash tables. A queue holds a *ticket* for each: the index of its table, its hash, and
+//! a *tag* that the item stores too. Deleting an item leaves its ticket behind, because finding it would take long. A
+//! ticket is therefore *valid* only while an item with its hash carries its tag.
 
 use std::collections::VecDeque;
 
@@ -38,8 +39,9 @@ pub(crate) struct S3Fifo {
 #[derive(Debug, Default)]
 struct Queue {
     tickets: VecDeque<Ticket>,
-    /// The number of valid tickets, and below the weight of their items.
+    /// The number of valid tickets.
     items: usize,
+    /// The total weight of their items.
     weight: u64,
 }
 
@@ -51,15 +53,15 @@ struct Ticket {
 }
 
 impl S3Fifo {
-    /// Queues a new item, or notes that one no longer has `old_weight`. Call it after every write.
+    /// Queues a new item, or updates the weight of a queued one, which was `old_weight`. Call it after every write.
     pub(crate) fn update(&mut self, table: u8, item: &mut impl Weighted, old_weight: u64) {
         let Usage(usage) = item.usage();
         if usage & QUEUED != 0 {
             let queue = self.queue(usage);
             queue.weight = queue.weight - old_weight + item.weight();
         } else {
-            let returned = self.ghost(item.hash()).is_some_and(|ghost| *ghost == item.hash());
-            self.enqueue(table, item, if returned { MAIN } else { 0 });
+            let was_evicted_recently = self.ghost(item.hash()).is_some_and(|ghost| *ghost == item.hash());
+            self.enqueue(table, item, if was_evicted_recently { MAIN } else { 0 });
         }
     }
 
@@ -77,6 +79,7 @@ impl S3Fifo {
     pub(crate) fn victim<T: Weighted>(&mut self, tables: &mut [Table<T>]) -> Option<(u8, Place)> {
         let mut reprieves = 0;
         loop {
+            // Evict from the small queue while it has more than a tenth of the weight.
             let from_small = self.small.weight * 9 > self.main.weight;
             let queue = if from_small { &mut self.small } else { &mut self.main };
             let ticket = queue.tickets.pop_front()?;
@@ -143,6 +146,7 @@ impl S3Fifo {
 
     fn add_ghost(&mut self, hash: u32) {
         let items = self.small.items + self.main.items;
+        // Keep about one ghost for each item. Resizing forgets all ghosts, which only makes eviction less exact.
         if !(items / 2..=items * 2).contains(&self.ghosts.len()) {
             self.ghosts = vec![0; items];
         }

@@ -6,6 +6,10 @@
 //! range of hashes       [a·bc·] [·de·f] [g··hi·j··k·]      segments (ordered linear probing: Amble and Knuth, 1974)
 //! ```
 //!
+//! A *segment* is an array of slots for one range of hashes. An item's *home* is the slot at which the search for its
+//! hash begins, and homes ascend with the hashes. The *directory* finds the segment of a hash by the top bits of
+//! `skew`, a function that keeps the order of hashes but makes the ranges unequal (see 4).
+//!
 //! 1. Items are sorted by hash, then by name. The order does not depend on the table's history, so replicas agree on
 //!    it, and a `SCAN` cursor is simply a hash: no item is missed or repeated, however the table grows or shrinks.
 //! 2. An item lies at or after its home slot, with no empty slot in between.
@@ -46,11 +50,11 @@ pub(crate) struct Place {
 struct Segment<T> {
     /// The home slots, then any overflow. Probing does not wrap around.
     slots: Vec<Option<T>>,
-    /// The number of home slots. An item's *home* is the slot at which the search for its hash begins.
+    /// The number of home slots. 0 in a tiny segment, where every search begins at the first slot.
     homes: usize,
     len: usize,
     span: Span,
-    /// Home slots for each hash, times 2³².
+    /// The number of homes divided by the number of hashes in `span`, as a fixed-point number with 32 bits of fraction.
     stride: u64,
 }
 
@@ -100,7 +104,8 @@ impl<T: Item> Table<T> {
         Some(place)
     }
 
-    /// Reads the slots where an item probably lies, without a branch on their contents. The result has no meaning.
+    /// Brings the slots where an item probably lies into the processor's caches, without a branch on their contents.
+    /// The result only keeps the compiler from removing the reads.
     #[inline]
     pub(crate) fn prefetch(&self, hash: u32) -> bool {
         let segment = &self.segments[self.segment_of(hash)];
@@ -171,13 +176,15 @@ impl<T: Item> Table<T> {
     pub(crate) fn iter_random<'a>(&'a self, rng: &mut Rng) -> impl Iterator<Item = &'a T> + use<'a, T> {
         // The first item after a random hash would favour items behind wide gaps. Skipping some evens that out.
         let start = self.iter_from(rng.next() as u32);
+        // Two more rounds are enough to wrap around, skip up to `len` items and then take `len`.
         start.chain(self.iter()).chain(self.iter()).skip(rng.below(self.len.min(32))).take(self.len)
     }
 
     /// Returns `count` distinct random items, or all if there are fewer.
     pub(crate) fn sample(&self, count: usize, rng: &mut Rng) -> Vec<&T> {
         let count = count.min(self.len);
-        // For a small part of the table, drawing is cheaper than listing all items. It may fail by repetitions.
+        // For a small part of the table, drawing is cheaper than listing all items. If the draws repeat too many items,
+        // the shuffle below takes over.
         if count * 8 < self.len {
             let mut seen = BTreeSet::new();
             let mut items = Vec::new();
@@ -224,7 +231,8 @@ impl<T: Item> Table<T> {
         let home = segment.home(hash);
         let run = &segment.slots[home..];
         let is_before = |slot: &Option<T>| slot.as_ref().is_some_and(|item| item.hash() < hash);
-        // Runs are long only while items arrive in hash order, as when one table is copied into another.
+        // The place is nearly always among the first few slots. It is far from the home only while items arrive in hash
+        // order, as when one table is copied into another. A binary search then takes over.
         let near = run.iter().take(16).position(|slot| !is_before(slot));
         Place { segment: index, slot: home + near.unwrap_or_else(|| run.partition_point(is_before)) }
     }
@@ -243,6 +251,7 @@ impl<T: Item> Table<T> {
         let mut items = mem::take(&mut segment.slots).into_iter().flatten();
         *segment = Segment::build(low, lower, items.by_ref().take(lower));
 
+        // Double the directory if it cannot tell the two halves apart. Each old entry becomes two.
         if self.directory.len() < 1 << depth {
             self.directory = (0..1usize << depth).map(|at| self.directory.get(at / 2).copied().unwrap_or(0)).collect();
         }

@@ -22,7 +22,7 @@ pub(crate) type WaitQueue = (Key, Rivals);
 pub(crate) enum Rivals {
     /// The elements of a collection, with the family of the command: a pop from a list finds nothing in a sorted set.
     Pops(&'static str),
-    /// A value that another client is loading.
+    /// A value that another client is loading after a miss. `FILL.GET` waits for it.
     Fills,
     /// The new entries of a stream, within this consumer group.
     Group(Bytes),
@@ -144,8 +144,9 @@ impl<Id: Copy + Ord> Waiters<Id> {
     }
 }
 
-/// The queues in which a blocking command waits. The destination of a move has none.
+/// The queues in which a blocking command waits. `BLMOVE` and `BRPOPLPUSH` wait only for their source.
 pub(crate) fn queues_of(db: u8, command: &Command, args: &[&[u8]]) -> Vec<WaitQueue> {
+    // `stream_read` is `Some` for `XREAD` and `XREADGROUP`, and only the latter has a consumer group.
     let rivals = match command.stream_read(args).map(|read| read.group) {
         None if command.name == "fill.get" => Rivals::Fills,
         None => Rivals::Pops(command.group()),

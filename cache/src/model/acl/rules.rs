@@ -83,6 +83,7 @@ impl Rules {
         let mut furthest = Denial::Command;
         for selector in self.selectors() {
             let Err(denial) = selector.check(command, args) else { return Ok(()) };
+            // Denials are ordered as the checks are: the command, then each key, then each channel.
             furthest = furthest.max(denial);
         }
         Err(furthest)

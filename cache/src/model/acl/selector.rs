@@ -38,7 +38,8 @@ enum Commands {
     Named(&'static str),
     /// As in `+select|0`.
     WithArgument(&'static str, String),
-    /// Every command that reveals and changes only the keys, channels and clients that it names.
+    /// Every command that reveals and changes only the keys, channels and clients that it names. No rule can name this
+    /// set. It is for *roles*, which Triune shares between its stores, and which grant patterns but name no commands.
     Confined,
     /// A stored rule from a later version, or one for a command that only Redis has. It matches nothing.
     Unknown(String),
@@ -102,6 +103,7 @@ impl Selector {
                 self.keys.add(pattern.as_bytes(), parse_rights(letters)?);
             }
             (_, (sign @ ("+" | "-"), name)) => {
+                // A rule for a command that only Redis has is accepted and kept, but has no effect.
                 let is_absent = ONLY_IN_REDIS.split(' ').any(|absent| name.eq_ignore_ascii_case(absent));
                 let commands =
                     if is_absent { Commands::Unknown(lowercase.clone()) } else { Commands::parse(name, sign == "+")? };
@@ -135,6 +137,7 @@ impl Selector {
         }
         // A pattern of `SORT` can reach any key, so only a rule for all keys allows it.
         match command.option_with_key_pattern(args) {
+            // With a test that matches nothing, only the pattern `*` passes.
             Some(option) if !self.keys.allow(Rights::R, |_| false) => Err(Denial::SortOption(option)),
             _ => Ok(()),
         }
@@ -256,6 +259,7 @@ impl Patterns {
 
     /// Whether a pattern `matches` and gives the rights. As in Redis, one pattern must give all that are needed.
     fn allow(&self, needed: Rights, matches: impl Fn(&[u8]) -> bool) -> bool {
+        // The union adds nothing exactly if the pattern has all the needed rights.
         let mut sufficient = self.list.iter().filter(|(_, rights)| rights.union(needed) == *rights);
         self.all || sufficient.any(|(pattern, _)| pattern == b"*" || matches(pattern))
     }

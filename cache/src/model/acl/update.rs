@@ -142,6 +142,7 @@ impl fmt::Debug for Password {
 fn join_selectors(mut modifiers: &[&[u8]]) -> Result<Vec<Vec<u8>>, String> {
     let mut joined = Vec::new();
     while let [first, ..] = modifiers {
+        // A modifier without `(` ends at once, at position 0.
         let Some(last) = modifiers.iter().position(|last| !first.starts_with(b"(") || last.ends_with(b")")) else {
             let first = String::from_utf8_lossy(first);
             return Err(format!("ERR Unmatched parenthesis in acl selector starting at '{first}'."));

@@ -74,6 +74,7 @@ impl Command {
         self.group == group && self.subcommands.is_empty()
     }
 
+    /// Whether this is `SORT` or `SORT_RO`, which work on lists, sets and sorted sets.
     fn sorts(&self) -> bool {
         matches!(self.keys, Keys::Sort)
     }

@@ -91,8 +91,8 @@ impl Keyspace {
 
     /// Whether the command has come to the right group.
     ///
-    /// `digest` is a hash of the slots that the sender expects here, and 0 stands for all slots. A command on all keys
-    /// needs that match, or it would miss or repeat keys after slots have moved.
+    /// `digest` is a hash of the slots that the sender expects here, and 0 stands for all slots. A command such as
+    /// `DBSIZE` goes to every group. Each must have the expected slots, or keys would be missed or counted twice.
     #[inline]
     pub(crate) fn serves_command(&self, command: &Command, args: &[&[u8]], digest: u64) -> bool {
         match (&self.share.slots, args) {
@@ -100,6 +100,7 @@ impl Keyspace {
             (None, _) => digest == 0,
             (Some(slots), _) if command.spans_slots() => digest == slots.digest(),
             (Some(slots), [_, _, slot, ..]) if command.name.ends_with("keysinslot") => {
+                // Any group can answer an invalid slot with an error.
                 parse_slot(slot).is_none_or(|slot| slots.contains(slot))
             }
             (Some(slots), _) => command.keys(args).all(|key| slots.contains_key(key)),
@@ -121,11 +122,13 @@ impl Keyspace {
         }
     }
 
-    /// Finds what routing cannot see: the undeclared keys and the `SWAPDB` of a script, and the patterns of `SORT`.
+    /// Whether the command could touch keys of another group. A request is routed by the keys that it names. That
+    /// misses a script's commands on undeclared keys, the patterns of `SORT`, and a `SWAPDB` in a script, which would
+    /// swap only this group's keys.
     fn reaches_other_group(&self, Call { command, args, db, .. }: Call<'_>) -> bool {
         command.keys(args).any(|key| self.is_foreign(db, key))
             || command.option_with_key_pattern(args).is_some()
-            || self.in_script && command.name == "swapdb"
+            || (self.in_script && command.name == "swapdb")
     }
 
     /// Refuses a command that would write a bound key, or read one that is not loaded.

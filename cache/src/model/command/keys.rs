@@ -10,7 +10,7 @@ use crate::model::number::parse_int;
 /// Where a command has its keys.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Keys {
-    /// First, last and step. A negative last position counts from the end.
+    /// First, last and step. A negative last position counts from the end, and a first position of 0 means no keys.
     Range(i32, i32, i32),
     /// The argument at this position is the number of keys that follow it.
     Counted(usize),
@@ -48,7 +48,7 @@ pub(crate) enum Extent {
 
 impl Keys {
     /// Returns the key specifications of `COMMAND INFO`. With `splits_first`, the first key of a range has one of its
-    /// own.
+    /// own. That is for a command such as `SUNIONSTORE`, which writes its first key and reads the others.
     pub(super) fn specs(self, splits_first: bool) -> Vec<KeySpec> {
         let at = |position, extent| KeySpec { keyword: None, position, extent };
         let range = |first, last: i32, step| {
@@ -93,6 +93,7 @@ impl Keys {
     pub(super) fn extract<'a>(self, args: &[&'a [u8]]) -> impl Iterator<Item = &'a [u8]> {
         let (first, last, step) = self.range();
         let last = if last < 0 { args.len().saturating_add_signed(last as isize) } else { last as usize };
+        // Without fixed keys, this range is `1..=0`, which is empty.
         let fixed = args.get(first.max(1) as usize..=last).unwrap_or_default();
 
         let width = if matches!(self, Self::CountedPairs) { 2 } else { 1 };

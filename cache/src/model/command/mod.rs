@@ -72,7 +72,8 @@ enum Group {
     Cluster,
 }
 
-/// Builds rows from `name arity [FLAGS] keys`, then optionally `=> family::function(extra arguments)` or `, SUBCOMMANDS`.
+/// Builds rows from `name arity [FLAGS] keys`, then optionally `=> family::function(extra arguments)` or `,
+/// SUBCOMMANDS`.
 ///
 /// A write needs the right `W` for its keys and a read `R`, unless the row says otherwise: `[FLAGS; RIGHTS]`.
 macro_rules! commands {
@@ -192,6 +193,7 @@ impl Command {
     /// Whether the request waits if it finds nothing.
     #[inline]
     pub(crate) fn may_block(&self, args: &[&[u8]]) -> bool {
+        // `XREAD` and `XREADGROUP` wait only with the option `BLOCK`.
         self.flags.contains(Flags::BLOCKING) && self.stream_read(args).is_none_or(|read| read.timeout_ms.is_some())
     }
 
@@ -214,8 +216,8 @@ impl Command {
         self.group == Group::Scripting && self.is_write()
     }
 
-    /// Whether the command is so fast that timing it with a clock would add much, if the request and the reply are
-    /// short.
+    /// Whether the command takes very little time if its request and reply are short. The server does not time such a
+    /// command, because reading the clock would add much to it.
     #[inline]
     pub(crate) fn is_quick(&self) -> bool {
         self.group == Group::String && self.name != "lcs"

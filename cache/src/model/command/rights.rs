@@ -33,7 +33,7 @@ impl Command {
     pub(crate) fn keys_with_rights<'a>(&self, args: &[&'a [u8]]) -> impl Iterator<Item = (&'a [u8], Rights)> {
         let has_option = |from, name: &[u8]| args.iter().skip(from).any(|arg| arg.eq_ignore_ascii_case(name));
         let rights = match self.name {
-            // A condition tells what the value is.
+            // These options reveal the stored value: `GET` returns it, and a condition tests it.
             "set" if ["get", "ifeq", "ifne", "ifdeq", "ifdne"].iter().any(|it| has_option(3, it.as_bytes())) => {
                 &[Rights::RW]
             }
@@ -41,6 +41,7 @@ impl Command {
             "bitfield" if !has_option(2, b"set") && !has_option(2, b"incrby") => &[Rights::R],
             _ => self.rights,
         };
+        // The last of the rights covers all further keys.
         self.keys(args).zip(rights.iter().chain(rights.last().into_iter().cycle()).copied())
     }
 
@@ -57,6 +58,7 @@ impl Command {
     pub(crate) fn key_flags(&self, index: usize, rights: Rights) -> Vec<&'static str> {
         // Whether the command's name contains one of these words.
         let has = |parts: &str| parts.split(' ').any(|part| self.name.contains(part));
+        // These rules reproduce the flags in Redis' command table. The first match counts.
         let (mode, change) = match (self.name, index) {
             _ if !rights.write => ("RO", None),
             ("del" | "unlink", _) => ("RM", Some("delete")),

@@ -41,7 +41,8 @@ pub(super) static COMMANDS: &[&[Command]] = &[
         "watch" -2 [NOSCRIPT LOADING STALE FAST ALLOW_BUSY; ANY] ALL;
         "unwatch" 1 [NOSCRIPT LOADING STALE FAST ALLOW_BUSY] NONE;
     },
-    // Their names are no keys of the cache: they have no slot, and their own stores check the rights to them.
+    // These commands reach the key-value store and the queue. Their arguments are not keys of the cache, so they have
+    // no hash slot, and those stores check the rights to them.
     commands! { Stores:
         "kv.get" -2 [READONLY NOSCRIPT] NONE;
         "kv.put" -3 [WRITE NOSCRIPT] NONE;

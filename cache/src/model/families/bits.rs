@@ -62,6 +62,7 @@ pub(crate) fn bitcount(cx: &mut Context, args: Args) -> Result {
     };
     let unit = unit(options.0.get(2))?;
     let string = cx.db.string(key)?.unwrap_or_default();
+    // As in Redis, a reversed range of negative indexes is empty, even if both ends would be clamped to 0.
     let bits = if last < first && first < 0 { 0..0 } else { bit_range(first, last, unit, string) };
     // Count whole bytes, and then take off the bits of the first and last that lie outside the range.
     let bytes = string.get(bits.start / 8..bits.end.div_ceil(8)).unwrap_or_default();
@@ -82,6 +83,7 @@ pub(crate) fn bitpos(cx: &mut Context, args: Args) -> Result {
     let first = index(0, 0)?;
     let unit = unit(options.get(2))?;
     let last = index(1, -1)?;
+    // A missing key counts as all zeros: the first 0 is at position 0, and -1 says that there is no 1.
     let Some(string) = cx.db.string(key)? else { return cx.reply(|out| out.int(-bit)) };
     let bits = bit_range(first, last, unit, string);
     // Skip the bytes that have no such bit, and look only into the others.

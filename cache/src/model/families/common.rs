@@ -137,6 +137,7 @@ impl Draw {
         }
     }
 
+    /// Whether the same element may be drawn more than once.
     pub(super) fn repeats(&self) -> bool {
         self.count.is_some_and(i64::is_negative)
     }
@@ -176,7 +177,7 @@ impl Draw {
         }
         for item in items {
             // Only a negative count repeats elements, so only then can the reply be far larger than the collection.
-            if self.count < Some(0) && out.buffer.len() - start > BULK_BYTES_MAX {
+            if self.repeats() && out.buffer.len() - start > BULK_BYTES_MAX {
                 return Err(Error::OUT_OF_RANGE);
             }
             element(out, item.name(), self.with_values.then_some(|out: &mut Writer| value(out, item)));

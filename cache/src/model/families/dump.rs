@@ -53,7 +53,8 @@ pub(crate) fn restore(cx: &mut Context, args: Args) -> Result {
     let payload = Decoder::open(payload).ok_or(Error::new("ERR DUMP payload version or checksum are wrong"))?;
 
     let string_bytes = if cx.db.class() == Class::Durable { DURABLE_BYTES_MAX } else { BULK_BYTES_MAX };
-    // Only decoding tells what a compressed payload expands to.
+    // Only decoding tells what a compressed payload expands to. So the decoder stops at the size that the remaining
+    // work pays for.
     let affordable = usize::try_from(cx.db.spare_work() / WORK_PER_BYTE).unwrap_or(usize::MAX);
     let limits = Limits { string_bytes: string_bytes.min(affordable), value_bytes: affordable.min(4 * string_bytes) };
     let Ok(value) = payload.value(Target { clocks: cx.db.clocks(), hasher: cx.db.hasher(), limits }) else {
@@ -70,6 +71,7 @@ pub(crate) fn restore(cx: &mut Context, args: Args) -> Result {
         _ => Some(ttl_ms.saturating_add(cx.db.now_ms).min(i64::MAX as u64)),
     };
     if deadline.is_some_and(|deadline| cx.db.clocks().resolve(deadline) <= cx.db.now_ms) {
+        // The key would have expired already. With `REPLACE`, the old value still goes.
         cx.db.delete(key);
     } else {
         cx.db.restore(key, value, deadline);

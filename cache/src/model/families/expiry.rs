@@ -80,6 +80,7 @@ pub(crate) fn expire(cx: &mut Context, args: Args, unit: TimeUnit) -> Result {
         return Err(Error::new("ERR GT and LT options at the same time are not compatible"));
     }
 
+    // Any time is valid. One in the past deletes the key.
     let new = unit.deadline(cx, time, i64::MIN)?;
     let allowed = match cx.db.entry(key).map(Entry::deadline) {
         None => false,

@@ -41,7 +41,10 @@ enum Weight<'a> {
 pub(crate) fn sort(cx: &mut Context, args: Args) -> Result {
     let ([key], options) = leading(args)?;
     let mut sort = Sort::parse(options, cx.command.is_write)?;
-    if cx.db.get::<Set>(key).is_ok() && sort.unsorted && (sort.store.is_some() || cx.db.in_script()) {
+    // This lookup also counts the use of the key. The later ones only peek.
+    let is_set_or_missing = cx.db.get::<Set>(key).is_ok();
+    let needs_fixed_order = sort.store.is_some() || cx.db.in_script();
+    if is_set_or_missing && sort.unsorted && needs_fixed_order {
         // Redis does not let the order of a set leak into stored data or into a script.
         sort = Sort { by: None, unsorted: false, alpha: true, ..sort };
     }
@@ -49,6 +52,7 @@ pub(crate) fn sort(cx: &mut Context, args: Args) -> Result {
     let db = &cx.db;
     let (offset, count) = sort.limit.unwrap_or((0, -1));
     let elements = sort.elements(db, key)?.into_iter();
+    // A negative offset counts as 0, and a negative count takes everything.
     let page = elements.skip(offset.try_into().unwrap_or(0)).take(count.try_into().unwrap_or(usize::MAX));
     let values = bounded(page.flat_map(|element| sort.get.iter().map(move |get| lookup(db, get, element))))?;
     db.spend(1)?;
@@ -83,7 +87,9 @@ impl<'a> Sort<'a> {
                 b"by" => {
                     let pattern = options.value()?;
                     sort.by = Some(pattern);
-                    sort.unsorted |= !pattern.contains(&b'*');
+                    if !pattern.contains(&b'*') {
+                        sort.unsorted = true;
+                    }
                 }
                 _ => return Err(Error::SYNTAX),
             }

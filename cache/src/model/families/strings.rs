@@ -167,7 +167,8 @@ pub(crate) fn msetex(cx: &mut Context, args: Args) -> Result {
     }
 
     for ([key, value], deadline) in pairs.iter().zip(deadlines) {
-        // The two events come in the opposite order of those of `SET`.
+        // `MSETEX` sends the keyspace notification `expire` before `set`, unlike `SET`. So the write is reported as
+        // `expire`, and `set` follows.
         if options.sets_time() {
             cx.db.report_as(('g', "expire"));
         }
@@ -192,6 +193,7 @@ pub(crate) fn getrange(cx: &mut Context, args: Args) -> Result {
     let string = cx.db.string(key)?.unwrap_or_default();
     // Unlike in `LRANGE`, an end before the beginning of the string counts as 0.
     let range = index_range(first, absolute(last, string.len()).max(0), string.len());
+    // As in Redis, a reversed range of negative indexes is empty, even if both ends would be clamped to 0.
     cx.out.bulk(if last < first && first < 0 { b"" } else { string.get(range).unwrap_or_default() });
     Ok(())
 }
@@ -226,7 +228,8 @@ pub(super) fn write_at(cx: &mut Context, key: &[u8], offset: usize, bytes: &[u8]
     // limit of 0 means none.
     let end = (offset + bytes.len()) as u64;
     let limit = cx.db.bytes_max();
-    if limit != 0 && end > limit.max(ALWAYS_ALLOWED_BYTES) && cx.db.class() == Class::Memory {
+    let exceeds_limit = limit != 0 && end > limit.max(ALWAYS_ALLOWED_BYTES);
+    if exceeds_limit && cx.db.class() == Class::Memory {
         return Err(Error::OOM);
     }
     cx.db.write_at(key, offset, bytes);
@@ -380,7 +383,7 @@ impl<'a> Expiry<'a> {
 
 const NOT_STRING: Error = Error::new("ERR Key should be of string type if conditions are specified");
 const NO_CONDITION: Error = Error::new("ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE");
-/// The limit on a durable string. It is one row, and a row must fit into a frame of a snapshot.
+/// The limit on a durable string. It is saved in one piece, which must fit into one message when a snapshot is sent.
 pub(crate) const DURABLE_BYTES_MAX: usize = 32 << 20;
 /// A string may grow to this size even under a lower `maxmemory`.
 const ALWAYS_ALLOWED_BYTES: u64 = 1 << 20;

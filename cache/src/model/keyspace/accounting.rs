@@ -44,8 +44,9 @@ pub(super) struct Accounting {
     /// For each bucket of keys, the highest version of a removed entry. Empty until the first removal.
     tombstones: Vec<u64>,
     pub(super) eviction: Eviction,
-    /// The changed keys, for those who have copies of them. `None` while nobody needs them.
+    /// The changed keys, for the members and tracking clients that cache them. `None` while nobody needs them.
     pub(super) changes: Option<ChangedKeys>,
+    /// The fill tokens, and the bound keys that are loaded.
     pub(super) loading: Loading,
     /// Keys that a blocked client may wait for. `None` while they are not tracked.
     pub(super) ready: Option<ReadyKeys>,
@@ -53,11 +54,11 @@ pub(super) struct Accounting {
     pub(super) journal: Option<Journal>,
     /// Deleted durable values, whose memory and rows are freed later.
     pub(super) garbage: Garbage,
-    /// The version at which each database was last emptied. The rows of keys up to it are dead.
+    /// The version at which each database was last emptied. Loading ignores a saved key whose version is not higher.
     pub(super) cleared_at: PerDatabase<u64>,
-    /// The policy of the durable class. `eviction` is for the memory class.
+    /// The eviction policy of the durable class, which is set through the log. `eviction` is for the memory class.
     pub(super) logged_policy: Policy,
-    /// The hash at which the leader's next sample begins. It is not replicated.
+    /// The hash at which the leader's next sample of keys to evict begins, in the durable class. It is not replicated.
     pub(super) victim_hand: u32,
     /// Set while keys are copied to another keyspace.
     pub(super) outflow: Option<Box<Outflow>>,
@@ -67,6 +68,7 @@ pub(super) struct Accounting {
 #[derive(Clone, Copy, Default)]
 pub(super) struct Footprint {
     bytes: u64,
+    /// The length of the string's allocation, or 0 if there is none that defragmentation would move.
     block_len: usize,
     deadline: Option<u64>,
     field_deadlines: [Option<u64>; 2],
@@ -126,7 +128,8 @@ impl Accounting {
             outflow.key_changed(db, entry);
         }
         if let Some(journal) = &mut self.journal {
-            journal.key_changed(db, entry, true);
+            let exists = true;
+            journal.key_changed(db, entry, exists);
         }
     }
 
@@ -143,12 +146,14 @@ impl Accounting {
             outflow.key_changed(db, entry);
         }
         if let Some(journal) = &mut self.journal {
-            journal.key_changed(db, entry, false);
+            let exists = false;
+            journal.key_changed(db, entry, exists);
             journal.buckets.insert(bucket);
         }
     }
 
-    /// Gives every missing key a new version, and returns it.
+    /// Gives every missing key a new version, and returns it. A `WATCH` of a missing key then fails. This is needed
+    /// when keys may have come and gone without a call of `removed`, as when a whole table is dropped.
     pub(super) fn change_all_versions(&mut self) -> u64 {
         let version = self.next_number();
         for bucket in 0..BUCKETS {
@@ -188,11 +193,13 @@ impl Accounting {
         }
     }
 
-    /// Reports the key to those who have a copy of it, or are loading it.
+    /// Reports a write to the members and tracking clients that cache the key, and to clients that are loading it.
     #[inline]
     pub(super) fn note_change(&mut self, db: u8, key: &[u8]) {
         self.written(db, key);
-        if let Some(changes @ ChangedKeys { all: false, .. }) = &mut self.changes
+        // Databases from `DATABASES` on are internal, so no client caches their keys.
+        if let Some(changes) = &mut self.changes
+            && !changes.all
             && db < DATABASES
         {
             changes.add(key);
@@ -227,7 +234,7 @@ impl Accounting {
     }
 
     /// Takes the value of an entry that was deleted. A durable collection goes to the garbage, which deletes the rows
-    /// of its elements later.
+    /// of its elements later. The entry is left with an empty string. Any other value stays in the entry.
     pub(super) fn discarded(&mut self, entry: &mut Entry) {
         let has_element_rows =
             self.journal.is_some() && entry.collection().is_some_and(|collection| collection.len() > 0);

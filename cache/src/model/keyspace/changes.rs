@@ -27,6 +27,7 @@ impl ChangedKeys {
         Self { all: true, ..Self::default() }
     }
 
+    /// Lists a key as written by a client. If the list grows too large, it is replaced by "all keys have changed".
     pub(super) fn add(&mut self, key: &[u8]) {
         self.bytes += key.len() + size_of::<(Bytes, bool)>();
         if self.bytes > BYTES_MAX {

@@ -3,6 +3,10 @@
 //! An allocator keeps blocks of one size on a page. When the size of the values changes, a few survivors pin each old
 //! page, and the process grows to several times `maxmemory`. Nothing here depends on a particular allocator.
 //!
+//! A *block* is the allocation of one string, and a *hole* is a freed block that no string of a similar size has taken.
+//! A *region* is an aligned 4 MiB of addresses. To *evacuate* one is to copy its strings elsewhere. The server calls
+//! `defragment` again and again, and each call does a slice of the work.
+//!
 //! ```text
 //! idle ── many holes ──▶ scan: list the keys by region of memory ──▶ evacuate each sparse region ──▶ idle
 //! ```
@@ -24,15 +28,15 @@ pub(super) struct Holes {
     bytes: u64,
 }
 
-/// One pass over all strings. A *block* is the allocation of one string.
+/// One pass over all strings.
 #[derive(Debug, Default)]
 pub(super) struct Pass {
-    /// The scan continues at this database and hash.
+    /// The scan continues at this database and hash. It has ended when `db` is `DATABASES`.
     db: u8,
     hash: u32,
     /// The regions that wait for their turn, by address divided by [`REGION_BYTES`].
     regions: BTreeMap<usize, Region>,
-    /// The region that is being evacuated.
+    /// The region that is being evacuated, with its number.
     current: (usize, Region),
     /// The unused blocks of the current region. While the pass keeps them, the allocator cannot hand them out again.
     plugs: Vec<Vec<u8>>,
@@ -59,6 +63,7 @@ impl Holes {
         self.bytes = self.bytes + before as u64 - filled;
     }
 
+    /// Returns the bytes of holes in the size class of `len`. The three highest bits of `len - 1` choose the class.
     fn of_size(&mut self, len: usize) -> &mut u64 {
         let last = len.max(8) - 1;
         let class = 4 * last.ilog2() as usize + (last >> (last.ilog2() - 2) & 3);
@@ -72,7 +77,8 @@ impl Holes {
 impl Keyspace {
     /// Does under a millisecond of defragmentation, if there is need. Returns whether to call again soon.
     pub(crate) fn defragment(&mut self) -> bool {
-        if self.pass.is_none() && self.accounting.holes.bytes > HOLE_BYTES_MIN.max(self.accounting.bytes / HOLE_PART) {
+        let hole_bytes_max = HOLE_BYTES_MIN.max(self.accounting.bytes / HOLE_PART);
+        if self.pass.is_none() && self.accounting.holes.bytes > hole_bytes_max {
             self.pass = Some(Box::default());
             self.accounting.holes = Holes::default();
         }
@@ -90,7 +96,10 @@ impl Keyspace {
                 pass.list(pass.db, entry.hash(), block);
             }
         }
-        pass.db += u8::from(next == 0);
+        // A cursor of 0 is the end of the table.
+        if next == 0 {
+            pass.db += 1;
+        }
         pass.hash = next;
         true
     }
@@ -101,6 +110,7 @@ impl Keyspace {
         let mut work = 0;
         while work < EVACUATION_SLICE_BYTES {
             let Some((db, hash)) = pass.current.1.keys.pop() else {
+                // The region is done. Free its blocks, and go on to the next region that is less than 7/8 full.
                 pass.plugs = Vec::new();
                 let is_sparse = |(_, region): &(usize, Region)| region.bytes < REGION_BYTES / 8 * 7;
                 let next = std::iter::from_fn(|| pass.regions.pop_last()).find(is_sparse);
@@ -131,6 +141,7 @@ impl Pass {
     /// Returns a copy that lies outside the current region.
     fn copy_out(&mut self, db: u8, hash: u32, block: &[u8]) -> Vec<u8> {
         let mut copy = Vec::with_capacity(block.len());
+        // The allocator may hand out a hole in this very region. Keep each such block, and ask again.
         while region_of(&copy) == self.current.0 {
             self.plugs.push(std::mem::replace(&mut copy, Vec::with_capacity(block.len())));
         }

@@ -1,7 +1,9 @@
 //! A key with its value: 32 bytes in the table, and for a short string one allocation.
 //!
 //! A short string with a short key is *packed*: key, value and deadline share one block of bytes. Everything else is
-//! *boxed*. Only the keyspace changes an entry, because each change must reach its accounting.
+//! *boxed*. Only the keyspace changes an entry, because it must count the memory and index the deadline.
+//!
+//! In replicated databases, keys are also saved to disk as *rows*: one for the key, and one for each element.
 
 use std::mem;
 
@@ -50,7 +52,8 @@ pub(super) struct Key<'a> {
 
 impl Entry {
     pub(super) fn with_string(key: Key<'_>, string: &[u8], deadline: Option<u64>) -> Self {
-        // The form depends only on the lengths, so that `bytes` is the same after a restart.
+        // A key above 255 bytes or a long string is boxed, with 0 as its unused collection id. The form depends only
+        // on the lengths, so that `bytes` is the same after a restart.
         let (Ok(key_len), 0..=PACKED_STRING_MAX) = (u8::try_from(key.name.len()), string.len()) else {
             return Self::with_value(key, Value::String(string.to_vec()), 0, deadline);
         };
@@ -135,7 +138,7 @@ impl Entry {
         self.usage.hits()
     }
 
-    /// The allocation that holds a string, unless it is empty or too large to be worth moving.
+    /// The allocation that holds a string, for defragmentation. `None` if it is empty or too large to be worth moving.
     #[inline]
     pub(super) fn block(&self) -> Option<&[u8]> {
         let block: &[u8] = match (&self.body, self.value()) {
@@ -174,9 +177,10 @@ impl Entry {
 
     /// Replaces the value by a string. A packed string of the same length is overwritten in place.
     pub(super) fn set_string(&mut self, string: &[u8], deadline: Option<u64>) {
+        let packed_len = usize::from(self.key_len) + string.len() + 8 * usize::from(deadline.is_some());
         if let Body::Packed(bytes) = &mut self.body
             && self.marks.has_deadline() == deadline.is_some()
-            && bytes.len() == usize::from(self.key_len) + string.len() + 8 * usize::from(self.marks.has_deadline())
+            && bytes.len() == packed_len
         {
             let (old, trailer) = bytes.split_at_mut(self.key_len.into()).1.split_at_mut(string.len());
             old.copy_from_slice(string);

@@ -65,6 +65,7 @@ impl Eviction {
     /// Updates the queues after a write. The entry had `old_bytes` before, or 0 if it is new.
     pub(super) fn update(&mut self, db: u8, entry: &mut Entry, old_bytes: u64) {
         let evictable = match self.policy.victims {
+            // These policies do not use the queues.
             Victims::None | Victims::NextToExpire => return,
             Victims::All => true,
             Victims::Volatile => entry.deadline().is_some(),

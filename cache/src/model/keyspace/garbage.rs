@@ -57,6 +57,7 @@ impl Garbage {
         DeadRows(if rows.is_empty() { Vec::new() } else { vec![rows] })
     }
 
+    /// Adds a dead row that loading has found, by its key in the state file.
     pub(super) fn add_row(&mut self, key: &[u8]) {
         self.bytes += key.len() as u64 + 64;
         self.rows.push(key.to_vec());
@@ -85,6 +86,7 @@ impl DeadRows {
 
     /// Takes the rows for one flush. The slice grows with the backlog, so that deletions cannot outrun it.
     pub(super) fn take_slice(&mut self) -> Self {
+        // Take whole lists from the end while they fit, and then the end of the next one.
         let mut left = (self.0.iter().map(Vec::len).sum::<usize>() / 64).max(SLICE_ROWS);
         let mut slice = Vec::new();
         while let Some(last) = self.0.pop_if(|last| last.len() <= left) {

@@ -5,8 +5,9 @@
 //! their *owner*, calls this file to load and drop such keys.
 //!
 //! 1. Every write to a key passes `Accounting::written`, even one that finds the key missing and changes nothing.
-//! 2. A bound key is *loaded* from the time that it gets the source's value, or the source's "missing", until it changes
-//!    here or there. Commands read only loaded keys, so a value that came by `SWAPDB` or with a slot is never shown.
+//! 2. A bound key is *loaded* from the time that it gets the source's value, or the source's "missing", until it
+//!    changes here or there. Commands read only loaded keys, so a value that came another way, by `SWAPDB` or with a
+//!    hash slot that has moved here, is never shown.
 
 use std::collections::BTreeSet;
 
@@ -27,6 +28,7 @@ pub(super) struct Loading {
 }
 
 impl Loading {
+    /// Marks a key as not loaded, and leaves its value alone.
     pub(super) fn unload(&mut self, key: &[u8]) {
         if self.loaded.remove(key) {
             self.loaded_bytes -= key.len() + ENTRY_BYTES;
@@ -56,23 +58,27 @@ impl Keyspace {
         &self.accounting.loading.bindings
     }
 
+    /// Whether the key is bound and not loaded.
     pub(crate) fn needs_load(&self, db: u8, key: &[u8]) -> bool {
         self.bindings().binds(db, key) && !self.accounting.loading.loaded.contains(key)
     }
 
     /// Gives a bound key the source's value. `None` records that the source does not have the key.
     pub(crate) fn load(&mut self, key: Bytes, value: Option<&[u8]>, now_ms: u64) {
-        // Make room by dropping the next names in order, which is as good as a random choice.
-        while let Loading { loaded, loaded_bytes: LOADED_BYTES_MAX.., .. } = &self.accounting.loading
-            && let Some(victim) = loaded.range(key.clone()..).chain(loaded).next().cloned()
-        {
+        // Make room by dropping the names that follow `key`, and then those from the start. That is as good as a
+        // random choice.
+        while self.accounting.loading.loaded_bytes >= LOADED_BYTES_MAX {
+            let loaded = &self.accounting.loading.loaded;
+            let Some(victim) = loaded.range(key.clone()..).chain(loaded).next().cloned() else { break };
             self.unload(&victim, now_ms);
         }
         self.unload(&key, now_ms);
         if let Some(value) = value {
+            // This is no client's write, so it must not send the keyspace notification of the last command.
             self.notices.current = None;
             self.view(self.bindings().database(&key), now_ms, Access::Write).set(&key, value, None);
         }
+        // This comes last, because the write above marks the key as not loaded (invariant 1).
         self.accounting.loading.loaded_bytes += key.len() + ENTRY_BYTES;
         self.accounting.loading.loaded.insert(key);
     }
@@ -97,6 +103,7 @@ pub(super) fn fill_key(db: u8, key: &[u8]) -> Vec<u8> {
 
 /// Bounds the names of loaded keys. Keys that the source does not have take no other memory.
 const LOADED_BYTES_MAX: usize = 64 << 20;
+/// The memory of a name in `loaded`, besides its bytes.
 const ENTRY_BYTES: usize = 64;
 
 #[cfg(test)]

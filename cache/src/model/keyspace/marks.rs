@@ -18,6 +18,7 @@ pub(super) struct Marks {
 }
 
 impl Marks {
+    /// Version 0, no deadline, and never used.
     pub(super) const UNUSED: Self = Self { word: 0, high: NonZeroU8::MAX };
 
     pub(super) fn version(self) -> u64 {
@@ -52,7 +53,9 @@ impl Marks {
         let used = Some(self.tick()).filter(|tick| *tick < TICKS)?;
         let ticks = (now_ms / TICK_MS + TICKS - used) % TICKS;
         // A logged command has the leader's time, which can be behind that of an earlier read on this member.
-        Some(if (1..TICKS - SKEW_TICKS).contains(&ticks) { (ticks - 1) * TICK_MS + now_ms % TICK_MS } else { 0 })
+        // Such a use appears to be almost `TICKS` ago. It counts as now, like one in the current tick.
+        let is_in_earlier_tick = (1..TICKS - SKEW_TICKS).contains(&ticks);
+        Some(if is_in_earlier_tick { (ticks - 1) * TICK_MS + now_ms % TICK_MS } else { 0 })
     }
 
     /// The tick of the last use, or at least [`TICKS`] if there was none.
@@ -61,7 +64,7 @@ impl Marks {
     }
 }
 
-/// Enough for 35 years of a million changes a second in one group.
+/// Enough for 35 years of a million changes a second in one keyspace.
 pub(super) const VERSION_MAX: u64 = HAS_DEADLINE - 1;
 const HAS_DEADLINE: u64 = 1 << 50;
 const LOW_BITS: u32 = 13;

@@ -62,7 +62,7 @@ use share::Share;
 pub(crate) use view::{LiveHash, View};
 
 use crate::model::classes::{Classes, DATABASES, TABLES};
-use crate::model::deadlines::Slot;
+use crate::model::deadlines::IndexEntry;
 use crate::model::hash::{Hasher, Rng};
 use crate::model::table::{Item, Place, Table};
 use crate::model::value::Hash;
@@ -90,7 +90,8 @@ pub struct Keyspace {
     pub(crate) has_blocked: bool,
     /// Whether the running command's client has `CLIENT NO-TOUCH` on.
     pub(crate) no_touch: bool,
-    /// The time of the first command after keys were last loaded or imported. Such keys are idle since then.
+    /// The time of the first command after keys last came from disk or from another keyspace. Such keys have no time of
+    /// last use, and count as idle since then. `None` until that command runs.
     pub(crate) loaded_at_ms: Option<u64>,
     /// The source of the random choices of commands such as `SPOP`.
     pub(crate) rng: Rng,
@@ -98,7 +99,8 @@ pub struct Keyspace {
     pub(crate) in_script: bool,
     /// `maxmemory`, or 0 for no limit.
     bytes_max: u64,
-    /// The most work that a durable write may take, in the unit of [`Budget`](crate::Budget).
+    /// The most work that a durable write may take, in the unit of [`Budget`](crate::Budget). *Work* is an estimate of
+    /// the time for which a command holds up the log.
     pub(crate) work_max: u64,
     /// What is left for work that no estimate can foresee, such as the lookups of `SORT`. Commands take from it with
     /// [`View::spend`]. `u64::MAX` means no limit.
@@ -235,22 +237,25 @@ impl Keyspace {
         let mut fields_left = keys_max;
         while fields_left > 0
             && self.has_expired_fields(now_ms)
-            && let Some(slot) = self.accounting.field_deadlines.earliest()
+            && let Some(earliest) = self.accounting.field_deadlines.earliest()
         {
-            let removed = self.expire_fields_at(slot, self.accounting.deadlines.ranges(0..now_ms), fields_left);
+            let removed = self.expire_fields_at(earliest, self.accounting.deadlines.ranges(0..now_ms), fields_left);
+            // Count at least one, so that the loop ends in any case.
             fields_left -= removed.max(1);
         }
     }
 
+    /// Whether any hash has a field that has expired and is not removed yet.
     #[inline]
     pub(crate) fn has_expired_fields(&self, now_ms: u64) -> bool {
         self.accounting.field_deadlines.next_expiry().is_some_and(|due_ms| due_ms <= now_ms)
     }
 
-    /// Removes up to `fields_max` fields with these deadlines from a hash in the index, and returns their number.
+    /// Finds the hash value that an entry of the index of field deadlines stands for. Removes up to `fields_max` of its
+    /// fields whose deadlines are in `ranges`, and returns their number.
     fn expire_fields_at(
         &mut self,
-        (deadline, db, hash): Slot,
+        (deadline, db, hash): IndexEntry,
         ranges: impl IntoIterator<Item = Range<u64>>,
         fields_max: usize,
     ) -> usize {
@@ -264,14 +269,15 @@ impl Keyspace {
         names.len()
     }
 
-    /// Removes the key if it has expired, and otherwise some of its fields that have.
+    /// Removes the key if it has expired, and otherwise some of its fields that have. A transaction calls it for the
+    /// keys that it locks, so that they cannot reappear before the commit if the time of day is set back.
     pub(crate) fn expire_key(&mut self, db: u8, key: &[u8], now_ms: u64) {
         if let Ok(place) = self.databases[db].search(self.hasher.short(key), key)
             && self.is_expired(&self.databases[db][place], now_ms)
         {
             self.discard_expired(db, place);
         } else if let Some(entry) = self.stored(db, key) {
-            let names = field_names(entry, self.accounting.deadlines.ranges(0..now_ms), SETTLED_FIELDS_MAX);
+            let names = field_names(entry, self.accounting.deadlines.ranges(0..now_ms), EXPIRED_FIELDS_PER_KEY_MAX);
             self.view(db, now_ms, Access::Write).remove_expired_fields(key, &names);
         }
     }
@@ -373,7 +379,7 @@ impl Keyspace {
         self.databases[db].len() as u64
     }
 
-    /// The length of the next `count` keys from this cursor of `SCAN`.
+    /// The total length of the next `count` keys from this cursor of `SCAN`, for the estimate of its work.
     pub(crate) fn name_bytes(&self, db: u8, cursor: u32, count: usize) -> u64 {
         self.databases[db].iter_from(cursor).take(count).map(|entry| entry.name().len() as u64).sum()
     }
@@ -419,7 +425,8 @@ impl Keyspace {
         self.hasher.short(key)
     }
 
-    /// Reads the slots of these keys, and then their strings. The reads of each loop are independent, so they overlap.
+    /// Brings the entries with these hashes, and then their strings, into the processor's caches. The reads of each
+    /// loop are independent, so they overlap. `black_box` keeps the compiler from removing them.
     pub(crate) fn prefetch(&self, db: u8, hashes: &[u32]) {
         let table = &self.databases[db];
         black_box(hashes.iter().fold(false, |sum, hash| sum ^ table.prefetch(*hash)));
@@ -427,6 +434,7 @@ impl Keyspace {
         for (block, hash) in blocks.iter_mut().zip(hashes) {
             *block = table.find(*hash, |_| true).and_then(|place| table[place].block()).unwrap_or_default();
         }
+        // A string can span two cache lines, so read both of its ends.
         let ends = |block: &[u8]| block.first().unwrap_or(&0) ^ block.last().unwrap_or(&0);
         black_box(blocks.into_iter().fold(0, |sum, block| sum ^ ends(block)));
     }
@@ -439,7 +447,7 @@ impl Keyspace {
         })
     }
 
-    /// Iterates over the hashes from which [`Self::expire`] would remove fields, and perhaps some neighbours.
+    /// Iterates over the keys from which [`Self::expire`] would remove fields, and any others with the same hash code.
     pub(crate) fn with_expired_fields(&self, now_ms: u64) -> impl Iterator<Item = &Entry> {
         self.accounting.field_deadlines.expired(now_ms).flat_map(|(_, db, hash)| self.databases[db].scan(hash, 1).0)
     }
@@ -458,7 +466,8 @@ impl Keyspace {
         }
     }
 
-    /// Returns the keys that have changed since the last call, if any. `by` is the tracker of their writer.
+    /// Returns the keys that have changed since the last call, if any. `by` identifies the client that wrote them, if
+    /// it has `CLIENT TRACKING` on.
     #[inline]
     pub(crate) fn take_changes(&mut self, by: Option<u64>) -> Option<ChangedKeys> {
         let changes = self.accounting.changes.as_mut().filter(|changes| changes.all || !changes.keys.is_empty())?;
@@ -470,6 +479,7 @@ impl Keyspace {
         if let Some(changes) = &mut self.accounting.changes {
             *changes = ChangedKeys::everything();
         }
+        // At the latest possible time, every token has expired.
         self.expire_fills(u64::MAX);
     }
 
@@ -498,10 +508,13 @@ impl Keyspace {
     /// While slots move, the table stays, because it has keys of other groups. A small database is emptied key by key,
     /// so that `WATCH` can tell exactly which keys have changed.
     pub(crate) fn clears_lazily(&self, db: u8) -> bool {
-        self.frees_lazily() && self.share.strays_from.is_none() && self.databases[db].len() > BUCKETS.into()
+        let may_have_strays = self.share.strays_from.is_some();
+        let is_large = self.databases[db].len() > usize::from(BUCKETS);
+        self.frees_lazily() && !may_have_strays && is_large
     }
 
-    /// Returns the garbage if it is too large to be freed when the rows are taken.
+    /// Returns the deleted values if there are so many that another thread must free them. `take_rows` frees a small
+    /// amount itself.
     pub(crate) fn take_garbage(&mut self) -> Option<Garbage> {
         (!self.accounting.garbage.is_small()).then(|| mem::take(&mut self.accounting.garbage))
     }
@@ -541,6 +554,7 @@ impl Keyspace {
     fn discard_as(&mut self, event: Event, db: u8, place: Place) {
         let mut entry = self.take(db, place);
         self.accounting.discarded(&mut entry);
+        // The group that serves the key sends its notifications.
         if !self.is_stray(db, &entry) {
             self.notify(event, db, entry.name());
         }
@@ -591,5 +605,5 @@ fn field_names(entry: &Entry, ranges: impl IntoIterator<Item = Range<u64>>, coun
 
 /// The most keys that one call evicts: a few milliseconds of work.
 const EVICTIONS_MAX: usize = 16_384;
-/// The most expired fields that [`Keyspace::expire_key`] removes. Any further ones stay hidden until a sweep.
-const SETTLED_FIELDS_MAX: usize = 1024;
+/// The most expired fields that [`Keyspace::expire_key`] removes. Any further ones stay hidden until `expire` runs.
+const EXPIRED_FIELDS_PER_KEY_MAX: usize = 1024;

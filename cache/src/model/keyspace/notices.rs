@@ -1,4 +1,5 @@
-//! Collects Redis' keyspace notifications. They never influence what a command does.
+//! Collects Redis' keyspace notifications, here called *notices*. They never influence what a command does. The server
+//! takes them with `take_notices` and publishes them. A *class* here is a letter of `notify-keyspace-events`.
 //!
 //! A [`View`](super::View) reports each change of a value as the running command's event. A command with several
 //! events names them itself.
@@ -33,14 +34,16 @@ pub(super) struct Notices {
     /// The classes to collect.
     pub(super) wanted: EventClasses,
     list: Vec<Notice>,
+    /// The memory of `list`.
     bytes: usize,
     /// The event of the running command. A change of a value is reported as this.
     pub(super) current: Option<Event>,
 }
 
 impl EventClasses {
-    /// The classes that a replicated keyspace collects: all but misses. A replica cannot know which classes the members
-    /// will want, and a miss happens only on the replica that runs the read.
+    /// The classes that a replicated keyspace collects: all but misses, which have the last bit. It collects them
+    /// whatever the setting says, because it cannot know which classes the members will want. A miss is left out
+    /// because it happens only on the replica that runs the read.
     pub(super) const DURABLE: Self = Self((1 << (LETTERS.len() - 1)) - 1);
 
     pub(crate) fn has(self, letter: char) -> bool {
@@ -87,6 +90,7 @@ impl Keyspace {
 
     #[inline(never)]
     fn add_notice(&mut self, event: Event, db: u8, key: &[u8]) {
+        // Databases from `DATABASES` on are internal, and clients must not see their keys.
         if db < DATABASES && self.notices.wanted.has(event.0) {
             self.push_notice(Notice { event: (event.0, event.1.into()), db, key: Bytes::copy_from_slice(key) });
         }
@@ -96,6 +100,7 @@ impl Keyspace {
         }
     }
 
+    /// Adds a notice whatever its class, or drops it if the list is full.
     pub(crate) fn push_notice(&mut self, notice: Notice) {
         if self.notices.bytes < BYTES_MAX {
             self.notices.bytes += notice.key.len() + size_of::<Notice>();

@@ -22,8 +22,9 @@ pub(super) struct Outflow {
     pub(super) stream: u64,
     /// The number of the last chunk.
     pub(super) chunks: u64,
+    /// The hash slots whose keys are sent.
     pub(super) slots: SlotSet,
-    /// Where the first pass continues. `None` once it has ended.
+    /// Where the first pass continues: a database number above 32 bits of a key's hash. `None` once it has ended.
     pub(super) scan_from: Option<Position>,
     /// The number of passes after the first.
     pub(super) passes: u32,
@@ -43,16 +44,23 @@ impl Outflow {
     /// Queues the key for the next pass, unless the first pass has yet to reach it.
     #[cold]
     pub(super) fn key_changed(&mut self, db: u8, entry: &Entry) {
-        let is_scanned = self.scan_from.is_none_or(|from| (u64::from(db) << 32 | u64::from(entry.hash())) < from);
-        if is_scanned && !self.has_failed() && db < DATABASES && self.slots.contains_key(entry.name()) {
+        let position = u64::from(db) << 32 | u64::from(entry.hash());
+        let is_scanned = self.scan_from.is_none_or(|from| position < from);
+        if !is_scanned || self.has_failed() {
+            return;
+        }
+        // Databases from `DATABASES` on are internal. Their keys belong to no slot, and are never sent.
+        if db < DATABASES && self.slots.contains_key(entry.name()) {
             self.changed.insert((db, entry.name().to_vec()));
         }
     }
 
+    /// Whether writes have outrun the copy. Changes are no longer recorded then, so the copy must start again.
     pub(super) fn has_failed(&self) -> bool {
         self.changed.len() > self.changed_max
     }
 
+    /// Whether every key, and every change so far, has been put into a chunk.
     pub(super) fn is_drained(&self) -> bool {
         self.scan_from.is_none() && self.queue.is_empty() && self.changed.is_empty() && self.unsent.is_empty()
     }

@@ -16,6 +16,7 @@ pub(super) struct Record {
     /// The type as `TYPE` reports it.
     #[prost(string, tag = "1")]
     pub(super) type_name: String,
+    /// The keyspace's change counter at the last write of the key. `WATCH` compares it.
     #[prost(uint64, tag = "2")]
     pub(super) version: u64,
     #[prost(uint64, optional, tag = "3")]

@@ -4,9 +4,14 @@
 //! state file. The keyspace's *journal* notes what has changed. At each *flush* to disk, the store calls `take_rows`. A
 //! *tombstone* is the highest version among the removed keys with similar hashes, which `WATCH` uses for a missing key.
 //!
-//! There are four kinds, in this order: one [`Header`], a tombstone for each bucket of removed keys, a [`Record`] for
-//! each key, and a row for each element of a collection. A *dead* row belongs to something that was deleted: see
-//! `garbage.rs`. `docs/internals/formats-cache.md` describes the bytes.
+//! A *digest* is a hash over the effects of all commands so far. It shows when two replicas have diverged.
+//!
+//! There are four kinds of rows. Their keys sort in this order: one [`Header`], a tombstone for each bucket of removed
+//! keys, a [`Record`] for each key, and a row for each element of a collection. An element's row names its collection
+//! by an *id*, which is never used again. `docs/internals/formats-cache.md` describes the bytes.
+//!
+//! Deleting a collection or emptying a database leaves its rows on disk for a while. Such rows are *dead*. Loading
+//! skips them, and the *garbage* lists them for deletion by later flushes.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -28,10 +33,13 @@ use crate::model::value::Row;
 /// The first row. It has the state that belongs to no key.
 #[derive(Clone, PartialEq, Message)]
 struct Header {
+    /// The seed of the hash function, which decides the order of keys and elements.
     #[prost(fixed64, tag = "1")]
     seed: u64,
+    /// The last version or collection id that was given out.
     #[prost(uint64, tag = "2")]
     counter: u64,
+    /// The log's clock, by which keys expire.
     #[prost(uint64, tag = "3")]
     clock_ms: u64,
     #[prost(fixed64, tag = "4")]
@@ -44,7 +52,8 @@ struct Header {
     policy: Option<String>,
 }
 
-/// What a keyspace that was loaded from only some of the rows must report like the whole one.
+/// The sizes and settings of a keyspace. A long read runs on another thread, in a temporary keyspace that is loaded
+/// from only the rows that it needs. With these figures, that keyspace answers as the whole one would.
 #[derive(Clone, Debug)]
 pub(crate) struct Figures {
     database_bytes: PerDatabase<u64>,
@@ -76,6 +85,7 @@ impl Keyspace {
         self.accounting.journal.as_ref().map_or(0, |journal| journal.digest)
     }
 
+    /// Whether the journal has grown so large that the store should flush soon.
     pub(crate) fn has_many_rows(&self) -> bool {
         self.accounting.journal.as_ref().is_some_and(Journal::is_filling)
     }
@@ -85,7 +95,8 @@ impl Keyspace {
     pub(crate) fn take_rows(&mut self, clock_ms: u64, mut take: impl FnMut(Bytes, Option<Bytes>)) {
         let digest = self.digest();
         let Some(journal) = &mut self.accounting.journal else { return };
-        // A little garbage is freed right here. More of it is left to another thread.
+        // A little garbage is freed right here, and its rows are deleted in this flush. More of it is left to another
+        // thread.
         if self.accounting.garbage.is_small() {
             for row in mem::take(&mut self.accounting.garbage).free().into_keys() {
                 if let [KEY, db, key @ ..] = row.as_slice() {
@@ -108,6 +119,7 @@ impl Keyspace {
             policy: self.logged_policy().evicts().then(|| self.logged_policy().to_string()),
         };
 
+        // These rows were encoded when they changed. What follows is encoded now, so it is newer and must come later.
         for (key, value) in journal.rows {
             take(key, value);
         }
@@ -167,6 +179,7 @@ impl RowLoader {
                 let mut keyspace = Keyspace::with_journal(header.seed, header.digest);
                 keyspace.accounting.counter = header.counter;
                 if let Some(journal) = &mut keyspace.accounting.journal {
+                    // Any collection with an id up to here may have rows on disk.
                     journal.taken_id = header.counter;
                 }
                 for (at, saved) in keyspace.accounting.cleared_at.0.iter_mut().zip(&header.cleared_at) {
@@ -183,7 +196,8 @@ impl RowLoader {
             ([KEY, db @ 0..TABLES, name @ ..], Some((keyspace, _))) => {
                 let entry =
                     Record::decode(value).map_err(|_| FormatError("record"))?.to_entry(keyspace.hasher, name)?;
-                // The key was written before its database was last emptied. If that never happened, the range is empty.
+                // The row is dead if the key was written before its database was last emptied. Versions start at 1,
+                // and `cleared_at` is 0 for a database that was never emptied.
                 let is_dead = (1..=keyspace.accounting.cleared_at[*db]).contains(&entry.version());
                 if is_dead {
                     keyspace.accounting.garbage.add_row(key);
@@ -197,7 +211,7 @@ impl RowLoader {
                 let (id, name) = split_element_row(key).ok_or(FormatError("row key"))?;
                 match self.collections.get_mut(&id) {
                     Some((_, entry)) => load_element(entry, name, value)?,
-                    // The id was given out once, so the element belongs to a collection that was deleted.
+                    // No live key has this id, although it was given out. So the collection was deleted.
                     None if id <= keyspace.accounting.counter => keyspace.accounting.garbage.add_row(key),
                     None => return Err(FormatError("collection id")),
                 }
@@ -207,7 +221,8 @@ impl RowLoader {
         Ok(())
     }
 
-    /// Adds a key with an empty value. Returns false if the row is of another kind.
+    /// Adds a key with its type, version and deadline, but an empty value, for a read that needs no more. Skips a dead
+    /// row. Returns false if the row is not that of a key.
     pub(crate) fn add_outline(&mut self, key: &[u8], value: &[u8]) -> Result<bool, FormatError> {
         let ([KEY, db @ 0..TABLES, name @ ..], Some((keyspace, _))) = (key, &mut self.state) else {
             return Ok(false);

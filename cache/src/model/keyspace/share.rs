@@ -1,4 +1,4 @@
-//! The hash slots that a keyspace serves.
+//! The hash slots that a keyspace serves: its *share*.
 //!
 //! Each *group*, one replicated log, has a part of the slots. In a *move*, their keys travel to another group as a
 //! *stream* of chunks. The receiver then calls `acquire`, and the sender calls `sweep` until its copies are gone.
@@ -18,7 +18,7 @@ use crate::model::table::Item;
 pub(crate) struct Share {
     /// The slots that are served. `None` stands for all.
     pub(crate) slots: Option<SlotSet>,
-    /// Where the sweep for strays continues. `None` if there are none.
+    /// Where the sweep for strays continues. `Some(0)` means that any key may be a stray, and `None` that none is.
     pub(crate) strays_from: Option<Position>,
     /// Set while keys arrive from another keyspace.
     pub(crate) intake: Option<Intake>,
@@ -27,10 +27,11 @@ pub(crate) struct Share {
 /// The receiving end of a stream.
 #[derive(Debug)]
 pub(crate) struct Intake {
+    /// The random number that identifies the stream.
     pub(crate) stream: u64,
     /// The number of the last chunk.
     pub(crate) number: u64,
-    /// The partial chunks since the last complete one.
+    /// The bytes of chunks that end in the middle of a key. They are decoded when the rest has arrived.
     pub(crate) parts: Vec<Bytes>,
 }
 
@@ -57,7 +58,8 @@ impl Keyspace {
         if !slots.includes(&self.slots()) {
             self.share.strays_from = Some(0);
         }
-        self.share.slots = (slots.count() < SLOTS.into()).then_some(slots);
+        let has_all = slots.count() >= usize::from(SLOTS);
+        self.share.slots = if has_all { None } else { Some(slots) };
     }
 
     /// Serves further slots, whose keys have arrived. All strays must belong to them.
@@ -65,7 +67,7 @@ impl Keyspace {
         self.share.strays_from = None;
         self.share.intake = None;
         self.set_slots(slots);
-        // A watched key may have been created and deleted while its slot was away.
+        // Make `WATCH` fail for missing keys. Such a key may have been created and deleted in the other group.
         self.accounting.change_all_versions();
     }
 
@@ -82,7 +84,7 @@ impl Keyspace {
         self.share.strays_from.is_some() && self.is_foreign(db, entry.name())
     }
 
-    /// Whether [`Self::sweep`] has work. The keys of an open stream must stay.
+    /// Whether [`Self::sweep`] has work. While a stream arrives, the strays are its keys and must stay.
     pub(crate) fn needs_sweep(&self) -> bool {
         self.share.strays_from.is_some() && self.share.intake.is_none()
     }
@@ -114,11 +116,13 @@ impl Keyspace {
         let Some(db) = databases.next() else { return Page::default() };
         let start = u64::from(db) << 32;
         let (entries, cursor) = self.databases[db].scan(position.saturating_sub(start) as u32, PAGE_KEYS);
+        // A cursor of 0 is the end of this database, so the next page begins the next one.
         let next =
             if cursor == 0 { databases.next().map(|db| u64::from(db) << 32) } else { Some(start + u64::from(cursor)) };
         Page { db, entries, next }
     }
 
+    /// Deletes a key without a notification, even if it has expired or is a stray.
     pub(super) fn remove_stored(&mut self, db: u8, key: &[u8]) {
         if let Ok(place) = self.databases[db].search(self.hasher.short(key), key) {
             self.discard(db, place);

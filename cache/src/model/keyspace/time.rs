@@ -19,6 +19,8 @@ impl Keyspace {
         }
     }
 
+    /// Applies a new offset. `before` and `after` are the present time of day, as a deadline, by the old and the new
+    /// one.
     #[cold]
     fn step_day(&mut self, now_ms: u64, offset_ms: i64) {
         let before = ABSOLUTE | self.day_ms(now_ms);
@@ -31,12 +33,15 @@ impl Keyspace {
         }
 
         // The time of day has gone back. Whatever had expired by the old one must not become visible again.
-        while let Some(slot) = { self.accounting.deadlines.within(after..before).next() } {
-            let (db, place) = find(&self.databases.0, slot);
+        // The braces end the borrow of the index before the body changes it.
+        while let Some(expired) = { self.accounting.deadlines.within(after..before).next() } {
+            let (db, place) = find(&self.databases.0, expired);
             self.discard_expired(db, place);
         }
-        while let Some(slot) = { self.accounting.field_deadlines.within(ABSOLUTE..before).next() } {
-            self.expire_fields_at(slot, Some(ABSOLUTE..before), usize::MAX);
+        // The index has only the earliest deadline of each hash, which may lie before `after`. So this range begins at
+        // the first time of day.
+        while let Some(expired) = { self.accounting.field_deadlines.within(ABSOLUTE..before).next() } {
+            self.expire_fields_at(expired, Some(ABSOLUTE..before), usize::MAX);
         }
     }
 
@@ -79,11 +84,14 @@ impl Keyspace {
         entry.downcast().is_ok_and(|hash: &Hash| ranges.into_iter().any(|range| hash.expiring(range).next().is_some()))
     }
 
-    /// Whether a client may see something with this deadline. If not, it notes that the reply depends on the time.
+    /// Whether a client may see a key or a field with this deadline. If not, it notes the deadline in
+    /// `hidden_deadline`. A replica checks that after a read, because it must not report an expiry that its log has not
+    /// reached yet.
     #[inline]
     pub(crate) fn is_live(&self, deadline: Option<u64>, now_ms: u64) -> bool {
         let passed = deadline.map(|deadline| self.resolve(deadline)).filter(|expiry| *expiry < now_ms);
         if passed.is_some() {
+            // `None` is less than any `Some`.
             self.hidden_deadline.update(|latest| latest.max(passed));
         }
         passed.is_none()

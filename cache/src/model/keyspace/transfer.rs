@@ -53,6 +53,7 @@ pub(crate) struct ExportPlan {
 impl Keyspace {
     /// Begins a stream of the keys in these slots, in place of any earlier one. Returns chunk 0.
     pub(crate) fn begin_export(&mut self, stream: u64, slots: SlotSet) -> Chunk {
+        // The first pass begins at position 0. Without slots there is nothing to scan.
         let scan_from = (slots.count() > 0).then_some(0);
         let changed_max = (0..DATABASES).map(|db| self.databases[db].len()).sum::<usize>() + NEW_KEYS_MAX;
         self.accounting.outflow =
@@ -69,11 +70,13 @@ impl Keyspace {
         self.accounting.outflow.as_ref().is_some_and(|outflow| outflow.is_drained())
     }
 
-    /// Whether changes pile up, or several passes have not shrunk them to one chunk.
+    /// Whether the sender should stop pausing between chunks. That is so if changes pile up, or several passes have not
+    /// shrunk them to one chunk.
     pub(crate) fn is_export_behind(&self) -> bool {
         self.accounting.outflow.as_ref().is_some_and(|outflow| {
-            outflow.changed.len() > outflow.changed_max / 8
-                || outflow.passes > USUAL_PASSES && !outflow.queue.is_empty()
+            let is_piling_up = outflow.changed.len() > outflow.changed_max / 8;
+            let is_taking_long = outflow.passes > USUAL_PASSES && !outflow.queue.is_empty();
+            is_piling_up || is_taking_long
         })
     }
 
@@ -86,6 +89,7 @@ impl Keyspace {
             return None;
         }
 
+        // With no keys planned, `unsent` may still have the rest of a large key, and must stay.
         if plan.keys > 0 {
             let mut bytes = Vec::new();
             for _ in 0..plan.keys {
@@ -105,6 +109,7 @@ impl Keyspace {
             has_caught_up: outflow.is_drained() || outflow.passes > PASSES_MAX,
             is_last: is_ending && outflow.is_drained(),
         };
+        // The last chunk ends the stream.
         self.accounting.outflow = (!chunk.is_last).then_some(outflow);
         Some(chunk)
     }
@@ -117,8 +122,8 @@ impl Keyspace {
         };
         if is_ending && !outflow.is_ending {
             outflow.is_ending = true;
-            // Send the keys that have expired since they were copied again, now as deletions. A client may have seen
-            // them as expired, and a slower clock at the target must not bring them back.
+            // A key that was copied may have expired since, and a client may have seen it as missing. If the target's
+            // clock is a little behind, the key would come back there. So it is queued again, and goes as a deletion.
             let expired =
                 self.accounting.deadlines.expired(now_ms).chain(self.accounting.field_deadlines.expired(now_ms));
             for (_, db, hash) in expired {
@@ -133,6 +138,7 @@ impl Keyspace {
 
         for (db, key) in &outflow.queue {
             plan.keys += 1;
+            // A missing key is sent as a deletion, which has little more than its name.
             plan.bytes += self.stored(*db, key).map_or(key.len() as u64 + 64, Entry::bytes);
             if plan.bytes >= SLICE_BYTES {
                 break;
@@ -144,14 +150,15 @@ impl Keyspace {
 
     /// Stores the keys of the next chunk. A repeated chunk changes nothing, and one after a gap is refused.
     ///
-    /// Chunk 0 opens a stream. It must be repeated until all strays are deleted, because they may be left from an
-    /// earlier attempt.
+    /// Chunk 0 opens a stream. An earlier attempt may have left strays, which could since have been deleted at the
+    /// source. So each chunk 0 deletes some, and gets `Again` until none is left.
     pub(crate) fn import(&mut self, chunk: &Chunk) -> StepResult {
         match self.share.intake.as_mut().filter(|intake| intake.stream == chunk.stream) {
             Some(intake) if chunk.number <= intake.number => StepResult::Done,
             Some(intake) if chunk.number - 1 == intake.number => {
                 intake.number = chunk.number;
                 intake.parts.push(chunk.bytes.clone());
+                // A partial chunk ends in the middle of a key, so nothing is decoded until the rest has arrived.
                 let complete = if chunk.is_partial { Vec::new() } else { mem::take(&mut intake.parts).concat() };
                 if self.unpack(&complete).is_err() {
                     self.share.intake = None;
@@ -166,6 +173,7 @@ impl Keyspace {
                     return StepResult::Again;
                 }
                 self.share.intake = Some(Intake { stream: chunk.stream, number: 0, parts: Vec::new() });
+                // The keys that arrive are strays until this keyspace acquires their slots.
                 self.share.strays_from = Some(0);
                 StepResult::Done
             }
@@ -173,7 +181,8 @@ impl Keyspace {
         }
     }
 
-    /// Deletes the key in every database.
+    /// Deletes the key in every database. A leader leaves out of a handover each key that a transaction may still
+    /// change.
     pub(crate) fn remove_everywhere(&mut self, key: &[u8]) {
         for db in 0..DATABASES {
             self.remove_stored(db, key);
@@ -209,7 +218,9 @@ impl Keyspace {
         if let Some(Value::Hash(hash)) = entry.and_then(Entry::value).filter(|_| self.has_expired_fields(now_ms)) {
             rows.retain(|[name, _]| self.is_live(hash.field(name).and_then(Field::deadline), now_ms));
         }
+        // A hash whose fields have all expired becomes a deletion too.
         let entry = entry.filter(|entry| entry.collection().is_none() || !rows.is_empty());
+        // A list or a stream can be loaded only in the order of its rows' names.
         rows.sort_unstable();
         Transferred { db: db.into(), key, record: entry.map(Record::of), elements: rows.into_flattened() }
     }

@@ -1,11 +1,12 @@
 //! Eviction in the durable class: the leader picks keys, and every replica deletes those that the log names.
 //!
 //! The *durable class* is the replicated databases. The leader calls `pick_victims` when memory is full, and each
-//! replica calls `evict` when it applies the entry. A sample is a range of hashes, and the *hand* moves on after each,
-//! so every key gets its *turn*.
+//! replica calls `evict` when it applies the entry. A sample is the keys in a range of hashes. The *hand* is where the
+//! next range begins. It goes round like that of a clock, so every key has its *turn* in a sample.
 //!
-//! Only one replica sees a read, so no replica can run S3-FIFO for the others. The leader instead takes a sample, as
-//! Redis does, and picks the keys that it has used least since their last turn, and among those the oldest.
+//! Only one replica sees a read, so replicas that evicted on their own would choose different keys. The leader takes a
+//! sample, as Redis does. It picks the keys with the fewest recent uses, and among those the ones written longest ago.
+//! It skips *strays*: keys in hash slots that another replicated log serves.
 
 use super::eviction::Victims;
 use super::{Entry, Keyspace, Watch};
@@ -23,7 +24,8 @@ impl Keyspace {
         if self.accounting.logged_policy.evicts() && (0..DATABASES).any(has_victims) { HEADROOM_BYTES } else { 0 }
     }
 
-    /// Returns keys that hold about this much, or as many as one log entry should name. It changes nothing replicated.
+    /// Returns keys that together hold about `bytes`, or as many as one log entry should name. It changes nothing
+    /// replicated. Each `Watch` is just a key with its version, and has nothing to do with the command `WATCH`.
     pub(crate) fn pick_victims(&mut self, mut bytes: u64) -> Vec<Watch> {
         let victims = self.accounting.logged_policy.victims;
         let hand = self.accounting.victim_hand;
@@ -33,8 +35,10 @@ impl Keyspace {
         let used: Vec<_> =
             sample.iter().filter(|(_, entry)| entry.hits() > 0).map(|(db, entry)| (*db, entry.hash())).collect();
 
-        // Only the least used quarter may go. If few keys have a deadline, the sample may have none of them.
+        // Only the least used quarter may go.
         sample.truncate(sample.len().div_ceil(4));
+        // `volatile-ttl` takes no sample. Under the other `volatile` policies, the sample may have no key with a
+        // deadline. In both cases the keys that expire first go.
         if sample.is_empty() && victims != Victims::None {
             sample = self.next_to_expire();
         }
@@ -59,7 +63,7 @@ impl Keyspace {
         picked
     }
 
-    /// Deletes the key unless it has been written since it was picked.
+    /// Deletes the key, unless it has been written since it was picked or its hash slot has moved away.
     pub(crate) fn evict(&mut self, Watch { db, key, version }: &Watch) {
         let Some(db) = (0..DATABASES).find(|number| u32::from(*number) == *db) else { return };
         let Ok(place) = self.databases[db].search(self.hasher.short(key), key) else { return };
@@ -71,7 +75,9 @@ impl Keyspace {
     /// Returns the keys of all databases in a range of hashes that begins at `hand`, and where the next range begins.
     fn sample(&self, hand: u32) -> (Vec<(u8, &Entry)>, u32) {
         let keys: u64 = (0..DATABASES).map(|db| self.database_len(db)).sum();
+        // Hashes are spread evenly, so a range of this width has about `SAMPLE_KEYS` keys.
         let width = ((SAMPLE_KEYS as u64) << 32) / keys.max(1);
+        // `None` if the range reaches the highest hash. The hand then starts again at 0.
         let end = u32::try_from(u64::from(hand) + width).ok();
         let of = |db| {
             let entries = self.databases[db].iter_from(hand).take(2 * SAMPLE_KEYS);

@@ -84,6 +84,7 @@ impl View<'_> {
         self.keyspace.stream_node_entries as usize
     }
 
+    /// Whether this is a later attempt of a command that has blocked.
     pub(crate) fn has_blocked(&self) -> bool {
         self.keyspace.has_blocked
     }
@@ -93,8 +94,10 @@ impl View<'_> {
         self.keyspace.bytes_max
     }
 
-    /// Pays for work that depends on more than the sizes of the command's keys, so that no estimate has covered it.
-    /// Fails if a durable command would hold up the log for too long. Call it before changing anything.
+    /// Charges `work` to the command, and fails if that exceeds its limit. Call it before changing anything.
+    ///
+    /// A durable command holds up the log, so its *work* is limited, and is estimated beforehand from the sizes of its
+    /// keys. This method is for what that estimate cannot foresee, such as the lookups of `SORT`.
     pub(crate) fn spend(&self, work: u64) -> Result {
         let left = self.spare_work().checked_sub(work);
         self.keyspace.spare_work.set(left.unwrap_or(0));
@@ -180,8 +183,9 @@ impl View<'_> {
         if names.is_empty() {
             return;
         }
+        // The group that serves a stray sends its notifications.
         let event = (!self.keyspace.is_stray(self.number, entry)).then_some(('h', "hexpired"));
-        let running = mem::replace(&mut self.keyspace.notices.current, event);
+        let command_event = mem::replace(&mut self.keyspace.notices.current, event);
         let counted_uses = mem::take(&mut self.counts_uses);
 
         let removed = self.edit::<Hash, _>(key, |hash| {
@@ -191,7 +195,7 @@ impl View<'_> {
         });
         debug_assert!(removed.is_ok(), "only a hash has fields");
 
-        self.keyspace.notices.current = running;
+        self.keyspace.notices.current = command_event;
         self.counts_uses = counted_uses;
         self.keyspace.accounting.note_no_writer();
     }
@@ -242,6 +246,7 @@ impl View<'_> {
                 accounting.eviction.queues.compact(&databases.0);
                 let entry = &mut databases[self.number][place];
                 let before = Footprint::of(entry);
+                // The old value may be a collection. Wake the readers that wait in it, and hand it to the garbage.
                 accounting.vacated(self.number, entry);
                 accounting.discarded(entry);
                 entry.set_string(string, deadline);
@@ -294,6 +299,7 @@ impl View<'_> {
         let key = self.keyspace.key(key);
         let found = self.search(key);
         let Keyspace { databases, accounting, hasher, .. } = &mut *self.keyspace;
+        // A new collection enters the table only after the change, and only if it is not empty.
         let mut created = None;
         let entry = match found {
             Ok(place) => &mut databases[db][place],
@@ -313,6 +319,7 @@ impl View<'_> {
                 journal.element_changed(id, row);
             }
         }
+        // For a new key, `insert` below reports to the accounting.
         if found.is_ok() && changes.any {
             accounting.changed(db, entry, before);
         }
@@ -344,10 +351,11 @@ impl View<'_> {
         let mut old = self.keyspace.take(db, place);
         let mut value = T::empty(self.hasher());
         if let (Ok(old), Some(new)) = (old.downcast(), T::of_mut(&mut value)) {
-            copy(old, &mut Edit::new(new, false));
+            copy(old, &mut Edit::unrecorded(new));
         }
         self.keyspace.accounting.discarded(&mut old);
-        self.notify_change(key, false);
+        let is_new = false;
+        self.notify_change(key, is_new);
         if value.collection().is_none_or(|kept| kept.len() == 0) {
             return self.notify(DELETED, key);
         }
@@ -392,7 +400,9 @@ impl View<'_> {
             journal.all_elements_added(&entry);
         }
         self.keyspace.replace(self.number, entry.used_at(self.now_ms));
-        self.notify_change(key.name, true);
+        // The value that is replaced counts as deleted first.
+        let is_new = true;
+        self.notify_change(key.name, is_new);
     }
 
     /// Deletes the key, and returns whether it existed.
@@ -512,7 +522,7 @@ impl View<'_> {
             return Ok(place);
         }
 
-        // A durable read runs on one replica only, so it must leave the entry where it is.
+        // The key has expired. A durable read runs on one replica only, so it must leave the entry where it is.
         if self.access == Access::Read && self.keyspace.accounting.journal.is_some() {
             return Err(place);
         }
@@ -520,21 +530,24 @@ impl View<'_> {
         self.table().search(key.hash, key.name)
     }
 
-    /// Like [`Self::peek`], for a key that the command has not declared. A bound key is missing unless it is loaded.
+    /// Like [`Self::peek`], for a key that the request does not name, as with a pattern of `SORT`. The server cannot
+    /// load such a key beforehand, so a bound key counts as missing unless it happens to be loaded.
     pub(crate) fn peek_undeclared(&self, key: &[u8]) -> Option<&Entry> {
         self.peek(key).filter(|_| !self.keyspace.needs_load(self.number, key))
     }
 
-    /// Refuses a key that is bound to another store. A command needs this if it writes to another database than its
-    /// own.
+    /// Refuses a bound key, which clients must write in the key-value store. `Keyspace::execute` checks this only for
+    /// the selected database, so a command that writes to another one must call it.
     pub(crate) fn check_unbound(&self, db: u8, key: &[u8]) -> Result {
         if self.keyspace.bindings().binds(db, key) { Err(Error::BOUND_KEY) } else { Ok(()) }
     }
 
+    /// Asks for the key's fill token, which ends by itself after `lease_ms`.
     pub(crate) fn claim_fill(&mut self, key: &[u8], lease_ms: u64) -> Claim {
         self.keyspace.accounting.loading.fills.claim(&fill_key(self.number, key), self.now_ms, lease_ms)
     }
 
+    /// Ends the token and wakes the clients that wait for it. Returns false if it had ended already.
     pub(crate) fn redeem_fill(&mut self, key: &[u8], token: FillToken) -> bool {
         let accounting = &mut self.keyspace.accounting;
         let was_live = accounting.loading.fills.redeem(&fill_key(self.number, key), token, self.now_ms);
@@ -549,7 +562,7 @@ impl View<'_> {
         let db = self.number;
         let keyspace = &mut *self.keyspace;
         keyspace.invalidate_all();
-        // A copy to another group would not learn of the single deletions, so it must start again.
+        // A copy to another group learns of deletions key by key. It would miss these, so it must start again.
         keyspace.end_export();
         let accounting = &mut keyspace.accounting;
         let table = mem::replace(&mut keyspace.databases[db], Table::new());
@@ -561,11 +574,13 @@ impl View<'_> {
         accounting.database_bytes[db] = 0;
         accounting.volatile[db] = 0;
 
+        // The saved keys up to this version now count as deleted, and every `WATCH` of one of them fails.
         accounting.cleared_at[db] = accounting.change_all_versions();
         if let Some(ready) = &mut accounting.ready {
             ready.add_all();
         }
         if let Some(journal) = &mut accounting.journal {
+            // Add the flush to the digest, the hash over all changes by which replicas are compared.
             journal.chain(&[db]);
         }
     }

@@ -59,8 +59,8 @@ impl<K, V, S> Builder<K, V, S> {
         self
     }
 
-    /// Divides the cache into parts that each have a lock and an equal share of the weight. No entry can be heavier than
-    /// that share. The default is 16, or fewer if the weight limit is below 4096. 0 counts as 1.
+    /// Divides the cache into parts that each have a lock and an equal share of the weight. No entry can be heavier
+    /// than that share. The default is 16, or fewer if the weight limit is below 4096. 0 counts as 1.
     pub fn stripes(mut self, count: u16) -> Self {
         self.stripes = count.max(1).into();
         self
@@ -79,6 +79,7 @@ impl<K, V, S> Builder<K, V, S> {
 
     /// Creates the cache. It takes memory only as it fills.
     pub fn build(self) -> Cache<K, V, S> {
+        // The first stripes take the remainder, so that the shares add up to the limit.
         let share = |index| self.weight_max / self.stripes + u64::from(index < self.weight_max % self.stripes);
         let stripes = (0..self.stripes).map(|index| Padded(Mutex::new(Stripe::new(share(index))))).collect();
         Cache { stripes, hasher: self.hasher, options: self.options }

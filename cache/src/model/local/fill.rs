@@ -51,8 +51,8 @@ impl<K: Hash + Eq, V: Clone, S: BuildHasher> Cache<K, V, S> {
     /// Returns the value, and calls `load` if it is missing. While another caller loads this key, the thread blocks.
     ///
     /// # Errors
-    /// Returns the error of `load`. It is not stored, so one of the waiting callers loads next. The same holds if `load`
-    /// panics.
+    /// Returns the error of `load`. It is not stored, so one of the waiting callers loads next. The same holds if
+    /// `load` panics.
     pub fn get_or_load<Q, E>(&self, key: &Q, load: impl FnOnce() -> Result<V, E>) -> Result<V, E>
     where
         K: Borrow<Q>,
@@ -142,6 +142,7 @@ impl<K: Hash + Eq, V: Clone, S: BuildHasher> Cache<K, V, S> {
                 return Lookup::Loading(Duration::from_millis(until_ms.saturating_sub(clock())));
             }
             Err(Claim::Granted(token)) => Some(token),
+            // The table of tokens is full. The caller loads all the same, but its value is not stored.
             Err(Claim::Full) => None,
         };
         Lookup::Miss(Fill { lease: Lease { cache: self, hash, token }, key: key.to_owned() })

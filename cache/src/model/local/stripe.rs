@@ -1,7 +1,8 @@
-//! A *stripe*: one part of a local cache, without its lock. It joins the server's table, S3-FIFO, deadlines and fill tokens.
+//! A *stripe*: one part of a local cache, without its lock. It joins the server's table, S3-FIFO, deadlines and fill
+//! tokens.
 //!
-//! Fill tokens and waiters go by the 64-bit hash of a key. If two keys collide, a caller waits or loads once more than it
-//! had to, but never gets another key's value. The clock is read only if a deadline needs it.
+//! Fill tokens and waiters go by the 64-bit hash of a key. If two keys collide, a caller waits or loads once more than
+//! it had to, but never gets another key's value. The clock is read only if a deadline needs it.
 //!
 //! A *fill token* is the right to load a missing key and store its value. Other callers wait until it ends: when it is
 //! *redeemed* by its holder, *revoked* by a write of the key, or too old. `Cache` locks a stripe, calls one method, and
@@ -92,6 +93,7 @@ impl<K, V> Stripe<K, V> {
 
         if let Some(place) = found {
             let stored = &mut self.tables[0][place];
+            // The new value takes over the key's place in the eviction queues, and the write counts as a use.
             slot.usage = stored.usage;
             slot.usage.touch();
             let old = mem::replace(stored, slot);
@@ -148,6 +150,7 @@ impl<K, V> Stripe<K, V> {
         let claim = self.fills.claim(&hash.to_le_bytes(), now_ms, lease_ms);
         if let (Claim::Taken { .. }, Some(waker)) = (claim, waker) {
             let waiters = self.waiters.entry(hash).or_default();
+            // A task that polls again must not add another waker.
             if !waiters.last().is_some_and(|last| last.will_wake(waker)) {
                 waiters.push(waker.clone());
             }
@@ -198,7 +201,7 @@ impl<K, V> Stripe<K, V> {
 
     fn evict_to(&mut self, weight_max: u64) {
         while self.stats.weight > weight_max {
-            let (_, place) = self.queues.victim(&mut self.tables).expect("every entry has a ticket");
+            let (_, place) = self.queues.victim(&mut self.tables).expect("every entry is in a queue");
             self.stats.evicted += 1;
             self.take(place);
         }

@@ -16,7 +16,7 @@ use crate::Classes;
 /// One state of the whole cluster's slots.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Layout {
-    /// Rises by one with each [`Phase`]. A change of classes counts as a whole move.
+    /// Rises by one with each [`Phase`]. A change of classes adds five, as a whole move does, so the phase stays.
     #[prost(uint64, tag = "1")]
     pub version: u64,
     /// The group of each slot. It changes at [`Phase::Released`].
@@ -25,6 +25,7 @@ pub struct Layout {
     /// The moving slots with their target. `None` exactly in [`Phase::Settled`].
     #[prost(message, optional, tag = "3")]
     pub moving: Option<Span>,
+    /// The group that gives up the moving slots. It has no meaning while nothing moves.
     #[prost(uint32, tag = "4")]
     source: u32,
     /// One bit for each memory database. [`Self::classes`] decodes it.
@@ -50,13 +51,14 @@ pub enum Phase {
 /// What one group's log says about slots and owners.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Ownership {
-    /// The last layout that concerned this group.
+    /// The last layout in this group's log. It is behind the cluster's if the later moves were between other groups.
     #[prost(message, required, tag = "1")]
     pub layout: Layout,
     /// In group 0, the map that the moves lead to.
     #[prost(message, required, tag = "2")]
     pub goal: SlotMap,
-    /// Counts the owners of the memory class. Unlike terms, it has no gaps.
+    /// Counts the owners of the memory class. Unlike terms, it has no gaps. So a new owner can tell whether the keys
+    /// that it is offered come from the owner just before it, and are the newest.
     #[prost(uint64, tag = "3")]
     pub owner_number: u64,
     /// The term of the latest owner.
@@ -110,7 +112,8 @@ impl Layout {
         self.version / PHASES
     }
 
-    /// How often the map has changed.
+    /// A number that rises whenever the map changes. A command that asks several groups compares it, to find out
+    /// whether slots have moved meanwhile.
     pub(crate) fn generation(&self) -> u64 {
         self.move_number() + u64::from(matches!(self.phase(), Phase::Released | Phase::Acquired))
     }
@@ -119,8 +122,8 @@ impl Layout {
         (self.move_number(), self.phase()) == (move_number, phase)
     }
 
-    /// Whether the source has given this slot up and the move has not ended. It is false during the copy, which can
-    /// take long.
+    /// Whether the source has given this slot up and the move has not ended. Members may disagree about its group
+    /// then, so they forward commands instead of answering `MOVED`. It is false during the copy, which can take long.
     pub(crate) fn is_changing_owner(&self, slot: u16) -> bool {
         matches!(self.phase(), Phase::Released | Phase::Acquired)
             && self.moving.is_some_and(|span| span.slots().contains(&slot))
@@ -136,7 +139,10 @@ impl Layout {
 
     /// Begins the next move towards `goal`, if one is needed and none is in progress.
     pub(crate) fn plan(&self, goal: &SlotMap) -> Option<Self> {
-        let span = self.map.moves_to(goal).next().filter(|_| self.moving.is_none())?;
+        if self.moving.is_some() {
+            return None;
+        }
+        let span = self.map.moves_to(goal).next()?;
         let source = self.map.group_of(*span.slots().start()).0;
         Some(Self { version: self.version + 1, map: self.map.clone(), moving: Some(span), source, ..*self })
     }
@@ -145,7 +151,7 @@ impl Layout {
     pub(crate) fn next(&self) -> Self {
         let span = self.moving.expect("only a move has a next phase");
         let map = if self.phase() == Phase::Importing { self.map.with(span) } else { self.map.clone() };
-        let moving = self.moving.filter(|_| self.phase() != Phase::Acquired);
+        let moving = if self.phase() == Phase::Acquired { None } else { self.moving };
         Self { version: self.version + 1, map, moving, ..*self }
     }
 }

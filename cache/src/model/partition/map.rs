@@ -95,7 +95,7 @@ impl SlotMap {
     /// Gives each of the first `groups` groups an equal share, and moves as few slots as possible.
     pub(crate) fn balanced(&self, groups: u32) -> Self {
         let groups = groups.clamp(1, GROUPS_MAX as u32);
-        // How many more slots each group should get.
+        // How many more slots each group should get. Adding `group` gives the remainder to the last groups.
         let mut room: Vec<_> = (0..groups).map(|group| (u32::from(SLOTS) + group) / groups).collect();
         let mut spans = Vec::new();
         let mut rest = self.spans().to_vec();
@@ -122,8 +122,8 @@ impl SlotMap {
         Self::joined(spans)
     }
 
-    /// Returns the slots that `goal` gives to another group, each span with its new group. The slots of a span also
-    /// have one group in this map.
+    /// Returns the slots that `goal` gives to another group, each span with its new group. A span ends at every
+    /// boundary of either map, so all its slots also come from one group.
     pub fn moves_to<'a>(&'a self, goal: &'a Self) -> impl Iterator<Item = Span> + 'a {
         let common = move |first: u32| {
             let now = self.span_of(first)?;
@@ -206,7 +206,8 @@ impl SlotSet {
         self.0.iter().map(ExactSizeIterator::len).sum()
     }
 
-    /// Returns a hash that is equal for equal sets, and 0 for the set of all slots.
+    /// Returns a hash that is equal for equal sets, and 0 for the set of all slots. A command on all keys carries it,
+    /// so that the group can check that it has the slots that the sender expects.
     pub(crate) fn digest(&self) -> u64 {
         let bounds = self.0.iter().flat_map(|range| [range.start(), range.end()]);
         let chain = |digest, bound: &u16| Hasher(digest).long(&bound.to_le_bytes());

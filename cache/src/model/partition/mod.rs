@@ -3,10 +3,12 @@
 //! A *group* is one replicated log. Group 0 also records the cluster's plans. *Durable* keys are those that the log
 //! replicates.
 //!
-//! Every key belongs to one of 16,384 hash slots, and a [`SlotMap`] assigns each slot to a group. Operators set a *goal*,
-//! and the cluster approaches it by moving one [`Span`] at a time from a *source* group to a *target* group.
+//! Every key belongs to one of 16,384 hash slots, and a [`SlotMap`] assigns each slot to a group. Operators set a
+//! *goal*, and the cluster approaches it by moving one [`Span`] at a time from a *source* group to a *target* group.
 //!
-//! A move is a sequence of [`Layout`]s. Each is written to the log of one group, after the one before it has committed:
+//! A move is a sequence of [`Layout`]s. Each is written to the log of one group, after the one before it has committed.
+//! The keys are copied while the source still serves them, and *the rest* is those that changed meanwhile. In the
+//! *sweep*, the source deletes its copies.
 //!
 //! ```text
 //! group 0   Planned                                                        ┌─▶ Settled
@@ -19,7 +21,7 @@
 //!    repeated, by any member and at any time.
 //! 3. The source keeps its durable keys until `Acquired`. An interrupted copy starts again.
 //!
-//! `keyspace/transfer.rs` copies keys, `durable/steps.rs` applies the steps, and `memory/transfer/` takes them.
+//! `keyspace/transfer.rs` copies keys, `durable/steps.rs` applies the steps, and `memory/transfer/` proposes them.
 
 mod layout;
 mod map;

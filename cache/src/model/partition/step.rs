@@ -4,7 +4,7 @@
 //! databases that are not replicated. The *goal* is the slot map that the operator wants, and a *layout* is the current
 //! map with a version and the move in progress.
 //!
-//! The servers propose them (`memory/transfer/`), and every replica of the group applies them
+//! The servers propose the steps (`memory/transfer/`), and every replica of the group applies them
 //! (`store/durable/steps.rs`). A move copies its keys as a *stream* of [`Chunk`]s. Any step may be repeated.
 
 use bytes::Bytes;
@@ -24,17 +24,18 @@ pub enum Step {
     /// Adopts the layout, unless the group has a later one.
     #[prost(message, tag = "3")]
     Advance(Layout),
-    /// Reads the next chunk at the member that asks. It changes nothing replicated, but is logged because only a log
-    /// entry can move to another thread if it takes long.
+    /// In the source group: encodes the next chunk, on the member that proposed the step. It changes nothing
+    /// replicated. It is logged because a large key takes long to encode, and only the work of a log entry can go to
+    /// another thread.
     #[prost(message, tag = "4")]
     Export(Export),
-    /// Stores a chunk. With the last one, the group acquires the slots.
+    /// In the target group: stores a chunk. With the last one, the group acquires the slots.
     #[prost(message, tag = "5")]
     Import(Import),
     /// Deletes some keys of slots that the group has released in the move with this number.
     #[prost(uint64, tag = "6")]
     Sweep(u64),
-    /// Announces an owner of the memory class, before it serves.
+    /// Announces an owner of the memory class, before it serves. The log gives each owner the next *owner number*.
     #[prost(message, tag = "7")]
     Claim(Claim),
     /// In group 0, before an owner serves: changes the class of databases that have no keys.
@@ -48,7 +49,7 @@ pub struct Export {
     /// The random number that identifies the stream.
     #[prost(fixed64, tag = "1")]
     pub(crate) stream: u64,
-    /// Set to begin the stream.
+    /// The slots to copy, in the step that begins the stream. `None` asks for the next chunk.
     #[prost(message, optional, tag = "2")]
     pub(crate) slots: Option<Span>,
     /// The move that the stream belongs to.
@@ -64,7 +65,8 @@ pub struct Import {
     pub(crate) move_number: u64,
     #[prost(message, required, tag = "2")]
     pub(crate) chunk: Chunk,
-    /// Whether clients wait for the move to end. A quota must not stop it then.
+    /// Whether the source has stopped serving the slots. Clients then wait for the move to end, so the storage quota
+    /// must not refuse the chunk.
     #[prost(bool, tag = "3")]
     pub is_urgent: bool,
 }
@@ -75,7 +77,7 @@ pub struct Claim {
     /// The term of the new owner.
     #[prost(uint64, tag = "1")]
     pub(crate) epoch: u64,
-    /// In group 0: the classes of a new cluster.
+    /// In group 0: one bit for each database that is to be in the memory class. Only a new cluster adopts it.
     #[prost(uint32, optional, tag = "3")]
     pub(crate) memory_databases: Option<u32>,
 }
@@ -83,13 +85,14 @@ pub struct Claim {
 /// The argument of [`Step::Reclassify`].
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Reclassify {
-    /// The owner that has checked the memory databases. Under a later one they may have keys.
+    /// The owner that has found the memory databases empty. Only an owner can see their keys. If there is a later owner
+    /// by now, they may have keys again, and the step has no effect.
     #[prost(uint64, tag = "1")]
     pub(crate) owner_number: u64,
-    /// The version of the layout that this owner has seen.
+    /// The version of the layout that this owner has seen. With any other, the step has no effect.
     #[prost(uint64, tag = "2")]
     pub(crate) version: u64,
-    /// The classes that it wants.
+    /// The classes that it wants: one bit for each database, set for the memory class.
     #[prost(uint32, optional, tag = "3")]
     pub(crate) memory_databases: Option<u32>,
 }
@@ -108,9 +111,11 @@ pub struct Chunk {
     /// Whether the bytes continue in the next chunk.
     #[prost(bool, tag = "4")]
     pub(crate) is_partial: bool,
-    /// Whether copying more would no longer shorten the pause at the end.
+    /// Whether the source should now stop serving the slots. Clients wait from then until the last chunk is stored, and
+    /// copying more beforehand would not shorten that wait.
     #[prost(bool, tag = "5")]
     pub(crate) has_caught_up: bool,
+    /// Whether the source has stopped serving the slots, and has sent all their keys.
     #[prost(bool, tag = "6")]
     pub(crate) is_last: bool,
 }

@@ -32,7 +32,8 @@ pub(crate) struct FileReader<R> {
     database: u64,
     /// The key whose value is being read.
     key: Option<Vec<u8>>,
-    /// The database in which the commands that follow a replica's snapshot begin.
+    /// The field `repl-stream-db`. If a Redis primary has sent this file to a replica, the commands that follow it
+    /// begin in this database.
     pub(crate) stream_database: u64,
 }
 
@@ -55,7 +56,7 @@ pub(crate) struct Payload {
     pub(crate) plain_bytes: usize,
 }
 
-/// Describes a value of a type that Triune does not have.
+/// A message that says why a value cannot be imported, usually because Triune does not have its type.
 pub(crate) type Foreign = String;
 
 /// An RDB file cannot be read to its end.
@@ -82,7 +83,8 @@ pub enum Product {
 /// Encodes a file in the oldest format that can hold its keys.
 pub(crate) struct FileWriter {
     product: Product,
-    /// The checksums of the file with the old header and with the new one.
+    /// The header names the format, which is known only at the end, and the checksum covers the header. So these are
+    /// the checksums for both cases: with `HEADER`, and with the newer header that field deadlines need.
     checksums: [u64; 2],
     has_field_deadlines: bool,
 }
@@ -284,12 +286,13 @@ impl<R: BufRead> FileReader<R> {
 
     fn skip_string(&mut self) -> io::Result<()> {
         let bytes = match self.byte()? {
+            // An integer of 1, 2 or 4 bytes. 0xc3 is a compressed string.
             first @ 0xc0..=0xc2 => 1 << (first & 3),
             0xc3 => {
                 let compressed = self.length()?;
                 let plain = self.length()?;
                 self.take(compressed)?;
-                // LZF cannot do better, so a false claim does not raise the limits of the decoder.
+                // LZF cannot compress by more than this factor. So a false length does not raise the decoder's limits.
                 self.inflation += plain.min(compressed * 128).saturating_sub(compressed) as usize;
                 0
             }
@@ -372,7 +375,8 @@ impl Payload {
     /// Decodes the value, or returns `None` if it is malformed. `clocks` must have no time of day, so that deadlines
     /// stay as they are stored.
     pub(crate) fn decode(&self, clocks: &Keyspace, hasher: Hasher) -> Option<Value> {
-        // The entries of a stream can share long field names.
+        // A value can be far larger than its payload, because the entries of a stream can share long field names. Allow
+        // 256 times the size, but above 1 GiB only 4 times.
         let bytes = self.plain_bytes.saturating_mul(256).min(self.plain_bytes.saturating_mul(4).max(1 << 30));
         let bytes = bytes.saturating_add(1 << 16);
         let target = Target { clocks, hasher, limits: Limits { string_bytes: bytes, value_bytes: bytes } };
@@ -418,6 +422,7 @@ impl FileWriter {
             let count = value.length().ok()?;
             out.length(count);
             for _ in 0..count {
+                // Redis writes 0 for no deadline, and otherwise 1 more than the distance from `base_ms`.
                 let after_ms = value.length().ok()?.checked_sub(1);
                 out.string(&value.string().ok()?);
                 out.string(&value.string().ok()?);

@@ -1,6 +1,7 @@
 //! A stream in a payload: its nodes, its header, and its groups.
 //!
-//! Redis stores the entries in *nodes*. A stream here has none, so the encoder forms them and the decoder takes them apart.
+//! Redis stores the entries in *nodes*. A stream here has none, so the encoder forms them and the decoder takes them
+//! apart.
 //!
 //! ```text
 //! node:  first ID, then a listpack: live entries, deleted entries, n, n shared field names, 0, entry ...
@@ -41,6 +42,7 @@ impl Encoder {
     fn node(&mut self, entries: &[(Id, &[u8])]) {
         let first = entries.first().map_or(Id::MIN, |(id, _)| *id);
         let mut pack = ListpackWriter::default();
+        // The live entries, no deleted ones, no shared field names, and the 0 that ends those.
         for number in [entries.len() as u64, 0, 0, 0] {
             pack.int(number);
         }
@@ -50,6 +52,7 @@ impl Encoder {
             let fields = fields.as_deref().unwrap_or_default();
             let count = fields.len() as u64;
             let sequence = (id.0 as u64).wrapping_sub(first.0 as u64);
+            // No flags, the ID relative to the first, and the number of fields.
             for number in [0, id.ms() - first.ms(), sequence, count / 2] {
                 pack.int(number);
             }
@@ -91,11 +94,12 @@ impl Decoder<'_> {
     /// Reads a stream. Each later type of stream adds fields to the one before.
     pub(super) fn stream(&mut self, tag: u8, limits: Limits) -> Decoded<Stream> {
         let mut value = Stream::default();
-        let stream = &mut Edit::new(&mut value, false);
+        let stream = &mut Edit::unrecorded(&mut value);
         for _ in 0..self.length()? {
             let first = Id(u128::from_be_bytes(narrow(&*self.string()?)?));
             read_node(stream, first, &self.string()?, limits)?;
         }
+        // Appending has counted the entries and noted the last ID. The stored header must agree with that.
         let found = stream.header();
         let length = self.count()?;
         let mut header = Header { last_id: self.id()?, ..found };
@@ -117,6 +121,7 @@ impl Decoder<'_> {
 
     /// Skips the recent IDs by which `XADD ... IDMP` finds duplicates.
     fn skip_producers(&mut self) -> Decoded {
+        // `id` here and at the end only skips two numbers.
         let _limits = self.id()?;
         for _ in 0..self.length()? {
             self.string()?;

@@ -24,6 +24,7 @@ pub(crate) struct Limits {
 /// The keyspace that a value is decoded for.
 #[derive(Clone, Copy)]
 pub(crate) struct Target<'a> {
+    /// Converts a time of day in the payload to a deadline.
     pub(crate) clocks: &'a Keyspace,
     pub(crate) hasher: Hasher,
     pub(crate) limits: Limits,
@@ -125,7 +126,8 @@ impl Decoder<'_> {
             LIST_LISTPACKS => ("list", Some(Packing::Listpack)),
             _ => return Err(Malformed),
         };
-        // A plain collection is a count of elements, and a packed list a count of nodes. Any other is one packed string.
+        // A plain collection is a count of elements, and a packed list a count of nodes. Any other is one packed
+        // string.
         let parts = if packing.is_none() || type_name == "list" { self.length()? } else { 1 };
         let mut value = Value::empty_collection(type_name, hasher).ok_or(Malformed)?;
         for _ in 0..parts {
@@ -144,11 +146,11 @@ impl Decoder<'_> {
         Ok(value)
     }
 
-    /// Reads a hash whose fields can have deadlines, which are times of day. Fields that have expired are kept, and go
-    /// with the next sweep.
+    /// Reads a hash whose fields can have deadlines, which are times of day. Fields that have expired are kept. The
+    /// keyspace hides them, and removes them later.
     fn expiring_hash(&mut self, tag: u8, Target { clocks, hasher, limits }: Target<'_>) -> Decoded<Value> {
         let mut value = Hash::empty(hasher);
-        let hash = &mut Edit::new(Hash::of_mut(&mut value).ok_or(Malformed)?, false);
+        let hash = &mut Edit::unrecorded(Hash::of_mut(&mut value).ok_or(Malformed)?);
         let mut add = |name: &[u8], text: &[u8], day_ms: Option<i64>| {
             let deadline = day_ms.map(|ms| clocks.absolute(ms.max(0).cast_unsigned()));
             require(name.len() + text.len() <= limits.string_bytes)?;
@@ -201,14 +203,14 @@ fn unpack(value: &mut Value, mut packed: Packed<'_>, limits: Limits) -> Decoded 
 fn add(value: &mut Value, name: &[u8], text: &[u8], score: f64, limits: Limits) -> Decoded {
     let before = len(value);
     match value {
-        Value::List(list) => Edit::new(list, false).push(Side::Right, name),
+        Value::List(list) => Edit::unrecorded(list).push(Side::Right, name),
         Value::Set(set) => {
-            Edit::new(set, false).insert(name);
+            Edit::unrecorded(set).insert(name);
         }
         Value::Hash(hash) => {
-            Edit::new(hash, false).insert(name, text, None);
+            Edit::unrecorded(hash).insert(name, text, None);
         }
-        Value::SortedSet(set) if !score.is_nan() => Edit::new(set, false).insert(name, score),
+        Value::SortedSet(set) if !score.is_nan() => Edit::unrecorded(set).insert(name, score),
         _ => {}
     }
     let fits = name.len() + text.len() <= limits.string_bytes && value.bytes() <= limits.value_bytes;

@@ -29,7 +29,7 @@ pub(crate) struct Running {
     pub(crate) has_written: bool,
     /// Why the script must stop.
     pub(crate) stop: Option<Error>,
-    /// Set by [`Control::fail`].
+    /// The text of `stop`, if it comes from [`Control::fail`]. The interpreter raises it in place of "Script killed".
     pub(crate) failure: Option<&'static str>,
 }
 
@@ -62,7 +62,8 @@ impl Control {
         true
     }
 
-    /// Ends the running script with an error that it cannot catch, even if it has written.
+    /// Ends the running script with an error that it cannot catch, even if it has written. It is for a command such as
+    /// `SELECT`, which never fails in Redis, so that a script would ignore the error and go on in the wrong database.
     pub(crate) fn fail(&self, text: &'static str) {
         if let Some(script) = self.running().as_mut().filter(|script| script.stop.is_none()) {
             script.stop = Some(Error::new(text));
@@ -71,7 +72,8 @@ impl Control {
         }
     }
 
-    /// Stops this script and all later ones. Nobody will look at their keys again.
+    /// Stops this script and all later ones, even after a write. The serving thread calls it when it no longer waits
+    /// for them, and so will never use what they have changed.
     pub(crate) fn abandon(&self) {
         self.abandoned.store(true, Relaxed);
     }

@@ -103,6 +103,7 @@ impl Runtime {
         if let Some(library) = call.library.filter(|library| !self.libraries.contains_key(&library.id)) {
             self.load_library(library.id, library.code.clone(), host)?;
         }
+        // A function is looked up in its library, and a script among the scripts.
         let compiled = call.library.and_then(|library| self.libraries.get(&library.id)).unwrap_or(&self.scripts);
         let (interpreter, code) = self.interpreter.as_ref().zip(compiled.get(call.name)).ok_or(NO_FUNCTION)?;
         interpreter.call(code, call, host, out);

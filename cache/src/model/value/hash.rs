@@ -120,6 +120,7 @@ impl Edit<'_, Hash> {
         let len = self.len();
         let next = self.sequence;
         self.value.put(name, value, deadline, next);
+        // The counter advances even for a field that exists. It wraps around below the bit `HAS_DEADLINE`.
         self.value.sequence = (next + 1) % HAS_DEADLINE;
         self.changes.put(|| self.value.field(name).expect("it was just stored").row());
         self.len() > len
@@ -161,6 +162,7 @@ impl Field {
         self.tag & !HAS_DEADLINE
     }
 
+    /// Returns the saved form. Its value is 8 bytes of `tag`, the field's value, and the deadline if there is one.
     fn row(&self) -> Row {
         let (name, rest) = self.bytes.split_at(self.name_len as usize);
         Row { name: name.to_vec(), value: Some([&self.tag.to_be_bytes(), rest].concat()) }

@@ -119,6 +119,7 @@ impl Edit<'_, List> {
     fn make_gap(&mut self, before: u64, index: usize) -> u64 {
         let mut moved = 0;
         let step = loop {
+            // No label follows the end of the list, so there is room for the usual gap.
             let Some(bound) = self.label(index + moved) else { break GAP };
             let step = (bound - before) / (moved as u64 + 2);
             if step > moved as u64 {
@@ -130,6 +131,7 @@ impl Edit<'_, List> {
         for element in self.value.elements.range(index..index + moved) {
             self.changes.delete(&element.label.to_be_bytes());
         }
+        // The new element gets `before + step`, so the moved ones begin two steps after `before`.
         for (element, steps) in self.value.elements.range_mut(index..index + moved).zip(2..) {
             element.label = before + steps * step;
             self.changes.put(|| element.row());

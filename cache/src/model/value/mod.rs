@@ -82,6 +82,12 @@ impl<'a, T> Edit<'a, T> {
     pub(crate) fn new(value: &'a mut T, record_rows: bool) -> Self {
         Self { value, changes: Changes { any: false, wakes_readers: false, rows: record_rows.then(Vec::new) } }
     }
+
+    /// Edits a collection that is not in a keyspace yet, so that its changed rows need not be recorded.
+    pub(crate) fn unrecorded(value: &'a mut T) -> Self {
+        let record_rows = false;
+        Self::new(value, record_rows)
+    }
 }
 
 impl<T> Deref for Edit<'_, T> {

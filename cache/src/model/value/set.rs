@@ -102,7 +102,7 @@ impl Collection for Set {
     }
 
     fn load(&mut self, name: &[u8], _: &[u8]) -> Result<(), FormatError> {
-        let is_new = Edit::new(self, false).insert(name);
+        let is_new = Edit::unrecorded(self).insert(name);
         if is_new { Ok(()) } else { Err(FormatError::ELEMENT) }
     }
 }

@@ -171,7 +171,7 @@ impl Collection for SortedSet {
         if score.is_nan() {
             return Err(FormatError::ELEMENT);
         }
-        Edit::new(self, false).insert(name, score);
+        Edit::unrecorded(self).insert(name, score);
         Ok(())
     }
 }

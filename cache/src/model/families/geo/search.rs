@@ -79,8 +79,8 @@ pub(crate) fn search(cx: &mut Context, args: Args, form: Form) -> Result {
     Ok(())
 }
 
-/// Counts the members that a request has to measure, for the estimate of its work. Returns `None` unless the request is
-/// a valid search.
+/// Counts the members that a request has to measure. A replicated command holds up the log, so its cost is estimated
+/// from this before it runs. Returns `None` unless the request is a valid search.
 pub(crate) fn candidates(command: CommandKind, request: Args, set: &SortedSet) -> Option<usize> {
     let form = match command.name.trim_end_matches("_ro") {
         "georadius" => Form::AroundPoint,
@@ -108,7 +108,8 @@ impl<'a> Query<'a> {
             options.values(3)?;
         } else if !is_geosearch {
             self.parse_centre(form == Form::AroundMember, &mut options, set)?;
-            self.parse_area(false, &mut options)?;
+            let is_box = false;
+            self.parse_area(is_box, &mut options)?;
         }
         while let Some(option) = options.keyword() {
             match &*option {
@@ -194,7 +195,7 @@ impl<'a> Query<'a> {
         });
         let mut matches: Vec<_> = matches.take(self.count.filter(|_| self.any).unwrap_or(usize::MAX)).collect();
         // `COUNT` without `ANY` asks for the nearest members.
-        if self.order.is_some() || self.count.is_some() && !self.any {
+        if self.order.is_some() || (self.count.is_some() && !self.any) {
             let sign = if self.order == Some(Side::Right) { -1.0 } else { 1.0 };
             matches.sort_by(|a, b| (sign * a.distance).total_cmp(&(sign * b.distance)));
         }
@@ -227,7 +228,8 @@ impl<'a> Query<'a> {
 impl Area {
     /// Returns the ranges of ranks whose members may lie in the area.
     fn ranks(self, centre: Point, set: &SortedSet) -> impl Iterator<Item = Range<usize>> {
-        let rank = |score: u64| set.count_scores_below(score as f64, false);
+        let or_equal = false;
+        let rank = move |score: u64| set.count_scores_below(score as f64, or_equal);
         centre.cover(self.east_m, self.north_m).into_iter().map(move |scores| rank(scores.start)..rank(scores.end))
     }
 

@@ -123,6 +123,7 @@ pub(crate) fn xsetid(cx: &mut Context, args: Args) -> Result {
             }
             (b"entriesadded", count) => added = Some(int(count)?),
             (b"maxdeletedid", arg) if id(arg)? > last_id => return too_small("ID", "provided max_deleted_entry_id"),
+            // 0-0 keeps the current value.
             (b"maxdeletedid", arg) => deleted_id = Some(id(arg)?).filter(|id| *id > Id::MIN),
             _ => return Err(Error::SYNTAX),
         }
@@ -134,7 +135,7 @@ pub(crate) fn xsetid(cx: &mut Context, args: Args) -> Result {
     }
     let header =
         Header { last_id, deleted_id: deleted_id.unwrap_or(old.deleted_id), added: added.unwrap_or(old.added) };
-    if stream.entries().keys().next_back() > Some(&last_id) {
+    if stream.entries().keys().next_back().is_some_and(|top| *top > last_id) {
         return too_small("ID", "target stream top item");
     }
     if header.added < stream.entries().len() as i64 {
@@ -184,7 +185,9 @@ impl<'a> Change<'a> {
         if self.threshold.is_some() {
             return Err(Error::new("ERR syntax error, MAXLEN and MINID options at the same time are not compatible"));
         }
-        self.approximate = matches!(options.0, [b"~" | b"=", _, ..]) && options.value()? == b"~";
+        if matches!(options.0, [b"~" | b"=", _, ..]) {
+            self.approximate = options.value()? == b"~";
+        }
         self.threshold = Some(match (name, options.value()?) {
             (b"minid", arg) => Threshold::Id(id(arg)?),
             (_, arg) => Threshold::Length(not_negative("MAXLEN", arg)?),
@@ -212,7 +215,8 @@ impl<'a> Change<'a> {
 
     /// Returns how many entries to remove. With `~`, they end at the boundary of a node of `node_entries` entries.
     fn trim_count(&self, stream: &Stream, node_entries: usize) -> usize {
-        // Entries that are gone have left the first node incomplete.
+        // Node boundaries fall after every `node_entries` entries that were ever added, so those that are gone count
+        // too.
         let gone = (stream.header().added as usize).saturating_sub(stream.entries().len());
         // As in Redis, only `~` has a limit. Its default is 100 nodes, and `LIMIT 0` means none.
         let limit = Some(self.limit.unwrap_or(100 * node_entries)).filter(|limit| self.approximate && *limit > 0);

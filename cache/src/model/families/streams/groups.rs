@@ -14,7 +14,8 @@ use crate::model::value::{Cursor, Id, Stream, short_name};
 /// `CREATE key group id|$ [MKSTREAM] [ENTRIESREAD count]`
 pub(crate) fn create(cx: &mut Context, args: Args) -> Result {
     let ([subcommand, key, name, start], options) = leading(args)?;
-    let (creates_stream, read) = parse_options(subcommand, options, true)?;
+    let may_create = true;
+    let (creates_stream, read) = parse_options(subcommand, options, may_create)?;
     let empty = Stream::default();
     let stream = cx.db.get(key)?.or(creates_stream.then_some(&empty)).ok_or(NO_KEY)?;
     let name = short_name(name)?;
@@ -34,7 +35,8 @@ pub(crate) fn create(cx: &mut Context, args: Args) -> Result {
 /// `SETID key group id|$ [ENTRIESREAD count]`
 pub(crate) fn setid(cx: &mut Context, args: Args) -> Result {
     let ([subcommand, key, name, start], options) = leading(args)?;
-    let (_, read) = parse_options(subcommand, options, false)?;
+    let may_create = false;
+    let (_, read) = parse_options(subcommand, options, may_create)?;
     let stream = cx.db.get(key)?.ok_or(NO_KEY)?;
     group_of(stream, key, name)?;
     let last_id = if start == b"$" { stream.header().last_id } else { bound(start, 0)? };
@@ -54,7 +56,8 @@ pub(crate) fn createconsumer(cx: &mut Context, args: Args) -> Result {
     let is_new = !group_of(cx.db.get(key)?.ok_or(NO_KEY)?, key, group)?.consumers.contains_key(short_name(name)?);
     if is_new {
         edit_group(&mut cx.db, key, group, |stream| {
-            stream.touch_consumer(group, name, now_ms, None);
+            let active_ms = None;
+            stream.touch_consumer(group, name, now_ms, active_ms);
         })?;
     }
     cx.reply(|out| out.int(is_new.into()))
@@ -75,7 +78,7 @@ fn cursor(stream: &Stream, last_id: Id, read: Option<i64>) -> Cursor {
     Cursor { last_id, read: read.map(|read| read.min(stream.header().added)) }
 }
 
-/// Returns `MKSTREAM` and `ENTRIESREAD`.
+/// Returns whether `MKSTREAM` is given, and the count of `ENTRIESREAD`. That is `None` if it is missing or -1.
 fn parse_options(subcommand: &[u8], mut options: Options, may_create: bool) -> Result<(bool, Option<i64>)> {
     let mut creates_stream = false;
     let mut read = None;

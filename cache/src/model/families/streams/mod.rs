@@ -17,7 +17,8 @@ use crate::model::resp::Writer;
 use crate::model::value::{Edit, Group, Id, Stream};
 
 /// Returns an upper bound for the *rows* that a request reads or changes: entries, groups, consumers and deliveries.
-/// The estimate of a replicated command's work calls it beforehand. `None` means that no bound is cheap to find.
+/// A replicated command holds up the log, so its cost is estimated from this before it runs. `None` means that no bound
+/// is cheap to find.
 pub(crate) fn touched(command: CommandKind, request: Args, stream: &Stream) -> Option<usize> {
     let args = request.get(1..)?;
     let count = match command.name {

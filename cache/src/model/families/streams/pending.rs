@@ -35,6 +35,7 @@ struct Claim<'a> {
 
 pub(crate) fn xack(cx: &mut Context, args: Args) -> Result {
     let ([key, group], rest) = leading(args)?;
+    // As in Redis, a missing key or group gives 0, even if an ID is malformed.
     let ids = if find_group(cx.db.get(key)?, key, group).is_ok() { ids(rest.0)? } else { Vec::new() };
     cx.db.edit::<Stream, _>(key, |stream| cx.out.count(apply_and_count(ids, |id| stream.acknowledge(group, id))))
 }
@@ -81,7 +82,7 @@ pub(crate) fn xclaim(cx: &mut Context, args: Args) -> Result {
     let cursor = find_group(cx.db.get(key)?, key, group)?.cursor;
     let mut claim = Claim::new(cx, [group, consumer, idle])?;
     let mut last_id = Id::MIN;
-    // The IDs end at the first argument that is none.
+    // The IDs end at the first argument that is not an ID. The options follow.
     let ids: Vec<_> = options.0.iter().map_while(|arg| id(arg).ok()).collect();
     options.values(limit_repeats(&ids)?.len())?;
     while let Ok(option) = options.value() {
@@ -156,7 +157,8 @@ impl<'a> Claim<'a> {
 
     /// Marks the consumer as seen, even if it will get nothing. It counts as active only if it gets an entry.
     fn begin(&self, stream: &mut Edit<'_, Stream>) {
-        stream.touch_consumer(self.group, &self.consumer, self.now_ms, None);
+        let active_ms = None;
+        stream.touch_consumer(self.group, &self.consumer, self.now_ms, active_ms);
     }
 
     /// Claims one entry if it has been idle for long enough. If the entry itself is gone, it stops being pending.
@@ -175,8 +177,9 @@ impl<'a> Claim<'a> {
         if self.claimed.is_empty() {
             stream.touch_consumer(self.group, &self.consumer, self.now_ms, Some(self.now_ms));
         }
-        // A client's clock may be ahead, so a time in the future is not an error.
+        // A time that is missing, negative or in the future counts as now. A client's clock may be ahead.
         let at_ms = self.at_ms.and_then(|ms| u64::try_from(ms).ok()).unwrap_or(u64::MAX).min(self.now_ms);
+        // With `JUSTID`, the claim does not count as a delivery.
         let count = self.count.unwrap_or(earlier.saturating_add((!self.only_ids).into()));
         stream.deliver(self.group, id, Delivery { consumer: Arc::clone(&self.consumer), at_ms, count });
         self.claimed.push(id);

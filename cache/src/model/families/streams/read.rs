@@ -1,8 +1,9 @@
 //! `XREAD` and `XREADGROUP`. The first reads entries after an ID. The second delivers them to a consumer of a group,
 //! where they stay *pending* until they are acknowledged.
 //!
-//! `$` means the last ID at the first attempt. A read that blocks therefore writes the request for its later attempts,
-//! with that ID in place of `$`. The same holds for `+`, the ID before the last entry.
+//! A read that blocks is run again when a stream changes. `$` must still mean the last ID at the first attempt. So in
+//! place of a reply, such a read writes the request to use from now on, with that ID for `$`. The same holds for `+`,
+//! the ID before the last entry.
 //!
 //! A replicated write has a limit on its *work*, because it holds up the log. `XREADGROUP` is such a write. The
 //! estimate of the work calls `selected` before the command runs.
@@ -64,6 +65,7 @@ pub(crate) fn xread(cx: &mut Context, args: Args) -> Result {
         }
         let Some(stream) = cx.db.peek(key).and_then(|entry| entry.downcast().ok()) else { continue };
         let ids = read.select(stream, start, usize::MAX).unwrap_or_default();
+        // A read of pending entries never blocks, and replies even with an empty list.
         let is_served = !ids.is_empty() || matches!(start, Start::Pending(_));
         if is_served {
             served += 1;
@@ -99,7 +101,9 @@ pub(super) fn selected(command: CommandKind, args: Args, stream: &Stream) -> Opt
     }
     let max = if command.is_write { DELIVERIES_COUNTED_MAX } else { COUNTED_MAX };
     let count = |id: &&[u8]| Some(read.select(stream, read.start(Some(stream), b"", id).ok()?, max)?.len());
-    Some(ids.iter().filter_map(count).max().unwrap_or(0)).filter(|most| *most < max).or(read.count)
+    let most = ids.iter().filter_map(count).max().unwrap_or(0);
+    // Counting stops at `max`. Beyond that, only `COUNT` is a bound.
+    if most < max { Some(most) } else { read.count }
 }
 
 impl<'a, 'b> Read<'a, 'b> {
@@ -153,6 +157,7 @@ impl<'a, 'b> Read<'a, 'b> {
             (None, _) => id(arg).map(Start::After),
             (Some(_), b"$") => Err(meaningless_with_group("$")),
             (Some(_), b"+") => Err(meaningless_with_group("+")),
+            // Redis represents `>` as the highest ID, so that ID means the same.
             (Some(_), _) if arg == b">" || id(arg)? == Id::MAX => Ok(Start::Undelivered),
             (Some(_), _) => id(arg).map(Start::Pending),
         }
@@ -236,8 +241,8 @@ fn timeout_ms(arg: &[u8]) -> Result<u64> {
     ms.try_into().or(Err(Error::new("ERR timeout is negative")))
 }
 
-/// Where the estimate of an `XREADGROUP` stops counting. It is more than the default limit on work allows, so that a
-/// backlog is not refused for the length of its whole stream.
+/// Where the estimate of an `XREADGROUP` stops counting. Without a count, the estimate would assume the whole stream,
+/// and could refuse a moderate backlog in a long one. So this is more than the default limit on work allows anyway.
 const DELIVERIES_COUNTED_MAX: usize = 1 << 19;
 const KEY_GONE: Error = Error::new("UNBLOCKED the stream key no longer exists");
 const GROUP_GONE: Error = Error::new("NOGROUP the consumer group this client was blocked on no longer exists");

@@ -22,6 +22,7 @@ enum Policy {
 
 pub(crate) fn xdel(cx: &mut Context, args: Args) -> Result {
     let ([key], rest) = leading(args)?;
+    // As in Redis, a missing key gives 0, even if an ID is malformed.
     let ids = if cx.db.get::<Stream>(key)?.is_some() { ids(rest.0)? } else { Vec::new() };
     cx.db.edit::<Stream, _>(key, |stream| {
         let mut count = 0;

@@ -101,7 +101,8 @@ fn write_full_group(
     field(out, "pel-count").count(group.pending.len());
     field(out, "pending").array(group.pending.len().min(count));
     for pending in group.pending.iter().take(count) {
-        write_delivery(out, pending, true, offset_ms);
+        let with_consumer = true;
+        write_delivery(out, pending, with_consumer, offset_ms);
     }
     field(out, "consumers").array(group.consumers.len());
     for (name, consumer) in &group.consumers {
@@ -113,7 +114,8 @@ fn write_full_group(
         field(out, "pending").array(consumer.pending.len().min(count));
         let pending = consumer.pending.iter().take(count).filter_map(|id| group.pending.get_key_value(id));
         for pending in pending {
-            write_delivery(out, pending, false, offset_ms);
+            let with_consumer = false;
+            write_delivery(out, pending, with_consumer, offset_ms);
         }
     }
 }

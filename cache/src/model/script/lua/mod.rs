@@ -9,6 +9,10 @@
 //!    that neither checks for a stop nor runs Lua code takes time in proportion to the heap at most.
 //! 4. The heap, the depth of every recursion and the size of every buffer are limited.
 //! 5. An interpreter is not used again after the hook has stopped a script, or one has run out of memory.
+//!
+//! The *hook* is a function that Lua calls every 1000 instructions, to check whether the script must stop. The *host*
+//! runs the script's Redis commands. A *proxy* is an empty table that shows another through its metatable, and refuses
+//! writes.
 
 mod args;
 mod bit;
@@ -54,14 +58,16 @@ struct State {
     control: Arc<Control>,
     /// Why the script must stop.
     stop: Option<&'static str>,
-    /// Whether an error was raised where it can leave the script's variables with foreign values.
+    /// Whether the hook or a failed allocation has raised an error. Lua's state cannot be trusted then (guard 5).
     is_damaged: bool,
     /// Passes `request` to the [`Host`], which a function that outlives the script cannot borrow.
     host: Option<Function>,
     request: Option<(redis::Request, MultiValue)>,
     protocol: Protocol,
+    /// The state of `math.random`.
     random: u64,
     json: cjson::Settings,
+    /// Set while a library's code runs for `FUNCTION LOAD`.
     loading: Option<register::Loading>,
 }
 
@@ -93,7 +99,9 @@ impl Interpreter {
         let outcome = self.with_host(host, &mut || {
             state(&self.lua).loading = Some(register::Loading::default());
             show(&self.library_globals)?;
-            let outcome = self.run.call((&body, Value::Nil, Value::Nil, true));
+            // The code runs like a function, without `KEYS` and `ARGV`.
+            let is_function = true;
+            let outcome = self.run.call((&body, Value::Nil, Value::Nil, is_function));
             show(&self.globals).and(outcome)
         });
         let functions = state(&self.lua).loading.take().unwrap_or_default().functions;
@@ -243,6 +251,8 @@ fn compile(lua: &Lua, source: &[u8], name: &str, environment: &Table) -> Result<
     function
 }
 
+/// The work of `load` and `loadstring`. It takes a source, a name and an environment, and returns the function, or nil
+/// and a message.
 fn load_string(args: Args<'_>) -> Result<MultiValue> {
     let source = args.bytes(0)?;
     let name = args.bytes(1)?;
@@ -262,6 +272,7 @@ fn visible(lua: &Lua, problem: &Value) -> Result<Value> {
             None => string(lua, &message(error)),
         },
         Value::String(text) => match text.as_bytes().splitn(3, |byte| *byte == b':').collect::<Vec<_>>()[..] {
+            // The error names a line of `sandbox.lua`. Name the script's own line instead.
             [b"sandbox", _, rest] => {
                 string(lua, &[place(lua).as_deref().unwrap_or("user_script").as_bytes(), b":", rest].concat())
             }
@@ -323,6 +334,7 @@ fn strings(lua: &Lua, items: &[&[u8]]) -> Result<Table> {
     Ok(table)
 }
 
+/// The helpers that `sandbox.lua` gets in its table `native`.
 const FOR_SANDBOX: &[Native] = &[
     ("check_stop", |args| check_stop(args.lua).map(|()| MultiValue::new())),
     ("caught", |args| check_stop(args.lua).and_then(|()| one(visible(args.lua, args.get(0))?))),

@@ -79,7 +79,8 @@ fn substitute(args: Args<'_>) -> Result<MultiValue> {
     let mut copied = 0;
     let mut from = 0;
     let mut count = 0;
-    // A replacement function can call `gsub` again. What is written so far must count towards the heap then.
+    // A replacement function can call `gsub` again, and each level has its own `out`, outside Lua's limit on memory. So
+    // a large `out` moves into a Lua string, which counts towards that limit.
     let mut earlier = Vec::new();
     while count < count_max
         && let Some(found) = matcher.search_anchored(from, &pattern)?

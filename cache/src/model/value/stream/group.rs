@@ -1,6 +1,9 @@
 //! A consumer group: how far it has read, and which consumer has each entry that is not acknowledged yet.
 //!
 //! Every pending ID is listed twice: in the group, and in the consumer that its delivery names.
+//!
+//! Each group, consumer and delivery is saved as one *row* on disk. So each method here also passes the changed row to
+//! `changes`, and keeps the stream's `size`, the number and the bytes of its rows, up to date.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -35,7 +38,9 @@ impl Edit<'_, Stream> {
             }
         };
         // A cursor that moves back makes entries undelivered again.
-        self.changes.wakes_readers |= cursor.last_id < group.cursor.last_id;
+        if cursor.last_id < group.cursor.last_id {
+            self.changes.wakes_readers = true;
+        }
         group.cursor = cursor;
         self.changes.put(|| rows::group(name, cursor));
     }

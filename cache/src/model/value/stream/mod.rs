@@ -107,6 +107,7 @@ impl Stream {
 
     /// The number of entries after the cursor, if it is known without counting them.
     pub(crate) fn lag(&self, cursor: Cursor) -> Option<i64> {
+        // If the cursor and all deletions lie before the first entry, every entry is still to be read.
         if self.entries.is_empty() || cursor.last_id.max(self.header().deleted_id) < self.first_id() {
             return Some(self.entries.len() as i64);
         }
@@ -116,18 +117,21 @@ impl Stream {
 
     /// Whether `XDEL` may have removed an entry at or after `id`. Counting by IDs is then unreliable.
     fn has_gap_from(&self, id: Id) -> bool {
+        // A `deleted_id` of 0-0 means that nothing was deleted.
         !self.entries.is_empty() && self.header().deleted_id >= id.max(Id(1))
     }
 
     /// The number of entries ever added up to `id`. It is known only at the ends of the stream.
     pub(crate) fn added_until(&self, id: Id) -> Option<i64> {
         let Header { last_id, added, .. } = self.header();
-        if added == 0 || id == last_id || id < last_id && self.entries.is_empty() {
+        let is_at_end = id == last_id || (id < last_id && self.entries.is_empty());
+        if added == 0 || is_at_end {
             return Some(added);
         }
         let trimmed = added - self.entries.len() as i64;
-        (id <= self.first_id() && !self.has_gap_from(self.first_id()))
-            .then(|| trimmed + i64::from(id == self.first_id()))
+        // If `XDEL` has left no gap among the entries, all that are gone came before the first one.
+        let is_known = id <= self.first_id() && !self.has_gap_from(self.first_id());
+        is_known.then(|| trimmed + i64::from(id == self.first_id()))
     }
 }
 

@@ -60,7 +60,7 @@ impl Collection for Stream {
             }
             GROUP => {
                 let cursor = Cursor { last_id: take_id(value)?, read: take_count(value)? };
-                Edit::new(self, false).set_cursor(name, cursor);
+                Edit::unrecorded(self).set_cursor(name, cursor);
                 true
             }
             CONSUMER => {
@@ -68,13 +68,13 @@ impl Collection for Stream {
                 let (group, name) = name.split_at_checked(len as usize).ok_or(FormatError::ELEMENT)?;
                 let seen_ms = u64::from_be_bytes(take(value)?);
                 let active_ms = take(value).ok().map(u64::from_be_bytes);
-                Edit::new(self, false).touch_consumer(group, name, seen_ms, active_ms)
+                Edit::unrecorded(self).touch_consumer(group, name, seen_ms, active_ms)
             }
             DELIVERY => {
                 let id = take_id(name)?;
                 let at_ms = u64::from_be_bytes(take(value)?);
                 let count = take_count(value)?.ok_or(FormatError::ELEMENT)?;
-                Edit::new(self, false).deliver(name, id, Delivery { consumer: (*value).into(), at_ms, count })
+                Edit::unrecorded(self).deliver(name, id, Delivery { consumer: (*value).into(), at_ms, count })
             }
             _ => false,
         };

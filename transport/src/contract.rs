@@ -11,7 +11,8 @@
 //! 3. A case panics at the first violation.
 //!
 //! A *lane* is one of the two connections to a peer: *bulk* for snapshots, and *main* for all other channels. A
-//! *session* is a run of frames on one lane in which none was lost.
+//! *session* is a run of frames on one lane in which none was lost. An *end* is one member's transport, and the
+//! comments name ends by their ids: 1, 2 and 3.
 #![allow(clippy::panic, reason = "a test suite says what is wrong by panicking")]
 
 use std::collections::BTreeMap;
@@ -215,6 +216,7 @@ pub async fn links_come_back_after_a_cut<W: World>(world: &mut W) {
         at_b.await_frames(b, a.local(), Channel::Vote, n + 1).await;
         send(world, b, a.local(), Channel::Vote, numbered(n, 8)).await;
         at_a.await_frames(a, b.local(), Channel::Vote, n + 1).await;
+        // The second round has shown that the links are back.
         if n > 0 {
             break;
         }
@@ -314,6 +316,7 @@ struct EventChecker {
     ups: usize,
     open: BTreeMap<(NodeId, Lane), LinkSession>,
     newest: BTreeMap<(NodeId, Lane), LinkSession>,
+    /// How many frames have arrived from each sender on each channel, which is the number that the next must carry.
     frames: BTreeMap<(NodeId, Channel), u64>,
 }
 
@@ -431,6 +434,7 @@ async fn fill_queue<W: World>(world: &mut W, from: &W::End, to: NodeId) -> u64 {
     let mut accepted = 0;
     let mut full = 0;
     let mut unlinked = 0;
+    // The queue may still drain into socket buffers. It counts as full after 50 refusals in a row.
     while full < 50 {
         match from.send(to, Channel::Log, numbered(accepted, FILL_BYTES)) {
             Ok(()) => {

@@ -12,7 +12,8 @@
 //!
 //! 1. A member dials a new connection for each call, so a snapshot never shares one with heartbeats.
 //! 2. A member accepts many calls on one connection, because a proxy may merge them. Each has its own flow control.
-//!    So `inbound_max` bounds memory up to 128 times less tightly than with TCP. Use TLS unless you trust the network.
+//!    `inbound_max` counts connections, and each may have 128 calls. A hostile client can therefore take up to 128
+//!    times as much memory as with TCP. Use TLS unless you trust the network.
 //! 3. All members of a cluster must use the same kind of network.
 //!
 //! **Proxies.** A member advertises an address that the proxy routes to that member alone. Calls last as long as their

@@ -5,7 +5,8 @@
 //! [`Transport::exchange`] needs tokio's timer. Each pair of sender and channel has its own limit in that inbox, in
 //! place of a send queue. No frame of a session is ever lost. Tests end sessions with [`MemNetwork::cut`].
 //!
-//! Inside, the *hub* is the state that all members share, and an *end* is one member's receiving side.
+//! Inside, the *hub* is the state that all members share, and an *end* is one member's receiving side. An end with a
+//! *sink* passes its events to that callback instead of to `recv`. An *exchange* is a single request and reply.
 //!
 //! 1. Lock order: the hub's table, then one inbox, then whatever its sink locks. A sink must not call the transport. No
 //!    lock is kept across an await.
@@ -75,6 +76,7 @@ impl MemNetwork {
     ///
     /// This is a shortcut for a fixed set of peers. Do not mix it with [`Network::bind`] in one network.
     pub fn join(&self, id: NodeId) -> Option<MemTransport> {
+        // All ends of `join` share one cluster id, and each has its node id as its address.
         let transport = self.add(id, id.to_string(), ClusterId(1), self.hub.config.frame_bytes_max).ok()?;
         let mut table = self.hub.table_mut();
         for peer in table.ids().into_iter().filter(|peer| *peer != id) {
@@ -234,6 +236,7 @@ impl Transport for MemTransport {
             {
                 let mut inbox = self.end.inbox();
                 let taken = inbox.take(events, max);
+                // Another caller of `recv` may be waiting for what this one left.
                 if taken > 0 && !inbox.events.is_empty() {
                     self.end.readable.notify_one();
                 }
@@ -251,7 +254,10 @@ impl Transport for MemTransport {
     }
 
     fn set_peer(&self, peer: NodeId, addr: &str) {
-        let Some(mut table) = self.table_mut().filter(|_| peer != self.end.id && peer != NodeId(0)) else { return };
+        if peer == self.end.id || peer == NodeId(0) {
+            return;
+        }
+        let Some(mut table) = self.table_mut() else { return };
         let before = table.routes.insert((self.end.id, peer), addr.to_owned());
         if before.is_none_or(|before| before != addr) {
             table.unlink(self.end.id, peer);
@@ -361,6 +367,7 @@ struct Inbox {
 struct Link {
     main: Option<LinkSession>,
     bulk: Option<LinkSession>,
+    /// For each channel, what this sender has in the inbox. The limits apply to it.
     waiting: [Waiting; Channel::ALL.len()],
 }
 
@@ -518,6 +525,8 @@ impl End {
             return;
         };
         let mut offered = std::mem::take(&mut inbox.offered);
+        // Refused events go first, and alone. Later ones stay in `events`, where they count towards the senders'
+        // limits.
         if offered.is_empty() {
             let all = inbox.events.len();
             inbox.take(&mut offered, all);

@@ -5,7 +5,8 @@
 //!  | version | number | zero   | body …
 //!    u16 LE    u16 LE   u32 LE
 //! ```
-//! The frames of replication start with a header of the same layout, and use the numbers below 0x100.
+//! A *service* is one such part, such as the cache. The frames of replication start with a header of the same layout,
+//! use the numbers below 0x100, and go to the default sink.
 
 use std::sync::Arc;
 

@@ -10,6 +10,9 @@
 //! way. [`exchange`] uses the same port for a single request and response, when only an address is known. See [`codec`]
 //! for the formats. With TLS (see [`Security`]), all of this follows the TLS handshake.
 //!
+//! A *lane* is one of the two connections to a peer, main or bulk. A *session* is the run of frames on one inbound
+//! connection. A *disk id* identifies a member's data directory. The *embedder* is the program that uses this crate.
+//!
 //! 1. Nothing here is global: many transports live in one process, each on the runtime it was bound in.
 //! 2. `send` takes only short locks and never blocks. It writes a single small frame directly if the socket has room;
 //!    the socket's task writes everything else.
@@ -130,7 +133,9 @@ pub enum BindError {
 /// What the tasks of one transport have in common.
 struct Shared {
     config: TcpConfig,
+    /// Turns a connection into byte streams: itself with plain TCP, or one for each call with gRPC.
     carrier: Box<dyn Carrier>,
+    /// The address that the transport listens on.
     bound: SocketAddr,
     cluster: AtomicU64,
     /// Set by a shutdown, under the lock of `peers`.
@@ -292,6 +297,7 @@ impl Transport for TcpTransport {
 
         match peer.queue(channel.lane()).push(channel, frame) {
             Ok(direct_bytes) => {
+                // `Some` if the frame went straight to the socket. The lane's task counts those that it writes.
                 if let Some(bytes) = direct_bytes {
                     shared.stats.batches_sent.add(1);
                     shared.stats.frames_sent.add(1);
@@ -383,6 +389,7 @@ impl Transport for TcpTransport {
 
     async fn exchange(&self, addr: &str, request: Bytes, within: Duration) -> Result<Bytes, ExchangeError> {
         // Cluster 0 matches any cluster, so a member of another one can answer and explain the conflict.
+        // Node id 0 accepts whichever member is at the address.
         let hello = Hello { cluster: ClusterId(0), payload: request, ..self.shared.hello(NodeId(0)) };
         Ok(dial::exchange_over(self.shared.connect(addr, within), &hello, within).await?.payload)
     }

@@ -1,5 +1,5 @@
 //! The gRPC [`Carrier`]: it turns each streaming call into a [`Pipe`], a byte stream over which the TCP transport runs
-//! its usual handshake and frames. tonic encodes the messages, and hyper runs HTTP/2.
+//! its usual handshake, the *hello*, and its frames. tonic encodes the messages, and hyper runs HTTP/2.
 //!
 //! tonic's own server and channel are not used: the transport dials, accepts, limits and encrypts connections itself.
 
@@ -68,7 +68,8 @@ impl Carrier for Tunnel {
             client.streaming(Request::new(messages), path, Codec::default()).await.map(Response::into_inner)
         });
         let responses = call.try_flatten_stream().map_err(move |status| {
-            // The pipe owns this closure, and so the connection's tasks.
+            // This moves the connection's tasks into the closure, which the pipe owns. Dropping the pipe then aborts
+            // them.
             let _ = &tasks;
             into_io(status)
         });
@@ -90,7 +91,8 @@ impl Carrier for Tunnel {
         let end = loop {
             tokio::select! {
                 end = &mut connection => break end.map_err(io::Error::other),
-                // HTTP/2 stops counting a call when it is reset, but its handler may still run.
+                // HTTP/2 stops counting a call when it is reset, but its handler may still run. So the handlers need
+                // their own limit.
                 Some(pipe) = called.recv(), if open.len() < CALLS_MAX as usize => open.push(handler.handle(pipe)),
                 Some(()) = open.next() => {}
                 () = sleep(self.idle_max), if open.is_empty() => break Ok(()),

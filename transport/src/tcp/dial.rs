@@ -4,7 +4,8 @@
 //! reply. `outbound` does this for links, and [`exchange`] for a single request.
 //!
 //! The *hello* is the handshake message. A *link* carries frames one way. An *exchange* is a single request and reply,
-//! which needs only an address.
+//! which needs only an address. A *pipe* is the byte stream of either: the connection itself, or one gRPC call on it. A
+//! *disk id* identifies a member's data directory.
 
 use std::io;
 use std::time::Duration;
@@ -96,7 +97,8 @@ impl From<DialError> for ExchangeError {
 /// # Cancel safety
 /// Cancelling closes the connection; the other end may have acted on it.
 pub async fn exchange(addr: &str, security: &Security, hello: &Hello, within: Duration) -> Result<Hello, DialError> {
-    let connecting = async { Ok(Box::new(connect(addr, security, None, within).await?) as _) };
+    let alpn = None;
+    let connecting = async { Ok(Box::new(connect(addr, security, alpn, within).await?) as _) };
     exchange_over(connecting, hello, within).await
 }
 

@@ -93,16 +93,17 @@ impl FrameDecoder {
 
     /// The buffer to append read bytes to, with room for a good read. Frames taken out earlier share its memory.
     ///
-    /// A frame that is still arriving makes it grow by as much as has arrived, not by what its header claims. Each
-    /// growth copies the frame, so one that is no larger than an earlier frame gets its room at once.
+    /// A header alone must not cause a large allocation. So while a frame arrives, the buffer at most doubles at a
+    /// time. But each growth copies the frame. So a frame that is no larger than an earlier one gets all its room at
+    /// once.
     pub fn space(&mut self) -> &mut BytesMut {
         let missing = self.missing();
         let free = self.buffer.capacity() - self.buffer.len();
         // Trust a header's length only as far as the peer has already sent bytes (invariant 3).
         let growth_max = self.buffer.len().max(self.largest_bytes).max(READ_BYTES);
-        // A frame that must move anyway does so before more of it has arrived.
-        let moves_now = self.buffer.len() >= FRAME_HEADER_BYTES && free < missing && missing <= growth_max;
-        if moves_now || free < SPACE_BYTES_MIN.min(missing) {
+        // If the frame does not fit and may get all its room, grow now, while there is little of it to copy.
+        let grows_early = self.buffer.len() >= FRAME_HEADER_BYTES && free < missing && missing <= growth_max;
+        if grows_early || free < SPACE_BYTES_MIN.min(missing) {
             self.buffer.reserve((missing.min(growth_max) + SPARE_BYTES).max(READ_BYTES));
         }
         &mut self.buffer

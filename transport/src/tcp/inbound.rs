@@ -1,10 +1,12 @@
 //! The receiving half of the TCP transport. [`accept_all`] accepts connections. Each is served by one task, which
 //! checks the hello and then answers an exchange, or reads a link's frames until the connection ends.
 //!
-//! A connection needs one of `inbound_max` *places*, and is *silent* until its first hello.
+//! A connection needs one of `inbound_max` *places*, and is *silent* until its first hello. A silent connection is
+//! *evicted* if a new one needs its place. A pipe is *admitted* once its hello is accepted. A link's *claim* marks it
+//! as the newest of its peer and lane. Events go to the *sink*, the receiver that the embedder has chosen.
 //!
 //! 1. An error closes only its own connection. It is logged and counted by reason.
-//! 2. At most one session of a (peer, lane) is open. A newer connection evicts the older one and waits for its `Down`.
+//! 2. At most one session of a (peer, lane) is open. A newer link replaces the older one and waits for its `Down`.
 //! 3. A full receiver stops the reading of that connection, and of no other.
 //! 4. `Up`, the frames and `Down` of a session are delivered by one task, in that order.
 //! 5. Idle connections cannot lock out peers: at the limit, the oldest one without a hello is closed.
@@ -61,9 +63,9 @@ struct Claim {
     token: u64,
     /// Locked while a session of this peer and lane is open. A newer connection waits for it, so its `Up` follows the
     /// older one's `Down`.
-    turn: Arc<tokio::sync::Mutex<()>>,
-    /// Dropped to evict the claimant.
-    _evict: oneshot::Sender<()>,
+    session_mutex: Arc<tokio::sync::Mutex<()>>,
+    /// Dropped when a newer link replaces this one, which ends its session.
+    _replace: oneshot::Sender<()>,
     hello: Hello,
 }
 
@@ -146,7 +148,7 @@ impl Connection {
         let serving = async { carrier.serve(config.security.accept(socket, carrier.alpn()).await?, &self).await };
         tokio::select! {
             biased;
-            () = self.stays_silent(evicted) => {}
+            () = self.wait_until_idle(evicted) => {}
             served = serving => match served {
                 Ok(()) => {}
                 Err(error) if self.place.get().is_none() => self.handshake_failed(&error),
@@ -157,20 +159,22 @@ impl Connection {
         silent.leave(self.number);
     }
 
-    /// Returns if the connection is evicted or times out before its first hello, or stays without an admitted pipe.
-    async fn stays_silent(&self, evicted: oneshot::Receiver<()>) {
-        // Taking the place also ends this wait.
+    /// Returns when the connection must be closed as idle: it is evicted or times out before its first hello, or later
+    /// stays without an admitted pipe.
+    async fn wait_until_idle(&self, evicted: oneshot::Receiver<()>) {
+        // `evicted` ends whenever the connection leaves the silent ones: by eviction, but also by its first hello. Only
+        // after a hello does it have its place.
         let waited = timeout(self.handshake_timeout(), evicted).await;
         match waited {
-            _ if self.place.get().is_some() => self.stays_unused().await,
+            _ if self.place.get().is_some() => self.wait_until_unused().await,
             Ok(_) => self.evicted(),
             Err(_) => self.timed_out(),
         }
     }
 
-    /// Returns once the connection has had no admitted pipe for the handshake timeout. With gRPC a refusal ends only
-    /// its call, so further refused or silent calls could otherwise keep the place.
-    async fn stays_unused(&self) {
+    /// Returns once the connection has had no admitted pipe for the handshake timeout. With gRPC, a refusal ends only
+    /// one call, and not the connection. Without this limit, a client could keep its place by making further calls.
+    async fn wait_until_unused(&self) {
         let mut admitted = self.admitted.subscribe();
         loop {
             let is_unused = *admitted.borrow_and_update() == 0;
@@ -218,7 +222,7 @@ impl Connection {
 #[async_trait]
 impl PipeHandler for Connection {
     async fn handle(&self, mut pipe: Box<dyn Pipe>) {
-        // `stays_silent` limits only the first hello of a connection. Later pipes need a limit too.
+        // `wait_until_idle` limits only the first hello of a connection. Later pipes need a limit too.
         let hello = match timeout(self.handshake_timeout(), read_hello(&mut pipe)).await {
             Err(_) => return self.timed_out(),
             Ok(Err(error)) => return self.handshake_failed(&error),
@@ -298,15 +302,15 @@ async fn serve_link(
     let name = hello.name.clone();
     send_hello(shared, &mut stream, HelloKind::Accepted, shared.config.hello_payload.clone(), within).await;
 
-    let (token, turn, mut evicted) = shared.claims.claim(peer, lane, hello);
+    let (token, session_mutex, mut replaced) = shared.claims.claim(peer, lane, hello);
     // Wait for the previous session to end. Give up if a still newer connection replaces this one meanwhile.
     let session_lock = tokio::select! {
-        session_lock = turn.lock_owned() => session_lock,
-        _ = &mut evicted => return,
+        session_lock = session_mutex.lock_owned() => session_lock,
+        _ = &mut replaced => return,
     };
     let session = LinkSession(shared.sessions.fetch_add(1, Ordering::Relaxed) + 1);
     info!(%peer, name, ?lane, %from, session = session.0, "link from peer up");
-    let end = read_until_end(shared, &mut stream, peer, lane, session, &mut evicted).await;
+    let end = read_until_end(shared, &mut stream, peer, lane, session, &mut replaced).await;
     // Count and log before closing, so that the reason is recorded by the time that the peer sees the close.
     match &end {
         End::Closed => info!(%peer, name, ?lane, session = session.0, "link from peer closed"),
@@ -330,17 +334,17 @@ async fn read_until_end(
     peer: NodeId,
     lane: Lane,
     session: LinkSession,
-    evicted: &mut oneshot::Receiver<()>,
+    replaced: &mut oneshot::Receiver<()>,
 ) -> End {
     let mut decoder = FrameDecoder::new(lane, shared.config.frame_bytes_max);
     let mut events = vec![Event::Up { peer, lane, session }];
-    // `Up` is delivered even when evicted meanwhile, because `Down` follows in any case.
+    // `Up` is delivered even if the link is replaced meanwhile, because `Down` follows in any case.
     deliver(shared, &mut events).await;
     loop {
         // Cancel safe: what a read brought is in the decoder before anything else is awaited.
         let read = tokio::select! {
             read = stream.read_buf(decoder.space()) => read,
-            _ = &mut *evicted => return End::Replaced,
+            _ = &mut *replaced => return End::Replaced,
         };
         match read {
             Ok(0) => return decoder.finish().map_or_else(End::Fault, |()| End::Closed),
@@ -359,10 +363,11 @@ async fn read_until_end(
             tokio::select! {
                 biased;
                 () = deliver(shared, &mut events) => {}
-                // The session ends, and with it what was not delivered.
-                _ = &mut *evicted => return End::Replaced,
+                // The sink is full and a newer link waits. The session ends, and its undelivered frames are lost.
+                _ = &mut *replaced => return End::Replaced,
             }
         }
+        // The frames before a fault are intact, so they were delivered first.
         if let Some(error) = fault {
             return End::Fault(error);
         }
@@ -390,6 +395,7 @@ async fn send_hello(
     payload: Bytes,
     within: Duration,
 ) {
+    // A reply expects no particular node, which is node id 0.
     let wire = answer(shared.hello(NodeId(0)), hello_kind, payload);
     let sending = async {
         stream.write_all(&wire).await?;
@@ -424,7 +430,8 @@ impl SilentConnections {
 }
 
 impl Claims {
-    /// Registers a connection as the newest of its (peer, lane) and evicts the one before it.
+    /// Registers a link as the newest of its (peer, lane), and ends the one before it. Returns the token for `release`,
+    /// the lock that the session must hold, and a receiver that ends when a newer link replaces this one.
     fn claim(
         &self,
         peer: NodeId,
@@ -433,10 +440,12 @@ impl Claims {
     ) -> (u64, Arc<tokio::sync::Mutex<()>>, oneshot::Receiver<()>) {
         let mut claims = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let older = claims.remove(&(peer, lane));
-        let (token, turn) = older.map_or_else(Default::default, |older| (older.token + 1, older.turn));
-        let (evict, evicted) = oneshot::channel();
-        claims.insert((peer, lane), Claim { token, turn: Arc::clone(&turn), _evict: evict, hello });
-        (token, turn, evicted)
+        let (token, session_mutex) =
+            older.map_or_else(Default::default, |older| (older.token + 1, older.session_mutex));
+        let (replace, replaced) = oneshot::channel();
+        claims
+            .insert((peer, lane), Claim { token, session_mutex: Arc::clone(&session_mutex), _replace: replace, hello });
+        (token, session_mutex, replaced)
     }
 
     /// Forgets a claim, unless a newer one took its place.

@@ -7,7 +7,8 @@
 //!
 //! A *lane* is one of the two connections to a peer: *bulk* for snapshots, and *main* for all other channels. The main
 //! lane always dials, and the bulk lane only when a frame waits. A lane *drains* at shutdown. The *hello* is the
-//! handshake message.
+//! handshake message. Senders write small frames to the socket themselves while this task is idle, and leave it the
+//! *rest* of a frame that the socket has taken only in part.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -156,6 +157,7 @@ impl LaneTask {
                 _ => self.pause(&control.addr).await,
             }
             if self.lane == Lane::Bulk {
+                // After the pause, the bulk lane accepts frames again, and the first one makes it dial.
                 self.queue().enter(Phase::Parked);
             }
         }
@@ -173,7 +175,7 @@ impl LaneTask {
             let queue = self.peer.queue(self.lane);
             tokio::select! {
                 () = queue.ready.notified() => {}
-                () = interrupted(&mut self.control, addr, StopOn::Drain) => return false,
+                () = interrupted(&mut self.control, addr, StopOn::DrainOrNow) => return false,
             }
         }
         self.queue().enter(Phase::Dialing);
@@ -185,7 +187,7 @@ impl LaneTask {
         let dialled = tokio::select! {
             dialled = dial(&self.shared, self.peer.id, self.lane, addr) => dialled,
             () = interrupted(&mut self.control, addr, match self.lane {
-                Lane::Main => StopOn::Drain,
+                Lane::Main => StopOn::DrainOrNow,
                 Lane::Bulk => StopOn::NowOnly,
             }) => return End::Interrupted,
         };
@@ -242,7 +244,8 @@ impl LaneTask {
                 tokio::select! {
                     () = queue.ready.notified() => {}
                     closed = socket.closed() => return closed.map_or_else(End::Io, |()| End::Closed),
-                    () = interrupted(&mut self.control, addr, StopOn::Drain) => {
+                    () = interrupted(&mut self.control, addr, StopOn::DrainOrNow) => {
+                        // A drain goes round the loop, to write what is still queued and then close the connection.
                         if self.control.borrow().stop != Stop::Drained {
                             return End::Interrupted;
                         }
@@ -250,6 +253,7 @@ impl LaneTask {
                 }
                 continue;
             }
+            // A directly written frame is counted only once it is complete, so its rest counts as a frame here.
             let frames = taken.len() + usize::from(rest.is_some());
             batch.load(rest, &mut taken);
             let bytes = batch.remaining();
@@ -259,6 +263,7 @@ impl LaneTask {
                     self.shared.stats.frames_dropped.add(frames);
                     return end;
                 },
+                // A drain lets the batch finish.
                 () = interrupted(&mut self.control, addr, StopOn::NowOnly) => {
                     self.shared.stats.frames_dropped.add(frames);
                     return End::Interrupted;
@@ -274,10 +279,10 @@ impl LaneTask {
     async fn pause(&mut self, addr: &str) {
         let config = &self.shared.config;
         let doubled = config.backoff_ms_min.saturating_mul(1 << self.failures.saturating_sub(1).min(20));
-        let pause = self.jitter.half_of(doubled.min(config.backoff_ms_max));
+        let pause = self.jitter.shorten(doubled.min(config.backoff_ms_max));
         tokio::select! {
             () = sleep(Duration::from_millis(pause)) => {}
-            () = interrupted(&mut self.control, addr, StopOn::Drain) => {}
+            () = interrupted(&mut self.control, addr, StopOn::DrainOrNow) => {}
         }
     }
 }
@@ -309,7 +314,7 @@ pub(super) fn set_tcp_timeouts(stream: &TcpStream, within: Duration) {
 /// Which kinds of [`Stop`] interrupt a wait.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum StopOn {
-    Drain,
+    DrainOrNow,
     NowOnly,
 }
 
@@ -320,7 +325,7 @@ async fn interrupted(control: &mut watch::Receiver<LaneControl>, addr: &str, sto
             let control = control.borrow_and_update();
             let stop = match control.stop {
                 Stop::No => false,
-                Stop::Drained => stop_on == StopOn::Drain,
+                Stop::Drained => stop_on == StopOn::DrainOrNow,
                 Stop::Now => true,
             };
             if stop || control.addr != addr {
@@ -372,7 +377,8 @@ impl Batch {
                     self.copied.extend_from_slice(&slice);
                     return;
                 }
-                // Nothing lies between two sections of an entry. An empty piece could look like a closed socket.
+                // Two large payloads can be adjacent, with nothing copied between them. An empty piece is left out,
+                // because a write of 0 bytes counts as a broken connection.
                 if !self.copied.is_empty() {
                     self.pieces.push_back(self.copied.split().freeze());
                 }
@@ -421,8 +427,8 @@ impl Buf for Batch {
 struct Jitter(u64);
 
 impl Jitter {
-    /// A span between half of `ms` and all of it.
-    fn half_of(&mut self, ms: u64) -> u64 {
+    /// Returns a random span between half of `ms` and all of it.
+    fn shorten(&mut self, ms: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -476,7 +482,7 @@ mod tests {
     fn jitter_stays_within_half_and_whole_and_follows_its_seed() {
         let draw = |seed| {
             let mut jitter = Jitter(seed);
-            (0..100).map(|_| jitter.half_of(1000)).collect::<Vec<_>>()
+            (0..100).map(|_| jitter.shorten(1000)).collect::<Vec<_>>()
         };
         assert!(draw(1).iter().all(|ms| (500..=1000).contains(ms)));
         assert_eq!(draw(1), draw(1));

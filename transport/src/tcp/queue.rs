@@ -52,7 +52,7 @@ pub(super) enum Phase {
 
 struct State {
     phase: Phase,
-    /// The writer found nothing and waits for `ready`.
+    /// Whether the writer has found nothing to write, and waits for `ready`.
     idle: bool,
     /// The open connection, for frames that find the writer idle.
     socket: Option<Arc<SharedSocket>>,
@@ -124,9 +124,11 @@ impl LaneQueue {
             }
         }
 
+        // Every channel has a queue, so this never fails.
         let Some(waiting) = state.waiting.get_mut(channel as usize) else {
             return Err(SendError::NotConnected(frame.into_bytes()));
         };
+        // An empty queue takes a frame of any size. Otherwise one above `bytes_max` could never be sent.
         let exceeds_bytes = !waiting.frames.is_empty() && waiting.bytes + frame.len() > self.bytes_max;
         if exceeds_bytes || waiting.frames.len() >= self.frames_max {
             return Err(SendError::Full(frame.into_bytes()));
@@ -154,7 +156,7 @@ impl LaneQueue {
                 && let Some(frame) = waiting.frames.pop_front()
             {
                 waiting.bytes -= frame.len();
-                // Each frame counts a little beyond its bytes, so that empty ones end as well.
+                // The header counts too, so that even empty frames use up the share.
                 share += frame.len() + FRAME_HEADER_BYTES;
                 batch.push((channel, frame));
             }
@@ -163,7 +165,7 @@ impl LaneQueue {
         rest
     }
 
-    /// Whether anything waits. If not, marks the writer as idle.
+    /// Whether anything waits. If not, marks the writer as idle, so that the next frame wakes it.
     pub(super) fn has_frames(&self) -> bool {
         let mut state = self.state();
         let has_frames = state.rest.is_some() || state.waiting.iter().any(|w| !w.frames.is_empty());
@@ -206,7 +208,7 @@ fn write_now(socket: &SharedSocket, channel: Channel, frame: &Bytes) -> Written 
     let header = encode_header(channel, frame);
     let whole = FRAME_HEADER_BYTES + frame.len();
     match socket.try_write(&[IoSlice::new(&header), IoSlice::new(frame)]) {
-        Ok((written, true)) if written == whole => Written::Whole(whole),
+        Ok((written, is_flushed)) if is_flushed && written == whole => Written::Whole(whole),
         Ok((0, _)) | Err(_) => Written::Nothing,
         Ok((written, _)) => {
             let mut rest = BytesMut::with_capacity(whole);

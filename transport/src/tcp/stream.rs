@@ -42,7 +42,9 @@ impl Security {
                 if let Some(protocol) = alpn {
                     Arc::make_mut(&mut config).alpn_protocols = vec![protocol.to_vec()];
                 }
-                Stream::accept_tls(socket, config, b"").await?.authorized_by(&**tls)
+                // A member that does not use TLS gets no reply.
+                let plain_reply = b"";
+                Stream::accept_tls(socket, config, plain_reply).await?.authorized_by(&**tls)
             }
         }
     }
@@ -91,13 +93,13 @@ pub enum Unread {
 }
 
 impl Stream {
-    /// Looks into the socket without reading. It asks the kernel, because what the runtime knows is out of date just
-    /// after the process was stopped.
+    /// Looks into the socket without reading. It asks the kernel, because tokio learns of a close only at its next
+    /// poll. Just after the process was suspended, tokio's knowledge can be far out of date.
     pub fn unread(&self) -> Unread {
         match SockRef::from(self.socket()).peek(&mut [MaybeUninit::uninit()]) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Unread::Nothing,
             Ok(0) | Err(_) => Unread::End,
-            // Only the runtime's events show an end that waits behind bytes.
+            // A peek cannot see a close that follows unread bytes. Only tokio's readiness flags show that.
             Ok(_) => {
                 let ready = pin!(unconstrained(self.socket().ready(Interest::READABLE)));
                 match ready.poll(&mut Context::from_waker(Waker::noop())) {

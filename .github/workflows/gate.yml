@@ -4,6 +4,8 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "0 3 * * *"
 
 permissions:
   contents: read
@@ -25,3 +27,6 @@ jobs:
           rustup component add clippy rustfmt
           scripts/install-debian python3-pip python3-venv
       - run: .ci/run
+      - name: Once a day, the tests that are too slow for the gate
+        if: github.event_name == 'schedule'
+        run: .ci/long slow_tests

@@ -225,7 +225,7 @@ fn step(bench: &mut Bench, rng: &mut Rng) -> Result<(), WalError> {
 }
 
 #[test]
-#[ignore = "slow: .ci/long has it"]
+#[ignore = "slow: .ci/run has it"]
 fn random_walks_of_writes_and_crashes_match_the_model() {
     for seed in 0..400 {
         let mut rng = Rng(seed);
@@ -272,7 +272,7 @@ fn script(bench: &mut Bench, seed: u64, steps: u64) -> Result<(), WalError> {
 }
 
 #[test]
-#[ignore = "slow: .ci/long has it"]
+#[ignore = "slow: .ci/run has it"]
 fn every_crash_point_of_a_script_recovers_a_legal_state() {
     let mut states = 0;
     for seed in [11, 23] {
@@ -397,7 +397,7 @@ fn synced_log() -> (MemDisk, Model) {
 }
 
 #[test]
-#[ignore = "slow: .ci/long has it"]
+#[ignore = "slow: .ci/run has it"]
 fn a_flipped_byte_below_a_watermark_is_faulty_never_torn_or_silent() {
     let (disk, model) = synced_log();
     let whole = disk.power_loss(&mut |_| Fate::Lost);

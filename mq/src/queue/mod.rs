@@ -165,7 +165,7 @@ struct Totals {
     /// `None` while the queue knows of no other group.
     #[prost(message, optional, tag = "20")]
     layout: Option<GroupLayout>,
-    /// The backup that froze the queue last. Until `frozen_until_ms`, only appends and cleanups are accepted.
+    /// The backup that froze the queue last. Until `frozen_until_ms`, most operations but appends and cleanups wait.
     #[prost(uint64, tag = "21")]
     freeze_id: u64,
     #[prost(uint64, tag = "22")]

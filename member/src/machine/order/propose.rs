@@ -32,7 +32,8 @@ pub(super) struct Proposals {
     pub(super) reads: Vec<ReadId>,
     /// The sender of each proposal from ID `resolved + 1` on. `None` for one that is resolved out of order.
     senders: VecDeque<Option<Sender>>,
-    /// The proposals up to this ID are resolved: the replica has committed or rejected them. IDs count from 1.
+    /// The proposals up to this ID are resolved: the replica has accepted or rejected them, or their senders were
+    /// forgotten beyond `SENDERS_MAX`. IDs count from 1.
     resolved: u64,
 }
 

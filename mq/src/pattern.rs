@@ -12,7 +12,7 @@ impl Pattern {
     /// Compiles the pattern.
     ///
     /// # Errors
-    /// If it is not valid, or needs more than 256 KiB.
+    /// If it is not valid, needs more than 256 KiB, or has more than 255 capture groups.
     pub fn new(text: &str) -> Result<Self, ErrorCode> {
         let build = |text: &str| RegexBuilder::new(text).size_limit(256 << 10).build().ok();
         // The text is first compiled alone, because `a)|(b` is valid only within the anchors.

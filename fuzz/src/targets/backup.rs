@@ -28,11 +28,15 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
     }
     kv.apply_compact(Index(1), &CompactOp { revision: 3, ..CompactOp::default() }).unwrap();
     let mut rows = kv.take_flush().unwrap().batch;
+    // The shape of a bcrypt hash: cost 4, and 53 characters of salt and digest.
     let passwords = vec![Password { bcrypt: format!("$2a$04${}", ".".repeat(53)), ..Password::default() }];
     let user = User { name: "u".into(), passwords, roles: vec!["r".into()], ..User::default() };
     let permissions = ["a", ".triune/mq/t"].map(|key| Permission { key: key.into(), ..Permission::default() }).into();
-    Accounts::new(false, 1, vec![user], vec![Role { name: "r".into(), permissions }]).write(&mut rows);
+    let is_enabled = false;
+    let revision = 1;
+    Accounts::new(is_enabled, revision, vec![user], vec![Role { name: "r".into(), permissions }]).write(&mut rows);
     store.commit(rows).unwrap();
+    // Removes everything about the old cluster from the rows.
     backup::detach(&*store).unwrap();
     backup::bodies(&*store.view().unwrap()).unwrap().into()
 }

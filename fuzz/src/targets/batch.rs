@@ -13,10 +13,12 @@ use super::{PAYLOAD, seal};
 
 pub(super) fn produce(input: &[u8]) -> bool {
     let mut bytes = input.to_vec();
+    // A batch has its big-endian checksum at byte 17. It covers everything from byte 21 on.
     seal(&mut bytes, 17, crc32c::crc32c(input.get(21..).unwrap_or_default()).swap_bytes());
     let cap = if Batch::is_slow_to_parse(input) { Cap::INFLATED } else { Cap::BINARY };
     let Ok(batch) = cap.check(input.len(), || Batch::parse(bytes.into())) else { return false };
     let fetched = append_and_fetch(batch.clone());
+    // The first 16 bytes have the base offset and the leader's epoch, which the broker sets.
     assert_eq!(fetched.bytes()[16..], batch.bytes()[16..]);
     if let Ok(plain) = fetched.compress(Compression::None) {
         // An empty header takes 2 bytes on the wire and 64 in memory.
@@ -39,7 +41,8 @@ fn append_and_fetch(batch: Batch) -> Batch {
 pub(super) fn seeds() -> Vec<Vec<u8>> {
     let plain = Record { value: Some(PAYLOAD.into()), ..Record::default() };
     let full = Record { timestamp_ms: 300, key: Some("k".into()), headers: vec![("h".into(), None)], ..plain.clone() };
-    let (records, sequence) = ([plain, full], Sequence { producer_id: 1, epoch: 0, first: 0 });
+    let records = [plain, full];
+    let sequence = Sequence { producer_id: 1, epoch: 0, first: 0 };
     let codecs = [Compression::None, Compression::Gzip, Compression::Snappy, Compression::Lz4];
     let mut seeds =
         codecs.map(|codec| Batch::build(&records, Some(sequence)).compress(codec).unwrap().bytes().to_vec()).to_vec();
@@ -49,7 +52,9 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
 
 /// Wraps the records in a frame with one raw block.
 fn with_zstd(batch: &Batch) -> Vec<u8> {
+    // The batch's header has 61 bytes. Its length at byte 8 counts from byte 12 on, and byte 22 has the codec.
     let (header, records) = batch.bytes().split_at(61);
+    // Zstandard's magic number and frame header, then the block's header: its size, and the bit for the last block.
     let mut bytes = [header, b"\x28\xb5\x2f\xfd\0\x58", &(records.len() << 3 | 1).to_le_bytes()[..3], records].concat();
     let length = bytes.len() as u32 - 12;
     bytes[8..12].copy_from_slice(&length.to_be_bytes());

@@ -1,4 +1,7 @@
 //! The four commit protocols: frames, the log records of every role, and the formats of the driver.
+//!
+//! A *role* is a site's part in a protocol, such as coordinator or participant. The *driver* runs the roles with a real
+//! log and a key-value store. A *redo* record has the writes that the store has prepared.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -65,6 +68,7 @@ fn recovers<P: Protocol>(input: &[u8]) -> bool {
     let ids: usize = from.records.iter().filter_map(|record| reserved_ids(record)).sum();
     let recover = || P::recover(role, config(NODES[0]), Nanos::ZERO, from, &mut Effects::default());
     // Large reservations are valid, but slow to recover, and they reach no new code.
+    // Each id counts as 8 bytes of input.
     ids <= 1024 && Cap::RECOVERY.check(input.len() + 8 * ids, recover).is_ok()
 }
 
@@ -76,7 +80,8 @@ fn reserved_ids(record: &[u8]) -> Option<usize> {
 }
 
 fn checkpoint(state: Bytes) -> bool {
-    let (disk, len) = (Arc::new(MemDisk::new()), state.len());
+    let disk = Arc::new(MemDisk::new());
+    let len = state.len();
     let (mut wal, _) = Wal::open(disk.clone(), WAL_DIR, wal_config()).unwrap();
     wal.append(&[StreamBatch { state: Some(state), ..StreamBatch::default() }]).unwrap();
     let mut log = WalLog::open(disk, WAL_DIR, wal_config()).unwrap();
@@ -99,6 +104,7 @@ pub(super) fn message_seeds() -> Vec<Vec<u8>> {
 
 pub(super) fn log_seeds() -> Vec<Vec<u8>> {
     let Some(Ok(Promise::Yes { redo })) = kv().prepare(TXN, work()).now_or_never() else { panic!("a put prepares") };
+    // The zeros complete a checkpoint that begins with the byte 2.
     let mut seeds = vec![with_selector(KV, redo), zero_filled(&[CHECKPOINT, 2], log).unwrap()];
     for Trace { tag, logs, .. } in traces() {
         for (role, records) in logs {
@@ -123,7 +129,9 @@ fn traces() -> [Trace; 4] {
 
 fn trace<P: Protocol>() -> Trace {
     let mut trace = Trace { tag: P::TAG, ..Trace::default() };
-    let (mut machines, mut inputs, mut out) = (BTreeMap::new(), VecDeque::new(), Effects::default());
+    let mut machines = BTreeMap::new();
+    let mut inputs = VecDeque::new();
+    let mut out = Effects::default();
     for at in P::ROLES.iter().flat_map(|&role| NODES.map(|node| Address { node, role })) {
         let blank = Recovered { boot: 1, ..Recovered::default() };
         machines.insert(at, P::recover(at.role, config(at.node), Nanos::ZERO, blank, &mut out).unwrap());
@@ -166,7 +174,9 @@ impl Trace {
 
 fn config(node: NodeId) -> Arc<Config> {
     let mut config = Config::new(node);
-    (config.paxos.acceptors, config.paxos.leaders, config.paxos.reserve) = (NODES.into(), NODES.into(), 2);
+    config.paxos.acceptors = NODES.into();
+    config.paxos.leaders = NODES.into();
+    config.paxos.reserve = 2;
     Arc::new(config)
 }
 

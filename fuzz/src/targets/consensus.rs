@@ -1,4 +1,7 @@
 //! Raft, Multi-Paxos and Zab: messages, configuration entries, hard states, and the saved state of a `Replica`.
+//!
+//! A *hard state* is what a protocol syncs beside its log, such as its term and vote. A *run* is a range of entries of
+//! one epoch, and a *hole* is a range of damaged ones.
 
 use bytes::{Bytes, BytesMut};
 use triune_consensus::paxos::{Paxos, PaxosMsg};
@@ -15,6 +18,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use super::cap::Cap;
 use super::{PAYLOAD, crc_of, len_at, seal, select, with_selector, zero_filled};
 
+/// The selector chooses a message of Raft, Paxos or Zab, a configuration entry, or else a frame's header.
 pub(super) fn message(input: &[u8]) -> bool {
     match select(input) {
         (0, body) => round_trip::<RaftMsg>(body),
@@ -44,7 +48,8 @@ fn encode(msg: &impl Wire) -> Bytes {
 }
 
 pub(super) fn message_seeds() -> Vec<Vec<u8>> {
-    let (epoch, prev) = (Epoch(1), Position::new(1, 1));
+    let epoch = Epoch(1);
+    let prev = Position::new(1, 1);
     let entry = Entry { position: prev, kind: 0, head: PAYLOAD.into(), sections: vec![PAYLOAD.into()] };
     let entries = || vec![entry.clone(); 2];
     let claim = Claim { runs: vec![run(1, 4)], configs: vec![(Index(1), weighted())], ..Claim::default() };
@@ -58,13 +63,16 @@ pub(super) fn message_seeds() -> Vec<Vec<u8>> {
         with_selector(3, ConfigEntry { config: weighted(), context: PAYLOAD.into() }.encode()),
     ];
     for selector in 0..3 {
+        // Tries every message kind below 32.
         seeds.extend((0..32).filter_map(|kind| zero_filled(&[selector, kind], message)));
     }
     seeds
 }
 
+/// Four voters, of which one has a weight and a zone of its own.
 pub(super) fn weighted() -> Configuration {
-    let (weights, zones) = ([(NodeId(2), 2)].into(), [(NodeId(2), Zone(1))].into());
+    let weights = [(NodeId(2), 2)].into();
+    let zones = [(NodeId(2), Zone(1))].into();
     Configuration::of((1..=4).map(NodeId)).with_quorums(QuorumSystem { weights, zones, ..QuorumSystem::default() })
 }
 
@@ -85,13 +93,16 @@ fn recovers<P: Protocol>(from: &Recovered) -> bool {
     P::recover(config(), Nanos::ZERO, from.clone()).map(|replica| replica.view().epoch.next()).is_ok()
 }
 
+/// The layout is a version byte, the state's checksum, three `u64`, the configuration's length at byte 29, the
+/// configuration from byte 33 on, and the state.
 fn saved_state(mut saved: Vec<u8>) -> bool {
     if let Some(state) = len_at(&saved, 29).and_then(|config_len| saved.get(33 + config_len..)) {
         let crc = crc_of(&[state]);
         seal(&mut saved, 1, crc);
     }
     Cap::RECOVERY.check(saved.len(), || {
-        let (limits, log) = (ReplicaConfig::default(), Recovered::default());
+        let limits = ReplicaConfig::default();
+        let log = Recovered::default();
         Replica::<Raft, _>::recover(config(), limits, Nanos::ZERO, log, Stateless, Some(saved.into())).is_ok()
     })
 }
@@ -105,7 +116,8 @@ pub(super) fn hard_state_seeds() -> Vec<Vec<u8>> {
     };
     let mut seeds = Vec::from(ProtocolKind::ALL.map(forced));
     let config = ConfigEntry { config: weighted(), context: Bytes::new() }.encode();
-    let (version_and_crc, mark) = ([1; 5], [1, 2, 1].map(u64::to_le_bytes).concat());
+    let version_and_crc = [1; 5];
+    let mark = [1, 2, 1].map(u64::to_le_bytes).concat();
     let saved = [&version_and_crc[..], &mark, &(config.len() as u32).to_le_bytes(), &config, PAYLOAD.as_bytes()];
     seeds.push(with_selector(2, saved.concat()));
     seeds

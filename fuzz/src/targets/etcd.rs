@@ -62,6 +62,7 @@ fn is_valid_txn(request: pb::TxnRequest) -> bool {
 
 pub(super) fn request_seeds() -> Vec<Vec<u8>> {
     // Each request type takes those of these bodies that are valid for it.
+    // `5S` is a `grpc-timeout` header.
     let bodies = [vec![], 1_u32.encode_to_vec(), pair("a"), field(1, pair("a")), txn(), b"5S".into()];
     let inputs = (0..REQUESTS.len() as u8).flat_map(|n| bodies.iter().map(move |body| with_selector(n, body)));
     inputs.filter(|input| request(input)).collect()
@@ -69,6 +70,8 @@ pub(super) fn request_seeds() -> Vec<Vec<u8>> {
 
 /// A transaction with a comparison and every kind of operation.
 pub(super) fn txn() -> Vec<u8> {
+    // etcd's field numbers. A Txn has 1 compare, 2 success and 3 failure. A comparison has 3 key and 7 value. An
+    // operation is 1 range, 2 put, 3 delete or 4 Txn.
     let compare = field(1, [field(3, "a"), field(7, PAYLOAD)].concat());
     let [range, put, delete] = [(1, "a"), (2, "b"), (3, "c")].map(|(op, key)| field(2, field(op, pair(key))));
     let nested = field(3, field(4, &put));
@@ -114,8 +117,12 @@ pub(super) fn authority_seeds() -> Vec<Vec<u8>> {
     const BLOCK: &[u8] = b"\x83\x86\x41\x15http://127.0.0.1:2379\x40\x02te\x08trailers";
     let frame =
         |kind, flags, stream, body: &[u8]| [&[0, 0, body.len() as u8, kind, flags, 0, 0, 0, stream], body].concat();
-    let (settings, data) = (frame(4, 0, 0, &[]), frame(0, 1, 1, PAYLOAD.as_bytes()));
+    // The kinds are 4 SETTINGS, 0 DATA and 1 HEADERS. The flags are 1 END_STREAM, 4 END_HEADERS, 8 PADDED and 0x20
+    // PRIORITY.
+    let settings = frame(4, 0, 0, &[]);
+    let data = frame(0, 1, 1, PAYLOAD.as_bytes());
     let plain = frame(1, 0x04, 1, BLOCK);
     let padded_with_priority = frame(1, 0x2c, 3, &[&[2, 0, 0, 0, 0, 0], BLOCK, &[0, 0]].concat());
+    // Reads of 7 bytes.
     vec![with_selector(6, [PREFACE, &settings, &plain, &data, &padded_with_priority].concat())]
 }

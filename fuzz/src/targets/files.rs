@@ -1,5 +1,7 @@
 //! Files in the data directory: log segments and the identity. The offsets are those of `docs/internals/formats-wal.md` and
 //! `docs/internals/formats.md`.
+//!
+//! To *seal* is to store the correct checksums in a mutated file, so that it reaches the code behind them.
 
 use std::sync::Arc;
 
@@ -43,11 +45,15 @@ pub(super) fn wal(input: &[u8]) -> bool {
     })
 }
 
+/// A segment begins with two blocks, each with a header that has its checksum at byte 60. The *salt* is part of all
+/// later checksums, and the *chain* is the checksum of the previous batch. `TWB1` begins a batch, and `TWC1` the commit
+/// frame in the last 32 bytes of a block.
 fn seal_segment(file: &mut [u8]) -> Option<()> {
     for at in [0, BLOCK] {
         seal(file, at + 60, crc_of(&[file.get(at..at + 60)?]));
     }
-    let (salt, mut chain) = (file[24..32].to_vec(), len_at(file, 48)? as u32);
+    let salt = file[24..32].to_vec();
+    let mut chain = len_at(file, 48)? as u32;
     for at in (2 * BLOCK..file.len()).step_by(BLOCK) {
         if file[at..].starts_with(b"TWB1") {
             seal(file, at + 56, chain);
@@ -65,7 +71,9 @@ fn seal_segment(file: &mut [u8]) -> Option<()> {
 /// Seals a batch's header and records, and returns the checksum for its commit frame.
 fn seal_batch(file: &mut [u8], at: usize, salt: &[u8]) -> Option<u32> {
     seal(file, at + 60, crc_of(&[salt, file.get(at..at + 60)?]));
-    let (mut record, end) = (at + 64, at + 64 + len_at(file, at + 48)?);
+    // The header has 64 bytes, with the length of the records at byte 48.
+    let mut record = at + 64;
+    let end = at + 64 + len_at(file, at + 48)?;
     while record < end {
         record = seal_record(file, record, salt)?;
     }
@@ -76,6 +84,7 @@ fn seal_batch(file: &mut [u8], at: usize, salt: &[u8]) -> Option<u32> {
 fn seal_record(file: &mut [u8], at: usize, salt: &[u8]) -> Option<usize> {
     const ENTRY: u8 = 2;
     const BASE: u8 = 3;
+    // Byte 1 is the record's kind, and bytes 2 and 3 are its length in units of 8 bytes.
     let end = at + (len_at(file, at)? >> 16) * 8;
     match *file.get(at..end)?.get(1)? {
         ENTRY => seal_payload(file, at + 32, (at + 48..end).step_by(8)),
@@ -133,7 +142,9 @@ pub(super) fn wal_seeds() -> Vec<Vec<u8>> {
 }
 
 pub(super) fn identity(input: &[u8]) -> bool {
-    let (disk, mut file) = (MemDisk::new(), input.to_vec());
+    let disk = MemDisk::new();
+    let mut file = input.to_vec();
+    // The body's length is at byte 12, the checksum at 16, and the body at 20.
     if let Some(body) = len_at(input, 12).and_then(|len| input.get(20..20 + len)) {
         seal(&mut file, 16, crc_of(&[&input[..16], body]));
     }
@@ -145,7 +156,8 @@ pub(super) fn identity(input: &[u8]) -> bool {
 }
 
 pub(super) fn identity_seeds() -> Vec<Vec<u8>> {
-    let (disk, blank) = (MemDisk::new(), Identity::blank(PAYLOAD, 1));
+    let disk = MemDisk::new();
+    let blank = Identity::blank(PAYLOAD, 1);
     let saved = |identity: Identity| {
         identity.save(&disk).unwrap();
         read_file(&disk, layout::IDENTITY)

@@ -1,4 +1,12 @@
-//! Requests on the Kafka port. Group requests also run through the log's encoding and the coordinator.
+//! Four targets for the queue: Kafka requests, Kafka responses, logged operations on transactions, and deliveries.
+//!
+//! The queue's partitions are spread over several Raft groups. A *delivery* is a run of messages from one Raft group to
+//! another, such as new topics, forwarded records and transaction markers. The receiver logs it. *Rows* are a state's
+//! form on disk.
+//!
+//! The fuzzer calls each target with one input. A target returns whether that was valid, and fails by panicking.
+//! `Cap::check` panics if a decoder's peak heap use exceeds a multiple of the input's length plus a constant. `BINARY`
+//! is the tightest cap, `RECOVERY` allows four times as much for each byte, and `INFLATED` has a large constant.
 
 use std::sync::Arc;
 
@@ -22,12 +30,14 @@ use super::cap::Cap;
 use super::{join, select, split, with_selector};
 
 /// The input is a list of frames.
+/// Requests of consumer groups also run through the log's encoding and the coordinator, whose rows must load again.
 pub(super) fn requests(input: &[u8]) -> bool {
     let mut coordinator = Coordinator::default();
     for (frame, unique) in split(input).into_iter().zip(0..) {
         let len = frame.len();
         let Ok((header, request)) = Cap::BINARY.check(len, || Request::decode(frame)) else { return false };
-        // Without its tags and trailing bytes, the same request may exceed the allocation limit.
+        // The decoder's own allocation limit grows with the frame. Encoding drops tags and trailing bytes, so the
+        // shorter frame may be refused.
         if let Ok((_, again)) = Request::decode(encode(&request, header.version)) {
             assert_eq!(again, request);
         }
@@ -35,11 +45,13 @@ pub(super) fn requests(input: &[u8]) -> bool {
             Request::JoinGroup(request) => Op::Join(Join {
                 request,
                 two_steps: header.version >= 4,
+                // A setting of the broker. The correlation id serves as a number that the fuzzer controls.
                 initial_delay_ms: header.correlation_id,
                 ..Join::default()
             }),
             Request::ConsumerGroupHeartbeat(request) => {
                 let pattern = request.subscribed_topic_regex.clone().unwrap_or_default();
+                // A short pattern can compile to a large program, so it needs the large constant.
                 let is_match =
                     Cap::INFLATED.check(pattern.len(), || Pattern::new(&pattern).is_ok_and(|it| it.matches("t")));
                 let matches = Matches { pattern, topics: is_match.then(|| "t".into()).into_iter().collect() };
@@ -51,6 +63,7 @@ pub(super) fn requests(input: &[u8]) -> bool {
             Request::OffsetCommit(request) => Op::Commit(request),
             Request::ShareAcknowledge(request) => {
                 let partitions = request.topics.iter().flat_map(|topic| &topic.partitions);
+                // Parsing expands a byte on the wire into a range of offsets with a verdict, hence the higher factor.
                 partitions.for_each(|it| drop(Cap::RECOVERY.check(len, || Ack::parse(&it.acknowledgement_batches))));
                 continue;
             }
@@ -74,6 +87,7 @@ pub(super) fn requests(input: &[u8]) -> bool {
 pub(super) fn seeds() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();
     for (key, version) in ApiKey::ALL.iter().flat_map(|key| key.versions().map(|version| (*key as i16, version))) {
+        // The zeros are the correlation id and the length of an empty client id.
         let header = [&key.to_be_bytes()[..], &version.to_be_bytes(), &[0; 6]].concat();
         // An empty value is 0 in classic versions and 1 in flexible ones.
         let candidates = [0, 1].map(|filler| join(&[[&header[..], &[filler; 64]].concat()]));
@@ -90,7 +104,7 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
         };
         encode(&Request::JoinGroup(request), 3)
     };
-    seeds.push(join(&[String::new(), String::new(), format!("-{:032x}", 0)].map(join_as)));
+    seeds.push(join(&[String::new(), String::new(), first_member_id()].map(join_as)));
     let heartbeat = |(id, member_epoch): (&str, i32)| {
         let request = ConsumerGroupHeartbeatRequest {
             group_id: "g".into(),
@@ -104,14 +118,12 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
         };
         encode(&Request::ConsumerGroupHeartbeat(request), 1)
     };
+    // Epoch 0 joins, and -1 leaves.
     seeds.push(join(&[("a", 0), ("b", 0), ("a", 1), ("b", -1)].map(heartbeat)));
-    let sync = SyncGroupRequest {
-        group_id: "g".into(),
-        generation_id: 1,
-        member_id: format!("-{:032x}", 0),
-        ..Default::default()
-    };
-    let (classic, sync) = (join_as(String::new()), encode(&Request::SyncGroup(sync), 3));
+    let sync =
+        SyncGroupRequest { group_id: "g".into(), generation_id: 1, member_id: first_member_id(), ..Default::default() };
+    let classic = join_as(String::new());
+    let sync = encode(&Request::SyncGroup(sync), 3);
     seeds.push(join(&[classic.clone(), sync, heartbeat(("a", 0)), classic, heartbeat(("a", -1))]));
     seeds
 }
@@ -123,6 +135,7 @@ pub(super) fn response(input: &[u8]) -> bool {
 }
 
 pub(super) fn response_seeds() -> Vec<Vec<u8>> {
+    // The zeros are the header: a correlation id, and no tags. The filler makes empty values, as in `seeds`.
     let blank = |selector| [0, 1].map(|filler| with_selector(selector, [&[0; 5][..], &[filler; 64]].concat()));
     (0..RESPONSES.len() as u8).flat_map(blank).filter(|input| response(input)).collect()
 }
@@ -133,7 +146,8 @@ fn decodes<A: Api>(frame: Bytes) -> bool {
 
 /// The input is a list of logged operations on Kafka transactions.
 pub(super) fn transactions(input: &[u8]) -> bool {
-    let (queue, groups) = (&mut Queue::load(Arc::new(MemStore::new())).unwrap(), &mut Coordinator::default());
+    let queue = &mut Queue::load(Arc::new(MemStore::new())).unwrap();
+    let groups = &mut Coordinator::default();
     queue.create_topic(&NewTopic::new("t", 2), 0).unwrap();
     let [mut coordinator, mut loaded] = <[Transactions; 2]>::default();
     for bytes in split(input) {
@@ -163,7 +177,7 @@ pub(super) fn transaction_seeds() -> Vec<Vec<u8>> {
     vec![join(&actions.map(|action| op(action).to_bytes()))]
 }
 
-/// The input is a logged delivery from another group.
+/// The input is a logged delivery from another Raft group.
 pub(super) fn delivery(input: &[u8]) -> bool {
     let bytes = Bytes::copy_from_slice(input);
     let Ok(delivery) = Cap::BINARY.check(input.len(), || Delivery::from_bytes(bytes)) else { return false };
@@ -171,26 +185,39 @@ pub(super) fn delivery(input: &[u8]) -> bool {
     true
 }
 
+/// Everything that Raft group 0 delivers to group 1 after a forwarded record and a transaction.
 pub(super) fn delivery_seeds() -> Vec<Vec<u8>> {
     let [mut sender, mut target] = [(); 2].map(|()| Queue::load(Arc::new(MemStore::new())).unwrap());
-    let (groups, transactions) = (&mut Coordinator::default(), &mut Transactions::default());
-    sender.spread(2, true, 0);
+    let groups = &mut Coordinator::default();
+    let transactions = &mut Transactions::default();
+    let raft_groups = 2;
+    let first_coordinates_all = true;
+    let seed = 0;
+    sender.spread(raft_groups, first_coordinates_all, seed);
+    // Partitions go to the Raft groups in turn. `first` takes the turn of group 0, so that `t` is in group 1.
     for name in ["first", "t"] {
-        sender.create_topic(&NewTopic::new(name, 1), 0).unwrap();
+        sender.create_topic(&NewTopic::new(name, 1), seed).unwrap();
     }
     sender.delete_topic("first").unwrap();
     sender.forward("t", 0, Batch::build(&[Record::default()], None)).unwrap();
     for op in split(&transaction_seeds().concat()).into_iter().flat_map(transaction::Op::from_bytes) {
         transactions.apply(&mut LocalState { queue: &mut sender, consumer_groups: groups, stamp_ms: 1 }, &op);
     }
+    let target_group = 1;
     let next = || {
-        let delivery = sender.delivery_for(1, |stream| target.received(stream))?;
+        let delivery = sender.delivery_for(target_group, |stream| target.received(stream))?;
         deliver(&delivery, &mut LocalState { queue: &mut target, consumer_groups: groups, stamp_ms: 1 }, transactions);
         Some(delivery.to_bytes().into())
     };
     std::iter::from_fn(next).collect()
 }
 
+/// The id that the coordinator makes in the first frame: the empty client id, and `unique` 0.
+fn first_member_id() -> String {
+    format!("-{:032x}", 0)
+}
+
+/// Returns the frame without its four bytes of length.
 fn encode(request: &Request, version: i16) -> Bytes {
     let mut writer = Writer::default();
     request.encode(version, 0, "", &mut writer);

@@ -1,4 +1,7 @@
 //! What members exchange besides consensus: forwarded frames, commands, formation messages, snapshots and their rows.
+//!
+//! *Rows* are the state on disk, and the *mark* is the row with the log position. A command is an *envelope*, its fixed
+//! header, and protobuf fields whose numbers select the operations. Its *sections* are payloads beside those.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -24,8 +27,10 @@ use super::consensus::weighted;
 use super::etcd::{field, txn};
 use super::{PAYLOAD, crc_of, join, seal, select, split, with_selector, zero_filled};
 
+/// The selector chooses the decoder. 1 is a command without sections, and 6 one with them. 5 is unused.
 pub(super) fn message(input: &[u8]) -> bool {
-    let (len, stores) = (input.len(), &stores());
+    let len = input.len();
+    let stores = &stores();
     match select(input) {
         (0, body) => Cap::BINARY.check(len, || testing::forward(stores, body)),
         (1, body) => Cap::REPEATED.check(len, || testing::command(stores, body, Vec::new())),
@@ -34,7 +39,8 @@ pub(super) fn message(input: &[u8]) -> bool {
         (4, body) => Cap::REPEATED.check(len, || testing::bootstrap_response(body)),
         (6, body) => {
             let mut parts = split(&body).into_iter();
-            let (head, sections) = (parts.next().unwrap_or_default(), parts.collect());
+            let head = parts.next().unwrap_or_default();
+            let sections = parts.collect();
             Cap::REPEATED.check(len, || testing::command(stores, head, sections))
         }
         _ => false,
@@ -46,6 +52,8 @@ pub(super) fn message_seeds() -> Vec<Vec<u8>> {
     let (request, response) = testing::bootstrap_frames(record());
     let mut seeds = vec![
         with_selector(0, [&[1, 0, 1][..], &[0; 5], &testing::envelope(), &[3, 0, 0, 0, 0x82, 2], &[0; 5]].concat()), // An empty put.
+        // Operations 17 to 31 belong to the member table, 32 to 63 to etcd, 64 to 95 to the cache, and 96 to 127 to the
+        // queue.
         command(17, &field(1, record().encode_to_vec())),
         command(48, &txn()),
         with_selector(2, testing::forced_context(PAYLOAD)),
@@ -53,6 +61,7 @@ pub(super) fn message_seeds() -> Vec<Vec<u8>> {
         with_selector(4, response),
         with_selector(4, field(2, field(1, "").repeat(1025))), // The largest repeated element.
     ];
+    // Selector 0, then a forwarded frame of version 1 with each kind.
     seeds.extend((0..16).filter_map(|kind| zero_filled(&[0, 1, 0, kind], message)));
     seeds.extend((16..128).map(|op| command(op, &[])).filter(|seed| message(seed)));
     seeds.extend(queue_commands().filter(|seed| message(seed)));
@@ -74,16 +83,19 @@ fn queue_commands() -> impl Iterator<Item = Vec<u8>> {
 /// the same decoders read the local store at startup.
 pub(super) fn snapshot(input: &[u8]) -> bool {
     let (chunk_bytes, body) = select(input);
-    let (mut stream, crc_at) = (body.to_vec(), body.len().saturating_sub(4));
+    let mut stream = body.to_vec();
+    let crc_at = body.len().saturating_sub(4);
     seal(&mut stream, crc_at, crc_of(&[&body[..crc_at]]));
     let (rows, result) = Cap::RECOVERY.check(input.len(), || read_stream(&stream, usize::from(chunk_bytes) + 1));
     assert_eq!(read_stream(&stream, usize::MAX), (rows.clone(), result), "chunk boundaries changed the result");
-    let (store, stores) = (store_of(rows), stores());
+    let store = store_of(rows);
+    let stores = stores();
     Cap::RECOVERY.check(input.len(), || StoredState::read(&stores, GroupId(0), store)).is_ok() && result.is_ok()
 }
 
 fn read_stream(stream: &[u8], chunk_bytes: usize) -> (StoreBatch, Result<(), ReadError>) {
-    let (mut reader, mut rows) = (snapshot::Reader::new(stores().state_tables()), StoreBatch::default());
+    let mut reader = snapshot::Reader::new(stores().state_tables());
+    let mut rows = StoreBatch::default();
     let pushed = stream.chunks(chunk_bytes).try_for_each(|chunk| reader.push(chunk, &mut rows));
     (rows, pushed.and_then(|()| reader.finish()))
 }
@@ -91,6 +103,7 @@ fn read_stream(stream: &[u8], chunk_bytes: usize) -> (StoreBatch, Result<(), Rea
 pub(super) fn snapshot_seeds() -> Vec<Vec<u8>> {
     let mut rows = kv_rows();
     add_queue_rows(&mut rows);
+    // The member's own rows. In the mark, field 1 is the format, 4 the voters and 10 the quorums.
     let system = [
         (
             "mark",
@@ -119,6 +132,7 @@ pub(super) fn snapshot_seeds() -> Vec<Vec<u8>> {
         Ok::<_, Infallible>(())
     };
     snapshot::write(&*store_of(rows).view().unwrap(), &stores().state_tables(), sink).unwrap();
+    // Chunks of 100 bytes.
     vec![with_selector(99, stream)]
 }
 
@@ -152,6 +166,8 @@ fn store_of(rows: StoreBatch) -> Arc<MemStore> {
 
 fn record() -> MemberRecord {
     let mut record = MemberRecord::default();
-    (record.name, record.disk, record.client_urls) = ("a".into(), 1, vec![PAYLOAD.into()]);
+    record.name = "a".into();
+    record.disk = 1;
+    record.client_urls = vec![PAYLOAD.into()];
     record
 }

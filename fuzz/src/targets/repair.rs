@@ -1,4 +1,6 @@
 //! A message about damaged records, from another member. It may repair the chunk, but never change what it holds.
+//!
+//! A *chunk* is a stored run of a partition's batches. A member that finds one damaged asks its peers for a copy.
 
 use std::sync::Arc;
 
@@ -23,13 +25,15 @@ pub(super) fn message(input: &[u8]) -> bool {
 }
 
 pub(super) fn seeds() -> Vec<Vec<u8>> {
-    let ((.., request), (peer, ..)) = (damaged(), store());
+    let (.., request) = damaged();
+    let (peer, ..) = store();
     let answer = Repairer::new(None).receive(&[(0, &peer as _)].into(), request.clone()).unwrap();
     vec![request.encode_to_vec(), answer.encode_to_vec()]
 }
 
 fn store() -> (SegmentStore<MemStore>, StoreBatch, MemDisk) {
-    let (mut queue, mut rows) = (Queue::load(Arc::new(MemStore::new())).unwrap(), StoreBatch::default());
+    let mut queue = Queue::load(Arc::new(MemStore::new())).unwrap();
+    let mut rows = StoreBatch::default();
     queue.create_topic(&NewTopic::new("t", 1), 0).unwrap();
     let append = Append { topic: "t".into(), partition: 0, batch: Batch::build(&[Record::new(PAYLOAD)], None) };
     (0..2).for_each(|_| _ = queue.append(&append, 0).unwrap());
@@ -40,8 +44,11 @@ fn store() -> (SegmentStore<MemStore>, StoreBatch, MemDisk) {
     (store, rows, disk)
 }
 
+/// Returns a store with one flipped bit, its intact rows, its repairer, and the request that this sends.
 fn damaged() -> (SegmentStore<MemStore>, StoreBatch, Repairer, RepairMessage) {
-    let ((store, rows, disk), mut repairer) = (store(), Repairer::new(Some(Nanos::MAX)));
+    let (store, rows, disk) = store();
+    let mut repairer = Repairer::new(Some(Nanos::MAX));
+    // Flips the lowest bit of byte 30.
     assert!(disk.flip("mq/000000-0000000000.log", 30, 1));
     let (_, request) = repairer.tick(Nanos::ZERO, &[(0, &store as _)].into(), |_| vec![NodeId(1)]).remove(0);
     (store, rows, repairer, request)

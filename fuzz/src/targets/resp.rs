@@ -1,4 +1,6 @@
 //! Bytes from a Redis client, and the cache's saved forms.
+//!
+//! `Durable` is a replica of the replicated databases, and its *rows* are its state on disk.
 
 use std::collections::BTreeMap;
 
@@ -17,15 +19,19 @@ pub(super) fn stream(input: &[u8]) -> bool {
 
     let mut replica = Durable::default();
     let batch = Batch { db: 8, commands: commands.into(), bytes_max: 1 << 16, ..Batch::default() };
-    replica.apply(&batch, Stamp { now_ms: 1_000, seed: 1 }, true);
-    let (before, after) = (replica.keyspace().stats(), reloaded(&mut replica).keyspace().stats());
+    let replies_wanted = true;
+    replica.apply(&batch, Stamp { now_ms: 1_000, seed: 1 }, replies_wanted);
+    let before = replica.keyspace().stats();
+    let after = reloaded(&mut replica).keyspace().stats();
     assert_eq!((after.used_bytes, after.databases), (before.used_bytes, before.databases));
     error.is_none()
 }
 
 /// Parses `input` in pieces and encodes the requests again.
 fn normalize(input: &[u8], piece: usize) -> (Vec<u8>, Option<ProtocolError>) {
-    let (mut parser, mut start, mut encoded) = (Parser::default(), 0, Vec::new());
+    let mut parser = Parser::default();
+    let mut start = 0;
+    let mut encoded = Vec::new();
     for end in (0..input.len()).step_by(piece).chain([input.len()]) {
         loop {
             // An inline argument takes 2 bytes on the wire and up to 34 in memory.
@@ -44,6 +50,7 @@ fn normalize(input: &[u8], piece: usize) -> (Vec<u8>, Option<ProtocolError>) {
 
 pub(super) fn stream_seeds() -> Vec<Vec<u8>> {
     let with_keys = |command: &Command| {
+        // Arguments for each key of `FILL`.
         ["s 1 2", "h f 1", "l 0 -1", "t t", "z 0 1", "p", "g 1 2 9 km", "x g c 0 1"]
             .map(|args| format!("{} {args}\n", command.name))
     };
@@ -72,7 +79,8 @@ pub(super) fn rules_seeds() -> Vec<Vec<u8>> {
 }
 
 pub(super) fn rows(input: &[u8]) -> bool {
-    let (parts, mut loader) = (super::split(input), Loader::default());
+    let parts = super::split(input);
+    let mut loader = Loader::default();
     // Loading builds tables, so it gets the factor of `Cap::RECOVERY`.
     Cap::BUFFERED.check(4 * input.len(), || {
         parts.as_chunks().0.iter().all(|[key, value]| loader.add(key, value).is_ok()) && loader.finish().is_ok()
@@ -81,7 +89,12 @@ pub(super) fn rows(input: &[u8]) -> bool {
 
 pub(super) fn rows_seeds() -> Vec<Vec<u8>> {
     let mut replica = Durable::default();
-    replica.apply(&Batch { db: 8, commands: FILL.into(), ..Batch::default() }, Stamp { now_ms: 1, seed: 1 }, false);
+    let replies_wanted = false;
+    replica.apply(
+        &Batch { db: 8, commands: FILL.into(), ..Batch::default() },
+        Stamp { now_ms: 1, seed: 1 },
+        replies_wanted,
+    );
     vec![super::join(&rows_of(&mut replica).flat_map(<[_; 2]>::from).collect::<Vec<_>>())]
 }
 
@@ -98,5 +111,6 @@ fn rows_of(replica: &mut Durable) -> impl Iterator<Item = (Bytes, Bytes)> + use<
     rows.into_iter().filter_map(|(key, value)| Some((key, value?)))
 }
 
+/// Commands that create one key of each type.
 pub(super) const FILL: &str = "SET s \"\\x31\" EX 9\nHSET h f 1.5\nRPUSH l 1 2\nSADD t 1 a\nZADD z 1 a inf b\nPFADD p a\n\
     GEOADD g 1 2 a\nXADD x 1 f v\nXGROUP CREATE x g 0\nXREADGROUP GROUP g c STREAMS x >\n";

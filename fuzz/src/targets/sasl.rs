@@ -11,7 +11,8 @@ use super::{join, split};
 
 /// The input is one token for PLAIN, or two for SCRAM.
 pub(super) fn tokens(input: &[u8]) -> bool {
-    let (tokens, verifier) = (split(input), &*VERIFIER);
+    let tokens = split(input);
+    let verifier = &*VERIFIER;
     let [first, last] = &tokens[..] else { return tokens.iter().any(|token| plain(token).is_some()) };
     let run = || ClientFirst::parse(first)?.answer(Sha256, verifier, SERVER_NONCE).0.finish(last);
     let Some(signature) = Cap::BINARY.check(input.len(), run) else { return false };
@@ -25,12 +26,14 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
 }
 
 fn example() -> [String; 2] {
-    let (nonce, proof) = ("rOprNGfwEbeRWgbNEkqO", "dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=");
+    let nonce = "rOprNGfwEbeRWgbNEkqO";
+    let proof = "dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=";
     [format!("n,,n=user,r={nonce}"), format!("c=biws,r={nonce}{SERVER_NONCE},p={proof}")]
 }
 
 const SERVER_NONCE: &str = "%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0";
 static VERIFIER: LazyLock<Scram> = LazyLock::new(|| {
+    // The salt, the password and the 4096 iterations are the RFC's.
     let salt = 0x5b6d_9968_9d12_358e_eca0_4b14_1236_fa81_u128.to_be_bytes();
     Sha256.verifier(&Sha256.salted_password(b"pencil", &salt, 4096), &salt, 4096)
 });

@@ -54,6 +54,7 @@ struct Host;
 
 fn start() -> Server {
     let mut server = Server::new(Settings::default(), &Host);
+    // This member leads group 0 in term 1, and may begin to serve.
     for input in [Input::Leader(GroupId(0), Some(NodeId::default()), 1), Input::Begin(GroupId(0), 1), Input::Wake] {
         server.step(&Host, input);
     }
@@ -63,8 +64,10 @@ fn start() -> Server {
 }
 
 fn call(server: &mut Server, args: &[&[u8]]) -> Vec<u8> {
-    let (id, mut request, mut reply, mut effects) =
-        (server.connect(Client::default()), Vec::new(), Vec::new(), Vec::new());
+    let id = server.connect(Client::default());
+    let mut request = Vec::new();
+    let mut reply = Vec::new();
+    let mut effects = Vec::new();
     encode_request(args, &mut request);
     server.receive(&Host, id, &request);
     while server.has_effects() {

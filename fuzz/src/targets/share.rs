@@ -1,4 +1,6 @@
 //! Logged operations on share groups. They are applied, and the rows must give the same state.
+//!
+//! A *share group* (KIP-932) hands single records to its consumers. *Rows* are the queue's state on disk.
 
 use std::sync::Arc;
 
@@ -16,7 +18,8 @@ use super::{join, split};
 
 /// The input is a list of operations.
 pub(super) fn operations(input: &[u8]) -> bool {
-    let (store, mut rows) = (Arc::new(MemStore::new()), StoreBatch::default());
+    let store = Arc::new(MemStore::new());
+    let mut rows = StoreBatch::default();
     let (mut queue, _) = queue(store.clone());
     for (bytes, now_ms) in split(input).into_iter().zip(1..) {
         let Ok(op) = Cap::REPEATED.check(bytes.len(), || Op::from_bytes(bytes)) else { return false };
@@ -29,9 +32,11 @@ pub(super) fn operations(input: &[u8]) -> bool {
 }
 
 pub(super) fn seeds() -> Vec<Vec<u8>> {
-    let (partition, id) = ((queue(Arc::new(MemStore::new())).1, 0), || "g".to_owned());
+    let partition = (queue(Arc::new(MemStore::new())).1, 0);
+    let id = || "g".to_owned();
     let rules = Rules { dead_letter_topic: "t".into(), copies_records: true, ..GroupSettings::default().rules() };
-    let (holder, subscribed_topic_names) = (Holder::new("m", 1), Some(vec!["t".into()]));
+    let holder = Holder::new("m", 1);
+    let subscribed_topic_names = Some(vec!["t".into()]);
     let request =
         ShareGroupHeartbeatRequest { group_id: id(), member_id: id(), subscribed_topic_names, ..Default::default() };
     let edits = [("share.auto.offset.reset".into(), Some("by_duration:P1DT2H3.5S".into()))].into();

@@ -1,4 +1,7 @@
 //! The logged steps of a slot move, and the records of the saved memory class.
+//!
+//! Keys hash to *slots*, which are divided among Raft groups. A *step* is a log entry that changes which group owns
+//! them. The *memory class* is the databases that are not replicated, which a member can save to a file.
 
 use bytes::Bytes;
 use triune_cache::partition::{GROUPS_MAX, Step};
@@ -13,10 +16,13 @@ use super::cap::Cap;
 use super::resp::{FILL, reloaded};
 
 /// Whatever steps a replica applies, its rows must load again.
+/// Selector 0 loads the parts as records of that file, and any other applies them as steps.
 pub(super) fn records(input: &[u8]) -> bool {
     let (selector, input) = super::select(input);
-    let (mut parts, mut server, mut replica) = (super::split(&input).into_iter(), server(), Durable::default());
-    let apply = |part| Step::from_bytes(part).map(|step| replica.step(step, STAMP, true)).is_some();
+    let mut parts = super::split(&input).into_iter();
+    let mut server = server();
+    let mut replica = Durable::default();
+    let apply = |part| Step::from_bytes(part).map(|step| replica.step(step, STAMP, RESULT_WANTED)).is_some();
     // Each group's keyspace has tables of a fixed size.
     let is_valid = Cap::BUFFERED.check(4 * input.len() + (16 << 10), || {
         if selector == 0 { parts.all(|part| server.load(part)) } else { parts.all(apply) }
@@ -27,13 +33,16 @@ pub(super) fn records(input: &[u8]) -> bool {
 
 /// Lets a member move half of its slots to a second group. Returns its file and both logs.
 pub(super) fn seeds() -> Vec<Vec<u8>> {
-    let (mut server, mut replicas, mut records) = (server(), <[Durable; 2]>::default(), <[Vec<Bytes>; 3]>::default());
+    let mut server = server();
+    let mut replicas = <[Durable; 2]>::default();
+    let mut records = <[Vec<Bytes>; 3]>::default();
     for group in [0, 1].map(GroupId) {
         server.step(&Leader, Input::Leader(group, Some(NodeId::default()), 1));
         server.step(&Leader, Input::Begin(group, 1));
     }
     let conn = server.connect(Client::default());
     server.receive(&Leader, conn, FILL.as_bytes());
+    // Enough rounds for the move. `records` has the file first, and then the log of each group.
     for _ in 0..40 {
         let mut effects = Vec::new();
         server.step(&Leader, Input::Wake);
@@ -42,11 +51,11 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
             let Effect::Durable(call, group, DurableRequest::Step(step)) = effect else { continue };
             let replica = &mut replicas[group.0 as usize];
             records[1 + group.0 as usize].push(step.clone().into_bytes());
-            let result = replica.step(step.clone(), STAMP, true);
+            let result = replica.step(step.clone(), STAMP, RESULT_WANTED);
             if let (GroupId(0), Step::Claim(_)) = (group, step) {
-                replica.apply(&Batch { db: 8, commands: FILL.into(), ..Batch::default() }, STAMP, false);
+                replica.apply(&Batch { db: 8, commands: FILL.into(), ..Batch::default() }, STAMP, !RESULT_WANTED);
                 records[1].push(Step::Rebalance(2).into_bytes());
-                replica.step(Step::Rebalance(2), STAMP, true);
+                replica.step(Step::Rebalance(2), STAMP, RESULT_WANTED);
             }
             server.step(&Leader, Input::Ownership(group, Box::new(replica.ownership().clone())));
             server.step(&Leader, Input::Durable(call, DurableResult::Step(result)));
@@ -73,4 +82,6 @@ impl Clock for Leader {
     }
 }
 
+/// Makes a replica compute the result, as at the member that proposed the entry.
+const RESULT_WANTED: bool = true;
 const STAMP: Stamp = Stamp { now_ms: 1, seed: 1 };

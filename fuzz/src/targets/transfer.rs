@@ -1,4 +1,7 @@
 //! A snapshot from the leader, for a member that has some of its records. It never changes that member's own store.
+//!
+//! A *chunk* is a stored run of a partition's batches. What arrives goes into a *successor*, a new store that is to
+//! replace the old one. The *mark* is the row with the log position.
 
 use std::sync::Arc;
 
@@ -16,14 +19,17 @@ use super::{PAYLOAD, crc_of, len_at, seal, select, with_selector};
 
 /// The selector is the size of the pieces.
 pub(super) fn stream(input: &[u8]) -> bool {
-    let ((piece_bytes, body), (old, rows)) = (select(input), store(1));
+    let (piece_bytes, body) = select(input);
+    let (old, rows) = store(1);
     let stream = sealed(&body);
-    let (successor, piece_bytes) = (old.successor(no_rows()).unwrap(), usize::from(piece_bytes) + 1);
+    let successor = old.successor(no_rows()).unwrap();
+    let piece_bytes = usize::from(piece_bytes) + 1;
     let meta = SnapshotMeta { bytes: stream.len() as u64, ..outgoing().meta().clone() };
     let tables = stores().state_tables();
+    let commit_bytes = 64;
     let is_valid = Cap::RECOVERY.check(input.len(), || {
-        let (mut incoming, stores) =
-            (Incoming::new(meta, &old, tables, 64), StorePair { old: &old, successor: &successor });
+        let mut incoming = Incoming::new(meta, &old, tables, commit_bytes);
+        let stores = StorePair { old: &old, successor: &successor };
         let mut pieces = (0..).step_by(piece_bytes).zip(stream.chunks(piece_bytes));
         pieces.all(|(offset, piece)| incoming.push(stores, offset, piece).is_ok()) && incoming.finish(stores).is_ok()
     });
@@ -34,16 +40,21 @@ pub(super) fn stream(input: &[u8]) -> bool {
 }
 
 pub(super) fn seeds() -> Vec<Vec<u8>> {
-    let (mut outgoing, mut stream) = (outgoing(), Vec::new());
+    let mut outgoing = outgoing();
+    let mut stream = Vec::new();
     while (stream.len() as u64) < outgoing.meta().bytes {
         stream.extend(outgoing.read(stream.len() as u64, 1 << 10).unwrap());
     }
+    // Pieces of 100 bytes.
     vec![with_selector(99, stream)]
 }
 
+/// Stores the correct checksums. The stream has 8 bytes of magic, 8 with the length of the rows, the rows, and a frame
+/// for each chunk. A frame's 12 bytes of header are the lengths of its key and chunk, and their checksum.
 fn sealed(body: &[u8]) -> Vec<u8> {
     let rows_end = 16 + len_at(body, 8).unwrap_or(0);
-    let (mut stream, mut at) = (body.to_vec(), rows_end);
+    let mut stream = body.to_vec();
+    let mut at = rows_end;
     while let Some((key_len, len)) = len_at(body, at).zip(len_at(body, at + 4))
         && let Some(frame) = body.get(at + 12..at + 12 + key_len + len)
     {

@@ -1,4 +1,7 @@
 //! A peer connection: a hello, then frames.
+//!
+//! A *link* is a connection that carries frames. Each frame belongs to a *channel*, and a *lane* is the set of channels
+//! that share one link.
 
 use triune_transport::tcp::Hello;
 use triune_transport::tcp::codec::{
@@ -46,11 +49,15 @@ fn frame(channel: Channel, payload: &[u8]) -> Vec<u8> {
 
 /// Both headers end with the checksum of their other bytes and of the body.
 fn seal_connection(mut wire: &mut [u8]) -> Option<()> {
-    let (mut header, mut length_at) = (HELLO_HEADER_BYTES, 12);
+    // The body's length is at byte 12 of a hello's header, and at byte 0 of a frame's.
+    let mut header = HELLO_HEADER_BYTES;
+    let mut length_at = 12;
     loop {
         let (message, rest) = wire.split_at_mut_checked(header + len_at(wire, length_at)?)?;
         seal(message, header - 4, crc_of(&[&message[..header - 4], &message[header..]]));
-        (wire, header, length_at) = (rest, FRAME_HEADER_BYTES, 0);
+        wire = rest;
+        header = FRAME_HEADER_BYTES;
+        length_at = 0;
     }
 }
 
@@ -58,6 +65,7 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
     let hello = Hello { name: "m1".into(), peer_addr: "m1:2380".into(), payload: PAYLOAD.into(), ..Hello::default() };
     let link = |channel: Channel| {
         let hello = hello.encode(HelloKind::Open(Open::Link(channel.lane())));
+        // Reads of 5 bytes.
         with_selector(4, [hello, frame(channel, PAYLOAD.as_bytes()), frame(channel, &[])].concat())
     };
     Channel::ALL.map(link).into()

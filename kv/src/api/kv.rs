@@ -2,6 +2,9 @@
 //!
 //! Each handler makes a call to the member and converts its reply. A request with a *reserved* key addresses another
 //! store, and goes to the [`Extension`](super::Extension) instead. The member answers a large range in chunks.
+//!
+//! Reserved keys have the prefixes of the cache and the queue, as in `.triune/cache/0/a`. `encoder.respond` encodes a
+//! large response on another thread.
 
 use std::pin::Pin;
 
@@ -51,10 +54,12 @@ impl pb::kv_server::Kv for EtcdApi {
         &self,
         request: Request<pb::RangeRequest>,
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
+        // Unlike `range`, this never calls the extension. The store refuses a reserved key.
         let unsupported = || Status::unimplemented("RangeStream does not support custom sort orders");
         let order = request.get_ref().sort_order();
         let has_other_sort_target = request.get_ref().sort_target() != SortTarget::Key;
-        // As in etcd, another target than the key is accepted only without an explicit order.
+        // As in etcd, another target than the key is accepted only without an explicit order. The range is then
+        // sorted by that target, ascending.
         if order == SortOrder::Descend || (order == SortOrder::Ascend && has_other_sort_target) {
             return Err(unsupported());
         }
@@ -73,6 +78,7 @@ impl pb::kv_server::Kv for EtcdApi {
                     return Err(unsupported());
                 }
                 // The client may take any time, so the read must not delay the removal of compacted rows.
+                // As in etcd, the stream fails if its revision is removed meanwhile.
                 rest.pace_by_client();
             }
             let response = pb::RangeStreamResponse { range_response: Some(chunk) };
@@ -98,6 +104,7 @@ impl pb::kv_server::Kv for EtcdApi {
             };
         }
         match self.ask_store(&options, Call::write(kv::Op::Put(request.into_inner()))).await? {
+            // The reply has at most one pair, and is encoded in place.
             (h, kv::KvReply::Put(result)) => Ok(Response::new(convert::put(Some(h), result))),
             _ => Err(mismatch()),
         }

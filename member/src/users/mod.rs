@@ -2,6 +2,8 @@
 //!
 //! It never sees a password: the APIs hash and verify those. Each change is published as an immutable [`Accounts`]
 //! before any later answer leaves the member, so an API can check rights without a call.
+//!
+//! Group 0 is the replicated log that every member has. The member's state machine calls the store through `Engine`.
 
 #[cfg(test)]
 mod tests;
@@ -100,6 +102,8 @@ impl Engine for UserStore {
     }
 
     fn apply(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op) -> Outcome<UserReply> {
+        // The log only carries a token to the APIs of all members. It is not stored, so a restart or a snapshot can
+        // lose it. Its client then logs in again.
         if let Op::IssueToken(token) = op {
             cx.emit(Event::Token(token, origin.stamp_ms));
         } else {
@@ -107,6 +111,7 @@ impl Engine for UserStore {
             accounts.check_growth(&self.accounts, self.records_max)?;
             self.changed.extend(changes);
             // The first change also fixes the table's random seed, which is then equal on all members.
+            // The Kafka port derives its SCRAM answers for unknown users from it.
             self.publish(cx, accounts.with_seed(origin.seed));
             // A member that restarts without a quorum enforces the table on its disk, so a revocation must get there
             // soon.
@@ -116,6 +121,7 @@ impl Engine for UserStore {
         Ok(Step::Done(UserReply::Done))
     }
 
+    /// A transaction across stores checks all its operations, and then executes them. `apply` is for one that is alone.
     fn check(&self, _: &Origin, _: &Op, _: Branch) -> Result<(), Failure> {
         Err(Refusal::Invalid("a change of users or roles cannot be part of a transaction".into()).into())
     }
@@ -149,11 +155,13 @@ impl UserStore {
     }
 }
 
+/// Every store must implement this. This one has no state at the leader, and takes no questions.
 impl LeaderState for UserStore {
     type Request = ();
     type Response = ();
 }
 
+/// Converts the empty `LeaderState::Response`.
 impl From<()> for UserReply {
     fn from((): ()) -> Self {
         Self::Done
@@ -180,6 +188,7 @@ impl Operation for Op {
     }
 
     fn weight(&self) -> Weight {
+        // No alarm refuses it, because an operator may need it to recover the cluster.
         Weight::Essential
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! - The defaults for new topics can be changed for all brokers together.
 //! - The [`STORED`] ones tune parts of Kafka that do not exist here. They can be changed for all brokers or for one,
-//!   and have no effect.
+//!   and have no effect. Accepting them lets tools that set them work.
 //! - The others show a member's flags, and are read-only.
 //!
 //! `configs.rs` calls this file for a resource of Kafka's type `BROKER`. The resource's name is a broker's id, or is
@@ -67,6 +67,7 @@ impl KafkaApi {
         check_request(&resource.configs)?;
 
         let mut change = BrokerChange::default();
+        // The older AlterConfigs resets every setting that the request omits.
         if omitted == Omitted::Reset {
             // An empty value removes the stored setting.
             change.stored.extend(STORED.iter().map(|(name, ..)| (key(broker, name), String::new())));
@@ -84,6 +85,8 @@ impl KafkaApi {
 
     /// Logs `change`, if the defaults for new topics still fit together with it.
     pub(super) async fn alter_brokers(&self, change: BrokerChange, validate_only: bool) -> Result<(), Rejection> {
+        // The member's own defaults are left out. `check` uses them only for the retention of a tiered topic, which
+        // `check_tiered_topics` covers when one is created.
         let of_new_topic = self.broker_settings().await?.with(change.clone()).for_new_topic(Settings::default());
         of_new_topic.check().map_err(|error| Rejection::new(ErrorCode::INVALID_REQUEST, error))?;
         if !validate_only {
@@ -130,6 +133,7 @@ impl KafkaApi {
         let deletes = config.config_operation == AlterableConfig::DELETE;
         let for_topics = Setting::ALL.iter().find(|setting| setting.broker_name() == Some(name));
         if let Some(setting) = for_topics.filter(|_| broker.is_empty()) {
+            // The majority of the replicas is the highest valid `min.insync.replicas`.
             change.topic_defaults.push(edit(*setting, config, self.majority())?);
         } else if let Some((_, kind, _)) = STORED.iter().find(|(stored, ..)| *stored == name) {
             change.stored.insert(key(broker, name), if deletes { String::new() } else { stored_value(*kind, config)? });
@@ -161,11 +165,13 @@ impl KafkaApi {
             Some(value.to_string())
         }
         let own = &self.settings;
+        // A *data group* is a replicated log of records that only some members have.
         let copies = self.replication_factor(FIRST_DATA_GROUP);
         let fixed = "it is fixed";
         let retention_hours = own.retention_ms.map_or(-1, |ms| ms.saturating_add(3_599_999) / 3_600_000);
         let delay_ms = own.initial_rebalance_delay_ms;
         let timeout_ms = own.transaction_timeout_ms_max;
+        // `max` looks up this member's setting of a limit.
         let connections = self.bridge.gauges().max(limits::CONNECTIONS);
         [
             ("advertised.listeners", List, text(format!("CLIENT://{}", self.advertise)), "use --kafka-advertise"),

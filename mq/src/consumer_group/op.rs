@@ -1,4 +1,6 @@
 //! The operations, queries and replies of the coordinator of consumer groups, and the encoding of the operations.
+//!
+//! The broker's handlers build them, and the coordinator applies each operation with its `Entry`.
 
 use bytes::Bytes;
 
@@ -17,7 +19,7 @@ pub enum Op {
     Join(Join),
     /// Applies a SyncGroup. Answered with [`ConsumerGroupReply::Synced`] or [`ConsumerGroupReply::Wait`].
     Sync(SyncGroupRequest),
-    /// Removes the request's `members`. Its `member_id`, which old versions use instead, is not logged.
+    /// Removes the request's `members`. Old versions send `member_id` instead, which the handler copies there.
     Leave(LeaveGroupRequest),
     /// Stores offsets.
     Commit(OffsetCommitRequest),
@@ -75,7 +77,8 @@ messages! {
 /// A question that any replica answers from its own state.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Query {
-    /// Committed offsets. Partitions without one get -1. The first of its `groups` may name the consumer that asks.
+    /// Committed offsets. Partitions without one get -1. The group is the one in `group_id`. The first
+    /// of `groups` only names the consumer that asks, if any, so that its epoch can be checked (KIP-848).
     Offsets(OffsetFetchRequest),
     /// All groups.
     List,
@@ -207,7 +210,7 @@ impl Wire for Op {
             Self::Leave(body) => writer.variant(3, body),
             Self::Commit(body) => {
                 writer.variant(4, body);
-                // The stored version of the request lacks this field.
+                // `to_stored` writes requests in wire version 9, which no longer has this field.
                 body.retention_time_ms.encode(writer);
             }
             Self::Delete(body) => writer.variant(5, body),

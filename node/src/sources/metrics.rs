@@ -12,6 +12,7 @@ pub(super) struct SourceMetrics(pub(super) Sources);
 #[tonic::async_trait]
 impl Collector for SourceMetrics {
     async fn collect(&self, page: &mut Page, member: Option<(&Header, &Status)>) {
+        // If the reports fail, as when no leader answers in time, this scrape has no metrics of sources.
         if member.is_some_and(|(_, status)| status.role == Role::Leader)
             && let Ok(reports) = self.0.reports().await
         {
@@ -22,6 +23,7 @@ impl Collector for SourceMetrics {
 
 fn export(page: &mut Page, reports: &[Report]) {
     let label = |report: &Report| [("source", report.name.clone())];
+    // `state` returns the name of the state and its reason.
     let states = reports.iter().flat_map(|report| {
         Report::STATES.map(|state| {
             let labels = [("source", report.name.clone()), ("state", state.to_owned())];
@@ -33,6 +35,7 @@ fn export(page: &mut Page, reports: &[Report]) {
     let cursors = || reports.iter().filter_map(|report| Some((label(report), report.cursor.as_ref()?)));
     let applied = cursors().map(|(label, cursor)| (label, ConstCounter::new(cursor.applied)));
     page.family("triune_source_applied", "SQL transactions applied", applied);
+    // `rejected` counts all rejections so far. `rejections` below counts those still in the database's table.
     let rejected = cursors().map(|(label, cursor)| (label, ConstCounter::new(cursor.rejected)));
     page.family("triune_source_rejected", "SQL transactions rejected", rejected);
 

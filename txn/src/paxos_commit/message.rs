@@ -3,6 +3,9 @@
 //! Each participant has its own *instance* of consensus, and proposes *prepared* there in ballot 0. An instance without
 //! such a vote is *free*. A *leader* decides a stalled transaction in a higher ballot. The *low-water mark* tells the
 //! receiver that the coordinator's transactions below it are finished. Every message is encoded as one `Fields` record.
+//!
+//! The `digest` functions hash a state for the model checker. `OWN_KINDS` is the first message kind that is not shared
+//! with the other protocols.
 
 use bytes::{Bytes, BytesMut};
 use triune_transport::NodeId;
@@ -12,7 +15,7 @@ use crate::commit::{Base, Digest, Mark, OWN_KINDS, Outcome, TxnId, Wire, WireErr
 
 /// The number of a ballot. Ballot 0 is the participants' own; the others belong to one boot of one leader.
 ///
-/// Only rounds are compared. An acceptor promises one ballot per round.
+/// The protocol compares only rounds, and an acceptor promises one ballot per round. The derived order is for sorting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ballot {
     /// 0 for the participants.
@@ -68,7 +71,8 @@ pub enum Msg {
         mark: Mark,
         participants: Vec<NodeId>,
     },
-    /// Acceptor → coordinator (faster: and participants), phase 2b of ballot 0, all instances in one: prepared.
+    /// Acceptor → coordinator, phase 2b of ballot 0: it has accepted *prepared* in every instance. With the setting
+    /// `faster`, the participants get it too, and learn the outcome one message earlier.
     Accepted { txn: TxnId },
     /// Any site → leader: requests a decision.
     Resolve {
@@ -127,7 +131,7 @@ pub enum Msg {
 }
 
 impl Msg {
-    /// Returns the message's transaction, or the first one of a batch.
+    /// Returns the message's transaction, or the first one of a `Base::Collect`, which has several.
     pub(super) fn txn(&self) -> Option<TxnId> {
         match self {
             Self::Base(base) => base.txn(),

@@ -10,6 +10,9 @@
 //! ```text
 //! absent ─ start ─▶ running ─ stop ─▶ stopped ─ an operator resumes ─▶ resumed ─ start, adopting the mark ─▶ running
 //! ```
+//!
+//! A *call* is a row that describes an operation on one of Triune's stores. The reader *claims* a database by writing
+//! the cursor's `owner` into its mark.
 
 use super::outbox::Mark;
 
@@ -26,7 +29,8 @@ pub struct Cursor {
     /// can no longer be recognized.
     #[prost(uint64, tag = "3")]
     pub floor: u64,
-    /// A mark that an operator has accepted, although it proves nothing. All kept ids are deleted from such a database.
+    /// A mark that an operator has accepted, although it proves nothing. The outbox rows of all kept ids are deleted
+    /// from any database that shows it. It is cleared when `floor` next rises, because ids are then forgotten.
     #[prost(message, optional, tag = "4")]
     pub adopted: Option<Mark>,
     /// Why the source has stopped.
@@ -44,7 +48,7 @@ pub struct Cursor {
 }
 
 impl Cursor {
-    /// Returns the mark of a database that has nothing left of any batch.
+    /// Returns the mark that the reader writes when it deletes the rows of all applied batches.
     pub(super) fn mark(&self) -> Mark {
         Mark { cluster: Some(self.owner.clone()), batch: self.batch }
     }
@@ -56,7 +60,8 @@ impl Cursor {
     /// Returns the batch after which a database with this mark may still have rows.
     pub(super) fn settled_until(&self, mark: &Mark) -> Result<u64, Conflict> {
         match &mark.cluster {
-            // An adopted mark says nothing about what was deleted. Batch 0 makes the caller delete all kept ids.
+            // An adopted mark says nothing about what was deleted. Batch 0 makes the caller delete the rows of all
+            // kept ids.
             _ if self.adopted.as_ref() == Some(mark) => Ok(0),
             Some(other) if *other != self.owner => Err(Conflict::Foreign { other: other.clone() }),
             _ if mark.batch > self.batch => Err(Conflict::Ahead { mark: mark.batch, cursor: self.batch }),

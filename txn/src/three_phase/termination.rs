@@ -10,8 +10,9 @@
 //!                                                                 │
 //!                        leads: StateReq ── all answer or are dead ──▶ the rule
 //!                                                                 │
-//!                 somebody decided: the same ◀── nobody pre-committed: abort ── somebody pre-committed:
-//!                                                                 PreCommit to who waits ── acknowledged ──▶ commit
+//!                                                                 ├─ somebody decided: the same
+//!                                                                 ├─ nobody pre-committed: abort
+//!                                                                 └─ else: PreCommit to who waits, then commit
 //! ```
 //!
 //! | rule (7.5) | among operational participants | does |
@@ -50,7 +51,7 @@ pub(super) struct Termination {
     pub(super) recovered_states: BTreeMap<Address, State>,
     /// Set while this participant is the backup coordinator.
     pub(super) lead: Option<Lead>,
-    /// The write that makes this state durable.
+    /// The write that makes this state durable. Messages that reveal the state wait for it.
     pub(super) after: IoSeq,
 }
 
@@ -71,6 +72,7 @@ pub(super) enum Stage {
 }
 
 /// How a backup coordinator treats the participants that have not answered.
+/// `participant.rs` chooses, by the number of attempts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Silent {
     Awaited,
@@ -151,6 +153,7 @@ impl Termination {
         is_total.then_some(Outcome::commit_if(is_committable))
     }
 
+    /// Hashes the state, so that the model checker recognizes one that it has seen.
     pub(super) fn digest(&self, journal: &Journal, to: &mut Digest<'_>) {
         to.u64(self.state as u64);
         to.u64(u64::from(self.rank.0));
@@ -166,6 +169,7 @@ impl Termination {
             None => {}
             Some(Stage::Asking(reported)) => to.unordered(reported, |to, (node, state)| {
                 to.node(*node);
+                // `State` is 0 or 1, so 2 is free for a crashed participant.
                 to.u64(state.map_or(2, |state| state as u64));
             }),
             Some(Stage::PreCommitting(waiting)) => {

@@ -12,6 +12,8 @@
 //!
 //! Deleting a collection or emptying a database leaves its rows on disk for a while. Such rows are *dead*. Loading
 //! skips them, and the *garbage* lists them for deletion by later flushes.
+//!
+//! `TABLES` counts the clients' databases and two hidden ones. Each is one hash table.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -58,7 +60,9 @@ struct Header {
 pub(crate) struct Figures {
     database_bytes: PerDatabase<u64>,
     volatile: PerDatabase<u64>,
+    /// The limit on a write's *work*, an estimate of the time for which it holds up the log.
     work_max: u64,
+    /// The time of day minus the log's clock.
     day_offset_ms: Option<i64>,
 }
 
@@ -76,6 +80,7 @@ impl Keyspace {
     pub(crate) fn with_journal(seed: u64, digest: u64) -> Self {
         let mut keyspace = Self::new(seed);
         keyspace.accounting.journal = Some(Journal::new(digest, 0));
+        // Collects the *ready* keys, at which a blocked command may continue, and the keyspace notifications.
         keyspace.track_ready(true);
         keyspace.report_events(super::EventClasses::DURABLE);
         keyspace
@@ -119,7 +124,8 @@ impl Keyspace {
             policy: self.logged_policy().evicts().then(|| self.logged_policy().to_string()),
         };
 
-        // These rows were encoded when they changed. What follows is encoded now, so it is newer and must come later.
+        // The journal encodes rows when they change, until it is full. It only notes later ones, which are encoded now:
+        // they are newer and must come later.
         for (key, value) in journal.rows {
             take(key, value);
         }
@@ -228,6 +234,7 @@ impl RowLoader {
             return Ok(false);
         };
         let record = Record { string: Vec::new(), ..Record::decode(value).map_err(|_| FormatError("record"))? };
+        // This is the opposite of `is_dead` in `add`, because versions start at 1.
         if record.version > keyspace.accounting.cleared_at[*db] {
             keyspace.restore(*db, record.to_entry(keyspace.hasher, name)?)?;
         }

@@ -2,6 +2,9 @@
 //!
 //! Any other set lists its members in the order of their hashes. A member is saved as a *row* with its name and an
 //! empty value.
+//!
+//! An `Edit` is write access that records the changed rows for the next flush, unless it is `unrecorded`. The `short`
+//! hash has 32 bits. Its seed is part of the replicated state, so all replicas have the same order.
 
 use super::{Collection, Edit, Row};
 use crate::model::error::FormatError;
@@ -121,4 +124,5 @@ fn row(name: &[u8]) -> Row {
 
 /// Redis' `set-max-intset-entries`.
 const SMALL_LEN_MAX: usize = 512;
+/// The fixed number of bytes that a member is charged in addition to its name.
 const MEMBER_OVERHEAD: usize = 40;

@@ -9,6 +9,10 @@
 //!    commands until it knows the cluster's time.
 //! 3. A batch is proposed in the term in which it was gathered, or not at all.
 //! 4. The sender of a command that is not logged gets a rejection. If that is lost, the sender repeats the command.
+//!
+//! The edge has a *lane* for each group, which sends and repeats its commands. *Log time* is the cluster's measure of
+//! elapsed time, and the *day offset* is the time of day minus log time. A command's *sections* are payloads that are
+//! logged beside its encoded operations.
 
 use std::collections::VecDeque;
 
@@ -76,11 +80,14 @@ impl Order {
         prepared_in: Option<Epoch>,
     ) {
         let Envelope { group, id, needs_prepare, .. } = command.envelope;
+        // This member has no replica of the group. It sends no rejection, so the sender repeats the command later.
         let Some(slot) = self.slots.get_mut(&group) else { return };
         // A prepared command is valid only in the term of its preparation. Any other needs only the current leadership.
         let leads = slot.role.leads_in(prepared_in.unwrap_or(slot.role.epoch));
         let time = match self.clocks.get() {
             Some(clock) if leads => clock.at(turn.now),
+            // The stores need no `Dropped` here. A command is prepared only once the clock runs, and the clock never
+            // stops. So a prepared command gets here only after its term, whose end drops all preparations.
             _ => return self.reject(group, from, id, Rejection::NotLeader),
         };
         if needs_prepare && prepared_in.is_none() {
@@ -88,8 +95,8 @@ impl Order {
         }
         // A *probe* is a command without effect on the stores. It can name an index of group 0, which has the member
         // table. A leader must have applied that index before it changes this group's voters, or an old table could
-        // revert a change. That holds for everything behind the probe in the log, so it counts from now on and not from
-        // the commit.
+        // revert a change. So a leader that moves its group to other members proposes such a probe. A change of voters
+        // may be appended after the probe before that commits, so the index counts from now on.
         if let Ok(Some(ControlOp::Probe(probe))) = ControlOp::decode(&command.head) {
             slot.table_index_min = slot.table_index_min.max(Index(probe.table_index_min));
         }
@@ -133,6 +140,8 @@ impl Order {
     }
 
     /// Rejects the gathered commands, because their term is over.
+    /// The reads stay for `submit`, because they belong to no term. `batch_bytes` stays too, which at worst submits the
+    /// next batch early.
     pub(super) fn reject_batch(&mut self, group: GroupId) {
         let Some(proposals) = self.slots.get_mut(&group).map(|slot| &mut slot.proposals) else { return };
         let batch = std::mem::take(&mut proposals.batch);

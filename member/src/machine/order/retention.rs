@@ -32,6 +32,7 @@ struct History {
 }
 
 impl Retention {
+    /// `keep_bytes` is the log's size limit, or 0 if only the number of entries is bounded.
     pub(super) const fn new(keep_bytes: u64) -> Self {
         let keep_bytes = if keep_bytes == 0 { KEEP_BYTES_DEFAULT } else { keep_bytes };
         Self { step_bytes: keep_bytes / STEPS as u64, applied_bytes: 0, groups: BTreeMap::new() }
@@ -61,6 +62,7 @@ impl Retention {
         if self.applied_bytes < self.step_bytes {
             return;
         }
+        // The excess is dropped: a call makes at most one step, however much it applies.
         self.applied_bytes = 0;
         for (group, History { durable, catch_up_steps }) in &mut self.groups {
             release(*group, if *catch_up_steps > 0 { durable[CATCH_UP_STEPS - 1] } else { durable[STEPS - 1] });

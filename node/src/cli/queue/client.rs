@@ -105,6 +105,7 @@ impl Client {
                 }
             }
 
+            // One member that hangs uses up a whole `TIMEOUT`. Twice that leaves time to try another.
             if began.elapsed() > 2 * TIMEOUT && !refused.is_empty() {
                 return Err(refused.remove(0).1);
             }
@@ -171,7 +172,8 @@ impl Client {
         Ok((topic, addrs))
     }
 
-    /// Sends all further requests to the member that coordinates the consumer groups. No other member lists them.
+    /// Sends all further requests to the controller. Unlike in Kafka, it lists all consumer groups, and no other
+    /// member lists any.
     pub(super) fn move_to_coordinator(&mut self) -> anyhow::Result<()> {
         let cluster = self.call(&MetadataRequest { topics: Some(Vec::new()), ..Default::default() })?;
         let leader = cluster.brokers.iter().find(|broker| broker.node_id == cluster.controller_id);
@@ -220,6 +222,8 @@ impl Client {
     }
 
     /// Sends a request to the member in use. If that fails, it connects to each known member in turn.
+    /// The failed attempt may have taken effect. A repeated CreateTopics then reports that the topic exists, and a
+    /// repeated Produce relies on its sequence numbers to be discarded.
     fn exchange(&mut self, request: &[u8]) -> anyhow::Result<Vec<u8>> {
         if let Some(stream) = &mut self.stream {
             if let Ok(response) = round_trip(stream, request) {
@@ -276,11 +280,11 @@ pub(super) fn check(code: ErrorCode, message: Option<String>) -> anyhow::Result<
 
 /// Greets the member, and logs in with SASL PLAIN (RFC 4616). A refusal has the kind `PermissionDenied`.
 fn log_in(mut stream: Stream, login: Option<(&str, &str)>) -> io::Result<Stream> {
-    // `ApiVersions` comes first, as with other clients. Without it, a member may take the client for kafkajs, and
-    // refuse a Fetch.
+    // `ApiVersions` comes first, as with other clients. Without it, a member takes a connection with only Fetches
+    // for kafkajs, and fails one Fetch after a member's death to make that client look for its coordinator.
     round_trip(&mut stream, &encode(&ApiVersionsRequest::default()))?;
     let Some((user, password)) = login else { return Ok(stream) };
-    // What follows a colon is probably a password.
+    // What follows a colon is probably a password, so it is kept out of the error text.
     let name = user.split(':').next().unwrap_or_default();
     let refused =
         |reason| io::Error::new(io::ErrorKind::PermissionDenied, format!("cannot log in as {name}: {reason}"));

@@ -39,6 +39,7 @@ enum Action {
     Alter {
         topic: String,
         /// New number of partitions. It changes which partition a key belongs to
+        // Partitions and settings need two requests, of which only one might succeed.
         #[arg(long, value_name = "COUNT", conflicts_with_all = ["set", "reset"])]
         partitions: Option<u16>,
         /// Override a setting. Can be repeated
@@ -135,6 +136,7 @@ fn settings(client: &mut Client, name: &str) -> anyhow::Result<Listing<2>> {
 fn delete(client: &mut Client, name: &str) -> anyhow::Result<String> {
     let request = DeleteTopicsRequest { topics: Vec::new(), topic_names: vec![name.into()], timeout_ms: 10_000 };
     for result in client.call(&request)?.responses {
+        // Only the code is reported, although the response has a field for a message.
         if result.error_code != ErrorCode::NONE {
             bail!("cannot delete topic {name}: {}", result.error_code);
         }
@@ -144,6 +146,7 @@ fn delete(client: &mut Client, name: &str) -> anyhow::Result<String> {
 
 fn list(client: &mut Client) -> anyhow::Result<Listing<2>> {
     let mut listing = Listing::new(["TOPIC", "PARTITIONS"]);
+    // The default request has no list of topics, which asks for all.
     for topic in client.call(&MetadataRequest::default())?.topics {
         listing.push([topic.name.into(), topic.partitions.len().into()]);
     }

@@ -44,12 +44,15 @@ enum Start {
 
 pub(crate) fn xread(cx: &mut Context, args: Args) -> Result {
     let read = Read::parse(args, cx.command.is_write)?;
+    // `has_blocked` is true in a later attempt of this command. `awaited` is a lookup that then treats a value of
+    // another type as missing.
     if let Some(group) = read.group.filter(|_| cx.db.has_blocked()) {
         // The command has waited, and its stream or group may have been deleted meanwhile.
         for key in read.keys {
             cx.db.awaited::<Stream>(key)?.ok_or(KEY_GONE)?.groups().get(group).ok_or(GROUP_GONE)?;
         }
     }
+    // `limit_repeats` refuses a request that repeats keys many times, because each repeat reads the stream again.
     let starts =
         limit_repeats(read.keys)?.iter().zip(read.ids).map(|(key, id)| read.start(cx.db.awaited(key)?, key, id));
     let starts = starts.collect::<Result<Vec<_>>>()?;
@@ -151,6 +154,7 @@ impl<'a, 'b> Read<'a, 'b> {
             (None, b"$") => Ok(Start::After(stream.map_or(Id::MIN, |stream| stream.header().last_id))),
             (None, b"+") => {
                 let last = stream.and_then(|stream| stream.entries().keys().next_back());
+                // No entry has the ID 0-0, so this cannot underflow.
                 Ok(Start::After(last.map_or(Id::MIN, |id| Id(id.0 - 1))))
             }
             (None, b">") => Err(UNDELIVERED_WITHOUT_GROUP),
@@ -195,6 +199,7 @@ impl<'a, 'b> Read<'a, 'b> {
             let count = match start {
                 Start::Undelivered if !self.no_ack => 1,
                 Start::Pending(_) if stream.entries().contains_key(id) => {
+                    // Not expected to fail: the IDs are from the consumer's pending entries, which the group lists too.
                     let Some(earlier) = stream.groups().get(group).and_then(|group| group.pending.get(id)) else {
                         return;
                     };
@@ -241,8 +246,8 @@ fn timeout_ms(arg: &[u8]) -> Result<u64> {
     ms.try_into().or(Err(Error::new("ERR timeout is negative")))
 }
 
-/// Where the estimate of an `XREADGROUP` stops counting. Without a count, the estimate would assume the whole stream,
-/// and could refuse a moderate backlog in a long one. So this is more than the default limit on work allows anyway.
+/// Where the estimate of an `XREADGROUP` stops counting. Beyond it, the estimate assumes the whole stream, and may
+/// refuse the command. The value is so high that the default limit on work would refuse that many deliveries anyway.
 const DELIVERIES_COUNTED_MAX: usize = 1 << 19;
 const KEY_GONE: Error = Error::new("UNBLOCKED the stream key no longer exists");
 const GROUP_GONE: Error = Error::new("NOGROUP the consumer group this client was blocked on no longer exists");

@@ -39,6 +39,7 @@ pub(super) enum Request {
 }
 
 fn ask_host(Args { lua, values, .. }: Args<'_>, request: Request) -> Result<MultiValue> {
+    // Fails if the script was stopped, as by `SCRIPT KILL`, or if a library takes too long to load.
     check_stop(lua)?;
     state(lua).request = Some((request, values));
     let host = state(lua).host.clone().expect("Lua code runs only with a host");
@@ -82,6 +83,7 @@ fn words(values: MultiValue, buffer: &mut Vec<u8>) -> std::result::Result<Vec<&[
     for value in values {
         let start = buffer.len();
         match (as_number(&value), value) {
+            // A script can pass one long string many times, and these copies are outside Lua's limited heap.
             _ if start > HEAP_BYTES_MAX => return Err(OUT_OF_MEMORY),
             (Some(number), _) => with_float_text(number, |text| buffer.extend_from_slice(text)),
             (_, Value::String(text)) => buffer.extend_from_slice(&text.as_bytes()),
@@ -130,10 +132,12 @@ fn with_error_code(text: &[u8]) -> Vec<u8> {
     while let [rest @ .., b'\r' | b'\n'] = text {
         text = rest;
     }
+    // As in Redis, the first of several words is the error code. A single word gets the code `ERR`.
     if text.contains(&b' ') { text.to_vec() } else { [b"ERR ", text].concat() }
 }
 
 fn set_protocol(args: Args<'_>) -> Result<MultiValue> {
+    // Argument 0, or the value 0 if it is nil.
     let protocol = match args.integer_or(0, 0) {
         _ if args.values.len() != 1 => return Err(raise("ERR redis.setresp() requires one argument.")),
         Ok(2) => Protocol::Resp2,
@@ -147,6 +151,7 @@ fn set_protocol(args: Args<'_>) -> Result<MultiValue> {
 /// `redis.set_repl` only checks its argument. Every durable write is logged, because replicas must not differ.
 fn set_replication(args: Args<'_>) -> Result<MultiValue> {
     match args.integer_or(0, 0) {
+        // The function takes one argument. The wrong number in the text is Redis' own.
         _ if args.values.len() != 1 => Err(raise("ERR redis.set_repl() requires two arguments.")),
         Ok(0..=3) => Ok(MultiValue::new()),
         _ => Err(raise("ERR Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE.")),

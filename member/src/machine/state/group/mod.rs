@@ -16,6 +16,10 @@
 //! are the state on disk, and a *flush* writes the changed ones. A *turn* is one run of the member over its waiting
 //! inputs. A *data group* has replicas on only some members, and its leader informs the others by *gossip*, outside the
 //! log.
+//!
+//! The *edge* is the machine that keeps the clients' calls. It has a *lane* for each group, which sends commands to
+//! that group's leader. A *read* is answered from this replica, and a *question* only by the leader. The mark also has
+//! the *chain*, a running hash of the results that no store's digest covers.
 
 mod apply;
 mod leader;
@@ -85,7 +89,8 @@ pub(crate) struct Group {
     pub(super) role: RoleState,
     /// This member leads, and has applied everything that its log held when it was elected.
     pub(super) established: bool,
-    /// What the keeper of the cluster's clocks was last told: the offset of the time of day, and `established`.
+    /// What the order machine, which runs the replicas and keeps the cluster's clocks, was last told: the time of day
+    /// minus the log time, and `established`.
     time_reported: (i64, bool),
     /// The entry that is half applied.
     paused: Option<RunningEntry>,
@@ -174,10 +179,12 @@ impl Group {
         self.follow_move(turn);
     }
 
+    /// Lets the stores finish the turn. Call it inside `run`, which executes their effects.
     pub(super) fn end_turn(&mut self) -> Result<(), Fatal> {
         self.stores.turn(&mut self.outbox).map_err(|error| Fatal::of_store(&error, self.id))
     }
 
+    /// Lends out the stores. Call it inside `run`, which executes their effects.
     pub(super) fn with_stores(&mut self, call: impl FnOnce(&mut Stores, &mut Outbox)) {
         call(&mut self.stores, &mut self.outbox);
     }
@@ -248,6 +255,7 @@ impl Group {
                 Effect::Prepared(id, op) => self.on_prepared(turn, id, op),
                 Effect::Flush { urgent } => self.flush.request(if urgent { Urgency::Soon } else { Urgency::Early }),
                 Effect::Offload(job) => turn.output(Output::Offload { group: self.id, job }),
+                // Only a data group has a replica ID in `moving`.
                 Effect::Publish(gossip) if self.established && self.moving.replica.is_some() => {
                     turn.queues.edge.push_back(ToEdge::Report(self.id, GossipUpdate::Published(gossip)));
                 }

@@ -3,11 +3,11 @@
 use std::io::{self, Write as _};
 use std::ops::Range;
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use clap::{ArgGroup, Args, Subcommand};
 use triune_mq::wire::{
     AlterableConfig, CreatableTopic, CreatableTopicConfig, CreatePartitionsRequest, CreatePartitionsTopic,
-    CreateTopicsRequest, DeleteTopicsRequest, DescribeConfigsRequest, DescribeConfigsResource, ErrorCode,
+    CreateTopicsRequest, DeleteTopicsRequest, DescribeConfigsRequest, DescribeConfigsResource,
     IncrementalAlterConfigsRequest, IncrementalAlterConfigsResource, MetadataRequest, RESOURCE_TOPIC,
 };
 
@@ -136,10 +136,7 @@ fn settings(client: &mut Client, name: &str) -> anyhow::Result<Listing<2>> {
 fn delete(client: &mut Client, name: &str) -> anyhow::Result<String> {
     let request = DeleteTopicsRequest { topics: Vec::new(), topic_names: vec![name.into()], timeout_ms: 10_000 };
     for result in client.call(&request)?.responses {
-        // Only the code is reported, although the response has a field for a message.
-        if result.error_code != ErrorCode::NONE {
-            bail!("cannot delete topic {name}: {}", result.error_code);
-        }
+        check(result.error_code, result.error_message).with_context(|| format!("cannot delete topic {name}"))?;
     }
     Ok(format!("deleted topic {name}"))
 }

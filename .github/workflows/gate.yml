@@ -27,6 +27,6 @@ jobs:
           rustup component add clippy rustfmt
           scripts/install-debian python3-pip python3-venv
       - run: .ci/run
-      - name: Once a day, the tests that are too slow for the gate
+      - name: Once a day, what is too slow for the gate
         if: github.event_name == 'schedule'
-        run: .ci/long slow_tests
+        run: .ci/long docs slow_tests

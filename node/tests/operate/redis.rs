@@ -296,12 +296,16 @@ fn the_cache_serves_again_after_a_failed_leadership_transfer() {
 fn a_durable_command_that_runs_for_seconds_causes_no_election() {
     let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &[BOTH_CLASSES, "--cache-work-max=1000000000"]);
     let mut redis = Redis::connect(&cluster.redis_addrs()[owner(&cluster)]);
-    redis.call("SET witness 1;SELECT 8;SETRANGE a 1999 x");
-    let (mut count, mut took) = (1, Duration::ZERO);
+    // One `LCS` of this string costs more than a turn's budget, so the member moves it to another thread. A shorter
+    // one would run within a turn, which takes 20 ms when optimised, but can outlast the election timeout when not.
+    redis.call("SET witness 1;SELECT 8;SETRANGE a 2499 x");
+    let mut count = 1;
+    let mut took = Duration::ZERO;
     while took < Duration::from_millis(2500) {
         let started = Instant::now();
-        assert!(redis.call(&format!("MULTI;DEL b;{}EXEC", "LCS a a LEN;".repeat(count))).ends_with(":2000"));
-        (count, took) = (count + count / 2 + 1, started.elapsed());
+        assert!(redis.call(&format!("MULTI;DEL b;{}EXEC", "LCS a a LEN;".repeat(count))).ends_with(":2500"));
+        took = started.elapsed();
+        count += count / 2 + 1;
     }
     assert_eq!(redis.call("SELECT 0;GET witness"), "+OK $1 1", "an election empties database 0");
 }

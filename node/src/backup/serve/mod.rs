@@ -208,7 +208,8 @@ impl Backup {
             sleep(POLL_INTERVAL).await;
             self.check_rights()?;
         }
-        Err(Status::resource_exhausted("etcdserver: backup cancelled because the member's disk is filling up"))
+        // A disk can also fill between two polls. The store then drops the view, and `failed` begins with the same words.
+        Err(Status::resource_exhausted("etcdserver: cannot back up this member: its disk is filling up"))
     }
 
     /// Fails unless the client has the role `root`, or authentication is off.

@@ -92,9 +92,9 @@ impl Rows {
     }
 
     /// Lists the rows whose keys begin with `prefix`, in the order of their keys. An empty prefix lists all.
-    pub fn scan<'a>(&'a self, prefix: &'a [u8]) -> impl Iterator<Item = (&'a Bytes, &'a Bytes)> {
-        let from_prefix = self.map.range::<[u8], _>((Included(prefix), Unbounded));
-        from_prefix.take_while(move |(key, _)| key.starts_with(prefix))
+    pub fn scan(&self, prefix: impl AsRef<[u8]>) -> impl Iterator<Item = (&Bytes, &Bytes)> {
+        let from_prefix = self.map.range::<[u8], _>((Included(prefix.as_ref()), Unbounded));
+        from_prefix.take_while(move |(key, _)| key.starts_with(prefix.as_ref()))
     }
 
     fn set(&mut self, key: Bytes, value: Bytes) -> Option<Bytes> {

@@ -415,7 +415,7 @@ impl KafkaApi {
             ..Default::default()
         };
         let to_wire = |Aborted { producer_id, first_offset, .. }| AbortedTransaction { producer_id, first_offset };
-        match result {
+        match result.map(Fetched::without_ended_aborts) {
             Ok(Fetched { high_watermark, last_stable_offset, aborted, log_start_offset, records }) => {
                 FetchPartitionResponse {
                     high_watermark,

@@ -12,7 +12,7 @@
 //! 1. The result starts with the batch that contains the offset, so it may include earlier records.
 //! 2. Partitions use up the request's limit in their order. The first batch of the result may exceed both limits.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use triune_transport::Nanos;
@@ -22,7 +22,7 @@ use super::partition::Cursor;
 use super::plan::{Plan, Store};
 use super::rows::PartitionId;
 use super::tier::Extents;
-use crate::{Aborted, Batch, Block, QueueError};
+use crate::{Aborted, Batch, Block, CommittedFilter, QueueError};
 
 /// A consumer's request for records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -60,7 +60,7 @@ pub struct Fetched {
     /// All Kafka transactions below this offset have ended.
     pub last_stable_offset: i64,
     /// With `read_committed`, the aborted transactions among the records. The consumer must skip their batches, as
-    /// [`CommittedFilter`](crate::CommittedFilter) does.
+    /// [`CommittedFilter`] does.
     pub aborted: Vec<Aborted>,
     /// The partition's lowest offset.
     pub log_start_offset: i64,
@@ -72,6 +72,35 @@ impl Fetched {
     /// Splits the records into their batches.
     pub fn batches(&self) -> impl Iterator<Item = Batch> {
         self.records.iter().cloned().flat_map(Batch::split)
+    }
+
+    /// Removes the aborted transactions whose markers are among the records, together with their batches.
+    ///
+    /// A consumer ends an entry of `aborted` at its marker. But librdkafka 2.16 skips a marker below its position, and
+    /// then drops the producer's later batches although they are committed. Its position is past the start of a
+    /// response if the partition has moved to another broker and back while the request waited. Kafka fails such a
+    /// request by its leader epoch, but here any member answers. What remains in the list has no marker to miss.
+    pub(crate) fn without_ended_aborts(mut self) -> Self {
+        if self.aborted.is_empty() {
+            return self;
+        }
+        let markers = self.batches().filter(|batch| batch.view().is_marker());
+        let last_markers: BTreeMap<_, _> =
+            markers.filter_map(|marker| Some((marker.transaction()?.producer_id, marker.base_offset()))).collect();
+        let has_ended = |it: &mut Aborted| last_markers.get(&it.producer_id).is_some_and(|at| *at > it.first_offset);
+        let ended: Vec<_> =
+            self.aborted.extract_if(.., has_ended).map(|it| (it.producer_id, it.first_offset)).collect();
+        if ended.is_empty() {
+            return self;
+        }
+
+        // The filter drops markers too. The last batch stays in any case, so that the consumer's position passes it.
+        let mut filter = CommittedFilter::new(ended);
+        let mut batches: Vec<_> = self.batches().collect();
+        let last = batches.pop();
+        batches.retain(|batch| filter.accepts(batch));
+        self.records = batches.iter().chain(&last).map(|batch| batch.bytes().clone()).collect();
+        self
     }
 }
 

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use triune_mq::testing::wire::*;
 use triune_mq::wire::*;
-use triune_mq::{Batch, Sequence, partition_for_key};
+use triune_mq::{Batch, CommittedFilter, Sequence, partition_for_key};
 
 use super::client::{Client, batch, fetch, produce, record};
 use crate::harness::{Cluster, Server, until};
@@ -97,6 +97,33 @@ fn a_branch_reports_each_partitions_own_error() {
     assert_eq!(client.call(&add).topics[0].partitions[0].error_code, ErrorCode::KAFKA_STORAGE_ERROR);
 }
 
+/// librdkafka ignores the markers below its position, which may be anywhere in the response to a late request.
+#[test]
+fn a_consumer_that_skips_the_start_of_a_response_still_gets_the_committed_records_and_no_others() {
+    let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &[]);
+    let addr = &cluster.kafka_addrs()[0];
+    let client = &mut Client::connect(addr);
+    client.create("t");
+    let (mut producer, mut other) = (Producer::new(addr, "p", 600_000), Producer::new(addr, "other", 600_000));
+    for (value, commits) in [("aborted", false), ("committed", true)] {
+        producer.send(value).unwrap();
+        producer.sequence.epoch = producer.end(commits).unwrap();
+        producer.sequence.first = 0;
+    }
+    // This abort's marker is behind the last stable offset, so the consumer has to be told of it.
+    assert_eq!([producer.send("aborted later"), other.send("open")], [Ok(4), Ok(5)]);
+    producer.end(false).unwrap();
+    let fetched = until("it is stable", || Some(read_committed(client)).filter(|it| it.last_stable_offset == 5));
+
+    let aborted = fetched.aborted_transactions.unwrap();
+    for position in 0..=2 {
+        let mut filter = CommittedFilter::new(aborted.iter().map(|it| (it.producer_id, it.first_offset)));
+        let batches = fetched.records.0.iter().cloned().flat_map(Batch::split);
+        let read = batches.filter(|batch| batch.base_offset() >= position && filter.accepts(batch));
+        assert_eq!(Vec::from_iter(read.map(|batch| batch.base_offset())), [2], "from {position}");
+    }
+}
+
 /// Kills the member `leader` on the way.
 pub(super) fn commit_abort_fence_and_time_out(cluster: &mut Cluster, leader: usize) {
     let addr = &std::env::var("KAFKA_REFERENCE").unwrap_or_else(|_| cluster.kafka_addrs().remove((leader + 1) % 3));
@@ -125,7 +152,11 @@ pub(super) fn commit_abort_fence_and_time_out(cluster: &mut Cluster, leader: usi
 
     let fetched = read_committed(client);
     assert_eq!((fetched.last_stable_offset, fetched.high_watermark), (6, 6));
-    assert!(fetched.aborted_transactions.unwrap().iter().map(|aborted| aborted.first_offset).eq([1, 4]));
+    if std::env::var_os("KAFKA_REFERENCE").is_none() {
+        // Both aborts have ended, so only the committed record and the last marker are sent.
+        assert_eq!(fetched.aborted_transactions.unwrap(), []);
+        assert!(fetched.records.0.into_iter().flat_map(Batch::split).map(|batch| batch.base_offset()).eq([0, 5]));
+    }
     let consumed = Command::new(env!("CARGO_BIN_EXE_triune")).args(["consume", "t", "-b", addr]).output().unwrap();
     assert!(consumed.status.success() && consumed.stdout == b"committed\n", "{consumed:?}");
 }

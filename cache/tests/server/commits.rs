@@ -182,3 +182,116 @@ fn a_member_that_does_not_know_the_classes_yet_holds_a_commit_instead_of_refusin
     let conn = cluster.connect(1);
     cluster.check(conn, "MULTI;TXN.ONCE id 9;APPEND k v;EXEC", "+OK +QUEUED +QUEUED");
 }
+
+const ABORTED: &str = "-EXECABORT Transaction discarded because of: ";
+
+#[test]
+fn txn_exec_commits_like_multi_and_exec() {
+    let mut cluster = Cluster::new();
+    let conn = cluster.connect(1);
+    let body = "TXN.EXEC 3 TXN.ONCE id 9 2 DEL a 2 SELECT 8 1 PING 2 INCR b 4 MQ.PRODUCE t k v";
+    cluster.commit(conn, body, failed_guard);
+    cluster.expect(conn, "*-1");
+
+    let request = cluster.commit(conn, body, echo);
+    assert_eq!(describe(&request), "0 TXN.ONCE id 9; 0 DEL a; 8 INCR b; 8 MQ.PRODUCE t k v");
+    cluster.expect(conn, "*6 +TXN.ONCE +DEL +OK +PONG +INCR +MQ.PRODUCE");
+    assert_eq!(describe(&cluster.commit(conn, "TXN.EXEC 2 KV.GET k", echo)), "8 KV.GET k", "SELECT lasts");
+    cluster.expect(conn, "*1 +KV.GET");
+    cluster.check(conn, "EXEC", "-ERR EXEC without MULTI");
+}
+
+#[test]
+fn txn_exec_takes_keys_of_any_slots_at_any_member_and_port() {
+    let mut cluster = Cluster::new();
+    for (member, mode) in [(0, Mode::Standalone), (1, Mode::Standalone), (0, Mode::Cluster), (1, Mode::Cluster)] {
+        let conn = cluster.connect_as(member, mode);
+        cluster.check(conn, "TXN.EXEC 3 SET a 1 2 INCR b 3 DEL a b;PING", "*3 +OK :1 :2 +PONG");
+    }
+
+    let conn = cluster.connect_as(1, Mode::Cluster);
+    cluster.check(conn, "TXN.EXEC 3 MOVE a 1", &format!("{ABORTED}ERR MOVE is not allowed in cluster mode"));
+    cluster.commit(conn, "TXN.EXEC 3 TXN.ONCE id 9 2 DEL a 2 DEL b", echo);
+    cluster.expect(conn, "*3 +TXN.ONCE +DEL +DEL");
+    cluster.send(conn, "COMMAND INFO txn.exec");
+    assert!(cluster.output(conn).contains(" :1 :1 :1 "), "some cluster clients need a key to choose a member");
+}
+
+#[test]
+fn a_malformed_txn_exec_gets_one_error_and_changes_nothing() {
+    let mut cluster = Cluster::new();
+    let conn = cluster.connect(0);
+    for (rest, reason) in [
+        ("GET k", "ERR expected the number of words of the next command, but found 'GET'"),
+        ("0 PING", "ERR expected the number of words of the next command, but found '0'"),
+        ("-1 PING", "ERR expected the number of words of the next command, but found '-1'"),
+        ("3 GET k", "ERR the count 3 exceeds the number of words after it, 2"),
+        ("1", "ERR the count 1 exceeds the number of words after it, 0"),
+        ("1 GET", "ERR wrong number of arguments for 'get' command"),
+        ("1 NOTHING", "ERR unknown command 'NOTHING'"),
+        ("1 EXEC", "ERR 'exec' is not allowed inside TXN.EXEC"),
+        ("2 WATCH k", "ERR 'watch' is not allowed inside TXN.EXEC"),
+        ("3 TXN.EXEC 1 PING", "ERR 'txn.exec' is not allowed inside TXN.EXEC"),
+        ("2 AUTH pw", "ERR Command not allowed inside a transaction"),
+    ] {
+        cluster.check(conn, &format!("TXN.EXEC 3 SET k 1 {rest};GET k"), &format!("{ABORTED}{reason} $-1"));
+    }
+    let refused = "+OK -ERR Command not allowed inside a transaction \
+                   -EXECABORT Transaction discarded because of previous errors. $-1";
+    cluster.check(conn, "MULTI;TXN.EXEC 3 SET k 1;EXEC;GET k", refused);
+    assert!(cluster.effects.is_empty());
+}
+
+#[test]
+fn txn_exec_needs_the_rights_to_each_command_and_key() {
+    let mut cluster = Cluster::new();
+    cluster.set_users(true, &[user("a", "~a %W~w +@all -kv.put"), user("reader", "~* +@read +@transaction")]);
+    let [conn, reader] = ["a", "reader"].map(|name| cluster.log_in(1, name));
+    for (rest, reason) in [
+        ("3 SET b 1", "No permissions to access a key"),
+        ("2 GET w", "No permissions to access a key"),
+        ("3 PUBLISH news x", "No permissions to access a channel"),
+        ("3 KV.PUT k v", "User a has no permissions to run the 'kv.put' command"),
+    ] {
+        cluster.check(conn, &format!("TXN.EXEC 3 SET a 1 {rest}"), &format!("{ABORTED}NOPERM {reason}"));
+    }
+    cluster.check(reader, "TXN.EXEC 2 GET a", "*1 $-1");
+
+    // Rights that are lost while the commit is on its way do not turn its reply into an error.
+    cluster.send(conn, "TXN.EXEC 2 KV.GET k");
+    let Some((_, Effect::Commit(call, request))) = cluster.effects.pop() else { panic!("no commit") };
+    assert_eq!(request.by.as_ref().unwrap().name, "a");
+    cluster.set_users(true, &[user("a", "")]);
+    cluster.step(1, Input::Durable(call, echo(&request)));
+    cluster.expect(conn, "*1 +KV.GET");
+}
+
+#[test]
+fn txn_exec_checks_and_ends_the_watches() {
+    let mut cluster = Cluster::new();
+    let (conn, other) = (cluster.connect(1), cluster.connect(0));
+    cluster.check(conn, "WATCH k", "+OK");
+    cluster.check(other, "SET k 1", "+OK");
+    cluster.check(conn, "TXN.EXEC 2 INCR k;TXN.EXEC 2 INCR k", "*-1 *1 :2");
+}
+
+#[test]
+fn a_pause_of_writes_holds_a_txn_exec_only_if_it_writes() {
+    let mut cluster = Cluster::new();
+    let (conn, operator) = (cluster.connect(0), cluster.connect(0));
+    cluster.check(operator, "CLIENT PAUSE 10000 WRITE", "+OK");
+    cluster.check(conn, "TXN.EXEC 2 GET k;TXN.EXEC 2 INCR k", "*1 $-1");
+    cluster.check(operator, "CLIENT UNPAUSE", "+OK");
+    cluster.expect(conn, "*1 :1");
+}
+
+#[test]
+fn monitor_shows_the_commands_of_a_txn_exec_but_not_its_arguments() {
+    let mut cluster = Cluster::new();
+    let (conn, monitor) = (cluster.connect(0), cluster.connect(0));
+    cluster.check(monitor, "MONITOR", "+OK");
+    cluster.send(conn, "TXN.EXEC 2 GET k;TXN.EXEC 2 AUTH secret");
+    cluster.deliver();
+    let shown = cluster.output(monitor);
+    assert!(shown.contains(r#""GET" "k""#) && !shown.contains("secret"), "{shown}");
+}

@@ -9,10 +9,10 @@ use triune_kv::pb::etcdserverpb::{
 use triune_mq::wire::OffsetFetchRequest;
 use triune_mq::{Batch, Record};
 
-use crate::harness::{Cluster, until};
+use crate::harness::{Cluster, Server, until};
 use crate::kafka::client::{Client, fetch};
 use crate::monitoring::metric;
-use crate::redis::{Redis, one_member};
+use crate::redis::{BOTH_CLASSES, Redis, one_member};
 use crate::redis_users::auth;
 use crate::{channel, get, runtime, slots};
 
@@ -174,6 +174,25 @@ fn a_transaction_takes_keys_and_partitions_of_any_group() {
     assert_eq!(exec(&mut redis, body), "*-1");
     assert_eq!(other.call("EXISTS a"), ":0");
     assert_eq!(records(&cluster, "t").len(), 1);
+}
+
+#[test]
+fn txn_exec_takes_keys_of_any_group_on_the_cluster_port_of_every_member() {
+    let cluster = Cluster::start_with(
+        Server::Triune { disk: "real" },
+        &["--groups=3", "--redis-cluster-database=8", BOTH_CLASSES],
+    );
+    // The keys `b`, `c` and `a` go to the groups 0, 1 and 2. Two of the three members follow in each group.
+    until("the slots are spread", || slots::run(&cluster, 0, "slots rebalance").ok());
+    for (member, addr) in cluster.redis_cluster_addrs().iter().enumerate() {
+        let call = |request: &str| Redis::open(addr).map(|mut redis| redis.call(request));
+        let order =
+            format!("TXN.EXEC 3 TXN.ONCE id{member} 600 2 INCR a 2 INCR b 2 INCR c 3 KV.PUT row v 4 MQ.PRODUCE t k v");
+        // An election can refuse an attempt or hide its result. The guard makes it safe to repeat.
+        until("the guard fails", || call(&order).filter(|reply| reply == "*-1"));
+        let read = until("the keys are read", || call("TXN.EXEC 4 MGET a b c").filter(|reply| reply.starts_with('*')));
+        assert_eq!(read, format!("*1 *3{}", format!(" $1 {}", member + 1).repeat(3)));
+    }
 }
 
 #[test]

@@ -349,9 +349,25 @@ impl Clients {
             return Err(conn.abort_multi("wrong number of arguments for 'exec' command"));
         }
         let command = Command::resolve(args)?;
-        let name = command.name;
-        conn.last_command = name;
+        conn.last_command = command.name;
+        self.require_allowed(conn, command, args)?;
 
+        // A command that withholds its output has run, and only waits for the owners. It must not be redirected now.
+        if conn.client.mode == Mode::Cluster && !conn.pending.withholds_output {
+            let slot = slot_of(command, args)?;
+            self.redirect(conn, slot, command.is_write())?;
+        }
+        Ok(command)
+    }
+
+    /// Checks the user's rights to the command, and that the state of the connection and the server allows it.
+    pub(super) fn require_allowed(
+        &mut self,
+        conn: &mut Connection,
+        command: &Command,
+        args: &[&[u8]],
+    ) -> Result<(), Stop> {
+        let name = command.name;
         if self.users.is_outdated && needs_current_users(conn, command, args) {
             self.require_leader(conn)?;
         }
@@ -369,13 +385,7 @@ impl Clients {
             let allowed = "(P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET";
             return Err(format!("ERR Can't execute '{name}': only {allowed} are allowed in this context").into());
         }
-
-        // A command that withholds its output has run, and only waits for the owners. It must not be redirected now.
-        if conn.client.mode == Mode::Cluster && !conn.pending.withholds_output {
-            let slot = slot_of(command, args)?;
-            self.redirect(conn, slot, command.is_write())?;
-        }
-        Ok(command)
+        Ok(())
     }
 
     /// Answers `MOVED` if another member serves the slot. Without a leader, the command first waits for one.

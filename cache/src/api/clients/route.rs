@@ -77,6 +77,12 @@ pub(super) fn group_of_keys(map: &SlotMap, command: &Command, args: &[&[u8]]) ->
 
 /// The slot of all the command's keys, or `None` if it has no keys.
 pub(super) fn slot_of(command: &Command, args: &[&[u8]]) -> Result<Option<u16>, &'static str> {
+    require_one_database(command, args)?;
+    common(command.keys(args).map(slot))
+}
+
+/// Fails if the command reaches a second database, which the cluster port does not show.
+pub(super) fn require_one_database(command: &Command, args: &[&[u8]]) -> Result<(), &'static str> {
     match (command.name, args) {
         ("move", _) => Err("ERR MOVE is not allowed in cluster mode"),
         ("swapdb", _) => Err("ERR SWAPDB is not allowed in cluster mode"),
@@ -85,7 +91,7 @@ pub(super) fn slot_of(command: &Command, args: &[&[u8]]) -> Result<Option<u16>, 
         {
             Err("ERR Copying to another database is not allowed in cluster mode")
         }
-        _ => common(command.keys(args).map(slot)),
+        _ => Ok(()),
     }
 }
 

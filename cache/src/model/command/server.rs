@@ -40,6 +40,8 @@ pub(super) static COMMANDS: &[&[Command]] = &[
         "discard" 1 [NOSCRIPT LOADING STALE FAST ALLOW_BUSY] NONE;
         "watch" -2 [NOSCRIPT LOADING STALE FAST ALLOW_BUSY; ANY] ALL;
         "unwatch" 1 [NOSCRIPT LOADING STALE FAST ALLOW_BUSY] NONE;
+        // Like `EXEC`, it neither reads nor writes by itself. The commands in its arguments are checked one by one.
+        "txn.exec" -3 [NOSCRIPT LOADING STALE SKIP_SLOWLOG NO_MULTI] NONE;
     },
     // These commands reach the key-value store and the queue. Their arguments are not keys of the cache, so they have
     // no hash slot, and those stores check the rights to them.

@@ -66,7 +66,11 @@ impl Clients {
     /// Records a command whose reply begins at `start` in the output.
     pub(super) fn record_reply(&mut self, conn: &Connection, args: &[&[u8]], start: usize, duration: Nanos) {
         match (conn.pending.stage, error_at(&conn.output, start)) {
-            (Stage::Admitted(command), error) => self.record(conn, Answered { command, args, error, duration }),
+            (Stage::Admitted(command), error) => {
+                // The commands in a `TXN.EXEC` are recorded one by one, which hides passwords and admin commands.
+                let args = if command.name == "txn.exec" { args.split_at(1).0 } else { args };
+                self.record(conn, Answered { command, args, error, duration });
+            }
             (Stage::Received, Some(error)) => self.activity.statistics.reject(Command::lookup(args).ok(), error),
             _ => {}
         }

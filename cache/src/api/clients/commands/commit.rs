@@ -6,7 +6,7 @@
 //! key-value store and the queue. A command of those stores is called *foreign*.
 //!
 //! They leave as one [`Effect::Commit`], and return like a batch from the log. The embedder parses `KV.*`, `MQ.*`,
-//! `TXN.*` and `SOURCE.WAIT`. The cache knows only their rows in the command table.
+//! `SOURCE.WAIT`, and `TXN.*` except `TXN.EXEC`. The cache knows only their rows in the command table.
 
 use bytes::Bytes;
 

@@ -48,7 +48,9 @@ impl Clients {
     pub(crate) fn obey_pause(&mut self, conn: &mut Connection, command: &Command) -> Result<(), Stop> {
         let Some(pause) = self.pause.filter(|_| !conn.pending.has_run()) else { return Ok(()) };
         let writes = match &conn.multi {
-            Some(multi) if command.name == "exec" => multi.commands.iter().any(|(queued, _)| may_replicate(queued)),
+            Some(multi) if matches!(command.name, "exec" | "txn.exec") => {
+                multi.commands.iter().any(|(queued, _)| may_replicate(queued))
+            }
             _ => may_replicate(command),
         };
         let script_may_write = conn.pending.script.as_ref().is_some_and(|script| script.may_write);

@@ -94,7 +94,10 @@ fn describe(command: &Command, out: &mut Writer<'_>) {
     for flag in command.flags.names() {
         out.simple(flag);
     }
-    for position in <[i32; 3]>::from(command.key_range()) {
+    // The cluster client of redis-py refuses to send a command without a key. Any member can run `TXN.EXEC`, so its
+    // first count poses as one.
+    let key_range = if command.name == "txn.exec" { (1, 1, 1) } else { command.key_range() };
+    for position in <[i32; 3]>::from(key_range) {
         out.int(position.into());
     }
 

@@ -56,6 +56,7 @@ impl Clients {
             "sentinel" => sentinel::run(&self.router, subcommand, operands, &mut conn.reply()),
             "multi" => multi::begin(conn),
             "exec" => self.exec(conn),
+            "txn.exec" => self.txn_exec(conn, command, operands),
             "discard" => multi::discard(conn),
             "watch" => self.watch(conn, operands),
             "subscribe" | "unsubscribe" => self.change_subscriptions(conn, name, Kind::Channel, operands),

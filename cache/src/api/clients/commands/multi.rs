@@ -1,4 +1,4 @@
-//! `MULTI`, `EXEC` and `WATCH`.
+//! `MULTI`, `EXEC` and `WATCH`, and `TXN.EXEC`, which is a whole transaction in one command.
 //!
 //! Each database has a *class*. The durable class is replicated through a log. The memory class exists only at the
 //! log's leader, its *owner*. A *group* is one log with a share of the slots. The *embedder* is the program that runs
@@ -24,13 +24,14 @@ use crate::api::clients::Clients;
 use crate::api::clients::activity::{Answered, error_at};
 use crate::api::clients::connection::{Connection, Multi};
 use crate::api::clients::progress::Stop;
-use crate::api::clients::route::{CROSS_SLOT, Route, common, group_of_keys, has_effect};
+use crate::api::clients::route::{CROSS_SLOT, Route, common, group_of_keys, has_effect, require_one_database};
 use crate::memory::messages::{Action, DurableRequest, FIRST, Flow, Mode, Reply, Status};
 use crate::model::acl::Denial;
 use crate::model::command::slices;
+use crate::model::error::printable;
 use crate::model::partition::SlotMap;
 use crate::store::txn::Watched;
-use crate::{Batch, Class, Command, Watch, encode_request, slot};
+use crate::{Batch, Class, Command, Flags, Watch, encode_request, parse_int, slot};
 
 /// A transaction divided by class.
 struct Plan {
@@ -89,13 +90,19 @@ impl Connection {
     /// Queues the command if a transaction is open. Returns false if the command must run now.
     pub(crate) fn queue_in_multi(&mut self, command: &'static Command, args: &[&[u8]]) -> bool {
         let Some(multi) = &mut self.multi else { return false };
-        if matches!(command.name, "exec" | "discard" | "multi" | "watch" | "quit" | "reset") {
+        if is_never_queued(command) {
             return false;
         }
-        multi.bytes += args.iter().map(|arg| arg.len() + size_of::<Bytes>()).sum::<usize>();
-        multi.commands.push((command, args.iter().map(|arg| Bytes::copy_from_slice(arg)).collect()));
+        multi.push(command, args);
         self.reply().simple("QUEUED");
         true
+    }
+}
+
+impl Multi {
+    fn push(&mut self, command: &'static Command, args: &[&[u8]]) {
+        self.bytes += args.iter().map(|arg| arg.len() + size_of::<Bytes>()).sum::<usize>();
+        self.commands.push((command, args.iter().map(|arg| Bytes::copy_from_slice(arg)).collect()));
     }
 }
 
@@ -149,6 +156,54 @@ impl Clients {
             conn.unwatch();
         }
         result
+    }
+
+    /// `TXN.EXEC count command arg… [count command arg…]…`: like `MULTI`, these commands and `EXEC`.
+    ///
+    /// The transaction is open only while the handler runs. The request stays in the input during a wait, and each run
+    /// queues its commands again.
+    pub(super) fn txn_exec(&mut self, conn: &mut Connection, command: &Command, words: &[&[u8]]) -> Result<(), Stop> {
+        conn.multi = Some(Multi::default());
+        let result = self.queue_and_run(conn, command, words);
+        conn.multi = None;
+        if !matches!(result, Err(Stop::Wait)) {
+            conn.unwatch();
+        }
+        result
+    }
+
+    fn queue_and_run(&mut self, conn: &mut Connection, command: &Command, mut words: &[&[u8]]) -> Result<(), Stop> {
+        while let Some((count, rest)) = words.split_first() {
+            let (args, later) = split_command(count, rest).map_err(discarded)?;
+            self.queue_checked(conn, args).map_err(discarded)?;
+            words = later;
+        }
+        // Only now is it known whether the transaction writes.
+        self.obey_pause(conn, command)?;
+
+        let multi = conn.multi.as_ref().expect("the caller has opened the transaction");
+        let mut plan = Plan::new(&self.router.layout.map, conn, multi);
+        // A cluster client does not see the keys, so it cannot choose their member. Without slots, there is neither
+        // `MOVED` nor `CROSSSLOT`, and the transaction is forwarded as on the other port.
+        plan.slots.clear();
+        self.run_plan(conn, plan)
+    }
+
+    /// Queues one command of `TXN.EXEC` if `MULTI` would accept it.
+    fn queue_checked(&mut self, conn: &mut Connection, args: &[&[u8]]) -> Result<(), Stop> {
+        let command = Command::resolve(args)?;
+        if is_never_queued(command) || command.flags.contains(Flags::NO_MULTI) {
+            return Err(format!("ERR '{}' is not allowed inside TXN.EXEC", command.name).into());
+        }
+        if conn.client.mode == Mode::Cluster {
+            require_one_database(command, args)?;
+        }
+        // A transaction cannot be refused once a part of it has run.
+        if !conn.pending.has_run() {
+            self.require_allowed(conn, command, args)?;
+        }
+        conn.multi.get_or_insert_default().push(command, args);
+        Ok(())
     }
 
     /// Checks the queued commands again if the rights have changed. As in Redis, the allowed ones still run.
@@ -312,6 +367,21 @@ impl Clients {
         }
         Ok(())
     }
+}
+
+/// Whether the command runs at once even while a transaction is open.
+fn is_never_queued(command: &Command) -> bool {
+    matches!(command.name, "exec" | "discard" | "multi" | "watch" | "quit" | "reset")
+}
+
+/// Splits the words that follow a count of `TXN.EXEC` into that many and the rest.
+fn split_command<'a, T>(count: &[u8], words: &'a [T]) -> Result<(&'a [T], &'a [T]), Stop> {
+    let Some(count @ 1..) = parse_int(count).and_then(|count| usize::try_from(count).ok()) else {
+        let found = printable(count);
+        return Err(format!("ERR expected the number of words of the next command, but found '{found}'").into());
+    };
+    let too_few = || Stop::from(format!("ERR the count {count} exceeds the number of words after it, {}", words.len()));
+    words.split_at_checked(count).ok_or_else(too_few)
 }
 
 /// Whether a watched key has changed its class or its group. Its versions are then not comparable.

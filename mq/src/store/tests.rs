@@ -38,7 +38,15 @@ fn draw_branch(rng: &mut Rng) -> Vec<crate::Step> {
         let mut bytes = || [None, Some("".into()), Some(rng.draw().to_string().into())][below(rng, 3) as usize].clone();
         let (key, value, header) = (bytes(), bytes(), bytes());
         let headers = vec![("name".into(), header); below(rng, 3) as usize];
-        Publish { topic, partition: (below(rng, 3) == 0).then(|| below(rng, 3)), key, value, headers }.into()
+        Publish {
+            topic,
+            partition: (below(rng, 3) == 0).then(|| below(rng, 3)),
+            key,
+            value,
+            headers,
+            timestamp_ms: None,
+        }
+        .into()
     });
     steps.collect()
 }

@@ -42,6 +42,8 @@ struct LoggedStep {
     consumer_group: Option<String>,
     #[prost(int64, tag = "7")]
     offset: i64,
+    #[prost(uint64, optional, tag = "8")]
+    timestamp_ms: Option<u64>,
 }
 
 /// One header of a record.
@@ -82,9 +84,9 @@ impl LoggedTxn {
 impl LoggedStep {
     fn new(step: Step) -> Self {
         match step {
-            Step::Publish(Publish { topic, partition, key, value, headers }) => {
+            Step::Publish(Publish { topic, partition, key, value, headers, timestamp_ms }) => {
                 let headers = headers.into_iter().map(|(name, value)| Header { name, value }).collect();
-                Self { topic, partition, key, value, headers, ..Self::default() }
+                Self { topic, partition, key, value, headers, timestamp_ms, ..Self::default() }
             }
             Step::Commit(CommitOffset { consumer_group, topic, partition, offset }) => Self {
                 topic,
@@ -97,14 +99,14 @@ impl LoggedStep {
     }
 
     fn into_step(self) -> Step {
-        let Self { topic, partition, key, value, headers, consumer_group, offset } = self;
+        let Self { topic, partition, key, value, headers, consumer_group, offset, timestamp_ms } = self;
         match consumer_group {
             Some(consumer_group) => {
                 Step::Commit(CommitOffset { consumer_group, topic, partition: partition.unwrap_or(0), offset })
             }
             None => {
                 let headers = headers.into_iter().map(|header| (header.name, header.value)).collect();
-                Step::Publish(Publish { topic, partition, key, value, headers })
+                Step::Publish(Publish { topic, partition, key, value, headers, timestamp_ms })
             }
         }
     }
@@ -115,9 +117,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_empty_value_differs_from_a_tombstone() {
-        let empty = Publish::new("t", "");
-        let tombstone = Publish { value: None, ..empty.clone() };
+    fn an_empty_value_and_the_timestamp_zero_differ_from_none() {
+        let empty = Publish { timestamp_ms: Some(0), ..Publish::new("t", "") };
+        let tombstone = Publish { value: None, timestamp_ms: None, ..empty.clone() };
         let txn = Txn { success: vec![empty.into(), tombstone.into()], ..Txn::default() };
         let bytes = LoggedTxn::new(txn.clone()).encode_to_vec();
         assert_eq!(LoggedTxn::decode(&*bytes).unwrap().into_txn(), txn);

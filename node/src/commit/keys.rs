@@ -153,7 +153,7 @@ impl QueueKey {
         let (partition, headers) = parameters(second)?;
         let partition = if partition.is_empty() { None } else { Some(decimal(partition)?) };
         let key = (!key.is_empty()).then(|| path.slice_ref(key));
-        Some(Self(Publish { topic: topic.to_owned(), partition, key, value: None, headers }))
+        Some(Self(Publish { topic: topic.to_owned(), partition, key, headers, ..Publish::default() }))
     }
 
     pub(super) fn publish(self, op: PutOp) -> Result<mq::Step, Refusal> {

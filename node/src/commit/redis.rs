@@ -162,6 +162,8 @@ fn produce(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
     while !args.0.is_empty() {
         if args.take("PARTITION") {
             record.partition = Some(args.number("partition")?);
+        } else if args.take("TIMESTAMP") {
+            record.timestamp_ms = Some(args.number("timestamp")?);
         } else if args.take("HEADER") {
             record.headers.push((args.text("header name")?.into(), Some(args.bytes("header value")?)));
         } else if args.take("NOKEY") {

@@ -170,6 +170,13 @@ fn both_grammars_make_the_same_steps() {
 }
 
 #[test]
+fn a_record_can_have_a_timestamp() {
+    let transaction = translated(&["MQ.PRODUCE t  v TIMESTAMP 7 NOKEY"]).unwrap();
+    let record = triune_mq::Publish { timestamp_ms: Some(7), ..triune_mq::Publish::new("t", "v") };
+    assert_eq!(transaction.get::<triune_mq::Txn>().unwrap().success, [triune_mq::Step::Publish(record)]);
+}
+
+#[test]
 fn the_last_argument_of_a_check_is_its_operand() {
     for (line, result) in [("KV.CHECK k VALUE <", CompareResult::Equal), ("KV.CHECK k value < <", CompareResult::Less)]
     {
@@ -187,6 +194,7 @@ fn a_malformed_command_is_refused_with_its_name() {
         "KV.CHECK k MOD >= 1",
         "MQ.PRODUCE t k v NOVALUE",
         "MQ.PRODUCE t k v HEADER name",
+        "MQ.PRODUCE t k v TIMESTAMP -1",
         "MQ.COMMIT g t 0 x",
         "TXN.ONCE id 0",
         "TXN.ADVANCE c 5 4",

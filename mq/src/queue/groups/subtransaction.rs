@@ -78,7 +78,7 @@ pub(crate) struct Packer {
     subtransaction: Subtransaction,
     /// The topic and partition of `records`.
     target: (u64, i32),
-    /// The records of the next batch. The caller gives all records of a transaction the same timestamp.
+    /// The records of the next batch.
     records: Vec<Record>,
     /// An upper bound on the encoded size of `records`.
     bytes: usize,
@@ -86,7 +86,9 @@ pub(crate) struct Packer {
 
 impl Packer {
     pub(crate) fn add_record(&mut self, target: (u64, i32), record: Record, batch_bytes_max: usize) {
-        let bytes = record.encoded_len() + OFFSET_DELTA_BYTES_MAX;
+        let has_other_time = self.records.first().is_some_and(|first| first.timestamp_ms != record.timestamp_ms);
+        let timestamp_bytes = if has_other_time { TIMESTAMP_DELTA_BYTES_MAX } else { 0 };
+        let bytes = record.encoded_len() + OFFSET_DELTA_BYTES_MAX + timestamp_bytes;
         if target != self.target || HEADER_BYTES + self.bytes + bytes > batch_bytes_max {
             self.end_batch();
         }
@@ -173,6 +175,8 @@ impl Wire for Append {
 
 /// What a record can take in addition if it is not the first of its batch.
 const OFFSET_DELTA_BYTES_MAX: usize = 5;
+/// What a record can take in addition if its timestamp differs from that of the first record of its batch.
+const TIMESTAMP_DELTA_BYTES_MAX: usize = 10;
 /// The most records whose offsets are remembered. Together with `ARRIVED_SUBTRANSACTIONS_MAX`, this keeps [`Arrivals`]
 /// at about 2 MiB. A client asks within milliseconds.
 const ARRIVED_RECORDS_MAX: usize = 64 << 10;

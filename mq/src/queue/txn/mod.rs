@@ -65,6 +65,11 @@ pub struct Publish {
     pub value: Option<Bytes>,
     /// The names and values of the record's headers, in order. A name may repeat.
     pub headers: Vec<(Bytes, Option<Bytes>)>,
+    /// The record's time since 1970. The commit's time takes the place of `None` and of a later time.
+    ///
+    /// A topic with `LogAppendTime` replaces it. The topic's limits on timestamps do not apply: the time may come from
+    /// a database's clock, and a wrong clock must not make a transaction fail.
+    pub timestamp_ms: Option<u64>,
 }
 
 /// Sets a consumer group's offset, whether or not the group has members.
@@ -174,7 +179,7 @@ impl Queue {
         }
     }
 
-    /// Runs the branch. Its records get the time of day at `now_ms`. `seed` is for [`Queue::create_topic`].
+    /// Runs the branch. The commit's time is the time of day at `now_ms`. `seed` is for [`Queue::create_topic`].
     ///
     /// # Panics
     /// May panic if [`Queue::check_txn`] rejects the branch.
@@ -196,7 +201,7 @@ impl Queue {
                         let partition = self.choose_partition(step, txn, seed).expect("the branch was checked");
                         let topic = self.topics.get(&step.topic).expect("the topic exists by now");
                         let (packer, records) = subtransactions.entry(topic.placement.group_of(partition)).or_default();
-                        let record = step.record(self.day_ms(now_ms).cast_signed());
+                        let record = step.record(self.day_ms(now_ms));
                         packer.add_record((topic.number, partition), record, self.batch_bytes_max(topic));
                         records.push(decided.records.len());
                         decided.records.push(Published { partition, offset: None });
@@ -252,8 +257,8 @@ impl Queue {
         let target = topic.and_then(|topic| self.topics.target_of(topic));
         let settings = [settings, target.map_or(settings, |target| &target.settings)];
         // The size of a batch with only this record, which does not depend on the timestamp.
-        let timestamp_ms = 0;
-        let bytes = (HEADER_BYTES + step.record(timestamp_ms).encoded_len()) as i64;
+        let commit_ms = 0;
+        let bytes = (HEADER_BYTES + step.record(commit_ms).encoded_len()) as i64;
         let reserved = created.len() as i32 * txn.partitions_default;
         if topic.is_none() && created.insert(&step.topic) {
             self.topics.check_new(&step.topic, txn.partitions_default, reserved)?;
@@ -360,10 +365,10 @@ impl Publish {
         Self { topic: topic.into(), value: Some(value.into()), ..Self::default() }
     }
 
-    fn record(&self, timestamp_ms: i64) -> Record {
+    fn record(&self, commit_ms: u64) -> Record {
         Record {
             offset: 0,
-            timestamp_ms,
+            timestamp_ms: self.timestamp_ms.unwrap_or(commit_ms).min(commit_ms).cast_signed(),
             key: self.key.clone(),
             value: self.value.clone(),
             headers: self.headers.clone(),

@@ -10,6 +10,8 @@ use crate::transaction::LocalState;
 use crate::wire::{JoinGroupRequest, JoinGroupRequestProtocol, OffsetFetchRequest};
 use crate::{Batch, Delivery, Fetch, FetchPartition, Plan, SharedLimits, TopicChange};
 
+const COMMIT_MS: u64 = 1_800_000_000_000;
+
 struct Cluster {
     queues: [Queue; 3],
     consumer_groups: [Coordinator; 3],
@@ -33,6 +35,27 @@ impl Cluster {
 
     fn commit(&mut self, steps: impl IntoIterator<Item = Step>) -> Result<Decided, TxnError> {
         self.run(&txn(steps))
+    }
+
+    /// Commits a record for each timestamp to one partition of `t` at [`COMMIT_MS`], and delivers them.
+    fn commit_with_times(&mut self, partition: i32, times: &[Option<u64>]) {
+        let step = |&timestamp_ms: &Option<u64>| {
+            Step::Publish(Publish { partition: Some(partition), timestamp_ms, ..Publish::new("t", "v") })
+        };
+        let txn = txn(times.iter().map(step));
+        self.queues[0].check_txn(&self.consumer_groups[0], &txn, true, COMMIT_MS).unwrap();
+        self.queues[0].execute_txn(&mut self.consumer_groups[0], &txn, true, COMMIT_MS, 0);
+        self.settle();
+    }
+
+    fn times(&self, partition: i32) -> Vec<u64> {
+        self.records("t", partition).iter().map(|record| record.timestamp_ms.cast_unsigned()).collect()
+    }
+
+    fn set(&mut self, setting: Setting, value: &str) {
+        let edits = vec![setting.set(value).unwrap()];
+        self.queues[0].alter_topic(&TopicChange { name: "t".into(), partitions: None, edits }).unwrap();
+        self.settle();
     }
 
     fn delivery(&self, to: usize) -> Option<Delivery> {
@@ -158,6 +181,34 @@ fn records_share_a_batch_as_far_as_the_topic_allows() {
         assert!(batches.len() < 8, "{} batches", batches.len());
         assert!(batches.iter().all(|it| it.bytes().len() <= 10_000 && Batch::parse(it.bytes().clone()).is_ok()));
     }
+}
+
+#[test]
+fn each_record_keeps_a_past_timestamp_and_otherwise_gets_the_time_of_the_commit() {
+    let mut c = Cluster::new();
+    c.set(Setting::TimestampBeforeMaxMs, "1000");
+    for partition in 0..3 {
+        c.commit_with_times(partition, &[Some(500), None, Some(0), Some(COMMIT_MS + 1), Some(u64::MAX)]);
+        assert_eq!(c.times(partition), [500, COMMIT_MS, 0, COMMIT_MS, COMMIT_MS]);
+    }
+}
+
+#[test]
+fn log_append_time_replaces_the_timestamps_of_a_transaction() {
+    let mut c = Cluster::new();
+    c.set(Setting::TimestampType, "LogAppendTime");
+    c.commit_with_times(0, &[Some(500), Some(600)]);
+    assert_eq!(c.times(0), [COMMIT_MS; 2]);
+}
+
+#[test]
+fn a_batch_with_distant_timestamps_stays_within_the_limit_of_its_topic() {
+    let mut c = Cluster::new();
+    c.set(Setting::MaxMessageBytes, "10000");
+    // Each record after the first has a timestamp delta of six bytes.
+    let times = Vec::from_iter((0..2_000).map(|n| (n == 0).then_some(0)));
+    c.commit_with_times(0, &times);
+    assert!(c.batches("t", 0).iter().all(|it| it.bytes().len() <= 10_000 && Batch::parse(it.bytes().clone()).is_ok()));
 }
 
 #[test]

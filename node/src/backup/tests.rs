@@ -53,10 +53,12 @@ fn a_file_with_any_byte_changed_missing_or_added_is_rejected() {
 #[test]
 fn an_unfinished_compaction_is_kept_and_a_disabled_user_does_not_reach_etcd() {
     for (file, users) in files().into_iter().zip([2, 1]) {
-        let (file, store) = (&mut Cursor::new(file), MemStore::new());
+        let file = &mut Cursor::new(file);
+        let store = MemStore::new();
         Verified::check(file).unwrap().import(file, GroupId(0), &store).unwrap();
         let view = &*store.view().unwrap();
-        let (mark, accounts) = (kv_metadata(view).unwrap(), Accounts::read(view).unwrap());
+        let mark = kv_metadata(view).unwrap();
+        let accounts = Accounts::read(view).unwrap();
         assert_eq!((mark.revision, mark.compacted, mark.swept), (7, 4, -1));
         assert_eq!((accounts.is_enabled(), accounts.users().count()), (true, users));
     }

@@ -37,6 +37,12 @@ impl Console {
         })
     }
 
+    /// Adds the problems of the SQL sources to this member's, whenever it leads group 0. That costs a query in each
+    /// database every five seconds, so call it only for a member that has sources.
+    pub fn watch_sources(&self, host: &mut Host) {
+        host.spawn(Arc::clone(&self.0.status_poll.recorder).watch_sources(self.0.sources.clone()));
+    }
+
     /// Asks all members, and waits up to a second for them. The result may be a second old. The caller checks the rights.
     pub async fn cluster(&self) -> Arc<Cluster> {
         self.0.status_poll.cluster().await

@@ -6,7 +6,8 @@
 //!                    its own replicas ─▶ Groups, topics, consumer groups, keys
 //! ```
 //! 1. Nothing here uses the log, so the pages work without a leader. Only cache keys and sources need one.
-//! 2. While nobody looks, the members send each other nothing for the console.
+//! 2. While nobody looks, the members send each other nothing for the console. Only SQL sources are checked all the
+//!    time, by the leader.
 //! 3. Each store checks a visitor's rights as it does on its own port.
 //! 4. Stored bytes reach a page only as escaped text, and the content security policy forbids inline scripts.
 //!

@@ -3,14 +3,16 @@
 //! A problem's text is its identity: equal texts of several members are merged, and a text that appears or disappears
 //! becomes an event. So changing figures belong in the advice.
 //!
-//! A *group* is one replicated log. A *data group* holds only partitions, and a *move* gives it other voters.
+//! A *group* is one replicated log. A *data group* holds only partitions, and a *move* gives it other voters. A
+//! *source* is a SQL database whose transactions take effect in Triune.
 
 use triune_member::api::{AlarmKind, DiskLevel, Status};
 use triune_member::limits::Usage;
+use triune_txn::source;
 
 use crate::groups::{Group, Groups};
 use crate::report::Problem;
-use crate::text::{count, size};
+use crate::text::{count, duration, size};
 
 /// Lists the problems of the member `name`. `status` is `None` if the member does not answer, and `groups` in
 /// a cluster without data groups.
@@ -99,6 +101,43 @@ fn of_placement(groups: &Groups, add: &mut impl FnMut(&str, &str)) {
     }
 }
 
+/// Lists the problems of a source, as the member `name` reports them.
+pub(crate) fn of_source(name: &str, report: &source::Report) -> Vec<Problem> {
+    let source = &report.name;
+    let mut problems = Vec::new();
+    let mut add = |text: &str, advice: &str| {
+        problems.push(problem(name, &format!("The source {source} {text}"), advice));
+    };
+    match report.state() {
+        ("waiting", Some(reason)) => add("is waiting", &format!("It tries again by itself. Reason: {reason}")),
+        ("stopped", Some(reason)) => {
+            let advice = format!("Check `triune source list`, then run `triune source resume {source}`.");
+            add("is stopped", &format!("{advice} Reason: {reason}"));
+        }
+        _ => {}
+    }
+
+    let Some(backlog) = &report.backlog else { return problems };
+    if backlog.oldest_ms > SOURCE_DELAY_MS_MAX {
+        let figures =
+            format!("Backlog: {}. The oldest has waited {}.", count(backlog.transactions), duration(backlog.oldest_ms));
+        add("is late", &format!("Its transactions have not taken effect yet. {figures} Check the leader's log."));
+    }
+    if backlog.rejected > 0 {
+        let advice = format!(
+            "Read triune.rejected in that database, correct the cause, then run `triune source retry {source}`."
+        );
+        add("has rejected transactions", &format!("{advice} Rejected: {}.", count(backlog.rejected)));
+    }
+    if let Some(reason) = &backlog.tracking_failure {
+        add(
+            "cannot publish a tracked table",
+            &format!("See the view triune.tracked in that database. Reason: {reason}"),
+        );
+    }
+    problems
+}
+
 pub(crate) fn unreachable(name: &str, peer: &str) -> Problem {
     problem(name, &format!("{peer} is unreachable"), "Check its process and the network, or replace the member.")
 }
@@ -118,5 +157,63 @@ fn problem(name: &str, text: &str, advice: &str) -> Problem {
 
 /// The largest harmless difference from the majority's clock. Above it, the member logs a warning too.
 const CLOCK_SKEW_MS_MAX: u64 = 1_000;
+/// A source is late if its oldest transaction has waited longer.
+const SOURCE_DELAY_MS_MAX: u64 = 60_000;
 /// The name of the key-value store's quota among the limits.
 pub(crate) const QUOTA: &str = "etcd.quota_bytes";
+
+#[cfg(test)]
+mod tests {
+    use triune_txn::source::{Backlog, Cursor, Report};
+
+    use super::*;
+
+    fn running(backlog: Backlog) -> Report {
+        let cursor = Some(Cursor::default());
+        Report { name: "shop".into(), is_configured: true, cursor, backlog: Some(backlog), ..Report::default() }
+    }
+
+    #[test]
+    fn a_source_that_keeps_up_or_starts_or_was_removed_has_no_problem() {
+        let busy = running(Backlog { transactions: 9_000, oldest_ms: SOURCE_DELAY_MS_MAX, ..Backlog::default() });
+        let starting = Report { cursor: None, backlog: None, ..busy.clone() };
+        let cursor = Some(Cursor { stopped: Some("restored".into()), ..Cursor::default() });
+        let removed = Report { cursor, ..Report::default() };
+        for report in [busy, starting, removed] {
+            assert!(of_source("m1", &report).is_empty(), "{report:?}");
+        }
+    }
+
+    #[test]
+    fn each_problem_of_a_source_has_a_fixed_text_and_its_details_in_the_advice() {
+        let idle = || running(Backlog::default());
+        let stopped = Some(Cursor { stopped: Some("batch 7".into()), ..Cursor::default() });
+        let tracking_failure = Some("orders has no key".into());
+        for (report, text, detail) in [
+            (Report { failure: Some("port 5432".into()), backlog: None, ..idle() }, "is waiting", "port 5432"),
+            (Report { cursor: stopped, ..idle() }, "is stopped", "`triune source resume shop`. Reason: batch 7"),
+            (running(Backlog { oldest_ms: 61_000, ..Backlog::default() }), "is late", "61.0 s"),
+            (
+                running(Backlog { rejected: 3, ..Backlog::default() }),
+                "has rejected transactions",
+                "retry shop`. Rejected: 3",
+            ),
+            (
+                running(Backlog { tracking_failure, ..Backlog::default() }),
+                "cannot publish a tracked table",
+                "orders has no key",
+            ),
+        ] {
+            let [problem] = &of_source("m1", &report)[..] else { panic!("not exactly one problem: {report:?}") };
+            assert_eq!(problem.text, format!("The source shop {text}"));
+            assert!(problem.advice.contains(detail), "{}", problem.advice);
+        }
+    }
+
+    #[test]
+    fn one_problem_of_a_source_does_not_hide_another() {
+        let backlog = Backlog { oldest_ms: 61_000, rejected: 1, ..Backlog::default() };
+        let report = Report { failure: Some("no room".into()), ..running(backlog) };
+        assert_eq!(of_source("m1", &report).len(), 3);
+    }
+}

@@ -5,7 +5,7 @@
 //!
 //! A *group* is one replicated log. Every member has the *global* groups, which are numbered from 0. Group 0 has the
 //! member table, and its leader counts as the cluster's. A *data group* holds only partitions of the queue, on some of
-//! the members.
+//! the members. A *source* is a SQL database whose transactions take effect in Triune.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -22,6 +22,7 @@ use triune_member::placement::FIRST_DATA_GROUP;
 use triune_member::system::MembershipReply;
 use triune_member::{Bridge, Topology};
 use triune_mq::store::{MqStore, Query, QueueReply};
+use triune_txn::source::{self, Sources};
 
 use crate::groups::Groups;
 use crate::problems;
@@ -36,6 +37,8 @@ pub(crate) struct Recorder {
     collectors: Collectors,
     series: Mutex<Series>,
     events: Mutex<VecDeque<Event>>,
+    /// The latest state of the sources. Empty unless this member leads group 0.
+    source_reports: Mutex<Vec<source::Report>>,
 }
 
 /// What the events are derived from.
@@ -56,6 +59,7 @@ impl Recorder {
             collectors: listeners.collectors().clone(),
             series: Mutex::default(),
             events: Mutex::default(),
+            source_reports: Mutex::default(),
         }
     }
 
@@ -82,6 +86,20 @@ impl Recorder {
                 self.note(text);
             }
             facts = now;
+        }
+    }
+
+    /// Asks for the state of the sources while this member leads group 0. It runs until it is dropped.
+    ///
+    /// This is a task of its own, because a silent database delays the answer by seconds.
+    pub(crate) async fn watch_sources(self: Arc<Self>, sources: Sources) {
+        loop {
+            tokio::time::sleep(SOURCES_INTERVAL).await;
+            if !self.is_leader() {
+                self.source_reports.lock().clear();
+            } else if let Ok(reports) = sources.reports().await {
+                self.keep_source_reports(reports);
+            }
         }
     }
 
@@ -154,6 +172,7 @@ impl Recorder {
         self.bridge.gauges().report(&mut usage);
         let mut problems = problems::of_member(&self.name, status, groups, &usage);
         problems.extend(self.bridge.recent_failures().into_iter().map(|what| problems::failure(&self.name, what)));
+        problems.extend(self.source_reports.lock().iter().flat_map(|report| problems::of_source(&self.name, report)));
 
         let Topology { node, members, .. } = self.bridge.topology().borrow().clone();
         if let Some(transport) = self.bridge.transport() {
@@ -164,6 +183,21 @@ impl Recorder {
             problems.extend(lost.map(|peer| problems::unreachable(&self.name, &peer.name)));
         }
         problems
+    }
+
+    fn is_leader(&self) -> bool {
+        let topology = self.bridge.topology();
+        let topology = topology.borrow();
+        topology.leader == Some(topology.node)
+    }
+
+    fn keep_source_reports(&self, mut reports: Vec<source::Report>) {
+        let mut kept = self.source_reports.lock();
+        // A database that has not answered keeps its last backlog. Otherwise its problems would count as resolved.
+        for report in reports.iter_mut().filter(|report| report.backlog.is_none()) {
+            report.backlog = kept.iter().find(|old| old.name == report.name).and_then(|old| old.backlog.clone());
+        }
+        *kept = reports;
     }
 
     /// Returns the number and the time of all requests so far, for each store and for the log's syncs.
@@ -225,5 +259,7 @@ fn push_within<T>(items: &mut VecDeque<T>, item: T, len_max: usize) {
 }
 
 const GROUPS_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause between two questions about the sources, each of which costs a query in every database.
+const SOURCES_INTERVAL: Duration = Duration::from_secs(5);
 const EVENTS_MAX: usize = 100;
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(700);

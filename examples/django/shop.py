@@ -47,7 +47,7 @@ def command(database, *args):
     """Runs a Redis command when the current SQL transaction commits."""
     encoded = [bytes(redis.get_encoder().encode(arg)) for arg in args]
     with connection.cursor() as cursor:
-        cursor.execute("SELECT triune.redis(%s, VARIADIC %s::bytea[])", [database, encoded])
+        cursor.execute("SELECT triune.redis_bytes(%s, %s::bytea[])", [database, encoded])
 
 
 def enqueue(function, *args):

@@ -45,11 +45,14 @@ pub(crate) fn connect(host: &mut Host, listeners: &Listeners, config: &Resolved,
         sources: sources::add_store(host, &config.sources),
     });
     if !config.sources.is_empty() {
-        sources::start(host, listeners, &commits);
+        sources::start(host, listeners, &commits, &config.source_history);
     }
     cache.set_commits(Arc::clone(&commits) as _);
 
     let console = Console::add(host, listeners, cache, commits.sources.clone());
+    if !config.sources.is_empty() {
+        console.watch_sources(host);
+    }
     listeners.collectors().add(Arc::new(PlacementMetrics(console.clone())));
     let admin = AdminApi {
         logins: listeners.logins().clone(),

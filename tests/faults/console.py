@@ -123,7 +123,8 @@ def add_users(cluster):
 
 
 def healthy(root):
-    root.open("", "No problems", "is the leader in term")
+    root.open("", "triune source retry shop", "is the leader in term")
+    expect(root.page.locator(".problem strong")).to_have_text(["The source shop has rejected transactions"])
     expect(root.page.locator("#members")).to_contain_text(re.compile(r"(follower.* ms.*GiB.*){2}"))
     for plot in root.page.get_by_role("img").all():
         # A rate needs two samples, which a cluster that has just started does not have.

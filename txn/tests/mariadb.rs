@@ -14,7 +14,7 @@ use mysql_async::prelude::Queryable as _;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use server::Mariadb;
 use triune_txn::mariadb::{MIGRATION, MariadbOutbox};
-use triune_txn::source::{Backlog, Error, Mark, Outbox, Page, TxnId};
+use triune_txn::source::{Backlog, Call, Error, FailedCall, Mark, Outbox, Page, Settlement, TxnId};
 
 fn migrated(options: &[&str]) -> Mariadb {
     let server = Mariadb::start(options);
@@ -45,13 +45,16 @@ async fn read(outbox: &mut MariadbOutbox) -> Page {
     outbox.read(1000, 1 << 20).await.unwrap()
 }
 
+fn words(call: &Call) -> String {
+    format!("{} {}", call.db, String::from_utf8_lossy(&call.args.join(&b' ')))
+}
+
 /// Reads and deletes a page. Returns one line for each of its transactions.
 async fn drain(outbox: &mut MariadbOutbox) -> Vec<String> {
     let page = read(outbox).await;
-    let ids: Vec<_> = page.transactions.iter().map(|waiting| waiting.id).collect();
-    assert!(outbox.settle(&page.mark, &mark(page.mark.batch + 1), &ids, &[]).await.unwrap());
-    let words =
-        |call: &triune_txn::source::Call| format!("{} {}", call.db, String::from_utf8_lossy(&call.args.join(&b' ')));
+    let applied = page.transactions.iter().map(|waiting| waiting.id).collect();
+    let settlement = Settlement { applied, ..Settlement::default() };
+    assert!(outbox.settle(&page.mark, &mark(page.mark.batch + 1), &settlement).await.unwrap());
     page.transactions.iter().map(|waiting| Vec::from_iter(waiting.calls.iter().map(words)).join(", ")).collect()
 }
 
@@ -60,7 +63,8 @@ async fn a_committed_call_is_read_whole_and_one_that_is_rolled_back_never() {
     let server = migrated(&[]);
     let never = call("never");
     server.sql(&format!(
-        r#"BEGIN; {never} ROLLBACK; BEGIN; SAVEPOINT s; {never} ROLLBACK TO s;
+        r#"SET timestamp = 1700000000.25, time_zone = '+05:00';
+        BEGIN; {never} ROLLBACK; BEGIN; SAVEPOINT s; {never} ROLLBACK TO s;
         CALL triune.apply(JSON_ARRAY(
             JSON_ARRAY(8, 'DEL', 'null', ''),
             JSON_ARRAY(0, 'XGROUP', 'destroy', 's', 'g'),
@@ -69,8 +73,8 @@ async fn a_committed_call_is_read_whole_and_one_that_is_rolled_back_never() {
         COMMIT;"#
     ));
     let expected = concat!(
-        r#"8 DEL null , 0 XGROUP destroy s g, 0 MQ.PRODUCE orders 42 {"z": 1, "a": null} PARTITION 3 HEADER a NOKEY, "#,
-        r#"0 kv.put ü😀" 12345678901234567890.10"#
+        r#"8 DEL null , 0 XGROUP destroy s g, 0 MQ.PRODUCE orders 42 {"z": 1, "a": null} PARTITION 3 HEADER a NOKEY "#,
+        r#"TIMESTAMP 1700000000250, 0 kv.put ü😀" 12345678901234567890.10"#
     );
     assert_eq!(drain(&mut outbox(&server.url())).await, [expected]);
 
@@ -87,6 +91,12 @@ async fn a_committed_call_is_read_whole_and_one_that_is_rolled_back_never() {
         (r#"[[0, "SET", "k"]]"#, "wrong number of arguments for 'set'"),
         (r#"[[0, "DEL", "k"], [0, "INCR", "k", 1]]"#, "wrong number of arguments for 'incr'"),
         (r#"[[0, "SET", "k", null]]"#, "an argument is NULL"),
+        (r#"[[0, "INVALIDATE", "a", "b"]]"#, "wrong number of arguments for 'invalidate'"),
+        (r#"[[0, "SET", "k", {"$hex": "0"}]]"#, "two hex digits"),
+        (r#"[[0, "SET", "k", {"$hex": "zz"}]]"#, "two hex digits"),
+        (r#"[[0, "SET", "k", {"$hex": 10}]]"#, "two hex digits"),
+        (r#"[["KV.DEL", {"$hex": ""}]]"#, "must not be empty"),
+        (r#"[["KV.DEL", {"$hex": "2e747269756e652f78"}]]"#, "begin with"),
         (r#"[["KV.PUT", "k"]]"#, "wrong number of arguments"),
         (r#"[["KV.DEL", ""]]"#, "must not be empty"),
         (r#"[["KV.DEL", ".triune/cache/0/k"]]"#, "begin with"),
@@ -106,8 +116,11 @@ async fn a_committed_call_is_read_whole_and_one_that_is_rolled_back_never() {
 
 #[test]
 fn both_migrations_allow_the_same_redis_commands() {
-    let list = |script: &'static str| script.split_once("\"append\":").unwrap().1.split_once('}').unwrap().0;
-    assert_eq!(list(MIGRATION), list(include_str!("../src/postgres/migration.sql")));
+    let list = |script: &str| {
+        let list = script.split_once("\"append\":").unwrap().1.split_once('}').unwrap().0;
+        String::from_iter(list.split_whitespace())
+    };
+    assert_eq!(list(MIGRATION), list(include_str!("../src/postgres/migration/calls.sql")));
 }
 
 #[tokio::test]
@@ -120,12 +133,16 @@ async fn pages_have_limits_and_settling_needs_the_current_mark() {
         assert_eq!((page.transactions.len(), page.more_until), (length, (length < 3).then_some(3)), "{limits:?}");
     }
     let page = read(&mut outbox).await;
-    let (applied, rejected) = ([page.transactions[0].id, TxnId(7)], [(page.transactions[1].id, "no \"ü\"".to_owned())]);
+    let settlement = Settlement {
+        applied: vec![page.transactions[0].id, TxnId(7)],
+        rejected: vec![(page.transactions[1].id, "no \"ü\"".to_owned())],
+        ..Settlement::default()
+    };
     for stale in [mark(0), Mark { cluster: None, batch: 1 }] {
-        assert!(!outbox.settle(&stale, &mark(2), &applied, &rejected).await.unwrap());
+        assert!(!outbox.settle(&stale, &mark(2), &settlement).await.unwrap());
     }
     assert_eq!(read(&mut outbox).await, page);
-    assert!(outbox.settle(&Mark::default(), &mark(2), &applied, &rejected).await.unwrap());
+    assert!(outbox.settle(&Mark::default(), &mark(2), &settlement).await.unwrap());
     assert_eq!(server.sql("SELECT commands, reason FROM triune.rejected"), "[[\"KV.DEL\", \"b\"]]\tno \"ü\"");
     server.sql("UPDATE triune.calls SET called_at = called_at - INTERVAL 1 HOUR");
     let backlog = outbox.backlog().await.unwrap();
@@ -133,7 +150,103 @@ async fn pages_have_limits_and_settling_needs_the_current_mark() {
     assert_eq!(read(&mut outbox).await, Page { mark: mark(2), transactions: page.transactions[2..].into(), ..page });
     server.sql("UPDATE triune.calls SET commands = 'edited by hand'");
     assert_eq!(drain(&mut outbox).await, ["0 (invalid JSON)"]);
-    assert_eq!(outbox.backlog().await.unwrap(), Backlog { transactions: 0, oldest_ms: 0, rejected: 1 });
+    assert_eq!(
+        outbox.backlog().await.unwrap(),
+        Backlog { transactions: 0, oldest_ms: 0, rejected: 1, tracking_failure: None }
+    );
+}
+
+#[tokio::test]
+async fn only_an_object_with_the_single_key_hex_stands_for_bytes() {
+    let server = migrated(&[]);
+    server.sql(r#"CALL triune.apply('[["KV.PUT", {"$hex": "00fF"}, {"$hex":"00","a":"b"}]]')"#);
+    let page = read(&mut outbox(&server.url())).await;
+    let expected: [&[u8]; 3] = [b"KV.PUT", &[0, 255], br#"{"$hex":"00","a":"b"}"#];
+    assert_eq!(Vec::from_iter(page.transactions[0].calls[0].args.iter().map(|arg| &arg[..])), expected);
+}
+
+#[tokio::test]
+async fn a_retry_repeats_only_what_is_missing_and_goes_first() {
+    let server = migrated(&[]);
+    server.sql(&call("refused"));
+    server.sql(r#"CALL triune.apply('[[0, "INCR", "n"], [0, "LPUSH", "n", {"a":1}]]')"#);
+    server.sql(&call("later"));
+    let mut outbox = outbox(&server.url());
+    let ids = Vec::from_iter(read(&mut outbox).await.transactions.iter().map(|waiting| waiting.id));
+    let settlement = Settlement {
+        applied: vec![ids[1]],
+        rejected: vec![(ids[0], "no right".into())],
+        failed: vec![FailedCall { id: ids[1], number: 1, reason: "WRONGTYPE".into() }],
+        rewind: None,
+    };
+    assert!(outbox.settle(&Mark::default(), &mark(1), &settlement).await.unwrap());
+    let reasons = server.sql("SELECT reason, failed FROM triune.rejected ORDER BY seq");
+    assert_eq!(reasons, "no right\tNULL\ncommand 1: WRONGTYPE\t[1]");
+
+    assert_eq!(outbox.retry().await.unwrap(), 2);
+    let page = read(&mut outbox).await;
+    assert_eq!(page.more_until, Some(3));
+    assert!(page.transactions.iter().all(|waiting| !ids.contains(&waiting.id)));
+    // A second refusal must not forget that INCR has run.
+    let rejected = page.transactions.iter().map(|waiting| (waiting.id, "no right".to_owned())).collect();
+    assert!(outbox.settle(&mark(1), &mark(2), &Settlement { rejected, ..Settlement::default() }).await.unwrap());
+    assert_eq!(outbox.retry().await.unwrap(), 2);
+    assert_eq!(drain(&mut outbox).await, ["0 KV.DEL refused", r#"0 LPUSH n {"a":1}"#]);
+    assert_eq!(drain(&mut outbox).await, ["0 KV.DEL later"]);
+}
+
+#[tokio::test]
+async fn a_settlement_clears_the_knock_and_a_rewind_leaves_a_notice() {
+    let server = migrated(&[]);
+    let mut outbox = outbox(&server.url());
+    outbox.knock().await.unwrap();
+    assert_eq!(read(&mut outbox).await, Page { is_knocked: true, ..Page::default() });
+    assert!(outbox.settle(&Mark::default(), &mark(9), &Settlement::default()).await.unwrap());
+    assert!(!read(&mut outbox).await.is_knocked);
+
+    for (batch, notices) in [(9, 0), (4, 1)] {
+        let settlement = Settlement { rewind: Some(mark(batch)), ..Settlement::default() };
+        assert!(outbox.settle(&mark(9), &mark(9), &settlement).await.unwrap());
+        assert_eq!(outbox.retry().await.unwrap(), 0);
+        assert_eq!(outbox.backlog().await.unwrap().rejected, notices);
+    }
+    assert!(server.sql("SELECT reason FROM triune.rejected").contains("batches 5 to 9"));
+}
+
+#[tokio::test]
+async fn each_invalidation_is_given_early_once_even_if_it_commits_late() {
+    let server = migrated(&[]);
+    let invalidate = |key: &str| format!(r#"CALL triune.apply('[[8, "invalidate", "{key}"], [8, "DEL", "plain"]]');"#);
+    let mut slow = session(&server, &format!("BEGIN; {}", invalidate("slow"))).await;
+    server.sql(&invalidate("fast").repeat(1_200));
+    let mut outbox = outbox(&server.url());
+    let first = outbox.invalidations(None).await.unwrap();
+    let second = outbox.invalidations(first.bookmark.as_deref()).await.unwrap();
+    assert_eq!((first.has_more, second.has_more), (true, false));
+    assert_eq!(Vec::from_iter(first.calls.iter().chain(&second.calls).map(words)), ["8 DEL fast"; 1_200]);
+
+    slow.query_drop("COMMIT").await.unwrap();
+    let third = outbox.invalidations(second.bookmark.as_deref()).await.unwrap();
+    assert_eq!(Vec::from_iter(third.calls.iter().map(words)), ["8 DEL slow"]);
+    assert!(outbox.invalidations(third.bookmark.as_deref()).await.unwrap().calls.is_empty());
+    assert_eq!(drain(&mut outbox).await[0], "8 DEL slow, 8 DEL plain");
+}
+
+#[tokio::test]
+async fn the_migration_upgrades_version_1_and_refuses_a_later_one() {
+    let server = Mariadb::start(&[]);
+    server.sql(include_str!("mariadb/version-1.sql"));
+    let mut outbox = outbox(&server.url());
+    assert!(matches!(outbox.read(1, 1).await, Err(Error::NotInstalled(_))));
+    server.sql(MIGRATION);
+    assert_eq!(read(&mut outbox).await.mark, mark(7));
+    assert_eq!(outbox.retry().await.unwrap(), 1);
+    assert_eq!(drain(&mut outbox).await, ["0 KV.DEL rejected"]);
+    assert_eq!(drain(&mut outbox).await, ["0 KV.DEL waiting"]);
+
+    server.sql("CREATE OR REPLACE FUNCTION triune.version() RETURNS INT DETERMINISTIC RETURN 3");
+    assert!(server.try_sql(MIGRATION).unwrap_err().contains("a later version"));
+    assert!(outbox.read(1, 1).await.unwrap_err().to_string().contains("it has version 3"));
 }
 
 #[tokio::test]

@@ -5,6 +5,7 @@ use axum::response::Response;
 use maud::{Markup, html};
 
 use super::visit::{Failure, Page, Visit};
+use crate::problems;
 use crate::text::{count, duration};
 
 pub(super) async fn sources(visit: Visit) -> Response {
@@ -16,20 +17,15 @@ async fn content(visit: &Visit) -> Result<Markup, Failure> {
     visit.require_monitor()?;
     let no_leader = |_| Failure::unavailable("The leader reads the sources, and it does not answer.");
     let reports = visit.site.sources.reports().await.map_err(no_leader)?;
+    let own_name = &visit.site.status_poll.recorder.name;
     Ok(html! {
-        @for report in &reports {
-            @if let (state, Some(reason)) = report.state() { div.problem { strong { (report.name) " is " (state) } br; (reason) } }
-            @if report.backlog.is_some_and(|backlog| backlog.rejected > 0) {
-                div.problem {
-                    strong { (report.name) " has rejected transactions" } br;
-                    "The table " code { "triune.rejected" } " in that database has them, with the reasons."
-                }
-            }
+        @for problem in reports.iter().flat_map(|report| problems::of_source(own_name, report)) {
+            div.problem { strong { (problem.text) } br; (problem.advice) }
         }
         table {
             tr { th { "Source" } th { "State" } @for heading in ["Applied", "Backlog", "Oldest", "Rejected"] { th.number { (heading) } } }
             @for report in &reports {
-                @let backlog = report.backlog.map(|it| [count(it.transactions), duration(it.oldest_ms), count(it.rejected)]);
+                @let backlog = report.backlog.as_ref().map(|it| [count(it.transactions), duration(it.oldest_ms), count(it.rejected)]);
                 tr {
                     td { (report.name) }
                     td { (report.state().0) }

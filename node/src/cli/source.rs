@@ -1,4 +1,4 @@
-//! `triune source`: prints the migration for a SQL database, and lists, resumes and forgets sources.
+//! `triune source`: prints the migration for a SQL database, and lists, resumes, retries and forgets sources.
 //!
 //! A *source* is a SQL database whose transactions take effect in Triune. They write their commands to *outbox* tables,
 //! which the migration creates.
@@ -13,7 +13,7 @@ use super::client::Target;
 use super::listing::Format;
 use super::output::print_line;
 use super::table::Table;
-use crate::admin::api::types::{Name, SourceStatus, path};
+use crate::admin::api::types::{Name, Retried, SourceStatus, path};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Action {
@@ -26,6 +26,13 @@ pub(super) enum Action {
     List(Options),
     /// Continue a stopped source. This accepts the risk that its reason describes; see `triune source list`
     Resume {
+        /// The source, as in --source NAME=URL
+        name: String,
+        #[command(flatten)]
+        options: Options,
+    },
+    /// Queue the transactions in the table triune.rejected again, before all that wait
+    Retry {
         /// The source, as in --source NAME=URL
         name: String,
         #[command(flatten)]
@@ -73,6 +80,7 @@ pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
             print(&sources, options.format)?;
         }
         Action::Resume { name, options } => change(path::SOURCES_RESUME, name, &options).await?,
+        Action::Retry { name, options } => retry(name, &options).await?,
         Action::Forget { name, options } => change(path::SOURCES_FORGET, name, &options).await?,
     }
     Ok(ExitCode::SUCCESS)
@@ -82,6 +90,17 @@ pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
 async fn change(path: &str, name: String, options: &Options) -> anyhow::Result<()> {
     let sources: Vec<SourceStatus> = AdminClient::new(&options.target).post(path, &Name { name }).await?;
     print(&sources, options.format)
+}
+
+async fn retry(name: String, options: &Options) -> anyhow::Result<()> {
+    let retried: Retried = AdminClient::new(&options.target).post(path::SOURCES_RETRY, &Name { name }).await?;
+    if options.format.json {
+        print_line(&serde_json::to_string(&retried)?);
+    } else {
+        let noun = if retried.transactions == 1 { "transaction" } else { "transactions" };
+        print_line(&format!("queued {} {noun} again", retried.transactions));
+    }
+    Ok(())
 }
 
 fn print(sources: &[SourceStatus], format: Format) -> anyhow::Result<()> {
@@ -94,9 +113,12 @@ fn print(sources: &[SourceStatus], format: Format) -> anyhow::Result<()> {
         table.push(row(source));
     }
     print_line(&table.to_string());
-    for SourceStatus { name, state, reason, .. } in sources {
+    for SourceStatus { name, state, reason, tracking_failure, .. } in sources {
         if let Some(reason) = reason {
             print_line(&format!("\n{name} is {state}: {reason}"));
+        }
+        if let Some(failure) = tracking_failure {
+            print_line(&format!("\n{name} has a problem with a tracked table: {failure}"));
         }
     }
     Ok(())

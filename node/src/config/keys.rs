@@ -27,6 +27,8 @@ pub(crate) static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
         &[&port(Listener::Kafka), triune_mq::config::Settings::KEYS].concat(),
         #[cfg(feature = "all-stores")]
         &[super::sources::KEY],
+        #[cfg(feature = "all-stores")]
+        super::sources::SourceHistory::KEYS,
         &port(Listener::Admin),
         StorageSettings::KEYS,
         ConsensusSettings::KEYS,

@@ -27,7 +27,7 @@ pub(crate) use origin::Origin;
 pub(crate) use resolve::{Dev, Resolved, Setting};
 pub(crate) use sections::{LogFormat, PeerTransport};
 #[cfg(feature = "all-stores")]
-pub(crate) use sources::{SourceUrl, SourceUrls};
+pub(crate) use sources::{SourceHistory, SourceUrl, SourceUrls};
 pub(crate) use throwaway::Throwaway;
 // These serve `triune member`.
 #[cfg(feature = "kv")]

@@ -20,7 +20,7 @@ use super::listener::{Api, Listener, Port, UNRESOLVED, connectable, parse_bind};
 use super::origin::Origin;
 use super::sections::{Auth, InitialMember, Node, Peer, Tls, advertised_host, host, parse_name};
 #[cfg(feature = "all-stores")]
-use super::sources::{self, SourceUrls};
+use super::sources::{self, SourceHistory, SourceUrls};
 use super::throwaway::Throwaway;
 use crate::stores;
 
@@ -37,6 +37,8 @@ pub(crate) struct Resolved {
     pub(crate) mq: triune_mq::config::Settings,
     #[cfg(feature = "all-stores")]
     pub(crate) sources: SourceUrls,
+    #[cfg(feature = "all-stores")]
+    pub(crate) source_history: SourceHistory,
     pub(crate) storage: StorageSettings,
     pub(crate) consensus: ConsensusSettings,
     pub(crate) tls: Tls,
@@ -147,6 +149,8 @@ impl Resolved {
             mq: texts.section()?,
             #[cfg(feature = "all-stores")]
             sources: texts.sources()?,
+            #[cfg(feature = "all-stores")]
+            source_history: texts.section()?,
             storage: texts.section()?,
             consensus: texts.section()?,
             tls: texts.section()?,

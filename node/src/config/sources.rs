@@ -1,9 +1,11 @@
-//! The setting that names the SQL databases. Its text may have passwords, so nothing here repeats it.
+//! The settings of the SQL databases. Their URLs may have passwords, so nothing here repeats that text.
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::time::Duration;
 
-use triune_member::settings::{Key, local};
+use triune_member::settings;
+use triune_member::settings::{Key, Parsed, local, shared, size};
 #[cfg(feature = "mariadb")]
 use triune_txn::mariadb;
 use triune_txn::postgres;
@@ -39,6 +41,16 @@ pub(super) const KEY: Key = Key {
            repeat it for more, and give all members the same. With authentication, the Triune user NAME needs the rights",
     ..local("source.urls", "source", "").named("NAME=URL")
 };
+
+settings! {
+    /// The section `source`, without its URLs.
+    pub struct SourceHistory {
+        /// How long a source's database keeps applied calls, for a cluster that is restored; in s, m, h or d
+        keep: Duration = duration, shared("source.keep", "source-keep", "1d").named("DURATION");
+        /// Size of the applied calls in a source's database above which the oldest are removed early
+        keep_bytes: u64 = size, shared("source.keep_bytes", "source-keep-bytes", "1GiB");
+    }
+}
 
 /// Parses comma-separated `name=url` pairs.
 pub(super) fn parse(text: &str) -> Result<SourceUrls, String> {
@@ -79,4 +91,35 @@ fn parse_url(url: &str) -> Result<SourceUrl, Box<dyn std::error::Error>> {
 
 fn is_url(text: &str) -> bool {
     ["postgres://", "postgresql://", "mariadb://", "mysql://"].iter().any(|scheme| text.starts_with(scheme))
+}
+
+fn duration(text: &str) -> Parsed<Duration> {
+    const EXPECTED: &str = "a duration such as 0, 90s, 30m, 12h or 7d, up to 3650d";
+    const DAY_S: u64 = 86_400;
+    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
+    let unit_s = match unit {
+        "" if number == "0" => 0,
+        "s" => 1,
+        "m" => 60,
+        "h" => 3_600,
+        "d" => DAY_S,
+        _ => return Err(EXPECTED),
+    };
+    let seconds = number.parse::<u64>().ok().and_then(|number| number.checked_mul(unit_s));
+    seconds.filter(|seconds| *seconds <= 3_650 * DAY_S).map(Duration::from_secs).ok_or(EXPECTED)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_duration_needs_a_unit() {
+        for (text, seconds) in [("0", 0), ("90s", 90), ("30m", 1_800), ("12h", 43_200), ("1d", 86_400)] {
+            assert_eq!(duration(text), Ok(Duration::from_secs(seconds)), "{text}");
+        }
+        for text in ["", "1", "d", "-1d", "1.5h", "1w", "3651d", "18446744073709551615d"] {
+            assert!(duration(text).is_err(), "{text}");
+        }
+    }
 }

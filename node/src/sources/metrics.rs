@@ -39,7 +39,7 @@ fn export(page: &mut Page, reports: &[Report]) {
     let rejected = cursors().map(|(label, cursor)| (label, ConstCounter::new(cursor.rejected)));
     page.family("triune_source_rejected", "SQL transactions rejected", rejected);
 
-    let backlogs = || reports.iter().filter_map(|report| Some((label(report), report.backlog?)));
+    let backlogs = || reports.iter().filter_map(|report| Some((label(report), report.backlog.as_ref()?)));
     let waiting = backlogs().map(|(label, backlog)| (label, ConstGauge::new(backlog.transactions as f64)));
     page.family("triune_source_backlog", "Committed SQL transactions that wait", waiting);
     let oldest = backlogs().map(|(label, backlog)| (label, ConstGauge::new(backlog.oldest_ms as f64 / 1_000.0)));

@@ -11,12 +11,12 @@ use std::sync::Arc;
 use triune_listener::Listeners;
 use triune_member::host::Host;
 use triune_txn::postgres::PostgresOutbox;
-use triune_txn::source::{Connect, Sink, Sources};
+use triune_txn::source::{Connect, Keep, Sink, Sources};
 
 use self::metrics::SourceMetrics;
 use self::sink::StoreSink;
 use crate::commit::Commits;
-use crate::config::{SourceUrl, SourceUrls};
+use crate::config::{SourceHistory, SourceUrl, SourceUrls};
 
 /// Adds the store of the sources' *cursors*, which record how far each is applied. Every member needs it, also one
 /// without sources of its own.
@@ -25,9 +25,9 @@ pub(crate) fn add_store(host: &mut Host, urls: &SourceUrls) -> Sources {
 }
 
 /// Starts the tasks that read the sources while this member leads group 0, and adds their metrics.
-pub(crate) fn start(host: &mut Host, listeners: &Listeners, commits: &Arc<Commits>) {
+pub(crate) fn start(host: &mut Host, listeners: &Listeners, commits: &Arc<Commits>, history: &SourceHistory) {
     let sink: Arc<dyn Sink> = Arc::new(StoreSink { commits: Arc::clone(commits), logins: listeners.logins().clone() });
-    commits.sources.start(host, &sink);
+    commits.sources.start(host, &sink, Keep { time: history.keep, bytes: history.keep_bytes });
     listeners.collectors().add(Arc::new(SourceMetrics(commits.sources.clone())));
 }
 

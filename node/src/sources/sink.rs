@@ -51,10 +51,7 @@ impl Sink for StoreSink {
         let commands = calls.into_iter().map(|call| (call.db, call.args)).collect();
         let exec = Exec { principal: Some(principal), commands, ..Exec::default() };
         match self.commits.run_commands(transaction, exec).await {
-            Ok(Some(replies)) => {
-                warn_of_errors(source, &replies);
-                Outcome::Applied
-            }
+            Ok(Some(replies)) => Outcome::Applied { errors: errors_of(&replies) },
             Ok(None) => Outcome::Overtaken,
             Err(CommitError::Rejected(reason)) => Outcome::Refused(reason),
             Err(CommitError::Transient(reason)) => Outcome::Failed(reason),
@@ -62,7 +59,7 @@ impl Sink for StoreSink {
         }
     }
 
-    /// Returns deletions of the cache keys that a rejected transaction would leave stale.
+    /// Returns deletions of the cache keys that a rejected or waiting transaction would leave stale.
     ///
     /// Keys that the user may not delete are left out, because one of them would make all deletions fail.
     async fn invalidations(&self, source: &str, calls: Vec<Call>) -> Result<Vec<Call>, String> {
@@ -89,12 +86,9 @@ impl Sink for StoreSink {
                 }
                 if rules.is_none_or(|rules| rules.allows(&[b"del", key])) {
                     let args = vec!["DEL".into(), Bytes::copy_from_slice(key)];
-                    deletions.push(Call { db: call.db, args, invalidates: true });
+                    deletions.push(Call { db: call.db, args, invalidates: true, number: call.number });
                 } else {
-                    tracing::warn!(
-                        source,
-                        "a rejected transaction leaves a stale cache key: the user may not delete it"
-                    );
+                    tracing::warn!(source, "a transaction leaves a stale cache key: the user may not delete it");
                 }
             }
         }
@@ -131,15 +125,11 @@ fn is_guard(call: &Call) -> bool {
     call.args.first().is_some_and(|name| begins_with(name, b"KV.CHECK") || begins_with(name, b"TXN."))
 }
 
-/// Logs the commands that failed, because no client sees their replies. As in `MULTI`, a command that fails, such as on
-/// a key of another type, does not undo the others.
-fn warn_of_errors(source: &str, replies: &[Bytes]) {
-    let mut errors = replies.iter().filter_map(|reply| reply.strip_prefix(b"-"));
-    if let Some(first) = errors.next() {
-        let commands = errors.count() + 1;
-        let first = first.trim_ascii_end().escape_ascii();
-        tracing::warn!(source, commands, %first, "Redis commands failed; the rest of their transactions is applied");
-    }
+/// Returns the index and the text of each reply that is an error. As in `MULTI`, a command that fails, such as on a key
+/// of another type, does not undo the others.
+fn errors_of(replies: &[Bytes]) -> Vec<(usize, String)> {
+    let errors = replies.iter().enumerate().filter_map(|(index, reply)| Some((index, reply.strip_prefix(b"-")?)));
+    errors.map(|(index, text)| (index, String::from_utf8_lossy(text.trim_ascii_end()).into_owned())).collect()
 }
 
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(8);

@@ -11,7 +11,7 @@ use crate::harness::{Cluster, Server, triune, until};
 
 const JSON: &str = "Content-Type: application/json\r\n";
 const READS: [&str; 6] = ["status", "cluster-name", "upgrade", "groups", "slots", "sources"];
-const CHANGES: [&str; 12] = [
+const CHANGES: [&str; 13] = [
     "cluster-name",
     "upgrade/finish",
     "groups/grow",
@@ -23,6 +23,7 @@ const CHANGES: [&str; 12] = [
     "slots/move",
     "slots/rebalance",
     "sources/resume",
+    "sources/retry",
     "sources/forget",
 ];
 

@@ -18,7 +18,7 @@ const WAIT: &str = "SOURCE.WAIT shop 60000";
 fn database() -> (Postgres, &'static str) {
     let postgres = Postgres::start();
     postgres.sql(&triune(&[&"source", &"sql", &"postgres"]).unwrap());
-    postgres.sql("CREATE ROLE reader LOGIN; SELECT triune.grant_source('reader')");
+    postgres.sql("CREATE ROLE reader LOGIN; SELECT triune.allow('reader', 'source')");
     let flag = format!("--source=shop=postgres://reader:hunter2@127.0.0.1:{}/postgres", postgres.port);
     (postgres, flag.leak())
 }
@@ -92,14 +92,16 @@ fn a_transaction_that_can_never_apply_is_rejected_whole_but_still_invalidates() 
         SELECT triune.publish('orders', 'k', 'v', partition => 7);
         COMMIT;
         SELECT triune.redis(0, 'RPUSH', 'list', 'after'), triune.put('k', '2'), triune.redis(0, 'INCR', 'list');
-        SELECT triune.grant_source('reader')"
+        SELECT triune.allow('reader', 'source')"
     ));
     let replies = redis.call(&format!("{WAIT};LRANGE list 0 -1;KV.GET k;MGET order:1 kept;SELECT 8;GET page"));
     assert_eq!(replies, "+OK *2 $6 before $5 after $1 2 *2 $-1 $3 old +OK $-1");
     let rejected = postgres.sql("SELECT count(*), count(DISTINCT txn), min(reason) FROM triune.rejected");
-    assert!(rejected.starts_with("5|1|") && rejected.contains("partition"), "{rejected}");
+    assert!(rejected.starts_with("6|2|") && rejected.contains("partition"), "{rejected}");
+    let failed = postgres.sql("SELECT encode(args[1], 'escape') FROM triune.rejected WHERE reason LIKE '%WRONGTYPE%'");
+    assert_eq!(failed, "INCR");
     postgres.wait_until("SELECT count(*) = 0 FROM triune.calls");
-    assert_eq!(list(&cluster, 0), "shop running 2 0 0.0s 1");
+    assert_eq!(list(&cluster, 0), "shop running 2 0 0.0s 2");
     let metrics = runtime().block_on(http_get(&cluster.endpoints()[0], "/metrics"));
     for series in [
         r#"triune_source_state{source="shop",state="running"} 1"#,
@@ -107,7 +109,7 @@ fn a_transaction_that_can_never_apply_is_rejected_whole_but_still_invalidates() 
         r#"triune_source_rejected_total{source="shop"} 1"#,
         r#"triune_source_backlog{source="shop"} 0"#,
         r#"triune_source_oldest_seconds{source="shop"} 0"#,
-        r#"triune_source_rejections{source="shop"} 1"#,
+        r#"triune_source_rejections{source="shop"} 2"#,
     ] {
         assert!(metrics.contains(series), "{series}");
     }
@@ -155,7 +157,7 @@ fn a_source_waits_for_its_database_and_repeats_nothing_after_a_failover() {
     push(&postgres, "a");
     standby.wait_until("SELECT count(*) = 1 FROM triune.commits");
     standby.crash();
-    postgres.sql("SELECT triune.grant_source('reader')");
+    postgres.sql("SELECT triune.allow('reader', 'source')");
     assert_eq!(redis.call(WAIT), "+OK");
 
     postgres.crash();
@@ -168,7 +170,7 @@ fn a_source_waits_for_its_database_and_repeats_nothing_after_a_failover() {
     postgres.crash();
     standby.restart();
     standby.promote();
-    standby.sql("SELECT triune.grant_source('reader')");
+    standby.sql("SELECT triune.allow('reader', 'source')");
     push(&standby, "c");
     assert_eq!(redis.call(&format!("{WAIT};LRANGE list 0 -1")), "+OK *3 $1 a $1 b $1 c");
     assert!(cluster.log_text(0).contains("the database went back"));
@@ -188,7 +190,9 @@ fn nothing_is_lost_or_repeated_when_the_leader_is_killed_under_load() {
     let mut read_own_writes = |count: u64| {
         postgres.wait_until(&format!("SELECT n >= {count} FROM counter"));
         let committed: u64 = postgres.sql("SELECT n FROM counter").parse().unwrap();
-        assert_eq!(redis.call(WAIT), "+OK");
+        // After a split vote, the election takes longer than the port waits for a leader.
+        let reply = until("there is a leader", || Some(redis.call(WAIT)).filter(|it| !it.starts_with("-LOADING")));
+        assert_eq!(reply, "+OK");
         let applied = until("the cache serves", || redis.call("LLEN list").strip_prefix(':')?.parse::<u64>().ok());
         assert!(applied >= committed, "{applied} of {committed}");
         committed
@@ -233,10 +237,13 @@ fn a_second_or_restored_cluster_stops_and_says_why_until_it_is_resumed() {
         assert!(cluster.log_text(0).contains(reason));
     }
 
+    push(&postgres, "after");
+    assert_eq!(Redis::connect(&addr).call(WAIT), "+OK");
+    postgres.wait_until("SELECT count(*) = 0 FROM triune.calls");
     first.kill(0);
     push(&postgres, "b");
     run(&restored, 0, "source resume shop").unwrap();
-    assert_eq!(connect(&restored, 0).call(&format!("{WAIT};LRANGE list 0 -1")), "+OK *2 $1 a $1 b");
+    assert_eq!(connect(&restored, 0).call(&format!("{WAIT};LRANGE list 0 -1")), "+OK *3 $1 a $5 after $1 b");
     first.launch(0);
     assert!(connect(&first, 0).call(WAIT).contains("belongs to another cluster"));
 
@@ -244,7 +251,7 @@ fn a_second_or_restored_cluster_stops_and_says_why_until_it_is_resumed() {
     first.kill(0);
     first.flag("--source=");
     first.launch(0);
-    assert!(list(&first, 0).starts_with("shop removed 1"));
+    assert!(list(&first, 0).starts_with("shop removed 2"));
     run(&first, 0, "source forget shop").unwrap();
     assert_eq!(list(&first, 0), "");
 }

@@ -14,8 +14,8 @@ use crate::url::{self, UrlError, positive};
 
 /// Says where a [`MariadbOutbox`](super::MariadbOutbox) connects. Parse it from a `mariadb://` or `mysql://` URL.
 ///
-/// The password comes from the URL or from `MYSQL_PWD`. `Debug` and `Display` do not show it. The book's page on SQL
-/// sources lists the options.
+/// The password comes from the URL or from `MYSQL_PWD`. `Debug` and `Display` do not show it. The book's page on
+/// MariaDB lists the options.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Connector {
     hosts: Vec<(String, u16)>,
@@ -138,7 +138,7 @@ pub(super) async fn in_time<T>(
     timeout(limit, reply).await.map_err(silent)?.map_err(|error| match error {
         mysql_async::Error::Server(error) => match error.code {
             // No right for the database; a wrong password; a host that may not connect; no right for the procedure.
-            1044 | 1045 | 1130 | 1370 => Error::Denied(error.to_string()),
+            1044 | 1045 | 1130 | 1370 => Error::Denied(format!("{error} (in MariaDB, grant EXECUTE on triune.*)")),
             // No such database, column, table or procedure; another number of arguments.
             1049 | 1054 | 1146 | 1305 | 1318 => Error::NotInstalled(error.to_string()),
             _ => Error::Unavailable(error.to_string()),

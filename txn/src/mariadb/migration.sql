@@ -1,7 +1,8 @@
 -- Triune as the outbox of a MariaDB server, version 10.6 or later.
 --
 -- The commands that a transaction gives to triune.apply take effect in Triune exactly once, together, and only if the
--- transaction commits. Run this script with the client `mariadb`; it can be run again. Then:
+-- transaction commits. Run this script with the client `mariadb`; it can be run again, and it upgrades an
+-- earlier version in place. Then:
 --
 --     GRANT EXECUTE ON PROCEDURE triune.apply TO the_user_of_your_application;
 --     GRANT EXECUTE ON triune.* TO the_user_in_the_url_of_triune;
@@ -11,6 +12,18 @@ SET NAMES utf8mb4, sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION';
 
 CREATE DATABASE IF NOT EXISTS triune CHARACTER SET utf8mb4 COLLATE utf8mb4_nopad_bin;
 USE triune;
+
+DELIMITER //
+BEGIN NOT ATOMIC
+    DECLARE installed INT;
+    -- A new server and version 1 have no such function.
+    DECLARE CONTINUE HANDLER FOR 1305 BEGIN END;
+    SET installed = triune.version();
+    IF installed > 2 THEN
+        SIGNAL SQLSTATE '55000' SET MESSAGE_TEXT = 'triune: this server has a later version; use the migration of that Triune';
+    END IF;
+END //
+DELIMITER ;
 
 -- One row for each call of triune.apply. There are no deferred triggers, so seq is drawn at the call, not at the commit.
 -- `txn` identifies the row, because a promoted replica can issue a seq again.
@@ -22,21 +35,37 @@ CREATE TABLE IF NOT EXISTS calls (
     commands  LONGTEXT    NOT NULL
 ) ENGINE = InnoDB;
 
--- One row: the cluster that reads this server, and its last batch that was deleted here.
+-- At most one row: the cluster that reads this server, and its last batch that was deleted here.
 CREATE TABLE IF NOT EXISTS state (
     id      TINYINT PRIMARY KEY CHECK (id = 1),
     cluster TEXT,
     batch   BIGINT UNSIGNED NOT NULL
 ) ENGINE = InnoDB;
-INSERT INTO state VALUES (1, NULL, 0) ON DUPLICATE KEY UPDATE id = id;
+ALTER TABLE state ADD COLUMN IF NOT EXISTS is_knocked BOOLEAN NOT NULL DEFAULT FALSE;
 
--- The calls that Triune can never apply. Delete them when you have dealt with them. Times are in UTC.
+-- The calls that Triune has refused, those with commands that failed, and notices, whose list of commands is empty.
+-- CALL triune.retry() to repeat them, or delete them when you have dealt with them. Times are in UTC.
 CREATE TABLE IF NOT EXISTS rejected (
     txn         BINARY(16)  PRIMARY KEY,
     commands    LONGTEXT    NOT NULL,
     reason      LONGTEXT    NOT NULL,
     called_at   DATETIME(3) NOT NULL,
     rejected_at DATETIME(3) NOT NULL
+) ENGINE = InnoDB;
+-- `failed` is NULL if the whole call is missing. Otherwise it lists the positions of the missing commands, from 0.
+ALTER TABLE rejected
+    ADD COLUMN IF NOT EXISTS seq BIGINT UNSIGNED NOT NULL DEFAULT 0,
+    ADD COLUMN IF NOT EXISTS failed TEXT;
+
+-- Rejected calls that wait for another attempt. They go before all of `calls`.
+CREATE TABLE IF NOT EXISTS retries (
+    seq       BIGINT UNSIGNED NOT NULL,
+    txn       BINARY(16)  NOT NULL UNIQUE,
+    called_at DATETIME(3) NOT NULL,
+    bytes     INT         NOT NULL,
+    commands  LONGTEXT    NOT NULL,
+    failed    TEXT,
+    PRIMARY KEY (seq, called_at, txn)
 ) ENGINE = InnoDB;
 
 DELIMITER //
@@ -45,6 +74,21 @@ CREATE OR REPLACE PROCEDURE refuse(message TEXT)
 BEGIN
     SET message = LEFT(CONCAT('triune: ', message), 500);
     SIGNAL SQLSTATE '22023' SET MESSAGE_TEXT = message;
+END //
+
+-- The digits of an argument that stands for bytes, such as {"$hex": "00ff"}. NULL for any other argument.
+CREATE OR REPLACE FUNCTION hex_of(arg LONGTEXT) RETURNS LONGTEXT DETERMINISTIC NO SQL
+RETURN IF(LEFT(arg, 1) = '{' AND JSON_LENGTH(arg) = 1, JSON_UNQUOTE(JSON_EXTRACT(arg, '$."$hex"')), NULL) //
+
+CREATE OR REPLACE PROCEDURE check_hex(command LONGTEXT)
+BEGIN
+    FOR item IN (SELECT arg FROM JSON_TABLE(command, '$[*]' COLUMNS (arg JSON PATH '$')) AS args WHERE LEFT(arg, 1) = '{') DO
+        IF hex_of(item.arg) IS NOT NULL AND (JSON_TYPE(JSON_EXTRACT(item.arg, '$."$hex"')) <> 'STRING'
+            OR hex_of(item.arg) REGEXP '[^0-9A-Fa-f]' OR LENGTH(hex_of(item.arg)) % 2 = 1)
+        THEN
+            CALL refuse('an object whose only key is "$hex" stands for bytes, and needs a string with two hex digits for each');
+        END IF;
+    END FOR;
 END //
 
 CREATE OR REPLACE PROCEDURE check_redis(command LONGTEXT)
@@ -73,6 +117,8 @@ BEGIN
     DECLARE arity INT;
     IF JSON_EXTRACT(command, '$[0]') NOT REGEXP '^([0-9]|1[0-5])$' THEN
         CALL refuse('the database must be from 0 to 15');
+    ELSEIF name = 'invalidate' THEN
+        SET arity = 2;
     ELSEIF name = 'xgroup' THEN
         SET arity = JSON_VALUE(arities, CONCAT('$."xgroup|', LOWER(JSON_VALUE(command, '$[2]')), '"'));
     ELSEIF name REGEXP '^[a-z.]+$' THEN
@@ -110,7 +156,11 @@ END //
 CREATE OR REPLACE PROCEDURE check_command(command LONGTEXT)
 BEGIN
     DECLARE name LONGTEXT DEFAULT UPPER(JSON_VALUE(command, '$[0]'));
-    DECLARE target LONGTEXT DEFAULT JSON_UNQUOTE(JSON_EXTRACT(command, '$[1]'));
+    DECLARE target LONGBLOB DEFAULT JSON_UNQUOTE(JSON_EXTRACT(command, '$[1]'));
+    IF LOCATE('{', command) THEN
+        CALL check_hex(command);
+        SET target = COALESCE(UNHEX(hex_of(JSON_EXTRACT(command, '$[1]'))), target);
+    END IF;
     IF NOT JSON_TYPE(command) <=> 'ARRAY' THEN
         CALL refuse('each command must be a JSON array');
     ELSEIF EXISTS (SELECT 1 FROM JSON_TABLE(command, '$[*]' COLUMNS (arg JSON PATH '$')) AS args WHERE COALESCE(arg, 'null') = 'null') THEN
@@ -123,7 +173,7 @@ BEGIN
         CALL refuse('a command begins with the number of a Redis database, KV.PUT, KV.DEL or MQ.PRODUCE');
     ELSEIF JSON_LENGTH(command) <> IF(name = 'KV.PUT', 3, 2) THEN
         CALL refuse(CONCAT('wrong number of arguments for ', QUOTE(name)));
-    ELSEIF target = '' OR target LIKE '.triune/%' THEN
+    ELSEIF LENGTH(target) = 0 OR target LIKE '.triune/%' THEN
         CALL refuse('a key must not be empty or begin with ".triune/"');
     END IF;
 END //
@@ -166,58 +216,149 @@ BEGIN
 END //
 
 -- Returns two results from one snapshot: the oldest calls, and the state. It always starts at the lowest seq, because a
--- later one can become visible before an earlier one.
+-- later one can become visible before an earlier one. While retries wait, it returns only those, with the seq 0.
 CREATE OR REPLACE PROCEDURE read_page(calls_max BIGINT UNSIGNED, bytes_max BIGINT UNSIGNED) SQL SECURITY DEFINER
 BEGIN
-    DECLARE last BIGINT UNSIGNED;
+    DECLARE taken, more_until BIGINT UNSIGNED;
     CALL check_primary();
     SET TRANSACTION ISOLATION LEVEL REPEATABLE READ;
     START TRANSACTION READ ONLY, WITH CONSISTENT SNAPSHOT;
-    SELECT MAX(seq) INTO last FROM (
-        SELECT seq, bytes, SUM(bytes) OVER (ORDER BY seq) AS total
-        FROM (SELECT seq, bytes FROM calls ORDER BY seq LIMIT calls_max) AS oldest
-    ) AS summed WHERE total <= bytes_max OR total = bytes;
-    SELECT txn, seq, commands FROM calls WHERE seq <= last ORDER BY seq;
-    SELECT cluster, batch, (SELECT MAX(seq) FROM calls WHERE seq > last) FROM state;
+    IF EXISTS (SELECT 1 FROM retries) THEN
+        SELECT COUNT(*) INTO taken FROM (
+            SELECT bytes, SUM(bytes) OVER (ORDER BY seq, called_at, txn) AS total
+            FROM (SELECT seq, called_at, txn, bytes FROM retries ORDER BY seq, called_at, txn LIMIT calls_max) AS oldest
+        ) AS summed WHERE total <= bytes_max OR total = bytes;
+        SELECT txn, 0, TIMESTAMPDIFF(MICROSECOND, '1970-01-01', called_at) DIV 1000, commands, failed
+        FROM retries ORDER BY seq, called_at, txn LIMIT taken;
+        SET more_until = COALESCE((SELECT MAX(seq) FROM calls), (SELECT 0 FROM retries LIMIT taken, 1));
+    ELSE
+        SELECT MAX(seq) INTO taken FROM (
+            SELECT seq, bytes, SUM(bytes) OVER (ORDER BY seq) AS total
+            FROM (SELECT seq, bytes FROM calls ORDER BY seq LIMIT calls_max) AS oldest
+        ) AS summed WHERE total <= bytes_max OR total = bytes;
+        SELECT txn, seq, TIMESTAMPDIFF(MICROSECOND, '1970-01-01', called_at) DIV 1000, commands, NULL
+        FROM calls WHERE seq <= taken ORDER BY seq;
+        SET more_until = (SELECT MAX(seq) FROM calls WHERE seq > taken);
+    END IF;
+    -- The aggregates give a row even if the table has none.
+    SELECT triune.version(), MAX(cluster), CAST(COALESCE(MAX(batch), 0) AS UNSIGNED), MAX(is_knocked) IS TRUE, more_until FROM state;
     COMMIT;
 END //
 
--- If the state is the expected one: deletes the applied calls, moves the rejected ones, and sets the state.
+-- If the state is the expected one: deletes the calls `ids`, and sets the state. First it copies those that `reasons`
+-- names to `rejected`; each item is [id, reason], and `failed` as a string if it is not NULL. `rewind_batch` is where
+-- the cluster stood before it adopted this outbox.
 CREATE OR REPLACE PROCEDURE settle(
     from_cluster TEXT, from_batch BIGINT UNSIGNED, to_cluster TEXT, to_batch BIGINT UNSIGNED,
-    ids LONGTEXT, reasons LONGTEXT
+    ids LONGTEXT, reasons LONGTEXT, rewind_batch BIGINT UNSIGNED
 ) SQL SECURITY DEFINER
 BEGIN
-    DECLARE is_current BOOLEAN;
+    DECLARE is_current, has_retries BOOLEAN;
     DECLARE id BINARY(16);
     CALL check_primary();
     -- Otherwise looking for an id that is gone would lock a gap, and hold up the application's inserts.
     SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
     START TRANSACTION;
+    INSERT INTO state VALUES (1, NULL, 0, FALSE) ON DUPLICATE KEY UPDATE batch = batch;
     SELECT cluster <=> from_cluster AND batch = from_batch INTO is_current FROM state FOR UPDATE;
     IF is_current THEN
         FOR item IN (
-            SELECT * FROM JSON_TABLE(reasons, '$[*]' COLUMNS (hex CHAR(32) PATH '$[0]', reason LONGTEXT PATH '$[1]')) AS items
+            SELECT * FROM JSON_TABLE(reasons, '$[*]' COLUMNS (
+                hex CHAR(32) PATH '$[0]', reason LONGTEXT PATH '$[1]', positions TEXT PATH '$[2]'
+            )) AS items
         ) DO
             SET id = UNHEX(item.hex);
-            REPLACE INTO rejected SELECT txn, commands, item.reason, called_at, UTC_TIMESTAMP(3) FROM calls WHERE txn = id;
+            REPLACE INTO rejected
+            SELECT txn, commands, item.reason, called_at, UTC_TIMESTAMP(3), seq, item.positions FROM calls WHERE txn = id;
+            REPLACE INTO rejected
+            SELECT txn, commands, item.reason, called_at, UTC_TIMESTAMP(3), seq, COALESCE(item.positions, retries.failed)
+            FROM retries WHERE txn = id;
         END FOR;
+        SET has_retries = EXISTS (SELECT 1 FROM retries);
         -- One id a statement. With a list the server may scan the table, and wait for an insert that is not committed.
         FOR item IN (SELECT * FROM JSON_TABLE(ids, '$[*]' COLUMNS (hex CHAR(32) PATH '$')) AS items) DO
             SET id = UNHEX(item.hex);
             DELETE FROM calls WHERE txn = id;
+            IF has_retries THEN
+                DELETE FROM retries WHERE txn = id;
+            END IF;
         END FOR;
-        UPDATE state SET cluster = to_cluster, batch = to_batch;
+        IF rewind_batch < from_batch THEN
+            SET id = UNHEX(REPLACE(UUID(), '-', ''));
+            INSERT INTO rejected VALUES (id, '[]', CONCAT(
+                'the calls of the batches ', rewind_batch + 1, ' to ', from_batch, ' are missing in this cluster, and ',
+                'MariaDB keeps no history from which to apply them again'
+            ), UTC_TIMESTAMP(3), UTC_TIMESTAMP(3), 0, NULL);
+        END IF;
+        UPDATE state SET cluster = to_cluster, batch = to_batch, is_knocked = FALSE;
     END IF;
     COMMIT;
     SELECT is_current IS TRUE;
 END //
 
+-- Asks whether a reader runs. Its next settlement is the answer.
+CREATE OR REPLACE PROCEDURE knock() SQL SECURITY DEFINER
+BEGIN
+    CALL check_primary();
+    INSERT INTO state VALUES (1, NULL, 0, TRUE) ON DUPLICATE KEY UPDATE is_knocked = TRUE;
+    SELECT TRUE;
+END //
+
+-- Makes the rejected calls wait again, and returns their number. Notices stay.
+CREATE OR REPLACE PROCEDURE retry() SQL SECURITY DEFINER
+BEGIN
+    DECLARE moved BIGINT UNSIGNED DEFAULT 0;
+    DECLARE id BINARY(16);
+    DECLARE EXIT HANDLER FOR SQLEXCEPTION BEGIN ROLLBACK; RESIGNAL; END;
+    CALL check_primary();
+    SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+    START TRANSACTION;
+    -- The lock on the state keeps out settlements and other retries.
+    INSERT INTO state VALUES (1, NULL, 0, FALSE) ON DUPLICATE KEY UPDATE batch = batch;
+    FOR item IN (SELECT txn FROM rejected WHERE commands <> '[]' FOR UPDATE) DO
+        -- Triune remembers the old id as done.
+        SET id = UNHEX(REPLACE(UUID(), '-', ''));
+        INSERT INTO retries SELECT seq, id, called_at, LENGTH(commands), commands, failed FROM rejected WHERE txn = item.txn;
+        DELETE FROM rejected WHERE txn = item.txn;
+        SET moved = moved + 1;
+    END FOR;
+    COMMIT;
+    SELECT moved;
+END //
+
+-- Returns the first calls whose seq is in one of the ranges [low, high], and then whether a limit was reached.
+CREATE OR REPLACE PROCEDURE read_ranges(ranges LONGTEXT) SQL SECURITY DEFINER
+BEGIN
+    -- A call counts as 1,000 bytes more than it has, which also limits their number.
+    DECLARE bytes_left BIGINT DEFAULT 1000000;
+    DECLARE low, high, last, used BIGINT;
+    CALL check_primary();
+    SET TRANSACTION ISOLATION LEVEL REPEATABLE READ;
+    START TRANSACTION READ ONLY, WITH CONSISTENT SNAPSHOT;
+    FOR item IN (SELECT * FROM JSON_TABLE(ranges, '$[*]' COLUMNS (low BIGINT PATH '$[0]', high BIGINT PATH '$[1]')) AS items) DO
+        SET low = item.low, high = item.high;
+        IF bytes_left > 0 AND EXISTS (SELECT 1 FROM calls WHERE seq BETWEEN low AND high) THEN
+            SELECT MAX(seq), MAX(total) INTO last, used FROM (
+                SELECT seq, cost, SUM(cost) OVER (ORDER BY seq) AS total
+                FROM (SELECT seq, bytes + 1000 AS cost FROM calls WHERE seq BETWEEN low AND high ORDER BY seq LIMIT 1000) AS oldest
+            ) AS summed WHERE total - cost < bytes_left;
+            SELECT seq, commands FROM calls WHERE seq BETWEEN low AND last ORDER BY seq;
+            SET bytes_left = bytes_left - used;
+        END IF;
+    END FOR;
+    COMMIT;
+    SELECT bytes_left <= 0;
+END //
+
 CREATE OR REPLACE PROCEDURE backlog() SQL SECURITY DEFINER
 BEGIN
-    SELECT COUNT(*), GREATEST(COALESCE(TIMESTAMPDIFF(MICROSECOND, MIN(called_at), UTC_TIMESTAMP(3)), 0), 0) DIV 1000,
+    SELECT COUNT(*) + (SELECT COUNT(*) FROM retries),
+           GREATEST(COALESCE(TIMESTAMPDIFF(MICROSECOND, MIN(called_at), UTC_TIMESTAMP(3)), 0), 0) DIV 1000,
            (SELECT COUNT(*) FROM rejected)
     FROM calls;
 END //
+
+-- Last, so that Triune reads nothing from a migration that has stopped halfway.
+CREATE OR REPLACE FUNCTION triune.version() RETURNS INT DETERMINISTIC NO SQL RETURN 2 //
 
 DELIMITER ;

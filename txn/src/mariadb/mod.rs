@@ -5,6 +5,7 @@
 //!
 //! The migration does not run on MySQL.
 
+mod commands;
 mod connector;
 mod outbox;
 

@@ -3,18 +3,23 @@
 //! The *outbox* is the set of tables in which committed transactions leave commands for Triune. Triune's reader calls
 //! `read` for the first of them, applies these as one numbered batch, and calls `settle` to delete them. The *mark* is
 //! the row with the number of the last settled batch, and with the cluster that reads the outbox.
+//!
+//! MariaDB keeps no history of applied calls and tracks no tables, so `maintain` and `backfill` have nothing to do.
+
+use std::collections::BTreeMap;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use mysql_async::prelude::{FromRow, Queryable as _};
 use mysql_async::{Conn, Params, Row};
 use serde_json::json;
-use serde_json::value::RawValue;
 
+use super::commands;
 use super::connector::{Connector, in_time};
-use crate::source::{Backlog, Call, Error, Mark, Outbox, Page, TxnId, Waiting};
+use crate::source::{Backlog, Error, FailedCall, Invalidations, Keep, Mark, Outbox, Page, Settlement, TxnId, Waiting};
 
-/// The script for the client `mariadb` that creates the database `triune`. It can be run again.
+/// The script for the client `mariadb` that creates the database `triune`. It can be run again, and it upgrades
+/// an earlier version in place.
 pub const MIGRATION: &str = include_str!("migration.sql");
 
 /// The [`Outbox`] of a server that has run [`MIGRATION`]. Its user needs `EXECUTE` on `triune.*`.
@@ -65,54 +70,122 @@ impl MariadbOutbox {
 impl Outbox for MariadbOutbox {
     async fn read(&mut self, transactions_max: usize, bytes_max: usize) -> Result<Page, Error> {
         let limits = (transactions_max.min(i32::MAX as usize), bytes_max);
-        let ((cluster, batch, more_until), rows) = self.call("CALL triune.read_page(?, ?)", limits.into()).await?;
-        let waiting = |row| {
-            let (id, seq, commands): (_, _, Vec<u8>) = columns(row)?;
-            Ok(Waiting { id: TxnId(u128::from_be_bytes(id)), seq, calls: calls(&commands) })
-        };
-        let transactions = rows.into_iter().map(waiting).collect::<Result<_, Error>>()?;
-        Ok(Page { mark: Mark { cluster, batch }, transactions, more_until })
+        let (state, rows) = self.call("CALL triune.read_page(?, ?)", limits.into()).await?;
+        let (version, cluster, batch, is_knocked, mut more_until): (u32, Option<String>, u64, bool, Option<u64>) =
+            state;
+        if version != VERSION {
+            return Err(Error::NotInstalled(format!("it has version {version}, and this Triune needs {VERSION}")));
+        }
+        let mut transactions = rows.into_iter().map(waiting).collect::<Result<Vec<_>, Error>>()?;
+
+        // The procedure has counted the bytes of the JSON, which lacks the timestamps.
+        let mut bytes = 0;
+        let mut count = 0;
+        for waiting in &transactions {
+            bytes += waiting.calls.iter().flat_map(|call| &call.args).map(Bytes::len).sum::<usize>();
+            if count > 0 && bytes > bytes_max {
+                more_until = more_until.or(transactions.last().map(|last| last.seq));
+                break;
+            }
+            count += 1;
+        }
+        transactions.truncate(count);
+        Ok(Page { mark: Mark { cluster, batch }, transactions, more_until, is_knocked })
     }
 
-    async fn settle(
-        &mut self,
-        from: &Mark,
-        to: &Mark,
-        applied: &[TxnId],
-        rejected: &[(TxnId, String)],
-    ) -> Result<bool, Error> {
-        let hex = |id: &TxnId| format!("{:032x}", id.0);
-        let ids = json!(Vec::from_iter(rejected.iter().map(|(id, _)| id).chain(applied).map(hex)));
-        let reasons = json!(Vec::from_iter(rejected.iter().map(|(id, reason)| (hex(id), reason))));
-        let values = (&from.cluster, from.batch, &to.cluster, to.batch, ids.to_string(), reasons.to_string());
-        Ok(self.call("CALL triune.settle(?, ?, ?, ?, ?, ?)", values.into()).await?.0)
+    async fn settle(&mut self, from: &Mark, to: &Mark, settlement: &Settlement) -> Result<bool, Error> {
+        let Settlement { applied, rejected, failed, rewind } = settlement;
+        let ids = json!(Vec::from_iter(rejected.iter().map(|(id, _)| id).chain(applied).map(hex))).to_string();
+        let refusals = rejected.iter().map(|(id, reason)| json!([hex(id), reason]));
+        let reasons = json!(Vec::from_iter(refusals.chain(failures(failed)))).to_string();
+        let rewind_batch = rewind.as_ref().map(|mark| mark.batch);
+        let values = (&from.cluster, from.batch, &to.cluster, to.batch, ids, reasons, rewind_batch);
+        Ok(self.call("CALL triune.settle(?, ?, ?, ?, ?, ?, ?)", values.into()).await?.0)
+    }
+
+    async fn knock(&mut self) -> Result<(), Error> {
+        self.call::<bool>("CALL triune.knock()", Params::Empty).await?;
+        Ok(())
     }
 
     async fn backlog(&mut self) -> Result<Backlog, Error> {
         let ((transactions, oldest_ms, rejected), _) = self.call("CALL triune.backlog()", Params::Empty).await?;
-        Ok(Backlog { transactions, oldest_ms, rejected })
+        Ok(Backlog { transactions, oldest_ms, rejected, tracking_failure: None })
+    }
+
+    async fn retry(&mut self) -> Result<u64, Error> {
+        Ok(self.call("CALL triune.retry()", Params::Empty).await?.0)
+    }
+
+    /// The bookmark lists the ranges of `seq` that were not returned yet. The highest returned `seq` would not do,
+    /// because a lower one can become visible later.
+    async fn invalidations(&mut self, bookmark: Option<&str>) -> Result<Invalidations, Error> {
+        let known = bookmark.and_then(|bookmark| serde_json::from_str::<Vec<(i64, i64)>>(bookmark).ok());
+        let mut ranges = known.unwrap_or_else(|| vec![(1, i64::MAX)]);
+        let values = (json!(ranges).to_string(),);
+        let (mut has_more, rows) = self.call::<bool>("CALL triune.read_ranges(?)", values.into()).await?;
+
+        let mut calls = Vec::new();
+        for row in rows {
+            if calls.len() >= INVALIDATIONS_MAX {
+                has_more = true;
+                break;
+            }
+            let (seq, commands): (i64, Vec<u8>) = columns(row)?;
+            calls.extend(commands::decode(&commands, 0).into_iter().filter(|call| call.invalidates));
+            ranges = without(&ranges, seq);
+        }
+        Ok(Invalidations { calls, bookmark: Some(json!(ranges).to_string()), has_more })
+    }
+
+    async fn maintain(&mut self, _keep: Keep) -> Result<bool, Error> {
+        Ok(false)
+    }
+
+    async fn backfill(&mut self, _checks_all: bool) -> Result<bool, Error> {
+        Ok(false)
     }
 }
 
-/// Decodes the argument of `triune.apply`.
-fn calls(commands: &[u8]) -> Vec<Call> {
-    let commands = serde_json::from_slice::<Vec<Vec<&RawValue>>>(commands).ok();
-    let calls = commands.and_then(|commands| commands.iter().map(|command| call(command)).collect());
-    // The server's JSON parser is more lenient than ours. An unknown command gets the row rejected, and the source goes
-    // on.
-    calls.unwrap_or_else(|| vec![Call { db: 0, args: vec![Bytes::from_static(b"(invalid JSON)")], invalidates: false }])
+/// Decodes a row of `triune.read_page`.
+fn waiting(row: Row) -> Result<Waiting, Error> {
+    let (id, seq, called_ms, commands, failed): ([u8; 16], u64, i64, Vec<u8>, Option<String>) = columns(row)?;
+    let mut calls = commands::decode(&commands, called_ms);
+    // The other commands of this call have taken effect, and a retry must not repeat them.
+    if let Some(failed) = failed {
+        let positions = serde_json::from_str::<Vec<i64>>(&failed).unwrap_or_default();
+        calls.retain(|call| positions.contains(&call.number));
+    }
+    Ok(Waiting { id: TxnId(u128::from_be_bytes(id)), seq, calls })
 }
 
-/// Decodes one command. A number before its name selects the cache's database.
-fn call(command: &[&RawValue]) -> Option<Call> {
-    let (first, rest) = command.split_first()?;
-    let (db, args) = first.get().parse().map_or((0, command), |db| (db, rest));
-    // Anything but a string keeps its text, so that no digit of a number is lost.
-    let text = |arg: &&RawValue| match arg.get() {
-        quoted if quoted.starts_with('"') => serde_json::from_str::<String>(quoted).ok().map(Bytes::from),
-        other => Some(Bytes::copy_from_slice(other.as_bytes())),
-    };
-    Some(Call { db, args: args.iter().map(text).collect::<Option<_>>()?, invalidates: false })
+/// Returns one item for the argument `reasons` of `triune.settle` for each call that has failed commands.
+fn failures(failed: &[FailedCall]) -> Vec<serde_json::Value> {
+    let mut by_id = BTreeMap::<TxnId, (Vec<String>, Vec<i64>)>::new();
+    for FailedCall { id, number, reason } in failed {
+        let (reasons, positions) = by_id.entry(*id).or_default();
+        reasons.push(format!("command {number}: {reason}"));
+        positions.push(*number);
+    }
+    let mut items = Vec::new();
+    for (id, (reasons, positions)) in by_id {
+        let positions = json!(positions).to_string();
+        items.push(json!([hex(&id), reasons.join("; "), positions]));
+    }
+    items
+}
+
+/// Removes `seq` from ascending ranges, which include both of their ends.
+fn without(ranges: &[(i64, i64)], seq: i64) -> Vec<(i64, i64)> {
+    let halves = ranges.iter().flat_map(|&(low, high)| [(low, high.min(seq - 1)), (low.max(seq + 1), high)]);
+    let mut rest = Vec::from_iter(halves.filter(|(low, high)| low <= high));
+    // Each rollback leaves a gap that is never filled. If a forgotten gap is filled after all, that call's
+    // invalidations run only in their place.
+    rest.split_off(rest.len().saturating_sub(RANGES_MAX))
+}
+
+fn hex(id: &TxnId) -> String {
+    format!("{:032x}", id.0)
 }
 
 fn columns<T: FromRow>(row: Row) -> Result<T, Error> {
@@ -120,5 +193,11 @@ fn columns<T: FromRow>(row: Row) -> Result<T, Error> {
 }
 
 fn unexpected() -> Error {
-    Error::NotInstalled("a procedure returned unexpected rows".into())
+    Error::NotInstalled("its procedures are those of another version".into())
 }
+
+/// What `triune.version()` returns after [`MIGRATION`].
+const VERSION: u32 = 2;
+/// An answer takes no further call once it has this many invalidations.
+const INVALIDATIONS_MAX: usize = 1_000;
+const RANGES_MAX: usize = 1_000;

@@ -8,9 +8,13 @@
 //!
 //! Nothing here keeps named statements or other state in a session, so a pooler in transaction mode can be in between.
 
+#[cfg(feature = "source")]
+mod change;
 mod connector;
 #[cfg(feature = "source")]
 mod outbox;
+#[cfg(feature = "source")]
+mod parts;
 mod passfile;
 #[cfg(feature = "driver")]
 mod resource;

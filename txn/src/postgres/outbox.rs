@@ -1,25 +1,38 @@
-//! Reads the outbox of a PostgreSQL database. Each call is one statement, which runs a function of `migration.sql`.
+//! Reads the outbox of a PostgreSQL database. Each statement runs one function of `migration/reader.sql`.
 //!
 //! The *outbox* is the set of tables in which committed transactions leave commands for Triune. Triune's reader calls
-//! `read` for the first of them, applies these as one numbered batch, and calls `settle` to delete them. The *mark* is
+//! `read` for the first of them, applies these as one numbered batch, and calls `settle` to remove them. The *mark* is
 //! the row with the number of the last settled batch, and with the cluster that reads the outbox.
+//!
+//! The database returns rows. `change.rs` renders those of tracked tables, and `parts.rs` makes a page of them.
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use tokio_postgres::Row;
 use tokio_postgres::types::{FromSql, ToSql, Type};
 
+use super::change::{Change, Origin};
 use super::connector::{self, Connector, Session};
-use crate::source::{Backlog, Call, Error, Mark, Outbox, Page, TxnId, Waiting};
+use super::parts::{self, Prefix};
+use crate::source::{Backlog, Call, Error, Invalidations, Keep, Mark, Outbox, Page, Settlement};
 
 /// The SQL script that creates the schema `triune`. It needs no extension or superuser, and can be run again.
-pub const MIGRATION: &str = include_str!("migration.sql");
+pub const MIGRATION: &str = concat!(
+    include_str!("migration/version.sql"),
+    include_str!("migration/tables.sql"),
+    include_str!("migration/calls.sql"),
+    include_str!("migration/capture.sql"),
+    include_str!("migration/tracks.sql"),
+    include_str!("migration/reader.sql"),
+    include_str!("migration/rights.sql"),
+    include_str!("migration/upgrade.sql"),
+);
 
-/// The [`Outbox`] of a database that has run [`MIGRATION`]. Its role needs the rights of `triune.grant_source`.
+/// The [`Outbox`] of a database that has run [`MIGRATION`]. Its role needs the right `source` of `triune.allow`.
 #[derive(Debug)]
 pub struct PostgresOutbox {
     connector: Connector,
-    session: Option<Session>,
+    connection: Option<Connection>,
     /// Lets the next read skip deleted rows. Only `triune.read` interprets it, and ignores one of another server.
     hint: Option<String>,
 }
@@ -27,76 +40,99 @@ pub struct PostgresOutbox {
 impl PostgresOutbox {
     /// Creates the outbox. It connects at the first call.
     pub fn new(connector: Connector) -> Self {
-        Self { connector, session: None, hint: None }
+        Self { connector, connection: None, hint: None }
     }
 
     /// Returns the last row of the result, and the rows before it.
-    async fn query(
-        &mut self,
-        statement: &str,
-        values: &[(&(dyn ToSql + Sync), Type)],
-    ) -> Result<(Row, Vec<Row>), Error> {
-        // Only a call that succeeds puts the session back. After any other, the primary may be another host.
-        let session = match self.session.take().filter(|session| !session.is_closed()) {
-            Some(session) => session,
-            None => self.connector.connect().await.map_err(classify)?,
+    async fn query(&mut self, statement: &str, values: &Values<'_>) -> Result<(Row, Vec<Row>), Error> {
+        // Only a call that succeeds puts the connection back. After any other, the primary may be another host.
+        let connection = match self.connection.take().filter(|connection| !connection.session.is_closed()) {
+            Some(connection) => connection,
+            None => Connection::open(&self.connector).await.map_err(classify)?,
         };
-        let mut rows = session.query(statement, values).await.map_err(classify)?;
-        self.session = Some(session);
+        let mut rows = connection.query(statement, values).await.map_err(classify)?;
+        self.connection = Some(connection);
         let last = rows.pop().ok_or_else(|| Error::NotInstalled("a function returned no row".into()))?;
         Ok((last, rows))
+    }
+
+    /// Returns the state and the first rows of one snapshot. Where necessary, it has the database prepare itself or put
+    /// changes in order, and reads again.
+    async fn read_in_order(&mut self, transactions_max: i64, bytes_max: i64) -> Result<(Row, Prefix), Error> {
+        let hint = self.hint.take();
+        let values = [(&transactions_max as _, Type::INT8), (&bytes_max as _, Type::INT8), (&hint as _, Type::TEXT)];
+        let mut has_ordered = false;
+        for _ in 0..READS_MAX {
+            let (state, rows) = self.query("SELECT * FROM triune.read($1, $2, $3)", &values).await?;
+            check_version(&state)?;
+            if !get::<bool>(&state, "is_prepared")? {
+                self.query("SELECT triune.prepare()", &[]).await?;
+                continue;
+            }
+            let mut prefix = Prefix {
+                rows: rows.iter().map(render).collect::<Result<_, _>>()?,
+                is_cut: get::<Option<bool>>(&state, "is_cut")?.unwrap_or(false),
+                more_until: get::<Option<i64>>(&state, "more_until")?.map(unsigned_seq),
+            };
+            let unordered = prefix.unordered();
+            let Some(&first) = unordered.first() else { return Ok((state, prefix)) };
+            // Under a steady load, each new snapshot can have further such transactions. They wait for the next page.
+            prefix.end_before(first);
+            if has_ordered && !prefix.rows.is_empty() {
+                return Ok((state, prefix));
+            }
+            self.query("SELECT triune.order_changes($1)", &[(&unordered as _, Type::INT8_ARRAY)]).await?;
+            has_ordered = true;
+        }
+        Err(Error::Unavailable(format!("the outbox was not prepared and in order after {READS_MAX} reads")))
     }
 }
 
 #[async_trait]
 impl Outbox for PostgresOutbox {
     async fn read(&mut self, transactions_max: usize, bytes_max: usize) -> Result<Page, Error> {
-        let [transactions_max, bytes_max] =
-            [transactions_max, bytes_max].map(|max| i32::try_from(max).unwrap_or(i32::MAX));
-        let hint = self.hint.clone();
-        let values = [(&transactions_max as _, Type::INT4), (&bytes_max as _, Type::INT4), (&hint as _, Type::TEXT)];
-        let (state, calls) = self.query("SELECT * FROM triune.read($1, $2, $3)", &values).await?;
-
-        // Each row is one call, and the rows of a transaction are adjacent.
-        let mut transactions = Vec::<Waiting>::new();
-        for row in &calls {
-            let id =
-                get::<&[u8]>(row, "id")?.try_into().map_err(|_| Error::NotInstalled("an id is not a UUID".into()))?;
-            let id = TxnId(u128::from_be_bytes(id));
-            match transactions.last_mut() {
-                Some(last) if last.id == id => last.calls.extend(call(row)?),
-                _ => {
-                    transactions.push(Waiting { id, seq: count(row, "commit_seq")?, calls: Vec::from_iter(call(row)?) })
-                }
-            }
-        }
-
+        // The function may add to its limits.
+        let limit = |max: usize| i64::from(i32::try_from(max).unwrap_or(i32::MAX));
+        let (state, prefix) = self.read_in_order(limit(transactions_max), limit(bytes_max)).await?;
+        let (transactions, more_until) = prefix.into_page(transactions_max, bytes_max);
         let mark = Mark { cluster: get(&state, "cluster")?, batch: count(&state, "batch")? };
-        let more_until = get::<Option<i64>>(&state, "more_until")?.map(i64::cast_unsigned);
         self.hint = get(&state, "hint")?;
-        Ok(Page { mark, transactions, more_until })
+        Ok(Page { mark, transactions, more_until, is_knocked: get(&state, "is_knocked")? })
     }
 
-    async fn settle(
-        &mut self,
-        from: &Mark,
-        to: &Mark,
-        applied: &[TxnId],
-        rejected: &[(TxnId, String)],
-    ) -> Result<bool, Error> {
+    async fn settle(&mut self, from: &Mark, to: &Mark, settlement: &Settlement) -> Result<bool, Error> {
+        let Settlement { applied, rejected, failed, rewind } = settlement;
         // The rejected ids come first, so that they line up with `reasons`.
-        let ids: Vec<_> = rejected.iter().map(|(id, _)| id).chain(applied).map(TxnId::to_string).collect();
+        let (txns, lasts): (Vec<i64>, Vec<i64>) =
+            rejected.iter().map(|(id, _)| id).chain(applied).copied().map(parts::split).unzip();
         let reasons: Vec<_> = rejected.iter().map(|(_, reason)| printable(reason)).collect();
+        let (failed_txns, failed_ns): (Vec<i64>, Vec<i64>) =
+            failed.iter().map(|call| (parts::split(call.id).0, call.number)).unzip();
+        let failed_reasons: Vec<_> = failed.iter().map(|call| printable(&call.reason)).collect();
         let [from_batch, to_batch] = [from.batch, to.batch].map(u64::cast_signed);
+        let rewind_cluster = rewind.as_ref().and_then(|mark| mark.cluster.as_deref());
+        let rewind_batch = rewind.as_ref().map(|mark| mark.batch.cast_signed());
         let values = [
             (&from.cluster as _, Type::TEXT),
             (&from_batch as _, Type::INT8),
             (&to.cluster as _, Type::TEXT),
             (&to_batch as _, Type::INT8),
-            (&ids as _, Type::TEXT_ARRAY),
+            (&txns as _, Type::INT8_ARRAY),
+            (&lasts as _, Type::INT8_ARRAY),
             (&reasons as _, Type::TEXT_ARRAY),
+            (&failed_txns as _, Type::INT8_ARRAY),
+            (&failed_ns as _, Type::INT8_ARRAY),
+            (&failed_reasons as _, Type::TEXT_ARRAY),
+            (&rewind_cluster as _, Type::TEXT),
+            (&rewind_batch as _, Type::INT8),
         ];
-        get(&self.query("SELECT triune.settle($1, $2, $3, $4, $5, $6)", &values).await?.0, "settle")
+        let statement = "SELECT triune.settle($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12)";
+        get(&self.query(statement, &values).await?.0, "settle")
+    }
+
+    async fn knock(&mut self) -> Result<(), Error> {
+        self.query("SELECT triune.knock()", &[]).await?;
+        Ok(())
     }
 
     async fn backlog(&mut self) -> Result<Backlog, Error> {
@@ -105,20 +141,119 @@ impl Outbox for PostgresOutbox {
             transactions: count(&row, "transactions")?,
             oldest_ms: count(&row, "oldest_ms")?,
             rejected: count(&row, "rejected")?,
+            tracking_failure: get(&row, "tracking_failure")?,
         })
+    }
+
+    async fn retry(&mut self) -> Result<u64, Error> {
+        count(&self.query("SELECT triune.retry()", &[]).await?.0, "retry")
+    }
+
+    async fn invalidations(&mut self, bookmark: Option<&str>) -> Result<Invalidations, Error> {
+        let values = [(&bookmark as _, Type::TEXT)];
+        let (end, keys) = self.query("SELECT * FROM triune.invalidations($1)", &values).await?;
+        Ok(Invalidations {
+            calls: keys.iter().map(invalidation).collect::<Result<_, _>>()?,
+            bookmark: get(&end, "bookmark")?,
+            has_more: get(&end, "has_more")?,
+        })
+    }
+
+    async fn maintain(&mut self, keep: Keep) -> Result<bool, Error> {
+        // The database subtracts the time from today's date, and the result must be a valid date.
+        let keep_ms = i64::try_from(keep.time.as_millis()).unwrap_or(i64::MAX).min(KEEP_MS_MAX);
+        let keep_bytes = i64::try_from(keep.bytes).unwrap_or(i64::MAX);
+        let values = [(&keep_ms as _, Type::INT8), (&keep_bytes as _, Type::INT8)];
+        get(&self.query("SELECT triune.maintain($1, $2)", &values).await?.0, "maintain")
+    }
+
+    async fn backfill(&mut self, checks_all: bool) -> Result<bool, Error> {
+        let values = [(&checks_all as _, Type::BOOL)];
+        get(&self.query("SELECT triune.backfill($1)", &values).await?.0, "backfill")
     }
 }
 
-/// Returns `None` for the row of a transaction without calls.
-fn call(row: &Row) -> Result<Option<Call>, Error> {
-    let Some(args) = get::<Option<Vec<&[u8]>>>(row, "args")? else { return Ok(None) };
-    Ok(Some(Call {
-        // Only an edit by hand makes a number out of range. `u8::MAX` is no valid database, so the transaction is
-        // rejected and the source goes on.
-        db: get::<i16>(row, "db")?.try_into().unwrap_or(u8::MAX),
-        args: args.into_iter().map(Bytes::copy_from_slice).collect(),
-        invalidates: get(row, "invalidates")?,
-    }))
+type Values<'a> = [(&'a (dyn ToSql + Sync), Type)];
+
+/// A session that runs each statement as a transaction under READ COMMITTED, which the functions need.
+#[derive(Debug)]
+struct Connection {
+    session: Session,
+    /// If the default is another level, each statement takes two more round trips. A `SET` would save them, but would
+    /// be lost to this client and imposed on others behind a pooler.
+    is_read_committed: bool,
+}
+
+impl Connection {
+    async fn open(connector: &Connector) -> Result<Self, connector::Error> {
+        let session = connector.connect().await?;
+        let level: String = session.query_one("SHOW default_transaction_isolation", &[]).await?.try_get(0)?;
+        Ok(Self { session, is_read_committed: level == "read committed" })
+    }
+
+    /// After an error, a transaction may be open: drop the connection.
+    async fn query(&self, statement: &str, values: &Values<'_>) -> Result<Vec<Row>, connector::Error> {
+        if self.is_read_committed {
+            return self.session.query(statement, values).await;
+        }
+        self.session.execute("BEGIN ISOLATION LEVEL READ COMMITTED").await?;
+        let rows = self.session.query(statement, values).await?;
+        self.session.execute("COMMIT").await?;
+        Ok(rows)
+    }
+}
+
+fn check_version(state: &Row) -> Result<(), Error> {
+    // The result of version 1 lacks the column.
+    let version: i32 = state.try_get("version").unwrap_or(1);
+    if version == VERSION {
+        return Ok(());
+    }
+    let advice = if version < VERSION { "the schema must be upgraded" } else { "upgrade Triune first" };
+    Err(Error::NotInstalled(format!("its schema has version {version}, and this Triune needs {VERSION}: {advice}")))
+}
+
+/// Converts a row of `triune.read` that is not the state.
+fn render(row: &Row) -> Result<parts::Row, Error> {
+    let (txn, n, seq) = (get::<i64>(row, "txn")?, get::<Option<i64>>(row, "n")?, get::<i64>(row, "seq")?);
+    let calls = match n {
+        Some(n) => calls(row, Origin { txn, n, seq, committed_us: get(row, "committed_us")? })?,
+        None => Vec::new(),
+    };
+    Ok(parts::Row {
+        txn,
+        n: n.unwrap_or(i64::MAX),
+        seq: unsigned_seq(seq),
+        subject: get(row, "subject")?,
+        is_replay: get(row, "is_replay")?,
+        calls,
+    })
+}
+
+fn calls(row: &Row, origin: Origin) -> Result<Vec<Call>, Error> {
+    let db = database(row)?;
+    if let Some(change) = get::<Option<Vec<Option<&str>>>>(row, "change")? {
+        return Ok(Change::new(&change).render(origin, db));
+    }
+    let args = get::<Option<Vec<&[u8]>>>(row, "args")?.unwrap_or_default();
+    Ok(vec![origin.call(db, args.into_iter().map(Bytes::copy_from_slice).collect(), get(row, "invalidates")?)])
+}
+
+/// Converts a row of `triune.invalidations` that is not the last.
+fn invalidation(row: &Row) -> Result<Call, Error> {
+    let args = vec![Bytes::from_static(b"DEL"), Bytes::copy_from_slice(get::<&[u8]>(row, "key")?)];
+    Ok(Call { db: database(row)?, args, invalidates: true, number: 0 })
+}
+
+/// Only an edit by hand makes a number out of range. `u8::MAX` is no valid database, so the transaction is rejected and
+/// the source goes on.
+fn database(row: &Row) -> Result<u8, Error> {
+    Ok(get::<Option<i16>>(row, "db")?.unwrap_or(0).try_into().unwrap_or(u8::MAX))
+}
+
+/// Adds 2^63, which keeps the order. What is retried or replayed has a negative `seq`.
+fn unsigned_seq(seq: i64) -> u64 {
+    seq.cast_unsigned() ^ (1 << 63)
 }
 
 fn get<'a, T: FromSql<'a>>(row: &'a Row, column: &str) -> Result<T, Error> {
@@ -146,3 +281,10 @@ fn classify(error: connector::Error) -> Error {
         _ => Error::Unavailable(error.to_string()),
     }
 }
+
+/// What `triune.version()` returns after [`MIGRATION`].
+const VERSION: i32 = 2;
+/// Three reads suffice, unless the server restarts or earlier transactions appear in between.
+const READS_MAX: usize = 8;
+/// A hundred years.
+const KEEP_MS_MAX: i64 = 100 * 365 * 24 * 3_600 * 1_000;

@@ -45,6 +45,13 @@ pub struct Cursor {
     /// How many transactions were rejected so far.
     #[prost(uint64, tag = "8")]
     pub rejected: u64,
+    /// This cursor's mark before it took over `adopted`. A database that shows `adopted` repeats its history from here
+    /// on. It is cleared together with `adopted`.
+    #[prost(message, optional, tag = "9")]
+    pub rewind: Option<Mark>,
+    /// Whether a reader has ever started the source. A source that stops at its first round has a cursor without it.
+    #[prost(bool, tag = "10")]
+    pub was_started: bool,
 }
 
 impl Cursor {
@@ -81,7 +88,8 @@ pub(super) enum Conflict {
     Foreign { other: String },
     #[error(
         "this cluster was restored or recovered from another ({other}); make sure that the other one no longer reads \
-         the database. What it has applied since the backup is not applied again"
+         the database. Resuming takes the outbox over, and applies the calls since the backup again, as far as the \
+         database has kept them"
     )]
     Restored { other: String },
     #[error(
@@ -90,8 +98,9 @@ pub(super) enum Conflict {
     )]
     Forgotten,
     #[error(
-        "the database is at batch {mark}, but this cluster only at batch {cursor}; the effects of the batches in \
-         between are missing here, and the database no longer has them"
+        "the database is at batch {mark}, but this cluster only at batch {cursor}; this cluster may run on a copy \
+         of another's disks, or its disks were rolled back. Resuming takes the outbox over, and applies the missing \
+         calls again, as far as the database has kept them"
     )]
     Ahead { mark: u64, cursor: u64 },
     #[error(

@@ -15,6 +15,9 @@
 //!    no leader and no clock: two readers only waste work.
 //! 4. A failover or a restore takes the mark back together with the rows. The kept ids then delete those rows again.
 //! 5. Where the mark and the cursor do not prove all this, the source stops until an operator resumes it.
+//! 6. A cluster that was restored from a backup has the database repeat its history from the backup's cursor on.
+//! 7. A cluster on a copy of another's disks cannot be told from it by any number. So a reader of a cluster that has
+//!    just started knocks at the database first, and a running original answers. Only this depends on a clock.
 //!
 //! This is the transactional outbox (Richardson, *Microservices Patterns*, section 3.3.7) with a polling publisher. The
 //! consumer's record of what it has seen is in the same commit as the effects, so the consumer sees no duplicates.
@@ -34,8 +37,10 @@ mod tests;
 mod waits;
 
 pub use cursor::Cursor;
-pub use outbox::{Backlog, Call, Error, Mark, Outbox, Page, TxnId, Waiting};
+pub use outbox::{
+    Backlog, Call, Error, FailedCall, Invalidations, Keep, Mark, Outbox, Page, Settlement, TxnId, Waiting,
+};
 pub use reader::Outcome;
 pub use sources::{Connect, Report, SourceError, Sources};
-pub use store::{Answer, Op, Query, Settlement, SourceStore, Stored, View};
+pub use store::{Answer, Op, Query, SourceStore, Stored, View};
 pub use task::Sink;

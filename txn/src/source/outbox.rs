@@ -5,6 +5,7 @@
 //! it: the rows are deleted, and the database's *mark* is set to the batch's number.
 
 use std::fmt;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -15,29 +16,42 @@ use bytes::Bytes;
 /// call connects again.
 #[async_trait]
 pub trait Outbox: Send {
-    /// Reads the mark and the first transactions by `seq`, in one snapshot of the primary. It writes nothing.
+    /// Reads the mark and the first transactions by `seq`, in one snapshot of the primary. It removes no call.
     ///
-    /// The page is a prefix of all that the snapshot sees, and has whole transactions only: at most `transactions_max`,
+    /// The page is a prefix of all that the snapshot sees, and has whole [`Waiting`]s only: at most `transactions_max`,
     /// whose arguments have at most `bytes_max` bytes in all. The first transaction is returned whatever its size.
     async fn read(&mut self, transactions_max: usize, bytes_max: usize) -> Result<Page, Error>;
 
-    /// In one durable SQL transaction: locks the mark and, if it equals `from`, deletes `applied`, moves `rejected` to
-    /// the table of rejections with their reasons, and sets the mark to `to`. Returns whether it did.
+    /// In one durable SQL transaction: locks the mark and, if it equals `from`, carries out `settlement`, clears the
+    /// knock, and sets the mark to `to`. Returns whether it did.
     ///
-    /// Ids that are not in the outbox are skipped. `applied` can have 100,000 ids.
-    async fn settle(
-        &mut self,
-        from: &Mark,
-        to: &Mark,
-        applied: &[TxnId],
-        rejected: &[(TxnId, String)],
-    ) -> Result<bool, Error>;
+    /// Ids that are not in the outbox are skipped. A settlement can have 100,000 ids.
+    async fn settle(&mut self, from: &Mark, to: &Mark, settlement: &Settlement) -> Result<bool, Error>;
+
+    /// Asks whether another reader serves the outbox: pages have [`Page::is_knocked`] until the next settlement.
+    async fn knock(&mut self) -> Result<(), Error>;
 
     /// Counts what waits and what was rejected. It writes nothing.
     async fn backlog(&mut self) -> Result<Backlog, Error>;
+
+    /// Puts what was rejected back into the outbox, before all that waits. Returns the number of transactions.
+    async fn retry(&mut self) -> Result<u64, Error>;
+
+    /// Returns the invalidations of waiting transactions, which stay in the outbox. It writes nothing.
+    ///
+    /// With the bookmark of an earlier answer, it leaves out what was returned up to that answer.
+    async fn invalidations(&mut self, bookmark: Option<&str>) -> Result<Invalidations, Error>;
+
+    /// Removes some of the history that exceeds `keep`, and returns space. Returns whether more is left to do.
+    async fn maintain(&mut self, keep: Keep) -> Result<bool, Error>;
+
+    /// Records the next chunk of rows of each table whose backfill runs. Returns whether more is left to do.
+    ///
+    /// With `checks_all`, it also looks for tracked tables whose definition has changed.
+    async fn backfill(&mut self, checks_all: bool) -> Result<bool, Error>;
 }
 
-/// Identifies a transaction: a random UUID. A database can issue its own numbers again after a failover.
+/// Identifies a [`Waiting`] in its database. A random part keeps it unique after a failover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TxnId(pub u128);
 
@@ -57,8 +71,10 @@ pub struct Call {
     pub db: u8,
     /// A Redis data command, `KV.PUT key value`, `KV.DEL key` or `MQ.PRODUCE …`, with its name first.
     pub args: Vec<Bytes>,
-    /// Whether this is a `DEL` of `triune.track`, which runs even if the transaction is rejected.
+    /// Whether this is a `DEL` of `triune.track` or `triune.invalidate`, which runs even after a rejection.
     pub invalidates: bool,
+    /// The database's number of the row that the call came from. Several calls can share one.
+    pub number: i64,
 }
 
 /// How far the database has been cleaned, and for whom: the row of `triune.state`. The default is a new database's.
@@ -72,12 +88,14 @@ pub struct Mark {
     pub batch: u64,
 }
 
-/// A committed transaction in the outbox.
+/// A committed transaction in the outbox, or one part of a large one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Waiting {
     /// The transaction's id, which stays the same after a failover or a restore.
     pub id: TxnId,
     /// The number that the transaction drew at its commit. A higher one can become visible before a lower one.
+    ///
+    /// It can repeat: the parts of a transaction share it, and so can transactions that commit at the same time.
     pub seq: u64,
     /// The calls, in the order in which they were made.
     pub calls: Vec<Call>,
@@ -92,10 +110,56 @@ pub struct Page {
     pub transactions: Vec<Waiting>,
     /// If a limit cut the page short, the highest `seq` in the snapshot. `None` promises that the page has everything.
     pub more_until: Option<u64>,
+    /// Whether a reader has knocked since the last settlement.
+    pub is_knocked: bool,
+}
+
+/// What became of the transactions of some batches.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Settlement {
+    /// The transactions that took effect. They leave the outbox for the history.
+    pub applied: Vec<TxnId>,
+    /// The transactions that were refused, with the reasons. They move to the table of rejections.
+    pub rejected: Vec<(TxnId, String)>,
+    /// The calls of `applied` that failed while they ran. They are copied to the table of rejections.
+    pub failed: Vec<FailedCall>,
+    /// The mark that the cursor had before it adopted the outbox. Later pages repeat the history after that mark.
+    pub rewind: Option<Mark>,
+}
+
+/// A call that got an error as its reply, while the rest of its transaction took effect.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FailedCall {
+    /// The call's transaction.
+    pub id: TxnId,
+    /// The call's [`Call::number`].
+    pub number: i64,
+    /// The text of the error.
+    pub reason: String,
+}
+
+/// Some of the invalidations that wait in an outbox.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Invalidations {
+    /// One `DEL` for each key.
+    pub calls: Vec<Call>,
+    /// Where the next request goes on, as text that only the outbox interprets.
+    pub bookmark: Option<String>,
+    /// Whether a limit cut the answer short.
+    pub has_more: bool,
+}
+
+/// How much history of applied calls a database keeps, for a cluster that is restored from a backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Keep {
+    /// The age at which a call is removed.
+    pub time: Duration,
+    /// The size above which the oldest calls are removed, whatever their age.
+    pub bytes: u64,
 }
 
 /// What an operator wants to know about an outbox.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Backlog {
     /// The number of transactions that wait.
     #[prost(uint64, tag = "1")]
@@ -106,6 +170,9 @@ pub struct Backlog {
     /// The number of transactions in the table of rejections.
     #[prost(uint64, tag = "3")]
     pub rejected: u64,
+    /// Why the changes of a tracked table are not recorded as they should be, if there is such a table.
+    #[prost(string, optional, tag = "4")]
+    pub tracking_failure: Option<String>,
 }
 
 /// Why a call to the database failed. A source tries again in every case. No text may contain a password.
@@ -119,8 +186,6 @@ pub enum Error {
     #[error("the database has no usable outbox: {0}; run the migration that `triune source sql` prints")]
     NotInstalled(String),
     /// The database refused the login or a statement. An operator must correct the URL or grant the right.
-    #[error(
-        "the database denied access: {0}; check the source's URL, and that triune.grant_source was run for its role"
-    )]
+    #[error("the database denied access: {0}; check the source's URL, and that triune.allow(ROLE, 'source') was run")]
     Denied(String),
 }

@@ -12,7 +12,9 @@
 //! read ─┬─ empty, and the mark is unchanged ─▶ end
 //!       └─ look ─┬─ new or resumed ─▶ write "start"
 //!                ├─ conflict, twice ─▶ write "stop"
+//!                ├─ not established ─▶ knock ─▶ pause ─▶ read
 //!                ├─ the mark is behind ─▶ flush ─▶ settle
+//!                ├─ knocked ─▶ write an empty batch ─▶ settle
 //!                └─ commit ─┬─ applied ─▶ settle
 //!                     ▲     └─ refused ─┬─ one transaction ─▶ reject ─▶ settle
 //!                     └─── first half ──┘
@@ -24,10 +26,15 @@
 //! to delete a batch's rows from the outbox and advance its mark. A *conflict* is a mark that does not fit the cursor,
 //! for example because another cluster owns it or it is ahead. It stops the source until an operator resumes it.
 //! `task.rs` performs the actions.
+//!
+//! A cluster on a copy of another's disks has the same id and the same cursor, and would take transactions away from
+//! it. So a reader changes no row until it is *established* (see [`Standing`]). It *knocks* at the database and pauses.
+//! An established reader answers with an empty batch, which puts the mark ahead of the copy's cursor and so stops the
+//! copy. An original that does not answer within the pause is not protected.
 
 use super::cursor::{Conflict, Cursor};
-use super::outbox::{Call, Mark, Page, TxnId, Waiting};
-use super::store::{Advance, Batch, Change, Op, Query, Settlement, Start, Stop, View};
+use super::outbox::{Call, FailedCall, Mark, Page, Settlement, TxnId, Waiting};
+use super::store::{Advance, Batch, Change, Op, Query, Start, Stop, View};
 use super::waits::Waits;
 
 /// Reads one source.
@@ -47,6 +54,32 @@ pub(super) struct Reader {
     /// The last mark that was known to equal the cursor.
     settled: Option<Mark>,
     waits: Waits,
+    standing: Standing,
+    /// The mark at which this round has knocked, once the pause is over.
+    knocked: Option<Mark>,
+    /// Whether this round has found the reader established, the source running, and the mark equal to the cursor.
+    is_serving: bool,
+    /// The number of the last batch whose replies this reader has seen.
+    replied_batch: Option<u64>,
+    /// The failed calls of that batch, until it is settled. They are not replicated.
+    failed: Vec<FailedCall>,
+}
+
+/// Whether a process knows that no other cluster with the same id reads the database. It outlives a reader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Standing {
+    /// The cursor was at this batch when the process started. A higher one is the work of an established reader of
+    /// this cluster.
+    Unproven { first_batch: u64 },
+    /// The cursor was started or has moved during the life of the process, or a knock has gone unanswered.
+    Established,
+}
+
+impl Standing {
+    /// Returns the standing of a process that has found this cursor with its first linearizable read.
+    pub(super) fn at_start(cursor: Option<&Cursor>) -> Self {
+        cursor.map_or(Self::Established, |cursor| Self::Unproven { first_batch: cursor.batch })
+    }
 }
 
 /// The bounds of a batch. Its first transaction may exceed them.
@@ -83,6 +116,10 @@ pub(super) enum Action {
     Flush,
     /// Settle in the outbox, and answer with [`Input::Settled`].
     Settle { from: Mark, to: Mark, settlement: Settlement },
+    /// Knock at the outbox, and answer with [`Input::Knocked`].
+    Knock,
+    /// Answer with [`Input::Paused`] when a running reader of another cluster has had the time to answer a knock.
+    Pause,
     /// The round is over.
     End(End),
 }
@@ -96,13 +133,18 @@ pub(super) enum Input {
     Flushed,
     /// Whether the database still had the expected mark, and so was changed.
     Settled(bool),
+    Knocked,
+    Paused,
 }
 
 /// What became of a commit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// The commit took effect, and the effects are readable.
-    Applied,
+    Applied {
+        /// The calls that got an error as their reply: the index of each among the calls, and the error's text.
+        errors: Vec<(usize, String)>,
+    },
     /// The guard failed, and nothing has changed.
     Overtaken,
     /// The commit can never be accepted, for this reason. Nothing has changed.
@@ -136,6 +178,11 @@ pub(super) enum Note {
         id: TxnId,
         reason: String,
     },
+    CallFailed(FailedCall),
+    /// This batch is settled without its replies. If one of its calls has failed, the database does not learn it.
+    RepliesUnseen {
+        batch: u64,
+    },
 }
 
 #[derive(Debug, Default)]
@@ -144,7 +191,12 @@ enum Phase {
     Resting,
     Reading,
     Looking(Page),
-    Writing,
+    Starting,
+    Stopping,
+    Knocking(Mark),
+    Pausing(Mark),
+    /// The page is cut down to nothing.
+    Answering(Page),
     /// The page is cut down to the batch.
     Committing(Page),
     Rejecting {
@@ -167,7 +219,7 @@ enum Phase {
 }
 
 impl Reader {
-    pub(super) fn new(cluster_id: u64, name: &str, limits: Limits) -> Self {
+    pub(super) fn new(cluster_id: u64, name: &str, limits: Limits, standing: Standing) -> Self {
         Self {
             notes: Vec::new(),
             name: name.to_owned(),
@@ -178,14 +230,21 @@ impl Reader {
             previous: None,
             settled: None,
             waits: Waits::default(),
+            standing,
+            knocked: None,
+            is_serving: false,
+            replied_batch: None,
+            failed: Vec::new(),
         }
     }
 
     /// Begins a round, and abandons any other. The waits up to the number `asked` have arrived.
     pub(super) fn begin(&mut self, asked: u64) -> Action {
-        self.phase = Phase::Reading;
         self.waits.asked = asked;
-        Action::Read { transactions_max: self.window, bytes_max: self.limits.bytes_max }
+        // If the round of a knock has failed, the database may have been unavailable to the original as well.
+        self.knocked = None;
+        self.is_serving = false;
+        self.read()
     }
 
     /// Takes the result of the last action.
@@ -200,7 +259,22 @@ impl Reader {
             (Phase::Rejecting { page, op, skips_invalidations }, Input::Outcome(outcome)) => {
                 self.on_reject(page, op, skips_invalidations, outcome)
             }
-            (Phase::Writing, Input::Outcome(outcome)) => end(outcome),
+            (Phase::Starting, Input::Outcome(outcome @ Outcome::Applied { .. })) => {
+                self.standing = Standing::Established;
+                end(outcome)
+            }
+            (Phase::Answering(page), Input::Outcome(Outcome::Applied { .. })) => {
+                self.settle(&page, Settlement::default())
+            }
+            (Phase::Starting | Phase::Stopping | Phase::Answering(_), Input::Outcome(outcome)) => end(outcome),
+            (Phase::Knocking(mark), Input::Knocked) => {
+                self.phase = Phase::Pausing(mark);
+                Action::Pause
+            }
+            (Phase::Pausing(mark), Input::Paused) => {
+                self.knocked = Some(mark);
+                self.read()
+            }
             (Phase::Flushing { from, to, settlement, note }, Input::Flushed) => {
                 // This round has only cleaned up and applies no batch, so the next one starts at once.
                 self.phase = Phase::Settling { to: to.clone(), has_more: true, note };
@@ -208,6 +282,7 @@ impl Reader {
             }
             (Phase::Settling { to, has_more, note }, Input::Settled(true)) => {
                 self.settled = Some(to);
+                self.failed.clear();
                 if let Some(note) = note {
                     self.notes.push(note);
                 }
@@ -224,9 +299,24 @@ impl Reader {
         self.waits.answered
     }
 
+    pub(super) const fn standing(&self) -> Standing {
+        self.standing
+    }
+
+    /// Whether the last round has shown that the outbox is this reader's to maintain.
+    pub(super) const fn is_serving(&self) -> bool {
+        self.is_serving
+    }
+
+    fn read(&mut self) -> Action {
+        self.phase = Phase::Reading;
+        Action::Read { transactions_max: self.window, bytes_max: self.limits.bytes_max }
+    }
+
     fn on_page(&mut self, page: Page) -> Action {
         // An idle source costs one query, and nothing in the cluster.
-        if page.transactions.is_empty() && self.settled.as_ref() == Some(&page.mark) {
+        if page.transactions.is_empty() && !page.is_knocked && self.settled.as_ref() == Some(&page.mark) {
+            self.is_serving = true;
             self.waits.observe(&page);
             return Action::End(End::Idle);
         }
@@ -256,19 +346,33 @@ impl Reader {
                 Change::Start(Start { owner, adopts: conflict.map(|_| page.mark) })
             }
             (None, None) => Change::Start(Start { owner, adopts: None }),
-            (Some(cursor), None) => return self.settle_or_commit(page, &cursor, unsettled),
+            (Some(cursor), None) => return self.knock_or_serve(page, &cursor, unsettled),
             // Another reader may have moved the cursor since the page was read, which looks like a conflict. The
             // conflict is real only if the cursor was the same before and after the read.
             (_, Some(_)) if !is_unchanged => return Action::End(End::Again),
             (_, Some(conflict)) => Change::Stop(Stop { owner, reason: conflict.to_string() }),
         };
-        self.phase = Phase::Writing;
+        self.phase = if matches!(change, Change::Start(_)) { Phase::Starting } else { Phase::Stopping };
         self.settled = None;
         Action::Write(self.op(batch, change))
     }
 
+    fn knock_or_serve(&mut self, page: Page, cursor: &Cursor, settlement: Settlement) -> Action {
+        if let Standing::Unproven { first_batch } = self.standing {
+            // A mark that has changed without a conflict may be the original's cleanup of the copy's last batch. That
+            // has cleared the knock, so another is needed.
+            let is_unanswered = self.knocked.take().is_some_and(|mark| mark == page.mark);
+            if cursor.batch <= first_batch && !is_unanswered {
+                self.phase = Phase::Knocking(page.mark);
+                return Action::Knock;
+            }
+            self.standing = Standing::Established;
+        }
+        self.settle_or_commit(page, cursor, settlement)
+    }
+
     /// Settles what earlier batches left in the database, or else commits the next batch of the page.
-    fn settle_or_commit(&mut self, mut page: Page, cursor: &Cursor, settlement: Settlement) -> Action {
+    fn settle_or_commit(&mut self, mut page: Page, cursor: &Cursor, mut settlement: Settlement) -> Action {
         let to = cursor.mark();
         if page.mark != to || settlement.len() > 0 {
             // Find the mark that the database is known to have had. The cursor's own batch may not be settled yet, but
@@ -277,14 +381,32 @@ impl Reader {
             // An operator has already accepted an adopted mark, so a low one needs no warning.
             let is_adopted = cursor.adopted.as_ref() == Some(&page.mark);
             let went_back = page.mark.batch < known_batch && !is_adopted;
-            let note = went_back.then_some(Note::WentBack { from: known_batch, to: page.mark.batch });
+            let is_unseen = page.mark.batch < cursor.batch
+                && self.replied_batch != Some(cursor.batch)
+                && !settlement.applied.is_empty()
+                && !is_adopted;
+            let note = if went_back {
+                Some(Note::WentBack { from: known_batch, to: page.mark.batch })
+            } else {
+                is_unseen.then_some(Note::RepliesUnseen { batch: cursor.batch })
+            };
+            settlement.failed.extend(self.failed.iter().filter(|call| settlement.applied.contains(&call.id)).cloned());
             // Waits rely on this: a transaction leaves the outbox only when its effects are readable.
             self.phase = Phase::Flushing { from: page.mark, to, settlement, note };
             return Action::Flush;
         }
 
         self.settled = Some(to);
+        self.is_serving = true;
         self.waits.observe(&page);
+        // The answer has no calls, so that a full store cannot hinder it.
+        if page.is_knocked {
+            cut(&mut page, 0);
+            let rejection = None;
+            let action = Action::Write(self.advance(&page, rejection));
+            self.phase = Phase::Answering(page);
+            return action;
+        }
         if page.transactions.is_empty() {
             return Action::End(End::Idle);
         }
@@ -312,13 +434,14 @@ impl Reader {
     fn on_commit(&mut self, mut page: Page, outcome: Outcome) -> Action {
         let half = page.transactions.len().div_ceil(2);
         match outcome {
-            Outcome::Applied => {
+            Outcome::Applied { errors } => {
                 self.window = (self.window * 2).min(self.limits.transactions_max);
-                // The batch was a prefix of its snapshot, so the waits for nothing beyond it are over.
-                let end_seq = page.transactions.last().map_or(0, |last| last.seq.saturating_add(1));
-                self.waits.release(end_seq);
+                self.waits.pass(&page);
+                self.replied_batch = Some(page.mark.batch.saturating_add(1));
+                self.failed = failed_calls(&page, errors);
+                self.notes.extend(self.failed.iter().cloned().map(Note::CallFailed));
                 let applied = page.transactions.iter().map(|waiting| waiting.id).collect();
-                self.settle(&page, Settlement { applied, rejected: Vec::new() })
+                self.settle(&page, Settlement { applied, failed: self.failed.clone(), ..Settlement::default() })
             }
             // The reason may lie in one transaction, or in the size of the batch. Either way, less of it may pass.
             Outcome::Refused(_) if page.transactions.len() > 1 => {
@@ -326,10 +449,8 @@ impl Reader {
                 cut(&mut page, half);
                 self.commit(page)
             }
-            Outcome::Refused(mut reason) => {
-                reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
-                // A reason may quote a key, and SQL text cannot hold this character.
-                let op = self.advance(&page, Some(reason.replace('\0', "?")));
+            Outcome::Refused(reason) => {
+                let op = self.advance(&page, Some(storable(reason)));
                 let action = Action::Reject(op.clone(), calls_of(&page));
                 self.phase = Phase::Rejecting { page, op, skips_invalidations: false };
                 action
@@ -345,7 +466,7 @@ impl Reader {
 
     fn on_reject(&mut self, page: Page, op: Op, skips_invalidations: bool, outcome: Outcome) -> Action {
         match (outcome, &op.change) {
-            (Outcome::Applied, Some(Change::Advance(Advance { batch, .. }))) => {
+            (Outcome::Applied { .. }, Some(Change::Advance(Advance { batch, .. }))) => {
                 let mut settlement = Settlement::default();
                 settlement.add(batch, batch.ids());
                 for (id, reason) in &settlement.rejected {
@@ -383,7 +504,7 @@ impl Reader {
 
 fn end(outcome: Outcome) -> Action {
     Action::End(match outcome {
-        Outcome::Applied => End::Again,
+        Outcome::Applied { .. } => End::Again,
         Outcome::Overtaken => End::Idle,
         Outcome::Refused(reason) | Outcome::Failed(reason) => End::Failed(reason),
     })
@@ -397,6 +518,28 @@ fn cut(page: &mut Page, count: usize) {
 
 fn calls_of(page: &Page) -> Vec<Call> {
     page.transactions.iter().flat_map(|Waiting { calls, .. }| calls).cloned().collect()
+}
+
+/// Finds the calls of `page` that `errors` names by their indexes.
+fn failed_calls(page: &Page, errors: Vec<(usize, String)>) -> Vec<FailedCall> {
+    if errors.is_empty() {
+        return Vec::new();
+    }
+    let rows = page.transactions.iter().flat_map(|waiting| waiting.calls.iter().map(|call| (waiting.id, call.number)));
+    let rows = Vec::from_iter(rows);
+    let mut failed = Vec::from_iter(errors.into_iter().filter_map(|(index, reason)| {
+        rows.get(index).map(|&(id, number)| FailedCall { id, number, reason: storable(reason) })
+    }));
+    // The database keeps one reason for a row, which can stand for several calls.
+    failed.dedup_by_key(|call| (call.id, call.number));
+    failed
+}
+
+/// Makes a reason fit for the log of group 0 and for the table of rejections.
+fn storable(mut reason: String) -> String {
+    reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
+    // A reason may quote a key, and SQL text cannot hold this character.
+    reason.replace('\0', "?")
 }
 
 /// A reason is replicated, and may quote a long key.

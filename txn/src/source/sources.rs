@@ -15,13 +15,14 @@ use bytes::Bytes;
 use prost::Message;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use triune_member::host::{Host, Relay};
 use triune_member::{Bridge, Handle};
 use triune_transport::{Channel, ServiceId};
 
 use super::cursor::Cursor;
-use super::outbox::{Backlog, Outbox};
+use super::outbox::{Backlog, Error, Keep, Outbox};
+use super::reader::Standing;
 use super::store::{Answer, Query, SourceStore};
 use super::task::{Signals, Sink, Task, leads};
 
@@ -45,7 +46,7 @@ struct Shared {
 struct Database {
     connect: Connect,
     signals: Signals,
-    /// A second connection, so that a report does not wait for a round.
+    /// A second connection, so that a report or a retry does not wait for a round.
     for_reports: Arc<Mutex<Box<dyn Outbox>>>,
 }
 
@@ -95,6 +96,9 @@ pub enum SourceError {
     /// The source is unknown or stopped, or the cluster does not serve. The text says what to do.
     #[error("{0}")]
     Failed(String),
+    /// The source's database has failed. See the error for what to do.
+    #[error(transparent)]
+    Database(Error),
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -135,10 +139,10 @@ impl Sources {
         sources
     }
 
-    /// Reads the databases into `sink` whenever this member leads group 0.
-    pub fn start(&self, host: &mut Host, sink: &Arc<dyn Sink>) {
+    /// Reads the databases into `sink` whenever this member leads group 0. Each keeps as much history as `keep` says.
+    pub fn start(&self, host: &mut Host, sink: &Arc<dyn Sink>, keep: Keep) {
         for (name, database) in &self.0.databases {
-            host.spawn(self.clone().follow_leadership(name.clone(), Arc::clone(database), Arc::clone(sink)));
+            host.spawn(self.clone().follow_leadership(name.clone(), Arc::clone(database), Arc::clone(sink), keep));
         }
     }
 
@@ -164,14 +168,34 @@ impl Sources {
         self.ask_leader(wait_for, 2 * BACKLOG_TIMEOUT).await
     }
 
-    async fn follow_leadership(self, name: String, database: Arc<Database>, sink: Arc<dyn Sink>) {
+    /// Puts what the source has rejected back into its outbox, and returns the number of transactions.
+    ///
+    /// It uses this member's own connection, and does not wait until they are applied.
+    ///
+    /// # Errors
+    /// If this member has no such source, or if its database fails.
+    pub async fn retry(&self, name: &str) -> Result<u64, SourceError> {
+        let unknown = || SourceError::Failed(format!("this member has no source named {name:?}"));
+        let database = self.0.databases.get(name).ok_or_else(unknown)?;
+        database.for_reports.lock().await.retry().await.map_err(SourceError::Database)
+    }
+
+    async fn follow_leadership(self, name: String, database: Arc<Database>, sink: Arc<dyn Sink>, keep: Keep) {
         let mut topology = self.0.bridge.topology();
+        // A follower reads the cursor too. If that has moved by the time it leads, it does not have to knock.
+        let mut standing = loop {
+            if let Ok(Answer::Cursors(cursors)) = self.0.store.read(Query::Cursors).await {
+                break Standing::at_start(cursors.get(&name));
+            }
+            if topology.has_changed().is_err() {
+                return;
+            }
+            sleep(FIRST_READ_PAUSE).await;
+        };
         while topology.wait_for(leads).await.is_ok() {
-            let outbox = (database.connect)();
-            let store = self.0.store.clone();
-            let task = Task { name: &name, signals: &database.signals, outbox, store, sink: &*sink };
+            let task = Task::new(&name, &database.signals, (database.connect)(), self.0.store.clone(), &*sink);
             tokio::select! {
-                () = task.run(&self.0.bridge) => {}
+                () = task.run(&self.0.bridge, &mut standing, keep) => {}
                 _ = topology.wait_for(|topology| !leads(topology)) => {}
             }
         }
@@ -292,3 +316,4 @@ async fn report((name, database): (String, Arc<Database>)) -> Report {
 
 const SERVICE: ServiceId = ServiceId { number: 0x102, channel: Channel::Forward };
 const BACKLOG_TIMEOUT: Duration = Duration::from_secs(2);
+const FIRST_READ_PAUSE: Duration = Duration::from_millis(50);

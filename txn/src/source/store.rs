@@ -9,8 +9,9 @@
 //! again. The cursor's *floor* is the batch after which all ids are kept.
 //!
 //! If the mark does not fit the cursor, the source stops. When an operator resumes it, the cursor *adopts* that mark:
-//! it accepts it without proof, and has all kept ids deleted from the database. A *page* is what the reader has read
-//! from one snapshot of the outbox.
+//! it accepts it without proof, and has all kept ids deleted from the database. The database also *rewinds*: it repeats
+//! the calls that it has settled after the cursor's old mark. A *page* is what the reader has read from one snapshot of
+//! the outbox.
 //!
 //! | table | key | row |
 //! |--|--|--|
@@ -36,7 +37,7 @@ use triune_member::users::Account;
 use triune_storage::{Index, OrderedStore, StoreBatch, Table};
 
 use super::cursor::Cursor;
-use super::outbox::{Mark, TxnId};
+use super::outbox::{Mark, Settlement, TxnId};
 use crate::global::{Branch, Participant};
 
 /// The most sources that a cluster remembers. It decides the result of an entry, so it is part of the log's format.
@@ -108,7 +109,7 @@ pub(super) struct Stop {
     pub(super) reason: String,
 }
 
-/// Transactions that were applied together, or one that was rejected.
+/// Transactions that were applied together, or one that was rejected. The answer to a knock has none.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(super) struct Batch {
     /// The ids of the transactions, 16 big-endian bytes each.
@@ -152,15 +153,6 @@ pub struct View {
     pub cursor: Option<Cursor>,
     /// What is done, but may still be in the database. Empty unless the source runs and accepts the mark.
     pub unsettled: Settlement,
-}
-
-/// Transactions that must leave the outbox.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Settlement {
-    /// The transactions to delete.
-    pub applied: Vec<TxnId>,
-    /// The transactions to move to the table of rejections, each with its reason.
-    pub rejected: Vec<(TxnId, String)>,
 }
 
 /// A source's part of a transaction. Its compare is the guard, and its success branch is the change.
@@ -230,6 +222,12 @@ impl Source {
     fn start(&mut self, Start { owner, adopts }: Start) {
         let cursor = &mut self.cursor;
         if let Some(mark) = adopts {
+            // Without a batch since the last adoption, the cluster still lacks what it lacked then.
+            let is_adopted_again = cursor.adopted.is_some() && cursor.batch == cursor.floor;
+            if !is_adopted_again {
+                // A cursor that never ran has no place in the history. Cursors of older versions lack the flag.
+                cursor.rewind = (cursor.was_started || cursor.batch > 0).then(|| cursor.mark());
+            }
             // Go on from a number that neither the cursor nor the database has used. If the database is later restored
             // to a state from before the adoption, its mark cannot be mistaken for the current one.
             cursor.batch = cursor.batch.max(mark.batch).saturating_add(1);
@@ -238,6 +236,7 @@ impl Source {
         }
         cursor.owner = owner;
         cursor.is_resumed = false;
+        cursor.was_started = true;
     }
 
     /// Returns the numbers of the batches that were added or dropped.
@@ -277,6 +276,7 @@ impl Source {
         if number > self.cursor.floor {
             self.cursor.floor = number;
             self.cursor.adopted = None;
+            self.cursor.rewind = None;
         }
         Some(number)
     }
@@ -288,6 +288,9 @@ impl Source {
         if self.cursor.is_running()
             && let Ok(settled) = self.cursor.settled_until(mark)
         {
+            if self.cursor.adopted.as_ref() == Some(mark) {
+                unsettled.rewind.clone_from(&self.cursor.rewind);
+            }
             for (_, batch) in self.batches.range(settled.saturating_add(1)..) {
                 unsettled.add(batch, batch.ids());
             }
@@ -447,7 +450,9 @@ impl Engine for SourceStore {
 
     fn digest(&self) -> u64 {
         self.sources.iter().fold(0, |digest, (name, source)| {
-            let cursor = crc32c::crc32c_append(crc32c::crc32c(name.as_bytes()), &source.cursor.encode_to_vec());
+            // Version 0.2 lacks these fields, and its members must get the same digest during an upgrade.
+            let cursor = Cursor { rewind: None, was_started: false, ..source.cursor.clone() };
+            let cursor = crc32c::crc32c_append(crc32c::crc32c(name.as_bytes()), &cursor.encode_to_vec());
             digest.wrapping_add(u64::from(cursor) << 32).wrapping_add(source.checksum)
         })
     }

@@ -4,17 +4,21 @@
 //! a *round*, the pure `Reader` asks for one action at a time: read the outbox, commit a batch to the `Sink`, delete
 //! its rows. A *wait* is a client's numbered request to be told when all earlier SQL commits are applied. `Sources`
 //! starts the task, and drops it when the leadership ends.
+//!
+//! While the sink holds a round up, the task applies the *invalidations* of all waiting transactions early, so that
+//! the cache does not stay stale. They are applied again in their place. Between rounds it does the *chores*: it
+//! expires the database's history and drives the backfills of tracked tables.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::sync::{oneshot, watch};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use triune_member::{Bridge, Handle, Topology};
 
-use super::outbox::{Call, Outbox};
-use super::reader::{Action, End, Input, Limits, Note, Outcome, Reader};
+use super::outbox::{Call, Error, FailedCall, Keep, Outbox};
+use super::reader::{Action, End, Input, Limits, Note, Outcome, Reader, Standing};
 use super::store::{Answer, Op, Part, SourceStore};
 use crate::global::Transaction;
 
@@ -24,7 +28,7 @@ pub trait Sink: Send + Sync {
     /// Adds `calls` to the success branch of `transaction`, and commits it with the rights of the source's user.
     async fn commit(&self, source: &str, transaction: Transaction, calls: Vec<Call>) -> Outcome;
 
-    /// Returns the deletions that must happen although `calls` are rejected, so that no cache keeps an old value.
+    /// Returns the deletions that must happen although `calls` are rejected or late, so that no cache stays stale.
     ///
     /// # Errors
     /// Why that cannot be decided now.
@@ -57,31 +61,82 @@ pub(super) struct Progress {
 
 /// Reads one source during one term of this member's leadership.
 pub(super) struct Task<'a> {
-    pub(super) name: &'a str,
-    pub(super) signals: &'a Signals,
-    pub(super) outbox: Box<dyn Outbox>,
-    pub(super) store: Handle<SourceStore>,
-    pub(super) sink: &'a dyn Sink,
+    name: &'a str,
+    signals: &'a Signals,
+    outbox: Box<dyn Outbox>,
+    store: Handle<SourceStore>,
+    sink: &'a dyn Sink,
+    /// Where the early invalidations go on. `None` starts with the first waiting transaction.
+    bookmark: Option<String>,
+    sink_state: SinkState,
 }
 
-impl Task<'_> {
-    /// Runs until it is dropped.
-    pub(super) async fn run(mut self, bridge: &Arc<Bridge>) {
+/// What the sink has done in the current round.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SinkState {
+    Idle,
+    Applied,
+    Failed,
+}
+
+/// Work that is due about once a second, and after each round while it has more to do.
+struct Chore {
+    name: &'static str,
+    due: Instant,
+    has_more: bool,
+    /// The last error, so that it is logged once.
+    failure: Option<Error>,
+}
+
+impl<'a> Task<'a> {
+    pub(super) fn new(
+        name: &'a str,
+        signals: &'a Signals,
+        outbox: Box<dyn Outbox>,
+        store: Handle<SourceStore>,
+        sink: &'a dyn Sink,
+    ) -> Self {
+        Self { name, signals, outbox, store, sink, bookmark: None, sink_state: SinkState::Idle }
+    }
+
+    /// Runs until it is dropped. It keeps `standing` up to date, for the next term.
+    pub(super) async fn run(mut self, bridge: &Arc<Bridge>, standing: &mut Standing, keep: Keep) {
         let cluster_id = bridge.topology().borrow().cluster_id;
-        let mut reader = Reader::new(cluster_id, self.name, Limits::DEFAULT);
+        let mut reader = Reader::new(cluster_id, self.name, Limits::DEFAULT, *standing);
         let mut waits = self.signals.asked.subscribe();
+        let mut maintenance = Chore::new("maintenance");
+        let mut backfill = Chore::new("backfill");
         let mut pause = POLL_INTERVAL;
         let mut last = End::Idle;
         loop {
             let began = Instant::now();
             let asked = *waits.borrow_and_update();
             let end = self.round(&mut reader, asked).await.unwrap_or_else(End::Failed);
+            *standing = reader.standing();
             self.publish(&last, &end, asked);
+
+            if reader.is_serving() && (maintenance.take_turn() || maintenance.has_more) {
+                maintenance.record(self.name, self.outbox.maintain(keep).await);
+            }
+            // A backfill adds to the outbox, so it goes on only when the source has caught up.
+            if reader.is_serving() && end == End::Idle {
+                let checks_all = backfill.take_turn();
+                if checks_all || backfill.has_more {
+                    backfill.record(self.name, self.outbox.backfill(checks_all).await);
+                }
+            }
+
             let interval = match &end {
                 End::Again => Duration::ZERO,
+                // A backfill whose last chunk gave no batch, as when its rows are locked, keeps the usual pace.
+                End::Idle if backfill.has_more && self.sink_state == SinkState::Applied => Duration::ZERO,
                 End::Idle => POLL_INTERVAL,
                 End::Stopped(_) => PAUSE_MAX,
                 // Waits do not shorten this pause, or they would flood a database that is in trouble.
+                End::Failed(_) if self.sink_state == SinkState::Failed => {
+                    self.invalidate_during(sleep(pause), Duration::ZERO).await;
+                    Duration::ZERO
+                }
                 End::Failed(_) => {
                     sleep(pause).await;
                     Duration::ZERO
@@ -99,6 +154,7 @@ impl Task<'_> {
     }
 
     async fn round(&mut self, reader: &mut Reader, asked: u64) -> Result<End, String> {
+        self.sink_state = SinkState::Idle;
         let mut action = reader.begin(asked);
         loop {
             let input = match action {
@@ -110,19 +166,27 @@ impl Task<'_> {
                     other => unreachable!("{other:?} is no view"),
                 },
                 Action::Write(op) => Input::Outcome(match self.store.write(op).await {
-                    Ok(Answer::Changed(true)) => Outcome::Applied,
+                    Ok(Answer::Changed(true)) => Outcome::Applied { errors: Vec::new() },
                     Ok(_) => Outcome::Overtaken,
                     Err(refusal) => Outcome::Failed(refusal.to_string()),
                 }),
-                Action::Commit(op, calls) => Input::Outcome(self.sink.commit(self.name, guarded(op), calls).await),
+                Action::Commit(op, calls) => Input::Outcome(self.commit(op, calls).await),
                 Action::Reject(op, calls) => {
                     let calls = self.sink.invalidations(self.name, calls).await?;
-                    Input::Outcome(self.sink.commit(self.name, guarded(op), calls).await)
+                    Input::Outcome(self.commit(op, calls).await)
                 }
-                Action::Flush => self.sink.flush().await.map(|()| Input::Flushed)?,
+                Action::Flush => self.flush().await.map(|()| Input::Flushed)?,
                 Action::Settle { from, to, settlement } => {
-                    let settle = self.outbox.settle(&from, &to, &settlement.applied, &settlement.rejected);
-                    Input::Settled(settle.await.map_err(|error| error.to_string())?)
+                    Input::Settled(self.outbox.settle(&from, &to, &settlement).await.map_err(|it| it.to_string())?)
+                }
+                Action::Knock => self.outbox.knock().await.map(|()| Input::Knocked).map_err(|it| it.to_string())?,
+                Action::Pause => {
+                    tracing::info!(
+                        source = self.name,
+                        "checking that no other cluster with this id reads the database"
+                    );
+                    sleep(KNOCK_PAUSE).await;
+                    Input::Paused
                 }
                 Action::End(end) => return Ok(end),
             };
@@ -137,6 +201,70 @@ impl Task<'_> {
                 is_new
             });
         }
+    }
+
+    async fn commit(&mut self, op: Op, calls: Vec<Call>) -> Outcome {
+        let commit = self.sink.commit(self.name, guarded(op), calls);
+        let outcome = self.invalidate_during(commit, INVALIDATION_INTERVAL).await;
+        match outcome {
+            Outcome::Applied { .. } => {
+                self.sink_state = SinkState::Applied;
+                self.bookmark = None;
+            }
+            Outcome::Failed(_) => self.sink_state = SinkState::Failed,
+            Outcome::Overtaken | Outcome::Refused(_) => {}
+        }
+        outcome
+    }
+
+    async fn flush(&mut self) -> Result<(), String> {
+        let flush = self.sink.flush();
+        let result = self.invalidate_during(flush, INVALIDATION_INTERVAL).await;
+        if result.is_err() {
+            self.sink_state = SinkState::Failed;
+        }
+        result
+    }
+
+    /// Awaits `blocked`. From `delay` on, it applies waiting invalidations meanwhile.
+    async fn invalidate_during<T>(&mut self, blocked: impl Future<Output = T>, mut delay: Duration) -> T {
+        let (end, mut ended) = oneshot::channel::<()>();
+        let blocked = async move {
+            let output = blocked.await;
+            drop(end);
+            output
+        };
+        // A step is never cancelled: that would cost the connection, and its deletions could land after a later batch.
+        let invalidate = async {
+            while timeout(delay, &mut ended).await.is_err() {
+                delay = match self.invalidate().await {
+                    Ok(true) => Duration::ZERO,
+                    Ok(false) => INVALIDATION_INTERVAL,
+                    Err(reason) => {
+                        tracing::debug!(source = self.name, %reason, "cannot apply invalidations early");
+                        INVALIDATION_INTERVAL
+                    }
+                };
+            }
+        };
+        tokio::join!(blocked, invalidate).0
+    }
+
+    /// Applies the next waiting invalidations, without a guard. Returns whether there are more.
+    async fn invalidate(&mut self) -> Result<bool, String> {
+        let waiting = self.outbox.invalidations(self.bookmark.as_deref()).await.map_err(|it| it.to_string())?;
+        if !waiting.calls.is_empty() {
+            let calls = self.sink.invalidations(self.name, waiting.calls).await?;
+            for calls in calls.chunks(INVALIDATIONS_MAX) {
+                match self.sink.commit(self.name, Transaction::default(), calls.to_vec()).await {
+                    Outcome::Applied { .. } => {}
+                    Outcome::Refused(reason) | Outcome::Failed(reason) => return Err(reason),
+                    Outcome::Overtaken => return Err("a commit without a guard was overtaken".into()),
+                }
+            }
+        }
+        self.bookmark = waiting.bookmark;
+        Ok(waiting.has_more)
     }
 
     /// Logs a change of the source's state, and fails the waits of a stopped one.
@@ -159,6 +287,35 @@ impl Task<'_> {
             // Only a stop wakes the waits. Reports read the failure when they need it.
             matches!(end, End::Stopped(_))
         });
+    }
+}
+
+impl Chore {
+    fn new(name: &'static str) -> Self {
+        Self { name, due: Instant::now(), has_more: false, failure: None }
+    }
+
+    /// Returns whether the interval is over, and then begins the next one.
+    fn take_turn(&mut self) -> bool {
+        let now = Instant::now();
+        let is_due = self.due <= now;
+        if is_due {
+            self.due = now + CHORE_INTERVAL;
+        }
+        is_due
+    }
+
+    fn record(&mut self, source: &str, has_more: Result<bool, Error>) {
+        self.has_more = has_more == Ok(true);
+        let failure = has_more.err();
+        if let Some(error) = &failure {
+            // A call that takes long to fail must still leave time for rounds.
+            self.due = Instant::now() + CHORE_INTERVAL;
+            if failure != self.failure {
+                tracing::warn!(source, %error, "the {} has failed, and will be tried again", self.name);
+            }
+        }
+        self.failure = failure;
     }
 }
 
@@ -185,9 +342,28 @@ fn log(source: &str, note: &Note) {
         Note::Rejected { id, reason } => {
             tracing::warn!(source, txn = %id, %reason, "rejected a transaction; it moves to the table triune.rejected");
         }
+        Note::CallFailed(FailedCall { id, number, reason }) => tracing::warn!(
+            source,
+            txn = %id,
+            call = number,
+            %reason,
+            "a command failed, and goes to the table triune.rejected; the rest of its transaction is applied"
+        ),
+        Note::RepliesUnseen { batch } => tracing::debug!(
+            source,
+            batch,
+            "settled a batch without its replies; a command that failed in it is not in the table triune.rejected"
+        ),
     }
 }
 
 /// The time between the starts of two rounds, unless a backlog remains. A commit waits half of it on average.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// How long a knock waits for its answer. A running reader looks at least once in [`PAUSE_MAX`].
+const KNOCK_PAUSE: Duration = Duration::from_secs(3);
+/// How long the sink may take before invalidations are applied early, and how often they are then looked for.
+const INVALIDATION_INTERVAL: Duration = Duration::from_millis(250);
+/// The most early invalidations in one commit.
+const INVALIDATIONS_MAX: usize = 1_000;
+const CHORE_INTERVAL: Duration = Duration::from_secs(1);

@@ -9,6 +9,7 @@
 //! up to its target. Later commits mostly draw higher numbers, so it also ends under continuous load.
 //!
 //! It is not enough that the target itself was applied earlier: a lower `seq` can become visible after it.
+//! And several transactions can share a `seq`, so a page can end among them.
 
 use std::collections::VecDeque;
 
@@ -45,8 +46,18 @@ impl Waits {
         self.release(page.transactions.first().map_or(u64::MAX, |first| first.seq));
     }
 
+    /// Ends the waits that need nothing beyond `page`, whose transactions have taken effect.
+    pub(super) fn pass(&mut self, page: &Page) {
+        match (page.more_until, page.transactions.last()) {
+            (None, _) => self.release(u64::MAX),
+            // The first transaction that is left may have the same `seq` as the last one of the page.
+            (Some(_), Some(last)) => self.release(last.seq),
+            (Some(_), None) => {}
+        }
+    }
+
     /// Ends the waits whose target is below `seq`. The snapshot of the last page must have nothing left below it.
-    pub(super) fn release(&mut self, seq: u64) {
+    fn release(&mut self, seq: u64) {
         while let Some((wait, _)) = self.pending.pop_front_if(|(_, target)| *target < seq) {
             self.answered = wait;
         }

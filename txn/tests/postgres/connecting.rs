@@ -2,7 +2,6 @@
 
 use std::net::TcpListener;
 use std::process::{Child, Stdio};
-use std::time::Duration;
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use triune_txn::postgres::Error;
@@ -119,6 +118,23 @@ async fn a_call_without_a_reply_ends_and_the_next_one_connects_again() {
     assert_eq!(read(&mut outbox).await, Page::default());
 }
 
+#[tokio::test]
+async fn a_serializable_default_changes_nothing_and_a_failed_commit_is_an_error() {
+    let server = migrated(&["default_transaction_isolation = serializable"]);
+    let mut outbox = outbox(&server.url());
+    server.sql(&call("a"));
+    assert_eq!(drained(&mut outbox).await, ["KV.DEL a"]);
+    call_the_rest(&mut outbox).await;
+    server.sql(
+        "CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'at the commit'; END $$;
+        CREATE CONSTRAINT TRIGGER a AFTER UPDATE ON triune.state INITIALLY DEFERRED
+            FOR EACH ROW EXECUTE FUNCTION fail()",
+    );
+    let error = outbox.settle(&mark(1), &mark(2), &Settlement::default()).await.unwrap_err();
+    assert!(error.to_string().contains("at the commit"), "{error}");
+    assert_eq!(read(&mut outbox).await.mark, mark(1));
+}
+
 struct Pooler(Child);
 
 impl Drop for Pooler {
@@ -150,6 +166,6 @@ async fn calls_and_reads_work_through_a_pooler_in_transaction_mode() {
         two.execute(&call("b")).await.unwrap();
         one.execute(&format!("{} COMMIT", call("c"))).await.unwrap();
         assert_eq!(outbox.backlog().await.unwrap().transactions, 2);
-        assert_eq!(shown(&drain(&mut outbox).await), ["KV.DEL b", "KV.DEL a, KV.DEL c"]);
+        assert_eq!(drained(&mut outbox).await, ["KV.DEL b", "KV.DEL a, KV.DEL c"]);
     }
 }

@@ -29,31 +29,30 @@ async fn a_commit_with_calls_survives_a_crash_although_synchronous_commit_is_off
 
 #[tokio::test]
 async fn calls_are_invisible_while_their_commit_waits_for_a_standby() {
-    let server = migrated(&[]);
+    // The first read after a start of the server writes, and must not wait for the standby here.
+    let server = migrated(&["synchronous_commit = local"]);
     let standby = server.standby();
     standby.crash();
     server.wait_for_standbys();
     let (mut outbox, url) = (outbox(&server.url()), server.url());
     let mut psql = server.program("psql");
-    let commit =
-        thread::spawn(move || run(psql.args(["-c", "SET synchronous_commit = local", "-c", &call("a"), &url])));
+    let commit = thread::spawn(move || run(psql.args(["-c", &call("a"), &url])));
     server.wait_until(WAITS_FOR_STANDBY);
     assert_eq!(read(&mut outbox).await.transactions, []);
     standby.restart();
     commit.join().unwrap().unwrap();
-    assert_eq!(shown(&drain(&mut outbox).await), ["KV.DEL a"]);
+    assert_eq!(drained(&mut outbox).await, ["KV.DEL a"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn settling_waits_for_the_standby_even_if_nothing_is_left_to_delete() {
-    let server = migrated(&[]);
+    let server = migrated(&["synchronous_commit = local"]);
     server.sql(&call("a"));
     server.wait_for_standbys();
     let mut outbox = outbox(&server.url());
     for batch in 1..=2 {
         let (page, mut settler) = (read(&mut outbox).await, super::outbox(&server.url()));
-        let ids: Vec<_> = page.transactions.iter().map(|waiting| waiting.id).collect();
-        let settling = tokio::spawn(async move { settler.settle(&page.mark, &mark(batch), &ids, &[]).await });
+        let settling = tokio::spawn(async move { settler.settle(&page.mark, &mark(batch), &applied(&page)).await });
         server.wait_until(WAITS_FOR_STANDBY);
         server.sql(END_THE_WAIT);
         assert!(matches!(settling.await.unwrap(), Err(Error::Unavailable(_))));
@@ -84,18 +83,18 @@ async fn after_an_asynchronous_failover_settled_transactions_return_with_their_i
 }
 
 #[tokio::test]
-async fn a_promoted_server_repeats_xids_and_seqs_but_not_ids() {
+async fn a_promoted_server_repeats_xids_but_not_ids() {
     let primary = migrated(&[]);
     let standby = primary.standby();
     standby.crash();
     let mut outbox = outbox(&both(&primary, &standby));
-    let numbers = |server: &Postgres| server.sql(&format!("{} SELECT xid, seq FROM triune.commits", call("a")));
-    let (lost_numbers, lost) = (numbers(&primary), read(&mut outbox).await.transactions[0].id);
+    let xid = |server: &Postgres| server.sql(&format!("{} SELECT txn >> 20 FROM triune.commits", call("a")));
+    let (lost_xid, lost) = (xid(&primary), read(&mut outbox).await.transactions[0].id);
     primary.crash();
     standby.restart();
     outbox.read(1, 1).await.unwrap_err();
     standby.promote();
-    assert_eq!(numbers(&standby), lost_numbers);
+    assert_eq!(xid(&standby), lost_xid);
     assert_ne!(read(&mut outbox).await.transactions[0].id, lost);
 }
 
@@ -104,14 +103,28 @@ async fn a_promoted_server_repeats_xids_and_seqs_but_not_ids() {
 async fn waiting_calls_survive_a_dump_and_a_restore_in_order() {
     let old = migrated(&[]);
     old.sql(&["a", "b", "c"].map(call).concat());
+    // The old server's WAL is far ahead of the new one's.
+    old.sql(&format!("{}{}", "CREATE TABLE t (); DROP TABLE t; SELECT pg_switch_wal();".repeat(8), call("d")));
     let page = read(&mut outbox(&old.url())).await;
     let new = env::var_os("TRIUNE_POSTGRES_NEWER_DIR")
         .map_or_else(Postgres::start, |dir| Postgres::start_from(dir.into(), &[]));
     new.sql(&run(new.program("pg_dump").arg(old.url())).unwrap());
-    let mut outbox = outbox(&new.url());
-    assert_eq!(read(&mut outbox).await, page);
-    new.sql(&call("d"));
-    assert_eq!(shown(&drain(&mut outbox).await), ["KV.DEL a", "KV.DEL b", "KV.DEL c", "KV.DEL d"]);
+    new.sql(&call("e"));
+    let restored = drain(&mut outbox(&new.url())).await;
+    assert_eq!(shown(&restored), ["KV.DEL a", "KV.DEL b", "KV.DEL c", "KV.DEL d", "KV.DEL e"]);
+    assert!(page.transactions.iter().zip(&restored).all(|(before, after)| before.id == after.id));
+}
+
+#[tokio::test]
+async fn a_dump_of_the_schema_alone_gives_a_working_outbox_with_its_tracks() {
+    let (old, new) = (migrated(&[]), Postgres::start());
+    old.sql(
+        "CREATE TABLE t (gone int, id int PRIMARY KEY, pin text, n int); ALTER TABLE t DROP gone;
+        SELECT triune.track('t', 't', exclude => '{pin}'); INSERT INTO t VALUES (1, 'hidden', 0)",
+    );
+    new.sql(&run(old.program("pg_dump").args(["--schema-only", &old.url()])).unwrap());
+    new.sql("INSERT INTO t VALUES (2, 'hidden', 0)");
+    assert_eq!(drained(&mut outbox(&new.url())).await, [r#"MQ.PRODUCE t 2 {"id":2,"n":0} HEADER op insert"#]);
 }
 
 #[tokio::test]
@@ -122,7 +135,7 @@ async fn a_restore_under_a_connected_reader_is_seen_whole() {
     server.sql(&call("a"));
     let (page, dump) =
         (read(&mut outbox).await, run(server.program("pg_dump").args(["--clean", &server.url()])).unwrap());
-    assert!(outbox.settle(&page.mark, &page.mark, &[page.transactions[0].id], &[]).await.unwrap());
+    assert!(outbox.settle(&page.mark, &page.mark, &applied(&page)).await.unwrap());
     assert_eq!(read(&mut outbox).await.transactions, []);
     server.sql(&dump);
     assert_eq!(read(&mut outbox).await, page);

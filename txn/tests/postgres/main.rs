@@ -7,15 +7,20 @@
 mod calls;
 mod connecting;
 mod failures;
+mod history;
 mod order;
 mod participant;
 mod reading;
+mod rights;
+mod script;
 mod server;
 mod tracking;
 
+use std::time::Duration;
+
 use server::Postgres;
 use triune_txn::postgres::{Connector, MIGRATION, PostgresOutbox, Session};
-use triune_txn::source::{Mark, Outbox, Page, Waiting};
+use triune_txn::source::{Call, Keep, Mark, Outbox, Page, Settlement, Waiting};
 
 /// Starts a server and runs the migration.
 fn migrated(settings: &[&str]) -> Postgres {
@@ -49,13 +54,17 @@ async fn read(outbox: &mut PostgresOutbox) -> Page {
     outbox.read(1000, 1 << 20).await.unwrap()
 }
 
-/// Deletes a page's transactions as the next batch.
-async fn settle(outbox: &mut PostgresOutbox, page: &Page) {
-    let ids: Vec<_> = page.transactions.iter().map(|waiting| waiting.id).collect();
-    assert!(outbox.settle(&page.mark, &mark(page.mark.batch + 1), &ids, &[]).await.unwrap());
+/// Says that all of a page's transactions took effect.
+fn applied(page: &Page) -> Settlement {
+    Settlement { applied: page.transactions.iter().map(|waiting| waiting.id).collect(), ..Settlement::default() }
 }
 
-/// Reads and deletes all that waits.
+/// Settles a page's transactions as the next batch.
+async fn settle(outbox: &mut PostgresOutbox, page: &Page) {
+    assert!(outbox.settle(&page.mark, &mark(page.mark.batch + 1), &applied(page)).await.unwrap());
+}
+
+/// Reads and settles all that waits.
 async fn drain(outbox: &mut PostgresOutbox) -> Vec<Waiting> {
     let mut all = Vec::new();
     loop {
@@ -68,16 +77,36 @@ async fn drain(outbox: &mut PostgresOutbox) -> Vec<Waiting> {
     }
 }
 
+async fn drained(outbox: &mut PostgresOutbox) -> Vec<String> {
+    shown(&drain(outbox).await)
+}
+
+/// Runs each statement that [`drain`] does not.
+async fn call_the_rest(outbox: &mut PostgresOutbox) {
+    outbox.knock().await.unwrap();
+    outbox.backlog().await.unwrap();
+    outbox.retry().await.unwrap();
+    outbox.invalidations(None).await.unwrap();
+    outbox.maintain(Keep { time: Duration::ZERO, bytes: 0 }).await.unwrap();
+    outbox.backfill(true).await.unwrap();
+}
+
 fn mark(batch: u64) -> Mark {
     Mark { cluster: Some("ours".into()), batch }
 }
 
 /// One line for each transaction, with commas between its calls.
 fn shown(transactions: &[Waiting]) -> Vec<String> {
-    let words = |call: &triune_txn::source::Call| {
-        let args: Vec<_> = call.args.iter().map(|arg| String::from_utf8_lossy(arg)).collect();
-        let db = if call.db == 0 { String::new() } else { format!("[{}] ", call.db) };
-        format!("{db}{}{}", args.join(" "), if call.invalidates { " (always)" } else { "" })
-    };
     transactions.iter().map(|waiting| waiting.calls.iter().map(words).collect::<Vec<_>>().join(", ")).collect()
+}
+
+/// Shows a call, without the `TIMESTAMP` that every record must have.
+fn words(call: &Call) -> String {
+    let mut args: Vec<_> = call.args.iter().map(|arg| String::from_utf8_lossy(arg)).collect();
+    if args[0] == "MQ.PRODUCE" {
+        let option = args.split_off(args.len() - 2);
+        assert_eq!(option[0], "TIMESTAMP");
+    }
+    let db = if call.db == 0 { String::new() } else { format!("[{}] ", call.db) };
+    format!("{db}{}{}", args.join(" "), if call.invalidates { " (always)" } else { "" })
 }

@@ -27,7 +27,7 @@ async fn calls_made_before_the_row_lock_are_ordered_by_commit() {
     let early = session(&server, &format!("BEGIN; {}", call("called first"))).await;
     server.sql(&format!("BEGIN; {} UPDATE counter SET n = 1; COMMIT", call("committed first")));
     early.execute("UPDATE counter SET n = 2; COMMIT").await.unwrap();
-    assert_eq!(shown(&drain(&mut outbox(&server.url())).await), ["KV.DEL committed first", "KV.DEL called first"]);
+    assert_eq!(drained(&mut outbox(&server.url())).await, ["KV.DEL committed first", "KV.DEL called first"]);
 }
 
 #[tokio::test]

@@ -68,6 +68,7 @@ impl AdminApi {
             .route(path::SLOTS_REBALANCE, post(slots::rebalance))
             .route(path::SOURCES, get(sources::list))
             .route(path::SOURCES_RESUME, post(sources::resume))
+            .route(path::SOURCES_RETRY, post(sources::retry))
             .route(path::SOURCES_FORGET, post(sources::forget))
             .route("/api/{*rest}", any(unknown_path))
             .method_not_allowed_fallback(wrong_method)

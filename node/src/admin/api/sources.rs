@@ -1,4 +1,5 @@
-//! The admin API's handlers for SQL sources: their states, resuming a stopped one, and forgetting a removed one.
+//! The admin API's handlers for SQL sources: their states, resuming a stopped one, repeating rejected transactions, and
+//! forgetting a removed one.
 //!
 //! A *source* is a SQL database whose transactions take effect in Triune. Its *cursor* is the replicated record of how
 //! far it is applied, and of whether it has stopped.
@@ -6,11 +7,11 @@
 use std::time::Duration;
 
 use triune_member::api::Call;
-use triune_txn::source::{self, Op, Report};
+use triune_txn::source::{self, Op, Report, SourceError};
 
 use super::access::{Body, Root};
 use super::error::{Answer, ApiError, Json};
-use super::types::{Name, SourceStatus};
+use super::types::{Name, Retried, SourceStatus};
 
 pub(super) async fn list(root: Root) -> Answer<Vec<SourceStatus>> {
     root.catch_up().await?;
@@ -27,6 +28,16 @@ pub(super) async fn resume(root: Root, Body(Name { name }): Body<Name>) -> Answe
     // the wait is dropped, because the statuses below show the outcome.
     let _ = root.api.sources.wait(&name, RESUME_WAIT).await;
     statuses(&root).await.map_err(ApiError::after_change)
+}
+
+pub(super) async fn retry(root: Root, Body(Name { name }): Body<Name>) -> Answer<Retried> {
+    root.catch_up().await?;
+    let transactions = root.api.sources.retry(&name).await.map_err(|error| match error {
+        SourceError::Database(source::Error::Unavailable(_)) => ApiError::outcome_unknown(error.to_string()),
+        _ => ApiError::conflict(error.to_string()),
+    })?;
+    tracing::info!(source = name, transactions, "an operator has queued the rejected transactions again");
+    Ok(Json(Retried { transactions }))
 }
 
 pub(super) async fn forget(root: Root, Body(Name { name }): Body<Name>) -> Answer<Vec<SourceStatus>> {
@@ -56,14 +67,16 @@ async fn statuses(root: &Root) -> Answer<Vec<SourceStatus>> {
 
 fn status_of(report: &Report) -> SourceStatus {
     let (state, reason) = report.state();
+    let backlog = report.backlog.as_ref();
     SourceStatus {
         name: report.name.clone(),
         state: state.to_owned(),
         reason: reason.map(str::to_owned),
         applied: report.cursor.as_ref().map_or(0, |cursor| cursor.applied),
-        backlog: report.backlog.map(|backlog| backlog.transactions),
-        oldest_ms: report.backlog.map(|backlog| backlog.oldest_ms),
-        rejected: report.backlog.map(|backlog| backlog.rejected),
+        backlog: backlog.map(|backlog| backlog.transactions),
+        oldest_ms: backlog.map(|backlog| backlog.oldest_ms),
+        rejected: backlog.map(|backlog| backlog.rejected),
+        tracking_failure: backlog.and_then(|backlog| backlog.tracking_failure.clone()),
     }
 }
 

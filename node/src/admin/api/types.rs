@@ -33,6 +33,7 @@ pub(crate) mod path {
     pub(crate) const SLOTS_REBALANCE: &str = "/api/slots/rebalance";
     pub(crate) const SOURCES: &str = "/api/sources";
     pub(crate) const SOURCES_RESUME: &str = "/api/sources/resume";
+    pub(crate) const SOURCES_RETRY: &str = "/api/sources/retry";
     pub(crate) const SOURCES_FORGET: &str = "/api/sources/forget";
 }
 
@@ -206,7 +207,7 @@ pub(crate) struct MoveSlots {
     pub(crate) to: u32,
 }
 
-/// The state of one SQL source. The last three fields are `None` if its database does not answer.
+/// The state of one SQL source. The last four fields are `None` if its database does not answer.
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct SourceStatus {
     pub(crate) name: String,
@@ -222,4 +223,13 @@ pub(crate) struct SourceStatus {
     pub(crate) oldest_ms: Option<u64>,
     /// The number of transactions in the database's table of rejections.
     pub(crate) rejected: Option<u64>,
+    /// Why the changes of a tracked table are not recorded as they should be, if there is such a table.
+    pub(crate) tracking_failure: Option<String>,
+}
+
+/// The result of repeating what a source has rejected.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct Retried {
+    /// The number of transactions that wait again.
+    pub(crate) transactions: u64,
 }

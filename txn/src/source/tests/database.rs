@@ -1,20 +1,27 @@
 //! A model of a database with an outbox. A clone is a backup, or a standby.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use crate::source::{Mark, Page, Settlement, TxnId, Waiting};
+use crate::source::{FailedCall, Mark, Page, Settlement, TxnId, Waiting};
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Database {
     pub(super) mark: Mark,
+    pub(super) is_knocked: bool,
     /// The outbox, by `seq`.
-    pub(super) waiting: BTreeMap<u64, TxnId>,
+    pub(super) waiting: BTreeSet<(u64, TxnId)>,
+    /// The outbox's calls from the history. They come first, and share the `seq` 0.
+    pub(super) replays: Vec<TxnId>,
+    /// The applied transactions with their batches, if the database keeps them.
+    pub(super) applied: Option<Vec<(u64, TxnId)>>,
+    pub(super) failed: Vec<FailedCall>,
     pub(super) rejected: BTreeSet<TxnId>,
     /// The transactions whose own rows exist.
     pub(super) committed: Vec<TxnId>,
     /// These have drawn their `seq`, and are not visible yet.
     pub(super) committing: Vec<Committing>,
     last_seq: u64,
+    highest_visible_seq: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -31,25 +38,44 @@ impl Database {
         self.last_seq
     }
 
+    /// Returns the last `seq` once more, unless a transaction that has it is visible already.
+    pub(super) fn shared_seq(&self) -> Option<u64> {
+        (self.last_seq > self.highest_visible_seq).then_some(self.last_seq)
+    }
+
     pub(super) fn finish_commit(&mut self, at: usize) {
         let Committing { id, seq, .. } = self.committing.swap_remove(at);
-        self.waiting.insert(seq, id);
+        self.waiting.insert((seq, id));
+        self.highest_visible_seq = self.highest_visible_seq.max(seq);
         self.committed.push(id);
     }
 
     /// Reads the transactions above `seq_min`, which a correct reader leaves at 0.
     pub(super) fn read(&self, seq_min: u64, max: usize, load: impl Fn(TxnId, u64) -> Waiting) -> Page {
-        let mut rows = self.waiting.range(seq_min + 1..);
-        let transactions = rows.by_ref().take(max).map(|(seq, id)| load(*id, *seq)).collect();
-        Page { mark: self.mark.clone(), transactions, more_until: rows.next_back().map(|(seq, _)| *seq) }
+        let waiting = self.waiting.iter().copied().filter(|(seq, _)| *seq > seq_min);
+        let mut rows = self.replays.iter().map(|id| (0, *id)).chain(waiting);
+        let transactions = rows.by_ref().take(max).map(|(seq, id)| load(id, seq)).collect();
+        let more_until = rows.next_back().map(|(seq, _)| seq);
+        Page { mark: self.mark.clone(), transactions, more_until, is_knocked: self.is_knocked }
     }
 
     pub(super) fn settle(&mut self, from: &Mark, to: Mark, settlement: &Settlement) -> bool {
         if self.mark != *from {
             return false;
         }
+        if let Some(applied) = &mut self.applied {
+            if let Some(rewind) = &settlement.rewind {
+                let missing = applied.iter().filter(|(batch, _)| *batch > rewind.batch);
+                self.replays = missing.map(|(_, id)| TxnId(id.0 + REPLAYED)).collect();
+            }
+            let is_waiting = |id: &&TxnId| self.waiting.iter().any(|(_, waiting)| waiting == *id);
+            applied.extend(settlement.applied.iter().filter(is_waiting).map(|id| (to.batch, *id)));
+        }
         self.mark = to;
-        self.waiting.retain(|_, id| {
+        self.is_knocked = false;
+        self.failed.extend_from_slice(&settlement.failed);
+        self.replays.retain(|id| !settlement.applied.contains(id));
+        self.waiting.retain(|(_, id)| {
             let is_rejected = settlement.rejected.iter().any(|(rejected, _)| rejected == id);
             self.rejected.extend(is_rejected.then_some(*id));
             !is_rejected && !settlement.applied.contains(id)
@@ -57,3 +83,10 @@ impl Database {
         true
     }
 }
+
+/// Returns the transaction that `id` is, or is a replay of.
+pub(super) const fn original(id: TxnId) -> TxnId {
+    TxnId(id.0 % REPLAYED)
+}
+
+const REPLAYED: u128 = 1 << 64;

@@ -16,38 +16,55 @@ use super::{Mark, Op, Query, SourceStore, TxnId};
 
 const SMALL: Limits = Limits { transactions_max: 4, bytes_max: usize::MAX, calls_max: 100, kept_max: 8 };
 
-fn run_seeds(first_seed: u64, seeds: u64, mistake: Option<Mistake>) -> Summary {
-    let replay = "SEED={seed} SEEDS=1 cargo test --workspace --lib source::tests::nothing".into();
+fn run_seeds(first_seed: u64, seeds: u64, mistake: Option<Mistake>, run: fn(&mut World, usize)) -> Summary {
+    let replay = "SEED={seed} SEEDS=1 cargo test --workspace --lib source::tests::".into();
     Plan { first_seed, seeds, steps_max: 0, replay }.run(|seed| {
         let mut rng = Rng::new(seed).fork("limits");
         let (transactions_max, calls_max) = (rng.range(1, 8) as usize, rng.range(2, 20) as usize);
         let limits = Limits { transactions_max, calls_max, kept_max: *rng.pick(&[1, 8, 1_000]).unwrap(), ..SMALL };
         let mut world = World::new(seed, limits, mistake);
-        world.run(800);
+        run(&mut world, 800);
         Ok::<_, String>(SeedRun { steps: 800, counters: world.counters, ..SeedRun::default() })
     })
 }
 
-#[test]
-fn nothing_is_lost_repeated_torn_or_out_of_order() {
+/// Runs the seeds that the environment asks for. Enough of them must cause all `events`.
+fn check_seeds(run: fn(&mut World, usize), events: &[&'static str]) {
     let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().expect("a number"));
     let is_fresh = std::env::var("SEED").is_ok_and(|text| text == "fresh");
     let now = || std::time::UNIX_EPOCH.elapsed().unwrap().as_micros() as u64;
-    let summary = run_seeds(if is_fresh { now() } else { number("SEED", 1) }, number("SEEDS", 200), None);
+    let summary = run_seeds(if is_fresh { now() } else { number("SEED", 1) }, number("SEEDS", 200), None, run);
     assert!(summary.failure.is_none(), "{}", summary.failure.unwrap());
     println!("{summary}");
     if summary.seeds >= 100 {
-        let events = [
-            "visible out of order",
-            "overtaken",
-            "rejected",
-            "went back",
-            "a lost COMMIT PREPARED",
-            "adopted",
-            "waits",
-        ];
-        summary.counters.require(&events).unwrap();
+        summary.counters.require(events).unwrap();
     }
+}
+
+#[test]
+fn nothing_is_lost_repeated_torn_or_out_of_order() {
+    let events = [
+        "visible out of order",
+        "a shared seq",
+        "overtaken",
+        "rejected",
+        "went back",
+        "a lost COMMIT PREPARED",
+        "adopted",
+        "knocked",
+        "waits",
+    ];
+    check_seeds(World::run, &events);
+}
+
+#[test]
+fn a_copy_of_the_cluster_stops_and_the_original_goes_on() {
+    check_seeds(World::run_with_copy, &["a copy knocked"]);
+}
+
+#[test]
+fn a_restored_cluster_gets_every_transaction_once_and_in_order() {
+    check_seeds(World::run_with_restore, &["adopted", "replayed", "waits"]);
 }
 
 #[test]
@@ -58,8 +75,16 @@ fn the_checker_finds_planted_mistakes() {
         (Mistake::NoKeptIds, &["repeated"]),
         (Mistake::SeqAtCall, &["out of order"]),
         (Mistake::NoFlush, &["a wait ended before"]),
+        (Mistake::NoKnock, &["the copy takes part"]),
+        (Mistake::NoRewind, &["lost", "out of order", "a wait ended before"]),
     ] {
-        let failure = run_seeds(1, 200, Some(mistake)).failure.unwrap_or_else(|| panic!("{mistake:?} is not found"));
+        let run = match mistake {
+            Mistake::NoKnock => World::run_with_copy,
+            Mistake::NoRewind => World::run_with_restore,
+            _ => World::run,
+        };
+        let failure = run_seeds(1, 200, Some(mistake), run).failure;
+        let failure = failure.unwrap_or_else(|| panic!("{mistake:?} is not found"));
         assert!(symptoms.iter().any(|symptom| failure.message.contains(symptom)), "{mistake:?}: {failure}");
     }
 }
@@ -108,6 +133,62 @@ fn only_the_bad_transaction_of_a_batch_is_rejected() {
     world.finish();
     assert_eq!(world.notes, [Note::Rejected { id: ids[2], reason: "no such partition".into() }]);
     assert_eq!(world.cursor().map(|cursor| (cursor.applied, cursor.rejected)), Some((4, 1)));
+}
+
+#[test]
+fn a_failed_call_reaches_the_database_although_the_first_settlement_is_lost() {
+    let mut world = after_batches(1);
+    let ids = [(); 3].map(|()| world.commit(false));
+    world.failing.insert(ids[1]);
+    while world.notes.is_empty() {
+        world.step(0, false);
+    }
+    world.abandon(0);
+    assert_eq!(world.database.failed, []);
+    world.finish();
+    assert!(world.database.failed.iter().all(|call| call.id == ids[1] && call.reason == "WRONGTYPE"));
+    assert_eq!(world.notes, Vec::from_iter(world.database.failed.into_iter().map(Note::CallFailed)));
+}
+
+#[test]
+fn a_wait_outlasts_a_batch_that_ends_within_a_seq() {
+    let mut world = after_batches(1);
+    (0..5).for_each(|_| _ = world.commit(false));
+    world.database.waiting = world.database.waiting.iter().map(|(_, id)| (2, *id)).collect();
+    world.wait(0);
+    for answered in [0, 1] {
+        world.round(0);
+        assert_eq!(world.readers[0].answered, answered);
+    }
+}
+
+#[test]
+fn only_the_first_of_the_restarted_processes_knocks() {
+    let mut world = after_batches(2);
+    (0..2).for_each(|at| world.restart(at));
+    let writes = world.writes;
+    assert_eq!([world.drain(0), world.drain(1)], [End::Idle, End::Idle]);
+    // The knock, the empty batch that clears it, and its settlement.
+    assert_eq!((world.writes - writes, world.database.mark.batch, world.database.is_knocked), (3, 3, false));
+}
+
+#[test]
+fn a_rewind_is_the_last_mark_whose_effects_the_cluster_has() {
+    let mut world = after_batches(0);
+    let mark = |batch| Mark { cluster: Some("owner".into()), batch };
+    let change = |world: &mut World, change| {
+        let batch = world.cursor().map_or(0, |cursor| cursor.batch);
+        assert!(world.apply(Op { name: NAME.into(), batch, change: Some(change) }));
+    };
+    let adopt = |world: &mut World, batch| {
+        change(world, Change::Stop(Stop { owner: "owner".into(), reason: "why".into() }));
+        world.resume();
+        change(world, Change::Start(Start { owner: "owner".into(), adopts: Some(mark(batch)) }));
+        world.cursor().unwrap().rewind
+    };
+    assert_eq!([adopt(&mut world, 10), adopt(&mut world, 20)], [None, None], "the source has never run");
+    change(&mut world, Change::Advance(Advance { batch: Batch::default(), kept_max: 8 }));
+    assert_eq!([adopt(&mut world, 30), adopt(&mut world, 40)], [Some(mark(22)), Some(mark(22))]);
 }
 
 #[test]

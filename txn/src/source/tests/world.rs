@@ -11,8 +11,8 @@ use triune_sim::{Counters, Rng};
 use triune_storage::Index;
 use triune_transport::Nanos;
 
-use super::database::{Committing, Database};
-use crate::source::reader::{Action, End, Input, Limits, Note, Outcome, Reader};
+use super::database::{Committing, Database, original};
+use crate::source::reader::{Action, End, Input, Limits, Note, Outcome, Reader, Standing};
 use crate::source::store::{Advance, Change, Start};
 use crate::source::{Answer, Call, Cursor, Mark, Op, Query, Settlement, SourceStore, TxnId, Waiting};
 
@@ -31,6 +31,10 @@ pub(super) enum Mistake {
     SeqAtCall,
     /// A batch is settled while its effects are still on their way.
     NoFlush,
+    /// A cluster that has just started reads at once.
+    NoKnock,
+    /// A restored cluster does not ask for the history.
+    NoRewind,
 }
 
 pub(super) struct World {
@@ -43,6 +47,10 @@ pub(super) struct World {
     pub(super) notes: Vec<Note>,
     /// The number of log entries and of writes to the database.
     pub(super) writes: u64,
+    /// The calls of these transactions get an error as their reply.
+    pub(super) failing: BTreeSet<TxnId>,
+    /// The operations that the store has been given. Applying them again makes a copy of it.
+    entries: Vec<Op>,
     limits: Limits,
     mistake: Option<Mistake>,
     /// The states that an asynchronous standby may have, oldest first.
@@ -103,6 +111,8 @@ impl World {
             counters: Counters::new(),
             notes: Vec::new(),
             writes: 0,
+            failing: BTreeSet::new(),
+            entries: Vec::new(),
             limits,
             mistake,
             history: vec![Database::default()],
@@ -120,7 +130,85 @@ impl World {
 
     /// Takes random steps, then lets everything finish, and checks that nothing is missing.
     pub(super) fn run(&mut self, steps: usize) {
-        let (loses_data, mut paused) = (self.rng.coin(), None);
+        let loses_data = self.rng.coin();
+        self.take_steps(steps, loses_data);
+        self.conclude();
+    }
+
+    /// Runs a copy of the cluster beside it. The copy must stop without touching a row, and the original must go on.
+    pub(super) fn run_with_copy(&mut self, steps: usize) {
+        self.drain(0);
+        self.take_steps(steps / 2, false);
+        let mut store = store_after(&self.entries);
+        let Answer::Cursors(cursors) = read(&mut store, Query::Cursors) else { unreachable!() };
+        let knocks = self.mistake != Some(Mistake::NoKnock);
+        let standing = if knocks { Standing::at_start(cursors.get(NAME)) } else { Standing::Established };
+        let mut reader = Reader::new(self.cluster_id, NAME, self.limits, standing);
+        let mut action = reader.begin(0);
+        for _ in 0..100 {
+            let between = *self.rng.pick(&[0, 0, 0, 5, 30]).unwrap();
+            self.take_steps(between, false);
+            let input = match action {
+                Action::End(End::Stopped(reason)) => {
+                    assert!(reason.contains("a copy of another's disks"), "{reason}");
+                    self.take_steps(steps / 2, false);
+                    return self.conclude();
+                }
+                Action::End(_) => {
+                    action = reader.begin(0);
+                    continue;
+                }
+                Action::Look(query) => {
+                    let Answer::View(view) = read(&mut store, query) else { unreachable!() };
+                    Input::View(*view)
+                }
+                Action::Write(op @ Op { change: Some(Change::Stop(_)), .. }) => {
+                    assert!(apply(&mut store, 1, op));
+                    Input::Outcome(Outcome::Applied { errors: Vec::new() })
+                }
+                // The one assumption about time: the original gets to run during the pause.
+                Action::Pause => {
+                    self.counters.hit("a copy knocked");
+                    self.drain(0);
+                    Input::Paused
+                }
+                Action::Read { .. } | Action::Knock => self.perform(action, false),
+                _ => panic!("the copy takes part: {action:?}"),
+            };
+            action = reader.step(input);
+        }
+        panic!("the copy never stops");
+    }
+
+    /// Replaces the cluster with an earlier backup of it, under a new id. The database keeps its history, so the new
+    /// cluster must get every transaction once and in order.
+    pub(super) fn run_with_restore(&mut self, steps: usize) {
+        self.database.applied = Some(Vec::new());
+        self.drain(0);
+        let before = self.rng.below(steps as u64 / 3) as usize;
+        self.take_steps(before, false);
+        let entries = self.entries.clone();
+        let done: BTreeSet<_> = self.transactions.keys().copied().filter(|id| self.is_done(*id)).collect();
+        let after = self.rng.below(steps as u64 / 2) as usize;
+        self.take_steps(after, false);
+
+        self.store = store_after(&entries);
+        self.entries = entries;
+        self.cluster_id += 1;
+        self.may_stop = true;
+        self.late.clear();
+        self.undelivered.clear();
+        self.readers = vec![self.process(), self.process()];
+        for (id, facts) in &mut self.transactions {
+            // What was rejected stays in its table, and is not part of the history.
+            facts.is_done = done.contains(id) || self.database.rejected.contains(id);
+        }
+        self.take_steps(steps / 2, false);
+        self.conclude();
+    }
+
+    fn take_steps(&mut self, steps: usize, loses_data: bool) {
+        let mut paused = None;
         for _ in 0..steps {
             let at = self.rng.below(2) as usize;
             match self.rng.below(200) {
@@ -147,6 +235,9 @@ impl World {
                 _ => self.step(at, true),
             }
         }
+    }
+
+    fn conclude(&mut self) {
         while !self.open.is_empty() || !self.database.committing.is_empty() {
             self.begin_commit();
             self.finish_commit();
@@ -166,7 +257,7 @@ impl World {
             assert!(facts.is_done, "lost: {id}");
             assert_eq!(self.database.rejected.contains(id), facts.is_bad, "the table of rejections: {id}");
         }
-        assert!(self.database.waiting.is_empty(), "the outbox is not empty");
+        assert!(self.database.waiting.is_empty() && self.database.replays.is_empty(), "the outbox is not empty");
         assert!(self.readers.iter().all(|process| process.answered == process.waits.len()), "a wait never ends");
     }
 
@@ -203,7 +294,8 @@ impl World {
 
     pub(super) fn open(&mut self, is_bad: bool) -> TxnId {
         let id = TxnId(self.transactions.len() as u128);
-        let call = |n| Call { db: n, args: vec![id.0.to_be_bytes().to_vec().into()], invalidates: false };
+        let call =
+            |n| Call { db: n, args: vec![id.0.to_be_bytes().to_vec().into()], invalidates: false, number: n.into() };
         let calls = (0..=self.rng.below(3) as u8).map(call).collect();
         self.transactions.insert(id, Facts { calls, is_bad, ..Facts::default() });
         let seq = (self.mistake == Some(Mistake::SeqAtCall)).then(|| self.database.draw_seq());
@@ -214,7 +306,9 @@ impl World {
     pub(super) fn begin_commit(&mut self) {
         let Some(at) = self.rng.index(self.open.len()) else { return };
         let (id, seq) = self.open.swap_remove(at);
-        let (seq, is_prepared) = (seq.unwrap_or_else(|| self.database.draw_seq()), self.rng.below(4) == 0);
+        let shared = self.database.shared_seq().filter(|_| seq.is_none() && self.rng.coin());
+        self.counters.add("a shared seq", shared.is_some().into());
+        let (seq, is_prepared) = (seq.or(shared).unwrap_or_else(|| self.database.draw_seq()), self.rng.below(4) == 0);
         let facts = self.transactions.get_mut(&id).unwrap();
         (facts.seq, facts.after) = (seq, self.database.committed.clone());
         self.database.committing.push(Committing { id, seq, is_prepared });
@@ -271,9 +365,8 @@ impl World {
 
     pub(super) fn apply(&mut self, op: Op) -> bool {
         self.writes += 1;
-        let command = CommandId { session: 1, seq: self.writes };
-        let origin = Origin { index: Index(self.writes), stamp_ms: 0, seed: 0, command, ticket: None };
-        self.store.apply(&mut Context::new(Nanos::ZERO), &origin, op) == Ok(Step::Done(Answer::Changed(true)))
+        self.entries.push(op.clone());
+        apply(&mut self.store, self.writes, op)
     }
 
     /// Performs a reader's action, or hands it the result.
@@ -293,7 +386,12 @@ impl World {
             action => process.next = Next::Perform(action),
         }
         for note in process.reader.notes.drain(..) {
-            self.counters.hit(if matches!(note, Note::WentBack { .. }) { "went back" } else { "rejected" });
+            self.counters.hit(match note {
+                Note::WentBack { .. } => "went back",
+                Note::Rejected { .. } => "rejected",
+                Note::CallFailed(_) => "a call failed",
+                Note::RepliesUnseen { .. } => "replies unseen",
+            });
             self.notes.push(note);
         }
         let answered = process.reader.answered() as usize;
@@ -304,8 +402,9 @@ impl World {
         self.counters.add("waits", (answered - std::mem::replace(&mut process.answered, answered)) as u64);
     }
 
-    fn process(&self) -> Process {
-        let reader = Reader::new(self.cluster_id, NAME, self.limits);
+    fn process(&mut self) -> Process {
+        let standing = Standing::at_start(self.cursor().as_ref());
+        let reader = Reader::new(self.cluster_id, NAME, self.limits, standing);
         Process { reader, next: Next::Begin, waits: Vec::new(), answered: 0, end: None }
     }
 
@@ -330,7 +429,7 @@ impl World {
     }
 
     /// A request or its reply is lost, and the round ends with an error.
-    fn abandon(&mut self, at: usize) {
+    pub(super) fn abandon(&mut self, at: usize) {
         if let Next::Perform(action) = std::mem::take(&mut self.readers[at].next) {
             self.late.push(action);
         }
@@ -347,7 +446,7 @@ impl World {
         match action {
             Action::Read { transactions_max, .. } => {
                 let seq_min = if self.mistake == Some(Mistake::ResumeAfterHighestSeq) { self.highest_seq } else { 0 };
-                let load = |id, seq| Waiting { id, seq, calls: self.transactions[&id].calls.clone() };
+                let load = |id, seq| Waiting { id, seq, calls: self.transactions[&original(id)].calls.clone() };
                 Input::Page(self.database.read(seq_min, transactions_max, load))
             }
             Action::Look(mut query) => {
@@ -371,7 +470,18 @@ impl World {
                 self.undelivered.retain(|_| self.mistake == Some(Mistake::NoFlush));
                 Input::Flushed
             }
-            Action::Settle { from, to, settlement } => Input::Settled(self.settle(&from, to, &settlement)),
+            Action::Settle { from, to, mut settlement } => {
+                settlement.rewind.take_if(|_| self.mistake == Some(Mistake::NoRewind));
+                Input::Settled(self.settle(&from, to, &settlement))
+            }
+            Action::Knock => {
+                self.writes += 1;
+                self.counters.hit("knocked");
+                self.database.is_knocked = true;
+                self.history.push(self.database.clone());
+                Input::Knocked
+            }
+            Action::Pause => Input::Paused,
             Action::End(_) => unreachable!(),
         }
     }
@@ -400,7 +510,8 @@ impl World {
             Change::Advance(advance) => self.check_batch(&advance, calls),
             Change::Start(Start { adopts: Some(_), .. }) => {
                 self.counters.hit("adopted");
-                self.transactions.values_mut().for_each(|facts| facts.may_repeat = facts.is_done);
+                let is_exact = self.database.applied.is_some();
+                self.transactions.values_mut().for_each(|facts| facts.may_repeat = facts.is_done && !is_exact);
             }
             Change::Stop(stop) => assert!(self.may_stop, "stopped without need: {}", stop.reason),
             _ => {}
@@ -410,13 +521,15 @@ impl World {
             return Outcome::Failed("outcome unknown".into());
         }
         self.undelivered.clear();
-        Outcome::Applied
+        let failing = calls.iter().enumerate().filter(|(_, call)| self.failing.contains(&id_of(call)));
+        Outcome::Applied { errors: failing.map(|(index, _)| (index, "WRONGTYPE".into())).collect() }
     }
 
     fn check_batch(&mut self, Advance { batch, .. }: &Advance, calls: &[Call]) {
-        let applied = batch.ids().filter(|_| batch.rejection.is_none());
+        self.counters.add("replayed", batch.ids().filter(|id| original(*id) != *id).count() as u64);
+        let applied = batch.ids().map(original).filter(|_| batch.rejection.is_none());
         assert!(applied.flat_map(|id| &self.transactions[&id].calls).eq(calls), "torn: {calls:?}");
-        for id in batch.ids() {
+        for id in batch.ids().map(original) {
             let facts = &self.transactions[&id];
             assert_eq!(facts.is_bad, batch.rejection.is_some(), "the wrong verdict: {id}");
             // A documented limit: the mark says nothing about such a transaction, so only its kept id protects it.
@@ -432,6 +545,24 @@ impl World {
     }
 
     fn read(&mut self, query: Query) -> Answer {
-        self.store.read(&mut Context::new(Nanos::ZERO), Ticket::Call(RequestId(1)), query).unwrap().unwrap()
+        read(&mut self.store, query)
     }
+}
+
+fn store_after(entries: &[Op]) -> SourceStore {
+    let mut store = SourceStore::default();
+    for (index, op) in (1..).zip(entries) {
+        apply(&mut store, index, op.clone());
+    }
+    store
+}
+
+fn apply(store: &mut SourceStore, index: u64, op: Op) -> bool {
+    let command = CommandId { session: 1, seq: index };
+    let origin = Origin { index: Index(index), stamp_ms: 0, seed: 0, command, ticket: None };
+    store.apply(&mut Context::new(Nanos::ZERO), &origin, op) == Ok(Step::Done(Answer::Changed(true)))
+}
+
+fn read(store: &mut SourceStore, query: Query) -> Answer {
+    store.read(&mut Context::new(Nanos::ZERO), Ticket::Call(RequestId(1)), query).unwrap().unwrap()
 }

@@ -1,0 +1,47 @@
+//! Runs a test that is written as SQL, with the expected results in between.
+//!
+//! | a line that starts with | runs the SQL before it in a new session, and |
+//! |---|---|
+//! | `=` | compares the last line of its output |
+//! | `!` | expects an error with this text |
+//! | `>` | expects the next transaction of the outbox, or `nothing`; a record is shown as `topic key value op` |
+//! | `backfill` | lets every backfill finish |
+
+use std::collections::VecDeque;
+use std::mem;
+
+use super::*;
+
+pub(crate) async fn check(script: &str) {
+    let server = migrated(&[]);
+    let mut outbox = outbox(&server.url());
+    let (mut pending, mut waiting) = (String::new(), VecDeque::<String>::new());
+    for line in script.lines().map(str::trim) {
+        let (sign, expected) = line.split_once(' ').unwrap_or((line, ""));
+        if !matches!(sign, "=" | "!" | ">" | "backfill") {
+            assert!(waiting.is_empty(), "unexpected before {line}: {waiting:?}");
+            pending.extend([line, "\n"]);
+            continue;
+        }
+        let sql = mem::take(&mut pending);
+        if sign == "!" {
+            let error = server.try_sql(&sql).expect_err(&sql);
+            assert!(error.contains(expected), "{sql}{error}");
+            continue;
+        }
+        let output = server.sql(&sql);
+        match sign {
+            "=" => assert_eq!(output.lines().last().unwrap_or_default(), expected, "{sql}"),
+            ">" => {
+                waiting.extend(drained(&mut outbox).await.iter().map(|calls| shortened(calls)));
+                assert_eq!(waiting.pop_front().as_deref().unwrap_or("nothing"), expected, "{sql}");
+            }
+            _ => while outbox.backfill(true).await.unwrap() {},
+        }
+    }
+    assert!(pending.trim().is_empty() && waiting.is_empty(), "unchecked at the end: {pending}{waiting:?}");
+}
+
+fn shortened(calls: &str) -> String {
+    calls.replace("MQ.PRODUCE ", "").replace(" NOVALUE ", "").replace("HEADER op ", "").replace(" (always)", "")
+}

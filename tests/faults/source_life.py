@@ -1,0 +1,593 @@
+"""Usage: source_life.py TRANSACTIONS [SCENARIO...]
+
+Takes a source through what happens to a database and a cluster over the years. Each scenario starts its own PostgreSQL
+and a cluster of one member. `scripts/source-life` runs it. TRANSACTIONS is the size of a backlog.
+
+Most scenarios commit numbered *steps*. A step inserts a row into the tracked table `orders`, publishes its number to the
+topic `steps`, and increments the cache key `steps`. So a step that is lost, repeated or overtaken shows in three places.
+"""
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+import time
+import traceback
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+
+import psycopg
+import redis
+
+from cluster import HOST, Cluster, background, free_ports
+from postgres import USER, Postgres
+
+# The commit of Triune 0.2.0, whose migration is version 1 of the schema.
+VERSION_1 = "76d9363a"
+MIB = 1 << 20
+TABLES = """
+CREATE TABLE orders (id int PRIMARY KEY, state text);
+CREATE PROCEDURE steps(first int, last int) LANGUAGE plpgsql AS $$ BEGIN
+    FOR id IN first..last LOOP
+        INSERT INTO orders VALUES (id, 'new');
+        PERFORM triune.publish('steps', id::text, repeat('x', 200));
+        PERFORM triune.redis(0, 'INCR', 'steps');
+        COMMIT;
+    END LOOP;
+END $$;
+SELECT triune.track('orders', topic => 'orders', invalidate => 'order:{id}', database => 0);
+"""
+# Triune refuses this until the topic has a second partition.
+REFUSED = "SELECT triune.publish('narrow', 'key', 'value', partition => 1)"
+
+
+class Database(Postgres):
+    """One server, with a connection that commits each statement. `programs` is the folder of its version."""
+
+    def __init__(self, *settings, programs=None):
+        super().__init__([next(free_ports())], ["fsync = off", "client_min_messages = warning", *settings])
+        self.programs, self.connection, self.last_step = programs or os.environ["TRIUNE_POSTGRES_DIR"], None, 0
+
+    def run(self, program, *arguments, **options):
+        options = {"check": True, "stdout": subprocess.PIPE, "text": True} | options
+        return subprocess.run([f"{self.programs}/{program}", *arguments], user=USER, cwd=self.directory, **options).stdout
+
+    def url_of(self, role):
+        return self.url.replace("postgres@", f"{role}@")
+
+    def connect(self, role="postgres"):
+        return psycopg.connect(self.url_of(role), autocommit=True)
+
+    def value(self, statement):
+        """Runs it, and returns the first column of its first row, if it has one."""
+        self.connection = self.connection or self.connect()
+        cursor = self.connection.execute(statement)
+        return (cursor.fetchone() or [None])[0] if cursor.description else None
+
+    def install(self):
+        self.sql(migration())
+        # A backfill would publish some of the rows a second time.
+        self.sql(TABLES.replace("database => 0", "database => 0, backfill => false"))
+        return self
+
+    def steps(self, count):
+        self.value(f"CALL steps({self.last_step + 1}, {self.last_step + count})")
+        self.last_step += count
+
+    def reasons(self):
+        return self.value("SELECT array(SELECT reason FROM triune.rejected)")
+
+    def schema_bytes(self):
+        tables = "pg_class WHERE relnamespace = 'triune'::regnamespace AND relkind = 'r'"
+        return self.value(f"SELECT sum(pg_total_relation_size(oid))::int8 FROM {tables}")
+
+    def copy_schema(self, other):
+        self.sql(self.run("pg_dump", "--schema-only", other.url))
+
+
+class Member(Cluster):
+    """A cluster of one member, whose source is `shop`."""
+
+    def __init__(self):
+        super().__init__(["--listeners=etcd,redis,kafka,admin"], proxied=False, size=1)
+        self.data = self.directory / "m0"
+        self.redis = redis.Redis(HOST, self.ports[0]["redis"], decode_responses=True, socket_timeout=60)
+
+    def serve(self, url, *flags):
+        """Starts the member, after killing it if it runs. Without a URL, it has no source."""
+        self.stop(*self.processes)
+        self.start(0, *flags, *([f"--source=shop={url}"] if url else []))
+        self.await_service()
+        return self
+
+    def create_topics(self):
+        self.serve(None)
+        for topic in "orders", "steps", "narrow":
+            self.triune("topic", "create", topic, "--partitions=1")
+        return self
+
+    def triune(self, *words, check=True):
+        command = [self.binary, *map(str, words), f"--endpoints={self.addresses('etcd')[0]}"]
+        result = subprocess.run(command, capture_output=True, text=True)
+        assert result.returncode == 0 or not check, f"{words}: {result.stderr}"
+        return result.stdout
+
+    def source(self):
+        return json.loads(self.triune("source", "list", "--json"))[0]
+
+    def await_state(self, state):
+        self.until(f"the source is {state}", lambda: self.source()["state"] == state)
+
+    def catch_up(self):
+        """Waits for all earlier commits. It gives up only when the source makes no progress."""
+        while True:
+            before = self.source()["applied"]
+            try:
+                return self.redis.execute_command("SOURCE.WAIT", "shop", 30_000)
+            except redis.ResponseError as error:
+                assert "TIMEOUT" in str(error) and self.source()["applied"] > before, f"{error}: {self.source()}"
+
+    def records(self, topic, layout="%k"):
+        kcat = ["kcat", "-C", "-b", self.addresses("kafka")[0], "-t", topic, "-e", "-q", "-f", f"{layout}\n"]
+        return subprocess.run(kcat, check=True, capture_output=True, text=True).stdout.splitlines()
+
+    def count(self):
+        return int(self.redis.get("steps") or 0)
+
+    def has_steps(self, steps):
+        """Checks that exactly these steps have taken effect, in order."""
+        expected = list(map(str, steps))
+        for topic in "orders", "steps":
+            keys = self.records(topic)
+            wrong = next((pair for pair in zip(keys, expected) if pair[0] != pair[1]), None)
+            assert keys == expected, f"{topic} has {len(keys)} records of {len(expected)}; (found, expected): {wrong}"
+        assert self.count() == len(expected), f"the counter is {self.count()}, and not {len(expected)}"
+
+    def has_all(self, database):
+        self.catch_up()
+        self.has_steps(range(1, database.last_step + 1))
+        assert database.reasons() == [], database.reasons()
+
+
+class World(ExitStack):
+    """Ends the processes of a scenario."""
+
+    def __init__(self, size):
+        super().__init__()
+        self.size = size
+
+    def database(self, *settings, **options):
+        return self.enter_context(Database(*settings, **options))
+
+    def member(self):
+        return self.enter_context(Member())
+
+    def running(self, *flags, settings=()):
+        """Returns a database with the tables, and a member that reads it."""
+        database = self.database(*settings).install()
+        member = self.member().create_topics().serve(database.url, *flags)
+        member.catch_up()
+        return database, member
+
+    def restore(self, backup, database, *flags):
+        """Returns a new cluster from the backup, whose source has stopped."""
+        member = self.member()
+        subprocess.run([member.binary, "restore", backup, f"--data-dir={member.data}"], check=True, capture_output=True)
+        member.serve(database.url, *flags).await_state("stopped")
+        return member
+
+
+def migration():
+    if path := os.environ.get("TRIUNE_SQL"):
+        return Path(path).read_text()
+    return subprocess.check_output([os.environ["TRIUNE"], "source", "sql", "postgres"], text=True)
+
+
+def first_migration():
+    show = ["git", "-C", Path(__file__).parent, "show", f"{VERSION_1}:txn/src/postgres/migration.sql"]
+    return subprocess.check_output(show, text=True)
+
+
+SCENARIOS = {}
+
+
+def scenario(function):
+    """A scenario may return some figures to print."""
+    SCENARIOS[function.__name__] = function
+    return function
+
+
+@scenario
+def schema_only_dump(world):
+    """Test databases are made from a dump without rows."""
+    database = world.database()
+    database.copy_schema(world.database().install())
+    database.steps(10)
+    member = world.member().create_topics().serve(database.url)
+    database.steps(10)
+    member.has_all(database)
+
+
+@scenario
+def logical_replication(world):
+    """The database moves to the newest PostgreSQL through a publication of all tables, while calls wait."""
+    old, member = world.running(settings=["wal_level = logical"])
+    new = world.database(programs=os.environ["TRIUNE_POSTGRES_NEWEST_DIR"])
+    old.steps(50)
+    new.copy_schema(old)
+    old.value("CREATE PUBLICATION everything FOR ALL TABLES")
+    new.value(f"CREATE SUBSCRIPTION everything CONNECTION '{old.url}' PUBLICATION everything")
+    member.until("the tables are copied", lambda: new.value("SELECT bool_and(srsubstate = 'r') FROM pg_subscription_rel"))
+    old.steps(50)
+    member.has_all(old)
+
+    member.serve(None)
+    # The old server's log gets far ahead of the new one's, so that no order can rest on their positions.
+    for _ in range(8):
+        old.value("SELECT pg_logical_emit_message(true, 'filler', ''), pg_switch_wal()")
+    old.steps(200)
+    member.until("replication catches up", lambda: new.value("SELECT count(*) FROM orders") == old.last_step)
+    new.value("DROP SUBSCRIPTION everything")
+    new.last_step = old.last_step
+    new.steps(200)
+    member.serve(new.url)
+    new.steps(50)
+    member.has_all(new)
+
+
+@scenario
+def serializable_default(world):
+    """A serializable reader would close a chain of conflicts, in which the application's transaction is the middle."""
+    database, member = world.running(settings=["default_transaction_isolation = serializable"])
+    database.sql("CREATE TABLE busy AS SELECT 0 AS n")
+    with database.connect() as first, database.connect() as second:
+        for _ in range(100):
+            with first.transaction():
+                first.execute("SELECT n FROM busy")
+                first.execute("SELECT triune.redis(0, 'INCR', 'reads')")
+                second.execute("UPDATE busy SET n = n + 1")
+                member.redis.execute_command("SOURCE.WAIT", "shop", 30_000)
+        # Nor may the calls make two transactions conflict that share nothing else.
+        for number in range(100):
+            with first.transaction(), second.transaction():
+                for id, connection in enumerate([first, second, first, second], 4 * number):
+                    connection.execute(f"INSERT INTO orders VALUES ({id}, 'new')")
+                    connection.execute("SELECT triune.redis(0, 'INCR', 'writes')")
+    member.catch_up()
+    assert (member.redis.mget("reads", "writes"), len(member.records("orders"))) == (["100", "400"], 400)
+
+
+@scenario
+def failed_command(world):
+    """A command that fails while it runs is kept, and a retry repeats only that one."""
+    database, member = world.running()
+    member.redis.set("jobs", "a string")
+    database.sql("SELECT triune.redis(0, 'INCR', 'others'); SELECT triune.redis(0, 'RPUSH', 'jobs', 'first')")
+    database.sql(f"{REFUSED}; SELECT triune.redis(0, 'RPUSH', 'jobs', 'second')")
+    member.until("both are kept", lambda: member.source()["rejected"] == 2)
+    command = database.value("SELECT args FROM triune.rejected WHERE reason LIKE '%WRONGTYPE%'")
+    assert command == [b"RPUSH", b"jobs", b"first"], command
+
+    member.triune("source", "retry", "shop")
+    member.until("both are kept again", lambda: (member.source()["rejected"], member.source()["backlog"]) == (2, 0))
+    member.redis.delete("jobs")
+    member.triune("topic", "alter", "narrow", "--partitions=2")
+    member.triune("source", "retry", "shop")
+    member.catch_up()
+    assert (member.redis.lrange("jobs", 0, -1), member.redis.get("others")) == (["first", "second"], "1")
+    assert member.records("narrow") == ["key"]
+    member.until("nothing is rejected", lambda: database.reasons() == [])
+
+
+@scenario
+def space_returns(world):
+    """After a backlog, the schema shrinks to its history and a few MiB, whatever the size of the backlog."""
+    database, member = world.running()
+    member.serve(None)
+    database.steps(world.size)
+    began = time.monotonic()
+    member.serve(database.url, "--source-keep-bytes=1MiB").catch_up()
+    peak, seconds = database.schema_bytes(), time.monotonic() - began
+
+    def has_shrunk():
+        # The newest history is at the end of its file. Only later calls, or its age, make it leave that place.
+        database.steps(200)
+        member.catch_up()
+        database.value("VACUUM")
+        return database.schema_bytes() < 12 * MIB
+
+    member.until("the space has returned", has_shrunk)
+    member.has_all(database)
+    return f"{peak / MIB:.1f} MiB, then {database.schema_bytes() / MIB:.1f} MiB; applied in {seconds:.0f} s"
+
+
+@scenario
+def wal_with_a_backlog(world):
+    """After a checkpoint, the first change of each page logs all of it. So calls must keep to a few pages."""
+    database = world.database("autovacuum = off").install()
+
+    def publish(count):
+        call = "PERFORM triune.publish('steps', id::text, repeat('x', 200))"
+        database.value(f"DO $$ BEGIN FOR id IN 1..{count} LOOP {call}; COMMIT; END LOOP; END $$")
+
+    def bytes_per_call(calls=200):
+        database.value("CHECKPOINT")
+        start = database.value("SELECT pg_current_wal_insert_lsn()::text")
+        publish(calls)
+        return database.value(f"SELECT (pg_current_wal_insert_lsn() - '{start}')::int8") // calls
+
+    # So that the first measure, too, begins with pages that hold something.
+    publish(100)
+    without = bytes_per_call()
+    publish(world.size)
+    behind = bytes_per_call()
+    figures = f"{without} bytes for a call, and {behind} behind {world.size} transactions"
+    assert behind < 1.25 * without, figures
+    return figures
+
+
+def start_a_copy(world, is_loaded):
+    database, original = world.running()
+    database.steps(20)
+    original.has_all(database)
+    copy = world.member()
+    original.processes["m0"].send_signal(signal.SIGSTOP)
+    shutil.copytree(original.data, copy.data)
+    done = threading.Event()
+
+    def load():
+        while not done.wait(0.005):
+            database.steps(1)
+
+    # The original pauses until the copy has had time to read. A copy that is behind would be easy to notice.
+    thread = background(load if is_loaded else done.wait)
+    try:
+        copy.serve(database.url)
+        time.sleep(0.5)
+        original.processes["m0"].send_signal(signal.SIGCONT)
+        copy.await_state("stopped")
+    finally:
+        done.set()
+        thread.join()
+    database.steps(20)
+    original.has_all(database)
+    copy.has_steps(range(1, 21))
+    assert (original.source()["state"], copy.source()["state"]) == ("running", "stopped")
+    return copy.source()["reason"]
+
+
+@scenario
+def idle_copy(world):
+    """A second cluster from a copy of the disk stops and takes nothing, and the original goes on."""
+    return start_a_copy(world, is_loaded=False)
+
+
+@scenario
+def loaded_copy(world):
+    """The same while the application writes."""
+    return start_a_copy(world, is_loaded=True)
+
+
+def back_up(world, later_steps, *flags):
+    """Returns a database, a backup with its first 100 steps, and the member, which has applied the later ones too."""
+    database, member = world.running(*flags)
+    database.steps(100)
+    member.catch_up()
+    member.triune("backup", backup := member.directory / "backup")
+    database.steps(later_steps)
+    member.has_all(database)
+    return database, backup, member
+
+
+@scenario
+def restore(world):
+    """A restored cluster gets what it lacks from the database's history, with the same timestamps."""
+    database, backup, lost = back_up(world, 200)
+    records = lost.records("orders", "%o %T %k %h %s")
+    lost.stop("m0")
+    member = world.restore(backup, database)
+    member.has_steps(range(1, 101))
+    member.triune("source", "resume", "shop")
+    member.has_all(database)
+    assert member.records("orders", "%o %T %k %h %s") == records
+
+    # The same backup once more, after the first restore has added to the history.
+    database.steps(50)
+    member.has_all(database)
+    member.stop("m0")
+    database.steps(50)
+    member = world.restore(backup, database)
+    member.triune("source", "resume", "shop")
+    member.has_all(database)
+
+
+@scenario
+def restore_with_kills(world):
+    """Kills during the replay lose and repeat nothing, and new calls stay behind it."""
+    database, backup, lost = back_up(world, max(world.size // 4, 5_000))
+    lost.stop("m0")
+    replayed = database.last_step
+    member = world.restore(backup, database)
+    # Slow settlements keep the replay going until the kills, and put them between a batch and its cleanup.
+    database.sql("""
+        CREATE FUNCTION pause() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(0.5); RETURN NULL; END';
+        CREATE TRIGGER pause AFTER INSERT ON triune.applied EXECUTE FUNCTION pause()""")
+    member.triune("source", "resume", "shop")
+    kills = []
+    for _ in range(2):
+        before = member.count()
+        member.until("the replay advances", lambda: member.count() > before)
+        kills.append(member.count())
+        member.stop("m0")
+        database.steps(10)
+        member.serve(database.url)
+    assert kills[-1] < replayed, "the replay was over before the last kill"
+    database.sql("DROP TRIGGER pause ON triune.applied")
+    member.has_all(database)
+    return f"killed at {kills} of {replayed} steps"
+
+
+@scenario
+def restore_without_history(world):
+    """If the history has expired, a notice says what is missing, and the source goes on."""
+    database, backup, lost = back_up(world, 200, "--source-keep=1s")
+    lost.until("the history expires", lambda: database.value("SELECT NOT EXISTS (SELECT FROM triune.applied)"))
+    lost.stop("m0")
+    database.steps(10)
+    member = world.restore(backup, database)
+    member.triune("source", "resume", "shop")
+    member.catch_up()
+    member.has_steps([*range(1, 101), *range(301, 311)])
+    [notice] = database.reasons()
+    member.triune("source", "retry", "shop")
+    assert "batch" in notice and database.reasons() == [notice], database.reasons()
+    return notice
+
+
+@scenario
+def full_queue(world):
+    """While the queue is full, invalidations go ahead, and nothing else does."""
+    database, member = world.running("--mq-quota-bytes=256KiB")
+
+    def is_stuck():
+        database.steps(200)
+        return member.source()["state"] == "waiting"
+
+    member.until("the queue is full", is_stuck)
+    applied = member.count()
+    for round in range(3):
+        stale = [f"order:{database.last_step + 1}", f"page:{round}"]
+        member.redis.mset({key: "stale" for key in [*stale, "deleted"]})
+        database.steps(1)
+        database.sql(f"""SELECT triune.invalidate(0, 'page:{round}'), triune.redis(0, 'DEL', 'deleted');
+                         SELECT triune.redis(0, 'SET', 'written', 'yes'), triune.put('written', 'yes')""")
+        member.until("the stale keys are gone", lambda: not member.redis.exists(*stale))
+    assert member.redis.mget("deleted", "written") == ["stale", None]
+    assert member.redis.execute_command("KV.GET", "written") is None
+    member.has_steps(range(1, applied + 1))
+
+    # They run again in their place, because an earlier call may write the key.
+    member.serve(None).redis.mset({key: "stale" for key in stale})
+    member.serve(database.url).has_all(database)
+    assert member.redis.mget(*stale, "deleted", "written") == [None, None, None, "yes"]
+
+
+@scenario
+def status(world):
+    """`triune status` tells of a source that rejects transactions, and of one whose database is down."""
+    database, member = world.running()
+
+    def line(word):
+        lines = member.triune("status", check=False).splitlines()
+        return next((line.strip() for line in lines if "shop" in line and word in line.lower()), None)
+
+    assert not line("reject") and not line("waiting")
+    database.sql(REFUSED)
+    rejecting = member.until("the status shows the rejection", lambda: line("reject"))
+    database.sql("DELETE FROM triune.rejected")
+    member.until("the rejection is gone", lambda: not line("reject"))
+    database.kill(database.ports[0])
+    down = member.until("the status shows the outage", lambda: line("waiting"))
+    database.start(database.ports[0])
+    member.until("the outage is over", lambda: not line("waiting"))
+    return f"{rejecting} | {down}"
+
+
+@scenario
+def upgrade(world):
+    """The migration upgrades version 1 in place: waiting and rejected calls, rights and tracked tables stay."""
+    database, member = world.database(), world.member()
+    database.sql(first_migration())
+    database.sql("CREATE ROLE app LOGIN; CREATE ROLE reader LOGIN; GRANT CREATE ON SCHEMA public TO app")
+    database.sql("SELECT triune.grant_calls('app'), triune.grant_source('reader')")
+    database.sql(f"SET ROLE app; {TABLES}")
+    # This connection stays open, with its plans of the old functions.
+    database.connection, url = database.connect("app"), database.url_of("reader")
+
+    member.binary = os.environ.get("TRIUNE_EARLIER", member.binary)
+    member.create_topics()
+    database.value(REFUSED)
+    if "TRIUNE_EARLIER" in os.environ:
+        database.steps(100)
+        member.serve(url).catch_up()
+        member.until("all is settled", lambda: member.source()["backlog"] == 0)
+        member.serve(None)
+    database.steps(100)
+    # Version 1 stored this transaction in several parts.
+    database.value("SELECT count(triune.redis(0, 'RPUSH', 'large', n::text)) FROM generate_series(1, 2500) AS n")
+    database.steps(100)
+    for _ in range(2):
+        database.sql(migration())
+        database.steps(100)
+
+    member.binary = os.environ["TRIUNE"]
+    member.serve(url).catch_up()
+    member.has_steps(range(1, database.last_step + 1))
+    assert member.redis.lrange("large", 0, -1) == [str(n) for n in range(1, 2501)]
+    member.triune("topic", "alter", "narrow", "--partitions=2")
+    member.until("one is rejected", lambda: member.source()["rejected"] == 1)
+    member.triune("source", "retry", "shop")
+    member.redis.set("order:1", "stale")
+    database.value("UPDATE orders SET state = 'paid' WHERE id = 1")
+    member.catch_up()
+    assert (member.records("narrow"), member.redis.get("order:1")) == (["key"], None)
+    assert json.loads(member.records("orders", "%s")[-1]) == {"id": 1, "state": "paid"}
+    assert database.sql("SELECT triune.version(), relation, topic FROM triune.tracked") == [["2", "orders", "orders"]]
+    # The rights of version 1 included tracking.
+    database.value("CREATE TABLE items (id int PRIMARY KEY)")
+    database.value("SELECT triune.track('items', topic => 'steps')")
+
+
+@scenario
+def upgrade_while_writing(world):
+    """Writes to a tracked table wait for the migration, and none fails. It drops no object of the application."""
+    database, member = world.database(), world.member().create_topics()
+    database.sql(first_migration() + TABLES)
+    database.sql("CREATE VIEW reasons AS SELECT reason FROM triune.rejected")
+    try:
+        database.value(migration())
+        raise AssertionError("the migration has dropped a view")
+    except psycopg.errors.DependentObjectsStillExist as error:
+        assert "view reasons" in str(error), error
+    database.sql("DROP VIEW reasons")
+    done = threading.Event()
+
+    def load():
+        while not done.wait(0.002):
+            database.steps(1)
+
+    def has_written(steps):
+        assert thread.is_alive(), "a write has failed"
+        return database.last_step >= steps
+
+    thread = background(load)
+    try:
+        for script in migration(), migration(), "":
+            member.until("the application writes", partial(has_written, database.last_step + 50))
+            database.sql(script)
+    finally:
+        done.set()
+        thread.join()
+    member.serve(database.url).has_all(database)
+
+
+def main(size, names):
+    failed = []
+    for name in names or SCENARIOS:
+        began = time.monotonic()
+        try:
+            with World(size) as world:
+                figures = SCENARIOS[name](world)
+            print(f"ok: {name} in {time.monotonic() - began:.0f} s", *([figures] if figures else []), sep=": ", flush=True)
+        except Exception:
+            traceback.print_exc()
+            failed.append(name)
+    sys.exit(f"failed: {' '.join(failed)}" if failed else 0)
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]), sys.argv[2:])

@@ -26,7 +26,7 @@ import redis
 from cluster import HOST, Cluster, background, free_ports
 from postgres import USER, Postgres
 
-# The commit of Triune 0.2.0, whose migration is version 1 of the schema.
+# A commit whose migration is version 1 of the schema.
 VERSION_1 = "76d9363a"
 MIB = 1 << 20
 TABLES = """
@@ -508,14 +508,8 @@ def upgrade(world):
     # This connection stays open, with its plans of the old functions.
     database.connection, url = database.connect("app"), database.url_of("reader")
 
-    member.binary = os.environ.get("TRIUNE_EARLIER", member.binary)
     member.create_topics()
     database.value(REFUSED)
-    if "TRIUNE_EARLIER" in os.environ:
-        database.steps(100)
-        member.serve(url).catch_up()
-        member.until("all is settled", lambda: member.source()["backlog"] == 0)
-        member.serve(None)
     database.steps(100)
     # Version 1 stored this transaction in several parts.
     database.value("SELECT count(triune.redis(0, 'RPUSH', 'large', n::text)) FROM generate_series(1, 2500) AS n")
@@ -524,7 +518,6 @@ def upgrade(world):
         database.sql(migration())
         database.steps(100)
 
-    member.binary = os.environ["TRIUNE"]
     member.serve(url).catch_up()
     member.has_steps(range(1, database.last_step + 1))
     assert member.redis.lrange("large", 0, -1) == [str(n) for n in range(1, 2501)]

@@ -450,9 +450,7 @@ impl Engine for SourceStore {
 
     fn digest(&self) -> u64 {
         self.sources.iter().fold(0, |digest, (name, source)| {
-            // Version 0.2 lacks these fields, and its members must get the same digest during an upgrade.
-            let cursor = Cursor { rewind: None, was_started: false, ..source.cursor.clone() };
-            let cursor = crc32c::crc32c_append(crc32c::crc32c(name.as_bytes()), &cursor.encode_to_vec());
+            let cursor = crc32c::crc32c_append(crc32c::crc32c(name.as_bytes()), &source.cursor.encode_to_vec());
             digest.wrapping_add(u64::from(cursor) << 32).wrapping_add(source.checksum)
         })
     }

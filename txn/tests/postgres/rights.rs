@@ -93,3 +93,17 @@ async fn a_trigger_cannot_read_the_calls() {
     )
     .await;
 }
+
+#[test]
+fn neither_default_privileges_nor_a_restore_without_privileges_give_a_right() {
+    let server = Postgres::start();
+    server.sql(&format!(
+        "CREATE ROLE app; ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO app;
+        ALTER DEFAULT PRIVILEGES GRANT EXECUTE ON FUNCTIONS TO app; {MIGRATION}
+        GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA triune TO PUBLIC; SELECT triune.allow('app', 'publish')"
+    ));
+    for statement in ["SELECT triune.put('k', 'v')", "SELECT triune.retry()", "TABLE triune.calls"] {
+        let error = server.try_sql(&format!("SET ROLE app; {statement}")).unwrap_err();
+        assert!(error.contains("permission denied"), "{statement}: {error}");
+    }
+}

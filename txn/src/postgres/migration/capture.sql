@@ -29,14 +29,18 @@ BEGIN
     END IF;
 END $$;
 
+CREATE OR REPLACE FUNCTION triune.expression_of(relation regclass, attnum smallint) RETURNS text LANGUAGE sql STABLE AS $$
+    SELECT pg_get_expr(adbin, adrelid) FROM pg_attrdef WHERE adrelid = relation AND adnum = attnum
+$$;
+
 CREATE OR REPLACE FUNCTION triune.shape_of(relation regclass) RETURNS text LANGUAGE plpgsql STABLE AS $$
 BEGIN
     IF current_setting('transaction_isolation') <> 'read committed' THEN
         PERFORM triune.check_snapshot(relation);
     END IF;
     RETURN triune.hash_of(concat(relation::oid, relation, ARRAY(
-        SELECT concat_ws(' ', attname, atttypid, atttypmod) FROM pg_attribute
-        WHERE attrelid = relation AND attnum > 0 ORDER BY attnum)));
+        SELECT concat_ws(' ', attname, atttypid, atttypmod, CASE WHEN attgenerated = 'v' THEN triune.expression_of(relation, attnum) END)
+        FROM pg_attribute WHERE attrelid = relation AND attnum > 0 ORDER BY attnum)));
 END $$;
 
 -- The table of a track. The trigger that triune.track has created is the oldest one with that function.
@@ -83,10 +87,8 @@ BEGIN
         END) AND NOT jsonb_exists(settings -> 'exclude', name),
         type::regtype, typmod, attnotnull, has_default,
         -- A trigger sees NULL in a virtual column.
-        CASE WHEN attgenerated = 'v' THEN (
-            SELECT format('(%s)::%s', pg_get_expr(adbin, adrelid), format_type(type, typmod))
-            FROM pg_attrdef WHERE adrelid = relation AND adnum = attnum
-        ) ELSE format('r.%I', name) END
+        CASE WHEN attgenerated = 'v' THEN format('(%s)::%s', triune.expression_of(relation, attnum), format_type(type, typmod))
+             ELSE format('r.%I', name) END
     FROM matched ORDER BY attnum;
 END $$;
 

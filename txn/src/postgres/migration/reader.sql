@@ -33,7 +33,7 @@ END $$;
 
 CREATE OR REPLACE FUNCTION triune.problem_of(change text[]) RETURNS text LANGUAGE sql STABLE AS $$
     SELECT CASE WHEN pg_column_size(change) > 1000000 AND change[4] IS NOT NULL
-                THEN 'the row has more than 1000000 bytes; leave its large columns out' ELSE change[10] END
+                THEN 'the row has more than 1000000 bytes of JSON; leave its large columns out' ELSE change[10] END
 $$;
 
 -- Returns the change with only its cache keys.

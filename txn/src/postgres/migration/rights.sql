@@ -1,6 +1,19 @@
 
 -- Rights ------------------------------------------------------------------------------------------------------------
 
+-- Closes the functions that run as the schema's owner. The others run as their caller, and so give no right.
+CREATE OR REPLACE FUNCTION triune.revoke_from_public() RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    unguarded regprocedure;
+BEGIN
+    FOR unguarded IN
+        SELECT oid FROM pg_catalog.pg_proc
+        WHERE pronamespace = 'triune'::regnamespace AND prosecdef AND has_function_privilege('public', oid, 'EXECUTE')
+    LOOP
+        EXECUTE format('REVOKE ALL ON FUNCTION %s FROM PUBLIC', unguarded);
+    END LOOP;
+END $$;
+
 -- Gives a role rights: publish, invalidate, redis (every command that writes), keys (put and delete), track (its own
 -- tables), or source (what Triune itself needs).
 CREATE OR REPLACE FUNCTION triune.allow(grantee regrole, VARIADIC rights text[])
@@ -13,6 +26,8 @@ BEGIN
     IF NOT pg_has_role((SELECT nspowner FROM pg_namespace WHERE nspname = 'triune'), 'USAGE') THEN
         RAISE insufficient_privilege USING MESSAGE = 'triune: only the owner of the schema triune can give rights';
     END IF;
+    -- After a restore without privileges, only the lack of USAGE keeps other roles out.
+    PERFORM triune.revoke_from_public();
     EXECUTE format('GRANT USAGE ON SCHEMA triune TO %s', grantee);
     FOREACH kind IN ARRAY rights LOOP
         objects := CASE kind
@@ -38,10 +53,24 @@ BEGIN
     RETURN true;
 END $$;
 
--- The other functions run as their caller, and so give no right.
+-- In a new schema, this also takes back what default privileges have given to other roles.
 DO $$
+DECLARE
+    given record;
 BEGIN
-    EXECUTE format('REVOKE ALL ON FUNCTION %s FROM PUBLIC', (
-        SELECT string_agg(oid::regprocedure::text, ', ') FROM pg_catalog.pg_proc
-        WHERE pronamespace = 'triune'::regnamespace AND prosecdef));
+    PERFORM triune.revoke_from_public();
+    FOR given IN
+        SELECT DISTINCT object, CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END AS role FROM (
+            SELECT 'FUNCTION ' || oid::regprocedure, proowner, proacl FROM pg_catalog.pg_proc
+            WHERE pronamespace = 'triune'::regnamespace AND prosecdef
+            UNION ALL
+            SELECT 'TABLE ' || oid::regclass, relowner, relacl FROM pg_catalog.pg_class WHERE relnamespace = 'triune'::regnamespace
+            UNION ALL
+            SELECT 'SCHEMA ' || nspname, nspowner, nspacl FROM pg_catalog.pg_namespace WHERE nspname IN ('triune', 'triune_tracks')
+        ) AS objects (object, owner, acl), aclexplode(acl)
+        WHERE grantee <> owner AND current_setting('triune.is_new', true) = 'yes'
+    LOOP
+        EXECUTE format('REVOKE ALL ON %s FROM %s', given.object, given.role);
+    END LOOP;
+    PERFORM set_config('triune.is_new', '', false);
 END $$;

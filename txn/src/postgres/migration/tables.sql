@@ -53,6 +53,7 @@ BEGIN
     IF to_regclass('triune.calls') IS NOT NULL THEN
         RETURN;
     END IF;
+    PERFORM set_config('triune.is_new', 'yes', false);
 
     -- What waits for Triune: a command in `args`, or the change of a tracked row. The elements of `change` are
     --   1 the table, 2 the topic, 3 the format, 4 the operation (c, u, d, r, or NULL for no record), 5 the key,
@@ -137,6 +138,7 @@ BEGIN
         rejected_at   timestamptz NOT NULL DEFAULT pg_catalog.clock_timestamp(),
         PRIMARY KEY (txn, n)
     );
+    ALTER TABLE triune.rejected ALTER args SET STORAGE EXTERNAL, ALTER change SET STORAGE EXTERNAL;
     CREATE INDEX rejected_subject ON triune.rejected (subject) WHERE subject IS NOT NULL AND NOT is_superseded;
 
     -- How far the existing rows of each tracked table are published. `id` names its function in triune_tracks.

@@ -27,7 +27,7 @@ BEGIN
     settings := settings || jsonb_build_object(
         'oid', relation::oid::text, 'shape', triune.shape_of(relation),
         'dropped', (SELECT count(*) FROM pg_attribute WHERE attrelid = relation AND attisdropped),
-        'known', (SELECT jsonb_agg(to_jsonb(c) - 'value') FROM triune.columns_of(relation, settings) AS c));
+        'known', (SELECT jsonb_agg(c) FROM triune.columns_of(relation, settings) AS c));
     EXECUTE format('CREATE OR REPLACE FUNCTION triune_tracks.%I() RETURNS trigger %s AS %L',
         settings ->> 'id', triune.function_options(), concat_ws(E'\n',
         '#variable_conflict use_column',
@@ -105,11 +105,11 @@ END $$;
 CREATE OR REPLACE FUNCTION triune.are_records_outdated(old jsonb, new jsonb) RETURNS boolean LANGUAGE sql STABLE AS $$
     SELECT EXISTS (
         SELECT FROM (SELECT * FROM jsonb_to_recordset(old -> 'known')
-                         AS c (attnum smallint, name text, type text, typmod integer, is_published boolean)
+                         AS c (attnum smallint, name text, type text, typmod integer, value text, is_published boolean)
                      WHERE is_published) AS was
         FULL JOIN (SELECT * FROM jsonb_to_recordset(new -> 'known')
-                       AS c (attnum smallint, name text, type text, typmod integer, is_published boolean, has_default boolean)
-                   WHERE is_published) AS is_now USING (name, type, typmod)
+                       AS c (attnum smallint, name text, type text, typmod integer, value text, is_published boolean, has_default boolean)
+                   WHERE is_published) AS is_now USING (name, type, typmod, value)
         WHERE is_now.is_published IS NULL OR was.is_published IS NULL AND has_default
             -- Another column has taken the name.
             OR was.attnum <> is_now.attnum AND old -> 'oid' = new -> 'oid')
@@ -326,6 +326,7 @@ DECLARE
     existing    name;
     settings    jsonb;
     escapes_key boolean;
+    mistake     text;
     primary_key text[] := ARRAY(
         SELECT attname FROM pg_constraint JOIN pg_attribute ON attrelid = conrelid AND attnum = ANY (conkey)
         WHERE conrelid = relation AND contype = 'p' ORDER BY array_position(conkey, attnum));
@@ -333,22 +334,26 @@ BEGIN
     backfill := coalesce(backfill, topic IS NOT NULL);
     escapes_key := key IS NULL AND cardinality(primary_key) > 1;
     key := coalesce(key, (SELECT string_agg('{' || part || '}', ':') FROM unnest(primary_key) AS part WHERE topic IS NOT NULL));
-    PERFORM CASE
+    mistake := CASE
         WHEN NOT pg_has_role((SELECT relowner FROM pg_class WHERE oid = relation), 'USAGE') THEN
-            triune.refuse(format('only the owner of %s can track it', relation))
+            format('only the owner of %s can track it', relation)
         -- In another encoding, a row may have text that cannot be sent as UTF-8.
-        WHEN getdatabaseencoding() NOT IN ('UTF8', 'LATIN1') THEN triune.refuse('tracking needs the encoding UTF8 or LATIN1')
+        WHEN getdatabaseencoding() NOT IN ('UTF8', 'LATIN1') THEN 'tracking needs the encoding UTF8 or LATIN1'
         WHEN topic IS NULL AND (invalidate IS NULL OR num_nonnulls(key, columns, exclude, filter) > 0) THEN
-            triune.refuse('give a topic, keys to invalidate, or both; "key", "columns", "exclude" and "filter" need a topic')
-        WHEN topic IS NOT NULL AND NOT triune.is_topic(topic) THEN triune.refuse_topic(topic)
+            'give a topic, keys to invalidate, or both; "key", "columns", "exclude" and "filter" need a topic'
         WHEN (invalidate IS NULL) <> (database IS NULL) OR database NOT BETWEEN 0 AND 15 THEN
-            triune.refuse('give "invalidate" together with a database from 0 to 15')
+            'give "invalidate" together with a database from 0 to 15'
         WHEN (format IN ('json', 'debezium', 'debezium_with_schema')) IS NOT TRUE THEN
-            triune.refuse('the format must be json, debezium or debezium_with_schema')
-        WHEN (octet_length(name) BETWEEN 1 AND 40) IS NOT TRUE THEN triune.refuse('the name must have 1 to 40 bytes')
-        WHEN primary_key = '{}' AND (backfill OR topic IS NOT NULL AND key IS NULL) THEN triune.refuse(format(
-            '%s has no primary key; name the key of its records, as in key => ''{id}'', and give backfill => false', relation))
+            'the format must be json, debezium or debezium_with_schema'
+        WHEN (octet_length(name) BETWEEN 1 AND 40) IS NOT TRUE THEN 'the name must have 1 to 40 bytes'
+        WHEN primary_key = '{}' AND (backfill OR topic IS NOT NULL AND key IS NULL) THEN format(
+            '%s has no primary key; name the key of its records, as in key => ''{id}'', and give backfill => false', relation)
     END;
+    IF topic IS NOT NULL AND NOT triune.is_topic(topic) THEN
+        RETURN triune.refuse_topic(topic);
+    ELSIF mistake IS NOT NULL THEN
+        RETURN triune.refuse(mistake);
+    END IF;
 
     -- Writes that are under way end first, so each row is seen by the backfill or by the new function.
     EXECUTE format('LOCK TABLE %s IN SHARE ROW EXCLUSIVE MODE', relation);

@@ -8,7 +8,7 @@ BEGIN
     IF to_regnamespace('triune_1') IS NULL THEN
         RETURN;
     END IF;
-    -- The two halves of a uuid become the id and the last `n`. So Triune recognizes a batch that it has applied.
+    -- The two halves of a uuid become the id and the last `n`.
     ALTER TABLE triune_1.commits ADD high bigint, ADD low bigint;
     UPDATE triune_1.commits SET high = ('x' || left(encode(uuid_send(txn), 'hex'), 16))::bit(64)::bigint,
                                 low = ('x' || right(encode(uuid_send(txn), 'hex'), 16))::bit(64)::bigint;

@@ -122,8 +122,7 @@ BEGIN
         FETCH stream INTO call;
         EXIT WHEN NOT FOUND;
         transactions := transactions + (call.txn IS DISTINCT FROM txn)::integer;
-        calls := calls + 1;
-        IF transactions > transactions_max OR calls > 4001 OR bytes > greatest(bytes_max, 1048576) THEN
+        IF transactions > transactions_max OR calls > 4000 OR bytes > greatest(bytes_max, 1048576) THEN
             is_cut := call.txn = txn;
             more_until := (SELECT max(m.seq) FROM triune.commits m);
             more_until := greatest(more_until, lowest + state.logged, call.seq);
@@ -139,6 +138,8 @@ BEGIN
         args := call.args;
         change := CASE WHEN call.problem IS NULL THEN call.change ELSE triune.without_record(call.change) END;
         subject := call.subject;
+        -- A batch takes 4000 calls, and a change becomes one for its record and one for its cache key.
+        calls := calls + greatest(num_nonnulls(change[4], coalesce(change[8], change[9])), 1);
         bytes := bytes + coalesce(pg_column_size(args), pg_column_size(change), 0);
         RETURN NEXT;
     END LOOP;

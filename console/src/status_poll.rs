@@ -55,7 +55,7 @@ impl StatusPoll {
         }
 
         let own_name = &self.recorder.name;
-        let mut topology = self.recorder.bridge.topology().borrow().clone();
+        let mut topology = self.topology().await;
         // A member that has not joined a cluster yet still shows itself.
         if topology.members.iter().all(|member| member.name != *own_name) {
             let mut own = MemberRecord::default();
@@ -80,6 +80,14 @@ impl StatusPoll {
         last.reports = members.iter().zip(answers).map(|(member, it)| (member.name.clone(), it.report)).collect();
         last.cluster = Some((Instant::now(), Arc::clone(&cluster)));
         cluster
+    }
+
+    /// A new cluster has its first leader a moment before its member table. Without that, it would seem to have none.
+    async fn topology(&self) -> Topology {
+        let mut topology = self.recorder.bridge.topology();
+        let is_settled = |it: &Topology| it.leader.is_none() || !it.members.is_empty();
+        let _ = timeout(ANSWER_TIMEOUT, topology.wait_for(is_settled)).await;
+        topology.borrow().clone()
     }
 
     /// Returns `None` if the member is not connected, or does not answer in time.

@@ -337,7 +337,9 @@ BEGIN
     START TRANSACTION READ ONLY, WITH CONSISTENT SNAPSHOT;
     FOR item IN (SELECT * FROM JSON_TABLE(ranges, '$[*]' COLUMNS (low BIGINT PATH '$[0]', high BIGINT PATH '$[1]')) AS items) DO
         SET low = item.low, high = item.high;
-        IF bytes_left > 0 AND EXISTS (SELECT 1 FROM calls WHERE seq BETWEEN low AND high) THEN
+        -- As a subquery of IF, this would lock rows, and wait for a call that is not committed.
+        SELECT MIN(seq) INTO last FROM calls WHERE seq BETWEEN low AND high;
+        IF bytes_left > 0 AND last IS NOT NULL THEN
             SELECT MAX(seq), MAX(total) INTO last, used FROM (
                 SELECT seq, cost, SUM(cost) OVER (ORDER BY seq) AS total
                 FROM (SELECT seq, bytes + 1000 AS cost FROM calls WHERE seq BETWEEN low AND high ORDER BY seq LIMIT 1000) AS oldest

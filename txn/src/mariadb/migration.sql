@@ -220,17 +220,20 @@ END //
 CREATE OR REPLACE PROCEDURE read_page(calls_max BIGINT UNSIGNED, bytes_max BIGINT UNSIGNED) SQL SECURITY DEFINER
 BEGIN
     DECLARE taken, more_until BIGINT UNSIGNED;
+    DECLARE has_retries BOOLEAN;
     CALL check_primary();
     SET TRANSACTION ISOLATION LEVEL REPEATABLE READ;
     START TRANSACTION READ ONLY, WITH CONSISTENT SNAPSHOT;
-    IF EXISTS (SELECT 1 FROM retries) THEN
+    -- SELECT INTO reads the snapshot. A subquery of IF or SET would lock rows, and wait for a call that is not committed.
+    SELECT EXISTS (SELECT 1 FROM retries) INTO has_retries;
+    IF has_retries THEN
         SELECT COUNT(*) INTO taken FROM (
             SELECT bytes, SUM(bytes) OVER (ORDER BY seq, called_at, txn) AS total
             FROM (SELECT seq, called_at, txn, bytes FROM retries ORDER BY seq, called_at, txn LIMIT calls_max) AS oldest
         ) AS summed WHERE total <= bytes_max OR total = bytes;
         SELECT txn, 0, TIMESTAMPDIFF(MICROSECOND, '1970-01-01', called_at) DIV 1000, commands, failed
         FROM retries ORDER BY seq, called_at, txn LIMIT taken;
-        SET more_until = COALESCE((SELECT MAX(seq) FROM calls), (SELECT 0 FROM retries LIMIT taken, 1));
+        SELECT COALESCE((SELECT MAX(seq) FROM calls), (SELECT 0 FROM retries LIMIT taken, 1)) INTO more_until;
     ELSE
         SELECT MAX(seq) INTO taken FROM (
             SELECT seq, bytes, SUM(bytes) OVER (ORDER BY seq) AS total
@@ -238,7 +241,7 @@ BEGIN
         ) AS summed WHERE total <= bytes_max OR total = bytes;
         SELECT txn, seq, TIMESTAMPDIFF(MICROSECOND, '1970-01-01', called_at) DIV 1000, commands, NULL
         FROM calls WHERE seq <= taken ORDER BY seq;
-        SET more_until = (SELECT MAX(seq) FROM calls WHERE seq > taken);
+        SELECT MAX(seq) INTO more_until FROM calls WHERE seq > taken;
     END IF;
     -- The aggregates give a row even if the table has none.
     SELECT triune.version(), MAX(cluster), CAST(COALESCE(MAX(batch), 0) AS UNSIGNED), MAX(is_knocked) IS TRUE, more_until FROM state;
@@ -337,7 +340,6 @@ BEGIN
     START TRANSACTION READ ONLY, WITH CONSISTENT SNAPSHOT;
     FOR item IN (SELECT * FROM JSON_TABLE(ranges, '$[*]' COLUMNS (low BIGINT PATH '$[0]', high BIGINT PATH '$[1]')) AS items) DO
         SET low = item.low, high = item.high;
-        -- As a subquery of IF, this would lock rows, and wait for a call that is not committed.
         SELECT MIN(seq) INTO last FROM calls WHERE seq BETWEEN low AND high;
         IF bytes_left > 0 AND last IS NOT NULL THEN
             SELECT MAX(seq), MAX(total) INTO last, used FROM (

@@ -57,7 +57,10 @@ psql() { "$TRIUNE_POSTGRES_DIR/psql" "$@"; }
 psql postgres -c 'CREATE DATABASE shop'
 psql shop -c "CREATE TABLE orders (id int PRIMARY KEY, state text); INSERT INTO orders VALUES (42, 'new')"
 """
-EFFECTS = "redis-cli -e source.wait shop 60000; redis-cli kv.get order/42; redis-cli llen jobs; triune consume orders\n"
+# The third record is the backfill's.
+EFFECTS = """until psql -XAtc 'SELECT backfill FROM triune.tracked' shop | grep -qx done; do sleep 0.1; done
+redis-cli -e source.wait shop 60000; redis-cli kv.get order/42; redis-cli llen jobs; triune consume orders
+"""
 
 
 def sessions():

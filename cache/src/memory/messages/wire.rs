@@ -224,6 +224,9 @@ pub(crate) struct ChunkMessage {
     /// again. `Unanswered` encodes them, and they come with the last chunk.
     #[prost(uint64, repeated, tag = "5")]
     pub(crate) unanswered: Vec<u64>,
+    /// The terms after that of `owner_number` whose owners have had these values, and have ended before they served.
+    #[prost(uint64, repeated, tag = "6")]
+    pub(crate) unserved_epochs: Vec<u64>,
 }
 
 /// Answers a [`ChunkMessage`].

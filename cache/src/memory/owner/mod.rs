@@ -76,7 +76,7 @@ pub(crate) struct Owner {
     /// This member, for log messages.
     node: NodeId,
     group: GroupId,
-    epoch: u64,
+    pub(crate) epoch: u64,
     keyspace: Keyspace,
     /// Whether the leader has applied all entries of earlier terms.
     begun: bool,

@@ -17,7 +17,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use super::{Attempt, Caller, Owner, Task};
 use crate::Keyspace;
 use crate::memory::messages::{Job, Reading, Reply, Settings, Status, ToClients, value_bytes_max};
-use crate::model::partition::{Chunk, Layout, Phase, SlotSet, StepResult};
+use crate::model::partition::{Chunk, Layout, Ownership, Phase, SlotSet, StepResult};
 use crate::store::txn::Txn;
 
 /// An owner's state in both kinds of transfer.
@@ -41,7 +41,7 @@ pub(crate) struct TransferState {
     pub(crate) next_sweep: Option<Nanos>,
 }
 
-/// The values of an owner whose term has ended. Only the next owner may inherit them.
+/// The values of an owner whose term has ended. Only the next owner that serves may inherit them.
 #[derive(Debug)]
 pub(crate) struct RetainedValues {
     pub(crate) keyspace: Keyspace,
@@ -49,6 +49,17 @@ pub(crate) struct RetainedValues {
     pub(crate) owner_number: u64,
     /// The term in which this member got them. They are offered to the leaders of later terms.
     pub(crate) epoch: u64,
+    /// The later terms whose owners have had these values, and have ended before they served.
+    pub(crate) unserved_epochs: Vec<u64>,
+}
+
+impl RetainedValues {
+    /// Whether the owner with the number `heir` may inherit these values, because no other has served since they were
+    /// retained.
+    pub(crate) fn are_newest_for(&self, heir: u64, ownership: &Ownership) -> bool {
+        let is_unserved = |number| ownership.epoch_of(number).is_some_and(|epoch| self.unserved_epochs.contains(&epoch));
+        self.owner_number < heir && (self.owner_number + 1..heir).all(is_unserved)
+    }
 }
 
 /// Where an owner is in its term. It only moves forward.
@@ -187,7 +198,7 @@ impl Owner {
             keyspace.remove_everywhere(key);
         }
         keyspace.track_ready(false);
-        Some(RetainedValues { keyspace, unanswered: self.transfer.unanswered.clone(), owner_number, epoch: self.epoch })
+        Some(RetainedValues { keyspace, unanswered: self.transfer.unanswered.clone(), owner_number, epoch: self.epoch, unserved_epochs: Vec::new() })
     }
 
     /// Stores a chunk of the incoming slots. Returns `None` if it must come again later.

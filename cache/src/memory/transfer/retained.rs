@@ -11,7 +11,9 @@
 //! file ──────────┘            └─ this member stops: file
 //! ```
 //! 1. Every owner logs a *claim* before it serves, and the log numbers the claims.
-//! 2. Owner *n* + 1 inherits only from owner *n*. Nobody has served in between, so the values are the newest.
+//! 2. An owner inherits only from the last owner that has served, so the values are the newest. That is the owner just
+//!    before it, unless the values themselves list the terms of all owners in between as *unserved*. Only the member
+//!    that led a term lists it, because only it knows that it has not served.
 //! 3. Classes change between the claim and the first command, when the owner knows which memory databases are empty.
 
 use bytes::Bytes;
@@ -81,7 +83,7 @@ impl Transfers {
         let epoch = 0;
         // No command uses retained values, so the last chunk may follow at any time.
         let is_ending = true;
-        let mut message = ChunkMessage::of_all(stream, &mut retained.keyspace, retained.owner_number);
+        let mut message = ChunkMessage::of_retained(stream, &mut retained);
         // The file is written even if there are no keys, so that the next owner does not report a loss.
         let mut next = Some(message.chunk.clone()).filter(|_| has_memory_class(router, group));
         while let Some(chunk) = next {
@@ -128,6 +130,12 @@ impl Transfers {
         router.note_unanswered(group);
         let owner = &mut router.by_group[group].owner;
         let succession = &mut self.successions[group];
+        // The claim of a starting owner may be in the log. Its number must not keep the next owner from these values.
+        if let (Some(owner), Some(retained)) = (&owner, &mut succession.retained)
+            && owner.transfer.stage == Stage::Starting
+        {
+            retained.unserved_epochs.push(owner.epoch);
+        }
         if let Some(retained) = owner.as_mut().and_then(Owner::retain_values) {
             succession.retained = Some(retained);
         }
@@ -142,7 +150,7 @@ impl Transfers {
 
     /// Takes the next step of a starting owner: its claim, the wait for values, the classes, and the start of service.
     pub(super) fn advance_start(&mut self, router: &mut Router, group: GroupId) {
-        let GroupState { owner: Some(owner), downlinks, epoch, .. } = &mut router.by_group[group] else { return };
+        let GroupState { owner: Some(owner), downlinks, epoch, ownership, .. } = &mut router.by_group[group] else { return };
         let succession = &mut self.successions[group];
         let Some(start) = &mut succession.start else { return };
         let now = router.time.now;
@@ -166,7 +174,12 @@ impl Transfers {
             return self.take_start_step(router, group, Step::Claim(claim));
         };
 
-        let is_newest = |retained: &RetainedValues| retained.owner_number.checked_add(1) == Some(owner_number);
+        // The result of the claim can arrive before the list of owners that includes it. Owner 1 needs no such list.
+        if owner_number > 1 && ownership.owner_number < owner_number {
+            return;
+        }
+
+        let is_newest = |retained: &RetainedValues| retained.are_newest_for(owner_number, ownership);
         let is_arriving = succession.arrival.iter().flat_map(|arrival| &arrival.retained).any(is_newest);
         // Owner 1 has no predecessor. A member that has opened its link has already begun its offer, if it has one.
         let may_be_offered = owner_number > 1 && start.awaited.iter().any(|node| !downlinks.contains_key(node));
@@ -249,17 +262,15 @@ impl Transfers {
             succession.arrival = None;
         }
 
-        let Some(RetainedValues { keyspace, unanswered, owner_number, epoch }) = &mut succession.retained else {
-            return;
-        };
-        let is_successor = |to: &Address| to.epoch > *epoch && to.node != router.settings.node;
+        let Some(retained) = &mut succession.retained else { return };
+        let is_successor = |to: &Address| to.epoch > retained.epoch && to.node != router.settings.node;
         let Some(to) = leader_address(router, group).filter(is_successor) else { return };
         let stream = new_stream(router);
         let mut offer = succession
             .offer
             .take()
-            .unwrap_or_else(|| Sender::new(now, to, ChunkMessage::of_all(stream, keyspace, *owner_number)));
-        offer.fill(&router.time, keyspace, Some(unanswered));
+            .unwrap_or_else(|| Sender::new(now, to, ChunkMessage::of_retained(stream, retained)));
+        offer.fill(&router.time, &mut retained.keyspace, Some(&retained.unanswered));
 
         if matches!(offer.state, State::Complete | State::Failed) {
             let reason = if offer.state == State::Complete {
@@ -304,9 +315,11 @@ impl Transfers {
         if is_too_late {
             return Some(StepResult::Refused);
         }
-        // Of several offers, only the one from the latest owner matters.
+        // Of several offers, only the one from the latest owner matters. Of its copies, the one that has been through
+        // the most terms is needed.
+        let offered = (message.owner_number, message.unserved_epochs.len());
         let mut known = arrival.iter().flat_map(|arrival| &arrival.retained).chain(retained);
-        if is_offer && is_new && known.any(|known| known.owner_number >= message.owner_number) {
+        if is_offer && is_new && known.any(|known| (known.owner_number, known.unserved_epochs.len()) >= offered) {
             return None;
         }
 
@@ -362,6 +375,7 @@ impl Transfers {
                     unanswered: Unanswered::default(),
                     owner_number: message.owner_number,
                     epoch: *epoch,
+                    unserved_epochs: message.unserved_epochs.clone(),
                 };
                 arrival.insert(Arrival {
                     from,

@@ -12,7 +12,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use super::{STALL_TIMEOUT, Transfers};
 use crate::Keyspace;
 use crate::memory::messages::{ChunkAck, ChunkMessage, Reading, TICK};
-use crate::memory::owner::{Effect, Unanswered};
+use crate::memory::owner::{Effect, RetainedValues, Unanswered};
 use crate::memory::router::{Frame, Router};
 use crate::model::partition::StepResult;
 
@@ -57,6 +57,12 @@ impl ChunkMessage {
             seed: keyspace.hash_seed(),
             ..Self::default()
         }
+    }
+
+    /// Begins a stream with the values that a member has retained.
+    pub(super) fn of_retained(stream: u64, retained: &mut RetainedValues) -> Self {
+        let message = Self::of_all(stream, &mut retained.keyspace, retained.owner_number);
+        Self { unserved_epochs: retained.unserved_epochs.clone(), ..message }
     }
 }
 

@@ -61,9 +61,27 @@ pub struct Ownership {
     /// that it is offered come from the owner just before it, and are the newest.
     #[prost(uint64, tag = "3")]
     pub owner_number: u64,
-    /// The term of the latest owner.
-    #[prost(uint64, tag = "4")]
-    pub epoch: u64,
+    /// The terms of the last few owners, the latest first.
+    #[prost(uint64, repeated, tag = "4")]
+    pub epochs: Vec<u64>,
+}
+
+impl Ownership {
+    /// Numbers the owner of the term `epoch`. A claim that is repeated in the same term gets the same number.
+    pub(crate) fn claim(&mut self, epoch: u64) -> u64 {
+        if self.epochs.first() != Some(&epoch) {
+            self.epochs.insert(0, epoch);
+            self.epochs.truncate(OWNERS_REMEMBERED);
+            self.owner_number += 1;
+        }
+        self.owner_number
+    }
+
+    /// The term of the owner with this number, if it is one of the last few.
+    pub(crate) fn epoch_of(&self, owner_number: u64) -> Option<u64> {
+        let age = self.owner_number.checked_sub(owner_number)?;
+        self.epochs.get(usize::try_from(age).ok()?).copied()
+    }
 }
 
 impl Layout {
@@ -157,3 +175,5 @@ impl Layout {
 }
 
 const PHASES: u64 = 5;
+/// How many owners [`Ownership`] knows the terms of. The memory class survives fewer failed starts than this in a row.
+const OWNERS_REMEMBERED: usize = 8;

@@ -76,7 +76,7 @@ impl Durable {
         if let Step::Claim(claim) = &step {
             self.choose_classes(claim.memory_databases);
         }
-        let Ownership { goal, owner_number, epoch, .. } = &mut self.ownership;
+        let goal = &mut self.ownership.goal;
         match step {
             Step::Assign(span) if span.is_valid() => *goal = goal.with(span),
             Step::Advance(layout) if layout.is_valid() => self.adopt(layout),
@@ -88,14 +88,7 @@ impl Durable {
             Step::Import(import) => return self.import(&import),
             Step::Sweep(move_number) => return self.sweep(move_number),
             Step::Reclassify(change) => self.reclassify(&change),
-            Step::Claim(Claim { epoch: claimed, .. }) => {
-                // A claim that is repeated in the same term gets the same number.
-                if *epoch != claimed {
-                    *epoch = claimed;
-                    *owner_number += 1;
-                }
-                return StepResult::OwnerNumber(*owner_number);
-            }
+            Step::Claim(Claim { epoch, .. }) => return StepResult::OwnerNumber(self.ownership.claim(epoch)),
         }
         StepResult::Done
     }

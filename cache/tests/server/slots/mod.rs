@@ -227,6 +227,22 @@ fn a_transaction_that_commits_while_the_owner_starts_keeps_its_write() {
 }
 
 #[test]
+fn the_values_survive_successors_that_lose_their_term_before_they_serve() {
+    for later_leaders in [&[2][..], &[0], &[1], &[2, 0]] {
+        let (mut world, conn) = start(0);
+        world.hand_over(1);
+        world.until(|world| world.groups[1].leader == Some(2));
+        for leader in later_leaders {
+            world.until(|world| world.groups[1].has_proposals());
+            world.commit_proposals(1);
+            world.elect(1, *leader);
+        }
+        assert_eq!(world.call(conn, "GET c"), "$1 3", "{later_leaders:?}");
+        assert_eq!(world.memory_losses(), 0);
+    }
+}
+
+#[test]
 fn a_near_copy_ends_before_its_key_is_written_in_another_group() {
     let mut world = World::new(1, Settings { copy_life: Nanos::from_secs(2), ..Settings::default() });
     let [reader, writer] = [1, 0].map(|member| world.connect(member, Mode::Standalone));

@@ -111,6 +111,9 @@ impl Run {
         let Some(mut member) = self.world.groups[group].leader.filter(|_| with_failures) else {
             return self.world.hand_over(group);
         };
+        if self.world.rng.below(4) == 0 {
+            return self.depose_successor(group);
+        }
         if self.world.rng.below(3) == 0 {
             self.world.hand_over(group);
             (0..self.world.rng.below(20)).for_each(|_| self.step());
@@ -131,6 +134,20 @@ impl Run {
         for index in (member..self.clients.len()).step_by(3) {
             self.clients[index] = self.connect(member, self.clients[index].db);
         }
+    }
+
+    /// Hands the leadership over, and ends the successor's term at about the time when it starts to serve.
+    fn depose_successor(&mut self, group: usize) {
+        let epoch = self.world.groups[group].epoch;
+        self.world.hand_over(group);
+        for _ in 0..100 {
+            if self.world.groups[group].epoch == epoch {
+                self.step();
+            }
+        }
+        (0..self.world.rng.below(6)).for_each(|_| self.step());
+        self.world.failed_over_at = self.world.now;
+        self.world.depose(group);
     }
 
     fn until(&mut self, is_done: impl Fn(&Self) -> bool) {

@@ -348,6 +348,23 @@ impl World {
         self.announce(leader, group);
     }
 
+    /// Ends the leader's term and lease at once, and elects any member.
+    pub(super) fn depose(&mut self, group: usize) {
+        for member in &mut self.members {
+            member.clock.0.leases[group] = None;
+        }
+        self.groups[group].successor = None;
+        let leader = self.rng.index(3).unwrap();
+        self.elect(group, leader);
+    }
+
+    /// Commits all that has been proposed in the group. No member applies it yet.
+    pub(super) fn commit_proposals(&mut self, group: usize) {
+        for entry in mem::take(&mut self.groups[group].proposals) {
+            self.commit(group, entry);
+        }
+    }
+
     fn commit(&mut self, group: usize, entry: Entry) {
         let Group { log, leader, .. } = &self.groups[group];
         let now_ms = log.last().map_or(0, |(_, stamp)| stamp.now_ms).max(self.unix_ms(leader.unwrap()));
@@ -448,6 +465,12 @@ impl World {
                 _ => {}
             }
         }
+    }
+}
+
+impl Group {
+    pub(super) fn has_proposals(&self) -> bool {
+        !self.proposals.is_empty()
     }
 }
 

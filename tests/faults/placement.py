@@ -334,4 +334,5 @@ def tiered(mib=2048):
             print(f"ok: all {count} records were read back")
 
 
-{"capacity": capacity, "faults": faults, "tiered": tiered}[sys.argv[1]](*map(int, sys.argv[2:]))
+if __name__ == "__main__":
+    {"capacity": capacity, "faults": faults, "tiered": tiered}[sys.argv[1]](*map(int, sys.argv[2:]))

@@ -57,7 +57,8 @@ impl RetainedValues {
     /// Whether the owner with the number `heir` may inherit these values, because no other has served since they were
     /// retained.
     pub(crate) fn are_newest_for(&self, heir: u64, ownership: &Ownership) -> bool {
-        let is_unserved = |number| ownership.epoch_of(number).is_some_and(|epoch| self.unserved_epochs.contains(&epoch));
+        let is_unserved =
+            |number| ownership.epoch_of(number).is_some_and(|epoch| self.unserved_epochs.contains(&epoch));
         self.owner_number < heir && (self.owner_number + 1..heir).all(is_unserved)
     }
 }
@@ -198,7 +199,13 @@ impl Owner {
             keyspace.remove_everywhere(key);
         }
         keyspace.track_ready(false);
-        Some(RetainedValues { keyspace, unanswered: self.transfer.unanswered.clone(), owner_number, epoch: self.epoch, unserved_epochs: Vec::new() })
+        Some(RetainedValues {
+            keyspace,
+            unanswered: self.transfer.unanswered.clone(),
+            owner_number,
+            epoch: self.epoch,
+            unserved_epochs: Vec::new(),
+        })
     }
 
     /// Stores a chunk of the incoming slots. Returns `None` if it must come again later.

@@ -150,7 +150,9 @@ impl Transfers {
 
     /// Takes the next step of a starting owner: its claim, the wait for values, the classes, and the start of service.
     pub(super) fn advance_start(&mut self, router: &mut Router, group: GroupId) {
-        let GroupState { owner: Some(owner), downlinks, epoch, ownership, .. } = &mut router.by_group[group] else { return };
+        let GroupState { owner: Some(owner), downlinks, epoch, ownership, .. } = &mut router.by_group[group] else {
+            return;
+        };
         let succession = &mut self.successions[group];
         let Some(start) = &mut succession.start else { return };
         let now = router.time.now;

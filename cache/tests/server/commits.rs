@@ -49,7 +49,8 @@ impl Cluster {
     #[track_caller]
     fn conclude(&mut self) -> Option<Vec<Bytes>> {
         let Some((0, Effect::Prepared(id, txn))) = self.effects.pop() else { panic!("nothing is prepared") };
-        let (mut durable, stamp) = (Durable::default(), Stamp { now_ms: 0, seed: 0 });
+        let mut durable = Durable::default();
+        let stamp = Stamp { now_ms: 0, seed: 0 };
         let held = durable.compares_hold(&txn, stamp.now_ms);
         let results = durable.commit(&txn, held, stamp).unwrap();
         self.step(0, Input::Conclude(id, Some(held)));
@@ -65,7 +66,8 @@ fn describe(request: &CommitRequest) -> String {
 #[test]
 fn data_and_other_stores_are_committed_together_and_the_rest_follows_in_place() {
     let mut cluster = Cluster::new();
-    let (conn, subscriber) = (cluster.connect(1), cluster.connect(2));
+    let conn = cluster.connect(1);
+    let subscriber = cluster.connect(2);
     cluster.check(subscriber, "SUBSCRIBE news", "*3 $9 subscribe $4 news :1");
     let body = "MULTI;TXN.ONCE id 9;PUBLISH news x;DEL a;SELECT 8;PING;INCR b;MQ.PRODUCE t k v;EXEC";
     let request = cluster.commit(conn, body, echo);
@@ -99,7 +101,8 @@ fn a_refusal_is_an_error_and_an_unknown_outcome_closes_the_connection() {
 #[test]
 fn a_transaction_with_a_command_that_does_not_fit_is_not_sent() {
     let mut cluster = Cluster::new();
-    let (conn, of_cluster) = (cluster.connect(0), cluster.connect_as(0, Mode::Cluster));
+    let conn = cluster.connect(0);
+    let of_cluster = cluster.connect_as(0, Mode::Cluster);
     for (conn, command, error) in [
         (
             conn,
@@ -123,7 +126,8 @@ fn a_transaction_with_a_command_that_does_not_fit_is_not_sent() {
 fn watches_go_with_the_transaction_but_not_with_a_command_before_it() {
     for (meanwhile, holds) in [("GET k", true), ("SET k 2", false), ("election", false)] {
         let mut cluster = Cluster::new();
-        let (conn, other) = (cluster.connect(1), cluster.connect(0));
+        let conn = cluster.connect(1);
+        let other = cluster.connect(0);
         assert!(cluster.commit(conn, "WATCH k;KV.GET row", echo).watches.is_empty());
         if meanwhile == "election" {
             cluster.elect(0)
@@ -153,7 +157,8 @@ fn the_user_goes_along_and_a_guard_that_has_lost_its_right_fails_the_transaction
 #[test]
 fn a_commit_is_tracked_like_any_read_and_write() {
     let (mut cluster, [writer, ..]) = start(&settings());
-    let (conn, dropped) = (tracker(&mut cluster, 1, "NOLOOP"), ">2 $10 invalidate *1 $1 k");
+    let conn = tracker(&mut cluster, 1, "NOLOOP");
+    let dropped = ">2 $10 invalidate *1 $1 k";
     let other = tracker(&mut cluster, 2, "");
     cluster.check(other, "GET k", "_");
     let request = cluster.commit(conn, "MULTI;SET k 1;GET k;SELECT 8;DEL k;EXEC", echo);
@@ -269,7 +274,8 @@ fn txn_exec_needs_the_rights_to_each_command_and_key() {
 #[test]
 fn txn_exec_checks_and_ends_the_watches() {
     let mut cluster = Cluster::new();
-    let (conn, other) = (cluster.connect(1), cluster.connect(0));
+    let conn = cluster.connect(1);
+    let other = cluster.connect(0);
     cluster.check(conn, "WATCH k", "+OK");
     cluster.check(other, "SET k 1", "+OK");
     cluster.check(conn, "TXN.EXEC 2 INCR k;TXN.EXEC 2 INCR k", "*-1 *1 :2");
@@ -278,7 +284,8 @@ fn txn_exec_checks_and_ends_the_watches() {
 #[test]
 fn a_pause_of_writes_holds_a_txn_exec_only_if_it_writes() {
     let mut cluster = Cluster::new();
-    let (conn, operator) = (cluster.connect(0), cluster.connect(0));
+    let conn = cluster.connect(0);
+    let operator = cluster.connect(0);
     cluster.check(operator, "CLIENT PAUSE 10000 WRITE", "+OK");
     cluster.check(conn, "TXN.EXEC 2 GET k;TXN.EXEC 2 INCR k", "*1 $-1");
     cluster.check(operator, "CLIENT UNPAUSE", "+OK");
@@ -288,7 +295,8 @@ fn a_pause_of_writes_holds_a_txn_exec_only_if_it_writes() {
 #[test]
 fn monitor_shows_the_commands_of_a_txn_exec_but_not_its_arguments() {
     let mut cluster = Cluster::new();
-    let (conn, monitor) = (cluster.connect(0), cluster.connect(0));
+    let conn = cluster.connect(0);
+    let monitor = cluster.connect(0);
     cluster.check(monitor, "MONITOR", "+OK");
     cluster.send(conn, "TXN.EXEC 2 GET k;TXN.EXEC 2 AUTH secret");
     cluster.deliver();

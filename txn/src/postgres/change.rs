@@ -9,7 +9,10 @@
 //! | `debezium` | `{"id":1}` | Debezium's change event | an event, then a tombstone |
 //! | `debezium_with_schema` | as above, in `{"schema":…,"payload":…}` | likewise | likewise |
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
+use serde_json::value::RawValue;
 
 use crate::source::Call;
 
@@ -45,7 +48,7 @@ pub(super) struct Change<'a> {
     key: Option<&'a str>,
     before: Option<&'a str>,
     after: Option<&'a str>,
-    /// Those of the old and of the new row.
+    /// The cache keys of the old row and of the new one.
     cache_keys: [Option<&'a str>; 2],
     /// A JSON object with Kafka Connect's fields of the `key` and of the `row`.
     schemas: &'a str,
@@ -150,7 +153,8 @@ impl<'a> Change<'a> {
     }
 
     fn event_schema(&self) -> String {
-        let (topic, fields) = (self.topic, member(self.schemas, "row").unwrap_or("[]"));
+        let topic = self.topic;
+        let fields = member(self.schemas, "row").unwrap_or("[]");
         let [before, after] = ["before", "after"].map(|field| {
             format!(r#"{{"type":"struct","fields":{fields},"optional":true,"name":"{topic}.Value","field":"{field}"}}"#)
         });
@@ -168,25 +172,10 @@ fn words(texts: &[&str]) -> Vec<Bytes> {
     texts.iter().map(|text| Bytes::copy_from_slice(text.as_bytes())).collect()
 }
 
-/// Returns the JSON text of one member of a JSON object. The name must not need escapes.
+/// Returns the JSON text of one member of a JSON object.
 fn member<'a>(object: &'a str, name: &str) -> Option<&'a str> {
-    let members = object.trim().strip_prefix('{')?.strip_suffix('}')?;
-    let (mut depth, mut is_in_string, mut is_escaped) = (0_i32, false, false);
-    let is_separator = |c: char| {
-        match c {
-            _ if is_escaped => is_escaped = false,
-            '\\' => is_escaped = true,
-            '"' => is_in_string = !is_in_string,
-            '[' | '{' if !is_in_string => depth += 1,
-            ']' | '}' if !is_in_string => depth -= 1,
-            _ => {}
-        }
-        c == ',' && depth == 0 && !is_in_string
-    };
-    members.split(is_separator).find_map(|member| {
-        let rest = member.trim().strip_prefix('"')?.strip_prefix(name)?.strip_prefix('"')?;
-        Some(rest.trim_start().strip_prefix(':')?.trim_start())
-    })
+    let mut members: BTreeMap<String, &RawValue> = serde_json::from_str(object).ok()?;
+    members.remove(name).map(RawValue::get)
 }
 
 /// `source.version`. It is not the release's number, because a part must have the same size in every release.
@@ -281,12 +270,5 @@ mod tests {
         assert_eq!(member(schema, "name"), Some(r#""top.Envelope""#));
         assert!(schema.contains(&format!(r#"[{FIELD},{FIELD}],"optional":true,"name":"top.Value","field":"after""#)));
         assert_eq!(member(member(payload, "source").unwrap(), "snapshot"), Some(r#""true""#));
-    }
-
-    #[test]
-    fn a_member_is_not_found_inside_another() {
-        let object = r#" {"ab" : "\\", "c": "\", \"a\": [", "d": {"e": 1, "a": 2}, "a" : [3, {}] } "#;
-        assert_eq!(member(object, "a"), Some("[3, {}]"));
-        assert_eq!(member(object, "e"), None);
     }
 }

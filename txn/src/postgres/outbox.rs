@@ -215,7 +215,9 @@ fn check_version(state: &Row) -> Result<(), Error> {
 
 /// Converts a row of `triune.read` that is not the state.
 fn render(row: &Row) -> Result<parts::Row, Error> {
-    let (txn, n, seq) = (get::<i64>(row, "txn")?, get::<Option<i64>>(row, "n")?, get::<i64>(row, "seq")?);
+    let txn = get::<i64>(row, "txn")?;
+    let n = get::<Option<i64>>(row, "n")?;
+    let seq = get::<i64>(row, "seq")?;
     let calls = match n {
         Some(n) => calls(row, Origin { txn, n, seq, committed_us: get(row, "committed_us")? })?,
         None => Vec::new(),

@@ -23,7 +23,9 @@ fn authority() -> CertifiedIssuer<'static, KeyPair> {
 
 /// Its certificate names only `localhost`, and `ca.pem` issued it. The user `me` needs the password `se:cret`.
 fn secured() -> Postgres {
-    let (server, authority, key) = (Postgres::start(), authority(), KeyPair::generate().unwrap());
+    let server = Postgres::start();
+    let authority = authority();
+    let key = KeyPair::generate().unwrap();
     let certificate = CertificateParams::new(["localhost".to_owned()]).unwrap().signed_by(&key, &authority).unwrap();
     server.write("server.crt", &certificate.pem());
     server.write("server.key", &key.serialize_pem());
@@ -38,7 +40,8 @@ fn secured() -> Postgres {
 
 #[tokio::test]
 async fn each_sslmode_checks_what_it_does_in_libpq() {
-    let (server, plain) = (secured(), Postgres::start());
+    let server = secured();
+    let plain = Postgres::start();
     server.write("other.pem", &authority().pem());
     for (host, mode, roots, expected) in [
         ("127.0.0.1", "disable", "", Ok(false)),
@@ -98,7 +101,8 @@ async fn the_password_can_come_from_the_environment() {
 #[tokio::test]
 async fn a_silent_host_and_a_standby_are_passed_over() {
     let primary = migrated(&[]);
-    let (standby, silent) = (primary.standby(), TcpListener::bind("127.0.0.1:0").unwrap());
+    let standby = primary.standby();
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let others = format!("127.0.0.1:{},127.0.0.1:{}", silent.local_addr().unwrap().port(), standby.port);
     let error = connect(&format!("postgres://postgres@{others}?connect_timeout=1")).await.unwrap_err().to_string();
     assert!(error.contains("no reply within 1 s") && error.contains("does not allow writes"), "{error}");
@@ -146,7 +150,8 @@ impl Drop for Pooler {
 
 #[tokio::test]
 async fn calls_and_reads_work_through_a_pooler_in_transaction_mode() {
-    let (server, port) = (migrated(&[]), free_port());
+    let server = migrated(&[]);
+    let port = free_port();
     // It takes its sessions in turn, so no two statements of a client in a row meet the same one.
     let settings = format!(
         "[databases]\npostgres = host=127.0.0.1 port={} user=postgres\n[pgbouncer]\nlisten_addr = 127.0.0.1\n\
@@ -159,7 +164,8 @@ async fn calls_and_reads_work_through_a_pooler_in_transaction_mode() {
     wait_for("PgBouncer", || std::net::TcpStream::connect(("127.0.0.1", port)).is_ok());
     let url = format!("postgres://postgres@127.0.0.1:{port}/postgres");
     let connector: Connector = url.parse().unwrap();
-    let (one, two) = (connector.connect().await.unwrap(), connector.connect().await.unwrap());
+    let one = connector.connect().await.unwrap();
+    let two = connector.connect().await.unwrap();
     let mut outbox = outbox(&url);
     for _ in 0..10 {
         one.execute(&format!("BEGIN; {}", call("a"))).await.unwrap();

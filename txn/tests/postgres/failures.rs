@@ -34,7 +34,8 @@ async fn calls_are_invisible_while_their_commit_waits_for_a_standby() {
     let standby = server.standby();
     standby.crash();
     server.wait_for_standbys();
-    let (mut outbox, url) = (outbox(&server.url()), server.url());
+    let mut outbox = outbox(&server.url());
+    let url = server.url();
     let mut psql = server.program("psql");
     let commit = thread::spawn(move || run(psql.args(["-c", &call("a"), &url])));
     server.wait_until(WAITS_FOR_STANDBY);
@@ -51,7 +52,8 @@ async fn settling_waits_for_the_standby_even_if_nothing_is_left_to_delete() {
     server.wait_for_standbys();
     let mut outbox = outbox(&server.url());
     for batch in 1..=2 {
-        let (page, mut settler) = (read(&mut outbox).await, super::outbox(&server.url()));
+        let page = read(&mut outbox).await;
+        let mut settler = super::outbox(&server.url());
         let settling = tokio::spawn(async move { settler.settle(&page.mark, &mark(batch), &applied(&page)).await });
         server.wait_until(WAITS_FOR_STANDBY);
         server.sql(END_THE_WAIT);
@@ -89,7 +91,8 @@ async fn a_promoted_server_repeats_xids_but_not_ids() {
     standby.crash();
     let mut outbox = outbox(&both(&primary, &standby));
     let xid = |server: &Postgres| server.sql(&format!("{} SELECT txn >> 20 FROM triune.commits", call("a")));
-    let (lost_xid, lost) = (xid(&primary), read(&mut outbox).await.transactions[0].id);
+    let lost_xid = xid(&primary);
+    let lost = read(&mut outbox).await.transactions[0].id;
     primary.crash();
     standby.restart();
     outbox.read(1, 1).await.unwrap_err();
@@ -117,7 +120,8 @@ async fn waiting_calls_survive_a_dump_and_a_restore_in_order() {
 
 #[tokio::test]
 async fn a_dump_of_the_schema_alone_gives_a_working_outbox_with_its_tracks() {
-    let (old, new) = (migrated(&[]), Postgres::start());
+    let old = migrated(&[]);
+    let new = Postgres::start();
     old.sql(
         "CREATE TABLE t (gone int, id int PRIMARY KEY, pin text, n int); ALTER TABLE t DROP gone;
         SELECT triune.track('t', 't', exclude => '{pin}'); INSERT INTO t VALUES (1, 'hidden', 0)",

@@ -21,7 +21,8 @@ async fn a_retry_repeats_failed_calls_first_and_drops_superseded_changes() {
         INSERT INTO t VALUES (1, 0), (2, 0)",
     );
     let page = read(&mut outbox).await;
-    let (calls, changes) = (&page.transactions[0], &page.transactions[1]);
+    let calls = &page.transactions[0];
+    let changes = &page.transactions[1];
     let settlement = Settlement {
         applied: vec![calls.id],
         rejected: vec![(changes.id, "no topic".into())],
@@ -112,7 +113,8 @@ async fn an_older_change_in_the_same_batch_does_not_supersede_a_rejected_one() {
     );
     let mut outbox = outbox(&server.url());
     let page = read(&mut outbox).await;
-    let (applied, rejected) = (vec![page.transactions[0].id], vec![(page.transactions[1].id, "no".to_owned())]);
+    let applied = vec![page.transactions[0].id];
+    let rejected = vec![(page.transactions[1].id, "no".to_owned())];
     let settlement = Settlement { applied, rejected, ..Settlement::default() };
     assert!(outbox.settle(&page.mark, &mark(1), &settlement).await.unwrap());
     assert_eq!(outbox.retry().await.unwrap(), 1);

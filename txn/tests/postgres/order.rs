@@ -46,7 +46,8 @@ async fn a_reader_beside_many_writers_gets_each_commit_once_and_in_order() {
             }
         });
     }
-    let (mut outbox, mut counters) = (outbox(&server.url()), [0; 4]);
+    let mut outbox = outbox(&server.url());
+    let mut counters = [0; 4];
     loop {
         while let Some(ended) = writers.try_join_next() {
             ended.unwrap();

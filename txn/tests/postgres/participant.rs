@@ -84,7 +84,8 @@ async fn only_work_that_is_really_prepared_votes_yes() {
 #[tokio::test]
 async fn branches_survive_a_crash_of_both_sides_and_only_ours_are_listed() {
     let server = with_table(&[]);
-    let (before, mut redo) = (resource(&server.url()), Vec::new());
+    let before = resource(&server.url());
+    let mut redo = Vec::new();
     for seq in 1..=4 {
         redo.push(prepared(&before, seq).await);
     }
@@ -175,7 +176,8 @@ async fn nothing_counts_until_the_synchronous_standby_has_it() {
         assert_eq!(primary.sql(COUNTS), format!("{seq}|0"));
     }
 
-    let (finished, _) = (prepared(&resource, 3).await, prepared(&resource, 4).await);
+    let finished = prepared(&resource, 3).await;
+    prepared(&resource, 4).await;
     resource.commit(txn(3)).await.unwrap();
     primary.crash();
     standby.promote();
@@ -206,7 +208,8 @@ async fn a_branch_that_a_failover_lost_is_not_taken_for_finished() {
 
 /// Runs the example, and returns its last two lines.
 async fn after_the_coordinator_dies<P: Protocol<Msg: Send> + Send + 'static>() -> Vec<String> {
-    let (servers, mut lines) = ([Postgres::start(), Postgres::start()], Vec::new());
+    let servers = [Postgres::start(), Postgres::start()];
+    let mut lines = Vec::new();
     let story = bank::run::<P>(servers.each_ref().map(|server| server.url().parse().unwrap()), |line| lines.push(line));
     let ended = tokio::time::timeout(Duration::from_secs(60), story).await;
     assert!(matches!(ended, Ok(Ok(()))), "{ended:?} after {lines:?}");

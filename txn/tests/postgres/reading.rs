@@ -107,7 +107,8 @@ async fn an_old_transaction_does_not_make_reads_slower() {
     }
     let with_backlog = pages_of_a_read(&server, ":'hint'");
     assert_eq!(drain(&mut outbox).await.len(), 1000);
-    let (idle, without_hint) = (pages_of_a_read(&server, ":'hint'"), pages_of_a_read(&server, "NULL"));
+    let idle = pages_of_a_read(&server, ":'hint'");
+    let without_hint = pages_of_a_read(&server, "NULL");
     assert!(with_backlog < 30 && idle < 15 && without_hint > 200, "{with_backlog}, {idle} and {without_hint} pages");
 }
 

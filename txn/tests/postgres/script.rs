@@ -15,7 +15,8 @@ use super::*;
 pub(crate) async fn check(script: &str) {
     let server = migrated(&[]);
     let mut outbox = outbox(&server.url());
-    let (mut pending, mut waiting) = (String::new(), VecDeque::<String>::new());
+    let mut pending = String::new();
+    let mut waiting = VecDeque::<String>::new();
     for line in script.lines().map(str::trim) {
         let (sign, expected) = line.split_once(' ').unwrap_or((line, ""));
         if !matches!(sign, "=" | "!" | ">" | "backfill") {

@@ -205,7 +205,8 @@ fn template(programs: &Path) -> PathBuf {
     let template = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
     if !template.exists() {
         // The server's user may be unable to reach the target folder.
-        let (made, moved) = (new_path(), template.with_extension(std::process::id().to_string()));
+        let made = new_path();
+        let moved = template.with_extension(std::process::id().to_string());
         let options = ["-U", "postgres", "-A", "trust", "-E", "UTF8", "--no-locale", "--no-sync", "--wal-segsize=1"];
         run(as_owner(initdb).args(options).arg(&made)).unwrap();
         fs::create_dir_all(env!("CARGO_TARGET_TMPDIR")).unwrap();

@@ -71,7 +71,8 @@ fn transactions_commit_abort_fence_and_time_out_through_an_election() {
 #[test]
 fn a_branch_reports_each_partitions_own_error() {
     let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &["--groups=3", "--mq-quota-bytes=1MiB"]);
-    let (addr, other) = (&cluster.kafka_addrs()[0], if partition_for_key(b"p", 3) == 1 { 2 } else { 1 });
+    let addr = &cluster.kafka_addrs()[0];
+    let other = if partition_for_key(b"p", 3) == 1 { 2 } else { 1 };
     let client = &mut Client::connect(addr);
     client.create("filler");
     super::command(&cluster, &format!("topic create t --set triune.group={other}"), "").unwrap();
@@ -85,10 +86,12 @@ fn a_branch_reports_each_partitions_own_error() {
     let topics = ["no/name", "t", "t"].map(|name| TopicPartitions { name: name.into(), partitions: vec![0, 9] });
     let described = client.call(&DescribeProducersRequest { topics: topics.into() }).topics;
     let found = described.iter().flat_map(|it| &it.partitions).map(|it| (it.error_code, it.active_producers.len()));
-    let (invalid, unknown) = ((ErrorCode::INVALID_TOPIC_EXCEPTION, 0), (ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, 0));
+    let invalid = (ErrorCode::INVALID_TOPIC_EXCEPTION, 0);
+    let unknown = (ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, 0);
     assert_eq!(found.collect::<Vec<_>>(), [invalid, invalid, (ErrorCode::NONE, 1), unknown]);
 
-    let (mut next, filler) = (Producer::new(addr, "p", 600_000), produce("filler", batch(vec![0; 300_000])));
+    let mut next = Producer::new(addr, "p", 600_000);
+    let filler = produce("filler", batch(vec![0; 300_000]));
     until("the quota is reached", || (client.produce(&filler) == Err(ErrorCode::KAFKA_STORAGE_ERROR)).then_some(()));
     assert_eq!(next.send("refused"), Err(ErrorCode::KAFKA_STORAGE_ERROR));
     let Sequence { producer_id, epoch: producer_epoch, .. } = next.sequence;
@@ -104,7 +107,8 @@ fn a_consumer_that_skips_the_start_of_a_response_still_gets_the_committed_record
     let addr = &cluster.kafka_addrs()[0];
     let client = &mut Client::connect(addr);
     client.create("t");
-    let (mut producer, mut other) = (Producer::new(addr, "p", 600_000), Producer::new(addr, "other", 600_000));
+    let mut producer = Producer::new(addr, "p", 600_000);
+    let mut other = Producer::new(addr, "other", 600_000);
     for (value, commits) in [("aborted", false), ("committed", true)] {
         producer.send(value).unwrap();
         producer.sequence.epoch = producer.end(commits).unwrap();
@@ -129,7 +133,8 @@ pub(super) fn commit_abort_fence_and_time_out(cluster: &mut Cluster, leader: usi
     let addr = &std::env::var("KAFKA_REFERENCE").unwrap_or_else(|_| cluster.kafka_addrs().remove((leader + 1) % 3));
     let client = &mut Client::connect(addr);
     client.create("t");
-    let (mut producer, mut crashed) = (Producer::new(addr, "p", 600_000), Producer::new(addr, "crashed", 500));
+    let mut producer = Producer::new(addr, "p", 600_000);
+    let mut crashed = Producer::new(addr, "crashed", 500);
     assert_eq!(producer.end(true), Err(ErrorCode::INVALID_TXN_STATE));
     assert_eq!([producer.send("committed"), crashed.send("timed out")], [Ok(0), Ok(1)]);
     cluster.kill(leader);

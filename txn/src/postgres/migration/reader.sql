@@ -398,9 +398,9 @@ BEGIN
     INTO highest, moved FROM (SELECT * FROM found ORDER BY seq, txn, n) AS ordered;
 
     bytes := bytes + pg_column_size(moved);
-    INSERT INTO triune.applied (logged, settled, logged_bytes, from_batch, from_delivered, from_cluster, calls) VALUES (
+    INSERT INTO triune.applied (logged, settled, logged_bytes, from_batch, from_delivered, calls) VALUES (
         old.logged + cardinality(moved), old.settled + 1, old.logged_bytes + bytes,
-        old.batch, old.delivered, old.cluster, moved);
+        old.batch, old.delivered, moved);
     IF delivered = old.logged THEN
         delivered := delivered + cardinality(moved);
     END IF;

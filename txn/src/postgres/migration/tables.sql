@@ -117,7 +117,6 @@ BEGIN
         from_batch     bigint      NOT NULL,
         from_delivered bigint      NOT NULL,
         applied_at     timestamptz NOT NULL DEFAULT pg_catalog.now(),
-        from_cluster   text,
         calls          triune.applied_call[] NOT NULL,
         PRIMARY KEY (logged, settled)
     ) WITH (vacuum_truncate = false);

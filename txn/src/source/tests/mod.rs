@@ -20,7 +20,8 @@ fn run_seeds(first_seed: u64, seeds: u64, mistake: Option<Mistake>, run: fn(&mut
     let replay = "SEED={seed} SEEDS=1 cargo test --workspace --lib source::tests::".into();
     Plan { first_seed, seeds, steps_max: 0, replay }.run(|seed| {
         let mut rng = Rng::new(seed).fork("limits");
-        let (transactions_max, calls_max) = (rng.range(1, 8) as usize, rng.range(2, 20) as usize);
+        let transactions_max = rng.range(1, 8) as usize;
+        let calls_max = rng.range(2, 20) as usize;
         let limits = Limits { transactions_max, calls_max, kept_max: *rng.pick(&[1, 8, 1_000]).unwrap(), ..SMALL };
         let mut world = World::new(seed, limits, mistake);
         run(&mut world, 800);
@@ -106,7 +107,8 @@ fn add_batches(world: &mut World, count: usize) {
 /// The source stops for `reason` and applies nothing, until it is resumed.
 fn stops_until_resumed(mut world: World, reason: &str) -> World {
     world.may_stop = true;
-    let (id, mark) = (world.commit(false), world.database.mark.clone());
+    let id = world.commit(false);
+    let mark = world.database.mark.clone();
     (0..2).for_each(|at| world.restart(at));
     let end = world.drain(0);
     assert!(matches!(&end, End::Stopped(text) if text.contains(reason)), "{end:?}");
@@ -295,7 +297,8 @@ fn the_store_conforms() {
             3..6 => Change::Resume(()),
             6..16 => Change::Start(Start { owner: owner(), adopts: (below(4) == 0).then(Mark::default) }),
             _ => {
-                let (first, rejection) = (below(20), (below(4) == 0).then(|| "no".to_owned()));
+                let first = below(20);
+                let rejection = (below(4) == 0).then(|| "no".to_owned());
                 let batch = Batch::new((first..first + 2).map(|id| TxnId(id.into())), rejection);
                 Change::Advance(Advance { batch, kept_max: 4 })
             }
@@ -303,7 +306,8 @@ fn the_store_conforms() {
         Op { name: NAMES[below(2) as usize].into(), batch: below(6), change: Some(change) }
     };
     let view = |name: &str, batch| {
-        let (mark, ids) = (Mark { cluster: Some(owner()), batch }, (0..21).map(TxnId).collect());
+        let mark = Mark { cluster: Some(owner()), batch };
+        let ids = (0..21).map(TxnId).collect();
         Query::View { name: name.into(), mark, ids }
     };
     let views = NAMES.into_iter().flat_map(|name| [0, 2, 4].map(|batch| view(name, batch)));

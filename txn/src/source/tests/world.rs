@@ -308,7 +308,8 @@ impl World {
         let (id, seq) = self.open.swap_remove(at);
         let shared = self.database.shared_seq().filter(|_| seq.is_none() && self.rng.coin());
         self.counters.add("a shared seq", shared.is_some().into());
-        let (seq, is_prepared) = (seq.or(shared).unwrap_or_else(|| self.database.draw_seq()), self.rng.below(4) == 0);
+        let seq = seq.or(shared).unwrap_or_else(|| self.database.draw_seq());
+        let is_prepared = self.rng.below(4) == 0;
         let facts = self.transactions.get_mut(&id).unwrap();
         (facts.seq, facts.after) = (seq, self.database.committed.clone());
         self.database.committing.push(Committing { id, seq, is_prepared });

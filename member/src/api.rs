@@ -265,8 +265,6 @@ pub struct Flush {
     pub file: StoreFile,
     /// What each group has changed since its last durable flush.
     pub batches: Vec<(GroupId, StoreBatch)>,
-    /// The entries with large sections among those that made the changes. No entry is in two flushes.
-    pub large_entries: Vec<(GroupId, triune_consensus::Entry)>,
 }
 
 /// A file that holds the rows of groups.

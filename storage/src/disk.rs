@@ -115,22 +115,6 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     /// [`DiskError::NoSpace`] when it does not fit. The file then keeps its length.
     fn allocate(&self, len: u64) -> Result<(), DiskError>;
 
-    /// Returns the space of a range to the disk. Its contents are undefined afterwards, and the length stays.
-    ///
-    /// # Errors
-    /// When the device fails.
-    fn punch_hole(&self, _offset: u64, _len: u64) -> Result<(), DiskError> {
-        Ok(())
-    }
-
-    /// Whether the file has more than one name. See [`Disk::link`].
-    ///
-    /// # Errors
-    /// When the device fails.
-    fn is_linked(&self) -> Result<bool, DiskError> {
-        Ok(false)
-    }
-
     /// Makes every byte written so far durable (fdatasync, with the length).
     ///
     /// # Errors
@@ -186,14 +170,6 @@ pub trait Disk: Send + Sync + fmt::Debug {
     /// # Errors
     /// [`DiskError::NotFound`] or an I/O error.
     fn rename(&self, from: &str, to: &str) -> Result<(), DiskError>;
-
-    /// Gives a file a second name (a hard link). The file keeps its space until its last name is removed.
-    ///
-    /// # Errors
-    /// If the device fails, the disk has no hard links, or it cannot [punch holes](DiskFile::punch_hole).
-    fn link(&self, from: &str, _to: &str) -> Result<(), DiskError> {
-        Err(DiskError::Io { path: from.to_owned(), op: "link", reason: "not supported".to_owned() })
-    }
 
     /// Removes a file.
     ///

@@ -1,7 +1,6 @@
 //! What the log stores: entries with a head and payload sections, and the batches in which they are written.
 //!
-//! The head and each section have their own checksum and are stored unchanged. So a large section, such as a batch of
-//! the queue's records, can later be used where it lies in the log's file (see `wal/lending.rs`).
+//! The head and each section have their own checksum and are stored unchanged.
 
 use bytes::Bytes;
 

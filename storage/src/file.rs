@@ -5,7 +5,7 @@
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, IoSlice};
-use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -124,13 +124,6 @@ impl Disk for FileDisk {
 
     fn rename(&self, from: &str, to: &str) -> Result<(), DiskError> {
         std::fs::rename(self.full_path(from), self.full_path(to)).map_err(|e| disk_error(from, "rename", &e))
-    }
-
-    fn link(&self, from: &str, to: &str) -> Result<(), DiskError> {
-        // A hole past the end changes nothing, but fails on a file system without holes.
-        let file = self.open(from, OpenMode::Write)?;
-        file.punch_hole(file.len()?, 2 * HOLE_BLOCK_BYTES)?;
-        std::fs::hard_link(self.full_path(from), self.full_path(to)).map_err(|e| disk_error(to, "link", &e))
     }
 
     fn remove(&self, path: &str) -> Result<(), DiskError> {
@@ -264,22 +257,6 @@ impl DiskFile for OpenFile {
         reserved
     }
 
-    fn punch_hole(&self, offset: u64, len: u64) -> Result<(), DiskError> {
-        // A partial block would be overwritten with zeros, which frees nothing.
-        let start = offset.next_multiple_of(HOLE_BLOCK_BYTES);
-        let len = (offset + len).saturating_sub(start) / HOLE_BLOCK_BYTES * HOLE_BLOCK_BYTES;
-        if len == 0 {
-            return Ok(());
-        }
-        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        rustix::io::retry_on_intr(|| rustix::fs::fallocate(&self.file, flags, start, len))
-            .map_err(|e| self.error("punch a hole", &e.into()))
-    }
-
-    fn is_linked(&self) -> Result<bool, DiskError> {
-        self.file.metadata().map(|m| m.nlink() > 1).map_err(|e| self.error("stat", &e))
-    }
-
     fn sync(&self) -> Result<(), DiskError> {
         self.file.sync_data().map_err(|e| self.error("sync", &e))
     }
@@ -312,8 +289,6 @@ fn disk_error(path: &str, op: &'static str, e: &io::Error) -> DiskError {
 
 /// The limit on buffers per `pwritev` (Linux: UIO_MAXIOV).
 const IOV_MAX: usize = 1024;
-/// Holes are punched in whole blocks of this size.
-const HOLE_BLOCK_BYTES: u64 = 4 << 10;
 /// The smallest direct write. For less, waiting for the device costs more than the page cache does.
 const DIRECT_WRITE_BYTES_MIN: usize = 256 << 10;
 /// The smallest direct read. Smaller ones are faster through the page cache.
@@ -338,22 +313,6 @@ mod tests {
         let disk = FileDisk::open(dir.path()).unwrap();
         assert!(disk.space().unwrap().is_some_and(|space| space.total > 0));
         assert_eq!(FileDisk { root: "/proc".into(), ..disk }.space().unwrap(), None);
-    }
-
-    #[test]
-    fn a_hole_through_one_name_frees_its_blocks_and_keeps_the_bytes_around_it() {
-        let dir = crate::testdir::TestDir::new("link");
-        let disk = FileDisk::open(dir.path()).unwrap();
-        let file = disk.open("first", OpenMode::CreateNew).unwrap();
-        file.write_at(0, &vec![7; 1 << 20]).unwrap();
-        assert!(!file.is_linked().unwrap());
-        disk.link("first", "second").unwrap();
-        assert!(file.is_linked().unwrap());
-        disk.open("second", OpenMode::Write).unwrap().punch_hole(100, 900 << 10).unwrap();
-        let left = file.read_bulk_at(0, 2 << 20).unwrap();
-        assert_eq!(left.len(), 1 << 20);
-        assert!(left[..100].iter().chain(&left[100 + (900 << 10)..]).all(|byte| *byte == 7));
-        assert!(std::fs::metadata(dir.path().join("first")).unwrap().blocks() * 512 < 512 << 10);
     }
 
     #[test]

@@ -65,14 +65,6 @@ impl<G: Guard> DiskFile for GuardedFile<G> {
         self.guard.allocate(&*self.file, len)
     }
 
-    fn punch_hole(&self, offset: u64, len: u64) -> Result<(), DiskError> {
-        self.file.punch_hole(offset, len)
-    }
-
-    fn is_linked(&self) -> Result<bool, DiskError> {
-        self.file.is_linked()
-    }
-
     fn sync(&self) -> Result<(), DiskError> {
         self.guard.sync(&*self.file)
     }

@@ -9,7 +9,6 @@
 //! groups/<id>/state.new its successor, while a snapshot arrives
 //! groups/shared         one store for all groups but group 0
 //! mq/<topic>-<n>.log    the queue's segment files
-//! mq/<topic>-<n>.ranges beside a segment file that is a hard link to a file of the log
 //! cache/                the cache's saved memory class
 //! retired-<disk id>/    the data of a disk ID that may no longer vote, kept for an operator
 //! ```

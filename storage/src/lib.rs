@@ -93,14 +93,11 @@ pub use lsm::{LsmConfig, LsmStore};
 pub use mem::MemDisk;
 #[cfg(feature = "redb")]
 pub use redb_store::{Defragmentation, RedbConfig, RedbStore};
-pub use state_file::{
-    CHUNK_HEAD_BYTES, ChunkSummary, FindInLog, Finish, KeptChunks, LogRange, PlainFile, Staged, StateFile, StateView,
-};
+pub use state_file::{ChunkSummary, Finish, KeptChunks, PlainFile, Staged, StateFile, StateView};
 pub use store::{KeyRange, OrderedStore, StoreBatch, StoreError, StoreView, Table};
 pub use store_mem::MemStore;
 pub use wal::{
-    Appended, Hole, LENT_BYTES_MIN, LoggedSections, OpenError, ReadError, Recovered, RecoveredStream, Verdicts, Wal,
-    WalConfig, WalError, WalReader,
+    Appended, Hole, OpenError, ReadError, Recovered, RecoveredStream, Verdicts, Wal, WalConfig, WalError, WalReader,
 };
 
 /// What only simulators, fuzzers and tests need: the disk model under [`MemDisk`], and a look inside the log.

@@ -10,8 +10,8 @@
 //! names ──▶ pending operations ──sync_dir──▶ real directory, fsync
 //! ```
 //!
-//! Space is allocated at sync time, so a full disk fails `sync` instead of `allocate`. Directories, hard links and holes
-//! are made at once. A directory is renamed at once too, after all pending names have been applied.
+//! Space is allocated at sync time, so a full disk fails `sync` instead of `allocate`. Directories are made at once.
+//! A directory is renamed at once too, after all pending names have been applied.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -299,10 +299,6 @@ impl Disk for LossyDisk {
         Ok(())
     }
 
-    fn link(&self, from: &str, to: &str) -> Result<(), DiskError> {
-        self.shared.under.link(from, to)
-    }
-
     fn remove(&self, path: &str) -> Result<(), DiskError> {
         if !self.shared.mode.lossy {
             return self.shared.under.remove(path);
@@ -532,14 +528,6 @@ impl DiskFile for LossyFile {
         let mut inode = lock(&self.inode);
         inode.reserved_len = inode.reserved_len.max(len);
         if len > inode.len { inode.set_len(len) } else { Ok(()) }
-    }
-
-    fn punch_hole(&self, offset: u64, len: u64) -> Result<(), DiskError> {
-        lock(&self.inode).real.as_ref().map_or(Ok(()), |real| real.punch_hole(offset, len))
-    }
-
-    fn is_linked(&self) -> Result<bool, DiskError> {
-        lock(&self.inode).real.as_ref().map_or(Ok(false), |real| real.is_linked())
     }
 
     fn sync(&self) -> Result<(), DiskError> {

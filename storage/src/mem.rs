@@ -138,10 +138,6 @@ impl Disk for MemDisk {
         self.begin(from, "rename")?.image.rename(from, to)
     }
 
-    fn link(&self, from: &str, to: &str) -> Result<(), DiskError> {
-        self.begin(to, "link")?.image.link(from, to)
-    }
-
     fn remove(&self, path: &str) -> Result<(), DiskError> {
         self.begin(path, "remove")?.image.remove(path)
     }
@@ -214,15 +210,6 @@ impl DiskFile for MemFile {
     fn allocate(&self, len: u64) -> Result<(), DiskError> {
         self.begin_growing("allocate", len)?.image.allocate(self.inode, len);
         Ok(())
-    }
-
-    fn punch_hole(&self, offset: u64, len: u64) -> Result<(), DiskError> {
-        let len = len.min(self.len()?.saturating_sub(offset));
-        self.write_at(offset, &vec![0; len as usize])
-    }
-
-    fn is_linked(&self) -> Result<bool, DiskError> {
-        Ok(self.disk.lock().image.link_count(self.inode) > 1)
     }
 
     fn sync(&self) -> Result<(), DiskError> {

@@ -10,8 +10,7 @@
 //! ```
 //!
 //! A *summary* is a chunk's length and checksum, by which the receiver recognizes a chunk that it has. The queue's
-//! record batches are chunks. They reach a member as *sections*, the bulk payload of log entries, so a state file may
-//! keep a chunk in the log's file instead of writing it again (`FindInLog`).
+//! record batches are chunks.
 
 use std::any::Any;
 use std::ops::Bound;
@@ -47,11 +46,10 @@ pub trait StateFile: OrderedStore + Any {
     }
 
     /// Makes the chunks of `batch` durable, and leaves the rows to the caller, who can commit them with other files'.
-    /// A chunk that `in_log` finds need not be written again.
     ///
     /// # Errors
     /// As [`OrderedStore::commit`]. On a full disk, only `commit` tries to make room.
-    fn stage(&self, batch: StoreBatch, in_log: &mut FindInLog<'_>) -> Result<Staged<'_>, StoreError>;
+    fn stage(&self, batch: StoreBatch) -> Result<Staged<'_>, StoreError>;
 
     /// Removes the chunks that the rows do not list. Call it when a predecessor or a successor is given up.
     ///
@@ -68,24 +66,6 @@ pub trait StateFile: OrderedStore + Any {
     fn reclaim(&self) -> Result<bool, StoreError> {
         Ok(false)
     }
-}
-
-/// Takes chunks that will be removed at about the same time, and returns for each where the log has it, if anywhere.
-///
-/// The range is durable, never changes, and is given to nobody else. Its first [`CHUNK_HEAD_BYTES`] may differ from the
-/// chunk's. To keep it, [link](crate::Disk::link) the file. Do not change the file while the log's own name exists.
-pub type FindInLog<'a> = dyn FnMut(&[&Bytes]) -> Vec<Option<LogRange>> + 'a;
-
-/// How many bytes at its start a store may change when it makes a chunk of a log entry's section.
-pub const CHUNK_HEAD_BYTES: usize = 16;
-
-/// Where a chunk begins in a file of the log.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LogRange {
-    /// The file, relative to the data directory. A log never uses a path twice, and its later files sort higher.
-    pub path: String,
-    /// The offset of the chunk in the file, in bytes.
-    pub position: u64,
 }
 
 /// A commit whose chunks are durable and whose rows are still missing. Finish it before the file's next commit.
@@ -201,7 +181,7 @@ impl StateFile for PlainFile {
         self.poisoned.store(true, Ordering::Release);
     }
 
-    fn stage(&self, rows: StoreBatch, _: &mut FindInLog<'_>) -> Result<Staged<'_>, StoreError> {
+    fn stage(&self, rows: StoreBatch) -> Result<Staged<'_>, StoreError> {
         self.check()?;
         Ok(Staged { rows, finish: Box::new(|_| {}) })
     }

@@ -270,42 +270,27 @@ pub(super) struct LogShare {
     pub(super) keep_bytes: u64,
     /// Freed segments kept for reuse.
     pub(super) spares: usize,
-    /// The size of a log segment whose large records the state files link to. 0 means that they copy them instead.
-    pub(super) lent_segment_bytes: u64,
 }
 
 /// Limits the log on a small disk, where it would otherwise leave too little room for the state.
 pub(super) fn log_share(disk: &dyn Disk, settings: &Settings) -> LogShare {
     let spares_within = |bytes: u64| (bytes / settings.storage.segment_bytes).max(2) as usize;
-    // A large record is *lent*: the state file links to it in the log instead of copying it.
-    let lent_within = |bytes: u64| bytes.min(LENT_SEGMENT_BYTES).max(settings.storage.segment_bytes);
     let keep_bytes = settings.consensus.log_bytes_max;
     // A disk of unknown size gets the limits of a large one.
     let Ok(Some(space)) = disk.space() else {
-        return LogShare {
-            keep_bytes,
-            spares: spares_within(SPARE_BYTES_MAX),
-            lent_segment_bytes: lent_within(u64::MAX),
-        };
+        return LogShare { keep_bytes, spares: spares_within(SPARE_BYTES_MAX) };
     };
 
     let keep_bytes = keep_bytes.min(space.total / 8);
     let share_bytes = space.total / DISK_SEGMENTS_MIN;
     if share_bytes < settings.storage.segment_bytes {
-        return LogShare { keep_bytes, spares: 0, lent_segment_bytes: 0 };
+        return LogShare { keep_bytes, spares: 0 };
     }
-    let whole_mebibytes = share_bytes >> 20 << 20;
-    LogShare {
-        keep_bytes,
-        spares: spares_within(share_bytes.min(SPARE_BYTES_MAX)),
-        lent_segment_bytes: lent_within(whole_mebibytes),
-    }
+    LogShare { keep_bytes, spares: spares_within(share_bytes.min(SPARE_BYTES_MAX)) }
 }
 
 /// The freed log that is kept for reuse: what one flush can free. Overwriting a segment is cheaper than making one.
 const SPARE_BYTES_MAX: u64 = 128 << 20;
-/// The size of a segment with large records. It stays as long as they do, so a large disk would have too many small ones.
-const LENT_SEGMENT_BYTES: u64 = 64 << 20;
 /// A disk with room for fewer segments keeps no spares.
 const DISK_SEGMENTS_MIN: u64 = 64;
 
@@ -333,11 +318,9 @@ pub(super) fn open(
         return Err(End::Damaged(format!("the log is missing from {}/", layout::WAL)));
     }
 
-    let share = log_share(&**disk, settings);
     let wal_config = WalConfig {
         segment_bytes: settings.storage.segment_bytes,
-        lent_segment_bytes: share.lent_segment_bytes,
-        spare_segments_max: share.spares,
+        spare_segments_max: log_share(&**disk, settings).spares,
         salt: identity.log_salt(),
         ..WalConfig::default()
     };

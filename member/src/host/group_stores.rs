@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
-use triune_storage::{Disk, DiskError, FindInLog, OrderedStore, StateFile, StoreBatch, StoreError};
+use triune_storage::{Disk, DiskError, OrderedStore, StateFile, StoreBatch, StoreError};
 use triune_transport::GroupId;
 
 use crate::format::shared::{self, GroupRows};
@@ -81,13 +81,42 @@ impl GroupStores {
         self.by_group.iter().map(|(group, store)| (*group, &store.file))
     }
 
-    /// Commits a flush of several groups.
-    pub(super) fn commit(
-        &self,
-        batches: &[(GroupId, StoreBatch)],
-        in_log: &mut FindInLog<'_>,
-    ) -> Result<(), StoreError> {
-        commit_together(batches, in_log, |group| &*self.get(group).file, |rows| shared::commit(&*self.file, &rows))
+    /// Commits a flush of several groups. They share one commit of the file, unless the disk is full.
+    pub(super) fn commit(&self, batches: &[(GroupId, StoreBatch)]) -> Result<(), StoreError> {
+        let together = self.commit_together(batches);
+        if !together.as_ref().is_err_and(StoreError::is_full) {
+            return together;
+        }
+
+        let mut outcome = Ok(());
+        for (group, batch) in batches {
+            match self.get(*group).file.commit(batch.clone()) {
+                // The deletions of a later group may make room for the next attempt.
+                Err(error) if error.is_full() => outcome = Err(error),
+                result => result?,
+            }
+        }
+        outcome
+    }
+
+    /// Stores each group's chunks, and then the rows of all in one commit.
+    fn commit_together(&self, batches: &[(GroupId, StoreBatch)]) -> Result<(), StoreError> {
+        let mut finishes = Vec::new();
+        let mut stage_and_commit = || {
+            let mut rows = Vec::new();
+            for (group, batch) in batches {
+                let staged = self.get(*group).file.stage(batch.clone())?;
+                rows.push((*group, staged.rows));
+                finishes.push(staged.finish);
+            }
+            shared::commit(&*self.file, &rows)
+        };
+        let result = stage_and_commit();
+        // Each staged file must learn the outcome, also if a later one has failed.
+        for finish in finishes {
+            finish(&result);
+        }
+        result
     }
 
     /// Returns a blank store beside the group's.
@@ -124,42 +153,4 @@ impl GroupStores {
             }
         }
     }
-}
-
-/// Stores each group's chunks, and then the rows of all with one call of `commit_rows`. If the disk is
-/// full, it commits the groups one by one instead.
-pub(super) fn commit_together<'a>(
-    batches: &[(GroupId, StoreBatch)],
-    in_log: &mut FindInLog<'_>,
-    file_of: impl Fn(GroupId) -> &'a dyn StateFile,
-    commit_rows: impl FnOnce(Vec<(GroupId, StoreBatch)>) -> Result<(), StoreError>,
-) -> Result<(), StoreError> {
-    let mut finishes = Vec::new();
-    let stage_and_commit = || {
-        let mut rows = Vec::new();
-        for (group, batch) in batches {
-            let staged = file_of(*group).stage(batch.clone(), in_log)?;
-            rows.push((*group, staged.rows));
-            finishes.push(staged.finish);
-        }
-        commit_rows(rows)
-    };
-    let together = stage_and_commit();
-    // Each staged file must learn the outcome, also if a later one has failed.
-    for finish in finishes {
-        finish(&together);
-    }
-    if !together.as_ref().is_err_and(StoreError::is_full) {
-        return together;
-    }
-
-    let mut outcome = Ok(());
-    for (group, batch) in batches {
-        match file_of(*group).commit(batch.clone()) {
-            // The deletions of a later group may make room for the next attempt.
-            Err(error) if error.is_full() => outcome = Err(error),
-            result => result?,
-        }
-    }
-    outcome
 }

@@ -205,13 +205,7 @@ impl Lifecycle {
         let event = Event::new::<UserStore>(users::Event::Accounts(member.accounts()));
         bridge.deliver(Output::Store { group: FIRST_GROUP, header: Header::default(), event });
 
-        let store = StoreThread::spawn(
-            &settings.name,
-            stored.files,
-            stored.wal.reader(),
-            Arc::new(port.clone()),
-            Arc::clone(metrics),
-        );
+        let store = StoreThread::spawn(&settings.name, stored.files, Arc::new(port.clone()), Arc::clone(metrics));
         let store = self.store.insert(store.map_err(End::Refused)?);
         bridge.connect_files(store.file_jobs());
 

@@ -10,11 +10,11 @@
 use std::sync::Arc;
 
 use triune_storage::{
-    Disk, DiskError, FindInLog, LsmConfig, LsmStore, OrderedStore, RedbConfig, RedbStore, StateFile, StoreError, layout,
+    Disk, DiskError, LsmConfig, LsmStore, OrderedStore, RedbConfig, RedbStore, StateFile, StoreError, layout,
 };
 use triune_transport::GroupId;
 
-use super::group_stores::{GroupStore, GroupStores, commit_together};
+use super::group_stores::{GroupStore, GroupStores};
 use crate::api::{FIRST_GROUP, Flush, StoreFile};
 use crate::error::StateError;
 use crate::format::transfer::StorePair;
@@ -122,20 +122,15 @@ impl StateFiles {
         Ok(false)
     }
 
-    /// Makes a flush durable. `in_log` finds the large values that the log already has, so they are not written again.
-    pub(super) fn commit(&self, flush: &Flush, in_log: &mut FindInLog<'_>) -> Result<(), StoreError> {
-        match flush.file {
-            StoreFile::First => {
-                let commit_rows = |batches: Vec<_>| {
-                    for (_, rows) in batches {
-                        self.first_rows.commit(rows)?;
-                    }
-                    Ok(())
-                };
-                commit_together(&flush.batches, in_log, |_| &*self.first, commit_rows)
-            }
-            StoreFile::Shared => self.shared().commit(&flush.batches, in_log),
+    /// Makes a flush durable.
+    pub(super) fn commit(&self, flush: &Flush) -> Result<(), StoreError> {
+        if flush.file == StoreFile::Shared {
+            return self.shared().commit(&flush.batches);
         }
+        for (_, batch) in &flush.batches {
+            self.first.commit(batch.clone())?;
+        }
+        Ok(())
     }
 
     /// Returns a blank file. Pass it to [`Self::replace`] or to [`Self::abandon`].

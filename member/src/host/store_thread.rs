@@ -28,7 +28,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use triune_consensus::{SnapshotEvent, SnapshotMeta, SnapshotOp};
-use triune_storage::{FindInLog, LoggedSections, StoreError, StreamId, WalReader};
+use triune_storage::StoreError;
 use triune_transport::GroupId;
 
 use super::defrag::{Caller, Defragmenter};
@@ -45,8 +45,6 @@ use crate::list::StoredState;
 const JOBS_MAX: usize = 4_096;
 /// Jobs that may wait before the stores' own work is dropped. It is lower, so that this work cannot displace chunks.
 const WORK_JOBS_MAX: usize = 256;
-/// How long a flush waits for this member's log to sync its large records. After that it writes them itself.
-const LOG_WAIT_MAX: Duration = Duration::from_millis(500);
 /// How often stalled and paused snapshots are looked at.
 const TICK: Duration = Duration::from_millis(200);
 
@@ -117,7 +115,6 @@ impl StoreThread {
     pub(super) fn spawn(
         name: &str,
         files: StateFiles,
-        log: WalReader,
         port: Arc<dyn Port>,
         metrics: Arc<Metrics>,
     ) -> anyhow::Result<Self> {
@@ -132,7 +129,6 @@ impl StoreThread {
         let send = move || snapshots.run(&snapshot_inbox, |answer| answers.request_wait(answer).is_ok());
         let worker = Worker {
             files,
-            log,
             snapshot_jobs: snapshot_jobs.clone(),
             receiver: SnapshotReceiver::default(),
             defragmenter: Defragmenter::default(),
@@ -198,7 +194,6 @@ fn spawn_thread(
 /// The state of the store thread.
 struct Worker {
     files: StateFiles,
-    log: WalReader,
     /// The queue of the snapshot thread.
     snapshot_jobs: Sender<(GroupId, snapshot_sender::Job)>,
     receiver: SnapshotReceiver,
@@ -368,16 +363,7 @@ impl Worker {
         let [first, shared] = &mut self.flush_errors;
         let last_error = if flush.file == StoreFile::First { first } else { shared };
 
-        // The flush links to large records in the log instead of writing them again. But a follower can apply an entry
-        // before its own log has synced it, so wait briefly for the log.
-        let entries = flush.large_entries.iter().map(|(group, entry)| (StreamId(group.0), entry));
-        let mut sections = LoggedSections::new(&self.log, entries);
-        while sections.is_log_behind() && began.elapsed() < LOG_WAIT_MAX {
-            std::thread::sleep(Duration::from_millis(2));
-        }
-
-        let in_log: &mut FindInLog<'_> = &mut |chunks| sections.find(chunks);
-        let mut result = self.files.commit(flush, in_log);
+        let mut result = self.files.commit(flush);
         if result.as_ref().is_err_and(StoreError::is_full) {
             // A refused flush can stop writes, so a defragmentation or the arriving snapshots give up their space.
             let has_freed = if self.defragmenter.is_running() {
@@ -389,7 +375,7 @@ impl Worker {
             // The first failure in a row ends all views, which frees the pages and files that a backup or a snapshot
             // kept. So it is worth a second attempt even if nothing was freed above.
             if has_freed || last_error.is_none() {
-                result = self.files.commit(flush, in_log);
+                result = self.files.commit(flush);
             }
         }
         *last_error = result.clone().err();

@@ -227,10 +227,9 @@ impl Partition {
     }
 }
 
-/// Whether a batch is too large to share its chunk. The store finds such a chunk in the log, and need not write it
-/// again.
+/// Whether a batch is too large to share its chunk. Such a chunk is sealed at once, so fetches need not copy it.
 pub(super) const fn is_chunk_of_its_own(batch: BatchView<'_>) -> bool {
-    batch.len() >= triune_storage::LENT_BYTES_MIN
+    batch.len() >= 64 << 10
 }
 
 /// Selects whole batches from consecutive chunks, within a byte limit.

@@ -1,7 +1,6 @@
 //! The directory of segment files: appends and syncs, reads of chunks, and the removal of files.
 //!
-//! A *chunk* is a run of one partition's batches, with a checksum. A *link* is a segment file that is a hard link to a
-//! file of the write-ahead log. Its space is freed by punching holes.
+//! A *chunk* is a run of one partition's batches, with a checksum.
 //!
 //! This is the part of `SegmentStore` that touches the disk. It knows nothing of rows: the store decides where each
 //! chunk goes, and passes its [`Location`] to read it. A read that fails its checksum is noted for `repair`.
@@ -14,7 +13,6 @@ use std::thread;
 use bytes::Bytes;
 use triune_storage::{Disk, DiskError, DiskFile, OpenMode, StoreError};
 
-use super::links::Links;
 use super::location::{CORRUPT, Location, SegmentId};
 use super::lock::lock;
 use super::read_ahead::ReadAhead;
@@ -34,14 +32,12 @@ pub(super) struct Files {
     /// The keys of the chunks that have failed a read since the last `take_damaged`.
     damaged: Mutex<BTreeSet<Bytes>>,
     pub(super) read_ahead: Mutex<ReadAhead>,
-    pub(super) links: Links,
 }
 
 impl Files {
     pub(super) fn open(disk: Arc<dyn Disk>, dir: &str) -> Result<Self, DiskError> {
         disk.create_dir_all(dir)?;
-        let links = Links::new(Arc::clone(&disk), dir);
-        Ok(Self { disk, dir: dir.to_owned(), damaged: Mutex::default(), read_ahead: Mutex::default(), links })
+        Ok(Self { disk, dir: dir.to_owned(), damaged: Mutex::default(), read_ahead: Mutex::default() })
     }
 
     pub(super) fn list(&self) -> Result<BTreeSet<SegmentId>, DiskError> {
@@ -96,12 +92,9 @@ impl Files {
         Ok(())
     }
 
-    /// Shortens a file to `len`, or removes it if that is 0. A link is removed later, and must not be shortened.
+    /// Shortens a file to `len`, or removes it if that is 0.
     pub(super) fn trim(&self, id: SegmentId, len: u64) -> Result<(), DiskError> {
         if len == 0 {
-            if self.links.give_up(id)? {
-                return Ok(());
-            }
             return match self.disk.remove(&self.path(id)) {
                 Err(DiskError::NotFound { .. }) => Ok(()),
                 Err(error) => Err(error),
@@ -138,7 +131,7 @@ impl Files {
     }
 
     pub(super) fn path(&self, id: SegmentId) -> String {
-        id.path(&self.dir, "log")
+        id.path(&self.dir)
     }
 }
 
@@ -175,13 +168,8 @@ impl Reader<'_> {
         if let Err(error) = file.read_at(location.position, &mut buffer) {
             tracing::error!(%error, "cannot read a segment file");
         }
-        self.buffer = location.with_head(buffer.into());
-        let is_intact = location.matches(&self.buffer);
-        // The chunk was removed, and a hole is in its place. That is no damage.
-        if !is_intact && self.files.links.is_given_up(id) {
-            return Err(DiskError::NotFound { path: self.files.path(id) });
-        }
-        Ok((&self.buffer, is_intact))
+        self.buffer = buffer.into();
+        Ok((&self.buffer, location.matches(&self.buffer)))
     }
 }
 

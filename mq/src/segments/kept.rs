@@ -98,9 +98,9 @@ impl KeptChunks {
             return Err(StoreError::Engine("a compacted chunk was replaced while the snapshot arrived".into()));
         }
         for (id, Used { chunks, bytes }) in &used {
-            let Segment { len, is_link, .. } = segment(&*old.inner.view()?, *id)?;
+            let Segment { len, .. } = segment(&*old.inner.view()?, *id)?;
             old.files.require(*id, len)?;
-            let row = Segment { len, chunks: *chunks, unused: len.saturating_sub(*bytes), is_link };
+            let row = Segment { len, chunks: *chunks, unused: len.saturating_sub(*bytes) };
             rows.ops.push((SEGMENTS, id.key(), Some(row.encode_to_vec().into())));
         }
         successor.inner.commit(rows)?;

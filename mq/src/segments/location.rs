@@ -1,12 +1,11 @@
 //! The name of a segment file, and the place of a chunk in it.
 //!
 //! A *chunk* is a run of one partition's batches. `SegmentStore` appends it to a file of its topic, and keeps a
-//! [`Location`] as its row. If the file is a link to the log, it has the batch as the producer sent it. The location
-//! then also has the chunk's *head*: the first bytes, in which the queue has since put the offset.
+//! [`Location`] as its row.
 
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use bytes::{Buf as _, Bytes};
 use prost::Message;
-use triune_storage::{CHUNK_HEAD_BYTES, StoreError};
+use triune_storage::StoreError;
 
 use crate::tables::RECORDS;
 
@@ -27,12 +26,12 @@ impl SegmentId {
         Some(Self { topic: key.try_get_u64().ok()?, number: key.try_get_u64().ok()? })
     }
 
-    pub(super) fn path(self, dir: &str, extension: &str) -> String {
-        format!("{dir}/{:06}-{:010}.{extension}", self.topic, self.number)
+    pub(super) fn path(self, dir: &str) -> String {
+        format!("{dir}/{:06}-{:010}.log", self.topic, self.number)
     }
 
     pub(super) fn from_name(name: &str) -> Option<Self> {
-        let (topic, number) = name.strip_suffix(".log").or(name.strip_suffix(".ranges"))?.split_once('-')?;
+        let (topic, number) = name.strip_suffix(".log")?.split_once('-')?;
         Some(Self { topic: topic.parse().ok()?, number: number.parse().ok()? })
     }
 }
@@ -50,36 +49,11 @@ pub(super) struct Location {
     /// bytes.
     #[prost(fixed32, tag = "4")]
     pub(super) crc: u32,
-    /// Set only in a file of the log, which has the batch without its offset.
-    #[prost(message, optional, tag = "5")]
-    head: Option<Head>,
 }
-
-/// The first [`CHUNK_HEAD_BYTES`] of a chunk, big-endian.
-#[derive(Clone, Copy, PartialEq, Eq, Message)]
-struct Head(#[prost(uint64, tag = "1")] u64, #[prost(uint64, tag = "2")] u64);
-
-const _: () = assert!(size_of::<Head>() == CHUNK_HEAD_BYTES);
 
 impl Location {
     pub(super) fn new(id: SegmentId, position: u64, chunk: &[u8]) -> Self {
-        Self { segment: id.number, position, len: chunk.len() as u64, crc: crc32c::crc32c(chunk), head: None }
-    }
-
-    /// Makes the location in a file that has the chunk at `position`, but with another head.
-    pub(super) fn in_log(id: SegmentId, position: u64, chunk: &[u8]) -> Self {
-        let mut head = chunk;
-        Self { head: Some(Head(head.get_u64(), head.get_u64())), ..Self::new(id, position, chunk) }
-    }
-
-    /// Turns the bytes of the file into the chunk. It copies them only if they share their buffer.
-    pub(super) fn with_head(self, stored: Bytes) -> Bytes {
-        let Some(Head(first, second)) = self.head.filter(|_| stored.len() >= CHUNK_HEAD_BYTES) else { return stored };
-        let mut chunk = BytesMut::from(stored);
-        let mut head = chunk.as_mut();
-        head.put_u64(first);
-        head.put_u64(second);
-        chunk.freeze()
+        Self { segment: id.number, position, len: chunk.len() as u64, crc: crc32c::crc32c(chunk) }
     }
 
     pub(super) fn matches(self, chunk: &[u8]) -> bool {

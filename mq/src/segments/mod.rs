@@ -12,8 +12,7 @@
 //! and a *pinned* view keeps its files on disk, for a snapshot or a backup.
 //!
 //! A topic's partitions share its files, so a commit costs one sync per topic, however many partitions it touches. The
-//! syncs of many topics run concurrently. No file stays open between calls. A chunk that the log already has is not
-//! appended: its segment is a hard link to the file of the write-ahead log.
+//! syncs of many topics run concurrently. No file stays open between calls.
 //!
 //! 1. The inner store is the only commit point. Bytes and files that it does not list have no meaning, so a torn write
 //!    is never mistaken for damage.
@@ -30,7 +29,6 @@
 
 mod files;
 mod kept;
-mod links;
 mod location;
 mod lock;
 mod pins;
@@ -43,11 +41,11 @@ pub(crate) mod view;
 use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, Once};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use prost::Message;
-use triune_storage::{Disk, FindInLog, KeyRange, OrderedStore, StoreBatch, StoreError, StoreView, Table};
+use triune_storage::{Disk, KeyRange, OrderedStore, StoreBatch, StoreError, StoreView, Table};
 use triune_transport::Nanos;
 
 use self::files::{Append, Files, is_compacted};
@@ -67,9 +65,6 @@ pub struct SegmentStore<S: ?Sized> {
     shrunk: Mutex<Topics>,
     /// The run of `reclaim` that is under way.
     reclaiming: Mutex<Option<reclaim::Run>>,
-    /// The newest links, by the log's name of the file and by topic. Later commits may add chunks to them.
-    open_links: Mutex<BTreeMap<(String, u64), SegmentId>>,
-    link_warning: Once,
     /// The number of the next file. It is shared with a *successor*, the store that is to replace this one in the same
     /// directory.
     next_segment: Arc<AtomicU64>,
@@ -81,7 +76,7 @@ pub struct SegmentStore<S: ?Sized> {
 /// A row of [`SEGMENTS`].
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 struct Segment {
-    /// The committed length of the file. In a link, the size of all chunks that it has had.
+    /// The committed length of the file.
     #[prost(uint64, tag = "1")]
     len: u64,
     /// How many rows point into the file.
@@ -90,9 +85,6 @@ struct Segment {
     /// The bytes of its removed chunks.
     #[prost(uint64, tag = "3")]
     unused: u64,
-    /// Whether the file is a hard link to a file of the log. Such a file is never written or shortened.
-    #[prost(bool, tag = "4")]
-    is_link: bool,
 }
 
 /// Changes to [`RECORDS`] by key. `None` removes the chunk.
@@ -104,9 +96,6 @@ struct Change {
     after: Segment,
     appended: Vec<Bytes>,
 }
-
-/// The chunks that stay in files of the log, by key.
-type Linked<'a> = BTreeMap<&'a Bytes, (SegmentId, Location)>;
 
 /// Topics by their numbers.
 type Topics = BTreeSet<u64>;
@@ -165,7 +154,7 @@ impl<S: OrderedStore> SegmentStore<S> {
         }
         self.pins.release_files();
         for id in self.files.list()? {
-            self.trim(id, committed.get(&id).copied().unwrap_or_default())?;
+            self.files.trim(id, committed.get(&id).map_or(0, |segment| segment.len))?;
         }
         Ok(())
     }
@@ -189,8 +178,6 @@ impl<S: OrderedStore> SegmentStore<S> {
             pins: Pins::default(),
             shrunk: Mutex::default(),
             reclaiming: Mutex::default(),
-            open_links: Mutex::default(),
-            link_warning: Once::new(),
             next_segment,
             poisoned: false.into(),
         }
@@ -252,8 +239,7 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
             .clone()
             .into_iter()
             .partition(|(key, chunk)| chunk.is_some() || (is_compacted(key) && growing.contains(&topic_of(key))));
-        let has_freed_links = self.files.links.remove_unused(usize::MAX);
-        if !has_freed_links && self.pins.is_empty() && removals.is_empty() && deleted.is_empty() {
+        if self.pins.is_empty() && removals.is_empty() && deleted.is_empty() {
             return Err(full);
         }
         // Space matters more than a running snapshot or backup, so the files that only pins keep are removed. The
@@ -261,13 +247,11 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
         self.pins.release_files();
         self.commit_atomically(StoreBatch::default(), &removals, deleted)?;
         self.pins.release_files();
-        self.files.links.remove_unused(usize::MAX);
         self.commit_atomically(rows, &rest, deleted)
     }
 
     fn commit_atomically(&self, mut rows: StoreBatch, chunks: &Chunks, deleted: &Topics) -> Result<(), StoreError> {
-        // This path has no access to the log, so it finds no chunk there and appends all of them.
-        let changes = self.write_chunks(chunks, deleted, &mut |_| Vec::new(), &mut rows)?;
+        let changes = self.write_chunks(chunks, deleted, &mut rows)?;
         let result = self.inner.commit(rows);
         self.finish(&changes, &result);
         result
@@ -275,15 +259,8 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
 
     /// Writes and syncs the new chunks, and adds the rows that list them. The caller commits `rows`, and then calls
     /// `finish`.
-    fn write_chunks(
-        &self,
-        chunks: &Chunks,
-        deleted: &Topics,
-        in_log: &mut FindInLog<'_>,
-        rows: &mut StoreBatch,
-    ) -> Result<Changes, StoreError> {
-        let linked = self.link(chunks, in_log)?;
-        let changes = self.place(chunks, deleted, &linked, rows)?;
+    fn write_chunks(&self, chunks: &Chunks, deleted: &Topics, rows: &mut StoreBatch) -> Result<Changes, StoreError> {
+        let changes = self.place(chunks, deleted, rows)?;
         let grown = changes.iter().filter(|(_, change)| !change.appended.is_empty());
         let appends: Vec<_> = grown
             .map(|(id, change)| Append { id: *id, position: change.len_before, chunks: &change.appended })
@@ -309,9 +286,6 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
                 for (id, _) in unused {
                     self.pins.remove_when_unpinned(&self.files, *id);
                 }
-                // `reclaim` removes unused links too, but runs only between commits, and would fall behind under load.
-                // So each commit removes as many links as it may have made.
-                self.files.links.remove_unused(changes.values().filter(|change| change.has_grown()).count());
             }
             Err(error) if error.is_full() => {
                 self.release(changes.iter().filter(|(_, change)| change.has_grown()).map(|(id, _)| *id));
@@ -320,54 +294,12 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
         }
     }
 
-    /// Links the files in which the log has new chunks, and returns the locations of those chunks.
-    fn link<'a>(&self, chunks: &'a Chunks, in_log: &mut FindInLog<'_>) -> Result<Linked<'a>, StoreError> {
-        let puts: Vec<_> = chunks.iter().filter_map(|(key, chunk)| Some((key, chunk.as_ref()?))).collect();
-        let mut by_file = BTreeMap::<_, Vec<_>>::new();
-        for puts in puts.chunk_by(|(a, _), (b, _)| topic_of(a) == topic_of(b)) {
-            let found = in_log(&puts.iter().map(|(_, chunk)| *chunk).collect::<Vec<_>>());
-            for (&(key, chunk), range) in puts.iter().zip(found).filter_map(|(put, range)| Some((put, range?))) {
-                by_file.entry((range.path, topic_of(key))).or_default().push((key, range.position, chunk));
-            }
-        }
-
-        let mut linked = Linked::new();
-        let mut open_links = lock(&self.open_links);
-        for ((log_path, topic), puts) in by_file {
-            // A link without a row has lost its last chunk, or its first commit has failed.
-            let open = match open_links.remove(&(log_path.clone(), topic)) {
-                Some(id) => self.inner.get(SEGMENTS, &id.key())?.map(|_| id),
-                None => None,
-            };
-            let id = open.unwrap_or_else(|| self.new_segment(topic));
-            let ranges: Vec<_> = puts.iter().map(|(_, position, chunk)| (*position, chunk.len() as u64)).collect();
-            if let Err(error) = self.files.links.add(id, &log_path, &ranges, open.is_none()) {
-                self.link_warning.call_once(
-                    || tracing::warn!(%error, "cannot link a file of the log, so large records are written twice"),
-                );
-                continue;
-            }
-            linked.extend(puts.into_iter().map(|(key, at, chunk)| (key, (id, Location::in_log(id, at, chunk)))));
-            open_links.insert((log_path, topic), id);
-        }
-        while open_links.len() > OPEN_LINKS_MAX {
-            open_links.pop_first();
-        }
-        Ok(linked)
-    }
-
     fn new_segment(&self, topic: u64) -> SegmentId {
         SegmentId { topic, number: self.next_segment.fetch_add(1, Ordering::Relaxed) }
     }
 
     /// Gives each new chunk a location, and adds the rows that describe the result.
-    fn place(
-        &self,
-        chunks: &Chunks,
-        deleted: &Topics,
-        linked: &Linked<'_>,
-        rows: &mut StoreBatch,
-    ) -> Result<Changes, StoreError> {
+    fn place(&self, chunks: &Chunks, deleted: &Topics, rows: &mut StoreBatch) -> Result<Changes, StoreError> {
         let view = self.inner.view()?;
         let mut changes = Changes::new();
         for topic in deleted {
@@ -390,16 +322,9 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
                 rows.ops.push((RECORDS, key.clone(), None));
                 continue;
             };
-            if let Some((id, location)) = linked.get(key) {
-                let segment = &mut change(&mut changes, &*view, *id)?.after;
-                *segment = Segment { is_link: true, ..segment.with_chunk(chunk) };
-                rows.ops.push((RECORDS, key.clone(), Some(location.encode_to_vec().into())));
-                continue;
-            }
             // The chunks are sorted by topic, so its newest file is looked up once.
             if active.is_none_or(|id| id.topic != topic) {
-                let last = last_segments(&*view, topic, LINKS_SKIPPED_MAX + 1)?;
-                active = last.into_iter().rfind(|(_, segment)| !segment.is_link).map(|(id, _)| id);
+                active = last_segments(&*view, topic, 1)?.into_keys().next();
             }
             let id = match active {
                 Some(id) if change(&mut changes, &*view, id)?.after.takes_chunks() => id,
@@ -414,16 +339,11 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
         Ok(changes)
     }
 
-    /// Cuts a file down to its committed state. A committed link is never shortened.
-    fn trim(&self, id: SegmentId, committed: Segment) -> Result<(), StoreError> {
-        if committed.is_link { Ok(()) } else { Ok(self.files.trim(id, committed.len)?) }
-    }
-
     /// Frees the space that these segments take beyond their committed state. The next `open` retries a failure.
     fn release(&self, ids: impl Iterator<Item = SegmentId>) {
         for id in ids {
             let committed = self.inner.view().and_then(|view| segment(&*view, id));
-            if let Err(error) = committed.and_then(|segment| self.trim(id, segment)) {
+            if let Err(error) = committed.and_then(|segment| Ok(self.files.trim(id, segment.len)?)) {
                 tracing::warn!(%error, "cannot free the unused space of a segment file");
             }
         }
@@ -457,10 +377,6 @@ impl Segment {
     const fn takes_chunks(&self) -> bool {
         self.len < SEGMENT_BYTES && !self.is_sparse()
     }
-
-    const fn with_chunk(self, chunk: &[u8]) -> Self {
-        Self { len: self.len + chunk.len() as u64, chunks: self.chunks + 1, ..self }
-    }
 }
 
 impl Change {
@@ -471,7 +387,8 @@ impl Change {
     /// Returns the chunk's position in the file.
     fn append(&mut self, chunk: &Bytes) -> u64 {
         let position = self.after.len;
-        self.after = self.after.with_chunk(chunk);
+        self.after.len += chunk.len() as u64;
+        self.after.chunks += 1;
         self.appended.push(chunk.clone());
         position
     }
@@ -520,11 +437,6 @@ fn segments(
 
 /// A segment of this size gets no more chunks.
 const SEGMENT_BYTES: u64 = if cfg!(test) { 2 << 10 } else { 128 << 20 };
-
-/// The most links that can get further chunks. A flush links only a few topics, because each must bring many bytes.
-const OPEN_LINKS_MAX: usize = 256;
-/// After more links than this, a topic's small chunks begin a new file.
-const LINKS_SKIPPED_MAX: usize = 15;
 
 const CORRUPT: StoreError = StoreError::Corrupt { table: SEGMENTS.0 };
 

@@ -102,10 +102,8 @@ impl ChunkRun {
         self.chunks.get_or_init(|| {
             let mut rest = read(self.id, self.start(), self.len() as usize).unwrap_or_default();
             let next = |location: &Location| {
-                let len = location.len as usize;
-                let stored = if len < rest.len() { rest.split_to(len) } else { std::mem::take(&mut rest) };
-                // A file that is shared with the log has a batch without its offset, which `with_head` puts back.
-                Some(location.with_head(stored)).filter(|chunk| location.matches(chunk))
+                let chunk = rest.split_to(rest.len().min(location.len as usize));
+                location.matches(&chunk).then_some(chunk)
             };
             self.locations.iter().map_while(next).collect()
         })

@@ -5,8 +5,7 @@
 //! sparse files again, which moves them to the newest file.
 //!
 //! A *chunk* is a run of one partition's batches in a segment file. The embedder calls `reclaim` between commits, for
-//! as long as it returns true. A *link* is a segment file that is a hard link to a file of the log. A *pinned* view
-//! keeps its files on disk, for a snapshot or a backup.
+//! as long as it returns true. A *pinned* view keeps its files on disk, for a snapshot or a backup.
 //!
 //! Chunks are moved only while more than half of their topic's bytes are unused.
 
@@ -31,17 +30,13 @@ pub(super) struct Run {
 }
 
 impl<S: OrderedStore> SegmentStore<S> {
-    /// Frees disk space: removes an unused link, or moves up to 4 MiB of chunks. Returns whether to call it again.
+    /// Frees disk space: moves up to 4 MiB of chunks. Returns whether to call it again.
     ///
     /// It counts as a commit.
     ///
     /// # Errors
     /// As [`OrderedStore::commit`], or if a chunk is damaged. A full disk is not an error.
     pub fn reclaim(&self) -> Result<bool, StoreError> {
-        let links_max = 1;
-        if self.files.links.remove_unused(links_max) {
-            return Ok(true);
-        }
         // A pinned view would keep the old files, so moving chunks would only take more space.
         if !self.pins.is_empty() {
             return Ok(false);

@@ -8,9 +8,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use triune_storage::{
-    ChunkSummary, FindInLog, OrderedStore, Staged, StateFile, StateView, StoreBatch, StoreError, Table,
-};
+use triune_storage::{ChunkSummary, OrderedStore, Staged, StateFile, StateView, StoreBatch, StoreError, Table};
 
 use super::SegmentStore;
 use super::kept::KeptChunks;
@@ -44,9 +42,9 @@ impl StateFile for Segments {
     }
 
     /// Writes the chunks, and returns the rows, so that the member can commit those of several groups together.
-    fn stage(&self, batch: StoreBatch, in_log: &mut FindInLog<'_>) -> Result<Staged<'_>, StoreError> {
+    fn stage(&self, batch: StoreBatch) -> Result<Staged<'_>, StoreError> {
         self.with_parts(batch, |mut rows, chunks, deleted| {
-            let changes = self.write_chunks(chunks, deleted, in_log, &mut rows)?;
+            let changes = self.write_chunks(chunks, deleted, &mut rows)?;
             Ok(Staged { rows, finish: Box::new(move |result| self.finish(&changes, result)) })
         })
     }

@@ -4,7 +4,7 @@ use std::sync::{Condvar, Mutex};
 use std::time::Duration;
 
 use triune_sim::Rng;
-use triune_storage::{CHUNK_HEAD_BYTES, DiskError, DiskFile, Fate, LogRange, MemDisk, MemStore, OpenMode, StateFile};
+use triune_storage::{DiskError, DiskFile, Fate, MemDisk, MemStore, OpenMode};
 
 use super::*;
 
@@ -58,84 +58,8 @@ fn remove_files(disk: &MemDisk) {
     disk.list("mq").unwrap().iter().for_each(|name| disk.remove(&format!("mq/{name}")).unwrap());
 }
 
-/// Commits as a flush does, after writing the chunks to this file of a log, with other heads.
-fn commit_logged(store: &Store, disk: &MemDisk, path: &str, batch: StoreBatch) -> Result<(), StoreError> {
-    let log = |chunk: &&Bytes| {
-        if disk.list("wal").ok()?.is_empty() {
-            disk.create_dir_all("wal").and_then(|()| disk.sync_dir("")).ok()?;
-        }
-        let file = disk.open(path, OpenMode::Create).ok()?;
-        let position = file.len().ok()?;
-        file.write_vectored_at(position, &[&[0; CHUNK_HEAD_BYTES], chunk.get(CHUNK_HEAD_BYTES..)?]).ok()?;
-        file.sync().and_then(|()| disk.sync_dir("wal")).ok()?;
-        Some(LogRange { path: path.to_owned(), position })
-    };
-    let staged = store.stage(batch, &mut |chunks| chunks.iter().map(log).collect())?;
-    let result = store.inner.commit(staged.rows);
-    (staged.finish)(&result);
-    result
-}
-
 fn reclaim_all(store: &Store) {
     assert!((0..1000).any(|_| !store.reclaim().unwrap()));
-}
-
-/// Counts the bytes that are neither a head nor a hole.
-fn bytes_in(disk: &MemDisk, path: &str) -> usize {
-    disk.open(path, OpenMode::Read).unwrap().read_bulk_at(0, 1 << 20).unwrap().iter().filter(|byte| **byte != 0).count()
-}
-
-#[test]
-fn chunks_in_the_log_are_not_written_again_and_are_freed_by_topic() {
-    let ((store, disk), model) = (blank(), MemStore::new());
-    for number in 0..3 {
-        let changes = batch(&[(0, number, 1016), (1, number, 516)]);
-        commit_logged(&store, &disk, "wal/1", changes.clone()).unwrap();
-        model.commit(changes).unwrap();
-    }
-    assert_eq!(disk.list("mq").unwrap().len(), 4, "each topic has one link and its list");
-    assert!(disk.used() < 3 * (1016 + 516) + 200);
-    prefetch(&store, 0, usize::MAX);
-    assert!(fetched(&store, 0) == contents(&model));
-
-    let (older, mut deletion) = (store.view().unwrap(), StoreBatch::default());
-    deletion.ops.push((TOPICS, vec![0; 8].into(), None));
-    store.commit(deletion).unwrap();
-    reclaim_all(&store);
-    assert_eq!(bytes_in(&disk, "wal/1"), 4500, "the log may still read its entries");
-    disk.remove("wal/1").unwrap();
-    let disk = disk.power_loss(&mut |_| Fate::Kept);
-    let restarted = open(&store.inner, &disk).unwrap();
-    reclaim_all(&restarted);
-    assert_eq!(disk.list("mq").unwrap().len(), 2);
-    assert_eq!(bytes_in(&disk, "mq/000001-0000000001.log"), 1500);
-    assert!(contents(&restarted).unwrap() == contents(&model).unwrap()[3..]);
-
-    reclaim_all(&store);
-    assert!(matches!(older.get(RECORDS, &[0; 16]), Err(StoreError::Disk(DiskError::NotFound { .. }))));
-}
-
-#[test]
-fn a_hole_under_a_running_read_is_not_mistaken_for_damage() {
-    let (store, disk) = blank();
-    commit_logged(&store, &disk, "wal/1", batch(&[(0, 0, 100), (0, 1, 100), (1, 0, 100)])).unwrap();
-    disk.remove("wal/1").unwrap();
-    let scan = store.view().unwrap().scan(RECORDS, (Bound::Unbounded, Bound::Unbounded), false, &mut |_, _| {
-        store.commit(batch(&[(0, 0, 0), (0, 1, 0)])).unwrap();
-        reclaim_all(&store);
-        true
-    });
-    assert!(matches!(scan, Err(StoreError::Disk(DiskError::NotFound { .. }))));
-    assert!(store.files.take_damaged().is_empty());
-}
-
-#[test]
-fn chunks_are_copied_if_the_log_cannot_be_linked() {
-    let (store, _) = blank();
-    let gone = LogRange { path: "wal/gone".into(), position: 0 };
-    let staged = store.stage(batch(&[(0, 0, 100)]), &mut |_| vec![Some(gone.clone())]).unwrap();
-    store.inner.commit(staged.rows).unwrap();
-    assert_eq!(store.get(RECORDS, &[0; 16]).unwrap().unwrap(), vec![101; 100]);
 }
 
 #[test]
@@ -143,20 +67,11 @@ fn power_loss_keeps_exactly_the_successful_commits() {
     let mut interrupted = 0;
     for seed in 0..100 {
         let (mut rng, model, (mut store, mut disk)) = (Rng::new(seed), MemStore::new(), blank());
-        let mut log_files = (100..).map(|number| format!("wal/{number}"));
         for _ in 0..6 {
-            disk.cut_power_after(rng.below(if seed % 2 == 0 { 60 } else { 200 }));
-            let mut log_file = log_files.next().unwrap();
+            disk.cut_power_after(rng.below(60));
             for _ in 0..rng.range(1, 6) {
                 let changes = [(); 6].map(|()| (rng.below(2), rng.below(5), rng.below(1500).saturating_sub(400)));
-                if rng.below(3) == 0 {
-                    let _without_power = disk.remove(&std::mem::replace(&mut log_file, log_files.next().unwrap()));
-                }
-                let committed = match seed % 2 * rng.below(3) {
-                    0 => store.commit(batch(&changes)),
-                    _ => commit_logged(&store, &disk, &log_file, batch(&changes)),
-                };
-                match committed {
+                match store.commit(batch(&changes)) {
                     Ok(()) => model.commit(batch(&changes)).unwrap(),
                     Err(_) => interrupted += 1,
                 }
@@ -169,7 +84,6 @@ fn power_loss_keeps_exactly_the_successful_commits() {
             assert!(contents(&store) == contents(&model), "seed {seed}");
         }
         store.commit(batch(&(0..10).map(|n| (n / 5, n % 5, 0)).collect::<Vec<_>>())).unwrap();
-        disk.remove_dir_all("wal").unwrap();
         reclaim_all(&store);
         assert!(disk.list("mq").unwrap().is_empty(), "seed {seed}: a file leaked");
     }

@@ -1,6 +1,6 @@
 //! A member's store files and snapshots in memory. This does the work of the host's store thread.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -10,8 +10,7 @@ use triune_member::testing::{GroupRows, Incoming, Outgoing, ReceiveError, StoreP
 use triune_member::{StoreList, StoredState};
 use triune_mq::testing::SegmentStore;
 use triune_storage::{
-    CHUNK_HEAD_BYTES, Disk as _, DiskError, Fate, LogRange, LsmConfig, LsmStore, MemDisk, MemStore, OpenMode,
-    OrderedStore, StateFile as _, StoreError,
+    DiskError, Fate, LsmConfig, LsmStore, MemDisk, MemStore, OrderedStore, StateFile as _, StoreError,
 };
 use triune_transport::GroupId;
 
@@ -25,8 +24,6 @@ pub(crate) struct Files {
     shared: Arc<dyn OrderedStore>,
     /// Each store has a disk of its own, so a read that began before a snapshot was installed can finish.
     stores: RefCell<BTreeMap<GroupId, (Arc<Store>, MemDisk)>>,
-    /// How many were flushed.
-    chunks: Cell<u64>,
     taken: BTreeMap<(GroupId, Position), Outgoing>,
     pub(crate) receiving: BTreeMap<GroupId, Receiving>,
     /// What the snapshots have met, for the simulation's counters.
@@ -49,7 +46,6 @@ impl Default for Files {
             first: first.0,
             shared,
             stores,
-            chunks: Cell::new(0),
             taken: BTreeMap::new(),
             receiving: BTreeMap::new(),
             seen: Vec::new(),
@@ -68,9 +64,8 @@ impl Files {
 
     pub(crate) fn commit(&self, flush: Flush) -> Request {
         for (group, batch) in flush.batches {
-            let (store, disk) = self.store(group);
-            let staged =
-                store.stage(batch, &mut |chunks| chunks.iter().map(|chunk| self.log(&disk, chunk)).collect()).unwrap();
+            let store = self.store(group).0;
+            let staged = store.stage(batch).unwrap();
             store.inner().commit(staged.rows).unwrap();
             (staged.finish)(&Ok(()));
             store.reclaim().unwrap();
@@ -147,21 +142,6 @@ impl Files {
         let blank =
             || open(Arc::new(GroupRows::open(&self.shared, group, self.list.all_tables()).unwrap()), MemDisk::new());
         self.stores.borrow_mut().entry(group).or_insert_with(blank).clone()
-    }
-
-    /// The seeds' batches are too small for the real log to lend. This one has every second chunk, and only its newest file.
-    fn log(&self, disk: &MemDisk, chunk: &[u8]) -> Option<LogRange> {
-        let count = self.chunks.replace(self.chunks.get() + 1);
-        let (body, path) =
-            (chunk.get(CHUNK_HEAD_BYTES..).filter(|_| count.is_multiple_of(2))?, format!("wal/{:08}", count / 32));
-        if disk.open(&path, OpenMode::Read).is_err() {
-            disk.remove_dir_all("wal").unwrap();
-            disk.create_dir_all("wal").unwrap();
-        }
-        let file = disk.open(&path, OpenMode::Create).unwrap();
-        let position = file.len().unwrap();
-        file.write_vectored_at(position, &[&[0; CHUNK_HEAD_BYTES], body]).and_then(|()| file.sync()).ok()?;
-        Some(LogRange { path, position })
     }
 
     fn rows(&self, group: GroupId) -> Arc<dyn OrderedStore> {

@@ -338,22 +338,6 @@ impl DiskImage {
         Ok(())
     }
 
-    /// Gives a file a second name.
-    pub(crate) fn link(&mut self, from: &str, to: &str) -> Result<(), DiskError> {
-        let inode = self.require(from)?;
-        if self.lookup(to).is_some() {
-            return Err(DiskError::Exists { path: to.into() });
-        }
-        let at = self.name_of(to)?;
-        self.change_name(NameChange::Link { at, inode });
-        Ok(())
-    }
-
-    /// The number of a file's live names.
-    pub(crate) fn link_count(&self, inode: Inode) -> usize {
-        self.live.values().flat_map(BTreeMap::values).filter(|named| **named == inode).count()
-    }
-
     /// Removes a file's name. The file stays readable through its inode.
     ///
     /// # Errors

@@ -30,8 +30,6 @@ pub(super) struct Segment {
     pub(super) file: Arc<dyn DiskFile>,
     pub(super) size: u64,
     pub(super) salt: Salt,
-    /// Whether state files may keep ranges of this segment (see `lending`).
-    pub(super) is_lent: bool,
 }
 
 /// Where an entry's record and payload lie.

@@ -20,7 +20,6 @@
 //! | torn, faulty | damaged and not proven, so never acknowledged; damaged although proven |
 //! | doubt | a damaged batch may have contained a whole write of a stream |
 //! | hard state | what a replica stores beside its entries, such as its term and vote |
-//! | lent | a segment whose bytes a state file may keep through a hard link, so that it is never reused |
 //! | reserve | a spare segment for the writes that free space on a full disk |
 //!
 //! 1. A batch is recovered whole or not at all, or it is reported as faulty.
@@ -29,14 +28,13 @@
 //! 3. A batch truncated during recovery never reappears.
 //! 4. A segment is freed only when no reader uses it and a durable batch records that no stream needs it.
 //!
-//! This file is the writer. `format` has the bytes, `recovery` reads them back, `index` finds entries, `pool` recycles
-//! files, and `lending` lets a state file keep large sections in place.
+//! This file is the writer. `format` has the bytes, `recovery` reads them back, `index` finds entries, and `pool`
+//! recycles files.
 
 mod format;
 mod index;
 #[cfg(feature = "testing")]
 mod inspect;
-mod lending;
 mod pool;
 mod reader;
 mod recovery;
@@ -55,8 +53,6 @@ use self::format::{
 use self::index::{LogIndex, Segment, Slot, StreamLog};
 #[cfg(feature = "testing")]
 pub use self::inspect::{Location, Pin, Section};
-use self::lending::Lending;
-pub use self::lending::{LENT_BYTES_MIN, LoggedSections};
 use self::pool::Pool;
 pub use self::reader::WalReader;
 use self::recovery::Replay;
@@ -131,7 +127,6 @@ struct StreamTail {
 #[derive(Debug, Default)]
 struct Shared {
     index: RwLock<LogIndex>,
-    lending: Lending,
 }
 
 impl Shared {
@@ -216,15 +211,6 @@ impl Wal {
             wal.pool = Pool::open(Arc::clone(&wal.disk), dir, &wal.config, replay.first_segment)?;
         }
 
-        // A batch that looks torn may have been synced, and damaged later. If the file has a second name, a state file
-        // may still use the intact bytes of that batch, so they must not be overwritten. Treating the segment as full
-        // makes the next batch roll.
-        if recovered.verdicts.batches_torn > 0
-            && let Some(segment) = &wal.segment
-            && segment.file.is_linked()?
-        {
-            wal.position = segment.size;
-        }
         wal.write_open_marker()?;
         wal.pool.fill_reserve()?;
         Ok((wal, recovered))
@@ -260,7 +246,7 @@ impl Wal {
         Ok(Self {
             disk,
             dir: dir.to_owned(),
-            shared: Arc::new(Shared { index: RwLock::new(index), lending: Lending::default() }),
+            shared: Arc::new(Shared { index: RwLock::new(index) }),
             pool,
             segment: end.map(|end| Arc::clone(&end.segment)),
             position: end.map_or(0, |end| end.position),
@@ -289,7 +275,7 @@ impl Wal {
         let (path, file) = self.pool.take(segment.size, may_use_reserve)?;
         file.write_at(0, bytes)?;
         let Segment { seq, size, salt, .. } = *segment;
-        let segment = Arc::new(Segment { seq, path: segment.path.clone(), file, size, salt, is_lent: false });
+        let segment = Arc::new(Segment { seq, path: segment.path.clone(), file, size, salt });
         self.publish(&path, &segment)?;
         self.shared.write().segments.insert(seq, Arc::clone(&segment));
         self.segment = Some(segment);
@@ -373,7 +359,6 @@ impl Wal {
         if self.has_unsynced_batch() {
             if let Some(segment) = &self.segment {
                 segment.file.sync().map_err(|error| poison(&mut self.poisoned, error))?;
-                self.shared.lending.set_durable_end(segment.seq, self.position);
             }
             self.durable = self.next_seq - 1;
         }
@@ -714,22 +699,14 @@ impl Wal {
             return Err(WalError::TooLarge { bytes: size, bytes_max: SEGMENT_BYTES_MAX });
         }
 
-        // A segment that may be lent is large, and always a new file.
-        let lending = &self.shared.lending;
-        let lent_bytes = self.config.lent_segment_bytes;
-        // Such a file is never reused, so it is not made for a write that must succeed on a full disk.
-        let is_lent = !may_use_reserve && lending.can_pay(lent_bytes) && self.pool.has_room_for(lent_bytes);
-        let size = if is_lent { size.max(lent_bytes) } else { size };
-        // The state files earn a credit by asking for bytes of the log. Every new segment uses some up, lent or not.
-        lending.pay(size, lent_bytes);
-        let taken = if is_lent { self.pool.make(size) } else { self.pool.take(size, may_use_reserve) };
+        let taken = self.pool.take(size, may_use_reserve);
         let (path, file) = taken.map_err(|error| poison_unless_full(&mut self.poisoned, error))?;
 
         let seq = self.last_segment + 1;
         let salt = format::segment_salt(self.config.salt, seq, self.boot);
         let header = SegmentHeader { seq, salt, size, first_batch: self.next_seq, chain: self.chain };
         let name = format!("{}/{seq:016x}.seg", self.dir);
-        let segment = Arc::new(Segment { seq, path: name, file, size, salt: Salt::new(salt), is_lent });
+        let segment = Arc::new(Segment { seq, path: name, file, size, salt: Salt::new(salt) });
         segment.file.write_at(0, &header.encode()).map_err(|error| poison_unless_full(&mut self.poisoned, error))?;
         self.write_batch(&segment, DATA_START, content, sizes)?;
         // The checkpoint is durable before the segment has its name: a named segment is never empty.
@@ -834,10 +811,6 @@ fn validate(config: &WalConfig) -> Result<(), OpenError> {
     }
     if !config.segment_bytes.is_multiple_of(format::BLOCK as u64) {
         return Err(OpenError::Config("segment_bytes must be a multiple of 512"));
-    }
-    if config.lent_segment_bytes > SEGMENT_BYTES_MAX || !config.lent_segment_bytes.is_multiple_of(format::BLOCK as u64)
-    {
-        return Err(OpenError::Config("lent_segment_bytes must be a multiple of 512, and at most 1 GiB"));
     }
     if config.batch_bytes_max > SEGMENT_BYTES_MAX {
         return Err(OpenError::Config("batch_bytes_max must be at most 1 GiB"));

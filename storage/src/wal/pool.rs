@@ -1,8 +1,7 @@
 //! The writer's unused segment files: spares for reuse, and one reserve for a full disk.
 //!
 //! The log's writer calls `take` when it begins a segment, and `give_back` with the segments that it has *freed*: those
-//! whose entries are no longer needed. The *reserve* is taken only on a full disk, for the writes that free space. A
-//! *lent* segment is never reused, because a state file (the *borrower*) may keep its bytes through a hard link.
+//! whose entries are no longer needed. The *reserve* is taken only on a full disk, for the writes that free space.
 //!
 //! ```text
 //! in use ──freed──▶ unread?   ──▶ reserve missing: wal/reserve
@@ -78,13 +77,6 @@ impl Pool {
         Ok(self.disk.open(path, OpenMode::Read)?.len()? == self.segment_bytes)
     }
 
-    /// Whether the disk has ample space for a segment of this size that will never be reused. On a nearly full disk,
-    /// only reuse keeps the log going.
-    pub(super) fn has_room_for(&self, size: u64) -> bool {
-        // `None` is a disk that does not report its size. It counts as having room.
-        self.disk.space().is_ok_and(|space| space.is_none_or(|space| space.free / 8 >= size))
-    }
-
     /// Returns a file of `size` bytes and its temporary path: a spare, a new file, or on a full disk the reserve.
     pub(super) fn take(&mut self, size: u64, may_use_reserve: bool) -> Result<(String, Arc<dyn DiskFile>), DiskError> {
         if size == self.segment_bytes
@@ -105,7 +97,7 @@ impl Pool {
     }
 
     /// Creates a new file of `size` bytes, and returns it with its temporary path.
-    pub(super) fn make(&mut self, size: u64) -> Result<(String, Arc<dyn DiskFile>), DiskError> {
+    fn make(&mut self, size: u64) -> Result<(String, Arc<dyn DiskFile>), DiskError> {
         let path = format!("{}/{SPARE}{}", self.dir, self.next_spare);
         self.next_spare += 1;
         self.allocate(&path, size).map(|file| (path, file))
@@ -160,8 +152,7 @@ impl Pool {
 
     /// Turns a freed segment into the reserve or a spare, or removes it.
     fn recycle(&mut self, segment: &Segment) -> Result<(), DiskError> {
-        // A file with a second name has a borrower's data, and a lent segment may be about to get such a name.
-        let is_reusable = segment.size == self.segment_bytes && !segment.is_lent && !segment.file.is_linked()?;
+        let is_reusable = segment.size == self.segment_bytes;
         if is_reusable && self.lacks_reserve() {
             self.disk.rename(&segment.path, &format!("{}/{RESERVE}", self.dir))?;
             self.has_reserve = true;

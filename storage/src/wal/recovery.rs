@@ -205,7 +205,6 @@ impl Replay {
             file: Arc::clone(&opened.file),
             size: header.size,
             salt: Salt::new(header.salt),
-            is_lent: false,
         });
         let bytes = read_all(&*opened.file, header.size)?;
         // A segment gets its name after its checkpoint is durable: the name proves it.

@@ -18,10 +18,6 @@ pub struct WalConfig {
     /// The size of a segment file in bytes, from 8 KiB to 1 GiB. It is allocated in advance. A batch that does not fit
     /// gets a segment of its own size. The default of 64 MiB makes the extra syncs of a new segment rare.
     pub segment_bytes: u64,
-    /// The size of a segment in bytes while state files keep most of the log in place through
-    /// [`LoggedSections`](crate::LoggedSections), at most 1 GiB. Such a segment lives as long as its data, so it should
-    /// be large. The default, 0, turns that off.
-    pub lent_segment_bytes: u64,
     /// Freed segments kept for reuse, so that the steady state allocates nothing. Default 2.
     pub spare_segments_max: usize,
     /// Keep one segment for [`Wal::append_reserved`](crate::Wal::append_reserved) on a full disk. Once it is used,
@@ -36,14 +32,7 @@ pub struct WalConfig {
 
 impl Default for WalConfig {
     fn default() -> Self {
-        Self {
-            segment_bytes: 64 << 20,
-            lent_segment_bytes: 0,
-            spare_segments_max: 2,
-            reserve: true,
-            batch_bytes_max: 256 << 20,
-            salt: 0,
-        }
+        Self { segment_bytes: 64 << 20, spare_segments_max: 2, reserve: true, batch_bytes_max: 256 << 20, salt: 0 }
     }
 }
 

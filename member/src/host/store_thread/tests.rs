@@ -138,7 +138,7 @@ fn try_install(stores: &mut StateFiles, meta: SnapshotMeta, bytes: &[u8]) -> Res
 
 fn flush(stores: &StateFiles, row: (Table, Bytes, Option<Bytes>)) {
     let batches = vec![(FIRST_GROUP, StoreBatch { ops: vec![row] })];
-    stores.commit(&Flush { file: StoreFile::First, batches, large_entries: Vec::new() }, &mut |_| Vec::new()).unwrap();
+    stores.commit(&Flush { file: StoreFile::First, batches }).unwrap();
 }
 
 fn sizes(stores: &StateFiles) -> [usize; 3] {
@@ -251,7 +251,7 @@ fn another_group_has_its_own_segments_through_imports_and_restarts() {
     let file = open_rows(&disk, &list(), layout::SHARED_STATE).unwrap();
     let mut groups = GroupStores::open(&disk, &list(), file.clone(), 3).unwrap();
     let batch = |bytes| StoreBatch { ops: vec![chunk(0, bytes)] };
-    groups.commit(&[(GroupId(1), batch(10)), (GroupId(2), batch(20))], &mut |_| Vec::new()).unwrap();
+    groups.commit(&[(GroupId(1), batch(10)), (GroupId(2), batch(20))]).unwrap();
     for bytes in [11, 12] {
         let next = groups.successor(GroupId(1)).unwrap();
         next.file.commit(batch(bytes)).unwrap();
@@ -289,7 +289,7 @@ fn groups_share_one_commit_and_on_a_full_disk_each_gets_its_own() {
     let flush = |sizes: [usize; 3]| {
         let batches =
             (1..).zip(sizes).map(|(group, bytes)| (GroupId(group), StoreBatch { ops: vec![chunk(0, bytes)] }));
-        groups.commit(&batches.collect::<Vec<_>>(), &mut |_| Vec::new())
+        groups.commit(&batches.collect::<Vec<_>>())
     };
     let sizes = || groups.iter().map(|(_, store)| store.get(RECORDS, &[0; 8]).unwrap().map_or(0, |chunk| chunk.len()));
     flush([10, 20, 100_000]).unwrap();

@@ -87,13 +87,12 @@ impl Flusher {
         self.due = None;
         self.bytes = 0;
 
-        let mut flush = Flush { file: self.file, batches: Vec::new(), large_entries: Vec::new() };
+        let mut flush = Flush { file: self.file, batches: Vec::new() };
         for id in std::mem::take(&mut self.dirty) {
             let Some(group) = groups.get_mut(&id) else { continue };
             if let Some(rows) = group.take_rows() {
                 flush.batches.push((id, rows));
             }
-            flush.large_entries.extend(group.flush.large_entries.drain(..).map(|entry| (id, entry)));
         }
         if flush.batches.is_empty() {
             // Nothing is left to write. The groups of a refused flush may have moved away since, and without a retry

@@ -19,7 +19,6 @@ mod spread;
 mod storage;
 mod tiered;
 mod transactions;
-mod write_once;
 
 use std::io::{Read as _, Write as _};
 use std::process::{Command, Stdio};

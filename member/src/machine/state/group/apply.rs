@@ -68,7 +68,7 @@ impl Group {
                 continue;
             }
             assert_eq!(position.index, self.mark.position.index.next(), "entries are applied without a gap");
-            self.flush.on_applied(&entry);
+            self.flush.applied_bytes += entry.payload_bytes();
             self.apply(turn, entry)?;
             if self.is_mid_entry() {
                 if entries.len() > 0 {

@@ -10,8 +10,8 @@
 //!    does not fit can be fixed by deleting.
 //! 4. No rows leave while a snapshot is being installed. They would overwrite the new state.
 
-use triune_consensus::{Entry, Index, SnapshotMark, SnapshotOp};
-use triune_storage::{LENT_BYTES_MIN, StoreBatch};
+use triune_consensus::{Index, SnapshotMark, SnapshotOp};
+use triune_storage::StoreBatch;
 
 use super::Group;
 use crate::api::{Fatal, Output};
@@ -27,8 +27,6 @@ pub(crate) struct FlushState {
     pub(crate) requested: Option<Urgency>,
     /// The bytes of the entries applied since the `Flusher` last took a request.
     pub(crate) applied_bytes: usize,
-    /// The entries with large sections since the last flush. The flush can link to those in the log instead of copying.
-    pub(crate) large_entries: Vec<Entry>,
     /// The index of the last durable flush.
     pub(crate) durable: Index,
     /// The index of the flush in flight.
@@ -62,15 +60,6 @@ impl FlushState {
     pub(super) fn check_invariants(&self, applied: Index) {
         let flushing = self.in_flight.unwrap_or(self.durable);
         assert!(self.durable.max(flushing) <= applied, "rows are ahead of the entries that were applied");
-    }
-
-    pub(super) fn on_applied(&mut self, entry: &Entry) {
-        self.applied_bytes += entry.payload_bytes();
-        // After a refused flush, large entries are not collected. The disk may stay full for long, and they would pile
-        // up in memory.
-        if self.refused.is_none() && entry.sections.iter().any(|section| section.len() >= LENT_BYTES_MIN) {
-            self.large_entries.push(entry.clone());
-        }
     }
 
     /// Requests a flush. Of several requests, the most urgent counts.

@@ -155,7 +155,7 @@ impl Recorder {
 
     /// Returns the groups if the cluster has data groups. Without them, the member's own status covers all groups.
     async fn placed_groups(&self) -> Option<Groups> {
-        let has_data_groups = self.bridge.topology().borrow().placement.is_used();
+        let has_data_groups = self.bridge.topology().borrow().placement.has_data_groups();
         if has_data_groups { self.groups().await.ok() } else { None }
     }
 

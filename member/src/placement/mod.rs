@@ -51,8 +51,8 @@ pub struct Placement {
 
 impl Placement {
     /// Whether the cluster has data groups. Without them, every group has the voters of group 0.
-    pub fn is_used(&self) -> bool {
-        !self.rows.is_empty()
+    pub fn has_data_groups(&self) -> bool {
+        self.data_groups() > 0
     }
 
     /// Lists the rows of the data groups.

@@ -66,7 +66,7 @@ pub fn reserve(first: &dyn OrderedStore, data_groups: impl Iterator<Item = Group
 pub fn place(first: &dyn OrderedStore, founders: &[NodeId], groups: u32) -> Result<Placement, StateError> {
     let reserved = System::read(&*first.view()?)?.placement;
     let mut table = Placement::default();
-    if reserved.is_used() {
+    if reserved.has_data_groups() {
         for group in (1..groups).map(GroupId).chain(reserved.data_rows().map(|(group, _)| group)) {
             let shares = (0..).map(|position| Share { position, founders: founders.len() });
             let disks = founders.iter().zip(shares).filter(|(_, share)| share.has(group)).map(|(disk, _)| disk.0);

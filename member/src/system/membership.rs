@@ -95,7 +95,7 @@ impl System {
             return Err(Refusal::MemberExists);
         }
 
-        if self.placement.is_used() {
+        if self.placement.has_data_groups() {
             if add.learner {
                 let text = "a cluster with data groups chooses its voters itself; do not add the member as a learner";
                 return Err(Refusal::Invalid(text.into()));
@@ -221,7 +221,7 @@ impl System {
                 }
             }
             // Only the planner asks for this. If the table has changed since, it plans again.
-            Intent::Demote if !record.learner && !record.is_changing() && self.placement.is_used() => {}
+            Intent::Demote if !record.learner && !record.is_changing() && self.placement.has_data_groups() => {}
             Intent::Demote | Intent::None => return Ok(true),
         }
         self.put_member(MemberRecord { intent: op.intent, ..record });

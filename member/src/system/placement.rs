@@ -86,7 +86,7 @@ impl System {
             }
             rows.push((GroupId(group), Row::founded_by(disks)));
         }
-        if !rows.is_empty() && !self.placement.is_used() {
+        if !rows.is_empty() && !self.placement.has_data_groups() {
             // The new rows of the global groups copy the voters of group 0. Without rows, those groups change their
             // voters before group 0 does, so the copy would be wrong during a change.
             if self.members.values().any(|record| record.is_changing()) {

@@ -176,7 +176,7 @@ impl KafkaApi {
         let topology = topology.borrow();
         let voters = topology.members.iter().filter(|member| !member.learner).count();
         // The placement table is used once data groups exist. New topics then go to those.
-        let replicas = if topology.placement.is_used() { voters.min(DATA_VOTERS) } else { voters };
+        let replicas = if topology.placement.has_data_groups() { voters.min(DATA_VOTERS) } else { voters };
         replicas / 2 + 1
     }
 

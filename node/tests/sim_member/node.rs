@@ -286,7 +286,7 @@ impl Node {
             self.full,
             self.answered_at,
             others.join("\n  "),
-            self.member.as_ref().map(Member::placement).filter(|table| table.is_used())
+            self.member.as_ref().map(Member::placement).filter(|table| table.has_data_groups())
         )
     }
 

@@ -92,7 +92,8 @@ impl Check {
 /// most five members vote in the main log, and the others stay learners there. Such a member is complete unless it is
 /// about to vote there, or its disk has yet to replace a lost one.
 fn is_full_member(Topology { node, members, placement, .. }: &Topology) -> bool {
-    placement.is_used() && members.iter().any(|record| record.node() == *node && record.learner && !record.promote)
+    placement.has_data_groups()
+        && members.iter().any(|record| record.node() == *node && record.learner && !record.promote)
 }
 
 /// Runs `checks`. The result of each is listed if one fails or the request has the parameter `verbose`.

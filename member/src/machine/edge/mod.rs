@@ -174,7 +174,7 @@ impl Edge {
             ToEdge::Progress(progress) => {
                 // The state machine rebuilds the member table whenever any system table changes, also the placement.
                 let is_rebuilt = !Arc::ptr_eq(&progress.members, &self.state.members);
-                self.table_changed |= is_rebuilt && progress.placement.is_used();
+                self.table_changed |= is_rebuilt && progress.placement.has_data_groups();
                 self.state = progress;
             }
             ToEdge::ShortGroups(levels) => self.short_groups = levels,
@@ -241,7 +241,7 @@ impl Edge {
 
     pub(super) fn next_deadline(&self) -> Option<Nanos> {
         // Only a cluster with data groups gossips. If no time is set yet, `Nanos::ZERO` asks for a turn at once.
-        let repeat_at = self.state.placement.is_used().then(|| self.gossip.repeat_at.unwrap_or(Nanos::ZERO));
+        let repeat_at = self.state.placement.has_data_groups().then(|| self.gossip.repeat_at.unwrap_or(Nanos::ZERO));
         [self.tick_at, self.duties.next_deadline(), repeat_at].into_iter().flatten().min()
     }
 

@@ -106,7 +106,7 @@ impl Edge {
         }
 
         // `waiting` gets the steps that the other groups are not ready for, as far as the local replicas show.
-        let has_placement_table = self.state.placement.is_used();
+        let has_placement_table = self.state.placement.has_data_groups();
         let seems_done = |step: &ConfigStep| {
             if has_placement_table {
                 !self.is_member_still_needed(step)

@@ -172,7 +172,7 @@ impl State {
         }
 
         self.review_hosting(turn);
-        if self.groups.len() > 1 || self.system().tables.placement.is_used() {
+        if self.groups.len() > 1 || self.system().tables.placement.has_data_groups() {
             self.coordinate(turn);
         }
         for id in [FIRST_GROUP].into_iter().chain(std::mem::take(&mut self.touched)) {

@@ -86,7 +86,7 @@ impl State {
             self.fail(if message == Forward::Removed { Fatal::Removed } else { Fatal::Replaced });
         }
 
-        if table.is_used() {
+        if table.has_data_groups() {
             self.run_all(turn, |group, turn| group.set_row(turn, table.rows.get(&group.id)));
         }
         let goal = Arc::new(goal_of_groups(&self.roster.members, &config));

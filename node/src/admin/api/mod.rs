@@ -88,7 +88,7 @@ impl AdminApi {
         let other_ip = self.addr.map(|addr| addr.ip()).filter(|ip| !ip.is_unspecified() && *ip != local.ip());
         Location {
             cluster_id: format!("{:016x}", topology.cluster_id),
-            has_data_groups: topology.placement.is_used(),
+            has_data_groups: topology.placement.has_data_groups(),
             is_admin_port,
             admin_port: self.addr.map(|addr| addr.port()),
             admin_ip: other_ip,

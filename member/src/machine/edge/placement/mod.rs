@@ -33,7 +33,7 @@ impl Edge {
     /// Runs at the end of each turn, and does nothing in a cluster without data groups.
     pub(crate) fn follow_placement(&mut self, turn: &mut Turn<'_>) {
         let now = turn.now;
-        let is_due = self.state.placement.is_used() && self.gossip.repeat_at.is_none_or(|at| at <= now);
+        let is_due = self.state.placement.has_data_groups() && self.gossip.repeat_at.is_none_or(|at| at <= now);
         if is_due || self.gossip.is_urgent {
             self.send_gossip(turn, is_due);
         }
@@ -164,7 +164,7 @@ impl Edge {
         let groups: Vec<_> = without_row.map(describe_rowless).chain(rows.map(describe_row)).collect();
 
         let are_voters_changing = self.state.members.iter().any(MemberRecord::is_changing)
-            || (table.is_used() && overview.next_vote().is_some());
+            || (table.has_data_groups() && overview.next_vote().is_some());
         let is_balanced =
             !are_voters_changing && groups.iter().all(|group| group.target.is_none() && group.wait.is_none());
         PlacementStatus { groups, pace: table.pace, is_balanced }

@@ -109,7 +109,7 @@ impl Overview<'_> {
                 return Ok(Change::Move(Targets(vec![self.target((group, disks))])));
             }
             Some(count) => format!("group {group} needs {count} different members that run and are not being removed"),
-            None if !self.table.is_used() => {
+            None if !self.table.has_data_groups() => {
                 "groups move only in a cluster with data groups; see `triune group add`".into()
             }
             None if group == FIRST_GROUP => "group 0 cannot be moved; the cluster chooses its voters".into(),

@@ -289,7 +289,7 @@ impl Order {
     /// Returns the groups without a row to hand over now, each with its new leader.
     fn balancing_transfers(&self, led: &[GroupId]) -> Vec<(GroupId, NodeId)> {
         let Reconciler { default_goal, table, in_flight, draining, .. } = &self.placement;
-        if table.is_used() {
+        if table.has_data_groups() {
             return Vec::new();
         }
         // A member's *load* is the number of groups that it leads.

@@ -76,7 +76,7 @@ impl Hosting {
     /// Takes the table that group 0 has at `index`. Returns whether it is new, and so needs a flush.
     pub(crate) fn on_table(&mut self, index: Index, table: &Arc<Placement>) -> bool {
         let last = self.applied.back().map(|(_, last)| last).or(self.durable.as_ref());
-        let is_new = table.is_used() && last.is_none_or(|last| !Arc::ptr_eq(last, table));
+        let is_new = table.has_data_groups() && last.is_none_or(|last| !Arc::ptr_eq(last, table));
         if is_new {
             self.applied.push_back((index, Arc::clone(table)));
         }

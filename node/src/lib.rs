@@ -31,6 +31,7 @@ mod run;
 mod shell;
 #[cfg(feature = "all-stores")]
 mod sources;
+mod stderr;
 mod stores;
 #[cfg(feature = "testing")]
 pub mod testing;

@@ -40,12 +40,10 @@ pub(super) async fn run_member(
         PeerTransport::Tcp => Box::new(TcpNetwork { listen, security, inbound_max }),
         PeerTransport::Grpc => Box::new(GrpcNetwork { listen, security, inbound_max }),
     };
-    // Progress bars for joining and for stopping. They are drawn only with `shows_progress`.
-    let bars = phases::show(Arc::clone(host.bridge()), Arc::clone(host.metrics()), stop.clone());
-    tokio::select! {
-        end = host.run(&*network, stop, ready) => end,
-        never = bars, if shows_progress => match never {},
-    }
+    let bridge = Arc::clone(host.bridge());
+    let metrics = Arc::clone(host.metrics());
+    let running = host.run(&*network, stop.clone(), ready);
+    if shows_progress { phases::show_during(bridge, metrics, stop, running).await } else { running.await }
 }
 
 /// Locks the data directory, adds the stores and opens the client ports. The caller chooses the network.

@@ -18,6 +18,7 @@ use super::open_files::OpenFiles;
 use super::start::{fail, on_signals};
 use super::{dev_dirs, dev_examples, logs, settings};
 use crate::config::{Dev, Resolved, Throwaway};
+use crate::stderr;
 
 /// The delay before a failed member is restarted. It doubles with each failure.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -95,6 +96,7 @@ pub(crate) fn run(dev: Dev) -> ExitCode {
     for thread in threads {
         let _panicked = thread.join();
     }
+    stderr::flush();
     code
 }
 

@@ -6,6 +6,7 @@ use triune_listener::tls::ClientAuth;
 
 use crate::config::{Dev, Listener, Resolved, Throwaway};
 use crate::shell::shell_quote;
+use crate::stderr;
 
 /// Prints a command to try for each store and one for a transaction, with the addresses of `member`.
 pub(super) fn print(dev: &Dev, member: &Resolved) {
@@ -26,8 +27,10 @@ pub(super) fn print(dev: &Dev, member: &Resolved) {
     ];
     // The console reads all three stores, so it is only built with all of them.
     if let Some(addr) = advertised(Listener::Admin).filter(|_| cfg!(feature = "all-stores")) {
-        eprintln!("The console is at {}://{addr}/", if scheme.is_empty() { "http" } else { "https" });
+        stderr::print(format!("The console is at {}://{addr}/\n", if scheme.is_empty() { "http" } else { "https" }));
     }
+    // The commands come last on a terminal.
+    stderr::flush();
     let mut stdout = std::io::stdout().lock();
     let heading = if stdout.is_terminal() { "Triune is ready. Try these in another terminal:\n" } else { "" };
     let text: String = lines.into_iter().flatten().collect();

@@ -11,16 +11,17 @@ use triune_member::host::member_name;
 use triune_transport::NodeId;
 
 use crate::config::{LogFormat, Origin, Resolved, variables};
-use crate::progress;
+use crate::stderr;
 
 /// Starts logging.
 ///
 /// # Errors
-/// When the level does not parse.
+/// When the level does not parse, or the thread that writes the log cannot start.
 pub(super) fn init(config: &Resolved) -> anyhow::Result<()> {
     let node = &config.node;
     let targets = Targets::from_str(&node.log_level)
         .map_err(|error| anyhow::anyhow!("node.log_level = {:?}: {error}", node.log_level))?;
+    stderr::start()?;
     let lines = fmt::layer().with_writer(|| Stderr).with_thread_names(true).with_target(false);
     let layer = match node.log {
         LogFormat::Text => lines.with_ansi(io::stderr().is_terminal()).boxed(),
@@ -40,13 +41,12 @@ pub(super) fn init(config: &Resolved) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Writes the log above any progress bars, with member names for disk IDs. Each write gets one whole event.
+/// Queues the log for standard error, with member names for disk IDs. Each write gets one whole event.
 struct Stderr;
 
 impl Write for Stderr {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
-        let named = with_names(&String::from_utf8_lossy(event), member_name);
-        progress::above(|| io::stderr().write_all(named.as_bytes()))?;
+        stderr::print(with_names(&String::from_utf8_lossy(event), member_name));
         Ok(event.len())
     }
 

@@ -5,17 +5,47 @@ use std::convert::Infallible;
 use std::future::pending;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::thread;
 use std::time::Duration;
 
-use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::runtime::Builder;
+use tokio::sync::{oneshot, watch};
+use tokio::time::{sleep, timeout};
 use triune_member::Bridge;
 use triune_member::host::Metrics;
 
 use crate::progress::{self, Unit};
 
+/// Draws the bars while `running` runs, and erases them before it returns.
+///
+/// They have a thread of their own, because drawing blocks while the terminal is paused.
+pub(super) async fn show_during<T>(
+    bridge: Arc<Bridge>,
+    metrics: Arc<Metrics>,
+    stop: watch::Receiver<bool>,
+    running: impl Future<Output = T>,
+) -> T {
+    let (finish, finished) = oneshot::channel::<()>();
+    let (report_erased, erased) = oneshot::channel::<()>();
+    let draw = move || {
+        let Ok(runtime) = Builder::new_current_thread().enable_time().build() else { return };
+        runtime.block_on(async {
+            tokio::select! {
+                never = show(bridge, metrics, stop) => match never {},
+                _ = finished => {}
+            }
+        });
+        drop(report_erased);
+    };
+    let _runs_without_bars = thread::Builder::new().name("progress".into()).spawn(draw);
+    let result = running.await;
+    drop(finish);
+    let _terminal_is_paused = timeout(ERASE_TIMEOUT, erased).await;
+    result
+}
+
 /// Draws the bars until it is dropped.
-pub(super) async fn show(bridge: Arc<Bridge>, metrics: Arc<Metrics>, mut stop: watch::Receiver<bool>) -> Infallible {
+async fn show(bridge: Arc<Bridge>, metrics: Arc<Metrics>, mut stop: watch::Receiver<bool>) -> Infallible {
     let until_stopped = async {
         joining(&bridge, &metrics).await;
         pending().await
@@ -69,3 +99,4 @@ async fn draining(bridge: &Bridge) -> Infallible {
 }
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const ERASE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -10,7 +10,7 @@ use super::assembly::run_member;
 use super::open_files::OpenFiles;
 use super::{dev_dirs, logs, settings};
 use crate::config::{Port, Resolved};
-use crate::progress;
+use crate::{progress, stderr};
 
 /// The exit code after a bug in Triune: `EX_SOFTWARE` of sysexits.
 pub(super) const EXIT_PANICKED: u8 = 70;
@@ -34,12 +34,12 @@ pub(crate) fn run(config: Resolved) -> ExitCode {
     };
 
     let end = runtime.block_on(run_until_end(&config, files));
-    match &end {
+    let code = match &end {
         End::Stopped => ExitCode::SUCCESS,
         End::Removed => {
             let name = &config.node.name;
             let dir = config.node.data_dir.display();
-            eprintln!("triune: {name} was removed from its cluster and has stopped; you can delete {dir}");
+            stderr::print(format!("triune: {name} was removed from its cluster and has stopped; you can delete {dir}\n"));
             ExitCode::SUCCESS
         }
         End::NotAMember(_) => fail(&end.into()),
@@ -52,7 +52,9 @@ pub(crate) fn run(config: Resolved) -> ExitCode {
             tracing::error!("{end}");
             ExitCode::from(EXIT_PANICKED)
         }
-    }
+    };
+    stderr::flush();
+    code
 }
 
 /// Runs the member. If its data can no longer be used, moves that aside and starts again with an empty directory.
@@ -123,6 +125,7 @@ pub(crate) fn on_signals() -> std::io::Result<watch::Receiver<bool>> {
 
 /// Prints the error with its causes and returns the exit code.
 pub(crate) fn fail(error: &anyhow::Error) -> ExitCode {
-    eprintln!("triune: {error:#}");
+    stderr::print(format!("triune: {error:#}\n"));
+    stderr::flush();
     ExitCode::FAILURE
 }

@@ -184,6 +184,12 @@ impl Cluster {
         fs::read(self.log(at)).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default()
     }
 
+    /// Waits until a member has logged `text`. A thread of its own writes the log, so a line can follow its effect.
+    #[track_caller]
+    pub fn await_log(&self, at: usize, text: &str) {
+        until(&format!("m{at} logs {text:?}"), || self.log_text(at).contains(text).then_some(()));
+    }
+
     /// `host:port` for etcd clients, of every member.
     pub fn endpoints(&self) -> Vec<String> {
         self.members.iter().map(|member| format!("127.0.0.1:{}", member.client_port)).collect()

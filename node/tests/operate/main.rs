@@ -35,6 +35,7 @@ mod one_commit;
 mod open_files;
 #[path = "../../../txn/tests/postgres/server.rs"]
 mod postgres;
+mod probes;
 mod ranges;
 mod read_through;
 mod redis;

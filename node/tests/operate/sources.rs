@@ -113,8 +113,8 @@ fn a_transaction_that_can_never_apply_is_rejected_whole_but_still_invalidates() 
     ] {
         assert!(metrics.contains(series), "{series}");
     }
-    let log = cluster.log_text(0);
-    assert!(log.contains("rejected a transaction") && log.contains("WRONGTYPE"), "{log}");
+    cluster.await_log(0, "rejected a transaction");
+    cluster.await_log(0, "WRONGTYPE");
 }
 
 #[test]
@@ -173,7 +173,7 @@ fn a_source_waits_for_its_database_and_repeats_nothing_after_a_failover() {
     standby.sql("SELECT triune.allow('reader', 'source')");
     push(&standby, "c");
     assert_eq!(redis.call(&format!("{WAIT};LRANGE list 0 -1")), "+OK *3 $1 a $1 b $1 c");
-    assert!(cluster.log_text(0).contains("the database went back"));
+    cluster.await_log(0, "the database went back");
 }
 
 #[test]
@@ -234,7 +234,7 @@ fn a_second_or_restored_cluster_stops_and_says_why_until_it_is_resumed() {
         let reply = connect(cluster, 0).call(WAIT);
         assert!(reply.starts_with("-ERR the source shop has stopped") && reply.contains(reason), "{reply}");
         assert!(list(cluster, 0).starts_with("shop stopped") && list(cluster, 0).contains(reason));
-        assert!(cluster.log_text(0).contains(reason));
+        cluster.await_log(0, reason);
     }
 
     push(&postgres, "after");

@@ -59,8 +59,9 @@ fn without_credentials_no_call_and_no_page_shows_anything() {
         }
         assert_eq!(root.run("Auth/AuthDisable", ()).await.unwrap_err().code(), Code::FailedPrecondition);
         assert_eq!(app.run("Maintenance/Snapshot", ()).await.unwrap_err().code(), Code::PermissionDenied);
+        cluster.await_log(0, "login failed");
         let log = cluster.log_text(0);
-        assert!(log.contains("login failed") && !log.contains("-secret") && !log.contains(&root.token), "{log}");
+        assert!(!log.contains("-secret") && !log.contains(&root.token), "{log}");
     });
 }
 

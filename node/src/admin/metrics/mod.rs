@@ -31,6 +31,7 @@ use triune_member::api::{AlarmKind, Header, Status};
 use triune_member::host::{Host, Metrics};
 
 use self::peers::PeerMetrics;
+use crate::stderr;
 
 /// Everything that a scrape reads.
 #[derive(Clone)]
@@ -88,6 +89,7 @@ impl Exporter {
         page.counter("triune_login_failures", "Failed logins on all ports", self.logins.failures());
         limits::export(&mut page, &limits::usage(bridge, member.map(|(_, status)| &**status)));
         export_tls(&mut page, &self.certificates);
+        page.counter("triune_log_lines_dropped", "Log lines that standard error did not take", stderr::dropped_lines());
         process::export(&mut page);
         page.encode()
     }

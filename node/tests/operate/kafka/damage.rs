@@ -63,8 +63,8 @@ fn the_scrub_repairs_one_batch_that_is_damaged_on_all_members() {
     for member in 0..3 {
         await_metric(&cluster, member, "triune_mq_chunks_repaired_total", 1.0);
         await_metric(&cluster, member, "triune_mq_damaged_chunks", 0.0);
-        assert!(cluster.log_text(member).contains("records are damaged"));
-        assert!(cluster.log_text(member).contains(r#"topic="t" partition=0 end_offset="#));
+        cluster.await_log(member, "records are damaged");
+        cluster.await_log(member, r#"topic="t" partition=0 end_offset="#);
         assert!(read(&mut connect(&cluster, member), "t", values.len()) == values, "member {member}");
     }
 }

@@ -91,7 +91,7 @@ async fn a_plain_port_closes_the_connection_of_a_tls_client() {
         let error = Ca::new("ours").connect(addr, None, &[]).handshake().unwrap_err();
         assert_ne!(error.kind(), ErrorKind::WouldBlock, "{addr}");
     }
-    assert_contains(cluster.log_text(0), "the other end uses TLS");
+    cluster.await_log(0, "the other end uses TLS");
 }
 
 #[tokio::test]

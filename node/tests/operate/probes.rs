@@ -1,0 +1,37 @@
+//! A member whose surroundings misbehave keeps serving, and its probes say what is true.
+
+use std::fs::{self, File};
+use std::io::{BufRead as _, BufReader};
+use std::process::Command;
+
+use crate::harness::{Cluster, Server, output, until};
+use crate::monitoring::{metric, page};
+use crate::redis::Redis;
+use crate::runtime;
+
+#[test]
+fn a_log_that_nobody_reads_stops_neither_the_ports_nor_the_shutdown() {
+    let mut cluster = Cluster::prepare_sized(Server::Triune { disk: "real" }, 1);
+    let log = cluster.dir().join("m0.log");
+    output(Command::new("mkfifo").arg(&log)).unwrap();
+    let pipe = File::options().read(true).write(true).open(&log).unwrap();
+    cluster.launch(0);
+    // After a failure the harness reads the log, which would never end.
+    fs::remove_file(&log).unwrap();
+    cluster.await_ready(0);
+
+    let addr = &cluster.redis_addrs()[0];
+    let admin = &cluster.admin_addrs()[0];
+    let flood = "EVAL \"for _ = 1, 2500 do redis.log(redis.LOG_WARNING, string.rep('x', 1000)) end return 1\" 0";
+    assert_eq!(Redis::connect(addr).call(flood), ":1");
+    assert_eq!(Redis::connect(addr).call("SET k v"), "+OK");
+    assert_eq!(runtime().block_on(page(admin, "/readyz")).0, 200);
+    let dropped = runtime().block_on(metric(admin, "triune_log_lines_dropped_total")).unwrap();
+    assert!(dropped > 0.0);
+
+    let mut lines = BufReader::new(&pipe).lines();
+    assert!(lines.any(|line| line.unwrap().contains("dropped log lines")));
+    assert_eq!(Redis::connect(addr).call(flood), ":1");
+    cluster.terminate(0);
+    assert!(until("the member exits", || cluster.exited(0)).success());
+}

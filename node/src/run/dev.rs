@@ -4,18 +4,21 @@
 //! dropped without another write and restarted from its disk, while the others keep serving.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
+use std::io::{self, IsTerminal as _};
 use std::process::ExitCode;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use triune_member::host::{End, retire};
 use triune_transport::ClusterId;
 
 use super::assembly::run_member;
 use super::open_files::OpenFiles;
-use super::start::{fail, on_signals};
+use super::start::{fail, ignore_hangups, on_signals};
 use super::{dev_dirs, dev_examples, logs, settings};
 use crate::config::{Dev, Resolved, Throwaway};
 use crate::stderr;
@@ -50,7 +53,7 @@ pub(crate) fn run(dev: Dev) -> ExitCode {
         Ok(signals) => signals,
         Err(error) => return fail(&error.into()),
     };
-    let signalled = match signals.block_on(async { on_signals() }) {
+    let mut signalled = match signals.block_on(async { ignore_hangups().and_then(|()| on_signals()) }) {
         Ok(signalled) => signalled,
         Err(error) => return fail(&error.into()),
     };
@@ -65,12 +68,14 @@ pub(crate) fn run(dev: Dev) -> ExitCode {
         return fail(&error.context(format!("cannot create certificates in {}", dev.root)));
     }
 
-    // All members stop on a signal, and also if one of them cannot start.
+    // All members stop on a signal or with the terminal, and also if one of them cannot start.
     let (stop_all, stop) = watch::channel(false);
     let stop_on_signal = stop_all.clone();
-    let mut signal = signalled;
     signals.spawn(async move {
-        let _ever = signal.wait_for(|stop| *stop).await;
+        tokio::select! {
+            _ = signalled.wait_for(|stop| *stop) => {}
+            () = terminal_closed() => {}
+        }
         stop_on_signal.send_replace(true);
     });
 
@@ -98,6 +103,22 @@ pub(crate) fn run(dev: Dev) -> ExitCode {
     }
     stderr::flush();
     code
+}
+
+/// Returns when the terminal that shows the log has been closed. A trial cluster that outlived it would keep its ports
+/// unnoticed. Without a terminal, it never returns.
+async fn terminal_closed() {
+    let has_terminal = || io::stderr().is_terminal();
+    if has_terminal()
+        && let Ok(mut hangup) = signal(SignalKind::hangup())
+    {
+        while hangup.recv().await.is_some() {
+            if !has_terminal() {
+                return;
+            }
+        }
+    }
+    pending().await
 }
 
 /// Handles the members' reports until all have stopped.

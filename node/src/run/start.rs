@@ -59,7 +59,7 @@ pub(crate) fn run(config: Resolved) -> ExitCode {
 
 /// Runs the member. If its data can no longer be used, moves that aside and starts again with an empty directory.
 async fn run_until_end(config: &Resolved, files: OpenFiles) -> End {
-    let stop = match on_signals() {
+    let stop = match ignore_hangups().and_then(|()| on_signals()) {
         Ok(stop) => stop,
         Err(error) => return End::Refused(error.into()),
     };
@@ -121,6 +121,20 @@ pub(crate) fn on_signals() -> std::io::Result<watch::Receiver<bool>> {
         }
     });
     Ok(stop)
+}
+
+/// Keeps SIGHUP from ending the process. Tools that rotate logs or renew certificates send it, and so does a closed terminal.
+///
+/// # Errors
+/// If the signal handler cannot be installed.
+pub(super) fn ignore_hangups() -> std::io::Result<()> {
+    let mut hangup = signal(SignalKind::hangup())?;
+    tokio::spawn(async move {
+        while hangup.recv().await.is_some() {
+            tracing::info!("ignoring SIGHUP; certificates are reloaded when they change, and other settings at a restart");
+        }
+    });
+    Ok(())
 }
 
 /// Prints the error with its causes and returns the exit code.

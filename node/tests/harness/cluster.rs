@@ -162,6 +162,11 @@ impl Cluster {
         self.signal(at, Signal::TERM);
     }
 
+    /// SIGHUP.
+    pub fn hang_up(&self, at: usize) {
+        self.signal(at, Signal::HUP);
+    }
+
     /// The exit status of a member, if it has exited.
     pub fn exited(&mut self, at: usize) -> Option<ExitStatus> {
         let status = self.members[at].child.as_mut()?.try_wait().expect("our own child can be awaited")?;

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use crate::harness::{Cluster, Server, output, until};
 use crate::monitoring::{metric, page};
-use crate::redis::Redis;
+use crate::redis::{Redis, one_member};
 use crate::runtime;
 
 #[test]
@@ -34,4 +34,16 @@ fn a_log_that_nobody_reads_stops_neither_the_ports_nor_the_shutdown() {
     assert_eq!(Redis::connect(addr).call(flood), ":1");
     cluster.terminate(0);
     assert!(until("the member exits", || cluster.exited(0)).success());
+}
+
+#[test]
+fn sighup_does_not_end_a_member() {
+    let (mut cluster, addr) = one_member(&[]);
+    cluster.await_ready(0);
+    cluster.hang_up(0);
+    until("the signal has arrived", || {
+        cluster.check_running();
+        cluster.log_text(0).contains("ignoring SIGHUP").then_some(())
+    });
+    assert_eq!(Redis::connect(&addr).call("SET k v"), "+OK");
 }

@@ -234,7 +234,8 @@ fn check_named(key: &[u8]) -> Result<(), &'static str> {
             Err("rights in the queue apply to whole topics: use .triune/mq/<topic>, or a prefix")
         }
         (b"cache" | b"channel" | b"mq" | b"group" | b"transaction" | b"acl" | b"cursor", Some(_)) => Ok(()),
-        _ => Err("expected cache/, channel/, mq/, group/, transaction/, acl/ or cursor/ after .triune/"),
+        (b"scripts", Some(b"run")) => Ok(()),
+        _ => Err("expected cache/, channel/, mq/, group/, transaction/, acl/, cursor/ or scripts/run after .triune/"),
     }
 }
 
@@ -244,10 +245,10 @@ mod tests {
 
     #[test]
     fn a_permission_that_no_store_understands_is_rejected() {
-        for key in [".triune/topic/t", ".triune/cache/8/k", ".triune/mq/t/0", ".triune/mq"] {
+        for key in [".triune/topic/t", ".triune/cache/8/k", ".triune/mq/t/0", ".triune/mq", ".triune/scripts/all"] {
             assert!(check_named(key.as_bytes()).is_err(), "{key}");
         }
-        for key in ["plain", ".triune/cache/*/k", ".triune/mq/t", ".triune/cursor/"] {
+        for key in ["plain", ".triune/cache/*/k", ".triune/mq/t", ".triune/cursor/", ".triune/scripts/run"] {
             assert_eq!(check_named(key.as_bytes()), Ok(()), "{key}");
         }
     }

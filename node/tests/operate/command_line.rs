@@ -82,7 +82,7 @@ fn an_added_user_can_run_the_books_transaction_and_nothing_else() {
         redis
     };
 
-    let added = root("user add anna --prefix order --cache jobs").unwrap();
+    let added = root("user add anna --prefix order --cache jobs --scripts").unwrap();
     let password = added.split_once("password: ").unwrap().1.trim();
     let mut anna = log_in("anna", password);
     let reply = anna.call(TRANSACTION);
@@ -101,6 +101,8 @@ fn an_added_user_can_run_the_books_transaction_and_nothing_else() {
     let mut ben = log_in("ben", "secret");
     assert_eq!(ben.call("KV.GET order/42;GET order:42"), "$4 paid $4 paid");
     assert!(ben.call("KV.PUT order/42 lost").starts_with("-NOPERM"));
+    assert!(ben.call("EVAL_RO \"return 1\" 0").starts_with("-NOPERM"));
+    assert_eq!(anna.call("EVAL_RO \"return 1\" 0"), ":1");
     let reset = shell(&cluster, "triune consumer-group reset g orders --to 0 --user ben:secret").unwrap_err();
     assert!(reset.contains("GROUP_AUTHORIZATION_FAILED"), "{reset}");
 
@@ -109,6 +111,7 @@ fn an_added_user_can_run_the_books_transaction_and_nothing_else() {
     for (user, access, kind, name) in [
         ("anna", "readwrite", "topic", "order*"),
         ("anna", "readwrite", "cache", "jobs"),
+        ("anna", "read", "scripts", "run"),
         ("ben", "read", "kv", "*"),
         ("cleo", "readwrite", "cache", r"a/\[*"),
     ] {

@@ -44,6 +44,8 @@ pub struct Grant<'a> {
 }
 
 /// [`Rules`] with their grants, on the way to the member that runs a script. The default allows nothing.
+///
+/// The right to run scripts is left out, because a script cannot start another.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct PackedRules {
     #[prost(string, tag = "1")]
@@ -65,12 +67,17 @@ impl PackedRules {
 }
 
 impl Rules {
-    /// Adds a pattern on which all commands are allowed, except those for operators and those that reach beyond the
-    /// keys or channels they name.
+    /// Adds a pattern on which all commands are allowed, except scripts, those for operators, and those that reach
+    /// beyond the keys or channels they name.
     pub fn grant(&mut self, Grant { pattern, channels, read, write }: Grant<'_>) {
         let selector = self.granted.get_or_insert_with(Selector::for_roles);
         let patterns = if channels { &mut selector.channels } else { &mut selector.keys };
         patterns.add(pattern, Rights { read, write });
+    }
+
+    /// Allows running scripts and functions on the patterns of [`Self::grant`].
+    pub fn grant_scripts(&mut self) {
+        self.granted.get_or_insert_with(Selector::for_roles).grant_scripts();
     }
 
     /// Whether the request is a valid command that the user may run.

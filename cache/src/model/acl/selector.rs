@@ -41,6 +41,8 @@ enum Commands {
     /// Every command that reveals and changes only the keys, channels and clients that it names. No rule can name this
     /// set. It is for *roles*, which Triune shares between its stores, and which grant patterns but name no commands.
     Confined,
+    /// The commands that run or load a script. Like `Confined`, this set is for roles.
+    Scripts,
     /// A stored rule from a later version, or one for a command that only Redis has. It matches nothing.
     Unknown(String),
 }
@@ -80,6 +82,11 @@ impl Selector {
     /// Creates the selector for the rights that a user's roles grant on keys and channels. It has no patterns yet.
     pub(super) fn for_roles() -> Self {
         Self { commands: vec![(true, Commands::Confined)], ..Self::default() }
+    }
+
+    /// Adds the running of scripts to the selector for roles.
+    pub(super) fn grant_scripts(&mut self) {
+        self.commands.push((true, Commands::Scripts));
     }
 
     /// Applies one rule, such as `+get` or `~cache:*`.
@@ -164,7 +171,7 @@ impl Selector {
             Commands::Named(name) => format!(" {}{name}", sign(*allowed)),
             Commands::WithArgument(name, argument) => format!(" +{name}|{argument}"),
             Commands::Unknown(rule) => format!(" {rule}"),
-            Commands::Confined => unreachable!("grants are not printed"),
+            Commands::Confined | Commands::Scripts => unreachable!("grants are not printed"),
         });
         format!("{}@all{}", sign(self.all_commands), rules.collect::<String>())
     }
@@ -228,6 +235,7 @@ impl Commands {
             }
             Self::Unknown(_) => false,
             Self::Confined => is_confined(command),
+            Self::Scripts => runs_script(command),
         }
     }
 }
@@ -282,15 +290,21 @@ fn is_confined(command: &Command) -> bool {
     if command.is_data() {
         return command.has_keys();
     }
-    // Running a script is safe, because each of its commands is checked. Changing a function is not: its code would run
-    // with the rights of whichever user calls it.
+    // A long script keeps all other clients waiting, even if it only reads.
     if command.is_scripting() {
-        return command.has_keys() || matches!(command.name, "script|load" | "script|exists");
+        return false;
     }
     !command.flags.contains(Flags::ADMIN)
         && !command.name.starts_with("pubsub|")
         && !command.name.ends_with("keysinslot")
         && command.name != "cluster|slot-stats"
+}
+
+/// Whether the command runs a script or a function, or prepares `EVALSHA`. Each command of a script is checked.
+///
+/// Changing a function is not included: its code would run with the rights of whichever user calls it.
+fn runs_script(command: &Command) -> bool {
+    command.is_scripting() && (command.has_keys() || matches!(command.name, "script|load" | "script|exists"))
 }
 
 fn parse_rights(letters: &str) -> Result<Rights, RuleError> {

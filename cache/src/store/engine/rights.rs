@@ -3,7 +3,7 @@
 //! The member's user table gives a user rights in two ways: the text of `ACL SETUSER`, and roles with permissions on
 //! names. This file joins both into one [`Rules`], which the member keeps with the account.
 
-use triune_member::users::{Access, Account, Names};
+use triune_member::users::{Access, Account, Names, Resource};
 
 use crate::model::acl::{Grant, RuleSource, Rules};
 
@@ -20,6 +20,9 @@ pub fn rules_of(account: &Account) -> &Rules {
                 }
             }
         }
+        if [Access::Read, Access::Write].into_iter().any(|access| account.allows(access, RUN_SCRIPTS)) {
+            rules.grant_scripts();
+        }
         rules
     })
 }
@@ -30,6 +33,9 @@ fn pattern_of(names: &Names, is_for_channels: bool) -> Option<Vec<u8>> {
     let pattern = if is_for_channels { &names.name } else { names.name.strip_prefix(b"*/")? };
     Some([pattern, if names.is_prefix { b"*" } else { b"" }].concat())
 }
+
+/// The permission `.triune/scripts/run`.
+const RUN_SCRIPTS: Resource<'static> = Resource::Named("scripts", "run");
 
 impl RuleSource for Account {
     fn get(&self) -> &Rules {
@@ -55,5 +61,23 @@ mod tests {
             requests.map(|request| rules_of(accounts.user("u").unwrap()).allows(&request)),
             [true, false, false]
         );
+    }
+
+    #[test]
+    fn a_role_allows_scripts_only_with_the_right_to_run_them() {
+        let allows = |keys: &[&str], request: &str| {
+            let grant = |key: &&str| Permission { kind: Permission::READ, key: (*key).into(), range_end: Vec::new() };
+            let role = Role { name: "r".into(), permissions: keys.iter().map(grant).collect() };
+            let user = User { name: "u".into(), roles: vec!["r".into()], ..User::default() };
+            let accounts = Accounts::new(true, 1, vec![user], vec![role]);
+            rules_of(accounts.user("u").unwrap()).allows(&Vec::from_iter(request.split(' ').map(str::as_bytes)))
+        };
+        let keys = [".triune/cache/*/k", ".triune/scripts/run"];
+        for request in "eval s 0;evalsha s 0;fcall f 0;eval_ro s 1 k;evalsha_ro s 0;fcall_ro f 0;script load s".split(';') {
+            assert!(!allows(&keys[..1], request) && allows(&keys, request), "{request}");
+        }
+        for request in ["eval_ro s 1 other", "function load s", "script flush", "script kill"] {
+            assert!(!allows(&keys, request), "{request}");
+        }
     }
 }

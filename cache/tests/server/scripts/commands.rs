@@ -154,6 +154,7 @@ fn a_script_and_a_transaction_across_stores_wait_for_each_other() {
 fn a_script_has_the_rights_of_its_caller() {
     let mut granted = Rules::default();
     granted.grant(Grant { pattern: b"own:*", channels: false, read: true, write: true });
+    granted.grant_scripts();
     let users = [
         user("root", ""),
         user("rules", "~own:* +@all -keys -function"),

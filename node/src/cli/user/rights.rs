@@ -41,6 +41,9 @@ pub(super) struct Rights {
     /// Cursors and idempotency keys of TXN.ADVANCE and TXN.ONCE
     #[arg(long, value_name = "NAME")]
     cursor: Vec<String>,
+    /// Run Redis scripts and functions on its cache keys. A long script keeps all Redis clients waiting, so --all and --prefix leave this out
+    #[arg(long)]
+    scripts: bool,
     /// An existing role, "monitor" for the metrics, or "root" for everything
     #[arg(long = "role", value_name = "ROLE")]
     pub(super) roles: Vec<String>,
@@ -68,6 +71,7 @@ impl Rights {
             let by_prefix = prefixes.iter().filter(|_| is_included).filter_map(|prefix| space.name_for(prefix));
             permissions.extend(by_prefix.chain(names.iter().cloned()).map(|name| space.permission(&name, perm_type)));
         }
+        permissions.extend(self.scripts.then(|| SCRIPTS.permission("run", Kind::READ)));
         permissions
     }
 }
@@ -82,7 +86,7 @@ pub(super) fn describe(Permission { perm_type, key, range_end }: &Permission) ->
     let is_prefix = *range_end == prefix_end(key);
     let key = String::from_utf8_lossy(key);
     let end = String::from_utf8_lossy(range_end);
-    let named = SPACES.iter().find_map(|space| Some((space.option, key.strip_prefix(space.key)?)));
+    let named = [&SCRIPTS].into_iter().chain(&SPACES).find_map(|space| Some((space.option, key.strip_prefix(space.key)?)));
     let (option, name) = named.unwrap_or_default();
     // As in etcd, an empty end means a single key, and a zero byte means no upper limit.
     let name = match (name, &*end) {
@@ -134,7 +138,9 @@ impl Space {
     }
 }
 
-/// All kinds. The key-value store is last, because its empty prefix matches every key.
+/// The right to run scripts, whose only name is `run`.
+const SCRIPTS: Space = Space { option: "scripts", key: ".triune/scripts/", has_patterns: false };
+/// All kinds of data. The key-value store is last, because its empty prefix matches every key.
 const SPACES: [Space; 7] = [
     Space { option: "cache", key: ".triune/cache/*/", has_patterns: true },
     Space { option: "channel", key: ".triune/channel/", has_patterns: true },

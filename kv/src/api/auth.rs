@@ -136,7 +136,7 @@ impl Auth<'_> {
     async fn add_user(&self, request: pb::AuthUserAddRequest) -> Result<Header, Refusal> {
         let password = match request.options {
             Some(options) if options.no_password => None,
-            _ => Some(self.password(request.password, &request.hashed_password).await?),
+            _ => Some(self.password(request.password, &request.hashed_password, Vec::new()).await?),
         };
         self.edit(&request.name, Edit::Create(password)).await
     }
@@ -144,15 +144,17 @@ impl Auth<'_> {
     async fn change_password(&self, request: pb::AuthUserChangePasswordRequest) -> Result<Header, Refusal> {
         // As in etcd, an empty password leaves the user without one.
         let is_empty = request.password.is_empty() && request.hashed_password.is_empty();
+        let accounts = self.logins.catch_up().await;
+        let earlier = accounts.user(&request.name).map(|account| account.user.passwords.clone()).unwrap_or_default();
         let password =
-            if is_empty { None } else { Some(self.password(request.password, &request.hashed_password).await?) };
+            if is_empty { None } else { Some(self.password(request.password, &request.hashed_password, earlier).await?) };
         self.edit(&request.name, Edit::SetPassword(password)).await
     }
 
-    /// Hashes `plain`, or else takes the client's own bcrypt hash.
-    async fn password(&self, plain: String, hashed: &str) -> Result<Password, Refusal> {
+    /// Hashes `plain` as the successor of the `earlier` passwords, or else takes the client's own bcrypt hash.
+    async fn password(&self, plain: String, hashed: &str, earlier: Vec<Password>) -> Result<Password, Refusal> {
         if hashed.is_empty() || !plain.is_empty() {
-            return Ok(self.logins.blocking(move || Password::hash(plain.as_bytes())).await);
+            return Ok(self.logins.blocking(move || Password::hash_after(plain.as_bytes(), &earlier)).await);
         }
         let password = BASE64_STANDARD.decode(hashed).ok().and_then(|hash| Password::from_bcrypt(&hash));
         password.ok_or_else(|| {

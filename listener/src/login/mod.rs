@@ -59,6 +59,21 @@ impl Default for AuthSettings {
     }
 }
 
+/// What a failed check has learnt about the password. Repeats of a known one delay later attempts only once.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum WrongPassword<'a> {
+    /// The password, or bytes that only this password yields.
+    Known(&'a [u8]),
+    /// Nothing identifies it. A wrong SCRAM proof, for example, differs at every attempt.
+    Unknown,
+}
+
+impl std::fmt::Debug for WrongPassword<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("WrongPassword").finish_non_exhaustive()
+    }
+}
+
 /// The copy of the table, and the limits on logins.
 struct State {
     accounts: watch::Sender<Arc<Accounts>>,
@@ -206,7 +221,7 @@ impl Logins {
         self.accounts()
     }
 
-    /// Checks a password, whether authentication is enabled or not. Repeated failures are delayed.
+    /// Checks a password, whether authentication is enabled or not. Guessing is delayed.
     ///
     /// # Errors
     /// [`AuthError::Failed`], which does not tell whether the user exists, or [`AuthError::NotReady`].
@@ -222,12 +237,14 @@ impl Logins {
             let user = user.filter(|user| !user.disabled && !user.passwords.is_empty());
             // An unknown user is checked against an empty verifier, so that the time does not reveal which users exist.
             let verifiers = user.map_or_else(|| vec![Password::default()], |user| user.passwords.clone());
+            let guess = WrongPassword::Known(password);
             let password = password.to_vec();
             // This turn is for the address, whatever the user name. Each address then has at most one check waiting for
             // the hashing threads, so that a flood delays only its sender.
             let _turn = self.state.throttle.attempt(from, None).await;
             let matches = self.blocking(move || verifiers.iter().any(|verifier| verifier.matches(&password))).await;
-            matches.then(|| Principal { name: Bytes::copy_from_slice(name), login_revision: accounts.revision() })
+            let principal = Principal { name: Bytes::copy_from_slice(name), login_revision: accounts.revision() };
+            if matches { Ok(principal) } else { Err(guess) }
         };
         self.attempt(from, name, check).await.map_err(|error| self.if_ready(error))
     }
@@ -247,20 +264,25 @@ impl Logins {
     /// Runs the `check` of a password or a SCRAM proof when it is the client's turn. Counts and logs a failure.
     ///
     /// # Errors
-    /// [`AuthError::Failed`] if `check` yields `None`.
-    pub async fn attempt<T>(
+    /// [`AuthError::Failed`] if `check` fails.
+    pub async fn attempt<'a, T>(
         &self,
         from: IpAddr,
         name: &[u8],
-        check: impl Future<Output = Option<T>>,
+        check: impl Future<Output = Result<T, WrongPassword<'a>>>,
     ) -> Result<T, AuthError> {
         let attempt = self.state.throttle.attempt(from, Some(name)).await;
-        let result = check.await;
-        attempt.end(result.is_some());
-        if result.is_none() {
-            self.record_failure(from, name);
-        }
-        result.ok_or(AuthError::Failed)
+        let guess = match check.await {
+            Ok(accepted) => {
+                attempt.succeed();
+                return Ok(accepted);
+            }
+            Err(WrongPassword::Known(password)) => Some(self.state.throttle.guess(password)),
+            Err(WrongPassword::Unknown) => None,
+        };
+        attempt.fail(guess);
+        self.record_failure(from, name);
+        Err(AuthError::Failed)
     }
 
     fn record_failure(&self, from: IpAddr, name: &[u8]) {

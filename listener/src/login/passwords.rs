@@ -47,12 +47,31 @@ impl Mechanism {
         let key = hmac::Key::new(self.hmac(), salted);
         let stored_key = digest::digest(self.hmac().digest_algorithm(), hmac::sign(&key, b"Client Key").as_ref());
         let server_key = hmac::sign(&key, b"Server Key").as_ref().into();
-        Scram { salt: salt.into(), iterations, stored_key: stored_key.as_ref().into(), server_key }
+        Scram { salt: salt.into(), iterations, stored_key: stored_key.as_ref().into(), server_key, former_keys: Vec::new() }
     }
 
-    fn hash(self, password: &[u8]) -> Scram {
-        let salt = random::<SALT_BYTES>();
-        self.verifier(&self.salted_password(password, &salt, ITERATIONS), &salt, ITERATIONS)
+    /// Returns the verifier of the newest password that has one for this mechanism. An exchange has one salt, so it
+    /// cannot try several.
+    pub fn newest(self, passwords: &[Password]) -> Option<&Scram> {
+        passwords.iter().rev().find_map(|password| match self {
+            Self::Sha256 => password.scram_sha256.as_ref(),
+            Self::Sha512 => password.scram_sha512.as_ref(),
+        })
+    }
+
+    /// Makes the verifier that follows those of the `earlier` passwords.
+    ///
+    /// It keeps their salt. A client computes its proof with the salt that the server sends, and the server can
+    /// recognize the proof of an old password only with a stored key for that salt.
+    fn hash(self, password: &[u8], earlier: &[Password]) -> Scram {
+        // Kafka's tools choose these two themselves, perhaps badly.
+        let last = self.newest(earlier).filter(|last| last.iterations == ITERATIONS && last.salt.len() >= SALT_BYTES);
+        let salt = last.map_or_else(|| random::<SALT_BYTES>().to_vec(), |last| last.salt.clone());
+        let former_keys = last.into_iter().flat_map(|last| [&last.stored_key].into_iter().chain(&last.former_keys));
+        Scram {
+            former_keys: former_keys.take(FORMER_KEYS_MAX).cloned().collect(),
+            ..self.verifier(&self.salted_password(password, &salt, ITERATIONS), &salt, ITERATIONS)
+        }
     }
 
     fn matches(self, Scram { salt, iterations, server_key, .. }: &Scram, password: &[u8]) -> bool {
@@ -64,7 +83,11 @@ impl Mechanism {
 /// Makes and checks a [`Password`]. This is an extension trait, because the type's own crate only stores it.
 pub trait Verifiers: Sized {
     /// Makes the verifiers for all protocols, with fresh salts.
-    fn hash(password: &[u8]) -> Self;
+    fn hash(password: &[u8]) -> Self {
+        Self::hash_after(password, &[])
+    }
+    /// Like [`Self::hash`], for a user who had the `earlier` passwords. SCRAM can then recognize those as old ones.
+    fn hash_after(password: &[u8], earlier: &[Password]) -> Self;
     /// Salts the SHA-256 digest of a password. The result works with every login except SCRAM.
     fn from_sha256(digest: &[u8]) -> Self;
     /// Accepts a bcrypt hash whose cost is at most 16. The result works with every login except SCRAM.
@@ -76,20 +99,20 @@ pub trait Verifiers: Sized {
 }
 
 impl Verifiers for Password {
-    fn hash(password: &[u8]) -> Self {
+    fn hash_after(password: &[u8], earlier: &[Self]) -> Self {
         // bcrypt ignores the rest of a longer password, so such a password gets no bcrypt verifier.
         let bcrypt =
             if password.len() <= 72 { bcrypt::hash_with_salt(password, BCRYPT_COST, random()).ok() } else { None };
         Self {
             bcrypt: bcrypt.map(|parts| parts.format_for_version(bcrypt::Version::TwoA)).unwrap_or_default(),
-            scram_sha256: Some(Mechanism::Sha256.hash(password)),
-            scram_sha512: Some(Mechanism::Sha512.hash(password)),
+            scram_sha256: Some(Mechanism::Sha256.hash(password, earlier)),
+            scram_sha512: Some(Mechanism::Sha512.hash(password, earlier)),
             ..Self::from_sha256(sha256(password).as_ref())
         }
     }
 
     fn from_sha256(digest: &[u8]) -> Self {
-        Self { digest: Some(Mechanism::Sha256.hash(digest)), ..Self::default() }
+        Self { digest: Some(Mechanism::Sha256.hash(digest, &[])), ..Self::default() }
     }
 
     fn from_bcrypt(hash: &[u8]) -> Option<Self> {
@@ -135,6 +158,8 @@ pub(super) fn sha256(bytes: &[u8]) -> digest::Digest {
 pub const SALT_BYTES: usize = 24;
 /// The iterations of a new SCRAM verifier: the default of Kafka and PostgreSQL.
 pub const ITERATIONS: u32 = 4_096;
+/// How many of a user's old passwords SCRAM recognizes.
+const FORMER_KEYS_MAX: usize = 2;
 /// etcd's default.
 const BCRYPT_COST: u32 = 10;
 

@@ -3,8 +3,13 @@
 //! 1. Attempts for one user from one address run one at a time, so parallel connections gain nothing.
 //! 2. After three failures in a row, each failure delays the next attempt: by 0.1 s at first, doubling up to 3.2 s.
 //! 3. Other users and other addresses are not delayed, so nobody can lock a user out from elsewhere.
+//! 4. A wrong password that was tried recently is no new guess, and does not count again. Otherwise clients with an
+//!    old password would lock out those with the right one.
+//!
+//! A repeat still waits for its turn, and is checked. An early refusal would let a guesser test, at any rate, which
+//! wrong passwords its neighbours use.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -24,7 +29,13 @@ pub(super) struct Throttle {
 struct Record {
     failures: u32,
     not_before: Option<Instant>,
+    /// The last wrong passwords, oldest first.
+    recent: VecDeque<Guess>,
 }
+
+/// Tells wrong passwords apart. It is a hash with a secret key, so a client cannot make two of them equal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Guess(u64);
 
 /// The turn to check one password.
 #[derive(Debug)]
@@ -40,6 +51,11 @@ impl Throttle {
         Attempt(record)
     }
 
+    /// Makes a guess from a wrong password, or from bytes that stand for one.
+    pub(super) fn guess(&self, password: &[u8]) -> Guess {
+        Guess(self.hasher.hash_one(password))
+    }
+
     fn record(&self, key: u64) -> Arc<Mutex<Record>> {
         let mut records = self.records.lock();
         // Clean up only when the map would grow, so that many attempts share the cost. Records in use stay.
@@ -51,10 +67,26 @@ impl Throttle {
 }
 
 impl Attempt {
-    pub(super) fn end(mut self, succeeded: bool) {
-        let failures = if succeeded { 0 } else { self.0.failures.saturating_add(1) };
+    pub(super) fn succeed(mut self) {
+        self.0.failures = 0;
+        self.0.not_before = None;
+    }
+
+    /// Counts the failure, unless `guess` is a repeat. An unknown guess always counts.
+    pub(super) fn fail(mut self, guess: Option<Guess>) {
+        let Record { failures, not_before, recent } = &mut *self.0;
+        if let Some(guess) = guess {
+            if recent.contains(&guess) {
+                return;
+            }
+            if recent.len() == RECENT_MAX {
+                recent.pop_front();
+            }
+            recent.push_back(guess);
+        }
+        *failures = failures.saturating_add(1);
         let delay = failures.checked_sub(FREE_FAILURES).map(|excess| DELAY_MIN * (1 << excess.min(DOUBLINGS_MAX)));
-        *self.0 = Record { failures, not_before: delay.map(|delay| Instant::now() + delay) };
+        *not_before = delay.map(|delay| Instant::now() + delay);
     }
 }
 
@@ -68,6 +100,7 @@ pub(crate) fn network(addr: IpAddr) -> u128 {
 }
 
 const FREE_FAILURES: u32 = 3;
+const RECENT_MAX: usize = 8;
 const DOUBLINGS_MAX: u32 = 5;
 const DELAY_MIN: Duration = Duration::from_millis(100);
 /// Beyond about this many, idle records are forgotten. Causing that costs an attacker more time than the delays do.
@@ -82,12 +115,30 @@ mod tests {
         let throttle = Throttle::default();
         let waited_ms = async |host: u8, name: &str, succeeded| {
             let start = Instant::now();
-            throttle.attempt([10, 0, 0, host].into(), Some(name.as_bytes())).await.end(succeeded);
+            let attempt = throttle.attempt([10, 0, 0, host].into(), Some(name.as_bytes())).await;
+            if succeeded {
+                attempt.succeed();
+            } else {
+                attempt.fail(None);
+            }
             start.elapsed().as_millis()
         };
         let guesses = futures_util::future::join_all((0..10).map(|_| waited_ms(1, "a", false))).await;
         assert_eq!(guesses, [0, 0, 0, 100, 300, 700, 1_500, 3_100, 6_300, 9_500]);
         assert_eq!([waited_ms(2, "a", true).await, waited_ms(1, "b", true).await], [0, 0]);
         assert_eq!([waited_ms(1, "a", true).await, waited_ms(1, "a", true).await], [3_200, 0]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn repeats_count_once_and_do_not_speed_up_the_guesses_between_them() {
+        let throttle = Throttle::default();
+        let start = Instant::now();
+        let failed_at_ms = async |password: u8| {
+            throttle.attempt([10, 0, 0, 1].into(), Some(b"a")).await.fail(Some(throttle.guess(&[password])));
+            start.elapsed().as_millis()
+        };
+        assert_eq!(futures_util::future::join_all([0; 20].map(&failed_at_ms)).await, [0; 20]);
+        let mixed = futures_util::future::join_all([1, 0, 2, 0, 3, 0, 4, 0, 5].map(&failed_at_ms)).await;
+        assert_eq!(mixed, [0, 0, 0, 100, 100, 300, 300, 700, 700]);
     }
 }

@@ -70,6 +70,10 @@ pub struct Scram {
     pub stored_key: Vec<u8>,
     #[prost(bytes, tag = "4")]
     pub server_key: Vec<u8>,
+    /// The stored keys of the user's last passwords with this salt, newest first. They allow no login. They only tell a
+    /// client with an old password from one that guesses.
+    #[prost(bytes, repeated, tag = "5")]
+    pub former_keys: Vec<Vec<u8>>,
 }
 
 /// A named set of permissions. It has the encoding of etcd's `authpb.Role`.

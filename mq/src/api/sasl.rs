@@ -10,8 +10,8 @@
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use ring::{digest, hmac};
-use triune_listener::login::{ITERATIONS, Mechanism, SALT_BYTES};
-use triune_member::users::{Password, Scram};
+use triune_listener::login::{ITERATIONS, Mechanism, SALT_BYTES, WrongPassword};
+use triune_member::users::Scram;
 
 /// Returns the name and the password in a PLAIN token. A client cannot ask to act as another user.
 pub fn plain(token: &[u8]) -> Option<(&[u8], &[u8])> {
@@ -75,38 +75,55 @@ impl<'a> ClientFirst<'a> {
 impl Exchange {
     /// Returns the server's last message if the proof is valid.
     pub fn finish(&self, token: &[u8]) -> Option<String> {
+        let last = self.parse_last(token)?;
+        let signature = || self.sign(&self.verifier.server_key, &last);
+        self.proves(&last, &self.verifier.stored_key).then(|| format!("v={}", BASE64_STANDARD.encode(signature())))
+    }
+
+    /// Identifies the password of an invalid proof, if it is one that the user had earlier.
+    pub(super) fn wrong_password(&self, token: &[u8]) -> WrongPassword<'_> {
+        let Some(last) = self.parse_last(token) else { return WrongPassword::Unknown };
+        let former = self.verifier.former_keys.iter().find(|key| self.proves(&last, key));
+        former.map_or(WrongPassword::Unknown, |key| WrongPassword::Known(key))
+    }
+
+    /// Returns `None` if the token is malformed, or belongs to another exchange.
+    fn parse_last(&self, token: &[u8]) -> Option<ClientLast> {
         let (unproven, proof) = str::from_utf8(token).ok()?.rsplit_once(",p=")?;
         let mut fields = unproven.split(',');
         let binding = fields.next()?.strip_prefix("c=")?;
         let nonce = fields.next()?.strip_prefix("r=")?;
+        // librdkafka before 2.6.1 sends its own part of the nonce twice.
+        if binding != self.binding || !nonce.ends_with(&self.nonce) {
+            return None;
+        }
+        Some(ClientLast { signed: [&self.transcript, unproven].join(","), proof: BASE64_STANDARD.decode(proof).ok()? })
+    }
 
+    /// Whether the client knows the password that `stored_key` was made from.
+    fn proves(&self, last: &ClientLast, stored_key: &[u8]) -> bool {
         let algorithm = self.mechanism.hmac();
-        let signed = [&self.transcript, unproven].join(",");
-        let sign = |key: &[u8]| hmac::sign(&hmac::Key::new(algorithm, key), signed.as_bytes());
         // The proof is the client's key, masked with its signature.
-        let mut client_key = BASE64_STANDARD.decode(proof).ok()?;
-        let signature = sign(&self.verifier.stored_key);
+        let mut client_key = last.proof.clone();
+        let signature = self.sign(stored_key, last);
         for (byte, mask) in client_key.iter_mut().zip(signature.as_ref()) {
             *byte ^= mask;
         }
         // Equal keys give equal signatures, and `verify` compares those in constant time.
         let claimed = hmac::Key::new(algorithm, digest::digest(algorithm.digest_algorithm(), &client_key).as_ref());
-        hmac::verify(&claimed, signed.as_bytes(), signature.as_ref()).ok()?;
-        // librdkafka before 2.6.1 sends its own part of the nonce twice.
-        if binding != self.binding || !nonce.ends_with(&self.nonce) {
-            return None;
-        }
-        Some(format!("v={}", BASE64_STANDARD.encode(sign(&self.verifier.server_key))))
+        hmac::verify(&claimed, last.signed.as_bytes(), signature.as_ref()).is_ok()
+    }
+
+    fn sign(&self, key: &[u8], last: &ClientLast) -> hmac::Tag {
+        hmac::sign(&hmac::Key::new(self.mechanism.hmac(), key), last.signed.as_bytes())
     }
 }
 
-/// Returns the verifier of the newest password that has one for `mechanism`. An exchange has one salt, so it cannot
-/// try several.
-pub(super) fn verifier(passwords: &[Password], mechanism: Mechanism) -> Option<&Scram> {
-    passwords.iter().rev().find_map(|password| match mechanism {
-        Mechanism::Sha256 => password.scram_sha256.as_ref(),
-        Mechanism::Sha512 => password.scram_sha512.as_ref(),
-    })
+/// The message that ends the client's part of a SCRAM exchange.
+struct ClientLast {
+    /// The RFC's `AuthMessage`: all messages up to the proof.
+    signed: String,
+    proof: Vec<u8>,
 }
 
 /// Makes a verifier for an unknown user. It accepts no proof, and its salt is the same at every attempt and member.
@@ -126,4 +143,42 @@ pub(super) fn decoy(mechanism: Mechanism, secret: u64, name: &str) -> Scram {
             .collect()
     };
     Scram { salt, iterations: ITERATIONS, ..Scram::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use triune_listener::login::Verifiers as _;
+    use triune_member::users::Password;
+
+    use super::*;
+
+    /// Runs an exchange with SCRAM-SHA-256 up to the client's last message.
+    fn prove(verifier: &Scram, password: &[u8], nonce: &str) -> (Exchange, Vec<u8>) {
+        let (exchange, _) = ClientFirst::parse(b"n,,n=anna,r=c").unwrap().answer(Mechanism::Sha256, verifier, nonce);
+        let sign = |key: &[u8], text: &str| hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text.as_bytes());
+        let client_key = sign(&Mechanism::Sha256.salted_password(password, &verifier.salt, ITERATIONS), "Client Key");
+        let stored_key = digest::digest(&digest::SHA256, client_key.as_ref());
+        let unproven = format!("c=biws,r=c{nonce}");
+        let signature = sign(stored_key.as_ref(), &format!("{},{unproven}", exchange.transcript));
+        let proof = Vec::from_iter(client_key.as_ref().iter().zip(signature.as_ref()).map(|(key, mask)| key ^ mask));
+        (exchange, format!("{unproven},p={}", BASE64_STANDARD.encode(proof)).into_bytes())
+    }
+
+    #[test]
+    fn the_proof_of_an_old_password_is_refused_and_recognized() {
+        let old = Password::hash(b"old");
+        let old_key = old.scram_sha256.clone().unwrap().stored_key;
+        let verifier = Password::hash_after(b"new", &[old]).scram_sha256.unwrap();
+        for (password, nonce, expected) in [
+            ("old", "1", WrongPassword::Known(&old_key)),
+            ("old", "2", WrongPassword::Known(&old_key)),
+            ("guess", "3", WrongPassword::Unknown),
+        ] {
+            let (exchange, token) = prove(&verifier, password.as_bytes(), nonce);
+            assert_eq!(exchange.finish(&token), None);
+            assert_eq!(exchange.wrong_password(&token), expected, "{password}");
+        }
+        let (exchange, token) = prove(&verifier, b"new", "4");
+        assert!(exchange.finish(&token).is_some());
+    }
 }

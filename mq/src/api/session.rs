@@ -153,7 +153,7 @@ impl<'a> Session<'a> {
         // exists. This member's user table may lag, so it has caught up first.
         let decoy = sasl::decoy(mechanism, accounts.seed(), &first.name);
         let user = accounts.user(&first.name).map(|account| &account.user).filter(|user| !user.disabled);
-        let verifier = user.and_then(|user| sasl::verifier(&user.passwords, mechanism)).unwrap_or(&decoy);
+        let verifier = user.and_then(|user| mechanism.newest(&user.passwords)).unwrap_or(&decoy);
         let (exchange, answer) = first.answer(mechanism, verifier, &BASE64_STANDARD.encode(random::<18>()));
         let login = Principal { name: first.name.into(), login_revision: accounts.revision() };
         self.step = Step::ScramFinal(exchange.into(), login);
@@ -161,7 +161,8 @@ impl<'a> Session<'a> {
     }
 
     async fn scram_final(&mut self, exchange: &Exchange, login: Principal, token: &[u8]) -> Option<String> {
-        let answer = self.logins.attempt(self.address, &login.name, async { exchange.finish(token) }).await.ok()?;
+        let check = async { exchange.finish(token).ok_or_else(|| exchange.wrong_password(token)) };
+        let answer = self.logins.attempt(self.address, &login.name, check).await.ok()?;
         self.log_in(login);
         Some(answer)
     }

@@ -13,7 +13,6 @@ use super::KafkaApi;
 use super::acls::role_of;
 use super::errors::{Kind, Rejection, code_of};
 use super::rights::{Need, Rights};
-use super::sasl::verifier;
 use super::topics::distinct;
 use crate::wire::{
     AlterUserScramCredentialsRequest, AlterUserScramCredentialsResponse, AlterUserScramCredentialsResult,
@@ -85,7 +84,7 @@ impl KafkaApi {
 
 fn describe(accounts: &Accounts, user: String) -> DescribeUserScramCredentialsResult {
     let found = MECHANISMS.into_iter().filter_map(|(number, mechanism)| {
-        let iterations = verifier(&accounts.user(&user)?.user.passwords, mechanism)?.iterations.cast_signed();
+        let iterations = mechanism.newest(&accounts.user(&user)?.user.passwords)?.iterations.cast_signed();
         Some(CredentialInfo { mechanism: number, iterations })
     });
     let credential_infos: Vec<_> = found.collect();
@@ -96,7 +95,7 @@ fn describe(accounts: &Accounts, user: String) -> DescribeUserScramCredentialsRe
 /// Applies the changes of one user to that user's passwords.
 fn alter(passwords: &mut Vec<Password>, changes: &[Change<'_>]) -> Result<(), ErrorCode> {
     let before = passwords.clone();
-    let has = |password: &Password, mechanism| verifier(std::slice::from_ref(password), mechanism).is_some();
+    let has = |password: &Password, mechanism: Mechanism| mechanism.newest(std::slice::from_ref(password)).is_some();
     for &(number, new) in changes {
         let known = MECHANISMS.into_iter().find(|(known, _)| *known == number);
         let (_, mechanism) = known.ok_or(ErrorCode::UNSUPPORTED_SASL_MECHANISM)?;
@@ -108,7 +107,7 @@ fn alter(passwords: &mut Vec<Password>, changes: &[Change<'_>]) -> Result<(), Er
             // Kafka's tools cannot see a password without a SCRAM verifier, so the new one replaces it too.
             passwords.retain(|password| MECHANISMS.iter().any(|(_, other)| has(password, *other)));
             passwords.push(to_password(mechanism, new).ok_or(ErrorCode::UNACCEPTABLE_CREDENTIAL)?);
-        } else if verifier(&before, mechanism).is_none() {
+        } else if mechanism.newest(&before).is_none() {
             return Err(ErrorCode::RESOURCE_NOT_FOUND);
         }
     }

@@ -1,5 +1,7 @@
 //! One user table behind the Redis and etcd ports. `cache/tests/server/access.rs` tests the rules themselves.
 
+use std::time::Instant;
+
 use prost::Message;
 use tonic::{Code, Request, Status};
 use triune_kv::pb::etcdserverpb::kv_client::KvClient;
@@ -7,7 +9,7 @@ use triune_kv::pb::etcdserverpb::{
     AuthUserGrantRoleRequest, AuthenticateRequest, AuthenticateResponse, DeleteRangeRequest, PutRequest,
 };
 
-use crate::harness::until;
+use crate::harness::{PATIENCE, until};
 use crate::redis::{Redis, one_member};
 use crate::{channel, runtime};
 
@@ -62,6 +64,24 @@ fn a_user_made_with_acl_setuser_has_the_same_rights_on_the_etcd_port_and_after_a
     assert_eq!(root.call("AUTH root secret;ACL SETUSER app <abc;ACL DELUSER open none"), "+OK +OK :1");
     assert_eq!(app.call("GET a"), "CLOSED");
     assert!(!cluster.log_text(0).contains("secret"));
+}
+
+/// If each repeat counted, the last would wait for five minutes, and the test would run out of patience.
+#[test]
+fn clients_with_an_old_password_do_not_lock_out_the_new_one() {
+    let (_cluster, addr) = one_member(&[]);
+    let mut app = Redis::connect(&addr);
+    assert_eq!(app.call("ACL SETUSER app on >old;ACL SETUSER app resetpass >new"), "+OK +OK");
+    let mut outdated = Vec::from_iter((0..100).map(|_| Redis::open(&addr).unwrap()));
+    let began = Instant::now();
+    for redis in &mut outdated {
+        redis.send("AUTH app old\r\n");
+    }
+    for redis in &mut outdated {
+        assert!(redis.reply().starts_with("-WRONGPASS"));
+        assert!(began.elapsed() < PATIENCE);
+    }
+    assert_eq!(app.call("AUTH app new"), "+OK");
 }
 
 /// Calls etcd's Auth service and returns the token, if the response has one.

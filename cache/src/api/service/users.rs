@@ -88,8 +88,9 @@ async fn update_user(logins: &Logins, by: &Principal, update: Update) -> Result<
     // Hashing a password is slow, so it runs on another thread.
     let mut user = User { name, disabled: !enabled, rules: rules.to_string(), ..old };
     let change_passwords = move || -> Result<User, String> {
+        let earlier = user.passwords.clone();
         for change in &changes {
-            user = change_password(user, change)?;
+            user = change_password(user, change, &earlier)?;
         }
         Ok(user)
     };
@@ -118,7 +119,8 @@ async fn delete_users(logins: &Logins, by: &Principal, names: Vec<String>) -> Re
     Ok(UserResult::Changed(count))
 }
 
-fn change_password(mut user: User, change: &PasswordChange) -> Result<User, String> {
+/// Applies one rule of `ACL SETUSER`. `earlier` has the passwords from before the command.
+fn change_password(mut user: User, change: &PasswordChange, earlier: &[Password]) -> Result<User, String> {
     let position = |secret: &Secret| {
         user.passwords.iter().position(|stored| match secret {
             Secret::Plain(password) => stored.matches(&password.0),
@@ -127,7 +129,7 @@ fn change_password(mut user: User, change: &PasswordChange) -> Result<User, Stri
     };
     match change {
         PasswordChange::Add(secret) if position(secret).is_some() => {}
-        PasswordChange::Add(Secret::Plain(password)) => user.passwords.push(Password::hash(&password.0)),
+        PasswordChange::Add(Secret::Plain(password)) => user.passwords.push(Password::hash_after(&password.0, earlier)),
         PasswordChange::Add(Secret::Digest(digest)) => user.passwords.push(Password::from_sha256(&digest.0)),
         PasswordChange::Remove(secret) => {
             let index = position(secret).ok_or_else(|| secret.not_found())?;

@@ -11,7 +11,8 @@ fn accept(c: &mut Criterion) {
     let runtime = Runtime::new().unwrap();
     let socket = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
     let addr = socket.local_addr().unwrap();
-    let mut acceptor = Acceptor::new(socket, Connections::new(100).limit(100, b""), None);
+    let pulse = triune_member::Watchdog::default().watch("the port".into());
+    let mut acceptor = Acceptor::new(socket, Connections::new(100).limit(100, b""), None, pulse);
     let mut connect = async || {
         let (client, connection) = tokio::join!(TcpStream::connect(addr), acceptor.accept());
         // The server closes first, so that the client's ports do not run out in TIME_WAIT.

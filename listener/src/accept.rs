@@ -6,6 +6,7 @@
 //!    logged in. The replaced one is then closed.
 //! 2. No connection is accepted after the stop signal.
 //! 3. The TLS handshake runs in the connection's own task, so a stalled client does not delay others.
+//! 4. The port counts as serving only while [`Acceptor::accept`] is polled, and the system gives it connections.
 
 use std::io::{self, Write as _};
 use std::sync::Arc;
@@ -16,9 +17,9 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::{JoinSet, yield_now};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 use tracing::Instrument as _;
-use triune_member::ClientStream;
+use triune_member::{ClientStream, Pulse};
 
 use crate::client::{Client, User};
 use crate::connections::ConnectionLimit;
@@ -30,6 +31,9 @@ pub struct Acceptor {
     listener: TcpListener,
     limit: ConnectionLimit,
     tls: Option<Arc<PortTls>>,
+    pulse: Pulse,
+    /// When an idle port renews its pulse. A timeout would start again whenever a caller drops `accept`.
+    renew_at: Instant,
     warned_at: Option<Instant>,
 }
 
@@ -69,10 +73,10 @@ impl Connection {
 }
 
 impl Acceptor {
-    /// Takes over a bound port.
+    /// Takes over a bound port. The health checks learn through `pulse` whether it serves.
     #[must_use]
-    pub fn new(listener: TcpListener, limit: ConnectionLimit, tls: Option<Arc<PortTls>>) -> Self {
-        Self { listener, limit, tls, warned_at: None }
+    pub fn new(listener: TcpListener, limit: ConnectionLimit, tls: Option<Arc<PortTls>>, pulse: Pulse) -> Self {
+        Self { listener, limit, tls, pulse, renew_at: Instant::now(), warned_at: None }
     }
 
     /// Moves the port to the runtime of the calling task.
@@ -116,10 +120,24 @@ impl Acceptor {
         loop {
             // Lets the task of a replaced connection close it.
             yield_now().await;
-            match self.try_accept().await {
-                Ok(Some(connection)) => return connection,
-                Ok(None) => self.warn("too many connections"),
+            let Ok(accepted) = timeout_at(self.renew_at, self.try_accept()).await else {
+                self.pulse.renew();
+                self.renew_at = Instant::now() + Pulse::INTERVAL;
+                continue;
+            };
+            match accepted {
+                Ok(Some(connection)) => {
+                    self.pulse.renew();
+                    return connection;
+                }
+                // A full port serves the clients that it has. If it failed readiness, they would all move to the
+                // next member and fill that one.
+                Ok(None) => {
+                    self.pulse.renew();
+                    self.warn("too many connections");
+                }
                 Err(error) => {
+                    self.pulse.renew_with_problem(format!("cannot accept connections: {error}"));
                     self.warn(&error.to_string());
                     sleep(RETRY_DELAY).await;
                 }
@@ -167,6 +185,7 @@ mod tests {
     use std::net::SocketAddr;
 
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use triune_member::Watchdog;
 
     use super::*;
     use crate::connections::Connections;
@@ -174,7 +193,7 @@ mod tests {
     async fn listen(limit: &ConnectionLimit) -> (Acceptor, SocketAddr) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
-        (Acceptor::new(listener, limit.clone(), None), addr)
+        (Acceptor::new(listener, limit.clone(), None, Watchdog::default().watch("the port".into())), addr)
     }
 
     #[tokio::test]

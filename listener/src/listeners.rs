@@ -107,7 +107,7 @@ impl Listeners {
         self.connections.limit(connections_max, protocol.rejection)
     }
 
-    /// Binds a port.
+    /// Binds a port. From now on, the member is ready only while the port accepts connections.
     ///
     /// # Errors
     /// If the address is in use, or is not one of this machine's.
@@ -116,6 +116,7 @@ impl Listeners {
         let socket = TcpListener::bind(addr).await.with_context(|| {
             format!("{name} listener: cannot listen on {addr}: stop the process that uses it, or choose another --{name}-addr")
         })?;
-        Ok(Acceptor::new(socket, limit, self.certificates.for_port(protocol)))
+        let pulse = self.logins.bridge().watchdog().watch(format!("the {name} port"));
+        Ok(Acceptor::new(socket, limit, self.certificates.for_port(protocol), pulse))
     }
 }

@@ -97,8 +97,6 @@ pub enum Call {
     Health,
     /// Like `Health`, in any group. It succeeds once this replica has applied all that was committed before.
     CatchUp(GroupId),
-    /// Succeeds at once if a long entry is being applied, which other calls must wait for, and fails otherwise.
-    IsApplying,
     /// Returns the free space in group 0's store file to the file system. See [`Output::Defragment`].
     Defragment,
     /// Lists the groups that have a replica here, as those replicas see them.

@@ -53,8 +53,8 @@ pub use triune_storage as storage;
 pub use triune_transport as transport;
 
 pub use handle::{
-    Bridge, CallError, ClientStream, Gauges, Handle, Observer, PlainHandle, Port, PortError, Presence, Topology, View,
-    clock,
+    Bridge, CallError, ClientStream, Gauges, Handle, Observer, PlainHandle, Port, PortError, Presence, Pulse, Topology,
+    View, Watchdog, clock,
 };
 pub use list::{StoreList, StoredState};
 #[cfg(feature = "mutants")]

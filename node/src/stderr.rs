@@ -22,7 +22,8 @@ pub(crate) fn start() -> io::Result<()> {
     QUEUE.lock().has_writer = true;
     panic::set_hook(Box::new(|panic| {
         let backtrace = Backtrace::capture();
-        let frames = if backtrace.status() == BacktraceStatus::Captured { backtrace.to_string() } else { String::new() };
+        let frames =
+            if backtrace.status() == BacktraceStatus::Captured { backtrace.to_string() } else { String::new() };
         print(format!("thread '{}' {panic}\n{frames}", thread::current().name().unwrap_or("<unnamed>")));
         // The process may abort next.
         flush();

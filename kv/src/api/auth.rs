@@ -146,8 +146,11 @@ impl Auth<'_> {
         let is_empty = request.password.is_empty() && request.hashed_password.is_empty();
         let accounts = self.logins.catch_up().await;
         let earlier = accounts.user(&request.name).map(|account| account.user.passwords.clone()).unwrap_or_default();
-        let password =
-            if is_empty { None } else { Some(self.password(request.password, &request.hashed_password, earlier).await?) };
+        let password = if is_empty {
+            None
+        } else {
+            Some(self.password(request.password, &request.hashed_password, earlier).await?)
+        };
         self.edit(&request.name, Edit::SetPassword(password)).await
     }
 

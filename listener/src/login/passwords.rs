@@ -47,7 +47,13 @@ impl Mechanism {
         let key = hmac::Key::new(self.hmac(), salted);
         let stored_key = digest::digest(self.hmac().digest_algorithm(), hmac::sign(&key, b"Client Key").as_ref());
         let server_key = hmac::sign(&key, b"Server Key").as_ref().into();
-        Scram { salt: salt.into(), iterations, stored_key: stored_key.as_ref().into(), server_key, former_keys: Vec::new() }
+        Scram {
+            salt: salt.into(),
+            iterations,
+            stored_key: stored_key.as_ref().into(),
+            server_key,
+            former_keys: Vec::new(),
+        }
     }
 
     /// Returns the verifier of the newest password that has one for this mechanism. An exchange has one salt, so it

@@ -29,6 +29,7 @@ use super::clock::SharedClock;
 use super::files::{FileJob, FileJobs, View};
 use super::gauges::Gauges;
 use super::presence::{Client, Presence};
+use super::watchdog::Watchdog;
 use crate::api::{Call, Header, Output, Refusal, Reply, Request, RequestId, Resend, Status};
 use crate::limits::LimitValues;
 use crate::placement::{Placement, is_data_group};
@@ -163,6 +164,7 @@ pub struct Bridge {
     pub(super) catch_up: CatchUp,
     is_closing: AtomicBool,
     gauges: Gauges,
+    watchdog: Watchdog,
     /// When each kind of background work last failed.
     failures: Mutex<BTreeMap<&'static str, Instant>>,
     topology: watch::Sender<Topology>,
@@ -195,6 +197,7 @@ impl Bridge {
             catch_up: CatchUp::default(),
             is_closing: AtomicBool::new(false),
             gauges: Gauges::new(limits),
+            watchdog: Watchdog::default(),
             failures: Mutex::default(),
             topology: watch::Sender::default(),
             calls: Mutex::default(),
@@ -215,6 +218,11 @@ impl Bridge {
     /// The member's limits, and their use by the APIs.
     pub const fn gauges(&self) -> &Gauges {
         &self.gauges
+    }
+
+    /// Returns what tells the health checks whether the member and its ports run.
+    pub const fn watchdog(&self) -> &Watchdog {
+        &self.watchdog
     }
 
     /// Connects the bridge to its member. Later calls have no effect.
@@ -296,6 +304,7 @@ impl Bridge {
 
     pub(crate) fn begin_closing(&self) {
         self.is_closing.store(true, Ordering::Release);
+        self.watchdog.disarm();
     }
 
     /// Subscribes to the members and the leader.

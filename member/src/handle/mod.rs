@@ -1,7 +1,8 @@
 //! How the tasks of a process call its member, and what they learn from it.
 //!
 //! The [`Bridge`] carries every call, and a [`Handle`] gives it the types of one store. The other modules are parts of
-//! the bridge: the cluster's time, the use of limits, the presence of clients, and the access to the state files.
+//! the bridge: the cluster's time, the use of limits, the presence of clients, the access to the state files, and the
+//! watchdog of the health checks.
 
 mod bridge;
 mod catch_up;
@@ -10,6 +11,7 @@ mod files;
 mod gauges;
 mod presence;
 mod typed;
+mod watchdog;
 
 pub use self::bridge::{Bridge, CallError, Observer, Port, PortError, Topology};
 pub use self::files::View;
@@ -17,3 +19,4 @@ pub(crate) use self::files::{FileJob, FileJobs};
 pub use self::gauges::Gauges;
 pub use self::presence::{ClientStream, Presence};
 pub use self::typed::{Handle, PlainHandle};
+pub use self::watchdog::{Pulse, Watchdog};

@@ -36,7 +36,7 @@ use super::store_thread::StoreThread;
 use crate::api::{FIRST_GROUP, Fatal, Header, Output, Request};
 use crate::error::with_causes;
 use crate::handle::clock::{boot_time, wall_ms};
-use crate::handle::{Bridge, Port as _};
+use crate::handle::{Bridge, Port as _, Pulse};
 use crate::machine::Member;
 use crate::sizes::MESSAGE_BYTES_MAX;
 use crate::store::Event;
@@ -224,6 +224,8 @@ impl Lifecycle {
         port.set(driver.clone());
         self.driver = Some(driver);
 
+        self.tasks.spawn(watch_turns(port.clone(), bridge.watchdog().watch("the member".into())));
+        bridge.watchdog().arm();
         self.tasks.spawn(send_wall_clock(port.clone(), peers));
         self.tasks.spawn(free_space::run(Arc::clone(disk), port.clone(), Arc::clone(metrics)));
         let bridge = Arc::clone(bridge);
@@ -367,6 +369,21 @@ async fn send_wall_clock(port: MemberPort, peers: Arc<Peers>) {
         // A busy member skips this update and gets the next one.
         let _busy = port.request(Request::WallClock { ms: wall_ms(), at: boot_time() });
         peers.expire();
+    }
+}
+
+/// Renews the member's pulse while it takes turns. An idle member takes one at least each second, for the time of day.
+///
+/// A request would not show that: a member that is only busy may refuse it, or answer it late.
+async fn watch_turns(port: MemberPort, pulse: Pulse) {
+    let mut seen = None;
+    loop {
+        let turns = port.stats().map(|stats| stats.turns);
+        if turns != seen {
+            pulse.renew();
+        }
+        seen = turns;
+        sleep(Pulse::INTERVAL).await;
     }
 }
 

@@ -40,7 +40,7 @@ use triune_consensus::{
 };
 use triune_transport::{Channel, GroupId, Lane as Connection, LinkSession, Nanos, NodeId};
 
-use crate::api::{Call, FIRST_GROUP, Fatal, Output, Refusal, Reply, Request};
+use crate::api::{Call, FIRST_GROUP, Fatal, Output, Refusal, Request};
 use crate::error::StateError;
 use crate::ids::is_data_group;
 use crate::list::StoredState;
@@ -518,12 +518,6 @@ fn route_frame(turn: &mut Turn<'_>, state: &mut State, link: (NodeId, LinkSessio
 /// Puts a request of this member's own process into the right inbox.
 fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
     match request {
-        // This call asks whether a long entry is being applied. The state machine's inbox is not read meanwhile, so the
-        // call is answered here. Success means yes, and `Busy` means no.
-        Request::Call { id, call: Call::IsApplying, .. } => {
-            let result = if state.is_mid_entry() { Ok(Reply::Health) } else { Err(Refusal::Busy) };
-            turn.reply(id, state.first().header(), result);
-        }
         Request::Call { id, within, needs_leader, call } => match state.authorize_for_others(call) {
             Ok(call) => turn.queues.edge.push_back(ToEdge::Call { id, within, needs_leader, call }),
             Err(refusal) => turn.reply(id, state.first().header(), Err(refusal)),

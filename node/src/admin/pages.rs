@@ -2,7 +2,7 @@
 //!
 //! | path | answers | login |
 //! |---|---|---|
-//! | `GET /healthz` | whether the process runs | none, because probes cannot log in |
+//! | `GET /healthz` | whether the process can do without a restart | none, because probes cannot log in |
 //! | `GET /readyz` | whether the member serves, or why not | none |
 //! | `GET /groups` | the state of each replica here | the role `monitor` or `root` |
 //! | `POST /groups/N/probe` | whether a group's log commits | the role `root` |
@@ -29,15 +29,24 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) fn routes(logins: Logins) -> Router {
     Router::new()
-        .route("/healthz", get(async || "ok\n"))
+        .route("/healthz", get(healthz))
         .route("/readyz", get(readyz))
         .route("/groups", get(groups))
         .route("/groups/{group}/probe", post(probe))
         .with_state(logins)
 }
 
+async fn healthz(State(logins): State<Logins>) -> Response {
+    verdict(logins.bridge().watchdog().not_live())
+}
+
 async fn readyz(State(logins): State<Logins>) -> Response {
-    match logins.bridge().not_ready().await {
+    let bridge = logins.bridge();
+    verdict(bridge.not_ready().await.map(String::from).or_else(|| bridge.watchdog().not_serving()))
+}
+
+fn verdict(failure: Option<String>) -> Response {
+    match failure {
         None => (StatusCode::OK, "ok\n").into_response(),
         Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response(),
     }

@@ -39,7 +39,9 @@ pub(crate) fn run(config: Resolved) -> ExitCode {
         End::Removed => {
             let name = &config.node.name;
             let dir = config.node.data_dir.display();
-            stderr::print(format!("triune: {name} was removed from its cluster and has stopped; you can delete {dir}\n"));
+            stderr::print(format!(
+                "triune: {name} was removed from its cluster and has stopped; you can delete {dir}\n"
+            ));
             ExitCode::SUCCESS
         }
         End::NotAMember(_) => fail(&end.into()),
@@ -131,7 +133,9 @@ pub(super) fn ignore_hangups() -> std::io::Result<()> {
     let mut hangup = signal(SignalKind::hangup())?;
     tokio::spawn(async move {
         while hangup.recv().await.is_some() {
-            tracing::info!("ignoring SIGHUP; certificates are reloaded when they change, and other settings at a restart");
+            tracing::info!(
+                "ignoring SIGHUP; certificates are reloaded when they change, and other settings at a restart"
+            );
         }
     });
     Ok(())

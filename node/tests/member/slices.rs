@@ -148,8 +148,6 @@ fn a_large_deletion_is_atomic_and_does_not_block_heartbeats() {
         c.step(leader, MachineInput::Timeout);
         assert!(c.sent(leader, Channel::Heartbeat) > heartbeats);
         assert!(c.member(leader).is_mid_entry());
-        let probe = c.ask(leader, Call::IsApplying);
-        assert!(c.nodes[leader].answers.get(&probe).is_some_and(|(_, reply)| reply.is_ok()));
 
         assert_eq!(value_of(c.call(leader, range(all()))), None);
         c.run_for(Nanos::from_secs(1));

@@ -1,7 +1,8 @@
 //! A member whose surroundings misbehave keeps serving, and its probes say what is true.
 
 use std::fs::{self, File};
-use std::io::{BufRead as _, BufReader};
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpStream;
 use std::process::Command;
 
 use crate::harness::{Cluster, Server, output, until};
@@ -46,4 +47,51 @@ fn sighup_does_not_end_a_member() {
         cluster.log_text(0).contains("ignoring SIGHUP").then_some(())
     });
     assert_eq!(Redis::connect(&addr).call("SET k v"), "+OK");
+}
+
+#[test]
+fn a_port_that_cannot_accept_fails_readiness_and_not_liveness() {
+    let (mut cluster, addr) = one_member(&[]);
+    cluster.await_ready(0);
+    let mut admin = Prober::connect(&cluster.admin_addrs()[0]);
+    let mut etcd = Prober::connect(&cluster.endpoints()[0]);
+    until("the member is ready", || (admin.passes("/readyz") && etcd.passes("/readyz")).then_some(()));
+
+    let allow_files = |count: u32| {
+        output(Command::new("prlimit").arg(format!("--pid={}", cluster.pid(0))).arg(format!("--nofile={count}:")))
+            .unwrap();
+    };
+    allow_files(0);
+    let mut waiting = Redis::open(&addr).unwrap();
+    until("readiness fails", || (!admin.passes("/readyz") && !etcd.passes("/readyz")).then_some(()));
+    assert!(admin.passes("/healthz") && etcd.passes("/livez"));
+
+    allow_files(1_000);
+    assert_eq!(waiting.call("PING"), "+PONG");
+    until("the member is ready again", || (admin.passes("/readyz") && etcd.passes("/readyz")).then_some(()));
+}
+
+#[test]
+fn a_member_that_waits_for_the_others_is_live() {
+    let mut cluster = Cluster::prepare(Server::Triune { disk: "real" });
+    cluster.launch(0);
+    for (addr, live) in [(&cluster.endpoints()[0], "/livez"), (&cluster.admin_addrs()[0], "/healthz")] {
+        let mut prober = Prober::connect(addr);
+        assert!(prober.passes(live) && !prober.passes("/readyz"), "{live}");
+    }
+}
+
+/// An HTTP connection that stays open.
+struct Prober(BufReader<TcpStream>);
+
+impl Prober {
+    fn connect(addr: &str) -> Self {
+        Self(BufReader::new(until("the port is open", || TcpStream::connect(addr).ok())))
+    }
+
+    fn passes(&mut self, path: &str) -> bool {
+        self.0.get_mut().write_all(format!("HEAD {path} HTTP/1.1\r\nHost: localhost\r\n\r\n").as_bytes()).unwrap();
+        let head = Vec::from_iter((&mut self.0).lines().map(Result::unwrap).take_while(|line| !line.is_empty()));
+        head[0].starts_with("HTTP/1.1 200")
+    }
 }

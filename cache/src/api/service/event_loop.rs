@@ -85,6 +85,8 @@ impl EventLoop {
         let mut armed_for = Nanos::ZERO;
         let mut messages = Vec::new();
         let mut effects = Vec::new();
+        // The thread serves the clients of other members too, so it is watched even if it has no port.
+        let pulse = self.bridge.watchdog().watch("the cache".into());
         loop {
             tokio::select! {
                 count = self.inbox.messages.recv_many(&mut messages, MESSAGES_PER_TURN) => {
@@ -114,6 +116,7 @@ impl EventLoop {
                     armed_for = Nanos::MAX;
                     messages.push(Message::Input(Input::Wake));
                     self.publish_figures();
+                    pulse.renew();
                 }
             }
 

@@ -73,7 +73,9 @@ mod tests {
             rules_of(accounts.user("u").unwrap()).allows(&Vec::from_iter(request.split(' ').map(str::as_bytes)))
         };
         let keys = [".triune/cache/*/k", ".triune/scripts/run"];
-        for request in "eval s 0;evalsha s 0;fcall f 0;eval_ro s 1 k;evalsha_ro s 0;fcall_ro f 0;script load s".split(';') {
+        for request in
+            "eval s 0;evalsha s 0;fcall f 0;eval_ro s 1 k;evalsha_ro s 0;fcall_ro f 0;script load s".split(';')
+        {
             assert!(!allows(&keys[..1], request) && allows(&keys, request), "{request}");
         }
         for request in ["eval_ro s 1 other", "function load s", "script flush", "script kill"] {

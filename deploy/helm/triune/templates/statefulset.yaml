@@ -109,12 +109,12 @@ spec:
           ports:
             - {name: peer, containerPort: 2380}
             {{- include "triune.ports" . | replace "port:" "containerPort:" | nindent 12 }}
-          # It also passes while the member waits for the others or reads its data. A restart would help neither.
+          # It fails only if a thread is stuck. A restart helps no member that is busy, waits for the others or reads its data.
           livenessProbe:
             httpGet: {scheme: HTTPS, port: admin, path: /healthz}
             timeoutSeconds: 5
             failureThreshold: 6
-          # It passes when the member votes in its groups and has caught up. Only this holds back a rolling update.
+          # It passes when all ports serve, and the member votes in its groups and has caught up. Only this holds back a rolling update.
           readinessProbe:
             httpGet: {scheme: HTTPS, port: etcd, path: /readyz}
             periodSeconds: 5

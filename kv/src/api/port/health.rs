@@ -38,6 +38,8 @@ pub(super) fn routes(bridge: Arc<Bridge>) -> Router {
 
 #[derive(Clone, Copy, Debug)]
 enum Check {
+    /// Stands in for etcd's liveness check, and has its name. A real read also fails under load, or behind a long entry.
+    Running,
     DataCorruption,
     SerializableRead,
     LinearizableRead,
@@ -48,7 +50,7 @@ impl Check {
     const fn name(self) -> &'static str {
         match self {
             Self::DataCorruption => "data_corruption",
-            Self::SerializableRead => "serializable_read",
+            Self::Running | Self::SerializableRead => "serializable_read",
             Self::LinearizableRead => "linearizable_read",
             Self::NonLearner => "non_learner",
         }
@@ -61,14 +63,11 @@ impl Check {
                 let corrupt = status(bridge).await?.alarms.iter().any(|(_, kind)| *kind == AlarmKind::Corrupt);
                 fail_if(corrupt, "alarm activated: CORRUPT")
             }
-            // A long log entry blocks reads, but the member counts as alive. A failed probe would restart it, and it
-            // would only apply that entry again.
+            Self::Running => bridge.watchdog().not_live().map_or(Ok(()), Err),
             Self::SerializableRead => {
+                check_ports(bridge)?;
                 let serializable = true;
-                tokio::select! {
-                    result = read(bridge, serializable) => result,
-                    () = is_applying(bridge) => Ok(()),
-                }
+                read(bridge, serializable).await
             }
             Self::LinearizableRead => {
                 let serializable = false;
@@ -146,8 +145,12 @@ async fn check_health(bridge: &Bridge, uri: &Uri) -> Result<(), String> {
     if status.room.quorum >= DiskLevel::Full && !is_excluded(uri, AlarmKind::NoSpace.name()) {
         return Err(format!("ALARM {}", AlarmKind::NoSpace.name()));
     }
-    if !serializable && !status.has_leader {
-        return Err("RAFT NO LEADER".to_owned());
+    // With `serializable`, older tools use this page as a liveness probe.
+    if !serializable {
+        if !status.has_leader {
+            return Err("RAFT NO LEADER".to_owned());
+        }
+        check_ports(bridge)?;
     }
     read(bridge, serializable).await.map_err(range_error)
 }
@@ -164,14 +167,8 @@ async fn read(bridge: &Bridge, serializable: bool) -> Result<(), String> {
     ask(bridge, Call::read::<kv::KvStore>(kv::Query::Range(op), !serializable)).await.map(drop)
 }
 
-/// Returns once the member reports that it is busy with a long entry.
-async fn is_applying(bridge: &Bridge) {
-    loop {
-        tokio::time::sleep(APPLYING_POLL).await;
-        if ask(bridge, Call::IsApplying).await.is_ok() {
-            return;
-        }
-    }
+fn check_ports(bridge: &Bridge) -> Result<(), String> {
+    bridge.watchdog().not_serving().map_or(Ok(()), Err)
 }
 
 async fn ask(bridge: &Bridge, call: Call) -> Result<Reply, String> {
@@ -195,10 +192,8 @@ fn parameter<'a>(uri: &'a Uri, name: &'a str) -> impl Iterator<Item = &'a str> {
     pairs.filter(move |(key, _)| *key == name).map(|(_, value)| value)
 }
 
-/// Liveness does not depend on other members: restarting this one does not bring back a quorum.
-const LIVE: &[Check] = &[Check::SerializableRead];
+const LIVE: &[Check] = &[Check::Running];
 const READY: &[Check] = &[Check::DataCorruption, Check::SerializableRead, Check::LinearizableRead, Check::NonLearner];
-const APPLYING_POLL: Duration = Duration::from_millis(50);
 /// How long one check may take.
 const WITHIN: Duration = Duration::from_secs(5);
 

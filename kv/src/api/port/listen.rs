@@ -182,7 +182,8 @@ mod tests {
     async fn only_a_connection_without_a_required_login_is_overdue() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
-        let mut acceptor = Acceptor::new(listener, triune_listener::Connections::new(9).limit(9, b""), None);
+        let pulse = triune_member::Watchdog::default().watch("the port".into());
+        let mut acceptor = Acceptor::new(listener, triune_listener::Connections::new(9).limit(9, b""), None, pulse);
         for (is_required, logs_in) in [(false, false), (true, true), (true, false)] {
             let accounts =
                 watch::Sender::new(Arc::new(Accounts::new(is_required, 1, Vec::new(), Vec::new()))).subscribe();

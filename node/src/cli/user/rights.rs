@@ -86,7 +86,8 @@ pub(super) fn describe(Permission { perm_type, key, range_end }: &Permission) ->
     let is_prefix = *range_end == prefix_end(key);
     let key = String::from_utf8_lossy(key);
     let end = String::from_utf8_lossy(range_end);
-    let named = [&SCRIPTS].into_iter().chain(&SPACES).find_map(|space| Some((space.option, key.strip_prefix(space.key)?)));
+    let named =
+        [&SCRIPTS].into_iter().chain(&SPACES).find_map(|space| Some((space.option, key.strip_prefix(space.key)?)));
     let (option, name) = named.unwrap_or_default();
     // As in etcd, an empty end means a single key, and a zero byte means no upper limit.
     let name = match (name, &*end) {

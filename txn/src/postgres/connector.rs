@@ -8,11 +8,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{env, fmt, fs};
 
-use tokio::task::JoinHandle;
+use tokio::sync::Semaphore;
+use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::timeout;
 use tokio_postgres::config::{ChannelBinding, SslMode, TargetSessionAttrs};
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{AsyncMessage, Client, Config, Row};
+use tokio_postgres_rustls::MakeRustlsConnect;
 
 use super::passfile;
 use super::tls::Tls;
@@ -67,12 +69,11 @@ impl Connector {
         let mut config = self.config.clone();
         // As in libpq, a Unix socket never uses TLS.
         config.host(host).port(port).ssl_mode(if host.starts_with('/') { SslMode::Disable } else { self.tls.mode });
-        if config.get_password().is_none()
-            && let Some(password) = self.find_password(host, port)?
-        {
+        let (password, tls) = self.read_files(host, port).await?;
+        if let Some(password) = password {
             config.password(password);
         }
-        let (client, mut connection) = config.connect(self.tls.load().map_err(Error::File)?).await?;
+        let (client, mut connection) = config.connect(tls).await?;
 
         let skipped_standby = Arc::new(AtomicBool::new(false));
         let skipped = Arc::clone(&skipped_standby);
@@ -92,6 +93,23 @@ impl Connector {
             }
         });
         Ok(Session { client, task, skipped_standby, reply_timeout: self.reply_timeout })
+    }
+
+    /// Finds the password unless the string has one, and loads the certificates to trust.
+    ///
+    /// The files may be on a volume that hangs, so they are read outside the runtime, which also serves clients.
+    async fn read_files(&self, host: &str, port: u16) -> Result<(Option<String>, MakeRustlsConnect), Error> {
+        /// A read that hangs outlives its attempt to connect. Without a bound, retries would take all blocking threads.
+        static READERS: Semaphore = Semaphore::const_new(16);
+        let permit = READERS.acquire().await;
+        let this = self.clone();
+        let host = host.to_owned();
+        let read = move || {
+            let _permit = permit;
+            let password = if this.config.get_password().is_none() { this.find_password(&host, port)? } else { None };
+            Ok((password, this.tls.load().map_err(Error::File)?))
+        };
+        spawn_blocking(read).await.map_err(|error| Error::File(error.to_string()))?
     }
 
     fn find_password(&self, host: &str, port: u16) -> Result<Option<String>, Error> {
@@ -326,6 +344,17 @@ mod tests {
             let shown = text.parse::<Connector>().map_or_else(|e| format!("{e} {e:?}"), |c| format!("{c} {c:?}"));
             assert!(!shown.contains("secret"), "{text}: {shown}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_file_that_hangs_does_not_block_the_runtime() {
+        let path = env::temp_dir().join(format!("triune-roots-{}", std::process::id()));
+        assert!(std::process::Command::new("mkfifo").arg(&path).status().unwrap().success());
+        let _silent_writer = fs::File::options().read(true).write(true).open(&path).unwrap();
+        let connector: Connector = format!("postgres://me:x@db/shop?sslrootcert={}", path.display()).parse().unwrap();
+        let is_waiting = timeout(Duration::from_millis(50), connector.connect()).await.is_err();
+        fs::remove_file(&path).unwrap();
+        assert!(is_waiting);
     }
 
     #[test]

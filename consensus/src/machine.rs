@@ -78,6 +78,8 @@ pub enum MachineEffect<O> {
         /// The last index that can be discarded.
         upto: Index,
     },
+    /// Remove the released entries of all groups from the disk, also from files that the log would reuse.
+    Purge,
     /// An output for the embedder.
     Output(O),
 }

@@ -72,6 +72,14 @@ pub trait LogWrite: Send + 'static {
     /// As [`LogWrite::commit`].
     fn release(&mut self, stream: StreamId, upto: Index) -> Result<(), LogError>;
 
+    /// Removes released entries from the disk, if [`LogWrite::release`] alone can leave their bytes there.
+    ///
+    /// # Errors
+    /// Any error is final. A full disk is none.
+    fn purge(&mut self) -> Result<(), LogError> {
+        Ok(())
+    }
+
     /// Called once after the last write of a graceful stop.
     ///
     /// # Errors

@@ -104,6 +104,13 @@ impl LogThread {
         self.shared.unlock_and_wake(queue);
     }
 
+    /// Lets the thread purge the log, after the releases that were submitted.
+    pub(crate) fn purge(&self) {
+        let mut queue = self.shared.lock();
+        queue.wants_purge = true;
+        self.shared.unlock_and_wake(queue);
+    }
+
     /// The payload bytes that were submitted and are not durable yet.
     pub(crate) fn backlog_bytes(&self) -> usize {
         self.shared.bytes.load(Relaxed)
@@ -152,11 +159,18 @@ struct Queue {
     batches: Vec<StreamBatch>,
     /// The highest release per stream.
     releases: BTreeMap<StreamId, Index>,
+    wants_purge: bool,
     run_mode: RunMode,
     /// Whether the thread waits on `wake`. Saves a notification while it is busy.
     asleep: bool,
     /// Empty vectors that the machine can reuse. At most [`SPENT_MAX`].
     spent: Vec<(StreamId, Vec<Entry>)>,
+}
+
+impl Queue {
+    fn has_work(&self) -> bool {
+        !self.batches.is_empty() || !self.releases.is_empty() || self.wants_purge
+    }
 }
 
 /// The limit on emptied vectors that wait to go back to the machine.
@@ -215,7 +229,7 @@ impl Worker {
         let mut batches = Vec::new();
         loop {
             let mut queue = self.shared.lock();
-            while queue.batches.is_empty() && queue.releases.is_empty() && queue.run_mode == RunMode::Serve {
+            while !queue.has_work() && queue.run_mode == RunMode::Serve {
                 queue = self.shared.sleep(queue, (self.space == Space::Reserve).then_some(self.space_retry));
                 // On a full disk the thread also runs without work, to look for free space.
                 if self.space == Space::Reserve {
@@ -225,6 +239,7 @@ impl Worker {
             let run_mode = queue.run_mode;
             std::mem::swap(&mut queue.batches, &mut batches);
             let releases = std::mem::take(&mut queue.releases);
+            let wants_purge = std::mem::take(&mut queue.wants_purge);
             drop(queue);
             match run_mode {
                 RunMode::Abandon => return Ok(LogEnd::Abandoned),
@@ -244,6 +259,9 @@ impl Worker {
             let is_idle = batches.is_empty();
             self.give_back(&mut batches);
             self.release(releases)?;
+            if wants_purge {
+                self.writer.purge().map_err(LogEnd::Failed)?;
+            }
             // The machine refuses most writes while the disk is full, so no write may come that would notice free
             // space. The idle thread therefore checks for it.
             if is_idle && self.space == Space::Reserve {

@@ -153,7 +153,7 @@ impl<M: Machine> Runner<M> {
                 match effect {
                     MachineEffect::Persist(batch) => buffers.batches.push(std::mem::take(batch)),
                     MachineEffect::Release { group, upto } => buffers.releases.push((StreamId(group.0), *upto)),
-                    MachineEffect::Send { .. } | MachineEffect::Fetch { .. } | MachineEffect::Output(_) => {}
+                    MachineEffect::Send { .. } | MachineEffect::Fetch { .. } | MachineEffect::Purge | MachineEffect::Output(_) => {}
                 }
             }
             scanned = buffers.effects.len();
@@ -201,6 +201,12 @@ impl<M: Machine> Runner<M> {
         for effect in buffers.effects.drain(..) {
             match effect {
                 MachineEffect::Persist(_) | MachineEffect::Release { .. } => {}
+                MachineEffect::Purge => {
+                    // An inline log has no disk.
+                    if let LogSide::Thread(thread) = &self.log {
+                        thread.purge();
+                    }
+                }
                 MachineEffect::Send { to, channel, frame } => {
                     if let Err(refusal) = self.transport.send_parts(to, channel, frame) {
                         self.stats.send_refused();

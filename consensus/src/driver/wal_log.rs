@@ -44,6 +44,10 @@ impl LogWrite for WalWriter {
         Ok(())
     }
 
+    fn purge(&mut self) -> Result<(), LogError> {
+        self.wal.as_mut().map_or(Ok(()), Wal::purge).map_err(failed)
+    }
+
     fn close(&mut self) -> Result<(), LogError> {
         self.wal.take().map_or(Ok(()), Wal::close).map_err(failed)
     }

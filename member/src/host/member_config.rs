@@ -63,6 +63,7 @@ pub(super) fn member_config(
         waiting_bytes_max: backlog_bytes_max(settings.limits.len(limits::WAITING_BYTES), host.request_bytes_max),
         quota_bytes: host.quota_bytes,
         free_bytes_min: host.free_bytes_min,
+        log_keep: Nanos::from_secs(consensus.log_keep_s.into()),
         member_stable_for: Nanos::from_secs(consensus.member_stable_s.into()),
         shared: settings.limits.clone(),
         ..MemberLimits::default()

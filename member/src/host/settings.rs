@@ -109,6 +109,8 @@ crate::settings! {
         snapshot_entries: u64 = positive, local("consensus.snapshot_entries", "consensus-snapshot-entries", "10000");
         /// Maximum size of the log kept for lagging members, capped at an eighth of the disk; 0 means no limit
         log_bytes_max: u64 = size, local("consensus.log_bytes_max", "consensus-log-bytes-max", "512MiB");
+        /// Time for which the log is kept for lagging members; an entry leaves the disk within three times as long
+        log_keep_s: u32 = positive, local("consensus.log_keep_s", "consensus-log-keep-s", "300");
         /// Snapshot data sent per second, to all members together; doubles for each repeated snapshot; 0 means no limit
         snapshot_bytes_per_s: u64 = size,
             local("consensus.snapshot_bytes_per_s", "consensus-snapshot-bytes-per-s", "64MiB");

@@ -91,6 +91,8 @@ pub struct MemberLimits {
     pub flush_every: Nanos,
     /// A file is flushed early once its groups have applied this much. Default 16 MiB.
     pub flush_bytes: usize,
+    /// Flushed entries are kept for lagging members for one to two times this long, if the log has room. Default 5 min.
+    pub log_keep: Nanos,
     /// Adding or removing a member needs a quorum that has been connected for this long. Default 0: no check.
     pub member_stable_for: Nanos,
     /// The limits that all clients share. The leader of a group logs those that decide the result of an entry.
@@ -107,6 +109,7 @@ impl Default for MemberLimits {
             waiting_bytes_max: LimitValues::default().len(limits::WAITING_BYTES),
             flush_every: Nanos::from_secs(1),
             flush_bytes: 16 << 20,
+            log_keep: Nanos::from_secs(300),
             member_stable_for: Nanos::ZERO,
             shared: LimitValues::default(),
         }

@@ -150,6 +150,7 @@ impl Member {
         let factory = Factory {
             leased_groups: stores.leased_groups(),
             free_bytes_min: limits.free_bytes_min,
+            log_keep: limits.log_keep,
             groups,
             protocols,
             config: first.replica,

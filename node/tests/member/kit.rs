@@ -346,6 +346,7 @@ impl Cluster {
                 MachineEffect::Release { group, upto } => {
                     self.nodes[n].disk.streams.entry(group).or_default().release(upto);
                 }
+                MachineEffect::Purge => {}
                 MachineEffect::Output(output) => self.output(n, output, &mut inputs),
                 _ => panic!("an effect this kit does not know"),
             }

@@ -55,6 +55,26 @@ fn writes_stop_only_while_no_quorum_has_room() {
 }
 
 #[test]
+fn a_quiet_log_expires_and_a_member_that_was_away_gets_a_snapshot() {
+    for protocol in ["raft", "paxos", "zab"] {
+        let limits = MemberLimits { log_keep: Nanos::from_secs(5), ..MemberLimits::default() };
+        let mut c = Cluster::with_protocols(3, 2, limits, 10_000, protocol.parse().unwrap());
+        c.run_for(Nanos::from_secs(10));
+        let leader = c.leader().unwrap();
+        let away = c.a_follower();
+        c.stop(away);
+        c.call(leader, put("k", "v")).unwrap();
+        c.run_for(Nanos::from_secs(4));
+        assert!(c.nodes[leader].disk.entries() > 0, "{protocol}");
+
+        c.run_until(|c| c.nodes[leader].disk.entries() + c.nodes[leader].disk.other_entries() == 0);
+        c.start(away);
+        c.run_until(|c| c.nodes[away].installs > 0);
+        assert_eq!(value_of(c.call(away, get("k"))).as_deref(), Some("v"), "{protocol}");
+    }
+}
+
+#[test]
 fn the_queue_leaves_room_for_the_other_stores() {
     let mut c = cluster(1, MemberLimits::default());
     set_free_gib(&mut c, 0, 3);

@@ -27,6 +27,8 @@
 //!    loss, which no watermark proves, and which is therefore treated as a torn write.
 //! 3. A batch truncated during recovery never reappears.
 //! 4. A segment is freed only when no reader uses it and a durable batch records that no stream needs it.
+//! 5. An entry's bytes leave the disk at the latest with the second `purge` after it was written, provided that all
+//!    entries from before the first are released by then.
 //!
 //! This file is the writer. `format` has the bytes, `recovery` reads them back, `index` finds entries, and `pool`
 //! recycles files.
@@ -377,6 +379,32 @@ impl Wal {
             tail.base = base;
             self.released.insert(stream);
         }
+    }
+
+    /// Removes released entries from the disk, as far as they do not share a segment with others.
+    ///
+    /// Without it they can stay for ever in a quiet log: in the segment that is being written, and in the files that
+    /// are kept for reuse. So it begins a new segment, and reuses none of the earlier files. On a full disk it only
+    /// frees what it can. It includes a [`sync`](Self::sync).
+    ///
+    /// # Errors
+    /// As for [`sync`](Self::sync).
+    pub fn purge(&mut self) -> Result<(), WalError> {
+        if self.poisoned {
+            return Err(WalError::Poisoned);
+        }
+        self.pool.end_reuse(self.last_segment).map_err(|error| poison(&mut self.poisoned, error))?;
+        let may_use_reserve = false;
+        // The checkpoint of the new segment records the releases. If there is no room for it, an empty batch does.
+        let recorded = match self.require_reserve().and_then(|()| self.roll(0, 0, may_use_reserve)) {
+            Err(WalError::NoSpace) => self.append_reserved(&[]).map(drop),
+            rolled => rolled,
+        };
+        match recorded {
+            Ok(()) | Err(WalError::NoSpace) => self.sync()?,
+            Err(error) => return Err(error),
+        }
+        self.pool.renew_reserve().map_err(|error| poison(&mut self.poisoned, error))
     }
 
     /// Returns a reader, which stays valid when the writer is poisoned or dropped.

@@ -28,6 +28,8 @@ pub(super) struct Pool {
     has_reserve: bool,
     spares: Vec<String>,
     next_spare: u64,
+    /// The segments up to this number do not become spares.
+    reuse_above: u64,
     /// Freed segments that readers still use.
     still_read: Vec<Arc<Segment>>,
 }
@@ -49,6 +51,7 @@ impl Pool {
             has_reserve: false,
             spares: Vec::new(),
             next_spare: 0,
+            reuse_above: 0,
             still_read: Vec::new(),
         };
         for name in pool.disk.list(dir)? {
@@ -129,6 +132,28 @@ impl Pool {
         Ok(())
     }
 
+    /// Removes the spares, and makes no more of the segments up to `last_segment`. A reused file keeps its old bytes
+    /// until they are overwritten.
+    pub(super) fn end_reuse(&mut self, last_segment: u64) -> Result<(), DiskError> {
+        self.reuse_above = last_segment;
+        while let Some(path) = self.spares.pop() {
+            self.disk.remove(&path)?;
+        }
+        Ok(())
+    }
+
+    /// Replaces the reserve, which may be a freed segment, with a blank file. It stays if both do not fit.
+    pub(super) fn renew_reserve(&mut self) -> Result<(), DiskError> {
+        if !self.has_reserve {
+            return Ok(());
+        }
+        match self.make(self.segment_bytes) {
+            Ok((path, _)) => self.disk.rename(&path, &format!("{}/{RESERVE}", self.dir)),
+            Err(DiskError::NoSpace { .. }) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Whether the reserve is wanted but missing, because it is in use or has never fitted.
     pub(super) fn lacks_reserve(&self) -> bool {
         self.wants_reserve && !self.has_reserve
@@ -156,7 +181,7 @@ impl Pool {
         if is_reusable && self.lacks_reserve() {
             self.disk.rename(&segment.path, &format!("{}/{RESERVE}", self.dir))?;
             self.has_reserve = true;
-        } else if is_reusable && self.spares.len() < self.spares_max {
+        } else if is_reusable && segment.seq > self.reuse_above && self.spares.len() < self.spares_max {
             let path = format!("{}/{SPARE}{}", self.dir, self.next_spare);
             self.next_spare += 1;
             self.disk.rename(&segment.path, &path)?;

@@ -219,9 +219,54 @@ fn step(bench: &mut Bench, rng: &mut Rng) -> Result<(), WalError> {
         }
         _ => {
             bench.append(&[])?;
+            // Every other time, so that enough segments still fill up.
+            if bench.seq.is_multiple_of(2) {
+                bench.wal.purge()?;
+            }
             bench.sync()
         }
     }
+}
+
+#[test]
+fn two_purges_leave_no_byte_of_a_released_entry() {
+    let disk = MemDisk::new();
+    let (mut wal, _) = open(&disk).unwrap();
+    let append = |wal: &mut Wal, index, head: &[u8]| {
+        let entry = Entry { position: Position::new(1, index), head: head.repeat(200).into(), ..Entry::default() };
+        wal.append(&[StreamBatch { entries: vec![entry], ..StreamBatch::default() }]).unwrap();
+        wal.sync().unwrap();
+    };
+    let has_secret = |name: &String| {
+        let file = disk.open(&format!("wal/{name}"), crate::OpenMode::Read).unwrap();
+        file.read_bulk_at(0, 8 << 10).unwrap().windows(6).any(|bytes| bytes == b"secret")
+    };
+    for index in 1..=40 {
+        append(&mut wal, index, b"secret");
+        wal.release(StreamId(0), Index(index.saturating_sub(10)));
+    }
+    wal.purge().unwrap();
+    append(&mut wal, 41, b"public");
+    wal.release(StreamId(0), Index(40));
+    assert!(disk.list("wal").unwrap().iter().any(has_secret));
+
+    wal.purge().unwrap();
+    assert!(!disk.list("wal").unwrap().iter().any(has_secret));
+    let (wal, _) = open(&disk.power_loss(&mut |_| Fate::Lost)).unwrap();
+    assert_eq!(wal.reader().read(StreamId(0), Index(41)..=Index(41), 0).unwrap()[0].head, b"public".repeat(200));
+}
+
+#[test]
+fn a_purge_frees_released_segments_on_a_full_disk() {
+    let disk = MemDisk::new();
+    let (mut wal, _) = open(&disk).unwrap();
+    for index in 1..=20 {
+        wal.append(&[StreamBatch { entries: vec![entry(1, index, 0, 2_000, 0)], ..StreamBatch::default() }]).unwrap();
+    }
+    disk.set_capacity(Some(disk.used()));
+    wal.release(StreamId(0), Index(20));
+    wal.purge().unwrap();
+    assert_eq!(disk.used(), 2 * config().segment_bytes, "one segment and the reserve remain");
 }
 
 #[test]

@@ -137,7 +137,7 @@ impl Order {
             links: BTreeMap::new(),
             heartbeats: HeartbeatBatcher::new(factory.config.heartbeat, factory.config.election_min),
             heartbeat_frame: heartbeat_frame(),
-            retention: Retention::new(factory.config.keep_bytes),
+            retention: Retention::new(factory.config.keep_bytes, factory.log_keep),
             space: Space::new(factory.free_bytes_min),
             factory,
             placement: Reconciler::default(),
@@ -203,10 +203,21 @@ impl Order {
             self.submit(turn, group);
         }
         self.review_space(turn);
+        self.expire_log(turn);
         self.review_placement(turn);
         self.send_rejections(turn);
         let bytes_per_s = self.placement.table.pace.bytes_per_s();
         self.pacing.release(turn.now, bytes_per_s, |group, op| turn.push_group(group, ToGroup::SnapshotOp(op)));
+    }
+
+    /// Drops the entries that were kept for long enough, and removes them from the disk. It needs no deadline, because
+    /// the host's report of the time of day causes a turn every second.
+    fn expire_log(&mut self, turn: &mut Turn<'_>) {
+        let Some(expired) = self.retention.end_period(turn.now) else { return };
+        for (group, upto) in expired {
+            self.input(turn, group, Input::Squeeze { upto });
+        }
+        turn.out.push(MachineEffect::Purge);
     }
 
     /// Whether something has arrived since the turn ended that can leave at once.

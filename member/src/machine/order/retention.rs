@@ -1,4 +1,4 @@
-//! Bounds the log that several groups keep for lagging followers.
+//! Bounds the log that the groups keep for lagging followers, in bytes and in time.
 //!
 //! Each replica bounds its own entries. But all groups share the log's segments, which are freed in order, so one old
 //! entry of an idle group would hold everything that the busy groups write after it. Entries therefore also age with the
@@ -6,13 +6,16 @@
 //!
 //! Age is counted in *steps*. One step passes whenever an eighth of the log's size limit has been applied.
 //!
-//! The order machine, which runs the replicas, reports here what each group applies and flushes. At each step it gets
-//! the entries to drop. A follower that still needs them gets a snapshot instead.
+//! A quiet log takes no steps, and would keep deleted data for ever. So time is divided into *periods*, and an entry is
+//! also dropped once it has been flushed for a whole period, unless a follower has been catching up in that period.
+//!
+//! The order machine, which runs the replicas, reports here what each group applies and flushes. At each step and
+//! period it gets the entries to drop. A follower that still needs them gets a snapshot instead.
 
 use std::collections::BTreeMap;
 
 use triune_consensus::{Entry, Index};
-use triune_transport::GroupId;
+use triune_transport::{GroupId, Nanos};
 
 #[derive(Debug)]
 pub(super) struct Retention {
@@ -20,6 +23,9 @@ pub(super) struct Retention {
     step_bytes: u64,
     /// The bytes that all groups have applied since the last step.
     applied_bytes: u64,
+    period: Nanos,
+    /// When the current period ends. `None` before the first turn.
+    period_end: Option<Nanos>,
     groups: BTreeMap<GroupId, History>,
 }
 
@@ -29,13 +35,17 @@ struct History {
     durable: [Index; CATCH_UP_STEPS],
     /// The number of further steps for which a follower counts as catching up.
     catch_up_steps: usize,
+    /// How far the group's state was durable when the current period began.
+    durable_before_period: Index,
+    /// Whether a follower has been catching up in the current period.
+    has_catch_up: bool,
 }
 
 impl Retention {
     /// `keep_bytes` is the log's size limit, or 0 if only the number of entries is bounded.
-    pub(super) const fn new(keep_bytes: u64) -> Self {
+    pub(super) const fn new(keep_bytes: u64, period: Nanos) -> Self {
         let keep_bytes = if keep_bytes == 0 { KEEP_BYTES_DEFAULT } else { keep_bytes };
-        Self { step_bytes: keep_bytes / STEPS as u64, applied_bytes: 0, groups: BTreeMap::new() }
+        Self { step_bytes: keep_bytes / STEPS as u64, applied_bytes: 0, period, period_end: None, groups: BTreeMap::new() }
     }
 
     /// The group's state is durable up to `upto`, so only followers need the entries before.
@@ -53,7 +63,27 @@ impl Retention {
 
     /// The replica has read a part of a snapshot, or entries that are no longer in memory.
     pub(super) fn on_catch_up(&mut self, group: GroupId) {
-        self.groups.entry(group).or_default().catch_up_steps = STEPS;
+        let history = self.groups.entry(group).or_default();
+        history.catch_up_steps = STEPS;
+        history.has_catch_up = true;
+    }
+
+    /// If the period is over, begins the next one, and returns the index up to which each group's entries are too old.
+    pub(super) fn end_period(&mut self, now: Nanos) -> Option<Vec<(GroupId, Index)>> {
+        if now < *self.period_end.get_or_insert(now.after(self.period)) {
+            return None;
+        }
+        self.period_end = Some(now.after(self.period));
+        let mut expired = Vec::new();
+        for (group, history) in &mut self.groups {
+            // A follower that installs a snapshot needs the entries after it, however long the transfer takes.
+            if !history.has_catch_up {
+                expired.push((*group, history.durable_before_period));
+            }
+            history.has_catch_up = false;
+            history.durable_before_period = history.durable[0];
+        }
+        Some(expired)
     }
 
     /// Counts applied entries. At each step, calls `release` with the index up to which each group's entries are too old.
@@ -64,7 +94,7 @@ impl Retention {
         }
         // The excess is dropped: a call makes at most one step, however much it applies.
         self.applied_bytes = 0;
-        for (group, History { durable, catch_up_steps }) in &mut self.groups {
+        for (group, History { durable, catch_up_steps, .. }) in &mut self.groups {
             release(*group, if *catch_up_steps > 0 { durable[CATCH_UP_STEPS - 1] } else { durable[STEPS - 1] });
             *catch_up_steps = catch_up_steps.saturating_sub(1);
             // Every recorded index becomes one step older.
@@ -85,9 +115,24 @@ mod tests {
     use super::*;
 
     #[test]
+    fn entries_expire_after_a_whole_period_in_which_no_follower_has_caught_up() {
+        let mut retention = Retention::new(0, Nanos(10));
+        let expired = |upto| Some(vec![(GroupId(1), Index(upto))]);
+        assert_eq!(retention.end_period(Nanos(0)), None);
+        retention.on_durable(GroupId(1), Index(5));
+        assert_eq!(retention.end_period(Nanos(10)), expired(0));
+        retention.on_durable(GroupId(1), Index(9));
+        assert_eq!(retention.end_period(Nanos(19)), None);
+        assert_eq!(retention.end_period(Nanos(20)), expired(5));
+        retention.on_catch_up(GroupId(1));
+        assert_eq!(retention.end_period(Nanos(30)), Some(Vec::new()));
+        assert_eq!(retention.end_period(Nanos(40)), expired(9));
+    }
+
+    #[test]
     fn a_follower_that_keeps_catching_up_holds_the_log_only_so_long() {
         for (is_catching_up, age_steps) in [(false, STEPS), (true, CATCH_UP_STEPS)] {
-            let (mut retention, mut released) = (Retention::new(STEPS as u64), Index::ZERO);
+            let (mut retention, mut released) = (Retention::new(STEPS as u64, Nanos::MAX), Index::ZERO);
             for step in 1..=100 {
                 retention.on_durable(GroupId(1), Index(step));
                 if is_catching_up {

@@ -64,6 +64,14 @@ impl World {
                 MachineEffect::Release { group, upto } => {
                     self.nodes[n].wal.as_mut().expect("it lives").release(Stream(group.0), upto);
                 }
+                MachineEffect::Purge => {
+                    let node = &mut self.nodes[n];
+                    // A purge syncs, so it must not cut short a sync that the disk delays.
+                    if node.syncing.is_empty() && node.wal.as_mut().expect("it lives").purge().is_err() {
+                        self.counters.hit("failed write");
+                        return self.poisoned(n);
+                    }
+                }
                 MachineEffect::Output(output) => self.output(n, output)?,
                 _ => return Err("an effect this world does not know".into()),
             }

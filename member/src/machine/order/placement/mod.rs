@@ -51,6 +51,8 @@ pub(crate) struct Factory {
     pub(crate) leased_groups: u32,
     /// The free disk space below which a disk counts as low, up to a quarter of its size.
     pub(crate) free_bytes_min: u64,
+    /// How long flushed entries are kept for lagging followers.
+    pub(crate) log_keep: Nanos,
     /// The settings of group 0's replica.
     pub(crate) config: Config,
     /// The logs of the global groups that have no running replica yet.

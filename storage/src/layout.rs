@@ -8,6 +8,7 @@
 //! groups/<id>/state     a group's store
 //! groups/<id>/state.new its successor, while a snapshot arrives
 //! groups/shared         one store for all groups but group 0
+//! groups/purged         when deleted data was last purged, in ms since 1970 as a little-endian u64
 //! mq/<topic>-<n>.log    the queue's segment files
 //! cache/                the cache's saved memory class
 //! retired-<disk id>/    the data of a disk ID that may no longer vote, kept for an operator
@@ -48,6 +49,9 @@ pub fn group_state(id: u32) -> String {
 
 /// The store file that all groups except group 0 share.
 pub const SHARED_STATE: &str = "groups/shared";
+
+/// The file with the time of the last purge of deleted data.
+pub const PURGED: &str = "groups/purged";
 
 /// The store file that a snapshot of group `id` is written to.
 pub fn group_successor(id: u32) -> String {

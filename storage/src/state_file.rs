@@ -66,6 +66,24 @@ pub trait StateFile: OrderedStore + Any {
     fn reclaim(&self) -> Result<bool, StoreError> {
         Ok(false)
     }
+
+    /// Lets the next calls of [`Self::reclaim`] remove the bytes of all chunks that are deleted now, whatever it costs.
+    ///
+    /// # Errors
+    /// If the rows cannot be read.
+    fn begin_purge(&self) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    /// Whether a chunk that was deleted before the last [`Self::begin_purge`] is still on the disk.
+    fn is_purging(&self) -> bool {
+        false
+    }
+
+    /// Returns the size of the deleted chunks that share a file with others, and so are still on the disk.
+    fn dead_bytes(&self) -> u64 {
+        0
+    }
 }
 
 /// A commit whose chunks are durable and whose rows are still missing. Finish it before the file's next commit.

@@ -22,6 +22,10 @@ pub struct Metrics {
     pub store_bytes: AtomicU64,
     /// The free space of the data directory's file system.
     pub disk_free_bytes: AtomicU64,
+    /// The size of the deleted chunks that are still in the stores' own files.
+    pub dead_bytes: AtomicU64,
+    /// By how many seconds the purge of deleted data is late.
+    pub purge_overdue_s: AtomicU64,
     /// The length of the snapshot that is arriving, or 0.
     pub incoming_snapshot_bytes: AtomicU64,
     /// How much of the arriving snapshot is here.
@@ -42,6 +46,8 @@ impl Default for Metrics {
             defragmentation: histogram(0.1, 13),
             store_bytes: AtomicU64::new(0),
             disk_free_bytes: AtomicU64::new(0),
+            dead_bytes: AtomicU64::new(0),
+            purge_overdue_s: AtomicU64::new(0),
             incoming_snapshot_bytes: AtomicU64::new(0),
             incoming_snapshot_offset: AtomicU64::new(0),
             snapshot_lacks_space: AtomicBool::new(false),

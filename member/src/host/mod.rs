@@ -28,6 +28,7 @@ mod names;
 mod outputs;
 mod peers;
 mod port;
+mod purge;
 pub mod recover;
 mod relay;
 pub mod restore;

@@ -107,9 +107,14 @@ impl StateFiles {
         if group == FIRST_GROUP { &self.first } else { &self.shared().get(group).file }
     }
 
+    /// Lists the store files: that of group 0, and the shared one if it is open.
+    pub(super) fn row_stores(&self) -> impl Iterator<Item = &Arc<RowStore>> {
+        [&self.first_rows].into_iter().chain(&self.shared_rows)
+    }
+
     /// Takes one step to free unused space, in the first file or group that has some. Returns whether there was one.
     pub(super) fn reclaim(&self) -> Result<bool, StoreError> {
-        for rows in [&self.first_rows].into_iter().chain(&self.shared_rows) {
+        for rows in self.row_stores() {
             if rows.merge_step() {
                 return Ok(true);
             }

@@ -14,11 +14,11 @@
 //! groups/<id>/state.defrag       the copy that a defragmentation makes; renamed over `state` when complete
 //! groups/shared                  the store of the groups other than 0
 //! ```
-//! Between jobs it also returns unused space to the disk.
+//! Between jobs it also returns unused space to the disk, and from time to time *purges* all deleted data.
 //!
 //! 1. `state` is replaced by rename only, when the new one is complete, checked and synced.
 //! 2. A partial snapshot does not survive a start: it can be asked for again.
-//! 3. An install ends a running defragmentation first. Otherwise the copy of the old state could replace the new one.
+//! 3. An install ends a running defragmentation or purge first. Otherwise the copy of the old state could replace the new one.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -33,11 +33,13 @@ use triune_transport::GroupId;
 
 use super::defrag::{Caller, Defragmenter};
 use super::metrics::Metrics;
+use super::purge::Purger;
 use super::snapshot_receiver::SnapshotReceiver;
 use super::snapshot_sender::{self, SnapshotSender};
 use super::state_files::StateFiles;
 use crate::api::{FIRST_GROUP, Flush, Request, StoreFile};
 use crate::error::StateError;
+use crate::handle::clock::wall_ms;
 use crate::handle::{FileJob, FileJobs, Port, View};
 use crate::list::StoredState;
 
@@ -115,6 +117,7 @@ impl StoreThread {
     pub(super) fn spawn(
         name: &str,
         files: StateFiles,
+        purge_interval: Duration,
         port: Arc<dyn Port>,
         metrics: Arc<Metrics>,
     ) -> anyhow::Result<Self> {
@@ -128,6 +131,7 @@ impl StoreThread {
         let answers = Arc::clone(&port);
         let send = move || snapshots.run(&snapshot_inbox, |answer| answers.request_wait(answer).is_ok());
         let worker = Worker {
+            purger: Purger::new(&*files.disk, purge_interval, wall_ms()),
             files,
             snapshot_jobs: snapshot_jobs.clone(),
             receiver: SnapshotReceiver::default(),
@@ -198,6 +202,7 @@ struct Worker {
     snapshot_jobs: Sender<(GroupId, snapshot_sender::Job)>,
     receiver: SnapshotReceiver,
     defragmenter: Defragmenter,
+    purger: Purger,
     /// Jobs on data groups that found the disk full, or wait for a view. The member sends no other for such a group.
     postponed: Vec<Job>,
     /// The groups of each [`View`] that was handed out. The weak pointer tells whether that view still exists.
@@ -218,7 +223,7 @@ impl Worker {
         let mut reclaiming = false;
         loop {
             // The steps of background work alternate with the jobs.
-            let is_busy = reclaiming || self.defragmenter.is_running();
+            let is_busy = reclaiming || self.defragmenter.is_running() || self.purger.is_running();
             let wait = if is_busy { Duration::ZERO } else { tick_at.saturating_duration_since(Instant::now()) };
             let job = jobs.recv_timeout(wait);
             if self.abandon.load(Ordering::Acquire) {
@@ -250,18 +255,25 @@ impl Worker {
             };
             // A defragmentation copies the file, and must not copy dead rows. So it begins only when the merges have
             // removed them.
-            if !reclaiming {
+            if !reclaiming && !self.purger.is_rewriting() {
                 self.defragmenter.begin(self.files.first_rows.inner(), &self.files.disk);
             }
             if self.defragmenter.is_running() {
                 self.defragmenter.step(&self.metrics.defragmentation);
                 self.publish_size();
+            } else if self.purger.is_running() {
+                self.purger.step(&self.files, reclaiming);
+                self.publish_size();
             }
         }
     }
 
-    /// Ends the snapshot transfers that have stalled or paused for long enough, and repeats the postponed jobs.
+    /// Ends the snapshot transfers that have stalled or paused for long enough, repeats the postponed jobs, and begins a
+    /// purge if one is due.
     fn tick(&mut self) {
+        self.purger.begin_if_due(&self.files, wall_ms());
+        self.metrics.purge_overdue_s.store(self.purger.overdue(wall_ms()).as_secs(), Ordering::Relaxed);
+        self.metrics.dead_bytes.store(self.files.iter().map(|file| file.dead_bytes()).sum(), Ordering::Relaxed);
         self.receiver.discard_stalled(&self.files, Instant::now());
         self.metrics.snapshot_lacks_space.store(self.receiver.lacks_space(Instant::now()), Ordering::Relaxed);
         for (group, event) in self.receiver.end_pauses(Instant::now()) {
@@ -365,9 +377,12 @@ impl Worker {
 
         let mut result = self.files.commit(flush);
         if result.as_ref().is_err_and(StoreError::is_full) {
-            // A refused flush can stop writes, so a defragmentation or the arriving snapshots give up their space.
+            // A refused flush can stop writes, so a copy of a file or the arriving snapshots give up their space.
             let has_freed = if self.defragmenter.is_running() {
                 self.defragmenter.fail("the disk has no room for both the copy and new writes");
+                true
+            } else if self.purger.is_rewriting() {
+                self.purger.fail("the disk has no room for both the copy and new writes");
                 true
             } else {
                 self.receiver.discard_all(&self.files)
@@ -411,6 +426,8 @@ impl Worker {
     }
 
     fn install(&mut self, group: GroupId, meta: SnapshotMeta) -> Request {
+        // The new state of any group can keep files with deleted chunks, of which the purge would know nothing.
+        self.purger.fail("a group's state is being replaced by a snapshot");
         if group == FIRST_GROUP {
             self.defragmenter.fail("the store is being replaced by a snapshot from the leader");
         }

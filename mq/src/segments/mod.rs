@@ -63,6 +63,10 @@ pub struct SegmentStore<S: ?Sized> {
     /// The topics that have lost chunks since `reclaim` last looked at them. It moves the remaining chunks out of files
     /// that are mostly unused.
     shrunk: Mutex<Topics>,
+    /// The files that had unused bytes when a purge began. They get no more chunks, and `reclaim` empties them.
+    purging: Mutex<BTreeSet<SegmentId>>,
+    /// The unused bytes of all files.
+    dead_bytes: AtomicU64,
     /// The run of `reclaim` that is under way.
     reclaiming: Mutex<Option<reclaim::Run>>,
     /// The number of the next file. It is shared with a *successor*, the store that is to replace this one in the same
@@ -92,7 +96,7 @@ type Chunks = BTreeMap<Bytes, Option<Bytes>>;
 
 /// What one commit does to a segment.
 struct Change {
-    len_before: u64,
+    before: Segment,
     after: Segment,
     appended: Vec<Bytes>,
 }
@@ -146,6 +150,7 @@ impl<S: OrderedStore> SegmentStore<S> {
     /// [`StoreError::Corrupt`] if a committed file is missing or too short. Nothing is removed then.
     pub fn clean_up(&self) -> Result<(), StoreError> {
         let committed = segments(&*self.inner.view()?, (Bound::Unbounded, Bound::Unbounded), usize::MAX)?;
+        self.dead_bytes.store(committed.values().map(|segment| segment.unused).sum(), Ordering::Relaxed);
         for (id, segment) in &committed {
             self.files.require(*id, segment.len)?;
             if segment.is_sparse() {
@@ -177,6 +182,8 @@ impl<S: OrderedStore> SegmentStore<S> {
             files,
             pins: Pins::default(),
             shrunk: Mutex::default(),
+            purging: Mutex::default(),
+            dead_bytes: AtomicU64::new(0),
             reclaiming: Mutex::default(),
             next_segment,
             poisoned: false.into(),
@@ -263,9 +270,9 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
         let changes = self.place(chunks, deleted, rows)?;
         let grown = changes.iter().filter(|(_, change)| !change.appended.is_empty());
         let appends: Vec<_> = grown
-            .map(|(id, change)| Append { id: *id, position: change.len_before, chunks: &change.appended })
+            .map(|(id, change)| Append { id: *id, position: change.before.len, chunks: &change.appended })
             .collect();
-        let has_new_names = changes.values().any(|change| change.len_before == 0 && change.has_grown());
+        let has_new_names = changes.values().any(|change| change.before.len == 0 && change.has_grown());
 
         let mut result = self.files.append_all(&appends);
         if result.is_ok() && has_new_names {
@@ -282,9 +289,14 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
     fn finish(&self, changes: &Changes, result: &Result<(), StoreError>) {
         match result {
             Ok(()) => {
-                let unused = changes.iter().filter(|(_, change)| change.len_before > 0 && change.after.chunks == 0);
-                for (id, _) in unused {
-                    self.pins.remove_when_unpinned(&self.files, *id);
+                for (id, Change { before, after, .. }) in changes {
+                    if after.chunks > 0 {
+                        self.dead_bytes.fetch_add(after.unused - before.unused, Ordering::Relaxed);
+                    } else if before.len > 0 {
+                        self.dead_bytes.fetch_sub(before.unused, Ordering::Relaxed);
+                        lock(&self.purging).remove(id);
+                        self.pins.remove_when_unpinned(&self.files, *id);
+                    }
                 }
             }
             Err(error) if error.is_full() => {
@@ -324,7 +336,7 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
             };
             // The chunks are sorted by topic, so its newest file is looked up once.
             if active.is_none_or(|id| id.topic != topic) {
-                active = last_segments(&*view, topic, 1)?.into_keys().next();
+                active = last_segments(&*view, topic, 1)?.into_keys().find(|id| !lock(&self.purging).contains(id));
             }
             let id = match active {
                 Some(id) if change(&mut changes, &*view, id)?.after.takes_chunks() => id,
@@ -381,7 +393,7 @@ impl Segment {
 
 impl Change {
     const fn has_grown(&self) -> bool {
-        self.after.len > self.len_before
+        self.after.len > self.before.len
     }
 
     /// Returns the chunk's position in the file.
@@ -400,7 +412,7 @@ fn change<'a>(changes: &'a mut Changes, view: &dyn StoreView, id: SegmentId) -> 
         btree_map::Entry::Occupied(entry) => entry.into_mut(),
         btree_map::Entry::Vacant(entry) => {
             let before = segment(view, id)?;
-            entry.insert(Change { len_before: before.len, after: before, appended: Vec::new() })
+            entry.insert(Change { before, after: before, appended: Vec::new() })
         }
     })
 }

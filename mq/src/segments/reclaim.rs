@@ -7,17 +7,18 @@
 //! A *chunk* is a run of one partition's batches in a segment file. The embedder calls `reclaim` between commits, for
 //! as long as it returns true. A *pinned* view keeps its files on disk, for a snapshot or a backup.
 //!
-//! Chunks are moved only while more than half of their topic's bytes are unused.
+//! Chunks are moved only while more than half of their topic's bytes are unused. That bounds the space, but not the time
+//! for which a deleted record stays. So a *purge* empties every file that has unused bytes.
 
 use std::collections::BTreeSet;
-use std::ops::Bound::Excluded;
+use std::ops::Bound::{Excluded, Unbounded};
 
 use bytes::Bytes;
 use triune_storage::{OrderedStore, StoreBatch, StoreError};
 
 use super::location::{Location, SegmentId};
 use super::lock::lock;
-use super::{SEGMENT_BYTES, Segment, SegmentStore, last_segments};
+use super::{SEGMENT_BYTES, Segment, SegmentStore, last_segments, segments};
 use crate::tables::RECORDS;
 
 /// One scan over a topic's rows.
@@ -60,14 +61,24 @@ impl<S: OrderedStore> SegmentStore<S> {
         Ok(true)
     }
 
+    /// Lets `reclaim` empty all files that have unused bytes now.
+    pub(super) fn begin_purge(&self) -> Result<(), StoreError> {
+        let mut files = segments(&*self.inner.view()?, (Unbounded, Unbounded), usize::MAX)?;
+        files.retain(|_, segment| segment.unused > 0);
+        lock(&self.shrunk).extend(files.keys().map(|id| id.topic));
+        *lock(&self.purging) = files.into_keys().collect();
+        Ok(())
+    }
+
     /// Chooses the files to empty, those with the least to move first. Returns `None` if the topic needs no run.
     fn plan_run(&self, topic: u64) -> Result<Option<Run>, StoreError> {
         let mut segments = Vec::from_iter(last_segments(&*self.inner.view()?, topic, usize::MAX)?);
         let sum = |bytes: fn(&Segment) -> u64| segments.iter().map(|(_, segment)| bytes(segment)).sum::<u64>();
-        if sum(|segment| segment.unused) <= sum(Segment::used) {
+        let is_wasteful = sum(|segment| segment.unused) > sum(Segment::used);
+        segments.retain(|(id, segment)| (is_wasteful && segment.is_sparse()) || lock(&self.purging).contains(id));
+        if segments.is_empty() {
             return Ok(None);
         }
-        segments.retain(|(_, segment)| segment.is_sparse());
         segments.sort_by_key(|(_, segment)| segment.used());
         // The sparse files may all remain until the end of the run. Their copies must not fill the disk.
         let room = self.files.free_bytes()? / 4;

@@ -6,12 +6,14 @@
 use std::any::Any;
 use std::ops::Bound;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use triune_storage::{ChunkSummary, OrderedStore, Staged, StateFile, StateView, StoreBatch, StoreError, Table};
 
 use super::SegmentStore;
 use super::kept::KeptChunks;
+use super::lock::lock;
 use super::view::PinnedView;
 use crate::tables::RECORDS;
 
@@ -55,6 +57,18 @@ impl StateFile for Segments {
 
     fn reclaim(&self) -> Result<bool, StoreError> {
         Self::reclaim(self)
+    }
+
+    fn begin_purge(&self) -> Result<(), StoreError> {
+        Self::begin_purge(self)
+    }
+
+    fn is_purging(&self) -> bool {
+        !lock(&self.purging).is_empty()
+    }
+
+    fn dead_bytes(&self) -> u64 {
+        self.dead_bytes.load(Ordering::Relaxed)
     }
 }
 

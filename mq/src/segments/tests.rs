@@ -4,7 +4,7 @@ use std::sync::{Condvar, Mutex};
 use std::time::Duration;
 
 use triune_sim::Rng;
-use triune_storage::{DiskError, DiskFile, Fate, MemDisk, MemStore, OpenMode};
+use triune_storage::{DiskError, DiskFile, Fate, MemDisk, MemStore, OpenMode, StateFile};
 
 use super::*;
 
@@ -74,6 +74,9 @@ fn power_loss_keeps_exactly_the_successful_commits() {
                 match store.commit(batch(&changes)) {
                     Ok(()) => model.commit(batch(&changes)).unwrap(),
                     Err(_) => interrupted += 1,
+                }
+                if rng.below(3) == 0 {
+                    store.begin_purge().unwrap();
                 }
                 (0..rng.below(6)).for_each(|_| _ = store.reclaim());
                 prefetch(&store, 0, 4000);
@@ -243,6 +246,26 @@ fn a_few_chunks_do_not_keep_many_files_alive() {
     };
     assert_eq!(remove_and_reclaim(100..104), 30_100, "most of the topic is in use");
     assert_eq!(remove_and_reclaim(104..110), 100);
+}
+
+#[test]
+fn a_purge_empties_the_files_that_are_mostly_in_use_too() {
+    let (store, disk) = blank();
+    store.commit(batch(&[(0, 0, 10), (0, 1, 3000), (0, 2, 20), (0, 3, 500), (1, 0, 700)])).unwrap();
+    store.commit(batch(&[(0, 0, 0), (0, 2, 0)])).unwrap();
+    reclaim_all(&store);
+    assert_eq!((disk.used(), store.dead_bytes()), (4230, 30));
+    assert_eq!(open(&store.inner, &disk).unwrap().dead_bytes(), 30);
+
+    let before = contents(&store);
+    let pinned = store.pinned_view().unwrap();
+    store.begin_purge().unwrap();
+    reclaim_all(&store);
+    assert!(store.is_purging());
+    drop(pinned);
+    reclaim_all(&store);
+    assert_eq!((disk.used(), store.dead_bytes(), store.is_purging()), (4200, 0, false));
+    assert!(contents(&store) == before);
 }
 
 /// Opens files only once 32 callers wait for one.

@@ -4,6 +4,9 @@
 //! copied in key order to `<path>.defrag`, one slice per step. The copy is compacted and renamed over the original.
 //! Only on a disk without room to begin a copy is the store first compacted in place, while readers wait.
 //!
+//! A *rewrite* has another aim: free pages keep the bytes of deleted rows, and the copy has none of them. It replaces the
+//! store even if it is no smaller. It is not compacted, so that none of its steps is long.
+//!
 //! The caller runs `Defragmentation::step` until no work is left. The *cursor* is the last row copied, and the
 //! *journal* collects the commits since the last step.
 //!
@@ -35,8 +38,15 @@ use crate::{Disk, DiskError, DiskFile, OpenMode, StoreBatch, StoreError, StoreVi
 pub struct Defragmentation {
     store: Arc<RedbStore>,
     disk: Arc<dyn Disk>,
+    aim: Aim,
     phase: Phase,
     slice_bytes: usize,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Aim {
+    Shrink,
+    Rewrite,
 }
 
 impl Defragmentation {
@@ -50,16 +60,29 @@ impl Defragmentation {
         if disk.space()?.is_some_and(|space| space.free < START_BYTES) {
             store.compact_in_place()?;
         }
+        Self::with_aim(store, disk, Aim::Shrink)
+    }
+
+    /// Starts to replace the file of `store` with one that has no bytes of the rows that are deleted now.
+    ///
+    /// # Errors
+    /// As [`Defragmentation::begin`].
+    pub fn rewrite(store: Arc<RedbStore>, disk: Arc<dyn Disk>) -> Result<Self, StoreError> {
+        Self::with_aim(store, disk, Aim::Rewrite)
+    }
+
+    fn with_aim(store: Arc<RedbStore>, disk: Arc<dyn Disk>, aim: Aim) -> Result<Self, StoreError> {
         match &mut *store.lock_journal() {
             Some(_) => return Err(StoreError::Engine("a defragmentation is already running".to_owned())),
             journal => *journal = Some(Journal::default()),
         }
 
         // From here on, an error drops `this`, which removes the copy and ends the journal.
-        let mut this = Self { store, disk, phase: Phase::Ended, slice_bytes: SLICE_BYTES };
+        let mut this = Self { store, disk, aim, phase: Phase::Ended, slice_bytes: SLICE_BYTES };
         let file = this.disk.open(&copy_path(&this.store.path), OpenMode::Create)?;
         file.set_len(0)?;
-        let backend = Backend::dense(this.with_space_reserve(&file));
+        let guarded = this.with_space_reserve(&file);
+        let backend = if aim == Aim::Shrink { Backend::dense(guarded) } else { Backend::sparse(&guarded) };
         let database = open_engine(backend, &RedbConfig { cache_bytes: COPY_CACHE_BYTES }, Verify::No)?;
         this.phase = Phase::Copying(Target { file, database, cursor: None });
         Ok(this)
@@ -110,17 +133,21 @@ impl Defragmentation {
 
     /// Replaces the store's file with the complete copy. The caller holds the journal's lock.
     fn switch(&self, Target { file, mut database, .. }: Target) -> Result<Phase, StoreError> {
-        database.compact().map_err(engine_error)?;
-        database.close().map_err(engine_error)?;
-        // redb doubles a file that has no free page. Without spare pages the next commit would undo much of the gain.
-        let used = file.len()?;
-        let bytes = used + (used / 8).next_multiple_of(SPARE_UNIT_BYTES);
-        let old = self.store.engine();
-        // The copy would save nothing, so it is given up. `drop` removes it.
-        if bytes >= old.file.len()? {
-            return Ok(Phase::Ended);
+        if self.aim == Aim::Shrink {
+            database.compact().map_err(engine_error)?;
         }
-        self.with_space_reserve(&file).allocate(bytes)?;
+        database.close().map_err(engine_error)?;
+        let old = self.store.engine();
+        if self.aim == Aim::Shrink {
+            // redb doubles a file that has no free page. Without spare pages the next commit would undo much of the gain.
+            let used = file.len()?;
+            let bytes = used + (used / 8).next_multiple_of(SPARE_UNIT_BYTES);
+            // The copy would save nothing, so it is given up. `drop` removes it.
+            if bytes >= old.file.len()? {
+                return Ok(Phase::Ended);
+            }
+            self.with_space_reserve(&file).allocate(bytes)?;
+        }
         file.sync()?;
         let new = Arc::new(Engine::open(file, old.config.clone(), Verify::No)?);
         let path = &self.store.path;

@@ -169,6 +169,10 @@ fn export_disk(page: &mut Page, metrics: &Metrics) {
     page.gauge("etcd_mvcc_db_total_size_in_bytes", "Size of the store's file", store_bytes.load(Ordering::Relaxed));
     let free_bytes = metrics.disk_free_bytes.load(Ordering::Relaxed);
     page.gauge("triune_disk_free_bytes", "Free space in the data directory's file system", free_bytes);
+    let dead_bytes = metrics.dead_bytes.load(Ordering::Relaxed);
+    page.gauge("triune_disk_dead_record_bytes", "Size of the deleted records that are still in files", dead_bytes);
+    let overdue_s = metrics.purge_overdue_s.load(Ordering::Relaxed);
+    page.gauge("triune_disk_purge_overdue_seconds", "Time by which the purge of deleted data is late", overdue_s);
     page.histogram("etcd_disk_wal_fsync_duration_seconds", "Time to append to the log and sync it", wal_sync);
     page.histogram("etcd_disk_backend_commit_duration_seconds", "Time to commit a batch to the store", store_commit);
     page.histogram("etcd_disk_backend_snapshot_duration_seconds", "Time to prepare a snapshot for a peer", snapshot);

@@ -58,6 +58,8 @@ pub struct Member {
     pub answer_ms: Option<u64>,
     /// The mean time of a sync of its log over the last minute. Also `None` if there was none.
     pub sync_ms: Option<f32>,
+    /// The space that the member's data directory takes, as `du` counts it.
+    pub disk_used_bytes: Option<u64>,
     /// The free space in the file system of the member's data directory.
     pub disk_free_bytes: Option<u64>,
     /// The last five minutes of `kv`, `cache`, `mq` and `log`, oldest first. The JSON form leaves them out.
@@ -109,8 +111,8 @@ impl Cluster {
 
 impl Member {
     /// The headings of [`Self::cells`].
-    pub const COLUMNS: [&str; 9] =
-        ["Name", "Role", "Version", "Groups led", "Lag", "Answer", "Log sync", "Disk free", "Peer address"];
+    pub const COLUMNS: [&str; 10] =
+        ["Name", "Role", "Version", "Groups led", "Lag", "Answer", "Log sync", "Disk used", "Disk free", "Peer address"];
 
     fn new(record: &MemberRecord, answer: &Answer, all: &[Answer], now_ms: u64) -> Self {
         // The report of a silent member is an old one, so none of its figures are shown.
@@ -139,13 +141,14 @@ impl Member {
             lag: report.and_then(lag),
             answer_ms: answer.took.map(|took| took.as_millis() as u64),
             sync_ms: report.and_then(|report| mean_ms(report.series.get(LOG)?, now_ms.saturating_sub(60_000))),
+            disk_used_bytes: report.and_then(|report| report.disk_used_bytes),
             disk_free_bytes: report.filter(|report| report.role != Role::Unknown).map(|report| report.disk_free_bytes),
             series: answer.report.series.clone(),
         }
     }
 
     /// Returns the member's row in a table for people.
-    pub fn cells(&self) -> [String; 9] {
+    pub fn cells(&self) -> [String; 10] {
         let text = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
         let cells = [
             text(&self.name),
@@ -155,6 +158,7 @@ impl Member {
             self.lag.map(count),
             self.answer_ms.map(|ms| format!("{ms} ms")),
             self.sync_ms.map(|ms| format!("{ms:.1} ms")),
+            self.disk_used_bytes.map(size),
             self.disk_free_bytes.map(size),
             text(&self.peer_addr),
         ];

@@ -39,7 +39,7 @@ pub fn overview_html(cluster: &Cluster) -> String {
 
 fn members(members: &[Member]) -> Markup {
     // These are the columns from "Groups led" to "Disk free" in `Member::COLUMNS`.
-    let is_number = |column| (3..=7).contains(&column);
+    let is_number = |column| (3..=8).contains(&column);
     html! {
         table id="members" {
             tr { @for (at, heading) in Member::COLUMNS.iter().enumerate() { th.number[is_number(at)] { (heading) } } }

@@ -17,6 +17,8 @@ pub(crate) struct Report {
     /// The committed and the applied index of each data group that the member hosts, by the group's number.
     pub(crate) data_positions: BTreeMap<u32, (u64, u64)>,
     pub(crate) groups_led: u64,
+    /// `None` until the member has measured its data directory.
+    pub(crate) disk_used_bytes: Option<u64>,
     pub(crate) disk_free_bytes: u64,
     pub(crate) problems: Vec<Problem>,
     pub(crate) events: VecDeque<Event>,

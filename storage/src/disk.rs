@@ -191,6 +191,15 @@ pub trait Disk: Send + Sync + fmt::Debug {
         Ok(None)
     }
 
+    /// Returns each name in the root with the bytes that it and all below it take on the device, as `du` counts them. It
+    /// visits every file. A disk that cannot tell returns no names.
+    ///
+    /// # Errors
+    /// When the device fails.
+    fn used_bytes(&self) -> Result<Vec<(String, u64)>, DiskError> {
+        Ok(Vec::new())
+    }
+
     /// Makes the names in `dir` durable.
     ///
     /// # Errors

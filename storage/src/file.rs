@@ -5,7 +5,7 @@
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, IoSlice};
-use std::os::unix::fs::{DirBuilderExt, FileExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -145,6 +145,14 @@ impl Disk for FileDisk {
         Ok(known.then(|| DiskSpace { total: bytes(found.f_blocks), free: bytes(found.f_bavail) }))
     }
 
+    fn used_bytes(&self) -> Result<Vec<(String, u64)>, DiskError> {
+        let measure = |name: String| match tree_bytes(&self.full_path(&name)) {
+            Ok(bytes) => Ok((name, bytes)),
+            Err(e) => Err(disk_error(&name, "measure", &e)),
+        };
+        self.list("")?.into_iter().map(measure).collect()
+    }
+
     fn sync_dir(&self, dir: &str) -> Result<(), DiskError> {
         let opened = File::open(self.full_path(dir)).map_err(|e| disk_error(dir, "open directory", &e))?;
         opened.sync_all().map_err(|e| disk_error(dir, "sync directory", &e))
@@ -273,6 +281,25 @@ impl OpenFile {
             at += n as u64;
         }
         Ok(())
+    }
+}
+
+/// Returns the space that a file takes, or a directory with all below it. It does not follow symbolic links.
+fn tree_bytes(path: &Path) -> io::Result<u64> {
+    let measure = || -> io::Result<u64> {
+        let metadata = path.symlink_metadata()?;
+        let mut bytes = metadata.blocks() * 512;
+        if metadata.is_dir() {
+            for entry in path.read_dir()? {
+                bytes += tree_bytes(&entry?.path())?;
+            }
+        }
+        Ok(bytes)
+    };
+    match measure() {
+        // Files are removed meanwhile, and `lost+found` belongs to root.
+        Err(e) if matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied) => Ok(0),
+        result => result,
     }
 }
 

@@ -37,6 +37,9 @@ pub const MQ: &str = "mq";
 /// The directory in which the cache saves its memory class.
 pub const CACHE: &str = "cache";
 
+/// How the name of a directory with data that was set aside begins.
+pub const RETIRED: &str = "retired-";
+
 /// The directory of group `id`.
 pub fn group_dir(id: u32) -> String {
     format!("{GROUPS}/{id}")
@@ -65,12 +68,12 @@ pub fn group_successor(id: u32) -> String {
 /// # Errors
 /// If the disk fails. Calling again is safe.
 pub fn retire(disk: &dyn Disk, disk_id: u64) -> Result<String, DiskError> {
-    let target = format!("retired-{disk_id:016x}");
+    let target = format!("{RETIRED}{disk_id:016x}");
     disk.create_dir_all(&target)?;
     disk.sync_dir("")?;
 
     let mut names = disk.list("")?;
-    names.retain(|name| name != LOCK && name != DEV_MARKER && !name.starts_with("retired-"));
+    names.retain(|name| name != LOCK && name != DEV_MARKER && !name.starts_with(RETIRED));
     names.sort_by_key(|name| name != IDENTITY);
     for name in &names {
         disk.rename(name, &format!("{target}/{name}"))?;

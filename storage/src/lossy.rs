@@ -330,6 +330,10 @@ impl Disk for LossyDisk {
         self.shared.under.space()
     }
 
+    fn used_bytes(&self) -> Result<Vec<(String, u64)>, DiskError> {
+        self.shared.under.used_bytes()
+    }
+
     fn sync_dir(&self, dir: &str) -> Result<(), DiskError> {
         if !self.shared.count_sync(dir)? {
             return Ok(());

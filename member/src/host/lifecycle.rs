@@ -33,6 +33,7 @@ use super::peers::Peers;
 use super::port::MemberPort;
 use super::setup::{Departure, Host};
 use super::store_thread::StoreThread;
+use super::used_space;
 use crate::api::{FIRST_GROUP, Fatal, Header, Output, Request};
 use crate::error::with_causes;
 use crate::handle::clock::{boot_time, wall_ms};
@@ -229,6 +230,7 @@ impl Lifecycle {
         bridge.watchdog().arm();
         self.tasks.spawn(send_wall_clock(port.clone(), peers));
         self.tasks.spawn(free_space::run(Arc::clone(disk), port.clone(), Arc::clone(metrics)));
+        self.tasks.spawn(used_space::run(Arc::clone(disk), Arc::clone(metrics)));
         let bridge = Arc::clone(bridge);
         let groups = settings.groups;
         self.tasks.spawn(async move { bridge.follow_catch_up(groups).await });

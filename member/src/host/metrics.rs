@@ -1,6 +1,7 @@
 //! What the host measures about its disk, and a timer for it and the ports.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
@@ -22,6 +23,7 @@ pub struct Metrics {
     pub store_bytes: AtomicU64,
     /// The free space of the data directory's file system.
     pub disk_free_bytes: AtomicU64,
+    disk_used_bytes: Mutex<Vec<(&'static str, u64)>>,
     /// The size of the deleted chunks that are still in the stores' own files.
     pub dead_bytes: AtomicU64,
     /// By how many seconds the purge of deleted data is late.
@@ -32,6 +34,17 @@ pub struct Metrics {
     pub incoming_snapshot_offset: AtomicU64,
     /// Whether a snapshot has lately found too little space. The store thread sets it, and `free_space` reports it.
     pub(super) snapshot_lacks_space: AtomicBool,
+}
+
+impl Metrics {
+    /// Returns the parts of the data directory, each with the space that it takes. Empty before the first measurement.
+    pub fn disk_used_bytes(&self) -> Vec<(&'static str, u64)> {
+        self.disk_used_bytes.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(super) fn set_disk_used_bytes(&self, parts: Vec<(&'static str, u64)>) {
+        *self.disk_used_bytes.lock().unwrap_or_else(PoisonError::into_inner) = parts;
+    }
 }
 
 impl Default for Metrics {
@@ -46,6 +59,7 @@ impl Default for Metrics {
             defragmentation: histogram(0.1, 13),
             store_bytes: AtomicU64::new(0),
             disk_free_bytes: AtomicU64::new(0),
+            disk_used_bytes: Mutex::default(),
             dead_bytes: AtomicU64::new(0),
             purge_overdue_s: AtomicU64::new(0),
             incoming_snapshot_bytes: AtomicU64::new(0),

@@ -39,6 +39,7 @@ mod snapshot_receiver;
 mod snapshot_sender;
 mod state_files;
 mod store_thread;
+mod used_space;
 
 pub use self::data_dir::{lock, retire};
 pub use self::end::End;

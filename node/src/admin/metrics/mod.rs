@@ -169,6 +169,9 @@ fn export_disk(page: &mut Page, metrics: &Metrics) {
     page.gauge("etcd_mvcc_db_total_size_in_bytes", "Size of the store's file", store_bytes.load(Ordering::Relaxed));
     let free_bytes = metrics.disk_free_bytes.load(Ordering::Relaxed);
     page.gauge("triune_disk_free_bytes", "Free space in the data directory's file system", free_bytes);
+    let parts = metrics.disk_used_bytes().into_iter();
+    let parts = parts.map(|(part, bytes)| ([("part", part)], ConstGauge::new(bytes.cast_signed())));
+    page.family("triune_disk_used_bytes", "Space that a part of the data directory takes", parts);
     let dead_bytes = metrics.dead_bytes.load(Ordering::Relaxed);
     page.gauge("triune_disk_dead_record_bytes", "Size of the deleted records that are still in files", dead_bytes);
     let overdue_s = metrics.purge_overdue_s.load(Ordering::Relaxed);

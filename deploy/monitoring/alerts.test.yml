@@ -155,6 +155,17 @@ tests:
           - {value: 1, labels: '{alertname="TriuneDiskLow", job="triune", instance="a"}'}
           - {value: 1, labels: '{alertname="TriuneDisksFull", job="triune"}'}
 
+  - name: purges keep failing on one member, and another has just returned
+    interval: 1m
+    input_series:
+      - {series: 'triune_disk_purge_overdue_seconds{job="triune", instance="a"}', values: 22000+60x70}
+      - {series: 'triune_disk_purge_overdue_seconds{job="triune", instance="b"}', values: 90000x10 0x60}
+    promql_expr_test:
+      - eval_time: 65m
+        expr: *firing
+        exp_samples:
+          - {value: 1, labels: '{alertname="TriunePurgeOverdue", job="triune", instance="a"}'}
+
   - name: the key-value store nears its quota, and reaches it
     interval: 1m
     input_series:

@@ -118,6 +118,15 @@ groups:
           summary: "{{ $labels.instance }} of {{ $labels.job }} is short of disk space."
           runbook: docs/operating/monitoring.md#triunedisklow
 
+      # A member that was stopped for long is late until its first purge has ended.
+      - alert: TriunePurgeOverdue
+        expr: triune_disk_purge_overdue_seconds > 6 * 3600
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} cannot purge deleted data from its disk."
+          runbook: docs/operating/monitoring.md#triunepurgeoverdue
+
       # While retention frees a little at a time, writes are refused and accepted in turns.
       - alert: TriuneDisksFull
         expr: max by (job) (max_over_time(triune_disk_quorum_level[5m])) > 0

@@ -10,7 +10,8 @@
 //! | `bootstrap`, `peers`, `names` | forming or joining a cluster; the addresses and names of the other members |
 //! | `port`, `outputs` | requests to the member, and its outputs |
 //! | `relay` | requests to other members, beside the log |
-//! | `store_thread`, `snapshot_sender`, `snapshot_receiver`, `defrag` | background work on the state files |
+//! | `store_thread`, `snapshot_sender`, `snapshot_receiver`, `defrag`, `purge` | background work on the state files |
+//! | `free_space`, `used_space` | measurements of the disk |
 //! | `local` | a whole cluster in one process, for tests |
 //! | [`recover`], [`restore`] | a new cluster from the remains of an old one, or from a backup |
 

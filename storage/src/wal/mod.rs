@@ -27,8 +27,8 @@
 //!    loss, which no watermark proves, and which is therefore treated as a torn write.
 //! 3. A batch truncated during recovery never reappears.
 //! 4. A segment is freed only when no reader uses it and a durable batch records that no stream needs it.
-//! 5. An entry's bytes leave the disk at the latest with the second `purge` after it was written, provided that all
-//!    entries from before the first are released by then.
+//! 5. An entry's bytes leave the disk at the latest with the second `purge` after it was written, provided that each
+//!    purge finds the entries from before the previous one released.
 //!
 //! This file is the writer. `format` has the bytes, `recovery` reads them back, `index` finds entries, and `pool`
 //! recycles files.
@@ -79,6 +79,8 @@ pub struct Wal {
     position: u64,
     /// The highest segment number so far.
     last_segment: u64,
+    /// The last two segments that a purge has ended before they were full, the older one first.
+    ended_early: [u64; 2],
     /// The number of the next batch.
     next_seq: u64,
     /// The commit checksum of the last batch, which the next one repeats.
@@ -253,6 +255,7 @@ impl Wal {
             segment: end.map(|end| Arc::clone(&end.segment)),
             position: end.map_or(0, |end| end.position),
             last_segment: replay.last_segment,
+            ended_early: [0; 2],
             next_seq: replay.seq + 1,
             chain: replay.chain.unwrap_or(0),
             boot: replay.boot + 1,
@@ -383,7 +386,7 @@ impl Wal {
 
     /// Removes released entries from the disk, as far as they do not share a segment with others.
     ///
-    /// Without it they can stay for ever in a quiet log: in the segment that is being written, and in the files that
+    /// Without it they can stay forever in a quiet log: in the segment that is being written, and in the files that
     /// are kept for reuse. So it begins a new segment, and reuses none of the earlier files. On a full disk it only
     /// frees what it can. It includes a [`sync`](Self::sync).
     ///
@@ -394,17 +397,30 @@ impl Wal {
             return Err(WalError::Poisoned);
         }
         self.pool.end_reuse(self.last_segment).map_err(|error| poison(&mut self.poisoned, error))?;
-        let may_use_reserve = false;
-        // The checkpoint of the new segment records the releases. If there is no room for it, an empty batch does.
-        let recorded = match self.require_reserve().and_then(|()| self.roll(0, 0, may_use_reserve)) {
-            Err(WalError::NoSpace) => self.append_reserved(&[]).map(drop),
-            rolled => rolled,
-        };
-        match recorded {
-            Ok(()) | Err(WalError::NoSpace) => self.sync()?,
+        self.end_segment_early()?;
+        // If no checkpoint has recorded the releases, an empty batch does.
+        match self.append_reserved(&[]) {
+            Ok(_) | Err(WalError::NoSpace) => self.sync()?,
             Err(error) => return Err(error),
         }
         self.pool.renew_reserve().map_err(|error| poison(&mut self.poisoned, error))
+    }
+
+    /// Begins a new segment for a purge, if the disk has room.
+    fn end_segment_early(&mut self) -> Result<(), WalError> {
+        let [older, newer] = self.ended_early;
+        let current = self.last_segment;
+        // Segments are freed in order. While an old entry stays, each purge would add a nearly empty one behind it.
+        if self.needed_from(current) <= older {
+            return Ok(());
+        }
+        let may_use_reserve = false;
+        match self.require_reserve().and_then(|()| self.roll(0, 0, may_use_reserve)) {
+            Ok(()) => self.ended_early = [newer, current],
+            Err(WalError::NoSpace) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
     }
 
     /// Returns a reader, which stays valid when the writer is poisoned or dropped.

@@ -257,6 +257,16 @@ fn two_purges_leave_no_byte_of_a_released_entry() {
 }
 
 #[test]
+fn purges_do_not_grow_a_log_that_keeps_an_old_entry() {
+    let (mut wal, _) = open(&MemDisk::new()).unwrap();
+    wal.append(&[StreamBatch { entries: vec![entry(1, 1, 0, 10, 0)], ..StreamBatch::default() }]).unwrap();
+    for _ in 0..10 {
+        wal.purge().unwrap();
+    }
+    assert_eq!(wal.bytes_used(), 3 * config().segment_bytes);
+}
+
+#[test]
 fn a_purge_frees_released_segments_on_a_full_disk() {
     let disk = MemDisk::new();
     let (mut wal, _) = open(&disk).unwrap();

@@ -6,7 +6,7 @@
 //!
 //! Age is counted in *steps*. One step passes whenever an eighth of the log's size limit has been applied.
 //!
-//! A quiet log takes no steps, and would keep deleted data for ever. So time is divided into *periods*, and an entry is
+//! A quiet log takes no steps, and would keep deleted data forever. So time is divided into *periods*, and an entry is
 //! also dropped once it has been flushed for a whole period, unless a follower has been catching up in that period.
 //!
 //! The order machine, which runs the replicas, reports here what each group applies and flushes. At each step and

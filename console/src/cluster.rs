@@ -111,8 +111,18 @@ impl Cluster {
 
 impl Member {
     /// The headings of [`Self::cells`].
-    pub const COLUMNS: [&str; 10] =
-        ["Name", "Role", "Version", "Groups led", "Lag", "Answer", "Log sync", "Disk used", "Disk free", "Peer address"];
+    pub const COLUMNS: [&str; 10] = [
+        "Name",
+        "Role",
+        "Version",
+        "Groups led",
+        "Lag",
+        "Answer",
+        "Log sync",
+        "Disk used",
+        "Disk free",
+        "Peer address",
+    ];
 
     fn new(record: &MemberRecord, answer: &Answer, all: &[Answer], now_ms: u64) -> Self {
         // The report of a silent member is an old one, so none of its figures are shown.

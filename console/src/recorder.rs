@@ -125,7 +125,12 @@ impl Recorder {
             positions: global.iter().map(position).collect(),
             data_positions: data.iter().map(|group| (group.group, position(group))).collect(),
             groups_led: status.as_ref().map_or(0, |status| status.groups_led),
-            disk_used_bytes: self.disk.disk_used_bytes().into_iter().map(|(_, bytes)| bytes).reduce(u64::saturating_add),
+            disk_used_bytes: self
+                .disk
+                .disk_used_bytes()
+                .into_iter()
+                .map(|(_, bytes)| bytes)
+                .reduce(u64::saturating_add),
             disk_free_bytes: self.disk.disk_free_bytes.load(Ordering::Relaxed),
             problems: self.problems(status.as_deref(), groups.as_ref()),
             events: self.events.lock().clone(),

@@ -7,12 +7,13 @@
 
 The members reach each other through proxies in this process. Clients connect directly, so they still reach a member
 that is cut off from the others. TRIUNE names the binary, and SEED repeats the choice of faults. After a failure, the
-data and the logs are kept. Every Python test starts its members with this class.
+data and the logs are kept. Every Python test starts its members with this class, and so ends with `check_disks`.
 """
 
 import json
 import os
 import random
+import re
 import shutil
 import signal
 import socket
@@ -76,12 +77,18 @@ class Cluster:
         return self
 
     def __exit__(self, failure, *_):
-        self.stop(*self.processes)
-        self.network.close()
-        if failure:
-            print(f"SEED={self.seed}; data and logs are kept in {self.directory}", file=sys.stderr)
-        else:
-            shutil.rmtree(self.directory)
+        has_passed = False
+        try:
+            if not failure:
+                self.check_disks()
+                has_passed = True
+        finally:
+            self.stop(*self.processes)
+            self.network.close()
+            if has_passed:
+                shutil.rmtree(self.directory)
+            else:
+                print(f"SEED={self.seed}; data and logs are kept in {self.directory}", file=sys.stderr)
 
     def addresses(self, port):
         return [f"{HOST}:{ports[port]}" for ports in self.ports]
@@ -127,6 +134,47 @@ class Cluster:
         """The value of a metric, or None if the member does not answer. The name includes any labels."""
         lines = (self.page(member, "/metrics") or "").splitlines()
         return next((float(line.split()[-1]) for line in lines if line.startswith(f"{name} ")), None)
+
+    def check_disks(self):
+        """Waits until the data directory of each running member agrees with what the member reports."""
+        deadline = time.monotonic() + PATIENCE_SECONDS
+        for member in range(len(self.ports)):
+            while f"m{member}" in self.processes and (difference := self.disk_difference(member)):
+                assert time.monotonic() < deadline, f"m{member}: {difference}"
+                time.sleep(0.2)
+
+    def disk_difference(self, member):
+        """Describes how a member's disk differs from what it reports, or returns None. Both change under load, so ask again.
+
+        The member's measurement must agree with `du`. That alone would not show a leak, because the member measures leaked
+        files too. So the queue's files must also be no larger than the records that the queue knows of.
+        node/tests/harness/disk.rs does the same.
+        """
+        page, directory = self.page(member, "/metrics") or "", self.directory / f"m{member}"
+
+        def total(name):
+            values = re.findall(rf"^{name}(?:{{.*}})? (\d+)$", page, re.MULTILINE)
+            return sum(map(int, values)) if values else None
+
+        def exceeds(size, other):
+            return size > 1.2 * other + (128 << 10)
+
+        # The member is down, wants TLS or a login, or has not found its cluster yet.
+        if (reported := total("triune_disk_used_bytes")) is None:
+            return None
+        measured = du(directory)
+        if exceeds(measured, reported) or exceeds(reported, measured):
+            return f"du finds {measured} bytes, but the member reports {reported}"
+        # Only a member with the Kafka port reports the size of its topics.
+        stored, dead = total("triune_mq_stored_bytes"), total("triune_disk_dead_record_bytes")
+        in_files = 0
+        for folder, _, names in os.walk(directory / "mq"):
+            for name in names:
+                with suppress(FileNotFoundError):
+                    in_files += os.path.getsize(f"{folder}/{name}")
+        if stored is not None and exceeds(in_files, stored + dead):
+            return f"mq/ has {in_files} bytes, but the member reports {stored} stored and {dead} dead"
+        return None
 
     def leader(self, group=0):
         def leads(member):
@@ -263,6 +311,11 @@ class Network:
         for end in source, sink:
             with suppress(OSError):
                 end.shutdown(socket.SHUT_RDWR)
+
+
+def du(directory):
+    """Returns the bytes that a directory takes. `du` fails if a file is removed while it runs, but still prints the total."""
+    return int(run(["du", "-sk", f"{directory}/."], capture_output=True, text=True).stdout.split()[0]) << 10
 
 
 def background(function, *arguments):

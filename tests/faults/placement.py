@@ -19,7 +19,6 @@ import sys
 import tempfile
 import time
 from collections import defaultdict
-from contextlib import suppress
 from statistics import median
 from subprocess import run
 
@@ -27,7 +26,7 @@ from confluent_kafka import Producer
 
 import commit_faults
 import queue_faults
-from cluster import FAULT_SECONDS, HOST, MEMBERS, PORTS, Cluster, background
+from cluster import FAULT_SECONDS, HOST, MEMBERS, PORTS, Cluster, background, du
 from postgres import Postgres
 
 DATA_GROUPS, PARTITIONS, RECORD_BYTES, ZONES = 24, 48, 1024, 3
@@ -112,21 +111,6 @@ class Growing(Cluster):
 
         return sum(map(ticks, self.members)) / os.sysconf("SC_CLK_TCK")
 
-    def record_bytes(self, member):
-        """The queue shares segments with the log, whose size is bounded. Of those, only the records count."""
-        of_log, of_queue = self.files(member, "wal"), self.files(member, "mq")
-        own = sum(size for inode, size in of_queue.items() if inode not in of_log)
-        return max(own, self.metric(member, "triune_mq_stored_bytes"))
-
-    def files(self, member, folder=""):
-        """Returns the sizes without holes, by inode."""
-        sizes = {}
-        for path in (self.directory / f"m{member}" / folder).rglob("*"):
-            with suppress(FileNotFoundError):
-                stat = path.stat()
-                sizes[stat.st_ino] = stat.st_blocks * 512
-        return sizes
-
 
 def measure(size, is_placed, mib):
     """Returns the largest share that a member stores, the CPU microseconds for each record, and the most other MiB."""
@@ -144,8 +128,8 @@ def measure(size, is_placed, mib):
         cluster.until("all replicas have all records", lambda: cluster.total("triune_mq_records_total") == copies * count)
         cluster.until("all records are in files", lambda: cluster.total("triune_mq_unwritten_bytes") == 0)
         micros = (cluster.cpu_seconds() - before) / count * 1e6
-        records = {member: cluster.record_bytes(member) for member in cluster.members}
-        other = max(sum(cluster.files(member).values()) - size for member, size in records.items())
+        records = {member: du(cluster.directory / f"m{member}" / "mq") for member in cluster.members}
+        other = max(du(cluster.directory / f"m{member}") - size for member, size in records.items())
         return max(records.values()) / (mib << 20), micros, other / (1 << 20)
 
 

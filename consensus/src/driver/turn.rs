@@ -153,7 +153,10 @@ impl<M: Machine> Runner<M> {
                 match effect {
                     MachineEffect::Persist(batch) => buffers.batches.push(std::mem::take(batch)),
                     MachineEffect::Release { group, upto } => buffers.releases.push((StreamId(group.0), *upto)),
-                    MachineEffect::Send { .. } | MachineEffect::Fetch { .. } | MachineEffect::Purge | MachineEffect::Output(_) => {}
+                    MachineEffect::Send { .. }
+                    | MachineEffect::Fetch { .. }
+                    | MachineEffect::Purge
+                    | MachineEffect::Output(_) => {}
                 }
             }
             scanned = buffers.effects.len();

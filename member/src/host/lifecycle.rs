@@ -207,7 +207,13 @@ impl Lifecycle {
         bridge.deliver(Output::Store { group: FIRST_GROUP, header: Header::default(), event });
 
         let purge_interval = Duration::from_secs(settings.storage.purge_interval_s.into());
-        let store = StoreThread::spawn(&settings.name, stored.files, purge_interval, Arc::new(port.clone()), Arc::clone(metrics));
+        let store = StoreThread::spawn(
+            &settings.name,
+            stored.files,
+            purge_interval,
+            Arc::new(port.clone()),
+            Arc::clone(metrics),
+        );
         let store = self.store.insert(store.map_err(End::Refused)?);
         bridge.connect_files(store.file_jobs());
 

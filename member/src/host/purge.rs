@@ -72,7 +72,8 @@ impl Purger {
         for rows in files.row_stores() {
             rows.request_full_merge();
         }
-        self.run = Some(Run { waiting: files.row_stores().map(|rows| Arc::clone(rows.inner())).collect(), rewrite: None });
+        self.run =
+            Some(Run { waiting: files.row_stores().map(|rows| Arc::clone(rows.inner())).collect(), rewrite: None });
         if let Err(error) = files.iter().try_for_each(|file| file.begin_purge()) {
             self.fail(&error.to_string());
         }

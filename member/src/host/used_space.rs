@@ -15,7 +15,8 @@ pub(super) async fn run(disk: Arc<dyn Disk>, metrics: Arc<Metrics>) {
         let began = Instant::now();
         let disk = Arc::clone(&disk);
         if let Ok(Ok(by_name)) = tokio::task::spawn_blocking(move || disk.used_bytes()).await {
-            let bytes_of = |part| by_name.iter().filter(|(name, _)| part_of(name) == part).map(|(_, bytes)| bytes).sum();
+            let bytes_of =
+                |part| by_name.iter().filter(|(name, _)| part_of(name) == part).map(|(_, bytes)| bytes).sum();
             metrics.set_disk_used_bytes(PARTS.into_iter().map(|part| (part, bytes_of(part))).collect());
         }
         // With many files, the pause grows so that measuring takes only a hundredth of the time.

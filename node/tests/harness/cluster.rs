@@ -2,18 +2,20 @@
 //!
 //! `start` and `restore` return when all members are ready. A test that watches a start, or expects it to fail, calls
 //! `prepare` and `launch` instead. A cluster kills only what it started, and on drop all of that. After a panic its
-//! directory stays, with a log for each member.
+//! directory stays, with a log for each member. Every test that passes ends with [`Cluster::check_disks`].
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::net::TcpStream;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 
+use super::disk;
 use super::ports::free_port;
 use super::wait::{PATIENCE, until};
 
@@ -238,7 +240,7 @@ impl Cluster {
         };
         until(&format!("m{at} is ready"), || {
             self.check_running();
-            answers_ok(&addr, path).then_some(())
+            get(&addr, path).map(drop)
         });
     }
 
@@ -300,6 +302,36 @@ impl Cluster {
             if let Some(status) = exited {
                 panic!("member {at} exited by itself, {status}:\n{}", self.log_tail(at));
             }
+        }
+    }
+
+    /// A member's page `/metrics`. `None` if it does not answer, or wants TLS or a login.
+    pub fn metrics(&self, at: usize) -> Option<String> {
+        get(&self.admin_addrs()[at], "/metrics")
+    }
+
+    /// Waits until the data directory of each running member agrees with what the member reports.
+    pub fn check_disks(&mut self) {
+        let is_ours = self.server != Server::Etcd;
+        let running = Vec::from_iter(
+            (0..self.members.len())
+                .filter(|at| is_ours && self.exited(*at).is_none() && self.members[*at].child.is_some()),
+        );
+        for at in &running {
+            self.resume(*at);
+        }
+        for at in running {
+            let mut last_difference = String::new();
+            until(&format!("m{at} reports what is on its disk"), || {
+                let Some(Err(difference)) = self.metrics(at).map(|page| disk::compare(&self.data(at), &page)) else {
+                    return Some(());
+                };
+                if difference != last_difference {
+                    eprintln!("m{at}: {difference}");
+                    last_difference = difference;
+                }
+                None
+            });
         }
     }
 
@@ -365,11 +397,16 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
+        // The members must be killed even if the check fails, so its panic is held back.
+        let checked = (!std::thread::panicking()).then(|| catch_unwind(AssertUnwindSafe(|| self.check_disks())));
         self.kill_all();
-        if std::thread::panicking() {
-            eprintln!("data and logs of the members are kept in {}", self.dir.display());
-        } else {
+        if matches!(checked, Some(Ok(()))) {
             let _ = fs::remove_dir_all(&self.dir);
+            return;
+        }
+        eprintln!("data and logs of the members are kept in {}", self.dir.display());
+        if let Some(Err(panic)) = checked {
+            resume_unwind(panic);
         }
     }
 }
@@ -395,15 +432,15 @@ pub fn scratch() -> PathBuf {
     dir
 }
 
-/// Whether a plain HTTP server at `addr` answers a `GET` of `path` with 200.
-fn answers_ok(addr: &str, path: &str) -> bool {
-    let get = || -> io::Result<String> {
+/// Returns the response of a plain HTTP server at `addr` to a `GET` of `path`, if its status is 200.
+fn get(addr: &str, path: &str) -> Option<String> {
+    let exchange = || -> io::Result<String> {
         let mut stream = TcpStream::connect(addr)?;
         stream.set_read_timeout(Some(PATIENCE))?;
         stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: {addr}\r\n\r\n").as_bytes())?;
         io::read_to_string(stream)
     };
-    get().is_ok_and(|response| response.split(' ').nth(1) == Some("200"))
+    exchange().ok().filter(|response| response.split(' ').nth(1) == Some("200"))
 }
 
 /// The initial size of every cluster.

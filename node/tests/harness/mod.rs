@@ -5,9 +5,11 @@
 #![allow(dead_code, unused_imports, reason = "each test program uses a part")]
 
 mod cluster;
+mod disk;
 mod ports;
 mod wait;
 
 pub use cluster::{Cluster, MEMBERS, Server, output, scratch, triune};
+pub use disk::{du, files, total};
 pub use ports::{free_port, free_ports_offset};
 pub use wait::{PATIENCE, until, until_async};

@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::ops::Bound;
 use std::sync::Arc;
 
 use triune_consensus::{Position, SnapshotEvent, SnapshotMeta, SnapshotOp};
@@ -10,7 +11,7 @@ use triune_member::testing::{GroupRows, Incoming, Outgoing, ReceiveError, StoreP
 use triune_member::{StoreList, StoredState};
 use triune_mq::testing::SegmentStore;
 use triune_storage::{
-    DiskError, Fate, LsmConfig, LsmStore, MemDisk, MemStore, OrderedStore, StateFile as _, StoreError,
+    ChunkSummary, DiskError, Fate, LsmConfig, LsmStore, MemDisk, MemStore, OrderedStore, StateFile, StoreError,
 };
 use triune_transport::GroupId;
 
@@ -68,7 +69,8 @@ impl Files {
             let staged = store.stage(batch).unwrap();
             store.inner().commit(staged.rows).unwrap();
             (staged.finish)(&Ok(()));
-            store.reclaim().unwrap();
+            // Other faults damage the chunks that a purge moves.
+            assert!(matches!(store.reclaim(), Ok(_) | Err(StoreError::Corrupt { .. })));
         }
         Request::Flushed(flush.file)
     }
@@ -130,6 +132,35 @@ impl Files {
         let stores = self.stores.borrow();
         let data = stores.range(triune_member::placement::FIRST_DATA_GROUP..);
         data.filter(|(_, (store, _))| has_rows(store)).map(|(group, _)| *group).collect()
+    }
+
+    /// Lets the next flushes move the chunks out of all files that have deleted ones.
+    #[allow(dead_code, reason = "two test programs share this file")]
+    pub(crate) fn begin_purge(&self) {
+        for (store, _) in self.stores.borrow().values() {
+            StateFile::begin_purge(&**store).unwrap();
+        }
+    }
+
+    /// Fails unless each group's segment files have exactly the live and dead bytes that its store reports.
+    #[allow(dead_code, reason = "two test programs share this file")]
+    pub(crate) fn check_disks(&self) -> Result<(), String> {
+        for (group, (store, disk)) in self.stores.borrow().iter() {
+            // A snapshot keeps files that the store no longer lists, or writes some that it does not list yet.
+            if self.receiving.contains_key(group) || self.taken.keys().any(|(taken, _)| taken == group) {
+                continue;
+            }
+            let mut reported = store.dead_bytes();
+            let mut add = |_: &[u8], chunk: ChunkSummary| {
+                reported += chunk.len;
+                true
+            };
+            StateFile::pinned_view(&**store).unwrap().scan_summaries(Bound::Unbounded, &mut add).unwrap();
+            if disk.used() != reported {
+                return Err(format!("group {group} has {} bytes of records, but reports {reported}", disk.used()));
+            }
+        }
+        Ok(())
     }
 
     /// The stores of the groups from 1 to `groups`, exclusive.

@@ -190,7 +190,8 @@ impl Node {
         }
         let flush_every = Nanos::from_millis(if boot % 7 < 2 { 1_000 } else { 100 });
         let log_keep = Nanos::from_secs(3 + boot % 11);
-        let limits = MemberLimits { waiting_max: 64, flush_every, log_keep, flush_bytes: 4 << 10, ..MemberLimits::default() };
+        let limits =
+            MemberLimits { waiting_max: 64, flush_every, log_keep, flush_bytes: 4 << 10, ..MemberLimits::default() };
         let mut list = StoreLimits::default();
         (list.mq.unwritten_bytes_max, list.mq.recent_bytes_max) = (400, 2_000);
         list.mq.bucket.clone_from(&self.bucket);

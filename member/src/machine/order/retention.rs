@@ -45,7 +45,13 @@ impl Retention {
     /// `keep_bytes` is the log's size limit, or 0 if only the number of entries is bounded.
     pub(super) const fn new(keep_bytes: u64, period: Nanos) -> Self {
         let keep_bytes = if keep_bytes == 0 { KEEP_BYTES_DEFAULT } else { keep_bytes };
-        Self { step_bytes: keep_bytes / STEPS as u64, applied_bytes: 0, period, period_end: None, groups: BTreeMap::new() }
+        Self {
+            step_bytes: keep_bytes / STEPS as u64,
+            applied_bytes: 0,
+            period,
+            period_end: None,
+            groups: BTreeMap::new(),
+        }
     }
 
     /// The group's state is durable up to `upto`, so only followers need the entries before.

@@ -62,7 +62,7 @@ pub(super) fn trim_compact_and_monitor(cluster: &Cluster) {
     a_groups_lag_is_shown_and_reset(cluster);
 }
 
-fn delete_records(client: &mut Client, offset: i64) -> (ErrorCode, i64) {
+pub(super) fn delete_records(client: &mut Client, offset: i64) -> (ErrorCode, i64) {
     let partitions = vec![DeleteRecordsPartition { partition_index: 0, offset }];
     let topics = vec![DeleteRecordsTopic { name: "t".into(), partitions }];
     let result = &client.call(&DeleteRecordsRequest { topics, timeout_ms: 0 }).topics[0].partitions[0];

@@ -6,6 +6,7 @@ mod cleanup;
 pub mod client;
 mod damage;
 mod data_groups;
+mod deleted;
 mod extensions;
 mod known_bugs;
 mod large;

@@ -66,6 +66,7 @@ impl World {
                 }
                 MachineEffect::Purge => {
                     let node = &mut self.nodes[n];
+                    node.files.begin_purge();
                     // A purge syncs, so it must not cut short a sync that the disk delays.
                     if node.syncing.is_empty() && node.wal.as_mut().expect("it lives").purge().is_err() {
                         self.counters.hit("failed write");

@@ -108,7 +108,8 @@ impl World {
             let same = all.iter().all(|n| at(*n) == at(first) && told(*n) == revision)
                 && replicas.all(|replica| *groups.entry(replica.0).or_insert(replica) == replica);
             Ok(same && at(first).is_some_and(|(_, l)| l == 0))
-        })
+        })?;
+        all.iter().try_for_each(|n| self.nodes[*n].files.check_disks())
     }
 
     /// The disk of a random voter stays full until its log is stuck and the others have released what it lacks.

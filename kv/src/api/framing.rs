@@ -7,11 +7,13 @@
 //! `Buffers`, a memory limit that all connections share. A request in one frame is complete, and needs no charge.
 
 use std::future::poll_fn;
+use std::marker::PhantomData;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
+use futures_util::TryStreamExt as _;
 use hyper::body::{Body as _, Frame};
 use prost::Message;
 use tonic::body::Body;
@@ -24,7 +26,7 @@ use triune_listener::http::client;
 use triune_member::api::Refusal;
 
 use super::buffers::{Buffers, Owner};
-use super::large::Encoded;
+use super::large::{Encoded, StreamEncoder, Streamed};
 use super::status;
 use super::streams::Responses;
 
@@ -117,6 +119,20 @@ pub(super) fn unary<M: Message>(answer: Response<M>) -> Result<http::Response<Bo
 pub(super) fn streaming<M: Message + 'static>(answer: Response<Responses<M>>) -> http::Response<Body> {
     let (metadata, messages, _) = answer.into_parts();
     let body = EncodeBody::new_server(ProstEncoder::default(), messages, None, Default::default(), None);
+    response(metadata, Body::new(body))
+}
+
+/// Like [`streaming`], but a message that `is_large` is encoded on another thread.
+pub(super) fn streaming_large<M: Message + 'static>(
+    answer: Response<Responses<M>>,
+    is_large: fn(&M) -> bool,
+) -> http::Response<Body> {
+    let (metadata, messages, _) = answer.into_parts();
+    let messages = messages.and_then(move |message| {
+        let is_large = is_large(&message);
+        Streamed::of(message, is_large)
+    });
+    let body = EncodeBody::new_server(StreamEncoder(PhantomData), messages, None, Default::default(), None);
     response(metadata, Body::new(body))
 }
 

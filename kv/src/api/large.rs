@@ -1,4 +1,4 @@
-//! Unary answers that are too large to encode in one go.
+//! Answers that are too large to encode in one go.
 //!
 //! A message is encoded on the runtime's worker, which also runs the member. For a million pairs that takes longer
 //! than a heartbeat interval. So a handler encodes such an answer itself, in pieces or on another thread, and attaches
@@ -7,12 +7,14 @@
 //! Pieces work because protobuf defines the concatenation of two messages as their merge.
 
 use std::collections::VecDeque;
+use std::marker::PhantomData;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use bytes::Bytes;
+use bytes::{BufMut as _, Bytes};
 use hyper::body::{Frame, SizeHint};
 use prost::Message;
+use tonic::codec::EncodeBuf;
 use tonic::codegen::http;
 use tonic::{Response, Status};
 
@@ -27,6 +29,39 @@ pub(super) struct Encoded {
 /// Keeps answers that are ready together from occupying the worker.
 #[derive(Debug, Default)]
 pub(super) struct Encoder(tokio::sync::Mutex<()>);
+
+/// One message of a stream, on its way to [`StreamEncoder`].
+pub(super) enum Streamed<M> {
+    Message(M),
+    Encoded(Vec<u8>),
+}
+
+/// Encodes the messages of a stream, except those that another thread has encoded already.
+pub(super) struct StreamEncoder<M>(pub(super) PhantomData<M>);
+
+impl<M: Message + 'static> Streamed<M> {
+    /// Encodes the message on another thread if it `is_large`.
+    pub(super) async fn of(message: M, is_large: bool) -> Result<Self, Status> {
+        offload_if(
+            is_large,
+            move || if is_large { Self::Encoded(message.encode_to_vec()) } else { Self::Message(message) },
+        )
+        .await
+    }
+}
+
+impl<M: Message> tonic::codec::Encoder for StreamEncoder<M> {
+    type Item = Streamed<M>;
+    type Error = Status;
+
+    fn encode(&mut self, item: Streamed<M>, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        match item {
+            Streamed::Message(message) => message.encode_raw(buffer),
+            Streamed::Encoded(bytes) => buffer.put_slice(&bytes),
+        }
+        Ok(())
+    }
+}
 
 impl Encoder {
     /// Makes a response of about `bytes`. A medium one lets other tasks run first; a large one uses another thread.
@@ -102,6 +137,17 @@ impl hyper::body::Body for Encoded {
         trailers.insert(Status::GRPC_STATUS, http::HeaderValue::from_static("0"));
         Poll::Ready(Some(Ok(Frame::trailers(trailers))))
     }
+}
+
+/// Does `work` on another thread if it `is_large`, and otherwise at once.
+pub(super) async fn offload_if<T: Send + 'static>(
+    is_large: bool,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Status> {
+    if !is_large {
+        return Ok(work());
+    }
+    tokio::task::spawn_blocking(work).await.map_err(|error| Status::internal(error.to_string()))
 }
 
 /// gRPC's prefix: not compressed, and the length.

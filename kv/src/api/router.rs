@@ -19,7 +19,7 @@ use triune_listener::login::{Guest, Logins};
 use triune_member::api::Refusal;
 
 use super::decoding::translate;
-use super::framing::{Incoming, decode, streaming, unary};
+use super::framing::{Incoming, decode, streaming, streaming_large, unary};
 use super::{CallOptions, EtcdApi, concurrency, gateway, status};
 use crate::pb::etcdserverpb::cluster_server::Cluster as _;
 use crate::pb::etcdserverpb::kv_server::Kv as _;
@@ -111,7 +111,9 @@ async fn dispatch(
     let logins = &etcd.logins;
     gateway::translate_body(&mut incoming);
     let request = match path {
-        "/etcdserverpb.Watch/Watch" => return Watch::watch(etcd, incoming.stream()?).await.map(streaming),
+        "/etcdserverpb.Watch/Watch" => {
+            return Ok(streaming_large(Watch::watch(etcd, incoming.stream()?).await?, super::watch::is_large));
+        }
         "/etcdserverpb.Lease/LeaseKeepAlive" => return etcd.lease_keep_alive(incoming.stream()?).await.map(streaming),
         _ => incoming.message(&etcd.buffers).await?,
     };

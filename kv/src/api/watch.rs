@@ -12,6 +12,7 @@ use tonic::{Request, Response, Status, Streaming};
 use triune_member::api::{AuthError, Header, Refusal};
 
 use super::errors::status_of;
+use super::large::{self, LARGE_BYTES};
 use super::streams::{self, Responder, Responses, retry_busy};
 use super::watched::Watched;
 use super::watches::{WatchItem, WatchStream};
@@ -24,6 +25,8 @@ use crate::store::WatchRequest;
 const RESPONSES_AHEAD: usize = 32;
 /// Requests after which a stream waits for the member to catch up. So few do not keep the member from other work.
 const REQUESTS_AHEAD: u64 = 64;
+/// Encoding this many events takes about a millisecond.
+const LARGE_EVENTS: usize = 8_192;
 
 #[tonic::async_trait]
 impl pb::watch_server::Watch for EtcdApi {
@@ -53,6 +56,11 @@ impl pb::watch_server::Watch for EtcdApi {
             run(self.clone(), stream, watched, request.into_inner(), out)
         })))
     }
+}
+
+/// Whether a response has so many events that another thread should encode it.
+pub(super) const fn is_large(response: &pb::WatchResponse) -> bool {
+    response.events.len() >= LARGE_EVENTS
 }
 
 /// Serves a client without a valid login. As in etcd, it learns the reason when it creates a watch.
@@ -104,14 +112,15 @@ async fn run(
                 }
             }
             item = stream.next() => match item.unwrap_or(WatchItem::End(Refusal::Stopped)) {
-                WatchItem::Responses { header: h, responses, bytes } => {
+                WatchItem::Responses { header: h, responses } => {
                     // The member publishes a change of the table before the events that follow it.
                     if accounts.borrow_and_update().has_changed() {
                         watched.check_all(&etcd.logins.accounts()).map_err(status)?;
                     }
-                    for response in responses {
+                    let bytes = responses.bytes();
+                    for (response, message) in large::offload_if(bytes >= LARGE_BYTES, move || build(h, responses)).await? {
                         watched.on_response(&response);
-                        out.send(encode(h, response)).await?;
+                        out.send(message).await?;
                         send_refusals(&mut watched, &out).await?;
                     }
                     stream.taken(bytes).await;
@@ -178,7 +187,16 @@ fn decode(request: pb::WatchRequest) -> Option<WatchRequest> {
     }
 }
 
-fn encode(h: Header, response: mvcc::WatchResponse) -> pb::WatchResponse {
+/// Returns each response without its events, and the message that has them.
+fn build(h: Header, responses: mvcc::Outgoing) -> Vec<(mvcc::WatchResponse, pb::WatchResponse)> {
+    let pair = |response| {
+        let message = encode(h, &response);
+        (mvcc::WatchResponse { events: mvcc::Events::default(), ..response }, message)
+    };
+    responses.into_responses().into_iter().map(pair).collect()
+}
+
+fn encode(h: Header, response: &mvcc::WatchResponse) -> pb::WatchResponse {
     let cancel_reason = match response.canceled {
         None | Some(mvcc::CancelReason::Requested) => String::new(),
         Some(mvcc::CancelReason::Compacted) => "etcdserver: mvcc: required revision has been compacted".to_owned(),

@@ -27,9 +27,7 @@ pub(super) enum WatchItem {
         /// The header of all these responses.
         header: Header,
         /// The responses, in the order in which they must be sent.
-        responses: Vec<mvcc::WatchResponse>,
-        /// The credit that these responses consumed.
-        bytes: usize,
+        responses: mvcc::Outgoing,
     },
     /// The stream ends with this error.
     End(Refusal),
@@ -77,9 +75,7 @@ impl Observer for Watches {
         };
         match output {
             Output::Store { header, event, .. } if is_ours(event.get::<KvStore>()) => match event.take::<KvStore>()? {
-                Event::Responses { stream, responses, bytes } => {
-                    self.push(stream, WatchItem::Responses { header, responses, bytes })
-                }
+                Event::Responses { stream, responses } => self.push(stream, WatchItem::Responses { header, responses }),
                 Event::End { stream, refusal } => self.push(stream, WatchItem::End(refusal)),
                 Event::Changed { .. } | Event::AnyChanged => {}
             },

@@ -46,7 +46,12 @@ impl Store {
         op: &DeleteRangeOp,
     ) -> ApplyResult<DeleteRangeResult, NoRefusal> {
         let mut write = DeleteWrite::new(self, index, op.clone());
-        self.apply_whole(|store, budget| write.step(store, budget))
+        self.apply_whole(|store, budget| {
+            let Some((mut result, mut pairs)) = write.step(store, budget) else { return Ok(None) };
+            pairs.step(store, budget)?;
+            pairs.fill(&mut result);
+            Ok(Some(result))
+        })
     }
 
     /// Runs a transaction in one call.
@@ -55,7 +60,12 @@ impl Store {
     /// [`TxnError`], or a storage error.
     pub fn apply_txn(&mut self, index: Index, op: &TxnOp) -> ApplyResult<TxnResult, TxnError> {
         let mut write = TxnWrite::new(self, index, op.clone());
-        self.apply_whole(|store, budget| write.step(store, budget))
+        self.apply_whole(|store, budget| {
+            let Some((mut result, mut pairs)) = write.step(store, budget)? else { return Ok(None) };
+            pairs.step(store, budget)?;
+            pairs.fill_txn(&mut result);
+            Ok(Some(result))
+        })
     }
 
     /// Makes a compaction effective immediately. Later flushes remove the rows.
@@ -142,7 +152,7 @@ impl Store {
     }
 
     pub(super) fn exists(&self, key: &[u8]) -> bool {
-        self.index.get(key).is_some_and(|versions| versions.version > 0)
+        self.index.get(key).is_some_and(|versions| versions.numbers().is_some())
     }
 
     pub(super) fn put_in(&mut self, write: &mut Write, op: &PutOp) -> Result<PutResult, StoreError> {

@@ -46,7 +46,9 @@ pub(super) mod cost {
     pub(crate) const KEY: usize = 1;
     /// A search or an insertion in a tree in memory.
     pub(crate) const TREE: usize = 8;
-    /// Writing one change.
+    /// Deleting a key that was just visited.
+    pub(crate) const DELETE: usize = 2;
+    /// Writing one put.
     pub(crate) const WRITE: usize = 24;
     /// Finding a row on disk, with its page in the operating system's cache.
     pub(crate) const SEEK: usize = 96;

@@ -1,6 +1,6 @@
 //! A position in a key range that stays valid while the index changes.
 //!
-//! Ranges, compares and deletions pause when their `Budget` of work is spent, and keep a cursor until they continue.
+//! Ranges and compares pause when their `Budget` of work is spent, and keep a cursor until they continue.
 //! The cursor stores the next key, not an iterator.
 
 use bytes::Bytes;
@@ -24,7 +24,6 @@ pub(super) struct KeyCursor {
 /// A key that exists at the cursor's revision.
 #[derive(Clone, Copy)]
 pub(super) struct Found<'a> {
-    pub(super) key: &'a [u8],
     pub(super) versions: &'a Versions,
     /// The version that a read at that revision sees.
     pub(super) point: Point,
@@ -61,7 +60,7 @@ impl KeyCursor {
             // Deleted keys count too: a range may hold millions of them and nothing else.
             budget.spend(cost::KEY);
             if let Some(point) = versions.live_at(self.revision) {
-                wanted = visit(Found { key, versions, point }, budget)?;
+                wanted = visit(Found { versions, point }, budget)?;
             }
         }
         budget.spend(cost::TREE);
@@ -72,10 +71,10 @@ impl KeyCursor {
 impl Found<'_> {
     /// Returns a pair in which the two revisions and the version are set. Reads the row only if the key has changed.
     pub(super) fn numbers(self, reader: &mut Reader<'_>, budget: &mut Budget) -> Result<KeyValue, StoreError> {
-        if self.point != self.versions.head() {
+        let Some([create_revision, version]) = self.versions.numbers().filter(|_| self.point == self.versions.head())
+        else {
             return Ok(reader.charged(self.point, budget)?.kv);
-        }
-        let &Versions { create_revision, version, .. } = self.versions;
+        };
         Ok(KeyValue { create_revision, mod_revision: self.point.rev().main, version, ..KeyValue::default() })
     }
 }

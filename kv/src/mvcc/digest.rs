@@ -5,8 +5,7 @@
 
 use triune_storage::Index;
 
-use super::outcome::EventKind;
-use super::tail::Change;
+use super::history::{Change, Row};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Digest(u64);
@@ -20,22 +19,23 @@ impl Digest {
         self.0
     }
 
-    /// Adds an entry that made these changes of keys.
-    pub(crate) fn events<'a>(&mut self, index: Index, events: impl ExactSizeIterator<Item = &'a Change>) {
-        self.mix(index.0);
-        self.mix(events.len() as u64);
-        for event in events {
-            let kv = &event.kv;
-            let sums = u64::from(crc32c::crc32c(&kv.key)) << 32 | u64::from(crc32c::crc32c(&kv.value));
-            self.mix(sums);
-            self.mix(u64::from(event.kind == EventKind::Delete));
-            for number in [kv.mod_revision, kv.create_revision, kv.version, kv.lease] {
-                self.mix(number.cast_unsigned());
+    /// Adds a row that the current entry has written. [`Self::effect`] ends the entry.
+    pub(crate) fn row(&mut self, row: &Row) {
+        match row {
+            Row::Put(Change { kv, .. }) => {
+                self.mix(u64::from(crc32c::crc32c(&kv.key)) << 32 | u64::from(crc32c::crc32c(&kv.value)));
+                for number in [kv.mod_revision, kv.create_revision, kv.version, kv.lease] {
+                    self.mix(number.cast_unsigned());
+                }
+            }
+            Row::Deletions(deletions) => {
+                self.mix(crc32c::crc32c(deletions.encoded()).into());
+                self.mix(row.last().main.cast_unsigned());
             }
         }
     }
 
-    /// Adds an entry that changed something other than keys, described by `numbers`.
+    /// Adds an entry. `numbers` describe what it has done besides writing rows.
     pub(crate) fn effect(&mut self, index: Index, numbers: &[i64]) {
         self.mix(index.0);
         for number in numbers {

@@ -7,11 +7,12 @@
 
 use super::budget::{Budget, cost};
 use super::error::RangeError;
+use super::history::Change;
 use super::index::Span;
 use super::op::Revision;
 use super::outcome::HashKv;
 use super::revision::Rev;
-use super::store::{Change, Store, row_key, row_value};
+use super::store::Store;
 
 /// A hash in progress. [`Store::hash_begin`] creates it, and `Store::hash_step` continues it.
 #[derive(Clone, Debug)]
@@ -84,8 +85,9 @@ impl Store {
             }
             budget.spend(2 * cost::row(change.bytes()) + cost::TREE);
             if change.rev.main > walk.compacted || self.finds(change, walk.keep_at) {
-                walk.hash = crc32c::crc32c_append(walk.hash, &row_key(change));
-                walk.hash = crc32c::crc32c_append(walk.hash, &row_value(change));
+                let (key, value) = change.etcd_row();
+                walk.hash = crc32c::crc32c_append(walk.hash, &key);
+                walk.hash = crc32c::crc32c_append(walk.hash, &value);
             }
             true
         })?;

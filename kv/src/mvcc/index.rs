@@ -3,14 +3,14 @@
 //! A *point* names one version: `main` is its revision, and `sub` its position in that revision. After a compaction,
 //! the store calls `sweep` on some keys at a time, and deletes the rows of the points that it gets back (`obsolete`).
 //!
-//! An entry costs 56 bytes plus its key, and 16 bytes for each additional uncompacted version.
+//! An entry costs 56 bytes plus its key, and 16 bytes for each additional uncompacted version. A deletion adds nothing.
 //!
 //! Invariants:
 //! 1. An entry's points ascend by (main, sub); `head` is the last.
 //! 2. After sweeping a compaction at C, a key has at most one point below C, which is visible at C. All changes at C
 //!    stay, including deletions, because a watch from C must see them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, btree_map};
 use std::ops::Bound;
 
 use super::op::Revision;
@@ -48,17 +48,24 @@ impl Point {
     pub(crate) fn row_key(self) -> Vec<u8> {
         self.rev().row_key(self.is_tombstone())
     }
+
+    const fn to_words(self) -> [i64; 2] {
+        [self.main, ((self.sub as u64) << 32 | self.bytes_and_flag as u64).cast_signed()]
+    }
+
+    const fn from_words([main, rest]: [i64; 2]) -> Self {
+        Self { main, sub: (rest >> 32) as u32, bytes_and_flag: rest as u32 }
+    }
 }
 
 /// A key's versions.
 #[derive(Clone, Debug)]
 pub(crate) struct Versions {
     head: Point,
-    /// The revision that last created the key. 0 after a deletion.
-    pub(crate) create_revision: Revision,
-    /// The number of puts since then. 0 after a deletion.
-    pub(crate) version: i64,
-    /// The other versions in ascending order, all below `head`. Boxed, because most keys have none.
+    /// While the key exists, its [`Self::numbers`]. A deleted key has none, so the space holds the point that the
+    /// deletion has ended, or zeros. Deleting a million keys then allocates nothing.
+    words: [i64; 2],
+    /// The other versions in ascending order, all below those two. Boxed, because most keys have none.
     #[expect(clippy::box_collection, reason = "8 bytes in each of a million entries, where a Vec takes 24")]
     older: Option<Box<Vec<Point>>>,
 }
@@ -69,12 +76,20 @@ impl Versions {
         self.head
     }
 
+    /// The revision that last created the key, and the number of puts since then. `None` after a deletion.
+    pub(crate) const fn numbers(&self) -> Option<[i64; 2]> {
+        if self.head.is_tombstone() { None } else { Some(self.words) }
+    }
+
     /// The newest version with `main ≤ revision`, which may be a deletion.
     pub(crate) fn last_at(&self, revision: Revision) -> Option<Point> {
         if self.head.main <= revision {
             return Some(self.head);
         }
-        let older = self.older.as_deref()?;
+        if let Some(deleted) = self.deleted().filter(|deleted| deleted.main <= revision) {
+            return Some(deleted);
+        }
+        let older = self.older();
         let at = older.partition_point(|point| point.main <= revision);
         older.get(at.checked_sub(1)?).copied()
     }
@@ -86,32 +101,56 @@ impl Versions {
 
     /// All versions with `main ≥ revision`, ascending.
     pub(crate) fn since(&self, revision: Revision) -> impl Iterator<Item = Point> + '_ {
-        let older = self.older.as_deref().map_or(&[][..], Vec::as_slice);
-        let at = older.partition_point(|point| point.main < revision);
-        let head = (self.head.main >= revision).then_some(self.head);
-        older.get(at..).unwrap_or_default().iter().copied().chain(head)
+        let at = self.older().partition_point(|point| point.main < revision);
+        let newest = self.newest().filter(move |point| point.main >= revision);
+        self.older().get(at..).unwrap_or_default().iter().copied().chain(newest)
     }
 
-    fn push(&mut self, point: Point) {
+    /// Adds a version with its [`Self::numbers`], which are ignored in a deletion.
+    pub(crate) fn push(&mut self, point: Point, numbers: [i64; 2]) {
         assert!(self.head.rev() < point.rev(), "versions of a key ascend");
-        self.older.get_or_insert_default().push(self.head);
+        if let Some(deleted) = self.deleted() {
+            self.older.get_or_insert_default().push(deleted);
+        }
+        if point.is_tombstone() {
+            self.words = self.head.to_words();
+        } else {
+            self.older.get_or_insert_default().push(self.head);
+            self.words = numbers;
+        }
         self.head = point;
     }
 
-    /// Moves the versions that a compaction at `at` removes into `obsolete`. Returns whether none remain.
+    /// If the head is a deletion, the version before it.
+    fn deleted(&self) -> Option<Point> {
+        (self.head.is_tombstone() && self.words != [0; 2]).then(|| Point::from_words(self.words))
+    }
+
+    fn older(&self) -> &[Point] {
+        self.older.as_deref().map_or(&[], Vec::as_slice)
+    }
+
+    /// The one or two versions that follow the older ones.
+    fn newest(&self) -> impl Iterator<Item = Point> + use<> {
+        self.deleted().into_iter().chain([self.head])
+    }
+
+    /// How many of the oldest versions a compaction at `at` removes.
     ///
     /// Versions from `at` on remain, for watches. If there is none at `at`, the last earlier one also remains, for
     /// reads, unless it is a tombstone.
-    fn compact(&mut self, at: Revision, obsolete: &mut Vec<Point>) -> bool {
+    fn count_obsolete(&self, at: Revision) -> usize {
+        let older = self.older().partition_point(|point| point.main < at);
+        let below = older + self.newest().filter(|point| point.main < at).count();
+        below - usize::from(self.live_at(at).is_some_and(|point| point.main < at))
+    }
+
+    /// Moves the `count` oldest versions into `obsolete`. Returns whether none remain.
+    fn remove_oldest(&mut self, mut count: usize, obsolete: &mut Vec<Point>) -> bool {
         if let Some(older) = self.older.as_deref_mut() {
-            let below = older.partition_point(|point| point.main < at);
-            let after = older.get(below).copied().unwrap_or(self.head);
-            let last = below.checked_sub(1).and_then(|last| older.get(last));
-            // `last` is the newest of the older versions below `at`, and `after` the one that follows it. A read at
-            // `at` finds `last` only if `after` is above `at`. If the head itself is below `at`, it is `after`, and no
-            // older version stays.
-            let is_last_readable = after.main > at && last.is_some_and(|last| !last.is_tombstone());
-            obsolete.extend(older.drain(..below - usize::from(is_last_readable)));
+            let removed = count.min(older.len());
+            obsolete.extend(older.drain(..removed));
+            count -= removed;
 
             if older.is_empty() {
                 self.older = None;
@@ -119,12 +158,15 @@ impl Versions {
                 older.shrink_to_fit();
             }
         }
-
-        let gone = self.older.is_none() && self.head.is_tombstone() && self.head.main < at;
-        if gone {
+        if let Some(deleted) = self.deleted().filter(|_| count > 0) {
+            obsolete.push(deleted);
+            self.words = [0; 2];
+            count -= 1;
+        }
+        if count > 0 {
             obsolete.push(self.head);
         }
-        gone
+        count > 0
     }
 }
 
@@ -175,20 +217,29 @@ impl KeyIndex {
         Box::new(self.keys.range::<[u8], _>((from, to)).map(|(key, versions)| (&**key, versions)))
     }
 
+    /// Like [`Self::range`], for adding versions to many keys without a search for each.
+    pub(crate) fn range_mut(&mut self, span: Span<'_>) -> btree_map::RangeMut<'_, Box<[u8]>, Versions> {
+        let bounds = match span {
+            Span::Point(key) => (Bound::Included(key), Bound::Included(key)),
+            Span::Range(key, end) => (Bound::Included(key), Bound::Excluded(end.max(key))),
+            Span::From(key) => (Bound::Included(key), Bound::Unbounded),
+        };
+        self.keys.range_mut::<[u8], _>(bounds)
+    }
+
     /// Adds a version. `create_revision` and `version` are 0 in a deletion.
     pub(crate) fn push(&mut self, key: &[u8], point: Point, create_revision: Revision, version: i64) {
         debug_assert_eq!(point.is_tombstone(), version == 0);
+        let numbers = [create_revision, version];
         if let Some(versions) = self.keys.get_mut(key) {
-            versions.push(point);
-            versions.create_revision = create_revision;
-            versions.version = version;
+            versions.push(point, numbers);
         } else {
-            self.keys.insert(key.into(), Versions { head: point, create_revision, version, older: None });
+            self.keys.insert(key.into(), Versions { head: point, words: numbers, older: None });
         }
     }
 
-    /// Sweeps up to `keys_max` keys after `from` (`None`: from the first) for a compaction at `at`. Returns the last
-    /// key looked at, or `None` when the end was reached.
+    /// Sweeps up to `keys_max` keys for a compaction at `at`, beginning with `from` (`None`: the first). Returns the key
+    /// to continue with, or `None` when the end was reached. It may stop in the middle of a key with many versions.
     pub(crate) fn sweep(
         &mut self,
         from: Option<&[u8]>,
@@ -196,24 +247,29 @@ impl KeyIndex {
         keys_max: usize,
         obsolete: &mut Vec<Point>,
     ) -> Option<Box<[u8]>> {
-        let start = from.map_or(Bound::Unbounded, Bound::Excluded);
+        let start = from.map_or(Bound::Unbounded, Bound::Included);
+        let mut room = keys_max.saturating_mul(SWEPT_VERSIONS_PER_KEY);
         let mut gone = Vec::new();
-        let mut last = None;
-        let mut seen = 0;
-        for (key, versions) in self.keys.range_mut::<[u8], _>((start, Bound::Unbounded)) {
-            if versions.compact(at, obsolete) {
-                gone.push(key.clone());
-            }
-            seen += 1;
+        let mut next = None;
+        for (seen, (key, versions)) in self.keys.range_mut::<[u8], _>((start, Bound::Unbounded)).enumerate() {
             if seen == keys_max {
-                last = Some(key.clone());
+                next = Some(key.clone());
                 break;
             }
+            let count = versions.count_obsolete(at);
+            if versions.remove_oldest(count.min(room), obsolete) {
+                gone.push(key.clone());
+            }
+            if count > room {
+                next = Some(key.clone());
+                break;
+            }
+            room -= count;
         }
         for key in gone {
             self.keys.remove(&key);
         }
-        last
+        next
     }
 
     /// The number of keys, including deleted ones that are not swept yet.
@@ -221,6 +277,9 @@ impl KeyIndex {
         self.keys.len()
     }
 }
+
+/// One call of [`KeyIndex::sweep`] removes at most this many versions for each key that it may look at.
+const SWEPT_VERSIONS_PER_KEY: usize = 4;
 
 const _: () = assert!(size_of::<Point>() == 16);
 const _: () = assert!(size_of::<Versions>() == 40);
@@ -288,6 +347,22 @@ mod tests {
         assert_eq!(mains(&index, "k"), [3]);
         assert_eq!(sweep(&mut index, 4), [3]);
         assert_eq!(index.len(), 0);
+    }
+
+    #[test]
+    fn the_versions_of_one_busy_key_are_swept_in_slices() {
+        let mut index = KeyIndex::default();
+        for main in 2..102 {
+            put(&mut index, "k", main, main - 1);
+        }
+        let mut obsolete = Vec::new();
+        let mut cursor = index.sweep(None, 101, 3, &mut obsolete);
+        assert_eq!(obsolete.len(), 3 * SWEPT_VERSIONS_PER_KEY);
+        while cursor.is_some() {
+            cursor = index.sweep(cursor.as_deref(), 101, 3, &mut obsolete);
+        }
+        assert!(obsolete.iter().map(|point| point.main).eq(2..101));
+        assert_eq!(mains(&index, "k"), [101]);
     }
 
     #[test]

@@ -8,6 +8,7 @@
 //! alive forever.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use triune_storage::Index;
@@ -134,6 +135,21 @@ impl LeaseTable {
             lease.keys.insert(key.clone());
             self.of_key.insert(key, lease.id);
         }
+    }
+
+    /// Detaches the keys in a range from the lease `only`, or from any lease. Returns their number. This is several
+    /// times faster than a search for each key.
+    pub(crate) fn detach(&mut self, keys: &RangeInclusive<Bytes>, only: Option<LeaseId>) -> usize {
+        let detached = self.of_key.extract_if(keys.clone(), |_, id| only.is_none_or(|only| only == *id));
+        let mut ids: Vec<_> = detached.map(|(_, id)| id).collect();
+        let count = ids.len();
+        ids.sort_unstable();
+        ids.dedup();
+        for id in ids {
+            let lease = self.leases.get_mut(&id).expect("a lease outlives its keys");
+            lease.keys.extract_if(keys.clone(), |_| true).for_each(drop);
+        }
+        count
     }
 
     pub(crate) fn take_dirty(&mut self) -> BTreeSet<LeaseId> {

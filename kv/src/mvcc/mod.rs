@@ -36,10 +36,12 @@ mod budget;
 
 pub(crate) mod check_request;
 mod cursor;
+mod deletion;
 mod digest;
 pub(crate) mod error;
 mod estimate;
 mod hash;
+mod history;
 mod index;
 pub(crate) mod lease;
 mod op;
@@ -60,6 +62,7 @@ mod tests;
 pub use error::{
     ApplyError, CompactError, LeaseGrantError, NoRefusal, OpenError, PutError, RangeError, RequestError, TxnError,
 };
+pub use history::etcd_rows;
 pub use op::{
     CompactOp, Compare, CompareOperand, CompareResult, CompareTarget, DeleteRangeOp, KeyValue, LeaseCheckpoint,
     LeaseCheckpointOp, LeaseGrantOp, LeaseId, LeaseRevokeOp, PutOp, RangeOp, Request, RequestOp, Revision, SortOrder,
@@ -67,7 +70,7 @@ pub use op::{
 };
 pub use outcome::{DeleteRangeResult, Event, EventKind, Events, OpResult, PutResult, RangeResult, TxnResult};
 pub use rows::{LeaseRow, MarkRow, Tables};
-pub use watch::{CancelReason, WATCH_ID_NONE, WatchCreate, WatchId, WatchResponse};
+pub use watch::{CancelReason, Outgoing, WATCH_ID_NONE, WatchCreate, WatchId, WatchResponse};
 
 #[cfg(test)]
 pub(crate) use apply::ApplyResult;
@@ -80,13 +83,16 @@ pub(crate) use outcome::{Applied, HashKv};
 pub(crate) use store::FlushBatch;
 pub(crate) use store::{FlushMark, Store, StoreLimits};
 pub(crate) use watch::{StreamKey, WatchLimits, WatcherHub};
+#[cfg(test)]
+pub(crate) use write::WriteStep;
 
 #[cfg(feature = "replicated")]
 pub(crate) use self::{check_request::check_sequence, hash::HashWalk};
 #[cfg(any(test, feature = "replicated"))]
 pub(crate) use self::{
+    deletion::DeletedPairs,
     range::{RangeScan, RangeStep},
     store::HistoryPin,
     txn::TxnScan,
-    write::{DeleteWrite, RevokeWrite, TxnWrite, WriteStep},
+    write::{DeleteWrite, RevokeWrite, TxnWrite},
 };

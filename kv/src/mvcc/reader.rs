@@ -3,13 +3,15 @@
 
 use std::ops::Bound;
 
+use bytes::Bytes;
 use triune_storage::{StoreError, StoreView};
 
 use super::budget::{Budget, cost};
+use super::history::{Change, Row};
 use super::index::Point;
 use super::op::{KeyValue, Revision};
 use super::revision::Rev;
-use super::store::{Change, Store, decode_change, decode_change_shared};
+use super::store::Store;
 
 /// Reads changes from a store. It opens a view of the disk when the first read needs one.
 pub(super) struct Reader<'a> {
@@ -37,9 +39,21 @@ impl Reader<'_> {
             return Ok(change.clone());
         }
         let table = self.store.tables.revisions;
+        let corrupt = StoreError::Corrupt { table: table.0 };
+        // A deletion may share its row, whose key is then that of a later one.
+        if point.is_tombstone() {
+            let mut found = None;
+            self.scan(point.rev(), &mut |change| {
+                found = Some(change.clone());
+                false
+            })?;
+            return found.filter(|change| change.rev == point.rev()).ok_or(corrupt);
+        }
         let key = point.row_key();
-        let row = self.view()?.get(table, &key)?.ok_or(StoreError::Corrupt { table: table.0 })?;
-        decode_change_shared(&key, row).ok_or(StoreError::Corrupt { table: table.0 })
+        match self.view()?.get(table, &key)?.and_then(|row| Row::decode(&key, row)) {
+            Some(Row::Put(change)) => Ok(change),
+            _ => Err(corrupt),
+        }
     }
 
     /// Like [`Reader::change`], and charges the read to `budget`.
@@ -75,8 +89,8 @@ impl Reader<'_> {
             let reverse = false;
             let mut corrupt = false;
             self.view()?.scan(table, (Bound::Included(&from), to), reverse, &mut |key, row| {
-                match decode_change(key, row) {
-                    Some(change) => wants_more = visit(&change),
+                match Row::decode(key, Bytes::copy_from_slice(row)) {
+                    Some(row) => wants_more = row.visit(start, visit),
                     None => corrupt = true,
                 }
                 wants_more && !corrupt
@@ -86,11 +100,11 @@ impl Reader<'_> {
             }
         }
 
-        for change in store.tail.since(start) {
+        for row in store.tail.since(start) {
             if !wants_more {
                 break;
             }
-            wants_more = visit(change);
+            wants_more = row.visit(start, visit);
         }
         Ok(())
     }

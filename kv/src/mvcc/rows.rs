@@ -72,7 +72,7 @@ const FORMAT: u32 = 1;
 /// The store's tables. The embedder must reserve their numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tables {
-    /// One row per change: revision → pair.
+    /// One row for each put, and one for several deletions: see [`etcd_rows`](super::etcd_rows).
     pub revisions: Table,
     /// One row per lease.
     pub leases: Table,

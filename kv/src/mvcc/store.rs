@@ -1,6 +1,6 @@
 //! The store: current state, history and flushing.
 //!
-//! Every change of a key is one row. The `index` finds a key's rows, the `tail` has the newest rows in memory, and the
+//! Every change of a key is in a row of the `history`. The `index` finds a key's rows, the `tail` has the newest rows in memory, and the
 //! disk has those that were flushed. After a compaction, the *sweep* removes the rows that no read can reach, a slice
 //! with each flush. Other files of this module add the reads and writes to [`Store`].
 //!
@@ -24,13 +24,13 @@ use triune_storage::{Index, OrderedStore, StoreBatch, StoreView, Table};
 
 use super::digest::Digest;
 use super::error::OpenError;
-use super::index::{KeyIndex, Point};
+use super::history::{Change, Row, deleted_key_bytes};
+use super::index::{KeyIndex, Point, Versions};
 use super::lease::{Lease, LeaseTable};
 use super::op::{KeyValue, LeaseId, Revision};
 use super::outcome::{EventKind, Events};
 use super::revision::Rev;
 use super::rows::{LeaseRow, MarkRow, Tables};
-pub(super) use super::tail::Change;
 use super::tail::Tail;
 
 /// How much a store holds in memory and does at a time.
@@ -90,7 +90,9 @@ pub struct Store {
     pub(super) applied: Index,
     pub(super) digest: Digest,
     /// The number of changes that the last write made.
-    pub(super) last_changes: usize,
+    last_changes: usize,
+    /// The number of rows that these changes are in.
+    last_rows: usize,
     /// The size of the rows that can still be read.
     bytes: u64,
     /// (revision, bytes): what a compaction at or above `revision` frees. Ascending, all above `compacted`.
@@ -111,7 +113,7 @@ pub struct Store {
 struct Sweep {
     /// The compaction whose removal is complete in memory.
     done: Revision,
-    /// The compaction being swept, and the last key looked at (`None` before the first). `None` if nothing is to sweep.
+    /// The compaction being swept, and the key to continue with (`None` for the first). `None` if nothing is to sweep.
     at: Option<(Revision, Option<Box<[u8]>>)>,
     /// The newest compaction whose removal may have begun.
     begun: Revision,
@@ -133,8 +135,20 @@ pub(super) struct Write {
     pub(super) index: Index,
     /// The revision that the changes get.
     main: Revision,
-    /// The number of changes so far. They are the newest in the tail.
+    /// The number of changes so far.
     pub(super) changes: u32,
+    /// The number of rows so far. They are the newest in the tail.
+    rows: usize,
+}
+
+/// The sizes of the rows that some deletions add and make obsolete.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct DeletedBytes {
+    pub(super) tombstones: u64,
+    /// The deleted versions that earlier revisions have written.
+    pub(super) earlier_puts: u64,
+    /// Those that the same revision has written.
+    pub(super) own_puts: u64,
 }
 
 impl Write {
@@ -146,6 +160,11 @@ impl Write {
     /// The revision a put of the transaction answers with.
     pub(super) const fn main(&self) -> Revision {
         self.main
+    }
+
+    /// The place of the next change.
+    pub(super) const fn next(&self) -> Rev {
+        Rev::new(self.main, self.changes)
     }
 }
 
@@ -171,6 +190,7 @@ impl Store {
             applied,
             digest: Digest::new(mark.digest),
             last_changes: 0,
+            last_rows: 0,
             bytes: 0,
             freeable: VecDeque::new(),
             sweep: Sweep {
@@ -290,8 +310,8 @@ impl Store {
 
         let mut ops = Vec::new();
         let table = self.tables.revisions;
-        for change in self.tail.begin_flush() {
-            ops.push((table, row_key(change), Some(row_value(change))));
+        for (key, value) in self.tail.begin_flush().map(Row::encode) {
+            ops.push((table, key, Some(value)));
         }
         for point in obsolete {
             ops.push((table, point.row_key().into(), None));
@@ -358,7 +378,7 @@ impl Store {
 
     /// Starts the writes of the entry at `index`.
     pub(super) const fn begin(&self, index: Index) -> Write {
-        Write { index, main: self.revision + 1, changes: 0 }
+        Write { index, main: self.revision + 1, changes: 0, rows: 0 }
     }
 
     /// Ends the writes of an entry. The revision advances if something changed.
@@ -367,18 +387,35 @@ impl Store {
         assert_eq!(write.main, self.revision + 1, "one entry is applied at a time");
         self.applied = write.index;
         self.last_changes = write.changes as usize;
-        self.digest.events(write.index, self.tail.newest(self.last_changes));
+        self.last_rows = write.rows;
+        self.digest.effect(write.index, &[0, write.changes.into()]);
         self.revision = write.current();
     }
 
-    /// Iterates over the events of the write that has just advanced the revision. Call it before the next write or
-    /// flush.
-    pub(crate) fn last_changes(&self) -> impl ExactSizeIterator<Item = super::Event> {
-        self.tail.newest(self.last_changes).map(Change::event)
+    /// The number of changes of the write that has just advanced the revision.
+    pub(crate) const fn last_change_count(&self) -> usize {
+        self.last_changes
     }
 
-    pub(super) fn last_events(&self) -> Events {
-        self.last_changes().collect()
+    /// The events of that write. Call it before the next write or flush.
+    pub(crate) fn last_events(&self) -> Events {
+        // The common case allocates once.
+        if let (1, Some(Row::Put(change))) = (self.last_rows, self.last_rows().next()) {
+            return [change.event()].into();
+        }
+        let mut events = Vec::with_capacity(self.last_changes);
+        for row in self.last_rows() {
+            row.visit(Rev::default(), &mut |change| {
+                events.push(change.event());
+                true
+            });
+        }
+        events.into()
+    }
+
+    /// The rows of that write. Call it before the next write or flush.
+    pub(super) fn last_rows(&self) -> impl Iterator<Item = &Row> {
+        self.tail.newest(self.last_rows)
     }
 
     /// Adds a rejection to the digest, because all members must reject the same entries.
@@ -397,32 +434,36 @@ impl Store {
 
     /// Records a put. A key that does not exist begins again at version 1.
     pub(super) fn write_put(&mut self, write: &mut Write, key: Bytes, value: Bytes, lease: LeaseId) {
-        let (create_revision, version) = match self.index.get(&key) {
-            Some(versions) if versions.version > 0 => (versions.create_revision, versions.version + 1),
-            _ => (write.main, 1),
+        let (create_revision, version) = match self.index.get(&key).and_then(Versions::numbers) {
+            Some([create_revision, version]) => (create_revision, version + 1),
+            None => (write.main, 1),
         };
         let kv = KeyValue { key, create_revision, mod_revision: write.main, version, value, lease };
-        self.write_change(write, EventKind::Put, kv);
-    }
-
-    pub(super) fn write_delete(&mut self, write: &mut Write, key: Bytes) {
-        debug_assert!(self.index.get(&key).is_some_and(|versions| versions.version > 0));
-        let kv = KeyValue { key, mod_revision: write.main, ..KeyValue::default() };
-        self.write_change(write, EventKind::Delete, kv);
-    }
-
-    fn write_change(&mut self, write: &mut Write, kind: EventKind, kv: KeyValue) {
-        let change = Change { rev: Rev::new(write.main, write.changes), kind, kv };
+        let change = Change { rev: write.next(), kind: EventKind::Put, kv };
         self.index_change(&change, row_bytes(&change));
         write.changes += 1;
-        self.tail.push(change);
+        self.write_row(write, Row::Put(change));
     }
 
-    /// Adds a change to the index, the lease table and the size accounting. Used by both apply and recovery.
+    /// Adds a row to the history. Its changes are in the index already.
+    pub(super) fn write_row(&mut self, write: &mut Write, row: Row) {
+        self.digest.row(&row);
+        self.tail.push(row);
+        write.rows += 1;
+    }
+
+    /// Does the size accounting of [`Self::index_change`] for many deletions of one revision.
+    pub(super) fn account_deletions(&mut self, write: &Write, bytes: DeletedBytes) {
+        self.bytes += bytes.tombstones;
+        self.freeable_at(write.main, bytes.earlier_puts);
+        self.freeable_at(write.main + 1, bytes.own_puts + bytes.tombstones);
+    }
+
+    /// Adds a change to the index, the lease table and the size accounting. Used by both puts and recovery.
     fn index_change(&mut self, change: &Change, bytes: u64) {
         let Change { rev, kind, kv } = change;
         let tombstone = *kind == EventKind::Delete;
-        if let Some(old) = self.index.get(&kv.key).map(super::index::Versions::head)
+        if let Some(old) = self.index.get(&kv.key).map(Versions::head)
             && !old.is_tombstone()
         {
             // The old row is freed by a compaction at this revision. If this same revision wrote it, a watch from here
@@ -486,7 +527,7 @@ impl Store {
         if let Some((at, from)) = self.sweep.at.take_if(|(at, _)| *at <= pinned) {
             self.sweep.begun = at;
             match self.index.sweep(from.as_deref(), at, keys_max, obsolete) {
-                Some(last) => self.sweep.at = Some((at, Some(last))),
+                Some(next) => self.sweep.at = Some((at, Some(next))),
                 None => {
                     self.sweep.done = at;
                     // A compaction that has arrived during this sweep is swept next.
@@ -515,11 +556,13 @@ impl Store {
         // Row order alone does not make revisions ascend: a row can be negative, or both a put and a deletion.
         let mut previous = Rev::new(0, 0);
         view.scan(self.tables.revisions, (Bound::Unbounded, Bound::Unbounded), false, &mut |key, row| {
-            match decode_change(key, row) {
-                Some(change) if change.rev > previous && change.rev.main <= self.revision => {
-                    previous = change.rev;
-                    let bytes = row_bytes_of(key.len(), row.len());
-                    self.index_change(&change, bytes);
+            match Row::decode(key, Bytes::copy_from_slice(row)) {
+                Some(row) if row.first() > previous && row.first().main <= self.revision => {
+                    previous = row.last();
+                    row.visit(Rev::default(), &mut |change| {
+                        self.index_change(change, row_bytes(change));
+                        true
+                    });
                 }
                 _ => bad = true,
             }
@@ -529,43 +572,17 @@ impl Store {
     }
 }
 
-/// The key of a change's row.
-pub(super) fn row_key(change: &Change) -> Bytes {
-    change.rev.row_key(change.kind == EventKind::Delete).into()
-}
-
-/// The row of a change: the bytes etcd stores.
-pub(super) fn row_value(change: &Change) -> Bytes {
-    match change.kind {
-        EventKind::Put => change.kv.encode_to_vec().into(),
-        EventKind::Delete => KeyValue { key: change.kv.key.clone(), ..KeyValue::default() }.encode_to_vec().into(),
-    }
-}
-
-/// Decodes a row, or returns `None` if it is invalid.
-pub(super) fn decode_change(key: &[u8], row: &[u8]) -> Option<Change> {
-    decode_change_shared(key, Bytes::copy_from_slice(row))
-}
-
-/// Like [`decode_change`], but the key and the value share the buffer of `row`.
-pub(super) fn decode_change_shared(key: &[u8], row: Bytes) -> Option<Change> {
-    let (rev, tombstone) = Rev::parse(key)?;
-    let mut kv = KeyValue::decode(row).ok()?;
-    let has_valid_version = if tombstone { kv.version == 0 } else { kv.version > 0 };
-    if !has_valid_version || kv.key.is_empty() {
-        return None;
-    }
-    kv.mod_revision = rev.main;
-    let kind = if tombstone { EventKind::Delete } else { EventKind::Put };
-    Some(Change { rev, kind, kv })
-}
-
 /// What the row of a change counts for the quota. The key of a put's row has 17 bytes, that of a deletion's 18.
 fn row_bytes(change: &Change) -> u64 {
     match change.kind {
         EventKind::Put => row_bytes_of(17, change.kv.encoded_len()),
-        EventKind::Delete => row_bytes_of(18, prost::encoding::bytes::encoded_len(1, &change.kv.key)),
+        EventKind::Delete => tombstone_bytes(&change.kv.key),
     }
+}
+
+/// What the deletion of a key counts for the quota: as much as a row of its own.
+pub(super) fn tombstone_bytes(key: &[u8]) -> u64 {
+    row_bytes_of(18, deleted_key_bytes(key))
 }
 
 const fn row_bytes_of(key_len: usize, row_len: usize) -> u64 {

@@ -5,16 +5,15 @@
 //! 1. The outcome, the events and the digest do not depend on where the slices end.
 //! 2. Between two slices the entry is half applied. The caller must not use the store for anything else until the last
 //!    slice, and [`Store::take_flush`] asserts that. It is free for other work, such as heartbeats.
+//! 3. A result lacks the `prev_kvs` of its deletions. It comes with the [`DeletedPairs`] that read them.
 
-use bytes::Bytes;
-use triune_storage::{Index, StoreError};
+use triune_storage::Index;
 
 use super::budget::{Budget, cost};
-use super::cursor::KeyCursor;
-use super::error::{ApplyError, LeaseRevokeError, NoRefusal, TxnError};
-use super::op::{DeleteRangeOp, KeyValue, LeaseRevokeOp, RangeOp, TxnOp};
+use super::deletion::{DeletedPairs, Deletion};
+use super::error::{ApplyError, LeaseRevokeError, TxnError};
+use super::op::{DeleteRangeOp, LeaseRevokeOp, TxnOp};
 use super::outcome::{DeleteRangeResult, LeaseRevokeResult, OpResult, TxnResult};
-use super::range::{RangeScan, RangeStep};
 use super::store::{Store, Write};
 use super::txn::{Next, TxnRun};
 
@@ -35,6 +34,7 @@ pub(crate) struct TxnWrite {
     write: Write,
     run: TxnRun,
     deletion: Option<Deletion>,
+    pairs: DeletedPairs,
 }
 
 /// A lease revocation that is applied in slices.
@@ -42,36 +42,23 @@ pub(crate) struct TxnWrite {
 pub(crate) struct RevokeWrite {
     write: Write,
     op: LeaseRevokeOp,
-}
-
-/// Deletes one range, alone or as a step of a transaction.
-#[derive(Debug)]
-struct Deletion {
-    /// Reads the previous pairs first, if the request wants them.
-    scan: Option<Box<RangeScan>>,
-    prev_kvs: Vec<KeyValue>,
-    cursor: KeyCursor,
-    deleted: i64,
+    deletion: Deletion,
 }
 
 impl DeleteWrite {
     /// Prepares the entry at `index`, which must be the next one for `store`.
     #[must_use]
     pub(crate) fn new(store: &Store, index: Index, op: DeleteRangeOp) -> Self {
-        let write = store.begin(index);
-        Self { deletion: Deletion::new(&write, op), write }
+        Self { write: store.begin(index), deletion: Deletion::of_range(op) }
     }
 
-    /// Runs the next slice.
-    ///
-    /// # Errors
-    /// A failure of the disk.
-    pub(crate) fn step(&mut self, store: &mut Store, budget: &mut Budget) -> WriteStep<DeleteRangeResult, NoRefusal> {
-        let result = self.deletion.step(store, &mut self.write, budget)?;
-        if result.is_some() {
+    /// Runs the next slice. Returns `None` if the budget is spent.
+    pub(crate) fn step(&mut self, store: &mut Store, budget: &mut Budget) -> Option<(DeleteRangeResult, DeletedPairs)> {
+        self.deletion.step(store, &mut self.write, budget).then(|| {
             store.end(&self.write);
-        }
-        Ok(result)
+            let mut pairs = DeletedPairs::default();
+            (self.deletion.finish(&self.write, &mut pairs), pairs)
+        })
     }
 }
 
@@ -79,25 +66,36 @@ impl TxnWrite {
     /// Prepares the entry at `index`, which must be the next one for `store`.
     #[must_use]
     pub(crate) fn new(store: &Store, index: Index, op: TxnOp) -> Self {
-        Self { write: store.begin(index), run: TxnRun::new(store, op), deletion: None }
+        Self { write: store.begin(index), run: TxnRun::new(store, op), deletion: None, pairs: DeletedPairs::default() }
     }
 
     /// Like [`TxnWrite::new`], but takes the branch that `succeeded` selects instead of evaluating the compares.
     #[must_use]
     pub(crate) fn decided(store: &Store, index: Index, op: TxnOp, succeeded: bool) -> Self {
-        Self { write: store.begin(index), run: TxnRun::decided(store, op, succeeded), deletion: None }
+        Self {
+            write: store.begin(index),
+            run: TxnRun::decided(store, op, succeeded),
+            deletion: None,
+            pairs: DeletedPairs::default(),
+        }
     }
 
     /// Runs the next slice.
     ///
     /// # Errors
     /// [`TxnError`], always before the first change, or a failure of the disk.
-    pub(crate) fn step(&mut self, store: &mut Store, budget: &mut Budget) -> WriteStep<TxnResult, TxnError> {
+    pub(crate) fn step(
+        &mut self,
+        store: &mut Store,
+        budget: &mut Budget,
+    ) -> WriteStep<(TxnResult, DeletedPairs), TxnError> {
         loop {
             if let Some(deletion) = &mut self.deletion {
-                let Some(result) = deletion.step(store, &mut self.write, budget)? else { return Ok(None) };
+                if !deletion.step(store, &mut self.write, budget) {
+                    return Ok(None);
+                }
+                self.run.record(OpResult::DeleteRange(deletion.finish(&self.write, &mut self.pairs)));
                 self.deletion = None;
-                self.run.record(OpResult::DeleteRange(result));
             }
             let next = self.run.advance(store, self.write.current(), budget);
             if let Err(ApplyError::Refused(_)) = next {
@@ -110,10 +108,10 @@ impl TxnWrite {
                     let result = store.put_in(&mut self.write, &op)?;
                     self.run.record(OpResult::Put(result));
                 }
-                Next::DeleteRange(op) => self.deletion = Some(Deletion::new(&self.write, op)),
+                Next::DeleteRange(op) => self.deletion = Some(Deletion::of_range(op)),
                 Next::Done(result) => {
                     store.end(&self.write);
-                    return Ok(Some(result));
+                    return Ok(Some((result, std::mem::take(&mut self.pairs))));
                 }
             }
         }
@@ -123,8 +121,8 @@ impl TxnWrite {
 impl RevokeWrite {
     /// Prepares the entry at `index`, which must be the next one for `store`.
     #[must_use]
-    pub(crate) const fn new(store: &Store, index: Index, op: LeaseRevokeOp) -> Self {
-        Self { write: store.begin(index), op }
+    pub(crate) fn new(store: &Store, index: Index, op: LeaseRevokeOp) -> Self {
+        Self { write: store.begin(index), op, deletion: Deletion::of_lease(store, op.id) }
     }
 
     /// Runs the next slice. The lease's keys are deleted in key order, all in one revision.
@@ -141,57 +139,11 @@ impl RevokeWrite {
             store.refuse(self.write.index);
             return Err(ApplyError::Refused(LeaseRevokeError::LeaseNotFound));
         }
-        // Deleting a key detaches it from its lease.
-        while let Some(key) = store.leases.get(id).and_then(|lease| lease.keys.first()).cloned() {
-            if budget.is_spent() {
-                return Ok(None);
-            }
-            budget.spend(cost::WRITE + 2 * cost::TREE);
-            store.write_delete(&mut self.write, key);
+        if !self.deletion.step(store, &mut self.write, budget) {
+            return Ok(None);
         }
         store.remove_lease(self.write.index, id);
         store.end(&self.write);
         Ok(Some(LeaseRevokeResult { revision: store.revision, deleted: self.write.changes.into() }))
-    }
-}
-
-impl Deletion {
-    fn new(write: &Write, op: DeleteRangeOp) -> Self {
-        let DeleteRangeOp { key, range_end, prev_kv } = op;
-        let scan = prev_kv.then(|| {
-            let range = RangeOp { key: key.clone(), range_end: range_end.clone(), ..RangeOp::default() };
-            Box::new(RangeScan::new(range, write.current(), usize::MAX))
-        });
-        Self { scan, prev_kvs: Vec::new(), cursor: KeyCursor::new(key, range_end, write.current()), deleted: 0 }
-    }
-
-    fn step(
-        &mut self,
-        store: &mut Store,
-        write: &mut Write,
-        budget: &mut Budget,
-    ) -> Result<Option<DeleteRangeResult>, StoreError> {
-        if let Some(scan) = &mut self.scan {
-            let RangeStep::Done(previous) = scan.advance(store, budget)? else { return Ok(None) };
-            self.scan = None;
-            self.prev_kvs = previous.kvs;
-        }
-        // The walk borrows the store, so the keys of this slice are collected first and deleted afterwards.
-        let mut keys = Vec::new();
-        self.cursor.walk(store, budget, |found, budget| {
-            budget.spend(cost::WRITE);
-            keys.push(Bytes::copy_from_slice(found.key));
-            Ok(true)
-        })?;
-        for key in keys {
-            self.deleted += 1;
-            store.write_delete(write, key);
-        }
-
-        if !self.cursor.is_done() {
-            return Ok(None);
-        }
-        let prev_kvs = std::mem::take(&mut self.prev_kvs);
-        Ok(Some(DeleteRangeResult { revision: write.current(), deleted: self.deleted, prev_kvs }))
     }
 }

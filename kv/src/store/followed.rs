@@ -18,14 +18,15 @@ impl KvStore {
         }
         self.reported_revision = revision;
 
-        let changes = self.store.last_changes();
-        if changes.len() > CHANGES_MAX {
+        if self.store.last_change_count() > CHANGES_MAX {
             cx.emit(Event::AnyChanged);
             return;
         }
-        let changes: Vec<_> = changes
+        let events = self.store.last_events();
+        let changes: Vec<_> = events
+            .iter()
             .filter(|change| self.followed.iter().any(|prefix| change.kv.key.starts_with(prefix)))
-            .map(|change| (change.kv.key, (change.kind == EventKind::Put).then_some(change.kv.value)))
+            .map(|change| (change.kv.key.clone(), (change.kind == EventKind::Put).then(|| change.kv.value.clone())))
             .collect();
         if !changes.is_empty() {
             cx.emit(Event::Changed { revision, changes });

@@ -46,7 +46,7 @@ pub use participant::Sequence;
 use reads::Reads;
 use watch::Watches;
 pub use watch::{Event, Input, StreamId, WatchRequest};
-use writes::{Sliced, SlicedWrite};
+use writes::{Receiver, SlicedWrite};
 
 /// The tables of the key-value store in group 0's file.
 pub const TABLES: mvcc::Tables = mvcc::Tables { revisions: Table(1), leases: Table(2), mark: Table(3) };
@@ -83,7 +83,7 @@ pub struct KvStore {
     /// The expiry times of the leases. It runs only at the leader.
     lease_clock: mvcc::LeaseClock,
     /// The write that is half applied.
-    paused: Option<SlicedWrite>,
+    paused: Option<(SlicedWrite, Receiver)>,
     /// What entries may still do in this turn.
     write_budget: Budget,
     /// Physical compactions that wait until the compacted rows are removed.
@@ -217,7 +217,7 @@ impl Engine for KvStore {
             }
             Op::Compact(op) => return self.compact(cx, origin, op),
         };
-        self.write_slice(cx, sliced)
+        self.write_slice(cx, sliced, origin.ticket.map_or(Receiver::Nobody, Receiver::Client))
     }
 
     fn compares_hold(&self, _: &Origin, op: &Op) -> Result<bool, Failure> {
@@ -233,17 +233,15 @@ impl Engine for KvStore {
     fn execute(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op, branch: Branch) -> Outcome<KvReply> {
         let (Op::Txn(txn) | Op::Sequence(txn)) = op else { unreachable!("`check` accepts only transactions") };
         self.watches.on_write(cx.now);
-        self.write_slice(
-            cx,
-            SlicedWrite::Txn(mvcc::TxnWrite::decided(&self.store, origin.index, txn, branch.is_success())),
-        )
+        let write = mvcc::TxnWrite::decided(&self.store, origin.index, txn, branch.is_success());
+        self.write_slice(cx, SlicedWrite::Txn(write), origin.ticket.map_or(Receiver::Nobody, |_| Receiver::Transaction))
     }
 
     fn resume(&mut self, cx: &mut Context<Self>) -> Outcome<KvReply> {
         self.write_budget = write_budget(self.slice_work);
         self.watches.on_write(cx.now);
-        let write = self.paused.take().expect("only a paused write is resumed");
-        self.write_slice(cx, write)
+        let (write, receiver) = self.paused.take().expect("only a paused write is resumed");
+        self.write_slice(cx, write, receiver)
     }
 
     fn read(&mut self, _: &mut Context<Self>, ticket: Ticket, query: Query) -> Deferrable<KvReply> {
@@ -349,17 +347,25 @@ impl KvStore {
     }
 
     /// Runs one slice of `write`, and keeps the write for the next turn if it is not done.
-    fn write_slice(&mut self, cx: &mut Context<Self>, write: SlicedWrite) -> Outcome<KvReply> {
-        match write.step(&mut self.store, &mut self.watches.hub, &mut self.lease_clock, &mut self.write_budget)? {
-            Sliced::Done(result) => {
-                self.report_followed_changes(cx);
-                Ok(Step::Done(result?))
-            }
-            Sliced::Paused(write) => {
-                self.paused = Some(write);
-                Ok(Step::Paused)
-            }
+    fn write_slice(&mut self, cx: &mut Context<Self>, write: SlicedWrite, receiver: Receiver) -> Outcome<KvReply> {
+        let write =
+            write.step(&mut self.store, &mut self.watches.hub, &mut self.lease_clock, &mut self.write_budget)?;
+        let SlicedWrite::Answering(mut answer) = write else {
+            self.paused = Some((write, receiver));
+            return Ok(Step::Paused);
+        };
+        self.report_followed_changes(cx);
+
+        // An answer that is dropped needs no pairs.
+        if matches!(receiver, Receiver::Nobody) || answer.step(&self.store, &mut self.write_budget)? {
+            return Ok(Step::Done(answer.reply));
         }
+        if let Receiver::Client(ticket) = receiver {
+            self.reads.complete(&self.store, ticket, answer);
+            return Ok(Step::Deferred);
+        }
+        self.paused = Some((SlicedWrite::Answering(answer), receiver));
+        Ok(Step::Paused)
     }
 
     fn compact(&mut self, cx: &mut Context<Self>, origin: &Origin, op: mvcc::CompactOp) -> Outcome<KvReply> {

@@ -23,6 +23,7 @@ use triune_storage::StoreError;
 
 use super::KvError;
 use super::messages::{KvReply, Limits, Query, RangeRest};
+use super::writes::Answer;
 use crate::mvcc::{self, Budget, HistoryPin, Store};
 
 /// The reads in progress.
@@ -48,6 +49,8 @@ enum Scan {
     Range(mvcc::RangeScan),
     Txn(mvcc::TxnScan),
     Hash(mvcc::HashWalk),
+    /// The pairs that a write has deleted.
+    Deleted(Answer),
 }
 
 /// What `HashKV` answered for a revision before that revision was compacted.
@@ -91,6 +94,11 @@ impl Reads {
             return Err(Failure::Refused(Refusal::Busy));
         }
         Ok(reply)
+    }
+
+    /// Queues the reading that the answer to a write still needs. It is never refused, because the write is applied.
+    pub(super) fn complete(&mut self, store: &Store, ticket: Ticket, answer: Answer) {
+        self.queue.push_back(Read { ticket, scan: Scan::Deleted(answer), pin: Some(store.pin()) });
     }
 
     /// Does one slice of work and passes on the answers that are ready.
@@ -169,6 +177,10 @@ impl Reads {
             Scan::Hash(mut walk) => match store.hash_step(&mut walk, budget)? {
                 Some(hash) => return Ok(Some(hash_reply(hash))),
                 None => Scan::Hash(walk),
+            },
+            Scan::Deleted(mut answer) => match answer.step(store, budget)? {
+                true => return Ok(Some(answer.reply)),
+                false => Scan::Deleted(answer),
             },
         };
         self.queue.push_back(Read { ticket, scan: paused, pin });

@@ -54,8 +54,8 @@ pub enum WatchRequest {
 #[derive(Debug)]
 #[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum Event {
-    /// Write the responses in order, then return `bytes` with [`WatchRequest::Taken`].
-    Responses { stream: StreamId, responses: Vec<mvcc::WatchResponse>, bytes: usize },
+    /// Write the responses in order, then return their bytes with [`WatchRequest::Taken`].
+    Responses { stream: StreamId, responses: mvcc::Outgoing },
     /// The stream has ended with this error.
     End { stream: StreamId, refusal: Refusal },
     /// This revision has set or deleted these keys of [`Limits::followed`].
@@ -255,28 +255,19 @@ impl Watches {
             let has_credit = |stream: &&mut Stream| stream.bytes_in_flight < WATCH_CREDIT_BYTES;
             let Some(stream) = self.streams.get_mut(&id).filter(has_credit) else { continue };
 
-            let responses = self.hub.poll(key, store, WATCH_CREDIT_BYTES - stream.bytes_in_flight);
-            let bytes = responses.iter().map(response_bytes).sum();
+            let responses = self.hub.take(key, store, WATCH_CREDIT_BYTES - stream.bytes_in_flight);
+            let bytes = responses.bytes();
             stream.bytes_in_flight += bytes;
             fed_bytes += bytes;
             self.has_backlog |= self.hub.is_ready(key) && has_credit(&stream);
-            if !responses.is_empty() {
-                cx.emit(Event::Responses { stream: id, responses, bytes });
+            if bytes > 0 {
+                cx.emit(Event::Responses { stream: id, responses });
             }
         }
         fed_bytes
     }
 }
 
-/// What a response costs its stream's credit.
-fn response_bytes(response: &mvcc::WatchResponse) -> usize {
-    RESPONSE_BYTES + response.events.iter().map(|event| EVENT_BYTES + event.bytes()).sum::<usize>()
-}
-
-/// What a response costs in addition to its events.
-const RESPONSE_BYTES: usize = 64;
-/// What an event costs in addition to its keys and values.
-const EVENT_BYTES: usize = 64;
 /// Unsent control responses at which a stream is ended. The API stops reading from a client that does not read, so
 /// this is a last resort. It has room for a progress notice and a cancellation for each of a stream's 100,000 watches.
 const CONTROL_MAX: usize = 250_000;

@@ -2,16 +2,18 @@
 //! member runs. `KvStore` calls `step` until the write is done.
 //!
 //! ```text
-//! change the keys ─▶ hand the events to the watches ─▶ answer
+//! change the keys ─▶ hand the events to the watches ─▶ read the deleted pairs ─▶ answer
 //! ```
 //!
 //! While such an entry is half applied, the part of the member that applies entries and answers reads takes no other
 //! input, so no client sees a part of it. The other parts continue: heartbeats, votes and replication do not wait.
+//!
+//! Only the first step grows with the number of keys. Watches read a huge revision later by themselves, and `Reads` takes
+//! over the reading of many deleted pairs.
 
-use triune_member::api::Refusal;
+use triune_member::store::{Failure, Ticket};
 use triune_storage::StoreError;
 
-use super::KvError;
 use super::messages::KvReply;
 use crate::mvcc::{self, Budget, Store, WatcherHub};
 
@@ -23,55 +25,76 @@ pub(super) enum SlicedWrite {
     Txn(mvcc::TxnWrite),
     Revoke(mvcc::RevokeWrite, mvcc::LeaseId),
     /// The store is up to date and the watches are not.
-    Publishing(Result<KvReply, Refusal>),
+    Publishing(Answer),
+    /// The watches are up to date too.
+    Answering(Answer),
 }
 
-/// The outcome of one slice.
-#[expect(clippy::large_enum_variant, reason = "a box would cost every transaction an allocation")]
-pub(super) enum Sliced {
-    Done(Result<KvReply, Refusal>),
-    Paused(SlicedWrite),
+/// The answer to an applied write. It may still lack the pairs that its deletions return.
+#[derive(Debug)]
+pub(super) struct Answer {
+    pub(super) reply: KvReply,
+    pairs: mvcc::DeletedPairs,
+}
+
+/// Who gets the answer to a write.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Receiver {
+    /// The client waits at another member.
+    Nobody,
+    /// This client, who can get the answer after later entries are applied.
+    Client(Ticket),
+    /// A transaction across stores, which needs the answer before its entry ends.
+    Transaction,
 }
 
 impl SlicedWrite {
-    /// Runs until the write is done or `budget` is spent.
+    /// Runs until the write is `Answering` or `budget` is spent.
     pub(super) fn step(
         mut self,
         store: &mut Store,
         hub: &mut WatcherHub,
         leases: &mut mvcc::LeaseClock,
         budget: &mut Budget,
-    ) -> Result<Sliced, StoreError> {
-        let result = match self {
-            Self::Delete(ref mut write) => result_of(write.step(store, budget), KvReply::DeleteRange)?,
-            Self::Txn(ref mut write) => result_of(write.step(store, budget), KvReply::Txn)?,
+    ) -> Result<Self, Failure> {
+        let answer = match self {
+            Self::Delete(ref mut write) => {
+                write.step(store, budget).map(|(result, pairs)| Answer { reply: KvReply::DeleteRange(result), pairs })
+            }
+            Self::Txn(ref mut write) => {
+                write.step(store, budget)?.map(|(result, pairs)| Answer { reply: KvReply::Txn(result), pairs })
+            }
             Self::Revoke(ref mut write, id) => {
-                let result = result_of(write.step(store, budget), |_| KvReply::LeaseRevoke)?;
-                if matches!(result, Some(Ok(_))) {
+                let result = write.step(store, budget)?;
+                if result.is_some() {
                     leases.revoked(id);
                 }
-                result
+                result.map(|_| Answer { reply: KvReply::LeaseRevoke, pairs: mvcc::DeletedPairs::default() })
             }
-            Self::Publishing(result) => {
+            Self::Publishing(answer) => {
                 let done = hub.publish(store, budget)?;
-                return Ok(if done { Sliced::Done(result) } else { Sliced::Paused(Self::Publishing(result)) });
+                return Ok(if done { Self::Answering(answer) } else { Self::Publishing(answer) });
             }
+            Self::Answering(_) => None,
         };
-        match result {
-            Some(result) => Self::Publishing(result).step(store, hub, leases, budget),
-            None => Ok(Sliced::Paused(self)),
+        match answer {
+            Some(answer) => Self::Publishing(answer).step(store, hub, leases, budget),
+            None => Ok(self),
         }
     }
 }
 
-/// Converts the outcome of a slice into the client's answer, or into `None` if the write is paused.
-fn result_of<T, E: std::error::Error + Into<KvError>>(
-    step: mvcc::WriteStep<T, E>,
-    answer: impl FnOnce(T) -> KvReply,
-) -> Result<Option<Result<KvReply, Refusal>>, StoreError> {
-    match step {
-        Ok(result) => Ok(result.map(answer).map(Ok)),
-        Err(mvcc::ApplyError::Refused(error)) => Ok(Some(Err(Refusal::own(Into::<KvError>::into(error))))),
-        Err(mvcc::ApplyError::Store(error)) => Err(error),
+impl Answer {
+    /// Reads a slice of the deleted pairs. Returns whether the reply is complete, and must not be called after that.
+    pub(super) fn step(&mut self, store: &Store, budget: &mut Budget) -> Result<bool, StoreError> {
+        if !self.pairs.step(store, budget)? {
+            return Ok(false);
+        }
+        match &mut self.reply {
+            KvReply::DeleteRange(result) => self.pairs.fill(result),
+            KvReply::Txn(result) => self.pairs.fill_txn(result),
+            _ => {}
+        }
+        Ok(true)
     }
 }

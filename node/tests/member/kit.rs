@@ -366,8 +366,9 @@ impl Cluster {
                 );
             }
             Output::Store { event, .. } => match event.take::<kv::KvStore>() {
-                Some(kv::Event::Responses { stream, responses, bytes }) => {
-                    node.watched.entry(stream).or_default().extend(responses);
+                Some(kv::Event::Responses { stream, responses }) => {
+                    let bytes = responses.bytes();
+                    node.watched.entry(stream).or_default().extend(responses.into_responses());
                     if self.hold_credit {
                         *node.owed.entry(stream).or_default() += bytes;
                     } else {

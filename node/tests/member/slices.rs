@@ -158,6 +158,56 @@ fn a_large_deletion_is_atomic_and_does_not_block_heartbeats() {
 }
 
 #[test]
+fn a_large_deletion_holds_up_others_only_while_it_marks_its_keys() {
+    let revoke = Call::write(kv::Op::LeaseRevoke(mvcc::LeaseRevokeOp { id: LEASE, granted: 0 }));
+    for call in
+        [Call::write(kv::Op::DeleteRange(delete_all())), txn([mvcc::Request::DeleteRange(delete_all())]), revoke]
+    {
+        let mut c = filled(1);
+        let revision = c.member(0).kv().revision() + 1;
+        for (stream, key, range_end) in [(1, "k", "l"), (2, "other", "p")] {
+            let create =
+                mvcc::WatchCreate { key: key.into(), range_end: range_end.into(), prev_kv: true, ..<_>::default() };
+            watch(&mut c, 0, stream, create);
+        }
+        let deletion = c.ask(0, call);
+        let mut turns = 0;
+        while c.member(0).is_mid_entry() {
+            tick(&mut c);
+            turns += 1;
+        }
+        // Reading the deleted pairs takes 200 turns for the watch, and as many for the client.
+        assert!((1..70).contains(&turns), "the entry took {turns} turns");
+
+        c.call(0, put("other", "v")).unwrap();
+        assert_eq!(c.nodes[0].watched.values().map(Vec::len).collect::<Vec<_>>(), [1, 2], "the other watch waited");
+        let pairs = match c.answer(0, deletion).1.unwrap() {
+            Reply::Kv(kv::KvReply::DeleteRange(result)) => Some(result),
+            Reply::Kv(kv::KvReply::Txn(result)) => match result.responses.into_iter().next() {
+                Some(mvcc::OpResult::DeleteRange(result)) => Some(result),
+                other => panic!("{other:?}"),
+            },
+            _ => None,
+        };
+        assert!(pairs.is_none_or(|result| result.revision == revision && result.prev_kvs.len() == KEYS));
+        c.run_until(|c| c.nodes[0].watched[&StreamId(1)].len() > 1);
+        let events = &c.nodes[0].watched[&StreamId(1)][1].events;
+        assert_eq!(events.iter().filter(|e| e.kv.mod_revision == revision && e.prev_kv.is_some()).count(), KEYS);
+    }
+}
+
+#[test]
+fn a_compaction_waits_for_the_pairs_that_a_deletion_returns() {
+    let mut c = filled(1);
+    let deletion = c.ask(0, Call::write(kv::Op::DeleteRange(delete_all())));
+    c.call(0, put("other", "v")).unwrap();
+    assert!(!c.nodes[0].answers.contains_key(&deletion), "the put waited for the pairs");
+    c.call(0, compact(c.member(0).kv().revision())).unwrap();
+    let Ok(Reply::Kv(kv::KvReply::DeleteRange(result))) = c.answer(0, deletion).1 else { panic!("no answer") };
+    assert!(result.prev_kvs.iter().map(|kv| kv.key.to_vec()).eq((0..KEYS).map(|n| format!("k{n:04}").into_bytes())));
+}
+
+#[test]
 fn a_writing_transaction_that_reads_too_much_is_refused_on_every_member() {
     let mut c = filled(3);
     let reads = |op: RangeOp| vec![mvcc::Request::Range(op); 127];

@@ -134,11 +134,12 @@ impl Caller {
         let mut stream = retry_busy(|| ready(self.etcd.open_watch(self.options.needs_leader))).await?;
         retry_busy(|| ready(stream.send(kv::WatchRequest::Create(watch.clone())))).await?;
         loop {
-            let (responses, bytes) = match stream.next().await.unwrap_or(WatchItem::End(Refusal::Stopped)) {
-                WatchItem::Responses { responses, bytes, .. } => (responses, bytes),
+            let responses = match stream.next().await.unwrap_or(WatchItem::End(Refusal::Stopped)) {
+                WatchItem::Responses { responses, .. } => responses,
                 WatchItem::End(refusal) => return Err(status_of(&refusal)),
             };
-            for response in responses {
+            let bytes = responses.bytes();
+            for response in responses.into_responses() {
                 match (response.events.first(), response.canceled) {
                     (Some(event), _) => return Ok(Some(event.kv.mod_revision)),
                     (None, Some(mvcc::CancelReason::Compacted)) => return Ok(None),

@@ -7,7 +7,7 @@
 //! add … add ─▶ seal ─▶ load, a slice at a time ─▶ next … next ─▶ empty, and open again
 //! ```
 //!
-//! A range read (`RangeScan`) drives these steps. A *slice* is the work of one call, bounded by a `Budget`.
+//! A range read (`RangeScan`) drives these steps, and so does `DeletedPairs`. A *slice* is the work of one call, bounded by a `Budget`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
@@ -24,7 +24,7 @@ use crate::mvcc::store::Store;
 
 /// The rows that a range reads together.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct RowBatch {
+pub(in crate::mvcc) struct RowBatch {
     /// Rows not loaded yet, each with its position in `slots`.
     wanted: BTreeMap<Rev, usize>,
     /// Where each row is, in the order of the answer.
@@ -47,20 +47,20 @@ struct Slot {
 }
 
 impl RowBatch {
-    pub(super) fn is_empty(&self) -> bool {
+    pub(in crate::mvcc) fn is_empty(&self) -> bool {
         self.slots.is_empty()
     }
 
-    pub(super) const fn is_sealed(&self) -> bool {
+    pub(in crate::mvcc) const fn is_sealed(&self) -> bool {
         self.sealed
     }
 
     /// The size of the rows that were added.
-    pub(super) const fn bytes(&self) -> usize {
+    pub(in crate::mvcc) const fn bytes(&self) -> usize {
         self.bytes
     }
 
-    pub(super) fn add(&mut self, point: Point, budget: &mut Budget) {
+    pub(in crate::mvcc) fn add(&mut self, point: Point, budget: &mut Budget) {
         debug_assert!(!self.sealed && !point.is_tombstone());
         budget.spend(cost::TREE);
         self.wanted.insert(point.rev(), self.slots.len());
@@ -68,12 +68,12 @@ impl RowBatch {
         self.bytes += point.bytes() as usize;
     }
 
-    pub(super) fn seal(&mut self) {
+    pub(in crate::mvcc) fn seal(&mut self) {
         self.sealed = !self.is_empty();
     }
 
     /// Returns the next pair, or loads more rows and returns `None`.
-    pub(super) fn next(&mut self, store: &Store, budget: &mut Budget) -> Result<Option<KeyValue>, StoreError> {
+    pub(in crate::mvcc) fn next(&mut self, store: &Store, budget: &mut Budget) -> Result<Option<KeyValue>, StoreError> {
         if !self.wanted.is_empty() {
             self.load(store, budget)?;
             return Ok(None);

@@ -24,7 +24,7 @@ use super::error::RangeError;
 use super::op::{KeyValue, RangeOp, Revision};
 use super::outcome::RangeResult;
 use super::store::Store;
-use batch::RowBatch;
+pub(super) use batch::RowBatch;
 use select::Selection;
 
 /// A range read in progress. [`Store::range_begin`] creates it, and `step` continues it.

@@ -14,9 +14,10 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use crate::mvcc::{
-    Applied, ApplyError, ApplyResult, Budget, CompactOp, DeleteWrite, Event, FlushBatch, HistoryPin, KeyValue,
-    OpenError, PutOp, RangeError, RangeResult, RangeScan, RangeStep, RequestLimits, RevokeWrite, Store, StoreLimits,
-    Tables, TxnScan, TxnWrite, WriteStep, check_txn,
+    Applied, ApplyError, ApplyResult, Budget, CompactOp, DeleteRangeOp, DeleteWrite, DeletedPairs, Event, FlushBatch,
+    HistoryPin, KeyValue, LeaseGrantOp, LeaseRevokeOp, OpenError, PutOp, RangeError, RangeOp, RangeResult, RangeScan,
+    RangeStep, RequestLimits, RevokeWrite, Store, StoreLimits, Tables, TxnScan, TxnWrite, WriteStep, check_txn,
+    etcd_rows,
 };
 use bytes::Bytes;
 use common::{Model, Op, Outcome, Rng};
@@ -75,12 +76,22 @@ fn apply_in_slices(store: &mut Store, index: u64, op: &Op) -> Outcome {
     match op.clone() {
         Op::Delete(op) => {
             let mut write = DeleteWrite::new(store, Index(index), op);
-            settle(finish(|budget| write.step(store, budget)), Outcome::Delete).0
+            let (mut result, mut pairs) =
+                std::iter::repeat_with(|| write.step(store, &mut Budget::new(1))).flatten().next().unwrap();
+            while !pairs.step(store, &mut Budget::new(1)).unwrap() {}
+            pairs.fill(&mut result);
+            Outcome::Delete(result)
         }
         Op::Txn(op) => {
             let read = TxnScan::new(store, op.clone()).map(|mut scan| finish(|budget| scan.step(store, budget)));
             let mut write = TxnWrite::new(store, Index(index), op);
-            let answer = settle(finish(|budget| write.step(store, budget)), Outcome::Txn).0;
+            let applied = finish(|budget| write.step(store, budget));
+            let with_pairs = |(mut result, mut pairs): (_, DeletedPairs)| {
+                while !pairs.step(store, &mut Budget::new(1)).unwrap() {}
+                pairs.fill_txn(&mut result);
+                Outcome::Txn(result)
+            };
+            let answer = settle(applied, with_pairs).0;
             assert!(read.is_none_or(|read| settle(read, Outcome::Txn).0 == answer));
             answer
         }
@@ -147,13 +158,15 @@ fn rows(disk: &MemStore) -> Vec<(Table, Bytes, Bytes)> {
     rows
 }
 
-/// With everything flushed and swept, the quota counts exactly the rows that are there.
+/// With everything flushed and swept, the quota counts exactly the rows that etcd would have.
 fn check_bytes(store: &Store, disk: &MemStore, seed: u64) {
     if store.wants_flush() || !store.compaction_done() {
         return;
     }
     let bytes = |(table, key, value): &(Table, Bytes, Bytes)| match *table {
-        table if table == TABLES.revisions => (key.len() + value.len()) as u64 + 32,
+        table if table == TABLES.revisions => {
+            etcd_rows(key, value).unwrap().iter().map(|(key, value)| (key.len() + value.len()) as u64 + 32).sum()
+        }
         table if table == TABLES.leases => 64,
         _ => 0,
     };
@@ -401,4 +414,54 @@ fn an_idle_store_sweeps_to_the_end() {
     let revisions = rows(&disk).iter().filter(|(table, ..)| *table == TABLES.revisions).count();
     assert_eq!(revisions, 20);
     assert_eq!(store.take_flush(), None);
+}
+
+#[test]
+fn deletions_share_rows_and_a_restart_during_their_sweep_brings_no_key_back() {
+    let disk = Arc::new(MemStore::default());
+    let limits = StoreLimits { sweep_keys_max: 70, ..StoreLimits::default() };
+    let mut store = open(&disk, limits);
+    let flush = |store: &mut Store| {
+        let flush = store.take_flush().unwrap();
+        let rows = flush.batch.ops.len();
+        disk.commit(flush.batch).unwrap();
+        store.flushed(flush.mark);
+        rows
+    };
+    for n in 0..1_000 {
+        store.apply_put(Index(1), &PutOp { key: format!("key{n:04}").into(), ..PutOp::default() }).unwrap();
+    }
+    flush(&mut store);
+    let all = DeleteRangeOp { key: "k".into(), range_end: "l".into(), prev_kv: false };
+    store.apply_delete_range(Index(2), &all).unwrap();
+    assert!(flush(&mut store) < 10);
+
+    store.apply_put(Index(3), &PutOp { key: "other".into(), ..PutOp::default() }).unwrap();
+    store.apply_compact(Index(4), &CompactOp { revision: store.revision(), physical: true }).unwrap();
+    while store.wants_flush() {
+        flush(&mut store);
+        let restarted = open(&disk, limits);
+        let count = RangeOp { key: all.key.clone(), range_end: all.range_end.clone(), ..RangeOp::default() };
+        assert_eq!(restarted.range(&count).unwrap().count, 0);
+        assert_eq!(restarted.approx_bytes(), store.approx_bytes());
+    }
+    assert_eq!(rows(&disk).iter().filter(|(table, ..)| *table == TABLES.revisions).count(), 1);
+}
+
+#[test]
+fn a_revocation_deletes_only_its_own_keys_however_far_apart_they_are() {
+    let mut store = open(&Arc::new(MemStore::default()), StoreLimits::default());
+    for id in [1, 2] {
+        store.apply_lease_grant(Index(1), &LeaseGrantOp { id, ttl_s: 9 }).unwrap();
+    }
+    let is_own = |n: &i64| n.isqrt().pow(2) == *n;
+    for n in 0..900 {
+        let lease = if is_own(&n) { 1 } else { n % 2 * 2 };
+        store.apply_put(Index(1), &PutOp { key: format!("{n:03}").into(), lease, ..PutOp::default() }).unwrap();
+    }
+    let others = store.leases().get(2).unwrap().keys.clone();
+    let events = store.apply_lease_revoke(Index(2), &LeaseRevokeOp { id: 1, granted: 0 }).unwrap().events;
+    let own = (0..900).filter(is_own).map(|n| Bytes::from(format!("{n:03}")));
+    assert!(events.iter().map(|event| event.kv.key.clone()).eq(own));
+    assert_eq!(store.leases().get(2).unwrap().keys, others);
 }

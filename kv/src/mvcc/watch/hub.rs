@@ -8,7 +8,7 @@
 //! ```text
 //!  create, start > revision ──▶ live ◀── reached the current revision ── behind ◀── create, start ≤ revision
 //!                                │                                        ▲  │
-//!                                └── queue past its limit, or resync ─────┘  └── next below the compaction ─▶ gone
+//!                                └── full queue, huge revision, resync ───┘  └── next below the compaction ─▶ gone
 //! ```
 //!
 //! Nothing is lost: what is dropped from a queue is read again from the store, and `next` is the first revision the
@@ -22,6 +22,7 @@
 
 mod catch_up;
 mod gather;
+mod outgoing;
 mod publish;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -36,6 +37,8 @@ use crate::mvcc::outcome::{Event, EventKind, Events};
 use crate::mvcc::store::Store;
 use catch_up::CatchUp;
 use gather::{Batch, Cuts};
+pub use outgoing::Outgoing;
+use outgoing::Part;
 use publish::Publishing;
 
 /// All watches of a member. The thread that owns the store owns the hub too.
@@ -225,6 +228,11 @@ impl WatcherHub {
     pub(crate) fn resync(&mut self, store: &Store) {
         let live: Vec<WatcherKey> =
             self.watchers.iter().filter(|(_, watcher)| watcher.live).map(|(key, _)| *key).collect();
+        self.leave_to_catch_up(store, live);
+    }
+
+    /// Lets these live watches read from the store what it has applied since the last notification.
+    fn leave_to_catch_up(&mut self, store: &Store, live: Vec<WatcherKey>) {
         for key in live {
             let Some(watcher) = self.watchers.get_mut(&key) else { continue };
             watcher.next = watcher.next.max(self.notified + 1);
@@ -262,12 +270,17 @@ impl WatcherHub {
     /// Takes about `budget_bytes` of what a stream has to send. Call it when the client has room. Returns at least one
     /// response if there is one, and never a part of a revision.
     pub fn poll(&mut self, stream: StreamKey, store: &Store, budget_bytes: usize) -> Vec<WatchResponse> {
+        self.take(stream, store, budget_bytes).into_responses()
+    }
+
+    /// Like [`Self::poll`], but leaves the building of the responses to the receiver. The cost does not depend on the
+    /// number of events.
+    pub(crate) fn take(&mut self, stream: StreamKey, store: &Store, budget_bytes: usize) -> Outgoing {
         self.answer_progress(stream, store);
-        let mut out = Vec::new();
-        let mut spent = 0;
-        while let Some(bytes) = self.take_next(stream, &mut out) {
-            spent += bytes;
-            if spent >= budget_bytes {
+        let mut out = Outgoing::default();
+        while let Some(part) = self.take_next(stream) {
+            out.push(part);
+            if out.bytes() >= budget_bytes {
                 break;
             }
         }
@@ -422,8 +435,8 @@ impl WatcherHub {
         self.ready.insert(watcher.stream);
     }
 
-    /// Takes the oldest of what the stream has queued. Returns its bytes.
-    fn take_next(&mut self, stream: StreamKey, out: &mut Vec<WatchResponse>) -> Option<usize> {
+    /// Takes the oldest of what the stream has queued.
+    fn take_next(&mut self, stream: StreamKey) -> Option<Part> {
         let state = self.streams.get_mut(&stream)?;
         // `u64::MAX` stands for an empty queue, so that any real `seq` is lower.
         let control = state.control.front().map_or(u64::MAX, |(seq, _)| *seq);
@@ -436,20 +449,17 @@ impl WatcherHub {
         }
         if least == control {
             let (_, response) = state.control.pop_front()?;
-            out.push(response);
-            return Some(CONTROL_BYTES);
+            return Some(Part::Control(response));
         }
         if least == progress {
             let (_, revision) = state.progress.take()?;
-            out.push(empty_response(WATCH_ID_NONE, revision));
-            return Some(CONTROL_BYTES);
+            return Some(Part::Control(empty_response(WATCH_ID_NONE, revision)));
         }
 
         state.heads.pop_first();
         let watcher = self.watchers.get_mut(&key)?;
         let item = watcher.queue.pop_front()?;
-        let bytes = item.batch.bytes;
-        watcher.queued_bytes -= bytes;
+        watcher.queued_bytes -= item.batch.bytes;
         watcher.quiet = false;
         watcher.next = item.revision + 1;
         if let Some(head) = watcher.queue.front() {
@@ -460,8 +470,8 @@ impl WatcherHub {
             watcher.dense = true;
             self.catch_up.add(key);
         }
-        respond(watcher, item.revision, item.batch.into_events(), self.limits.fragment_bytes, out);
-        Some(bytes)
+        let fragment_bytes = if watcher.fragment { self.limits.fragment_bytes } else { usize::MAX };
+        Some(Part::Events { watch_id: watcher.id, revision: item.revision, batch: item.batch, fragment_bytes })
     }
 
     /// Queues the progress response that the client asked for, once all its watches are live and have started.
@@ -549,30 +559,6 @@ impl Watcher {
     }
 }
 
-/// Makes the responses for some events: one, or fragments where the watch allows them.
-fn respond(watcher: &Watcher, revision: Revision, events: Events, fragment_bytes: usize, out: &mut Vec<WatchResponse>) {
-    if !watcher.fragment || bytes_of(&events) < fragment_bytes || events.len() < 2 {
-        out.push(WatchResponse { events, ..empty_response(watcher.id, revision) });
-        return;
-    }
-    let mut rest = &*events;
-    while !rest.is_empty() {
-        let mut bytes = 0;
-        let fits = |event: &&Event| {
-            bytes += event.bytes() + EVENT_BYTES;
-            bytes < fragment_bytes
-        };
-        let count = rest.iter().take_while(fits).count().max(1);
-        let (part, left) = rest.split_at(count);
-        rest = left;
-        out.push(WatchResponse {
-            events: part.into(),
-            fragment: !rest.is_empty(),
-            ..empty_response(watcher.id, revision)
-        });
-    }
-}
-
 /// An empty response, which reports progress.
 fn empty_response(watch_id: WatchId, revision: Revision) -> WatchResponse {
     WatchResponse {
@@ -592,5 +578,3 @@ fn bytes_of(events: &[Event]) -> usize {
 
 /// The accounted overhead per event.
 const EVENT_BYTES: usize = 64;
-/// The accounted size of a response without events.
-const CONTROL_BYTES: usize = 64;

@@ -45,6 +45,20 @@ impl KeySpan {
         }
     }
 
+    /// The lowest key.
+    pub(super) fn start(&self) -> &[u8] {
+        let (Self::Point(start) | Self::Range(start, _)) = self;
+        start
+    }
+
+    /// Whether the span ends no earlier than `key`.
+    pub(super) fn reaches(&self, key: &[u8]) -> bool {
+        match self {
+            Self::Point(point) => key <= &**point,
+            Self::Range(_, to) => to.is_above(key),
+        }
+    }
+
     #[cfg(test)]
     fn contains(&self, key: &[u8]) -> bool {
         match self {

@@ -4,5 +4,5 @@ mod hub;
 mod interval;
 mod message;
 
-pub use hub::WatcherHub;
+pub use hub::{Outgoing, WatcherHub};
 pub use message::{CancelReason, StreamKey, WATCH_ID_NONE, WatchCreate, WatchId, WatchLimits, WatchResponse};

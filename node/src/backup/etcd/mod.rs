@@ -1,7 +1,8 @@
 //! etcd's snapshot: a [bbolt] file with the key-value store, its leases, and the users and roles.
 //!
 //! A *row* is a key with its value in Triune's state file, and a *view* is an unchanging read of the rows. The bucket
-//! `key` has the same rows as Triune's table of revisions. Members and alarms are not converted in either direction.
+//! `key` has the same rows as Triune's table of revisions, except that deletions share none.
+//! Members and alarms are not converted in either direction.
 //!
 //! Source: `server/storage/schema` of etcd 3.7. These buckets are the same in 3.4.
 
@@ -12,7 +13,7 @@ use std::ops::Bound::Unbounded;
 
 use bytes::{Buf as _, Bytes};
 use prost::Message;
-use triune_kv::mvcc::{LeaseRow, MarkRow, Revision};
+use triune_kv::mvcc::{LeaseRow, MarkRow, Revision, etcd_rows};
 use triune_kv::store::TABLES;
 use triune_member::format::snapshot::ROW_BYTES_MAX;
 use triune_member::users::Accounts;
@@ -51,7 +52,12 @@ pub(crate) fn write(meta: Meta, view: &dyn StoreView, out: &mut dyn Write) -> Re
 }
 
 fn write_buckets(view: &dyn StoreView, mut file: Writer<'_>) -> Result<Meta, Error> {
-    scan(view, TABLES.revisions, |key, value| Ok(file.put(key, value)?))?;
+    scan(view, TABLES.revisions, |key, row| {
+        for (key, value) in etcd_rows(key, row).ok_or(Error::Damaged("a row of the key-value store is invalid"))? {
+            file.put(&key, &value)?;
+        }
+        Ok(())
+    })?;
     file.end_bucket(KEY)?;
 
     scan(view, TABLES.leases, |key, row| {

@@ -174,9 +174,10 @@ impl World {
         match output {
             Output::Reply { id, header, result } => self.reply(n, id, header, result.map(Reply::from))?,
             Output::Store { event, .. } if event.get::<kv::KvStore>().is_some() => match event.take::<kv::KvStore>() {
-                Some(kv::Event::Responses { stream, responses, bytes }) => {
+                Some(kv::Event::Responses { stream, responses }) => {
+                    let bytes = responses.bytes();
                     if stream == self.nodes[n].stream {
-                        self.watched(n, &responses)?;
+                        self.watched(n, &responses.into_responses())?;
                     }
                     let at = self.now.after(self.rng.exponential(Nanos::from_millis(2)));
                     let input = MachineInput::Request(kv::watch(stream, WatchRequest::Taken { bytes }));

@@ -11,11 +11,12 @@ use triune_storage::StoreError;
 
 use super::{EVENT_BYTES, Watcher, bytes_of};
 use crate::mvcc::budget::{Budget, cost};
+use crate::mvcc::history::Change;
 use crate::mvcc::op::{KeyValue, Revision};
 use crate::mvcc::outcome::{Event, Events};
 use crate::mvcc::reader::Reader;
 use crate::mvcc::revision::Rev;
-use crate::mvcc::store::{Change, Store};
+use crate::mvcc::store::Store;
 use crate::mvcc::watch::WatchLimits;
 use crate::mvcc::watch::interval::{SpanIndex, WatcherKey};
 

@@ -3,6 +3,9 @@
 //!
 //! Watches with the same range and options get the same response. It is gathered once, for one of them.
 //!
+//! Later entries wait meanwhile, so the slices are limited. If a revision needs more, the watches that it may concern
+//! fall behind, and read it from the history beside other work.
+//!
 //! `Gathering` reads the revision's changes and sorts them into a batch for each watch. `notified` is the last revision
 //! that was handed out.
 
@@ -13,10 +16,11 @@ use triune_storage::StoreError;
 use super::WatcherHub;
 use super::gather::{Batch, Gathering};
 use crate::mvcc::budget::{Budget, cost};
+use crate::mvcc::history::Row;
 use crate::mvcc::op::Revision;
 use crate::mvcc::revision::Rev;
 use crate::mvcc::store::Store;
-use crate::mvcc::watch::interval::{SpanIndex, WatcherKey};
+use crate::mvcc::watch::interval::{KeySpan, SpanIndex, WatcherKey};
 
 /// A revision that is partly handed out. A *class* is a set of watches with the same range and options.
 #[derive(Debug)]
@@ -26,6 +30,8 @@ pub(super) struct Publishing {
     spans: SpanIndex,
     /// All watches of each class, by its first.
     classes: BTreeMap<WatcherKey, Vec<WatcherKey>>,
+    /// The number of slices so far.
+    slices: usize,
 }
 
 impl WatcherHub {
@@ -36,7 +42,7 @@ impl WatcherHub {
     /// A failure of the disk.
     pub(crate) fn publish(&mut self, store: &Store, budget: &mut Budget) -> Result<bool, StoreError> {
         let revision = store.revision();
-        let changes = store.last_changes;
+        let changes = store.last_change_count();
         // A write that has changed no key makes no new revision, and has nothing to publish.
         if self.watchers.is_empty() || revision <= self.notified {
             self.notified = revision;
@@ -54,8 +60,14 @@ impl WatcherHub {
         let mut work = self.publishing.take().unwrap_or_else(|| self.classify(revision));
         work.gathering.read(store, (&work.spans, |key| self.watchers.get(&key)), revision + 1, &self.limits, budget)?;
         if work.gathering.next.main <= revision {
-            self.publishing = Some(work);
-            return Ok(false);
+            work.slices += 1;
+            if work.slices < SLICES_MAX {
+                self.publishing = Some(work);
+                return Ok(false);
+            }
+            self.leave_to_catch_up(store, self.concerned(store, work.classes));
+            self.ready.extend(&self.waiting);
+            return Ok(true);
         }
 
         self.notified = revision;
@@ -72,6 +84,24 @@ impl WatcherHub {
         Ok(true)
     }
 
+    /// Returns those watches whose range overlaps a row of the last write. The others can stay live.
+    fn concerned(&self, store: &Store, classes: BTreeMap<WatcherKey, Vec<WatcherKey>>) -> Vec<WatcherKey> {
+        // The lowest key of each row in ascending order, with the highest key of all rows up to that one.
+        let mut bounds: Vec<_> = store.last_rows().map(Row::key_bounds).collect();
+        bounds.sort_unstable();
+        let mut highest: &[u8] = &[];
+        for (_, last) in &mut bounds {
+            highest = highest.max(*last);
+            *last = highest;
+        }
+        let overlaps = |span: &KeySpan| {
+            let begun = bounds.partition_point(|(first, _)| span.reaches(first));
+            bounds.get(..begun).and_then(<[_]>::last).is_some_and(|(_, last)| *last >= span.start())
+        };
+        let is_concerned = |first: &WatcherKey| self.watchers.get(first).is_some_and(|watcher| overlaps(&watcher.span));
+        classes.into_iter().filter(|(first, _)| is_concerned(first)).flat_map(|(_, class)| class).collect()
+    }
+
     /// Sorts the live watches that want `revision` into classes.
     fn classify(&self, revision: Revision) -> Publishing {
         let mut spans = SpanIndex::default();
@@ -85,10 +115,12 @@ impl WatcherHub {
             }
             classes.entry(first).or_default().push(*key);
         }
-        Publishing { gathering: Gathering::new(Rev::new(revision, 0)), spans, classes }
+        Publishing { gathering: Gathering::new(Rev::new(revision, 0)), spans, classes, slices: 0 }
     }
 }
 
 /// Classifying this many watches costs about as much as reading one previous value.
 const WATCHES_PER_CHANGE: usize = 8;
 const SMALL_CHANGES_MAX: usize = 512;
+/// With the default budget, about 40 ms: enough for 15,000 events with their previous pairs.
+const SLICES_MAX: usize = 32;

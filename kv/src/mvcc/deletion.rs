@@ -1,0 +1,180 @@
+//! Deletes the keys of a range or a lease, in slices.
+//!
+//! Every later entry waits for a deletion, so it does only what they need: one walk over the index, which marks the keys
+//! in place and copies their names into shared rows. It reads nothing from the disk. If the client wants the deleted
+//! pairs, [`DeletedPairs`] reads them afterwards.
+//!
+//! A *stretch* is a run of neighbouring keys that is walked without a search. It ends with a row or with the `Budget`.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use triune_storage::StoreError;
+
+use super::budget::{Budget, cost};
+use super::history::OpenDeletions;
+use super::index::{Point, Span};
+use super::op::{DeleteRangeOp, KeyValue, LeaseId};
+use super::outcome::{DeleteRangeResult, OpResult, TxnResult};
+use super::range::RowBatch;
+use super::store::{DeletedBytes, Store, Write, tombstone_bytes};
+
+/// One deletion in progress, alone or as a step of a transaction.
+#[derive(Debug)]
+pub(super) struct Deletion {
+    /// The first key not visited yet. `None` at the end.
+    next: Option<Bytes>,
+    /// The end of the range, in etcd's notation.
+    range_end: Bytes,
+    /// Restricts the deletion to the keys of this lease.
+    lease: Option<LeaseId>,
+    row: OpenDeletions,
+    deleted: i64,
+    /// The deleted versions, if the client wants their pairs.
+    versions: Option<VecDeque<Point>>,
+}
+
+/// Reads the pairs that the deletions of one entry have removed, for the answer's `prev_kvs`. Later entries may be
+/// applied meanwhile, if a [`HistoryPin`](super::HistoryPin) keeps the rows.
+#[derive(Debug, Default)]
+pub(crate) struct DeletedPairs {
+    /// The versions that are not in `batch` yet, with one list for each deletion that is not complete.
+    unread: VecDeque<VecDeque<Point>>,
+    batch: RowBatch,
+    /// The pairs of the first deletion in `unread` so far.
+    pairs: Vec<KeyValue>,
+    /// The pairs of each complete deletion, in the order of the steps.
+    complete: VecDeque<Vec<KeyValue>>,
+}
+
+impl Deletion {
+    pub(super) fn of_range(DeleteRangeOp { key, range_end, prev_kv }: DeleteRangeOp) -> Self {
+        let versions = prev_kv.then(VecDeque::new);
+        Self { next: Some(key), range_end, lease: None, row: OpenDeletions::default(), deleted: 0, versions }
+    }
+
+    pub(super) fn of_lease(store: &Store, id: LeaseId) -> Self {
+        let all = DeleteRangeOp { range_end: Bytes::from_static(&[0]), ..DeleteRangeOp::default() };
+        Self { next: first_key(store, id), lease: Some(id), ..Self::of_range(all) }
+    }
+
+    /// Runs the next slice. Returns whether all keys are deleted.
+    pub(super) fn step(&mut self, store: &mut Store, write: &mut Write, budget: &mut Budget) -> bool {
+        while let Some(from) = self.next.take_if(|_| !budget.is_spent()) {
+            self.delete_stretch(store, write, from, budget);
+            // Rows end at the same keys wherever the slices end, because they are part of the digest.
+            if (self.row.is_full() || self.next.is_none())
+                && let Some(row) = self.row.close(write.next())
+            {
+                store.write_row(write, row);
+            }
+        }
+        self.next.is_none()
+    }
+
+    /// Returns the result of a complete deletion. Its `prev_kvs` are left to `pairs`.
+    pub(super) fn finish(&mut self, write: &Write, pairs: &mut DeletedPairs) -> DeleteRangeResult {
+        pairs.unread.push_back(self.versions.take().unwrap_or_default());
+        DeleteRangeResult { revision: write.current(), deleted: self.deleted, prev_kvs: Vec::new() }
+    }
+
+    fn delete_stretch(&mut self, store: &mut Store, write: &mut Write, from: Bytes, budget: &mut Budget) {
+        let mut leased = self.lease.and_then(|id| store.leases.get(id)).map(|lease| lease.keys.iter().peekable());
+        let mut bytes = DeletedBytes::default();
+        let mut last_deleted = None;
+        let mut skipped = 0;
+        for (key, versions) in store.index.range_mut(Span::new(&from, &self.range_end)) {
+            if budget.is_spent() || self.row.is_full() || skipped > SKIPPED_MAX {
+                self.next = Some(Bytes::copy_from_slice(key));
+                break;
+            }
+            // Deleted keys count too: a range may hold millions of them and nothing else.
+            budget.spend(cost::KEY);
+            if leased.as_mut().is_some_and(|leased| leased.next_if(|leased| ***leased == **key).is_none()) {
+                skipped += 1;
+                continue;
+            }
+            let old = versions.head();
+            if old.is_tombstone() {
+                continue;
+            }
+
+            budget.spend(cost::DELETE + key.len() / 64);
+            let tombstone = true;
+            let point = Point::new(write.next(), tombstone, tombstone_bytes(key));
+            versions.push(point, [0; 2]);
+            write.changes += 1;
+            self.row.push(key);
+            self.deleted += 1;
+            if let Some(versions) = &mut self.versions {
+                versions.push_back(old);
+            }
+            bytes.tombstones += point.bytes();
+            if old.rev().main == write.main() {
+                bytes.own_puts += old.bytes();
+            } else {
+                bytes.earlier_puts += old.bytes();
+            }
+            last_deleted = Some(key);
+            skipped = 0;
+        }
+        budget.spend(cost::TREE);
+
+        if let Some(last) = last_deleted.map(|key| Bytes::copy_from_slice(key)) {
+            store.account_deletions(write, bytes);
+            budget.spend(cost::TREE * store.leases.detach(&(from..=last), self.lease));
+        }
+        if let Some(id) = self.lease {
+            self.next = first_key(store, id);
+        }
+    }
+}
+
+impl DeletedPairs {
+    /// Runs the next slice. Returns whether all pairs are read.
+    ///
+    /// # Errors
+    /// A failure of the disk.
+    pub(crate) fn step(&mut self, store: &Store, budget: &mut Budget) -> Result<bool, StoreError> {
+        while let Some(unread) = self.unread.front_mut() {
+            if unread.is_empty() && self.batch.is_empty() {
+                self.unread.pop_front();
+                self.complete.push_back(std::mem::take(&mut self.pairs));
+            } else if budget.is_spent() {
+                return Ok(false);
+            } else if self.batch.is_sealed() {
+                self.pairs.extend(self.batch.next(store, budget)?);
+            } else if let Some(point) = unread.pop_front_if(|_| self.batch.bytes() < BATCH_BYTES) {
+                self.batch.add(point, budget);
+            } else {
+                self.batch.seal();
+            }
+        }
+        Ok(true)
+    }
+
+    /// Puts the pairs into the result of the entry's next deletion.
+    pub(crate) fn fill(&mut self, result: &mut DeleteRangeResult) {
+        result.prev_kvs = self.complete.pop_front().expect("every deletion has a list of pairs");
+    }
+
+    /// Puts the pairs into the results of all deletions of a transaction.
+    pub(crate) fn fill_txn(&mut self, result: &mut TxnResult) {
+        for response in &mut result.responses {
+            match response {
+                OpResult::DeleteRange(result) => self.fill(result),
+                OpResult::Txn(nested) => self.fill_txn(nested),
+                OpResult::Range(_) | OpResult::Put(_) => {}
+            }
+        }
+    }
+}
+
+fn first_key(store: &Store, lease: LeaseId) -> Option<Bytes> {
+    store.leases.get(lease)?.keys.first().cloned()
+}
+
+/// After this many keys of other leases in a row, a search for the lease's next key is cheaper than walking on.
+const SKIPPED_MAX: usize = 16;
+/// The rows that are read together, in the order of the disk.
+const BATCH_BYTES: usize = 16 << 20;

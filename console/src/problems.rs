@@ -8,6 +8,7 @@
 
 use triune_member::api::{AlarmKind, DiskLevel, Status};
 use triune_member::limits::Usage;
+use triune_member::memory;
 use triune_txn::source;
 
 use crate::groups::{Group, Groups};
@@ -68,13 +69,29 @@ pub(crate) fn of_member(name: &str, status: Option<&Status>, groups: Option<&Gro
             add("Too many disks are full", "All stores refuse new data. Delete data, or enlarge the disks.");
         }
     }
+    if status.room.own_memory_is_short {
+        add(
+            "The memory budget is nearly used up",
+            "Delete data and compact the history of keys, or give this member more memory (--memory-bytes).",
+        );
+    }
+    if status.room.any_memory_is_short {
+        add(
+            "A member is short of memory",
+            "All stores refuse new data. If that member has stopped, this lasts for five minutes, or until you remove it.",
+        );
+    }
     if status.clock_skew_ms.unsigned_abs() > CLOCK_SKEW_MS_MAX {
         add("The clock differs from the majority's", "Check the machine's time synchronization.");
     }
 
-    // A quota that has raised its alarm is already listed above.
-    let has_alarm = |limit: &str| limit == QUOTA && alarms.contains(&AlarmKind::Quota);
-    for (limit, level) in usage.iter().filter(|(limit, level)| level.reaches_percent(80) && !has_alarm(limit)) {
+    // A quota that has raised its alarm is already listed above, and so is a shortage of memory.
+    let is_listed = |limit: &str| match limit {
+        QUOTA => alarms.contains(&AlarmKind::Quota),
+        memory::SETTING => status.room.own_memory_is_short,
+        _ => false,
+    };
+    for (limit, level) in usage.iter().filter(|(limit, level)| level.reaches_percent(80) && !is_listed(limit)) {
         // The name of every limit on a size contains `bytes`. The others are counts.
         let [used, max] = [level.used, level.max].map(|it| if limit.contains("bytes") { size(it) } else { count(it) });
         let advice = format!("{used} of {max} are in use. Reduce the use, or raise the setting.");

@@ -1,4 +1,4 @@
-//! The settings of the key-value store and its port. The defaults are etcd's.
+//! The settings of the key-value store and its port. The defaults are etcd's; the binary lowers the quota to fit its memory.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ triune_member::settings! {
         request_bytes_max: usize = request_size, shared("etcd.request_bytes_max", "etcd-request-bytes-max", "1.5MiB");
         /// Maximum number of operations in a transaction
         txn_ops_max: usize = positive, shared("etcd.txn_ops_max", "etcd-txn-ops-max", "128");
-        /// Store size at which writes are rejected
+        /// Store size at which writes are rejected [default: an eighth of --memory-bytes, at most 2GiB]
         quota_bytes: u64 = positive_size, shared("etcd.quota_bytes", "etcd-quota-bytes", "2GiB");
         /// Minimum time to live of a lease
         lease_ttl_s_min: u32 = positive, shared("etcd.lease_ttl_s_min", "etcd-lease-ttl-s-min", "2");

@@ -17,6 +17,7 @@ use crate::accounts::Principal;
 pub use crate::error::{AuthError, Fatal, OwnError, Refusal};
 pub use crate::ids::{CommandId, FIRST_GROUP, RequestId};
 use crate::list::StoredState;
+use crate::memory::MemoryUse;
 use crate::placement::{Pace, Placement};
 pub use crate::status::{AlarmKind, DiskLevel, GroupStatus, Header, Reports, Room, Status};
 pub use crate::store::Reply;
@@ -46,12 +47,17 @@ pub enum Request {
     FlushRefused(Flush),
     /// The size and the free space of the disk. Send it when they change.
     DiskSpace(DiskSpace),
+    /// The memory of the process. Send it when it changes, and at least each second.
+    Memory(MemoryUse),
     /// Whether the disk lacks the room for a snapshot that this member needs. Send it when that changes.
     SnapshotRefused(bool),
     /// A store file failed, and the member must stop. If it is `corrupt`, the disk id must be retired too.
     StoreFailed { group: GroupId, corrupt: bool },
     /// Answers [`Output::Snapshot`]. `state` accompanies [`SnapshotEvent::Installed`].
     Snapshot { group: GroupId, event: SnapshotEvent, state: Option<Box<StoredState>> },
+    /// A snapshot has replaced the group's rows, and there is no room for two states. The member frees the old one, and
+    /// the group's reads wait. [`SnapshotEvent::Installed`] must follow.
+    Unload(GroupId),
     /// Answers [`Output::OpenGroup`].
     GroupOpened { group: GroupId, state: Box<StoredState> },
     /// Answers [`Output::DeleteGroup`].
@@ -215,6 +221,8 @@ pub enum Output {
     Leader { group: GroupId, leader: Option<NodeId> },
     /// The data groups whose leaders refuse the writes that need [`Space::Spare`](crate::store::Space::Spare).
     ShortOfSpace(std::collections::BTreeSet<GroupId>),
+    /// This member begins or ceases to be [short of memory](crate::memory). Data outside the log must not grow meanwhile.
+    ShortOfMemory(bool),
     /// The role of the local replica, the leader or the epoch has changed.
     Role { group: GroupId, role: Role, leader: Option<NodeId>, epoch: u64 },
     /// The new member table. The transport must reach all of [`MemberRecord::peers`].

@@ -143,6 +143,9 @@ pub enum Refusal {
     /// A quota is reached, or too many disks are full.
     #[error("no space")]
     NoSpace,
+    /// A member that would apply this write is [short of memory](crate::memory). Nothing was changed; delete data and retry.
+    #[error("a member is near its memory budget; delete data, or raise --memory-bytes")]
+    NoMemory,
     /// The state is damaged; nothing is written until the alarm is cleared.
     #[error("corrupt")]
     Corrupt,

@@ -31,6 +31,7 @@ pub mod limits;
 mod list;
 #[cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "`testing` exports it"))]
 mod machine;
+pub mod memory;
 #[cfg(feature = "mutants")]
 mod mutants;
 pub mod placement;

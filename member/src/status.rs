@@ -7,6 +7,7 @@ use serde::{Serialize, Serializer};
 use triune_consensus::Role;
 
 use crate::limits::Usage;
+use crate::memory::MemoryUse;
 use crate::value::{Message, Value};
 use crate::version::ClusterVersion;
 
@@ -65,13 +66,17 @@ impl DiskLevel {
     pub(crate) const ALL: [Self; 5] = [Self::Ample, Self::Low, Self::Tight, Self::Full, Self::Stuck];
 }
 
-/// The disk space of the cluster, as one member sees it.
+/// The disk space and the memory of the cluster, as one member sees them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Room {
-    /// This member's level.
+    /// The level of this member's disk.
     pub own: DiskLevel,
     /// The level of group 0's quorum. `Low` refuses the writes that use spare space, and `Full` all that add data.
     pub quorum: DiskLevel,
+    /// Whether this member is [short of memory](crate::memory).
+    pub own_memory_is_short: bool,
+    /// Whether any member is. The global groups then refuse the writes that add data.
+    pub any_memory_is_short: bool,
 }
 
 impl Room {
@@ -155,8 +160,10 @@ pub struct Status {
     pub digest: u64,
     /// The active alarms, each with the id of the member that raised it.
     pub alarms: Vec<(u64, AlarmKind)>,
-    /// How full the disks are.
+    /// How full the disks and the memory are.
     pub room: Room,
+    /// The last measurement of this member's memory.
+    pub memory: Option<MemoryUse>,
     /// Calls that wait here for a leader, a quorum or an apply.
     pub pending: u64,
     /// How often group 0 has got a new leader since this member started.

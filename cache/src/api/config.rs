@@ -17,8 +17,8 @@ triune_member::settings! {
         /// otherwise unchanged; dev: 8-15]
         memory_databases: Option<Classes> = |text| (!text.is_empty()).then(|| text.parse()).transpose(),
             shared("cache.memory_databases", "cache-memory-databases", "").named("DATABASES");
-        /// Memory limit for the durable databases, and separately for the others: a size, or a share of the machine's
-        /// or container's memory; 0 means no limit
+        /// Memory limit for the durable databases, and separately for the others: a size, or a share of
+        /// --memory-bytes; 0 means no limit
         maxmemory: MemoryLimit = memory_limit, shared("cache.maxmemory", "maxmemory", "25%").named("SIZE|PERCENT");
         /// What happens at --maxmemory: noeviction rejects writes; allkeys-lru and Redis's other policies evict keys
         /// from the memory databases
@@ -42,7 +42,7 @@ triune_member::settings! {
 pub enum MemoryLimit {
     /// 0 means no limit.
     Bytes(u64),
-    /// From 1 to 100, of the physical memory or the limit of the process's control group.
+    /// From 1 to 100, of the member's budget for memory.
     Percent(u8),
 }
 

@@ -37,6 +37,7 @@ pub fn input_of(output: Output) -> (Option<Input>, Option<Output>) {
         Output::Store { group, event, .. } if event.get::<CacheStore>().is_some() => {
             (event.take::<CacheStore>().map(|event| of_event(group, event)), None)
         }
+        Output::ShortOfMemory(is_short) => (Some(Input::ShortOfMemory(is_short)), Some(output)),
         Output::Role { group, leader, epoch, .. } => (Some(Input::Leader(group, leader, epoch)), Some(output)),
         Output::Members(ref members) => (Some(Input::Members(members.iter().map(member).collect())), Some(output)),
         _ => (None, Some(output)),
@@ -135,12 +136,13 @@ fn member(record: &MemberRecord) -> Member {
 ///
 /// Clients decide by the first word whether to retry. Each is the one that Redis uses in the same situation.
 pub(crate) fn error_text(refusal: &Refusal, writes: bool) -> Option<String> {
-    use Refusal::{Busy, Corrupt, NeverProposed, NoLeader, NoSpace, NotLeader, Stopped, TimedOut, Unknown};
+    use Refusal::{Busy, Corrupt, NeverProposed, NoLeader, NoMemory, NoSpace, NotLeader, Stopped, TimedOut, Unknown};
     Some(match refusal {
         TimedOut | Unknown | Stopped if writes => return None,
         TimedOut | Unknown | NoLeader | NotLeader | NeverProposed | Stopped => LOADING.into(),
         Busy => "TRYAGAIN too many requests are waiting for the log".into(),
         NoSpace => "MISCONF too many disks of the cluster are full, or an operator has raised the NOSPACE alarm".into(),
+        NoMemory => format!("OOM command not allowed when {refusal}"),
         Corrupt => "MISCONF durable databases are unavailable while the CORRUPT alarm is active".into(),
         other => format!("ERR {other}"),
     })

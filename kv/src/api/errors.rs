@@ -58,6 +58,10 @@ fn code_and_text(refusal: &Refusal) -> (Code, &'static str) {
         Refusal::NotLeader => (Code::FailedPrecondition, "etcdserver: not leader"),
         Refusal::Busy => (Code::ResourceExhausted, "etcdserver: too many requests"),
         Refusal::NoSpace => (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded"),
+        // With the text of `NoSpace`, an operator would look for an alarm and a full disk.
+        Refusal::NoMemory => {
+            (Code::ResourceExhausted, "etcdserver: a member is near its memory budget; delete and compact keys")
+        }
         Refusal::Corrupt => (Code::DataLoss, "etcdserver: corrupt cluster"),
         Refusal::TooLarge { .. } => (Code::InvalidArgument, "etcdserver: request is too large"),
         Refusal::BadTransferee => (Code::FailedPrecondition, "etcdserver: bad leader transferee"),

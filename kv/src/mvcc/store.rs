@@ -211,6 +211,19 @@ impl Store {
         Ok(store)
     }
 
+    /// Sets [`StoreLimits::cache_bytes_max`], from the next flush on.
+    pub(crate) const fn set_cache_bytes_max(&mut self, bytes_max: usize) {
+        self.limits.cache_bytes_max = bytes_max;
+    }
+
+    /// Frees all that grows with the keys. The store must not be read, written or flushed afterwards.
+    pub(crate) fn unload(&mut self) {
+        self.index = KeyIndex::default();
+        self.tail = Tail::default();
+        self.leases = LeaseTable::default();
+        self.freeable = VecDeque::new();
+    }
+
     /// The last entry applied, or skipped.
     #[must_use]
     pub(crate) const fn applied(&self) -> Index {
@@ -504,6 +517,10 @@ impl Store {
         {
             self.bytes -= bytes;
             self.freeable.pop_front();
+        }
+        // The memory of a long history must come back, or a member that is short of it would stay so.
+        if self.freeable.len() < self.freeable.capacity() / 4 {
+            self.freeable.shrink_to_fit();
         }
         // A sweep in progress finishes first.
         if self.sweep.at.is_none() {

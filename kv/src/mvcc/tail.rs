@@ -87,6 +87,10 @@ impl Tail {
             self.cached_bytes -= cost(&evicted);
             self.cached -= 1;
         }
+        // A large deletion leaves a buffer that can be larger than the keys were.
+        if self.changes.len() < self.changes.capacity() / 4 {
+            self.changes.shrink_to(2 * self.changes.len());
+        }
     }
 }
 

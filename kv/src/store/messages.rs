@@ -131,6 +131,8 @@ pub struct Limits {
     pub slice_work: usize,
     /// A range with more bytes is answered in chunks. Default 256 KiB.
     pub chunk_bytes: usize,
+    /// The newest changes stay in memory after their flush, up to this size. Default 32 MiB.
+    pub cache_bytes_max: usize,
     /// Changes of keys with these prefixes are reported as [events](super::Event::Changed). Default: none.
     pub followed: Vec<Bytes>,
 }
@@ -145,6 +147,7 @@ impl Default for Limits {
             progress_every: Nanos::from_secs(600),
             slice_work: 8_192,
             chunk_bytes: 256 << 10,
+            cache_bytes_max: mvcc::StoreLimits::default().cache_bytes_max,
             followed: Vec::new(),
         }
     }

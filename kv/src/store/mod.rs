@@ -92,6 +92,8 @@ pub struct KvStore {
     flush_in_flight: Option<mvcc::FlushMark>,
     /// The work that long reads may do in one turn. Writes get a multiple of it.
     slice_work: usize,
+    /// See [`Limits::cache_bytes_max`].
+    cache_bytes_max: usize,
     /// The replicated limit on what one writing transaction may read: [`limits::WORK`].
     work_max: usize,
     /// The highest estimate of work of a transaction since `peak_since`, for the metrics.
@@ -136,7 +138,8 @@ impl Engine for KvStore {
         Ok(Stored(store))
     }
 
-    fn new(Stored(store): Stored, limits: &Limits, setup: &Setup) -> Self {
+    fn new(Stored(mut store): Stored, limits: &Limits, setup: &Setup) -> Self {
+        store.set_cache_bytes_max(limits.cache_bytes_max);
         Self {
             watches: Watches::new(&store, limits, setup),
             followed: limits.followed.clone(),
@@ -149,6 +152,7 @@ impl Engine for KvStore {
             physical_compactions: Vec::new(),
             flush_in_flight: None,
             slice_work: limits.slice_work,
+            cache_bytes_max: limits.cache_bytes_max,
             // `set_limits` supplies the replicated value.
             work_max: usize::MAX,
             peak_work: Cell::new(0),
@@ -159,10 +163,15 @@ impl Engine for KvStore {
 
     fn install(&mut self, cx: &mut Context<Self>, Stored(store): Stored) {
         self.store = store;
+        self.store.set_cache_bytes_max(self.cache_bytes_max);
         self.flush_in_flight = None;
         self.watches.hub.resync(&self.store);
         self.reads.on_installed();
         self.report_installed(cx);
+    }
+
+    fn unload(&mut self) {
+        self.store.unload();
     }
 
     fn set_limits(&mut self, limits: &LimitValues) {

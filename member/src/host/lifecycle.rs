@@ -26,7 +26,6 @@ use triune_transport::{Binding, ClusterId, Network, NodeId, Services, Transport}
 use super::bootstrap::{Bootstrap, Formed, Responder};
 use super::data_dir::{self, Stored};
 use super::end::{End, member_failed, unrepairable};
-use super::free_space;
 use super::member_config::member_config;
 use super::outputs::{Outputs, Signals};
 use super::peers::Peers;
@@ -34,6 +33,7 @@ use super::port::MemberPort;
 use super::setup::{Departure, Host};
 use super::store_thread::StoreThread;
 use super::used_space;
+use super::{free_space, memory};
 use crate::api::{FIRST_GROUP, Fatal, Header, Output, Request};
 use crate::error::with_causes;
 use crate::handle::clock::{boot_time, wall_ms};
@@ -206,14 +206,7 @@ impl Lifecycle {
         let event = Event::new::<UserStore>(users::Event::Accounts(member.accounts()));
         bridge.deliver(Output::Store { group: FIRST_GROUP, header: Header::default(), event });
 
-        let purge_interval = Duration::from_secs(settings.storage.purge_interval_s.into());
-        let store = StoreThread::spawn(
-            &settings.name,
-            stored.files,
-            purge_interval,
-            Arc::new(port.clone()),
-            Arc::clone(metrics),
-        );
+        let store = StoreThread::spawn(settings, stored.files, Arc::new(port.clone()), Arc::clone(metrics));
         let store = self.store.insert(store.map_err(End::Refused)?);
         bridge.connect_files(store.file_jobs());
 
@@ -235,6 +228,7 @@ impl Lifecycle {
         self.tasks.spawn(watch_turns(port.clone(), bridge.watchdog().watch("the member".into())));
         bridge.watchdog().arm();
         self.tasks.spawn(send_wall_clock(port.clone(), peers));
+        self.tasks.spawn(memory::run(settings.memory, port.clone()));
         self.tasks.spawn(free_space::run(Arc::clone(disk), port.clone(), Arc::clone(metrics)));
         self.tasks.spawn(used_space::run(Arc::clone(disk), Arc::clone(metrics)));
         let bridge = Arc::clone(bridge);

@@ -49,6 +49,7 @@ pub(super) fn member_config(
         snapshot_bytes_per_s: consensus.snapshot_bytes_per_s,
         read: consensus.read,
         drift_ppm: consensus.drift_ppm,
+        cache_bytes_max: settings.memory.buffer_bytes(defaults.cache_bytes_max),
         // A follower with a higher request limit forwards its writes here.
         uncommitted_bytes_max: backlog_bytes_max(defaults.uncommitted_bytes_max, REQUEST_BYTES_CEILING),
         ..defaults
@@ -64,6 +65,7 @@ pub(super) fn member_config(
         quota_bytes: host.quota_bytes,
         free_bytes_min: host.free_bytes_min,
         log_keep: Nanos::from_secs(consensus.log_keep_s.into()),
+        flush_bytes: settings.memory.buffer_bytes(MemberLimits::default().flush_bytes),
         member_stable_for: Nanos::from_secs(consensus.member_stable_s.into()),
         shared: settings.limits.clone(),
         ..MemberLimits::default()

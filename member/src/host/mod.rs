@@ -9,6 +9,7 @@
 //! | `data_dir`, `member_config`, `state_files` | opening the data directory and recovering the member from it |
 //! | `bootstrap`, `peers`, `names` | forming or joining a cluster; the addresses and names of the other members |
 //! | `port`, `outputs` | requests to the member, and its outputs |
+//! | `free_space`, `memory` | measuring the disk and the memory |
 //! | `relay` | requests to other members, beside the log |
 //! | `store_thread`, `snapshot_sender`, `snapshot_receiver`, `defrag`, `purge` | background work on the state files |
 //! | `free_space`, `used_space` | measurements of the disk |
@@ -24,6 +25,7 @@ mod group_stores;
 mod lifecycle;
 mod local;
 mod member_config;
+mod memory;
 mod metrics;
 mod names;
 mod outputs;
@@ -45,6 +47,7 @@ mod used_space;
 pub use self::data_dir::{lock, retire};
 pub use self::end::End;
 pub use self::local::LocalCluster;
+pub use self::memory::{ALLOCATED, AllocationCounter, available_memory};
 pub use self::metrics::{Metrics, Timer, Totals};
 pub use self::names::member_name;
 pub use self::relay::Relay;

@@ -51,8 +51,8 @@ impl OutputSink<Output> for Outputs {
         }
         let Some(output) = self.bridge.deliver(output) else { return };
         match output {
-            // An event that nobody observes is dropped. Without a hosted service, a lease is of no use either.
-            Output::Store { .. } | Output::Lease { .. } => {}
+            // An event that nobody observes is dropped. The other two concern only hosted services.
+            Output::Store { .. } | Output::Lease { .. } | Output::ShortOfMemory(_) => {}
             // No hosted service has taken this, so nothing needs to be copied.
             Output::HandOver { group, epoch, candidates } => {
                 let bridge = Arc::clone(&self.bridge);

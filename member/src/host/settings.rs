@@ -5,7 +5,9 @@ use std::path::PathBuf;
 use triune_consensus::ReadMode;
 use triune_storage::DiskMode;
 
+use super::memory::available_memory;
 use crate::limits::LimitValues;
+use crate::memory::MemoryBudget;
 use crate::protocols::Protocols;
 use crate::settings::{Invalid, Parsed, boolean, local, number, positive, shared, size};
 
@@ -33,6 +35,8 @@ pub struct Settings {
     pub storage: StorageSettings,
     /// The limits that all clients share, of the member and of its stores.
     pub limits: LimitValues,
+    /// The memory of the whole process. Near it, writes that add data are refused. Default: [`available_memory`].
+    pub memory: MemoryBudget,
 }
 
 impl Settings {
@@ -55,6 +59,7 @@ impl Settings {
             consensus: ConsensusSettings::default(),
             storage: StorageSettings::default(),
             limits: LimitValues::default(),
+            memory: available_memory(),
         }
     }
 

@@ -32,8 +32,10 @@ use triune_storage::StoreError;
 use triune_transport::GroupId;
 
 use super::defrag::{Caller, Defragmenter};
+use super::memory;
 use super::metrics::Metrics;
 use super::purge::Purger;
+use super::settings::Settings;
 use super::snapshot_receiver::SnapshotReceiver;
 use super::snapshot_sender::{self, SnapshotSender};
 use super::state_files::StateFiles;
@@ -42,6 +44,7 @@ use crate::error::StateError;
 use crate::handle::clock::wall_ms;
 use crate::handle::{FileJob, FileJobs, Port, View};
 use crate::list::StoredState;
+use crate::memory::MemoryBudget;
 
 /// Jobs that may wait before snapshot chunks are dropped; a sender's window is far smaller.
 const JOBS_MAX: usize = 4_096;
@@ -115,12 +118,13 @@ impl StoreThread {
     /// # Errors
     /// When the thread cannot be spawned, or the disk fails.
     pub(super) fn spawn(
-        name: &str,
+        settings: &Settings,
         files: StateFiles,
-        purge_interval: Duration,
         port: Arc<dyn Port>,
         metrics: Arc<Metrics>,
     ) -> anyhow::Result<Self> {
+        let name = &settings.name;
+        let purge_interval = Duration::from_secs(settings.storage.purge_interval_s.into());
         metrics.store_bytes.store(files.first_rows.inner().bytes()?, Ordering::Relaxed);
         files.remove_successor_file()?;
         let (jobs, inbox) = channel();
@@ -139,6 +143,7 @@ impl StoreThread {
             postponed: Vec::new(),
             viewed: Vec::new(),
             flush_errors: [None, None],
+            memory: settings.memory,
             metrics,
             port: Arc::clone(&port),
             abandon: Arc::clone(&abandon),
@@ -210,6 +215,7 @@ struct Worker {
     /// Why the last flush of group 0's file, and of the shared file, has failed. A failed flush may have removed
     /// records that the rows still list, so no view is handed out until one succeeds.
     flush_errors: [Option<StoreError>; 2],
+    memory: MemoryBudget,
     metrics: Arc<Metrics>,
     port: Arc<dyn Port>,
     abandon: Arc<AtomicBool>,
@@ -439,6 +445,11 @@ impl Worker {
                 return Request::StoreFailed { group, corrupt: true };
             }
         };
+        // The member frees its old state several times faster than this thread reads the new one, so there is no need
+        // to wait for it.
+        if !memory::measure(self.memory).has_room_for_copy() {
+            self.answer(Request::Unload(group));
+        }
         match StoredState::read(&self.files.stores, group, self.files.get(group).clone()) {
             Ok(read) => Request::Snapshot { group, event, state: Some(Box::new(read)) },
             Err(error) => {

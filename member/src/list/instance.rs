@@ -85,6 +85,7 @@ impl<E: LeaderState> Loaded for LoadedStore<E> {
 
 /// Any store. `Engine` and `LeaderState` document the methods.
 pub(super) trait Instance: Any + fmt::Debug + Send {
+    fn unload(&mut self);
     fn set_limits(&mut self, limits: &LimitValues);
     fn may_apply(&self, account: &Account, op: &Op) -> Result<(), Refusal>;
     fn may_read(&self, account: &Account, query: &Query) -> bool;
@@ -122,6 +123,10 @@ pub(super) trait Instance: Any + fmt::Debug + Send {
 }
 
 impl<E: LeaderState> Instance for E {
+    fn unload(&mut self) {
+        Engine::unload(self);
+    }
+
     fn set_limits(&mut self, limits: &LimitValues) {
         Engine::set_limits(self, limits);
     }

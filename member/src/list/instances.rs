@@ -57,6 +57,12 @@ impl Stores {
         }
     }
 
+    pub(crate) fn unload(&mut self) {
+        for store in self.all_mut() {
+            store.unload();
+        }
+    }
+
     pub(crate) fn set_limits(&mut self, limits: &LimitValues) {
         for store in self.all_mut() {
             store.set_limits(limits);

@@ -46,6 +46,8 @@ pub(crate) enum Forward {
     Leaderless,
     /// The sender's disk space. It is repeated while it is short.
     Disk(DiskLevel),
+    /// Whether the sender is short of memory, at each change and each second.
+    Memory { is_short: bool },
     /// The sender's system clock and its view of the cluster's time, each second. `order/clock.rs` sets the time by
     /// them.
     Time(Report),
@@ -196,6 +198,10 @@ pub(crate) fn encode(group: GroupId, message: &Forward) -> Bytes {
             header(&mut buf, VERSION, group);
             buf.put_u8(version.0);
         }
+        Forward::Memory { is_short } => {
+            header(&mut buf, MEMORY, group);
+            buf.put_u8((*is_short).into());
+        }
         Forward::Disk(level) => {
             header(&mut buf, DISK, group);
             buf.put_u8(*level as u8);
@@ -234,6 +240,7 @@ pub(crate) fn decode(mut frame: Bytes, stores: &StoreList) -> Option<(GroupId, F
         REMOVED => Forward::Removed,
         LEADERLESS => Forward::Leaderless,
         DISK => Forward::Disk(*DiskLevel::ALL.get(usize::from(frame.try_get_u8().ok()?))?),
+        MEMORY => Forward::Memory { is_short: frame.try_get_u8().ok()? != 0 },
         VERSION => Forward::Version(ClusterVersion(frame.try_get_u8().ok()?)),
         _ => return None,
     };
@@ -295,6 +302,7 @@ const REJECTED: u16 = 8;
 const QUESTION: u16 = 9;
 const RESPONSE: u16 = 10;
 const DISK: u16 = 14;
+const MEMORY: u16 = 15;
 const TIME: u16 = 16;
 const VERSION: u16 = 17;
 const LEADER_GOSSIP: u16 = 18;
@@ -329,6 +337,7 @@ mod tests {
             Forward::Removed,
             Forward::Leaderless,
             Forward::Disk(DiskLevel::Stuck),
+            Forward::Memory { is_short: true },
             Forward::Version(ClusterVersion::NEWEST),
             Forward::Time(Report { wall_ms: 1, time: None }),
             Forward::Time(Report { wall_ms: 1, time: Some(Time { log_ms: 5, day_offset_ms: -3 }) }),

@@ -509,6 +509,7 @@ fn route_frame(turn: &mut Turn<'_>, state: &mut State, link: (NodeId, LinkSessio
         }
         // Its only purpose is to get the farewell above.
         Forward::Leaderless => {}
+        Forward::Memory { is_short } => turn.queues.order.push_back(ToOrder::PeerMemory { peer: from, is_short }),
         Forward::Disk(level) => turn.queues.order.push_back(ToOrder::PeerDisk(from, level)),
         // Any peer can be believed, however old its table is: a disk ID that was replaced or removed never returns.
         Forward::Replaced => state.fail(Fatal::Replaced),
@@ -533,6 +534,7 @@ fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
         Request::Flushed(file) => turn.queues.state.push_back(ToState::Flushed(file)),
         Request::FlushRefused(flush) => turn.queues.state.push_back(ToState::FlushRefused(flush)),
         Request::DiskSpace(space) => turn.queues.order.push_back(ToOrder::DiskSpace(space)),
+        Request::Memory(used) => turn.queues.order.push_back(ToOrder::Memory(used)),
         Request::SnapshotRefused(refused) => turn.queues.order.push_back(ToOrder::SnapshotRefused(refused)),
         Request::StoreFailed { group, corrupt } => {
             state.fail(if corrupt { Fatal::Corrupt(group) } else { Fatal::Storage })
@@ -551,6 +553,7 @@ fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
             }
             turn.push_replica(group, ToReplica::Snapshot(event));
         }
+        Request::Unload(group) => turn.push_group(group, ToGroup::Unload),
         Request::GroupOpened { group, state } => turn.queues.state.push_back(ToState::Opened(group, state)),
         Request::GroupDeleted(group) => turn.queues.state.push_back(ToState::Deleted(group)),
         Request::WallClock { ms, at } => turn.queues.order.push_back(ToOrder::Clock(ToClock::Wall { ms, at })),

@@ -40,6 +40,7 @@ use crate::api::{
 use crate::format::command::Command;
 use crate::ids::{CommandId, Ticket};
 use crate::list::StoredState;
+use crate::memory::MemoryUse;
 use crate::placement::{Placement, Transferred};
 use crate::store::{Input, Op, Query, Question};
 use crate::system::MemberRecord;
@@ -115,6 +116,13 @@ pub(super) enum ToOrder {
     DiskFull(bool),
     /// A peer has reported how short of disk space it is.
     PeerDisk(NodeId, DiskLevel),
+    /// The host has measured the memory of the process.
+    Memory(MemoryUse),
+    /// A peer has reported whether it is short of memory.
+    PeerMemory {
+        peer: NodeId,
+        is_short: bool,
+    },
     Clock(ToClock),
     /// Start the replicas of the global groups other than 0. Each has its mark, unless it is blank.
     Groups(Vec<(GroupId, Option<SnapshotMark>)>),
@@ -279,12 +287,23 @@ pub(super) enum ToGroup {
     Dropped(CommandId),
     /// The replica needs the host to take, read, write or install a snapshot.
     SnapshotOp(SnapshotOp),
+    /// The host has replaced the group's rows with a snapshot, and needs the old state's memory to read them.
+    Unload,
     /// The host has replaced the group's rows with a snapshot, and has read them.
     Installed {
         mark: SnapshotMark,
         state: Box<StoredState>,
     },
     SnapshotFailed,
+}
+
+/// What a group lacks, which decides the writes that the edge refuses.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Shortage {
+    /// The level of its quorum's disks.
+    pub(super) disk: DiskLevel,
+    /// Whether any of its replicas is on a member that is short of memory.
+    pub(super) lacks_memory: bool,
 }
 
 /// A message for the edge machine.
@@ -305,10 +324,10 @@ pub(super) enum ToEdge {
         id: AdminId,
         outcome: Result<(), AdminError>,
     },
-    /// The disk space of this member or of its quorum has changed.
+    /// The disk space of this member or of its quorum has changed, or the memory of a member.
     Room(Room),
-    /// The data groups whose quorum is short of space.
-    ShortGroups(BTreeMap<GroupId, DiskLevel>),
+    /// The data groups that are short of disk space or memory.
+    ShortGroups(BTreeMap<GroupId, Shortage>),
     /// The bytes that this member can write before its disk counts as low.
     SpareBytes(u64),
     MemberGossip(NodeId, MemberGossip),

@@ -101,6 +101,10 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     /// Replaces the state with a snapshot's. Deferred answers are still expected. Rows in flight are void.
     fn install(&mut self, cx: &mut Context<Self>, stored: Self::Stored);
 
+    /// Frees the bulk of the state, to make room for a snapshot's. Until the `install` that follows, the store gets no
+    /// entry, query, input, turn or flush. Notices, `report` and `coordinate` continue.
+    fn unload(&mut self) {}
+
     /// Takes the group's replicated limits. Follows `new` and `install`, and each entry that changes them.
     fn set_limits(&mut self, limits: &LimitValues) {}
 

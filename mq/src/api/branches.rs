@@ -39,8 +39,8 @@ impl KafkaApi {
 
         match self.join_branch(&mut join).await {
             JoinStep::Joined => {}
-            // A full or corrupt disk is reported as for any Produce. As a coordinator's error it would hide the cause.
-            JoinStep::Refused(refusal @ (Refusal::NoSpace | Refusal::Corrupt)) => {
+            // These are reported as for any Produce. As a coordinator's error, they would hide the cause.
+            JoinStep::Refused(refusal @ (Refusal::NoSpace | Refusal::NoMemory | Refusal::Corrupt)) => {
                 return all_refused(appends.len(), &refusal, Kind::Produce);
             }
             // Only the batches for partitions that do not exist fail. The others start again.

@@ -36,7 +36,7 @@ pub(super) enum Kind {
 /// Returns the code for a refusal. An unknown outcome never becomes a code that says that nothing happened.
 pub(super) const fn code_of(refusal: &Refusal, kind: Kind) -> ErrorCode {
     use Refusal::{
-        Busy, Corrupt, Exhausted, Invalid, Late, NeverProposed, NoLeader, NoSpace, NotHosted, NotLeader, Stopped,
+        Busy, Corrupt, Exhausted, Invalid, Late, NeverProposed, NoLeader, NoMemory, NoSpace, NotHosted, NotLeader, Stopped,
         TooLarge,
     };
     match (kind, refusal) {
@@ -47,7 +47,7 @@ pub(super) const fn code_of(refusal: &Refusal, kind: Kind) -> ErrorCode {
         (Kind::Produce, TooLarge { .. }) => ErrorCode::MESSAGE_TOO_LARGE,
         (_, TooLarge { .. } | Invalid(_)) => ErrorCode::INVALID_REQUEST,
         (Kind::ConsumerGroup, _) => ErrorCode::NOT_COORDINATOR,
-        (_, NoSpace | Corrupt) => ErrorCode::KAFKA_STORAGE_ERROR,
+        (_, NoSpace | NoMemory | Corrupt) => ErrorCode::KAFKA_STORAGE_ERROR,
         // Consumers pass a timeout on to the application, but handle this code themselves.
         (Kind::Read, _) => ErrorCode::NOT_LEADER_OR_FOLLOWER,
         (_, Exhausted(_)) => ErrorCode::POLICY_VIOLATION,

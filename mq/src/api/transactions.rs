@@ -315,7 +315,7 @@ pub(super) fn transaction_answer(answer: Result<mq::QueueReply, Refusal>) -> Tra
         Ok(mq::QueueReply::Transaction(answer)) => answer,
         Ok(other) => unexpected(&other),
         // Only adding partitions needs space. With a coordinator's error, the producer would retry without a hint.
-        Err(Refusal::NoSpace) => TransactionReply::Failed(ErrorCode::KAFKA_STORAGE_ERROR),
+        Err(Refusal::NoSpace | Refusal::NoMemory) => TransactionReply::Failed(ErrorCode::KAFKA_STORAGE_ERROR),
         Err(refusal) => TransactionReply::Failed(code_of(&refusal, Kind::ConsumerGroup)),
     }
 }

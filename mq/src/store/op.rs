@@ -271,6 +271,7 @@ impl Operation for Op {
                 Weight::Essential
             }
             Self::Clean(cleanups) if cleanups.iter().any(Cleanup::writes_records) => Weight::Growing,
+            Self::AlterTopics(changes) if changes.iter().any(|change| change.partitions.is_some()) => Weight::Growing,
             Self::Release(_) => Weight::Growing,
             Self::Transaction(_) | Self::Share(_) | Self::Txn(_) if self.appends_records() => Weight::Growing,
             Self::Share(_) | Self::Txn(_) | Self::AlterBrokers(_) | Self::Tier(_) => Weight::Neutral,

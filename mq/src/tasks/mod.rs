@@ -56,6 +56,7 @@ impl Tasks {
 /// Adds the queue and its background work to `host`.
 pub fn add_store(host: &mut Host, settings: &Settings) -> (Handle<MqStore>, Tasks) {
     host.free_bytes_min = settings.disk_free_bytes_min;
+    let memory = host.settings().memory;
     let interval = Duration::from_millis(settings.cleanup_interval_ms.into());
     let bucket = Client::new(settings.bucket.as_ref());
 
@@ -68,7 +69,13 @@ pub fn add_store(host: &mut Host, settings: &Settings) -> (Handle<MqStore>, Task
     if let Some(rack) = &settings.rack {
         host.client_addrs.set(ClientAddrs::ZONE, rack.clone());
     }
-    let queue = host.add_store(Limits { bucket: Some(Arc::new(bucket.clone())), ..settings.limits() });
+    let limits = settings.limits();
+    let queue = host.add_store(Limits {
+        unwritten_bytes_max: memory.buffer_bytes(limits.unwritten_bytes_max),
+        recent_bytes_max: memory.buffer_bytes(limits.recent_bytes_max),
+        bucket: Some(Arc::new(bucket.clone())),
+        ..limits
+    });
     let scrub_interval = Some(Duration::from_millis(settings.scrub_interval_ms)).filter(|it| !it.is_zero());
     (queue, Tasks { repair: Repair::start(host, scrub_interval), bucket })
 }

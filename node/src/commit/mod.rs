@@ -164,6 +164,7 @@ impl From<Error> for CommitError {
             _ if refusal == cache_store::refusal(cache_txn::TxnError::OutOfMemory) => {
                 Self::Transient(refusal.to_string())
             }
+            Refusal::NoMemory => Self::Transient(format!("OOM command not allowed when {refusal}")),
             Refusal::Exhausted(_) | Refusal::NoSpace | Refusal::Corrupt => Self::Transient(format!("ERR {refusal}")),
             _ => Self::Transient(format!("TRYAGAIN {refusal}")),
         }

@@ -10,6 +10,7 @@ mod error;
 pub(crate) mod keys;
 mod layers;
 mod listener;
+mod memory;
 mod origin;
 mod resolve;
 mod sections;

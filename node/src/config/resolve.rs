@@ -17,8 +17,9 @@ use super::error::{ConfigError, InitialClusterProblem};
 use super::keys::{self, KEYS};
 use super::layers::Layers;
 use super::listener::{Api, Listener, Port, UNRESOLVED, connectable, parse_bind};
+use super::memory;
 use super::origin::Origin;
-use super::sections::{Auth, InitialMember, Node, Peer, Tls, advertised_host, host, parse_name};
+use super::sections::{Auth, InitialMember, Node, Peer, Tls, advertised_host, host, memory_budget, parse_name};
 #[cfg(feature = "all-stores")]
 use super::sources::{self, SourceHistory, SourceUrls};
 use super::throwaway::Throwaway;
@@ -292,6 +293,10 @@ impl Texts<'_> {
         if !self.text("tls.peer_ca").is_empty() {
             self.defaults.extend([("tls.peer_cert", self.text("tls.cert")), ("tls.peer_key", self.text("tls.key"))]);
         }
+
+        let budget = known("node.memory_bytes");
+        let budget = self.layers.find(budget.path).map(|_| self.value(budget, memory_budget)).transpose()?;
+        self.defaults.extend(memory::defaults(budget));
         Ok(())
     }
 

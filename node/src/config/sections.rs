@@ -11,8 +11,9 @@ use std::path::PathBuf;
 use rustls::pki_types::ServerName;
 use triune_listener::HostPort;
 use triune_listener::tls::{ClientAuth, ClientTls, PeerTls};
+use triune_member::memory::MemoryBudget;
 use triune_member::settings;
-use triune_member::settings::{Invalid, Parsed, boolean, local, number, positive, shared};
+use triune_member::settings::{Invalid, Parsed, boolean, local, number, positive, shared, size};
 
 use super::listener::{Api, connectable};
 
@@ -42,6 +43,9 @@ settings! {
         /// Number of replicated logs, 1 to 1024; equal on all members and fixed when the cluster is created
         groups: u32 = |text| text.parse().ok().filter(|n| (1..=1024).contains(n)).ok_or("an integer from 1 to 1024"),
             shared("node.groups", "groups", "1");
+        /// Memory that the process may use. Near it, writes that add data are rejected. The defaults of the limits on
+        /// memory follow from it [default: the limit of the control group, or the machine's memory]
+        memory: MemoryBudget = memory_budget, shared("node.memory_bytes", "memory-bytes", "");
         /// Allow listening on non-loopback addresses without TLS or authentication
         insecure: bool = boolean, local("node.insecure", "insecure", "false");
         /// Format of the log on stderr: text or json
@@ -176,6 +180,14 @@ fn log_level(text: &str) -> Parsed<String> {
     } else {
         Err("error, warn, info, debug, trace or off, or comma-separated target=level pairs")
     }
+}
+
+/// The smallest budget for memory. The program and its fixed buffers take about half of it.
+pub(super) const BUDGET_MIN: MemoryBudget = MemoryBudget(128 << 20);
+
+pub(super) fn memory_budget(text: &str) -> Parsed<MemoryBudget> {
+    let bytes = size(text).ok().filter(|bytes| *bytes >= BUDGET_MIN.0);
+    bytes.map(MemoryBudget).ok_or("a size of at least 128MiB, such as 2GiB")
 }
 
 fn log_format(text: &str) -> Parsed<LogFormat> {

@@ -38,11 +38,23 @@ fn the_default_is_one_member_on_loopback() {
     assert_eq!(resolved.node.initial_cluster.len(), 1);
     assert_eq!(resolved.kv.request_bytes_max, 1_572_864);
     assert_eq!(resolved.mq.retention_ms, Some(7 * 24 * 3_600_000));
-    assert_eq!((resolved.kv.txn_ops_max, resolved.kv.quota_bytes), (128, 2 << 30));
+    assert_eq!(resolved.kv.txn_ops_max, 128);
     assert!(resolved.settings().iter().all(|it| it.origin == Origin::Default || it.key == "node.name"));
     let all = KEYS.iter().map(|key| key.path);
     let printed = resolved.settings().iter().map(|setting| setting.key);
     assert!(printed.eq(all), "every setting is resolved and printed, in the order of the table");
+}
+
+#[test]
+fn the_defaults_of_the_stores_follow_from_the_memory_budget() {
+    let figures = |written: &[(&str, &str)]| {
+        let Resolved { kv, limits, .. } = start(written).unwrap();
+        [kv.quota_bytes, limits.get(triune_kv::store::limits::BUFFER_BYTES), limits.get(triune_mq::store::limits::PARTITIONS)]
+    };
+    assert_eq!(figures(&[("node.memory_bytes", "64GiB")]), [2 << 30, 512 << 20, 100_000]);
+    assert_eq!(figures(&[("node.memory_bytes", "2GiB")]), [256 << 20, 256 << 20, 50_000]);
+    assert_eq!(figures(&[("node.memory_bytes", "2GiB"), ("etcd.quota_bytes", "8GiB")]), [8 << 30, 256 << 20, 50_000]);
+    refused(&[("node.memory_bytes", "2MiB")], "node.memory_bytes", "at least 128MiB");
 }
 
 #[test]

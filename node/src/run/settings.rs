@@ -27,6 +27,7 @@ pub(super) fn member(config: &Resolved) -> host::Settings {
         consensus: config.consensus.clone(),
         storage: config.storage.clone(),
         limits: config.limits.clone(),
+        memory: node.memory,
     }
 }
 

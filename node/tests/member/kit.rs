@@ -89,6 +89,8 @@ pub(super) struct Cluster {
     pub(super) hold_flushes: bool,
     /// If set, it gets the failed results of the handovers in groups other than 0, for the test to deliver.
     pub(super) held_handovers: Option<Vec<Request>>,
+    /// If set, members unload their state for a snapshot, and it gets the new states for the test to deliver.
+    pub(super) held_installs: Option<Vec<Request>>,
     /// The log of this node completes no write.
     pub(super) stuck_log: Option<usize>,
     held_writes: Vec<MachineEffect<Output>>,
@@ -160,6 +162,7 @@ impl Cluster {
             hold_credit: false,
             hold_flushes: false,
             held_handovers: None,
+            held_installs: None,
             stuck_log: None,
             held_writes: Vec::new(),
             log_writes: 0,
@@ -386,8 +389,14 @@ impl Cluster {
             Output::Flush(flush) => inputs.push(MachineInput::Request(node.disk.files.commit(flush))),
             Output::Snapshot { group, op } => {
                 let request = node.disk.files.snapshot(group, op);
-                node.installs += usize::from(matches!(request, Some(Request::Snapshot { state: Some(_), .. })));
-                inputs.extend(request.map(MachineInput::Request));
+                let is_install = matches!(request, Some(Request::Snapshot { state: Some(_), .. }));
+                node.installs += usize::from(is_install);
+                if is_install && let Some(held) = &mut self.held_installs {
+                    held.extend(request);
+                    inputs.push(MachineInput::Request(Request::Unload(group)));
+                } else {
+                    inputs.extend(request.map(MachineInput::Request));
+                }
             }
             Output::OpenGroup(group) => inputs.push(MachineInput::Request(node.disk.files.open_group(group))),
             Output::DeleteGroup(group) => inputs.push(MachineInput::Request(node.disk.files.delete_group(group))),
@@ -414,6 +423,7 @@ impl Cluster {
             | Output::Hosting { .. }
             | Output::Leader { .. }
             | Output::ShortOfSpace(_)
+            | Output::ShortOfMemory(_)
             | Output::Stuck(_)
             | Output::Farewell { .. }
             | Output::Defragment { .. } => {}

@@ -1,15 +1,18 @@
-//! Full disks and quotas: who refuses what, and how it ends.
+//! Full disks, full memory and quotas: who refuses what, and how it ends.
 
 use triune_consensus::{MachineInput, Role};
+use triune_kv::mvcc;
+use triune_kv::store::{self as kv, WatchRequest};
 use triune_member::api::*;
+use triune_member::memory::{MemoryBudget, MemoryUse};
 use triune_member::testing::MemberLimits;
 use triune_mq::store::Op;
-use triune_mq::{Append, Batch, NewTopic, Record};
+use triune_mq::{Append, Batch, NewTopic, Record, TopicChange};
 use triune_storage::DiskSpace;
 use triune_transport::Nanos;
 
 use super::kit::*;
-use crate::typed::WithKv as _;
+use crate::typed::{Reply, WithKv as _};
 
 const SECOND: Nanos = Nanos::from_secs(1);
 
@@ -136,4 +139,96 @@ fn a_stuck_member_serves_reads_if_no_other_can() {
     c.step(0, MachineInput::NoSpace);
     c.run_for(Nanos::from_secs(3));
     assert_eq!(value_of(c.call(0, get("k"))), None);
+}
+
+/// Reports that the member has allocated this much of 100 MiB.
+fn set_memory_mib(c: &mut Cluster, n: usize, mib: u64) {
+    let used = MemoryUse { budget: MemoryBudget(100 << 20), allocated_bytes: mib << 20, resident_bytes: 70 << 20 };
+    c.step(n, MachineInput::Request(Request::Memory(used)));
+    c.run_for(SECOND);
+}
+
+#[test]
+fn one_follower_that_is_short_of_memory_stops_new_data_before_the_log_but_no_deletion() {
+    let mut c = cluster(1, MemberLimits::default());
+    c.call(0, put("k", "v")).unwrap();
+    let follower = c.a_follower();
+    set_memory_mib(&mut c, follower, 65);
+    let log_writes = c.log_writes;
+    for n in 0..3 {
+        let append = Append { topic: "t".into(), partition: 0, batch: Batch::build(&[Record::default()], None) };
+        let more_partitions = TopicChange { name: "t".into(), partitions: Some(2), ..TopicChange::default() };
+        let writes = [Op::Produce(vec![append]), Op::AlterTopics(vec![more_partitions])].map(Call::write);
+        for call in writes.into_iter().chain([put("k", "w")]) {
+            assert_eq!(c.call(n, call), Err(Refusal::NoMemory));
+        }
+    }
+    assert_eq!(c.log_writes, log_writes);
+
+    let delete = mvcc::DeleteRangeOp { key: "k".into(), ..Default::default() };
+    c.call(follower, Call::write(kv::Op::DeleteRange(delete))).unwrap();
+    set_memory_mib(&mut c, follower, 50);
+    assert_eq!([0, 1, 2].map(|n| accepts(&mut c, n)), [[true; 2]; 3]);
+}
+
+#[test]
+fn a_member_that_stops_while_it_is_short_of_memory_is_protected_for_minutes_only() {
+    let mut c = cluster(1, MemberLimits::default());
+    let follower = c.a_follower();
+    let other = (follower + 1) % 3;
+    set_memory_mib(&mut c, follower, 65);
+    c.stop(follower);
+    c.run_for(Nanos::from_secs(280));
+    assert_eq!(c.call(other, put("k", "v")), Err(Refusal::NoMemory));
+    c.run_for(Nanos::from_secs(30));
+    assert_eq!(accepts(&mut c, other), [true; 2]);
+}
+
+#[test]
+fn the_end_of_a_shortage_of_memory_is_repeated_for_a_peer_that_missed_it() {
+    let mut c = cluster(1, MemberLimits::default());
+    set_memory_mib(&mut c, 0, 65);
+    c.cut.insert((c.nodes[0].id, c.nodes[1].id));
+    set_memory_mib(&mut c, 0, 50);
+    c.cut.clear();
+    c.run_for(Nanos::from_secs(5));
+    assert_eq!(c.call(1, put("k", "v")), Err(Refusal::NoMemory));
+    set_memory_mib(&mut c, 0, 50);
+    assert_eq!(accepts(&mut c, 1), [true; 2]);
+}
+
+#[test]
+fn a_state_that_makes_room_for_a_snapshot_is_freed_and_never_read() {
+    let mut c = cluster(1, MemberLimits::default());
+    let follower = c.a_follower();
+    let leader = c.leader().unwrap();
+    c.call(follower, put("k", "old")).unwrap();
+    c.run_for(Nanos::from_secs(2));
+    c.stop(follower);
+    for _ in 0..60 {
+        c.call(leader, put("k", "new")).unwrap();
+        c.run_for(Nanos::from_millis(50));
+    }
+    c.held_installs = Some(Vec::new());
+    c.start(follower);
+    c.run_until(|c| c.nodes[follower].installs == 1);
+
+    let Ok(Reply::Status(status)) = c.call(follower, Call::Status) else { panic!("no status") };
+    assert_eq!(status.reports.get::<kv::Report>().keys, 0);
+    let range = mvcc::RangeOp { key: "k".into(), ..Default::default() };
+    let linearizable = false;
+    let read = c.ask(follower, Call::read::<kv::KvStore>(kv::Query::Range(range), linearizable));
+    let create = mvcc::WatchCreate { key: "k".into(), start_revision: 1, ..Default::default() };
+    c.watch(follower, 1, WatchRequest::Open { needs_leader: false });
+    c.watch(follower, 1, WatchRequest::Create(create));
+    c.run_for(SECOND);
+    assert!(!c.nodes[follower].answers.contains_key(&read));
+
+    for installed in c.held_installs.take().unwrap() {
+        c.step(follower, MachineInput::Request(installed));
+    }
+    assert_eq!(value_of(c.answer(follower, read).1), Some("new".into()));
+    c.run_for(SECOND);
+    assert_eq!(c.nodes[follower].watched.values().flatten().map(|it| it.events.len()).sum::<usize>(), 61);
+    c.check_digests();
 }

@@ -28,6 +28,7 @@ mod kafka;
 mod large_requests;
 mod locks;
 mod member_add;
+mod memory;
 mod monitoring;
 mod networks;
 mod one_command_line;

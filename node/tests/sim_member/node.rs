@@ -39,6 +39,8 @@ pub enum Job {
     Snapshot(GroupId, SnapshotOp),
     Open(GroupId),
     Delete(GroupId),
+    /// Reading a snapshot that is installed, after the member was told to unload its state.
+    Load(Request),
 }
 
 pub struct Node {
@@ -325,6 +327,7 @@ impl Node {
             Job::Flush(flush) => Some(Request::FlushRefused(flush)),
             Job::Open(group) => Some(self.files.open_group(group)),
             Job::Delete(group) => Some(self.files.delete_group(group)),
+            Job::Load(installed) => Some(installed),
             Job::Snapshot(group, op) => {
                 let disk = self.files.store(group).1;
                 disk.set_capacity((!has_room).then(|| disk.used()));

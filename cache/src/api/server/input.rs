@@ -30,6 +30,8 @@ pub enum Input {
     HandOver(GroupId, u64, Vec<NodeId>),
     /// This member shuts down, so it accepts no further handover.
     Stopping,
+    /// This member begins or ceases to be near its memory budget. Its memory-class values do not grow meanwhile.
+    ShortOfMemory(bool),
     /// The complete member list has changed.
     Members(Vec<Member>),
     /// Another member's [`Effect::Send`](crate::api::server::Effect::Send) has arrived.

@@ -123,6 +123,10 @@ impl Server {
                 self.transfers.begin_handover(router, group, epoch, candidates)
             }
             Input::Stopping => self.transfers.begin_stop(),
+            Input::ShortOfMemory(is_short) => {
+                router.is_short_of_memory = is_short;
+                router.configure_owners();
+            }
             Input::Members(members) => router.members = members,
             Input::Frame(from, frame) => self.on_frame(from, frame),
             Input::PeerDown(node) => {

@@ -28,9 +28,11 @@ impl Backlogs {
 }
 
 impl Owner {
-    /// Applies the settings. `share` is this owner's part of `maxmemory`.
-    pub(crate) fn configure(&mut self, settings: &Settings, share: u64) {
+    /// Applies the settings. `share` is this owner's part of `maxmemory`. While the member `is_short_of_memory`, the
+    /// values count as full at their present size.
+    pub(crate) fn configure(&mut self, settings: &Settings, share: u64, is_short_of_memory: bool) {
         self.keyspace.set_limit(value_bytes_max(share), settings.policy);
+        self.keyspace.limit_growth(is_short_of_memory);
         self.keyspace.report_events(settings.keyspace_events);
         self.keyspace.stream_node_entries = settings.tuning.stream_node_entries;
         self.scripts.busy_after_ms = settings.busy_reply_threshold_ms;

@@ -29,7 +29,7 @@ impl Router {
         for group in self.groups() {
             let bytes_max = self.memory_share(group, |state| state.owner.is_some());
             if let Some(owner) = &mut self.by_group[group].owner {
-                owner.configure(&self.settings, bytes_max);
+                owner.configure(&self.settings, bytes_max, self.is_short_of_memory);
             }
         }
     }

@@ -63,6 +63,8 @@ pub(crate) struct Router {
     pub(crate) routing_updates: u64,
     /// The bytes in the buffers of all links, for [`MemoryUsage::links`](crate::api::server::MemoryUsage::links).
     pub(crate) link_bytes: u64,
+    /// Whether this member is near its memory budget.
+    pub(crate) is_short_of_memory: bool,
     /// The highest revision for which a writer at this member has asked for a sync.
     sync_revision: u64,
 }
@@ -115,6 +117,7 @@ impl Router {
             layout: Layout::default(),
             routing_updates: 0,
             link_bytes: 0,
+            is_short_of_memory: false,
             sync_revision: 0,
         }
     }

@@ -97,6 +97,8 @@ pub struct Keyspace {
     pub(crate) rng: Rng,
     /// Whether a script has called the running command.
     pub(crate) in_script: bool,
+    /// The size beyond which the keys must not grow while the member is short of memory.
+    ceiling_bytes: Option<u64>,
     /// `maxmemory`, or 0 for no limit.
     bytes_max: u64,
     /// The most work that a durable write may take, in the unit of [`Budget`](crate::Budget). *Work* is an estimate of
@@ -192,6 +194,7 @@ impl Keyspace {
             spare_work: Cell::new(u64::MAX),
             pass: None,
             counters: Stats::default(),
+            ceiling_bytes: None,
             hidden_deadline: Cell::new(None),
         }
     }
@@ -200,6 +203,16 @@ impl Keyspace {
     pub fn set_limit(&mut self, bytes_max: u64, policy: Policy) {
         self.bytes_max = bytes_max;
         self.accounting.eviction.set_policy(policy, &mut self.databases);
+    }
+
+    /// Lowers the limit to just below the size at which `is_limited` became true. Call it after [`Self::set_limit`].
+    pub(crate) fn limit_growth(&mut self, is_limited: bool) {
+        // A limit of 0 would mean no limit.
+        let present_bytes = self.used_bytes().saturating_sub(1).max(1);
+        self.ceiling_bytes = is_limited.then_some(self.ceiling_bytes.unwrap_or(present_bytes));
+        if let Some(ceiling) = self.ceiling_bytes {
+            self.bytes_max = if self.bytes_max == 0 { ceiling } else { self.bytes_max.min(ceiling) };
+        }
     }
 
     /// Evicts keys until the limit holds. Returns false if the policy does not allow that.

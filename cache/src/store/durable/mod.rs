@@ -82,6 +82,11 @@ pub struct Loader {
 }
 
 impl Durable {
+    /// Frees the keys, and keeps the record of slots. The replica must not be read, written or flushed afterwards.
+    pub(crate) fn unload(&mut self) {
+        self.keyspace = Self::default().keyspace;
+    }
+
     /// Applies a logged batch. Without `replies_wanted`, reads are skipped and the replies are empty.
     pub fn apply(&mut self, batch: &Batch, stamp: Stamp, replies_wanted: bool) -> Replies {
         let mut run = Run::new(batch.clone(), stamp, replies_wanted);

@@ -228,6 +228,10 @@ impl Engine for CacheStore {
         self.announce(cx);
     }
 
+    fn unload(&mut self) {
+        self.durable.unload();
+    }
+
     fn set_limits(&mut self, limits: &LimitValues) {
         self.work_max = limits.get(limits::WORK);
         self.durable.set_work_max(self.work_max.saturating_mul(UNITS_PER_LIMIT));

@@ -21,7 +21,7 @@ use crate::api::{AlarmAction, Call, DiskLevel, FIRST_GROUP, Refusal, Reply, Requ
 use crate::format::command::{ControlOp, Probe};
 use crate::ids::{Ticket, is_data_group};
 use crate::limits::{self, SHARE, Usage};
-use crate::machine::queues::{Read, ReadKind, ToGroup, ToOrder, ToState, Turn};
+use crate::machine::queues::{Read, ReadKind, Shortage, ToGroup, ToOrder, ToState, Turn};
 use crate::placement::Pace;
 use crate::placement::op::Change;
 use crate::sizes::REQUEST_BYTES_CEILING;
@@ -242,22 +242,30 @@ impl Edge {
         Ok(record.map(MemberRecord::current_disks).unwrap_or_default())
     }
 
-    /// Refuses a write for lack of disk space. This raises no alarm: other stores continue, and retention may make room.
+    /// Refuses a write for lack of disk space or memory. This raises no alarm: other stores continue, and retention may make room.
     fn check_space(&self, group: GroupId, ops: &Ops) -> Result<(), Refusal> {
         let lacks_spare = self.lacks_spare(group) && ops.needs(Space::Spare);
-        let is_full = self.quorum_level(group) >= DiskLevel::Full && ops.weight() == Weight::Growing;
-        if lacks_spare || is_full { Err(Refusal::NoSpace) } else { Ok(()) }
+        let Shortage { disk, lacks_memory } = self.shortage(group);
+        let grows = ops.weight() == Weight::Growing;
+        if lacks_spare || (grows && disk >= DiskLevel::Full) {
+            return Err(Refusal::NoSpace);
+        }
+        if grows && lacks_memory { Err(Refusal::NoMemory) } else { Ok(()) }
     }
 
     /// Whether the group refuses the writes that need `Space::Spare`. Such writes stop early, to leave room on the
     /// disks for the others.
     pub(super) fn lacks_spare(&self, group: GroupId) -> bool {
-        self.state.spare_is_used || self.quorum_level(group) >= DiskLevel::Low
+        self.state.spare_is_used || self.shortage(group).disk >= DiskLevel::Low
     }
 
-    /// How short of disk space the group's quorum is. The global groups go by the voters of group 0.
-    fn quorum_level(&self, group: GroupId) -> DiskLevel {
-        if is_data_group(group) { self.short_groups.get(&group).copied().unwrap_or_default() } else { self.room.quorum }
+    /// What the group lacks. The global groups go by the members of group 0.
+    fn shortage(&self, group: GroupId) -> Shortage {
+        if is_data_group(group) {
+            self.short_groups.get(&group).copied().unwrap_or_default()
+        } else {
+            Shortage { disk: self.room.quorum, lacks_memory: self.room.any_memory_is_short }
+        }
     }
 
     /// Checks a write against its stores, the cluster version, the size limits and the alarms, and encodes it.

@@ -39,8 +39,8 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::config::MemberLimits;
 use super::forward::Forward;
-use super::queues::{Progress, Read, ReadKind, RoleState, ToEdge, ToLane, ToReplica, ToState, Turn};
-use crate::api::{DiskLevel, FIRST_GROUP, Refusal, Reply, RequestId, Room};
+use super::queues::{Shortage, Progress, Read, ReadKind, RoleState, ToEdge, ToLane, ToReplica, ToState, Turn};
+use crate::api::{FIRST_GROUP, Refusal, Reply, RequestId, Room};
 use crate::format::command::{Command, OpenSession};
 use crate::ids::Ticket;
 use crate::list::StoreList;
@@ -92,8 +92,8 @@ pub(super) struct Edge {
     down_since: BTreeMap<NodeId, Nanos>,
     /// The end of the first turn.
     started_at: Option<Nanos>,
-    /// The data groups whose quorum is short of space.
-    short_groups: BTreeMap<GroupId, DiskLevel>,
+    /// The data groups that are short of disk space or memory.
+    short_groups: BTreeMap<GroupId, Shortage>,
     gossip: GossipTable,
     /// Whether the planner, which chooses the voters of the groups, must run again at the end of this turn.
     table_changed: bool,
@@ -177,7 +177,7 @@ impl Edge {
                 self.table_changed |= is_rebuilt && progress.placement.has_data_groups();
                 self.state = progress;
             }
-            ToEdge::ShortGroups(levels) => self.short_groups = levels,
+            ToEdge::ShortGroups(groups) => self.short_groups = groups,
             ToEdge::SpareBytes(bytes) => self.gossip.set_spare_bytes(self.config.node, bytes),
             ToEdge::MemberGossip(peer, gossip) => self.gossip.set_spare_bytes(peer, gossip.spare_bytes),
             ToEdge::Report(group, update) => self.gossip.update_own(group, update),

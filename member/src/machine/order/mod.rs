@@ -16,7 +16,7 @@
 //! | `placement` | starts and ends replicas, and moves the leaders and voters of the groups other than 0 |
 //! | `handover` | delays a change of leader until its data outside the log is copied |
 //! | `clock`, `timekeeping` | the cluster's time |
-//! | `retention`, `space` | how much log is kept, and what follows from full disks |
+//! | `retention`, `space` | how much log is kept, and what follows from full disks and memory |
 
 mod clock;
 mod handover;
@@ -165,6 +165,8 @@ impl Order {
                 turn.queues.edge.push_back(ToEdge::SpareBytes(spare_bytes));
             }
             ToOrder::DiskFull(is_full) => self.space.set_full(turn.now, is_full),
+            ToOrder::Memory(used) => self.on_memory_measured(turn, used),
+            ToOrder::PeerMemory { peer, is_short } => self.space.on_memory_report(turn.now, peer, is_short),
             ToOrder::PeerDisk(peer, level) => self.space.on_report(turn.now, peer, level),
             ToOrder::Clock(message) => self.step_clocks(turn, message),
             ToOrder::Groups(marks) => {
@@ -569,7 +571,7 @@ impl Order {
             status.commit = first.commit.0;
         }
         let count = |which: fn(&RoleState) -> bool| self.slots.values().filter(|slot| which(&slot.role)).count() as u64;
-        status.room = self.space.room;
+        self.space.report(status);
         status.groups = self.slots.len() as u64;
         status.groups_led = count(RoleState::leads);
         status.groups_leaderless = count(|role| role.leader.is_none());

@@ -1,4 +1,4 @@
-//! Decides what follows from full disks. Nothing here is replicated, because a full member cannot write its log.
+//! Decides what follows from full disks and full memory. Nothing here is replicated, because a full member cannot write its log.
 //!
 //! Each member has a [`DiskLevel`], from `Ample` over `Low`, `Tight` and `Full` to `Stuck`. From the levels of a group's
 //! voters follows the level of its quorum, by which the edge refuses writes.
@@ -11,6 +11,10 @@
 //! 3. A member whose log is stuck ignores the replicas of its peers, as if it were cut off. So it cannot remain a leader,
 //!    its memory stays bounded, and the others keep no more entries for it than for a stopped member.
 //! 4. A member without room for its snapshot counts as stuck too, but keeps listening, so that it is offered another.
+//! 5. Writes that add data are refused while *any* replica of their group is [short of memory](crate::memory). A quorum
+//!    is not enough here: each replica must apply what is committed, and would be killed for it.
+//! 6. A member that was short of memory when it fell silent counts as short for some minutes. It may be restarting, and
+//!    would then have to apply all that the others have accepted meanwhile.
 //!
 //! `Low` and `Tight` come from the measured free space. `Full` means that a write has failed for lack of space, and
 //! `Stuck` that the log has completed no write for a second on such a disk. The *order machine* runs the replicas and
@@ -23,12 +27,13 @@ use triune_storage::DiskSpace;
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::{Order, ReplicaSlot};
-use crate::api::{DiskLevel, FIRST_GROUP, Output, Room};
+use crate::api::{DiskLevel, FIRST_GROUP, Output, Room, Status};
 use crate::ids::FIRST_DATA_GROUP;
 use crate::machine::forward::Forward;
-use crate::machine::queues::{ToEdge, Turn};
+use crate::machine::queues::{Shortage, ToEdge, Turn};
+use crate::memory::MemoryUse;
 
-/// What the order machine knows about the disks of all members.
+/// What the order machine knows about the disks and the memory of all members.
 #[derive(Debug, Default)]
 pub(super) struct Space {
     /// The free space below which the disk is `Low`, up to a quarter of its size.
@@ -45,13 +50,20 @@ pub(super) struct Space {
     peers: BTreeMap<NodeId, (DiskLevel, Nanos)>,
     /// The levels of this member and of group 0's quorum, as last sent to the edge.
     pub(super) room: Room,
-    /// The data groups whose quorum is short of space, as last sent to the edge.
-    short_groups: BTreeMap<GroupId, DiskLevel>,
+    /// The data groups that are short of disk space or memory, as last sent to the edge.
+    short_groups: BTreeMap<GroupId, Shortage>,
     /// The members that are stuck, as last sent to the host.
     stuck: Vec<NodeId>,
     pub(super) review_at: Option<Nanos>,
     /// The earliest time for the next leadership transfer. A transfer delays proposals, so a failed one waits.
     transfer_at: Nanos,
+    /// The last measurement of this member's memory.
+    memory: Option<MemoryUse>,
+    is_short_of_memory: bool,
+    /// When the peers hear of this member's memory again, even if nothing changes.
+    memory_report_at: Nanos,
+    /// The peers that are short of memory, each with the time at which its report expires.
+    peers_short_of_memory: BTreeMap<NodeId, Nanos>,
 }
 
 impl Space {
@@ -109,6 +121,25 @@ impl Space {
         }
     }
 
+    pub(super) fn on_memory_report(&mut self, now: Nanos, peer: NodeId, is_short: bool) {
+        let was_short = if is_short {
+            self.peers_short_of_memory.insert(peer, now.after(MEMORY_REPORT_LIFE)).is_some()
+        } else {
+            self.peers_short_of_memory.remove(&peer).is_some()
+        };
+        if was_short != is_short {
+            self.review_at = Some(now);
+        }
+    }
+
+    pub(super) fn report(&self, status: &mut Status) {
+        status.room = self.room;
+        status.memory = self.memory;
+        if let Some(memory) = self.memory {
+            memory.record(&mut status.usage);
+        }
+    }
+
     pub(super) fn may_lead(&self, peer: NodeId) -> bool {
         self.level_of(peer) < DiskLevel::Full
     }
@@ -119,6 +150,26 @@ impl Space {
 }
 
 impl Order {
+    pub(super) fn on_memory_measured(&mut self, turn: &mut Turn<'_>, used: MemoryUse) {
+        let space = &mut self.space;
+        let is_short = used.is_short(space.is_short_of_memory);
+        let has_changed = is_short != space.is_short_of_memory;
+        space.memory = Some(used);
+        space.is_short_of_memory = is_short;
+        if has_changed {
+            log_memory_change(is_short, used);
+            space.review_at = Some(turn.now);
+            turn.output(Output::ShortOfMemory(is_short));
+        }
+        // The report of a shortage counts for minutes (rule 6), so its end must be repeated too.
+        if has_changed || turn.now >= space.memory_report_at {
+            space.memory_report_at = turn.now.after(MEMORY_REPORT_EVERY);
+            for peer in self.links.keys() {
+                turn.send(*peer, FIRST_GROUP, &Forward::Memory { is_short });
+            }
+        }
+    }
+
     /// Runs after a change, and then regularly while any member is short of space.
     pub(super) fn review_space(&mut self, turn: &mut Turn<'_>) {
         if self.space.review_at.is_none_or(|at| turn.now < at) {
@@ -126,8 +177,16 @@ impl Order {
         }
         self.space.review_at = None;
         self.space.peers.retain(|_, (_, until)| *until > turn.now);
+        self.space.peers_short_of_memory.retain(|_, until| *until > turn.now);
         let own = self.own_level(turn.now);
-        let room = Room { own, quorum: self.slots.get(&FIRST_GROUP).map_or(own, |slot| self.quorum_level(slot, own)) };
+        let first = self.slots.get(&FIRST_GROUP);
+        let own_memory_is_short = self.space.is_short_of_memory;
+        let room = Room {
+            own,
+            quorum: first.map_or(own, |slot| self.quorum_level(slot, own)),
+            own_memory_is_short,
+            any_memory_is_short: own_memory_is_short || first.is_some_and(|slot| self.lacks_memory(slot)),
+        };
         self.publish_short_groups(turn, own);
         let before = std::mem::replace(&mut self.space.room, room);
         if before != room {
@@ -147,14 +206,16 @@ impl Order {
         if is_full && room.quorum < DiskLevel::Full && turn.now >= self.space.transfer_at {
             self.give_up_leaderships(turn);
         }
-        if own > DiskLevel::Ample || !self.space.peers.is_empty() {
+        let is_memory_short = own_memory_is_short || !self.space.peers_short_of_memory.is_empty();
+        if own > DiskLevel::Ample || !self.space.peers.is_empty() || is_memory_short {
             self.space.review_at = Some(turn.now.after(REVIEW_EVERY));
         }
     }
 
     fn publish_short_groups(&mut self, turn: &mut Turn<'_>, own: DiskLevel) {
-        let levels = self.slots.range(FIRST_DATA_GROUP..).map(|(group, slot)| (*group, self.quorum_level(slot, own)));
-        let short_groups: BTreeMap<_, _> = levels.filter(|(_, level)| *level > DiskLevel::Ample).collect();
+        let shortage = |slot| Shortage { disk: self.quorum_level(slot, own), lacks_memory: self.lacks_memory(slot) };
+        let groups = self.slots.range(FIRST_DATA_GROUP..).map(|(group, slot)| (*group, shortage(slot)));
+        let short_groups: BTreeMap<_, _> = groups.filter(|(_, shortage)| *shortage != Shortage::default()).collect();
         if short_groups != self.space.short_groups {
             self.space.short_groups.clone_from(&short_groups);
             turn.queues.edge.push_back(ToEdge::ShortGroups(short_groups));
@@ -207,6 +268,14 @@ impl Order {
         }
     }
 
+    /// Whether a voter or a learner of the group is short of memory (rule 5).
+    fn lacks_memory(&self, slot: &ReplicaSlot) -> bool {
+        let replicas = slot.replica.view().config.members();
+        replicas.into_iter().map(|replica| slot.aliases.disk_of(replica).unwrap_or(replica)).any(|disk| {
+            if disk == self.node { self.space.is_short_of_memory } else { self.space.peers_short_of_memory.contains_key(&disk) }
+        })
+    }
+
     /// Transfers each leadership of this member to a voter that has room (rule 2).
     fn give_up_leaderships(&mut self, turn: &mut Turn<'_>) {
         let led: Vec<_> = self.slots.iter().filter(|(_, slot)| slot.role.leads()).map(|(group, _)| *group).collect();
@@ -242,11 +311,34 @@ fn log_change(before: Room, now: Room) {
         DiskLevel::Low => tracing::warn!("too many disks are almost full: refusing writes that need spare space"),
         _ => tracing::error!("too many disks are full: refusing writes that add data"),
     }
+    match (before.any_memory_is_short, now.any_memory_is_short) {
+        (false, true) => tracing::error!("a member is near its memory budget: refusing writes that add data"),
+        (true, false) => tracing::info!("all members have enough memory again: accepting writes that add data"),
+        _ => {}
+    }
+}
+
+fn log_memory_change(is_short: bool, MemoryUse { budget, allocated_bytes, resident_bytes }: MemoryUse) {
+    let budget_bytes = budget.0;
+    if is_short {
+        tracing::warn!(
+            allocated_bytes,
+            resident_bytes,
+            budget_bytes,
+            "this member is near its memory budget; delete data, or give it more memory"
+        );
+    } else {
+        tracing::info!(allocated_bytes, resident_bytes, budget_bytes, "this member has enough memory again");
+    }
 }
 
 const REVIEW_EVERY: Nanos = Nanos::from_millis(250);
 /// How long a peer's report counts. This matters only if the report that ends a shortage is lost, or the peer stops.
 const REPORT_LIFE: Nanos = Nanos::from_secs(3);
+/// Less than the second between two measurements, so that no regular one is skipped.
+const MEMORY_REPORT_EVERY: Nanos = Nanos::from_millis(900);
+/// How long a peer's report of a shortage of memory counts, if no other follows (rule 6).
+const MEMORY_REPORT_LIFE: Nanos = Nanos::from_secs(300);
 /// How long a full log may wait before it is stuck. That is enough for a flush to free a segment, and for a transfer.
 const STUCK_AFTER: Nanos = Nanos::from_secs(1);
 /// The most free space that counts as tight. It is more than the changes that can wait for a flush.

@@ -268,7 +268,7 @@ impl KafkaApi {
         // A second attempt is prepared for a full disk. It needs an operation that does not ask for copies already.
         let fallback = (!settle.rules.copies_records).then(|| settle.clone());
         let mut outcome = self.write_share(group, Op::Settle(settle)).await;
-        if let (Err(Refusal::NoSpace), Some(mut settle)) = (&outcome, fallback) {
+        if let (Err(Refusal::NoSpace | Refusal::NoMemory), Some(mut settle)) = (&outcome, fallback) {
             // A full disk refuses an operation that can append dead letters. So ask for copies without supplying any:
             // the failed records are then left as the rest, nothing is appended, and all other records are settled.
             settle.rules.copies_records = true;

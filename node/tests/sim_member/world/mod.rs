@@ -360,7 +360,15 @@ impl World {
                     let is_too_large = is_snapshot && !self.quiet && self.rng.below(12) == 0;
                     let node = &self.nodes[n];
                     let has_room = !is_too_large && !node.stores_full && (!node.full || self.rng.below(2) == 0);
-                    let request = self.nodes[n].do_job(has_room);
+                    let mut request = self.nodes[n].do_job(has_room);
+                    // A member with little memory frees its old state, and goes on serving while it reads the new one.
+                    if let Some(Request::Snapshot { group, state: Some(_), .. }) = request
+                        && is_snapshot
+                        && self.rng.coin()
+                        && let Some(installed) = request.replace(Request::Unload(group))
+                    {
+                        self.nodes[n].jobs.push_front(Job::Load(installed));
+                    }
                     self.nodes[n].files.seen.drain(..).for_each(|event| self.counters.hit(event));
                     if let Some(request) = request {
                         match &request {

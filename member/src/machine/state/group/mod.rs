@@ -47,8 +47,8 @@ use crate::version::ClusterVersion;
 use apply::RunningEntry;
 use leader::Preparation;
 use placement::Moving;
-use rows::FlushState;
 pub(super) use rows::Urgency;
+use rows::{FlushState, Unloaded};
 
 /// What every group knows about its member.
 #[derive(Clone, Debug)]
@@ -105,6 +105,8 @@ pub(crate) struct Group {
     /// The commands to which the leader's stores add what only they know, from then until they are applied or rejected.
     preparations: BTreeMap<CommandId, Preparation>,
     pub(super) flush: FlushState,
+    /// Set while the stores have freed their state, and wait for that of a snapshot.
+    unloaded: Option<Unloaded>,
     pub(super) moving: Moving,
     outbox: Outbox,
 }
@@ -130,6 +132,7 @@ impl Group {
             sweep_at: None,
             limits_at: None,
             preparations: BTreeMap::new(),
+            unloaded: None,
             moving: Moving::default(),
             outbox: Outbox::default(),
         };
@@ -150,7 +153,10 @@ impl Group {
         match message {
             ToGroup::Apply(entries) => self.apply_entries(turn, entries)?,
             ToGroup::Read { index, reads } => self.on_reads(turn, index, reads)?,
-            ToGroup::Input(input) => self.stores.input(&mut self.outbox, input),
+            ToGroup::Input(input) => match &mut self.unloaded {
+                Some(unloaded) => unloaded.inputs.push(input),
+                None => self.stores.input(&mut self.outbox, input),
+            },
             ToGroup::Abandon(seq) => self.cancel(&[Ticket::Command(seq)].into()),
             ToGroup::Role(role) => self.on_role(turn, role),
             ToGroup::Prepare { from, command } => self.prepare(turn, from, command),
@@ -159,6 +165,7 @@ impl Group {
                 self.conclude(id, executed);
             }
             ToGroup::SnapshotOp(op) => self.on_snapshot_op(turn, op),
+            ToGroup::Unload => self.unload(turn),
             ToGroup::Installed { mark, state } => self.install(turn, &mark, *state)?,
             ToGroup::SnapshotFailed => self.on_snapshot_failed(),
         }
@@ -181,6 +188,9 @@ impl Group {
 
     /// Lets the stores finish the turn. Call it inside `run`, which executes their effects.
     pub(super) fn end_turn(&mut self) -> Result<(), Fatal> {
+        if self.unloaded.is_some() {
+            return Ok(());
+        }
         self.stores.turn(&mut self.outbox).map_err(|error| Fatal::of_store(&error, self.id))
     }
 
@@ -205,7 +215,8 @@ impl Group {
     /// When the group needs its next turn. [`Nanos::ZERO`] means that work is left over.
     pub(super) fn next_deadline(&self) -> Option<Nanos> {
         let own = [self.sweep_at, self.limits_at, self.moving.next_deadline()];
-        own.into_iter().flatten().chain(self.stores.next_deadline(self.established)).min()
+        let of_stores = self.stores.next_deadline(self.established).filter(|_| self.unloaded.is_none());
+        own.into_iter().flatten().chain(of_stores).min()
     }
 
     pub(super) const fn is_mid_entry(&self) -> bool {
@@ -217,14 +228,15 @@ impl Group {
         assert!(self.established || self.preparations.is_empty(), "a preparation has outlived its term");
         self.flush.check_invariants(self.mark.position.index);
         // A half-applied entry may have lent its store's data to another thread.
-        if !self.is_mid_entry() {
+        if !self.is_mid_entry() && self.unloaded.is_none() {
             self.stores.check_invariants();
         }
     }
 
     /// A hash of the group's state. It is equal on all members at equal index.
     pub(crate) fn digest(&self) -> u64 {
-        mix(self.stores.digest() ^ mix(self.mark.chain))
+        let of_stores = self.unloaded.as_ref().map_or_else(|| self.stores.digest(), |unloaded| unloaded.digest);
+        mix(of_stores ^ mix(self.mark.chain))
     }
 
     pub(crate) fn header(&self) -> Header {

@@ -23,7 +23,7 @@ use crate::store::{Failure, LeaderReply};
 impl Group {
     /// Answers `reads` if `index` is applied. Otherwise they wait for it, as far as there is room.
     pub(super) fn on_reads(&mut self, turn: &mut Turn<'_>, index: Index, mut reads: Vec<Read>) -> Result<(), Fatal> {
-        if index <= self.mark.position.index {
+        if index <= self.mark.position.index && self.unloaded.is_none() {
             for read in reads {
                 self.read(turn, read)?;
             }

@@ -9,6 +9,7 @@
 //! 3. Rows that found the disk full are merged into the next flush. Deletions since then shrink them, so a state that
 //!    does not fit can be fixed by deleting.
 //! 4. No rows leave while a snapshot is being installed. They would overwrite the new state.
+//! 5. A state that was *unloaded*, to make room for a snapshot's, is never read. Reads and inputs wait for the new one.
 
 use triune_consensus::{Index, SnapshotMark, SnapshotOp};
 use triune_storage::StoreBatch;
@@ -18,7 +19,7 @@ use crate::api::{Fatal, Output};
 use crate::format::mark::SESSION_TABLE;
 use crate::list::StoredState;
 use crate::machine::queues::{ToLane, ToReplica, Turn};
-use crate::store::Notice;
+use crate::store::{Input, Notice};
 
 /// How far a group's rows are on their way to disk.
 #[derive(Debug, Default)]
@@ -37,6 +38,15 @@ pub(crate) struct FlushState {
     snapshot_wanted: Option<Index>,
     /// Whether the host is replacing the rows with a snapshot.
     installing: bool,
+}
+
+/// What a group keeps while its stores have no state (rule 5).
+#[derive(Debug)]
+pub(super) struct Unloaded {
+    /// The digest of the state that was freed.
+    pub(super) digest: u64,
+    /// The messages for the stores, in the order of their arrival.
+    pub(super) inputs: Vec<Input>,
 }
 
 /// How long a requested flush may wait: the whole flush interval, a tenth of it, a hundredth, or not at all.
@@ -131,6 +141,14 @@ impl Group {
         }
     }
 
+    /// Frees the state, because the host has stored a snapshot and is about to read it.
+    pub(super) fn unload(&mut self, turn: &mut Turn<'_>) {
+        assert!(self.flush.installing, "only a state that is being replaced is unloaded");
+        self.end_term(turn);
+        self.unloaded = Some(Unloaded { digest: self.stores.digest(), inputs: Vec::new() });
+        self.stores.unload();
+    }
+
     /// Replaces the state with that of a snapshot, which the host has stored and read.
     pub(super) fn install(
         &mut self,
@@ -156,6 +174,9 @@ impl Group {
         self.pass_day_offset();
         self.notice(Notice::ClusterVersion(self.mark.version));
         self.stores.set_limits(&self.mark.limits.values());
+        for input in self.unloaded.take().into_iter().flat_map(|unloaded| unloaded.inputs) {
+            self.stores.input(&mut self.outbox, input);
+        }
 
         // A *session* is the identity of one run of a member. The snapshot may have one of an earlier run, which is of
         // no use. The sender of this member's commands then learns which of them the snapshot includes.

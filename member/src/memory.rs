@@ -1,0 +1,108 @@
+//! The one budget for a member's memory, and the levels at which the member is *short* of it.
+//!
+//! ```text
+//! 0                               5/8          13/16      budget
+//! ├── data, caches and buffers ────┼─────────────┼──────────┤
+//!                              allocated      resident
+//! ```
+//! A member is short if either figure reaches its level. Neither would do alone. Deletions lower the *allocated* bytes
+//! at once, but may leave every page partly used, so that the *resident* bytes stay. New data of another size cannot use
+//! those gaps, and only the resident bytes show that.
+//!
+//! The rest of the budget is for what cannot be refused: the writes under way, reads, deletions and snapshots.
+
+use crate::limits::Usage;
+
+/// The name of the budget in a configuration file, and among the limits.
+pub const SETTING: &str = "node.memory_bytes";
+
+/// The bytes that the process may have resident.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MemoryBudget(pub u64);
+
+/// A measurement of the process's memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MemoryUse {
+    /// What the process may use.
+    pub budget: MemoryBudget,
+    /// The bytes that are allocated and not freed, or 0 if the allocator does not count them.
+    pub allocated_bytes: u64,
+    /// The bytes that the kernel counts as resident.
+    pub resident_bytes: u64,
+}
+
+impl MemoryBudget {
+    /// The budget from which caches, buffers and most limits have their full size.
+    pub const AMPLE: Self = Self(4 << 30);
+
+    /// Returns `full` if this budget reaches `full_at`, and proportionally less otherwise, but at least 1.
+    pub fn scale(self, full: u64, full_at: Self) -> u64 {
+        let scaled = u128::from(full) * u128::from(self.0.min(full_at.0)) / u128::from(full_at.0);
+        (scaled as u64).max(1)
+    }
+
+    /// Returns the size of a cache or a buffer that has `full_bytes` with an [ample](Self::AMPLE) budget.
+    pub fn buffer_bytes(self, full_bytes: usize) -> usize {
+        self.scale(full_bytes as u64, Self::AMPLE) as usize
+    }
+
+    const fn allocated_bytes_max(self) -> u64 {
+        self.0 / 8 * 5
+    }
+
+    const fn resident_bytes_max(self) -> u64 {
+        self.0 / 16 * 13
+    }
+}
+
+impl MemoryUse {
+    /// Whether the member is short of memory. A shortage ends somewhat below the level at which it began. Otherwise it
+    /// would come and go with every buffer.
+    pub(crate) const fn is_short(self, was_short: bool) -> bool {
+        let margin = if was_short { self.budget.0 / 32 } else { 0 };
+        self.allocated_bytes + margin >= self.budget.allocated_bytes_max()
+            || self.resident_bytes + margin >= self.budget.resident_bytes_max()
+    }
+
+    /// Whether a second copy of the member's state would fit beside the first.
+    pub(crate) const fn has_room_for_copy(self) -> bool {
+        // The allocated bytes are the better estimate of the state's size, if they are known.
+        let copy_bytes = if self.allocated_bytes > 0 { self.allocated_bytes } else { self.resident_bytes };
+        self.resident_bytes + copy_bytes < self.budget.allocated_bytes_max()
+    }
+
+    /// Records the figure that is nearer to its level, as the use of the limit [`SETTING`].
+    pub(crate) fn record(self, usage: &mut Usage) {
+        usage.record(SETTING, self.allocated_bytes, self.budget.allocated_bytes_max());
+        usage.record(SETTING, self.resident_bytes, self.budget.resident_bytes_max());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of_1024(allocated_bytes: u64, resident_bytes: u64) -> MemoryUse {
+        MemoryUse { budget: MemoryBudget(1_024), allocated_bytes, resident_bytes }
+    }
+
+    #[test]
+    fn a_shortage_ends_after_deletions_that_free_no_page() {
+        assert!(!of_1024(639, 700).is_short(false));
+        assert!(of_1024(640, 700).is_short(false));
+        assert!(of_1024(620, 700).is_short(true));
+        assert!(!of_1024(600, 700).is_short(true));
+    }
+
+    #[test]
+    fn gaps_that_new_data_cannot_use_count_too() {
+        assert!(!of_1024(400, 831).is_short(false));
+        assert!(of_1024(400, 832).is_short(false));
+    }
+
+    #[test]
+    fn sizes_shrink_with_a_small_budget_and_never_grow() {
+        let sizes = [1, 1 << 30, 4 << 30, u64::MAX].map(|bytes| MemoryBudget(bytes).buffer_bytes(32 << 20));
+        assert_eq!(sizes, [1, 8 << 20, 32 << 20, 32 << 20]);
+    }
+}

@@ -1,0 +1,45 @@
+//! A real member that reaches its budget for memory. `scripts/memory-budget` measures its peak under full load.
+
+use tonic::Code;
+
+use crate::harness::{triune, until};
+use crate::monitoring::metric;
+use crate::redis::{Redis, one_member};
+use crate::{channel, kafka, put, runtime};
+
+#[test]
+fn near_its_budget_a_member_refuses_new_data_on_all_ports_until_some_is_deleted() {
+    let (cluster, addr) = one_member(&["--memory-bytes=512MiB", "--maxmemory=0", "--cache-memory-databases=8-15"]);
+    let endpoint = cluster.endpoints().swap_remove(0);
+    let put = || runtime().block_on(async { put(&channel(&endpoint), "k", b"v").await });
+    let is_short = || runtime().block_on(metric(&endpoint, "triune_memory_short")) == Some(1.0);
+    let mut durable = Redis::connect(&addr);
+    until("the member serves", || (durable.call("SET a 1") == "+OK").then_some(()));
+    let mut producer = kafka::client::Client::connect(&cluster.kafka_addrs()[0]);
+    producer.create("t");
+    let record = kafka::client::produce("t", kafka::client::batch("v"));
+
+    // That is five eighths of the budget. The last of them may be refused already.
+    let mut memory = Redis::connect(&addr);
+    assert_eq!(memory.call("SELECT 8"), "+OK");
+    for key in 0..80 {
+        memory.call(&format!("SETRANGE {key} {} x", 4 << 20));
+    }
+    until("the member is short of memory", || is_short().then_some(()));
+
+    until("the memory class is full", || memory.call("SET more 1").starts_with("-OOM").then_some(()));
+    for command in ["SET b 1", "KV.PUT k v", "MQ.PRODUCE t k v"] {
+        let reply = durable.call(command);
+        assert!(reply.starts_with("-OOM") && reply.contains("memory budget"), "{command}: {reply}");
+    }
+    let refusal = put().unwrap_err();
+    assert!(refusal.code() == Code::ResourceExhausted && refusal.message().contains("memory budget"), "{refusal}");
+    assert_eq!(producer.produce(&record), Err(triune_mq::wire::ErrorCode::KAFKA_STORAGE_ERROR));
+    let status = || triune(&[&"status", &"--endpoints", &endpoint]).unwrap();
+    until("the status has the problem", || status().contains("A member is short of memory").then_some(()));
+
+    assert_eq!(durable.call("DEL a"), ":1");
+    assert_eq!(memory.call("FLUSHDB"), "+OK");
+    until("puts are accepted again", || put().ok());
+    until("the memory class grows again", || (memory.call("SET more 1;SET most 1") == "+OK +OK").then_some(()));
+}

@@ -135,6 +135,14 @@ groups:
           summary: "{{ $labels.job }} refuses writes, because too many of its disks are full."
           runbook: docs/operating/monitoring.md#triunedisksfull
 
+      # A member leaves and reaches its level in turns while data expires and is written again.
+      - alert: TriuneMemoryShort
+        expr: max_over_time(triune_memory_short[5m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} refuses writes, because {{ $labels.instance }} is near its memory budget."
+          runbook: docs/operating/monitoring.md#triunememoryshort
+
       - alert: TriuneAlarm
         expr: max by (job, kind) (triune_alarms) > 0
         labels: {severity: critical}

@@ -44,7 +44,8 @@ storage:
   size: 10Gi
   className: ""
 
-# By default the cache may use a quarter of the memory limit for each of its two classes.
+# The memory limit is each member's budget. Near it, writes that add data are refused. By default the key-value store's
+# quota is an eighth of it, and each of the cache's two classes may use a quarter. Keep the request equal to the limit.
 resources:
   requests:
     cpu: 500m

@@ -96,7 +96,9 @@ fn cgroup_limit(line: &str, read: impl Fn(&Path) -> String) -> Option<u64> {
     let (root, files): (_, &[&str]) = match controllers {
         // Above `memory.high`, the kernel slows the process almost to a halt.
         "" => ("/sys/fs/cgroup", &["memory.max", "memory.high"]),
-        _ if controllers.split(',').any(|name| name == "memory") => ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"]),
+        _ if controllers.split(',').any(|name| name == "memory") => {
+            ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"])
+        }
         _ => return None,
     };
     // The limits of all parent groups apply too. A container often sees its own group as the root.

@@ -36,8 +36,8 @@ pub(super) enum Kind {
 /// Returns the code for a refusal. An unknown outcome never becomes a code that says that nothing happened.
 pub(super) const fn code_of(refusal: &Refusal, kind: Kind) -> ErrorCode {
     use Refusal::{
-        Busy, Corrupt, Exhausted, Invalid, Late, NeverProposed, NoLeader, NoMemory, NoSpace, NotHosted, NotLeader, Stopped,
-        TooLarge,
+        Busy, Corrupt, Exhausted, Invalid, Late, NeverProposed, NoLeader, NoMemory, NoSpace, NotHosted, NotLeader,
+        Stopped, TooLarge,
     };
     match (kind, refusal) {
         (_, Refusal::Auth(_)) => ErrorCode::CLUSTER_AUTHORIZATION_FAILED,

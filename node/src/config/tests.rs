@@ -49,7 +49,11 @@ fn the_default_is_one_member_on_loopback() {
 fn the_defaults_of_the_stores_follow_from_the_memory_budget() {
     let figures = |written: &[(&str, &str)]| {
         let Resolved { kv, limits, .. } = start(written).unwrap();
-        [kv.quota_bytes, limits.get(triune_kv::store::limits::BUFFER_BYTES), limits.get(triune_mq::store::limits::PARTITIONS)]
+        [
+            kv.quota_bytes,
+            limits.get(triune_kv::store::limits::BUFFER_BYTES),
+            limits.get(triune_mq::store::limits::PARTITIONS),
+        ]
     };
     assert_eq!(figures(&[("node.memory_bytes", "64GiB")]), [2 << 30, 512 << 20, 100_000]);
     assert_eq!(figures(&[("node.memory_bytes", "2GiB")]), [256 << 20, 256 << 20, 50_000]);

@@ -39,7 +39,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::config::MemberLimits;
 use super::forward::Forward;
-use super::queues::{Shortage, Progress, Read, ReadKind, RoleState, ToEdge, ToLane, ToReplica, ToState, Turn};
+use super::queues::{Progress, Read, ReadKind, RoleState, Shortage, ToEdge, ToLane, ToReplica, ToState, Turn};
 use crate::api::{FIRST_GROUP, Refusal, Reply, RequestId, Room};
 use crate::format::command::{Command, OpenSession};
 use crate::ids::Ticket;

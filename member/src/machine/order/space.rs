@@ -272,7 +272,11 @@ impl Order {
     fn lacks_memory(&self, slot: &ReplicaSlot) -> bool {
         let replicas = slot.replica.view().config.members();
         replicas.into_iter().map(|replica| slot.aliases.disk_of(replica).unwrap_or(replica)).any(|disk| {
-            if disk == self.node { self.space.is_short_of_memory } else { self.space.peers_short_of_memory.contains_key(&disk) }
+            if disk == self.node {
+                self.space.is_short_of_memory
+            } else {
+                self.space.peers_short_of_memory.contains_key(&disk)
+            }
         })
     }
 

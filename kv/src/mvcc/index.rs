@@ -9,8 +9,10 @@
 //! 1. An entry's points ascend by (main, sub); `head` is the last.
 //! 2. After sweeping a compaction at C, a key has at most one point below C, which is visible at C. All changes at C
 //!    stay, including deletions, because a watch from C must see them.
+//! 3. A key whose only point is then its deletion at C loses its entry, and only the point is kept, for a later sweep.
+//!    A member that is short of memory takes no put, so no compaction above C might ever become possible.
 
-use std::collections::{BTreeMap, btree_map};
+use std::collections::{BTreeMap, VecDeque, btree_map};
 use std::ops::Bound;
 
 use super::op::Revision;
@@ -145,6 +147,11 @@ impl Versions {
         below - usize::from(self.live_at(at).is_some_and(|point| point.main < at))
     }
 
+    /// Whether a deletion at this revision is the only version.
+    fn is_only_deleted_at(&self, revision: Revision) -> bool {
+        self.head.is_tombstone() && self.head.main == revision && self.deleted().is_none() && self.older.is_none()
+    }
+
     /// Moves the `count` oldest versions into `obsolete`. Returns whether none remain.
     fn remove_oldest(&mut self, mut count: usize, obsolete: &mut Vec<Point>) -> bool {
         if let Some(older) = self.older.as_deref_mut() {
@@ -174,6 +181,8 @@ impl Versions {
 #[derive(Debug, Default)]
 pub(crate) struct KeyIndex {
     keys: BTreeMap<Box<[u8]>, Versions>,
+    /// The deletions whose keys have lost their entries, by ascending revision (invariant 3).
+    unlisted: VecDeque<Point>,
 }
 
 /// The keys from `key` to before `end`, in etcd's notation.
@@ -238,6 +247,11 @@ impl KeyIndex {
         }
     }
 
+    /// Adds a deletion without an entry for its key (invariant 3). The key must have no earlier version.
+    pub(crate) fn push_unlisted(&mut self, deletion: Point) {
+        self.unlisted.push_back(deletion);
+    }
+
     /// Sweeps up to `keys_max` keys for a compaction at `at`, beginning with `from` (`None`: the first). Returns the key
     /// to continue with, or `None` when the end was reached. It may stop in the middle of a key with many versions.
     pub(crate) fn sweep(
@@ -259,6 +273,9 @@ impl KeyIndex {
             let count = versions.count_obsolete(at);
             if versions.remove_oldest(count.min(room), obsolete) {
                 gone.push(key.clone());
+            } else if versions.is_only_deleted_at(at) {
+                self.unlisted.push_back(versions.head);
+                gone.push(key.clone());
             }
             if count > room {
                 next = Some(key.clone());
@@ -269,7 +286,20 @@ impl KeyIndex {
         for key in gone {
             self.keys.remove(&key);
         }
-        next
+        next.or_else(|| self.sweep_unlisted(at, room, obsolete))
+    }
+
+    /// Sweeps up to `count_max` unlisted deletions. If more are due, returns the last key as the one to continue with.
+    ///
+    /// They go last, because a row of deletions must outlive every version that it has ended.
+    fn sweep_unlisted(&mut self, at: Revision, count_max: usize, obsolete: &mut Vec<Point>) -> Option<Box<[u8]>> {
+        let due = self.unlisted.partition_point(|point| point.main < at);
+        obsolete.extend(self.unlisted.drain(..due.min(count_max)));
+        if due > count_max {
+            return Some(self.keys.last_key_value().map(|(key, _)| key.clone()).unwrap_or_default());
+        }
+        self.unlisted.shrink_to_fit();
+        None
     }
 
     /// The number of keys, including deleted ones that are not swept yet.
@@ -344,9 +374,26 @@ mod tests {
         put(&mut index, "k", 2, 1);
         delete(&mut index, "k", 3);
         assert_eq!(sweep(&mut index, 3), [2]);
-        assert_eq!(mains(&index, "k"), [3]);
+        assert_eq!(index.len(), 0, "the key's memory is free before the row goes");
         assert_eq!(sweep(&mut index, 4), [3]);
-        assert_eq!(index.len(), 0);
+        assert!(index.unlisted.is_empty());
+    }
+
+    #[test]
+    fn unlisted_deletions_are_swept_in_slices() {
+        let mut index = KeyIndex::default();
+        for n in 0..10 {
+            put(&mut index, &format!("k{n}"), 2, 1);
+            delete(&mut index, &format!("k{n}"), 3);
+        }
+        assert_eq!(sweep(&mut index, 3), [2; 10]);
+        let mut obsolete = Vec::new();
+        let mut cursor = index.sweep(None, 4, 1, &mut obsolete);
+        assert_eq!(obsolete.len(), SWEPT_VERSIONS_PER_KEY);
+        while cursor.is_some() {
+            cursor = index.sweep(cursor.as_deref(), 4, 1, &mut obsolete);
+        }
+        assert_eq!(obsolete.len(), 10);
     }
 
     #[test]

@@ -487,7 +487,13 @@ impl Store {
         if tombstone {
             self.freeable_at(rev.main + 1, bytes);
         }
-        self.index.push(&kv.key, Point::new(*rev, tombstone, bytes), kv.create_revision, kv.version);
+        let point = Point::new(*rev, tombstone, bytes);
+        // The sweep has dropped this key's entry. A restart must not need that memory again.
+        if tombstone && rev.main <= self.compacted && self.index.get(&kv.key).is_none() {
+            self.index.push_unlisted(point);
+        } else {
+            self.index.push(&kv.key, point, kv.create_revision, kv.version);
+        }
         self.leases.attach(&kv.key, kv.lease);
     }
 

@@ -174,6 +174,10 @@ impl WatcherHub {
     /// All changes that a watch of one key has missed, if they make one small response.
     fn few_changes(&self, watcher: &Watcher, store: &Store) -> Option<Vec<Point>> {
         let KeySpan::Point(key) = &watcher.span else { return None };
+        // The index may no longer list a key that was deleted at the compacted revision.
+        if watcher.next <= store.compacted() {
+            return None;
+        }
         let count_max = INDEXED_CHANGES_MAX.min(self.limits.catch_up_revisions);
         let missed = store.index.get(key).into_iter().flat_map(|versions| versions.since(watcher.next));
         let points: Vec<Point> = missed.take(count_max + 1).collect();

@@ -28,8 +28,9 @@ pub(crate) fn load<C: Default>(
     if intact { Ok(coordinator) } else { Err(StoreError::Corrupt { table: table.0 }) }
 }
 
-/// The empty key → counters and the digest. `b` → the [`BrokerSettings`](crate::BrokerSettings). `m` and a subject (8
-/// bytes) → its last mark, by which a [`RequestStamp`](crate::RequestStamp) recognizes a late request.
+/// The empty key → counters and the digest. `b` → the [`BrokerSettings`](crate::BrokerSettings). `c` → the
+/// [`Claim`](crate::tier::Claim). `m` and a subject (8 bytes) → its last mark, by which a
+/// [`RequestStamp`](crate::RequestStamp) recognizes a late request.
 pub const TOTALS: Table = Table(16);
 /// Topic → name, partitions and settings. The value is empty while a deleted topic still has records.
 pub const TOPICS: Table = Table(17);
@@ -71,5 +72,5 @@ pub const ORDER: Table = Table(30);
 pub(crate) const QUOTAS: Table = Table(31);
 /// Partition and end offset → where the [bucket](crate::tier) has the batches up to that offset, and their checksums.
 pub(crate) const EXTENTS: Table = Table(38);
-/// The key of an object in the bucket → its number of extents, and when it was retired.
+/// The key of an object in the bucket → its number of extents, its length and uploader, and when it was retired.
 pub(crate) const OBJECTS: Table = Table(39);

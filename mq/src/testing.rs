@@ -89,8 +89,8 @@ pub mod tables {
 pub mod tasks {
     pub use crate::tasks::cleaner::CleanerVisit;
     pub use crate::tasks::scheduler::SchedulerTask;
-    pub use crate::tasks::task::{Next, Now, Outcome, Task, TaskError};
-    pub use crate::tasks::tier::TierVisit;
+    pub use crate::tasks::task::{Finding, Next, Now, Outcome, Output, Task, TaskError};
+    pub use crate::tasks::tier::{CheckVisit, TierVisit, Visitor};
 }
 
 /// How the Kafka API finds the group for a call, and joins a group to a Kafka transaction.

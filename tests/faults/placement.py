@@ -314,7 +314,8 @@ def tiered(mib=2048):
             read = ["kcat", "-Cqe", "-b", cluster.addresses("kafka")[3], "-t", "filled", "-f", "%p %o %S\\n"]
             found = run(read, capture_output=True, text=True, check=True).stdout.splitlines()
             assert sorted(found) == sorted(f"{n % PARTITIONS} {n // PARTITIONS} {RECORD_BYTES}" for n in range(count))
-            assert cluster.metric(3, "triune_mq_bucket_downloaded_bytes_total") > 0 and received <= MOVED_MAX * tails
+            # The member's own checks download a few bytes too.
+            assert cluster.metric(3, "triune_mq_bucket_downloaded_bytes_total") > RECORD_BYTES and received <= MOVED_MAX * tails
             print(f"ok: all {count} records were read back")
 
 

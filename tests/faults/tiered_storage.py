@@ -4,6 +4,7 @@ Three members with three groups keep a topic in a bucket. Each partition has a l
 
 1. Every record is read back, and each byte is uploaded at most 1.1 times.
 2. A bucket that hangs, is down, is full or refuses the key fails no producer. A damaged object yields no record.
+   The status shows a request that hangs, and a missing object before any consumer has asked for it.
 3. A new member votes after it has received at most 1.2 times the local records.
 4. After KILLS killed leaders and the delay, the bucket has as many objects as the rows, and in the end none.
 5. No log, backup or page contains a credential.
@@ -122,7 +123,9 @@ class Server:
             return True
 
     def keys(self):
-        return sorted(found.object_name for found in self.client.list_objects(BUCKET, recursive=True))
+        """Lists the objects with records, without the groups' tokens."""
+        keys = (found.object_name for found in self.client.list_objects(BUCKET, recursive=True))
+        return sorted(key for key in keys if "/tiered/" in key)
 
     def put(self, key, content):
         self.client.put_object(BUCKET, key, io.BytesIO(content), len(content))
@@ -178,6 +181,10 @@ class Check:
     def await_log(self, text):
         self.cluster.until(f"a member logs: {text}", lambda: any(text in self.cluster.log(f"m{n}") for n in MEMBERS))
 
+    def await_problem(self, text):
+        command = [self.cluster.binary, "status", f"--endpoints={','.join(self.cluster.addresses('etcd'))}"]
+        self.cluster.until(f"the status says: {text}", lambda: text in run(command, capture_output=True, text=True).stdout)
+
     def restart(self):
         self.cluster.stop(*(f"m{member}" for member in MEMBERS))
         self.cluster.start_all()
@@ -188,13 +195,17 @@ class Check:
         self.write("tiered", self.backlog)
         self.await_uploads()
         ratio = self.total("bucket_uploaded_bytes_total") / (self.ends["tiered"] * len(PARTITIONS) * RECORD_BYTES)
+        read_back = self.total("bucket_downloaded_bytes_total") / self.total("bucket_uploaded_bytes_total")
+        print(f"the members have read back {read_back:.2f} times what they uploaded")
+        assert read_back > 0.1 and not any("failed its probe" in self.cluster.log(f"m{n}") for n in MEMBERS)
         # The members then have no records in memory.
         self.restart()
         self.read("tiered")
         files = (self.cluster.directory / "m0" / "mq").rglob("*.log")
         disk_mib = sum({stat.st_ino: stat.st_blocks for stat in map(os.stat, files)}.values()) >> 11
         print(f"all records read back; each byte uploaded {ratio:.3f} times; {disk_mib} MiB remain in a member's files")
-        assert ratio <= 1.1 and self.total("bucket_downloaded_bytes_total") > 0
+        # The members' own checks download a few bytes too.
+        assert ratio <= 1.1 and self.total("bucket_downloaded_bytes_total") > self.local_bytes
 
     def replace_a_member(self):
         self.cluster.replace(2)
@@ -260,6 +271,7 @@ class Check:
         self.cluster.processes["bucket"].send_signal(signal.SIGSTOP)
         waiting = consumer_at(self.brokers, "tiered", {0: 0})
         with self.outage("no answer within 5s"):
+            self.await_problem("request to the bucket hangs")
             self.cluster.processes["bucket"].send_signal(signal.SIGCONT)
         assert waiting.poll(PATIENCE_SECONDS).value() == value_of(0, 0)
         waiting.close()
@@ -287,6 +299,8 @@ class Check:
         for message, content in ("is damaged", intact[:500] + bytes([intact[500] ^ 1]) + intact[501:]), ("is missing", None):
             self.server.put(key, content) if content else self.server.client.remove_object(BUCKET, key)
             self.restart()
+            if not content:
+                self.await_problem("An object in the bucket is missing")
             consumer = consumer_at(self.brokers, "tiered", {0: 0})
             self.await_log(message)
             assert consumer.poll(1) is None

@@ -63,6 +63,8 @@ pub enum Query {
         /// How long a retired object stays in the bucket.
         delete_delay_ms: u64,
     },
+    /// Finds what a member has to check in the bucket of tiered storage.
+    TierChecks(tier::CheckQuery),
     /// Finds the order in which the next records of these partitions were appended.
     Order(Vec<OrderQuery>),
     /// Reports offsets for monitoring.
@@ -119,9 +121,10 @@ pub enum QueueReply {
     /// Each release was applied, or skipped as outdated.
     Released,
     /// The work for tiered storage. The caller does it and logs its steps.
-    TierWork(tier::Work),
-    /// The key that a step of tiered storage has reserved or put into use. See
-    /// `Queue::apply_tier`.
+    TierWork(Box<tier::Work>),
+    /// What the member has to check in the bucket, or `None` if the group does not use it.
+    TierChecks(Option<Box<tier::Checks>>),
+    /// The result of a step of tiered storage. See [`tier::Op`].
     Tiered(Option<String>),
     /// The plan that finds the total order.
     Order(Result<OrderPlan, QueueError>),

@@ -405,7 +405,10 @@ impl Engine for MqStore {
                 QueueReply::Cleaner(queue.cleaner(&first_topic, time.log_ms, time.day_ms()).into())
             }
             Query::Due { now_ms } => QueueReply::Due(queue.due(now_ms).into()),
-            Query::Tier { now_ms, delete_delay_ms } => QueueReply::TierWork(queue.tier_work(now_ms, delete_delay_ms)),
+            Query::Tier { now_ms, delete_delay_ms } => {
+                QueueReply::TierWork(queue.tier_work(now_ms, delete_delay_ms).into())
+            }
+            Query::TierChecks(query) => QueueReply::TierChecks(queue.tier_checks(&query).map(Box::new)),
             Query::Order(queries) => QueueReply::Order(queue.total_order(&queries)),
             Query::Lag => {
                 let topics = queue.topics().map(|topic| (topic.name, topic.partitions));

@@ -18,7 +18,7 @@
 use triune_member::api::Call;
 use triune_transport::GroupId;
 
-use super::task::{Next, Now, Outcome, Task, TaskError};
+use super::task::{Next, Now, Outcome, Output, Task, TaskError};
 use crate::store::{MqStore, Op, Query, QueueReply};
 use crate::{Cleaner, Cleanup};
 
@@ -56,7 +56,9 @@ impl CleanerVisit {
         match std::mem::replace(&mut self.state, State::Ended) {
             State::Start => self.ask_for_page(now),
             State::Asking => {
-                let Some(QueueReply::Cleaner(cleaner)) = outcome? else { return Err(TaskError::UnexpectedReply) };
+                let Output::Reply(QueueReply::Cleaner(cleaner)) = outcome? else {
+                    return Err(TaskError::UnexpectedReply);
+                };
                 self.next_topic = cleaner.next_topic().map(str::to_owned);
                 self.continue_page(now, cleaner)
             }
@@ -69,8 +71,8 @@ impl CleanerVisit {
                 now.call_as_leader(self.group, Call::write(Op::Clean(cleanups)))
             }
             State::Logging(cleaner) => match outcome? {
-                Some(QueueReply::Cleaned(true)) => self.continue_page(now, cleaner),
-                Some(QueueReply::Cleaned(false)) => Err(TaskError::Outdated),
+                Output::Reply(QueueReply::Cleaned(true)) => self.continue_page(now, cleaner),
+                Output::Reply(QueueReply::Cleaned(false)) => Err(TaskError::Outdated),
                 _ => Err(TaskError::UnexpectedReply),
             },
             State::Ended => panic!("the visit has ended"),

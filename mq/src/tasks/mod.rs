@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | retention and compaction | `cleaner.rs` | `shell.rs` |
 //! | delayed records | `scheduler.rs` | `shell.rs` |
-//! | tiered storage | `tier.rs` | `shell.rs`, `bucket/` |
+//! | tiered storage | `tier/` | `shell.rs`, `bucket/` |
 //! | repair of damaged records | `segments/repair` | `repair.rs` |
 //! | reads from segment files and the bucket | the queue's plans | `reads.rs` |
 //!
@@ -29,7 +29,7 @@ use triune_member::system::ClientAddrs;
 pub(crate) use self::bucket::BucketStats;
 use self::bucket::Client;
 use self::repair::Repair;
-use self::shell::Shell;
+use self::shell::{Shell, creation_time};
 use crate::RepairStats;
 use crate::config::Settings;
 use crate::store::{Limits, MqStore};
@@ -60,10 +60,17 @@ pub fn add_store(host: &mut Host, settings: &Settings) -> (Handle<MqStore>, Task
     let interval = Duration::from_millis(settings.cleanup_interval_ms.into());
     let bucket = Client::new(settings.bucket.as_ref());
 
-    let shell = Shell { bridge: Arc::clone(host.bridge()), bucket: bucket.clone() };
+    let shell = Shell {
+        bridge: Arc::clone(host.bridge()),
+        bucket: bucket.clone(),
+        directory: creation_time(&host.settings().data_dir),
+    };
     host.spawn(shell.clone().run_cleaner(interval));
     host.spawn(shell.clone().run_tiering(interval, settings.bucket_delete_delay_ms));
     host.spawn(shell.clone().run_bucket_monitor());
+    if settings.bucket.is_some() {
+        host.spawn(shell.clone().run_bucket_probe(interval));
+    }
     host.spawn(shell.run_schedulers());
 
     if let Some(rack) = &settings.rack {

@@ -19,7 +19,7 @@ use std::time::Duration;
 use triune_member::api::{Call, Refusal};
 use triune_transport::GroupId;
 
-use super::task::{Next, Now, Outcome, Task, TaskError};
+use super::task::{Next, Now, Outcome, Output, Task, TaskError};
 use crate::store::{MqStore, Op, Query, QueueReply};
 use crate::{Due, Release, Scheduler};
 
@@ -108,7 +108,7 @@ impl Task for SchedulerTask {
     fn step(&mut self, now: Now, outcome: Outcome) -> Next {
         match (&self.state, outcome) {
             (State::Idle, _) => self.ask(now),
-            (State::Asking, Ok(Some(QueueReply::Due(due)))) if due.has_delay_topics() => self.read_if_due(due),
+            (State::Asking, Ok(Output::Reply(QueueReply::Due(due)))) if due.has_delay_topics() => self.read_if_due(due),
             // The group has no delay topics, or the query or the read has failed.
             (State::Asking, _) | (State::Reading(_), Err(_)) => self.start_over(IDLE_INTERVAL),
             (State::Reading(_), Ok(_)) if self.releases.is_empty() => self.end_round(now),

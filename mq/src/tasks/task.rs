@@ -10,6 +10,7 @@
 //!
 //! A task keeps nothing that must survive. It may be dropped between any two steps, and a new one starts over.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,13 +21,13 @@ use crate::store::QueueReply;
 
 /// Background work in one group, as a state machine without I/O.
 pub trait Task: Send + 'static {
-    /// Takes the outcome of the last action, and returns the next one. The first step takes `Ok(None)`.
+    /// Takes the outcome of the last action, and returns the next one. The first step takes [`Output::None`].
     ///
     /// # Panics
     /// If it is called again after [`Next::Done`].
     fn step(&mut self, now: Now, outcome: Outcome) -> Next;
 
-    /// Does the reading that [`Next::Read`] asked for. It may block on segment files.
+    /// Does the reading that [`Next::Read`] asked for. It may block on segment files, or compute for a while.
     fn read(&mut self);
 }
 
@@ -53,6 +54,15 @@ pub enum Next {
         /// The object's bytes.
         object: Bytes,
     },
+    /// Read a part of an object from the bucket itself, and not from a cache.
+    Get {
+        /// The object's name.
+        key: String,
+        /// Which of its bytes to read.
+        bytes: Range<u64>,
+    },
+    /// Tell the operator what a check of the bucket has found.
+    Report(Finding),
     /// Delete the object with this key from the bucket. It need not exist.
     Delete(String),
     /// Wait for this long.
@@ -64,8 +74,39 @@ pub enum Next {
     },
 }
 
-/// The result of an action: the queue's reply to a call, or `None` after any other action.
-pub type Outcome = Result<Option<QueueReply>, TaskError>;
+/// Something about the bucket that an operator must know.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Finding {
+    /// An object that is in use is missing or damaged.
+    Lost {
+        /// The object's name.
+        key: String,
+    },
+    /// The group's token is missing, so this member sees another bucket than the one that has the group's objects.
+    WrongBucket {
+        /// The name of the token's object.
+        key: String,
+    },
+    /// The cluster is a copy or has one, so the group has abandoned its claim.
+    Copied {
+        /// The start of the keys of the objects that will never be deleted.
+        claim: String,
+    },
+}
+
+/// The result of an action.
+pub type Outcome = Result<Output, TaskError>;
+
+/// What an action that has succeeded returns.
+#[derive(Debug)]
+pub enum Output {
+    /// The action returns nothing.
+    None,
+    /// The queue's reply to [`Next::Call`].
+    Reply(QueueReply),
+    /// The bytes for [`Next::Get`], or `None` if the object is missing or too short.
+    Object(Option<Bytes>),
+}
 
 /// Why a task cannot go on with a piece of work. A later attempt starts that piece again.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]

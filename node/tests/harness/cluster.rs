@@ -53,6 +53,7 @@ struct Member {
     admin_port: u16,
     child: Option<Child>,
     env: Vec<(&'static str, OsString)>,
+    working_dir: Option<PathBuf>,
     /// The flags of a member that joins later. `None` for an initial member.
     joins: Option<Vec<(&'static str, String)>>,
 }
@@ -68,6 +69,7 @@ impl Member {
             admin_port: free_port(),
             child: None,
             env: Vec::new(),
+            working_dir: None,
             joins: None,
         }
     }
@@ -130,6 +132,11 @@ impl Cluster {
     /// Sets an environment variable for a member's later starts.
     pub fn env(&mut self, at: usize, name: &'static str, value: impl AsRef<OsStr>) {
         self.members[at].env.push((name, value.as_ref().into()));
+    }
+
+    /// Sets the working directory for a member's later starts.
+    pub fn work_in(&mut self, at: usize, dir: &Path) {
+        self.members[at].working_dir = Some(dir.into());
     }
 
     /// `host:port` of the admin port, of every member.
@@ -257,6 +264,9 @@ impl Cluster {
             if name.to_string_lossy().starts_with("TRIUNE_") || name.to_string_lossy().starts_with("ETCD_") {
                 command.env_remove(name);
             }
+        }
+        if let Some(dir) = &self.members[at].working_dir {
+            command.current_dir(dir);
         }
         // Many tests date their records 1970.
         command.env("TRIUNE_MQ_RETENTION_MS", "0");

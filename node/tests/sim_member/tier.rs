@@ -1,9 +1,14 @@
 //! A tiered topic: a writer, a reader, and two of the server's visits at a time.
 //! Each call goes to a random member, and the bucket fails requests before or after they take effect.
 //!
+//! A visit acts for one of three *hosts*, whatever members it calls. Some worlds have one of these faults too:
+//! the bucket acknowledges puts and damages their objects; a host has an empty folder in place of the bucket for a
+//! while; a host's directory is moved; or a *twin*, which is a snapshot of the cluster, starts on the same bucket.
+//!
 //! 1. Every fetch returns the records that were written at its offsets, wherever the member finds them.
 //! 2. In the end each member has all acknowledged records.
-//! 3. No key is put twice.
+//! 3. No key of an object with records is put twice.
+//! 4. No visit that begins after the twin deletes an object that the twin knows.
 //!
 //! The visits delete retired objects without a delay, so an object that is retired too early is missed at once.
 
@@ -15,7 +20,7 @@ use triune_member::api::{Call, Refusal, RequestId, Time};
 use triune_mq::Setting::{Group, LocalRetentionBytes, RemoteStorageEnable};
 use triune_mq::store::{Op, Query, QueueReply};
 use triune_mq::testing::Queue;
-use triune_mq::testing::tasks::{Next, TierVisit};
+use triune_mq::testing::tasks::{CheckVisit, Finding, Next, Now, Outcome, Output, Task, TaskError, TierVisit, Visitor};
 use triune_mq::tier;
 use triune_mq::{
     Append, Batch, Block, Bucket, Fetch, FetchPartition, FetchPlan, NewTopic, Plan, QueueError, Record, Sequence,
@@ -29,9 +34,11 @@ use crate::typed::{Reply, read_call};
 use crate::worker::{Worker, op_in};
 
 /// What many seeds together must have seen.
-pub const SOMETIMES: [&str; 3] = ["bucket read", "upload outdated", "object deleted"];
+pub const SOMETIMES: [&str; 6] =
+    ["bucket read", "upload outdated", "object deleted", "lost object found", "wrong bucket found", "copy found"];
 
 const TOPIC: &str = "tiered";
+const TWINS_TOKEN: Bytes = Bytes::from_static(b"the twin's token");
 
 pub struct TierClients {
     pub bucket: Arc<MemBucket>,
@@ -46,8 +53,51 @@ pub struct TierClients {
     /// Each is a batch of one record.
     acknowledged: i64,
     put_keys: BTreeSet<String>,
-    /// The objects that were deleted since the last answer, which brings the counters.
-    deleted: u64,
+    fault: Fault,
+    /// The number of visits so far. It is the clock of the faults.
+    visits: u64,
+    /// What host 0 sees while its volume is not mounted.
+    mount_point: MemBucket,
+    /// The objects that the twin knows, and the number of visits that had begun before it.
+    shared: Option<(BTreeSet<String>, u64)>,
+    /// What has happened since the last answer, which brings the counters.
+    events: Vec<&'static str>,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Fault {
+    None,
+    DamagedPuts,
+    Unmounted,
+    MovedDirectory,
+    Twin,
+}
+
+struct Visit {
+    worker: Worker<EitherVisit>,
+    number: u64,
+    is_mounted: bool,
+}
+
+enum EitherVisit {
+    Lead(Box<TierVisit>),
+    Check(Box<CheckVisit>),
+}
+
+impl Task for EitherVisit {
+    fn step(&mut self, now: Now, outcome: Outcome) -> Next {
+        match self {
+            Self::Lead(visit) => visit.step(now, outcome),
+            Self::Check(visit) => visit.step(now, outcome),
+        }
+    }
+
+    fn read(&mut self) {
+        match self {
+            Self::Lead(visit) => visit.read(),
+            Self::Check(visit) => visit.read(),
+        }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -57,7 +107,7 @@ enum Role {
     Writer,
     Reader,
     Worker {
-        visit: Option<Box<Worker<TierVisit>>>,
+        visit: Option<Box<Visit>>,
         /// Whether its call in flight commits an object.
         is_committing: bool,
     },
@@ -78,17 +128,23 @@ impl Bucket for MemBucket {
 
 impl TierClients {
     pub fn new(rng: &Rng, group: GroupId) -> Self {
+        let mut rng = rng.fork("tier");
+        let faults = [Fault::None, Fault::DamagedPuts, Fault::Unmounted, Fault::MovedDirectory, Fault::Twin];
         Self {
+            fault: *rng.pick(&faults).unwrap(),
             bucket: Arc::default(),
             group,
-            rng: rng.fork("tier"),
+            rng,
             idle: vec![Role::Writer, Role::Reader, IDLE_WORKER, IDLE_WORKER],
             open: BTreeMap::new(),
             has_topic: false,
             producer_id: None,
             acknowledged: 0,
             put_keys: BTreeSet::new(),
-            deleted: 0,
+            visits: 0,
+            mount_point: MemBucket::default(),
+            shared: None,
+            events: Vec::new(),
         }
     }
 
@@ -122,7 +178,9 @@ impl TierClients {
         result: Result<Reply, Refusal>,
         counters: &mut Counters,
     ) -> Result<(), String> {
-        counters.add("object deleted", std::mem::take(&mut self.deleted));
+        for event in self.events.drain(..) {
+            counters.hit(event);
+        }
         let (_, mut role) = self.open.remove(&id).expect("the caller checked");
         let answer = match result {
             Ok(Reply::Mq(answer)) => Ok(answer),
@@ -132,10 +190,10 @@ impl TierClients {
         if let Role::Worker { visit: Some(visit), is_committing } = &mut role {
             match &answer {
                 Ok(QueueReply::Tiered(None)) if *is_committing => counters.hit("upload outdated"),
-                Ok(QueueReply::Tiered(_) | QueueReply::TierWork(_)) | Err(_) => {}
+                Ok(QueueReply::Tiered(_) | QueueReply::TierWork(_) | QueueReply::TierChecks(_)) | Err(_) => {}
                 Ok(other) => return Err(format!("tier: unexpected {other:?}")),
             }
-            visit.answered(answer);
+            visit.worker.answered(answer);
         } else if let Ok(answer) = answer {
             self.observe(answer, counters)?;
         }
@@ -182,37 +240,87 @@ impl TierClients {
     }
 
     /// Runs a worker up to its next call, and begins a new visit whenever one ends.
-    fn work(&mut self, visit: &mut Option<Box<Worker<TierVisit>>>) -> Option<Call> {
+    fn work(&mut self, slot: &mut Option<Box<Visit>>) -> Option<Call> {
         // So late that every retired object may be deleted.
         let time = Time { log_ms: u64::MAX / 4, day_offset_ms: 0 };
         loop {
-            let worker = visit.get_or_insert_with(|| Box::new(Worker::new(TierVisit::new(1, self.group, 0))));
-            match worker.advance(Some(time), &mut self.rng)? {
+            let visit = slot.get_or_insert_with(|| self.begin_visit().into());
+            match visit.worker.advance(Some(time), &mut self.rng)? {
                 Next::Call(call) => return Some(call),
-                Next::Done { .. } => *visit = None,
+                Next::Done { .. } => *slot = None,
+                Next::Report(Finding::Lost { .. }) => self.events.push("lost object found"),
+                Next::Report(Finding::WrongBucket { .. }) => self.events.push("wrong bucket found"),
+                Next::Report(Finding::Copied { .. }) => self.events.push("copy found"),
                 request => {
-                    let fails = self.rng.below(5) == 0;
-                    if !fails || self.rng.below(4) == 0 {
-                        self.change_bucket(request);
-                    }
-                    if fails {
-                        worker.bucket_failed();
-                    }
+                    let has_records = matches!(&request, Next::Put { key, .. } if key.contains(TOPIC));
+                    let fails = self.rng.below(if has_records { 5 } else { 20 }) == 0;
+                    let takes_effect = !fails || self.rng.below(4) == 0;
+                    let output = takes_effect.then(|| self.use_bucket(visit, request));
+                    visit.worker.bucket_answered(output.filter(|_| !fails).ok_or(TaskError::Bucket));
                 }
             }
         }
     }
 
-    fn change_bucket(&mut self, request: Next) {
-        let mut objects = self.bucket.0.lock().unwrap();
+    fn begin_visit(&mut self) -> Visit {
+        if self.fault == Fault::Twin && self.shared.is_none() && self.put_keys.len() >= 2 {
+            self.start_twin();
+        }
+        self.visits += 1;
+        let host = self.rng.below(3);
+        let visitor = Visitor {
+            cluster_id: 1,
+            group: self.group,
+            ordinal: host as u32,
+            disk: host,
+            directory: if self.fault == Fault::MovedDirectory && host == 0 { self.visits / 16 } else { 0 },
+            is_alone: false,
+        };
+        let task = if self.visits.is_multiple_of(2) {
+            EitherVisit::Lead(TierVisit::new(visitor, 0).into())
+        } else {
+            EitherVisit::Check(CheckVisit::new(visitor, self.rng.coin().then(String::new)).into())
+        };
+        let is_mounted = self.fault != Fault::Unmounted || host != 0 || self.visits % 64 >= 48;
+        Visit { worker: Worker::new(task), number: self.visits, is_mounted }
+    }
+
+    fn start_twin(&mut self) {
+        for (_, token) in self.bucket.0.lock().unwrap().iter_mut().filter(|(key, _)| key.ends_with(".token")) {
+            *token = TWINS_TOKEN;
+        }
+        self.shared = Some((self.put_keys.clone(), self.visits));
+    }
+
+    fn use_bucket(&mut self, visit: &Visit, request: Next) -> Output {
+        let bucket = if visit.is_mounted { &*self.bucket } else { &self.mount_point };
+        let mut objects = bucket.0.lock().unwrap();
         match request {
-            Next::Put { key, object } => {
+            Next::Get { key, bytes } => {
+                let object = objects.get(&key).filter(|object| bytes.end <= object.len() as u64);
+                return Output::Object(object.map(|object| object.slice(bytes.start as usize..bytes.end as usize)));
+            }
+            Next::Put { key, mut object } if key.contains(TOPIC) => {
                 assert!(self.put_keys.insert(key.clone()), "tier: {key} is put twice");
+                if self.fault == Fault::DamagedPuts && self.rng.below(3) == 0 {
+                    object = vec![0; object.len() - self.rng.below(2) as usize].into();
+                }
                 objects.insert(key, object);
             }
-            Next::Delete(key) => self.deleted += u64::from(objects.remove(&key).is_some()),
+            Next::Put { key, object } => {
+                // The twin notices that its token was replaced.
+                if objects.insert(key.clone(), object) == Some(TWINS_TOKEN) {
+                    objects.insert(key.replace(".token", ".shared"), "shared".into());
+                }
+            }
+            Next::Delete(key) => {
+                let is_shared = self.shared.iter().any(|(keys, visits)| keys.contains(&key) && visit.number > *visits);
+                assert!(!is_shared, "tier: {key} is deleted, although the twin knows it");
+                self.events.extend(objects.remove(&key).map(|_| "object deleted"));
+            }
             other => panic!("tier: unexpected {other:?}"),
         }
+        Output::None
     }
 
     fn next_call(&mut self, role: &mut Role) -> Option<Call> {

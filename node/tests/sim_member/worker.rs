@@ -6,7 +6,7 @@
 
 use triune_member::api::{Call, Refusal, Time};
 use triune_mq::store::{Op, QueueReply};
-use triune_mq::testing::tasks::{Next, Now, Outcome, Task, TaskError};
+use triune_mq::testing::tasks::{Next, Now, Outcome, Output, Task, TaskError};
 use triune_sim::Rng;
 
 pub struct Worker<T> {
@@ -19,7 +19,7 @@ pub struct Worker<T> {
 
 impl<T: Task> Worker<T> {
     pub fn new(task: T) -> Self {
-        Self { task, outcome: Ok(None), delayed: None }
+        Self { task, outcome: Ok(Output::None), delayed: None }
     }
 
     /// Runs the task up to its next call, use of the bucket, or end. Returns `None` if it has to wait for another turn.
@@ -28,10 +28,12 @@ impl<T: Task> Worker<T> {
         for _ in 0..STEPS_PER_TURN_MAX {
             let next = match self.delayed.take() {
                 Some(next) => next,
-                None => self.task.step(Now { time, is_leader: true }, std::mem::replace(&mut self.outcome, Ok(None))),
+                None => self
+                    .task
+                    .step(Now { time, is_leader: true }, std::mem::replace(&mut self.outcome, Ok(Output::None))),
             };
             match next {
-                Next::Read | Next::Put { .. } | Next::Delete(_) if rng.below(4) == 0 => {
+                Next::Read | Next::Put { .. } | Next::Get { .. } | Next::Delete(_) if rng.below(4) == 0 => {
                     self.delayed = Some(next);
                     return None;
                 }
@@ -45,12 +47,12 @@ impl<T: Task> Worker<T> {
 
     /// Keeps the answer to the task's call for its next step.
     pub fn answered(&mut self, answer: Result<QueueReply, Refusal>) {
-        self.outcome = answer.map(Some).map_err(TaskError::Refused);
+        self.outcome = answer.map(Output::Reply).map_err(TaskError::Refused);
     }
 
-    /// Tells the task that its request to the bucket has failed. Otherwise it has succeeded.
-    pub fn bucket_failed(&mut self) {
-        self.outcome = Err(TaskError::Bucket);
+    /// Keeps the outcome of the task's request to the bucket for its next step.
+    pub fn bucket_answered(&mut self, outcome: Outcome) {
+        self.outcome = outcome;
     }
 }
 

@@ -14,13 +14,15 @@ use bytes::Bytes;
 use prost::Message;
 use triune_storage::{StoreBatch, StoreError, StoreView, Table};
 
+use super::Claim;
 use crate::Block;
 use crate::queue::rows::{self, Malformed, PartitionId};
-use crate::tables::{EXTENTS, OBJECTS};
+use crate::tables::{EXTENTS, OBJECTS, TOTALS};
 
-/// The objects and extents of one group.
+/// The objects, the extents and the claim of one group.
 #[derive(Debug, Default)]
 pub(in crate::queue) struct Manifest {
+    claim: Claim,
     extents: BTreeMap<PartitionId, Extents>,
     objects: BTreeMap<String, Object>,
     /// The keys of the objects without extents.
@@ -78,11 +80,18 @@ struct Object {
     /// The log time at which the object was retired.
     #[prost(uint64, optional, tag = "2")]
     retired_ms: Option<u64>,
+    /// The ordinal of the member that has put the object.
+    #[prost(uint32, tag = "3")]
+    uploader: u32,
+    /// Where the last extent that the object ever had ends.
+    #[prost(uint64, tag = "4")]
+    bytes: u64,
 }
 
 impl Manifest {
     pub(in crate::queue) fn load(view: &dyn StoreView) -> Result<Self, StoreError> {
-        let mut all = Self::default();
+        let claim = Claim::decode(view.get(TOTALS, CLAIM_KEY)?.unwrap_or_default());
+        let mut all = Self { claim: claim.map_err(|_| rows::corrupt(TOTALS))?, ..Self::default() };
         rows::load(view, OBJECTS, |key, object: Object| {
             // The extents are counted again as they are added below.
             all.put_object(str::from_utf8(key).or(Err(Malformed))?, Object { extents: 0, ..object });
@@ -95,6 +104,37 @@ impl Manifest {
         })?;
         all.changed_rows.clear();
         Ok(all)
+    }
+
+    pub(super) const fn claim(&self) -> &Claim {
+        &self.claim
+    }
+
+    pub(super) fn change_claim<T>(&mut self, change: impl FnOnce(&mut Claim) -> T) -> T {
+        let result = change(&mut self.claim);
+        self.changed_rows.insert((TOTALS, CLAIM_KEY.into()), Some(rows::encode(&self.claim)));
+        result
+    }
+
+    /// Whether there are no objects, in use or not.
+    pub(super) fn is_empty(&self) -> bool {
+        self.objects.is_empty()
+    }
+
+    /// Returns the ordinal of the member that has put an object.
+    pub(super) fn uploader(&self, key: &str) -> Option<u32> {
+        Some(self.objects.get(key)?.uploader)
+    }
+
+    /// Lists the objects with extents from the key `from` on, each with its length.
+    pub(super) fn in_use_from(&self, from: &str) -> impl Iterator<Item = (&String, u64)> {
+        let objects = self.objects.range(from.to_owned()..);
+        objects.filter(|(_, object)| object.extents > 0).map(|(key, object)| (key, object.bytes))
+    }
+
+    /// Returns a partition's first extent that ends above `offset`.
+    pub(super) fn first_above(&self, id: PartitionId, offset: i64) -> Option<&Extent> {
+        self.extents.get(&id)?.above(offset).next()
     }
 
     pub(in crate::queue) fn extents(&self, id: PartitionId) -> Extents {
@@ -120,10 +160,10 @@ impl Manifest {
     }
 
     /// Makes the row for a new object. Returns false if the key is taken.
-    pub(super) fn reserve(&mut self, key: &str) -> bool {
+    pub(super) fn reserve(&mut self, key: &str, uploader: u32) -> bool {
         let is_free = !self.objects.contains_key(key);
         if is_free {
-            self.put_object(key, Object::default());
+            self.put_object(key, Object { uploader, ..Object::default() });
         }
         is_free
     }
@@ -133,7 +173,8 @@ impl Manifest {
         let Some(&object) = self.objects.get(&extent.key).filter(|object| object.retired_ms.is_none()) else {
             return false;
         };
-        self.put_object(&extent.key, Object { extents: object.extents + 1, ..object });
+        let bytes = object.bytes.max(extent.end_position());
+        self.put_object(&extent.key, Object { extents: object.extents + 1, bytes, ..object });
         self.bytes += extent.bytes();
         self.changed_rows.insert((EXTENTS, id.key_with(extent.end_offset())), Some(rows::encode(&extent)));
         Arc::make_mut(&mut self.extents.entry(id).or_default().0).push_back(extent.into());
@@ -144,10 +185,18 @@ impl Manifest {
     pub(in crate::queue) fn trim(&mut self, id: PartitionId, offset: i64) {
         let Some(Extents(mut extents)) = self.extents.remove(&id) else { return };
         while let Some(extent) = Arc::make_mut(&mut extents).pop_front_if(|extent| extent.end_offset() <= offset) {
-            let object = *self.objects.get(&extent.key).expect("an object outlives its extents");
-            self.put_object(&extent.key, Object { extents: object.extents - 1, ..object });
-            self.bytes -= extent.bytes();
-            self.changed_rows.insert((EXTENTS, id.key_with(extent.end_offset())), None);
+            self.remove_extent(id, &extent);
+        }
+        if !extents.is_empty() {
+            self.extents.insert(id, Extents(extents));
+        }
+    }
+
+    /// Drops the extents that end above `offset`.
+    pub(super) fn truncate(&mut self, id: PartitionId, offset: i64) {
+        let Some(Extents(mut extents)) = self.extents.remove(&id) else { return };
+        while let Some(extent) = Arc::make_mut(&mut extents).pop_back_if(|extent| extent.end_offset() > offset) {
+            self.remove_extent(id, &extent);
         }
         if !extents.is_empty() {
             self.extents.insert(id, Extents(extents));
@@ -164,7 +213,7 @@ impl Manifest {
     pub(super) fn retire_unused(&mut self, now_ms: u64) {
         let keys: Vec<_> = self.unused().filter(|(_, ms)| ms.is_none()).map(|(key, _)| key.clone()).collect();
         for key in &keys {
-            self.put_object(key, Object { extents: 0, retired_ms: Some(now_ms) });
+            self.put_object(key, Object { retired_ms: Some(now_ms), ..Object::default() });
         }
     }
 
@@ -198,6 +247,14 @@ impl Manifest {
             assert!(object.extents == 0 || object.retired_ms.is_none(), "a retired object is in use");
         }
         assert!(counts.is_empty(), "an extent has outlived its object");
+    }
+
+    /// Accounts for an extent that was taken from its partition's list.
+    fn remove_extent(&mut self, id: PartitionId, extent: &Extent) {
+        let object = *self.objects.get(&extent.key).expect("an object outlives its extents");
+        self.put_object(&extent.key, Object { extents: object.extents - 1, ..object });
+        self.bytes -= extent.bytes();
+        self.changed_rows.insert((EXTENTS, id.key_with(extent.end_offset())), None);
     }
 
     fn put_object(&mut self, key: &str, object: Object) {
@@ -247,4 +304,12 @@ impl Extent {
     pub(super) fn bytes(&self) -> u64 {
         self.blocks.iter().map(|block| u64::from(block.len)).sum()
     }
+
+    /// Returns where the last block ends in the object.
+    pub(super) fn end_position(&self) -> u64 {
+        self.position + self.bytes()
+    }
 }
+
+/// The key of the claim's row in [`TOTALS`].
+const CLAIM_KEY: &[u8] = b"c";

@@ -4,21 +4,28 @@
 //! ── removed ──┬── only in the bucket ──┬── in both ──┬── only local ──┐
 //!         trimmed_end              local_start   last extent          end
 //!
-//! an object:  Reserve ─▶ put ─▶ Commit ─▶ in use ─ last extent trimmed ─▶ Expire ─▶ retired ─ delay, delete ─▶ Forget
-//!                └───────────── the upload fails, or its leader does ───────▲
+//! an object:  Reserve ─▶ put ─▶ Commit ─▶ in use ─ last extent gone ─▶ Retire ─▶ retired ─ delay, delete ─▶ Forget
+//!                └───────────── the upload fails, or its leader does ─────▲
+//! an extent:  in both ─ local retention, read back ─▶ Release ─▶ only in the bucket ─ retention ─▶ gone
+//!                └─ lost, or of an earlier claim ─▶ Withdraw ─▶ gone, and its records are only local again
 //! ```
-//! The embedder asks for the [`Work`], does it, and logs each [`Op`]. An *object* in the bucket has batches of one
-//! topic, and an *extent* is its part for one partition. Retention has removed the records below `trimmed_end`, and
-//! those below `local_start` have no local copy. An object without extents is *retired*, and deleted after a delay.
-//! `now_ms` is the time in the log entry, and `day_ms` the time of day.
+//! The embedder asks for the [`Work`] and the [`Checks`], does them, and logs each [`Op`]. An *object* in the bucket
+//! has batches of one topic, and an *extent* is its part for one partition. Retention has removed the records below
+//! `trimmed_end`, and those below `local_start` have no local copy. An object without extents is *retired*, and deleted
+//! after a delay. The [`Claim`] says which objects are the group's own. `now_ms` is the time in the log entry, and
+//! `day_ms` the time of day.
 //!
 //! 1. An object has its row before it is put, and until it is deleted. So the bucket is never listed.
 //! 2. A key is reserved once, and gets one content.
-//! 3. Only a retired object is deleted, and a retired object never comes into use. So any replica may do the work,
-//!    however far it lags, and several may do it at once.
+//! 3. Only a retired object of the current claim is deleted, and a retired object never comes into use. So any replica
+//!    may do the work, however far it lags, and several may do it at once.
 //! 4. A partition's extents have no gaps, and cover all offsets from `trimmed_end` to `local_start`.
 //! 5. A partition with extents is not compacted.
+//! 6. `local_start` passes only an extent of the current claim that has just been read back. The reader is not the
+//!    member that has uploaded it, unless the group has no other.
 
+mod check;
+mod claim;
 mod manifest;
 #[cfg(test)]
 mod tests;
@@ -27,29 +34,57 @@ mod upload;
 use bytes::Bytes;
 use prost::Message;
 
+pub use self::check::{CheckQuery, Checks, ReadBack, Verified};
+pub use self::claim::{Claim, Registration, Renewal};
 use self::manifest::Extent;
 pub(super) use self::manifest::{Extents, Manifest};
 pub use self::upload::{Upload, Uploaded};
 use super::Queue;
-use super::rows::{self, PartitionId};
-use crate::Setting;
+use super::rows;
 
-/// A step of tiered storage in the log.
+/// A step of tiered storage in the log. Some steps return a text.
 #[derive(Clone, PartialEq, Eq, prost::Oneof)]
 pub enum Op {
-    /// Makes the row for a new object, whose key begins with this text.
-    #[prost(string, tag = "1")]
-    Reserve(String),
-    /// The object is in the bucket. Each extent is skipped if it is outdated.
+    /// Makes the row for a new object, and returns its key.
+    #[prost(message, tag = "1")]
+    Reserve(Reservation),
+    /// The object is in the bucket. Each extent is skipped if it is outdated. Returns the key if the object is now in
+    /// use.
     #[prost(message, tag = "2")]
     Commit(Uploaded),
-    /// Applies the local retention, and retires all objects that are not in use. An upload that is under way then
-    /// fails.
+    /// Retires all objects that are not in use. An upload that is under way then fails.
     #[prost(message, tag = "3")]
-    Expire(()),
+    Retire(()),
     /// Removes the rows of retired objects.
     #[prost(message, tag = "4")]
     Forget(Keys),
+    /// Drops the local copies of extents that were read back. Returns an empty text if there were any.
+    #[prost(message, tag = "5")]
+    Release(Verified),
+    /// Drops the extents of these objects that still have a local copy, so that their records are uploaded again.
+    #[prost(message, tag = "6")]
+    Withdraw(Keys),
+    /// Tells the claim where a member runs, and founds a claim if there is none. Returns the name of the old claim if
+    /// the cluster turns out to be a copy.
+    #[prost(message, tag = "7")]
+    Register(Registration),
+    /// Issues a new token for the claim, and returns it.
+    #[prost(message, tag = "8")]
+    Renew(Renewal),
+    /// Gives up the claim with this name.
+    #[prost(string, tag = "9")]
+    Abandon(String),
+}
+
+/// A request for the key of a new object.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Reservation {
+    /// The start of the key.
+    #[prost(string, tag = "1")]
+    pub prefix: String,
+    /// The ordinal of the member that puts the object.
+    #[prost(uint32, tag = "2")]
+    pub uploader: u32,
 }
 
 /// The names of some objects.
@@ -57,16 +92,23 @@ pub enum Op {
 pub struct Keys(#[prost(string, repeated, tag = "1")] pub Vec<String>);
 
 #[derive(Message)]
-struct Logged(#[prost(oneof = "Op", tags = "1, 2, 3, 4")] Option<Op>);
+struct Logged(#[prost(oneof = "Op", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")] Option<Op>);
 
-/// What one group has to do. It does not borrow the queue.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// What the leader of one group has to do. It does not borrow the queue.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Work {
+    /// The group's claim.
+    pub claim: Claim,
+    /// Whether an object of that claim has the only copy of some records.
+    pub is_relied_on: bool,
+    /// Whether the group has any objects, in use or not.
+    pub has_objects: bool,
     /// The objects to build and put, at most one for each topic.
     pub uploads: Vec<Upload>,
-    /// Whether [`Op::Expire`] would have an effect.
-    pub needs_expire: bool,
-    /// Some of the objects that were retired at least the delay ago. Delete them, and then log [`Op::Forget`].
+    /// Whether [`Op::Retire`] would have an effect.
+    pub needs_retire: bool,
+    /// Some of the objects that were retired at least the delay ago. Delete those that the claim owns, and then log
+    /// [`Op::Forget`].
     pub garbage: Vec<String>,
 }
 
@@ -88,32 +130,38 @@ impl Queue {
         let day_ms = self.day_ms(now_ms).cast_signed();
         let is_garbage = |retired_ms: u64| retired_ms.saturating_add(delete_delay_ms) <= now_ms;
         let garbage = self.manifest.unused().filter(|(_, retired_ms)| retired_ms.is_some_and(is_garbage));
+        let claim = self.manifest.claim();
+        // The claim's extents follow those of earlier claims, so the last one without a local copy decides.
+        let mut last_released = self.manifest.partitions().filter_map(|(id, _)| {
+            let local_start = self.partitions.get(id).progress().local_start;
+            self.manifest.first_above(id, local_start - 1).filter(|extent| extent.end_offset() == local_start)
+        });
         Work {
+            claim: claim.clone(),
+            is_relied_on: last_released.any(|extent| claim.owns(&extent.key)),
+            has_objects: !self.manifest.is_empty(),
             uploads: self.topics.iter().filter_map(|topic| Upload::if_due(self, topic, day_ms)).collect(),
-            needs_expire: self.manifest.unused().any(|(_, retired_ms)| retired_ms.is_none())
-                || self.locally_expired(day_ms).next().is_some(),
+            needs_retire: self.manifest.unused().any(|(_, retired_ms)| retired_ms.is_none()),
             garbage: garbage.take(GARBAGE_MAX).map(|(key, _)| key.clone()).collect(),
         }
     }
 
-    /// Applies a step of tiered storage. Returns the key for [`Op::Reserve`], and for [`Op::Commit`] if the object is
-    /// now in use.
+    /// Applies a step of tiered storage, and returns its result.
     ///
     /// `now_ms` and the random `seed` must be equal on all replicas.
     pub(crate) fn apply_tier(&mut self, op: &Op, now_ms: u64, seed: u64) -> Option<String> {
         self.add_to_digest([crc32c::crc32c(&op.to_bytes()).into(), now_ms]);
         match op {
-            Op::Reserve(prefix) => {
+            Op::Reserve(Reservation { prefix, uploader }) => {
                 let key = format!("{prefix}{now_ms}-{seed:016x}");
-                let is_reserved = self.manifest.reserve(&key);
+                let is_reserved = self.manifest.reserve(&key, *uploader);
                 is_reserved.then_some(key)
             }
             Op::Commit(uploaded) => {
                 let is_used = self.commit_object(uploaded);
                 is_used.then(|| uploaded.key.clone())
             }
-            Op::Expire(()) => {
-                self.drop_local_copies(now_ms);
+            Op::Retire(()) => {
                 self.manifest.retire_unused(now_ms);
                 None
             }
@@ -121,6 +169,20 @@ impl Queue {
                 for key in keys {
                     self.manifest.forget(key);
                 }
+                None
+            }
+            Op::Release(verified) => {
+                let has_released = self.release_local_copies(verified, now_ms);
+                has_released.then(String::new)
+            }
+            Op::Withdraw(keys) => {
+                self.withdraw(keys);
+                None
+            }
+            Op::Register(member) => self.manifest.change_claim(|claim| claim.register(member, seed)),
+            Op::Renew(renewal) => self.manifest.change_claim(|claim| claim.renew(renewal, seed)),
+            Op::Abandon(name) => {
+                self.manifest.change_claim(|claim| claim.abandon(name));
                 None
             }
         }
@@ -166,33 +228,6 @@ impl Queue {
             }
         }
         is_used
-    }
-
-    /// Applies the local retention: raises `local_start`, below which the sweep removes the chunks.
-    fn drop_local_copies(&mut self, now_ms: u64) {
-        let expired = self.locally_expired(self.day_ms(now_ms).cast_signed());
-        let expired: Vec<_> = expired.map(|(id, extent)| (id, extent.end_offset(), extent.end_bytes)).collect();
-        for (id, offset, bytes) in expired {
-            let progress = self.partitions.get(id).progress().with_local_start(offset, bytes);
-            self.partitions.set_progress(id, progress);
-            self.add_to_digest([id.topic, id.index as u64, offset.cast_unsigned()]);
-        }
-    }
-
-    /// Finds the last extent of each partition whose local copy is too old, or beyond the size limit.
-    fn locally_expired(&self, day_ms: i64) -> impl Iterator<Item = (PartitionId, &Extent)> {
-        self.manifest.partitions().filter_map(move |(id, extents)| {
-            let settings = &self.topics.by_number(id.topic)?.settings;
-            let bytes_max = settings.local_retention(Setting::LocalRetentionBytes);
-            let age_ms_max = settings.local_retention(Setting::LocalRetentionMs);
-            let partition = self.partitions.get(id);
-            let is_expired = |extent: &&Extent| {
-                let later_bytes = partition.total_bytes().saturating_sub(extent.end_bytes);
-                bytes_max.is_some_and(|bytes| later_bytes >= bytes.cast_unsigned())
-                    || age_ms_max.is_some_and(|ms| day_ms.saturating_sub(extent.time_ms) > ms)
-            };
-            Some((id, extents.above(partition.progress().local_start).take_while(is_expired).last()?))
-        })
     }
 }
 

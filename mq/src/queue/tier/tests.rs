@@ -1,6 +1,7 @@
 //! Tiered storage: rules one by one, then seeded histories with competing leaders and a faulty bucket.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
 use triune_sim::{Counters, Rng};
@@ -10,10 +11,11 @@ use crate::Setting::*;
 use crate::queue::tests::{append, fetch, record, restart, search, setup};
 use crate::{
     Append, Batch, Block, Bucket, Cleaner, DeleteRecords, Fetch, Marker, NewTopic, OffsetTarget, Plan, QueueError,
-    Record, Sequence, TopicChange,
+    Record, Sequence, Setting, TopicChange,
 };
 
 const DELAY_MS: u64 = 40;
+const UPLOADER: u32 = 1;
 
 #[derive(Debug, Default)]
 struct MemBucket {
@@ -55,6 +57,31 @@ fn reload(queue: &mut Queue, bucket: &Arc<MemBucket>) {
     queue.set_bucket(Some(bucket.clone()));
 }
 
+fn register(prefix: &str) -> Op {
+    Op::Register(Registration { prefix: prefix.into(), disk: 1, directory: 1, is_alone: false })
+}
+
+fn reserve(queue: &Queue) -> Op {
+    Op::Reserve(Reservation { prefix: format!("{}/", queue.manifest.claim().name()), uploader: UPLOADER })
+}
+
+fn checks(queue: &Queue, now_ms: u64, reader: Option<u32>) -> Option<Checks> {
+    queue.tier_checks(&CheckQuery { now_ms, reader, audit_from: Some(String::new()) })
+}
+
+/// Returns what follows from the checks of a member other than the uploader.
+fn check(queue: &Queue, bucket: &MemBucket, now_ms: u64) -> Vec<Op> {
+    let Some(Checks { inherited, read_backs, .. }) = checks(queue, now_ms, Some(UPLOADER + 1)) else { return vec![] };
+    let objects = bucket.objects.lock().unwrap();
+    let ops = read_backs.iter().map(|read_back| {
+        let Range { start, end } = read_back.bytes;
+        let bytes = objects.get(&read_back.key).and_then(|object| object.get(start as usize..end as usize));
+        let verified = bytes.and_then(|bytes| read_back.verify(bytes));
+        verified.map_or_else(|| Op::Withdraw(Keys(vec![read_back.key.clone()])), Op::Release)
+    });
+    ops.chain((!inherited.0.is_empty()).then_some(Op::Withdraw(inherited))).collect()
+}
+
 /// Does all the work that is due, without a fault.
 fn settle(queue: &mut Queue, bucket: &Arc<MemBucket>, now_ms: u64) {
     loop {
@@ -62,17 +89,20 @@ fn settle(queue: &mut Queue, bucket: &Arc<MemBucket>, now_ms: u64) {
         let mut cleaner = queue.cleaner("", now_ms, now_ms);
         std::iter::from_fn(|| cleaner.step()).for_each(|cleanups| assert!(queue.clean(&cleanups)));
         reload(queue, bucket);
-        let Work { uploads, needs_expire, garbage } = queue.tier_work(now_ms, DELAY_MS);
-        if uploads.is_empty() && !needs_expire && garbage.is_empty() {
+        let Work { uploads, needs_retire, garbage, .. } = queue.tier_work(now_ms, DELAY_MS);
+        let checked = check(queue, bucket, now_ms);
+        if uploads.is_empty() && !needs_retire && garbage.is_empty() && checked.is_empty() {
             return (0..2).for_each(|_| reload(queue, bucket));
         }
         for (object, mut uploaded) in uploads.iter().map(|upload| upload.build().unwrap()) {
-            uploaded.key = queue.apply_tier(&Op::Reserve("p/".into()), now_ms, queue.digest()).unwrap();
+            uploaded.key = queue.apply_tier(&reserve(queue), now_ms, queue.digest()).unwrap();
             bucket.objects.lock().unwrap().insert(uploaded.key.clone(), object);
             queue.apply_tier(&Op::Commit(uploaded), now_ms, 0).unwrap();
         }
         garbage.iter().for_each(|key| _ = bucket.objects.lock().unwrap().remove(key));
-        [Op::Expire(()), Op::Forget(Keys(garbage))].iter().for_each(|op| _ = queue.apply_tier(op, now_ms, 0));
+        for op in checked.into_iter().chain([Op::Retire(()), Op::Forget(Keys(garbage))]) {
+            queue.apply_tier(&op, now_ms, 0);
+        }
         queue.check_invariants();
     }
 }
@@ -81,6 +111,7 @@ fn settle(queue: &mut Queue, bucket: &Arc<MemBucket>, now_ms: u64) {
 fn tiered(settings: &[(Setting, &str)]) -> (Queue, Arc<MemBucket>, triune_storage::MemDisk) {
     let ((mut queue, disk), bucket) = (setup(), Arc::default());
     queue.alter_topic(&change(&[&[(RemoteStorageEnable, "true"), (SegmentBytes, "1")], settings].concat())).unwrap();
+    queue.apply_tier(&register("p/"), 0, 0);
     (1..=30).for_each(|timestamp_ms| _ = append(&mut queue, 0, &[Record { timestamp_ms, ..record(330) }]));
     settle(&mut queue, &bucket, 30);
     (queue, bucket, disk)
@@ -170,6 +201,44 @@ fn an_open_transaction_stays_local_and_an_aborted_one_is_listed_from_the_bucket(
     assert!(plan.reads_bucket());
     let fetched = plan.finish().remove(0).unwrap();
     assert_eq!((fetched.batches().count(), fetched.aborted[0].first_offset), (3, 30));
+}
+
+#[test]
+fn only_another_member_reads_an_upload_back_unless_there_is_none() {
+    let (queue, ..) = tiered(&[(LocalRetentionMs, "100")]);
+    let counts = [Some(UPLOADER), Some(UPLOADER + 1), None].map(|it| checks(&queue, 200, it).unwrap().read_backs.len());
+    assert_eq!(counts, [0, 1, 1]);
+}
+
+#[test]
+fn records_whose_object_is_missing_or_damaged_stay_local_and_are_uploaded_again() {
+    let faults: [fn(&Bytes) -> Bytes; 2] =
+        [|_| Bytes::new(), |it| [&it[..999], &[!it[999]], &it[1_000..]].concat().into()];
+    for fault in faults {
+        let (mut queue, bucket, _) = tiered(&[(LocalRetentionMs, "100")]);
+        settle(&mut queue, &bucket, 111);
+        let key = checks(&queue, 200, None).unwrap().read_backs.remove(0).key;
+        bucket.objects.lock().unwrap().entry(key).and_modify(|object| *object = fault(object));
+        for op in check(&queue, &bucket, 200) {
+            queue.apply_tier(&op, 200, 0);
+        }
+        assert_eq!(starts(&mut queue), [0, 10, 9, 10]);
+        settle(&mut queue, &bucket, 200);
+        assert_eq!(starts(&mut queue), [0, 30, 29, 30]);
+        assert_eq!(queue.fetch(&fetch(&[(0, 0)], 20_000)).finish().remove(0).unwrap().batches().count(), 30);
+    }
+}
+
+#[test]
+fn a_restored_cluster_drops_no_local_copy_for_an_object_of_the_old_one() {
+    let (mut queue, bucket, _) = tiered(&[(LocalRetentionMs, "100")]);
+    let release = check(&queue, &bucket, 200).remove(0);
+    queue.apply_tier(&register("restored/"), 200, 0);
+    assert_eq!(queue.apply_tier(&release, 200, 0), None);
+    settle(&mut queue, &bucket, 200);
+    bucket.objects.lock().unwrap().retain(|key, _| key.starts_with("restored/"));
+    assert_eq!(starts(&mut queue), [0, 30, 29, 30]);
+    assert_eq!(queue.fetch(&fetch(&[(0, 0)], 20_000)).finish().remove(0).unwrap().batches().count(), 30);
 }
 
 type Entry = Box<dyn Fn(&mut Queue) -> Option<String>>;
@@ -278,10 +347,11 @@ impl World {
 
     fn begin_round(&mut self, replica: usize) {
         let queue = &self.replicas[replica];
-        let Work { uploads, needs_expire, garbage } = queue.tier_work(self.now_ms, DELAY_MS);
+        let Work { uploads, needs_retire, garbage, .. } = queue.tier_work(self.now_ms, DELAY_MS);
         self.steps
             .extend(uploads.iter().filter_map(Upload::build).map(|(object, uploaded)| Step::Reserve(object, uploaded)));
-        self.steps.extend((needs_expire && self.rng.coin()).then_some(Step::Log(Op::Expire(()))));
+        self.steps.extend((needs_retire && self.rng.coin()).then_some(Step::Log(Op::Retire(()))));
+        self.steps.extend(check(queue, &self.bucket, self.now_ms).into_iter().map(Step::Log));
         self.steps.extend((!garbage.is_empty()).then_some(Step::Delete(garbage)));
         self.steps.extend(
             Some(queue.cleaner("", self.now_ms, self.now_ms)).filter(|it| !it.is_done()).map(Box::new).map(Step::Clean),
@@ -293,12 +363,16 @@ impl World {
         let Some(index) = self.rng.index(self.steps.len()) else { return };
         let next = match self.steps.swap_remove(index) {
             Step::Reserve(object, uploaded) => {
-                let key = self.log_op(&Op::Reserve("p/".into())).unwrap();
+                let key = self.log_op(&reserve(&self.replicas[0])).unwrap();
                 Step::Put(object, Uploaded { key, ..uploaded }, self.now_ms)
             }
             // A request times out long before the delay ends.
             Step::Put(.., since_ms) if since_ms + DELAY_MS <= self.now_ms => return,
-            Step::Put(object, uploaded, _) => {
+            Step::Put(mut object, uploaded, _) => {
+                if self.rng.below(8) == 0 {
+                    object.truncate(object.len() / 2);
+                    self.counters.hit("upload damaged");
+                }
                 assert_eq!(self.bucket.objects.lock().unwrap().insert(uploaded.key.clone(), object), None);
                 Step::Log(Op::Commit(uploaded))
             }
@@ -393,11 +467,13 @@ fn consumers_get_the_written_records_and_the_bucket_ends_equal_to_the_rows() {
             counters: Counters::default(),
         };
         world.replicas.iter_mut().for_each(|queue| reload(queue, &world.bucket));
+        world.log_op(&register("p/"));
         world.alter(&[(RemoteStorageEnable, "true"), (LocalRetentionBytes, "1000")]);
         (0..1_000).for_each(|_| world.act());
         Ok::<_, String>(triune_sim::SeedRun { steps: 1_000, counters: world.judge(), ..Default::default() })
     });
     assert!(summary.failure.is_none(), "{summary}");
-    let seen = ["bucket read", "compacted records read", "read failed", "upload outdated", "object deleted"];
+    let seen =
+        ["bucket read", "compacted records read", "read failed", "upload outdated", "upload damaged", "object deleted"];
     summary.counters.require(&seen).unwrap();
 }

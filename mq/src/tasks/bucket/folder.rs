@@ -33,12 +33,18 @@ impl Folder {
 
 impl Backend for Folder {
     /// Writes and syncs the file. Nobody reads an object before it is committed, so it needs no temporary name.
+    ///
+    /// Only a token replaces an object, and it has the same length. The file is not truncated, so that neither a reader
+    /// nor a crash ever finds it empty.
     fn put(&self, key: &str, object: Bytes) -> Result<(), Fault> {
         self.with_path(key, |path| {
             DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(&self.0))?;
-            let mut file = File::create(path)?;
+            let mut file = File::options().write(true).create(true).truncate(false).open(path)?;
+            let is_new = file.metadata()?.len() == 0;
             if let Err(error) = file.write_all(&object).and_then(|()| file.sync_all()) {
-                let _deleted_later = fs::remove_file(path);
+                if is_new {
+                    let _deleted_later = fs::remove_file(path);
+                }
                 return Err(error);
             }
             // Any of the directories may be new.

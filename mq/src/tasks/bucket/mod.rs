@@ -1,7 +1,7 @@
 //! One member's access to the bucket of tiered storage: requests, a cache of blocks, counters and log messages.
 //!
-//! The tiering task puts and deletes objects through [`Client`]. The queue's fetch plans read *blocks*, which are byte
-//! ranges of objects, through the trait [`Bucket`]. A [`Backend`] makes the requests, to a folder or to S3.
+//! The tasks of tiering put, get and delete objects through [`Client`]. The queue's fetch plans read *blocks*, which
+//! are byte ranges of objects, through the trait [`Bucket`]. A [`Backend`] makes the requests, to a folder or to S3.
 //!
 //! Requests run on a separate pool of threads. So a bucket that hangs holds up neither the member's runtime nor its
 //! shutdown, and a download continues after its reader has given up.
@@ -9,8 +9,10 @@
 mod folder;
 #[cfg(feature = "s3")]
 mod s3;
+#[cfg(test)]
+mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Range;
 use std::sync::{Arc, LazyLock};
@@ -20,7 +22,7 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use tokio::runtime::{Builder, Runtime};
 
-use super::task::TaskError;
+use super::task::{Finding, TaskError};
 use crate::config::BucketUrl;
 use crate::{Block, Bucket, QueueError};
 
@@ -29,11 +31,11 @@ use crate::{Block, Bucket, QueueError};
 pub(crate) struct BucketStats {
     /// The total size of the objects that the member has put.
     pub(crate) uploaded_bytes: u64,
-    /// The total size of the blocks that the member has downloaded.
+    /// The total size of what the member has downloaded, for consumers and for its checks.
     pub(crate) downloaded_bytes: u64,
-    /// Requests that have failed, and reads that were too slow.
+    /// Requests that have failed or were too slow.
     pub(crate) errors: u64,
-    /// Reads that found their object missing or damaged.
+    /// Reads and checks that found their object missing or damaged.
     pub(crate) lost_reads: u64,
 }
 
@@ -54,6 +56,10 @@ struct State {
     /// The cache: running and finished downloads, by the object's key and the block's offset.
     blocks: BTreeMap<(String, u64), Download>,
     stats: BucketStats,
+    /// The tasks' requests that are under way: when each counts as hanging, and its object's key.
+    requests: BTreeSet<(Instant, String)>,
+    /// What has gone wrong since [`Client::take_problems`] was last called.
+    problems: BTreeSet<&'static str>,
     /// When each kind of message was last logged.
     logged: BTreeMap<&'static str, Instant>,
 }
@@ -97,6 +103,10 @@ impl Client {
         if let (Some(_), Err(cause)) = (url, &backend) {
             tracing::error!(cause, "cannot use the bucket");
         }
+        Self::with_backend(backend)
+    }
+
+    fn with_backend(backend: Result<Box<dyn Backend>, String>) -> Self {
         Self(Arc::new(Shared { backend, state: Mutex::default(), downloaded: Condvar::new() }))
     }
 
@@ -108,9 +118,19 @@ impl Client {
     pub(super) async fn put(&self, key: String, object: Bytes) -> Result<(), TaskError> {
         const FAILED: &str = "cannot upload records to the bucket; they stay on the members' disks";
         let bytes = object.len() as u64;
-        self.request(FAILED, key, |backend, key| backend.put(key, object)).await?;
+        self.request(FAILED, key, bytes, |backend, key| backend.put(key, object)).await?;
         self.0.state.lock().stats.uploaded_bytes += bytes;
         Ok(())
+    }
+
+    /// Reads a part of an object, without the cache. Returns `None` if the object is missing or too short. A failure is
+    /// counted and logged here.
+    pub(super) async fn get(&self, key: String, range: Range<u64>) -> Result<Option<Bytes>, TaskError> {
+        const FAILED: &str = "cannot check an object in the bucket; records stay on the members' disks";
+        let bytes = range.end - range.start;
+        let found = self.request(FAILED, key, bytes, |backend, key| get_if_present(backend, key, range)).await?;
+        self.0.state.lock().stats.downloaded_bytes += found.as_ref().map_or(0, |_| bytes);
+        Ok(found)
     }
 
     /// Deletes an object, which need not exist. A failure is counted and logged here.
@@ -119,7 +139,63 @@ impl Client {
             Err(Fault::Missing) => Ok(()),
             result => result,
         };
-        self.request("cannot delete an object from the bucket; it will be retried", key, delete).await
+        self.request("cannot delete an object from the bucket; it will be retried", key, 0, delete).await
+    }
+
+    /// Tries every request that tiering needs, on an object with this key. A failure is counted and logged here.
+    pub(super) async fn probe(&self, key: String) -> Result<(), TaskError> {
+        self.request("the bucket has failed its probe; tiered topics cannot use it", key, 0, probe).await
+    }
+
+    /// Counts and logs what a task has found.
+    pub(super) fn report(&self, finding: &Finding) {
+        let mut state = self.0.state.lock();
+        match finding {
+            Finding::Lost { key } => {
+                state.stats.lost_reads += 1;
+                state.problems.insert(OBJECT_LOST);
+                if state.may_log(OBJECT_LOST) {
+                    tracing::error!(
+                        key,
+                        "a check has found an object missing from the bucket or damaged; records that are still \
+                         local will be uploaded again; for others, put a good copy back"
+                    );
+                }
+            }
+            Finding::WrongBucket { key } => {
+                state.stats.errors += 1;
+                state.problems.insert(WRONG_BUCKET);
+                if state.may_log(WRONG_BUCKET) {
+                    tracing::error!(
+                        key,
+                        "this member's bucket lacks an object that the cluster has put; check that all members have \
+                         the same bucket, and that its volume is mounted"
+                    );
+                }
+            }
+            Finding::Copied { claim } => {
+                state.problems.insert(COPIED);
+                tracing::warn!(
+                    prefix = format!("{claim}/"),
+                    "the cluster's disks were copied, so the objects under this prefix will never be deleted; \
+                     delete them yourself when no copy needs them"
+                );
+            }
+        }
+    }
+
+    /// Returns what has gone wrong since the last call, as sentences for operators. A request that hangs at `now` is a
+    /// new problem at each call.
+    pub(super) fn take_problems(&self, now: Instant) -> BTreeSet<&'static str> {
+        let mut state = self.0.state.lock();
+        if let Some((_, key)) = state.requests.first().filter(|(due, _)| *due <= now).cloned() {
+            state.stats.errors += 1;
+            state.problems.insert(HANGS);
+            if state.may_log(HANGS) {
+                tracing::error!(key, "a request to the bucket hangs; check its server or volume, and the network");
+            }
+        }
+        std::mem::take(&mut state.problems)
     }
 
     /// Drops the cached blocks that nobody has read for a while.
@@ -127,20 +203,25 @@ impl Client {
         self.0.state.lock().blocks.retain(|_, download| download.result.is_none() || download.at.elapsed() < IDLE_MAX);
     }
 
-    /// Runs `request` on the pool, and logs `message` if it fails.
-    async fn request(
+    /// Runs `request`, which transfers about `bytes`, on the pool. Logs `message` if it fails.
+    async fn request<T: Send + 'static>(
         &self,
         message: &'static str,
         key: String,
-        request: impl FnOnce(&dyn Backend, &str) -> Result<(), Fault> + Send + 'static,
-    ) -> Result<(), TaskError> {
+        bytes: u64,
+        request: impl FnOnce(&dyn Backend, &str) -> Result<T, Fault> + Send + 'static,
+    ) -> Result<T, TaskError> {
+        let due = Instant::now() + READ_WAIT_MAX + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN);
         let shared = Arc::clone(&self.0);
+        shared.state.lock().requests.insert((due, key.clone()));
         let task = POOL.spawn_blocking(move || {
-            if let Err(fault) = shared.backend().and_then(|backend| request(backend, &key)) {
-                shared.state.lock().fail(message, &key, &fault);
-                return Err(TaskError::Bucket);
+            let result = shared.backend().and_then(|backend| request(backend, &key));
+            let mut state = shared.state.lock();
+            if let Err(fault) = &result {
+                state.fail(message, &key, fault);
             }
-            Ok(())
+            state.requests.remove(&(due, key));
+            result.or(Err(TaskError::Bucket))
         });
         task.await.unwrap_or(Err(TaskError::Bucket))
     }
@@ -259,6 +340,7 @@ impl State {
     /// Counts and logs a failed request.
     fn fail(&mut self, message: &'static str, key: &str, fault: &Fault) {
         self.stats.errors += 1;
+        self.problems.insert(FAILS);
         let cause = if let Fault::Failed(cause) = fault { cause } else { "not found; check --mq-bucket" };
         if self.may_log(message) {
             tracing::error!(key, cause, "{message}");
@@ -272,6 +354,7 @@ impl State {
         message: &'static str,
     ) -> QueueError {
         self.stats.lost_reads += 1;
+        self.problems.insert(OBJECT_LOST);
         if self.may_log(message) {
             tracing::error!(
                 key,
@@ -298,6 +381,38 @@ impl Download {
     }
 }
 
+/// Returns `None` if the object is missing or too short. Some servers silently shorten a range that passes its end.
+fn get_if_present(backend: &dyn Backend, key: &str, range: Range<u64>) -> Result<Option<Bytes>, Fault> {
+    let len = range.end - range.start;
+    match backend.get(key, range) {
+        Ok(bytes) => Ok((bytes.len() as u64 == len).then_some(bytes)),
+        Err(Fault::Missing) => Ok(None),
+        Err(fault) => Err(fault),
+    }
+}
+
+/// Puts an object, replaces it as a claim does with its token, reads a range of it, and deletes it.
+fn probe(backend: &dyn Backend, key: &str) -> Result<(), Fault> {
+    let failed_at = |step: &str, fault| match fault {
+        Fault::Missing => Fault::Failed(format!("{step}: not found; check --mq-bucket")),
+        Fault::Failed(cause) => Fault::Failed(format!("{step}: {cause}")),
+    };
+    for content in ["an old probe", "a new probe."] {
+        backend.put(key, content.into()).map_err(|fault| failed_at("putting an object", fault))?;
+    }
+    let found = backend.get(key, 2..5);
+    backend.delete(key).map_err(|fault| failed_at("deleting an object", fault))?;
+    if found.map_err(|fault| failed_at("reading a range", fault))? != "new" {
+        return Err(Fault::Failed("a range has other bytes than were put; use another server".into()));
+    }
+    // Without the right to list the bucket, AWS answers as if the key were refused. Tiering must tell the two apart.
+    match get_if_present(backend, key, 2..5) {
+        Ok(None) => Ok(()),
+        Ok(Some(_)) => Err(Fault::Failed("a deleted object can still be read; use another server".into())),
+        Err(fault) => Err(failed_at("reading a missing object, which needs s3:ListBucket", fault)),
+    }
+}
+
 fn cache_key(block: &Block) -> (String, u64) {
     (block.key.clone(), block.bytes.start)
 }
@@ -308,9 +423,18 @@ static POOL: LazyLock<Runtime> = LazyLock::new(|| {
     Builder::new_current_thread().thread_name("bucket").build().expect("only an I/O driver can fail to build")
 });
 
+// The problems that `triune status` shows.
+const FAILS: &str = "The bucket fails, or --mq-bucket is missing";
+const HANGS: &str = "An upload or another request to the bucket hangs";
+const OBJECT_LOST: &str = "An object in the bucket is missing or damaged";
+const WRONG_BUCKET: &str = "The members do not all see the bucket that has the cluster's objects";
+const COPIED: &str = "The cluster's disks were copied, so its older objects in the bucket will never be deleted";
+
 const READ_FAILED: &str = "cannot read records from the bucket; consumers will retry";
 /// How long a read waits for its download. This is far below the request timeout of common clients.
 const READ_WAIT_MAX: Duration = Duration::from_secs(5);
+/// A task's request hangs if it takes longer than `READ_WAIT_MAX`, and the time for its bytes at this rate.
+const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 /// A failed download answers the reads of its block for this long.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const LOG_PAUSE: Duration = Duration::from_secs(10);

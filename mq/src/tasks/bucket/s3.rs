@@ -75,7 +75,9 @@ impl Backend for S3 {
     }
 
     fn get(&self, key: &str, range: Range<u64>) -> Result<Bytes, Fault> {
-        self.request(key, GET_TIMEOUT, async |path| {
+        // A check reads as much as an upload writes.
+        let timeout = if range.end - range.start > LARGE_GET_BYTES { PUT_TIMEOUT } else { GET_TIMEOUT };
+        self.request(key, timeout, async |path| {
             // The body arrives in many pieces, and each would wake this thread. A task collects them beside the
             // connection instead. The set aborts it after a timeout.
             let store = self.store.clone();
@@ -168,6 +170,8 @@ const CHECK_SERVER: &str = "check the server, AWS_ENDPOINT_URL and the network";
 /// The time limit of an upload. It is enough for a full object of 64 MiB at 2 Mbit/s.
 const PUT_TIMEOUT: Duration = Duration::from_secs(300);
 const GET_TIMEOUT: Duration = Duration::from_secs(30);
+/// A larger read has the time limit of an upload.
+const LARGE_GET_BYTES: u64 = 6 << 20;
 
 #[cfg(test)]
 mod tests {

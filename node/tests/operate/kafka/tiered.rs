@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use bytes::Bytes;
 use triune_mq::testing::wire::*;
@@ -12,7 +13,7 @@ use super::client::{Client, batch, produce};
 use super::share::Consumer;
 use super::storage::{read, segment_bytes};
 use super::{command, connect};
-use crate::harness::{Cluster, Server, triune, until};
+use crate::harness::{Cluster, Server, output, triune, until};
 
 const SERVER: Server = Server::Triune { disk: "real" };
 const CREATE: &str = "topic create tiered --set remote.storage.enable=true --set local.retention.bytes=0";
@@ -97,10 +98,174 @@ fn a_restored_cluster_reads_the_old_objects_and_deletes_only_its_own() {
     write(&new, 3..5);
     await_upload(&mut new, 1, 5);
     assert_eq!(read(&mut connect(&new, 0), "tiered", 5), Vec::from_iter((0..5).map(value)));
-    command(&new, "topic delete tiered", "").unwrap();
-    let metrics = || get(&new.endpoints()[0], "/metrics");
-    until("the rows are gone", || metrics().contains("triune_mq_tiered_objects 0\n").then_some(()));
+    delete_topic(&new);
     assert_eq!(objects(&bucket), of_old);
+}
+
+#[test]
+fn records_stay_local_while_the_leader_has_a_bucket_of_its_own() {
+    let mut cluster = Cluster::prepare(SERVER);
+    let bucket = cluster.dir().join("bucket");
+    // The same path leads each member to a folder of its own, as a mount point without its volume does.
+    let mount_points = [0, 1, 2].map(|member| cluster.dir().join(format!("mount-{member}")));
+    fs::create_dir(&bucket).unwrap();
+    cluster.flag("--mq-bucket=/proc/self/cwd/bucket");
+    flags(&bucket).into_iter().skip(1).for_each(|flag| cluster.flag(flag));
+    for (member, dir) in mount_points.iter().enumerate() {
+        fs::create_dir_all(dir.join("bucket")).unwrap();
+        cluster.work_in(member, dir);
+        cluster.launch(member);
+    }
+    connect(&cluster, 0).create("t");
+    command(&cluster, CREATE, "").unwrap();
+    let values = write(&cluster, 0..3);
+    until("the records are uploaded", || (offsets(&cluster)[2] == 2).then_some(()));
+    await_problem(&cluster, "The members do not all see the bucket");
+    assert_eq!(offsets(&cluster), [0, 0, 2]);
+
+    for dir in &mount_points {
+        fs::rename(dir.join("bucket"), dir.join("hidden")).unwrap();
+        std::os::unix::fs::symlink(&bucket, dir.join("bucket")).unwrap();
+    }
+    await_upload(&mut cluster, 3, 3);
+    assert_eq!(read(&mut connect(&cluster, 0), "tiered", 3), values);
+}
+
+#[test]
+fn a_restored_cluster_keeps_the_records_whose_objects_the_old_one_has_deleted() {
+    let (mut old, bucket) = start_alone();
+    let file = old.dir().join("backup");
+    command(&old, "topic create tiered --set remote.storage.enable=true --set segment.bytes=1", "").unwrap();
+    let values = write(&old, 0..3);
+    until("the records are uploaded", || (offsets(&old)[2] == 2).then_some(()));
+    triune(&[&"backup", &file, &"--endpoints", &old.endpoints()[0]]).unwrap();
+    delete_topic(&old);
+    assert!(objects(&bucket).is_empty());
+    old.kill_all();
+
+    let mut new = Cluster::restore(&file, 1, &flags(&bucket));
+    connect(&new, 0).create("t");
+    command(&new, "topic alter tiered --set local.retention.bytes=0", "").unwrap();
+    await_upload(&mut new, 1, 3);
+    assert_eq!(read(&mut connect(&new, 0), "tiered", 3), values);
+}
+
+#[test]
+fn a_copy_of_the_data_directory_deletes_no_object_of_the_original() {
+    let (mut cluster, bucket) = start_with_objects();
+    let before = objects(&bucket);
+    let original = cluster.dir().join("original");
+    cluster.kill(0);
+    fs::rename(cluster.data(0), &original).unwrap();
+    output(Command::new("cp").arg("-a").arg(&original).arg(cluster.data(0))).unwrap();
+    relaunch(&mut cluster);
+    delete_topic(&cluster);
+    assert_eq!(objects(&bucket), before);
+    await_problem(&cluster, "The cluster's disks were copied");
+
+    // The original has kept its claim.
+    cluster.kill(0);
+    fs::remove_dir_all(cluster.data(0)).unwrap();
+    fs::rename(&original, cluster.data(0)).unwrap();
+    relaunch(&mut cluster);
+    delete_topic(&cluster);
+    assert!(objects(&bucket).is_empty());
+}
+
+#[test]
+fn two_snapshots_of_one_disk_delete_no_object_that_both_know() {
+    let (mut cluster, bucket) = start_with_objects();
+    let before = objects(&bucket);
+    let snapshot = cluster.dir().join("snapshot");
+    cluster.kill(0);
+    output(Command::new("cp").arg("-a").arg(cluster.data(0)).arg(&snapshot)).unwrap();
+    relaunch(&mut cluster);
+    write(&cluster, 3..4);
+    until("the record is uploaded", || (offsets(&cluster)[2] == 3).then_some(()));
+
+    // First the snapshot runs, and then the original. Only the files are exchanged, so the directory looks the same.
+    for _ in 0..2 {
+        cluster.kill(0);
+        let aside = cluster.dir().join("aside");
+        for (from, to) in [(&cluster.data(0), &aside), (&snapshot, &cluster.data(0)), (&aside, &snapshot)] {
+            fs::create_dir_all(to).unwrap();
+            for entry in fs::read_dir(from).unwrap().flatten() {
+                fs::rename(entry.path(), to.join(entry.file_name())).unwrap();
+            }
+        }
+        relaunch(&mut cluster);
+        delete_topic(&cluster);
+        assert!(before.iter().all(|object| object.exists()));
+        await_problem(&cluster, "The cluster's disks were copied");
+    }
+}
+
+#[test]
+fn the_status_shows_a_missing_object_that_no_consumer_reads() {
+    let (cluster, bucket) = start_with_objects();
+    fs::remove_file(&objects(&bucket)[0]).unwrap();
+    await_problem(&cluster, "An object in the bucket is missing or damaged");
+}
+
+#[test]
+fn the_status_shows_a_bucket_that_fails_its_probe_before_any_topic_needs_it() {
+    let mut cluster = Cluster::prepare_sized(SERVER, 1);
+    flags(&cluster.dir().join("missing")).into_iter().for_each(|flag| cluster.flag(flag));
+    relaunch(&mut cluster);
+    await_problem(&cluster, "The bucket fails");
+    assert!(cluster.log_text(0).contains("the bucket has failed its probe"));
+}
+
+#[test]
+fn the_status_shows_a_bucket_that_hangs() {
+    let (cluster, bucket) = start_with_objects();
+    let token = files(&bucket).into_iter().find(|file| file.extension() == Some("token".as_ref())).unwrap();
+    // Opening a named pipe blocks, as a request to a file server does that is gone.
+    let pipe = cluster.dir().join("pipe");
+    output(Command::new("mkfifo").arg(&pipe)).unwrap();
+    fs::rename(pipe, token).unwrap();
+    write(&cluster, 3..4);
+    await_problem(&cluster, "request to the bucket hangs");
+}
+
+/// Returns a cluster of one member, and its bucket.
+fn start_alone() -> (Cluster, PathBuf) {
+    let mut cluster = Cluster::prepare_sized(SERVER, 1);
+    let bucket = cluster.dir().join("bucket");
+    fs::create_dir(&bucket).unwrap();
+    flags(&bucket).into_iter().for_each(|flag| cluster.flag(flag));
+    relaunch(&mut cluster);
+    (cluster, bucket)
+}
+
+/// Like [`start_alone`], with three records that are only in the bucket.
+fn start_with_objects() -> (Cluster, PathBuf) {
+    let (cluster, bucket) = start_alone();
+    command(&cluster, CREATE, "").unwrap();
+    write(&cluster, 0..3);
+    until("the records are only in the bucket", || (offsets(&cluster)[1] == 3).then_some(()));
+    (cluster, bucket)
+}
+
+/// Starts the only member, and waits until it serves.
+fn relaunch(cluster: &mut Cluster) {
+    cluster.launch(0);
+    connect(cluster, 0).create("t");
+}
+
+/// Deletes the topic, and waits until the cluster has deleted or forgotten its objects.
+fn delete_topic(cluster: &Cluster) {
+    command(cluster, "topic delete tiered", "").unwrap();
+    let metrics = || get(&cluster.endpoints()[0], "/metrics");
+    until("the rows are gone", || metrics().contains("triune_mq_tiered_objects 0\n").then_some(()));
+}
+
+fn await_problem(cluster: &Cluster, text: &str) {
+    until(text, || {
+        let mut status = Command::new(env!("CARGO_BIN_EXE_triune"));
+        let output = status.args(["status", "--endpoints", &cluster.endpoints()[0]]).output().unwrap();
+        String::from_utf8_lossy(&output.stdout).find(text)
+    });
 }
 
 fn flags(bucket: &Path) -> [&'static str; 3] {
@@ -145,9 +310,14 @@ fn offsets(cluster: &Cluster) -> [i64; 3] {
     })
 }
 
-fn objects(dir: &Path) -> Vec<PathBuf> {
+/// Lists the objects with records. The bucket also has a token for each group, and at times a probe.
+fn objects(bucket: &Path) -> Vec<PathBuf> {
+    files(bucket).into_iter().filter(|file| file.parent().is_some_and(|dir| dir.ends_with("tiered"))).collect()
+}
+
+fn files(dir: &Path) -> Vec<PathBuf> {
     let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    let mut all: Vec<_> = paths.flat_map(|path| if path.is_file() { vec![path] } else { objects(&path) }).collect();
+    let mut all: Vec<_> = paths.flat_map(|path| if path.is_file() { vec![path] } else { files(&path) }).collect();
     all.sort();
     all
 }

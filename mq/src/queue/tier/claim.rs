@@ -1,0 +1,226 @@
+//! The claim: a group's proof that some objects in the bucket are its own, and no other cluster's.
+//!
+//! Any disk may have been copied. The copy has the same cluster ID and the same rows, so neither proves anything. A
+//! *claim* has a random name, with which the keys of its objects begin. A group deletes only the objects of its current
+//! claim, and *abandons* that claim at any sign of a copy. It then still reads these objects, but never deletes them.
+//!
+//! | the copy | is noticed because | and then |
+//! |---|---|---|
+//! | a restored backup | the cluster ID is new | the copy abandons the claim |
+//! | files in new directories | the claim records the members' directories | the copy abandons the claim |
+//! | a snapshot of whole disks | the bucket has a token that only the other log knows | both abandon it |
+//!
+//! A *token* is a random number. Before the leader uploads or retires objects, it logs a new token, and puts it into
+//! the object `<name>.token`. Whichever cluster finds a token there that is not in its log puts `<name>.shared`, which
+//! stops the other one too. Neither can know that it is the original. An object is deleted only a delay after it was
+//! retired, so the other cluster has that long to notice. All puts are plain, because servers disagree on conditional
+//! ones.
+//!
+//! The token also ties the group to its bucket: a member that does not find it sees another bucket.
+
+use std::collections::BTreeMap;
+
+use prost::Message;
+
+/// A group's right to delete the objects whose keys begin with its name.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Claim {
+    /// `<cluster ID>/<group>/<random number>`, or empty if the group has no claim.
+    #[prost(string, tag = "1")]
+    name: String,
+    /// The tokens that the bucket may have, with the newest last.
+    #[prost(string, repeated, tag = "2")]
+    tokens: Vec<String>,
+    /// The [`Registration::directory`] of each disk ID.
+    #[prost(btree_map = "fixed64, fixed64", tag = "3")]
+    directories: BTreeMap<u64, u64>,
+    /// A member that has come back in another directory. It was either moved, or copied with all others.
+    #[prost(message, optional, tag = "4")]
+    doubted: Option<Registration>,
+}
+
+/// Where one member runs.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Registration {
+    /// `<cluster ID>/<group>/`.
+    #[prost(string, tag = "1")]
+    pub prefix: String,
+    /// The member's disk ID.
+    #[prost(fixed64, tag = "2")]
+    pub disk: u64,
+    /// A number for the member's data directory that a copy of its files does not have.
+    #[prost(fixed64, tag = "3")]
+    pub directory: u64,
+    /// Whether no other member has a replica of the group.
+    #[prost(bool, tag = "4")]
+    pub is_alone: bool,
+}
+
+/// A request for a new token.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Renewal {
+    /// The name of the claim.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// The token that the bucket has now. It stays known, however many puts of newer ones fail.
+    #[prost(string, optional, tag = "2")]
+    pub found: Option<String>,
+}
+
+impl Claim {
+    /// The length of a token in bytes.
+    pub const TOKEN_BYTES: u64 = 16;
+
+    /// Returns the start of the keys of the claim's objects, without the slash that follows it.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns the key of the object that has the token.
+    pub fn token_key(&self) -> String {
+        format!("{}.token", self.name)
+    }
+
+    /// Returns the key of the object that exists if two clusters have this claim.
+    pub fn shared_key(&self) -> String {
+        format!("{}.shared", self.name)
+    }
+
+    /// Whether the object was uploaded under this claim.
+    pub fn owns(&self, key: &str) -> bool {
+        !self.name.is_empty() && key.strip_prefix(&self.name).is_some_and(|rest| rest.starts_with('/'))
+    }
+
+    /// Whether this group has issued the token.
+    pub fn has_issued(&self, token: &str) -> bool {
+        self.tokens.iter().any(|it| it == token)
+    }
+
+    /// Whether the group has issued no token after this one.
+    pub fn is_newest(&self, token: &str) -> bool {
+        self.tokens.last().is_some_and(|it| it == token)
+    }
+
+    /// Whether the member may act on the claim, because it runs in the cluster and the directory that the claim knows.
+    pub fn admits(&self, member: &Registration) -> bool {
+        self.name.starts_with(&member.prefix) && self.directories.get(&member.disk) == Some(&member.directory)
+    }
+
+    /// Whether the member should log its registration, for its own sake or to vouch for another.
+    pub fn awaits(&self, member: &Registration) -> bool {
+        !self.admits(member) || self.doubted.is_some()
+    }
+
+    /// Records where a member runs. Returns the name of the old claim if the member shows that the cluster is a copy.
+    pub(super) fn register(&mut self, member: &Registration, random: u64) -> Option<String> {
+        if !self.name.starts_with(&member.prefix) {
+            *self = Self::founded_by(member, random);
+            return None;
+        }
+        if self.admits(member) {
+            // One member is still in its place, so this is the original cluster, and the doubted member has moved.
+            if let Some(moved) = self.doubted.take() {
+                self.directories.insert(moved.disk, moved.directory);
+            }
+            return None;
+        }
+        // A disk that is not recorded could vouch for a copy, so it counts as copied too while there is a doubt.
+        if self.doubted.is_none() && !self.directories.contains_key(&member.disk) {
+            self.directories.insert(member.disk, member.directory);
+            return None;
+        }
+        let is_second = self.doubted.as_ref().is_some_and(|first| first.disk != member.disk);
+        if is_second || member.is_alone {
+            return Some(std::mem::replace(self, Self::founded_by(member, random)).name);
+        }
+        self.doubted = Some(member.clone());
+        None
+    }
+
+    /// Issues a token. Returns `None` if the request is for an earlier claim.
+    pub(super) fn renew(&mut self, renewal: &Renewal, random: u64) -> Option<String> {
+        if renewal.name != self.name {
+            return None;
+        }
+        // Old tokens stay for a while, because the put of a former leader may arrive late.
+        if self.tokens.len() >= TOKENS_MAX {
+            let is_oldest_found = self.tokens.first() == renewal.found.as_ref();
+            self.tokens.remove(usize::from(is_oldest_found));
+        }
+        let token = format!("{random:016x}");
+        self.tokens.push(token.clone());
+        Some(token)
+    }
+
+    /// Gives up the claim if it has this name. The next registration founds a new one.
+    pub(super) fn abandon(&mut self, name: &str) {
+        if name == self.name {
+            *self = Self::default();
+        }
+    }
+
+    fn founded_by(member: &Registration, random: u64) -> Self {
+        let name = format!("{}{random:016x}", member.prefix);
+        Self { name, directories: [(member.disk, member.directory)].into(), ..Self::default() }
+    }
+}
+
+const TOKENS_MAX: usize = 32;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn member(disk: u64, directory: u64) -> Registration {
+        Registration { prefix: "c/0/".into(), disk, directory, is_alone: false }
+    }
+
+    /// Returns a claim of three members, and the key of one of its objects.
+    fn claim_of_three() -> (Claim, String) {
+        let mut claim = Claim::default();
+        for disk in 1..=3 {
+            assert_eq!(claim.register(&member(disk, 0), disk), None);
+        }
+        let key = format!("{}/t/1", claim.name());
+        (claim, key)
+    }
+
+    #[test]
+    fn a_moved_member_is_admitted_when_another_vouches_for_it() {
+        let (mut claim, key) = claim_of_three();
+        for disk in 1..=2 {
+            claim.register(&member(disk, 7), 4);
+            claim.register(&member(disk, 7), 5);
+            assert!(!claim.admits(&member(disk, 7)) && claim.awaits(&member(3, 0)));
+            claim.register(&member(3, 0), 6);
+            assert!(!claim.awaits(&member(disk, 7)) && claim.owns(&key));
+        }
+    }
+
+    #[test]
+    fn a_copy_of_the_directories_and_a_restored_cluster_own_no_old_object() {
+        let alone = Registration { is_alone: true, ..member(1, 7) };
+        let restored = Registration { prefix: "d/0/".into(), ..member(4, 0) };
+        let with_new_member = vec![member(1, 7), member(4, 0)];
+        for members in [vec![member(1, 7), member(2, 7)], with_new_member, vec![alone], vec![restored]] {
+            let (mut claim, key) = claim_of_three();
+            for member in &members {
+                claim.register(member, 9);
+            }
+            assert!(!claim.owns(&key) && claim.admits(members.last().unwrap()), "{members:?}");
+        }
+    }
+
+    #[test]
+    fn the_token_in_the_bucket_stays_known_while_puts_fail() {
+        let (mut claim, _) = claim_of_three();
+        let name = claim.name().to_owned();
+        let found = claim.renew(&Renewal { name: name.clone(), found: None }, 0);
+        let renewal = Renewal { name, found };
+        for random in 1..100 {
+            claim.renew(&renewal, random);
+        }
+        assert!(claim.has_issued(&renewal.found.unwrap()));
+        assert_eq!(claim.tokens.len(), TOKENS_MAX);
+    }
+}

@@ -1,0 +1,261 @@
+//! A member's visit of a group, in which it checks the bucket. It runs on followers too, because only another member
+//! can tell whether an upload has reached the bucket that all of them share.
+//!
+//! ```text
+//! register    log Register, if the claim does not know this member's directory or doubts another's
+//! inherit     log Withdraw for the objects of earlier claims whose local copies are due to go
+//! look        get the claim's token, to learn whether this member sees the group's bucket
+//! read back   for each range that is due:  get it ─▶ verify it ─▶ log Release
+//! audit       for each of a few objects:  get its last byte
+//! ```
+//!
+//! 1. `Release` directly follows the read that it rests on, and that read passes no cache.
+//! 2. A lost object is withdrawn only by a member that finds the newest token. If the members see different buckets,
+//!    the same records would otherwise be uploaded again and again.
+//! 3. The audit stays at a lost object, so every visit reports it until it is back or no longer in use.
+
+use bytes::Bytes;
+use triune_member::api::Call;
+
+use super::{Visitor, bytes_in, get_token, report, result_in, token_in, write};
+use crate::store::{MqStore, Query, QueueReply};
+use crate::tasks::task::{Finding, Next, Now, Outcome, Output, Task, TaskError};
+use crate::tier::{CheckQuery, Checks, Keys, Op, ReadBack, Verified};
+
+/// One round of checks in one group.
+#[derive(Debug)]
+pub struct CheckVisit {
+    visitor: Visitor,
+    /// The lowest key that is yet to be audited, or `None` if this visit has no audit.
+    audit_from: Option<String>,
+    /// What is left to check, with the next item of each list last.
+    read_backs: Vec<ReadBack>,
+    audits: Vec<(String, u64)>,
+    /// Whether this member's bucket has the token that the leader has put last.
+    sees_newest_token: bool,
+    /// Whether the visit has released local copies, so that the next ones may be due.
+    has_backlog: bool,
+    state: State,
+}
+
+/// What the visit waits for.
+#[derive(Debug)]
+enum State {
+    Start,
+    FindingChecks {
+        has_registered: bool,
+    },
+    Registering,
+    /// The answer to `Withdraw` for the objects of earlier claims.
+    Inheriting(Box<Checks>),
+    GettingToken(Box<Checks>),
+    Downloading(ReadBack),
+    /// [`Task::read`], which verifies the bytes.
+    Verifying(ReadBack, Bytes, Option<Verified>),
+    Releasing,
+    /// The last byte of the object with this key.
+    Auditing(String),
+    /// The shell, which reports the object with this key as lost.
+    ReportingLoss(String),
+    /// The last action. The visit then ends.
+    Ending,
+    Ended,
+}
+
+impl CheckVisit {
+    /// Creates a visit that audits some objects from the key `audit_from` on, or none.
+    pub const fn new(visitor: Visitor, audit_from: Option<String>) -> Self {
+        Self {
+            visitor,
+            audit_from,
+            read_backs: Vec::new(),
+            audits: Vec::new(),
+            sees_newest_token: false,
+            has_backlog: false,
+            state: State::Start,
+        }
+    }
+
+    /// Returns the key from which the next audit should go on, if this visit has one.
+    pub fn audit_from(&self) -> Option<&str> {
+        self.audit_from.as_deref()
+    }
+
+    /// Returns the next action. An error ends the visit.
+    fn advance(&mut self, now: Now, outcome: Outcome) -> Result<Next, TaskError> {
+        Ok(match std::mem::replace(&mut self.state, State::Ended) {
+            State::Start => self.find_checks(now, State::FindingChecks { has_registered: false })?,
+            State::FindingChecks { has_registered } => match outcome? {
+                Output::Reply(QueueReply::TierChecks(Some(checks))) => self.begin(checks, has_registered),
+                Output::Reply(QueueReply::TierChecks(None)) => self.done(),
+                _ => return Err(TaskError::UnexpectedReply),
+            },
+            State::Registering => match result_in(outcome)? {
+                Some(claim) => self.end_with(Next::Report(Finding::Copied { claim })),
+                None => self.find_checks(now, State::FindingChecks { has_registered: true })?,
+            },
+            State::Inheriting(checks) => {
+                result_in(outcome)?;
+                self.look(checks)
+            }
+            State::GettingToken(checks) => self.judge_token(*checks, token_in(outcome)?),
+            State::Downloading(read_back) => match bytes_in(outcome)? {
+                Some(bytes) => {
+                    self.state = State::Verifying(read_back, bytes, None);
+                    Next::Read
+                }
+                None => self.report_loss(read_back.key),
+            },
+            State::Verifying(read_back, _, verified) => {
+                outcome?;
+                match verified {
+                    Some(verified) => {
+                        self.state = State::Releasing;
+                        self.log(Op::Release(verified))
+                    }
+                    None => self.report_loss(read_back.key),
+                }
+            }
+            State::Releasing => {
+                if result_in(outcome)?.is_some() {
+                    self.has_backlog = true;
+                } else {
+                    // Another member has been faster. It gets the rest too, so that each byte is downloaded once.
+                    self.read_backs.clear();
+                    self.has_backlog = false;
+                }
+                self.next_check()
+            }
+            State::Auditing(key) => self.audited(key, bytes_in(outcome)?),
+            State::ReportingLoss(key) if self.sees_newest_token => {
+                self.state = State::Ending;
+                self.log(Op::Withdraw(Keys(vec![key])))
+            }
+            State::ReportingLoss(_) => self.done(),
+            State::Ending => {
+                outcome?;
+                self.done()
+            }
+            State::Ended => panic!("the visit has ended"),
+        })
+    }
+
+    /// Asks the queue for this member's checks, and waits for them in the state `waiting`.
+    fn find_checks(&mut self, now: Now, waiting: State) -> Result<Next, TaskError> {
+        let Visitor { group, ordinal, is_alone, .. } = self.visitor;
+        let query = CheckQuery {
+            now_ms: now.known_time()?.log_ms,
+            reader: (!is_alone).then_some(ordinal),
+            audit_from: self.audit_from.clone(),
+        };
+        self.state = waiting;
+        let linearizable = false;
+        Ok(Next::Call(Call::read::<MqStore>(Query::TierChecks(query), linearizable).in_group(group)))
+    }
+
+    fn begin(&mut self, mut checks: Box<Checks>, has_registered: bool) -> Next {
+        let registration = self.visitor.registration();
+        if !has_registered && checks.claim.awaits(&registration) {
+            self.state = State::Registering;
+            return self.log(Op::Register(registration));
+        }
+        // The member's directory has changed, and no other member has vouched for it yet.
+        if !checks.claim.admits(&registration) {
+            return self.done();
+        }
+        if checks.inherited.0.is_empty() {
+            return self.look(checks);
+        }
+        let inherited = std::mem::take(&mut checks.inherited);
+        self.state = State::Inheriting(checks);
+        self.log(Op::Withdraw(inherited))
+    }
+
+    /// Gets the token, if there is anything to check.
+    fn look(&mut self, checks: Box<Checks>) -> Next {
+        if checks.audits.is_empty() {
+            // The audit has passed the last key, and begins again.
+            if let Some(from) = &mut self.audit_from {
+                from.clear();
+            }
+            if checks.read_backs.is_empty() {
+                return self.done();
+            }
+        }
+        let next = get_token(&checks.claim);
+        self.state = State::GettingToken(checks);
+        next
+    }
+
+    fn judge_token(&mut self, checks: Checks, token: Option<String>) -> Next {
+        let Checks { claim, expects_token, read_backs, audits, .. } = checks;
+        match token {
+            None if expects_token => {
+                return self.end_with(Next::Report(Finding::WrongBucket { key: claim.token_key() }));
+            }
+            // This replica lags, or the leader is about to find that the cluster was copied.
+            Some(token) if !claim.has_issued(&token) => return self.done(),
+            _ => self.sees_newest_token = token.is_some_and(|token| claim.is_newest(&token)),
+        }
+        self.read_backs = read_backs.into_iter().rev().collect();
+        self.audits = audits.into_iter().rev().collect();
+        self.next_check()
+    }
+
+    fn next_check(&mut self) -> Next {
+        if let Some(read_back) = self.read_backs.pop() {
+            let next = Next::Get { key: read_back.key.clone(), bytes: read_back.bytes.clone() };
+            self.state = State::Downloading(read_back);
+            next
+        } else if let Some((key, len)) = self.audits.pop() {
+            self.state = State::Auditing(key.clone());
+            Next::Get { key, bytes: len.saturating_sub(1)..len }
+        } else {
+            self.done()
+        }
+    }
+
+    fn audited(&mut self, key: String, last_byte: Option<Bytes>) -> Next {
+        if last_byte.is_none() {
+            self.audit_from = Some(key.clone());
+            return self.report_loss(key);
+        }
+        // This is the lowest key after it.
+        self.audit_from = Some(key + "\0");
+        self.next_check()
+    }
+
+    fn report_loss(&mut self, key: String) -> Next {
+        self.state = State::ReportingLoss(key.clone());
+        Next::Report(Finding::Lost { key })
+    }
+
+    fn end_with(&mut self, last: Next) -> Next {
+        self.state = State::Ending;
+        last
+    }
+
+    fn log(&self, op: Op) -> Next {
+        Next::Call(write(op).in_group(self.visitor.group))
+    }
+
+    const fn done(&self) -> Next {
+        Next::Done { has_backlog: self.has_backlog }
+    }
+}
+
+impl Task for CheckVisit {
+    fn step(&mut self, now: Now, outcome: Outcome) -> Next {
+        self.advance(now, outcome).unwrap_or_else(|error| {
+            report(&error, "cannot check the bucket");
+            self.state = State::Ended;
+            Next::Done { has_backlog: false }
+        })
+    }
+
+    fn read(&mut self) {
+        if let State::Verifying(read_back, bytes, verified) = &mut self.state {
+            *verified = read_back.verify(bytes);
+        }
+    }
+}

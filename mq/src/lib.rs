@@ -73,6 +73,7 @@ pub use queue::placement::Placement;
 pub use queue::plan::Plan;
 pub(crate) use queue::polls::Polls;
 pub use queue::quotas::{Entity, QuotaChange, QuotaKey, Quotas};
+pub use queue::replication::{Assignment, Replication};
 pub use queue::request_stamp::RequestStamp;
 pub use queue::share;
 pub use queue::tier;

@@ -8,7 +8,6 @@
 //! `configs.rs` calls this file for a resource of Kafka's type `BROKER`. The resource's name is a broker's id, or is
 //! empty for all brokers. A *tiered* topic moves its old records to a *bucket* of an object store.
 
-use triune_member::placement::FIRST_DATA_GROUP;
 use triune_storage::layout;
 
 use super::configs::{Described, Omitted, Source, Type, check_request, describe_setting, described, edit};
@@ -165,8 +164,7 @@ impl KafkaApi {
             Some(value.to_string())
         }
         let own = &self.settings;
-        // A *data group* is a replicated log of records that only some members have.
-        let copies = self.replication_factor(FIRST_DATA_GROUP);
+        let factor = self.capacity().default_factor();
         let fixed = "it is fixed";
         let retention_hours = own.retention_ms.map_or(-1, |ms| ms.saturating_add(3_599_999) / 3_600_000);
         let delay_ms = own.initial_rebalance_delay_ms;
@@ -177,7 +175,7 @@ impl KafkaApi {
             ("advertised.listeners", List, text(format!("CLIENT://{}", self.advertise)), "use --kafka-advertise"),
             ("auto.create.topics.enable", Boolean, text(own.auto_create_topics), "use --mq-auto-create-topics"),
             ("broker.rack", Type::String, own.rack.clone(), "use --mq-rack"),
-            ("default.replication.factor", Int, text(copies), "the cluster places the records itself"),
+            ("default.replication.factor", Int, text(factor), "the cluster places the records itself"),
             ("delete.topic.enable", Boolean, text(true), fixed),
             ("group.initial.rebalance.delay.ms", Int, text(delay_ms), "use --mq-initial-rebalance-delay-ms"),
             ("log.dirs", List, text(layout::MQ), "use --data-dir"),

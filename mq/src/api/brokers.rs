@@ -17,13 +17,13 @@ use tokio::time::{Instant, timeout};
 use triune_listener::HostPort;
 use triune_member::Topology;
 use triune_member::api::{Call, Reply};
-use triune_member::placement::{DATA_VOTERS, is_data_group};
+use triune_member::placement::DATA_VOTERS;
 use triune_member::system::{self, MemberRecord};
 use triune_transport::{GroupId, NodeId};
 
 use super::errors::Rejection;
 use super::frames::Closed;
-use super::replicas::Replicas;
+use super::listing::Holders;
 use super::rights::{Need, Rights};
 use super::{KafkaApi, LEADER_WAIT_MAX};
 use crate::store::{MqStore, Query};
@@ -43,25 +43,27 @@ pub(super) struct Brokers {
     pub(super) preferred: MetadataResponseBroker,
     /// The broker to name for each global group.
     leaders: Vec<MetadataResponseBroker>,
-    data_groups: BTreeMap<GroupId, Replicas>,
+    /// The broker to name for each data group, or `None` if none of its voters runs.
+    data_leaders: BTreeMap<GroupId, Option<i32>>,
     own_id: i32,
 }
 
 impl Brokers {
-    pub(super) fn replicas_of(&self, group: GroupId) -> Replicas {
-        if is_data_group(group) {
-            return self.data_groups.get(&group).cloned().unwrap_or_default();
-        }
-        let running = self.all.iter().map(|broker| broker.node_id).collect();
-        Replicas { leader: Some(self.leader_of(group).node_id), running, offline: Vec::new() }
-    }
-
     fn leader_of(&self, group: GroupId) -> &MetadataResponseBroker {
         self.leaders.get(group.0 as usize).unwrap_or(&self.preferred)
     }
 }
 
 impl KafkaApi {
+    /// Returns the members that have each group, with the leaders that `brokers` names.
+    pub(super) fn all_holders(&self, brokers: &Brokers) -> BTreeMap<GroupId, Holders> {
+        let global = self.global_groups().map(|group| (group, Some(brokers.leader_of(group).node_id)));
+        let leaders = global.chain(brokers.data_leaders.clone());
+        let topology = self.bridge.topology();
+        let topology = topology.borrow();
+        leaders.map(|(group, leader)| (group, self.holders(&topology, group, leader))).collect()
+    }
+
     /// Waits until the member runs and knows the users, the queue's groups and itself. The port opens before that.
     pub(super) async fn wait_for_cluster(&self) -> Result<(), Closed> {
         let has_joined = |topology: &Topology| topology.members.iter().any(|member| member.node() == topology.node);
@@ -101,9 +103,9 @@ impl KafkaApi {
         let leaders: Vec<_> = leaders.map(|leader| leader.and_then(find).unwrap_or(substitute).1.clone()).collect();
 
         let listed = all.iter().map(|(node, broker)| (*node, broker.node_id)).collect();
-        let data_groups = topology.placement.data_rows().map(|it| (it.0, self.replicas_of(&topology, it, &listed)));
+        let data_leaders = topology.placement.data_rows().map(|it| (it.0, self.data_leader(&topology, it, &listed)));
         Some(Brokers {
-            data_groups: data_groups.collect(),
+            data_leaders: data_leaders.collect(),
             cluster_id: cluster_id(&topology),
             preferred: leaders.first()?.clone(),
             leaders,
@@ -158,18 +160,6 @@ impl KafkaApi {
         topology.leader_of(group).filter(|leader| self.reaches(&topology, *leader))
     }
 
-    /// Returns the id of a living voter of `group` in `rack`.
-    pub(super) fn voter_in_rack(&self, group: GroupId, rack: &str) -> Option<i32> {
-        let topology = self.bridge.topology();
-        let topology = topology.borrow();
-        let row = topology.placement.rows.get(&group);
-        // The placement table has a row with the voters of each group. Without a row, all members but learners vote.
-        let votes = |it: &MemberRecord| row.map_or(!it.learner, |row| row.voters().any(|voter| voter == it.node()));
-        let living = topology.members.iter().filter(|member| votes(member) && self.reaches(&topology, member.node()));
-        let mut brokers = living.filter_map(|member| self.broker(&topology, member));
-        brokers.find(|(_, broker)| broker.rack.as_deref() == Some(rack)).map(|(_, broker)| broker.node_id)
-    }
-
     /// The number of members that have synced each acknowledged record of a new topic.
     pub(super) fn majority(&self) -> usize {
         let topology = self.bridge.topology();
@@ -178,15 +168,6 @@ impl KafkaApi {
         // The placement table is used once data groups exist. New topics then go to those.
         let replicas = if topology.placement.has_data_groups() { voters.min(DATA_VOTERS) } else { voters };
         replicas / 2 + 1
-    }
-
-    /// The number of members that store the group's records.
-    pub(super) fn replication_factor(&self, group: GroupId) -> i16 {
-        let topology = self.bridge.topology();
-        let topology = topology.borrow();
-        let row = topology.placement.rows.get(&group).filter(|_| is_data_group(group));
-        // Every member stores a global group. A data group counts the members that it has after any move in progress.
-        row.map_or(topology.members.len(), |row| row.target().count()) as i16
     }
 
     /// Tells a client whether its address still leads to the broker that it expects.
@@ -281,7 +262,7 @@ impl KafkaApi {
     }
 
     /// Describes a member as a broker. Returns `None` if it has no Kafka port.
-    fn broker(&self, topology: &Topology, member: &MemberRecord) -> Option<(NodeId, MetadataResponseBroker)> {
+    pub(super) fn broker(&self, topology: &Topology, member: &MemberRecord) -> Option<(NodeId, MetadataResponseBroker)> {
         // Just after a start, the table does not have this member's address yet.
         let is_own = member.node() == topology.node;
         let addr: HostPort =

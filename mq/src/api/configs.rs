@@ -167,7 +167,7 @@ impl KafkaApi {
         if all.iter().any(SettingEdit::enables_tiering) {
             self.require_bucket()?;
         }
-        Ok(TopicChange { name: resource.resource_name.clone(), partitions: None, edits: all })
+        Ok(TopicChange { name: resource.resource_name.clone(), edits: all, ..TopicChange::default() })
     }
 
     /// Fails if this member has no *bucket*, the object store for tiered topics. That is a local setting, so the queue

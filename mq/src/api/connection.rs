@@ -461,6 +461,9 @@ async fn dispatch<'a>(
         Request::ListConfigResources(request) => {
             out.response(header, &kafka.list_config_resources(rights, request, version).await?)
         }
+        Request::AlterPartitionReassignments(request) => {
+            out.response(header, &kafka.reassign_partitions(rights, request).await)
+        }
         Request::ListPartitionReassignments(_) => out.response(header, &kafka.list_reassignments(rights)),
         Request::DescribeQuorum(request) => out.response(header, &kafka.describe_quorum(rights, request).await),
         Request::DescribeAcls(filter) => out.response(header, &kafka.describe_acls(rights, filter).await),

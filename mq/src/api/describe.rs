@@ -1,17 +1,17 @@
 //! The requests with which administrative tools look at brokers, partitions and disks.
 //!
 //! A partition stays in its *group*, that is its replicated log, and the groups elect their own leaders. So no
-//! partition is ever reassigned.
+//! election is ever needed, and no reassignment is ever in progress.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use triune_member::api::{Call, Refusal};
+use tokio::time::Instant;
+use triune_member::api::{Call, FIRST_GROUP, Refusal};
 use triune_storage::layout;
 use triune_transport::GroupId;
 
 use super::frames::Closed;
 use super::rights::{Need, Rights};
-use super::topics::describe;
 use super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
 use crate::TopicDescription;
 use crate::store::{MqStore, Query, QueueReply};
@@ -69,6 +69,7 @@ impl KafkaApi {
         request: DescribeTopicPartitionsRequest,
     ) -> Result<DescribeTopicPartitionsResponse, Closed> {
         let brokers = self.brokers().await.ok_or(Closed::NoCluster)?;
+        let describer = self.describer(&brokers);
         let cursor = request.cursor.unwrap_or_default();
         let mut names: BTreeSet<_> = request.topics.into_iter().map(|topic| topic.name).collect();
         if names.is_empty() {
@@ -94,7 +95,7 @@ impl KafkaApi {
                     let first =
                         if name == cursor.topic_name { cursor.partition_index.clamp(0, topic.partitions) } else { 0 };
                     let end = topic.partitions.min(first + left);
-                    let mut all = describe(&topic, &brokers);
+                    let mut all = describer.describe(&topic);
                     described.topic_id = all.topic_id;
                     described.partitions.extend(all.partitions.drain(first as usize..end as usize).map(to_described));
                     left -= end - first;
@@ -210,7 +211,7 @@ impl KafkaApi {
         }
     }
 
-    /// Describes the log of group 0, which has the topics. Only the leader knows how far the other members are.
+    /// Describes the log of group 0, which has the topics. The offset of a replica is what it has last reported.
     pub(super) async fn describe_quorum(
         &self,
         rights: &Rights,
@@ -227,18 +228,32 @@ impl KafkaApi {
         };
 
         let topology = self.bridge.topology().borrow().clone();
-        let high_watermark = status.commit.cast_signed();
+        let reported = |node| self.replica_progress.replica(node, FIRST_GROUP);
+        // This member may be behind the others.
+        let applied = topology.members.iter().filter_map(|member| Some(reported(member.node())?.applied));
+        let high_watermark = applied.fold(status.commit, u64::max).cast_signed();
+        let now_ms = self.bridge.clock.now().day_ms().cast_signed();
+        let to_ms = |at: Instant| now_ms - at.elapsed().as_millis() as i64;
         let leader_epoch = header.raft_term.try_into().unwrap_or(i32::MAX);
         let mut quorum = QuorumPartition { leader_epoch, high_watermark, ..Default::default() };
         for member in &topology.members {
             let replica_id = member.ordinal.cast_signed();
             let leads = topology.leader == Some(member.node());
-            let log_end_offset = if leads || member.node() == topology.node { high_watermark } else { -1 };
+            let mut state = ReplicaState { replica_id, ..Default::default() };
+            if let Some(replica) = reported(member.node()) {
+                state.log_end_offset = replica.applied.cast_signed();
+                state.last_fetch_timestamp = to_ms(replica.heard_at);
+                state.last_caught_up_timestamp = replica.caught_up_at.map_or(-1, to_ms);
+            }
+            // The leader has every committed entry, and tools measure the lag of the others against it.
             if leads {
                 quorum.leader_id = replica_id;
+                state.log_end_offset = high_watermark;
+                state.last_fetch_timestamp = now_ms;
+                state.last_caught_up_timestamp = now_ms;
             }
             let list = if member.learner { &mut quorum.observers } else { &mut quorum.current_voters };
-            list.push(ReplicaState { replica_id, log_end_offset, ..Default::default() });
+            list.push(state);
         }
         let topics = vec![QuorumTopic { topic_name: METADATA_TOPIC.into(), partitions: vec![quorum] }];
         DescribeQuorumResponse { error_code: ErrorCode::NONE, topics }

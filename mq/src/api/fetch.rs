@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep_until};
 use triune_member::api::{Call, FIRST_GROUP, Refusal};
 use triune_transport::{GroupId, Nanos};
 
-use super::errors::{Kind, Rejection, Results, all_refused, each, lookup_name, merge};
+use super::errors::{Kind, Rejection, Results, all_refused, each, lookup_name, merge, topics_of};
 use super::rights::{Need, Rights};
 use super::routing::{Part, in_request_order};
 use super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
@@ -197,15 +197,38 @@ impl KafkaApi {
         found
     }
 
-    /// Returns a voter in the consumer's rack for each partition, or nothing if this member is in it (KIP-392).
+    /// Returns a replica in the consumer's rack for each partition, or nothing if this member is in it (KIP-392).
     async fn nearer_brokers(&self, request: &FetchRequest) -> Vec<Option<i32>> {
         let rack = request.rack_id.as_str();
         if rack.is_empty() || self.settings.rack.as_deref() == Some(rack) {
             return Vec::new();
         }
-        let find = |group, items: Vec<_>| std::future::ready(vec![Ok(self.voter_in_rack(group, rack)); items.len()]);
-        let found = Box::pin(self.scatter(to_fetch(request).partitions, |it| (&it.topic, it.partition), find)).await;
-        found.into_iter().map(Result::unwrap_or_default).collect()
+        let names = request.topics.iter().map(|topic| lookup_name(&topic.topic).to_owned()).collect();
+        let found = topics_of(self.read_local(Query::Topics(Some(names))).await, request.topics.len(), Kind::Read);
+        let capacity = self.capacity();
+        let topology = self.bridge.topology();
+        let topology = topology.borrow();
+        let holders_of = |group| {
+            let leader = topology.members.iter().find(|member| Some(member.node()) == topology.leader_of(group));
+            let leader = leader.filter(|member| self.reaches(&topology, member.node()));
+            self.holders(&topology, group, leader.map(|member| member.ordinal.cast_signed()))
+        };
+
+        let mut by_group = BTreeMap::new();
+        let mut nearer = Vec::new();
+        for (wanted, topic) in request.topics.iter().zip(found) {
+            let Ok(topic) = topic else {
+                nearer.extend(wanted.partitions.iter().map(|_| None));
+                continue;
+            };
+            let assigned = topic.replication.assigned();
+            for partition in wanted.partitions.iter().map(|it| it.partition) {
+                let group = GroupId(topic.placement.group_of(partition));
+                let holders = by_group.entry(group).or_insert_with(|| holders_of(group));
+                nearer.push(holders.in_rack(&holders.list(capacity.factor_of(&topic), assigned.get(&partition)), rack));
+            }
+        }
+        nearer
     }
 
     /// Reads the partitions from the local replicas, and waits for records if the request asks for that.

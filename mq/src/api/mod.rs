@@ -22,6 +22,7 @@
 
 mod acls;
 mod admission;
+mod assignments;
 mod branches;
 mod broker_configs;
 mod brokers;
@@ -33,12 +34,14 @@ mod errors;
 mod fetch;
 mod frames;
 mod inspector;
+mod listing;
 mod metrics;
 mod monitor;
 mod order;
 mod partitions;
 mod patterns;
 mod produce;
+mod progress;
 mod queue_metrics;
 mod quotas;
 mod replicas;
@@ -78,6 +81,7 @@ use self::connection::Connection;
 pub use self::inspector::{InspectError, Inspector};
 use self::metrics::KafkaMetrics;
 use self::monitor::Monitor;
+use self::progress::Progress;
 use self::queue_metrics::QueueMetrics;
 use self::request_stamp::SharedProgress;
 use self::throttle::Throttle;
@@ -105,6 +109,8 @@ pub async fn serve(
 pub fn add_store(host: &mut Host, listeners: &Listeners, settings: &Settings) -> Handle<MqStore> {
     let (queue, tasks) = tasks::add_store(host, settings);
     listeners.collectors().add(Arc::new(QueueMetrics { monitor: Monitor::add(host, queue_metrics::SERVICE), tasks }));
+    // A member without a Kafka port has replicas too.
+    host.spawn(progress::announce(Arc::clone(host.bridge()), brokers::ADDRESS));
     queue
 }
 
@@ -132,6 +138,7 @@ fn accept(host: &mut Host, listeners: &Listeners, acceptor: Acceptor, kafka: Kaf
     let kafka = Arc::new(KafkaApi { disk: Some(Arc::downgrade(host.disk())), ..kafka });
     let closing = host.closing();
     host.client_addrs.set(brokers::ADDRESS, kafka.advertise.to_string());
+    host.route(progress::SERVICE, kafka.replica_progress.clone());
     listeners.collectors().add(kafka.metrics.clone());
     host.serve(async move {
         let server = Arc::clone(&kafka);
@@ -151,6 +158,8 @@ struct KafkaApi {
     /// How far the member has come in each group. Writes carry that in a *stamp*, so that the queue can refuse one that
     /// its client's later requests have overtaken.
     progress: Arc<SharedProgress>,
+    /// How far the replicas of all members have come, which decides whether they are in sync.
+    replica_progress: Arc<Progress>,
     advertise: HostPort,
     settings: Settings,
     topic_settings: Arc<TopicSettings>,
@@ -188,6 +197,7 @@ impl KafkaApi {
         Self {
             logins,
             progress,
+            replica_progress: Arc::default(),
             advertise,
             settings,
             topic_settings,
@@ -221,12 +231,13 @@ impl KafkaApi {
         tracing::debug!(%reason, "Kafka connection closed");
     }
 
-    /// Follows the leaders and the quotas. Run it as long as connections are served.
+    /// Follows the leaders, the replicas and the quotas. Run it as long as connections are served.
     async fn watch(self: &Arc<Self>) {
         self.report_limits();
         tokio::select! {
             () = self.watch_leader() => {}
             () = self.watch_data_groups() => {}
+            () = self.replica_progress.follow_own(&self.bridge) => {}
             () = self.watch_quotas() => {}
         }
     }

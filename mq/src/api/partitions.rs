@@ -22,15 +22,23 @@ use crate::wire::{
 use crate::{DeleteRecords, TopicChange, TopicDescription};
 
 impl KafkaApi {
-    /// Serves CreatePartitions. The cluster places the partitions itself, so assignments are ignored.
     pub(super) async fn create_partitions(
         &self,
         rights: &Rights,
         request: CreatePartitionsRequest,
     ) -> CreatePartitionsResponse {
-        let changes = request.topics.iter().map(|topic| {
+        let names: Vec<_> = request.topics.iter().map(|topic| lookup_name(&topic.name).to_owned()).collect();
+        let found = topics_of(self.read(Query::Topics(Some(names))).await, request.topics.len(), Kind::Admin);
+        let capacity = self.capacity();
+        let changes = request.topics.iter().zip(found).map(|(topic, found)| {
             rights.topic(Need::Alter, &topic.name)?;
-            Ok(TopicChange { name: lookup_name(&topic.name).into(), partitions: Some(topic.count), edits: Vec::new() })
+            // For an unknown topic, the change reports the error.
+            let assignments = match found {
+                Err(rejection) if rejection.code == ErrorCode::UNKNOWN_TOPIC_OR_PARTITION => Vec::new(),
+                found => capacity.added_to(&found?, topic)?,
+            };
+            let name = lookup_name(&topic.name).into();
+            Ok(TopicChange { name, partitions: Some(topic.count), edits: Vec::new(), assignments })
         });
         let results = self.alter_topics(changes.collect(), request.validate_only).await;
         let results = request.topics.into_iter().zip(results).map(|(topic, result)| {

@@ -1,9 +1,9 @@
-//! Tells clients where a data group is, and refuses what this member cannot do in it.
+//! Finds the members that have a group, and refuses what this member cannot do in a data group.
 //!
 //! A *data group* is a replicated log that has only partitions, and only its voters have a replica. The *placement
 //! table* has a row with the voters of each, and its leader announces itself to all members. This file judges each
-//! group from those two alone, so it wakes no idle group. Metadata calls `replicas_of`, and the other handlers call the
-//! checks.
+//! group from those two alone, so it wakes no idle group. Metadata calls `data_leader` and `holders`, and the other
+//! handlers call the checks.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,33 +12,51 @@ use tokio::time::Instant;
 use triune_member::Topology;
 use triune_member::api::Refusal;
 use triune_member::placement::{DATA_VOTERS, Row, is_data_group};
+use triune_member::system::MemberRecord;
 use triune_transport::{GroupId, NodeId};
 
 use super::KafkaApi;
-
-/// The brokers of a partition, by their ids.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Replicas {
-    /// `None` if no replica runs.
-    pub(super) leader: Option<i32>,
-    pub(super) running: Vec<i32>,
-    pub(super) offline: Vec<i32>,
-}
+use super::listing::{Holder, Holders, State};
 
 impl KafkaApi {
-    /// Returns the brokers of a data group, whose placement is `row`. `listed` has the brokers that Metadata lists.
-    pub(super) fn replicas_of(
+    /// Describes the members that have a replica of `group`. `leader` is the broker that clients are sent to.
+    pub(super) fn holders(&self, topology: &Topology, group: GroupId, leader: Option<i32>) -> Holders {
+        let row = topology.placement.rows.get(&group);
+        let holder = |member: &MemberRecord| {
+            let node = member.node();
+            let id = member.ordinal.cast_signed();
+            // Without a row, all members but learners vote.
+            let votes = row.map_or(!member.learner, |row| row.voters().any(|voter| voter == node));
+            // A member that a data group is moving to takes no clients until the move has ended, or it leads.
+            let serves = !is_data_group(group) || votes || Some(id) == leader;
+            if !serves && !row.is_some_and(|row| row.names(node)) {
+                return None;
+            }
+            let state = if !self.reaches(topology, node) || topology.stuck.contains(&node) {
+                State::Offline
+            } else if serves && self.replica_progress.is_in_sync(node, group) {
+                State::InSync
+            } else {
+                State::Behind
+            };
+            let broker = self.broker(topology, member).map(|(_, broker)| broker);
+            Some(Holder { id, votes, is_broker: broker.is_some(), rack: broker.and_then(|it| it.rack), state })
+        };
+        let holders = topology.members.iter().filter(|member| member.is_started()).filter_map(holder).collect();
+        Holders::new(leader, holders, topology.members.iter().map(|member| member.ordinal.cast_signed()).collect())
+    }
+
+    /// Returns the broker to name for a data group, whose placement is `row`. `listed` has the brokers that Metadata
+    /// lists.
+    pub(super) fn data_leader(
         &self,
         topology: &Topology,
         (group, row): (GroupId, &Row),
         listed: &BTreeMap<NodeId, i32>,
-    ) -> Replicas {
+    ) -> Option<i32> {
         let leader =
             topology.leader_of(group).filter(|node| listed.contains_key(node) && self.reaches(topology, *node));
-        // While the group moves to other members, a new voter can become its leader before the table lists it as a
-        // voter.
-        let newcomer = leader.filter(|leader| row.voters().all(|voter| voter != *leader));
-        let (running, offline): (Vec<_>, Vec<_>) = row.voters().chain(newcomer).partition(|it| listed.contains_key(it));
+        let running: Vec<_> = row.voters().filter(|voter| listed.contains_key(voter)).collect();
         // Without a leader, prefer a reachable voter, and among those this member. If that lasts, name the voters in
         // turn, so that clients try each of them.
         let substitute = || {
@@ -49,12 +67,7 @@ impl KafkaApi {
             // `false` sorts first, so both criteria are negated.
             running.iter().copied().min_by_key(|node| (!self.reaches(topology, *node), !is_own(*node)))
         };
-        let id_of = |node: &NodeId| topology.members.iter().find(|it| it.node() == *node).map(|it| it.ordinal as i32);
-        Replicas {
-            leader: leader.or_else(substitute).and_then(|node| listed.get(&node).copied()),
-            running: running.iter().filter_map(|node| listed.get(node).copied()).collect(),
-            offline: offline.iter().filter_map(id_of).collect(),
-        }
+        leader.or_else(substitute).and_then(|node| listed.get(&node).copied())
     }
 
     /// Refuses at once what would need a replica or a leader that a data group lacks. A request that waited would

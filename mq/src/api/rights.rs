@@ -31,7 +31,7 @@ impl Rights {
             || matches!(api, Produce | InitProducerId | Fetch | FetchOrder | ListOffsets)
             || matches!(api, Metadata | FindCoordinator | CreateTopics | DeleteTopics | DescribeConfigs)
             || matches!(api, DescribeCluster | DescribeTopicPartitions | DescribeLogDirs | ListConfigResources)
-            || matches!(api, ElectLeaders | ListPartitionReassignments | DescribeQuorum)
+            || matches!(api, ElectLeaders | AlterPartitionReassignments | ListPartitionReassignments | DescribeQuorum)
             || matches!(api, DescribeAcls | CreateAcls | DeleteAcls)
             || matches!(api, DescribeClientQuotas | AlterClientQuotas)
             || matches!(api, AlterConfigs | IncrementalAlterConfigs)

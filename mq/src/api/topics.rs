@@ -1,16 +1,17 @@
 //! Metadata, CreateTopics and DeleteTopics, and the lookup of topics for the other handlers.
 //!
 //! The topic table is in group 0, the first of the replicated logs. `topic_ids.rs` resolves the ids in DeleteTopics,
-//! and `brokers.rs` chooses the leaders.
+//! `brokers.rs` chooses the leaders, and `listing.rs` the replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use triune_transport::GroupId;
 
+use super::assignments::{Capacity, DEFAULT};
 use super::brokers::Brokers;
 use super::errors::{Kind, Rejection, Results, lookup_name, merge, passed, topics_of};
 use super::frames::Closed;
-use super::replicas::Replicas;
+use super::listing::{Holders, Replicas};
 use super::rights::{Need, Rights};
 use super::session::Session;
 use super::{KafkaApi, configs, unexpected};
@@ -19,9 +20,19 @@ use crate::wire::{
     CreatableTopic, CreatableTopicResult, CreateTopicsRequest, CreateTopicsResponse, DeletableTopicResult, ErrorCode,
     MetadataRequest, MetadataResponse, MetadataResponsePartition, MetadataResponseTopic,
 };
-use crate::{NewTopic, QueueError, Setting, TopicDescription, check_topic_name};
+use crate::{NewTopic, QueueError, Replication, Setting, TopicDescription, check_topic_name};
+
+/// Describes topics with the state of the cluster at one moment.
+pub(super) struct Describer {
+    holders: BTreeMap<GroupId, Holders>,
+    capacity: Capacity,
+}
 
 impl KafkaApi {
+    pub(super) fn describer(&self, brokers: &Brokers) -> Describer {
+        Describer { holders: self.all_holders(brokers), capacity: self.capacity() }
+    }
+
     pub(super) async fn metadata(
         &self,
         rights: &Rights,
@@ -43,13 +54,14 @@ impl KafkaApi {
         // A removed broker is listed with the address of a living one. librdkafka before 2.10 would merge the two.
         let removed = if keeps_removed && !merges_brokers { self.removed_brokers(&brokers).await } else { Vec::new() };
 
+        let describer = self.describer(&brokers);
         let describe = |topic: &TopicDescription| MetadataResponseTopic {
             topic_authorized_operations: if request.include_topic_authorized_operations {
                 rights.topic_operations(&topic.name)
             } else {
                 i32::MIN
             },
-            ..describe(topic, &brokers)
+            ..describer.describe(topic)
         };
         let failed = |name, topic_id, code| MetadataResponseTopic {
             error_code: self.metrics.count(code),
@@ -95,12 +107,13 @@ impl KafkaApi {
     }
 
     pub(super) async fn create_topics(&self, rights: &Rights, request: CreateTopicsRequest) -> CreateTopicsResponse {
+        let capacity = self.capacity();
         let mut by_name = BTreeMap::new();
         for topic in &request.topics {
             let checked = if by_name.contains_key(&topic.name) {
                 Err(Rejection::new(ErrorCode::INVALID_REQUEST, "the request names this topic twice"))
             } else {
-                validate(rights, topic, self.majority())
+                validate(rights, topic, self.majority(), &capacity)
             };
             by_name.insert(topic.name.clone(), checked);
         }
@@ -121,7 +134,7 @@ impl KafkaApi {
                 name,
                 topic_id: u128::from_be_bytes(topic.id),
                 num_partitions: topic.partitions,
-                replication_factor: self.replication_factor(GroupId(topic.placement.group_of(0))),
+                replication_factor: capacity.factor_of(&topic) as i16,
                 configs: Some(
                     rights
                         .topic(Need::DescribeConfigs, &topic.name)
@@ -138,11 +151,12 @@ impl KafkaApi {
         CreateTopicsResponse { throttle_time_ms: 0, topics: topics.collect() }
     }
 
-    /// Replaces "invalid settings" by "already exists" for the topics that do exist. Programs create their topics at
-    /// each start, and ignore only that error.
+    /// Replaces invalid settings or replicas by "already exists" for the topics that do exist. Programs create their
+    /// topics at each start, and ignore only that error.
     async fn prefer_already_exists(&self, names: &[String], results: &mut Results<TopicDescription>) {
-        let is_invalid =
-            |result: &Result<_, Rejection>| result.as_ref().is_err_and(|it| it.code == ErrorCode::INVALID_CONFIG);
+        let codes =
+            [ErrorCode::INVALID_CONFIG, ErrorCode::INVALID_REPLICATION_FACTOR, ErrorCode::INVALID_REPLICA_ASSIGNMENT];
+        let is_invalid = |result: &Result<_, Rejection>| result.as_ref().is_err_and(|it| codes.contains(&it.code));
         let invalid = names.iter().zip(results).filter(|(_, result)| is_invalid(result));
         let (names, slots): (Vec<_>, Vec<_>) = invalid.map(|(name, slot)| (name.clone(), slot)).unzip();
         if !names.is_empty() {
@@ -208,9 +222,10 @@ impl KafkaApi {
             return results;
         }
         let found = if create && self.settings.auto_create_topics {
+            let replication = Replication::of_factor(self.capacity().default_factor() as u32);
             let to_new = |name: &String| -> Result<NewTopic, Rejection> {
                 rights.topic(Need::Create, name)?;
-                Ok(NewTopic::new(name, DEFAULT))
+                Ok(NewTopic { replication: replication.clone(), ..NewTopic::new(name, DEFAULT) })
             };
             let (checks, new) = passed(missing.iter().map(to_new).collect());
             let answer = self.write(Op::CreateTopics(new)).await;
@@ -249,35 +264,43 @@ pub(super) fn distinct(names: impl IntoIterator<Item = String>) -> Vec<String> {
     names.into_iter().filter(|name| seen.insert(name.clone())).collect()
 }
 
-/// Describes a topic for Metadata. The leader epoch stays -1: clients use it to detect truncation, and records that
-/// were served are never truncated.
-pub(super) fn describe(topic: &TopicDescription, brokers: &Brokers) -> MetadataResponseTopic {
-    let partitions = (0..topic.partitions).map(|partition_index| {
-        let Replicas { leader, mut running, offline } =
-            brokers.replicas_of(GroupId(topic.placement.group_of(partition_index)));
-        // Tools take the first replica for the preferred leader.
-        running.sort_by_key(|id| Some(*id) != leader);
-        MetadataResponsePartition {
-            error_code: if leader.is_some() { ErrorCode::NONE } else { ErrorCode::LEADER_NOT_AVAILABLE },
-            partition_index,
-            leader_id: leader.unwrap_or(-1),
-            replica_nodes: running.iter().chain(&offline).copied().collect(),
-            isr_nodes: running,
-            offline_replicas: offline,
+impl Describer {
+    /// Describes a topic for Metadata. The leader epoch stays -1: clients use it to detect truncation, and records that
+    /// were served are never truncated.
+    pub(super) fn describe(&self, topic: &TopicDescription) -> MetadataResponseTopic {
+        let factor = self.capacity.factor_of(topic);
+        let assigned = topic.replication.assigned();
+        // The topic can be newer than this view of the groups.
+        let unknown = Holders::default();
+        let partitions = (0..topic.partitions).map(|partition_index| {
+            let holders = self.holders.get(&GroupId(topic.placement.group_of(partition_index))).unwrap_or(&unknown);
+            let Replicas { leader, all, in_sync, offline } = holders.list(factor, assigned.get(&partition_index));
+            MetadataResponsePartition {
+                error_code: if leader.is_some() { ErrorCode::NONE } else { ErrorCode::LEADER_NOT_AVAILABLE },
+                partition_index,
+                leader_id: leader.unwrap_or(-1),
+                replica_nodes: all,
+                isr_nodes: in_sync,
+                offline_replicas: offline,
+                ..Default::default()
+            }
+        });
+        MetadataResponseTopic {
+            name: Some(topic.name.clone()),
+            topic_id: u128::from_be_bytes(topic.id),
+            partitions: partitions.collect(),
             ..Default::default()
         }
-    });
-    MetadataResponseTopic {
-        name: Some(topic.name.clone()),
-        topic_id: u128::from_be_bytes(topic.id),
-        partitions: partitions.collect(),
-        ..Default::default()
     }
 }
 
-/// Checks one topic of CreateTopics. The cluster places the partitions itself, so any replication factor and any choice
-/// of brokers is accepted.
-fn validate(rights: &Rights, topic: &CreatableTopic, majority: usize) -> Result<NewTopic, Rejection> {
+/// Checks one topic of CreateTopics.
+fn validate(
+    rights: &Rights,
+    topic: &CreatableTopic,
+    majority: usize,
+    capacity: &Capacity,
+) -> Result<NewTopic, Rejection> {
     rights.topic(Need::Create, &topic.name)?;
     check_topic_name(&topic.name)?;
     let settings = configs::parse(&topic.configs, majority)?;
@@ -290,27 +313,14 @@ fn validate(rights: &Rights, topic: &CreatableTopic, majority: usize) -> Result<
         return Err(QueueError::NoDelayTarget.into());
     }
 
-    let replicas = i32::from(topic.replication_factor);
-    if replicas < 1 && replicas != DEFAULT {
-        return Err(ErrorCode::INVALID_REPLICATION_FACTOR.into());
-    }
     let assigned = topic.assignments.len() as i32;
-    if assigned > 0 && (topic.num_partitions, replicas) != (DEFAULT, DEFAULT) {
-        let message = "with assignments, the number of partitions and the replication factor must be -1";
-        return Err(Rejection::new(ErrorCode::INVALID_REQUEST, message));
-    }
-    let indexes: BTreeSet<_> = topic.assignments.iter().map(|assignment| assignment.partition_index).collect();
-    if !indexes.into_iter().eq(0..assigned) {
-        return Err(ErrorCode::INVALID_REPLICA_ASSIGNMENT.into());
-    }
     Ok(NewTopic {
         name: topic.name.clone(),
         partitions: if assigned > 0 { assigned } else { topic.num_partitions },
         settings,
+        replication: capacity.replication_of(topic)?,
     })
 }
 
-/// The value with which a client leaves a number to the broker.
-const DEFAULT: i32 = -1;
 /// The most topics that one entry deletes. Each visits every consumer group, and the log waits meanwhile.
 const DELETIONS_PER_ENTRY: usize = 32;

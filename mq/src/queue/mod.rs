@@ -33,6 +33,7 @@ pub(crate) mod plan;
 pub(crate) mod polls;
 mod producers;
 pub(crate) mod quotas;
+pub(crate) mod replication;
 pub(crate) mod request_stamp;
 mod rows;
 pub mod share;
@@ -349,11 +350,11 @@ impl Queue {
         self.topics.check_new(&topic.name, topic.partitions, reserved_partitions)?;
         self.topics.check_new_delay_topic(topic)?;
         self.check_copies(&topic.name, 1)?;
-        let NewTopic { name, partitions, settings } = topic.clone();
+        let NewTopic { name, partitions, settings, replication } = topic.clone();
         let settings = self.broker_settings.for_new_topic(settings);
         let old_settings = None;
         topics::check_tiering(old_settings, &settings)?;
-        Ok(TopicDescription { name, id: [0; 16], partitions, settings, placement: self.place(topic)? })
+        Ok(TopicDescription { name, id: [0; 16], partitions, settings, replication, placement: self.place(topic)? })
     }
 
     /// Creates an empty topic. The random `seed` makes its id differ from those of other queues.
@@ -364,7 +365,12 @@ impl Queue {
         let created = self.validate_topic(topic)?;
         let created = self.topics.create(created, &self.totals, seed);
         self.totals.next_topic += 1;
-        self.add_to_digest([seed, crc32c::crc32c(topic.name.as_bytes()).into(), topic.partitions as u64]);
+        self.add_to_digest([
+            seed,
+            crc32c::crc32c(topic.name.as_bytes()).into(),
+            topic.partitions as u64,
+            crc32c::crc32c(&rows::encode(&topic.replication)).into(),
+        ]);
         self.announce(&topic.name);
         Ok(created)
     }
@@ -377,7 +383,7 @@ impl Queue {
         Ok(self.topics.changed(change)?.describe())
     }
 
-    /// Adds partitions to a topic or changes its settings.
+    /// Adds partitions to a topic, or changes its settings or its listed replicas.
     ///
     /// # Errors
     /// If it does not exist, or the number of partitions is out of bounds.
@@ -387,6 +393,7 @@ impl Queue {
             topic.number,
             topic.partitions as u64,
             crc32c::crc32c(&rows::encode(&topic.settings)).into(),
+            crc32c::crc32c(&rows::encode(&topic.replication)).into(),
         ]);
         let altered = self.topics.put(topic);
         self.announce(&change.name);

@@ -20,7 +20,7 @@ use super::rows::{self, Malformed, PartitionId};
 use crate::batch::BatchView;
 use crate::names::check_topic_name;
 use crate::sizes::TOPIC_PARTITIONS_MAX;
-use crate::{Placement, QueueError, Setting, SettingEdit, Settings, SharedLimits, UsageByFamily, family, tables};
+use crate::{Assignment, Placement, QueueError, Replication, Setting, SettingEdit, Settings, SharedLimits, UsageByFamily, family, tables};
 
 /// A topic to create.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -34,12 +34,15 @@ pub struct NewTopic {
     /// The topic's settings, which can be changed later.
     #[prost(message, required, tag = "3")]
     pub settings: Settings,
+    /// The replicas that Kafka clients are shown. It does not change the number of copies.
+    #[prost(message, required, tag = "4")]
+    pub replication: Replication,
 }
 
 impl NewTopic {
     /// Uses the default settings.
     pub fn new(name: &str, partitions: i32) -> Self {
-        Self { name: name.to_owned(), partitions, settings: Settings::default() }
+        Self { name: name.to_owned(), partitions, ..Self::default() }
     }
 }
 
@@ -55,6 +58,9 @@ pub struct TopicChange {
     /// Changes of settings, which are made in this order.
     #[prost(message, repeated, tag = "3")]
     pub edits: Vec<SettingEdit>,
+    /// The brokers to list for existing or added partitions.
+    #[prost(message, repeated, tag = "4")]
+    pub assignments: Vec<Assignment>,
 }
 
 /// What clients know of a topic.
@@ -68,6 +74,8 @@ pub struct TopicDescription {
     pub partitions: i32,
     /// The settings, which apply to all partitions.
     pub settings: Settings,
+    /// The replicas that Kafka clients are shown.
+    pub replication: Replication,
     /// The groups of the partitions. They never change.
     pub placement: Placement,
 }
@@ -112,6 +120,8 @@ pub(crate) struct Topic {
     /// Counts the topic's changes.
     #[prost(uint64, tag = "8")]
     pub(super) version: u64,
+    #[prost(message, required, tag = "9")]
+    pub(super) replication: Replication,
     #[prost(message, required, tag = "20")]
     pub(super) placement: Placement,
     /// The group that has this copy of the row.
@@ -161,6 +171,7 @@ impl Topic {
             id,
             partitions: self.partitions,
             settings: self.settings.clone(),
+            replication: self.replication.clone(),
             placement: self.placement,
         }
     }
@@ -255,8 +266,9 @@ impl Topics {
     pub(super) fn create(&mut self, new: TopicDescription, totals: &Totals, seed: u64) -> TopicDescription {
         let number = totals.next_topic;
         let remembered_from = totals.undeleted_from;
-        let TopicDescription { name, partitions, settings, placement, .. } = new;
-        self.put(Topic { number, name, seed, partitions, remembered_from, settings, placement, ..Topic::default() })
+        let TopicDescription { name, partitions, settings, replication, placement, .. } = new;
+        let blank = Topic::default();
+        self.put(Topic { number, name, seed, partitions, remembered_from, settings, replication, placement, ..blank })
     }
 
     /// Returns the topic as it would be after the change.
@@ -285,7 +297,8 @@ impl Topics {
         };
         self.check_delay_topic(&old.name, &settings, partitions - old.partitions)?;
         check_tiering(Some(&old.settings), &settings)?;
-        Ok(Topic { partitions, settings, version: old.version + 1, ..old })
+        let replication = old.replication.clone().with(&change.assignments, partitions)?;
+        Ok(Topic { partitions, settings, replication, version: old.version + 1, ..old })
     }
 
     pub(super) fn put(&mut self, topic: Topic) -> TopicDescription {

@@ -119,6 +119,7 @@ apis! {
     42 DeleteGroups    0..=2,   2, DeleteGroupsRequest => DeleteGroupsResponse;
     43 ElectLeaders 0..=2,   2, ElectLeadersRequest => ElectLeadersResponse;
     44 IncrementalAlterConfigs 0..=1, 1, IncrementalAlterConfigsRequest => AlterConfigsResponse;
+    45 AlterPartitionReassignments 0..=1,  0, AlterPartitionReassignmentsRequest => AlterPartitionReassignmentsResponse;
     46 ListPartitionReassignments 0..=0,   0, ListPartitionReassignmentsRequest => ListPartitionReassignmentsResponse;
     47 OffsetDelete    0..=0,  99, OffsetDeleteRequest => OffsetDeleteResponse;
     48 DescribeClientQuotas 0..=1,   1, DescribeClientQuotasRequest => DescribeClientQuotasResponse;

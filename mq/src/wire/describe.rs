@@ -168,6 +168,43 @@ broker_messages! {
 }
 
 broker_messages! {
+    struct AlterPartitionReassignmentsRequest {
+        timeout_ms: i32,
+        allow_replication_factor_change [1..]: bool = true,
+        topics: Vec<ReassignableTopic>,
+    }
+
+    struct ReassignableTopic {
+        name: String,
+        partitions: Vec<ReassignablePartition>,
+    }
+
+    struct ReassignablePartition {
+        partition_index: i32,
+        replicas: Option<Vec<i32>>,
+    }
+
+    struct AlterPartitionReassignmentsResponse {
+        throttle_time_ms: i32,
+        allow_replication_factor_change [1..]: bool = true,
+        error_code: ErrorCode,
+        error_message: Option<String>,
+        responses: Vec<ReassignedTopic>,
+    }
+
+    struct ReassignedTopic {
+        name: String,
+        partitions: Vec<ReassignedPartition>,
+    }
+
+    struct ReassignedPartition {
+        partition_index: i32,
+        error_code: ErrorCode,
+        error_message: Option<String>,
+    }
+}
+
+broker_messages! {
     struct ListPartitionReassignmentsRequest {
         timeout_ms: i32,
         topics: Option<Vec<TopicPartitions>>,

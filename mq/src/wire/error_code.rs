@@ -55,7 +55,7 @@ codes! {
     35 UNSUPPORTED_VERSION "the broker does not support this version or feature";
     36 TOPIC_ALREADY_EXISTS "a topic with this name exists";
     37 INVALID_PARTITIONS "the number of partitions is outside the allowed range";
-    38 INVALID_REPLICATION_FACTOR "the replication factor must be positive or -1";
+    38 INVALID_REPLICATION_FACTOR "the replication factor must be -1, or from 1 to the number of copies";
     39 INVALID_REPLICA_ASSIGNMENT "assigned partitions must be numbered from 0 without gaps";
     40 INVALID_CONFIG "the setting is not supported";
     41 NOT_CONTROLLER "this broker cannot change topics now; refresh the metadata and retry";
@@ -82,6 +82,7 @@ codes! {
     81 GROUP_MAX_SIZE_REACHED "there is no room for the member";
     82 FENCED_INSTANCE_ID "another member has joined with this instance id";
     84 ELECTION_NOT_NEEDED "the cluster chooses the leaders itself";
+    85 NO_REASSIGNMENT_IN_PROGRESS "the partition has no reassignment to cancel";
     86 GROUP_SUBSCRIBED_TO_TOPIC "a member of the group subscribes to the topic";
     87 INVALID_RECORD "the record batch is not valid";
     88 UNSTABLE_OFFSET_COMMIT "an open transaction may change this offset; retry";

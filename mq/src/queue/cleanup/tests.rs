@@ -15,7 +15,7 @@ const COMPACT: [(Setting, &str); 4] =
 
 fn set(queue: &mut Queue, settings: &[(Setting, &str)]) {
     let edits = settings.iter().map(|(setting, text)| setting.set(text).unwrap()).collect();
-    queue.alter_topic(&TopicChange { name: "t".into(), partitions: None, edits }).unwrap();
+    queue.alter_topic(&TopicChange { name: "t".into(), edits, ..TopicChange::default() }).unwrap();
 }
 
 fn setup_with(settings: &[(Setting, &str)]) -> (Queue, MemDisk) {

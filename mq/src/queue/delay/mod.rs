@@ -225,7 +225,7 @@ impl Topics {
 
     pub(super) fn check_new_delay_topic(
         &self,
-        NewTopic { name, partitions, settings }: &NewTopic,
+        NewTopic { name, partitions, settings, .. }: &NewTopic,
     ) -> Result<(), QueueError> {
         if settings.delay_target().is_some_and(|target| self.usable_target(target).is_none()) {
             return Err(QueueError::NoDelayTarget);

@@ -120,7 +120,7 @@ fn a_deleted_record_no_longer_holds_the_start_offset() {
 fn a_step_moves_one_large_record_and_batches_respect_the_targets_limit() {
     let queue = &mut start();
     let edits = vec![Setting::MaxMessageBytes.set("1200").unwrap()];
-    queue.alter_topic(&TopicChange { name: "t".into(), partitions: None, edits }).unwrap();
+    queue.alter_topic(&TopicChange { name: "t".into(), edits, ..TopicChange::default() }).unwrap();
     send(queue, &[delayed("a", 5)]).unwrap();
     settle(queue, 5);
     for (bytes, due_ms) in [(1000, 6), (1000, 1), (300, 1), (1000, 6)] {
@@ -156,7 +156,7 @@ fn settings_and_records_that_could_not_be_delivered_are_rejected() {
     }
     assert_eq!(queue.create_topic(&delay_topic("e", "t", 999), 0), Err(QueueError::TooManyDelayPartitions));
     let mut alter = |name: &str, edit| {
-        let change = TopicChange { name: name.into(), partitions: None, edits: vec![edit] };
+        let change = TopicChange { name: name.into(), edits: vec![edit], ..TopicChange::default() };
         queue.alter_topic(&change).map(|topic| topic.settings.text(Setting::DelayTarget))
     };
     let compact = Setting::CleanupPolicy.set("compact").unwrap();

@@ -49,7 +49,7 @@ impl Bucket for MemBucket {
 
 fn change(settings: &[(Setting, &str)]) -> TopicChange {
     let edits = settings.iter().map(|(setting, text)| setting.set(text).unwrap()).collect();
-    TopicChange { name: "t".into(), partitions: None, edits }
+    TopicChange { name: "t".into(), edits, ..TopicChange::default() }
 }
 
 fn reload(queue: &mut Queue, bucket: &Arc<MemBucket>) {

@@ -54,7 +54,7 @@ impl Cluster {
 
     fn set(&mut self, setting: Setting, value: &str) {
         let edits = vec![setting.set(value).unwrap()];
-        self.queues[0].alter_topic(&TopicChange { name: "t".into(), partitions: None, edits }).unwrap();
+        self.queues[0].alter_topic(&TopicChange { name: "t".into(), edits, ..TopicChange::default() }).unwrap();
         self.settle();
     }
 
@@ -173,7 +173,7 @@ fn headers_and_tombstones_reach_every_group() {
 fn records_share_a_batch_as_far_as_the_topic_allows() {
     let mut c = Cluster::new();
     let edits = vec![Setting::MaxMessageBytes.set("10000").unwrap()];
-    c.queues[0].alter_topic(&TopicChange { name: "t".into(), partitions: None, edits }).unwrap();
+    c.queues[0].alter_topic(&TopicChange { name: "t".into(), edits, ..TopicChange::default() }).unwrap();
     let decided = c.commit((0..6_000).map(|n| record("t", n % 2))).unwrap();
     c.settle();
     assert!(c.offsets(decided).unwrap().into_iter().eq((0..6_000).map(|n| Some(n / 2))));

@@ -128,7 +128,7 @@ impl Broker {
 
     fn clean(&mut self, settings: &[(Setting, &str)]) {
         let edits = settings.iter().map(|(setting, text)| setting.set(text).unwrap()).collect();
-        self.queue.alter_topic(&TopicChange { name: "t".into(), partitions: None, edits }).unwrap();
+        self.queue.alter_topic(&TopicChange { name: "t".into(), edits, ..TopicChange::default() }).unwrap();
         self.fail_over();
         let mut cleaner = self.queue.cleaner("", 1_000_000, 1_000_000);
         while let Some(cleanups) = cleaner.step() {

@@ -115,7 +115,7 @@ impl Client {
         Ok(())
     }
 
-    /// Routes each partition to the replica at index `place` of its in-sync replicas, where the leader is first. Each
+    /// Routes each partition to the replica at index `place` of its running replicas, where the leader is first. Each
     /// round of `at_replicas` thus tries the next one. If the list is shorter, all replicas have refused, and the last
     /// reason is the error.
     fn reroute(&mut self, refused: Refused, place: usize) -> anyhow::Result<Vec<Partition>> {
@@ -130,7 +130,9 @@ impl Client {
         let mut partitions = Vec::new();
         for (partition, reason) in refused {
             let addr = topics.get(&partition.0).and_then(|(topic, addrs)| {
-                addrs.get(topic.partitions.get(partition.1 as usize)?.isr_nodes.get(place)?)
+                let listed = topic.partitions.get(partition.1 as usize)?;
+                let others = listed.replica_nodes.iter().filter(|id| **id != listed.leader_id);
+                [&listed.leader_id].into_iter().chain(others).filter_map(|id| addrs.get(id)).nth(place)
             });
             self.routes.insert(partition.clone(), addr.ok_or(reason)?.clone());
             partitions.push(partition);

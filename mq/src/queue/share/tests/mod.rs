@@ -88,7 +88,7 @@ impl Cluster {
 
     fn set(&mut self, topic: &str, settings: &[(Setting, &str)]) {
         let edits = settings.iter().map(|(setting, text)| setting.set(text).unwrap()).collect();
-        self.queues[0].alter_topic(&TopicChange { name: topic.into(), partitions: None, edits }).unwrap();
+        self.queues[0].alter_topic(&TopicChange { name: topic.into(), edits, ..TopicChange::default() }).unwrap();
         self.deliver_all();
     }
 

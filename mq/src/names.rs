@@ -2,6 +2,9 @@
 
 use crate::QueueError;
 
+/// The name of the read-only topic in which Kafka clients see the commits of consumer groups. It always exists.
+pub const OFFSETS_TOPIC: &str = "__consumer_offsets";
+
 /// Applies Kafka's rules for topic names.
 ///
 /// # Errors

@@ -28,6 +28,7 @@ use triune_transport::NodeId;
 use super::configs::Omitted;
 use super::errors::without_storage_error;
 use super::frames::{Closed, Frames, frame_bytes_max};
+use super::offsets_topic::ViewFetch;
 use super::rights::Rights;
 use super::session::Session;
 use super::throttle::{Bucket, Turn, WAIT_MAX};
@@ -515,8 +516,13 @@ async fn fetch<'a>(
     }
 
     let ids = kafka.name_topics(unnamed(request.topics.iter_mut().map(|it| (it.topic_id, &mut it.topic)))).await;
+    let view = ViewFetch::take(&mut request);
     let response = kafka.fetch(&authorize(session, header.key)?, request, room).await;
-    let mut response = kafka.without_revoked(&authorize(session, header.key)?, response);
+    let rights = authorize(session, header.key)?;
+    let mut response = kafka.without_revoked(&rights, response);
+    if let Some(view) = view.filter(|_| response.error_code == ErrorCode::NONE) {
+        Box::pin(kafka.fetch_commits(&rights, view, &mut response)).await;
+    }
     ids.restore_fetched(&mut response);
 
     if header.version < 6 {

@@ -97,6 +97,7 @@ impl KafkaApi {
                     let end = topic.partitions.min(first + left);
                     let mut all = describer.describe(&topic);
                     described.topic_id = all.topic_id;
+                    described.is_internal = all.is_internal;
                     described.partitions.extend(all.partitions.drain(first as usize..end as usize).map(to_described));
                     left -= end - first;
                     response.next_cursor =
@@ -260,7 +261,7 @@ impl KafkaApi {
     }
 
     async fn topic_names(&self, rights: &Rights) -> Result<Vec<String>, Closed> {
-        Ok(self.all_topics(rights).await?.into_iter().map(|topic| topic.name).collect())
+        Ok(self.all_topics_and_view(rights).await?.into_iter().map(|topic| topic.name).collect())
     }
 
     /// Returns the sizes of each topic's partitions, for those that have a replica here.

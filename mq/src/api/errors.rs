@@ -178,6 +178,14 @@ pub(super) fn lookup_name(topic: &str) -> &str {
     if crate::check_topic_name(topic).is_ok() { topic } else { "" }
 }
 
+/// Refuses to write to the view of the commits, or to change it.
+pub(super) fn check_writable(topic: &str) -> Result<(), Rejection> {
+    if topic == crate::OFFSETS_TOPIC {
+        return Err(Rejection::new(ErrorCode::INVALID_TOPIC_EXCEPTION, format!("the topic {topic} is read-only")));
+    }
+    Ok(())
+}
+
 /// Unpacks the answer to a call about `count` topics.
 pub(super) fn topics_of(answer: Result<QueueReply, Refusal>, count: usize, kind: Kind) -> Results<TopicDescription> {
     match answer {

@@ -32,7 +32,7 @@ use crate::wire::{
     ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopicResponse, Records,
 };
 use crate::{
-    Aborted, BATCH_BYTES_DEFAULT, FETCH_BYTES_MAX, Fetch, FetchPartition, Fetched, FoundOffset, OffsetQuery,
+    Aborted, BATCH_BYTES_DEFAULT, FETCH_BYTES_MAX, Fetch, FetchPartition, Fetched, FoundOffset, OFFSETS_TOPIC, OffsetQuery,
     OffsetTarget,
 };
 
@@ -142,8 +142,16 @@ impl KafkaApi {
             }
         }
 
+        // The queue does not know the view of the commits, so its results for that are replaced.
+        let of_view = queries.iter().enumerate().filter(|(_, query)| query.topic == OFFSETS_TOPIC);
+        let of_view: Vec<_> = of_view.map(|(place, query)| (place, query.partition, query.target)).collect();
         let find = |group, queries| self.find_offsets(group, queries, request.isolation_level == READ_COMMITTED);
-        let mut results = merge(checks, self.scatter(queries, |it| (&it.topic, it.partition), find).await);
+        let mut found = self.scatter(queries, |it| (&it.topic, it.partition), find).await;
+        for (place, partition, target) in of_view {
+            *found.get_mut(place).expect("each query has a result") = self.find_commit(partition, target).await;
+        }
+
+        let mut results = merge(checks, found);
         let topics = request.topics.into_iter().map(|topic| {
             let partitions = topic.partitions.iter().zip(&mut results).map(|(wanted, result)| {
                 let mut response =
@@ -430,7 +438,7 @@ impl KafkaApi {
         FetchResponse { responses: topics.collect(), ..Default::default() }
     }
 
-    fn fetched(&self, partition_index: i32, result: Result<Fetched, Rejection>) -> FetchPartitionResponse {
+    pub(super) fn fetched(&self, partition_index: i32, result: Result<Fetched, Rejection>) -> FetchPartitionResponse {
         let blank = FetchPartitionResponse {
             partition_index,
             high_watermark: -1,

@@ -37,6 +37,7 @@ mod inspector;
 mod listing;
 mod metrics;
 mod monitor;
+mod offsets_topic;
 mod order;
 mod partitions;
 mod patterns;

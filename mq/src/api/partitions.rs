@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use triune_member::api::Call;
 use triune_transport::GroupId;
 
-use super::errors::{Kind, Rejection, Results, all_refused, each, lookup_name, merge, passed, topics_of};
+use super::errors::{check_writable, Kind, Rejection, Results, all_refused, each, lookup_name, merge, passed, topics_of};
 use super::rights::{Need, Rights};
 use super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
 use crate::store::{Op, Query, QueueReply};
@@ -52,12 +52,12 @@ impl KafkaApi {
         let mut deletions = Vec::new();
         for topic in &request.topics {
             let name = lookup_name(&topic.name);
-            let right = rights.topic(Need::Delete, &topic.name);
+            let right = rights.topic(Need::Delete, &topic.name).map_err(Rejection::from).and(check_writable(name));
             for wanted in &topic.partitions {
                 let below = Some(wanted.offset).filter(|offset| *offset != END);
-                deletions.push(match right {
+                deletions.push(match right.clone() {
                     Ok(()) => Ok(DeleteRecords { topic: name.into(), partition: wanted.partition_index, below }),
-                    Err(code) => Err(code.into()),
+                    Err(rejection) => Err(rejection),
                 });
             }
         }
@@ -131,7 +131,7 @@ impl KafkaApi {
             change if repeated.contains(&change.name) => {
                 Err(Rejection::new(ErrorCode::INVALID_REQUEST, "the request names this topic twice"))
             }
-            change => Ok(change),
+            change => check_writable(&change.name).and(Ok(change)),
         });
         let (checks, valid) = passed(changes.collect());
 

@@ -13,7 +13,7 @@ use tokio::sync::Semaphore;
 use triune_member::api::{Call, Refusal};
 use triune_transport::GroupId;
 
-use super::errors::{Kind, Rejection, Results, all_refused, code_of, merge, without_storage_error};
+use super::errors::{check_writable, Kind, Rejection, Results, all_refused, code_of, merge, without_storage_error};
 use super::frames::Closed;
 use super::rights::{Need, Rights};
 use super::topic_ids::unnamed;
@@ -257,7 +257,7 @@ fn validate(request: &ProduceRequest, topic: &str) -> Result<(), Rejection> {
         return Err(ErrorCode::INVALID_REQUIRED_ACKS.into());
     }
     check_topic_name(topic).or(Err(QueueError::UnknownTopicOrPartition))?;
-    Ok(())
+    check_writable(topic)
 }
 
 /// Validates a batch. One that is slow to parse runs on another thread, and its inflated size counts against

@@ -9,7 +9,7 @@ use triune_transport::GroupId;
 
 use super::assignments::{Capacity, DEFAULT};
 use super::brokers::Brokers;
-use super::errors::{Kind, Rejection, Results, lookup_name, merge, passed, topics_of};
+use super::errors::{check_writable, Kind, Rejection, Results, lookup_name, merge, passed, topics_of};
 use super::frames::Closed;
 use super::listing::{Holders, Replicas};
 use super::rights::{Need, Rights};
@@ -20,7 +20,7 @@ use crate::wire::{
     CreatableTopic, CreatableTopicResult, CreateTopicsRequest, CreateTopicsResponse, DeletableTopicResult, ErrorCode,
     MetadataRequest, MetadataResponse, MetadataResponsePartition, MetadataResponseTopic,
 };
-use crate::{NewTopic, QueueError, Replication, Setting, TopicDescription, check_topic_name};
+use crate::{NewTopic, OFFSETS_TOPIC, QueueError, Replication, Setting, TopicDescription, check_topic_name};
 
 /// Describes topics with the state of the cluster at one moment.
 pub(super) struct Describer {
@@ -72,9 +72,9 @@ impl KafkaApi {
 
         // Version 0 has no null, and uses the empty list for "all topics".
         let topics = match request.topics.filter(|topics| version > 0 || !topics.is_empty()) {
-            None => self.all_topics(rights).await?.iter().map(describe).collect(),
+            None => self.all_topics_and_view(rights).await?.iter().map(describe).collect(),
             Some(topics) if topics.iter().any(|topic| topic.topic_id != 0) => {
-                let all = self.all_topics(rights).await?;
+                let all = self.all_topics_and_view(rights).await?;
                 let by_id: BTreeMap<_, _> = all.iter().map(|topic| (u128::from_be_bytes(topic.id), topic)).collect();
                 let ids: BTreeSet<_> = topics.iter().map(|topic| topic.topic_id).filter(|id| *id != 0).collect();
                 // A topic's name can be null only from version 12 on.
@@ -173,6 +173,7 @@ impl KafkaApi {
         let names = distinct(names);
         let check = |name: &String| -> Result<String, Rejection> {
             rights.topic(Need::Delete, name)?;
+            check_writable(name)?;
             Ok(lookup_name(name).into())
         };
         let (checks, allowed) = passed(names.iter().map(check).collect());
@@ -242,7 +243,16 @@ impl KafkaApi {
         results
     }
 
-    /// Lists the topics that the user may describe.
+    /// Like [`Self::all_topics`], with the view of the commits at the end.
+    pub(super) async fn all_topics_and_view(&self, rights: &Rights) -> Result<Vec<TopicDescription>, Closed> {
+        let mut topics = self.all_topics(rights).await?;
+        if rights.topic(Need::Describe, OFFSETS_TOPIC).is_ok() {
+            topics.push(TopicDescription::of_offsets(self.layout().count));
+        }
+        Ok(topics)
+    }
+
+    /// Lists the stored topics that the user may describe.
     ///
     /// A failure closes the connection. Metadata has no place for that error, and an empty list would tell clients that
     /// their topics are gone.
@@ -288,6 +298,7 @@ impl Describer {
         MetadataResponseTopic {
             name: Some(topic.name.clone()),
             topic_id: u128::from_be_bytes(topic.id),
+            is_internal: topic.name == OFFSETS_TOPIC,
             partitions: partitions.collect(),
             ..Default::default()
         }

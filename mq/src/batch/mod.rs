@@ -123,6 +123,12 @@ impl Batch {
         Self::seal(out)
     }
 
+    /// Builds a batch that takes one offset and has no record.
+    #[cfg(feature = "server")]
+    pub(crate) fn empty() -> Self {
+        Self::build(&[Record::default()], None).view().with_records(&[], 0, Compression::None)
+    }
+
     /// Builds a batch from the [contents](RecordView::content) of at least one record.
     pub(crate) fn of_contents<'a>(
         contents: impl Iterator<Item = &'a [u8]>,

@@ -12,6 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::classic::ConsumerGroup;
+use super::commits::{CommitKey, Slot};
+use super::offsets::{Committed, Sent, key_of};
 use super::op::{ConsumerGroupReply, Entry, Op, Query, Wait};
 use super::rows::{Budget, Key, Rows};
 use crate::Marker;
@@ -56,9 +58,8 @@ impl Coordinator {
                 group.header.retention_ms = group.header.retention_ms.max(asked_ms);
                 let exists =
                     |name: &str, index| (entry.topic)(name).is_some_and(|it| (0..it.partitions).contains(&index));
-                // This commit is not part of a transaction.
-                let producer_id = None;
-                Ok(ConsumerGroupReply::Committed(group.offsets.commit(rows, request, producer_id, &exists)))
+                let sent = Sent { stamp_ms, producer_id: None };
+                Ok(ConsumerGroupReply::Committed(group.offsets.commit(rows, request, sent, &exists)))
             }),
             Op::DeleteOffsets(_) if !self.groups.contains_key(id) => Err(ErrorCode::GROUP_ID_NOT_FOUND),
             Op::DeleteOffsets(request) => {
@@ -139,6 +140,13 @@ impl Coordinator {
                     consumer.and_then(|it| Some(it.extras()?.matches.clone())).unwrap_or_default(),
                 )
             }
+            Query::Commits { from, bytes_max } => {
+                let value_of = |key: &CommitKey| {
+                    let found = self.groups.get(&key.group_id)?.offsets.get(&key.topic, key.partition)?;
+                    Some((found.offset, found.leader_epoch, found.metadata.clone()))
+                };
+                ConsumerGroupReply::Commits(self.rows.commits.page(from, bytes_max, value_of))
+            }
             Query::Wait(wait) => self.outcome(&wait).unwrap_or(ConsumerGroupReply::Wait(wait)),
         }
     }
@@ -156,6 +164,11 @@ impl Coordinator {
         let (id, key) = Key::decode(key)?;
         let value = Bytes::copy_from_slice(value);
         self.rows.count(id, key, &value);
+        // The group of a tombstone may be gone, and must not come back.
+        if let Key::Tombstone(position) = key {
+            self.rows.commits.load_tombstone(position, from_stored(value)?);
+            return Ok(());
+        }
         let group = self.groups.entry(id.to_owned()).or_insert_with(|| ConsumerGroup::new(id));
         match key {
             Key::Header => {
@@ -165,7 +178,7 @@ impl Coordinator {
                     self.unused.insert((group.header.expires_ms, id.to_owned()));
                 }
             }
-            Key::Settings => return Err(DecodeError::Malformed("a consumer group has no settings")),
+            Key::Settings | Key::Tombstone(_) => return Err(DecodeError::Malformed("not a consumer group's row")),
             Key::Delay => group.delay_ms = Some(from_stored(value)?),
             Key::Topics => group.topics = Some(from_stored(value)?),
             Key::Consumer(id) => {
@@ -177,7 +190,12 @@ impl Coordinator {
             Key::Pending(topic, index) => {
                 group.offsets.pending.insert((topic.into(), index), from_stored(value)?);
             }
-            Key::Offset(topic, partition) => group.offsets.insert(topic, partition, from_stored(value)?),
+            Key::Offset(topic, partition) => {
+                let committed: Committed = from_stored(value)?;
+                let slot = Slot { key: key_of(id, topic, partition), time_ms: committed.time_ms };
+                self.rows.commits.load_commit(committed.position, slot);
+                group.offsets.insert(topic, partition, committed);
+            }
         }
         Ok(())
     }
@@ -203,7 +221,7 @@ impl Coordinator {
     ) -> Vec<OffsetCommitResponseTopic> {
         let results = self.change(&request.group_id, stamp_ms, |group, rows| {
             group.check_transactional_commit(request)?;
-            Ok(group.offsets.commit(rows, request, Some(producer_id), partition_exists))
+            Ok(group.offsets.commit(rows, request, Sent { stamp_ms, producer_id: Some(producer_id) }, partition_exists))
         });
         self.remove_one_unused(stamp_ms);
         results.unwrap_or_else(|code| request.results(|_, _| code))
@@ -213,7 +231,7 @@ impl Coordinator {
     pub(crate) fn commit_decided(&mut self, stamp_ms: u64, id: &str, (topic, partition): (&str, i32), offset: i64) {
         // It fails only for an invalid id, which the transaction's check has ruled out.
         _ = self.change(id, stamp_ms, |group, rows| {
-            group.offsets.set(rows, id, (topic.into(), partition), offset);
+            group.offsets.set(rows, id, (topic.into(), partition), offset, stamp_ms);
             Ok(())
         });
         self.remove_one_unused(stamp_ms);

@@ -21,6 +21,7 @@
 
 pub(crate) mod assignor;
 mod classic;
+mod commits;
 mod consumer;
 mod consumer_state;
 pub(crate) mod coordinator;
@@ -36,6 +37,7 @@ mod waiters;
 
 pub(crate) use self::op::Entry;
 pub(crate) use assignor::Topic;
+pub use commits::{Commit, CommitKey, CommitPage, CommitsFrom};
 pub(crate) use consumer::HEARTBEAT_INTERVAL_MS;
 pub(crate) use coordinator::{Coordinator, check_id};
 pub use lag::{ConsumerGroupLag, LagReport, PartitionLag};

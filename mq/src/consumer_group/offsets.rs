@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
+use super::commits::CommitKey;
 use super::rows::{Budget, Key, Rows};
 use crate::Marker;
 use crate::wire::{
@@ -30,12 +31,24 @@ messages! {
         offset: i64 = -1,
         leader_epoch: i32 = -1,
         metadata: String,
+        /// The log time of the commit.
+        time_ms: u64,
+        /// The place among all commits of this log. A pending offset has none yet.
+        position: i64,
     }
 
     pub(super) struct Pending {
         producer_id: i64,
         offset: Committed,
     }
+}
+
+/// When offsets are sent, and in which transaction.
+#[derive(Clone, Copy)]
+pub(super) struct Sent {
+    pub(super) stamp_ms: u64,
+    /// The producer of the transaction, or `None` for a plain commit.
+    pub(super) producer_id: Option<i64>,
 }
 
 impl OffsetCommitRequest {
@@ -66,7 +79,7 @@ impl Offsets {
         &mut self,
         rows: &mut Rows,
         request: &OffsetCommitRequest,
-        producer_id: Option<i64>,
+        Sent { stamp_ms, producer_id }: Sent,
         exists: &dyn Fn(&str, i32) -> bool,
     ) -> Vec<OffsetCommitResponseTopic> {
         let mut seen = BTreeSet::new();
@@ -100,7 +113,9 @@ impl Offsets {
                 return code;
             }
 
-            let new = Committed { offset: new.committed_offset, leader_epoch: new.committed_leader_epoch, metadata };
+            let offset = new.committed_offset;
+            let leader_epoch = new.committed_leader_epoch;
+            let new = Committed { offset, leader_epoch, metadata, time_ms: stamp_ms, position: 0 };
             match producer_id {
                 Some(producer_id) => pending.push(Pending { producer_id, offset: new }),
                 None => self.set_committed(rows, &request.group_id, &key, new),
@@ -111,8 +126,8 @@ impl Offsets {
     }
 
     /// Sets an offset without metadata. Like any commit, it replaces those that are pending.
-    pub(super) fn set(&mut self, rows: &mut Rows, group_id: &str, key: (String, i32), offset: i64) {
-        self.set_committed(rows, group_id, &key, Committed { offset, ..Committed::default() });
+    pub(super) fn set(&mut self, rows: &mut Rows, group_id: &str, key: (String, i32), offset: i64, time_ms: u64) {
+        self.set_committed(rows, group_id, &key, Committed { offset, time_ms, ..Committed::default() });
         self.set_pending(rows, group_id, key, Vec::new());
     }
 
@@ -181,8 +196,8 @@ impl Offsets {
                 rows.delete(group_id, Key::Pending(topic, partition));
             }
         }
-        for partition in self.committed.remove(topic).unwrap_or_default().into_keys() {
-            rows.delete(group_id, Key::Offset(topic, partition));
+        for (partition, old) in self.committed.remove(topic).unwrap_or_default() {
+            delete_committed(rows, key_of(group_id, topic, partition), &old);
         }
     }
 
@@ -198,14 +213,18 @@ impl Offsets {
     pub(super) fn remove(&mut self, rows: &mut Rows, group_id: &str, topic: &str, partition: i32) {
         self.set_pending(rows, group_id, (topic.to_owned(), partition), Vec::new());
         let Some(partitions) = self.committed.get_mut(topic) else { return };
-        rows.delete(group_id, Key::Offset(topic, partition));
-        partitions.remove(&partition);
+        if let Some(old) = partitions.remove(&partition) {
+            delete_committed(rows, key_of(group_id, topic, partition), &old);
+        }
         if partitions.is_empty() {
             self.committed.remove(topic);
         }
     }
 
     fn set_committed(&mut self, rows: &mut Rows, group_id: &str, (topic, partition): &(String, i32), new: Committed) {
+        let replaced = self.get(topic, *partition).map(|old| old.position);
+        let (position, time_ms) = rows.commits.append(key_of(group_id, topic, *partition), new.time_ms, replaced);
+        let new = Committed { position, time_ms, ..new };
         rows.put(group_id, Key::Offset(topic, *partition), &new);
         self.insert(topic, *partition, new);
     }
@@ -221,6 +240,20 @@ impl Offsets {
 
     pub(super) fn get(&self, topic: &str, partition: i32) -> Option<&Committed> {
         self.committed.get(topic)?.get(&partition)
+    }
+}
+
+pub(super) fn key_of(group_id: &str, topic: &str, partition: i32) -> CommitKey {
+    CommitKey { group_id: group_id.into(), topic: topic.into(), partition }
+}
+
+/// Replaces the row of a committed offset by a tombstone, from which readers of the commits learn of the deletion.
+fn delete_committed(rows: &mut Rows, key: CommitKey, old: &Committed) {
+    rows.delete(&key.group_id, Key::Offset(&key.topic, key.partition));
+    let (position, tombstone) = rows.commits.delete(key, old.position);
+    rows.put(&tombstone.key.group_id, Key::Tombstone(position), &tombstone);
+    if let Some((position, oldest)) = rows.commits.pop_excess() {
+        rows.delete(&oldest.key.group_id, Key::Tombstone(position));
     }
 }
 

@@ -5,6 +5,7 @@
 use bytes::Bytes;
 
 use super::assignor::Topic;
+use super::commits::{CommitPage, CommitsFrom};
 use crate::wire::{
     ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, DecodeError, DescribedConsumerGroup, DescribedGroup,
     ErrorCode, JoinGroupRequest, JoinGroupResponse, LeaveGroupRequest, ListedGroup, MemberResponse,
@@ -88,6 +89,13 @@ pub enum Query {
     DescribeConsumers(String),
     /// The pattern of a consumer, given its group id and its member id.
     Matches(String, String),
+    /// The commits of all groups, in their order.
+    Commits {
+        /// The first commit.
+        from: CommitsFrom,
+        /// The size of their records, which only the first may exceed.
+        bytes_max: usize,
+    },
     /// The outcome of a join or sync.
     Wait(Wait),
 }
@@ -119,6 +127,8 @@ pub enum ConsumerGroupReply {
     Committed(Vec<OffsetCommitResponseTopic>),
     /// The committed offsets, for [`Query::Offsets`].
     Offsets(Vec<OffsetFetchResponseTopic>),
+    /// The commits, for [`Query::Commits`].
+    Commits(CommitPage),
     /// All consumer groups, sorted by id.
     Listed(Vec<ListedGroup>),
     /// One consumer group. An unknown one has the state `Dead`.
@@ -151,7 +161,7 @@ impl Query {
         match self {
             Self::Offsets(OffsetFetchRequest { group_id, .. }) | Self::Wait(Wait { group_id, .. }) => Some(group_id),
             Self::Describe(id) | Self::DescribeConsumers(id) | Self::Matches(id, _) => Some(id),
-            Self::List => None,
+            Self::List | Self::Commits { .. } => None,
         }
     }
 }

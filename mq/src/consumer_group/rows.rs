@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use super::commits::CommitIndex;
 use crate::wire::{DecodeError, ErrorCode, Wire, to_stored};
 use crate::{SharedLimits, UsageByFamily, family};
 
@@ -33,6 +34,8 @@ pub(crate) enum Key<'a> {
     Offset(&'a str, i32),
     /// The offsets that open transactions have sent for a topic and partition.
     Pending(&'a str, i32),
+    /// The deletion of an offset, by its position among the commits. It outlives the group.
+    Tombstone(i64),
 }
 
 impl<'a> Key<'a> {
@@ -46,6 +49,7 @@ impl<'a> Key<'a> {
             Self::Consumer(id) => [b"c", id.as_bytes(), b""],
             Self::Offset(topic, partition) => [b"o", topic.as_bytes(), &partition.to_be_bytes()],
             Self::Pending(topic, partition) => [b"p", topic.as_bytes(), &partition.to_be_bytes()],
+            Self::Tombstone(position) => [b"x", b"", &position.to_be_bytes()],
         };
         let [kind, name, number] = rest;
         [&(group_id.len() as u16).to_be_bytes(), group_id.as_bytes(), kind, name, number].concat().into()
@@ -61,6 +65,7 @@ impl<'a> Key<'a> {
                 b"d" => Self::Delay,
                 b"s" => Self::Settings,
                 [b'c', id @ ..] => Self::Consumer(str::from_utf8(id).ok()?),
+                [b'x', position @ ..] => Self::Tombstone(i64::from_be_bytes(position.try_into().ok()?)),
                 [b'm', id @ ..] => Self::Member(str::from_utf8(id).ok()?),
                 [kind @ (b'o' | b'p'), rest @ ..] => {
                     let (topic, partition) = rest.split_last_chunk()?;
@@ -109,6 +114,8 @@ pub(crate) struct Rows {
     pub(crate) members: UsageByFamily,
     pub(crate) offsets: UsageByFamily,
     by_group: BTreeMap<String, Usage>,
+    /// The rows of committed offsets and of tombstones, in the order in which they were written.
+    pub(super) commits: CommitIndex,
 }
 
 impl Rows {
@@ -182,7 +189,8 @@ impl Rows {
     /// Updates the digest and the sizes for a row that changes from `old` to `new`.
     fn replace(&mut self, group_id: &str, key: Key<'_>, old: Footprint, new: Footprint) {
         self.digest = self.digest.wrapping_sub(old.hash).wrapping_add(new.hash);
-        if old.bytes == new.bytes {
+        // Tombstones have a limit of their own, so that deleting offsets always makes room.
+        if old.bytes == new.bytes || matches!(key, Key::Tombstone(_)) {
             return;
         }
         let group = self.by_group.entry(group_id.to_owned()).or_default();

@@ -331,6 +331,18 @@ impl Queue {
         self.topics.get(name).map(topics::Topic::describe)
     }
 
+    /// Like [`Queue::topic`], and also finds the view of the commits, whose records are not in the queue.
+    #[cfg(feature = "replicated")]
+    pub(crate) fn topic_or_view(&self, name: &str) -> Option<TopicDescription> {
+        if name == crate::OFFSETS_TOPIC { Some(TopicDescription::of_offsets(self.layout().count)) } else { self.topic(name) }
+    }
+
+    /// Like [`Queue::topic_by_id`], and also finds the view of the commits.
+    #[cfg(feature = "replicated")]
+    pub(crate) fn topic_or_view_by_id(&self, id: u128) -> Option<TopicDescription> {
+        if id == topics::OFFSETS_TOPIC_ID { self.topic_or_view(crate::OFFSETS_TOPIC) } else { self.topic_by_id(id) }
+    }
+
     /// Looks up the topic with this [`TopicDescription::id`].
     pub(crate) fn topic_by_id(&self, id: u128) -> Option<TopicDescription> {
         self.topics.by_id(id)

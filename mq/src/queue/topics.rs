@@ -18,7 +18,7 @@ use triune_storage::{OrderedStore, StoreBatch, StoreError, StoreView};
 use super::Totals;
 use super::rows::{self, Malformed, PartitionId};
 use crate::batch::BatchView;
-use crate::names::check_topic_name;
+use crate::names::{OFFSETS_TOPIC, check_topic_name};
 use crate::sizes::TOPIC_PARTITIONS_MAX;
 use crate::{Assignment, Placement, QueueError, Replication, Setting, SettingEdit, Settings, SharedLimits, UsageByFamily, family, tables};
 
@@ -81,6 +81,20 @@ pub struct TopicDescription {
 }
 
 impl TopicDescription {
+    /// Describes [`OFFSETS_TOPIC`], which has a partition in each of the `groups` global groups.
+    #[cfg(feature = "replicated")]
+    pub(crate) fn of_offsets(groups: u32) -> Self {
+        let compact = Setting::CleanupPolicy.set("compact").expect("it is a valid policy");
+        Self {
+            name: OFFSETS_TOPIC.into(),
+            id: OFFSETS_TOPIC_ID.to_be_bytes(),
+            partitions: groups.cast_signed(),
+            settings: Settings::default().with(&[compact]),
+            replication: Replication::default(),
+            placement: Placement { first: 0, cycle: groups, base: 0 },
+        }
+    }
+
     /// Lists the groups that hold its partitions, each once.
     pub(crate) fn groups(&self) -> impl Iterator<Item = u32> + use<> {
         let placement = self.placement;
@@ -255,7 +269,7 @@ impl Topics {
 
     fn check_name(&self, name: &str) -> Result<(), QueueError> {
         check_topic_name(name)?;
-        if self.by_name.contains_key(name) { Err(QueueError::TopicExists) } else { Ok(()) }
+        if name == OFFSETS_TOPIC || self.by_name.contains_key(name) { Err(QueueError::TopicExists) } else { Ok(()) }
     }
 
     fn check_room(&self, name: &str, added: i32) -> Result<(), QueueError> {
@@ -387,3 +401,7 @@ fn check_count(partitions: i32) -> Result<(), QueueError> {
 fn key(number: u64) -> Bytes {
     Bytes::copy_from_slice(&number.to_be_bytes())
 }
+
+/// The id of [`OFFSETS_TOPIC`]. Its low half has a number that no other topic reaches (see `Topic::describe`).
+#[cfg(feature = "replicated")]
+pub(crate) const OFFSETS_TOPIC_ID: u128 = 0x0000_0000_0000_8000_bfff_ffff_ffff_ffff;

@@ -93,7 +93,7 @@ impl ConsumerGroups {
             unique: u128::from(origin.seed) << 64 | u128::from(origin.index.0),
             topic: &|name| {
                 queue
-                    .topic(name)
+                    .topic_or_view(name)
                     .map(|it| consumer_group::Topic { id: u128::from_be_bytes(it.id), partitions: it.partitions })
             },
         };

@@ -105,6 +105,13 @@ impl Broker {
         }
     }
 
+    /// Lists the position, the partition and the offset of each commit.
+    fn commits(&self, from: CommitsFrom) -> Vec<(i64, i32, Option<i64>)> {
+        let answer = self.coordinator.read(Query::Commits { from, bytes_max: usize::MAX });
+        let ConsumerGroupReply::Commits(page) = answer else { panic!("{answer:?}") };
+        page.commits.into_iter().map(|it| (it.position, it.key.partition, it.value.map(|value| value.0))).collect()
+    }
+
     fn offset(&self, partition: i32) -> i64 {
         let topics =
             Some(vec![OffsetFetchRequestTopic { topic_id: 0, name: "t".into(), partition_indexes: vec![partition] }]);
@@ -297,7 +304,7 @@ fn only_the_current_generation_commits() {
 }
 
 #[test]
-fn an_unused_group_leaves_nothing_behind_after_the_retention() {
+fn an_unused_group_leaves_only_a_tombstone_behind_after_the_retention() {
     let (mut broker, id) = Broker::with_member(join(""));
     broker.commit(&id, 1, 0, 3);
     assert_eq!(broker.apply(Op::Delete("g".into())), ConsumerGroupReply::Code(ErrorCode::NON_EMPTY_GROUP));
@@ -307,8 +314,41 @@ fn an_unused_group_leaves_nothing_behind_after_the_retention() {
         broker.apply(Op::Delete("other".into()));
         assert_eq!(broker.offset(0), offset);
     }
-    assert!(broker.coordinator.take_rows().all(|(_, value)| value.is_none()));
-    assert_eq!(broker.coordinator, Coordinator::default());
+    broker.fail_over(0);
+    assert_eq!((broker.disk.len(), broker.commits(CommitsFrom::Position(0))), (1, vec![(1, 0, None)]));
+    assert!(broker.coordinator.groups.is_empty());
+    assert_eq!(broker.coordinator.rows.offsets.total() + broker.coordinator.rows.members.total(), 0);
+}
+
+#[test]
+fn the_commits_read_as_a_compacted_topic() {
+    let mut broker = Broker::new();
+    for (partition, offset) in [(0, 5), (1, 6), (0, 7), (0, 8)] {
+        broker.commit("", -1, partition, offset);
+        broker.fail_over(10);
+    }
+    assert_eq!(broker.commits(CommitsFrom::Position(0)), [(1, 1, Some(6)), (3, 0, Some(8))]);
+    for from in [CommitsFrom::Position(2), CommitsFrom::Time(11), CommitsFrom::Time(30), CommitsFrom::LastTime] {
+        assert_eq!(broker.commits(from), [(3, 0, Some(8))], "{from:?}");
+    }
+    assert_eq!(broker.commits(CommitsFrom::Time(31)), []);
+
+    broker.coordinator.topic_deleted("t");
+    broker.commit("", -1, 1, 0);
+    broker.fail_over(0);
+    assert_eq!(broker.commits(CommitsFrom::Position(0)), [(4, 0, None), (5, 1, None), (6, 1, Some(0))]);
+}
+
+#[test]
+fn only_the_newest_tombstones_are_kept() {
+    let mut broker = Broker::new();
+    for _ in 0..=commits::TOMBSTONES_MAX {
+        broker.commit("", -1, 0, 1);
+        broker.coordinator.topic_deleted("t");
+    }
+    broker.fail_over(0);
+    let kept = broker.commits(CommitsFrom::Position(0));
+    assert_eq!((kept.len(), kept[0]), (commits::TOMBSTONES_MAX, (3, 0, None)));
 }
 
 #[test]

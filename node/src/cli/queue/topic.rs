@@ -144,7 +144,7 @@ fn delete(client: &mut Client, name: &str) -> anyhow::Result<String> {
 fn list(client: &mut Client) -> anyhow::Result<Listing<2>> {
     let mut listing = Listing::new(["TOPIC", "PARTITIONS"]);
     // The default request has no list of topics, which asks for all.
-    for topic in client.call(&MetadataRequest::default())?.topics {
+    for topic in client.call(&MetadataRequest::default())?.topics.into_iter().filter(|topic| !topic.is_internal) {
         listing.push([topic.name.into(), topic.partitions.len().into()]);
     }
     Ok(listing)

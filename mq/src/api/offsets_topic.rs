@@ -1,0 +1,151 @@
+//! Serves Fetch and ListOffsets for `__consumer_offsets`, a read-only view of the commits of consumer groups.
+//!
+//! Partition P has the commits that *group* P coordinates, which is a replicated log that every member has. The
+//! coordinator numbers them (`consumer_group/commits.rs`), so a record has the same offset on every member. A reader
+//! gets only the commits whose consumer group and topic it may describe.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use tokio::time::sleep;
+use triune_member::api::{Call, Refusal};
+use triune_transport::GroupId;
+
+use super::errors::{Kind, Rejection};
+use super::rights::{Need, Rights};
+use super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
+use crate::consumer_group::{self, Commit, CommitPage, CommitsFrom, ConsumerGroupReply};
+use crate::store::{MqStore, Query, QueueReply};
+use crate::wire::{FetchPartition, FetchRequest, FetchResponse, FetchTopic, FetchableTopicResponse};
+use crate::{Batch, Fetched, FoundOffset, OFFSETS_TOPIC, OffsetTarget, QueueError};
+
+/// The part of a Fetch that reads the view.
+pub(super) struct ViewFetch {
+    topic: FetchTopic,
+    bytes_max: usize,
+    /// How long to wait if there is nothing new.
+    wait: Duration,
+}
+
+impl ViewFetch {
+    /// Takes the view out of `request`. A commit wakes no waiting Fetch, so the request then waits only briefly.
+    pub(super) fn take(request: &mut FetchRequest) -> Option<Self> {
+        let mut all = request.topics.extract_if(.., |topic| topic.topic == OFFSETS_TOPIC);
+        let mut topic = all.next()?;
+        topic.partitions.extend(all.flat_map(|repeated| repeated.partitions));
+        let mut seen = BTreeSet::new();
+        topic.partitions.retain(|wanted| seen.insert(wanted.partition));
+
+        request.max_wait_ms = request.max_wait_ms.clamp(0, WAIT_MS_MAX);
+        // If the request has other topics, it has waited for those.
+        let wait_ms = if request.topics.is_empty() { request.max_wait_ms } else { 0 };
+        let bytes_max = usize::try_from(request.max_bytes).unwrap_or(0).min(RESPONSE_BYTES_MAX);
+        Some(Self { topic, bytes_max, wait: Duration::from_millis(wait_ms as u64) })
+    }
+}
+
+impl KafkaApi {
+    /// Adds the view's partitions to `response`.
+    pub(super) async fn fetch_commits(&self, rights: &Rights, fetch: ViewFetch, response: &mut FetchResponse) {
+        let ViewFetch { topic, bytes_max, wait } = fetch;
+        let share = bytes_max / topic.partitions.len().max(1);
+        let mut partitions = Vec::new();
+        for wanted in &topic.partitions {
+            partitions.push(self.fetched(wanted.partition, self.read_commits(rights, wanted, share).await));
+        }
+        if partitions.iter().all(|partition| partition.records.0.is_empty()) {
+            sleep(wait).await;
+        }
+        response.responses.push(FetchableTopicResponse { topic: topic.topic, topic_id: topic.topic_id, partitions });
+    }
+
+    /// Looks up an offset of the view for ListOffsets.
+    pub(super) async fn find_commit(&self, partition: i32, target: OffsetTarget) -> Result<FoundOffset, Rejection> {
+        let day_offset_ms = self.bridge.clock.now().day_offset_ms;
+        let from = match target {
+            OffsetTarget::Time(day_ms) => CommitsFrom::Time(day_ms.saturating_sub(day_offset_ms).max(0).cast_unsigned()),
+            _ => CommitsFrom::LastTime,
+        };
+        let linearizable = true;
+        let page = self.commit_page(partition, from, 0, linearizable).await?;
+        let without_time = |offset| FoundOffset { offset, timestamp_ms: -1 };
+        Ok(match (target, page.commits.first()) {
+            (OffsetTarget::Earliest | OffsetTarget::EarliestLocal, _) => without_time(0),
+            (OffsetTarget::Latest | OffsetTarget::LastStable, _) => without_time(page.end),
+            (OffsetTarget::Time(_) | OffsetTarget::MaxTimestamp, Some(commit)) => {
+                FoundOffset { offset: commit.position, timestamp_ms: commit.to_record(day_offset_ms).timestamp_ms }
+            }
+            _ => without_time(-1),
+        })
+    }
+
+    async fn read_commits(&self, rights: &Rights, wanted: &FetchPartition, share: usize) -> Result<Fetched, Rejection> {
+        rights.topic(Need::Read, OFFSETS_TOPIC)?;
+        let from = CommitsFrom::Position(wanted.fetch_offset);
+        let bytes_max = share.min(wanted.partition_max_bytes.try_into().unwrap_or(0));
+        let read = |linearizable| self.commit_page(wanted.partition, from, bytes_max, linearizable);
+        let mut page = read(false).await?;
+        // This replica may lag behind the one that the client used before, so only a linearizable read can tell.
+        if wanted.fetch_offset > page.end {
+            page = read(true).await?;
+        }
+        if !(0..=page.end).contains(&wanted.fetch_offset) {
+            return Err(QueueError::OffsetOutOfRange.into());
+        }
+        // "Nothing new" would keep the reader at a member that is cut off.
+        if page.commits.is_empty() && self.is_cut_off() {
+            return Err(Rejection::refused(&Refusal::NoLeader, Kind::Read));
+        }
+
+        let batches = to_batches(rights, &page.commits, self.bridge.clock.now().day_offset_ms);
+        Ok(Fetched {
+            high_watermark: page.end,
+            last_stable_offset: page.end,
+            aborted: Vec::new(),
+            log_start_offset: 0,
+            records: if batches.is_empty() { Vec::new() } else { vec![batches.into()] },
+        })
+    }
+
+    async fn commit_page(
+        &self,
+        partition: i32,
+        from: CommitsFrom,
+        bytes_max: usize,
+        linearizable: bool,
+    ) -> Result<CommitPage, Rejection> {
+        let group = u32::try_from(partition).ok().filter(|group| *group < self.layout().count);
+        let group = GroupId(group.ok_or(QueueError::UnknownTopicOrPartition)?);
+        let query = Query::ConsumerGroup(consumer_group::Query::Commits { from, bytes_max }.into());
+        match self.call_in(group, Call::read::<MqStore>(query, linearizable), LEADER_WAIT_MAX).await {
+            Ok(QueueReply::ConsumerGroup(reply)) => match *reply {
+                ConsumerGroupReply::Commits(page) => Ok(page),
+                other => unexpected(&other),
+            },
+            Ok(other) => unexpected(&other),
+            Err(refusal) => Err(Rejection::refused(&refusal, Kind::Read)),
+        }
+    }
+}
+
+/// Encodes the commits that the reader may see, each as a batch of its own, because their offsets are far apart.
+fn to_batches(rights: &Rights, commits: &[Commit], day_offset_ms: i64) -> Vec<u8> {
+    let is_visible = |Commit { key, .. }: &Commit| {
+        rights.consumer_group(Need::Describe, &key.group_id).and(rights.topic(Need::Describe, &key.topic)).is_ok()
+    };
+    let mut out = Vec::new();
+    for commit in commits.iter().filter(|commit| is_visible(commit)) {
+        Batch::build(&[commit.to_record(day_offset_ms)], None).view().stamp(commit.position, &mut out);
+    }
+    // An empty batch, such as compaction leaves, moves the reader past the hidden commits. Without it, the reader would
+    // ask for the same ones again, and never get to those behind them.
+    if let Some(last) = commits.last().filter(|commit| !is_visible(commit)) {
+        Batch::empty().view().stamp(last.position, &mut out);
+    }
+    out
+}
+
+/// The longest poll, and so the longest delay of a commit on its way to a reader.
+const WAIT_MS_MAX: i32 = 250;
+/// The view's part of a response. It is small enough to need no room in the budget for responses.
+const RESPONSE_BYTES_MAX: usize = 512 << 10;

@@ -10,7 +10,7 @@
 //! checks and the APIs ask for the result.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -22,9 +22,11 @@ use super::{Bridge, Topology};
 use crate::api::Call;
 use crate::ids::is_data_group;
 
-/// The groups in which the member may be behind. Group 0 is not among them: logins and health checks test it themselves.
+/// The groups in which the member may be behind. Group 0 is kept apart: logins and health checks test it themselves.
 #[derive(Debug)]
 pub(crate) struct CatchUp {
+    /// Whether group 0 has caught up, which it does before all others.
+    has_first: AtomicBool,
     /// The lowest global group that is not known to have caught up, or `u32::MAX` once all have.
     next: AtomicU32,
     /// The data groups that were behind at the last attempt. One without a quorum does not hold up the others.
@@ -33,7 +35,7 @@ pub(crate) struct CatchUp {
 
 impl Default for CatchUp {
     fn default() -> Self {
-        Self { next: 1.into(), behind: watch::Sender::default() }
+        Self { has_first: false.into(), next: 1.into(), behind: watch::Sender::default() }
     }
 }
 
@@ -44,7 +46,8 @@ impl Bridge {
         while self.ask(Call::Health).await.is_err() {
             sleep(RETRY_INTERVAL).await;
         }
-        let CatchUp { next, behind } = &self.catch_up;
+        let CatchUp { has_first, next, behind } = &self.catch_up;
+        has_first.store(true, Ordering::Relaxed);
         let data_groups = self.topology().borrow().placement.data_rows().map(|(group, _)| group).collect();
         behind.send_replace(data_groups);
         for group in (1..groups).map(GroupId) {
@@ -90,6 +93,11 @@ impl Bridge {
     pub fn lagging_group(&self) -> Option<GroupId> {
         let global = Some(self.catch_up.next.load(Ordering::Relaxed)).filter(|group| *group != u32::MAX);
         global.map(GroupId).or_else(|| self.catch_up.behind.borrow().first().copied())
+    }
+
+    /// Whether this member has caught up in the group since its start. Unlike [`Self::may_lag_in`], it covers group 0.
+    pub fn has_caught_up_in(&self, group: GroupId) -> bool {
+        self.catch_up.has_first.load(Ordering::Relaxed) && !self.may_lag_in(group)
     }
 
     /// Whether this member is not known to have caught up in the group.

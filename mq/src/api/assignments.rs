@@ -111,7 +111,7 @@ impl Capacity {
     }
 
     fn assignment(&self, partition: i32, brokers: &[i32], copies: usize) -> Result<Assignment, Rejection> {
-        if let Some(unknown) = brokers.iter().find(|id| !self.brokers.contains(id)) {
+        if let Some(unknown) = brokers.iter().find(|id| !self.brokers.contains(*id)) {
             return Err(invalid(format!("there is no broker {unknown}")));
         }
         if BTreeSet::from_iter(brokers).len() < brokers.len() {
@@ -139,7 +139,8 @@ impl KafkaApi {
         request: AlterPartitionReassignmentsRequest,
     ) -> AlterPartitionReassignmentsResponse {
         let allow_replication_factor_change = request.allow_replication_factor_change;
-        let mut response = AlterPartitionReassignmentsResponse { allow_replication_factor_change, ..Default::default() };
+        let mut response =
+            AlterPartitionReassignmentsResponse { allow_replication_factor_change, ..Default::default() };
         if let Err(code) = rights.cluster(Need::Alter) {
             response.error_code = self.metrics.count(code);
             return response;

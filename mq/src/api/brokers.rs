@@ -262,7 +262,11 @@ impl KafkaApi {
     }
 
     /// Describes a member as a broker. Returns `None` if it has no Kafka port.
-    pub(super) fn broker(&self, topology: &Topology, member: &MemberRecord) -> Option<(NodeId, MetadataResponseBroker)> {
+    pub(super) fn broker(
+        &self,
+        topology: &Topology,
+        member: &MemberRecord,
+    ) -> Option<(NodeId, MetadataResponseBroker)> {
         // Just after a start, the table does not have this member's address yet.
         let is_own = member.node() == topology.node;
         let addr: HostPort =

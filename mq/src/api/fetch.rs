@@ -32,8 +32,8 @@ use crate::wire::{
     ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopicResponse, Records,
 };
 use crate::{
-    Aborted, BATCH_BYTES_DEFAULT, FETCH_BYTES_MAX, Fetch, FetchPartition, Fetched, FoundOffset, OFFSETS_TOPIC, OffsetQuery,
-    OffsetTarget,
+    Aborted, BATCH_BYTES_DEFAULT, FETCH_BYTES_MAX, Fetch, FetchPartition, Fetched, FoundOffset, OFFSETS_TOPIC,
+    OffsetQuery, OffsetTarget,
 };
 
 impl KafkaApi {

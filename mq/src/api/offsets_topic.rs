@@ -63,7 +63,9 @@ impl KafkaApi {
     pub(super) async fn find_commit(&self, partition: i32, target: OffsetTarget) -> Result<FoundOffset, Rejection> {
         let day_offset_ms = self.bridge.clock.now().day_offset_ms;
         let from = match target {
-            OffsetTarget::Time(day_ms) => CommitsFrom::Time(day_ms.saturating_sub(day_offset_ms).max(0).cast_unsigned()),
+            OffsetTarget::Time(day_ms) => {
+                CommitsFrom::Time(day_ms.saturating_sub(day_offset_ms).max(0).cast_unsigned())
+            }
             _ => CommitsFrom::LastTime,
         };
         let linearizable = true;

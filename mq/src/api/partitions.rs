@@ -9,7 +9,9 @@ use std::collections::BTreeSet;
 use triune_member::api::Call;
 use triune_transport::GroupId;
 
-use super::errors::{check_writable, Kind, Rejection, Results, all_refused, each, lookup_name, merge, passed, topics_of};
+use super::errors::{
+    Kind, Rejection, Results, all_refused, check_writable, each, lookup_name, merge, passed, topics_of,
+};
 use super::rights::{Need, Rights};
 use super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
 use crate::store::{Op, Query, QueueReply};

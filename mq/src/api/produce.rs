@@ -13,7 +13,7 @@ use tokio::sync::Semaphore;
 use triune_member::api::{Call, Refusal};
 use triune_transport::GroupId;
 
-use super::errors::{check_writable, Kind, Rejection, Results, all_refused, code_of, merge, without_storage_error};
+use super::errors::{Kind, Rejection, Results, all_refused, check_writable, code_of, merge, without_storage_error};
 use super::frames::Closed;
 use super::rights::{Need, Rights};
 use super::topic_ids::unnamed;

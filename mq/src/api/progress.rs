@@ -101,6 +101,13 @@ impl Service for Progress {
             Err(error) => tracing::warn!(peer = %from, %error, "cannot decode a report of progress"),
         }
     }
+
+    /// The member may come back without its newest entries, and is connected before its first report says so.
+    fn peer_down(&self, peer: NodeId) {
+        for replica in self.0.lock().replicas.get_mut(&peer).into_iter().flat_map(BTreeMap::values_mut) {
+            replica.caught_up_at = None;
+        }
+    }
 }
 
 impl Table {
@@ -156,7 +163,8 @@ pub(super) async fn announce(bridge: Arc<Bridge>, address: u32) {
         let frame = SERVICE.frame(&report.encode_to_vec());
         let topology = bridge.topology();
         let topology = topology.borrow();
-        let brokers = topology.members.iter().filter(|it| it.addrs.as_ref().is_some_and(|it| it.get(address).is_some()));
+        let brokers =
+            topology.members.iter().filter(|it| it.addrs.as_ref().is_some_and(|it| it.get(address).is_some()));
         let peers = brokers.map(|member| member.node()).filter(|node| *node != topology.node);
         for peer in peers.filter(|peer| transport.is_connected(*peer)) {
             let _repeated_if_lost = transport.send(peer, SERVICE.channel, frame.clone());
@@ -184,8 +192,7 @@ async fn each_report(bridge: &Bridge, take: impl Fn(&Report)) {
 }
 
 fn position(bridge: &Bridge, status: &GroupStatus) -> Position {
-    // The bridge does not track group 0. It checks group 1 only once group 0 has caught up.
-    let is_starting = bridge.may_lag_in(GroupId(status.group.max(1)));
+    let is_starting = !bridge.has_caught_up_in(GroupId(status.group));
     let has_leader = status.leader_disk != 0;
     Position { group: status.group, commit: status.commit, applied: status.applied, is_starting, has_leader }
 }

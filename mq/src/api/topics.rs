@@ -9,7 +9,7 @@ use triune_transport::GroupId;
 
 use super::assignments::{Capacity, DEFAULT};
 use super::brokers::Brokers;
-use super::errors::{check_writable, Kind, Rejection, Results, lookup_name, merge, passed, topics_of};
+use super::errors::{Kind, Rejection, Results, check_writable, lookup_name, merge, passed, topics_of};
 use super::frames::Closed;
 use super::listing::{Holders, Replicas};
 use super::rights::{Need, Rights};

@@ -334,7 +334,11 @@ impl Queue {
     /// Like [`Queue::topic`], and also finds the view of the commits, whose records are not in the queue.
     #[cfg(feature = "replicated")]
     pub(crate) fn topic_or_view(&self, name: &str) -> Option<TopicDescription> {
-        if name == crate::OFFSETS_TOPIC { Some(TopicDescription::of_offsets(self.layout().count)) } else { self.topic(name) }
+        if name == crate::OFFSETS_TOPIC {
+            Some(TopicDescription::of_offsets(self.layout().count))
+        } else {
+            self.topic(name)
+        }
     }
 
     /// Like [`Queue::topic_by_id`], and also finds the view of the commits.

@@ -104,7 +104,12 @@ fn topics_respect_names_and_limits() {
     assert_eq!(create(&mut queue, "u", 1), Err(QueueError::TooManyPartitions));
     queue.alter_topic(&TopicChange { name: "t".into(), edits: vec![], ..TopicChange::default() }).unwrap();
     queue.set_limits(SharedLimits::default());
-    let grow = |partitions| TopicChange { name: "t".into(), partitions: Some(partitions), edits: vec![], assignments: Vec::new() };
+    let grow = |partitions| TopicChange {
+        name: "t".into(),
+        partitions: Some(partitions),
+        edits: vec![],
+        assignments: Vec::new(),
+    };
     assert_eq!(queue.alter_topic(&grow(2)), Err(QueueError::PartitionsNotIncreased));
     assert_eq!(queue.alter_topic(&grow(10_001)), Err(QueueError::InvalidPartitions));
     queue.alter_topic(&grow(10_000)).unwrap();

@@ -20,7 +20,10 @@ use super::rows::{self, Malformed, PartitionId};
 use crate::batch::BatchView;
 use crate::names::{OFFSETS_TOPIC, check_topic_name};
 use crate::sizes::TOPIC_PARTITIONS_MAX;
-use crate::{Assignment, Placement, QueueError, Replication, Setting, SettingEdit, Settings, SharedLimits, UsageByFamily, family, tables};
+use crate::{
+    Assignment, Placement, QueueError, Replication, Setting, SettingEdit, Settings, SharedLimits, UsageByFamily,
+    family, tables,
+};
 
 /// A topic to create.
 #[derive(Clone, PartialEq, Eq, Message)]

@@ -383,11 +383,13 @@ impl Engine for MqStore {
             Query::Layout => QueueReply::Layout(self.layout()),
             Query::Topics(None) => QueueReply::Topics(queue.topics().map(Ok).collect()),
             Query::Topics(Some(names)) => {
-                let found = names.iter().map(|name| queue.topic_or_view(name).ok_or(QueueError::UnknownTopicOrPartition));
+                let found =
+                    names.iter().map(|name| queue.topic_or_view(name).ok_or(QueueError::UnknownTopicOrPartition));
                 QueueReply::Topics(found.collect())
             }
             Query::TopicsById(ids) => {
-                let found = ids.iter().map(|id| queue.topic_or_view_by_id(*id).ok_or(QueueError::UnknownTopicOrPartition));
+                let found =
+                    ids.iter().map(|id| queue.topic_or_view_by_id(*id).ok_or(QueueError::UnknownTopicOrPartition));
                 QueueReply::Topics(found.collect())
             }
             Query::Sizes(names) => QueueReply::Sizes(names.iter().map(|name| queue.sizes(name)).collect()),

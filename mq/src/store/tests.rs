@@ -144,7 +144,12 @@ fn draw(rng: &mut Rng) -> Op {
         10..13 => draw_consumer_group_op(rng).into(),
         19 if below(rng, 2) == 0 => {
             let edits = vec![Setting::MaxMessageBytes.set(&below(rng, 30_000).to_string()).unwrap()];
-            Op::AlterTopics(vec![TopicChange { name: draw_topic(rng), partitions: Some(below(rng, 5)), edits, assignments: Vec::new() }])
+            Op::AlterTopics(vec![TopicChange {
+                name: draw_topic(rng),
+                partitions: Some(below(rng, 5)),
+                edits,
+                assignments: Vec::new(),
+            }])
         }
         19 => Op::DeleteRecords(vec![DeleteRecords {
             topic: draw_topic(rng),

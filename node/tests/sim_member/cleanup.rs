@@ -167,7 +167,12 @@ impl CleanupClients {
             Role::Admin if self.rng.below(5) == 0 => {
                 let edit = RetentionMs.set(&(RETENTION_MS_MIN << self.rng.below(3)).to_string()).unwrap();
                 let partitions = self.rng.coin().then(|| self.rng.range(1, 5) as i32);
-                Op::AlterTopics(vec![TopicChange { name: TOPIC.into(), partitions, edits: vec![edit], assignments: Vec::new() }])
+                Op::AlterTopics(vec![TopicChange {
+                    name: TOPIC.into(),
+                    partitions,
+                    edits: vec![edit],
+                    assignments: Vec::new(),
+                }])
             }
             Role::Admin => {
                 let below = self.rng.below(self.acknowledged as u64 / 4 + 1) as i64;

@@ -13,6 +13,7 @@ from pathlib import Path
 import frameworks
 import mirror
 import share
+import terraform
 import tools
 from cluster import MEMBERS, Cluster
 
@@ -137,6 +138,13 @@ def java(checks, selected, *flags):
             print(f"{name} passed", flush=True)
 
 
+def terraform_cases(selected):
+    for case in selected or ["global", "data"]:
+        with started() as cluster:
+            terraform.check(cluster, has_data_groups=case == "data")
+        print(f"terraform with {case} groups passed", flush=True)
+
+
 PARTS = {
     "librdkafka": librdkafka,
     "verifiable": lambda selected: java(tools.VERIFIABLE, selected),
@@ -147,6 +155,7 @@ PARTS = {
     "connect": lambda selected: java([frameworks.connect], selected),
     "flink": lambda selected: java([frameworks.flink], selected),
     "franz-go": franz_go,
+    "terraform": terraform_cases,
 }
 
 for argument in sys.argv[1:]:

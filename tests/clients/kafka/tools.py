@@ -121,6 +121,11 @@ def topics(cluster):
     tool(cluster, "TopicCommand --alter --topic a --partitions 3")
     tool(cluster, "TopicCommand --describe", "PartitionCount: 3", "min.insync.replicas=2", r"Isr: \d,\d,\d")
     tool(cluster, "LeaderElectionCommand --election-type preferred --topic a --partition 0", "already elected")
+    plan = cluster.directory / "reassign.json"
+    plan.write_text(json.dumps({"version": 1, "partitions": [{"topic": "a", "partition": 1, "replicas": [3, 1]}]}))
+    reassign = f"ReassignPartitionsCommand --reassignment-json-file {plan}"
+    tool(cluster, f"{reassign} --execute --throttle 1000000", "Successfully started")
+    tool(cluster, f"{reassign} --verify", "a-1 is completed", "Clearing topic-level throttles")
     tool(cluster, "TopicCommand --delete --topic a")
     assert "a" not in tool(cluster, "TopicCommand --list").split()
 
@@ -162,6 +167,9 @@ def offsets(cluster):
     group = "ConsumerGroupCommand --group readers"
     tool(cluster, f"{group} --reset-offsets --topic log --to-offset 4 --execute")
     tool(cluster, f"{group} --describe", r"log\s+0\s+4\s+10\s+6")
+    formatter = "--formatter org.apache.kafka.tools.consumer.OffsetsMessageFormatter"
+    commits = f"ConsoleConsumer --topic __consumer_offsets --from-beginning --timeout-ms 10000 {formatter}"
+    tool(cluster, commits, r'"group":"readers","topic":"log","partition":0.*"offset":4,')
     tool(cluster, f"{group} --delete-offsets --topic log", "Successful")
     tool(cluster, f"{group} --delete", "was successful")
     request = cluster.directory / "delete.json"
@@ -176,6 +184,8 @@ def brokers(cluster):
     tool(cluster, "BrokerApiVersionsCommand", r"Fetch\(1\): 4 to 18")
     tool(cluster, "FeatureCommand describe", "transaction.version", r"metadata.version.*Level: 4\.4")
     tool(cluster, "MetadataQuorumCommand describe --status", r"LeaderId:\s+[1-3]")
+    status = "MetadataQuorumCommand describe --status"
+    cluster.until("no follower lags", lambda: re.search(r"MaxFollowerLag:\s+0", tool(cluster, status)))
     tool(cluster, "ReassignPartitionsCommand --list", "No partition reassignments")
 
 

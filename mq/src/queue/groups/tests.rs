@@ -143,7 +143,12 @@ fn each_partition_has_one_group_and_stays_there() {
     let first = c.queue(0);
     first.create_topic(&pinned("pinned", 2), 0).unwrap();
     assert_eq!(first.create_topic(&pinned("beyond", 3), 0), Err(QueueError::NoSuchGroup));
-    let grow = |name: &str, edit| TopicChange { name: name.into(), partitions: Some(4), edits: vec![edit], assignments: Vec::new() };
+    let grow = |name: &str, edit| TopicChange {
+        name: name.into(),
+        partitions: Some(4),
+        edits: vec![edit],
+        assignments: Vec::new(),
+    };
     assert_eq!(first.alter_topic(&grow("t", Setting::Group.set("1").unwrap())), Err(QueueError::PlacementFixed));
     for name in ["old", "t", "pinned"] {
         first.alter_topic(&grow(name, Setting::Group.reset())).unwrap();

@@ -112,7 +112,7 @@ fn a_compacted_topic_names_the_keyless_records(cluster: &Cluster, client: &mut C
 
 fn partitions_are_described_in_pages(client: &mut Client) {
     let mut cursor = None;
-    for expected in ["t0 table0", "table1 table2", "two0"] {
+    for expected in ["__consumer_offsets0 t0", "table0 table1", "table2 two0"] {
         let page = client.call(&DescribeTopicPartitionsRequest { topics: vec![], response_partition_limit: 2, cursor });
         let names = page.topics.iter().flat_map(|topic| {
             topic.partitions.iter().map(|it| format!("{}{}", topic.name.as_ref().unwrap(), it.partition_index))

@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use super::client::{batch, produce};
 use super::storage::{delete, read, segment_bytes, segments};
+use super::tools::counts;
 use super::{command, connect};
 use crate::harness::{Cluster, Server, until};
 
@@ -101,6 +102,11 @@ fn a_member_is_not_ready_until_every_group_has_caught_up() {
         let leader = metadata.brokers.iter().find(|it| it.node_id == metadata.topics[0].partitions[0].leader_id)?;
         (!cluster.kafka_addrs()[2].ends_with(&format!(":{}", leader.port))).then_some(())
     });
+
+    // It is connected, and in sync only where it has caught up.
+    let client = &mut connect(&cluster, 0);
+    until("it is in sync in group 0", || (counts(client, "first") == [3, 3, 0]).then_some(()));
+    until("it is behind in group 1", || (counts(client, "second") == [3, 2, 0]).then_some(()));
 
     cluster.kill_all();
     cluster.flag("--consensus-snapshot-bytes-per-s=0");

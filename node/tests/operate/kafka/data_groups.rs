@@ -25,6 +25,9 @@ fn a_member_serves_its_data_groups_and_points_to_the_others() {
     create(&format!("t --set triune.group={}", 2000 + away)).unwrap();
     assert!(create("none --set triune.group=2005").unwrap_err().contains("existing data group"));
     assert!(create("safe --set min.insync.replicas=3").unwrap_err().contains("at most 2"));
+    let topic = CreatableTopic { name: "four".into(), num_partitions: 1, replication_factor: 4, ..Default::default() };
+    let refused = connect(cluster, 0).call(&CreateTopicsRequest { topics: vec![topic], ..Default::default() });
+    assert_eq!(refused.topics[0].error_code, ErrorCode::INVALID_REPLICATION_FACTOR, "a data group has three copies");
 
     requests_for_another_members_partition_are_refused(cluster);
     the_command_line_finds_each_partition(cluster, away);
@@ -50,6 +53,7 @@ fn start() -> Cluster {
     command(&cluster, "topic delete probe", "").unwrap();
     command(&cluster, "topic create wide --partitions 5", "").unwrap();
     until("nothing moves", || list().contains(r#""is_balanced":true"#).then_some(()));
+    until("all are in sync", || replicas(&cluster, "wide").iter().all(|members| members.len() >= 3).then_some(()));
     cluster
 }
 

@@ -205,7 +205,13 @@ fn files_below(path: &Path) -> Vec<PathBuf> {
 }
 
 fn topic_names(client: &mut Client) -> Vec<String> {
-    client.call(&MetadataRequest::default()).topics.into_iter().filter_map(|topic| topic.name).collect()
+    client
+        .call(&MetadataRequest::default())
+        .topics
+        .into_iter()
+        .filter(|topic| !topic.is_internal)
+        .filter_map(|topic| topic.name)
+        .collect()
 }
 
 fn committed_offset(client: &mut Client) -> Option<i64> {

@@ -19,6 +19,7 @@ mod share;
 mod spread;
 mod storage;
 mod tiered;
+mod tools;
 mod transactions;
 
 use std::io::{Read as _, Write as _};

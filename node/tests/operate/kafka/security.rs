@@ -8,12 +8,14 @@ use tonic::transport::Channel;
 use triune_kv::pb::etcdserverpb as pb;
 use triune_kv::pb::etcdserverpb::auth_client::AuthClient;
 use triune_listener::login::Mechanism;
+use triune_mq::OFFSETS_TOPIC;
 use triune_mq::testing::wire::*;
 use triune_mq::wire::*;
 
 use super::admin::{set_quota, subscribe, use_by_id};
 use super::client::{Client, batch, fetch, frame, produce, values};
 use super::share;
+use super::tools::commits;
 use crate::harness::until;
 
 const DENIED: ErrorCode = ErrorCode::TOPIC_AUTHORIZATION_FAILED;
@@ -23,16 +25,14 @@ const CLUSTER_DENIED: ErrorCode = ErrorCode::CLUSTER_AUTHORIZATION_FAILED;
 /// The user `root` on the etcd port.
 struct Operator {
     runtime: Runtime,
-    auth: AuthClient<Channel>,
+    endpoint: String,
     token: Option<String>,
 }
 
 impl Operator {
     /// Enables authentication. `alice` gets the role `app`.
     fn enable(endpoint: &str) -> Self {
-        let runtime = crate::runtime();
-        let auth = runtime.block_on(async { AuthClient::new(crate::channel(endpoint)) });
-        let mut this = Self { runtime, auth, token: None };
+        let mut this = Self { runtime: crate::runtime(), endpoint: endpoint.into(), token: None };
         this.call(AuthClient::role_add, pb::AuthNameRequest { name: "app".into() });
         for (perm_type, key) in [
             (0, "mq/in"),
@@ -70,7 +70,9 @@ impl Operator {
         if let Some(token) = &self.token {
             request.metadata_mut().insert("token", token.parse().unwrap());
         }
-        self.runtime.block_on(method(&mut self.auth, request)).unwrap().into_inner()
+        // The runtime stands still between calls, so a kept connection would not answer the server's pings.
+        let call = async { method(&mut AuthClient::new(crate::channel(&self.endpoint)), request).await };
+        self.runtime.block_on(call).unwrap().into_inner()
     }
 }
 
@@ -99,7 +101,30 @@ fn logins_and_rights_are_enforced() {
     transactions_need_rights(alice, root);
     only_root_manages_credentials(alice, root, addr);
     an_acl_allows_its_operation_and_no_other(alice, root, addr);
+    the_offsets_topic_shows_what_the_reader_may_describe(alice, root, operator);
     a_revocation_reaches_open_connections(alice, root, operator);
+}
+
+fn the_offsets_topic_shows_what_the_reader_may_describe(
+    alice: &mut Client,
+    root: &mut Client,
+    operator: &mut Operator,
+) {
+    assert_eq!(commits(alice, 0, 0), Err(DENIED));
+    for key in ["group/seen", "mq/__consumer_offsets"] {
+        let perm = Some(pb::Permission { perm_type: 0, key: format!(".triune/{key}").into(), ..Default::default() });
+        operator
+            .call(AuthClient::role_grant_permission, pb::AuthRoleGrantPermissionRequest { name: "app".into(), perm });
+    }
+    let end = commits(root, 0, 0).unwrap().last().unwrap().end_offset();
+    for (group, topic) in [("hidden", "in"), ("seen", "in"), ("seen", "t")] {
+        assert_eq!(commit(root, group, topic), ErrorCode::NONE);
+    }
+    assert_eq!(commits(root, 0, end).unwrap().len(), 3);
+    // An empty batch takes the reader past the last hidden commit.
+    let seen = until("the right applies", || commits(alice, 0, end).ok());
+    let seen: Vec<_> = seen.iter().map(|batch| (batch.base_offset(), batch.records().unwrap().len())).collect();
+    assert_eq!(seen, [(end + 1, 1), (end + 2, 0)]);
 }
 
 fn without_a_login_no_api_reveals_anything(addr: &str) {
@@ -191,9 +216,12 @@ fn topics_need_rights(alice: &mut Client, root: &mut Client) {
             alice.call(&DeleteTopicsRequest { topics: Vec::new(), topic_names: vec![name.into()], timeout_ms: 0 });
         expect(read && write, "DeleteTopics", deleted.responses[0].error_code);
     }
-    assert!(
-        root.call(&MetadataRequest::default()).topics.into_iter().flat_map(|topic| topic.name).eq(["in", "out", "t"])
-    );
+    assert!(root.call(&MetadataRequest::default()).topics.into_iter().flat_map(|topic| topic.name).eq([
+        "in",
+        "out",
+        "t",
+        OFFSETS_TOPIC
+    ]));
     assert_eq!(alice.call(&InitProducerIdRequest::default()).error_code, ErrorCode::NONE);
     assert_eq!(describe_configs(alice, 4, "1"), CLUSTER_DENIED);
 }
@@ -226,8 +254,9 @@ fn ids_patterns_and_tools_need_rights(alice: &mut Client, root: &mut Client) {
         alice.call(&ElectLeadersRequest::default()).error_code,
         alice.call(&ListConfigResourcesRequest::default()).error_code,
         alice.call(&ListPartitionReassignmentsRequest::default()).error_code,
+        alice.call(&AlterPartitionReassignmentsRequest::default()).error_code,
     ];
-    assert_eq!(codes, [CLUSTER_DENIED; 6]);
+    assert_eq!(codes, [CLUSTER_DENIED; 7]);
 }
 
 fn groups_need_rights(alice: &mut Client, root: &mut Client) {

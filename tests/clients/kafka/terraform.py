@@ -1,0 +1,108 @@
+"""Terraform's provider Mongey/kafka and `kafka-topics.sh`, while members stop and join. `suites.py` calls `check`.
+
+On Apache Kafka, an unchanged file plans no change whatever the brokers do, and a changed factor is applied in place.
+"""
+
+import os
+import re
+from subprocess import run
+
+from cluster import HOST, PORTS
+from tools import tool, triune
+
+RECORDS = "".join(f"{number}\n" for number in range(100))
+FACTORS = {"one": 1, "two": 2, "three": 3}
+
+
+class Project:
+    """A folder with a file of topics, and the state of OpenTofu."""
+
+    def __init__(self, cluster):
+        self.cluster, self.home = cluster, os.environ["TERRAFORM_PATH"]
+        self.directory = cluster.directory / "terraform"
+        self.directory.mkdir()
+        overrides = f'provider_installation {{\n dev_overrides {{\n "Mongey/kafka" = "{self.home}/provider"\n }}\n}}\n'
+        (self.directory / "tofurc").write_text(overrides)
+
+    def write(self, factors, partitions):
+        servers = ", ".join(f'"{address}"' for address in self.cluster.addresses("kafka"))
+        text = 'terraform {\n required_providers {\n kafka = { source = "Mongey/kafka" }\n }\n}\n'
+        text += f'provider "kafka" {{\n bootstrap_servers = [{servers}]\n tls_enabled = false\n}}\n'
+        for name, factor in factors.items():
+            text += f'resource "kafka_topic" "{name}" {{\n name = "{name}"\n'
+            text += f" replication_factor = {factor}\n partitions = {partitions}\n}}\n"
+        (self.directory / "main.tf").write_text(text)
+
+    def apply(self, added=0, changed=0):
+        command = [f"{self.home}/tofu/bin/tofu", "apply", "-auto-approve", "-no-color"]
+        environment = os.environ | {"TF_CLI_CONFIG_FILE": str(self.directory / "tofurc")}
+        done = run(command, cwd=self.directory, env=environment, capture_output=True, text=True, timeout=300)
+        assert f"{added} added, {changed} changed, 0 destroyed" in done.stdout, done.stdout + done.stderr
+
+    def changes_nothing(self):
+        self.apply()
+        for name in FACTORS:
+            assert sorted(triune(self.cluster, f"consume {name}").split()) == sorted(RECORDS.split()), name
+
+
+def under_replicated(cluster):
+    output = tool(cluster, "TopicCommand --describe --under-replicated-partitions")
+    return set(re.findall(r"Topic: (\S+)", output))
+
+
+def admin(cluster, *words):
+    endpoints = f"--endpoints={cluster.addresses('etcd')[0]}"
+    return run([cluster.binary, *words, endpoints], capture_output=True).returncode == 0
+
+
+def add_data_groups(cluster):
+    assert admin(cluster, "group", "add", "4")
+    probe = [cluster.binary, "topic", "create", "probe", "--set=triune.group=2003", f"--brokers={cluster.brokers}"]
+    cluster.until("topics use the groups", lambda: run(probe, capture_output=True).returncode == 0)
+    triune(cluster, "topic delete probe")
+
+
+def add_member(cluster):
+    member = len(cluster.ports)
+    cluster.ports.append({name: next(cluster.free_ports) for name in PORTS})
+    cluster.advertised.append(cluster.ports[member]["peer"])
+    address = f"--peer-addr={HOST}:{cluster.advertised[member]}"
+    cluster.until("the member is added", lambda: admin(cluster, "member", "add", f"m{member}", address))
+    cluster.replaced.add(member)
+    cluster.members.append(member)
+    cluster.start(member, f"--mq-rack=RACK{member + 1}")
+    cluster.await_service()
+
+
+def check(cluster, has_data_groups):
+    def await_sync():
+        cluster.until("no partition is under-replicated", lambda: not under_replicated(cluster))
+
+    cluster.flags = [flag for flag in cluster.flags if not flag.startswith("--mq-rack")]
+    if has_data_groups:
+        add_data_groups(cluster)
+    project = Project(cluster)
+    project.write(FACTORS, partitions=4)
+    project.apply(added=len(FACTORS))
+    for name in FACTORS:
+        triune(cluster, f"produce {name}", stdin=RECORDS)
+    project.changes_nothing()
+    await_sync()
+
+    cluster.stop("m2")
+    expected = {"two", "three", "__consumer_offsets"}
+    cluster.until("the stopped member shows", lambda: under_replicated(cluster) == expected)
+    project.changes_nothing()
+    cluster.start(2, "--mq-rack=RACK3")
+    cluster.await_service()
+    await_sync()
+
+    add_member(cluster)
+    project.changes_nothing()
+    await_sync()
+
+    project.write({"one": 3, "two": 1, "three": 2}, partitions=5)
+    project.apply(changed=len(FACTORS))
+    project.changes_nothing()
+    tool(cluster, "TopicCommand --describe --topic three", r"PartitionCount: 5\s+ReplicationFactor: 2")
+    await_sync()

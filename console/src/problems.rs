@@ -6,7 +6,7 @@
 //! A *group* is one replicated log. A *data group* holds only partitions, and a *move* gives it other voters. A
 //! *source* is a SQL database whose transactions take effect in Triune.
 
-use triune_member::api::{AlarmKind, DiskLevel, Status};
+use triune_member::api::{AlarmKind, Condition, DiskLevel, Health, Status};
 use triune_member::limits::Usage;
 use triune_member::memory;
 use triune_txn::source;
@@ -81,6 +81,10 @@ pub(crate) fn of_member(name: &str, status: Option<&Status>, groups: Option<&Gro
             "All stores refuse new data. If that member has stopped, this lasts for five minutes, or until you remove it.",
         );
     }
+    // A full disk also stops the log, and is listed above.
+    if status.room.own < DiskLevel::Full {
+        of_health(status.health, &mut add);
+    }
     if status.clock_skew_ms.unsigned_abs() > CLOCK_SKEW_MS_MAX {
         add("The clock differs from the majority's", "Check the machine's time synchronization.");
     }
@@ -98,6 +102,17 @@ pub(crate) fn of_member(name: &str, status: Option<&Status>, groups: Option<&Gro
         add(&format!("The limit {limit} is near"), &advice);
     }
     problems
+}
+
+fn of_health(Health { condition, delay_ms, log_wait_ms }: Health, add: &mut impl FnMut(&str, &str)) {
+    // This needs no comparison, so it is also reported if all disks hang.
+    if log_wait_ms >= LOG_WAIT_MS_MAX {
+        let advice = format!("A write has waited {}. Check the disk and its file system.", duration(log_wait_ms));
+        add("The disk hangs", &advice);
+    } else if condition >= Condition::Slow {
+        let advice = "It hands over its leaderships. Check its disk, its CPU and its network.";
+        add("A member is much slower than the others", &format!("{advice} Average wait: {}.", duration(delay_ms)));
+    }
 }
 
 fn of_placement(groups: &Groups, add: &mut impl FnMut(&str, &str)) {
@@ -174,6 +189,8 @@ fn problem(name: &str, text: &str, advice: &str) -> Problem {
 
 /// The largest harmless difference from the majority's clock. Above it, the member logs a warning too.
 const CLOCK_SKEW_MS_MAX: u64 = 1_000;
+/// A disk hangs if a log write has waited this long.
+const LOG_WAIT_MS_MAX: u64 = 2_000;
 /// A source is late if its oldest transaction has waited longer.
 const SOURCE_DELAY_MS_MAX: u64 = 60_000;
 /// The name of the key-value store's quota among the limits.

@@ -19,7 +19,7 @@ pub use crate::ids::{CommandId, FIRST_GROUP, RequestId};
 use crate::list::StoredState;
 use crate::memory::MemoryUse;
 use crate::placement::{Pace, Placement};
-pub use crate::status::{AlarmKind, DiskLevel, GroupStatus, Header, Reports, Room, Status};
+pub use crate::status::{AlarmKind, Condition, DiskLevel, GroupStatus, Header, Health, Reports, Room, Status};
 pub use crate::store::Reply;
 use crate::store::{Engine, Event, Input, Job, LeaderRequest, LeaderState, Op, Ops, Query};
 use crate::system::MemberRecord;
@@ -227,7 +227,7 @@ pub enum Output {
     Role { group: GroupId, role: Role, leader: Option<NodeId>, epoch: u64 },
     /// The new member table. The transport must reach all of [`MemberRecord::peers`].
     Members(Vec<MemberRecord>),
-    /// The members that drop behind because their disks are full, possibly this one. Send no clients to them.
+    /// The members that drop behind because their disks are full or hang, possibly this one. Send no clients to them.
     Stuck(Vec<NodeId>),
     /// A removed member still sends frames. Keep it reachable for some seconds, so that it learns of its removal.
     Farewell { node: NodeId, addr: String },

@@ -86,6 +86,35 @@ impl Room {
     }
 }
 
+/// How fast a member is, compared with the others. The numbers appear in messages and metrics.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub enum Condition {
+    /// It is not much slower than a majority of the voters. That is also the case if all are slow.
+    #[default]
+    Healthy = 0,
+    /// It was slow in the last 30 seconds, and is given no leadership yet.
+    Recovering = 1,
+    /// It is much slower than a majority of the voters, and hands over its leaderships.
+    Slow = 2,
+    /// It is slow, and its log completes no write. It refuses writes and linearizable reads.
+    Stalled = 3,
+}
+
+impl Condition {
+    pub(crate) const ALL: [Self; 4] = [Self::Healthy, Self::Recovering, Self::Slow, Self::Stalled];
+}
+
+/// What a member measures of its own speed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub struct Health {
+    /// The result of comparing `delay_ms` with that of the other members.
+    pub condition: Condition,
+    /// How long it has waited for its log, its entries or a majority, on average over the last seconds.
+    pub delay_ms: u64,
+    /// How long the oldest log write that is not durable has waited.
+    pub log_wait_ms: u64,
+}
+
 /// One group, as this member's replica sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize)]
 pub struct GroupStatus {
@@ -164,6 +193,8 @@ pub struct Status {
     pub room: Room,
     /// The last measurement of this member's memory.
     pub memory: Option<MemoryUse>,
+    /// Whether this member keeps up with the others.
+    pub health: Health,
     /// Calls that wait here for a leader, a quorum or an apply.
     pub pending: u64,
     /// How often group 0 has got a new leader since this member started.

@@ -4,7 +4,8 @@
 //! group* has replicas on only some members, and *gossip* tells the others about it. A member is named by its *disk*
 //! ID, which changes when its data directory is replaced.
 //!
-//! They travel on `Channel::Forward` behind the common frame header. Its `kind` is 0 in a replica's frames.
+//! They travel on `Channel::Forward` behind the common frame header. Its `kind` is 0 in a replica's frames. Only a
+//! [`HealthReport`] travels on `Channel::Heartbeat`, where it does not wait behind commands.
 //!
 //! ```text
 //! 0         2      4       8
@@ -15,9 +16,9 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message as _;
 use triune_consensus::{FRAME_HEADER_BYTES, FRAME_VERSION, ProposeError};
-use triune_transport::GroupId;
+use triune_transport::{Channel, GroupId, Nanos};
 
-use crate::api::DiskLevel;
+use crate::api::{Condition, DiskLevel};
 use crate::format::command::{Command, ControlOp, Envelope};
 use crate::ids::CommandId;
 use crate::list::StoreList;
@@ -48,6 +49,8 @@ pub(crate) enum Forward {
     Disk(DiskLevel),
     /// Whether the sender is short of memory, at each change and each second.
     Memory { is_short: bool },
+    /// How fast the sender is, four times a second.
+    Health(HealthReport),
     /// The sender's system clock and its view of the cluster's time, each second. `order/clock.rs` sets the time by
     /// them.
     Time(Report),
@@ -59,6 +62,26 @@ pub(crate) enum Forward {
     MemberGossip(MemberGossip),
     /// A store's command, for the leader to propose under its own session. It gets no answer, and may be lost.
     Offer(Command),
+}
+
+impl Forward {
+    pub(crate) const fn channel(&self) -> Channel {
+        if matches!(self, Self::Health(_)) { Channel::Heartbeat } else { Channel::Forward }
+    }
+}
+
+/// What the members compare their speed by. See `order/health.rs`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct HealthReport {
+    /// The sender's monotonic clock.
+    pub(crate) sent_at: Nanos,
+    /// `sent_at` of the last report that the sender has got from the receiver, or 0.
+    pub(crate) echo: Nanos,
+    /// The time since the sender started.
+    pub(crate) uptime: Nanos,
+    /// The sender's average wait for its log, its entries or a majority.
+    pub(crate) delay: Nanos,
+    pub(crate) condition: Condition,
 }
 
 /// What the members without a replica of a data group need to know of it. See `edge/placement/gossip.rs`.
@@ -116,8 +139,17 @@ impl Rejection {
     }
 }
 
+/// Whether a frame is a [`Forward`] message. The replicas use the same channels.
+pub(crate) fn is_forward(channel: Channel, frame: &[u8]) -> bool {
+    match channel {
+        Channel::Forward => kind_of(frame) != 0,
+        Channel::Heartbeat => kind_of(frame) == HEALTH,
+        _ => false,
+    }
+}
+
 /// The kind of a frame; 0 belongs to the replica.
-pub(crate) fn kind_of(frame: &[u8]) -> u16 {
+fn kind_of(frame: &[u8]) -> u16 {
     frame.get(2..4).map_or(0, |mut two| two.get_u16_le())
 }
 
@@ -202,6 +234,13 @@ pub(crate) fn encode(group: GroupId, message: &Forward) -> Bytes {
             header(&mut buf, MEMORY, group);
             buf.put_u8((*is_short).into());
         }
+        Forward::Health(HealthReport { sent_at, echo, uptime, delay, condition }) => {
+            header(&mut buf, HEALTH, group);
+            for time in [sent_at, echo, uptime, delay] {
+                buf.put_u64_le(time.0);
+            }
+            buf.put_u8(*condition as u8);
+        }
         Forward::Disk(level) => {
             header(&mut buf, DISK, group);
             buf.put_u8(*level as u8);
@@ -241,6 +280,7 @@ pub(crate) fn decode(mut frame: Bytes, stores: &StoreList) -> Option<(GroupId, F
         LEADERLESS => Forward::Leaderless,
         DISK => Forward::Disk(*DiskLevel::ALL.get(usize::from(frame.try_get_u8().ok()?))?),
         MEMORY => Forward::Memory { is_short: frame.try_get_u8().ok()? != 0 },
+        HEALTH => Forward::Health(take_health(&mut frame)?),
         VERSION => Forward::Version(ClusterVersion(frame.try_get_u8().ok()?)),
         _ => return None,
     };
@@ -263,6 +303,16 @@ fn take_rejection(frame: &mut Bytes) -> Option<(CommandId, Rejection)> {
 
 fn take_time(frame: &mut Bytes) -> Option<Time> {
     Some(Time { log_ms: frame.try_get_u64_le().ok()?, day_offset_ms: frame.try_get_i64_le().ok()? })
+}
+
+fn take_health(frame: &mut Bytes) -> Option<HealthReport> {
+    Some(HealthReport {
+        sent_at: Nanos(frame.try_get_u64_le().ok()?),
+        echo: Nanos(frame.try_get_u64_le().ok()?),
+        uptime: Nanos(frame.try_get_u64_le().ok()?),
+        delay: Nanos(frame.try_get_u64_le().ok()?),
+        condition: *Condition::ALL.get(usize::from(frame.try_get_u8().ok()?))?,
+    })
 }
 
 fn take_command(frame: &mut Bytes, stores: &StoreList) -> Option<Command> {
@@ -308,6 +358,7 @@ const VERSION: u16 = 17;
 const LEADER_GOSSIP: u16 = 18;
 const MEMBER_GOSSIP: u16 = 19;
 const OFFER: u16 = 20;
+const HEALTH: u16 = 24;
 
 #[cfg(test)]
 mod tests {
@@ -338,6 +389,13 @@ mod tests {
             Forward::Leaderless,
             Forward::Disk(DiskLevel::Stuck),
             Forward::Memory { is_short: true },
+            Forward::Health(HealthReport {
+                sent_at: Nanos(1),
+                echo: Nanos(2),
+                uptime: Nanos(3),
+                delay: Nanos(4),
+                condition: Condition::Slow,
+            }),
             Forward::Version(ClusterVersion::NEWEST),
             Forward::Time(Report { wall_ms: 1, time: None }),
             Forward::Time(Report { wall_ms: 1, time: Some(Time { log_ms: 5, day_offset_ms: -3 }) }),
@@ -356,7 +414,7 @@ mod tests {
     fn messages_read_as_written() {
         for message in samples() {
             let frame = encode(GroupId(2), &message);
-            assert_ne!(kind_of(&frame), 0);
+            assert!(is_forward(message.channel(), &frame));
             assert_eq!(decode(frame), Some((GroupId(2), message)));
         }
     }

@@ -158,7 +158,7 @@ impl Member {
             data_logs,
             formed,
         };
-        let order = Order::new(node, boot, replica, factory, Clocks::new(node, now, wall_ms, stamp_ms));
+        let order = Order::new(now, boot, replica, factory, Clocks::new(node, now, wall_ms, stamp_ms));
         Ok(Self { order, state, edge, queues, fatal: None })
     }
 
@@ -474,8 +474,7 @@ fn route_frame(turn: &mut Turn<'_>, state: &mut State, link: (NodeId, LinkSessio
         }
         return turn.send(from, FIRST_GROUP, &message);
     }
-    // Replicas use this channel too. Their frames have kind 0.
-    if channel != Channel::Forward || forward::kind_of(&frame) == 0 {
+    if !forward::is_forward(channel, &frame) {
         return turn.queues.order.push_back(ToOrder::Frame { from, session, frame });
     }
     let is_known = |group: GroupId| state.groups.contains_key(&group) || is_data_group(group);
@@ -510,6 +509,7 @@ fn route_frame(turn: &mut Turn<'_>, state: &mut State, link: (NodeId, LinkSessio
         // Its only purpose is to get the farewell above.
         Forward::Leaderless => {}
         Forward::Memory { is_short } => turn.queues.order.push_back(ToOrder::PeerMemory { peer: from, is_short }),
+        Forward::Health(report) => turn.queues.order.push_back(ToOrder::PeerHealth(from, report)),
         Forward::Disk(level) => turn.queues.order.push_back(ToOrder::PeerDisk(from, level)),
         // Any peer can be believed, however old its table is: a disk ID that was replaced or removed never returns.
         Forward::Replaced => state.fail(Fatal::Replaced),

@@ -29,10 +29,10 @@ use triune_consensus::{
     SnapshotEvent, SnapshotMark, SnapshotOp,
 };
 use triune_storage::{DiskSpace, Epoch, IoSeq};
-use triune_transport::{Channel, GroupId, LinkSession, Nanos, NodeId};
+use triune_transport::{GroupId, LinkSession, Nanos, NodeId};
 
 use super::data_log::Owner;
-use super::forward::{self, Forward, LeaderGossip, MemberGossip, Rejection};
+use super::forward::{self, Forward, HealthReport, LeaderGossip, MemberGossip, Rejection};
 use crate::accounts::Principal;
 use crate::api::{
     Call, DiskLevel, Flush, GroupStatus, Header, Output, Refusal, Reply, RequestId, Room, Status, StoreFile,
@@ -49,6 +49,9 @@ use crate::version::ClusterVersion;
 
 /// What the driver must do for the member: writes, frames and outputs.
 pub(super) type Effects = Vec<MachineEffect<Output>>;
+
+/// The shortest stall that the stores hear of. A shorter one endangers no lease: clients renew with two thirds left.
+pub(super) const STALL_MIN: Nanos = Nanos::from_millis(500);
 
 /// The inboxes of the three machines.
 #[derive(Debug, Default)]
@@ -88,7 +91,7 @@ impl Turn<'_> {
 
     pub(super) fn send(&mut self, to: NodeId, group: GroupId, message: &Forward) {
         let frame = forward::encode(group, message).into();
-        self.out.push(MachineEffect::Send { to, channel: Channel::Forward, frame });
+        self.out.push(MachineEffect::Send { to, channel: message.channel(), frame });
     }
 }
 
@@ -123,6 +126,7 @@ pub(super) enum ToOrder {
         peer: NodeId,
         is_short: bool,
     },
+    PeerHealth(NodeId, HealthReport),
     Clock(ToClock),
     /// Start the replicas of the global groups other than 0. Each has its mark, unless it is blank.
     Groups(Vec<(GroupId, Option<SnapshotMark>)>),
@@ -243,6 +247,10 @@ pub(super) enum ToState {
     LogSpace {
         full: bool,
     },
+    /// This member has made no progress since this time, so it could take no renewal of a lease.
+    Stalled {
+        since: Nanos,
+    },
     /// The host has read the rows of a data group.
     Opened(GroupId, Box<StoredState>),
     /// The emptied log of a data group is durable, so its rows may be deleted.
@@ -337,8 +345,8 @@ pub(super) enum ToEdge {
     Report(GroupId, GossipUpdate),
     /// The group has finished the move to other voters that has this version in the placement table. Tell group 0.
     Placed(GroupId, u64),
-    /// Transfer the leadership of group 0 to this member.
-    Yield(NodeId),
+    /// Whether this member's disk hangs while the others go on.
+    Stalled(bool),
     Link {
         peer: NodeId,
         up: bool,

@@ -383,7 +383,8 @@ pub struct Origin {
 pub enum Notice {
     /// The group's leader, as far as this member knows.
     Leader(Option<NodeId>),
-    /// Large entries have blocked all requests for this long. The time must not count against any client.
+    /// This member could take no request for this long, because of large entries, a pause, its disk or a silent majority.
+    /// The time must not count against any client.
     Stalled(Nanos),
     /// The member shuts down or was removed. Streams must end.
     Stopping,

@@ -363,7 +363,7 @@ impl Edge {
 
     /// Starts a question to the group's leader.
     fn ask(&mut self, now: Nanos, caller: Caller, group: GroupId, request: LeaderRequest) -> Result<(), Refusal> {
-        self.check_can_wait()?;
+        self.check_can_ask()?;
         let LeaderRequest { question, wait_max } = request;
         self.config.stores.require(question.store)?;
         check_size(question.body.len(), (self.config.limits.waiting_bytes_max / 2).min(REQUEST_BYTES_CEILING))?;

@@ -193,12 +193,23 @@ impl Lane {
 
     /// Gives up everything whose deadline is not after `until`.
     pub(super) fn expire(&mut self, turn: &mut Turn<'_>, until: Nanos) {
+        self.expire_commands(turn, until);
+        let expired = self.reads.remove(|read| read.deadline <= until);
+        self.refuse_reads(turn, expired, &Refusal::TimedOut);
+    }
+
+    /// Gives up everything that waits for this member to apply an entry. Only the questions to the leader go on.
+    pub(super) fn expire_local(&mut self, turn: &mut Turn<'_>) {
+        self.expire_commands(turn, Nanos::MAX);
+        let local = self.reads.remove(|read| !matches!(read.kind, ReadKind::Question(_)));
+        self.refuse_reads(turn, local, &Refusal::TimedOut);
+    }
+
+    fn expire_commands(&mut self, turn: &mut Turn<'_>, until: Nanos) {
         // The outcome of a command that was sent is unknown. One that was never sent gets a definite error (rule 2).
         self.give_up(turn, |pending| pending.deadline <= until && pending.tries > 0, &Refusal::TimedOut);
         self.give_up(turn, |pending| pending.deadline <= until, &Refusal::NeverProposed);
         self.abandon_deferred(turn, |call| call.deadline <= until, Some(&Refusal::TimedOut));
-        let expired = self.reads.remove(|read| read.deadline <= until);
-        self.refuse_reads(turn, expired, &Refusal::TimedOut);
     }
 
     /// Drops the calls whose clients have gone, without a reply.

@@ -86,6 +86,8 @@ pub(super) struct Edge {
     state: Progress,
     /// How full the disks of this member and of group 0's quorum are.
     room: Room,
+    /// Whether this member's disk hangs while the others go on.
+    is_stalled: bool,
     /// The peers that are connected, and since when.
     links: BTreeMap<NodeId, Nanos>,
     /// When each peer's last link ended. A peer that never connected counts as down since `started_at`.
@@ -138,6 +140,7 @@ impl Edge {
             rng: Rng::new(mix(config.boot ^ mix(config.node.0))),
             state: Progress::default(),
             room: Room::default(),
+            is_stalled: false,
             links: BTreeMap::new(),
             down_since: BTreeMap::new(),
             started_at: None,
@@ -192,7 +195,12 @@ impl Edge {
                     self.each_busy_lane(|lane| lane.expire(turn, Nanos::MAX));
                 }
             }
-            ToEdge::Yield(to) => self.request_admin(turn, AdminWait::Resign, AdminOp::Transfer { to: Some(to) }),
+            ToEdge::Stalled(is_stalled) => {
+                self.is_stalled = is_stalled;
+                if is_stalled {
+                    self.each_busy_lane(|lane| lane.expire_local(turn));
+                }
+            }
             ToEdge::Link { peer, up: true } => {
                 self.links.insert(peer, turn.now);
                 // A peer whose binary is too old for this cluster version stops when it gets this frame.
@@ -432,8 +440,14 @@ impl Edge {
         self.busy_lanes().map(Lane::waiting).sum()
     }
 
-    /// Fails if the member takes no further call that would have to wait.
+    /// Fails if the member takes no further call that would have to wait for its log.
     fn check_can_wait(&self) -> Result<(), Refusal> {
+        if self.is_stalled { Err(Refusal::NoLeader) } else { self.check_can_ask() }
+    }
+
+    /// Fails if the member takes no further question to a leader. A stalled member still passes them on, so a client that
+    /// knows no other member keeps its leases.
+    fn check_can_ask(&self) -> Result<(), Refusal> {
         // This member's disk is so full that it applies nothing. Waiting would only delay the client's move to another
         // member.
         if self.room.drops_behind() {

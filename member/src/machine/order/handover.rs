@@ -16,7 +16,15 @@ use super::Order;
 use crate::api::{FIRST_GROUP, Output};
 use crate::machine::queues::{ToEdge, Turn};
 
+/// The ID of a request whose outcome nobody waits for. All others count from 1.
+pub(super) const UNTRACKED: AdminId = AdminId(0);
+
 impl Order {
+    /// Transfers a leadership that this member is unfit for to the replica `to`. The caller repeats it if it fails.
+    pub(super) fn transfer(&mut self, turn: &mut Turn<'_>, group: GroupId, to: NodeId) {
+        self.admin(turn, group, UNTRACKED, AdminOp::Transfer { to: Some(to) });
+    }
+
     /// Passes a request to the group's replica, at once or after a handover.
     pub(super) fn admin(&mut self, turn: &mut Turn<'_>, group: GroupId, id: AdminId, op: AdminOp) {
         // Empty `candidates` mean that no handover is needed or possible.
@@ -105,9 +113,9 @@ impl Order {
             |node: &NodeId| self.links.contains_key(node) && goal.voters.contains(node) && self.space.may_lead(*node);
         let mut voters: Vec<_> = slot.replica.view().config.voters.iter().copied().collect();
         voters.retain(|node| *node != self.node && (Some(*node) == wanted || (may_choose && is_fit(node))));
-        // The wanted member comes first. The others follow at random, so that one that cannot win an election is not
-        // chosen every time.
-        voters.sort_by_cached_key(|node| (Some(*node) != wanted, self.rng.draw()));
+        // The wanted member comes first. Equally healthy ones follow at random, so that one that cannot win an election
+        // is not chosen every time.
+        voters.sort_by_cached_key(|node| (Some(*node) != wanted, self.health.fitness(*node), self.rng.draw()));
         Some(voters)
     }
 }

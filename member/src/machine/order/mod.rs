@@ -15,11 +15,13 @@
 //! | `propose` | stamps commands and proposes them in batches |
 //! | `placement` | starts and ends replicas, and moves the leaders and voters of the groups other than 0 |
 //! | `handover` | delays a change of leader until its data outside the log is copied |
+//! | `health` | finds a member that is much slower than its peers, and makes it hand over |
 //! | `clock`, `timekeeping` | the cluster's time |
 //! | `retention`, `space` | how much log is kept, and what follows from full disks and memory |
 
 mod clock;
 mod handover;
+mod health;
 mod placement;
 mod propose;
 mod retention;
@@ -45,6 +47,7 @@ use crate::placement::Transferred;
 use crate::replica::Replica;
 use crate::rng::{Rng, mix};
 pub(super) use clock::Clocks;
+use health::HealthMonitor;
 pub(super) use placement::Factory;
 use placement::{Aliases, Pacing, Reconciler};
 use propose::Proposals;
@@ -75,6 +78,8 @@ pub(super) struct Order {
     retention: Retention,
     /// How full the disks of all members are.
     space: Space,
+    /// How fast all members are.
+    health: HealthMonitor,
     clocks: Clocks,
     /// Whether the last log message said that this machine's clock disagrees with the majority.
     clock_disagrees: bool,
@@ -115,6 +120,11 @@ struct ReplicaSlot {
     reviewed_commit: Option<Index>,
     /// The earliest time at which the leadership is offered to a preferred member again.
     transfer_at: Nanos,
+    /// When `health` may try again to hand the group over. `None` until its first attempt in this term.
+    give_way_at: Option<Nanos>,
+    /// The replica has started from an existing log, and has followed no leader since. If it leads, it has won an
+    /// election. Any other may have been chosen by an operator.
+    is_returning: bool,
     /// The size of the last snapshot that was taken to be sent.
     snapshot_bytes: u64,
     /// The time of day minus the log time, in the last applied command.
@@ -127,7 +137,8 @@ struct ReplicaSlot {
 
 impl Order {
     /// Starts with group 0's replica. `factory` makes the others once the member table confirms that they exist.
-    pub(super) fn new(node: NodeId, boot: u64, first: Box<dyn Replica>, factory: Factory, clocks: Clocks) -> Self {
+    pub(super) fn new(now: Nanos, boot: u64, first: Box<dyn Replica>, factory: Factory, clocks: Clocks) -> Self {
+        let node = factory.config.node;
         let mut order = Self {
             node,
             slots: BTreeMap::new(),
@@ -139,6 +150,7 @@ impl Order {
             heartbeat_frame: heartbeat_frame(),
             retention: Retention::new(factory.config.keep_bytes, factory.log_keep),
             space: Space::new(factory.free_bytes_min),
+            health: HealthMonitor::new(node, now, factory.config.election_min),
             factory,
             placement: Reconciler::default(),
             pacing: Pacing::default(),
@@ -168,6 +180,7 @@ impl Order {
             ToOrder::Memory(used) => self.on_memory_measured(turn, used),
             ToOrder::PeerMemory { peer, is_short } => self.space.on_memory_report(turn.now, peer, is_short),
             ToOrder::PeerDisk(peer, level) => self.space.on_report(turn.now, peer, level),
+            ToOrder::PeerHealth(peer, report) => self.health.on_report(turn.now, peer, report),
             ToOrder::Clock(message) => self.step_clocks(turn, message),
             ToOrder::Groups(marks) => {
                 for (group, mark) in marks {
@@ -193,7 +206,7 @@ impl Order {
                 turn.queues.state.push_back(ToState::GroupList(id, groups));
             }
             ToOrder::Status(id, mut status) => {
-                self.report(&mut status);
+                self.report(turn.now, &mut status);
                 turn.queues.state.push_back(ToState::Status(id, status));
             }
         }
@@ -206,6 +219,7 @@ impl Order {
         }
         self.review_space(turn);
         self.expire_log(turn);
+        self.review_health(turn);
         self.review_placement(turn);
         self.send_rejections(turn);
         let bytes_per_s = self.placement.table.pace.bytes_per_s();
@@ -230,7 +244,7 @@ impl Order {
     pub(super) fn next_deadline(&self) -> Option<Nanos> {
         let replica = self.deadlines.first().map(|(at, _)| *at);
         let own = [self.placement.review_at, self.space.review_at, self.pacing.next_deadline()];
-        own.into_iter().chain([replica, self.heartbeats.next_deadline()]).flatten().min()
+        own.into_iter().chain([replica, self.heartbeats.next_deadline(), Some(self.health.next_tick())]).flatten().min()
     }
 
     pub(super) fn views(&self) -> impl Iterator<Item = (GroupId, View<()>)> {
@@ -257,6 +271,8 @@ impl Order {
             synced: written,
             reviewed_commit: None,
             transfer_at: Nanos::ZERO,
+            give_way_at: None,
+            is_returning: view.last.index > Index::ZERO,
             snapshot_bytes: 0,
             day_offset_ms: 0,
             deadline: None,
@@ -290,6 +306,7 @@ impl Order {
             ToReplica::Applied { upto, stamp_ms } => {
                 slot.proposals.last_stamp_ms = slot.proposals.last_stamp_ms.max(stamp_ms);
                 self.clocks.on_stamp(stamp_ms);
+                self.health.applies.complete(turn.now, group, upto.0);
                 if group == FIRST_GROUP {
                     self.placement.table_index = upto;
                 }
@@ -298,6 +315,7 @@ impl Order {
             ToReplica::TableIndexMin(index) => slot.table_index_min = slot.table_index_min.max(index),
             ToReplica::Persisted(seq) => {
                 slot.synced = slot.synced.max(seq);
+                self.health.writes.complete(turn.now, group, seq.0);
                 // A write has completed, so the log is not stuck on a full disk.
                 self.space.waiting_since = None;
                 self.input(turn, group, Input::Persisted(seq));
@@ -372,6 +390,7 @@ impl Order {
         } else {
             self.links.remove(&peer);
             self.clocks.on_link_down(peer);
+            self.health.on_link_down(peer);
         }
         let groups: Vec<_> = self.slots.keys().copied().collect();
         for group in groups {
@@ -435,6 +454,7 @@ impl Order {
                 Effect::Persist(mut batch) => {
                     if let Some(slot) = self.slots.get_mut(&group) {
                         slot.written = batch.seq;
+                        self.health.writes.begin(turn.now, group, batch.seq.0);
                         // The log of a data group also records which replica wrote it, so that a start can tell whether
                         // it is still wanted.
                         if let Some(replica) = slot.aliases.own() {
@@ -450,6 +470,9 @@ impl Order {
                     turn.out.push(MachineEffect::Send { to, channel, frame: msg });
                 }
                 Effect::Apply { entries, after: _ } => {
+                    if let Some(last) = entries.last() {
+                        self.health.applies.begin(turn.now, group, last.position.index.0);
+                    }
                     // Only groups that share the log can hold back each other's segments.
                     if self.slots.len() > 1 {
                         self.retention
@@ -516,8 +539,10 @@ impl Order {
         let leader = leader.and_then(|replica| slot.aliases.disk_of(replica));
         let state = RoleState { role, leader, epoch, last: slot.replica.view().last.index };
         let before = std::mem::replace(&mut slot.role, state);
+        slot.is_returning &= state.leads() || leader.is_none();
         // What was gathered or begun under the previous leadership must not go on in another term.
         if !state.leads_in(before.epoch) {
+            slot.give_way_at = None;
             self.reject_batch(group);
             self.abandon_handover(turn, group);
         }
@@ -565,13 +590,14 @@ impl Order {
     }
 
     /// Adds the order machine's figures to the status.
-    fn report(&self, status: &mut Status) {
+    fn report(&self, now: Nanos, status: &mut Status) {
         if let Some((_, first)) = self.views().next() {
             status.role = first.role;
             status.commit = first.commit.0;
         }
         let count = |which: fn(&RoleState) -> bool| self.slots.values().filter(|slot| which(&slot.role)).count() as u64;
         self.space.report(status);
+        status.health = self.health.status(now);
         status.groups = self.slots.len() as u64;
         status.groups_led = count(RoleState::leads);
         status.groups_leaderless = count(|role| role.leader.is_none());

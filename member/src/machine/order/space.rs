@@ -20,9 +20,8 @@
 //! `Stuck` that the log has completed no write for a second on such a disk. The *order machine* runs the replicas and
 //! calls this file. The *edge* admits the clients' writes. A *data group* has replicas only on its voters.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use triune_consensus::AdminOp;
 use triune_storage::DiskSpace;
 use triune_transport::{GroupId, Nanos, NodeId};
 
@@ -193,7 +192,7 @@ impl Order {
             log_change(before, room);
             turn.queues.edge.push_back(ToEdge::Room(room));
         }
-        self.publish_stuck(turn, own);
+        self.publish_stuck(turn);
         // The peers also get one report when the shortage has ended.
         if own.max(before.own) > DiskLevel::Ample {
             for peer in self.links.keys() {
@@ -222,9 +221,12 @@ impl Order {
         }
     }
 
-    fn publish_stuck(&mut self, turn: &mut Turn<'_>, own: DiskLevel) {
+    /// Tells the host which members cannot write their logs, because their disks are full or hang.
+    pub(super) fn publish_stuck(&mut self, turn: &mut Turn<'_>) {
+        let own = self.space.room.own;
         let levels = self.space.peers.iter().map(|(peer, (level, _))| (*peer, *level)).chain([(self.node, own)]);
-        let stuck: Vec<_> = levels.filter(|(_, level)| *level == DiskLevel::Stuck).map(|(node, _)| node).collect();
+        let full = levels.filter(|(_, level)| *level == DiskLevel::Stuck).map(|(node, _)| node);
+        let stuck = Vec::from_iter(full.chain(self.health.stalled()).collect::<BTreeSet<_>>());
         if stuck != self.space.stuck {
             self.space.stuck.clone_from(&stuck);
             turn.output(Output::Stuck(stuck));
@@ -288,14 +290,11 @@ impl Order {
             let is_fit = |disk| self.links.contains_key(&disk) && self.space.level_of(disk) < DiskLevel::Tight;
             let peers = slot.replica.view().config.voters.into_iter();
             let peers = peers.filter(|replica| slot.aliases.disk_of(*replica).is_some_and(is_fit));
-            // At random, so that a peer that lags is not chosen every time.
-            let Some(to) = peers.min_by_key(|_| self.rng.draw()) else { continue };
+            let fitness = |replica| slot.aliases.disk_of(replica).map(|disk| self.health.fitness(disk));
+            // At random among equals, so that a peer that lags is not chosen every time.
+            let Some(to) = peers.min_by_key(|replica| (fitness(*replica), self.rng.draw())) else { continue };
             self.space.transfer_at = turn.now.after(Nanos(2 * self.factory.config.election_max.0));
-            if group == FIRST_GROUP {
-                turn.queues.edge.push_back(ToEdge::Yield(to));
-            } else {
-                self.request(turn, group, AdminOp::Transfer { to: Some(to) });
-            }
+            self.transfer(turn, group, to);
         }
     }
 }

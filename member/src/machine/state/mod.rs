@@ -29,7 +29,7 @@ use triune_transport::{GroupId, Nanos};
 
 use super::config::MemberLimits;
 use super::data_log::Owner;
-use super::queues::{ToGroup, ToOrder, ToReplica, ToState, Turn};
+use super::queues::{STALL_MIN, ToGroup, ToOrder, ToReplica, ToState, Turn};
 use crate::api::{Call, FIRST_GROUP, Fatal, Flush, Output, Refusal, StoreFile};
 use crate::list::{StoreList, StoredState};
 use crate::store::{Notice, Setup};
@@ -56,8 +56,10 @@ pub(super) struct State {
     deadlines: BTreeMap<GroupId, Nanos>,
     /// The group whose entry is half applied. The inbox waits for it.
     paused: Option<GroupId>,
-    /// Since when large entries have kept everything else in the inbox waiting.
-    stalled_since: Option<Nanos>,
+    /// When the last message other than entries was handled. A timeout comes several times a second.
+    served_at: Nanos,
+    /// The end of the last stall that the stores were told of.
+    stalled_until: Nanos,
     /// A large entry was half applied when this turn's `idle` began. If it has ended there, the inbox needs another
     /// turn.
     needs_turn: bool,
@@ -97,7 +99,8 @@ impl State {
             setup: *setup,
             deadlines: BTreeMap::new(),
             paused: None,
-            stalled_since: None,
+            served_at: setup.now,
+            stalled_until: setup.now,
             needs_turn: false,
             first_file: Flusher::new(StoreFile::First, limits.flush_every, limits.flush_bytes),
             shared_file: Flusher::new(StoreFile::Shared, limits.flush_every, limits.flush_bytes),
@@ -115,9 +118,13 @@ impl State {
         if self.fatal.is_some() {
             return self.refuse(turn, message);
         }
-        // The first message that is not more entries ends a *stall*: a time in which large entries blocked the inbox.
+        // The first message that is not more entries ends a *stall*: a time in which large entries blocked the inbox, or
+        // the process did not run. The stores must hear of it before their timers fire.
         if !matches!(message, ToState::Group(_, ToGroup::Apply(_))) {
-            self.end_stall(turn);
+            let since = std::mem::replace(&mut self.served_at, turn.now);
+            if turn.now.since(since) >= STALL_MIN {
+                self.report_stall(turn, since);
+            }
         }
         match message {
             ToState::Group(id, message) => self.step_group(turn, id, message),
@@ -131,6 +138,7 @@ impl State {
                 self.log_full = full;
                 self.follow_space(turn, full);
             }
+            ToState::Stalled { since } => self.report_stall(turn, since),
             ToState::Opened(id, stored) => self.on_opened(turn, id, *stored),
             // The host executes outputs in order, and flushes leave from this machine too. So no flush of the group can
             // follow the deletion.
@@ -362,9 +370,7 @@ impl State {
             group.follow_move(turn);
         });
         self.paused = self.group(id).is_mid_entry().then_some(id);
-        if self.is_mid_entry() {
-            self.stalled_since.get_or_insert(turn.now);
-        } else if id == FIRST_GROUP {
+        if !self.is_mid_entry() && id == FIRST_GROUP {
             if let Err(fatal) = self.follow_members(turn) {
                 self.fail(fatal);
             }
@@ -392,11 +398,12 @@ impl State {
         }
     }
 
-    /// Tells the stores how long large entries have blocked the inbox, so that they do not hold it against clients.
-    fn end_stall(&mut self, turn: &mut Turn<'_>) {
-        let Some(since) = self.stalled_since.take() else { return };
-        let time = turn.now.since(since);
-        if time >= STALL_MIN {
+    /// Tells the stores of a stall that has lasted until now, so that they do not hold it against clients. Stalls may
+    /// overlap, and no time is reported twice.
+    fn report_stall(&mut self, turn: &mut Turn<'_>, since: Nanos) {
+        let time = turn.now.since(since.max(self.stalled_until));
+        self.stalled_until = turn.now;
+        if time > Nanos::ZERO {
             self.run_all(turn, |group, _| group.notice(Notice::Stalled(time)));
         }
     }
@@ -466,6 +473,3 @@ impl State {
         }
     }
 }
-
-/// The shortest stall that the stores hear of. A shorter one endangers no lease: clients renew with two thirds left.
-const STALL_MIN: Nanos = Nanos::from_millis(500);

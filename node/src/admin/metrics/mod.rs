@@ -132,6 +132,21 @@ fn export_consensus(page: &mut Page, header: &Header, status: &Status) {
     page.gauge("triune_groups_leaderless", "Groups without a known leader", status.groups_leaderless);
     page.gauge("triune_groups_asleep", "Idle groups whose replica here is asleep", status.groups_asleep);
     page.gauge(
+        "triune_member_condition",
+        "This member's speed beside the others: 0 healthy, 1 recovering, 2 slow, 3 stalled",
+        status.health.condition as u64,
+    );
+    page.gauge(
+        "triune_member_delay_seconds",
+        "The average wait for the log, for applying, or for a majority",
+        status.health.delay_ms as f64 / 1000.0,
+    );
+    page.gauge(
+        "triune_log_wait_seconds",
+        "How long the oldest log write that is not durable has waited",
+        status.health.log_wait_ms as f64 / 1000.0,
+    );
+    page.gauge(
         "triune_clock_skew_seconds",
         "How far this machine's clock is ahead of the majority's",
         status.clock_skew_ms as f64 / 1000.0,

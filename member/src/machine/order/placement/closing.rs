@@ -91,6 +91,8 @@ impl Order {
         self.heartbeats.awake(group);
         self.pacing.forget(group);
         self.retention.forget(group);
+        self.health.writes.forget(group);
+        self.health.applies.forget(group);
         self.slots.remove(&group)
     }
 }

@@ -9,7 +9,8 @@
 //!   Without rows it follows the member table. Learners are then added after group 0 has them, and voters change before
 //!   they change in group 0.
 //! - **Spread.** A leader hands over to the first fit member of its row. Without rows, a member that leads two more groups
-//!   than another hands some over. Group 0 counts, but is not moved. At shutdown a member hands over all.
+//!   than another hands some over. Group 0 counts, but is not moved. At shutdown a member hands over all. A member
+//!   that was slow or down a short while ago gets a group only from a leader that must go (`health.rs`).
 //! - **Outdated tables.** Before group 0 removes a disk, its leader writes its applied index into every other group's log,
 //!   as `table_index_min`. A leader that has applied less of group 0 does not change the configuration, so an outdated
 //!   member table cannot make that disk a voter again.
@@ -34,6 +35,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 pub(super) use self::aliases::Aliases;
 pub(super) use self::pacing::Pacing;
+use super::health::Fitness;
 use super::{Order, ReplicaSlot};
 use crate::error::Fatal;
 use crate::ids::is_data_group;
@@ -121,6 +123,10 @@ impl Reconciler {
         } else {
             self.stopping.remove(&peer);
         }
+    }
+
+    pub(crate) fn is_stopping(&self, peer: NodeId) -> bool {
+        self.stopping.contains(&peer)
     }
 
     pub(crate) const fn begin_drain(&mut self, now: Nanos) {
@@ -236,8 +242,14 @@ impl Order {
         let fallback = config.voters.iter().filter(|_| *draining).filter_map(|replica| slot.aliases.disk_of(*replica));
         let is_available =
             |disk: &NodeId| self.links.contains_key(disk) && !stopping.contains(disk) && self.space.may_lead(*disk);
-        let candidates: Vec<_> =
-            preferred.chain(fallback).filter(is_available).filter_map(|disk| row.replica_id(disk)).collect();
+        let is_healthy_enough = |disk: &NodeId| match self.health.fitness(*disk) {
+            Fitness::Fit => true,
+            Fitness::OnProbation => must_go,
+            Fitness::Unfit => *draining,
+        };
+        let mut disks: Vec<_> = preferred.chain(fallback).filter(is_available).filter(is_healthy_enough).collect();
+        disks.sort_by_key(|disk| self.health.fitness(*disk));
+        let candidates: Vec<_> = disks.into_iter().filter_map(|disk| row.replica_id(disk)).collect();
 
         // A transfer stops the group until its target has caught up. Under load no follower has the latest commit, so
         // it is enough to have that of the previous review.
@@ -298,8 +310,11 @@ impl Order {
         let load = |node| self.slots.values().filter(|slot| slot.role.leader == Some(node)).count();
         let peers =
             default_goal.voters.iter().copied().filter(|node| *node != self.node && self.links.contains_key(node));
-        let mut loads: Vec<_> =
-            peers.filter(|node| self.space.may_lead(*node)).map(|node| (load(node), node)).collect();
+        let peers = peers.filter(|node| self.space.may_lead(*node));
+        // At a shutdown, the best that there is will do.
+        let best = peers.clone().map(|node| self.health.fitness(node)).min().filter(|_| *draining);
+        let peers = peers.filter(|node| self.health.fitness(*node) == best.unwrap_or(Fitness::Fit));
+        let mut loads: Vec<_> = peers.map(|node| (load(node), node)).collect();
 
         let mut transfers = Vec::new();
         for group in led.iter().rev().filter(|group| !in_flight.contains_key(group)).take(TRANSFERS_MAX) {

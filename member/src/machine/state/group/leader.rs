@@ -47,6 +47,7 @@ impl Group {
         }
         self.end_term(turn);
         self.role = role;
+        self.return_questions(turn);
         self.notice(Notice::Leader(role.leader));
         self.try_establish();
     }

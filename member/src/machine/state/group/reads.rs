@@ -71,6 +71,18 @@ impl Group {
         }
     }
 
+    /// Sends the waiting questions back to be asked again, because the leader has changed. Their index may never be
+    /// applied here, if the disk hangs.
+    pub(super) fn return_questions(&mut self, turn: &mut Turn<'_>) {
+        let mut questions = Vec::new();
+        for reads in self.reads.values_mut() {
+            questions.extend(reads.extract_if(.., |read| matches!(read.kind, ReadKind::Question(_))));
+        }
+        for question in questions {
+            self.respond(turn, question, None);
+        }
+    }
+
     /// Forgets these reads and deferred answers, because their clients have gone.
     pub(in super::super) fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
         for reads in self.reads.values_mut() {

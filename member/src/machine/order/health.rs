@@ -1,0 +1,434 @@
+//! Finds out whether this member is much slower than its peers, and makes it give up its leaderships if it is.
+//!
+//! Nothing here is replicated or written, because a member whose disk hangs cannot write. At each *tick*, a member
+//! samples what it waits for, and sends a [`HealthReport`] to each peer:
+//!
+//! | wait | grows with |
+//! |---|---|
+//! | the oldest log write that is not durable | a slow or hanging disk |
+//! | the oldest entries that are not applied | a slow state file, or too little CPU |
+//! | the oldest own report that a majority has not echoed | bad links, a pause, or too little CPU |
+//!
+//! A member's *delay* is the moving average of these waits. So a long wait counts at once, and short ones count if they
+//! keep coming.
+//!
+//! ```text
+//! Healthy ─ delay is high, and several times that of a majority ─▶ Slow ◀─ the log completes no write ─▶ Stalled
+//!    ▲────────────── `RECOVERY` ────────────── Recovering ◀─────────┘
+//! ```
+//! 1. Only the comparison makes a member slow. If all are slow, none is, and the leaderships stay.
+//! 2. A slow member hands over each group whose other voters can go on without it. So does a member that has just
+//!    started and won an election.
+//! 3. A member is given a leadership only if it is `Healthy` and has not just started, unless the leader must go.
+//! 4. A stalled member refuses the calls that need its log, so that its clients go elsewhere.
+//! 5. Time in which a member makes no progress does not count against the leases of clients.
+//!
+//! The *order machine* runs the replicas and calls this file. A member is named by its *disk* ID.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use triune_consensus::{AdminOp, Input};
+use triune_transport::{GroupId, Nanos, NodeId};
+
+use super::handover::UNTRACKED;
+use super::{Order, ReplicaSlot};
+use crate::api::{Condition, FIRST_GROUP, Health};
+use crate::machine::forward::{Forward, HealthReport};
+use crate::machine::queues::{STALL_MIN, ToEdge, ToState, Turn};
+
+/// What the order machine knows about the speed of all members.
+#[derive(Debug)]
+pub(super) struct HealthMonitor {
+    node: NodeId,
+    /// The minimum election timeout, but at least its default. The thresholds are percentages of it.
+    unit: Nanos,
+    started_at: Nanos,
+    ticked_at: Nanos,
+    /// The log writes that are not durable, by their numbers.
+    pub(super) writes: Backlog,
+    /// The entries that the state machine has got and not applied, by their indexes.
+    pub(super) applies: Backlog,
+    /// The average wait for `writes` and `applies`.
+    local: Average,
+    /// The connected peers, and the voters of group 0 that were connected.
+    peers: BTreeMap<NodeId, Peer>,
+    /// The higher of `local` and the average wait for a majority.
+    delay: Nanos,
+    condition: Condition,
+    /// When this member was last slow.
+    slow_at: Option<Nanos>,
+}
+
+/// How suitable a peer is as a leader, best first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Fitness {
+    Fit,
+    /// It keeps up now, but was slow or down a short while ago.
+    OnProbation,
+    /// It is slow or silent.
+    Unfit,
+}
+
+#[derive(Debug)]
+struct Peer {
+    /// Its last report. `None` while it is not connected.
+    report: Option<HealthReport>,
+    /// When this member sent the newest report that the peer has echoed.
+    echoed: Nanos,
+    /// When `echoed` last advanced.
+    heard_at: Nanos,
+    /// Whether the link has ended since the last tick.
+    has_disconnected: bool,
+    /// The average wait for its echo.
+    link: Average,
+    /// As of the last tick.
+    fitness: Fitness,
+}
+
+/// Numbered work that completes in order, for each group that has some outstanding.
+#[derive(Debug, Default)]
+pub(super) struct Backlog(BTreeMap<GroupId, Outstanding>);
+
+/// Only one piece of a group's work is timed at once, so no queue is needed.
+#[derive(Debug)]
+struct Outstanding {
+    timed: u64,
+    since: Nanos,
+    last: u64,
+}
+
+/// An exponential moving average of one sample for each tick.
+#[derive(Clone, Copy, Debug, Default)]
+struct Average(Nanos);
+
+impl HealthMonitor {
+    pub(super) fn new(node: NodeId, now: Nanos, election_min: Nanos) -> Self {
+        Self {
+            node,
+            unit: election_min.max(Nanos::from_secs(1)),
+            started_at: now,
+            ticked_at: now,
+            writes: Backlog::default(),
+            applies: Backlog::default(),
+            local: Average::default(),
+            peers: BTreeMap::new(),
+            delay: Nanos::ZERO,
+            condition: Condition::Healthy,
+            slow_at: None,
+        }
+    }
+
+    pub(super) const fn next_tick(&self) -> Nanos {
+        self.ticked_at.after(TICK)
+    }
+
+    pub(super) fn status(&self, now: Nanos) -> Health {
+        let log_wait_ms = self.writes.wait(now).as_millis();
+        Health { condition: self.condition, delay_ms: self.delay.as_millis(), log_wait_ms }
+    }
+
+    pub(super) fn fitness(&self, peer: NodeId) -> Fitness {
+        self.peers.get(&peer).map_or(Fitness::Unfit, |peer| peer.fitness)
+    }
+
+    /// Lists the members that are [`Condition::Stalled`], possibly this one.
+    pub(super) fn stalled(&self) -> impl Iterator<Item = NodeId> {
+        let peers = self.peers.iter().filter_map(|(node, peer)| Some((*node, peer.report?.condition)));
+        let all = peers.chain([(self.node, self.condition)]);
+        all.filter(|(_, condition)| *condition == Condition::Stalled).map(|(node, _)| node)
+    }
+
+    pub(super) fn on_report(&mut self, now: Nanos, from: NodeId, report: HealthReport) {
+        let peer = self.peers.entry(from).or_insert_with(|| Peer::new(now));
+        // The peer was silent because it was down. That says nothing about this member's links.
+        if report.uptime < now.since(peer.echoed) {
+            *peer = Peer::new(now);
+        }
+        // An echo from the future belongs to a run of this member before its machine restarted.
+        if peer.echoed < report.echo && report.echo <= now {
+            peer.echoed = report.echo;
+            peer.heard_at = now;
+        }
+        peer.report = Some(report);
+    }
+
+    pub(super) fn on_link_down(&mut self, peer: NodeId) {
+        if let Some(peer) = self.peers.get_mut(&peer) {
+            peer.report = None;
+            peer.has_disconnected = true;
+            peer.fitness = Fitness::Unfit;
+        }
+    }
+
+    /// Takes this tick's samples, and decides this member's condition. `voters` are those of group 0.
+    fn tick(&mut self, now: Nanos, voters: &BTreeSet<NodeId>) {
+        // A tick that comes late, after a pause, stands for all that were missed.
+        let ticks = now.since(self.ticked_at).0 / TICK.0;
+        self.ticked_at = now;
+        self.peers.retain(|node, peer| peer.report.is_some() || voters.contains(node));
+
+        // No sample exceeds `unit`, so that the average recovers in a fixed time.
+        self.local.add(self.local_wait(now).min(self.unit), ticks);
+        for peer in self.peers.values_mut() {
+            // A report waits up to a tick for its echo, and the echo up to a tick for this sample.
+            let wait = now.since(peer.echoed).since(Nanos(2 * TICK.0));
+            // A link that ends loses its frames, however soon it is back.
+            let has_disconnected = std::mem::take(&mut peer.has_disconnected);
+            peer.link.add(if has_disconnected { self.unit } else { wait.min(self.unit) }, ticks);
+        }
+        let links = self.of_majority(voters, |peer| peer.link.0).unwrap_or(self.unit);
+        self.delay = self.local.0.max(links);
+
+        let is_slow = self.is_much_slower(now, voters);
+        if is_slow {
+            self.slow_at = Some(now);
+        }
+        self.condition = match self.slow_at {
+            _ if is_slow && self.writes.wait(now) >= percent(self.unit, STALLED_PERCENT) => Condition::Stalled,
+            _ if is_slow => Condition::Slow,
+            Some(at) if now.since(at) < RECOVERY => Condition::Recovering,
+            _ => Condition::Healthy,
+        };
+    }
+
+    /// Whether the delay is high, and a majority of the voters has a fraction of it.
+    fn is_much_slower(&self, now: Nanos, voters: &BTreeSet<NodeId>) -> bool {
+        let reports = voters.iter().filter_map(|voter| self.peers.get(voter)?.recent_report(now, self.unit));
+        let faster = reports.filter(|report| report.delay.0 <= self.delay.0 / SLOW_FACTOR).count();
+        self.delay >= percent(self.unit, SLOW_PERCENT) && 2 * faster > voters.len()
+    }
+
+    /// Rates each peer. Returns whether any rating has changed.
+    fn rate_peers(&mut self, now: Nanos) -> bool {
+        let uptime = now.since(self.started_at);
+        let mut has_changed = false;
+        for peer in self.peers.values_mut() {
+            let fitness = match peer.recent_report(now, self.unit) {
+                None => Fitness::Unfit,
+                Some(report) if report.condition >= Condition::Slow => Fitness::Unfit,
+                Some(report) if report.condition == Condition::Recovering => Fitness::OnProbation,
+                Some(report) if has_just_started(report.uptime, uptime) => Fitness::OnProbation,
+                Some(_) => Fitness::Fit,
+            };
+            has_changed |= std::mem::replace(&mut peer.fitness, fitness) != fitness;
+        }
+        has_changed
+    }
+
+    /// Whether this member has just started, compared with `peer`.
+    fn is_newer_than(&self, now: Nanos, peer: NodeId) -> bool {
+        let report = self.peers.get(&peer).and_then(|peer| peer.report);
+        report.is_some_and(|report| has_just_started(now.since(self.started_at), report.uptime))
+    }
+
+    fn local_wait(&self, now: Nanos) -> Nanos {
+        self.writes.wait(now).max(self.applies.wait(now))
+    }
+
+    /// For how long this member has made no progress with its log, its entries or a majority of the voters.
+    fn standstill(&self, now: Nanos, voters: &BTreeSet<NodeId>) -> Nanos {
+        let silence = self.of_majority(voters, |peer| now.since(peer.heard_at).since(TICK));
+        self.local_wait(now).max(silence.unwrap_or_default())
+    }
+
+    /// The lowest wait that covers a majority of the voters. This member waits no time for itself. `None` if too few
+    /// voters have ever reported.
+    fn of_majority(&self, voters: &BTreeSet<NodeId>, wait: impl Fn(&Peer) -> Nanos) -> Option<Nanos> {
+        let wait_for =
+            |voter: &NodeId| if *voter == self.node { Some(Nanos::ZERO) } else { self.peers.get(voter).map(&wait) };
+        let mut waits: Vec<_> = voters.iter().filter_map(wait_for).collect();
+        waits.sort_unstable();
+        waits.get(voters.len() / 2).copied()
+    }
+
+    fn report_for(&self, now: Nanos, peer: NodeId) -> HealthReport {
+        let echo = self.peers.get(&peer).and_then(|peer| peer.report).map_or(Nanos::ZERO, |report| report.sent_at);
+        let uptime = now.since(self.started_at);
+        HealthReport { sent_at: now, echo, uptime, delay: self.delay, condition: self.condition }
+    }
+}
+
+impl Order {
+    /// Runs the tick, if it is due.
+    pub(super) fn review_health(&mut self, turn: &mut Turn<'_>) {
+        let now = turn.now;
+        if now < self.health.next_tick() {
+            return;
+        }
+        let voters = self.views().next().map(|(_, view)| view.config.voters).unwrap_or_default();
+        let before = self.health.condition;
+        self.health.tick(now, &voters);
+        let after = self.health.condition;
+        if before != after {
+            log_change(before, self.health.status(now));
+            turn.queues.edge.push_back(ToEdge::Stalled(after == Condition::Stalled));
+        }
+        for peer in self.links.keys() {
+            turn.send(*peer, FIRST_GROUP, &Forward::Health(self.health.report_for(now, *peer)));
+        }
+        self.publish_stuck(turn);
+
+        // The first part of a standstill always counts. Otherwise no lease would ever expire on disks that are all slow.
+        let excused = self.health.standstill(now, &voters).since(STALL_MIN);
+        if excused > Nanos::ZERO {
+            turn.queues.state.push_back(ToState::Stalled { since: now.since(excused) });
+        }
+
+        let has_changed = self.health.rate_peers(now);
+        if has_changed && self.slots.len() > 1 {
+            self.placement.review_soon(now);
+        }
+        if after >= Condition::Slow || now.since(self.health.started_at) < PROBATION {
+            let led = self.slots.iter().filter(|(_, slot)| slot.role.leads()).map(|(group, _)| *group);
+            for group in Vec::from_iter(led) {
+                self.give_way(turn, group);
+            }
+        }
+    }
+
+    /// Takes the next step to hand over a group that this member leads, if rule 2 asks for that.
+    fn give_way(&mut self, turn: &mut Turn<'_>, group: GroupId) {
+        let Some(to) = self.healthier_voter(turn.now, group) else { return };
+        let Some(slot) = self.slots.get_mut(&group) else { return };
+        if slot.handover.is_some() {
+            // The copy of the data outside the log may wait for an entry that this member cannot apply. The successor
+            // is then offered that data after its election.
+            if self.health.local_wait(turn.now) >= percent(self.health.unit, COPY_WAIT_PERCENT) {
+                let epoch = slot.role.epoch.0;
+                self.on_handed_over(turn, group, epoch, Some(to));
+            }
+            return;
+        }
+        if slot.give_way_at.is_some_and(|at| turn.now < at) {
+            return;
+        }
+        // A transfer that fails refuses proposals until its deadline, so the group gets as long again to work.
+        let retry_at = turn.now.after(Nanos(2 * self.factory.config.election_max.0));
+        let has_failed = slot.give_way_at.replace(retry_at).is_some();
+        if has_failed && self.health.condition == Condition::Stalled {
+            // A transfer needs the disk if the successor lacks entries that are no longer in memory. An election does not.
+            self.input(turn, group, Input::Admin { id: UNTRACKED, op: AdminOp::StepDown });
+        } else {
+            self.transfer(turn, group, to);
+        }
+    }
+
+    /// The replica that should lead instead of this member's. `None` unless those that are better off are a quorum.
+    fn healthier_voter(&mut self, now: Nanos, group: GroupId) -> Option<NodeId> {
+        let ReplicaSlot { replica, aliases, is_returning, .. } = self.slots.get(&group)?;
+        let is_slow = self.health.condition >= Condition::Slow;
+        if !is_slow && !is_returning {
+            return None;
+        }
+        let is_better_off = |disk: NodeId| {
+            self.health.fitness(disk) < Fitness::Unfit && (is_slow || self.health.is_newer_than(now, disk))
+        };
+        let config = replica.view().config;
+        let is_available = |voter| aliases.disk_of(voter).is_some_and(is_better_off);
+        if !config.is_election_quorum(is_available) || !config.is_commit_quorum(is_available) {
+            return None;
+        }
+
+        let may_lead = |disk| is_better_off(disk) && self.space.may_lead(disk) && !self.placement.is_stopping(disk);
+        let voters = config.voters.iter().filter_map(|voter| Some((*voter, aliases.disk_of(*voter)?)));
+        // Equal candidates are chosen at random, which spreads the groups over them.
+        let best = voters.filter(|(_, disk)| may_lead(*disk)).min_by_key(|(voter, disk)| {
+            (self.health.fitness(*disk), Reverse(replica.matched(*voter)), self.rng.draw())
+        });
+        best.map(|(voter, _)| voter)
+    }
+}
+
+impl Peer {
+    fn new(now: Nanos) -> Self {
+        let link = Average::default();
+        Self { report: None, echoed: now, heard_at: now, has_disconnected: false, link, fitness: Fitness::Unfit }
+    }
+
+    /// The last report, unless it may be old. The time of its arrival proves nothing: after a pause of all members, the
+    /// reports from before it are still on their way.
+    fn recent_report(&self, now: Nanos, unit: Nanos) -> Option<HealthReport> {
+        self.report.filter(|_| now.since(self.echoed) <= percent(unit, RECENT_PERCENT))
+    }
+}
+
+impl Backlog {
+    /// The group has begun all work up to `number`.
+    pub(super) fn begin(&mut self, now: Nanos, group: GroupId, number: u64) {
+        self.0.entry(group).or_insert(Outstanding { timed: number, since: now, last: number }).last = number;
+    }
+
+    /// The group has completed all work up to `number`.
+    pub(super) fn complete(&mut self, now: Nanos, group: GroupId, number: u64) {
+        let Some(outstanding) = self.0.get_mut(&group) else { return };
+        if number >= outstanding.last {
+            self.0.remove(&group);
+        } else if number >= outstanding.timed {
+            outstanding.timed = outstanding.last;
+            outstanding.since = now;
+        }
+    }
+
+    pub(super) fn forget(&mut self, group: GroupId) {
+        self.0.remove(&group);
+    }
+
+    /// How long the oldest timed work has waited.
+    fn wait(&self, now: Nanos) -> Nanos {
+        self.0.values().map(|outstanding| now.since(outstanding.since)).max().unwrap_or_default()
+    }
+}
+
+impl Average {
+    /// Adds the same sample for each of `ticks`.
+    fn add(&mut self, sample: Nanos, ticks: u64) {
+        let weight = ticks.min(AVERAGE_TICKS);
+        self.0 = Nanos((self.0.0 * (AVERAGE_TICKS - weight) + sample.0 * weight) / AVERAGE_TICKS);
+    }
+}
+
+/// Whether a member with this `uptime` is new beside another. If all have started together, none is.
+fn has_just_started(uptime: Nanos, other_uptime: Nanos) -> bool {
+    uptime < PROBATION && uptime.0 < other_uptime.0 / 2
+}
+
+const fn percent(unit: Nanos, percent: u64) -> Nanos {
+    Nanos(unit.0 / 100 * percent)
+}
+
+fn log_change(before: Condition, Health { condition, delay_ms, log_wait_ms }: Health) {
+    match condition {
+        Condition::Stalled => {
+            tracing::error!(log_wait_ms, "the disk completes no write; sending this member's clients to the others");
+        }
+        Condition::Slow if before < Condition::Slow => tracing::warn!(
+            delay_ms,
+            log_wait_ms,
+            "this member is much slower than the others, and gives up its leaderships; check its disk, CPU and network"
+        ),
+        Condition::Slow => tracing::info!("the disk completes writes again"),
+        Condition::Recovering => tracing::info!("this member is no longer slower than the others"),
+        Condition::Healthy => tracing::info!("this member may lead again"),
+    }
+}
+
+/// The time between two samples, and between two reports.
+const TICK: Nanos = Nanos::from_millis(250);
+/// A sample makes up one part in this many of the average.
+const AVERAGE_TICKS: u64 = 16;
+/// A delay is high from this value on: by default 100 ms. A disk that hangs gets there in a second, and
+/// one whose syncs take 300 ms in about four.
+const SLOW_PERCENT: u64 = 10;
+/// A slow member's delay is at least this many times that of a majority.
+const SLOW_FACTOR: u64 = 4;
+/// A slow member is stalled once a write has waited this long. It has handed over by then.
+const STALLED_PERCENT: u64 = 200;
+/// The copy before a transfer is cut short once this member has waited this long for its log or entries.
+const COPY_WAIT_PERCENT: u64 = 150;
+/// A report counts for this long from the sending of the one that it echoes.
+const RECENT_PERCENT: u64 = 150;
+/// How long a member that was slow is given no leadership.
+const RECOVERY: Nanos = Nanos::from_secs(30);
+/// How long a member that has started is given no leadership.
+const PROBATION: Nanos = Nanos::from_secs(10);

@@ -18,13 +18,14 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
-use crate::disk::parent;
+use crate::disk::{parent, read_to_bytes};
 use crate::guarded::{Guard, GuardedFile};
 use crate::{Disk, DiskError, DiskFile, DiskSpace, OpenMode, layout};
 
-/// The faults that a member's disk simulates: `--disk lossy`, `--disk lossy,nosync` or `--disk fail-sync=N`. The
-/// default has none.
+/// The faults that a member's disk simulates: `--disk lossy`, `--disk lossy,nosync`, `--disk slow` or
+/// `--disk fail-sync=N`. The default has none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct DiskMode {
     /// Unsynced bytes and names live in process memory only.
@@ -33,11 +34,14 @@ pub struct DiskMode {
     pub nosync: bool,
     /// The `N`-th sync (from 1, files and directories) fails, as do all after it.
     pub fail_sync: Option<u64>,
+    /// Each sync first waits for as many milliseconds as the file `sync-delay-ms` on this disk says. The wait ends when
+    /// that file is removed.
+    pub slow: bool,
 }
 
 /// A disk mode that cannot be parsed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("unknown disk mode {word:?}; expected lossy, nosync (with lossy) or fail-sync=N")]
+#[error("unknown disk mode {word:?}; expected lossy, nosync (with lossy), slow or fail-sync=N")]
 pub struct DiskModeError {
     word: String,
 }
@@ -52,6 +56,7 @@ impl FromStr for DiskMode {
             match word.split_once('=') {
                 None if word == "lossy" => mode.lossy = true,
                 None if word == "nosync" => mode.nosync = true,
+                None if word == "slow" => mode.slow = true,
                 Some(("fail-sync", n)) => {
                     mode.fail_sync = Some(n.parse().ok().filter(|n| *n > 0).ok_or_else(unknown)?);
                 }
@@ -161,8 +166,12 @@ impl Shared {
         self.names.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Counts a sync, and fails it if the mode says so. Returns whether it should be performed.
+    /// Counts a sync, and delays or fails it if the mode says so. Returns whether it should be performed.
     fn count_sync(&self, path: &str) -> Result<bool, DiskError> {
+        let began = Instant::now();
+        while self.mode.slow && self.sync_delay().is_some_and(|delay| began.elapsed() < delay) {
+            std::thread::sleep(Duration::from_millis(10));
+        }
         let n = self.syncs.fetch_add(1, Ordering::Relaxed) + 1;
         if self.mode.fail_sync.is_some_and(|fail| n >= fail) {
             let reason = format!("injected failure (fail-sync={n})");
@@ -172,6 +181,13 @@ impl Shared {
         // The empty path is the data directory, whose sync makes the identity's name durable.
         let is_identity = path.is_empty() || path == layout::IDENTITY || path == layout::IDENTITY_NEW;
         Ok(!self.mode.nosync || is_identity)
+    }
+
+    /// Reads the delay of [`DiskMode::slow`]. `None` if its file is absent or holds no number.
+    fn sync_delay(&self) -> Option<Duration> {
+        let file = self.under.open("sync-delay-ms", OpenMode::Read).ok()?;
+        let text = read_to_bytes(&*file, 0, 32).ok()?;
+        str::from_utf8(&text).ok()?.trim().parse().ok().map(Duration::from_millis)
     }
 
     /// Returns the file that has this name now, and opens the real one on first use.
@@ -585,7 +601,7 @@ mod tests {
     fn modes_are_read_and_nonsense_is_named() {
         let mode = |text: &str| text.parse::<DiskMode>();
         assert_eq!(mode("lossy").unwrap(), DiskMode { lossy: true, ..DiskMode::default() });
-        assert_eq!(mode("lossy,nosync").unwrap(), DiskMode { lossy: true, nosync: true, fail_sync: None });
+        assert_eq!(mode("lossy,nosync").unwrap(), DiskMode { lossy: true, nosync: true, ..DiskMode::default() });
         assert_eq!(mode("fail-sync=7").unwrap().fail_sync, Some(7));
         for bad in ["", "loss", "nosync", "fail-sync", "fail-sync=0", "fail-sync=x", "lossy=1"] {
             assert!(mode(bad).is_err(), "{bad}");

@@ -68,7 +68,7 @@ pub fn recover(options: &Recover, stores: &StoreList) -> anyhow::Result<Report> 
         FileDisk::open(data_dir).with_context(|| format!("cannot lock data directory {dir}; stop the member first"))?;
     let mut disk: Arc<dyn Disk> = Arc::new(disk);
     if *dry_run {
-        disk = DiskMode { lossy: true, nosync: true, fail_sync: None }.wrap(disk);
+        disk = DiskMode { lossy: true, nosync: true, ..DiskMode::default() }.wrap(disk);
     }
     let new_ids = Forcing { disk: data_dir::random_id()?, cluster: data_dir::random_id()? };
     force(&disk, stores, options, new_ids).with_context(|| format!("data directory {dir}"))
@@ -466,7 +466,7 @@ mod tests {
     fn a_dry_run_changes_nothing_and_reports_the_same() {
         let disk = survivor();
         let before = log_of(&disk);
-        let overlay = DiskMode { lossy: true, nosync: true, fail_sync: None }.wrap(dyn_disk(&disk));
+        let overlay = DiskMode { lossy: true, nosync: true, ..DiskMode::default() }.wrap(dyn_disk(&disk));
         let printed = force(&overlay, None, IDS, true).unwrap().to_string();
         drop(overlay);
         assert!(printed.starts_with("dry run"), "{printed}");

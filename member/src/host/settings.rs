@@ -78,7 +78,8 @@ impl Settings {
 crate::settings! {
     /// The settings of the data directory.
     pub struct StorageSettings: Default {
-        /// real, or a fault for testing: lossy loses unsynced data on kill -9, fail-sync=N fails the Nth sync
+        /// real, or a fault for testing: lossy loses unsynced data on kill -9, fail-sync=N fails the Nth sync,
+        /// slow delays each sync by the number in the file sync-delay-ms of the data directory
         disk: DiskMode = disk_mode, local("storage.disk", "disk", "real").named("DISK");
         /// Size of a log segment; one extra segment is reserved for when the disk is full
         segment_bytes: u64 = segment_size, local("storage.segment_bytes", "storage-segment-bytes", "8MiB");
@@ -153,7 +154,7 @@ fn segment_size(text: &str) -> Parsed<u64> {
 }
 
 fn disk_mode(text: &str) -> Parsed<DiskMode> {
-    const EXPECTED: &str = "real, or a comma-separated list of lossy and fail-sync=N (N at least 1)";
+    const EXPECTED: &str = "real, or a comma-separated list of lossy, slow and fail-sync=N (N at least 1)";
     let mut mode = DiskMode::default();
     if text == "real" {
         return Ok(mode);
@@ -161,6 +162,7 @@ fn disk_mode(text: &str) -> Parsed<DiskMode> {
     for word in text.split(',') {
         match word.split_once('=') {
             None if word == "lossy" => mode.lossy = true,
+            None if word == "slow" => mode.slow = true,
             None if word == "nosync" && cfg!(feature = "mutants") => mode.nosync = true,
             None if word == "nosync" => return Err("another mode: nosync requires a build with the feature `mutants`"),
             Some(("fail-sync", n)) => mode.fail_sync = Some(positive(n).or(Err(EXPECTED))?),

@@ -41,10 +41,16 @@ pub enum FaultClass {
     PowerLoss,
     /// Power cuts of all members at once.
     PowerLossOfAll,
+    /// A node whose links lose many frames for a while.
+    LossyLinks,
+    /// A node whose links go down and up several times.
+    FlappingLinks,
     /// Paused processes.
     Pause,
     /// Slow syncs.
     SlowDisk,
+    /// One disk that hangs, or is very slow, for a while.
+    SickDisk,
     /// Bits flipped on the platter.
     BitFlip,
     /// Writes that land elsewhere.
@@ -67,7 +73,7 @@ pub enum FaultClass {
 
 impl FaultClass {
     /// Every class.
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 22] = [
         Self::Loss,
         Self::Duplication,
         Self::Reordering,
@@ -76,8 +82,11 @@ impl FaultClass {
         Self::Kill,
         Self::PowerLoss,
         Self::PowerLossOfAll,
+        Self::LossyLinks,
+        Self::FlappingLinks,
         Self::Pause,
         Self::SlowDisk,
+        Self::SickDisk,
         Self::BitFlip,
         Self::Misdirected,
         Self::SyncError,
@@ -186,10 +195,14 @@ pub enum Fault {
     Resume(NodeId),
     /// Frames are cut as the shape says (`Net::apply`).
     Partition(Topology),
-    /// All cuts and clogs end (`Net::heal`).
+    /// All cuts, clogs and losses of single nodes end (`Net::heal`).
     Heal,
     /// Frames of one direction wait (`Net::clog`).
     Clog { from: NodeId, to: NodeId, until: Nanos },
+    /// The node's links lose this share of their frames (`Net::lose_frames`).
+    LoseFrames { node: NodeId, loss: Ppm, until: Nanos },
+    /// Each sync of the node's disk takes `delay` longer, but ends by `until`. With [`Nanos::MAX`], the disk hangs.
+    DelayDisk { node: NodeId, delay: Nanos, until: Nanos },
     /// A bit flips on the platter (`SimDisk::flip_random`).
     FlipBit(NodeId),
     /// The next write lands elsewhere (`SimDisk::misdirect_next`).
@@ -349,6 +362,8 @@ impl Chaos {
 
     /// Builds a fault of `class`, and schedules its end for `ends_at` if it has one.
     fn make(&mut self, class: FaultClass, node: NodeId, now: Nanos, ends_at: Nanos) -> Option<Fault> {
+        // A sickness takes time to be noticed, so it lasts longer than the other faults.
+        let sick_until = now.after(Nanos(3 * ends_at.since(now).0).min(Nanos::from_secs(5)));
         let (fault, undo) = match class {
             FaultClass::Loss | FaultClass::Duplication | FaultClass::Reordering | FaultClass::SlowDisk => return None,
             FaultClass::Partition => {
@@ -357,6 +372,26 @@ impl Chaos {
             FaultClass::Clog => {
                 let others: Vec<_> = self.members.iter().copied().filter(|peer| *peer != node).collect();
                 (Fault::Clog { from: node, to: *self.rng.pick(&others)?, until: ends_at }, None)
+            }
+            FaultClass::LossyLinks => {
+                let loss = Ppm(self.rng.range(20_000, 300_000) as u32);
+                (Fault::LoseFrames { node, loss, until: sick_until }, None)
+            }
+            FaultClass::FlappingLinks => {
+                let mut at = now;
+                while at < sick_until {
+                    at = at.after(self.rng.exponential(Nanos::from_millis(300)));
+                    self.events.push(at, Scheduled::Fault(Fault::Heal));
+                    at = at.after(self.rng.exponential(Nanos::from_millis(300)));
+                    self.events.push(at, Scheduled::Fault(Fault::Partition(Topology::Isolate(node))));
+                }
+                self.events.push(at.after(Nanos::from_millis(10)), Scheduled::Fault(Fault::Heal));
+                (Fault::Partition(Topology::Isolate(node)), None)
+            }
+            FaultClass::SickDisk => {
+                let slow = self.rng.span(Nanos::from_millis(100), Nanos::from_secs(1));
+                let delay = if self.rng.coin() { Nanos::MAX } else { slow };
+                (Fault::DelayDisk { node, delay, until: sick_until }, None)
             }
             FaultClass::Kill => (Fault::Kill(node), Some(Fault::Start(node))),
             FaultClass::PowerLoss => (Fault::PowerLoss(node), Some(Fault::Start(node))),
@@ -425,7 +460,7 @@ mod tests {
             .flat_map(|seed| faults(swarm.clone(), seed))
             .map(|(_, fault)| format!("{fault:?}").split(['(', ' ']).next().unwrap().to_owned())
             .collect();
-        assert_eq!(kinds.len(), 18, "{kinds:?}");
+        assert_eq!(kinds.len(), 20, "{kinds:?}");
     }
 
     #[test]

@@ -182,6 +182,8 @@ pub struct Net {
     blocked: BTreeSet<(NodeId, NodeId)>,
     /// Until when the frames from a sender to a receiver wait.
     clogged: BTreeMap<(NodeId, NodeId), Nanos>,
+    /// The nodes whose links lose more frames than the others, each with that share and until when.
+    lossy: BTreeMap<NodeId, (Ppm, Nanos)>,
     stats: NetStats,
 }
 
@@ -249,6 +251,7 @@ impl Net {
             links: BTreeMap::new(),
             blocked: BTreeSet::new(),
             clogged: BTreeMap::new(),
+            lossy: BTreeMap::new(),
             stats: NetStats::default(),
         }
     }
@@ -357,16 +360,22 @@ impl Net {
         }
     }
 
-    /// Unblocks and unclogs everything.
+    /// Unblocks and unclogs everything, and ends the losses of single nodes.
     pub fn heal<F>(&mut self, now: Nanos, out: &mut Vec<Delivery<F>>) {
         self.blocked.clear();
         self.clogged.clear();
+        self.lossy.clear();
         self.reconnect_all(now, out);
     }
 
     /// Holds up (*clogs*) the frames sent from `from` to `to` until `until`; none is lost and no session ends.
     pub fn clog(&mut self, from: NodeId, to: NodeId, until: Nanos) {
         self.clogged.insert((from, to), until);
+    }
+
+    /// Makes the links from and to `node` lose this share of their frames until `until`.
+    pub fn lose_frames(&mut self, node: NodeId, loss: Ppm, until: Nanos) {
+        self.lossy.insert(node, (loss, until));
     }
 
     /// Changes the behaviour from now on; deliveries in flight keep theirs. `sessions` cannot change.
@@ -391,6 +400,14 @@ impl Net {
         up(from) && up(to) && !self.blocked.contains(&(from, to))
     }
 
+    /// Draws whether a frame is lost.
+    fn draw_loss(&mut self, now: Nanos, from: NodeId, to: NodeId) -> bool {
+        let ends = [from, to].into_iter().filter_map(|node| self.lossy.get(&node));
+        let losses = ends.filter(|(_, until)| now < *until).map(|(loss, _)| loss.0);
+        let loss = Ppm(losses.fold(self.config.loss.0, u32::max));
+        self.rng.chance(loss)
+    }
+
     fn send_in_session<F>(
         &mut self,
         now: Nanos,
@@ -402,7 +419,7 @@ impl Net {
     ) -> Result<(), Refused<F>> {
         let lane = channel.lane();
         let arrives = self.draw_arrival(now, from, to);
-        let lost = self.rng.chance(self.config.loss);
+        let lost = self.draw_loss(now, from, to);
         let queue_frames_max = self.config.queue_frames_max;
         let Some(link) = self.links.get_mut(&LinkKey { from, to, lane }) else { return Err(Refused::Unknown(frame)) };
         match link.state {
@@ -446,7 +463,7 @@ impl Net {
             return Err(Refused::Full(frame));
         }
 
-        if self.rng.chance(self.config.loss) || self.blocked.contains(&(from, to)) {
+        if self.draw_loss(now, from, to) || self.blocked.contains(&(from, to)) {
             self.stats.lost += 1;
             return Ok(());
         }

@@ -93,6 +93,8 @@ pub struct Node {
     pub full: bool,
     /// No flush fits. On a disk that is only `full`, some do.
     pub stores_full: bool,
+    /// How much longer each sync and each job takes, and until when.
+    pub disk_delay: (Nanos, Nanos),
     pub jobs: VecDeque<Job>,
     pub job_under_way: bool,
     pub timer_at: Option<Nanos>,
@@ -141,6 +143,7 @@ impl Node {
             in_reserve: false,
             full: false,
             stores_full: false,
+            disk_delay: (Nanos::ZERO, Nanos::ZERO),
             jobs: VecDeque::new(),
             job_under_way: false,
             timer_at: None,
@@ -150,6 +153,12 @@ impl Node {
             inputs: (None, 0),
             answered_at: None,
         }
+    }
+
+    /// When the disk begins work that it is given `now`.
+    pub fn disk_ready_at(&self, now: Nanos) -> Nanos {
+        let (delay, until) = self.disk_delay;
+        now.after(delay).min(until).max(now)
     }
 
     /// Starts the process from its disk. `Err`: the disk is full, or failed again.

@@ -125,6 +125,7 @@ impl World {
             result if self.clients.orders.waits_for(id) => {
                 self.clients.orders.arrived(id, self.now, result, &mut self.counters);
             }
+            result if self.checkups.waits_for(id) => self.checkups.answered(id, self.now, result.is_ok()),
             result if self.probes.contains_key(&id) => {
                 let group = self.probes.remove(&id).expect("just seen");
                 if result.is_ok() {
@@ -299,7 +300,7 @@ impl World {
             Ok(_) => {
                 node.syncing = batches;
                 let took = Nanos::from_micros(50).after(self.rng.exponential(self.sync_mean));
-                self.events.push(self.now.after(took), Ev::Synced { n, life: self.nodes[n].life });
+                self.events.push(node.disk_ready_at(self.now).after(took), Ev::Synced { n, life: self.nodes[n].life });
             }
             Err(WalError::NoSpace) => {
                 node.writes = batches;
@@ -377,7 +378,7 @@ impl World {
         }
         node.job_under_way = true;
         let took = Nanos::from_micros(100).after(self.rng.exponential(Nanos::from_millis(15)));
-        self.events.push(self.now.after(took), Ev::Job { n, life: self.nodes[n].life });
+        self.events.push(node.disk_ready_at(self.now).after(took), Ev::Job { n, life: self.nodes[n].life });
     }
 
     // The network.

@@ -208,6 +208,16 @@ impl World {
             }
             Fault::Heal => self.net.heal(self.now, &mut out),
             Fault::Clog { from, to, until } => self.net.clog(from, to, until),
+            Fault::LoseFrames { node, loss, until } => {
+                self.counters.hit("lossy links");
+                let n = find(self, node);
+                self.net.lose_frames(self.nodes[n].id, loss, until);
+            }
+            Fault::DelayDisk { node, delay, until } => {
+                self.counters.hit("disk delayed");
+                let n = find(self, node);
+                self.nodes[n].disk_delay = (delay, until);
+            }
             Fault::FailSync(id) => {
                 let n = find(self, id);
                 self.nodes[n].disk.fail_nth(DiskOp::Sync, 1);

@@ -8,6 +8,7 @@
 //! 6. After the faults end, all operator tasks finish, the table matches the configuration, and removed members know
 //!    it.
 //! 7. While one disk of three or more is full, writes continue. Nobody has to act when it has room again.
+//! 8. While one member of three or more has a sick disk or sick links, the others serve again within 3 s.
 
 mod calls;
 mod coordinators;
@@ -17,6 +18,7 @@ mod machines;
 mod moves;
 mod operators;
 mod servers;
+mod sickness;
 mod verdict;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,6 +35,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use self::moves::Moves;
 pub use self::moves::OF_MOVES;
 use self::servers::{CacheThread, ServerCall};
+use self::sickness::Checkups;
 use crate::cache::CacheClients;
 use crate::cleanup::CleanupClients;
 use crate::clients::{Clients, Histories, Open};
@@ -48,7 +51,7 @@ use crate::spanning::SpanningClients;
 use crate::tier::TierClients;
 
 /// Events that must occur over many seeds.
-pub const SOMETIMES: [&str; 40] = [
+pub const SOMETIMES: [&str; 43] = [
     "order committed",
     "snapshot of another group",
     "entry half applied",
@@ -65,6 +68,9 @@ pub const SOMETIMES: [&str; 40] = [
     "failed write",
     "no space",
     "full member dropped behind",
+    "disk delayed",
+    "lossy links",
+    "served beside a sick member",
     "wall jump",
     "wall jump of all",
     "snapshot installed",
@@ -98,7 +104,7 @@ pub const OF_SLEEP: [&str; 2] = ["group fell asleep", "group woken"];
 pub const RARELY: [&str; 5] =
     ["snapshot lost in a crash", "outcome unknown", "timed out", "flush refused", "flush of the other groups refused"];
 
-const FAULTS: [FaultClass; 14] = [
+const FAULTS: [FaultClass; 17] = [
     FaultClass::Loss,
     FaultClass::Partition,
     FaultClass::Clog,
@@ -107,6 +113,9 @@ const FAULTS: [FaultClass; 14] = [
     FaultClass::PowerLossOfAll,
     FaultClass::Pause,
     FaultClass::SlowDisk,
+    FaultClass::SickDisk,
+    FaultClass::LossyLinks,
+    FaultClass::FlappingLinks,
     FaultClass::SyncError,
     FaultClass::WriteError,
     FaultClass::NoSpace,
@@ -196,6 +205,7 @@ struct World {
     /// Probes on their way, and the groups that answered one in this phase.
     probes: BTreeMap<RequestId, GroupId>,
     probed: BTreeSet<GroupId>,
+    checkups: Checkups,
     histories: Histories,
     trace: Trace,
     counters: Counters,
@@ -272,6 +282,7 @@ pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, Str
         groups,
         probes: BTreeMap::new(),
         probed: BTreeSet::new(),
+        checkups: Checkups::default(),
         histories: Histories::default(),
         trace: Trace::with_lines(if std::env::var("TRIUNE_SIM_TRACE").is_ok() { 20_000 } else { 0 }),
         counters: Counters::new(),

@@ -82,6 +82,8 @@ impl World {
         self.expect("every group commits", Nanos::from_secs(20), |w| Ok(w.probed.len() == w.groups as usize))?;
         if self.voters().len() >= 3 && self.rng.below(8) == 0 {
             self.fill_one_disk(&all)?;
+        } else if self.voters().len() >= 3 && self.rng.below(4) == 0 {
+            self.sicken_one_member(&all)?;
         }
         self.expect("all follow the majority's time of day", Nanos::from_secs(20), |w| {
             Ok(crate::clocks::follow_majority(w.now, &w.nodes, &w.voters()))
@@ -175,7 +177,7 @@ impl World {
     }
 
     /// Asks each of `nodes` something until all have answered. State between calls lives in the counters.
-    fn each_answers(&mut self, nodes: &[usize]) -> Result<bool, String> {
+    pub(super) fn each_answers(&mut self, nodes: &[usize]) -> Result<bool, String> {
         Ok(nodes
             .iter()
             .all(|n| self.nodes[*n].member.as_ref().and_then(|m| m.view()).is_some_and(|view| view.leader.is_some()))

@@ -1,0 +1,129 @@
+//! Makes one member sick after all other faults have ended, and checks that the others serve again within 3 s.
+//!
+//! The world's clients also call the sick member, and wait for it. So this phase has calls of its own.
+
+use std::collections::BTreeMap;
+
+use triune_consensus::{MachineInput, Role};
+use triune_kv::store as kv;
+use triune_member::api::{Call, Request, RequestId};
+use triune_sim::{Fault, NetConfig, Ppm, Topology};
+use triune_transport::Nanos;
+
+use super::World;
+
+/// What is wrong with the member.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Sickness {
+    HangingDisk,
+    SlowDisk,
+    LossyLinks,
+    FlappingLinks,
+}
+
+/// What a healthy member is asked for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Service {
+    /// An entry in this group.
+    Write(u32),
+    /// The renewal of a lease, which the leader answers from its own state.
+    Renewal,
+}
+
+/// The calls of this phase.
+#[derive(Default)]
+pub(super) struct Checkups {
+    open: BTreeMap<RequestId, (usize, Service)>,
+    /// When each healthy member last gave each service.
+    served_at: BTreeMap<(usize, Service), Nanos>,
+}
+
+impl Checkups {
+    pub(super) fn waits_for(&self, id: RequestId) -> bool {
+        self.open.contains_key(&id)
+    }
+
+    pub(super) fn answered(&mut self, id: RequestId, now: Nanos, is_ok: bool) {
+        let call = self.open.remove(&id).expect("it was waited for");
+        if is_ok {
+            self.served_at.insert(call, now);
+        }
+    }
+}
+
+impl World {
+    /// `all` are the members that run. The sick one leads group 0, if any member does.
+    pub(super) fn sicken_one_member(&mut self, all: &[usize]) -> Result<(), String> {
+        let Some(sick) = all.iter().copied().find(|n| self.groups_led_by(*n).contains(&0)) else { return Ok(()) };
+        let kinds = [Sickness::HangingDisk, Sickness::SlowDisk, Sickness::LossyLinks, Sickness::FlappingLinks];
+        let sickness = *self.rng.pick(&kinds).expect("four");
+        // The promise holds if the others are healthy.
+        let network = self.net.config().clone();
+        self.net.set_config(NetConfig { loss: Ppm::NEVER, ..network.clone() });
+
+        let node = self.nodes[sick].id;
+        let until = self.now.after(SICK_FOR);
+        let span = self.rng.span(Nanos::from_millis(500), Nanos::from_millis(1_500));
+        match sickness {
+            Sickness::HangingDisk => self.carry_out(Fault::DelayDisk { node, delay: Nanos::MAX, until })?,
+            Sickness::SlowDisk => self.carry_out(Fault::DelayDisk { node, delay: span, until })?,
+            Sickness::LossyLinks => {
+                let loss = Ppm(self.rng.range(20_000, 300_000) as u32);
+                self.carry_out(Fault::LoseFrames { node, loss, until })?;
+            }
+            Sickness::FlappingLinks => {}
+        }
+        let services = (0..self.groups).map(Service::Write).chain([Service::Renewal]);
+        let others = all.iter().copied().filter(|n| *n != sick);
+        let calls: Vec<_> = others.flat_map(|n| services.clone().map(move |service| (n, service))).collect();
+        self.checkups.served_at = calls.iter().map(|call| (*call, self.now)).collect();
+        while self.now.after(ROUND) < until {
+            if sickness == Sickness::FlappingLinks && self.rng.coin() {
+                let fault = if self.rng.coin() { Fault::Heal } else { Fault::Partition(Topology::Isolate(node)) };
+                self.carry_out(fault)?;
+            }
+            self.check_up(&calls)
+                .map_err(|error| format!("{error}, beside {sickness:?} of {}", self.nodes[sick].name))?;
+        }
+
+        let led = self.groups_led_by(sick);
+        if sickness == Sickness::HangingDisk && !led.is_empty() {
+            return Err(format!("{} still leads {led:?}, although its disk hangs", self.nodes[sick].name));
+        }
+        self.counters.hit("served beside a sick member");
+        self.carry_out(Fault::Heal)?;
+        self.net.set_config(network);
+        self.expect("the sick member serves again", Nanos::from_secs(30), |w| w.each_answers(all))
+    }
+
+    /// Makes each call once, and lets a round pass.
+    fn check_up(&mut self, calls: &[(usize, Service)]) -> Result<(), String> {
+        for &(n, service) in calls {
+            if self.now.since(self.checkups.served_at[&(n, service)]) > OUTAGE_MAX {
+                return Err(format!("{} has not served {service:?} for {OUTAGE_MAX:?}", self.nodes[n].name));
+            }
+            self.next_request += 1;
+            let id = RequestId(self.next_request);
+            self.checkups.open.insert(id, (n, service));
+            let call = match service {
+                Service::Write(group) => Call::Probe { group },
+                Service::Renewal => Call::ask::<kv::KvStore>(&kv::Request::keep_alive(-1)),
+            };
+            self.input(n, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }))?;
+        }
+        let end = self.now.after(ROUND);
+        while self.now < end {
+            self.turn()?;
+        }
+        Ok(())
+    }
+
+    fn groups_led_by(&self, n: usize) -> Vec<u32> {
+        let views = self.nodes[n].member.iter().flat_map(|member| member.views());
+        views.filter(|(_, view)| view.role == Role::Leader).map(|(group, _)| group.0).collect()
+    }
+}
+
+const SICK_FOR: Nanos = Nanos::from_secs(8);
+const ROUND: Nanos = Nanos::from_millis(200);
+const OUTAGE_MAX: Nanos = Nanos::from_secs(3);

@@ -94,6 +94,10 @@ pub(super) struct Cluster {
     /// The log of this node completes no write.
     pub(super) stuck_log: Option<usize>,
     held_writes: Vec<MachineEffect<Output>>,
+    /// How long the log writes of these nodes take to be reported as durable.
+    pub(super) sync_times: BTreeMap<usize, Nanos>,
+    /// Those reports, by their time and the number of their write, each with its node.
+    syncs: BTreeMap<(Nanos, u64), (usize, MachineInput<Request>)>,
     /// Counts the writes of all members.
     pub(super) log_writes: u64,
     held: Vec<(usize, Flush)>,
@@ -165,6 +169,8 @@ impl Cluster {
             held_installs: None,
             stuck_log: None,
             held_writes: Vec::new(),
+            sync_times: BTreeMap::new(),
+            syncs: BTreeMap::new(),
             log_writes: 0,
             held: Vec::new(),
             limits,
@@ -288,6 +294,7 @@ impl Cluster {
         self.nodes[n].member = None;
         self.net.retain(|(_, from, to, _, _)| *from != id && *to != id);
         self.held.retain(|(node, _)| *node != n);
+        self.syncs.retain(|_, (node, _)| *node != n);
         let others: Vec<NodeId> = self.nodes.iter().map(|p| p.id).filter(|p| *p != id).collect();
         for other in others {
             self.link(other, id, false);
@@ -328,7 +335,11 @@ impl Cluster {
                 MachineEffect::Persist(_) if self.stuck_log == Some(n) => self.held_writes.push(effect),
                 MachineEffect::Persist(batch) => {
                     self.log_writes += 1;
-                    inputs.push(self.nodes[n].disk.persist(batch));
+                    let persisted = self.nodes[n].disk.persist(batch);
+                    match self.sync_times.get(&n) {
+                        Some(time) => _ = self.syncs.insert((self.now.after(*time), self.log_writes), (n, persisted)),
+                        None => inputs.push(persisted),
+                    }
                 }
                 MachineEffect::Send { to, channel, frame } => {
                     let from = self.nodes[n].id;
@@ -438,6 +449,13 @@ impl Cluster {
         let frame_at = self.net.front().map(|(at, ..)| *at);
         let deadline = |node: &Node| node.member.as_ref().and_then(Machine::next_deadline);
         let timer = (0..self.nodes.len()).filter_map(|n| Some((deadline(&self.nodes[n])?, n))).min();
+        let next = [frame_at, timer.map(|(due, _)| due)].into_iter().flatten().fold(end, Nanos::min);
+        if let Some(sync) = self.syncs.first_entry().filter(|sync| sync.key().0 <= next) {
+            self.now = self.now.max(sync.key().0);
+            let (n, persisted) = sync.remove();
+            self.step(n, persisted);
+            return true;
+        }
         match (frame_at, timer) {
             (Some(at), timer) if at <= end && timer.is_none_or(|(due, _)| at <= due) => {
                 self.now = self.now.max(at);

@@ -26,6 +26,7 @@ mod recovered;
 mod restored;
 mod rights;
 mod serving;
+mod sickness;
 mod slices;
 mod sources_sql;
 mod space;

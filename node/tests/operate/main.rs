@@ -44,6 +44,7 @@ mod redis_memory;
 mod redis_scripts;
 mod redis_users;
 mod requests;
+mod sickness;
 mod slots;
 mod sources;
 mod tls;

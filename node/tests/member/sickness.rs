@@ -1,0 +1,275 @@
+//! Members that run but are much slower than the others: who leads, who is served, and which leases last.
+
+use triune_consensus::{MachineInput, Role};
+use triune_kv::store::{self as kv, KvReply};
+use triune_member::ProtocolKind;
+use triune_member::api::{self, Call, Condition, Refusal, Request};
+use triune_member::testing::MemberLimits;
+use triune_transport::{GroupId, Nanos};
+
+use super::kit::*;
+use super::placement::{balance, placed};
+use super::serving::{grant, secs};
+use crate::typed::{Reply, WithKv as _};
+
+const PROTOCOLS: [ProtocolKind; 3] = [ProtocolKind::Raft, ProtocolKind::Paxos, ProtocolKind::Zab];
+const STEP: Nanos = Nanos::from_millis(250);
+
+/// Three members whose leaders are spread, and the leader of group 0.
+fn cluster(protocol: ProtocolKind, groups: u32) -> (Cluster, usize) {
+    let mut c = Cluster::with_protocols(3, groups, MemberLimits::default(), 10_000, protocol.into());
+    c.run_for(secs(12));
+    let leader = c.leader().unwrap();
+    (c, leader)
+}
+
+fn groups_led(c: &Cluster, n: usize) -> usize {
+    c.member(n).views().filter(|(_, view)| view.role == Role::Leader).count()
+}
+
+fn terms(c: &Cluster) -> Vec<u64> {
+    c.member(0).views().map(|(_, view)| view.epoch.0).collect()
+}
+
+fn condition(c: &mut Cluster, n: usize) -> Condition {
+    let answer = c.call(n, Call::Status);
+    let Ok(Reply::Other(api::Reply::Status(status))) = answer else { panic!("{answer:?}") };
+    status.health.condition
+}
+
+fn renew(lease: i64) -> Call {
+    Call::ask::<kv::KvStore>(&kv::Request::keep_alive(lease))
+}
+
+fn is_alive(c: &mut Cluster, n: usize, lease: i64) -> bool {
+    matches!(c.call(n, renew(lease)), Ok(Reply::Kv(KvReply::LeaseKeepAlive { ttl: 1.., .. })))
+}
+
+/// Lets time pass while a client of member `n` keeps writing.
+fn write_for(c: &mut Cluster, n: usize, span: Nanos) {
+    let end = c.now.after(span);
+    while c.now < end {
+        c.ask(n, put("k", "v"));
+        c.run_for(Nanos::from_millis(50));
+    }
+}
+
+#[test]
+fn a_leader_whose_disk_hangs_hands_over_every_group_and_gets_none_back_for_a_while() {
+    for protocol in PROTOCOLS {
+        let (mut c, sick) = cluster(protocol, 6);
+        let other = (sick + 1) % 3;
+        assert_eq!(groups_led(&c, sick), 2);
+        c.stuck_log = Some(sick);
+        let pending = c.ask(sick, put("pending", "v"));
+        c.run_for(Nanos::from_millis(1_500));
+        assert_eq!(groups_led(&c, sick), 0, "{protocol:?}");
+        for group in 0..6 {
+            c.call(other, Call::Probe { group }).unwrap();
+        }
+
+        c.run_for(secs(1));
+        assert_eq!(c.nodes[sick].answers[&pending].1, Err(Refusal::TimedOut), "its clients go elsewhere");
+        assert_eq!(c.call(sick, get("k")), Err(Refusal::NoLeader));
+        assert_eq!([sick, other].map(|n| condition(&mut c, n)), [Condition::Stalled, Condition::Healthy]);
+
+        c.release_log();
+        for _ in 0..30 {
+            c.run_for(secs(1));
+            assert_eq!(groups_led(&c, sick), 0, "{protocol:?}");
+        }
+        assert_eq!(condition(&mut c, sick), Condition::Recovering);
+        assert_eq!(value_of(c.call(sick, get("pending"))).unwrap(), "v");
+        c.run_until(|c| groups_led(c, sick) == 2);
+    }
+}
+
+#[test]
+fn a_preferred_leader_whose_disk_hangs_hands_over_its_data_groups() {
+    for protocol in PROTOCOLS {
+        let mut c = placed(protocol, 4, 0, (1, 4));
+        let sick = c.leader().unwrap();
+        assert!(groups_led(&c, sick) > 1);
+        c.stuck_log = Some(sick);
+        c.ask(sick, put("k", "v"));
+        c.run_for(secs(2));
+        assert_eq!(groups_led(&c, sick), 0, "{protocol:?}");
+        c.release_log();
+        c.run_for(secs(20));
+        assert_eq!(groups_led(&c, sick), 0, "{protocol:?}");
+        balance(&mut c);
+    }
+}
+
+#[test]
+fn a_leader_whose_disk_hangs_does_not_wait_for_the_copy_of_its_cache() {
+    let (mut c, _) = cluster(ProtocolKind::Raft, 3);
+    let sick = c.nodes.iter().position(|node| Some(node.id) == c.other_leaders(0)[0]).unwrap();
+    c.held_handovers = Some(Vec::new());
+    c.stuck_log = Some(sick);
+    c.ask(sick, put("k", "v"));
+    c.run_for(secs(2));
+    assert!(!c.held_handovers.take().unwrap().is_empty());
+    assert_eq!(groups_led(&c, sick), 0);
+}
+
+#[test]
+fn a_leader_whose_transfer_fails_steps_down() {
+    let (mut c, sick) = cluster(ProtocolKind::Raft, 1);
+    c.stuck_log = Some(sick);
+    c.ask(sick, put("k", "v"));
+    c.mute = Some(triune_transport::Channel::Vote);
+    c.run_for(secs(6));
+    assert_eq!(groups_led(&c, sick), 0);
+    c.mute = None;
+    c.call((sick + 1) % 3, put("k", "v")).unwrap();
+}
+
+#[test]
+fn a_leader_with_a_slow_disk_hands_over_unless_all_disks_are_slow() {
+    for protocol in PROTOCOLS {
+        let (mut c, leader) = cluster(protocol, 3);
+        let before = terms(&c);
+        c.sync_times = (0..3).map(|n| (n, Nanos::from_millis(400))).collect();
+        write_for(&mut c, leader, secs(8));
+        assert_eq!(terms(&c), before, "{protocol:?}");
+        c.sync_times.retain(|n, _| *n == leader);
+        write_for(&mut c, leader, secs(8));
+        assert_eq!(groups_led(&c, leader), 0, "{protocol:?}");
+        assert_eq!(condition(&mut c, leader), Condition::Slow);
+    }
+}
+
+#[test]
+fn one_slow_sync_moves_no_leader() {
+    let (mut c, leader) = cluster(ProtocolKind::Raft, 3);
+    let before = terms(&c);
+    c.stuck_log = Some(leader);
+    write_for(&mut c, leader, Nanos::from_millis(700));
+    c.release_log();
+    write_for(&mut c, leader, secs(3));
+    assert_eq!(terms(&c), before);
+}
+
+#[test]
+fn a_slow_leader_stays_if_the_others_need_it_for_a_quorum() {
+    let (mut c, leader) = cluster(ProtocolKind::Raft, 1);
+    c.stop((leader + 1) % 3);
+    c.sync_times.insert(leader, Nanos::from_millis(800));
+    write_for(&mut c, leader, secs(8));
+    assert_eq!(c.leader(), Some(leader));
+    c.call(leader, put("k", "v")).unwrap();
+}
+
+/// The links are never down for long enough to cause an election.
+#[test]
+fn a_leader_with_flapping_links_hands_over() {
+    for protocol in PROTOCOLS {
+        let (mut c, sick) = cluster(protocol, 1);
+        let id = c.nodes[sick].id;
+        for _ in 0..20 {
+            c.cut = c.nodes.iter().flat_map(|node| [(id, node.id), (node.id, id)]).collect();
+            c.run_for(Nanos::from_millis(600));
+            c.cut.clear();
+            c.run_for(Nanos::from_millis(270));
+        }
+        assert!(c.leader().is_some_and(|leader| leader != sick), "{protocol:?}");
+    }
+}
+
+#[test]
+fn a_member_that_has_restarted_gets_no_group_for_a_while() {
+    let (mut c, _) = cluster(ProtocolKind::Raft, 6);
+    c.stop(0);
+    c.run_for(secs(5));
+    c.start(0);
+    for _ in 0..9 {
+        c.run_for(secs(1));
+        assert_eq!(groups_led(&c, 0), 0);
+    }
+    c.run_until(|c| groups_led(c, 0) == 2);
+}
+
+#[test]
+fn a_member_that_wins_an_election_just_after_its_restart_hands_over() {
+    let (mut c, returning) = cluster(ProtocolKind::Raft, 1);
+    let [a, b] = [1, 2].map(|offset| c.nodes[(returning + offset) % 3].id);
+    // Only the member that returns reaches a quorum.
+    c.cut = [(a, b), (b, a)].into();
+    // The others lack its last entry, so they cannot get its vote.
+    c.mute = Some(triune_transport::Channel::Log);
+    c.ask(returning, put("k", "v"));
+    c.stop(returning);
+    c.start(returning);
+    c.run_until(|c| c.leader() == Some(returning));
+    c.mute = None;
+    c.cut.clear();
+    c.run_for(secs(1));
+    assert!(c.leader().is_some_and(|leader| leader != returning));
+}
+
+#[test]
+fn a_lease_that_is_renewed_at_a_leader_whose_disk_hangs_lasts_and_another_ends() {
+    for protocol in PROTOCOLS {
+        let (mut c, sick) = cluster(protocol, 1);
+        let other = (sick + 1) % 3;
+        let [renewed, abandoned] = [(); 2].map(|()| grant(&mut c, sick, 2));
+        c.stuck_log = Some(sick);
+        c.call(other, put("k", "v")).unwrap();
+        let end = c.now.after(secs(10));
+        while c.now < end {
+            assert!(is_alive(&mut c, sick, renewed), "{protocol:?}");
+            c.run_for(Nanos::from_millis(666));
+        }
+        assert!(!is_alive(&mut c, other, abandoned), "{protocol:?}");
+    }
+}
+
+#[test]
+fn no_lease_expires_while_a_leader_that_cannot_hand_over_applies_nothing() {
+    let (mut c, leader) = cluster(ProtocolKind::Raft, 1);
+    let lease = grant(&mut c, leader, 2);
+    // The others commit entries, but are too slow to take over.
+    c.sync_times = (0..3).map(|n| (n, secs(2))).collect();
+    c.stuck_log = Some(leader);
+    write_for(&mut c, leader, secs(10));
+    assert_eq!(c.leader(), Some(leader));
+    c.sync_times.clear();
+    c.release_log();
+    assert!(is_alive(&mut c, leader, lease));
+}
+
+#[test]
+fn a_lease_without_renewals_ends_although_all_disks_are_slow() {
+    let (mut c, leader) = cluster(ProtocolKind::Raft, 1);
+    grant(&mut c, leader, 2);
+    c.sync_times = (0..3).map(|n| (n, secs(1))).collect();
+    write_for(&mut c, leader, secs(8));
+    assert!(c.member(leader).kv().leases().is_empty());
+}
+
+#[test]
+fn a_pause_of_the_only_member_does_not_count_against_a_lease() {
+    let mut c = Cluster::ready(1);
+    let lease = grant(&mut c, 0, 2);
+    c.now = c.now.after(secs(30));
+    c.step(0, MachineInput::Timeout);
+    c.run_for(STEP);
+    assert!(is_alive(&mut c, 0, lease));
+    c.run_for(secs(3));
+    assert!(!is_alive(&mut c, 0, lease));
+}
+
+#[test]
+fn a_leader_that_resigns_prefers_a_member_that_has_not_just_started() {
+    for offset in [1, 2] {
+        let (mut c, leader) = cluster(ProtocolKind::Raft, 1);
+        let new = (leader + offset) % 3;
+        c.stop(new);
+        c.start(new);
+        c.run_for(secs(2));
+        c.step(leader, MachineInput::Request(Request::Resign(GroupId(0))));
+        c.run_for(STEP);
+        assert_eq!(c.leader(), Some(3 - leader - new));
+    }
+}

@@ -1,0 +1,204 @@
+//! A leader that runs, but whose disk or links are bad. The clients of the other members must be served again.
+//!
+//! An optimised build also checks that this takes at most 3 s. `.ci/long sick_members` runs that.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use triune_kv::pb::etcdserverpb::lease_client::LeaseClient;
+use triune_kv::pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest};
+
+use crate::harness::{Cluster, LinkFault, Links, Server, triune, until};
+use crate::kafka::client::{Client, batch, produce};
+use crate::monitoring::metric;
+use crate::redis::{BOTH_CLASSES, Redis};
+use crate::{channel, put, runtime};
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Sickness {
+    HangingDisk,
+    SlowDisk,
+    LossyLinks,
+    FlappingLinks,
+}
+
+#[test]
+fn a_leader_whose_disk_hangs_gives_way_and_is_reported() {
+    run("raft", Sickness::HangingDisk);
+}
+
+#[test]
+#[ignore = "minutes: .ci/long has it, optimised"]
+fn the_others_serve_beside_each_sickness_on_each_protocol() {
+    for protocol in ["raft", "paxos", "zab"] {
+        for sickness in [Sickness::HangingDisk, Sickness::SlowDisk, Sickness::LossyLinks, Sickness::FlappingLinks] {
+            run(protocol, sickness);
+        }
+    }
+}
+
+fn run(protocol: &'static str, sickness: Sickness) {
+    let mut cluster = Cluster::prepare(Server::Triune { disk: "slow" });
+    for flag in ["--protocol", protocol, "--groups=3", BOTH_CLASSES] {
+        cluster.flag(flag);
+    }
+    let links = Links::between(&mut cluster);
+    cluster.start_founders();
+    let sick = until("a member leads", || (0..3).find(|at| gauge(&cluster, *at, "etcd_server_is_leader") == 1.0));
+    let other = (sick + 1) % 3;
+    let mut redis = Redis::connect(&cluster.redis_addrs()[other]);
+    assert_eq!(redis.call("SET kept in-memory"), "+OK");
+
+    let clients = Clients::default();
+    thread::scope(|scope| {
+        // A failed assertion must stop the clients too, or the scope would wait for them.
+        let _stop = StopOnDrop(&clients);
+        scope.spawn(|| clients.write_keys(&cluster, other));
+        scope.spawn(|| clients.write_cache(&cluster, other, "memory class", 0));
+        scope.spawn(|| clients.write_cache(&cluster, other, "durable class", 8));
+        scope.spawn(|| clients.produce(&cluster, other));
+        // A member whose disk is sick still passes renewals on.
+        let has_sick_disk = matches!(sickness, Sickness::HangingDisk | Sickness::SlowDisk);
+        let via = if has_sick_disk { sick } else { other };
+        let (cluster, clients) = (&cluster, &clients);
+        scope.spawn(move || clients.renew_lease(cluster, via));
+        clients.await_each();
+        clients.forget_outages();
+        match sickness {
+            Sickness::HangingDisk => delay_disk(cluster, sick, 600_000, "The disk hangs"),
+            Sickness::SlowDisk => delay_disk(cluster, sick, 500, "much slower than the others"),
+            Sickness::LossyLinks => {
+                links.damage(sick, LinkFault::Lossy { percent: 30 });
+                thread::sleep(LINKS_SICK_FOR);
+            }
+            Sickness::FlappingLinks => flap(&links, sick),
+        }
+        clients.await_each();
+    });
+    let outages = clients.outages();
+    eprintln!("{protocol}, {sickness:?}: {outages:.1?}");
+    assert!(cfg!(debug_assertions) || outages.values().all(|outage| *outage <= OUTAGE_MAX), "{outages:?}");
+
+    links.repair();
+    if matches!(sickness, Sickness::HangingDisk | Sickness::SlowDisk) {
+        assert_eq!(redis.call("GET kept"), "$9 in-memory", "the cache was handed over");
+        std::fs::remove_file(cluster.data(sick).join(DELAY_FILE)).unwrap();
+    }
+    let writes = || runtime().block_on(async { put(&channel(&cluster.endpoints()[sick]), "k", b"v").await.ok() });
+    until("the sick member serves again", writes);
+}
+
+/// Makes each sync take `delay_ms`, and waits until the member leads nothing and `triune status` shows `problem`.
+fn delay_disk(cluster: &Cluster, sick: usize, delay_ms: u64, problem: &str) {
+    std::fs::write(cluster.data(sick).join(DELAY_FILE), delay_ms.to_string()).unwrap();
+    until("the member has handed over", || (gauge(cluster, sick, "triune_groups_led") == 0.0).then_some(()));
+    assert!(gauge(cluster, sick, "triune_member_condition") >= 1.0);
+    let endpoints = format!("--endpoints={}", cluster.endpoints()[(sick + 1) % 3]);
+    let line = format!("{problem} (reported by m{sick})");
+    until(&line, || triune(&[&"status", &endpoints]).ok().filter(|text| text.contains(&line)));
+}
+
+fn flap(links: &Links, sick: usize) {
+    let started = Instant::now();
+    while started.elapsed() < LINKS_SICK_FOR {
+        links.damage(sick, LinkFault::Down);
+        thread::sleep(Duration::from_millis(300));
+        links.repair();
+        thread::sleep(Duration::from_millis(500));
+    }
+}
+
+fn gauge(cluster: &Cluster, at: usize, name: &str) -> f64 {
+    until(name, || runtime().block_on(metric(&cluster.endpoints()[at], name)))
+}
+
+/// One client of each kind. Each repeats a request until it is stopped.
+#[derive(Default)]
+struct Clients {
+    is_stopped: AtomicBool,
+    /// For each kind, its last success and the longest time between two.
+    served: Mutex<BTreeMap<&'static str, (Instant, Duration)>>,
+}
+
+struct StopOnDrop<'a>(&'a Clients);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.is_stopped.store(true, Ordering::Relaxed);
+    }
+}
+
+impl Clients {
+    const KINDS: usize = 5;
+
+    fn write_keys(&self, cluster: &Cluster, at: usize) {
+        let runtime = runtime();
+        let channel = runtime.block_on(async { channel(&cluster.endpoints()[at]) });
+        self.repeat("keys", || runtime.block_on(put(&channel, "k", b"v")).is_ok());
+    }
+
+    fn write_cache(&self, cluster: &Cluster, at: usize, kind: &'static str, database: u8) {
+        let mut redis = Redis::connect(&cluster.redis_addrs()[at]);
+        assert_eq!(redis.call(&format!("SELECT {database}")), "+OK");
+        self.repeat(kind, || redis.call("SET k v") == "+OK");
+    }
+
+    fn produce(&self, cluster: &Cluster, at: usize) {
+        let mut client = Client::connect(&cluster.kafka_addrs()[at]);
+        client.create("t");
+        self.repeat("queue", || client.produce(&produce("t", batch("v"))).is_ok());
+    }
+
+    fn renew_lease(&self, cluster: &Cluster, at: usize) {
+        let runtime = runtime();
+        let mut client = runtime.block_on(async { LeaseClient::new(channel(&cluster.endpoints()[at])) });
+        let id = runtime.block_on(client.lease_grant(LeaseGrantRequest { ttl: 5, id: 0 })).unwrap().into_inner().id;
+        self.repeat("lease", || {
+            let response = runtime.block_on(async {
+                let requests = futures_util::stream::iter([LeaseKeepAliveRequest { id }]);
+                client.lease_keep_alive(requests).await?.into_inner().message().await
+            });
+            let ttl = response.ok().flatten().map(|response| response.ttl);
+            assert_ne!(ttl, Some(0), "a lease that is renewed all the time has expired");
+            ttl.is_some()
+        });
+    }
+
+    fn repeat(&self, kind: &'static str, mut request: impl FnMut() -> bool) {
+        while !self.is_stopped.load(Ordering::Relaxed) {
+            if request() {
+                let mut served = self.served.lock().unwrap();
+                let (at, outage) = served.entry(kind).or_insert_with(|| (Instant::now(), Duration::ZERO));
+                *outage = at.elapsed().max(*outage);
+                *at = Instant::now();
+            }
+            thread::sleep(Duration::from_millis(50));
+        }
+    }
+
+    /// Waits until each kind is served once more.
+    fn await_each(&self) {
+        let since = Instant::now();
+        let served = || self.served.lock().unwrap().values().filter(|(at, _)| *at > since).count();
+        until("each kind of client is served", || (served() == Self::KINDS).then_some(()));
+    }
+
+    fn forget_outages(&self) {
+        for (_, outage) in self.served.lock().unwrap().values_mut() {
+            *outage = Duration::ZERO;
+        }
+    }
+
+    fn outages(&self) -> BTreeMap<&'static str, Duration> {
+        self.served.lock().unwrap().iter().map(|(kind, (_, outage))| (*kind, *outage)).collect()
+    }
+}
+
+/// The file that controls `--disk slow`.
+const DELAY_FILE: &str = "sync-delay-ms";
+/// Bad links need not move the leader, so there is no condition to wait for.
+const LINKS_SICK_FOR: Duration = Duration::from_secs(10);
+const OUTAGE_MAX: Duration = Duration::from_secs(3);

@@ -23,6 +23,8 @@ tests:
       - {series: 'triune_data_groups_leaderless{job="triune", instance="a"}', values: 0x30 stale _ 24 0x147}
       - {series: 'triune_moves_blocked{job="triune", instance="a"}', values: 0x33 2 2 0x145}
       - {series: 'triune_groups_degraded{job="triune", instance="a"}', values: 0x60 8x20 0x100}
+      - {series: 'triune_member_condition{job="triune", instance="a"}', values: 0x50 2 1 0x128}
+      - {series: 'triune_log_wait_seconds{job="triune", instance="a"}', values: 0x50 3 0x129}
       # Slow growth; a small disk; one large import.
       - {series: 'triune_disk_free_bytes{job="triune", instance="a"}', values: 50e9-1e7x180}
       - {series: 'triune_disk_free_bytes{job="triune", instance="b"}', values: 3e9-1e3x180}
@@ -240,6 +242,19 @@ tests:
           - {value: 1, labels: '{alertname="TriuneGroupDegraded", job="triune"}'}
           - {value: 1, labels: '{alertname="TriuneMoveBlocked", job="triune"}'}
           - {value: 1, labels: '{alertname="TriuneMemberBehind", job="triune-2", instance="d"}'}
+
+  - name: one member is slow, and the disk of another hangs
+    interval: 1m
+    input_series:
+      - {series: 'triune_member_condition{job="triune", instance="a"}', values: 2 1 2x8}
+      - {series: 'triune_member_condition{job="triune", instance="b"}', values: 0x10}
+      - {series: 'triune_log_wait_seconds{job="triune", instance="b"}', values: 0+60x10}
+    promql_expr_test:
+      - eval_time: 10m
+        expr: *firing
+        exp_samples:
+          - {value: 1, labels: '{alertname="TriuneMemberSlow", job="triune", instance="a"}'}
+          - {value: 1, labels: '{alertname="TriuneMemberSlow", job="triune", instance="b"}'}
 
   - name: members have damaged records, a slow clock and an unusable certificate
     interval: 1m

@@ -90,6 +90,15 @@ groups:
           summary: "The leader of {{ $labels.job }} changed {{ $value | printf \"%.0f\" }} times in 30 minutes."
           runbook: docs/operating/monitoring.md#triunefrequentelections
 
+      # The condition compares the members, so only the wait shows if all disks hang.
+      - alert: TriuneMemberSlow
+        expr: triune_member_condition > 0 or triune_log_wait_seconds > 2
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} is much slower than the other members, or its disk hangs."
+          runbook: docs/operating/monitoring.md#triunememberslow
+
       - alert: TriuneDiskSlow
         expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~".*triune.*"}[5m])) > 0.5
         for: 10m

@@ -188,8 +188,8 @@ pub enum Refusal {
     /// Promote or remove a learner first.
     #[error("a cluster has at most {max} learners; promote or remove one first")]
     TooManyLearners { max: usize },
-    /// The limit includes learners that will be promoted automatically.
-    #[error("a cluster has at most {max} voters: run `triune group add` to grow beyond that, or add a learner")]
+    /// Remove a voter first.
+    #[error("a cluster has at most {max} voters; remove one first")]
     TooManyVoters { max: usize },
     /// Only a learner can be promoted.
     #[error("can only promote a learner member")]

@@ -79,7 +79,7 @@ fn code_and_text(refusal: &Refusal) -> (Code, &'static str) {
         // etcd has no such error, because it does not limit the number of voters.
         Refusal::TooManyVoters { .. } => (
             Code::FailedPrecondition,
-            "etcdserver: too many voting members in cluster: run `triune group add` to grow beyond five, or add a learner",
+            "etcdserver: too many voting members in cluster: at most five vote; remove one first",
         ),
         Refusal::NotLearner => (Code::FailedPrecondition, "etcdserver: can only promote a learner member"),
         Refusal::LearnerNotReady => {

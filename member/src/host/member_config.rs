@@ -67,6 +67,7 @@ pub(super) fn member_config(
         log_keep: Nanos::from_secs(consensus.log_keep_s.into()),
         flush_bytes: settings.memory.buffer_bytes(MemberLimits::default().flush_bytes),
         member_stable_for: Nanos::from_secs(consensus.member_stable_s.into()),
+        replace_after: Nanos::from_secs(consensus.replace_after_s.into()),
         shared: settings.limits.clone(),
         ..MemberLimits::default()
     };

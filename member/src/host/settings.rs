@@ -113,6 +113,9 @@ crate::settings! {
             local("consensus.priority", "consensus-priority", "255").named("PRIORITY");
         /// Reject adding or removing a member until a quorum has been connected for this long; etcd uses 5
         member_stable_s: u32 = number, shared("consensus.member_stable_s", "consensus-member-stable-s", "0");
+        /// Replace a voter that has not answered for this long; in global groups, which need no copy, after at most 30
+        /// seconds; 0 means never
+        replace_after_s: u32 = number, shared("consensus.replace_after_s", "consensus-replace-after-s", "300");
         /// Number of log entries kept for lagging members; a member further behind receives a snapshot
         snapshot_entries: u64 = positive, local("consensus.snapshot_entries", "consensus-snapshot-entries", "10000");
         /// Maximum size of the log kept for lagging members, capped at an eighth of the disk; 0 means no limit

@@ -95,6 +95,8 @@ pub struct MemberLimits {
     pub log_keep: Nanos,
     /// Adding or removing a member needs a quorum that has been connected for this long. Default 0: no check.
     pub member_stable_for: Nanos,
+    /// A voter that has not answered for this long is replaced. Default 5 minutes; 0 means never.
+    pub replace_after: Nanos,
     /// The limits that all clients share. The leader of a group logs those that decide the result of an entry.
     pub shared: LimitValues,
 }
@@ -111,6 +113,7 @@ impl Default for MemberLimits {
             flush_bytes: 16 << 20,
             log_keep: Nanos::from_secs(300),
             member_stable_for: Nanos::ZERO,
+            replace_after: Nanos::from_secs(300),
             shared: LimitValues::default(),
         }
     }

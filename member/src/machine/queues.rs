@@ -339,6 +339,8 @@ pub(super) enum ToEdge {
     /// The bytes that this member can write before its disk counts as low.
     SpareBytes(u64),
     MemberGossip(NodeId, MemberGossip),
+    /// The other members, as this one sees them as the leader of group 0. It is sent several times a second.
+    Followers(BTreeMap<NodeId, Follower>),
     /// Gossip about a data group, from the member that claims to lead it.
     LeaderGossip(GroupId, NodeId, LeaderGossip),
     /// Something to gossip about a data group, whenever this member leads it.
@@ -355,6 +357,15 @@ pub(super) enum ToEdge {
     /// Transfer the leadership of group 0 to any voter.
     Resign,
     Drain,
+}
+
+/// What the leader of group 0 has measured about another member.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Follower {
+    /// When one of its replicas last sent a frame.
+    pub(super) heard_at: Nanos,
+    /// Whether it has caught up in group 0, has room on its disk, and is not slow.
+    pub(super) is_fit: bool,
 }
 
 /// A new value for one field of `LeaderGossip`, about a data group that has a replica here.

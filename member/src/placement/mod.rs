@@ -5,7 +5,7 @@
 //!
 //! | kind | stores | replicas |
 //! |---|---|---|
-//! | global | all | up to five voters; every other member is a learner |
+//! | global | all | up to five voters, as many as `voters.rs` chooses; every other member is a learner |
 //! | data | those with [`IN_DATA_GROUPS`](crate::store::Engine::IN_DATA_GROUPS) | three voters, and nobody else |
 //!
 //! Every group but 0 has a [`Row`]. A *move* changes its voters:
@@ -30,6 +30,7 @@ pub(crate) mod planner;
 mod status;
 #[cfg(test)]
 mod tests;
+pub(crate) mod voters;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -203,7 +204,7 @@ pub struct Pace {
     /// The rate of each copy of a data group, at least [`Self::BYTES_PER_S_MIN`]. Default 64 MiB.
     #[prost(uint64, optional, tag = "1", default = "67108864")]
     pub bytes_per_s: Option<u64>,
-    /// Groups move only away from members that are being removed, and from lost disks.
+    /// Groups move only away from members that are being removed or are dead, and from lost disks.
     #[prost(bool, tag = "2")]
     pub is_paused: bool,
 }
@@ -213,7 +214,9 @@ impl Pace {
     pub const BYTES_PER_S_MIN: u64 = 1 << 20;
 }
 
+/// The most voters of a global group.
+pub(crate) const VOTERS_MAX: usize = 5;
 /// The voters of a data group. A smaller cluster gives it all its members.
 pub const DATA_VOTERS: usize = 3;
-/// The most members of a cluster with data groups. Each gets every write of the global groups.
+/// The most members of a cluster. Each gets every write of the global groups.
 pub const MEMBERS_MAX: usize = 128;

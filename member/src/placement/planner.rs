@@ -1,13 +1,13 @@
 //! Chooses the voters of groups. It is a pure function, and plans one kind of group at a time.
 //!
 //! In this order, it
-//! 1. replaces the voters that are leaving, and adds those that are missing;
+//! 1. replaces the voters that are leaving or dead, adds those that are missing, and drops those that are too many;
 //! 2. separates the zones of each group's voters;
 //! 3. evens out the number of groups on the members, to within one where the zones allow it;
 //! 4. once nothing moves, evens out the preferred leaders.
 //!
 //! Each step changes one voter and improves on the last, so a new member causes only its own share of moves. A member
-//! that is down keeps its groups: it is replaced only on request.
+//! that is down keeps its groups until it counts as dead.
 //!
 //! The leader of group 0 calls `Plan::new`, then `balanced`, and logs the changes. A *host* is a member, named by its
 //! disk ID. A *zone* is a set of members that may fail together. A group's *target* is the list of disks that are to
@@ -31,6 +31,25 @@ pub(crate) struct Host {
     pub(crate) state: HostState,
     /// The disk space that groups may take.
     pub(crate) spare_bytes: u64,
+    /// Whether the member has caught up in group 0, and is neither full nor slow. Only then can it succeed a dead voter.
+    pub(crate) is_fit: bool,
+}
+
+impl Host {
+    /// A running member that can take any group.
+    pub(crate) const fn up(disk: NodeId, zone: Option<String>) -> Self {
+        Self { disk, zone, state: HostState::Up, spare_bytes: u64::MAX, is_fit: true }
+    }
+
+    /// Whether the two may fail together. That includes a host and itself.
+    pub(crate) fn shares_zone_with(&self, other: &Self) -> bool {
+        self.disk == other.disk || (self.zone.is_some() && self.zone == other.zone)
+    }
+
+    /// Whether the member does not answer, but is still waited for.
+    pub(crate) const fn may_return(&self) -> bool {
+        matches!(self.state, HostState::Down | HostState::Lost)
+    }
 }
 
 /// What a member can do for the planner.
@@ -42,6 +61,8 @@ pub(crate) enum HostState {
     Down,
     /// The member has been down for so long that the groups on their way to it should go elsewhere.
     Lost,
+    /// The member has been down for so long that others take over its votes.
+    Dead,
     /// The member is being removed.
     Leaving,
 }
@@ -176,13 +197,14 @@ impl<'a> Plan<'a> {
         for disk in &before.target {
             let host = self.position_of.get(disk).map(|host| self.hosts[*host].host);
             let is_leaving = host.is_none();
-            let cannot_receive =
-                |host: &Host| host.state == HostState::Lost || (host.spare_bytes == 0 && before.bytes > 0);
+            let cannot_receive = |host: &Host| {
+                matches!(host.state, HostState::Lost | HostState::Dead) || (host.spare_bytes == 0 && before.bytes > 0)
+            };
             // A move whose receiver is lost or full would never end, so it gets another receiver.
             let is_stuck = before.incoming.contains(disk) && host.is_some_and(cannot_receive);
-            // The cluster has shrunk below the group's size, so a leaving voter is dropped without a successor.
+            // The cluster has shrunk below the group's size, so such a voter is dropped without a successor.
             let is_surplus = self.targets[group].len() > voters && voters > 0;
-            if is_leaving && is_surplus {
+            if (is_leaving || is_stuck) && is_surplus {
                 self.set(group, Some(*disk), None);
             } else if (is_leaving || is_stuck)
                 && let Some(new) = self.best_host(group, Some(*disk))
@@ -194,6 +216,43 @@ impl<'a> Plan<'a> {
             && let Some(new) = self.best_host(group, None)
         {
             self.set(group, None, Some(new));
+        }
+
+        // These changes are made one at a time. Without a running majority the move could not end, and it would be in
+        // the way of a forced recovery.
+        let running = self.members_of(group).into_iter().filter(|host| self.is_up(*host)).count();
+        if before.is_moving || self.targets[group] != before.target || 2 * running <= before.target.len() {
+            return;
+        }
+        if before.target.len() > voters {
+            self.drop_voter(group);
+        } else {
+            self.replace_dead_voter(group);
+        }
+    }
+
+    /// Drops the voter that the group needs least: a dead one, or else one from the zone that has the most.
+    fn drop_voter(&mut self, group: usize) {
+        let members = self.members_of(group);
+        let old = members.iter().copied().max_by_key(|at| {
+            let Load { host, groups, .. } = &self.hosts[*at];
+            (host.state == HostState::Dead, self.voters_in_zone(group, *at, None), !self.is_up(*at), groups.len())
+        });
+        let Some(old) = old else { return };
+        // While another voter is down, each running one may be needed for the majority.
+        let is_needed = self.is_up(old) && members.iter().any(|at| self.hosts[*at].host.may_return());
+        if !is_needed {
+            self.set(group, Some(self.hosts[old].host.disk), None);
+        }
+    }
+
+    /// Gives the vote of one dead member to a fit one, if the group has the first and the cluster the second.
+    fn replace_dead_voter(&mut self, group: usize) {
+        let mut voters = self.members_of(group).into_iter().map(|at| self.hosts[at].host);
+        let Some(dead) = voters.find(|host| host.state == HostState::Dead).map(|host| host.disk) else { return };
+        let fit = (0..self.hosts.len()).filter(|at| self.hosts[*at].host.is_fit);
+        if let Some(new) = self.best_among(fit, group, Some(dead)) {
+            self.set(group, Some(dead), Some(new));
         }
     }
 
@@ -293,7 +352,12 @@ impl<'a> Plan<'a> {
 
     /// The best host to join the group in place of `old`: from the emptiest zone, and then with the fewest groups.
     fn best_host(&self, group: usize, old: Option<NodeId>) -> Option<usize> {
-        let able = (0..self.hosts.len()).filter(|host| self.may_take(group, *host));
+        self.best_among(0..self.hosts.len(), group, old)
+    }
+
+    /// Like [`Self::best_host`], but considers only these `hosts`.
+    fn best_among(&self, hosts: impl Iterator<Item = usize>, group: usize, old: Option<NodeId>) -> Option<usize> {
+        let able = hosts.filter(|host| self.may_take(group, *host));
         able.min_by_key(|host| (self.voters_in_zone(group, *host, old), self.hosts[*host].groups.len()))
     }
 

@@ -5,7 +5,7 @@ use super::*;
 
 fn hosts(count: u64, zones: u64) -> Vec<Host> {
     let zone = |n: u64| n.checked_rem(zones).map(|zone| format!("z{zone}"));
-    (1..=count).map(|n| Host { disk: NodeId(n), zone: zone(n), state: HostState::Up, spare_bytes: u64::MAX }).collect()
+    (1..=count).map(|n| Host::up(NodeId(n), zone(n))).collect()
 }
 
 fn founded(hosts: &[Host], count: u32) -> Vec<Group> {
@@ -96,6 +96,44 @@ fn a_member_that_is_down_keeps_its_groups_and_gets_no_more() {
     let (mut hosts, mut groups) = (hosts(5, 0), founded(&hosts(4, 0), 8));
     (hosts[0].state, hosts[4].state) = (HostState::Lost, HostState::Down);
     assert_eq!(settle(&hosts, &mut groups, 3), 0);
+}
+
+#[test]
+fn a_dead_member_gives_its_groups_to_one_that_is_fit_and_has_room() {
+    let mut groups = founded(&hosts(3, 0), 2);
+    let mut hosts = hosts(4, 0);
+    hosts[0].state = HostState::Dead;
+    let repairs = |hosts: &[Host]| Plan::new(hosts, &groups, 3).changes().count();
+    hosts[3].is_fit = false;
+    assert_eq!(repairs(&hosts), 0, "the successor lags");
+    hosts[3].is_fit = true;
+    hosts[3].spare_bytes = 9;
+    assert_eq!(repairs(&hosts), 0, "the successor has no room");
+    hosts[3].spare_bytes = 20;
+    hosts[1].state = HostState::Down;
+    assert_eq!(repairs(&hosts), 0, "the groups have no majority");
+    hosts[1].state = HostState::Up;
+    assert_eq!(settle(&hosts, &mut groups, 3), 2);
+    assert!(groups.iter().all(|group| !group.target.contains(&NodeId(1))));
+}
+
+#[test]
+fn dead_voters_of_one_group_are_replaced_one_at_a_time() {
+    let mut hosts = hosts(7, 0);
+    hosts[0].state = HostState::Dead;
+    hosts[1].state = HostState::Dead;
+    let groups = [Group { target: (1..=5).map(NodeId).collect(), ..Group::default() }];
+    assert_eq!(Plan::new(&hosts, &groups, 5).changes().next().unwrap().1, [6, 2, 3, 4, 5].map(NodeId));
+}
+
+#[test]
+fn a_group_with_too_many_voters_keeps_one_in_each_zone() {
+    let hosts = hosts(4, 3);
+    let groups = [Group { target: (1..=4).map(NodeId).collect(), ..Group::default() }];
+    let plan = Plan::new(&hosts, &groups, 3);
+    let (_, target) = plan.changes().next().unwrap();
+    assert_eq!(target.len(), 3);
+    assert_eq!(count_zones(&hosts, target), 3);
 }
 
 #[test]

@@ -10,7 +10,8 @@
 //!
 //! To *bind* is to give an added member the disk of its process. A member that has lost its data has a new disk, which
 //! is *incoming* (`joining_disk`) until it has replaced the old one. `next_disk` queues one more. A disk ID of 0 means
-//! none. A *data group* has replicas on only some members. With those, the *planner* chooses the voters.
+//! none. A *data group* has replicas on only some members. Promotions and demotions come from the leader, which chooses
+//! the voters (`placement/voters.rs`), or from an operator.
 
 use std::sync::Arc;
 
@@ -20,9 +21,9 @@ use triune_transport::NodeId;
 
 use super::op::{ConfigContext, MemberAdd, MemberAddress, MemberBind, MemberChange, MemberReplace};
 use super::record::{Intent, MemberRecord};
-use super::tables::{FORMER_DISKS_MAX, LEARNERS_MAX, System, VOTERS_MAX};
+use super::tables::{FORMER_DISKS_MAX, LEARNERS_MAX, System};
 use crate::error::Refusal;
-use crate::placement::MEMBERS_MAX;
+use crate::placement::{MEMBERS_MAX, VOTERS_MAX};
 use crate::rng::mix;
 
 impl System {
@@ -95,20 +96,11 @@ impl System {
             return Err(Refusal::MemberExists);
         }
 
-        if self.placement.has_data_groups() {
-            if add.learner {
-                let text = "a cluster with data groups chooses its voters itself; do not add the member as a learner";
-                return Err(Refusal::Invalid(text.into()));
-            }
-            if self.members.len() >= MEMBERS_MAX {
-                return Err(Refusal::Invalid(format!("a cluster has at most {MEMBERS_MAX} members").into()));
-            }
-        } else if add.learner {
-            if self.members.values().filter(|member| !member.is_to_vote()).count() >= LEARNERS_MAX {
-                return Err(Refusal::TooManyLearners { max: LEARNERS_MAX });
-            }
-        } else {
-            self.has_room_for_voter()?;
+        if self.members.len() >= MEMBERS_MAX {
+            return Err(Refusal::Invalid(format!("a cluster has at most {MEMBERS_MAX} members").into()));
+        }
+        if add.learner && self.members.values().filter(|member| member.stays_learner).count() >= LEARNERS_MAX {
+            return Err(Refusal::TooManyLearners { max: LEARNERS_MAX });
         }
 
         // Skip 0, which means "no member" in etcd's API, and the IDs of current and remembered members.
@@ -123,8 +115,7 @@ impl System {
             member_id,
             peer_addr: add.peer_addr.clone(),
             learner: true,
-            // With data groups, a member may be added although group 0 has all its voters. It then stays a learner.
-            promote: !add.learner && self.has_room_for_voter().is_ok(),
+            stays_learner: add.learner,
             ..MemberRecord::default()
         };
         self.put_member(record.clone());
@@ -178,7 +169,7 @@ impl System {
         Ok(())
     }
 
-    /// Records a request to promote or remove a member. Returns whether it is already complete.
+    /// Records a request to promote, demote or remove a member. Returns whether it is already complete.
     pub(crate) fn request_change(&mut self, op: MemberChange, index: Index) -> Result<bool, Refusal> {
         let record = self.by_id(op.member)?.clone();
         match op.intent() {
@@ -192,7 +183,11 @@ impl System {
                 if record.intent() == Intent::Remove {
                     return Err(Refusal::MemberNotFound);
                 }
-                if !record.is_to_vote() {
+                // An operator's request joins the one that is pending, which may be a swap.
+                if record.intent() == Intent::Promote {
+                    return Ok(false);
+                }
+                if !self.by_id(op.replaces).is_ok_and(|old| !old.learner) {
                     self.has_room_for_voter()?;
                 }
             }
@@ -200,7 +195,8 @@ impl System {
                 // A member that no group has a replica on, such as one that never started, is removed at once.
                 let is_needed =
                     record.peers().any(|(node, _)| self.config.contains(node) || self.placement.names(node));
-                if !is_needed {
+                // A member that was just demoted is in no configuration for a moment, but may vote in other groups.
+                if !is_needed && record.addrs.is_none() {
                     self.drop_member(record.ordinal, index);
                     return Ok(true);
                 }
@@ -213,18 +209,19 @@ impl System {
                 }
                 // The member that the client called checks more, but it may not know of a concurrent removal.
                 let stays = |member: &&MemberRecord| {
-                    member.is_started() && !member.is_leaving() && member.ordinal != record.ordinal
+                    let may_vote = member.is_started() && !member.stays_learner;
+                    may_vote && !member.is_leaving() && member.ordinal != record.ordinal
                 };
                 let staying = self.members.values().filter(stays).count();
                 if !record.is_leaving() && self.placement.data_rows().any(|(_, row)| row.target().count() > staying) {
                     return Err(Refusal::Invalid("too few members would remain for the data groups".into()));
                 }
             }
-            // Only the planner asks for this. If the table has changed since, it plans again.
-            Intent::Demote if !record.learner && !record.is_changing() && self.placement.has_data_groups() => {}
+            // Only the leader asks for this. If the table has changed since, it chooses again.
+            Intent::Demote if !record.learner && record.intent() == Intent::None => {}
             Intent::Demote | Intent::None => return Ok(true),
         }
-        self.put_member(MemberRecord { intent: op.intent, ..record });
+        self.put_member(MemberRecord { intent: op.intent, replaces: op.replaces, ..record });
         Ok(false)
     }
 
@@ -234,7 +231,7 @@ impl System {
         if record.intent() != op.intent() || op.intent() == Intent::None {
             return false;
         }
-        let record = MemberRecord { intent: Intent::None.into(), ..record.clone() };
+        let record = MemberRecord { intent: Intent::None.into(), replaces: 0, ..record.clone() };
         self.put_member(record);
         true
     }
@@ -312,7 +309,8 @@ impl System {
         for mut record in outdated {
             record.learner = !record.learner;
             if !record.learner {
-                record.promote = false;
+                record.stays_learner = false;
+                record.replaces = 0;
                 if record.intent() == Intent::Promote {
                     record.intent = Intent::None.into();
                 }

@@ -41,10 +41,10 @@ use crate::store::{
 use crate::version::ClusterVersion;
 pub use op::Op;
 use op::{ConfigContext, MemberChange};
-pub use record::{ClientAddrs, MemberRecord};
+pub use record::{ClientAddrs, MemberRecord, is_spare};
 pub(crate) use record::{FormedMember, Intent, first_records};
 pub use tables::System;
-pub(crate) use tables::{VOTERS_MAX, alarm_number, member_table};
+pub(crate) use tables::{alarm_number, member_table};
 
 /// A read of the system tables.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -294,7 +294,8 @@ impl SystemStore {
         self.record_result(cx, CHAIN_WITHDRAW, withdrawn.into());
         if withdrawn {
             let refusal = if op.intent() == Intent::Promote { Refusal::LearnerNotReady } else { Refusal::Unhealthy };
-            for (ticket, _) in self.waiting_changes.extract_if(.., |(_, change)| *change == op) {
+            let is_withdrawn = |change: &MemberChange| change.member == op.member && change.intent == op.intent;
+            for (ticket, _) in self.waiting_changes.extract_if(.., |(_, change)| is_withdrawn(change)) {
                 cx.answer(ticket, Err(refusal.clone()));
             }
         }

@@ -143,18 +143,27 @@ pub struct MemberAdd {
     /// If empty, the joining process supplies the name.
     #[prost(string, tag = "2")]
     pub(crate) name: String,
-    /// Disables the automatic promotion.
+    /// Keeps the member a learner in all groups, until an operator promotes it.
     #[prost(bool, tag = "3")]
     pub(crate) learner: bool,
 }
 
-/// Requests the promotion or removal of a member.
+/// Requests the promotion, demotion or removal of a member.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct MemberChange {
     #[prost(fixed64, tag = "1")]
     pub(crate) member: u64,
     #[prost(enumeration = "Intent", tag = "2")]
     pub(crate) intent: i32,
+    /// In a promotion, the ID of the voter that becomes a learner in the same step, or 0.
+    #[prost(fixed64, tag = "3")]
+    pub(crate) replaces: u64,
+}
+
+impl MemberChange {
+    pub(crate) const fn new(member: u64, intent: Intent) -> Self {
+        Self { member, intent: intent as i32, replaces: 0 }
+    }
 }
 
 /// Changes a member's peer address.

@@ -15,11 +15,11 @@ use prost::Message as _;
 use triune_storage::{Index, Table};
 use triune_transport::{GroupId, NodeId};
 
-use super::tables::{PACE_KEY, PLACEMENT_PREFIX, System, VOTERS_MAX};
+use super::tables::{PACE_KEY, PLACEMENT_PREFIX, System};
 use crate::error::Refusal;
 use crate::format::mark::MARK_TABLE;
 use crate::placement::op::{Change, Target, Targets};
-use crate::placement::{FIRST_DATA_GROUP, Row, is_data_group};
+use crate::placement::{FIRST_DATA_GROUP, Row, VOTERS_MAX, is_data_group};
 
 impl System {
     /// Applies a change at `index` of group 0's log. Returns how many rows have changed.
@@ -101,7 +101,7 @@ impl System {
     /// Whether the group of `row` may vote on these disks. The planner may not have known of a removal. No group may go to
     /// a member that is leaving, or its removal would never end.
     fn is_valid_target(&self, disks: &[u64], row: &Row) -> bool {
-        let may_host = |disk| self.by_disk(disk).is_some_and(|record| !record.is_leaving());
+        let may_host = |disk| self.by_disk(disk).is_some_and(|record| !record.is_leaving() && !record.stays_learner);
         let has_valid_size = (1..=VOTERS_MAX).contains(&disks.len());
         let are_distinct = BTreeSet::from_iter(disks).len() == disks.len();
         // A disk that is in the target already may stay, even if its member is leaving.

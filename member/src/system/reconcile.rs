@@ -8,7 +8,7 @@
 //! table says                                  step
 //! ──────────────────────────────────────────  ─────────────────────────────────────
 //! a started member is in no configuration     add it as a learner
-//! a learner waits to be promoted              promote it, once it has caught up
+//! a learner is being promoted                 promote it, or swap it with a voter
 //! a voter has a new disk                      add it as a learner, then replace the old
 //! a learner has a new disk                    add it as a learner, then remove the old
 //! a member is being removed                   remove it
@@ -17,8 +17,8 @@
 //! ```
 //! 1. A step names one disk and the member it is about; the entry it becomes carries both ([`ConfigContext`]).
 //! 2. Steps can run in any order. One that is not possible now is skipped.
-//! 3. A learner joins group 0 first, where it learns which groups exist. A voter changes in group 0 last, so a change
-//!    that the table shows as complete is complete in every group.
+//! 3. A learner joins group 0 first, where it learns which groups exist. Promotions and demotions begin there too, and
+//!    the other groups follow. A disk leaves group 0 last, because its process then stops.
 //! 4. In the other groups, a leaving voter first becomes a learner. If it leads group 0, it can then still observe
 //!    those groups and tell when to remove itself.
 //! 5. With a [placement table](crate::placement), each group has voters of its own. Rules 3 and 4 then give way to
@@ -35,7 +35,7 @@ use super::record::{Intent, MemberRecord};
 pub(crate) struct ConfigStep {
     pub(crate) change: ConfigChange,
     pub(crate) context: ConfigContext,
-    /// The member and the kind of change, if a client waits for this step and must get an error when it is not possible.
+    /// The member and the kind of change, if the request for this step is withdrawn when it is not possible.
     pub(crate) intent: Option<(u64, Intent)>,
 }
 
@@ -66,10 +66,8 @@ pub(crate) fn steps_of_first_group(members: &[MemberRecord], config: &Configurat
         }
         if record.is_started() && !config.contains(node) {
             steps.push(step(record, node, &record.peer_addr, ConfigChange::AddLearner(node)));
-        } else if config.learners.contains(&node) && (record.promote || record.intent() == Intent::Promote) {
-            let by_hand = record.intent() == Intent::Promote;
-            let intent = by_hand.then_some((record.member_id, Intent::Promote));
-            steps.push(ConfigStep { intent, ..step(record, node, &record.peer_addr, ConfigChange::Promote(node)) });
+        } else if config.learners.contains(&node) && record.intent() == Intent::Promote {
+            steps.push(promotion(record, members, config));
         }
         if let Some(step) = replacement(record, config) {
             steps.push(step);
@@ -79,7 +77,7 @@ pub(crate) fn steps_of_first_group(members: &[MemberRecord], config: &Configurat
     steps
 }
 
-/// The target configuration of the other groups: that of group 0 with the table's pending voter changes applied.
+/// The target configuration of the other groups: that of group 0 without the votes of the disks that are to leave.
 pub(crate) fn goal_of_groups(members: &[MemberRecord], config: &Configuration) -> Configuration {
     // Of a joint configuration, only the new half counts.
     let mut goal = config.left();
@@ -92,10 +90,9 @@ pub(crate) fn goal_of_groups(members: &[MemberRecord], config: &Configuration) -
             }
             continue;
         }
-        let is_to_promote = record.promote || record.intent() == Intent::Promote;
-        if is_to_promote && goal.learners.contains(&node) {
-            goal.learners.remove(&node);
-            goal.voters.insert(node);
+        // A demotion takes the member out of group 0 for a moment. The other groups need not drop it for that.
+        if record.addrs.is_some() && !goal.contains(node) {
+            goal.learners.insert(node);
         }
         // The member's new disk has become a learner, so it takes over the vote of the old one.
         if goal.voters.contains(&node) && goal.learners.contains(&joining) {
@@ -121,21 +118,20 @@ fn demote(config: &mut Configuration, node: NodeId) {
 }
 
 impl ConfigStep {
-    /// Whether the step may change the voters. Such a step waits for the other groups.
-    pub(crate) const fn changes_voters(&self) -> bool {
-        !matches!(self.change, ConfigChange::AddLearner(_))
+    /// Whether the step takes a disk out of the cluster. Such a step waits for the other groups.
+    pub(crate) const fn drops_disk(&self) -> bool {
+        let moves_vote = matches!(self.intent, Some((_, Intent::Promote | Intent::Demote)));
+        !moves_vote && !matches!(self.change, ConfigChange::AddLearner(_))
     }
 
     /// Whether all other groups have made this change. A group with an unknown configuration has not.
     pub(crate) fn is_done_in<'a>(&self, mut others: impl Iterator<Item = &'a Configuration>) -> bool {
         let is_done = |config: &Configuration| match &self.change {
-            ConfigChange::Promote(node) => config.voters.contains(node),
             ConfigChange::Replace { old, new } => config.voters.contains(new) && !config.voters.contains(old),
             ConfigChange::Remove(node) => !config.voters.contains(node),
             _ => true,
         };
-        !self.changes_voters()
-            || others.all(|config| !config.is_joint() && !config.voters.is_empty() && is_done(config))
+        !self.drops_disk() || others.all(|config| !config.is_joint() && !config.voters.is_empty() && is_done(config))
     }
 }
 
@@ -147,6 +143,17 @@ fn step(record: &MemberRecord, disk: NodeId, addr: &str, change: ConfigChange) -
         ..ConfigContext::default()
     };
     ConfigStep { change, context, intent: None }
+}
+
+/// The step that makes a learner a voter, in place of the member that it replaces if that still votes.
+fn promotion(record: &MemberRecord, members: &[MemberRecord], config: &Configuration) -> ConfigStep {
+    let new = record.node();
+    let replaced = members.iter().find(|other| other.member_id == record.replaces).map(MemberRecord::node);
+    let change = match replaced {
+        Some(old) if config.voters.contains(&old) => ConfigChange::Replace { old, new },
+        _ => ConfigChange::Promote(new),
+    };
+    ConfigStep { intent: Some((record.member_id, Intent::Promote)), ..step(record, new, &record.peer_addr, change) }
 }
 
 /// The next step in replacing a member's disk.
@@ -215,13 +222,22 @@ mod tests {
 
     #[test]
     fn an_added_member_is_taken_in_once_it_has_started() {
-        let pending = MemberRecord { disk: 0, learner: true, promote: true, ..record(30) };
+        let pending = MemberRecord { disk: 0, learner: true, ..record(30) };
         check(&[record(10), pending.clone()], &config(&[10], &[]), &[], &config(&[10], &[]));
         let started = MemberRecord { disk: 30, ..pending };
         let members = [record(10), started];
         let add = ConfigChange::AddLearner(NodeId(30));
         check(&members, &config(&[10], &[]), &[add], &config(&[10], &[]));
-        check(&members, &config(&[10], &[30]), &[ConfigChange::Promote(NodeId(30))], &config(&[10, 30], &[]));
+        check(&members, &config(&[10], &[30]), &[], &config(&[10], &[30]));
+    }
+
+    #[test]
+    fn a_learner_takes_the_vote_of_the_member_that_it_replaces_in_one_step() {
+        let new = MemberRecord { learner: true, intent: Intent::Promote.into(), replaces: 140, ..record(30) };
+        let members = [record(10), record(20), new];
+        let swap = ConfigChange::Replace { old: NodeId(20), new: NodeId(30) };
+        check(&members, &config(&[10, 20], &[30]), &[swap], &config(&[10, 20], &[30]));
+        check(&members, &config(&[10], &[20, 30]), &[ConfigChange::Promote(NodeId(30))], &config(&[10], &[20, 30]));
     }
 
     #[test]

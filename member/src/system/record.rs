@@ -10,6 +10,8 @@ use prost::DecodeError;
 use prost::encoding::{DecodeContext, WireType, string};
 use triune_transport::{ClusterId, NodeId};
 
+use crate::placement::planner::Host;
+use crate::placement::voters;
 use crate::rng::mix;
 use crate::version::ClusterVersion;
 
@@ -49,9 +51,9 @@ pub struct MemberRecord {
     /// Replaced disks, oldest first. If one of them reconnects, it is instructed to stop.
     #[prost(fixed64, repeated, tag = "11")]
     pub former_disks: Vec<u64>,
-    /// Whether the leader promotes this learner once it has caught up.
+    /// Whether an operator has added the member as a learner, and not promoted it. It then votes in no group.
     #[prost(bool, tag = "12")]
-    pub promote: bool,
+    pub stays_learner: bool,
     /// The pending change: 0 for none, 1 for removal, 2 for promotion, 3 for demotion.
     #[prost(enumeration = "Intent", tag = "13")]
     pub(crate) intent: i32,
@@ -67,6 +69,9 @@ pub struct MemberRecord {
     /// The newest cluster version that the member has announced, or 0. See [`Self::version_max`].
     #[prost(uint32, tag = "17")]
     pub(crate) version_max: u32,
+    /// During a promotion, the ID of the voter that becomes a learner in the same step, or 0.
+    #[prost(fixed64, tag = "18")]
+    pub(crate) replaces: u64,
 }
 
 /// What a member advertises to clients, such as the `host:port` of each open port.
@@ -138,9 +143,14 @@ impl MemberRecord {
         self.addrs.as_ref()?.get(ClientAddrs::ZONE).filter(|zone| !zone.is_empty())
     }
 
+    /// Describes the member for the planner, as if it were running and had room.
+    pub(crate) fn as_host(&self) -> Host {
+        Host::up(self.node(), self.zone().map(str::to_owned))
+    }
+
     /// Whether a change of its disk or of its vote is in progress.
     pub(crate) fn is_changing(&self) -> bool {
-        self.intent() != Intent::None || self.joining_disk != 0 || (self.promote && self.is_started())
+        self.intent() != Intent::None || self.joining_disk != 0
     }
 
     /// The newest cluster version that the member's binary understood at its last start.
@@ -168,13 +178,27 @@ impl MemberRecord {
 
     /// Whether the member is a voter or will become one.
     pub(crate) fn is_to_vote(&self) -> bool {
-        !self.learner || self.promote || self.intent() == Intent::Promote
+        !self.learner || self.intent() == Intent::Promote
     }
 
     /// The current, incoming and former disks.
     pub(super) fn all_disks(&self) -> impl Iterator<Item = u64> {
         self.peers().map(|(node, _)| node.0).chain(self.former_disks.iter().copied())
     }
+}
+
+/// Whether the member on `disk` is a *spare*: a learner of group 0 whose vote the cluster does not want while all voters
+/// run. Unlike a learner that is about to vote, or one that an operator has added as such, it is a complete member.
+pub fn is_spare(members: &[MemberRecord], disk: NodeId) -> bool {
+    let Some(own) = members.iter().find(|record| record.node() == disk) else { return false };
+    // The zone comes with the addresses.
+    if own.is_to_vote() || own.stays_learner || own.addrs.is_none() {
+        return false;
+    }
+    let voting = || members.iter().filter(|record| !record.learner && !record.is_leaving());
+    let hosts: Vec<_> = voting().chain([own]).map(MemberRecord::as_host).collect();
+    let present: Vec<_> = voting().map(MemberRecord::node).collect();
+    !voters::choose(&hosts, &present, None).contains(&disk)
 }
 
 /// What the table remembers about a removed member.
@@ -198,7 +222,7 @@ pub(crate) enum Intent {
     None = 0,
     Remove = 1,
     Promote = 2,
-    /// The planner wants a voter in another zone. Only in a cluster with data groups.
+    /// The cluster survives more if this voter is a learner. Only the leader asks for this.
     Demote = 3,
 }
 

@@ -347,9 +347,7 @@ fn gone_key(index: u64) -> Bytes {
     [GONE_PREFIX, &index.to_be_bytes()].concat().into()
 }
 
-/// The maximum number of voters, including learners that wait for automatic promotion.
-pub(crate) const VOTERS_MAX: usize = 5;
-/// The maximum number of learners in addition to the voters, in a cluster without data groups. etcd's default is 1.
+/// The maximum number of members that were added as learners. etcd's default is 1.
 pub(crate) const LEARNERS_MAX: usize = 27;
 /// How many removed members are remembered. If one of them reconnects, it is instructed to stop. Older ones are
 /// ignored.

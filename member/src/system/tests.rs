@@ -166,7 +166,7 @@ fn bind(name: &str, disk: u64, addr: &str) -> MemberBind {
 }
 
 fn intent(member: u64, intent: Intent) -> MemberChange {
-    MemberChange { member, intent: intent.into() }
+    MemberChange::new(member, intent)
 }
 
 #[test]
@@ -222,7 +222,7 @@ fn a_learners_lost_disk_is_replaced_too_whatever_is_requested_meanwhile() {
 fn an_added_member_starts_learns_and_votes() {
     let mut system = of_three();
     let added = system.add(&add("d:2380", "", false), 77).unwrap();
-    assert_eq!((added.ordinal, added.disk, added.learner, added.promote), (4, 0, true, true));
+    assert_eq!((added.ordinal, added.disk, added.learner, added.stays_learner), (4, 0, true, false));
     assert_eq!(added.peers().count(), 0, "there is no peer to dial yet");
     assert_eq!(system.bind(&bind("x", 40, "e:2380")), Err(Refusal::NotAdded));
     assert_eq!(system.bind(&bind("a", 40, "d:2380")), Err(Refusal::MemberExists), "the name is taken");
@@ -234,7 +234,7 @@ fn an_added_member_starts_learns_and_votes() {
     assert!(system.members[&4].learner);
     system.apply_config(Configuration::of([10, 20, 30, 40].map(NodeId)), &about(&system, 40), Index(6));
     let record = &system.members[&4];
-    assert_eq!((record.learner, record.promote, record.member_id), (false, false, added.member_id));
+    assert_eq!((record.learner, record.stays_learner, record.member_id), (false, false, added.member_id));
     assert_eq!(reread(&mut system).members, system.members);
 }
 
@@ -279,13 +279,29 @@ fn invalid_additions_are_rejected() {
     assert_eq!(system.add(&add("d:2380", "a", false), 1), Err(Refusal::MemberExists));
     system.add(&add("d:2380", "", false), 1).unwrap();
     system.add(&add("e:2380", "", false), 2).unwrap();
-    assert_eq!(system.add(&add("f:2380", "", false), 3), Err(Refusal::TooManyVoters { max: 5 }));
     for n in 0..LEARNERS_MAX {
         system.add(&add(&format!("l{n}:2380"), "", true), 10 + n as u64).unwrap();
     }
     assert_eq!(system.add(&add("f:2380", "", true), 3), Err(Refusal::TooManyLearners { max: LEARNERS_MAX }));
     let ids: BTreeSet<u64> = system.members.values().map(|r| r.member_id).collect();
     assert_eq!(ids.len(), 5 + LEARNERS_MAX);
+}
+
+#[test]
+fn a_sixth_member_is_added_but_votes_only_in_place_of_another() {
+    let mut system = of_three();
+    let ids = [("d", 40), ("e", 50), ("f", 60)].map(|(name, disk)| {
+        let addr = format!("{name}:2380");
+        let added = system.add(&add(&addr, name, false), disk).unwrap();
+        system.bind(&bind(name, disk, &addr)).unwrap();
+        added.member_id
+    });
+    system.apply_config(Configuration::of([10, 20, 30, 40, 50].map(NodeId)), &ConfigContext::default(), Index(5));
+    let promotion = intent(ids[2], Intent::Promote);
+    assert_eq!(system.request_change(promotion, Index(6)), Err(Refusal::TooManyVoters { max: 5 }));
+    assert_eq!(system.request_change(MemberChange { replaces: ids[0], ..promotion }, Index(7)), Ok(false));
+    assert_eq!(system.request_change(promotion, Index(8)), Ok(false));
+    assert_eq!(system.members[&6].replaces, ids[0], "it is still a swap");
 }
 
 #[test]

@@ -96,11 +96,7 @@ impl Task {
             (Self::Add { .. }, Err(Refusal::PeerUrlExists | Refusal::MemberExists)) => TaskResult::Done,
             (Self::Remove { .. }, Err(Refusal::MemberNotFound)) => TaskResult::Done,
             (Self::Promote { .. }, Err(Refusal::NotLearner)) => TaskResult::Done,
-            (Self::Add { .. }, Err(Refusal::TooManyVoters { .. } | Refusal::TooManyLearners { .. })) => {
-                TaskResult::GivenUp
-            }
-            // There are data groups.
-            (Self::Add { learner: true, .. }, Err(Refusal::Invalid(_))) => TaskResult::GivenUp,
+            (Self::Add { .. }, Err(Refusal::TooManyLearners { .. })) => TaskResult::GivenUp,
             (Self::Promote { .. }, Err(Refusal::LearnerNotReady)) => TaskResult::Again,
             (Self::Promote { .. }, Err(Refusal::MemberNotFound | Refusal::TooManyVoters { .. })) => TaskResult::GivenUp,
             (Self::Remove { .. }, Err(Refusal::Unhealthy | Refusal::NotEnoughStarted | Refusal::Invalid(_))) => {

@@ -87,12 +87,10 @@ impl Check {
     }
 }
 
-/// Whether a learner counts as a complete member. In a cluster with *data groups* (logs with only queue partitions), at
-/// most five members vote in the main log, and the others stay learners there. Such a member is complete unless it is
-/// about to vote there, or its disk has yet to replace a lost one.
-fn is_full_member(Topology { node, members, placement, .. }: &Topology) -> bool {
-    placement.has_data_groups()
-        && members.iter().any(|record| record.node() == *node && record.learner && !record.promote)
+/// Whether a learner counts as a complete member. The cluster chooses at most five voters, and the other members stay
+/// learners. Such a member is complete unless it is about to vote, or its disk has yet to replace a lost one.
+fn is_full_member(Topology { node, members, .. }: &Topology) -> bool {
+    triune_member::system::is_spare(members, *node)
 }
 
 /// Runs `checks`. The result of each is listed if one fails or the request has the parameter `verbose`.

@@ -178,7 +178,7 @@ impl Edge {
 
     /// Rewrites a call about members, groups or alarms as a read or write of the system tables. Other calls stay as they are.
     fn to_store_call(&self, now: Nanos, call: Call) -> Result<Call, Refusal> {
-        let change = |member, intent: Intent| system::Op::MemberChange(MemberChange { member, intent: intent.into() });
+        let change = |member, intent| system::Op::MemberChange(MemberChange::new(member, intent));
         Ok(Call::write(match call {
             Call::MemberList { linearizable } => {
                 return Ok(Call::read::<SystemStore>(system::Query::MemberList, linearizable));
@@ -201,9 +201,7 @@ impl Edge {
                 change(member, Intent::Remove)
             }
             // To keep a member is to withdraw its pending removal.
-            Call::MemberKeep { member } => {
-                system::Op::MemberWithdraw(MemberChange { member, intent: Intent::Remove.into() })
-            }
+            Call::MemberKeep { member } => system::Op::MemberWithdraw(MemberChange::new(member, Intent::Remove)),
             Call::AddDataGroups { .. } if !self.config.stores.can_use_data_groups() => {
                 return Err(Refusal::Invalid("no store of this cluster uses data groups".into()));
             }

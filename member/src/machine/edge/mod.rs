@@ -39,7 +39,9 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::config::MemberLimits;
 use super::forward::Forward;
-use super::queues::{Progress, Read, ReadKind, RoleState, Shortage, ToEdge, ToLane, ToReplica, ToState, Turn};
+use super::queues::{
+    Follower, Progress, Read, ReadKind, RoleState, Shortage, ToEdge, ToLane, ToReplica, ToState, Turn,
+};
 use crate::api::{FIRST_GROUP, Refusal, Reply, RequestId, Room};
 use crate::format::command::{Command, OpenSession};
 use crate::ids::Ticket;
@@ -92,6 +94,8 @@ pub(super) struct Edge {
     links: BTreeMap<NodeId, Nanos>,
     /// When each peer's last link ended. A peer that never connected counts as down since `started_at`.
     down_since: BTreeMap<NodeId, Nanos>,
+    /// The order machine's last report on the other members. It is empty unless this member leads group 0.
+    followers: BTreeMap<NodeId, Follower>,
     /// The end of the first turn.
     started_at: Option<Nanos>,
     /// The data groups that are short of disk space or memory.
@@ -143,6 +147,7 @@ impl Edge {
             is_stalled: false,
             links: BTreeMap::new(),
             down_since: BTreeMap::new(),
+            followers: BTreeMap::new(),
             started_at: None,
             short_groups: BTreeMap::new(),
             gossip: GossipTable::default(),
@@ -183,6 +188,7 @@ impl Edge {
             ToEdge::ShortGroups(groups) => self.short_groups = groups,
             ToEdge::SpareBytes(bytes) => self.gossip.set_spare_bytes(self.config.node, bytes),
             ToEdge::MemberGossip(peer, gossip) => self.gossip.set_spare_bytes(peer, gossip.spare_bytes),
+            ToEdge::Followers(followers) => self.on_followers(turn.now, followers),
             ToEdge::Report(group, update) => self.gossip.update_own(group, update),
             ToEdge::LeaderGossip(group, from, gossip) => self.on_leader_gossip(turn, group, from, gossip),
             ToEdge::Placed(group, version) => self.report_placed(turn.now, group, version),
@@ -348,6 +354,7 @@ impl Edge {
             // The outcome of this member's changes is unknown. The next leader starts from what it finds.
             self.admin.retain(|_, wait| matches!(wait, AdminWait::MoveLeader { .. }));
             self.forget_steps();
+            self.followers.clear();
         }
     }
 

@@ -5,7 +5,7 @@
 //! commands, and its *tick* is a timer that runs while work remains.
 //!
 //! `system/reconcile.rs` computes the steps, and the edge's tick calls [`Edge::reconcile`] to request one. A step that
-//! changes a voter waits until a *poll* confirms that every other group has made the same change. The poll sends each
+//! drops a disk waits until a *poll* confirms that every other group has made the same change. The poll sends each
 //! group a *probe*, a command without effect:
 //!
 //! ```text
@@ -142,9 +142,9 @@ impl Edge {
 
     /// Drops the steps that the other groups have not confirmed. `none_waits` says that no further step waits for them.
     fn retain_confirmed(&mut self, turn: &mut Turn<'_>, steps: &mut Vec<ConfigStep>, none_waits: bool) {
-        let changes_voters = steps.iter().any(ConfigStep::changes_voters);
-        let is_polled = if changes_voters { self.poll() } else { false };
-        let awaits_poll = changes_voters && !is_polled;
+        let drops_disk = steps.iter().any(ConfigStep::drops_disk);
+        let is_polled = if drops_disk { self.poll() } else { false };
+        let awaits_poll = drops_disk && !is_polled;
         if none_waits && !awaits_poll {
             self.steps.behind_since = None;
         } else {
@@ -159,7 +159,7 @@ impl Edge {
         }
 
         if !is_polled {
-            steps.retain(|step| !step.changes_voters());
+            steps.retain(|step| !step.drops_disk());
         } else if let Some(poll) = &self.steps.poll {
             let count = steps.len();
             steps.retain(|step| step.is_done_in(poll.found.iter()));
@@ -186,7 +186,7 @@ impl Edge {
 
         let withdrawal_if_due = |(member, intent): (u64, Intent), since: Nanos| {
             let patience = if intent == Intent::Promote { PROMOTE_PATIENCE } else { self.config.election_max };
-            (now >= since.after(patience)).then_some(MemberChange { member, intent: intent.into() })
+            (now >= since.after(patience)).then_some(MemberChange::new(member, intent))
         };
         let withdrawal = self.steps.refused_since.iter().find_map(|(intent, since)| withdrawal_if_due(*intent, *since));
         if let Some(op) = withdrawal
@@ -197,19 +197,14 @@ impl Edge {
         }
     }
 
-    /// Whether the step promotes an unreachable learner, or leaves too few reachable voters for a quorum.
+    /// Whether the step leaves too few reachable voters for a quorum.
     fn lacks_members(&self, step: &ConfigStep) -> bool {
         let is_reachable = |node| self.is_reachable(node);
-        match step.change {
-            ConfigChange::Promote(node) => !is_reachable(node),
-            ConfigChange::Remove(node) => {
-                let mut rest = Configuration::clone(&self.state.config);
-                let was_voter = rest.voters.remove(&node);
-                let has_quorums = rest.is_commit_quorum(is_reachable) && rest.is_election_quorum(is_reachable);
-                was_voter && !has_quorums
-            }
-            _ => false,
-        }
+        let ConfigChange::Remove(node) = step.change else { return false };
+        let mut rest = Configuration::clone(&self.state.config);
+        let was_voter = rest.voters.remove(&node);
+        let has_quorums = rest.is_commit_quorum(is_reachable) && rest.is_election_quorum(is_reachable);
+        was_voter && !has_quorums
     }
 
     /// Starts or continues the poll. Returns whether every other group has answered twice.

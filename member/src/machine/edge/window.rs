@@ -97,7 +97,7 @@ pub(super) enum Duty {
     Settle,
     /// Begin the moves of groups to other members, as the planner has chosen them.
     Move,
-    /// Promote or demote a member of group 0, as the planner wants.
+    /// Promote or demote a member of group 0, so that the cluster survives more.
     Vote,
 }
 

@@ -16,10 +16,12 @@
 //! | `placement` | starts and ends replicas, and moves the leaders and voters of the groups other than 0 |
 //! | `handover` | delays a change of leader until its data outside the log is copied |
 //! | `health` | finds a member that is much slower than its peers, and makes it hand over |
+//! | `followers` | tells the edge which members answer group 0's leader, and which have caught up |
 //! | `clock`, `timekeeping` | the cluster's time |
 //! | `retention`, `space` | how much log is kept, and what follows from full disks and memory |
 
 mod clock;
+mod followers;
 mod handover;
 mod health;
 mod placement;
@@ -48,6 +50,7 @@ use crate::replica::Replica;
 use crate::rng::{Rng, mix};
 pub(super) use clock::Clocks;
 use health::HealthMonitor;
+use followers::Followers;
 pub(super) use placement::Factory;
 use placement::{Aliases, Pacing, Reconciler};
 use propose::Proposals;
@@ -72,6 +75,8 @@ pub(super) struct Order {
     factory: Factory,
     /// The configuration that each group other than 0 should have, and the requests that lead there.
     placement: Reconciler,
+    /// What this member measures about the others while it leads group 0.
+    followers: Followers,
     /// Limits the rate of the snapshots of data groups.
     pacing: Pacing,
     /// Decides when entries are too old to be kept for lagging followers.
@@ -153,6 +158,7 @@ impl Order {
             health: HealthMonitor::new(node, now, factory.config.election_min),
             factory,
             placement: Reconciler::default(),
+            followers: Followers::default(),
             pacing: Pacing::default(),
             clocks,
             clock_disagrees: false,
@@ -221,6 +227,7 @@ impl Order {
         self.expire_log(turn);
         self.review_health(turn);
         self.review_placement(turn);
+        self.report_followers(turn);
         self.send_rejections(turn);
         let bytes_per_s = self.placement.table.pace.bytes_per_s();
         self.pacing.release(turn.now, bytes_per_s, |group, op| turn.push_group(group, ToGroup::SnapshotOp(op)));
@@ -369,6 +376,7 @@ impl Order {
         }
         // Any frame shows that its sender is alive, so it counts as a heartbeat.
         self.step_heartbeats(turn, |heartbeats, now, effects| heartbeats.heard(now, from, effects));
+        self.followers.on_frame(turn.now, from);
         if is_heartbeat(&frame) {
             return;
         }

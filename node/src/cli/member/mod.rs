@@ -11,7 +11,7 @@ mod set;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
@@ -68,7 +68,7 @@ pub(super) struct CommonOptions {
 pub(super) struct Add {
     #[command(flatten)]
     new: NewMember,
-    /// Keep it a learner until `member promote`; by default it becomes a voter once it has caught up
+    /// Keep it a learner until `member promote`; by default the cluster makes it a voter when it needs one
     #[arg(long)]
     learner: bool,
     #[command(flatten)]
@@ -164,9 +164,9 @@ async fn add(Add { new, learner, common }: Add) -> anyhow::Result<()> {
     }
 
     let next = match placement {
+        _ if learner => "it becomes a voter after `triune member promote`",
         Ok(Some(_)) | Err(_) => "it gets its share of the groups once it runs",
-        Ok(None) if learner => "it becomes a voter after `triune member promote`",
-        Ok(None) => "it becomes a voter once it has caught up",
+        Ok(None) => "it becomes a voter once it has caught up, if the cluster needs one",
     };
     print_line(&format!("member {} added; {next}. Start it with:\n\n  {start}\n", id_text(member.id)));
     if new.mq_rack.is_none() && matches!(placement, Ok(Some(placement)) if placement.has_zones()) {
@@ -208,10 +208,6 @@ async fn keep(Change { member, common }: Change) -> anyhow::Result<()> {
 async fn promote(Change { member, common }: Change) -> anyhow::Result<()> {
     let server = Server::connect(&common.target).await?;
     let member = server.find(&member).await?;
-    // `find` fails only after the server has said that it has data groups.
-    let has_data_groups = !matches!(PlacementClient::find(&server, &common.target).await, Ok(None));
-    ensure!(!has_data_groups, "a cluster with data groups chooses its voters itself");
-
     let request = MemberPromoteRequest { id: member.id };
     let answer = server.client().member_promote(request).await.map_err(|status| server.refused(&status))?.into_inner();
     common.report(&MemberList::new(answer.header, answer.members), &format!("{} is now a voter", title(&member)))

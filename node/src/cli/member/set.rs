@@ -20,10 +20,10 @@ pub(in crate::cli) struct Options {
     /// Names and peer addresses of all members, as in --initial-cluster
     #[arg(value_name = "NAME=HOST:PORT,...")]
     members: String,
-    /// Fail unless every voter of any group that stays is running, so that a rolling restart can follow
+    /// Fail unless every member that stays is running, so that a rolling restart can follow
     #[arg(long)]
     require_healthy: bool,
-    /// First add data groups until there are this many, which more than five members need; see `triune group add`
+    /// First add data groups until there are this many; see `triune group add`
     #[arg(long, value_name = "N")]
     data_groups: Option<u32>,
     #[command(flatten)]
@@ -44,6 +44,11 @@ pub(super) async fn run(Options { members, require_healthy, data_groups, common 
         check_voters(&Vec::from_iter(kept.cloned()), require_healthy, &common.target).await?;
     }
 
+    let kept = Vec::from_iter(members.iter().filter(|member| !surplus.contains(member)).cloned());
+    if require_healthy {
+        check_hosts(&kept, &common.target).await?;
+    }
+
     let mut changes = Vec::new();
     if let Some(total) = data_groups
         && PlacementClient::grow(&common.target, total, &surplus).await?
@@ -52,10 +57,6 @@ pub(super) async fn run(Options { members, require_healthy, data_groups, common 
     }
     let mut placement = PlacementClient::find(&server, &common.target).await?;
     if let Some(placement) = &mut placement {
-        let kept = Vec::from_iter(members.iter().filter(|member| !surplus.contains(member)).cloned());
-        if require_healthy {
-            check_hosts(&kept, &common.target).await?;
-        }
         for member in &kept {
             if placement.is_leaving(member) {
                 placement.keep(member).await?;
@@ -67,7 +68,7 @@ pub(super) async fn run(Options { members, require_healthy, data_groups, common 
     let next = if placement.is_some() {
         "gets its share of the groups once it runs"
     } else {
-        "becomes a voter once it has started and caught up"
+        "becomes a voter once it has started and caught up, if the cluster needs one"
     };
     for InitialMember { name, peer } in missing {
         let is_learner = false;
@@ -139,7 +140,7 @@ async fn check_voters(kept: &[Member], needs_all: bool, target: &Target) -> anyh
 }
 
 /// Fails if one of the `kept` members has run before and is unreachable now. This includes the members that etcd's API
-/// lists as learners, because they vote in data groups. A member without client URLs has never run.
+/// lists as learners, because they may vote in data groups, or have lost their votes by being down. A member without client URLs has never run.
 async fn check_hosts(kept: &[Member], target: &Target) -> anyhow::Result<()> {
     let progress = kept.iter().zip(all_progress(kept, target).await);
     // `leads` is `None` if the member has not answered.

@@ -8,6 +8,8 @@ use triune_consensus::MachineInput;
 use triune_kv::mvcc;
 use triune_kv::store::{self as kv, WatchRequest};
 use triune_member::api::{Call, Request, RequestId};
+use triune_member::placement::is_data_group;
+use triune_member::testing::Member;
 use triune_sim::{DiskOp, Fault};
 use triune_transport::{Nanos, NodeId};
 
@@ -264,7 +266,8 @@ impl World {
         if !self.allowed_tasks.changes {
             return true;
         }
-        let views = || self.nodes.iter().filter_map(|node| node.member.as_ref()?.view());
+        let replicas = self.nodes.iter().flat_map(|node| &node.member).flat_map(Member::views);
+        let mut views = replicas.filter(|(group, _)| !is_data_group(*group)).map(|(_, view)| view);
         let whole = |node: &Node| !node.blank || node.added;
         let formed = |half: &BTreeSet<NodeId>| half.is_empty() || half.len() >= 3;
         !self.allowed_tasks.removes
@@ -275,8 +278,8 @@ impl World {
                 .nodes
                 .iter()
                 .all(|node| node.gone || node.blank || node.member.is_some() || node.id == self.nodes[n].id)
-            && views().all(|view| view.config.voters.len() >= 3 && formed(&view.config.outgoing))
-            && self.newest().is_some_and(|m| m.members().all(|r| r.joining_disk == 0 && (!r.learner || !r.promote)))
+            && views.all(|view| view.config.voters.len() >= 3 && formed(&view.config.outgoing))
+            && self.newest().is_some_and(|m| m.members().all(|r| r.joining_disk == 0))
     }
 
     pub(super) fn resume(&mut self, n: usize) -> Result<(), String> {

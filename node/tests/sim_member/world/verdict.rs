@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use triune_consensus::MachineInput;
 use triune_member::api::Request;
-use triune_member::system::MemberRecord;
+use triune_member::system::{MemberRecord, is_spare};
 use triune_member::testing::Member;
 use triune_sim::Fault;
 use triune_sim::checker::order::{self, MemberOrder};
@@ -154,10 +154,12 @@ impl World {
     fn agrees(&self) -> bool {
         let Some(member) = self.newest() else { return false };
         let config = member.configuration();
+        let table = Vec::from_iter(member.members().cloned());
+        let has_its_role = |r: &MemberRecord| !r.learner || r.stays_learner || is_spare(&table, r.node());
         let whole = |r: &MemberRecord| {
             let node = r.node();
             let placed = if r.learner { config.learners.contains(&node) } else { config.voters.contains(&node) };
-            (placed && !r.promote && r.joining_disk == 0) || !r.is_started()
+            (placed && has_its_role(r) && r.joining_disk == 0) || !r.is_started()
         };
         let known = |node: &NodeId| member.members().any(|r| r.node() == *node);
         let started = self.nodes.iter().filter(|node| !node.gone && !node.blank);

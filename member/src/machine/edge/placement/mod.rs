@@ -1,6 +1,8 @@
-//! The edge's part in [placement](crate::placement), in a cluster with data groups.
+//! The edge's part in [placement](crate::placement).
 //!
-//! Every member sends and receives `gossip` about the data groups and its own disk. From that and the replicated tables
+//! In every cluster, the leader of group 0 chooses that group's voters whenever it has measured its followers.
+//!
+//! In a cluster with data groups, every member sends and receives `gossip` about the data groups and its own disk. From that and the replicated tables
 //! it can build an `overview` of the cluster. The leader of group 0 passes it to the planner each second and after each
 //! change of the tables, and proposes the resulting moves. `recovery` plans an operator's forced recovery.
 //!
@@ -12,6 +14,8 @@ mod gossip;
 mod overview;
 mod recovery;
 
+use std::collections::BTreeMap;
+
 use triune_transport::{GroupId, Nanos, NodeId};
 
 pub(super) use self::gossip::GossipTable;
@@ -22,7 +26,7 @@ use super::timing::WAIT_MAX;
 use super::window::{Duty, Pending, Waiter};
 use crate::api::{DiskLevel, FIRST_GROUP, Output};
 use crate::machine::forward::{Forward, LeaderGossip, MemberGossip};
-use crate::machine::queues::Turn;
+use crate::machine::queues::{Follower, Turn};
 use crate::placement::op::{Change, Target};
 use crate::placement::planner::{Group, Host, HostState};
 use crate::placement::{FIRST_DATA_GROUP, GroupPlacement, PlacementStatus, Row, is_data_group};
@@ -49,19 +53,24 @@ impl Edge {
         // The table changes when a move ends, and the next one should begin at once.
         let table_changed = std::mem::take(&mut self.table_changed);
         if (table_changed || is_due) && self.state.established {
-            self.propose_plan(now);
+            let moves = self.overview(now).next_moves();
+            if let Some(change) = moves {
+                self.propose_system(now, Duty::Move, change.into());
+            }
         }
     }
 
-    /// Proposes the planner's next moves, and its next promotion or demotion in group 0.
-    fn propose_plan(&mut self, now: Nanos) {
-        let overview = self.overview(now);
-        let moves = overview.next_moves();
-        let vote = overview.next_vote();
-        if let Some(change) = moves {
-            self.propose_system(now, Duty::Move, change.into());
+    /// Takes the order machine's report on the other members, and proposes the next change of group 0's voters.
+    pub(super) fn on_followers(&mut self, now: Nanos, followers: BTreeMap<NodeId, Follower>) {
+        if !self.first().role.leads() {
+            return;
         }
-        if let Some(change) = vote {
+        self.followers = followers;
+        if !self.state.established || self.duties.is_stopping() || self.first().is_pending(Duty::Vote) {
+            return;
+        }
+        if let Some(change) = self.overview(now).next_vote() {
+            tracing::debug!(?change, "changing the voters, so that the cluster survives more");
             self.propose_system(now, Duty::Vote, Op::MemberChange(change));
         }
     }
@@ -100,18 +109,10 @@ impl Edge {
 
     /// Describes the members and the groups for the planner.
     pub(crate) fn overview(&self, now: Nanos) -> Overview<'_> {
-        let host = |record: &MemberRecord| {
-            let disk = record.node();
-            // A member that has never been connected counts as down since this member's start.
-            let state = match self.down_since.get(&disk).or(self.started_at.as_ref()) {
-                _ if record.is_leaving() => HostState::Leaving,
-                // A member counts as up only once it has written its addresses into the member table, because its zone
-                // comes with them.
-                _ if self.is_reachable(disk) && record.addrs.is_some() => HostState::Up,
-                Some(since) if now >= since.after(LOST_AFTER) => HostState::Lost,
-                _ => HostState::Down,
-            };
-            Host { disk, zone: record.zone().map(str::to_owned), state, spare_bytes: self.spare_bytes(disk) }
+        let replace_after = self.config.limits.replace_after;
+        let hosts = |dead_after| {
+            let members = self.state.members.iter().filter(|record| record.is_started() && !record.stays_learner);
+            members.map(|record| self.host(now, record, dead_after)).collect()
         };
         let group = |(id, row): (&GroupId, &Row)| Group {
             id: *id,
@@ -125,16 +126,53 @@ impl Edge {
         Overview {
             members,
             table,
-            hosts: members.iter().filter(|record| record.is_started()).map(host).collect(),
+            config: &self.state.config,
+            hosts: hosts(replace_after),
+            // Every member has a replica of the global groups, so their votes move without a copy. That must not wait
+            // for minutes, in which a second and a third voter may die.
+            global_hosts: hosts(replace_after.min(LOST_AFTER)),
             global: table.rows.range(..FIRST_DATA_GROUP).map(group).collect(),
             data: table.rows.range(FIRST_DATA_GROUP..).map(group).collect(),
             leader: self.first().role.leader,
         }
     }
 
+    /// Describes a member for the planner. It is dead if it has not answered for `dead_after`, unless that is 0.
+    fn host(&self, now: Nanos, record: &MemberRecord, dead_after: Nanos) -> Host {
+        let disk = record.node();
+        let state = match self.absent_since(now, disk).map(|since| now.since(since)) {
+            _ if record.is_leaving() => HostState::Leaving,
+            None if record.addrs.is_some() => HostState::Up,
+            // The member has yet to write its addresses into the member table, and its zone comes with them.
+            None => HostState::Down,
+            // The member is back with a new disk, which takes over the votes of this one.
+            Some(_) if self.absent_since(now, NodeId(record.joining_disk)).is_none() => HostState::Lost,
+            Some(absence) if dead_after != Nanos::ZERO && absence >= dead_after => HostState::Dead,
+            Some(absence) if absence >= LOST_AFTER => HostState::Lost,
+            Some(_) => HostState::Down,
+        };
+        let is_fit = disk == self.config.node || self.followers.get(&disk).is_some_and(|follower| follower.is_fit);
+        Host { state, spare_bytes: self.spare_bytes(disk), is_fit, ..record.as_host() }
+    }
+
+    /// Since when the process with this disk has not answered, or `None` if it does.
+    fn absent_since(&self, now: Nanos, disk: NodeId) -> Option<Nanos> {
+        // A member that has never been connected counts as down since this member's start.
+        let down_since = self.down_since.get(&disk).copied().or(self.started_at).unwrap_or(now);
+        let down_since = (!self.is_reachable(disk)).then_some(down_since);
+        // A process that hangs keeps its links. Only the leader of group 0 notices its silence.
+        let heard_at = self.followers.get(&disk).map(|follower| follower.heard_at);
+        let silent_since = heard_at.filter(|at| now >= at.after(self.config.election_max));
+        down_since.into_iter().chain(silent_since).min()
+    }
+
     /// Answers `Call::Placement`.
     pub(crate) fn placement_status(&self, now: Nanos) -> PlacementStatus {
-        let overview = self.overview(now);
+        let mut overview = self.overview(now);
+        // Only the leader knows which members have caught up. A change that waits for one of them is still to come.
+        for host in overview.hosts.iter_mut().chain(&mut overview.global_hosts) {
+            host.is_fit = true;
+        }
         let table = &self.state.placement;
         let planned = overview.planned();
         let leader_of = |group| self.lanes.get(&group).and_then(|lane| lane.leader());
@@ -163,8 +201,10 @@ impl Edge {
         let rows = overview.global.iter().chain(&overview.data).zip(table.rows.values());
         let groups: Vec<_> = without_row.map(describe_rowless).chain(rows.map(describe_row)).collect();
 
-        let are_voters_changing = self.state.members.iter().any(MemberRecord::is_changing)
-            || (table.has_data_groups() && overview.next_vote().is_some());
+        let is_joining = |record: &MemberRecord| record.addrs.is_none() && self.is_reachable(record.node());
+        let are_voters_changing = self.state.members.iter().any(|record| record.is_changing() || is_joining(record))
+            || self.state.config.is_joint()
+            || overview.next_vote().is_some();
         let is_balanced =
             !are_voters_changing && groups.iter().all(|group| group.target.is_none() && group.wait.is_none());
         PlacementStatus { groups, pace: table.pace, is_balanced }
@@ -200,5 +240,6 @@ impl Edge {
     }
 }
 
-/// A member that is down for this long counts as lost: the groups on their way to it go elsewhere. A restart is quicker.
+/// A member that is down for this long counts as lost: the groups on their way to it go elsewhere, and so do its
+/// votes in the global groups. A restart is quicker.
 const LOST_AFTER: Nanos = Nanos::from_secs(30);

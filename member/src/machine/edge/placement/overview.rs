@@ -1,7 +1,7 @@
 //! The cluster as the planner sees it. The edge builds an [`Overview`] whenever it needs one, and keeps none.
 //!
 //! Group 0's leader derives the next moves from it. Any member uses it to check an operator's request, and to explain
-//! why a group waits. A *host* is a member that has started, and a *target* is the list of disks that are to vote.
+//! why a group waits. A *host* is a member that may vote, and a *target* is the list of disks that are to vote.
 //!
 //! The *planner* is the pure function that chooses the voters of groups, and a *move* gives a group other voters. Every
 //! member has a replica of each *global group*, but only the voters have a *data group*. The placement table has a
@@ -9,21 +9,27 @@
 
 use std::collections::BTreeSet;
 
+use triune_consensus::Configuration;
 use triune_transport::{GroupId, NodeId};
 
 use crate::error::Refusal;
 use crate::ids::FIRST_GROUP;
 use crate::placement::op::{Change, Target, Targets};
 use crate::placement::planner::{Group, Host, HostState, Plan, count_zones};
+use crate::placement::voters::{self, VoterChange};
 use crate::placement::{DATA_GROUPS_MAX, DATA_VOTERS, FIRST_DATA_GROUP, Placement, Wait};
 use crate::system::op::MemberChange;
-use crate::system::{Intent, MemberRecord, VOTERS_MAX};
+use crate::system::{Intent, MemberRecord};
 
 pub(crate) struct Overview<'a> {
     pub(crate) members: &'a [MemberRecord],
     pub(crate) table: &'a Placement,
-    /// The members that have started.
+    /// The configuration of group 0.
+    pub(crate) config: &'a Configuration,
+    /// The members that have started, without those that an operator has added as learners.
     pub(crate) hosts: Vec<Host>,
+    /// The same members for the global groups, in which they count as dead sooner.
+    pub(crate) global_hosts: Vec<Host>,
     /// The global groups other than 0.
     pub(crate) global: Vec<Group>,
     /// The data groups.
@@ -46,36 +52,29 @@ impl Overview<'_> {
         self.plans().iter().flat_map(Plan::changes).map(|(group, _)| group).collect()
     }
 
-    /// Returns the next promotion or demotion in group 0. It gets its voters by the same rules as the other groups, but
-    /// one change at a time.
+    /// Returns the next promotion or demotion in group 0. They are made one at a time.
     pub(crate) fn next_vote(&self) -> Option<MemberChange> {
-        if self.members.iter().any(|record| record.is_changing() && !record.is_leaving()) {
+        let is_pending = |record: &MemberRecord| matches!(record.intent(), Intent::Promote | Intent::Demote);
+        // The founders of a new cluster vote before they have announced their zones.
+        let is_down = |disk| self.global_hosts.iter().any(|host| host.disk == disk && host.state == HostState::Down);
+        let lacks_zone = |record: &MemberRecord| !record.learner && record.addrs.is_none() && is_down(record.node());
+        if self.config.is_joint() || self.members.iter().any(|record| is_pending(record) || lacks_zone(record)) {
             return None;
         }
-        // A voter that is being removed keeps its vote until all groups have moved off it, so it counts towards the
-        // limit.
-        let voters = self.members.iter().filter(|record| record.is_to_vote());
-        let is_full = voters.clone().count() >= VOTERS_MAX;
-        let staying = voters.filter(|record| record.is_started() && !record.is_leaving());
-        let old: Vec<_> = staying.map(MemberRecord::node).collect();
 
-        // The planner gets group 0 as a list of one group. `old` has its voters now, and `new` those that it should
-        // have.
-        let first = [Group { target: old.clone(), ..Group::default() }];
-        let plan = self.plan(&first, VOTERS_MAX, None);
-        let (_, new) = plan.changes().next()?;
-        // Builds the request for a member that is in `from` and not in `except`.
-        let change = |from: &[NodeId], except: &[NodeId], intent: Intent| {
-            let record = self.members.iter().find(|it| from.contains(&it.node()) && !except.contains(&it.node()))?;
-            Some(MemberChange { member: record.member_id, intent: intent.into() })
-        };
-        if !is_full {
-            return change(new, &old, Intent::Promote);
+        let id_of = |disk| self.members.iter().find(|record| record.node() == disk).map(|record| record.member_id);
+        match voters::next_change(&self.global_hosts, &self.first_voters(), self.leader)? {
+            VoterChange::Promote { disk, replaces } => {
+                let replaces = replaces.and_then(id_of).unwrap_or(0);
+                Some(MemberChange { replaces, ..MemberChange::new(id_of(disk)?, Intent::Promote) })
+            }
+            VoterChange::Demote(disk) => Some(MemberChange::new(id_of(disk)?, Intent::Demote)),
         }
-        // Group 0 has all its voters, so one is demoted before another is promoted. The four that remain tolerate only
-        // one failure, so all must be running.
-        let are_all_up = self.hosts.iter().all(|host| host.state == HostState::Up || !old.contains(&host.disk));
-        if old.len() == VOTERS_MAX && are_all_up { change(&old, new, Intent::Demote) } else { None }
+    }
+
+    /// Lists the voters of group 0.
+    fn first_voters(&self) -> Vec<NodeId> {
+        self.members.iter().filter(|record| !record.learner).map(MemberRecord::node).collect()
     }
 
     /// Returns the change after which the cluster has `total` data groups.
@@ -151,8 +150,7 @@ impl Overview<'_> {
     /// Explains why a group that must move does not. `planned` is from [`Self::planned`].
     pub(crate) fn wait_of(&self, group: &Group, has_leader: bool, planned: &BTreeSet<GroupId>) -> Option<Wait> {
         let host = |disk: &NodeId| self.hosts.iter().find(|host| host.disk == *disk);
-        let is_down =
-            |disk: &&NodeId| host(disk).is_some_and(|it| matches!(it.state, HostState::Down | HostState::Lost));
+        let is_down = |disk: &&NodeId| host(disk).is_some_and(|it| it.may_return() || it.state == HostState::Dead);
         let must_go = group.target.iter().any(|disk| host(disk).is_none_or(|host| host.state == HostState::Leaving));
         let is_full = group.bytes > 0 && group.incoming.iter().filter_map(host).any(|host| host.spare_bytes == 0);
         if !group.is_moving {
@@ -175,14 +173,12 @@ impl Overview<'_> {
 
     /// Plans the global groups and the data groups, each kind by itself.
     fn plans(&self) -> [Plan<'_>; 2] {
-        [self.plan(&self.global, VOTERS_MAX, self.leader), self.plan(&self.data, DATA_VOTERS, None)]
-    }
-
-    /// Plans one kind of group. While an operator has paused the planner, it makes only the necessary moves.
-    /// `first_leader` leads group 0, and so counts as leading one more group.
-    fn plan<'a>(&'a self, groups: &'a [Group], voters: usize, first_leader: Option<NodeId>) -> Plan<'a> {
-        let plan = Plan::new(&self.hosts, groups, voters);
-        if self.table.pace.is_paused { plan } else { plan.balanced(first_leader) }
+        let voters = voters::choose(&self.global_hosts, &self.first_voters(), self.leader).len();
+        let global = Plan::new(&self.global_hosts, &self.global, voters);
+        let data = Plan::new(&self.hosts, &self.data, DATA_VOTERS);
+        // While an operator has paused the planner, it makes only the necessary moves. The leader of group 0 counts as
+        // leading one more global group.
+        if self.table.pace.is_paused { [global, data] } else { [global.balanced(self.leader), data.balanced(None)] }
     }
 }
 

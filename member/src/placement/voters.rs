@@ -1,0 +1,205 @@
+//! Chooses the voters of group 0, so that the cluster survives the most. Their number holds for all global groups.
+//!
+//! More voters are not always safer. Of four voters in the zones a, a, b and c, zone a has half, so its loss stops the
+//! group. With one of those two as a learner, any zone may fail. Likewise, a dead voter raises the size of a majority
+//! without helping to reach it.
+//!
+//! So [`choose`] builds the best set of each size from three to five, and compares what they survive ([`Strength`]).
+//! [`next_change`] then leads there, one voter at a time. Both are pure functions.
+//!
+//! A *host* is a member that may vote, named by its disk ID. A *zone* is a set of members that may fail together, and
+//! a member without one counts as a zone of its own.
+
+use std::cmp::Reverse;
+
+use triune_transport::NodeId;
+
+use super::VOTERS_MAX;
+use super::planner::{Host, HostState};
+
+/// One change of group 0's voters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum VoterChange {
+    /// A learner becomes a voter. If it `replaces` one, that becomes a learner in the same step.
+    Promote { disk: NodeId, replaces: Option<NodeId> },
+    /// A voter becomes a learner.
+    Demote(NodeId),
+}
+
+/// Returns the best voters. `voters` has the present ones, which stay unless others are better, and `leader` above all.
+pub(crate) fn choose(hosts: &[Host], voters: &[NodeId], leader: Option<NodeId>) -> Vec<NodeId> {
+    let votes = |host: &Host| voters.contains(&host.disk);
+    let is_eligible = |host: &&Host| match host.state {
+        HostState::Leaving => false,
+        HostState::Up => votes(host) || host.is_fit,
+        HostState::Down | HostState::Lost | HostState::Dead => votes(host),
+    };
+    let mut rest: Vec<_> = hosts.iter().filter(is_eligible).collect();
+
+    // Each host is the best addition to those before it, so the best set of each size is a prefix of this list.
+    let mut ranked: Vec<&Host> = Vec::new();
+    while ranked.len() < VOTERS_MAX {
+        let best = rest.iter().copied().min_by_key(|host| {
+            let is_dead = host.state == HostState::Dead;
+            let in_its_zone = ranked.iter().filter(|other| other.shares_zone_with(host)).count();
+            (is_dead, in_its_zone, !votes(host), host.state != HostState::Up, Some(host.disk) != leader)
+        });
+        let Some(best) = best else { break };
+        rest.retain(|host| host.disk != best.disk);
+        ranked.push(best);
+    }
+
+    let sets = (VOTERS_MIN.min(ranked.len())..=ranked.len()).filter_map(|size| ranked.get(..size));
+    let best = sets.max_by_key(|set| Strength::of(set)).unwrap_or_default();
+    best.iter().map(|host| host.disk).collect()
+}
+
+/// Returns the next step from `voters` towards the best voters, or `None` if there is none that is safe now.
+pub(crate) fn next_change(hosts: &[Host], voters: &[NodeId], leader: Option<NodeId>) -> Option<VoterChange> {
+    let wanted = choose(hosts, voters, leader);
+    let newcomer = wanted.iter().copied().find(|disk| !voters.contains(disk));
+    let present = || hosts.iter().filter(|host| voters.contains(&host.disk));
+    let surplus = || present().filter(|host| !wanted.contains(&host.disk));
+
+    if let Some(disk) = newcomer {
+        // A swap keeps the number of voters, so the group never has fewer than three or more than five on its way.
+        let replaces = surplus().max_by_key(|host| host.state != HostState::Up).map(|host| host.disk);
+        return Some(VoterChange::Promote { disk, replaces });
+    }
+
+    // A member that is leaving loses its vote by its removal, which can still be cancelled.
+    let old =
+        surplus().filter(|host| host.state != HostState::Leaving).max_by_key(|host| host.state != HostState::Up)?;
+    // While a voter that stays is down, each running one may be needed for the majority.
+    let is_needed = old.state == HostState::Up && present().any(Host::may_return);
+    (!is_needed).then_some(VoterChange::Demote(old.disk))
+}
+
+/// What a set of voters survives, beyond the dead ones in it. The fields are in the order of their importance.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Strength {
+    survives_any_zone: bool,
+    /// How many members may fail, whichever they are.
+    failures: usize,
+    /// The number of zones whose loss leaves no majority.
+    fatal_zones: Reverse<usize>,
+    /// Among equals, the larger set keeps more copies of each write.
+    size: usize,
+}
+
+impl Strength {
+    fn of(voters: &[&Host]) -> Self {
+        let majority = voters.len() / 2 + 1;
+        let living: Vec<_> = voters.iter().filter(|host| host.state != HostState::Dead).collect();
+        let mut fatal: Vec<&Host> = Vec::new();
+        for host in &living {
+            let elsewhere = living.iter().filter(|other| !other.shares_zone_with(host)).count();
+            if elsewhere < majority && !fatal.iter().any(|other| other.shares_zone_with(host)) {
+                fatal.push(host);
+            }
+        }
+        Self {
+            survives_any_zone: fatal.is_empty(),
+            failures: living.len().saturating_sub(majority),
+            fatal_zones: Reverse(fatal.len()),
+            size: voters.len(),
+        }
+    }
+}
+
+/// A cluster that has three members never chooses fewer voters, because one lost disk must not lose a write.
+const VOTERS_MIN: usize = 3;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// One member for each letter, which names its zone. `-` is a member without a zone.
+    fn hosts(zones: &str) -> Vec<Host> {
+        let host = |(disk, zone): (u64, char)| Host::up(NodeId(disk), (zone != '-').then(|| zone.to_string()));
+        (0..).zip(zones.chars()).map(host).collect()
+    }
+
+    /// Applies changes to the first `count` hosts as voters until none is left. Returns the voters' disks, in order.
+    fn settle(hosts: &[Host], count: u64) -> Vec<u64> {
+        let mut voters: Vec<_> = (0..count).map(NodeId).collect();
+        for _ in 0..10 {
+            let before = voters.len();
+            match next_change(hosts, &voters, None) {
+                Some(VoterChange::Promote { disk, replaces }) => {
+                    voters.retain(|voter| Some(*voter) != replaces);
+                    voters.push(disk);
+                }
+                Some(VoterChange::Demote(disk)) => voters.retain(|voter| *voter != disk),
+                None => {
+                    voters.sort();
+                    return voters.iter().map(|disk| disk.0).collect();
+                }
+            }
+            assert!((VOTERS_MIN.min(before)..=VOTERS_MAX).contains(&voters.len()), "{voters:?}");
+        }
+        panic!("the voters never rest: {voters:?}")
+    }
+
+    #[test]
+    fn voters_are_chosen_so_that_any_zone_may_fail() {
+        for (zones, count, expected) in [
+            ("aabc", 4, &[0, 2, 3][..]),
+            ("aaabc", 5, &[0, 3, 4]),
+            ("aabbc", 3, &[0, 1, 2, 3, 4]),
+            ("aaabbc", 5, &[0, 1, 3, 4, 5]),
+            ("aabc", 3, &[0, 2, 3]),
+        ] {
+            assert_eq!(settle(&hosts(zones), count), expected, "{zones}");
+        }
+    }
+
+    #[test]
+    fn with_two_zones_one_of_them_may_fail() {
+        assert_eq!(settle(&hosts("aabb"), 4).len(), 3);
+        assert_eq!(settle(&hosts("aaabb"), 5).len(), 5);
+    }
+
+    #[test]
+    fn without_zones_up_to_five_members_vote() {
+        for (zones, expected) in [("-", 1), ("--", 2), ("----", 4), ("aaaa", 4), ("-------", 5)] {
+            assert_eq!(settle(&hosts(zones), 1).len(), expected, "{zones}");
+        }
+    }
+
+    #[test]
+    fn only_a_dead_voter_is_replaced_and_only_by_a_fit_member() {
+        let mut hosts = hosts("-------");
+        hosts[0].state = HostState::Lost;
+        assert_eq!(settle(&hosts, 5), [0, 1, 2, 3, 4]);
+        hosts[0].state = HostState::Dead;
+        hosts[5].is_fit = false;
+        assert_eq!(settle(&hosts, 5), [1, 2, 3, 4, 6]);
+        hosts[6].state = HostState::Down;
+        assert_eq!(settle(&hosts, 5), [0, 1, 2, 3, 4]);
+    }
+
+    #[test]
+    fn dead_voters_without_a_successor_lose_their_votes_if_that_helps() {
+        let mut hosts = hosts("-----");
+        hosts[0].state = HostState::Dead;
+        hosts[1].state = HostState::Dead;
+        assert_eq!(settle(&hosts, 5), [2, 3, 4]);
+        hosts[1].state = HostState::Up;
+        assert_eq!(settle(&hosts[..3], 3), [0, 1, 2], "three members keep their votes");
+    }
+
+    #[test]
+    fn a_running_voter_keeps_its_vote_while_another_is_down() {
+        let mut hosts = hosts("aaabc");
+        hosts[4].state = HostState::Down;
+        assert_eq!(settle(&hosts, 5).len(), 5);
+    }
+
+    #[test]
+    fn the_leader_keeps_its_vote() {
+        let voters = [0, 1, 2, 3].map(NodeId);
+        assert_eq!(next_change(&hosts("aabc"), &voters, Some(NodeId(0))), Some(VoterChange::Demote(NodeId(1))));
+        assert_eq!(next_change(&hosts("aabc"), &voters, Some(NodeId(1))), Some(VoterChange::Demote(NodeId(0))));
+    }
+}

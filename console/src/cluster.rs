@@ -14,6 +14,7 @@ use triune_member::system::MemberRecord;
 
 use crate::problems;
 use crate::report::{Event, LOG, Point, Problem, Report, Role};
+use crate::survival::Survival;
 use crate::text::{count, size};
 
 /// The whole cluster, as one member has found it. Its JSON form is the answer to `GET /api/status`.
@@ -32,6 +33,8 @@ pub struct Cluster {
     pub leader: Option<String>,
     /// The members, in the order in which they were added.
     pub members: Vec<Member>,
+    /// Which further losses the cluster survives. `None` until `seen_from` knows its voters.
+    pub survival: Option<Survival>,
     /// What needs attention now. Empty if all is well.
     pub problems: Vec<Problem>,
     /// What has happened, newest first. A member remembers its last hundred until it stops.
@@ -88,6 +91,12 @@ impl Cluster {
         let slow = members.iter().filter(|member| member.answer_ms.is_some_and(|ms| ms >= SLOW_MS));
         let slow = slow.map(|member| problems::slow(own_name, &member.name));
         let reported = current().flat_map(|report| report.problems.clone());
+        // A member helps a majority only if its replicas answer, on the disk that votes, and that disk takes writes.
+        let running = topology.members.iter().zip(&members).filter(|(record, member)| {
+            let answers = !matches!(member.role, Role::Unreachable | Role::Unstarted | Role::Unknown);
+            answers && record.joining_disk == 0 && !topology.stuck.contains(&record.node())
+        });
+        let survival = Survival::new(topology, &Vec::from_iter(running.map(|(record, _)| record)));
         let leader = topology.members.iter().find(|member| Some(member.node()) == topology.leader);
         Self {
             id: format!("{:016x}", topology.cluster_id),
@@ -95,17 +104,19 @@ impl Cluster {
             seen_from: own_name.into(),
             at_ms,
             leader: leader.map(|leader| leader.name.clone()),
+            survival,
             problems: merge_problems(reported.chain(silent).chain(slow)),
             events: merge_events(answers.iter().flat_map(|answer| answer.report.events.clone()).collect()),
             members,
         }
     }
 
-    /// Returns a sentence that names the cluster and its leader.
+    /// Returns a few sentences that name the cluster and its leader, and say which losses it survives.
     pub fn summary(&self) -> String {
         let leader = self.leader.as_ref().map_or("has no leader".into(), |name| format!("is led by {name}"));
         let name = if self.name.is_empty() { &self.id } else { &self.name };
-        format!("Cluster {name} {leader}, as seen from {}.", self.seen_from)
+        let survival = self.survival.as_ref().map(|it| format!("\n{}", it.summary())).unwrap_or_default();
+        format!("Cluster {name} {leader}, as seen from {}.{survival}", self.seen_from)
     }
 }
 

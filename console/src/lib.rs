@@ -24,6 +24,7 @@ mod problems;
 mod recorder;
 mod report;
 mod status_poll;
+mod survival;
 mod text;
 
 pub use cluster::{Cluster, Member};
@@ -31,4 +32,5 @@ pub use console::Console;
 pub use groups::{Group, Groups, Share};
 pub use overview::overview_html;
 pub use report::{Event, Point, Problem, Role};
+pub use survival::Survival;
 pub use text::size;

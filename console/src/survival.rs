@@ -1,0 +1,141 @@
+//! Works out which further losses a cluster survives, from the voters of each group and the members that answer now.
+//!
+//! A *group* is one replicated log, and goes on while a majority of its voters runs. The cluster survives a loss if all
+//! its groups do. A *zone* is a set of members that may fail together. A voter is named by the ID of its *disk*.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use triune_member::Topology;
+use triune_member::system::MemberRecord;
+use triune_transport::NodeId;
+
+/// The losses after which every group still has a majority, in addition to the members that are down now.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Survival {
+    /// The groups that have no majority now. The other fields leave them out.
+    pub stopped_groups: Vec<u32>,
+    /// How many members may fail at once, whichever they are.
+    pub members: usize,
+    /// The names of the members whose loss alone would stop a group.
+    pub needed_members: Vec<String>,
+    /// For each zone of a member that answers, whether the cluster survives its loss.
+    pub zones: BTreeMap<String, bool>,
+}
+
+impl Survival {
+    /// Judges the cluster in which the members `running` answer. `None` if it has no voters yet.
+    pub(crate) fn new(topology: &Topology, running: &[&MemberRecord]) -> Option<Self> {
+        let first = topology.members.iter().filter(|record| record.is_started() && !record.learner);
+        let first = Vec::from_iter(first.map(MemberRecord::node));
+        if first.is_empty() {
+            return None;
+        }
+        // During a move, a group may need a majority of both its old and its new voters.
+        let mut quorums: Vec<(u32, Vec<NodeId>)> = vec![(0, first)];
+        for (group, row) in &topology.placement.rows {
+            quorums.push((group.0, row.voters().collect()));
+            quorums.push((group.0, row.target().collect()));
+        }
+
+        let mut zones: BTreeMap<_, _> = running.iter().filter_map(|it| Some((it.zone()?.to_owned(), true))).collect();
+        let mut stopped = BTreeSet::new();
+        let mut needed = BTreeSet::new();
+        let mut margins = Vec::new();
+        for (group, voters) in quorums {
+            let living = Vec::from_iter(running.iter().filter(|record| voters.contains(&record.node())));
+            let Some(margin) = living.len().checked_sub(voters.len() / 2 + 1) else {
+                stopped.insert(group);
+                continue;
+            };
+            margins.push(margin);
+            if margin == 0 {
+                needed.extend(living.iter().map(|record| record.name.clone()));
+            }
+            for (zone, survives) in &mut zones {
+                *survives &= living.iter().filter(|record| record.zone() == Some(zone.as_str())).count() <= margin;
+            }
+        }
+        Some(Self {
+            stopped_groups: stopped.into_iter().collect(),
+            members: margins.into_iter().min().unwrap_or(0),
+            needed_members: needed.into_iter().collect(),
+            zones,
+        })
+    }
+
+    /// Returns a sentence or two on the losses that the cluster survives.
+    pub fn summary(&self) -> String {
+        if !self.stopped_groups.is_empty() {
+            let groups = Vec::from_iter(self.stopped_groups.iter().map(u32::to_string)).join(", ");
+            return format!("These groups have lost the majority of their voters: {groups}.");
+        }
+        let members = match self.members {
+            0 => format!("It does not survive the loss of {}.", alternatives(&self.needed_members)),
+            1 => "It survives the loss of any one member.".into(),
+            count => format!("It survives the loss of any {count} members."),
+        };
+        let fatal = Vec::from_iter(self.zones.iter().filter(|(_, survives)| !**survives).map(|(zone, _)| zone.clone()));
+        if self.zones.is_empty() {
+            members
+        } else if fatal.is_empty() {
+            format!("{members} It survives the loss of any one zone.")
+        } else {
+            format!("{members} It does not survive the loss of zone {}.", alternatives(&fatal))
+        }
+    }
+}
+
+/// Joins names as in "a, b or c".
+fn alternatives(names: &[String]) -> String {
+    match names {
+        [others @ .., last] if !others.is_empty() => format!("{} or {last}", others.join(", ")),
+        _ => names.concat(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use triune_member::system::ClientAddrs;
+
+    use super::*;
+
+    /// Each letter is a member in that zone, and a capital one votes. The members at the positions `down` are silent.
+    fn summary(members: &str, down: &[u64]) -> String {
+        let mut topology = Topology::default();
+        for (disk, letter) in (1..).zip(members.chars()) {
+            let mut addrs = ClientAddrs::default();
+            addrs.set(ClientAddrs::ZONE, letter.to_lowercase().to_string());
+            let mut record = MemberRecord::default();
+            record.name = format!("m{disk}");
+            record.disk = disk;
+            record.learner = letter.is_lowercase();
+            record.addrs = Some(Box::new(addrs));
+            topology.members.push(record);
+        }
+        let running = Vec::from_iter(topology.members.iter().filter(|record| !down.contains(&record.disk)));
+        Survival::new(&topology, &running).unwrap().summary()
+    }
+
+    #[test]
+    fn only_voters_that_answer_count() {
+        assert_eq!(
+            summary("AaBC", &[]),
+            "It survives the loss of any one member. It survives the loss of any one zone."
+        );
+        assert_eq!(
+            summary("AABC", &[]),
+            "It survives the loss of any one member. It does not survive the loss of zone a."
+        );
+        assert_eq!(
+            summary("AABBC", &[]),
+            "It survives the loss of any 2 members. It survives the loss of any one zone."
+        );
+        assert_eq!(
+            summary("AaBC", &[1]),
+            "It does not survive the loss of m3 or m4. It does not survive the loss of zone b or c."
+        );
+        assert_eq!(summary("AaBC", &[1, 3]), "These groups have lost the majority of their voters: 0.");
+    }
+}

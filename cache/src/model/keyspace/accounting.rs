@@ -103,6 +103,9 @@ impl Accounting {
     /// Notes that a key loses its value. Clients that wait in a consumer group of that stream must learn that the group
     /// is gone.
     pub(super) fn vacated(&mut self, db: u8, entry: &Entry) {
+        if let Some(outflow) = &mut self.outflow {
+            outflow.value_replaced(db, entry);
+        }
         if matches!(entry.value(), Some(Value::Stream(stream)) if !stream.groups().is_empty()) {
             self.mark_ready(db, entry);
         }

@@ -26,6 +26,7 @@ mod loading;
 mod marks;
 mod notices;
 mod outflow;
+mod pieces;
 mod ready;
 mod record;
 mod saved;
@@ -296,6 +297,7 @@ impl Keyspace {
     }
 
     fn discard_evicted(&mut self, db: u8, place: Place) {
+        self.note_eviction(db, place);
         self.discard_as(('e', "evicted"), db, place);
         self.counters.evicted += 1;
         self.accounting.note_no_writer();

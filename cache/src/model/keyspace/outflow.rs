@@ -3,17 +3,21 @@
 //! When hash slots move or a leader hands over, the keys travel as a *stream* of numbered chunks while commands go on.
 //!
 //! The first pass scans the tables, and each further pass sends the keys that changed during the one before.
-//! `transfer.rs` runs the passes, and the keyspace reports every write to [`Outflow::key_changed`].
+//! `transfer.rs` runs the passes, and the keyspace reports every write to [`Outflow::key_changed`]. Of a
+//! large key, a further pass sends only the rows that changed, so the keyspace reports those too.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::Entry;
+use super::pieces::LargeKey;
 use super::share::Position;
+use super::{Entry, PerDatabase};
 use crate::model::classes::DATABASES;
 use crate::model::partition::SlotSet;
 use crate::model::table::Item;
+use crate::model::value::Row;
 
 /// The sending end of a stream. It is not replicated.
 #[derive(Debug, Default)]
@@ -34,6 +38,8 @@ pub(super) struct Outflow {
     pub(super) changed: BTreeSet<(u8, Vec<u8>)>,
     /// The stream fails if `changed` grows beyond this.
     pub(super) changed_max: usize,
+    /// The keys that travel in pieces, from their first piece on. A key that is removed from here is sent again whole.
+    pub(super) large: PerDatabase<BTreeMap<Vec<u8>, LargeKey>>,
     /// Encoded keys that did not fit into the last chunk.
     pub(super) unsent: Bytes,
     /// Whether commands have stopped using the keys.
@@ -53,6 +59,39 @@ impl Outflow {
         if db < DATABASES && self.slots.contains_key(entry.name()) {
             self.changed.insert((db, entry.name().to_vec()));
         }
+    }
+
+    /// Whether the key's changed rows must be passed to [`Self::rows_changed`].
+    #[cold]
+    pub(super) fn wants_rows(&self, db: u8, key: &[u8]) -> bool {
+        self.large[db].contains_key(key)
+    }
+
+    #[cold]
+    pub(super) fn rows_changed(&mut self, db: u8, entry: &Entry, rows: &[Row]) {
+        let Some(large) = self.large[db].get_mut(entry.name()) else { return };
+        for row in rows {
+            large.row_changed(row.clone());
+        }
+        if large.is_outdated(entry) {
+            self.value_replaced(db, entry);
+        }
+    }
+
+    /// Notes that these bytes of a string are about to be overwritten or added.
+    #[cold]
+    pub(super) fn bytes_changed(&mut self, db: u8, entry: &Entry, Range { start, end }: Range<usize>) {
+        // A write beyond the end fills the gap with zeros.
+        let start = start.min(entry.string().map_or(0, <[u8]>::len));
+        if self.large[db].get_mut(entry.name()).is_some_and(|large| !large.bytes_changed(start..end)) {
+            self.value_replaced(db, entry);
+        }
+    }
+
+    /// Notes that the pieces sent of this key are of no use any more.
+    #[cold]
+    pub(super) fn value_replaced(&mut self, db: u8, entry: &Entry) {
+        self.large[db].remove(entry.name());
     }
 
     /// Whether writes have outrun the copy. Changes are no longer recorded then, so the copy must start again.

@@ -39,6 +39,19 @@ impl Record {
         record
     }
 
+    /// Like [`Self::of`], without the value of a string and without the deadline.
+    pub(super) fn outline(entry: &Entry) -> Self {
+        Self { type_name: entry.type_name().to_owned(), sequence: sequence_of(entry), ..Self::default() }
+    }
+
+    /// Gives an entry that is in no table this record's deadline and counter.
+    pub(super) fn update(&self, entry: &mut Entry) {
+        entry.set_deadline(self.deadline);
+        if let Some(Value::Hash(hash)) = entry.value_mut() {
+            hash.sequence = self.sequence;
+        }
+    }
+
     /// Like [`Self::of`], but reuses the buffers.
     pub(super) fn set_to(&mut self, entry: &Entry) {
         entry.type_name().clone_into(&mut self.type_name);
@@ -46,7 +59,7 @@ impl Record {
         self.version = entry.version();
         self.deadline = entry.deadline();
         self.id = entry.id();
-        self.sequence = if let Some(Value::Hash(hash)) = entry.value() { hash.sequence } else { 0 };
+        self.sequence = sequence_of(entry);
     }
 
     /// Builds the entry of the key `name`. A collection is still empty.
@@ -66,4 +79,8 @@ impl Record {
         entry.marks.set_version(self.version);
         Ok(entry)
     }
+}
+
+fn sequence_of(entry: &Entry) -> u64 {
+    if let Some(Value::Hash(hash)) = entry.value() { hash.sequence } else { 0 }
 }

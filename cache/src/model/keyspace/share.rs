@@ -6,6 +6,8 @@
 //! Keys are not indexed by slot, which would cost memory for every key. During a move, the tables therefore also hold
 //! *strays*: keys that have arrived early or have not been deleted yet. No command sees or changes a stray.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 
 use super::{Entry, Keyspace};
@@ -31,8 +33,16 @@ pub(crate) struct Intake {
     pub(crate) stream: u64,
     /// The number of the last chunk.
     pub(crate) number: u64,
-    /// The bytes of chunks that end in the middle of a key. They are decoded when the rest has arrived.
+    /// The bytes of chunks that end in the middle of a key or a piece. They are decoded when the rest has arrived.
     pub(crate) parts: Vec<Bytes>,
+    /// The arriving keys that were evicted, and whose further pieces are dropped. The durable class evicts none.
+    pub(super) evicted: BTreeSet<(u8, Vec<u8>)>,
+}
+
+impl Intake {
+    pub(crate) const fn new(stream: u64, number: u64, parts: Vec<Bytes>) -> Self {
+        Self { stream, number, parts, evicted: BTreeSet::new() }
+    }
 }
 
 /// A place among all keys: a database number above 32 bits of a hash. Tables are sorted by hash, so it stays valid when

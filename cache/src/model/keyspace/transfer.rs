@@ -6,7 +6,8 @@
 //!
 //! The first pass scans the tables. Each further pass sends the keys that changed during the one before. When little is
 //! left, the caller stops the commands and asks for the rest. This is the pre-copy of Clark et al., "Live Migration of
-//! Virtual Machines" (2005). A key always travels whole, with its deadline: all groups and members share one clock.
+//! Virtual Machines" (2005). A key travels with its deadline: all groups and members share one clock. A large key
+//! travels in *pieces*, and after those only its changed rows do (`pieces.rs`).
 //!
 //! The keys travel as a *stream* of numbered [`Chunk`]s. The sender calls [`Keyspace::begin_export`] and then
 //! [`Keyspace::export`], and keeps its state in an [`Outflow`]. The receiver calls [`Keyspace::import`].
@@ -17,17 +18,18 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::outflow::Outflow;
+use super::pieces::{LargeKey, PIECE_BYTES};
 use super::record::Record;
 use super::saved::{load_element, validate};
 use super::share::{Intake, Page};
-use super::{Entry, Keyspace};
+use super::{Entry, Keyspace, field_names};
 use crate::model::classes::DATABASES;
 use crate::model::error::FormatError;
 use crate::model::partition::{Chunk, SlotSet, StepResult};
 use crate::model::table::Item;
-use crate::model::value::{Field, Value};
+use crate::model::value::{Field, Row, Value};
 
-/// One key in a stream. A stream is a sequence of these, each with its length.
+/// One key in a stream, or one piece of it. A stream is a sequence of these, each with its length.
 #[derive(Clone, PartialEq, Message)]
 struct Transferred {
     #[prost(uint32, tag = "1")]
@@ -40,6 +42,12 @@ struct Transferred {
     /// The name and the value of each row, in the order of the names.
     #[prost(bytes = "vec", repeated, tag = "4")]
     elements: Vec<Vec<u8>>,
+    /// Whether this changes the key instead of replacing it. The rows are then in any order.
+    #[prost(bool, tag = "5")]
+    is_piece: bool,
+    /// In a piece, the names of the rows to remove.
+    #[prost(bytes = "vec", repeated, tag = "6")]
+    removed: Vec<Vec<u8>>,
 }
 
 /// The keys that the next chunk encodes.
@@ -89,12 +97,12 @@ impl Keyspace {
             return None;
         }
 
-        // With no keys planned, `unsent` may still have the rest of a large key, and must stay.
+        // With no keys planned, `unsent` may still have the rest of a large element, and must stay.
         if plan.keys > 0 {
             let mut bytes = Vec::new();
             for _ in 0..plan.keys {
                 let Some((db, key)) = outflow.queue.pop_first() else { break };
-                self.pack(db, key, now_ms).encode_length_delimited(&mut bytes).expect("the buffer grows");
+                self.pack_next(&mut outflow, (db, key), now_ms, &mut bytes);
             }
             outflow.unsent = bytes.into();
         }
@@ -114,7 +122,7 @@ impl Keyspace {
         Some(chunk)
     }
 
-    /// Chooses the keys that the next chunk encodes. There are none while the rest of a large key waits to be sent.
+    /// Chooses the keys that the next chunk encodes. There are none while the rest of a large element waits to be sent.
     pub(crate) fn plan_export(&mut self, now_ms: u64, is_ending: bool) -> ExportPlan {
         let mut plan = ExportPlan::default();
         let Some(mut outflow) = self.accounting.outflow.take_if(|outflow| outflow.unsent.is_empty()) else {
@@ -131,6 +139,7 @@ impl Keyspace {
                     outflow.key_changed(db, entry);
                 }
             }
+            self.end_large_keys(&mut outflow, now_ms);
         }
         if outflow.queue.is_empty() && !outflow.has_failed() {
             self.refill(&mut outflow);
@@ -139,8 +148,13 @@ impl Keyspace {
         for (db, key) in &outflow.queue {
             plan.keys += 1;
             // A missing key is sent as a deletion, which has little more than its name.
-            plan.bytes += self.stored(*db, key).map_or(key.len() as u64 + 64, Entry::bytes);
-            if plan.bytes >= SLICE_BYTES {
+            let name_bytes = key.len() as u64 + 64;
+            plan.bytes += match (self.stored(*db, key), outflow.large[*db].get(key)) {
+                (Some(entry), Some(large)) => name_bytes + large.unsent_bytes(entry).min(PIECE_BYTES),
+                (Some(entry), None) => entry.bytes().min(PIECE_BYTES),
+                (None, _) => name_bytes,
+            };
+            if plan.bytes >= PIECE_BYTES {
                 break;
             }
         }
@@ -158,7 +172,7 @@ impl Keyspace {
             Some(intake) if chunk.number - 1 == intake.number => {
                 intake.number = chunk.number;
                 intake.parts.push(chunk.bytes.clone());
-                // A partial chunk ends in the middle of a key, so nothing is decoded until the rest has arrived.
+                // A partial chunk ends in the middle of a key or a piece, so nothing is decoded until the rest has arrived.
                 let complete = if chunk.is_partial { Vec::new() } else { mem::take(&mut intake.parts).concat() };
                 if self.unpack(&complete).is_err() {
                     self.share.intake = None;
@@ -172,7 +186,7 @@ impl Keyspace {
                 if self.needs_sweep() {
                     return StepResult::Again;
                 }
-                self.share.intake = Some(Intake { stream: chunk.stream, number: 0, parts: Vec::new() });
+                self.share.intake = Some(Intake::new(chunk.stream, 0, Vec::new()));
                 // The keys that arrive are strays until this keyspace acquires their slots.
                 self.share.strays_from = Some(0);
                 StepResult::Done
@@ -202,6 +216,62 @@ impl Keyspace {
         }
     }
 
+    /// Queues the last piece of each large key that has a deadline, and the removal of its expired fields.
+    fn end_large_keys(&self, outflow: &mut Outflow, now_ms: u64) {
+        for db in 0..DATABASES {
+            for (key, large) in &mut outflow.large[db] {
+                let Some(entry) = self.stored(db, key) else { continue };
+                self.remove_expired_rows(large, entry, now_ms);
+                if entry.deadline().is_some() {
+                    outflow.changed.insert((db, key.clone()));
+                }
+            }
+        }
+    }
+
+    fn remove_expired_rows(&self, large: &mut LargeKey, entry: &Entry, now_ms: u64) {
+        for name in field_names(entry, self.accounting.deadlines.ranges(0..now_ms), usize::MAX) {
+            large.row_changed(Row { name, value: None });
+        }
+    }
+
+    /// Encodes a key that has left the queue, or its next piece. It is queued again if more pieces follow.
+    fn pack_next(&self, outflow: &mut Outflow, (db, key): (u8, Vec<u8>), now_ms: u64, out: &mut Vec<u8>) {
+        let mut put = |transferred: Transferred| transferred.encode_length_delimited(out).expect("the buffer grows");
+        let begun = outflow.large[db].remove(&key);
+        let is_large = |entry: &&Entry| begun.is_some() || entry.bytes() > PIECE_BYTES;
+        let Some(entry) = self.stored(db, &key).filter(|entry| !self.is_expired(entry, now_ms)).filter(is_large) else {
+            return put(self.pack(db, key, now_ms));
+        };
+
+        let deletion = Transferred { db: db.into(), key: key.clone(), ..Transferred::default() };
+        let mut large = begun.unwrap_or_else(|| {
+            // The receiver may have an earlier value.
+            put(deletion.clone());
+            let mut large = LargeKey::new(entry);
+            if outflow.is_ending {
+                self.remove_expired_rows(&mut large, entry, now_ms);
+            }
+            large
+        });
+        let mut piece = Transferred { is_piece: true, ..deletion };
+        for Row { name, value } in large.take_piece(entry) {
+            match value {
+                Some(value) => piece.elements.extend([name, value]),
+                None => piece.removed.push(name),
+            }
+        }
+        let deadline = entry.deadline().filter(|_| outflow.is_ending && large.is_sent());
+        put(Transferred { record: Some(Record { deadline, ..Record::outline(entry) }), ..piece });
+
+        if large.has_allowance() {
+            outflow.queue.insert((db, key.clone()));
+        } else if !large.is_sent() {
+            outflow.changed.insert((db, key.clone()));
+        }
+        outflow.large[db].insert(key, large);
+    }
+
     /// Encodes these keys for [`Self::unpack`], which deletes those that are missing here.
     pub(crate) fn pack_all<'a>(&self, keys: impl Iterator<Item = (u8, &'a Bytes)>, now_ms: u64) -> Bytes {
         let packed = keys.map(|(db, key)| self.pack(db, key.to_vec(), now_ms).encode_length_delimited_to_vec());
@@ -222,18 +292,36 @@ impl Keyspace {
         let entry = entry.filter(|entry| entry.collection().is_none() || !rows.is_empty());
         // A list or a stream can be loaded only in the order of its rows' names.
         rows.sort_unstable();
-        Transferred { db: db.into(), key, record: entry.map(Record::of), elements: rows.into_flattened() }
+        let elements = rows.into_flattened();
+        Transferred { db: db.into(), key, record: entry.map(Record::of), elements, ..Transferred::default() }
     }
 
     /// Stores or deletes the encoded keys. At malformed bytes it stops, and the keys before them stay stored.
     pub(crate) fn unpack(&mut self, mut bytes: &[u8]) -> Result<(), FormatError> {
         while !bytes.is_empty() {
-            let Transferred { db, key, record, elements } =
+            let Transferred { db, key, record, elements, is_piece, removed } =
                 Transferred::decode_length_delimited(&mut bytes).map_err(|_| FormatError("record"))?;
             let db = u8::try_from(db).ok().filter(|db| *db < DATABASES).ok_or(FormatError("database number"))?;
-            let Some(mut record) = record else {
-                self.remove_stored(db, &key);
-                continue;
+            // The key has no time of last use. Its idle time counts from the next command.
+            if record.is_some() {
+                self.loaded_at_ms = None;
+            }
+            let mut record = match record {
+                Some(record) if is_piece => {
+                    let removed = removed.into_iter().map(|name| Row { name, value: None });
+                    let stored = elements.as_chunks().0.iter().cloned().map(|[name, value]| Row { name, value: Some(value) });
+                    self.merge_piece(db, &key, record, removed.chain(stored).collect())?;
+                    continue;
+                }
+                Some(record) => record,
+                None => {
+                    self.remove_stored(db, &key);
+                    // A large key begins with its deletion, so its pieces count again.
+                    if let Some(intake) = &mut self.share.intake {
+                        intake.evicted.remove(&(db, key));
+                    }
+                    continue;
+                }
             };
 
             // The sender's collection id may be in use here.
@@ -248,15 +336,11 @@ impl Keyspace {
                 journal.all_elements_added(&entry);
             }
             self.replace(db, entry);
-            // The key has no time of last use. Its idle time counts from the next command.
-            self.loaded_at_ms = None;
         }
         Ok(())
     }
 }
 
-/// The memory of the keys that are encoded at once: less than a millisecond of work.
-const SLICE_BYTES: u64 = 96 << 10;
 const CHUNK_BYTES_MAX: usize = 256 << 10;
 const USUAL_PASSES: u32 = 3;
 /// After this many passes the copy counts as caught up. If commands change keys faster than they are copied, further

@@ -264,7 +264,13 @@ impl View<'_> {
         let found = self.search(key);
         self.notify_change(key.name, found.is_err());
         match found {
-            Ok(place) => self.modify(place, |entry| entry.write_at(offset, bytes)),
+            Ok(place) => {
+                let Keyspace { databases, accounting, .. } = &mut *self.keyspace;
+                if let Some(outflow) = &mut accounting.outflow {
+                    outflow.bytes_changed(self.number, &databases[self.number][place], offset..offset + bytes.len());
+                }
+                self.modify(place, |entry| entry.write_at(offset, bytes));
+            }
             Err(place) => {
                 let mut entry = Entry::with_string(key, b"", None).used_at(self.now_ms);
                 entry.write_at(offset, bytes);
@@ -309,11 +315,15 @@ impl View<'_> {
         let before = Footprint::of(entry);
 
         let collection = entry.value_mut().and_then(T::of_mut).ok_or(Error::WRONG_TYPE)?;
-        let mut edit = Edit::new(collection, accounting.journal.is_some());
+        let is_exported = accounting.outflow.as_ref().is_some_and(|outflow| outflow.wants_rows(db, key.name));
+        let mut edit = Edit::new(collection, accounting.journal.is_some() || is_exported);
         let result = change(&mut edit);
         let is_empty = edit.len() == 0;
         let changes = edit.changes;
 
+        if let (Some(outflow), Some(rows)) = (&mut accounting.outflow, &changes.rows) {
+            outflow.rows_changed(db, entry, rows);
+        }
         if let (Some(journal), Some(rows)) = (&mut accounting.journal, changes.rows) {
             for row in rows {
                 journal.element_changed(id, row);

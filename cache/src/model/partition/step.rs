@@ -25,7 +25,7 @@ pub enum Step {
     #[prost(message, tag = "3")]
     Advance(Layout),
     /// In the source group: encodes the next chunk, on the member that proposed the step. It changes nothing
-    /// replicated. It is logged because a large key takes long to encode, and only the work of a log entry can go to
+    /// replicated. It is logged because a large element takes long to encode, and only the work of a log entry can go to
     /// another thread.
     #[prost(message, tag = "4")]
     Export(Export),

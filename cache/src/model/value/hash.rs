@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use super::{Collection, Edit, LISTPACK_STRING_MAX, Row};
+use super::{Collection, Edit, LISTPACK_STRING_MAX, Row, merge_each, page_of_table};
 use crate::model::deadlines::ABSOLUTE;
 use crate::model::error::FormatError;
 use crate::model::hash::Hasher;
@@ -213,6 +213,14 @@ impl Collection for Hash {
             self.put(name, value, Some(u64::from_be_bytes(*deadline)), tag & !HAS_DEADLINE);
         }
         Ok(())
+    }
+
+    fn page(&self, from: &[u8], take: &mut dyn FnMut(Row) -> bool) -> Option<Vec<u8>> {
+        page_of_table(&self.fields, from, |field| take(field.row()))
+    }
+
+    fn merge(&mut self, rows: Vec<Row>) -> Result<Vec<Row>, FormatError> {
+        merge_each(self, rows, |edit, name| edit.remove(name))
     }
 }
 

@@ -3,7 +3,7 @@
 //! Each element is saved as one *row* on disk. Rows are named by label, not by index, so an insert or removal in the
 //! middle leaves the other rows alone.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use super::{Collection, Edit, Row};
@@ -58,6 +58,31 @@ impl List {
     pub(crate) fn positions(&self, wanted: &[u8], side: Side, limit: usize) -> impl Iterator<Item = usize> {
         let candidates = side.walk(self.range(0..self.len()).enumerate()).take(limit);
         candidates.filter_map(move |(index, bytes)| (bytes == wanted).then_some(index))
+    }
+
+    fn search(&self, label: u64) -> Result<usize, usize> {
+        self.elements.binary_search_by_key(&label, |element| element.label)
+    }
+
+    /// Inserts elements with new labels, which must ascend.
+    fn add_all(&mut self, mut added: Vec<Element>) {
+        self.payload += added.iter().map(|element| element.bytes.len()).sum::<usize>();
+        let first_label = self.label(0).unwrap_or(0);
+        let others = added.split_off(added.partition_point(|element| element.label < first_label));
+        for element in added.into_iter().rev() {
+            self.elements.push_front(element);
+        }
+
+        let Some(first) = others.first() else { return };
+        let (Ok(index) | Err(index)) = self.search(first.label);
+        let mut following = self.elements.split_off(index);
+        for element in others {
+            while let Some(earlier) = following.pop_front_if(|old| old.label < element.label) {
+                self.elements.push_back(earlier);
+            }
+            self.elements.push_back(element);
+        }
+        self.elements.append(&mut following);
     }
 
     fn label(&self, index: usize) -> Option<u64> {
@@ -173,6 +198,38 @@ impl Collection for List {
         self.payload += value.len();
         self.elements.push_back(Element { label, bytes: value.into() });
         Ok(())
+    }
+
+    fn page(&self, from: &[u8], take: &mut dyn FnMut(Row) -> bool) -> Option<Vec<u8>> {
+        let (Ok(start) | Err(start)) = self.search(from.try_into().map_or(0, u64::from_be_bytes));
+        let mut rest = self.elements.range(start..);
+        rest.find(|element| !take(element.row()))?;
+        rest.next().map(|element| element.label.to_be_bytes().into())
+    }
+
+    /// Changes at the ends cost only themselves. Those in the middle share one pass over the list.
+    fn merge(&mut self, rows: Vec<Row>) -> Result<Vec<Row>, FormatError> {
+        let mut changes = BTreeMap::new();
+        for Row { name, value } in &rows {
+            let label = name.as_slice().try_into().map_err(|_| FormatError::ELEMENT)?;
+            changes.insert(u64::from_be_bytes(label), value.as_deref());
+        }
+
+        let mut removed = Vec::new();
+        let mut added = Vec::new();
+        for (label, bytes) in changes {
+            match (self.search(label), bytes) {
+                (Ok(index), Some(bytes)) => Edit::unrecorded(self).replace(index, bytes),
+                (Ok(index), None) => removed.push(index),
+                (Err(_), Some(bytes)) => added.push(Element { label, bytes: bytes.into() }),
+                (Err(_), None) => {}
+            }
+        }
+        let leading = removed.iter().zip(0..).take_while(|(index, count)| **index == *count).count();
+        Edit::unrecorded(self).remove_all(&removed.split_off(leading));
+        Edit::unrecorded(self).remove_range(0..leading);
+        self.add_all(added);
+        Ok(rows)
     }
 }
 

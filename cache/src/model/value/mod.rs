@@ -24,6 +24,7 @@ pub(crate) use stream::{Cursor, Delivery, Group, Header, Id, Stream, short_name}
 
 use crate::model::error::FormatError;
 use crate::model::hash::Hasher;
+use crate::model::table::{Item, Table};
 
 #[derive(Clone, Debug)]
 pub(crate) enum Value {
@@ -46,6 +47,12 @@ pub(crate) trait Collection {
     fn rows(&self, visit: &mut dyn FnMut(Row));
     /// Adds the element in a saved row. Rows come in ascending order of their names.
     fn load(&mut self, name: &[u8], value: &[u8]) -> Result<(), FormatError>;
+    /// Passes the rows from the position `from` on to `take`, and stops soon after that returns false. Returns the next
+    /// position, or `None` at the end. The first position is empty, and all stay valid while the collection changes.
+    fn page(&self, from: &[u8], take: &mut dyn FnMut(Row) -> bool) -> Option<Vec<u8>>;
+    /// Stores or removes the elements of `rows`, which are pages or changes of another collection. Returns the rows
+    /// that have changed here.
+    fn merge(&mut self, rows: Vec<Row>) -> Result<Vec<Row>, FormatError>;
 }
 
 /// Converts between a collection and its variant of [`Value`].
@@ -56,6 +63,7 @@ pub(crate) trait Variant: Collection {
 }
 
 /// The saved form of an element.
+#[derive(Clone)]
 pub(crate) struct Row {
     pub(crate) name: Vec<u8>,
     /// `None` if the element was removed.
@@ -161,6 +169,39 @@ macro_rules! collections {
 }
 
 collections!(Hash = "hash", List = "list", Set = "set", SortedSet = "zset", Stream = "stream");
+
+/// [`Collection::page`] for elements in a table. A position is a hash, so a page never ends between equal ones.
+fn page_of_table<T: Item>(
+    table: &Table<T>,
+    from: &[u8],
+    mut take: impl FnMut(&T) -> bool,
+) -> Option<Vec<u8>> {
+    let mut last_hash = None;
+    for item in table.iter_from(from.try_into().map_or(0, u32::from_be_bytes)) {
+        if last_hash.is_some_and(|last| last != item.hash()) {
+            return Some(item.hash().to_be_bytes().into());
+        }
+        if !take(item) {
+            last_hash = Some(item.hash());
+        }
+    }
+    None
+}
+
+/// [`Collection::merge`] for elements that do not depend on each other.
+fn merge_each<T: Collection>(
+    collection: &mut T,
+    rows: Vec<Row>,
+    remove: impl Fn(&mut Edit<'_, T>, &[u8]) -> bool,
+) -> Result<Vec<Row>, FormatError> {
+    for Row { name, value } in &rows {
+        remove(&mut Edit::unrecorded(collection), name);
+        if let Some(value) = value {
+            collection.load(name, value)?;
+        }
+    }
+    Ok(rows)
+}
 
 /// Redis keeps a hash or sorted set in a listpack only while no string in it is longer than this.
 const LISTPACK_STRING_MAX: usize = 64;

@@ -6,7 +6,7 @@
 //! An `Edit` is write access that records the changed rows for the next flush, unless it is `unrecorded`. The `short`
 //! hash has 32 bits. Its seed is part of the replicated state, so all replicas have the same order.
 
-use super::{Collection, Edit, Row};
+use super::{Collection, Edit, Row, merge_each, page_of_table};
 use crate::model::error::FormatError;
 use crate::model::hash::Hasher;
 use crate::model::number::parse_int;
@@ -107,6 +107,14 @@ impl Collection for Set {
     fn load(&mut self, name: &[u8], _: &[u8]) -> Result<(), FormatError> {
         let is_new = Edit::unrecorded(self).insert(name);
         if is_new { Ok(()) } else { Err(FormatError::ELEMENT) }
+    }
+
+    fn page(&self, from: &[u8], take: &mut dyn FnMut(Row) -> bool) -> Option<Vec<u8>> {
+        page_of_table(&self.members, from, |member| take(row(&member.name)))
+    }
+
+    fn merge(&mut self, rows: Vec<Row>) -> Result<Vec<Row>, FormatError> {
+        merge_each(self, rows, |edit, name| edit.remove(name))
     }
 }
 

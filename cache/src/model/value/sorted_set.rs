@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::ranking::Ranking;
-use super::{Collection, Edit, LISTPACK_STRING_MAX, Row};
+use super::{Collection, Edit, LISTPACK_STRING_MAX, Row, merge_each, page_of_table};
 use crate::model::error::FormatError;
 use crate::model::hash::Hasher;
 use crate::model::table::{Item, Table};
@@ -173,6 +173,14 @@ impl Collection for SortedSet {
         }
         Edit::unrecorded(self).insert(name, score);
         Ok(())
+    }
+
+    fn page(&self, from: &[u8], take: &mut dyn FnMut(Row) -> bool) -> Option<Vec<u8>> {
+        page_of_table(&self.members, from, |member| take(member.row()))
+    }
+
+    fn merge(&mut self, rows: Vec<Row>) -> Result<Vec<Row>, FormatError> {
+        merge_each(self, rows, |edit, name| edit.remove(name))
     }
 }
 

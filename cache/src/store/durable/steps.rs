@@ -8,8 +8,8 @@
 //! releases the slots, the last chunk lets the target acquire them, and the source *sweeps*: it deletes its copies.
 //! [`partition`](crate::partition) has the phases.
 //!
-//! The state of the steps is saved in two kinds of rows: one [`State`], and one row for each part of a large key that
-//! is being imported. *Strays* are keys in slots that the group does not serve: they have arrived early, or are not
+//! The state of the steps is saved in two kinds of rows: one [`State`], and one row for each part of a large element
+//! that is being imported. *Strays* are keys in slots that the group does not serve: they have arrived early, or are not
 //! deleted yet.
 //!
 //! The keyspace has the progress of a move in its `share`: the position of the sweep, and the `intake`, which is the
@@ -30,7 +30,7 @@ use crate::model::partition::{Claim, Export, Import, Layout, Ownership, Phase, R
 #[derive(Debug, Default)]
 pub(super) struct SlotRows {
     state: State,
-    /// The chunks of a key that has not arrived whole.
+    /// The chunks of an element that has not arrived whole.
     parts: Vec<Bytes>,
 }
 
@@ -100,7 +100,7 @@ impl Durable {
                 let is_ending = false;
                 16 * self.keyspace.plan_export(stamp.now_ms, is_ending).bytes
             }
-            // A part of a large key is only kept. The chunk that completes the key pays for decoding all parts.
+            // A part of a large element is only kept. The chunk that completes it pays for decoding all parts.
             Step::Import(Import { chunk, .. }) if chunk.is_partial => 0,
             Step::Import(Import { chunk, .. }) if chunk.number > 0 => {
                 64 * self.parts().iter().chain([&chunk.bytes]).map(|part| part.len() as u64).sum::<u64>()
@@ -139,7 +139,7 @@ impl Durable {
         self.adopt(ownership.layout.clone());
         self.keyspace.share.strays_from = strays_from;
         self.keyspace.share.intake =
-            stream.zip(chunk_number).map(|(stream, number)| Intake { stream, number, parts: rows.parts.clone() });
+            stream.zip(chunk_number).map(|(stream, number)| Intake::new(stream, number, rows.parts.clone()));
         Self { ownership, slot_rows: rows, ..self }
     }
 

@@ -3,6 +3,8 @@
 //! The first byte of a row's name gives its kind, and numbers are big-endian. So a row sorts after those that it refers
 //! to, and loading in order always finds them. `docs/internals/formats-cache.md` has the layouts.
 
+use std::ops::Bound;
+
 use super::{Consumer, Cursor, Delivery, Header, Id, Stream};
 use crate::model::error::FormatError;
 use crate::model::value::{Collection, Edit, Row};
@@ -37,48 +39,123 @@ impl Collection for Stream {
         }
     }
 
-    fn load(&mut self, mut name: &[u8], mut value: &[u8]) -> Result<(), FormatError> {
+    fn load(&mut self, name: &[u8], value: &[u8]) -> Result<(), FormatError> {
+        if Edit::unrecorded(self).put_row(name, value)? { Ok(()) } else { Err(FormatError::ELEMENT) }
+    }
+
+    /// The first page has the header, the groups and their consumers. A later position is the name of an entry's row,
+    /// and after those of a delivery's.
+    fn page(&self, from: &[u8], take: &mut dyn FnMut(Row) -> bool) -> Option<Vec<u8>> {
+        if from.is_empty() {
+            take(header(self.header()));
+            for (name, state) in &self.groups {
+                take(group(name, state.cursor));
+                for (member, state) in &state.consumers {
+                    take(consumer(name, member, state));
+                }
+            }
+        }
+        let mut name = from.get(1..).unwrap_or_default();
+        let id = take_id(&mut name).unwrap_or(Id::MIN);
+        let is_past_entries = from.first() == Some(&DELIVERY);
+
+        let entries = self.entries.range(id..).take_while(|_| !is_past_entries).map(|(id, fields)| entry(*id, fields));
+        let groups = self.groups.range::<[u8], _>((Bound::Included(name), Bound::Unbounded));
+        let deliveries = groups.flat_map(|(group, state)| {
+            let start = if is_past_entries && **group == *name { id } else { Id::MIN };
+            state.pending.range(start..).map(move |(id, state)| delivery(group, *id, state))
+        });
+        let mut rest = entries.chain(deliveries);
+        while take(rest.next()?) {}
+        rest.next().map(|row| row.name)
+    }
+
+    /// A row of a page may refer to a group, a consumer or an ID that is newer than the first page. It is skipped, and
+    /// comes again among the changes, after what it refers to.
+    fn merge(&mut self, rows: Vec<Row>) -> Result<Vec<Row>, FormatError> {
+        let record_rows = true;
+        let mut edit = Edit::new(self, record_rows);
+        for Row { name, value } in &rows {
+            match value {
+                Some(value) => edit.put_row(name, value)?,
+                None => edit.remove_row(name)?,
+            };
+        }
+        Ok(edit.changes.rows.unwrap_or_default())
+    }
+}
+
+impl Edit<'_, Stream> {
+    /// Stores a row. Returns false, and does nothing, if the stream lacks what the row refers to.
+    fn put_row(&mut self, mut name: &[u8], mut value: &[u8]) -> Result<bool, FormatError> {
         let name = &mut name;
         let value = &mut value;
         let [kind] = take(name)?;
-        let is_valid = match kind {
+        match kind {
             HEADER => {
                 let last_id = take_id(value)?;
                 let deleted_id = take_id(value)?;
                 let added = take_count(value)?.ok_or(FormatError::ELEMENT)?;
-                self.header = Some(Header { last_id, deleted_id, added });
-                true
+                self.set_header(Header { last_id, deleted_id, added });
+                // `XSETID` can lower the last ID after entries were deleted. Their removals may come in a later merge,
+                // and the rows saved until then could not be loaded.
+                while let Some(id) = self.entries.keys().next_back().copied().filter(|id| *id > last_id) {
+                    self.remove(id);
+                }
+                Ok(true)
             }
             ENTRY => {
                 let id = take_id(name)?;
-                if id > self.header().last_id || self.entries.contains_key(&id) {
-                    return Err(FormatError::ELEMENT);
+                if id > self.header().last_id {
+                    return Ok(false);
                 }
-                self.size.add(value.len());
-                self.entries.insert(id, (*value).into());
-                true
+                self.remove(id);
+                self.value.size.add(value.len());
+                self.value.entries.insert(id, (*value).into());
+                self.changes.put(|| entry(id, value));
+                Ok(true)
             }
             GROUP => {
-                let cursor = Cursor { last_id: take_id(value)?, read: take_count(value)? };
-                Edit::unrecorded(self).set_cursor(name, cursor);
-                true
+                self.set_cursor(name, Cursor { last_id: take_id(value)?, read: take_count(value)? });
+                Ok(true)
             }
             CONSUMER => {
-                let len = u32::from_be_bytes(take(name)?);
-                let (group, name) = name.split_at_checked(len as usize).ok_or(FormatError::ELEMENT)?;
+                let (group, name) = split_consumer(name)?;
                 let seen_ms = u64::from_be_bytes(take(value)?);
                 let active_ms = take(value).ok().map(u64::from_be_bytes);
-                Edit::unrecorded(self).touch_consumer(group, name, seen_ms, active_ms)
+                // The consumer may have been deleted and created again, and must not keep its old time then.
+                if let Some(old) = self.value.groups.get_mut(group).and_then(|group| group.consumers.get_mut(name)) {
+                    old.active_ms = None;
+                }
+                Ok(self.touch_consumer(group, name, seen_ms, active_ms))
             }
             DELIVERY => {
                 let id = take_id(name)?;
                 let at_ms = u64::from_be_bytes(take(value)?);
                 let count = take_count(value)?.ok_or(FormatError::ELEMENT)?;
-                Edit::unrecorded(self).deliver(name, id, Delivery { consumer: (*value).into(), at_ms, count })
+                Ok(self.deliver(name, id, Delivery { consumer: (*value).into(), at_ms, count }))
             }
-            _ => false,
-        };
-        if is_valid { Ok(()) } else { Err(FormatError::ELEMENT) }
+            _ => Err(FormatError::ELEMENT),
+        }
+    }
+
+    /// Removes a row with those that refer to it. Returns whether it existed.
+    fn remove_row(&mut self, mut name: &[u8]) -> Result<bool, FormatError> {
+        let name = &mut name;
+        let [kind] = take(name)?;
+        match kind {
+            ENTRY => Ok(self.remove(take_id(name)?)),
+            GROUP => Ok(self.remove_group(name)),
+            CONSUMER => {
+                let (group, name) = split_consumer(name)?;
+                Ok(self.remove_consumer(group, name).is_some())
+            }
+            DELIVERY => {
+                let id = take_id(name)?;
+                Ok(self.acknowledge(name, id))
+            }
+            _ => Err(FormatError::ELEMENT),
+        }
     }
 }
 
@@ -105,6 +182,12 @@ pub(super) fn delivery(group: &[u8], id: Id, Delivery { consumer, at_ms, count }
 
 fn row(name: &[&[u8]], value: &[&[u8]]) -> Row {
     Row { name: name.concat(), value: Some(value.concat()) }
+}
+
+/// Splits the name of a consumer's row, after its first byte, into the group and the consumer.
+fn split_consumer(mut name: &[u8]) -> Result<(&[u8], &[u8]), FormatError> {
+    let len = u32::from_be_bytes(take(&mut name)?);
+    name.split_at_checked(len as usize).ok_or(FormatError::ELEMENT)
 }
 
 /// Takes the next `N` bytes.

@@ -75,6 +75,19 @@ impl S3Fifo {
         }
     }
 
+    /// Takes all items of the table with this index out of the queues. O(tickets), at a few nanoseconds each.
+    pub(crate) fn forget_table<T: Weighted>(&mut self, index: u8, table: &mut Table<T>) {
+        if self.small.items + self.main.items == 0 {
+            return;
+        }
+        for item in table.iter_mut() {
+            self.forget(item, item.weight());
+        }
+        for queue in [&mut self.small, &mut self.main] {
+            queue.tickets.retain(|ticket| ticket.table != index);
+        }
+    }
+
     /// Returns an item that the caller must remove and [forget](Self::forget).
     pub(crate) fn victim<T: Weighted>(&mut self, tables: &mut [Table<T>]) -> Option<(u8, Place)> {
         let mut reprieves = 0;

@@ -347,7 +347,7 @@ impl Owner {
 
     pub(crate) fn next_deadline(&self) -> Nanos {
         // `Nanos::ZERO` means at once, and `Nanos::MAX` never.
-        if self.expiry_due && self.scripts.lent.is_none() {
+        if (self.expiry_due || self.keyspace.has_unfreed()) && self.scripts.lent.is_none() {
             Nanos::ZERO
         } else {
             let waits = self.waiters.next_deadline().min(self.scripts.next_deadline());

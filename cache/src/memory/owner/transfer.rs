@@ -274,12 +274,13 @@ impl Owner {
         Some(Attempt::Done(Reply { layout_version: layout.version, ..Reply::with_status(status) }))
     }
 
-    /// Deletes a limited number of expired keys and strays. It also ends the expired *fill tokens*, each of which is
-    /// one client's right to store a value after a miss.
+    /// Deletes and frees a limited number of expired keys and strays. It also ends the expired *fill tokens*, each of
+    /// which is one client's right to store a value after a miss.
     pub(super) fn remove_outdated(&mut self, time: &Reading) {
         self.keyspace.set_day_offset(time.unix_ms, time.day_offset_ms);
         self.keyspace.expire(time.unix_ms, EXPIRY_SLICE_KEYS);
         self.keyspace.expire_fills(time.unix_ms);
+        self.keyspace.free_slice();
         if self.transfer.next_sweep.is_none_or(|at| at <= time.now) {
             if self.needs_sweep() {
                 self.keyspace.sweep();
@@ -308,6 +309,7 @@ impl Owner {
 /// Prepares a new or an inherited keyspace.
 pub(super) fn set_up(keyspace: &mut Keyspace, settings: &Settings, group: GroupId, epoch: u64) {
     keyspace.set_limit(value_bytes_max(settings.maxmemory), settings.policy);
+    keyspace.free_in_slices();
     // This sets up read-through keys and fill tokens. The group and the term make the tokens of each owner unique.
     keyspace.start_loading(
         settings.bindings.clone(),

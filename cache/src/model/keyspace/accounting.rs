@@ -10,8 +10,6 @@
 //! write. The *memory class* has neither. A *fill token* is a client's right to store a value after a miss. A *bound*
 //! key shows a key of the key-value store, and is *loaded* while it has that key's current value.
 
-use std::mem;
-
 use super::PerDatabase;
 use super::changes::ChangedKeys;
 use super::defragmentation::Holes;
@@ -19,6 +17,7 @@ use super::entry::Entry;
 use super::eviction::{Eviction, Policy};
 use super::garbage::Garbage;
 use super::journal::Journal;
+use super::lazy_free::{EAGER_LEN_MAX, LazyFree};
 use super::loading::{Loading, fill_key};
 use super::outflow::Outflow;
 use super::ready::ReadyKeys;
@@ -54,6 +53,8 @@ pub(super) struct Accounting {
     pub(super) journal: Option<Journal>,
     /// Deleted durable values, whose memory and rows are freed later.
     pub(super) garbage: Garbage,
+    /// Deleted values of the memory class. `None` in a keyspace that frees them at once.
+    pub(super) lazy_free: Option<LazyFree>,
     /// The version at which each database was last emptied. Loading ignores a saved key whose version is not higher.
     pub(super) cleared_at: PerDatabase<u64>,
     /// The eviction policy of the durable class, which is set through the log. `eviction` is for the memory class.
@@ -237,17 +238,18 @@ impl Accounting {
     }
 
     /// Takes the value of an entry that was deleted. A durable collection goes to the garbage, which deletes the rows
-    /// of its elements later. The entry is left with an empty string. Any other value stays in the entry.
+    /// of its elements later, and any other large one is freed in slices. The entry is then left with an empty string.
     pub(super) fn discarded(&mut self, entry: &mut Entry) {
-        let has_element_rows =
-            self.journal.is_some() && entry.collection().is_some_and(|collection| collection.len() > 0);
-        if !has_element_rows {
-            return;
-        }
-        let id = entry.id();
-        self.garbage.bytes += entry.bytes();
-        if let Some(value) = entry.value_mut() {
-            self.garbage.collections.push((id, mem::replace(value, Value::String(Vec::new()))));
+        let len = entry.collection().map_or(0, |collection| collection.len());
+        if self.journal.is_some() && len > 0 {
+            let id = entry.id();
+            self.garbage.bytes += entry.bytes();
+            self.garbage.collections.extend(entry.take_collection().map(|value| (id, value)));
+        } else if len > EAGER_LEN_MAX
+            && let Some(lazy) = &mut self.lazy_free
+            && let Some(value) = entry.take_collection()
+        {
+            lazy.add_value(value);
         }
     }
 }

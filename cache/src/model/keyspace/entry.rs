@@ -175,6 +175,12 @@ impl Entry {
         if let Body::Boxed(boxed) = &mut self.body { Some(&mut boxed.value) } else { None }
     }
 
+    /// Takes the value if it is a collection, and leaves an empty string.
+    pub(super) fn take_collection(&mut self) -> Option<Value> {
+        let value = self.value_mut().filter(|value| value.collection().is_some())?;
+        Some(mem::replace(value, Value::String(Vec::new())))
+    }
+
     /// Replaces the value by a string. A packed string of the same length is overwritten in place.
     pub(super) fn set_string(&mut self, string: &[u8], deadline: Option<u64>) {
         let packed_len = usize::from(self.key_len) + string.len() + 8 * usize::from(deadline.is_some());

@@ -34,6 +34,13 @@ impl Loading {
             self.loaded_bytes -= key.len() + ENTRY_BYTES;
         }
     }
+
+    /// Marks all keys of a database as not loaded.
+    pub(super) fn unload_database(&mut self, db: u8) {
+        for key in self.loaded.extract_if(.., |key| self.bindings.binds(db, key)) {
+            self.loaded_bytes -= key.len() + ENTRY_BYTES;
+        }
+    }
 }
 
 impl Keyspace {

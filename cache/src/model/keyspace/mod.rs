@@ -22,6 +22,7 @@ mod entry;
 mod eviction;
 mod garbage;
 mod journal;
+mod lazy_free;
 mod loading;
 mod marks;
 mod notices;
@@ -57,6 +58,7 @@ pub(crate) use journal::{element_row, key_row};
 pub use notices::EventClasses;
 use notices::Notices;
 pub(crate) use notices::{Event, Notice};
+use outflow::Outflow;
 pub(crate) use saved::{Figures, RowLoader};
 pub(crate) use share::Intake;
 use share::Share;
@@ -513,19 +515,26 @@ impl Keyspace {
         self.accounting.ready.as_mut().map(mem::take).unwrap_or_default().into_keys()
     }
 
-    /// Whether deleted collections go to the [`Garbage`], as they do in the durable class.
+    /// Whether deleted collections are freed later: by the [`Garbage`], or by [`Self::free_slice`].
     pub(crate) fn frees_lazily(&self) -> bool {
-        self.accounting.journal.is_some()
+        self.accounting.journal.is_some() || self.accounting.lazy_free.is_some()
     }
 
-    /// Whether `FLUSHDB` hands the whole table to the [`Garbage`].
+    /// Whether `FLUSHDB` takes the whole table out, to be freed later.
     ///
     /// While slots move, the table stays, because it has keys of other groups. A small database is emptied key by key,
     /// so that `WATCH` can tell exactly which keys have changed.
     pub(crate) fn clears_lazily(&self, db: u8) -> bool {
         let may_have_strays = self.share.strays_from.is_some();
         let is_large = self.databases[db].len() > usize::from(BUCKETS);
-        self.frees_lazily() && !may_have_strays && is_large
+        // Taking the table ends a copy to another keyspace. A move of slots starts again. A handover, which copies all
+        // slots of the memory class, would fail instead, and the other databases would be lost.
+        let may_be_handover =
+            |outflow: &Outflow| self.accounting.journal.is_none() && outflow.slots.includes(&self.slots());
+        self.frees_lazily()
+            && !may_have_strays
+            && is_large
+            && !self.accounting.outflow.as_deref().is_some_and(may_be_handover)
     }
 
     /// Returns the deleted values if there are so many that another thread must free them. `take_rows` frees a small

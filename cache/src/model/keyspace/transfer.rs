@@ -309,7 +309,8 @@ impl Keyspace {
             let mut record = match record {
                 Some(record) if is_piece => {
                     let removed = removed.into_iter().map(|name| Row { name, value: None });
-                    let stored = elements.as_chunks().0.iter().cloned().map(|[name, value]| Row { name, value: Some(value) });
+                    let stored =
+                        elements.as_chunks().0.iter().cloned().map(|[name, value]| Row { name, value: Some(value) });
                     self.merge_piece(db, &key, record, removed.chain(stored).collect())?;
                     continue;
                 }

@@ -447,7 +447,7 @@ impl View<'_> {
         self.keyspace.notify(('g', "copy_to"), to_db, to_key);
     }
 
-    /// Deletes all keys. O(keys), except in a large durable database.
+    /// Deletes all keys. O(keys), unless the database is [cleared lazily](Keyspace::clears_lazily).
     pub(crate) fn clear(&mut self) {
         if self.keyspace.clears_lazily(self.number) {
             return self.clear_lazily();
@@ -567,7 +567,7 @@ impl View<'_> {
         was_live
     }
 
-    /// Hands the whole table to the garbage, without visiting its keys.
+    /// Takes the whole table out, and leaves its keys to be freed later.
     fn clear_lazily(&mut self) {
         let db = self.number;
         let keyspace = &mut *self.keyspace;
@@ -575,11 +575,19 @@ impl View<'_> {
         // A copy to another group learns of deletions key by key. It would miss these, so it must start again.
         keyspace.end_export();
         let accounting = &mut keyspace.accounting;
-        let table = mem::replace(&mut keyspace.databases[db], Table::new());
+        let mut table = mem::replace(&mut keyspace.databases[db], Table::new());
         let bytes = accounting.database_bytes[db];
-        accounting.garbage.databases.push((db, table, accounting.deadlines.take_table(db)));
+        let deadlines = accounting.deadlines.take_table(db);
         accounting.field_deadlines.take_table(db);
-        accounting.garbage.bytes += bytes;
+        accounting.eviction.queues.forget_table(db, &mut table);
+        accounting.loading.unload_database(db);
+        if let Some(lazy) = &mut accounting.lazy_free {
+            lazy.add_database(table);
+            lazy.add_index(deadlines);
+        } else {
+            accounting.garbage.databases.push((db, table, deadlines));
+            accounting.garbage.bytes += bytes;
+        }
         accounting.bytes -= bytes;
         accounting.database_bytes[db] = 0;
         accounting.volatile[db] = 0;

@@ -112,6 +112,11 @@ impl Hash {
             self.deadlines.remove(&(deadline, field.hash, field.sequence()));
         }
     }
+
+    /// Frees one element with each step.
+    pub(super) fn into_steps(self) -> impl Iterator<Item = ()> {
+        self.fields.into_items().map(drop).chain(self.deadlines.into_iter().map(drop))
+    }
 }
 
 impl Edit<'_, Hash> {

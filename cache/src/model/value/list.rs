@@ -88,6 +88,11 @@ impl List {
     fn label(&self, index: usize) -> Option<u64> {
         self.elements.get(index).map(|element| element.label)
     }
+
+    /// Frees one element with each step.
+    pub(super) fn into_steps(self) -> impl Iterator<Item = ()> {
+        self.elements.into_iter().map(drop)
+    }
 }
 
 impl Edit<'_, List> {

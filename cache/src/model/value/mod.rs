@@ -150,6 +150,14 @@ macro_rules! collections {
             pub(crate) fn bytes(&self) -> usize {
                 match self { Self::String(bytes) => bytes.len(), $(Self::$variant(inner) => inner.bytes()),* }
             }
+
+            /// Returns an iterator that frees one element with each step.
+            pub(crate) fn into_steps(self) -> Box<dyn Iterator<Item = ()> + Send> {
+                match self {
+                    Self::String(_) => Box::new(std::iter::empty()),
+                    $(Self::$variant(inner) => Box::new(inner.into_steps())),*
+                }
+            }
         }
 
         $(impl Variant for $variant {
@@ -171,11 +179,7 @@ macro_rules! collections {
 collections!(Hash = "hash", List = "list", Set = "set", SortedSet = "zset", Stream = "stream");
 
 /// [`Collection::page`] for elements in a table. A position is a hash, so a page never ends between equal ones.
-fn page_of_table<T: Item>(
-    table: &Table<T>,
-    from: &[u8],
-    mut take: impl FnMut(&T) -> bool,
-) -> Option<Vec<u8>> {
+fn page_of_table<T: Item>(table: &Table<T>, from: &[u8], mut take: impl FnMut(&T) -> bool) -> Option<Vec<u8>> {
     let mut last_hash = None;
     for item in table.iter_from(from.try_into().map_or(0, u32::from_be_bytes)) {
         if last_hash.is_some_and(|last| last != item.hash()) {

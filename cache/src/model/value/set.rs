@@ -52,6 +52,11 @@ impl Set {
     pub(crate) fn is_small(&self) -> bool {
         self.len() <= SMALL_LEN_MAX && self.iter().all(|name| parse_int(name).is_some())
     }
+
+    /// Frees one element with each step.
+    pub(super) fn into_steps(self) -> impl Iterator<Item = ()> {
+        self.members.into_items().map(drop)
+    }
 }
 
 impl Edit<'_, Set> {

@@ -86,6 +86,11 @@ impl SortedSet {
     fn rank_for(&self, score: f64, name: &[u8]) -> usize {
         self.ranking.partition_point(|member| (member.score, member.name()) < (score, name))
     }
+
+    /// Frees one element with each step.
+    pub(super) fn into_steps(self) -> impl Iterator<Item = ()> {
+        self.members.into_items().map(drop).chain(self.ranking.into_items().map(drop))
+    }
 }
 
 impl Edit<'_, SortedSet> {

@@ -86,13 +86,27 @@ fn contents(keyspace: &Keyspace) -> impl PartialEq + use<> {
 const TYPES: [(&str, &[&str]); 6] = [
     (
         "HSET k f{n} {v}",
-        &["HSET k f{r} {n}", "HDEL k f{r}", "HSET k f{n} new", "HPEXPIRE k 2 FIELDS 1 f{s}", "HPERSIST k FIELDS 1 f{s}"],
+        &[
+            "HSET k f{r} {n}",
+            "HDEL k f{r}",
+            "HSET k f{n} new",
+            "HPEXPIRE k 2 FIELDS 1 f{s}",
+            "HPERSIST k FIELDS 1 f{s}",
+        ],
     ),
     ("SADD k {v}{n}", &["SREM k {v}{r}", "SADD k {v}{r}", "SPOP k", "SADD k {n}"]),
     ("ZADD k {n} {v}{n}", &["ZINCRBY k 7 {v}{r}", "ZREM k {v}{r}", "ZPOPMIN k", "ZADD k {r} {n}"]),
     (
         "RPUSH k {v}{n}",
-        &["LPOP k", "RPOP k", "LPUSH k {n}", "RPUSH k {n}", "LSET k {r} x", "LREM k 1 {v}{r}", "LINSERT k AFTER {v}99 {n}"],
+        &[
+            "LPOP k",
+            "RPOP k",
+            "LPUSH k {n}",
+            "RPUSH k {n}",
+            "LSET k {r} x",
+            "LREM k 1 {v}{r}",
+            "LINSERT k AFTER {v}99 {n}",
+        ],
     ),
     (
         "XADD k {n} f {v}",
@@ -144,9 +158,9 @@ fn a_busy_large_key_travels_once_in_small_pieces() {
 
 #[test]
 fn a_large_key_arrives_intact_through_any_changes_and_restarts() {
-    let others = ["PEXPIRE k 2", "PEXPIRE k 9000", "RENAME k other", "RENAME other k", "COPY k other REPLACE", "SET k v"];
-    let seeds = std::env::var("SEEDS").map_or(2, |seeds| seeds.parse().unwrap());
-    for (seed, (add, changes)) in (0..seeds).flat_map(|seed| TYPES.map(|it| (seed, it))) {
+    let others =
+        ["PEXPIRE k 2", "PEXPIRE k 9000", "RENAME k other", "RENAME other k", "COPY k other REPLACE", "SET k v"];
+    for (seed, (add, changes)) in (0..2).flat_map(|seed| TYPES.map(|it| (seed, it))) {
         eprintln!("seed {seed}, {add}");
         let mut rng = Rng(seed);
         let mut copy = Move::new(Keyspace::with_journal(2, 0), fill(add, ELEMENTS));

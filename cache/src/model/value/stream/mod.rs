@@ -133,6 +133,12 @@ impl Stream {
         let is_known = id <= self.first_id() && !self.has_gap_from(self.first_id());
         is_known.then(|| trimmed + i64::from(id == self.first_id()))
     }
+
+    /// Frees one element with each step.
+    pub(super) fn into_steps(self) -> impl Iterator<Item = ()> {
+        let deliveries = self.groups.into_values().flat_map(|group| group.pending).map(drop);
+        self.entries.into_iter().map(drop).chain(deliveries)
+    }
 }
 
 impl Edit<'_, Stream> {

@@ -34,3 +34,4 @@ mod stores;
 #[path = "../sim_member/typed.rs"]
 mod typed;
 mod versions;
+mod voters;

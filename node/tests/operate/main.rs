@@ -49,6 +49,7 @@ mod slots;
 mod sources;
 mod tls;
 mod users;
+mod zones;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

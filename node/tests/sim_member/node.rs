@@ -11,6 +11,7 @@ use triune_kv::store::StreamId;
 use triune_member::Protocols;
 use triune_member::api::{ClusterClock, Flush, Request, Time};
 use triune_member::format::mark::applied_mark;
+use triune_member::system::ClientAddrs;
 use triune_member::testing::{FirstGroup, FormedMember, Member, MemberConfig, MemberLimits, OtherGroups};
 use triune_sim::{Clock, Rng, SimDisk};
 use triune_storage::{OrderedStore as _, StreamBatch, StreamId as Stream, Wal, WalConfig};
@@ -104,6 +105,10 @@ pub struct Node {
     pub stream: StreamId,
     /// How many inputs it had taken when a snapshot last replaced the rows of a group other than 0, and how many now.
     pub inputs: (Option<u64>, u64),
+    /// The number of its zone, if it has one.
+    pub zone: Option<usize>,
+    /// When it takes a voter for dead. 0 means never.
+    pub replace_after: Nanos,
     /// When it answered an operation on keys last.
     pub answered_at: Option<Nanos>,
 }
@@ -151,6 +156,8 @@ impl Node {
             last_position: Position::ZERO,
             stream: StreamId(0),
             inputs: (None, 0),
+            zone: None,
+            replace_after: Nanos::ZERO,
             answered_at: None,
         }
     }
@@ -201,8 +208,14 @@ impl Node {
         }
         let flush_every = Nanos::from_millis(if boot % 7 < 2 { 1_000 } else { 100 });
         let log_keep = Nanos::from_secs(3 + boot % 11);
-        let limits =
-            MemberLimits { waiting_max: 64, flush_every, log_keep, flush_bytes: 4 << 10, ..MemberLimits::default() };
+        let limits = MemberLimits {
+            waiting_max: 64,
+            flush_every,
+            log_keep,
+            flush_bytes: 4 << 10,
+            replace_after: self.replace_after,
+            ..MemberLimits::default()
+        };
         let mut list = StoreLimits::default();
         (list.mq.unwritten_bytes_max, list.mq.recent_bytes_max) = (400, 2_000);
         list.mq.bucket.clone_from(&self.bucket);
@@ -212,10 +225,14 @@ impl Node {
             list.cache.turn_budget = triune_cache::Budget(4_000);
         }
         let wall_ms = u64::try_from(self.clock.wall_ms_at(now)).unwrap_or(0);
+        let mut addrs = ClientAddrs::default();
+        if let Some(zone) = self.zone {
+            addrs.set(ClientAddrs::ZONE, format!("z{zone}"));
+        }
         let config = MemberConfig {
             cluster: ClusterId(7),
             node: self.id,
-            addrs: Default::default(),
+            addrs,
             boot,
             formed: if self.late { Vec::new() } else { formed.to_vec() },
             peer_addr: self.addr.clone(),

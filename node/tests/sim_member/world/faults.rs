@@ -171,6 +171,7 @@ impl World {
                 self.counters.hit("kill");
                 let n = find(self, id);
                 self.stop(n, false);
+                self.spread_to_zone(n);
             }
             Fault::PowerLoss(id) => {
                 self.counters.hit("power loss");

@@ -9,6 +9,7 @@
 //!    it.
 //! 7. While one disk of three or more is full, writes continue. Nobody has to act when it has room again.
 //! 8. While one member of three or more has a sick disk or sick links, the others serve again within 3 s.
+//! 9. With three zones, writes continue while one is down, and the groups replace their dead voters.
 
 mod calls;
 mod coordinators;
@@ -20,6 +21,7 @@ mod operators;
 mod servers;
 mod sickness;
 mod verdict;
+mod zones;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,6 +38,7 @@ use self::moves::Moves;
 pub use self::moves::OF_MOVES;
 use self::servers::{CacheThread, ServerCall};
 use self::sickness::Checkups;
+use self::zones::Zones;
 use crate::cache::CacheClients;
 use crate::cleanup::CleanupClients;
 use crate::clients::{Clients, Histories, Open};
@@ -51,7 +54,7 @@ use crate::spanning::SpanningClients;
 use crate::tier::TierClients;
 
 /// Events that must occur over many seeds.
-pub const SOMETIMES: [&str; 43] = [
+pub const SOMETIMES: [&str; 44] = [
     "order committed",
     "snapshot of another group",
     "entry half applied",
@@ -95,14 +98,22 @@ pub const SOMETIMES: [&str; 43] = [
     "leadership moved",
     "leadership moved to a paused member",
     "rolling restart",
+    "zone lost",
 ];
 
 /// Additional events for protocols whose idle groups sleep (only Raft).
 pub const OF_SLEEP: [&str; 2] = ["group fell asleep", "group woken"];
 
 /// What some thousand seeds together must have seen as well.
-pub const RARELY: [&str; 5] =
-    ["snapshot lost in a crash", "outcome unknown", "timed out", "flush refused", "flush of the other groups refused"];
+pub const RARELY: [&str; 7] = [
+    "snapshot lost in a crash",
+    "outcome unknown",
+    "timed out",
+    "flush refused",
+    "flush of the other groups refused",
+    "zone lost among other faults",
+    "healed without a zone",
+];
 
 const FAULTS: [FaultClass; 17] = [
     FaultClass::Loss,
@@ -193,6 +204,7 @@ struct World {
     operators: Vec<Operator>,
     allowed_tasks: AllowedTasks,
     moves: Moves,
+    zones: Zones,
     /// Pending operator calls, with their operator and member.
     tasks: BTreeMap<RequestId, (usize, usize)>,
     next_request: u64,
@@ -243,13 +255,17 @@ pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, Str
     let groups = std::env::var("TRIUNE_SIM_GROUPS").map_or(groups, |text| text.parse().expect("a number"));
     let moves = Moves::new(if is_placed { care.range(1, 3) as u32 } else { 0 });
     let (data, awaits_data) = (moves.total, is_placed && care.below(4) > 0);
-    let about = format!("{count} members, {groups} + {data} groups, {}, {swarm}, {allowed_tasks:?}", protocols());
+    // The other seeds count on a majority of all members being a majority of the voters.
+    let zones = if changes { Zones::draw(&mut care) } else { Zones::default() };
+    let about =
+        format!("{count} members, {groups} + {data} groups, {}, {swarm}, {allowed_tasks:?}, {zones:?}", protocols());
     let spanning = SpanningClients::new(&rng, groups);
     let mut world = World {
         now: Nanos::ZERO,
         operators: (0..OPERATORS).map(|_| Operator::default()).collect(),
         allowed_tasks,
         moves,
+        zones,
         tasks: BTreeMap::new(),
         net: Net::new(swarm.net_config(true), &rng),
         nodes: formed.iter().map(|member| Node::new(member.disk, member.name.clone(), groups, &mut rng)).collect(),
@@ -294,6 +310,9 @@ pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, Str
         stopped: false,
         phase_at: Nanos::ZERO,
     };
+    for (n, node) in world.nodes.iter_mut().enumerate() {
+        zones.configure(n, node);
+    }
     world.queue.transactional.is_unstamped = workload == Workload::Unstamped;
     // Five members take more steps for the same time, and a move takes seconds.
     let result = world.live(if is_placed { 3 * steps_max } else { steps_max });

@@ -109,6 +109,7 @@ impl World {
         let id = NodeId(1_000 + self.rng.below(1 << 30));
         let mut node = Node::new(id, name, self.groups, &mut self.rng);
         (node.blank, node.late, node.added, node.addr) = (true, true, true, addr);
+        self.zones.configure(self.nodes.len(), &mut node);
         self.nodes.push(node);
         // Resume from another watch's position, which is not compacted yet.
         let longest = self.orders.iter().max_by_key(|order| order.len()).cloned().unwrap_or_default();

@@ -80,6 +80,9 @@ impl World {
         })?;
         self.probed.clear();
         self.expect("every group commits", Nanos::from_secs(20), |w| Ok(w.probed.len() == w.groups as usize))?;
+        if self.rng.coin() {
+            self.lose_zone(&all)?;
+        }
         if self.voters().len() >= 3 && self.rng.below(8) == 0 {
             self.fill_one_disk(&all)?;
         } else if self.voters().len() >= 3 && self.rng.below(4) == 0 {

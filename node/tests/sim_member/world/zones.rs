@@ -1,0 +1,112 @@
+//! Puts the members into zones, and takes whole zones away. It checks that:
+//!
+//! 1. With three zones, no zone has half the voters of any group once the cluster is at rest.
+//! 2. All global groups then commit while a zone is down.
+//! 3. If three members are left, each group replaces or drops its dead voters until it can lose another member.
+
+use std::collections::BTreeSet;
+
+use triune_member::placement::is_data_group;
+use triune_sim::Rng;
+use triune_transport::{Nanos, NodeId};
+
+use super::{Ev, World};
+use crate::node::Node;
+
+/// What a seed has drawn for the choice of voters.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Zones {
+    /// The members are in this many zones, in turn. With 0 they have none.
+    count: usize,
+    /// When a voter counts as dead. 0 means never.
+    replace_after: Nanos,
+}
+
+impl Zones {
+    pub(super) fn draw(rng: &mut Rng) -> Self {
+        let count = *rng.pick(&[0, 2, 3, 3]).expect("there are four");
+        // A fault lasts seconds, so only a short time makes voters change during the faults.
+        let replace_after = Nanos::from_millis(if rng.coin() { rng.range(500, 3_000) } else { 300_000 });
+        Self { count, replace_after }
+    }
+
+    /// Sets up the process with the number `n`.
+    pub(super) fn configure(self, n: usize, node: &mut Node) {
+        node.zone = n.checked_rem(self.count);
+        node.replace_after = self.replace_after;
+    }
+}
+
+impl World {
+    /// Now and then, a process that was killed takes the rest of its zone with it for a few seconds.
+    pub(super) fn spread_to_zone(&mut self, killed: usize) {
+        let Some(zone) = self.nodes[killed].zone else { return };
+        if self.rng.below(3) > 0 {
+            return;
+        }
+        for n in self.running_in(zone) {
+            self.stop(n, false);
+            self.counters.hit("zone lost among other faults");
+            self.events.push(self.now.after(self.rng.exponential(Nanos::from_secs(2))), Ev::Restart(n));
+        }
+    }
+
+    /// Stops a random zone of a healthy cluster that has three, and starts it again after the checks.
+    pub(super) fn lose_zone(&mut self, all: &[usize]) -> Result<(), String> {
+        let Some(member) = self.newest() else { return Ok(()) };
+        let may_vote = |n: &usize| member.members().any(|it| it.node() == self.nodes[*n].id && !it.stays_learner);
+        let hosts = Vec::from_iter(all.iter().copied().filter(may_vote));
+        let zones = BTreeSet::from_iter(hosts.iter().filter_map(|n| self.nodes[*n].zone));
+        if zones.len() < 3 {
+            return Ok(());
+        }
+        self.await_balance()?;
+        self.expect("no zone has half the voters of a group", Nanos::from_secs(30), |w| {
+            Ok(zones.iter().all(|zone| w.each_group_keeps(0, |node| node.zone != Some(*zone))))
+        })?;
+
+        let zone = self.rng.below(3) as usize;
+        let lost = self.running_in(zone);
+        for n in &lost {
+            self.stop(*n, false);
+        }
+        self.counters.hit("zone lost");
+        let puts = self.puts;
+        self.probed.clear();
+        self.expect("writes continue without a zone", Nanos::from_secs(30), |w| {
+            Ok(w.puts > puts + 10 && w.probed.len() == w.groups as usize)
+        })?;
+
+        let left = hosts.iter().filter(|n| !lost.contains(n)).count();
+        if left >= 3 && self.zones.replace_after < Nanos::from_secs(30) {
+            self.expect("every group can lose another member", Nanos::from_secs(90), |w| {
+                Ok(w.each_group_keeps(1, |node| node.member.is_some()))
+            })?;
+            self.counters.hit("healed without a zone");
+        }
+
+        for n in lost {
+            self.start(n)?;
+        }
+        self.expect("the zone serves again", Nanos::from_secs(30), |w| w.each_answers(all))
+    }
+
+    fn running_in(&self, zone: usize) -> Vec<usize> {
+        let runs = |node: &Node| node.zone == Some(zone) && node.member.is_some() && !node.paused;
+        (0..self.nodes.len()).filter(|n| runs(&self.nodes[*n])).collect()
+    }
+
+    /// Whether each group is at rest, and has `spare` voters more than a majority on the processes that `counts` selects.
+    fn each_group_keeps(&self, spare: usize, counts: impl Fn(&Node) -> bool) -> bool {
+        let is_enough = |voters: Vec<NodeId>| {
+            let counted = self.nodes.iter().filter(|node| voters.contains(&node.id) && counts(node)).count();
+            counted > voters.len() / 2 + spare
+        };
+        self.nodes.iter().flat_map(|node| &node.member).all(|member| {
+            let mut global = member.views().filter(|(group, _)| !is_data_group(*group));
+            let mut rows = member.placement().rows.values();
+            global.all(|(_, view)| !view.config.is_joint() && is_enough(view.config.voters.iter().copied().collect()))
+                && rows.all(|row| !row.is_moving() && is_enough(row.voters().collect()))
+        })
+    }
+}

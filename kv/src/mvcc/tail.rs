@@ -87,9 +87,9 @@ impl Tail {
             self.cached_bytes -= cost(&evicted);
             self.cached -= 1;
         }
-        // A large deletion leaves a buffer that can be larger than the keys were.
-        if self.changes.len() < self.changes.capacity() / 4 {
-            self.changes.shrink_to(2 * self.changes.len());
+        // A burst of writes leaves a large buffer.
+        if self.rows.len() < self.rows.capacity() / 4 {
+            self.rows.shrink_to(2 * self.rows.len());
         }
     }
 }

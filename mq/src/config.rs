@@ -20,7 +20,8 @@ triune_member::settings! {
         /// Time that a new classic consumer group waits for more members
         initial_rebalance_delay_ms: u16 = |text| text.parse().or(Err("an integer from 0 to 65535")),
             local("mq.initial_rebalance_delay_ms", "mq-initial-rebalance-delay-ms", "0");
-        /// Rack or zone of this member; Kafka consumers with this client.rack read from it
+        /// Rack or zone of this member; voters are spread over the zones, and Kafka consumers with this
+        /// client.rack read from it
         rack: Option<String> = rack, local("mq.rack", "mq-rack", "").named("NAME").per_member();
         /// Time that a new topic keeps its records, unless it sets retention.ms; 0 for no limit
         retention_ms: Option<i64> = retention, shared("mq.retention_ms", "mq-retention-ms", "604800000");

@@ -86,9 +86,7 @@ fn plan(groups: &Groups, total: u32) -> String {
     if before == 0 {
         lines.extend([
             "Existing topics do not move: they stay on every member, also on those that you add later.".to_owned(),
-            format!(
-                "The cluster can then have {MEMBERS_MAX} members. It moves groups to them, and chooses its voters."
-            ),
+            format!("The cluster can have {MEMBERS_MAX} members, and moves groups to those that you add."),
             format!(
                 "A data group tolerates the loss of one of its {DATA_VOTERS} voters, however many members there are."
             ),

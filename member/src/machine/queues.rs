@@ -478,12 +478,11 @@ pub(super) enum ReadKind {
     Digest,
 }
 
-/// What the edge knows of group 0's state at `index`.
+/// What the edge knows of group 0's applied state.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Progress {
     pub(super) version: ClusterVersion,
     pub(super) header: Header,
-    pub(super) index: Index,
     /// The bytes that count against the quota.
     pub(super) bytes: u64,
     /// Whether a store has reached its own size limit, so that the writes that need `Space::Spare` are refused.
@@ -500,8 +499,6 @@ pub(super) struct Progress {
     pub(super) config_index: Index,
     /// Whether a quorum is known to have `config` on disk. Until then, a voter that it left out may still be needed.
     pub(super) settled: bool,
-    /// The distinct configurations that the other groups have applied here.
-    pub(super) others: Arc<BTreeSet<Configuration>>,
     pub(super) placement: Arc<Placement>,
     /// This member leads and has applied everything that earlier leaders committed.
     pub(super) established: bool,

@@ -1,7 +1,8 @@
-//! Which member has which group. The table is replicated in group 0, and is empty until the first data group is added.
+//! Which member has which group. The table is replicated in group 0.
 //!
 //! A *group* is one replicated log. A member is named by its *disk* ID. A row's *target* is the list of disks that are
-//! to vote, and the *planner* in group 0's leader chooses it. A *founder* is a disk of the group's first configuration.
+//! to vote, and the *planner* in group 0's leader chooses it. In a cluster without data groups, it follows the member
+//! table instead. A *founder* is a disk of the group's first configuration.
 //!
 //! | kind | stores | replicas |
 //! |---|---|---|
@@ -44,14 +45,14 @@ use crate::rng::mix;
 /// The placement table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Placement {
-    /// A row for every group but 0. It is empty in a cluster without data groups.
+    /// A row for every group but 0.
     pub rows: BTreeMap<GroupId, Row>,
     /// How fast groups move, as an operator has set it.
     pub pace: Pace,
 }
 
 impl Placement {
-    /// Whether the cluster has data groups. Without them, every group has the voters of group 0.
+    /// Whether the cluster has data groups. Without them, every group follows the voters of group 0.
     pub fn has_data_groups(&self) -> bool {
         self.data_groups() > 0
     }
@@ -183,11 +184,6 @@ impl Row {
             }
         }
         self.target = target;
-    }
-
-    /// Asks the group to confirm the voters that it is believed to have.
-    pub(crate) fn unconfirmed(self, index: u64) -> Self {
-        Self { version: index, is_moving: true, ..self }
     }
 
     /// Notes that the group has confirmed its target. The disks outside it may then erase their replicas.

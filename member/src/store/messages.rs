@@ -5,11 +5,9 @@
 
 use std::any::Any;
 use std::fmt;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
-use triune_consensus::Configuration;
 use triune_transport::Nanos;
 
 use super::engine::{Engine, LeaderState, Operation, Space, Weight};
@@ -235,10 +233,9 @@ pub enum Reply {
     Status(Box<Status>),
     Groups(Vec<GroupStatus>),
     Placement(Box<crate::placement::PlacementStatus>),
-    /// The probe's index in the log, and the group's configuration there.
+    /// The probe's index in the log.
     Probe {
         index: u64,
-        config: Arc<Configuration>,
     },
     Digest(u64),
     MoveLeader,

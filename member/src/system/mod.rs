@@ -131,53 +131,13 @@ impl Engine for SystemStore {
     }
 
     fn apply(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op) -> Outcome<MembershipReply> {
-        let reply = match op {
-            Op::MemberReplace(op) => {
-                self.change_members(cx, CHAIN_REPLACE, |tables| tables.request_replacement(&op))?
-            }
-            Op::MemberAddress(op) => self.change_members(cx, CHAIN_ADDRESS, |tables| tables.set_address(&op))?,
-            Op::MemberBind(op) => self.change_members(cx, CHAIN_BIND, |tables| tables.bind(&op))?,
-            Op::MemberChange(op) => return self.request_change(cx, origin, op),
-            Op::MemberWithdraw(op) => self.withdraw_change(cx, op),
-            Op::MemberAdd(op) => {
-                let added = self.tables.add(&op, origin.seed);
-                self.record_result(cx, CHAIN_ADD, added.as_ref().map_or(0, |record| record.member_id));
-                MembershipReply::MemberAdd { member: Box::new(added?), members: self.members() }
-            }
-            Op::FormCluster(op) => {
-                let formed = self.tables.form(op.members);
-                if formed {
-                    self.tables.form_groups(op.groups, op.protocols);
-                }
-                self.record_result(cx, CHAIN_FORM, formed.into());
-                MembershipReply::Done
-            }
-            Op::MemberUpdate(op) => {
-                let changed = self.tables.update(&op);
-                self.record_result(cx, CHAIN_UPDATE, changed.into());
-                MembershipReply::Done
-            }
-            Op::SetName(name) => {
-                cx.chain(name.bytes().fold(CHAIN_NAME, |hash, byte| mix(hash ^ u64::from(byte))));
-                self.tables.set_name(name);
-                MembershipReply::Done
-            }
-            Op::Placement(op) => {
-                let changed = match op.change {
-                    Some(change) => self.tables.place(change, origin.index),
-                    None => Ok(0),
-                };
-                self.record_result(cx, CHAIN_PLACE, *changed.as_ref().unwrap_or(&0));
-                changed?;
-                MembershipReply::Done
-            }
-            Op::Alarm(op) => {
-                let alarms = self.tables.alarm(op);
-                cx.chain(CHAIN_ALARM + alarms.len() as u64);
-                MembershipReply::Alarms(alarms)
-            }
-        };
-        Ok(Step::Done(reply))
+        let version = self.version;
+        let is_placement = matches!(op, Op::Placement(_));
+        let outcome = self.apply_op(cx, origin, op);
+        if self.version != version && !is_placement {
+            self.tables.follow_members(origin.index);
+        }
+        outcome
     }
 
     fn check(&self, _: &Origin, _: &Op, _: Branch) -> Result<(), Failure> {
@@ -251,12 +211,64 @@ impl SystemStore {
         at: Index,
     ) {
         self.tables.apply_config(config, about, at);
+        self.tables.follow_members(at);
         self.version += 1;
         self.answer_changes(cx);
     }
 
     pub(crate) fn members(&self) -> Vec<MemberRecord> {
         self.tables.members.values().cloned().collect()
+    }
+
+    /// Applies an operation to the table that it names.
+    fn apply_op(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op) -> Outcome<MembershipReply> {
+        let reply = match op {
+            Op::MemberReplace(op) => {
+                self.change_members(cx, CHAIN_REPLACE, |tables| tables.request_replacement(&op))?
+            }
+            Op::MemberAddress(op) => self.change_members(cx, CHAIN_ADDRESS, |tables| tables.set_address(&op))?,
+            Op::MemberBind(op) => self.change_members(cx, CHAIN_BIND, |tables| tables.bind(&op))?,
+            Op::MemberChange(op) => return self.request_change(cx, origin, op),
+            Op::MemberWithdraw(op) => self.withdraw_change(cx, op),
+            Op::MemberAdd(op) => {
+                let added = self.tables.add(&op, origin.seed);
+                self.record_result(cx, CHAIN_ADD, added.as_ref().map_or(0, |record| record.member_id));
+                MembershipReply::MemberAdd { member: Box::new(added?), members: self.members() }
+            }
+            Op::FormCluster(op) => {
+                let formed = self.tables.form(op.members);
+                if formed {
+                    self.tables.form_groups(op.groups, op.protocols);
+                }
+                self.record_result(cx, CHAIN_FORM, formed.into());
+                MembershipReply::Done
+            }
+            Op::MemberUpdate(op) => {
+                let changed = self.tables.update(&op);
+                self.record_result(cx, CHAIN_UPDATE, changed.into());
+                MembershipReply::Done
+            }
+            Op::SetName(name) => {
+                cx.chain(name.bytes().fold(CHAIN_NAME, |hash, byte| mix(hash ^ u64::from(byte))));
+                self.tables.set_name(name);
+                MembershipReply::Done
+            }
+            Op::Placement(op) => {
+                let changed = match op.change {
+                    Some(change) => self.tables.place(change, origin.index),
+                    None => Ok(0),
+                };
+                self.record_result(cx, CHAIN_PLACE, *changed.as_ref().unwrap_or(&0));
+                changed?;
+                MembershipReply::Done
+            }
+            Op::Alarm(op) => {
+                let alarms = self.tables.alarm(op);
+                cx.chain(CHAIN_ALARM + alarms.len() as u64);
+                MembershipReply::Alarms(alarms)
+            }
+        };
+        Ok(Step::Done(reply))
     }
 
     /// Runs a change of the member table, records whether it was accepted, and returns the new table.

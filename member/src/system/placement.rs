@@ -6,6 +6,7 @@
 //! The table has a *row* for each group but 0. A *move* gives a row a new *target*, the disks that are to vote, and
 //! ends when the group confirms it. A row's *version* is the index at which its last move began. Every member has the
 //! *global groups*, but only its voters have a *data group*. The *planner* in group 0's leader chooses the moves.
+//! Without data groups there is no planner, and the rows follow the member table.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use prost::Message as _;
 use triune_storage::{Index, Table};
 use triune_transport::{GroupId, NodeId};
 
+use super::reconcile::goal_of_groups;
 use super::tables::{PACE_KEY, PLACEMENT_PREFIX, System};
 use crate::error::Refusal;
 use crate::format::mark::MARK_TABLE;
@@ -26,7 +28,7 @@ impl System {
     pub(super) fn place(&mut self, change: Change, Index(index): Index) -> Result<u64, Refusal> {
         let mut rows = Vec::new();
         match change {
-            Change::Add(Targets(targets)) => rows = self.new_rows(targets, index)?,
+            Change::Add(Targets(targets)) => rows = self.new_rows(targets)?,
             Change::Move(Targets(targets)) => {
                 for Target { group, version, disks } in targets {
                     let row = self.placement.rows.get(&GroupId(group)).filter(|row| row.version == version);
@@ -69,14 +71,35 @@ impl System {
         Ok(count)
     }
 
+    /// Gives the global groups the voters that the member table has at `index`, unless the planner chooses them. The
+    /// first member table creates their rows.
+    pub(super) fn follow_members(&mut self, Index(index): Index) {
+        if self.groups <= 1 || self.placement.has_data_groups() {
+            return;
+        }
+        let members: Vec<_> = self.members.values().cloned().collect();
+        let voters: Vec<_> = goal_of_groups(&members, &self.config).voters.iter().map(|disk| disk.0).collect();
+        for group in (1..self.groups).map(GroupId) {
+            match self.placement.rows.get(&group) {
+                None => self.put_row(group, Row::founded_by(voters.clone())),
+                Some(row) if row.target().map(|disk| disk.0).eq(voters.iter().copied()) => {}
+                Some(row) => {
+                    let mut row = row.clone();
+                    row.retarget(group, voters.clone(), index);
+                    self.put_row(group, row);
+                }
+            }
+        }
+    }
+
     pub(super) fn put_row(&mut self, group: GroupId, row: Row) {
         let (_, key, value) = placement_row(group, &row);
         self.dirty.insert(key, value);
         Arc::make_mut(&mut self.placement).rows.insert(group, row);
     }
 
-    /// Makes the rows of new data groups. With the first of them, the global groups get their rows too.
-    fn new_rows(&self, targets: Vec<Target>, index: u64) -> Result<Vec<(GroupId, Row)>, Refusal> {
+    /// Makes the rows of new data groups.
+    fn new_rows(&self, targets: Vec<Target>) -> Result<Vec<(GroupId, Row)>, Refusal> {
         let first = FIRST_DATA_GROUP.0 + self.placement.data_groups();
         let mut rows = Vec::new();
         // Groups that exist already are skipped. The others must continue the numbers without a gap.
@@ -85,15 +108,6 @@ impl System {
                 return Err(Refusal::Invalid("the members have changed meanwhile; try again".into()));
             }
             rows.push((GroupId(group), Row::founded_by(disks)));
-        }
-        if !rows.is_empty() && !self.placement.has_data_groups() {
-            // The new rows of the global groups copy the voters of group 0. Without rows, those groups change their
-            // voters before group 0 does, so the copy would be wrong during a change.
-            if self.members.values().any(|record| record.is_changing()) {
-                return Err(Refusal::Invalid("a member is joining or leaving; try again when that has ended".into()));
-            }
-            let row = Row::founded_by(self.config.voters.iter().map(|node| node.0).collect()).unconfirmed(index);
-            rows.extend((1..self.groups).map(|group| (GroupId(group), row.clone())));
         }
         Ok(rows)
     }

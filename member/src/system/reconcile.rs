@@ -1,4 +1,4 @@
-//! Computes the steps that move a group's configuration towards the member table. The group's leader requests one step
+//! Computes the steps that move group 0's configuration towards the member table. The group's leader requests one step
 //! at each tick until none is left.
 //!
 //! The *member table* in group 0 records what operators have requested. A configuration lists *disk* IDs, and a member
@@ -19,10 +19,8 @@
 //! 2. Steps can run in any order. One that is not possible now is skipped.
 //! 3. A learner joins group 0 first, where it learns which groups exist. Promotions and demotions begin there too, and
 //!    the other groups follow. A disk leaves group 0 last, because its process then stops.
-//! 4. In the other groups, a leaving voter first becomes a learner. If it leads group 0, it can then still observe
-//!    those groups and tell when to remove itself.
-//! 5. With a [placement table](crate::placement), each group has voters of its own. Rules 3 and 4 then give way to
-//!    one: a member is removed when no row names it.
+//! 4. The other groups change their voters by their rows in the [placement table](crate::placement). Without data
+//!    groups, these have the voters of [`goal_of_groups`]. A leaving voter is a learner there until it has left group 0.
 
 use triune_consensus::{ConfigChange, Configuration};
 use triune_transport::NodeId;
@@ -77,7 +75,7 @@ pub(crate) fn steps_of_first_group(members: &[MemberRecord], config: &Configurat
     steps
 }
 
-/// The target configuration of the other groups: that of group 0 without the votes of the disks that are to leave.
+/// The configuration that follows from the member table for the other global groups: that of group 0 without the votes of the disks that are to leave.
 pub(crate) fn goal_of_groups(members: &[MemberRecord], config: &Configuration) -> Configuration {
     // Of a joint configuration, only the new half counts.
     let mut goal = config.left();
@@ -118,20 +116,13 @@ fn demote(config: &mut Configuration, node: NodeId) {
 }
 
 impl ConfigStep {
-    /// Whether the step takes a disk out of the cluster. Such a step waits for the other groups.
-    pub(crate) const fn drops_disk(&self) -> bool {
-        let moves_vote = matches!(self.intent, Some((_, Intent::Promote | Intent::Demote)));
-        !moves_vote && !matches!(self.change, ConfigChange::AddLearner(_))
-    }
-
-    /// Whether all other groups have made this change. A group with an unknown configuration has not.
-    pub(crate) fn is_done_in<'a>(&self, mut others: impl Iterator<Item = &'a Configuration>) -> bool {
-        let is_done = |config: &Configuration| match &self.change {
-            ConfigChange::Replace { old, new } => config.voters.contains(new) && !config.voters.contains(old),
-            ConfigChange::Remove(node) => !config.voters.contains(node),
-            _ => true,
-        };
-        !self.drops_disk() || others.all(|config| !config.is_joint() && !config.voters.is_empty() && is_done(config))
+    /// The disk that the step takes out of the cluster, if any. A demoted one stays.
+    pub(crate) const fn dropped_disk(&self) -> Option<NodeId> {
+        match (&self.change, self.intent) {
+            (_, Some((_, Intent::Promote | Intent::Demote))) => None,
+            (ConfigChange::Remove(old) | ConfigChange::Replace { old, .. }, _) => Some(*old),
+            _ => None,
+        }
     }
 }
 
@@ -273,23 +264,5 @@ mod tests {
         let steps = steps_of_first_group(&learner, &config(&[10], &[20, 21]));
         assert_eq!((&steps[0].change, steps[0].context.disk), (&ConfigChange::Remove(NodeId(20)), 21));
         assert_eq!(goal_of_groups(&learner, &config(&[10], &[20, 21])), config(&[10], &[20, 21]));
-    }
-
-    #[test]
-    fn group_0_waits_until_every_other_group_has_gone_ahead() {
-        let coming = [record(10), MemberRecord { joining_disk: 21, ..record(20) }];
-        let [step] = &steps_of_first_group(&coming, &config(&[10, 20], &[21]))[..] else { panic!("one step") };
-        let done = config(&[10, 21], &[]);
-        let joint = Configuration { outgoing: [NodeId(10), NodeId(20)].into(), ..done.clone() };
-        for (others, may) in [
-            (vec![], true),
-            (vec![&done, &done], true),
-            (vec![&done, &joint], false),
-            (vec![&config(&[10, 20], &[21])], false),
-            (vec![&config(&[10, 21], &[20])], true),
-            (vec![&done, &Configuration::default()], false),
-        ] {
-            assert_eq!(step.is_done_in(others.iter().copied()), may, "{others:?}");
-        }
     }
 }

@@ -7,10 +7,10 @@ use triune_member::api::Call;
 use triune_member::placement::is_data_group;
 use triune_member::system::is_spare;
 use triune_member::testing::MemberLimits;
-use triune_transport::{Nanos, NodeId};
+use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::kit::{Cluster, put};
-use super::placement::{balance, end_offset, group_of, holders, join, placed, produce};
+use super::placement::{balance, begin_removal, end_offset, group_of, holders, join, placed, produce};
 use super::serving::secs;
 
 /// A cluster with two global groups and no data groups. Member n is in the zone n % `zones`.
@@ -67,6 +67,7 @@ fn a_zone_that_returns_gets_its_vote_back() {
 }
 
 #[test]
+#[ignore = "slow: .ci/long has it"]
 fn of_seven_members_three_voters_may_die_45_seconds_apart() {
     for protocol in ProtocolKind::ALL {
         let mut c = cluster(protocol, 7, 0, MemberLimits::default());
@@ -110,6 +111,7 @@ fn no_voter_is_replaced_if_that_is_turned_off() {
 }
 
 #[test]
+#[ignore = "slow: .ci/long has it"]
 fn a_data_group_replaces_a_voter_that_has_been_dead_for_five_minutes() {
     let c = &mut placed(ProtocolKind::Raft, 4, 0, (1, 1));
     produce(c, 0, 1);
@@ -144,4 +146,19 @@ fn a_member_that_was_added_as_a_learner_votes_in_no_group_until_it_is_promoted()
     let member = c.member(0).members().find(|record| record.name == "m4").unwrap().member_id;
     c.call(0, Call::MemberPromote { member }).unwrap();
     c.run_until(|c| all_vote(c, &[0, 1, 3]) && (0..4).all(|partition| holders(c, group_of(partition)).contains(&3)));
+}
+
+#[test]
+fn without_data_groups_the_rows_follow_the_member_table() {
+    let mut c = cluster(ProtocolKind::Raft, 3, 0, MemberLimits::default());
+    let confirmed = |c: &Cluster| {
+        let row = &c.member(0).placement().rows[&GroupId(1)];
+        (!row.is_moving()).then(|| row.voters().count())
+    };
+    assert_eq!(confirmed(&c), Some(3));
+    join(&mut c);
+    c.run_until(|c| confirmed(c) == Some(4));
+    begin_removal(&mut c, 3);
+    c.run_until(|c| c.nodes[3].fatal.is_some());
+    assert_eq!(confirmed(&c), Some(3));
 }

@@ -270,14 +270,10 @@ impl Edge {
     }
 
     fn step_lane(&mut self, turn: &mut Turn<'_>, group: GroupId, message: ToLane) {
-        // Two messages also concern the edge itself, before their lane gets them. A *probe* is a command without
-        // effect, by which `steps.rs` learns a group's configuration.
-        match &message {
-            ToLane::Role(role) if group == FIRST_GROUP => self.on_first_role(*role),
-            ToLane::Answered { id, result: Ok(Reply::Probe { config, .. }), .. } => {
-                self.steps.on_probed(group, id.seq, config)
-            }
-            _ => {}
+        if let ToLane::Role(role) = &message
+            && group == FIRST_GROUP
+        {
+            self.on_first_role(*role);
         }
         let lane = self.lane(group);
         match message {

@@ -361,7 +361,6 @@ impl State {
         id: GroupId,
         work: impl FnOnce(&mut Group, &mut Turn<'_>) -> Result<(), Fatal>,
     ) {
-        let config_index = self.group(id).mark.config_index;
         if let Err(fatal) = self.run(turn, id, work) {
             return self.fail(fatal);
         }
@@ -374,11 +373,6 @@ impl State {
             if let Err(fatal) = self.follow_members(turn) {
                 self.fail(fatal);
             }
-            self.report_progress(turn);
-        }
-        // Group 0 changes a voter only after the other groups have, so the edge must learn of their configurations.
-        if id != FIRST_GROUP && self.group(id).mark.config_index != config_index {
-            self.gather_configs();
             self.report_progress(turn);
         }
     }

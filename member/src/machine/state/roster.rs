@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use triune_consensus::{Configuration, Index};
+use triune_consensus::Index;
 use triune_transport::NodeId;
 
 use super::State;
@@ -38,8 +38,6 @@ pub(super) struct Roster {
     replaced: BTreeSet<NodeId>,
     /// The disks of removed members, with their peer addresses.
     gone: Arc<BTreeMap<NodeId, String>>,
-    /// The distinct configurations of the other groups.
-    others: Arc<BTreeSet<Configuration>>,
 }
 
 impl State {
@@ -86,9 +84,7 @@ impl State {
             self.fail(if message == Forward::Removed { Fatal::Removed } else { Fatal::Replaced });
         }
 
-        if table.has_data_groups() {
-            self.run_all(turn, |group, turn| group.set_row(turn, table.rows.get(&group.id)));
-        }
+        self.run_all(turn, |group, turn| group.set_row(turn, table.rows.get(&group.id)));
         let goal = Arc::new(goal_of_groups(&self.roster.members, &config));
         turn.queues.order.push_back(ToOrder::Placement { index, config: goal, table });
         // A disk that joined later learns the founding configuration only from the first member table.
@@ -98,12 +94,6 @@ impl State {
             self.open_groups(turn)?;
         }
         Ok(())
-    }
-
-    /// Collects the configurations that the groups other than 0 have applied here.
-    pub(super) fn gather_configs(&mut self) {
-        let distinct: BTreeSet<_> = self.groups.values().skip(1).map(|group| &*group.mark.config).collect();
-        self.roster.others = Arc::new(distinct.into_iter().cloned().collect());
     }
 
     /// Sends the changed tables to the edge and the host. Runs at the end of each turn.
@@ -128,7 +118,6 @@ impl State {
         turn.queues.edge.push_back(ToEdge::Progress(Progress {
             version: first.mark.version,
             header: first.header(),
-            index: first.mark.position.index,
             bytes: first.stores.quota_bytes(),
             spare_is_used,
             no_space: tables.is_alarmed(AlarmKind::NoSpace),
@@ -139,7 +128,6 @@ impl State {
             config: Arc::clone(&first.mark.config),
             config_index: first.mark.config_index,
             settled: first.mark.is_settled(),
-            others: Arc::clone(&self.roster.others),
             placement: Arc::clone(&tables.placement),
             established: first.established,
         }));
@@ -169,7 +157,6 @@ impl State {
         for group in others() {
             turn.push_replica(group.id, ToReplica::TableIndexMin(group.mark.table_index_min));
         }
-        self.gather_configs();
         Ok(())
     }
 }

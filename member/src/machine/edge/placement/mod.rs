@@ -176,8 +176,7 @@ impl Edge {
         let table = &self.state.placement;
         let planned = overview.planned();
         let leader_of = |group| self.lanes.get(&group).and_then(|lane| lane.leader());
-        // Group 0 never has a row, and in a cluster without data groups no group has. Such groups share group 0's
-        // voters.
+        // Group 0 never has a row, and the others get theirs with the first member table.
         let without_row = (0..self.config.form.groups).map(GroupId).filter(|group| !table.rows.contains_key(group));
         let voters = Vec::from_iter(self.state.config.voters.iter().copied());
         let describe_rowless =

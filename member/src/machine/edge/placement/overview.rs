@@ -49,6 +49,9 @@ impl Overview<'_> {
 
     /// Returns the groups that are to move, or to get another preferred leader.
     pub(crate) fn planned(&self) -> BTreeSet<GroupId> {
+        if !self.table.has_data_groups() {
+            return BTreeSet::new();
+        }
         self.plans().iter().flat_map(Plan::changes).map(|(group, _)| group).collect()
     }
 
@@ -104,13 +107,13 @@ impl Overview<'_> {
         let is_up = |disk: &&NodeId| self.hosts.iter().any(|host| host.disk == **disk && host.state == HostState::Up);
         let distinct_running = BTreeSet::from_iter(disks.iter().filter(is_up)).len();
         let text = match self.table.rows.get(&group).map(|row| row.target().count()) {
+            _ if !self.table.has_data_groups() => {
+                "groups move only in a cluster with data groups; see `triune group add`".into()
+            }
             Some(count) if disks.len() == count && distinct_running == count => {
                 return Ok(Change::Move(Targets(vec![self.target((group, disks))])));
             }
             Some(count) => format!("group {group} needs {count} different members that run and are not being removed"),
-            None if !self.table.has_data_groups() => {
-                "groups move only in a cluster with data groups; see `triune group add`".into()
-            }
             None if group == FIRST_GROUP => "group 0 cannot be moved; the cluster chooses its voters".into(),
             None => format!("there is no group {group}; see `triune group list`"),
         };
@@ -154,7 +157,9 @@ impl Overview<'_> {
         let must_go = group.target.iter().any(|disk| host(disk).is_none_or(|host| host.state == HostState::Leaving));
         let is_full = group.bytes > 0 && group.incoming.iter().filter_map(host).any(|host| host.spare_bytes == 0);
         if !group.is_moving {
-            return if planned.contains(&group.id) { Some(Wait::Turn) } else { must_go.then_some(Wait::Room) };
+            // Without data groups, a row may name a member's new disk before the member table makes it a host.
+            let lacks_room = must_go && self.table.has_data_groups();
+            return if planned.contains(&group.id) { Some(Wait::Turn) } else { lacks_room.then_some(Wait::Room) };
         }
         if !has_leader {
             Some(Wait::Leader)

@@ -1,19 +1,17 @@
 //! The groups other than 0: starting their replicas, spreading their leaders, and changing their configurations.
 //!
-//! Group 0 holds the *member table*. Every member has the *global groups*, but only its voters have a *data group*. A
-//! cluster with data groups also has a *placement table*. It has a *row* for each group but 0, whose *target* lists the
-//! disks that are to vote, with the preferred leader first. A group's *goal* is the configuration that these tables
-//! require.
+//! Group 0 holds the *member table* and the *placement table*. Every member has the *global groups*, but only its voters
+//! have a *data group*. The placement table has a *row* for each group but 0, whose *target* lists the disks that are to
+//! vote, with the preferred leader first. A group's *goal* is the configuration that these tables require.
 //!
-//! - **Configuration.** A group's leader moves it, one step at a time, to what its row of the placement table requires.
-//!   Without rows it follows the member table. Learners are then added after group 0 has them, and voters change before
-//!   they change in group 0.
-//! - **Spread.** A leader hands over to the first fit member of its row. Without rows, a member that leads two more groups
-//!   than another hands some over. Group 0 counts, but is not moved. At shutdown a member hands over all. A member
-//!   that was slow or down a short while ago gets a group only from a leader that must go (`health.rs`).
-//! - **Outdated tables.** Before group 0 removes a disk, its leader writes its applied index into every other group's log,
-//!   as `table_index_min`. A leader that has applied less of group 0 does not change the configuration, so an outdated
-//!   member table cannot make that disk a voter again.
+//! - **Configuration.** A group's leader moves it, one step at a time, to the voters of its row. In a global group, all
+//!   other members are learners.
+//! - **Spread.** A leader hands over to the first fit member of its row. Without data groups the rows have no order, and
+//!   a member that leads two more groups than another hands some over. Group 0 counts, but is not moved. At shutdown a
+//!   member hands over all. A member that was slow or down a short while ago gets a group only from a leader that must
+//!   go (`health.rs`).
+//! - **Outdated tables.** Each move writes the index of its row into the group's log, as `table_index_min`. A leader that
+//!   has applied less of group 0 does not change the configuration, so an outdated table cannot revert the move.
 //!
 //! A *review* compares each group that this member leads with its goal, and requests the next step. It runs only after a
 //! change and while work remains, so an idle cluster has no timer here.
@@ -70,7 +68,7 @@ pub(crate) struct Factory {
 pub(crate) struct Reconciler {
     /// When the next review is due. `None` while no work remains.
     pub(crate) review_at: Option<Nanos>,
-    /// The configuration that the groups without a row should have, according to group 0 at `table_index`.
+    /// The configuration that follows from the member table at `table_index`. It has every member of a global group.
     default_goal: Arc<Configuration>,
     /// The placement table.
     pub(crate) table: Arc<placement::Placement>,
@@ -227,11 +225,11 @@ impl Order {
         }
     }
 
-    /// Hands a group that has a row to the first member of its target that is fit to lead. `is_changing` tells whether
+    /// With data groups, hands a group to the first member of its target that is fit to lead. `is_changing` tells whether
     /// its configuration has yet to change. Returns whether the row prefers another member than this one.
     fn transfer_to_preferred(&mut self, turn: &mut Turn<'_>, group: GroupId, is_changing: bool) -> bool {
         let Reconciler { table, draining, stopping, in_flight, .. } = &self.placement;
-        let Some(row) = table.rows.get(&group) else { return false };
+        let Some(row) = table.rows.get(&group).filter(|_| table.has_data_groups()) else { return false };
         let Some(slot) = self.slots.get_mut(&group) else { return false };
         let View { commit, config, .. } = slot.replica.view();
         let prefers_another = row.target().next() != Some(self.node);
@@ -300,7 +298,7 @@ impl Order {
         slot.replica.view().applied >= slot.role.last && self.placement.table_index >= slot.table_index_min
     }
 
-    /// Returns the groups without a row to hand over now, each with its new leader.
+    /// Without data groups, returns the groups to hand over now, each with its new leader.
     fn balancing_transfers(&self, led: &[GroupId]) -> Vec<(GroupId, NodeId)> {
         let Reconciler { default_goal, table, in_flight, draining, .. } = &self.placement;
         if table.has_data_groups() {

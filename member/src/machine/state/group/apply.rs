@@ -288,7 +288,7 @@ impl Group {
                 self.mark.extend_chain(CHAIN_SKIPPED);
             }
         }
-        Reply::Probe { index: index.0, config: Arc::clone(&self.mark.config) }
+        Reply::Probe { index: index.0 }
     }
 
     fn open_session(&mut self, turn: &mut Turn<'_>, index: Index, open: OpenSession) {

@@ -115,6 +115,14 @@ pub struct Health {
     pub log_wait_ms: u64,
 }
 
+impl Health {
+    /// Whether the member should get no clients because of its disk. Unlike [`Condition::Stalled`], this also becomes
+    /// true without faster members to compare with, but only when a write has waited as long as clients commonly do.
+    pub fn is_disk_stuck(&self) -> bool {
+        self.condition == Condition::Stalled || self.log_wait_ms >= 5_000
+    }
+}
+
 /// One group, as this member's replica sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize)]
 pub struct GroupStatus {

@@ -284,12 +284,14 @@ impl Bridge {
         }
     }
 
-    /// Returns why this member should get no clients yet, or no more. `None` means that it is ready: it has a leader,
-    /// has caught up, and its member table is [complete](Status::is_announced).
+    /// Returns why this member should get no clients yet, or no more. `None` means that it is ready: its disk works, it
+    /// has a leader, has caught up, and its member table is [complete](Status::is_announced).
     pub async fn not_ready(&self) -> Option<&'static str> {
         let Some((_, status)) = self.status().await else { return Some("the member does not answer") };
         let has_caught_up = status.leader != 0 && status.caught_up && self.lagging_group().is_none();
-        if !status.has_leader {
+        if status.health.is_disk_stuck() {
+            Some("the disk hangs")
+        } else if !status.has_leader {
             Some("no leader")
         } else if !has_caught_up || !self.observers.read().iter().all(|observer| observer.is_ready()) {
             Some("catching up")

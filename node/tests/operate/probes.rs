@@ -23,8 +23,10 @@ fn a_log_that_nobody_reads_stops_neither_the_ports_nor_the_shutdown() {
 
     let addr = &cluster.redis_addrs()[0];
     let admin = &cluster.admin_addrs()[0];
-    let flood = "EVAL \"for _ = 1, 2500 do redis.log(redis.LOG_WARNING, string.rep('x', 1000)) end return 1\" 0";
-    assert_eq!(Redis::connect(addr).call(flood), ":1");
+    let log_a_megabyte =
+        "EVAL \"for _ = 1, 1000 do redis.log(redis.LOG_WARNING, string.rep('x', 1000)) end return 1\" 0";
+    let flood = &[log_a_megabyte; 3].join(";");
+    assert_eq!(Redis::connect(addr).call(flood), ":1 :1 :1");
     assert_eq!(Redis::connect(addr).call("SET k v"), "+OK");
     assert_eq!(runtime().block_on(page(admin, "/readyz")).0, 200);
     let dropped = runtime().block_on(metric(admin, "triune_log_lines_dropped_total")).unwrap();
@@ -32,7 +34,7 @@ fn a_log_that_nobody_reads_stops_neither_the_ports_nor_the_shutdown() {
 
     let mut lines = BufReader::new(&pipe).lines();
     assert!(lines.any(|line| line.unwrap().contains("dropped log lines")));
-    assert_eq!(Redis::connect(addr).call(flood), ":1");
+    assert_eq!(Redis::connect(addr).call(flood), ":1 :1 :1");
     cluster.terminate(0);
     assert!(until("the member exits", || cluster.exited(0)).success());
 }
@@ -79,6 +81,23 @@ fn a_member_that_waits_for_the_others_is_live() {
         let mut prober = Prober::connect(addr);
         assert!(prober.passes(live) && !prober.passes("/readyz"), "{live}");
     }
+}
+
+#[test]
+fn a_disk_that_hangs_fails_readiness_and_not_liveness() {
+    let mut cluster = Cluster::prepare_sized(Server::Triune { disk: "slow" }, 1);
+    cluster.start_founders();
+    let mut admin = Prober::connect(&cluster.admin_addrs()[0]);
+    let mut etcd = Prober::connect(&cluster.endpoints()[0]);
+    let mut redis = Redis::connect(&cluster.redis_addrs()[0]);
+
+    let delay = cluster.data(0).join("sync-delay-ms");
+    fs::write(&delay, "1000000").unwrap();
+    redis.send("SET k v\r\n");
+    until("readiness fails", || (!admin.passes("/readyz") && !etcd.passes("/readyz")).then_some(()));
+    assert!(admin.passes("/healthz") && etcd.passes("/livez"));
+    fs::remove_file(delay).unwrap();
+    until("the member is ready again", || (admin.passes("/readyz") && etcd.passes("/readyz")).then_some(()));
 }
 
 /// An HTTP connection that stays open.

@@ -70,6 +70,8 @@ impl Check {
                 read(bridge, serializable).await
             }
             Self::LinearizableRead => {
+                // A read needs no disk, so it can succeed although no write does.
+                fail_if(status(bridge).await?.health.is_disk_stuck(), "the disk hangs")?;
                 let serializable = false;
                 read(bridge, serializable).await?;
                 // The read covers only the main log. The member must also have caught up in its other *groups*, that is

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use rustix::fs::FallocateFlags;
+use rustix::fs::{FallocateFlags, IFlags};
 
 use crate::direct::DirectFile;
 use crate::disk::read_to_bytes;
@@ -50,6 +50,23 @@ fn create_root(root: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Makes Btrfs overwrite in place the files that are created below `root` from now on, as `chattr +C` does.
+///
+/// By default it copies on every write. Reserving space then guarantees nothing, and on a full disk a member could
+/// neither start nor delete.
+fn disable_copy_on_write(root: &Path) -> io::Result<()> {
+    if rustix::fs::statfs(root)?.f_type as u32 != BTRFS_SUPER_MAGIC {
+        return Ok(());
+    }
+    let dir = File::open(root)?;
+    let flags = rustix::fs::ioctl_getflags(&dir)?;
+    if !flags.contains(IFlags::NOCOW) {
+        // Btrfs refuses the flag together with that for compression.
+        rustix::fs::ioctl_setflags(&dir, flags.difference(IFlags::COMPRESSED) | IFlags::NOCOW)?;
+    }
+    Ok(())
+}
+
 impl FileDisk {
     /// Locks `root`. If it is missing, creates it with access for its owner only.
     ///
@@ -59,6 +76,9 @@ impl FileDisk {
         let root = root.as_ref().to_path_buf();
         let shown = root.display().to_string();
         create_root(&root).map_err(|e| disk_error(&shown, "create directory", &e))?;
+        if let Err(error) = disable_copy_on_write(&root) {
+            tracing::warn!(%error, dir = shown, "cannot disable copy-on-write, which a full disk needs; run `chattr +C`");
+        }
         let path = root.join(layout::LOCK);
         let lock = OpenOptions::new().write(true).create(true).truncate(false).open(&path);
         let lock = lock.map_err(|e| disk_error(&shown, "open LOCK", &e))?;
@@ -252,11 +272,10 @@ impl DiskFile for OpenFile {
             return Ok(());
         }
         let len_before = self.len()?;
-        let reserved =
-            match rustix::io::retry_on_intr(|| rustix::fs::fallocate(&self.file, FallocateFlags::empty(), 0, len)) {
-                Err(rustix::io::Errno::OPNOTSUPP) => self.fill_to(len),
-                reserved => reserved.map_err(|e| self.error("allocate", &e.into())),
-            };
+        let reserved = match self.reserve(len) {
+            Err(rustix::io::Errno::OPNOTSUPP) => self.fill_to(len),
+            reserved => reserved.map_err(|e| self.error("allocate", &e.into())),
+        };
         // When the space runs out, ext4 keeps the blocks that it has found, and extends the file over them. That would
         // take all free space, and can leave a length at which the state file cannot be opened.
         if matches!(reserved, Err(DiskError::NoSpace { .. })) {
@@ -271,6 +290,30 @@ impl DiskFile for OpenFile {
 }
 
 impl OpenFile {
+    /// Reserves the first `len` bytes with `fallocate`.
+    fn reserve(&self, len: u64) -> rustix::io::Result<()> {
+        let allocate = |offset, len| {
+            rustix::io::retry_on_intr(|| rustix::fs::fallocate(&self.file, FallocateFlags::empty(), offset, len))
+        };
+        match allocate(0, len) {
+            Err(rustix::io::Errno::NOSPC) => {}
+            done => return done,
+        }
+
+        // XFS needs as much free space as the range is long, even if the file already has nearly all of it. A state file
+        // could then never grow beyond half of the disk. So if the missing part fits, ask for shorter ranges.
+        let missing = len.saturating_sub(rustix::fs::fstat(&self.file)?.st_blocks as u64 * 512);
+        let space = rustix::fs::fstatvfs(&self.file)?;
+        let step = space.f_bavail.saturating_mul(space.f_frsize).saturating_sub(missing) / 2;
+        if step < ALLOCATE_STEP_BYTES_MIN {
+            return Err(rustix::io::Errno::NOSPC);
+        }
+        for offset in (0..len).step_by(step as usize) {
+            allocate(offset, step.min(len - offset))?;
+        }
+        Ok(())
+    }
+
     /// Reserves space by writing zeros, for file systems without `fallocate`.
     fn fill_to(&self, len: u64) -> Result<(), DiskError> {
         let zeros = vec![0; 1 << 16];
@@ -314,6 +357,10 @@ fn disk_error(path: &str, op: &'static str, e: &io::Error) -> DiskError {
     }
 }
 
+/// The type of Btrfs in `statfs(2)`.
+const BTRFS_SUPER_MAGIC: u32 = 0x9123_683E;
+/// The shortest range in which a large file is reserved. With less room than that, the disk counts as full.
+const ALLOCATE_STEP_BYTES_MIN: u64 = 1 << 20;
 /// The limit on buffers per `pwritev` (Linux: UIO_MAXIOV).
 const IOV_MAX: usize = 1024;
 /// The smallest direct write. For less, waiting for the device costs more than the page cache does.

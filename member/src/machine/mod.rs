@@ -40,7 +40,7 @@ use triune_consensus::{
 };
 use triune_transport::{Channel, GroupId, Lane as Connection, LinkSession, Nanos, NodeId};
 
-use crate::api::{Call, FIRST_GROUP, Fatal, Output, Refusal, Request};
+use crate::api::{FIRST_GROUP, Fatal, Output, Refusal, Request};
 use crate::error::StateError;
 use crate::ids::is_data_group;
 use crate::list::StoredState;

@@ -3,12 +3,12 @@
 use triune_consensus::{MachineInput, Role};
 use triune_kv::store::{self as kv, KvReply};
 use triune_member::ProtocolKind;
-use triune_member::api::{self, Call, Condition, Refusal, Request};
+use triune_member::api::{Call, Condition, Refusal, Request};
 use triune_member::testing::MemberLimits;
 use triune_transport::{GroupId, Nanos};
 
 use super::kit::*;
-use super::placement::{balance, placed};
+use super::placement::placed;
 use super::serving::{grant, secs};
 use crate::typed::{Reply, WithKv as _};
 
@@ -33,7 +33,7 @@ fn terms(c: &Cluster) -> Vec<u64> {
 
 fn condition(c: &mut Cluster, n: usize) -> Condition {
     let answer = c.call(n, Call::Status);
-    let Ok(Reply::Other(api::Reply::Status(status))) = answer else { panic!("{answer:?}") };
+    let Ok(Reply::Status(status)) = answer else { panic!("{answer:?}") };
     status.health.condition
 }
 
@@ -62,7 +62,7 @@ fn a_leader_whose_disk_hangs_hands_over_every_group_and_gets_none_back_for_a_whi
         assert_eq!(groups_led(&c, sick), 2);
         c.stuck_log = Some(sick);
         let pending = c.ask(sick, put("pending", "v"));
-        c.run_for(Nanos::from_millis(1_500));
+        c.run_for(Nanos::from_millis(1_600));
         assert_eq!(groups_led(&c, sick), 0, "{protocol:?}");
         for group in 0..6 {
             c.call(other, Call::Probe { group }).unwrap();
@@ -97,7 +97,9 @@ fn a_preferred_leader_whose_disk_hangs_hands_over_its_data_groups() {
         c.release_log();
         c.run_for(secs(20));
         assert_eq!(groups_led(&c, sick), 0, "{protocol:?}");
-        balance(&mut c);
+        c.run_for(secs(25));
+        let views: Vec<Vec<_>> = (0..4).map(|n| c.member(n).views().collect()).collect();
+        assert!(groups_led(&c, sick) > 0, "{protocol:?}, {:?}: {views:?}", condition(&mut c, sick));
     }
 }
 

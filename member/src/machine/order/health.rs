@@ -58,6 +58,8 @@ pub(super) struct HealthMonitor {
     condition: Condition,
     /// When this member was last slow.
     slow_at: Option<Nanos>,
+    /// Whether the next report makes this member look for groups to hand over. Each tick decides that.
+    may_give_way: bool,
 }
 
 /// How suitable a peer is as a leader, best first.
@@ -116,6 +118,7 @@ impl HealthMonitor {
             delay: Nanos::ZERO,
             condition: Condition::Healthy,
             slow_at: None,
+            may_give_way: false,
         }
     }
 
@@ -139,7 +142,7 @@ impl HealthMonitor {
         all.filter(|(_, condition)| *condition == Condition::Stalled).map(|(node, _)| node)
     }
 
-    pub(super) fn on_report(&mut self, now: Nanos, from: NodeId, report: HealthReport) {
+    fn on_report(&mut self, now: Nanos, from: NodeId, report: HealthReport) {
         let peer = self.peers.entry(from).or_insert_with(|| Peer::new(now));
         // The peer was silent because it was down. That says nothing about this member's links.
         if report.uptime < now.since(peer.echoed) {
@@ -279,7 +282,14 @@ impl Order {
         if has_changed && self.slots.len() > 1 {
             self.placement.review_soon(now);
         }
-        if after >= Condition::Slow || now.since(self.health.started_at) < PROBATION {
+        self.health.may_give_way = after >= Condition::Slow || now.since(self.health.started_at) < PROBATION;
+    }
+
+    pub(super) fn on_health_report(&mut self, turn: &mut Turn<'_>, from: NodeId, report: HealthReport) {
+        self.health.on_report(turn.now, from, report);
+        // A transfer whose request is lost stops its group until its deadline. A report has just got through, so this is
+        // the best moment on links that come and go.
+        if std::mem::take(&mut self.health.may_give_way) {
             let led = self.slots.iter().filter(|(_, slot)| slot.role.leads()).map(|(group, _)| *group);
             for group in Vec::from_iter(led) {
                 self.give_way(turn, group);

@@ -186,7 +186,7 @@ impl Order {
             ToOrder::Memory(used) => self.on_memory_measured(turn, used),
             ToOrder::PeerMemory { peer, is_short } => self.space.on_memory_report(turn.now, peer, is_short),
             ToOrder::PeerDisk(peer, level) => self.space.on_report(turn.now, peer, level),
-            ToOrder::PeerHealth(peer, report) => self.health.on_report(turn.now, peer, report),
+            ToOrder::PeerHealth(peer, report) => self.on_health_report(turn, peer, report),
             ToOrder::Clock(message) => self.step_clocks(turn, message),
             ToOrder::Groups(marks) => {
                 for (group, mark) in marks {

@@ -29,6 +29,12 @@ impl Group {
             }
             return Ok(());
         }
+        // A question may get its index after this member's term has ended. It must go to the next leader at once.
+        if !self.role.leads() {
+            for question in reads.extract_if(.., |read| matches!(read.kind, ReadKind::Question(_))) {
+                self.respond(turn, question, None);
+            }
+        }
         let room = self.local.waiting_max.saturating_sub(self.reads.values().map(Vec::len).sum());
         for read in reads.split_off(room.min(reads.len())) {
             self.answer(turn, read.ticket, Err(Refusal::Busy));

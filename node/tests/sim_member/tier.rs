@@ -6,7 +6,7 @@
 //! while; a host's directory is moved; or a *twin*, which is a snapshot of the cluster, starts on the same bucket.
 //!
 //! 1. Every fetch returns the records that were written at its offsets, wherever the member finds them.
-//! 2. In the end each member has all acknowledged records.
+//! 2. In the end each member has all acknowledged records, and none of them has a local copy.
 //! 3. No key of an object with records is put twice.
 //! 4. No visit that begins after the twin deletes an object that the twin knows.
 //!
@@ -23,8 +23,8 @@ use triune_mq::testing::Queue;
 use triune_mq::testing::tasks::{CheckVisit, Finding, Next, Now, Outcome, Output, Task, TaskError, TierVisit, Visitor};
 use triune_mq::tier;
 use triune_mq::{
-    Append, Batch, Block, Bucket, Fetch, FetchPartition, FetchPlan, NewTopic, Plan, QueueError, Record, Sequence,
-    Settings,
+    Append, Batch, Block, Bucket, Fetch, FetchPartition, FetchPlan, NewTopic, OffsetQuery, OffsetTarget, Plan,
+    QueueError, Record, Sequence, Settings,
 };
 use triune_sim::{Counters, Rng};
 use triune_storage::OrderedStore;
@@ -38,10 +38,16 @@ pub const SOMETIMES: [&str; 6] =
     ["bucket read", "upload outdated", "object deleted", "lost object found", "wrong bucket found", "copy found"];
 
 const TOPIC: &str = "tiered";
+/// The writer goes on for this many visits, so that a world has several uploads.
+const VISITS_MIN: u64 = 30;
 const TWINS_TOKEN: Bytes = Bytes::from_static(b"the twin's token");
 
 pub struct TierClients {
     pub bucket: Arc<MemBucket>,
+    /// Whether the world's other clients have stopped.
+    pub may_finish: bool,
+    /// Whether the writer has stopped, and all its records are only in the bucket.
+    pub has_finished: bool,
     /// The topic is pinned to it.
     group: GroupId,
     rng: Rng,
@@ -133,6 +139,8 @@ impl TierClients {
         Self {
             fault: *rng.pick(&faults).unwrap(),
             bucket: Arc::default(),
+            may_finish: false,
+            has_finished: false,
             group,
             rng,
             idle: vec![Role::Writer, Role::Reader, IDLE_WORKER, IDLE_WORKER],
@@ -221,6 +229,9 @@ impl TierClients {
             QueueReply::Producer(id) => self.producer_id = Some(id),
             QueueReply::Produce(results) if results[0].is_ok_and(|at| at.base_offset == self.acknowledged) => {
                 self.acknowledged += 1;
+            }
+            QueueReply::Offsets(plan) => {
+                self.has_finished |= plan.finish()[0].is_ok_and(|local_start| local_start.offset >= self.acknowledged);
             }
             QueueReply::Fetch(plan) => {
                 if plan.reads_bucket() {
@@ -330,7 +341,12 @@ impl TierClients {
             let create = Call::write(Op::CreateTopics(vec![NewTopic { settings, ..NewTopic::new(TOPIC, 1) }]));
             return Some(create.in_group(GroupId(0)));
         }
+        let is_finishing = self.may_finish && self.visits >= VISITS_MIN;
         let call = match role {
+            Role::Writer if is_finishing => {
+                let query = OffsetQuery { topic: TOPIC.into(), partition: 0, target: OffsetTarget::EarliestLocal };
+                read_call(Query::Offsets(vec![query]), false)
+            }
             Role::Writer => Call::write(self.producer_id.map_or(Op::InitProducer, |producer_id| {
                 let sequence = Sequence { producer_id, epoch: 0, first: self.acknowledged as i32 };
                 let batch = Batch::build(&[record(self.acknowledged)], Some(sequence));

@@ -62,18 +62,33 @@ impl World {
         if self.stopped {
             return Ok(());
         }
-        self.plan_client(9, Ev::QueueClient);
+        self.plan_client(12, Ev::QueueClient);
         self.next_request += 1;
         let id = RequestId(self.next_request);
         let alive: Vec<usize> = (0..self.nodes.len()).filter(|n| self.nodes[*n].member.is_some()).collect();
-        let next = if self.rng.coin() || !self.queue.is_ready() {
+        let next = if self.rng.below(3) > 0 || !self.queue.is_ready() {
             self.queue.call(id, &alive)
-        } else if self.next_request.is_multiple_of(2) {
-            self.tier.call(id, &alive)
         } else {
             self.cleanup.call(id, &alive)
         };
         let Some((n, call)) = next else { return Ok(()) };
+        self.input(n, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }))
+    }
+
+    /// These clients go on after the others have stopped, until all their records are only in the bucket.
+    pub(super) fn ask_tier(&mut self) -> Result<(), String> {
+        if self.tier.has_finished {
+            return Ok(());
+        }
+        self.plan_client(15, Ev::TierClient);
+        if !self.queue.is_ready() {
+            return Ok(());
+        }
+        self.tier.may_finish = self.stopped;
+        self.next_request += 1;
+        let id = RequestId(self.next_request);
+        let alive: Vec<usize> = (0..self.nodes.len()).filter(|n| self.nodes[*n].member.is_some()).collect();
+        let Some((n, call)) = self.tier.call(id, &alive) else { return Ok(()) };
         self.input(n, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }))
     }
 

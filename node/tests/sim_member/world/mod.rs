@@ -164,6 +164,7 @@ enum Ev {
     Server(usize),
     QueueClient,
     PipelineClient,
+    TierClient,
     Operator(usize),
     Mover,
     Restart(usize),
@@ -228,7 +229,7 @@ struct World {
     slowdown: u64,
     /// Puts that were acknowledged to the clients of the key-value store.
     puts: u64,
-    /// The clients have stopped, except those of share groups and delay topics.
+    /// The clients have stopped, except those of share groups, delay topics and the tiered topic.
     stopped: bool,
     /// When the phase of the liveness check began.
     phase_at: Nanos,
@@ -347,6 +348,7 @@ impl World {
         self.events.push(Nanos::ZERO, Ev::RedisClient);
         self.events.push(Nanos::ZERO, Ev::SpanningClient);
         self.events.push(Nanos::ZERO, Ev::PipelineClient);
+        self.events.push(Nanos::ZERO, Ev::TierClient);
         self.events.push(Nanos::from_secs(1), Ev::Wall);
         self.events.push(Nanos::ZERO, Ev::Damage);
         self.plan_chaos();
@@ -437,6 +439,7 @@ impl World {
             Ev::Server(n) => self.run_server(n)?,
             Ev::QueueClient => self.ask_queue()?,
             Ev::PipelineClient => self.ask_pipeline()?,
+            Ev::TierClient => self.ask_tier()?,
             Ev::Operator(o) => self.operate(o)?,
             Ev::Mover => self.move_groups()?,
             Ev::Restart(n) => self.start(n)?,

@@ -97,6 +97,7 @@ impl World {
         })?;
         self.expect("every job is done", Nanos::from_secs(60), |w| Ok(w.shares.has_finished()))?;
         self.expect("every delayed record arrives", Nanos::from_secs(20), |w| Ok(w.delays.has_finished()))?;
+        self.expect("every tiered record leaves the disks", Nanos::from_secs(60), |w| Ok(w.tier.has_finished))?;
         self.expect("every call is answered", Nanos::from_secs(20), |w| {
             let queue_is_idle = w.queue.is_idle() && w.cleanup.is_idle() && w.shares.is_idle() && w.delays.is_idle();
             Ok(w.open.is_empty() && w.cache.is_idle() && w.redis.calls() == 0 && queue_is_idle && w.tier.is_idle())

@@ -185,6 +185,20 @@ fn a_member_that_stops_while_it_is_short_of_memory_is_protected_for_minutes_only
 }
 
 #[test]
+fn a_restart_ends_a_shortage_of_memory_only_when_the_member_has_caught_up() {
+    let mut c = cluster(1, MemberLimits::default());
+    let follower = c.a_follower();
+    let leader = c.leader().unwrap();
+    set_memory_mib(&mut c, follower, 65);
+    c.stop(follower);
+    c.start(follower);
+    set_memory_mib(&mut c, follower, 10);
+    assert_eq!(c.call(leader, put("k", "v")), Err(Refusal::NoMemory));
+    set_memory_mib(&mut c, follower, 50);
+    assert_eq!(accepts(&mut c, leader), [true; 2]);
+}
+
+#[test]
 fn the_end_of_a_shortage_of_memory_is_repeated_for_a_peer_that_missed_it() {
     let mut c = cluster(1, MemberLimits::default());
     set_memory_mib(&mut c, 0, 65);

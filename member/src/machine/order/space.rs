@@ -59,6 +59,8 @@ pub(super) struct Space {
     /// The last measurement of this member's memory.
     memory: Option<MemoryUse>,
     is_short_of_memory: bool,
+    /// Whether the peers hear of this member's memory. They do once it has caught up after its start, or is short.
+    reports_memory: bool,
     /// When the peers hear of this member's memory again, even if nothing changes.
     memory_report_at: Nanos,
     /// The peers that are short of memory, each with the time at which its report expires.
@@ -160,8 +162,15 @@ impl Order {
             space.review_at = Some(turn.now);
             turn.output(Output::ShortOfMemory(is_short));
         }
+        // After a restart, the memory grows while the log is applied again. An earlier shortage is not over meanwhile.
+        let is_applied = |slot: &ReplicaSlot| {
+            let view = slot.replica.view();
+            view.leader.is_some() && view.applied >= view.commit
+        };
+        space.reports_memory =
+            space.reports_memory || is_short || self.slots.range(..FIRST_DATA_GROUP).all(|(_, slot)| is_applied(slot));
         // The report of a shortage counts for minutes (rule 6), so its end must be repeated too.
-        if has_changed || turn.now >= space.memory_report_at {
+        if space.reports_memory && (has_changed || turn.now >= space.memory_report_at) {
             space.memory_report_at = turn.now.after(MEMORY_REPORT_EVERY);
             for peer in self.links.keys() {
                 turn.send(*peer, FIRST_GROUP, &Forward::Memory { is_short });

@@ -504,6 +504,11 @@ impl Zab {
             self.note_leader_contact(from);
             return true;
         }
+        // The leader goes on pinging after it has asked this replica to take over. Following it again would end the
+        // transfer, and a leader that serves reads pings all the time.
+        if epoch == self.accepted && self.look.as_ref().is_some_and(|look| look.transfer) {
+            return false;
+        }
         // A candidate gains followers only through NEWEPOCH. An install must not be interrupted by a new history.
         if leader_phase == LeaderPhase::Prospective || self.receiver.is_installing() {
             return false;

@@ -46,6 +46,20 @@ fn a_late_transfer_respects_the_lease_of_a_later_leader<S: Subject>() {
     }
 }
 
+/// A read makes the leader send a heartbeat just behind its request to take over.
+#[cfg(feature = "zab")]
+#[test]
+fn a_ping_behind_the_request_does_not_end_a_transfer_in_zab() {
+    let mut pump = Pump::<triune_consensus::zab::Zab>::new(3);
+    let first = pump.elect();
+    pump.pass(Nanos::from_millis(500));
+    let target = pump.nodes.keys().copied().find(|id| *id != first).unwrap();
+    pump.admin(first, AdminOp::Transfer { to: Some(target) });
+    pump.read(first);
+    pump.settle();
+    assert_eq!(pump.leader(), Some(target));
+}
+
 #[cfg(feature = "raft")]
 #[test]
 fn raft_respects_the_lease_of_a_later_leader() {

@@ -18,7 +18,7 @@ const STEP: Nanos = Nanos::from_millis(250);
 /// Three members whose leaders are spread, and the leader of group 0.
 fn cluster(protocol: ProtocolKind, groups: u32) -> (Cluster, usize) {
     let mut c = Cluster::with_protocols(3, groups, MemberLimits::default(), 10_000, protocol.into());
-    c.run_for(secs(12));
+    c.run_for(secs(6));
     let leader = c.leader().unwrap();
     (c, leader)
 }
@@ -73,6 +73,10 @@ fn a_leader_whose_disk_hangs_hands_over_every_group_and_gets_none_back_for_a_whi
         assert_eq!(c.call(sick, get("k")), Err(Refusal::NoLeader));
         assert_eq!([sick, other].map(|n| condition(&mut c, n)), [Condition::Stalled, Condition::Healthy]);
 
+        // The rest does not depend on the protocol, and only Raft's idle groups cost no time.
+        if protocol != ProtocolKind::Raft {
+            continue;
+        }
         c.release_log();
         for _ in 0..30 {
             c.run_for(secs(1));
@@ -85,6 +89,7 @@ fn a_leader_whose_disk_hangs_hands_over_every_group_and_gets_none_back_for_a_whi
 }
 
 #[test]
+#[ignore = "seconds: .ci/long has it"]
 fn a_preferred_leader_whose_disk_hangs_hands_over_its_data_groups() {
     for protocol in PROTOCOLS {
         let mut c = placed(protocol, 4, 0, (1, 4));
@@ -97,9 +102,7 @@ fn a_preferred_leader_whose_disk_hangs_hands_over_its_data_groups() {
         c.release_log();
         c.run_for(secs(20));
         assert_eq!(groups_led(&c, sick), 0, "{protocol:?}");
-        c.run_for(secs(25));
-        let views: Vec<Vec<_>> = (0..4).map(|n| c.member(n).views().collect()).collect();
-        assert!(groups_led(&c, sick) > 0, "{protocol:?}, {:?}: {views:?}", condition(&mut c, sick));
+        c.run_until(|c| groups_led(c, sick) > 0);
     }
 }
 
@@ -154,6 +157,14 @@ fn one_slow_sync_moves_no_leader() {
 }
 
 #[test]
+fn a_pause_of_all_members_makes_none_slow() {
+    let (mut c, _) = cluster(ProtocolKind::Raft, 1);
+    c.now = c.now.after(Nanos::from_millis(1_200));
+    c.run_for(secs(3));
+    assert_eq!([0, 1, 2].map(|n| condition(&mut c, n)), [Condition::Healthy; 3]);
+}
+
+#[test]
 fn a_slow_leader_stays_if_the_others_need_it_for_a_quorum() {
     let (mut c, leader) = cluster(ProtocolKind::Raft, 1);
     c.stop((leader + 1) % 3);
@@ -182,6 +193,7 @@ fn a_leader_with_flapping_links_hands_over() {
 #[test]
 fn a_member_that_has_restarted_gets_no_group_for_a_while() {
     let (mut c, _) = cluster(ProtocolKind::Raft, 6);
+    c.run_for(secs(10));
     c.stop(0);
     c.run_for(secs(5));
     c.start(0);

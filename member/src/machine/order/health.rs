@@ -45,6 +45,8 @@ pub(super) struct HealthMonitor {
     unit: Nanos,
     started_at: Nanos,
     ticked_at: Nanos,
+    /// The last tick that came late while the delay was low. Earlier reports are not compared with this member.
+    resumed_at: Nanos,
     /// The log writes that are not durable, by their numbers.
     pub(super) writes: Backlog,
     /// The entries that the state machine has got and not applied, by their indexes.
@@ -111,6 +113,7 @@ impl HealthMonitor {
             unit: election_min.max(Nanos::from_secs(1)),
             started_at: now,
             ticked_at: now,
+            resumed_at: now,
             writes: Backlog::default(),
             applies: Backlog::default(),
             local: Average::default(),
@@ -181,7 +184,12 @@ impl HealthMonitor {
             peer.link.add(if has_disconnected { self.unit } else { wait.min(self.unit) }, ticks);
         }
         let links = self.of_majority(voters, |peer| peer.link.0).unwrap_or(self.unit);
+        let was_high = self.is_delay_high();
         self.delay = self.local.0.max(links);
+        // The peers may have been paused too, which only their next reports will show.
+        if ticks > 1 && !was_high {
+            self.resumed_at = now;
+        }
 
         let is_slow = self.is_much_slower(now, voters);
         if is_slow {
@@ -197,9 +205,15 @@ impl HealthMonitor {
 
     /// Whether the delay is high, and a majority of the voters has a fraction of it.
     fn is_much_slower(&self, now: Nanos, voters: &BTreeSet<NodeId>) -> bool {
-        let reports = voters.iter().filter_map(|voter| self.peers.get(voter)?.recent_report(now, self.unit));
+        let peers = voters.iter().filter_map(|voter| self.peers.get(voter));
+        let current = peers.filter(|peer| peer.echoed >= self.resumed_at);
+        let reports = current.filter_map(|peer| peer.recent_report(now, self.unit));
         let faster = reports.filter(|report| report.delay.0 <= self.delay.0 / SLOW_FACTOR).count();
-        self.delay >= percent(self.unit, SLOW_PERCENT) && 2 * faster > voters.len()
+        self.is_delay_high() && 2 * faster > voters.len()
+    }
+
+    fn is_delay_high(&self) -> bool {
+        self.delay >= percent(self.unit, SLOW_PERCENT)
     }
 
     /// Rates each peer. Returns whether any rating has changed.
@@ -356,8 +370,7 @@ impl Peer {
         Self { report: None, echoed: now, heard_at: now, has_disconnected: false, link, fitness: Fitness::Unfit }
     }
 
-    /// The last report, unless it may be old. The time of its arrival proves nothing: after a pause of all members, the
-    /// reports from before it are still on their way.
+    /// The last report, unless it may be old. The time of its arrival proves nothing, because it may have waited.
     fn recent_report(&self, now: Nanos, unit: Nanos) -> Option<HealthReport> {
         self.report.filter(|_| now.since(self.echoed) <= percent(unit, RECENT_PERCENT))
     }
@@ -437,7 +450,7 @@ const STALLED_PERCENT: u64 = 200;
 /// The copy before a transfer is cut short once this member has waited this long for its log or entries.
 const COPY_WAIT_PERCENT: u64 = 150;
 /// A report counts for this long from the sending of the one that it echoes.
-const RECENT_PERCENT: u64 = 150;
+const RECENT_PERCENT: u64 = 250;
 /// How long a member that was slow is given no leadership.
 const RECOVERY: Nanos = Nanos::from_secs(30);
 /// How long a member that has started is given no leadership.

@@ -3,7 +3,7 @@
 use std::io::Cursor;
 use std::sync::Arc;
 
-use triune_kv::mvcc::{CompactOp, PutOp};
+use triune_kv::mvcc::{CompactOp, DeleteRangeOp, PutOp};
 use triune_kv::store::TABLES;
 use triune_kv::testing::{Store, StoreLimits};
 use triune_member::users::{Accounts, User};
@@ -62,6 +62,30 @@ fn an_unfinished_compaction_is_kept_and_a_disabled_user_does_not_reach_etcd() {
         assert_eq!((mark.revision, mark.compacted, mark.swept), (7, 4, -1));
         assert_eq!((accounts.is_enabled(), accounts.users().count()), (true, users));
     }
+}
+
+#[test]
+fn etcd_gets_a_row_for_each_deleted_key() {
+    let store = Arc::new(MemStore::new());
+    let mut kv = Store::open(store.clone(), TABLES, StoreLimits::default()).unwrap();
+    for key in ["a", "b"] {
+        kv.apply_put(Index(1), &PutOp { key: key.into(), ..PutOp::default() }).unwrap();
+    }
+    kv.apply_delete_range(Index(2), &DeleteRangeOp { key: "a".into(), range_end: "c".into(), prev_kv: false }).unwrap();
+    store.commit(kv.take_flush().unwrap().batch).unwrap();
+
+    let view = &*store.view().unwrap();
+    let mut file = Cursor::new(Vec::new());
+    etcd::write(etcd::measure(view, bbolt::PAGE_BYTES_MIN).unwrap(), view, &mut file).unwrap();
+    let (mut reader, buckets) = bbolt::Reader::open(&mut file).unwrap();
+    let (_, keys) = buckets.into_iter().find(|(name, _)| name == "key").unwrap();
+    let mut rows = Vec::new();
+    let mut keep = |key: Bytes, value: Bytes| {
+        rows.push([key, value].concat());
+        Ok(())
+    };
+    reader.scan(keys, &mut keep).unwrap();
+    assert_eq!(rows[2..], [b"\0\0\0\0\0\0\0\x04_\0\0\0\0\0\0\0\0t\n\x01a", b"\0\0\0\0\0\0\0\x04_\0\0\0\0\0\0\0\x01t\n\x01b"]);
 }
 
 #[test]

@@ -120,7 +120,9 @@ impl Clients {
 
     fn delete_single(&mut self) -> (Call, Asked) {
         let key = self.key("s");
-        let call = Call::write(kv::Op::DeleteRange(mvcc::DeleteRangeOp { key: key.clone(), ..Default::default() }));
+        // With small slices, the pair is read and the answer given after later entries.
+        let op = mvcc::DeleteRangeOp { key: key.clone(), prev_kv: true, ..Default::default() };
+        let call = Call::write(kv::Op::DeleteRange(op));
         kv(call, Op::delete(key.clone()), Some((key, RegisterOp::Delete)))
     }
 
@@ -299,6 +301,7 @@ impl Clients {
                 RegisterRet::Put { revision: Some(put.revision) }
             }
             Reply::Kv(kv::KvReply::DeleteRange(deleted)) => {
+                assert_eq!(deleted.prev_kvs.len() as i64, deleted.deleted, "a deletion lacks its pair");
                 RegisterRet::Delete { existed: deleted.deleted > 0, revision: Some(deleted.revision) }
             }
             Reply::Kv(kv::KvReply::Txn(txn)) => {

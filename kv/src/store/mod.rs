@@ -371,7 +371,7 @@ impl KvStore {
         }
         if let Receiver::Client(ticket) = receiver {
             self.reads.complete(&self.store, ticket, answer);
-            return Ok(Step::Deferred);
+            return Ok(Step::Reading);
         }
         self.paused = Some((SlicedWrite::Answering(answer), receiver));
         Ok(Step::Paused)

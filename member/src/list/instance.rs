@@ -270,6 +270,7 @@ fn wrap_answer<E: Engine>(step: Step<E::Answer>) -> Step<Reply> {
     match step {
         Step::Done(answer) => Step::Done(Reply::of(answer)),
         Step::Deferred => Step::Deferred,
+        Step::Reading => Step::Reading,
         Step::Paused => Step::Paused,
     }
 }

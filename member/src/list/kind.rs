@@ -37,7 +37,6 @@ pub(super) struct Constants {
     pub(super) write_bytes_min: usize,
     pub(super) is_multiplexed: bool,
     pub(super) can_be_added: bool,
-    pub(super) defers_only_reads: bool,
     pub(super) leased_groups: u32,
 }
 
@@ -81,7 +80,6 @@ impl<E: LeaderState> Typed<E> {
             write_bytes_min: E::WRITE_BYTES_MIN,
             is_multiplexed: E::IS_MULTIPLEXED,
             can_be_added: E::CAN_BE_ADDED,
-            defers_only_reads: E::DEFERS_ONLY_READS,
             leased_groups: E::LEASED_GROUPS,
         };
         Self { constants, settings: Arc::new(settings) }

@@ -125,11 +125,6 @@ impl StoreList {
         self.kind(store).is_ok_and(|kind| kind.constants().is_multiplexed)
     }
 
-    /// Whether every operation that this store answers late has changed nothing, and is in fact a long read.
-    pub(crate) fn defers_only_reads(&self, store: u32) -> bool {
-        self.kind(store).is_ok_and(|kind| kind.constants().defers_only_reads)
-    }
-
     /// The shortest `Engine::WAIT_MAX` of these stores.
     pub(crate) fn wait_max(&self, stores: impl IntoIterator<Item = u32>) -> Nanos {
         stores

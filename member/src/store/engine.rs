@@ -76,8 +76,6 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     const WRITE_BYTES_MIN: usize = 0;
     /// Whether one connection can make any number of calls at once. Such calls get only a part of the member's room.
     const IS_MULTIPLEXED: bool = false;
-    /// Whether an operation that is [`Step::Deferred`] has changed nothing, and is in fact a long read.
-    const DEFERS_ONLY_READS: bool = false;
     /// The number of groups, from 0 on, whose leader keeps data of this store outside the log. The leader's process then
     /// gets `Output::Lease`, and `Output::HandOver` before a planned change of leader.
     const LEASED_GROUPS: u32 = 0;
@@ -145,7 +143,7 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     fn check(&self, origin: &Origin, op: &Self::Op, branch: Branch) -> Result<(), Failure> {
         Ok(())
     }
-    /// Runs a checked branch. In an entry with several operations the answer must not be [`Step::Deferred`].
+    /// Runs a checked branch. In an entry with several operations the answer must not follow later.
     fn execute(
         &mut self,
         cx: &mut Context<Self>,
@@ -419,6 +417,8 @@ pub enum Step<A> {
     Done(A),
     /// The operation is applied. If `Origin::ticket` is set, the answer follows through [`Context::answer`].
     Deferred,
+    /// Like `Deferred`, but the answer needs only a long read at this member, so the call has no deadline any more.
+    Reading,
     /// The operation is half applied. The member calls [`Engine::resume`] in each following turn, until it is done.
     Paused,
 }

@@ -85,7 +85,10 @@ fn etcd_gets_a_row_for_each_deleted_key() {
         Ok(())
     };
     reader.scan(keys, &mut keep).unwrap();
-    assert_eq!(rows[2..], [b"\0\0\0\0\0\0\0\x04_\0\0\0\0\0\0\0\0t\n\x01a", b"\0\0\0\0\0\0\0\x04_\0\0\0\0\0\0\0\x01t\n\x01b"]);
+    assert_eq!(
+        rows[2..],
+        [b"\0\0\0\0\0\0\0\x04_\0\0\0\0\0\0\0\0t\n\x01a", b"\0\0\0\0\0\0\0\x04_\0\0\0\0\0\0\0\x01t\n\x01b"]
+    );
 }
 
 #[test]

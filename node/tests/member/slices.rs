@@ -208,6 +208,19 @@ fn a_compaction_waits_for_the_pairs_that_a_deletion_returns() {
 }
 
 #[test]
+fn a_deletion_does_not_time_out_while_its_pairs_are_read() {
+    let mut c = filled(1);
+    let deletion = c.ask(0, Call::write(kv::Op::DeleteRange(delete_all())));
+    c.call(0, put("other", "v")).unwrap();
+    for _ in 0..20 {
+        c.now = c.now.after(Nanos::from_secs(1));
+        tick(&mut c);
+    }
+    assert!(!c.nodes[0].answers.contains_key(&deletion));
+    assert!(c.answer(0, deletion).1.is_ok());
+}
+
+#[test]
 fn a_writing_transaction_that_reads_too_much_is_refused_on_every_member() {
     let mut c = filled(3);
     let reads = |op: RangeOp| vec![mvcc::Request::Range(op); 127];

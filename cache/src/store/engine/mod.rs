@@ -164,8 +164,6 @@ impl Engine for CacheStore {
     const TABLES: &'static [Table] = &[TABLE, prepared::TABLE];
     // Writes hit keys all over this table, so the member keeps it in an LSM tree instead of a B-tree.
     const SCATTERED_TABLES: &'static [Table] = &[TABLE];
-    // The only operation that is answered after its entry is a long read, which changes nothing.
-    const DEFERS_ONLY_READS: bool = true;
     // The leader of each group with slots holds the memory class outside the log, so its service needs the lease.
     const LEASED_GROUPS: u32 = GROUPS_MAX as u32;
 
@@ -494,7 +492,7 @@ impl CacheStore {
         if ready.as_ref().is_none_or(|keys| !keys.is_empty()) {
             cx.emit(Event::Ready(ready));
         }
-        answer.map_or(Step::Deferred, Step::Done)
+        answer.map_or(Step::Reading, Step::Done)
     }
 
     /// Returns the answer to a batch, or `None` for a long read, which is answered later.

@@ -219,6 +219,7 @@ impl Group {
         mut entry: RunningEntry,
         mut outcome: Outcome<Reply>,
     ) -> Result<(), Fatal> {
+        let is_read = matches!(outcome, Ok(Step::Reading));
         // `None` means that the store answers later.
         let result = loop {
             match (outcome, &mut entry.transaction) {
@@ -228,7 +229,7 @@ impl Group {
                     return Ok(());
                 }
                 (Ok(Step::Done(reply)), None) => break Some(Ok(reply)),
-                (Ok(Step::Deferred), None) => break None,
+                (Ok(Step::Deferred | Step::Reading), None) => break None,
                 (Err(Failure::Refused(refusal)), None) => break Some(Err(refusal)),
                 (Ok(Step::Done(reply)), Some(Transaction { branch, rest, replies })) => {
                     replies.push(reply);
@@ -255,7 +256,6 @@ impl Group {
                 self.deferred.insert(ticket);
                 // The *lane* holds this member's calls to the group. It must not send the command again, and it lets a
                 // long read run without a deadline.
-                let is_read = self.local.stores.defers_only_reads(entry.store);
                 turn.push_lane(self.id, if is_read { ToLane::Reading(command) } else { ToLane::Deferred(command) });
             }
             // The client waits at another member.

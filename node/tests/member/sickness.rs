@@ -131,6 +131,7 @@ fn a_leader_whose_transfer_fails_steps_down() {
 }
 
 #[test]
+#[ignore = "seconds: .ci/long has it"]
 fn a_leader_with_a_slow_disk_hands_over_unless_all_disks_are_slow() {
     for protocol in PROTOCOLS {
         let (mut c, leader) = cluster(protocol, 3);
@@ -176,6 +177,7 @@ fn a_slow_leader_stays_if_the_others_need_it_for_a_quorum() {
 
 /// The links are never down for long enough to cause an election.
 #[test]
+#[ignore = "seconds: .ci/long has it"]
 fn a_leader_with_flapping_links_hands_over() {
     for protocol in PROTOCOLS {
         let (mut c, sick) = cluster(protocol, 1);

@@ -80,13 +80,14 @@ impl World {
         })?;
         self.probed.clear();
         self.expect("every group commits", Nanos::from_secs(20), |w| Ok(w.probed.len() == w.groups as usize))?;
-        if self.rng.coin() {
-            self.lose_zone(&all)?;
-        }
         if self.voters().len() >= 3 && self.rng.below(8) == 0 {
             self.fill_one_disk(&all)?;
         } else if self.voters().len() >= 3 && self.rng.below(4) == 0 {
             self.sicken_one_member(&all)?;
+        }
+        // This comes last, because the phases above need members that have not just restarted.
+        if self.rng.coin() {
+            self.lose_zone(&all)?;
         }
         self.expect("all follow the majority's time of day", Nanos::from_secs(20), |w| {
             Ok(crate::clocks::follow_majority(w.now, &w.nodes, &w.voters()))

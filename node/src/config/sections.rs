@@ -182,12 +182,12 @@ fn log_level(text: &str) -> Parsed<String> {
     }
 }
 
-/// The smallest budget for memory. The program and its fixed buffers take about half of it.
-pub(super) const BUDGET_MIN: MemoryBudget = MemoryBudget(128 << 20);
+/// The smallest budget for memory. With less, the buffers of a snapshot do not fit above the level of a shortage.
+pub(super) const BUDGET_MIN: MemoryBudget = MemoryBudget(256 << 20);
 
 pub(super) fn memory_budget(text: &str) -> Parsed<MemoryBudget> {
     let bytes = size(text).ok().filter(|bytes| *bytes >= BUDGET_MIN.0);
-    bytes.map(MemoryBudget).ok_or("a size of at least 128MiB, such as 2GiB")
+    bytes.map(MemoryBudget).ok_or("a size of at least 256MiB, such as 2GiB")
 }
 
 fn log_format(text: &str) -> Parsed<LogFormat> {

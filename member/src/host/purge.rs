@@ -34,6 +34,10 @@ struct Run {
     /// The state files whose rewrite has not begun.
     waiting: Vec<Arc<RedbStore>>,
     rewrite: Option<Defragmentation>,
+    /// The free space at which the current rewrite is given up.
+    reserved_bytes: u64,
+    /// Why a rewrite has failed. The other files are still rewritten, and then the purge fails.
+    failure: Option<anyhow::Error>,
 }
 
 impl Purger {
@@ -72,8 +76,8 @@ impl Purger {
         for rows in files.row_stores() {
             rows.request_full_merge();
         }
-        self.run =
-            Some(Run { waiting: files.row_stores().map(|rows| Arc::clone(rows.inner())).collect(), rewrite: None });
+        let waiting = files.row_stores().map(|rows| Arc::clone(rows.inner())).collect();
+        self.run = Some(Run { waiting, rewrite: None, reserved_bytes: 0, failure: None });
         if let Err(error) = files.iter().try_for_each(|file| file.begin_purge()) {
             self.fail(&error.to_string());
         }
@@ -119,9 +123,9 @@ impl Purger {
 impl Run {
     /// Does the next piece of work, and returns whether any is left.
     fn step(&mut self, files: &StateFiles, is_reclaiming: bool) -> anyhow::Result<bool> {
-        if let Some(rewrite) = &mut self.rewrite {
-            if !rewrite.step()? {
-                self.rewrite = None;
+        if let Some(rewrite) = self.rewrite.take() {
+            if let Err(error) = self.continue_rewrite(rewrite, &*files.disk) {
+                self.failure = Some(error);
             }
             return Ok(true);
         }
@@ -130,18 +134,48 @@ impl Run {
             return Ok(true);
         }
         let Some(store) = self.waiting.pop() else {
+            if let Some(error) = self.failure.take() {
+                return Err(error);
+            }
             ensure!(
                 !files.iter().any(|file| file.is_purging()),
                 "records could not be moved, because of a running snapshot or backup, damage, or too little disk space"
             );
             return Ok(false);
         };
-        // Nobody waits for a purge, so it must not take the space that writes need.
-        let free_bytes = files.disk.space()?.map_or(u64::MAX, |space| space.free);
-        ensure!(store.bytes()? <= free_bytes / 2, "a copy of the state file needs more than half of the free space");
-        self.rewrite = Some(Defragmentation::rewrite(store, Arc::clone(&files.disk))?);
+        if let Err(error) = self.begin_rewrite(store, &files.disk) {
+            self.failure = Some(error);
+        }
         Ok(true)
     }
+
+    fn begin_rewrite(&mut self, store: Arc<RedbStore>, disk: &Arc<dyn Disk>) -> anyhow::Result<()> {
+        // Nobody waits for a purge, so it must not take the space that writes need. The file's length does not tell
+        // the size of the copy, because it includes the free pages. So the free space is watched instead.
+        self.reserved_bytes = free_bytes(&**disk)? / 2;
+        self.check_space(&**disk)?;
+        self.rewrite = Some(Defragmentation::rewrite(store, Arc::clone(disk))?);
+        Ok(())
+    }
+
+    /// Takes one step, and keeps `rewrite` if it has more. Dropping it removes an unfinished copy.
+    fn continue_rewrite(&mut self, mut rewrite: Defragmentation, disk: &dyn Disk) -> anyhow::Result<()> {
+        self.check_space(disk)?;
+        if rewrite.step()? {
+            self.rewrite = Some(rewrite);
+        }
+        Ok(())
+    }
+
+    fn check_space(&self, disk: &dyn Disk) -> anyhow::Result<()> {
+        let has_room = free_bytes(disk)? > self.reserved_bytes;
+        ensure!(has_room, "a copy of the state file needs more than half of the free space");
+        Ok(())
+    }
+}
+
+fn free_bytes(disk: &dyn Disk) -> anyhow::Result<u64> {
+    Ok(disk.space()?.map_or(u64::MAX, |space| space.free))
 }
 
 fn read_time(disk: &dyn Disk) -> Option<u64> {

@@ -172,7 +172,9 @@ class Cluster:
             for name in names:
                 with suppress(FileNotFoundError):
                     in_files += os.path.getsize(f"{folder}/{name}")
-        if stored is not None and exceeds(in_files, stored + dead):
+        # Each partition may begin in the middle of a chunk, whose earlier records count as neither stored nor dead.
+        uncounted = (total("triune_mq_partitions") or 0) * (128 << 10)
+        if stored is not None and exceeds(in_files - uncounted, stored + dead):
             return f"mq/ has {in_files} bytes, but the member reports {stored} stored and {dead} dead"
         return None
 

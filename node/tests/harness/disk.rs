@@ -17,7 +17,7 @@ pub fn compare(data: &Path, metrics: &str) -> Result<(), String> {
         return Err(format!("du finds {measured} bytes, but the member reports {reported}"));
     }
 
-    let mut in_files = 0;
+    let mut in_files = 0_u64;
     for (path, file) in files(&data.join("mq")).iter().filter_map(|path| Some((path, fs::metadata(path).ok()?))) {
         if file.nlink() > 1 {
             return Err(format!("{} has several names, so a plain copy would repeat it", path.display()));
@@ -27,7 +27,9 @@ pub fn compare(data: &Path, metrics: &str) -> Result<(), String> {
     // Only a member with the Kafka port reports the size of its topics.
     let Some(stored) = total(metrics, "triune_mq_stored_bytes") else { return Ok(()) };
     let dead = total(metrics, "triune_disk_dead_record_bytes").ok_or("the member reports no dead records")?;
-    if exceeds(in_files, stored + dead) {
+    // Each partition may begin in the middle of a chunk, whose earlier records count as neither stored nor dead.
+    let uncounted = total(metrics, "triune_mq_partitions").unwrap_or(0) * CHUNK_BYTES;
+    if exceeds(in_files.saturating_sub(uncounted), stored + dead) {
         return Err(format!("mq/ has {in_files} bytes, but the member reports {stored} stored and {dead} dead"));
     }
     Ok(())
@@ -56,5 +58,8 @@ pub fn total(metrics: &str, name: &str) -> Option<u64> {
 
 /// Whether `bytes` is more than 1.2 times `other`, and by more than a chunk of records.
 const fn exceeds(bytes: u64, other: u64) -> bool {
-    bytes > other + other / 5 + (128 << 10)
+    bytes > other + other / 5 + CHUNK_BYTES
 }
+
+/// The unit in which the queue deletes records.
+const CHUNK_BYTES: u64 = 128 << 10;

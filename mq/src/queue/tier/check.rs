@@ -42,6 +42,8 @@ pub struct Checks {
     pub read_backs: Vec<ReadBack>,
     /// The next few objects in use, in the order of their keys, each with its length.
     pub audits: Vec<(String, u64)>,
+    /// The lost object at which the audit stays, if none of its records are local. Withdrawing it has no effect.
+    pub irreparable: Option<String>,
 }
 
 /// Adjacent extents of one object, which are read with one request.
@@ -101,12 +103,17 @@ impl Queue {
             }
         }
         let audited = query.audit_from.iter().flat_map(|from| manifest.in_use_from(from));
+        let audits: Vec<_> = audited.take(AUDITS_MAX).map(|(key, bytes)| (key.clone(), bytes)).collect();
+        // An audit begins exactly at an object's key only after a loss, so the search of all local extents is rare.
+        let lost = audits.first().map(|(key, _)| key).filter(|&key| query.audit_from.as_ref() == Some(key));
+        let irreparable = lost.filter(|key| !self.has_local_copy(key)).cloned();
         Some(Checks {
             claim: claim.clone(),
             expects_token: manifest.partitions().flat_map(|(id, _)| manifest.last(id)).any(|it| claim.owns(&it.key)),
             inherited: Keys(inherited.into_iter().take(KEYS_MAX).cloned().collect()),
             read_backs: join_adjacent(due),
-            audits: audited.take(AUDITS_MAX).map(|(key, bytes)| (key.clone(), bytes)).collect(),
+            audits,
+            irreparable,
         })
     }
 
@@ -140,6 +147,14 @@ impl Queue {
         for (id, offset) in first_withdrawn.collect::<Vec<_>>() {
             self.manifest.truncate(id, offset);
         }
+    }
+
+    /// Whether any extent of the object still has a local copy.
+    fn has_local_copy(&self, key: &str) -> bool {
+        self.manifest.partitions().any(|(id, extents)| {
+            let local_start = self.partitions.get(id).progress().local_start;
+            extents.above(local_start).any(|extent| extent.key == key)
+        })
     }
 
     /// Returns a partition's first extent that has a local copy, if that is too old or beyond the size limit.

@@ -230,6 +230,16 @@ fn records_whose_object_is_missing_or_damaged_stay_local_and_are_uploaded_again(
 }
 
 #[test]
+fn a_lost_object_is_irreparable_once_its_local_copy_is_gone() {
+    let (mut queue, bucket, _) = tiered(&[(LocalRetentionMs, "100")]);
+    let key = checks(&queue, 200, None).unwrap().read_backs.remove(0).key;
+    let query = CheckQuery { now_ms: 200, reader: None, audit_from: Some(key.clone()) };
+    assert_eq!(queue.tier_checks(&query).unwrap().irreparable, None);
+    settle(&mut queue, &bucket, 200);
+    assert_eq!(queue.tier_checks(&query).unwrap().irreparable, Some(key));
+}
+
+#[test]
 fn a_restored_cluster_drops_no_local_copy_for_an_object_of_the_old_one() {
     let (mut queue, bucket, _) = tiered(&[(LocalRetentionMs, "100")]);
     let release = check(&queue, &bucket, 200).remove(0);

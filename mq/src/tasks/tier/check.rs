@@ -31,6 +31,8 @@ pub struct CheckVisit {
     /// What is left to check, with the next item of each list last.
     read_backs: Vec<ReadBack>,
     audits: Vec<(String, u64)>,
+    /// A lost object that is not worth withdrawing, because none of its records are local.
+    irreparable: Option<String>,
     /// Whether this member's bucket has the token that the leader has put last.
     sees_newest_token: bool,
     /// Whether the visit has released local copies, so that the next ones may be due.
@@ -49,6 +51,11 @@ enum State {
     /// The answer to `Withdraw` for the objects of earlier claims.
     Inheriting(Box<Checks>),
     GettingToken(Box<Checks>),
+    /// The checks again, from a linearizable read, because the bucket's token is unknown.
+    ConfirmingToken {
+        key: String,
+        token: String,
+    },
     Downloading(ReadBack),
     /// [`Task::read`], which verifies the bytes.
     Verifying(ReadBack, Bytes, Option<Verified>),
@@ -70,6 +77,7 @@ impl CheckVisit {
             audit_from,
             read_backs: Vec::new(),
             audits: Vec::new(),
+            irreparable: None,
             sees_newest_token: false,
             has_backlog: false,
             state: State::Start,
@@ -98,7 +106,15 @@ impl CheckVisit {
                 result_in(outcome)?;
                 self.look(checks)
             }
-            State::GettingToken(checks) => self.judge_token(*checks, token_in(outcome)?),
+            State::GettingToken(checks) => self.judge_token(now, *checks, token_in(outcome)?)?,
+            State::ConfirmingToken { key, token } => match outcome? {
+                Output::Reply(QueueReply::TierChecks(Some(checks)))
+                    if checks.claim.token_key() == key && !checks.claim.has_issued(&token) =>
+                {
+                    self.end_with(Next::Report(Finding::WrongBucket { key }))
+                }
+                _ => self.done(),
+            },
             State::Downloading(read_back) => match bytes_in(outcome)? {
                 Some(bytes) => {
                     self.state = State::Verifying(read_back, bytes, None);
@@ -127,7 +143,7 @@ impl CheckVisit {
                 self.next_check()
             }
             State::Auditing(key) => self.audited(key, bytes_in(outcome)?),
-            State::ReportingLoss(key) if self.sees_newest_token => {
+            State::ReportingLoss(key) if self.sees_newest_token && self.irreparable.as_ref() != Some(&key) => {
                 self.state = State::Ending;
                 self.log(Op::Withdraw(Keys(vec![key])))
             }
@@ -148,8 +164,8 @@ impl CheckVisit {
             reader: (!is_alone).then_some(ordinal),
             audit_from: self.audit_from.clone(),
         };
+        let linearizable = matches!(waiting, State::ConfirmingToken { .. });
         self.state = waiting;
-        let linearizable = false;
         Ok(Next::Call(Call::read::<MqStore>(Query::TierChecks(query), linearizable).in_group(group)))
     }
 
@@ -187,19 +203,24 @@ impl CheckVisit {
         next
     }
 
-    fn judge_token(&mut self, checks: Checks, token: Option<String>) -> Next {
-        let Checks { claim, expects_token, read_backs, audits, .. } = checks;
+    fn judge_token(&mut self, now: Now, checks: Checks, token: Option<String>) -> Result<Next, TaskError> {
+        let Checks { claim, expects_token, read_backs, audits, irreparable, .. } = checks;
         match token {
             None if expects_token => {
-                return self.end_with(Next::Report(Finding::WrongBucket { key: claim.token_key() }));
+                return Ok(self.end_with(Next::Report(Finding::WrongBucket { key: claim.token_key() })));
             }
-            // This replica lags, or the leader is about to find that the cluster was copied.
-            Some(token) if !claim.has_issued(&token) => return self.done(),
+            // The leader's own visit follows, and decides whether the cluster was copied.
+            Some(token) if !claim.has_issued(&token) && now.is_leader => return Ok(self.done()),
+            // Either this replica lags, or the leader puts its tokens into another bucket.
+            Some(token) if !claim.has_issued(&token) => {
+                return self.find_checks(now, State::ConfirmingToken { key: claim.token_key(), token });
+            }
             _ => self.sees_newest_token = token.is_some_and(|token| claim.is_newest(&token)),
         }
         self.read_backs = read_backs.into_iter().rev().collect();
         self.audits = audits.into_iter().rev().collect();
-        self.next_check()
+        self.irreparable = irreparable;
+        Ok(self.next_check())
     }
 
     fn next_check(&mut self) -> Next {

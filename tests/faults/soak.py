@@ -36,6 +36,8 @@ RECORD_BYTES = 8192
 RECORDS_PER_SECOND = 20e9 / RECORD_BYTES / (FULL_MINUTES * 60)
 LOCAL_RETENTION_SECONDS = 45
 LATE_READER_SECONDS = 120
+# A consumer may have fetched this many records of a partition ahead of those that it has returned.
+PREFETCHED_RECORDS = 10 * RECORDS_PER_SECOND / PARTITIONS
 RETENTION_SECONDS = 300
 FULL_KEYS, ROUNDS, BATCH_KEYS = 1_000_000, 4, 200
 ALL_DISKS_BYTES_MAX = 10e9
@@ -76,6 +78,7 @@ class Records(Load):
         self.noise = os.urandom(1 << 20)
         self.acknowledged, self.is_complete = 0, False
         self.read = {0: 0, LATE_READER_SECONDS: 0}
+        self.offsets = {delay_seconds: [0] * PARTITIONS for delay_seconds in self.read}
         self.start(self.produce)
         for delay_seconds in self.read:
             self.start(self.consume, delay_seconds)
@@ -106,7 +109,7 @@ class Records(Load):
         settings = {"group.id": f"after-{delay_seconds}", "auto.offset.reset": "error", "queued.max.messages.kbytes": 16384}
         consumer = Consumer(self.brokers | settings)
         consumer.assign([TopicPartition(TOPIC, partition, OFFSET_BEGINNING) for partition in range(PARTITIONS)])
-        offsets = [0] * PARTITIONS
+        offsets = self.offsets[delay_seconds]
         while not (self.is_complete and self.read[delay_seconds] == self.acknowledged):
             record = consumer.poll(0.2)
             if record is None:
@@ -199,6 +202,7 @@ class Soak:
         self.rewrites = Rewrites(cluster, minutes)
         self.orders = Orders(cluster, postgres, False)
         self.usages = []
+        self.has_needed_bucket = False
 
     def run(self, minutes):
         kinds = [self.kill_one, self.pause_one, self.kill_a_zone, self.slow_one_down, self.crash_postgres, self.hide_the_bucket]
@@ -256,14 +260,23 @@ class Soak:
         self.usages.append(usage)
         assert usage.disk < ALL_DISKS_BYTES_MAX, f"the members and the bucket take {usage.disk} bytes"
         self.cluster.check_disks()
+        self.watch_late_reader()
+
+    def watch_late_reader(self):
+        """Notes whether its next records are only in the bucket. Downloads prove nothing, because members read objects back."""
+        table = self.cluster.until("the topic is described", lambda: self.cluster.triune("topic", "describe", TOPIC))
+        offsets = self.records.offsets[LATE_READER_SECONDS]
+        for partition, *_, first_local, _ in (line.split() for line in table.splitlines()[1:]):
+            self.has_needed_bucket |= offsets[int(partition)] + PREFETCHED_RECORDS < int(first_local)
 
     def finish(self):
+        self.watch_late_reader()
         for load in self.records, self.rewrites:
             load.stopping = True
         commits = self.orders.finish()
         self.cluster.until("all records are read", self.records.is_over)
         self.cluster.until("all keys are checked", self.rewrites.is_over)
-        assert self.cluster.total("triune_mq_bucket_downloaded_bytes_total") > 0, "no record was read from the bucket"
+        assert self.has_needed_bucket, "no record was read from the bucket"
         produced = f"{self.records.acknowledged * RECORD_BYTES / 1e9:.1f} GB of records"
         return f"{produced}, {self.rewrites.keys} keys written {ROUNDS} times, {commits} commits across stores"
 
@@ -277,7 +290,8 @@ class Soak:
 
 
 def main(minutes):
-    with Growing(["--listeners=etcd,redis,kafka,admin", "--groups=3", "--auto-compaction-retention=2m"]) as cluster:
+    flags = ["--listeners=etcd,redis,kafka,admin", "--groups=3", "--auto-compaction-retention=2m"]
+    with Growing([*flags, "--storage-purge-interval-s=300"]) as cluster:
         with Postgres([next(cluster.free_ports)]) as postgres:
             bucket = cluster.directory / "bucket"
             bucket.mkdir()

@@ -325,6 +325,17 @@ impl Transfers {
             return None;
         }
 
+        // A member that is short of memory has no room for another member's values. A few are still taken, so that an
+        // empty cache does not hold up a transfer of the leadership.
+        let mut arrived = arrival.iter().flat_map(|arrival| &arrival.retained);
+        if router.is_short_of_memory
+            && !is_new
+            && arrived.any(|arrived| arrived.keyspace.exceeds(SHORTAGE_ARRIVAL_BYTES_MAX))
+        {
+            self.successions[group].arrival = None;
+            return Some(StepResult::Refused);
+        }
+
         let result = self.store_chunk(router, group, from, message);
         if result != StepResult::Done {
             return Some(result);
@@ -435,6 +446,8 @@ fn report_kept_classes(router: &mut Router, group: GroupId) {
     }
 }
 
+/// A member that is short of memory refuses a handover or an offer once more than this has arrived.
+const SHORTAGE_ARRIVAL_BYTES_MAX: u64 = 1 << 20;
 /// How long a new owner waits for an offer, and for its end. Clients wait meanwhile.
 const WARM_WAITS: [Nanos; 2] = [Nanos::from_millis(100), Nanos::from_secs(1)];
 /// How long the first owner after a start waits for an offer, and for its end. Clients expect `LOADING` then.

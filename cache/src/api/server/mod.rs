@@ -279,6 +279,7 @@ impl Server {
 
         if now >= self.next_tick {
             self.next_tick = now.after(TICK);
+            self.clients.router.evict_for_shortage();
             self.clients.check_contact();
             let is_listening = self.clients.is_listening();
             let router = &mut self.clients.router;

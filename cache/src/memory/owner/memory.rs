@@ -65,6 +65,16 @@ impl Owner {
         has_room
     }
 
+    /// Evicts a small part of the values, if the member is short of memory and the policy allows it.
+    pub(crate) fn evict_for_shortage(&mut self, time: &Reading) {
+        if self.serves(time)
+            && self.scripts.lent.is_none()
+            && let Some(bytes_max) = self.keyspace.lower_ceiling()
+        {
+            self.evict_to(time, bytes_max);
+        }
+    }
+
     /// Records the bytes that wait in the link to `node`. Its jobs run again once the link has room.
     pub(crate) fn set_backlog(&mut self, node: NodeId, bytes: usize) {
         let was_full = self.backlogs.is_full(node);

@@ -74,6 +74,15 @@ impl Router {
         has_room
     }
 
+    /// Makes each owner give up some values while this member is short of memory. Call it once in each tick.
+    pub(crate) fn evict_for_shortage(&mut self) {
+        if self.is_short_of_memory {
+            for group in self.groups() {
+                self.with_owner(group, |owner, time| owner.evict_for_shortage(time));
+            }
+        }
+    }
+
     /// The group's part of `maxmemory`, if it is divided among this group and those for which `shares` is true.
     fn memory_share(&self, group: GroupId, shares: fn(&GroupState) -> bool) -> u64 {
         let weight = self.by_group[group].weight;

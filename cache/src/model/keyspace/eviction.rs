@@ -117,6 +117,37 @@ mod tests {
     use crate::model::keyspace::{Access, Keyspace};
 
     #[test]
+    fn a_shortage_shrinks_an_evicting_keyspace_in_steps_down_to_a_floor() {
+        let mut keyspace = Keyspace::new(1);
+        keyspace.set_limit(16 << 20, "allkeys-lru".parse().unwrap());
+        let mut db = keyspace.view(0, 0, Access::Write);
+        for key in 0..4000_u32 {
+            db.set(&key.to_le_bytes(), &[b'x'; 1000], None);
+        }
+        assert_eq!(keyspace.lower_ceiling(), None);
+
+        keyspace.limit_growth(true);
+        assert!(keyspace.lower_ceiling().unwrap() > 3 << 20);
+        for _ in 0..500 {
+            keyspace.lower_ceiling().unwrap();
+            assert!(keyspace.make_room());
+        }
+        assert_eq!(keyspace.lower_ceiling(), Some(2 << 20));
+        assert!(!keyspace.exceeds(2 << 20));
+    }
+
+    #[test]
+    fn an_empty_keyspace_has_room_in_a_shortage_only_if_it_evicts() {
+        for (policy, bytes_max) in [("allkeys-lru", 2 << 20), ("noeviction", 1)] {
+            let mut keyspace = Keyspace::new(1);
+            keyspace.set_limit(16 << 20, policy.parse().unwrap());
+            let present_bytes = keyspace.used_bytes().saturating_sub(1);
+            keyspace.limit_growth(true);
+            assert_eq!(keyspace.bytes_max, present_bytes.max(bytes_max), "{policy}");
+        }
+    }
+
+    #[test]
     fn tickets_of_deleted_keys_do_not_pile_up() {
         let mut keyspace = Keyspace::new(1);
         keyspace.set_limit(1 << 30, "allkeys-lru".parse().unwrap());

@@ -102,6 +102,8 @@ pub struct Keyspace {
     pub(crate) in_script: bool,
     /// The size beyond which the keys must not grow while the member is short of memory.
     ceiling_bytes: Option<u64>,
+    /// The lowest that a shortage takes the ceiling if the policy evicts.
+    floor_bytes: u64,
     /// `maxmemory`, or 0 for no limit.
     bytes_max: u64,
     /// The most work that a durable write may take, in the unit of [`Budget`](crate::Budget). *Work* is an estimate of
@@ -198,6 +200,7 @@ impl Keyspace {
             pass: None,
             counters: Stats::default(),
             ceiling_bytes: None,
+            floor_bytes: FLOOR_BYTES_MIN,
             hidden_deadline: Cell::new(None),
         }
     }
@@ -209,13 +212,27 @@ impl Keyspace {
     }
 
     /// Lowers the limit to just below the size at which `is_limited` became true. Call it after [`Self::set_limit`].
+    /// If the policy evicts, a small part of the limit always remains, so that an empty cache can still work.
     pub(crate) fn limit_growth(&mut self, is_limited: bool) {
+        self.floor_bytes = (self.bytes_max / FLOOR_PART).max(FLOOR_BYTES_MIN);
         // A limit of 0 would mean no limit.
-        let present_bytes = self.used_bytes().saturating_sub(1).max(1);
+        let bytes_min = if self.accounting.eviction.policy.evicts() { self.floor_bytes } else { 1 };
+        let present_bytes = self.used_bytes().saturating_sub(1).max(bytes_min);
         self.ceiling_bytes = is_limited.then_some(self.ceiling_bytes.unwrap_or(present_bytes));
         if let Some(ceiling) = self.ceiling_bytes {
             self.bytes_max = if self.bytes_max == 0 { ceiling } else { self.bytes_max.min(ceiling) };
         }
+    }
+
+    /// Lowers the limit of [`Self::limit_growth`] by one step, and returns it. Returns `None` if growth is not limited,
+    /// or the policy does not evict.
+    pub(crate) fn lower_ceiling(&mut self) -> Option<u64> {
+        let ceiling = self.ceiling_bytes.filter(|_| self.accounting.eviction.policy.evicts())?;
+        let used_bytes = self.used_bytes();
+        let lowered = ceiling.min(used_bytes - used_bytes / CEILING_STEP_PART).max(self.floor_bytes);
+        self.ceiling_bytes = Some(lowered);
+        self.bytes_max = if self.bytes_max == 0 { lowered } else { self.bytes_max.min(lowered) };
+        Some(self.bytes_max)
     }
 
     /// Evicts keys until the limit holds. Returns false if the policy does not allow that.
@@ -627,6 +644,12 @@ fn field_names(entry: &Entry, ranges: impl IntoIterator<Item = Range<u64>>, coun
     ranges.into_iter().flat_map(|range| hash.expiring(range)).take(count).map(|field| field.name().to_vec()).collect()
 }
 
+/// One step of [`Keyspace::lower_ceiling`] gives up one part in this many of the keys' size.
+const CEILING_STEP_PART: u64 = 128;
+/// A shortage of memory leaves an evicting keyspace one part in this many of its limit.
+const FLOOR_PART: u64 = 8;
+/// What a shortage leaves an evicting keyspace whose limit is small, or that has none.
+const FLOOR_BYTES_MIN: u64 = 1 << 20;
 /// The most keys that one call evicts: a few milliseconds of work.
 const EVICTIONS_MAX: usize = 16_384;
 /// The most expired fields that [`Keyspace::expire_key`] removes. Any further ones stay hidden until `expire` runs.

@@ -95,12 +95,14 @@ pub fn add_store(
     host.quota_bytes = settings.quota_bytes;
     listeners.collectors().add(Arc::new(metrics::StoreMetrics));
     let cache_bytes_max = host.settings().memory.buffer_bytes(Limits::default().cache_bytes_max);
+    let read_ahead_bytes = host.settings().memory.buffer_bytes(Limits::default().read_ahead_bytes);
     Ok(host.add_store(Limits {
         txn_ops_max: settings.txn_ops_max,
         lease_ttl_s_min: settings.lease_ttl_s_min.into(),
         progress_every: Nanos::from_secs(settings.watch_progress_s.into()),
         followed,
         cache_bytes_max,
+        read_ahead_bytes,
         // No limit in the store: the API limits streams and reads itself, because it knows which connection has most.
         streams_max: usize::MAX,
         scans_max: usize::MAX,

@@ -131,6 +131,8 @@ pub struct Limits {
     pub slice_work: usize,
     /// A range with more bytes is answered in chunks. Default 256 KiB.
     pub chunk_bytes: usize,
+    /// The bytes that all ranges in progress may read ahead together. Default 256 MiB.
+    pub read_ahead_bytes: usize,
     /// The newest changes stay in memory after their flush, up to this size. Default 32 MiB.
     pub cache_bytes_max: usize,
     /// Changes of keys with these prefixes are reported as [events](super::Event::Changed). Default: none.
@@ -147,6 +149,7 @@ impl Default for Limits {
             progress_every: Nanos::from_secs(600),
             slice_work: 8_192,
             chunk_bytes: 256 << 10,
+            read_ahead_bytes: 256 << 20,
             cache_bytes_max: mvcc::StoreLimits::default().cache_bytes_max,
             followed: Vec::new(),
         }

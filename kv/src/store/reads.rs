@@ -153,7 +153,7 @@ impl Reads {
     fn step(&mut self, store: &Store, read: Read, budget: &mut Budget) -> Deferrable<KvReply> {
         let Read { ticket, mut scan, pin } = read;
         if let Scan::Range(scan) = &mut scan {
-            let share = READ_AHEAD_BYTES / (self.queue.len() + 1);
+            let share = self.limits.read_ahead_bytes / (self.queue.len() + 1);
             scan.set_read_ahead(if pin.is_some() { share } else { share.min(STREAM_READ_AHEAD_BYTES) });
         }
         if pin.as_ref().is_some_and(|pin| !store.retains(pin)) {
@@ -220,8 +220,6 @@ const fn hash_reply(mvcc::HashKv { hash, compact_revision, hash_revision, .. }: 
 
 /// A read's first slice is this much shorter than a turn's, because many reads can begin in one turn.
 const FIRST_SLICE_DIVISOR: usize = 8;
-/// The bytes that all ranges in progress may read ahead together.
-const READ_AHEAD_BYTES: usize = 256 << 20;
 /// The read-ahead of a range without a pin, whose client may stop reading at any time.
 const STREAM_READ_AHEAD_BYTES: usize = 4 << 20;
 /// The number of compactions whose hashes are kept, as in etcd.

@@ -362,7 +362,7 @@ pub(super) enum ToEdge {
 /// What the leader of group 0 has measured about another member.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Follower {
-    /// When one of its replicas last sent a frame.
+    /// When one of its replicas last sent a frame, not counting those since its disk hangs or is stuck full.
     pub(super) heard_at: Nanos,
     /// Whether it has caught up in group 0, has room on its disk, and is not slow.
     pub(super) is_fit: bool,

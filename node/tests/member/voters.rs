@@ -162,3 +162,11 @@ fn without_data_groups_the_rows_follow_the_member_table() {
     c.run_until(|c| c.nodes[3].fatal.is_some());
     assert_eq!(confirmed(&c), Some(3));
 }
+
+#[test]
+fn a_voter_whose_disk_hangs_is_replaced() {
+    let mut c = cluster(ProtocolKind::Raft, 6, 0, MemberLimits { replace_after: secs(5), ..MemberLimits::default() });
+    c.stuck_log = Some(4);
+    c.ask(0, put("k", "v"));
+    c.run_until(|c| all_vote(c, &[0, 1, 2, 3, 5]));
+}

@@ -2,6 +2,7 @@
 //!
 //! Every member has a replica of group 0, and that group never sleeps. So its leader hears from each running member at
 //! every heartbeat, and needs no message of its own for this. A process that hangs keeps its links, but falls silent.
+//! One whose disk hangs or is full still answers, but its vote commits nothing, so it counts as silent too.
 
 use std::collections::BTreeMap;
 
@@ -18,6 +19,8 @@ use crate::machine::queues::{Follower, ToEdge, Turn};
 pub(super) struct Followers {
     /// When each member's replicas last sent a frame. The first report of a leadership counts as one.
     heard_at: BTreeMap<NodeId, Nanos>,
+    /// Since when each member that drops behind because of its disk has done so.
+    stuck_since: BTreeMap<NodeId, Nanos>,
     /// The time and the commit index of the last report. `None` while this member does not lead.
     reported: Option<(Nanos, Index)>,
 }
@@ -45,9 +48,15 @@ impl Order {
         let needed = self.followers.reported.map_or(commit, |(_, commit)| commit);
         self.followers.reported = Some((turn.now, commit));
 
+        self.followers.stuck_since.retain(|disk, _| self.space.stuck.contains(disk));
+        for disk in &self.space.stuck {
+            self.followers.stuck_since.entry(*disk).or_insert(turn.now);
+        }
+
         let mut report = BTreeMap::new();
         for disk in config.members().into_iter().filter(|disk| *disk != self.node) {
             let heard_at = *self.followers.heard_at.entry(disk).or_insert(turn.now);
+            let heard_at = self.followers.stuck_since.get(&disk).map_or(heard_at, |since| heard_at.min(*since));
             let has_caught_up = first.replica.matched(disk).is_some_and(|matched| matched >= needed);
             let is_fit = has_caught_up && self.space.may_lead(disk) && self.health.fitness(disk) != Fitness::Unfit;
             report.insert(disk, Follower { heard_at, is_fit });

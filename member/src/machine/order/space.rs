@@ -52,7 +52,7 @@ pub(super) struct Space {
     /// The data groups that are short of disk space or memory, as last sent to the edge.
     short_groups: BTreeMap<GroupId, Shortage>,
     /// The members that are stuck, as last sent to the host.
-    stuck: Vec<NodeId>,
+    pub(super) stuck: Vec<NodeId>,
     pub(super) review_at: Option<Nanos>,
     /// The earliest time for the next leadership transfer. A transfer delays proposals, so a failed one waits.
     transfer_at: Nanos,

@@ -33,12 +33,14 @@ pub(crate) struct Host {
     pub(crate) spare_bytes: u64,
     /// Whether the member has caught up in group 0, and is neither full nor slow. Only then can it succeed a dead voter.
     pub(crate) is_fit: bool,
+    /// Whether the member is absent, but not yet for the whole `replace_after`. It may only be restarting.
+    pub(crate) is_awaited: bool,
 }
 
 impl Host {
     /// A running member that can take any group.
     pub(crate) const fn up(disk: NodeId, zone: Option<String>) -> Self {
-        Self { disk, zone, state: HostState::Up, spare_bytes: u64::MAX, is_fit: true }
+        Self { disk, zone, state: HostState::Up, spare_bytes: u64::MAX, is_fit: true, is_awaited: false }
     }
 
     /// Whether the two may fail together. That includes a host and itself.

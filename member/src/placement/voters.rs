@@ -49,7 +49,9 @@ pub(crate) fn choose(hosts: &[Host], voters: &[NodeId], leader: Option<NodeId>) 
         ranked.push(best);
     }
 
-    let sets = (VOTERS_MIN.min(ranked.len())..=ranked.len()).filter_map(|size| ranked.get(..size));
+    // Fewer voters keep fewer copies of each write, and a reboot must not cause that.
+    let size_min = if hosts.iter().any(|host| host.is_awaited) { voters.len().max(VOTERS_MIN) } else { VOTERS_MIN };
+    let sets = (size_min.min(ranked.len())..=ranked.len()).filter_map(|size| ranked.get(..size));
     let best = sets.max_by_key(|set| Strength::of(set)).unwrap_or_default();
     best.iter().map(|host| host.disk).collect()
 }
@@ -194,6 +196,16 @@ mod tests {
         let mut hosts = hosts("aaabc");
         hosts[4].state = HostState::Down;
         assert_eq!(settle(&hosts, 5).len(), 5);
+    }
+
+    #[test]
+    fn a_short_absence_does_not_lower_the_number_of_voters() {
+        let mut hosts = hosts("aabbc");
+        hosts[4].state = HostState::Dead;
+        hosts[4].is_awaited = true;
+        assert_eq!(settle(&hosts, 5), [0, 1, 2, 3, 4]);
+        hosts[4].is_awaited = false;
+        assert_eq!(settle(&hosts, 5).len(), 3);
     }
 
     #[test]

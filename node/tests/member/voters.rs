@@ -82,9 +82,11 @@ fn of_seven_members_three_voters_may_die_45_seconds_apart() {
 
 #[test]
 fn dead_voters_without_a_successor_stop_counting_and_vote_again_when_they_return() {
-    let mut c = cluster(ProtocolKind::Raft, 5, 0, MemberLimits::default());
+    let mut c = cluster(ProtocolKind::Raft, 5, 0, MemberLimits { replace_after: secs(40), ..MemberLimits::default() });
     c.stop(3);
     c.stop(4);
+    c.run_for(secs(35));
+    assert!(all_vote(&c, &[0, 1, 2, 3, 4]), "a reboot costs no copy: {:?}", voters(&c));
     c.run_until(|c| all_vote(c, &[0, 1, 2]));
     c.stop(2);
     assert_global_groups_commit(&mut c, 0);

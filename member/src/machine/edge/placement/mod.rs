@@ -140,7 +140,8 @@ impl Edge {
     /// Describes a member for the planner. It is dead if it has not answered for `dead_after`, unless that is 0.
     fn host(&self, now: Nanos, record: &MemberRecord, dead_after: Nanos) -> Host {
         let disk = record.node();
-        let state = match self.absent_since(now, disk).map(|since| now.since(since)) {
+        let absence = self.absent_since(now, disk).map(|since| now.since(since));
+        let state = match absence {
             _ if record.is_leaving() => HostState::Leaving,
             None if record.addrs.is_some() => HostState::Up,
             // The member has yet to write its addresses into the member table, and its zone comes with them.
@@ -152,7 +153,8 @@ impl Edge {
             Some(_) => HostState::Down,
         };
         let is_fit = disk == self.config.node || self.followers.get(&disk).is_some_and(|follower| follower.is_fit);
-        Host { state, spare_bytes: self.spare_bytes(disk), is_fit, ..record.as_host() }
+        let is_awaited = !record.is_leaving() && absence.is_some_and(|it| it < self.config.limits.replace_after);
+        Host { state, spare_bytes: self.spare_bytes(disk), is_fit, is_awaited, ..record.as_host() }
     }
 
     /// Since when the process with this disk has not answered, or `None` if it does.

@@ -13,14 +13,17 @@ use std::collections::BTreeMap;
 use parking_lot::Mutex;
 use triune_member::Observer;
 use triune_member::api::{Call, Output};
+use triune_transport::GroupId;
 
+use super::errors::{Rejection, Results};
 use super::produce::DECODERS;
 use super::topics::distinct;
 use super::{KafkaApi, LEADER_WAIT_MAX};
 use crate::batch::Rejected;
 use crate::store::{Event, MqStore, Query, QueueReply};
 use crate::tasks::reads::blocking;
-use crate::{Admission, Append, BATCH_BYTES_DEFAULT, Batch, Settings};
+use crate::wire::ErrorCode;
+use crate::{Admission, Append, BATCH_BYTES_DEFAULT, Batch, Setting, Settings};
 
 /// The settings of the topics that were produced to since any topic last changed. Saves each Produce a call.
 #[derive(Debug, Default)]
@@ -47,6 +50,12 @@ impl Observer for TopicSettings {
 }
 
 impl TopicSettings {
+    /// The `min.insync.replicas` of each batch's topic, if all are known.
+    fn replicas_needed(&self, appends: &[Append]) -> Option<Vec<i64>> {
+        let known = self.0.lock();
+        appends.iter().map(|it| Some(known.by_name.get(&it.topic)?.get(Setting::MinInsyncReplicas))).collect()
+    }
+
     /// Whether the settings of all these topics are known, and none of them needs to look at its batch.
     fn are_known_not_to_concern(&self, appends: &[Append]) -> bool {
         let known = self.0.lock();
@@ -110,6 +119,23 @@ impl KafkaApi {
         let linearizable = false;
         let settings = Box::pin(self.settings_of(&topics, linearizable)).await.unwrap_or_default();
         Some(Admitter { kafka: self, topics, settings, are_current: false })
+    }
+
+    /// Refuses each batch whose topic asks for more copies than a majority of `group` keeps. The setting was checked
+    /// when it was made, but the group may have fewer voters now.
+    pub(super) async fn check_replicas(&self, group: GroupId, appends: &[Append]) -> Results<()> {
+        let needed: Vec<i64> = if let Some(needed) = self.topic_settings.replicas_needed(appends) {
+            needed
+        } else {
+            let topics = distinct(appends.iter().map(|append| append.topic.clone()));
+            let linearizable = false;
+            let settings = Box::pin(self.settings_of(&topics, linearizable)).await.unwrap_or_default();
+            let of = |append: &Append| settings.get(&append.topic).map_or(1, |it| it.get(Setting::MinInsyncReplicas));
+            appends.iter().map(of).collect()
+        };
+        let majority = i64::try_from(self.majority_in(group)).unwrap_or(i64::MAX);
+        let refusal = || Rejection::from(ErrorCode::NOT_ENOUGH_REPLICAS);
+        needed.into_iter().map(|count| if count <= majority { Ok(()) } else { Err(refusal()) }).collect()
     }
 
     /// Reads and remembers the settings of those `topics` that exist. Returns `None` if the read fails.

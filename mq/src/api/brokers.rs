@@ -170,6 +170,17 @@ impl KafkaApi {
         replicas / 2 + 1
     }
 
+    /// The number of members that have synced each record that `group` acknowledges now.
+    pub(super) fn majority_in(&self, group: GroupId) -> usize {
+        let topology = self.bridge.topology();
+        let topology = topology.borrow();
+        // During a move, the smaller side counts.
+        let sizes = topology.placement.rows.get(&group).map(|row| [row.voters().count(), row.target().count()]);
+        let of_row = sizes.into_iter().flatten().filter(|size| *size > 0).min();
+        let voters = of_row.unwrap_or_else(|| topology.members.iter().filter(|member| !member.learner).count());
+        voters / 2 + 1
+    }
+
     /// Tells a client whether its address still leads to the broker that it expects.
     pub(super) fn check_identity(&self, request: &ApiVersionsRequest) -> ErrorCode {
         let topology = self.bridge.topology();

@@ -44,7 +44,7 @@ impl KafkaApi {
         // An entry names one sender, and the version tells which transaction protocol that sender uses.
         let is_same_sender = |(a, first): &(RequestHeader, ProduceRequest),
                               (b, second): &(RequestHeader, ProduceRequest)| {
-            a.version == b.version && first.transactional_id == second.transactional_id
+            a.version == b.version && first.transactional_id == second.transactional_id && first.acks == second.acks
         };
         for requests in run.chunk_by(is_same_sender) {
             results.extend(self.produce_as_one_sender(rights, requests).await);
@@ -103,7 +103,7 @@ impl KafkaApi {
         InitProducerIdResponse { error_code: self.metrics.count(code), producer_epoch: -1, ..Default::default() }
     }
 
-    /// Checks and appends the batches of requests that have the same transactional id and version.
+    /// Checks and appends the batches of requests that have the same transactional id, version and `acks`.
     async fn produce_as_one_sender(
         &self,
         rights: &Rights,
@@ -144,13 +144,21 @@ impl KafkaApi {
         }
 
         let sender = sender.as_ref();
-        let append = |group, appends| async move {
+        let wants_all = run.first().is_some_and(|(_, request)| request.acks == -1);
+        let append = |group: GroupId, mut appends: Vec<Append>| async move {
+            let checks: Results<()> =
+                if wants_all { self.check_replicas(group, &appends).await } else { vec![Ok(()); appends.len()] };
+            let mut verdicts = checks.iter();
+            appends.retain(|_| matches!(verdicts.next(), Some(Ok(()))));
+
             // A transaction's batches for a group other than its coordinator's must first be added to the transaction's
             // *branch*, its part in that group.
-            match sender.filter(|sender| self.group_of_name(&sender.transactional_id) != group) {
+            let results = match sender.filter(|sender| self.group_of_name(&sender.transactional_id) != group) {
+                Some(_) if appends.is_empty() => Vec::new(),
                 Some(sender) => Box::pin(self.append_to_branch(group, sender, appends)).await,
                 None => self.append(group, sender, appends).await,
-            }
+            };
+            merge(checks, results).collect::<Results<Appended>>()
         };
         merge(checks, self.scatter(appends, |it| (&it.topic, it.partition), append).await).collect()
     }

@@ -38,6 +38,7 @@ codes! {
     15 COORDINATOR_NOT_AVAILABLE "the coordinator cannot serve; find it again and retry";
     16 NOT_COORDINATOR "this broker cannot serve the group; find the coordinator again and retry";
     17 INVALID_TOPIC_EXCEPTION "a topic name has 1 to 249 letters, digits, dots, underscores or hyphens";
+    19 NOT_ENOUGH_REPLICAS "a majority of the voters is fewer than min.insync.replicas";
     21 INVALID_REQUIRED_ACKS "acks must be -1, 0 or 1";
     22 ILLEGAL_GENERATION "the group is in another generation; join again";
     23 INCONSISTENT_GROUP_PROTOCOL "the member has no protocol in common with the group";

@@ -289,3 +289,18 @@ fn a_leader_that_resigns_prefers_a_member_that_has_not_just_started() {
         assert_eq!(c.leader(), Some(3 - leader - new));
     }
 }
+
+#[test]
+#[ignore = "seconds: .ci/long has it"]
+fn the_leadership_does_not_go_round_if_leading_makes_a_member_slow() {
+    let (mut c, mut leader) = cluster(ProtocolKind::Raft, 1);
+    let mut changes = 0;
+    for _ in 0..28 {
+        c.sync_times = [(leader, Nanos::from_millis(400))].into();
+        write_for(&mut c, leader, secs(1));
+        let next = c.leader().unwrap_or(leader);
+        changes += usize::from(next != leader);
+        leader = next;
+    }
+    assert!((1..=2).contains(&changes), "{changes}");
+}

@@ -239,6 +239,16 @@ impl HealthMonitor {
         report.is_some_and(|report| has_just_started(now.since(self.started_at), report.uptime))
     }
 
+    /// Whether `peer` may take over from this member because this one is slow or new.
+    ///
+    /// Leading may be what makes a member slow. If those that have just recovered took over, the leadership would go
+    /// round for ever. Only a disk that hangs is worse than that.
+    fn may_succeed(&self, now: Nanos, peer: NodeId) -> bool {
+        let report = self.peers.get(&peer).and_then(|peer| peer.report);
+        let is_recovering = report.is_some_and(|report| report.condition == Condition::Recovering);
+        !is_recovering || self.writes.wait(now) >= percent(self.unit, HANGING_PERCENT)
+    }
+
     fn local_wait(&self, now: Nanos) -> Nanos {
         self.writes.wait(now).max(self.applies.wait(now))
     }
@@ -354,7 +364,12 @@ impl Order {
             return None;
         }
 
-        let may_lead = |disk| is_better_off(disk) && self.space.may_lead(disk) && !self.placement.is_stopping(disk);
+        let may_lead = |disk| {
+            is_better_off(disk)
+                && self.health.may_succeed(now, disk)
+                && self.space.may_lead(disk)
+                && !self.placement.is_stopping(disk)
+        };
         let voters = config.voters.iter().filter_map(|voter| Some((*voter, aliases.disk_of(*voter)?)));
         // Equal candidates are chosen at random, which spreads the groups over them.
         let best = voters.filter(|(_, disk)| may_lead(*disk)).min_by_key(|(voter, disk)| {
@@ -445,6 +460,8 @@ const AVERAGE_TICKS: u64 = 16;
 const SLOW_PERCENT: u64 = 10;
 /// A slow member's delay is at least this many times that of a majority.
 const SLOW_FACTOR: u64 = 4;
+/// A slow member hands over even to a recovering one once a write has waited this long.
+const HANGING_PERCENT: u64 = 100;
 /// A slow member is stalled once a write has waited this long. It has handed over by then.
 const STALLED_PERCENT: u64 = 200;
 /// The copy before a transfer is cut short once this member has waited this long for its log or entries.

@@ -45,6 +45,8 @@ pub(super) struct Brokers {
     leaders: Vec<MetadataResponseBroker>,
     /// The broker to name for each data group, or `None` if none of its voters runs.
     data_leaders: BTreeMap<GroupId, Option<i32>>,
+    /// The leaders whose probe has failed.
+    silent: Vec<NodeId>,
     own_id: i32,
 }
 
@@ -61,7 +63,7 @@ impl KafkaApi {
         let leaders = global.chain(brokers.data_leaders.clone());
         let topology = self.bridge.topology();
         let topology = topology.borrow();
-        leaders.map(|(group, leader)| (group, self.holders(&topology, group, leader))).collect()
+        leaders.map(|(group, leader)| (group, self.holders(&topology, group, leader, &brokers.silent))).collect()
     }
 
     /// Waits until the member runs and knows the users, the queue's groups and itself. The port opens before that.
@@ -110,6 +112,7 @@ impl KafkaApi {
             preferred: leaders.first()?.clone(),
             leaders,
             dead,
+            silent: answers.iter().filter(|(_, has_answered)| !**has_answered).map(|(node, _)| *node).collect(),
             own_id: own.1.node_id,
             all: all.into_iter().map(|(_, broker)| broker).collect(),
         })

@@ -219,7 +219,7 @@ impl KafkaApi {
         let holders_of = |group| {
             let leader = topology.members.iter().find(|member| Some(member.node()) == topology.leader_of(group));
             let leader = leader.filter(|member| self.reaches(&topology, member.node()));
-            self.holders(&topology, group, leader.map(|member| member.ordinal.cast_signed()))
+            self.holders(&topology, group, leader.map(|member| member.ordinal.cast_signed()), &[])
         };
 
         let mut by_group = BTreeMap::new();

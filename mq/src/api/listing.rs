@@ -20,6 +20,8 @@ pub(super) struct Holder {
     pub(super) votes: bool,
     /// Whether the member has a Kafka port.
     pub(super) is_broker: bool,
+    /// Whether it has reported lately, and has failed no probe. A silent member is still in sync for a while.
+    pub(super) is_responsive: bool,
     pub(super) state: State,
 }
 
@@ -106,7 +108,7 @@ impl Holders {
     /// Returns a broker in `rack` that a consumer can read from. Java's ignores one that is not among the `replicas`.
     pub(super) fn in_rack(&self, replicas: &Replicas, rack: &str) -> Option<i32> {
         let mut holders = replicas.in_sync.iter().filter_map(|id| self.get(*id));
-        holders.find(|it| it.is_broker && it.rack.as_deref() == Some(rack)).map(|holder| holder.id)
+        holders.find(|it| it.is_broker && it.is_responsive && it.rack.as_deref() == Some(rack)).map(|holder| holder.id)
     }
 
     fn get(&self, id: i32) -> Option<&Holder> {
@@ -116,7 +118,7 @@ impl Holders {
 
 impl Holder {
     fn serves(&self) -> bool {
-        self.is_broker && self.state == State::InSync
+        self.is_broker && self.is_responsive && self.state == State::InSync
     }
 }
 
@@ -127,7 +129,8 @@ mod tests {
 
     /// Makes voters with the ids 1, 2, 3 and so on.
     fn voters(states: &[State]) -> Vec<Holder> {
-        (1..).zip(states).map(|(id, &state)| Holder { id, rack: None, votes: true, is_broker: true, state }).collect()
+        let voter = |id, state| Holder { id, rack: None, votes: true, is_broker: true, is_responsive: true, state };
+        (1..).zip(states).map(|(id, &state)| voter(id, state)).collect()
     }
 
     fn led_by(leader: i32, holders: Vec<Holder>) -> Holders {
@@ -174,6 +177,15 @@ mod tests {
         assert_eq!(holders.list(3, Some(&vec![3, 2])), replicas(2, &[3, 2], &[2], &[3]));
         assert_eq!(holders.list(3, Some(&vec![3])), replicas(1, &[1], &[1], &[]));
         assert_eq!(holders.list(3, Some(&vec![2, 7])), replicas(2, &[2, 1], &[2, 1], &[]), "7 has no copy");
+    }
+
+    #[test]
+    fn a_silent_broker_does_not_lead_although_it_is_still_in_sync() {
+        let mut holders = voters(&[InSync; 3]);
+        holders[1].is_responsive = false;
+        let holders = led_by(1, holders);
+        assert_eq!(holders.list(3, Some(&vec![2, 1])), replicas(1, &[2, 1], &[2, 1], &[]));
+        assert_eq!(holders.list(3, Some(&vec![2])), replicas(1, &[1], &[1], &[]));
     }
 
     #[test]

@@ -76,6 +76,11 @@ impl Progress {
         self.replica(node, group).is_some_and(|replica| replica.is_in_sync(Instant::now()))
     }
 
+    /// Whether a report of the member's replica of `group` has arrived within [`SILENCE_MAX`].
+    pub(super) fn has_reported_lately(&self, node: NodeId, group: GroupId) -> bool {
+        self.replica(node, group).is_some_and(|replica| replica.heard_at.elapsed() < SILENCE_MAX)
+    }
+
     /// Returns `None` if the member's last report, if any, did not have the group.
     pub(super) fn replica(&self, node: NodeId, group: GroupId) -> Option<Replica> {
         self.0.lock().replicas.get(&node)?.get(&group).copied()
@@ -200,6 +205,8 @@ fn position(bridge: &Bridge, status: &GroupStatus) -> Position {
 pub(super) const SERVICE: ServiceId = ServiceId { number: 0x112, channel: Channel::Forward };
 /// How long a replica stays in sync after it has fallen behind or silent. It outlasts an election.
 const LAG_MAX: Duration = Duration::from_secs(5);
+/// How long a member may be silent before clients are sent to another replica.
+const SILENCE_MAX: Duration = Duration::from_secs(2);
 const SAMPLE_EVERY: Duration = Duration::from_millis(200);
 const REPEAT_EVERY: Duration = Duration::from_secs(1);
 

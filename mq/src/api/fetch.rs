@@ -148,7 +148,7 @@ impl KafkaApi {
         let find = |group, queries| self.find_offsets(group, queries, request.isolation_level == READ_COMMITTED);
         let mut found = self.scatter(queries, |it| (&it.topic, it.partition), find).await;
         for (place, partition, target) in of_view {
-            *found.get_mut(place).expect("each query has a result") = self.find_commit(partition, target).await;
+            *found.get_mut(place).expect("each query has a result") = self.find_commit(rights, partition, target).await;
         }
 
         let mut results = merge(checks, found);

@@ -16,8 +16,8 @@ use super::rights::{Need, Rights};
 use super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
 use crate::consumer_group::{self, Commit, CommitPage, CommitsFrom, ConsumerGroupReply};
 use crate::store::{MqStore, Query, QueueReply};
-use crate::wire::{FetchPartition, FetchRequest, FetchResponse, FetchTopic, FetchableTopicResponse};
-use crate::{Batch, Fetched, FoundOffset, OFFSETS_TOPIC, OffsetTarget, QueueError};
+use crate::wire::{ErrorCode, FetchPartition, FetchRequest, FetchResponse, FetchTopic, FetchableTopicResponse};
+use crate::{Batch, Fetched, FoundOffset, GLOBAL_GROUPS_MAX, OFFSETS_TOPIC, OffsetTarget, QueueError};
 
 /// The part of a Fetch that reads the view.
 pub(super) struct ViewFetch {
@@ -34,7 +34,10 @@ impl ViewFetch {
         let mut topic = all.next()?;
         topic.partitions.extend(all.flat_map(|repeated| repeated.partitions));
         let mut seen = BTreeSet::new();
-        topic.partitions.retain(|wanted| seen.insert(wanted.partition));
+        // No budget counts this part of the request, so it keeps only as many partitions as the view can have.
+        topic.partitions.retain(|wanted| seen.len() < GLOBAL_GROUPS_MAX as usize && seen.insert(wanted.partition));
+        topic.partitions.shrink_to_fit();
+        request.topics.shrink_to_fit();
 
         request.max_wait_ms = request.max_wait_ms.clamp(0, WAIT_MS_MAX);
         // If the request has other topics, it has waited for those.
@@ -60,7 +63,11 @@ impl KafkaApi {
     }
 
     /// Looks up an offset of the view for ListOffsets.
-    pub(super) async fn find_commit(&self, partition: i32, target: OffsetTarget) -> Result<FoundOffset, Rejection> {
+    pub(super) async fn find_commit(&self, rights: &Rights, partition: i32, target: OffsetTarget) -> Result<FoundOffset, Rejection> {
+        // A search by time covers all commits. Even the offset alone would tell when a hidden one was made.
+        if matches!(target, OffsetTarget::Time(_) | OffsetTarget::MaxTimestamp) && !matches!(rights, Rights::All) {
+            return Err(ErrorCode::TOPIC_AUTHORIZATION_FAILED.into());
+        }
         let day_offset_ms = self.bridge.clock.now().day_offset_ms;
         let from = match target {
             OffsetTarget::Time(day_ms) => {
@@ -151,3 +158,17 @@ fn to_batches(rights: &Rights, commits: &[Commit], day_offset_ms: i64) -> Vec<u8
 const WAIT_MS_MAX: i32 = 250;
 /// The view's part of a response. It is small enough to need no room in the budget for responses.
 const RESPONSE_BYTES_MAX: usize = 512 << 10;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fetch_keeps_no_more_partitions_than_the_view_can_have() {
+        let partitions = (0..1_000).map(|partition| FetchPartition { partition, ..Default::default() }).collect();
+        let topic = FetchTopic { topic: OFFSETS_TOPIC.into(), topic_id: 0, partitions };
+        let mut request = FetchRequest { topics: vec![topic], ..Default::default() };
+        let view = ViewFetch::take(&mut request).unwrap();
+        assert_eq!(view.topic.partitions.len(), GLOBAL_GROUPS_MAX as usize);
+    }
+}

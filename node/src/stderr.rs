@@ -1,7 +1,8 @@
 //! Standard error for a process that serves. A thread of its own writes it, so that no other thread waits for it.
 //!
 //! A write blocks for as long as nobody reads the pipe, the terminal is paused, or the file's disk hangs. Meanwhile
-//! lines wait in a bounded queue. Those that do not fit, or cannot be written, are dropped and counted.
+//! lines wait in a bounded queue. When it is full, the oldest give way, because the last lines explain a panic or an
+//! exit. They are counted as dropped, as are lines that cannot be written.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::collections::VecDeque;
@@ -37,11 +38,8 @@ pub(crate) fn print(line: String) {
     if !queue.has_writer {
         drop(queue);
         let _nowhere_to_report = io::stderr().write_all(line.as_bytes());
-    } else if queue.bytes >= QUEUE_BYTES_MAX {
-        queue.dropped += 1;
     } else {
-        queue.bytes += line.len();
-        queue.lines.push_back(line);
+        queue.push(line);
         HAS_LINES.notify_one();
     }
 }
@@ -64,6 +62,19 @@ struct Queue {
     dropped: u64,
 }
 
+impl Queue {
+    /// Appends `line`. If the queue is full, drops the oldest lines first.
+    fn push(&mut self, line: String) {
+        while self.bytes >= QUEUE_BYTES_MAX {
+            let Some(oldest) = self.lines.pop_front() else { break };
+            self.bytes -= oldest.len();
+            self.dropped += 1;
+        }
+        self.bytes += line.len();
+        self.lines.push_back(line);
+    }
+}
+
 fn write_forever() {
     let mut reported = 0;
     loop {
@@ -76,8 +87,8 @@ fn write_forever() {
         if queue.bytes == 0 {
             IS_WRITTEN.notify_all();
         }
-        // The report is a line too. It waits until the output works and the queue has room, or it would be dropped
-        // and cause the next report.
+        // The report is a line too. It waits until the output works and the queue has room, or it would displace
+        // a line and cause the next report.
         let can_report = is_written && queue.bytes < QUEUE_BYTES_MAX / 2;
         let dropped = queue.dropped;
         drop(queue);
@@ -105,3 +116,19 @@ static IS_WRITTEN: Condvar = Condvar::new();
 /// About 10,000 ordinary lines.
 const QUEUE_BYTES_MAX: usize = 2 << 20;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_line_replaces_the_oldest_in_a_full_queue() {
+        let mut queue = Queue { has_writer: true, lines: VecDeque::new(), bytes: 0, dropped: 0 };
+        queue.push("a".repeat(QUEUE_BYTES_MAX - 1));
+        queue.push("b".to_owned());
+        queue.push("last".to_owned());
+        assert_eq!(queue.lines, ["b", "last"]);
+        assert_eq!(queue.bytes, 5);
+        assert_eq!(queue.dropped, 1);
+    }
+}

@@ -63,7 +63,12 @@ impl KafkaApi {
     }
 
     /// Looks up an offset of the view for ListOffsets.
-    pub(super) async fn find_commit(&self, rights: &Rights, partition: i32, target: OffsetTarget) -> Result<FoundOffset, Rejection> {
+    pub(super) async fn find_commit(
+        &self,
+        rights: &Rights,
+        partition: i32,
+        target: OffsetTarget,
+    ) -> Result<FoundOffset, Rejection> {
         // A search by time covers all commits. Even the offset alone would tell when a hidden one was made.
         if matches!(target, OffsetTarget::Time(_) | OffsetTarget::MaxTimestamp) && !matches!(rights, Rights::All) {
             return Err(ErrorCode::TOPIC_AUTHORIZATION_FAILED.into());

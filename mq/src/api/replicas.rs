@@ -21,7 +21,13 @@ use super::listing::{Holder, Holders, State};
 impl KafkaApi {
     /// Describes the members that have a replica of `group`. `leader` is the broker that clients are sent to.
     /// `silent` has the members whose probe has failed.
-    pub(super) fn holders(&self, topology: &Topology, group: GroupId, leader: Option<i32>, silent: &[NodeId]) -> Holders {
+    pub(super) fn holders(
+        &self,
+        topology: &Topology,
+        group: GroupId,
+        leader: Option<i32>,
+        silent: &[NodeId],
+    ) -> Holders {
         let row = topology.placement.rows.get(&group);
         let holder = |member: &MemberRecord| {
             let node = member.node();
@@ -42,7 +48,14 @@ impl KafkaApi {
             };
             let broker = self.broker(topology, member).map(|(_, broker)| broker);
             let is_responsive = !silent.contains(&node) && self.replica_progress.has_reported_lately(node, group);
-            Some(Holder { id, votes, is_broker: broker.is_some(), is_responsive, rack: broker.and_then(|it| it.rack), state })
+            Some(Holder {
+                id,
+                votes,
+                is_broker: broker.is_some(),
+                is_responsive,
+                rack: broker.and_then(|it| it.rack),
+                state,
+            })
         };
         let holders = topology.members.iter().filter(|member| member.is_started()).filter_map(holder).collect();
         Holders::new(leader, holders, topology.members.iter().map(|member| member.ordinal.cast_signed()).collect())

@@ -145,19 +145,24 @@ class Rewrites(Load):
                 time.sleep(0.05)
             numbers = range(first, min(first + BATCH_KEYS, self.keys))
             self.check(numbers, round - 1)
-            self.call([(self.commands(number)[1], f"key:{number}", self.value(number, round)) for number in numbers])
+            self.call([(self.commands(number)[1], self.key(number), self.value(number, round)) for number in numbers])
             self.written += len(numbers)
         for first in range(0, self.keys, BATCH_KEYS):
             self.check(range(first, min(first + BATCH_KEYS, self.keys)), ROUNDS - 1)
 
     def check(self, numbers, round):
-        found = self.call([(self.commands(number)[0], f"key:{number}") for number in numbers])
+        found = self.call([(self.commands(number)[0], self.key(number)) for number in numbers])
         for number, value in zip(numbers, found, strict=True):
-            assert value == self.value(number, round), f"key:{number} is {value} after round {round}"
+            assert value == self.value(number, round), f"{self.key(number)} is {value} after round {round}"
+
+    @staticmethod
+    def key(number):
+        """The keys of a batch share a slot. A pipeline needs a commit each time that it turns to another group or store."""
+        return f"{{{number // BATCH_KEYS}}}:{number}"
 
     @staticmethod
     def commands(number):
-        return ("KV.GET", "KV.PUT") if number % 10 == 0 else ("GET", "SET")
+        return ("KV.GET", "KV.PUT") if number % BATCH_KEYS < BATCH_KEYS // 10 else ("GET", "SET")
 
     @staticmethod
     def value(number, round):

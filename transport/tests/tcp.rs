@@ -199,7 +199,8 @@ async fn another_disk_at_the_address_is_refused_by_name() {
 async fn another_version_is_told_so() {
     let end = bind(LOCAL, |_| {}).await;
     let mut hello = Hello { node: PEER, ..Hello::default() }.encode(HelloKind::Open(Open::Link(Lane::Main)));
-    hello[8] = 9;
+    // The low byte of the version.
+    hello[8] += 1;
     let mut stream = TcpStream::connect(end.local_addr()).await.unwrap();
     stream.write_all(&hello).await.unwrap();
     assert_eq!(raw_answer(&mut stream).await.unwrap().0, HelloKind::Refused(Refusal::BadVersion));

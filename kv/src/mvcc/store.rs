@@ -147,7 +147,7 @@ pub(super) struct DeletedBytes {
     pub(super) tombstones: u64,
     /// The deleted versions that earlier revisions have written.
     pub(super) earlier_puts: u64,
-    /// Those that the same revision has written.
+    /// The deleted versions that the deleting revision has written itself.
     pub(super) own_puts: u64,
 }
 

@@ -96,7 +96,7 @@ pub(super) struct Cluster {
     held_writes: Vec<MachineEffect<Output>>,
     /// How long the log writes of these nodes take to be reported as durable.
     pub(super) sync_times: BTreeMap<usize, Nanos>,
-    /// Those reports, by their time and the number of their write, each with its node.
+    /// The delayed reports of durable log writes, each with its node. The key is the due time and the write's number.
     syncs: BTreeMap<(Nanos, u64), (usize, MachineInput<Request>)>,
     /// Counts the writes of all members.
     pub(super) log_writes: u64,

@@ -1,4 +1,4 @@
-//! Members that run but are much slower than the others: who leads, who is served, and which leases last.
+//! Checks leadership, service to clients and leases while a member is much slower than the others.
 
 use triune_consensus::{MachineInput, Role};
 use triune_kv::store::{self as kv, KvReply};

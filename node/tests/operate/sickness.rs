@@ -63,7 +63,8 @@ fn run(protocol: &'static str, sickness: Sickness) {
         // A member whose disk is sick still passes renewals on.
         let has_sick_disk = matches!(sickness, Sickness::HangingDisk | Sickness::SlowDisk);
         let via = if has_sick_disk { sick } else { other };
-        let (cluster, clients) = (&cluster, &clients);
+        let cluster = &cluster;
+        let clients = &clients;
         scope.spawn(move || clients.renew_lease(cluster, via));
         clients.await_each();
         clients.forget_outages();

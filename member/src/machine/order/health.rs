@@ -241,8 +241,8 @@ impl HealthMonitor {
 
     /// Whether `peer` may take over from this member because this one is slow or new.
     ///
-    /// Leading may be what makes a member slow. If those that have just recovered took over, the leadership would go
-    /// round for ever. Only a disk that hangs is worse than that.
+    /// Leading may be what makes a member slow. If those that have just recovered took over, the leadership would keep
+    /// rotating. So they take over only from a leader whose disk hangs.
     fn may_succeed(&self, now: Nanos, peer: NodeId) -> bool {
         let report = self.peers.get(&peer).and_then(|peer| peer.report);
         let is_recovering = report.is_some_and(|report| report.condition == Condition::Recovering);

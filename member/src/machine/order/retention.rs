@@ -138,7 +138,8 @@ mod tests {
     #[test]
     fn a_follower_that_keeps_catching_up_holds_the_log_only_so_long() {
         for (is_catching_up, age_steps) in [(false, STEPS), (true, CATCH_UP_STEPS)] {
-            let (mut retention, mut released) = (Retention::new(STEPS as u64, Nanos::MAX), Index::ZERO);
+            let mut retention = Retention::new(STEPS as u64, Nanos::MAX);
+            let mut released = Index::ZERO;
             for step in 1..=100 {
                 retention.on_durable(GroupId(1), Index(step));
                 if is_catching_up {

@@ -1,12 +1,14 @@
 //! The Lease service. Grants and revocations are log entries. Renewals and questions about the remaining time are
 //! not: they go to the leader, which alone has the clock.
 
+use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, TryFutureExt as _};
 use tonic::{Request, Response, Status, Streaming};
 use triune_member::api::Call;
 use triune_member::users::{Access, Account, Resource};
 
+use super::large::Encoded;
 use super::streams::{self, Responder, Responses, retry_busy};
 use super::{CallOptions, EtcdApi, decoding, header, mismatch, status};
 use crate::mvcc::{LeaseGrantOp, LeaseRevokeOp};
@@ -59,23 +61,25 @@ impl pb::lease_server::Lease for EtcdApi {
     ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
         let options = CallOptions::of(&request);
         let pb::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
-        match self.ask_store(&options, Call::ask::<kv::KvStore>(&kv::Request::time_to_live(id, keys))).await? {
-            (h, kv::KvReply::LeaseTimeToLive { id, ttl, granted, keys }) => {
-                // The question has reached the leader without its user, so the right to see the lease's keys is checked
-                // here.
-                let may_read =
-                    |account: &Account| keys.iter().all(|key| account.allows(Access::Read, Resource::Keys(key, &[])));
-                self.logins.accounts().authorize(&options.principal, may_read).map_err(status)?;
-                Ok(Response::new(pb::LeaseTimeToLiveResponse {
-                    header: header(h),
-                    id,
-                    ttl,
-                    granted_ttl: granted,
-                    keys,
-                }))
-            }
-            _ => Err(mismatch()),
+        let (first, mut next) = self.time_to_live(&options, kv::Request::time_to_live(id, keys)).await?;
+        if next.is_none() {
+            return Ok(Response::new(first));
         }
+        // Each page of keys is encoded as it arrives, so that no single step takes long.
+        let mut encoded = Encoded::default();
+        encoded.push(&first)?;
+        while let Some(from) = next {
+            // Otherwise this task and the member keep waking each other, and the runtime rarely polls its sockets.
+            tokio::task::yield_now().await;
+            let (page, more) = self.time_to_live(&options, kv::Request::keys_from(id, from)).await?;
+            // The lease has ended meanwhile, so the keys so far are deleted.
+            if page.ttl < 0 {
+                return Ok(Response::new(page));
+            }
+            encoded.push(&pb::LeaseTimeToLiveResponse { keys: page.keys, ..Default::default() })?;
+            next = more;
+        }
+        Ok(encoded.into_response())
     }
 
     async fn lease_leases(
@@ -95,6 +99,25 @@ impl pb::lease_server::Lease for EtcdApi {
 }
 
 impl EtcdApi {
+    /// Asks the leader about a lease. Returns the answer with one page of keys, and the key at which the next begins.
+    async fn time_to_live(
+        &self,
+        options: &CallOptions,
+        request: kv::Request,
+    ) -> Result<(pb::LeaseTimeToLiveResponse, Option<Bytes>), Status> {
+        match self.ask_store(options, Call::ask::<kv::KvStore>(&request)).await? {
+            (h, kv::KvReply::LeaseTimeToLive { id, ttl, granted, keys, next }) => {
+                // The question has reached the leader without its user, so the right to see the lease's keys is checked
+                // here.
+                let may_read =
+                    |account: &Account| keys.iter().all(|key| account.allows(Access::Read, Resource::Keys(key, &[])));
+                self.logins.accounts().authorize(&options.principal, may_read).map_err(status)?;
+                Ok((pb::LeaseTimeToLiveResponse { header: header(h), id, ttl, granted_ttl: granted, keys }, next))
+            }
+            _ => Err(mismatch()),
+        }
+    }
+
     /// Answers renewals in order. Renewals that have already arrived go to the member together and share a round trip.
     async fn keep_alive(
         self,

@@ -151,8 +151,9 @@ impl Store {
         Ok(())
     }
 
-    pub(super) fn exists(&self, key: &[u8]) -> bool {
-        self.index.get(key).is_some_and(|versions| versions.numbers().is_some())
+    /// Whether the key exists at the current revision.
+    pub(crate) fn exists(&self, key: &[u8]) -> bool {
+        self.index.exists(key)
     }
 
     pub(super) fn put_in(&mut self, write: &mut Write, op: &PutOp) -> Result<PutResult, StoreError> {
@@ -186,7 +187,12 @@ impl Store {
         Ok(PutResult { revision: write.main(), prev_kv: previous.filter(|_| op.prev_kv) })
     }
 
-    /// Removes a lease that has no keys left.
+    /// Removes deleted keys from the lease table, as many as `budget` allows. Call it while the table has stale keys.
+    pub(crate) fn remove_stale_lease_keys(&mut self, budget: &mut Budget) {
+        self.leases.remove_stale(&self.index, budget);
+    }
+
+    /// Removes a lease whose keys are deleted.
     pub(super) fn remove_lease(&mut self, index: Index, id: LeaseId) {
         self.leases.remove(id);
         self.seal(index, &[TAG_REVOKE, id]);
@@ -197,6 +203,7 @@ impl Store {
         step: impl FnOnce(&mut Self, &mut Budget) -> WriteStep<T, E>,
     ) -> ApplyResult<T, E> {
         let result = step(self, &mut Budget::unlimited())?.expect("an unlimited budget is never spent");
+        self.remove_stale_lease_keys(&mut Budget::unlimited());
         Ok(Applied { result, events: self.last_events() })
     }
 }

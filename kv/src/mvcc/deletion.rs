@@ -2,11 +2,14 @@
 //!
 //! Every later entry waits for a deletion, so it does only what they need: one walk over the index, which marks the keys
 //! in place and copies their names into shared rows. It reads nothing from the disk. If the client wants the deleted
-//! pairs, [`DeletedPairs`] reads them afterwards.
+//! pairs, [`DeletedPairs`] reads them afterwards. Most keys of a large deletion leave their leases afterwards too.
 //!
 //! A *stretch* is a run of neighbouring keys that is walked without a search. It ends with a row or with the `Budget`.
 
 use std::collections::VecDeque;
+use std::hint::black_box;
+use std::iter::Peekable;
+use std::ops::Bound;
 
 use bytes::Bytes;
 use triune_storage::StoreError;
@@ -55,7 +58,7 @@ impl Deletion {
 
     pub(super) fn of_lease(store: &Store, id: LeaseId) -> Self {
         let all = DeleteRangeOp { range_end: Bytes::from_static(&[0]), ..DeleteRangeOp::default() };
-        Self { next: first_key(store, id), lease: Some(id), ..Self::of_range(all) }
+        Self { next: next_leased(store, id, &[]), lease: Some(id), ..Self::of_range(all) }
     }
 
     /// Runs the next slice. Returns whether all keys are deleted.
@@ -79,18 +82,21 @@ impl Deletion {
     }
 
     fn delete_stretch(&mut self, store: &mut Store, write: &mut Write, from: Bytes, budget: &mut Budget) {
-        let mut leased = self.lease.and_then(|id| store.leases.get(id)).map(|lease| lease.keys.iter().peekable());
+        let lease = self.lease.and_then(|id| store.leases.get(id));
+        let leased = lease.map(|lease| lease.keys.range(from.clone()..).map(|key| (&**key, ())));
+        let mut leased = leased.map(|keys| prefetched(keys).map(|(key, ())| key).peekable());
+        let keys = store.index.range_mut(Span::new(&from, &self.range_end)).map(|(key, versions)| (&**key, versions));
         let mut bytes = DeletedBytes::default();
         let mut last_deleted = None;
         let mut skipped = 0;
-        for (key, versions) in store.index.range_mut(Span::new(&from, &self.range_end)) {
+        for (key, versions) in prefetched(keys) {
             if budget.is_spent() || self.row.is_full() || skipped > SKIPPED_MAX {
                 self.next = Some(Bytes::copy_from_slice(key));
                 break;
             }
             // Deleted keys count too: a range may hold millions of them and nothing else.
             budget.spend(cost::KEY);
-            if leased.as_mut().is_some_and(|leased| leased.next_if(|leased| ***leased == **key).is_none()) {
+            if leased.as_mut().is_some_and(|leased| !advance_past(leased, key)) {
                 skipped += 1;
                 continue;
             }
@@ -118,14 +124,21 @@ impl Deletion {
             last_deleted = Some(key);
             skipped = 0;
         }
+        drop(leased);
         budget.spend(cost::TREE);
 
-        if let Some(last) = last_deleted.map(|key| Bytes::copy_from_slice(key)) {
+        if let Some(last) = last_deleted.map(Bytes::copy_from_slice) {
             store.account_deletions(write, bytes);
-            budget.spend(cost::TREE * store.leases.detach(&(from..=last), self.lease));
+            // Detaching a key takes several times as long as deleting it. A small entry does it at once all the same,
+            // so that stale keys are rare.
+            if write.changes <= DETACHED_AT_ONCE_MAX {
+                store.leases.detach(from..=last, &store.index, budget);
+            } else {
+                store.leases.detach_later(from..=last);
+            }
         }
         if let Some(id) = self.lease {
-            self.next = first_key(store, id);
+            self.next = self.next.take().and_then(|next| next_leased(store, id, &next));
         }
     }
 }
@@ -170,10 +183,38 @@ impl DeletedPairs {
     }
 }
 
-fn first_key(store: &Store, lease: LeaseId) -> Option<Bytes> {
-    store.leases.get(lease)?.keys.first().cloned()
+/// The first key of a lease at or after `from`. It may be stale.
+fn next_leased(store: &Store, lease: LeaseId, from: &[u8]) -> Option<Bytes> {
+    store.leases.get(lease)?.keys.range::<[u8], _>((Bound::Included(from), Bound::Unbounded)).next().cloned()
 }
 
+/// Consumes the ascending keys of a lease up to `key`, and returns whether that is one of them.
+fn advance_past<'a>(leased: &mut Peekable<impl Iterator<Item = &'a [u8]>>, key: &[u8]) -> bool {
+    // Earlier keys are stale, and a compaction has removed them from the index.
+    while leased.next_if(|leased| **leased < *key).is_some() {}
+    leased.next_if(|leased| **leased == *key).is_some()
+}
+
+/// Yields the same items, but touches their keys in batches first.
+///
+/// Each key is an allocation of its own, so a walk mostly waits for memory. In a tight loop these waits overlap.
+fn prefetched<'a, T>(mut items: impl Iterator<Item = (&'a [u8], T)>) -> impl Iterator<Item = (&'a [u8], T)> {
+    let mut batch: VecDeque<(&'a [u8], T)> = VecDeque::new();
+    std::iter::from_fn(move || {
+        if batch.is_empty() {
+            batch.extend(items.by_ref().take(PREFETCHED_KEYS));
+            for (key, _) in &batch {
+                black_box(key.first().copied());
+            }
+        }
+        batch.pop_front()
+    })
+}
+
+/// The keys that an entry may change before it leaves the deleted ones in the lease table.
+const DETACHED_AT_ONCE_MAX: u32 = 4_096;
+/// The keys in one batch of `prefetched`: a few times the number of reads that a processor can overlap.
+const PREFETCHED_KEYS: usize = 32;
 /// After this many keys of other leases in a row, a search for the lease's next key is cheaper than walking on.
 const SKIPPED_MAX: usize = 16;
 /// The rows that are read together, in the order of the disk.

@@ -212,6 +212,11 @@ impl KeyIndex {
         self.keys.get(key)
     }
 
+    /// Whether the key's newest version is a put.
+    pub(crate) fn exists(&self, key: &[u8]) -> bool {
+        self.get(key).is_some_and(|versions| versions.numbers().is_some())
+    }
+
     /// The keys of `span`, ascending.
     pub(crate) fn range<'a>(&'a self, span: Span<'_>) -> Box<dyn Iterator<Item = (&'a [u8], &'a Versions)> + 'a> {
         let (from, to) = match span {

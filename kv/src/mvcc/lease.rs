@@ -6,15 +6,21 @@
 //!
 //! A *checkpoint* is a log entry with a lease's remaining time. Without it, frequent elections would keep a long lease
 //! alive forever.
+//!
+//! A large deletion leaves its keys in the table as *stale* keys, and each member removes them later at its own pace.
+//! Every put attaches its key again, so a key in the table is stale exactly if it does not exist in the index. No
+//! result may depend on stale keys.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use triune_storage::Index;
 use triune_transport::Nanos;
 
+use super::budget::{Budget, cost};
 use super::error::LeaseGrantError;
+use super::index::KeyIndex;
 use super::op::LeaseId;
 
 /// A lease, as every member sees it.
@@ -28,7 +34,7 @@ pub(crate) struct Lease {
     pub remaining_s: i64,
     /// The log index of the grant, which distinguishes leases that reuse an id. 0 if it was imported from etcd.
     pub granted: u64,
-    /// The keys attached to it.
+    /// The keys attached to it, and stale ones.
     pub keys: BTreeSet<Bytes>,
 }
 
@@ -52,6 +58,10 @@ pub struct LeaseTable {
     of_key: BTreeMap<Bytes, LeaseId>,
     /// Changed since the last flush.
     dirty: BTreeSet<LeaseId>,
+    /// The ranges that have stale keys. Each is short enough for one slice.
+    stale: VecDeque<RangeInclusive<Bytes>>,
+    /// The stale keys of revoked leases. Freeing a million at once would take too long.
+    revoked: Vec<BTreeSet<Bytes>>,
 }
 
 impl LeaseTable {
@@ -104,10 +114,12 @@ impl LeaseTable {
         self.leases.insert(id, Lease { id, ttl_s, remaining_s, granted, keys: BTreeSet::new() });
     }
 
-    /// Ends a lease whose keys are detached.
+    /// Ends a lease whose keys are deleted.
     pub(crate) fn remove(&mut self, id: LeaseId) {
-        let lease = self.leases.remove(&id);
-        assert!(lease.is_some_and(|lease| lease.keys.is_empty()), "a lease goes after its keys");
+        let lease = self.leases.remove(&id).expect("only a lease that exists is revoked");
+        if !lease.keys.is_empty() {
+            self.revoked.push(lease.keys);
+        }
         self.dirty.insert(id);
     }
 
@@ -137,19 +149,48 @@ impl LeaseTable {
         }
     }
 
-    /// Detaches the keys in a range from the lease `only`, or from any lease. Returns their number. This is several
-    /// times faster than a search for each key.
-    pub(crate) fn detach(&mut self, keys: &RangeInclusive<Bytes>, only: Option<LeaseId>) -> usize {
-        let detached = self.of_key.extract_if(keys.clone(), |_, id| only.is_none_or(|only| only == *id));
-        let mut ids: Vec<_> = detached.map(|(_, id)| id).collect();
-        let count = ids.len();
-        ids.sort_unstable();
-        ids.dedup();
-        for id in ids {
-            let lease = self.leases.get_mut(&id).expect("a lease outlives its keys");
-            lease.keys.extract_if(keys.clone(), |_| true).for_each(drop);
+    /// Removes the keys in a range that do not exist in `index`.
+    pub(super) fn detach(&mut self, keys: RangeInclusive<Bytes>, index: &KeyIndex, budget: &mut Budget) {
+        let is_stale = |key: &Bytes, _: &mut LeaseId| {
+            budget.spend(cost::TREE);
+            !index.exists(key)
+        };
+        for (key, id) in self.of_key.extract_if(keys, is_stale) {
+            // The lease may have been revoked since the deletion.
+            if let Some(lease) = self.leases.get_mut(&id) {
+                lease.keys.remove(&key);
+            }
         }
-        count
+    }
+
+    /// Leaves the deleted keys in a range to [`Self::remove_stale`].
+    pub(super) fn detach_later(&mut self, keys: RangeInclusive<Bytes>) {
+        if !self.of_key.is_empty() {
+            self.stale.push_back(keys);
+        }
+    }
+
+    /// Whether [`Self::remove_stale`] has work.
+    pub(crate) fn has_stale(&self) -> bool {
+        !self.stale.is_empty() || !self.revoked.is_empty()
+    }
+
+    /// Removes as many stale keys as `budget` allows.
+    pub(super) fn remove_stale(&mut self, index: &KeyIndex, budget: &mut Budget) {
+        while !budget.is_spent()
+            && let Some(keys) = self.stale.pop_front()
+        {
+            budget.spend(cost::TREE);
+            self.detach(keys, index, budget);
+        }
+        while !budget.is_spent()
+            && let Some(keys) = self.revoked.last_mut()
+        {
+            budget.spend(cost::TREE);
+            if keys.pop_first().is_none() {
+                self.revoked.pop();
+            }
+        }
     }
 
     pub(crate) fn take_dirty(&mut self) -> BTreeSet<LeaseId> {

@@ -16,7 +16,7 @@ use super::messages::{KvReply, Op};
 use crate::mvcc::{self, LeaseId, Renewal};
 
 /// A question about a lease.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Request {
     #[prost(sfixed64, tag = "1")]
     pub(crate) id: LeaseId,
@@ -26,17 +26,25 @@ pub struct Request {
     /// Whether the answer lists the lease's keys.
     #[prost(bool, tag = "3")]
     keys: bool,
+    /// The key at which that list begins.
+    #[prost(bytes = "bytes", tag = "4")]
+    from: Bytes,
 }
 
 impl Request {
     /// Renews a lease. The answer is [`KvReply::LeaseKeepAlive`].
     pub const fn keep_alive(id: LeaseId) -> Self {
-        Self { id, renew: true, keys: false }
+        Self { id, renew: true, keys: false, from: Bytes::new() }
     }
 
-    /// Asks how long a lease has left, and optionally for its keys. The answer is [`KvReply::LeaseTimeToLive`].
+    /// Asks how long a lease has left, and optionally for its first keys. The answer is [`KvReply::LeaseTimeToLive`].
     pub const fn time_to_live(id: LeaseId, keys: bool) -> Self {
-        Self { id, renew: false, keys }
+        Self { id, renew: false, keys, from: Bytes::new() }
+    }
+
+    /// Like [`Self::time_to_live`], for the keys at and after `from`.
+    pub const fn keys_from(id: LeaseId, from: Bytes) -> Self {
+        Self { id, renew: false, keys: true, from }
     }
 }
 
@@ -54,11 +62,14 @@ pub struct Response {
     granted: i64,
     #[prost(bytes = "bytes", repeated, tag = "5")]
     keys: Vec<Bytes>,
+    /// The key at which the next page of `keys` begins.
+    #[prost(bytes = "bytes", optional, tag = "6")]
+    next: Option<Bytes>,
 }
 
 impl From<Response> for KvReply {
-    fn from(Response { id, renew, ttl, granted, keys }: Response) -> Self {
-        if renew { Self::LeaseKeepAlive { id, ttl } } else { Self::LeaseTimeToLive { id, ttl, granted, keys } }
+    fn from(Response { id, renew, ttl, granted, keys, next }: Response) -> Self {
+        if renew { Self::LeaseKeepAlive { id, ttl } } else { Self::LeaseTimeToLive { id, ttl, granted, keys, next } }
     }
 }
 
@@ -75,9 +86,9 @@ impl LeaderState for KvStore {
     }
 
     fn request(&mut self, cx: &mut Context<Self>, request: Request) -> LeaderReply<Response> {
-        let Request { id, renew, keys } = request;
+        let Request { id, renew, keys, from } = request;
         if !renew {
-            return LeaderReply::Now(self.time_to_live(cx.now, id, keys));
+            return LeaderReply::Now(self.time_to_live(cx.now, id, keys.then_some(from)));
         }
 
         let ttl = match self.lease_clock.renew(cx.now, id) {
@@ -113,13 +124,28 @@ impl LeaderState for KvStore {
 }
 
 impl KvStore {
-    fn time_to_live(&self, now: Nanos, id: LeaseId, keys: bool) -> Response {
+    /// Returns the time that a lease has left, and one page of its keys if `keys_from` is set.
+    fn time_to_live(&self, now: Nanos, id: LeaseId, keys_from: Option<Bytes>) -> Response {
         let (Some(lease), Some(left)) = (self.store.leases().get(id), self.lease_clock.remaining(now, id)) else {
             // As in etcd, -1 means that the lease does not exist.
             return Response { id, ttl: -1, ..Response::default() };
         };
-        let keys = if keys { lease.keys.iter().cloned().collect() } else { Vec::new() };
-        Response { id, renew: false, ttl: (left.0 / 1_000_000_000).cast_signed(), granted: lease.ttl_s, keys }
+        let ttl = (left.0 / 1_000_000_000).cast_signed();
+        let mut response = Response { id, ttl, granted: lease.ttl_s, ..Response::default() };
+        let Some(from) = keys_from else { return response };
+        let mut page_bytes = 0;
+        for key in lease.keys.range(from..) {
+            if page_bytes >= PAGE_BYTES {
+                response.next = Some(key.clone());
+                break;
+            }
+            page_bytes += KEY_WEIGHT + key.len();
+            // A large deletion leaves its keys in the lease for a while.
+            if self.store.exists(key) {
+                response.keys.push(key.clone());
+            }
+        }
+        response
     }
 
     fn checkpoint(&self, remaining: Vec<(LeaseId, i64)>) -> Op {
@@ -133,5 +159,10 @@ impl KvStore {
         self.store.leases().get(id).map_or(0, |lease| lease.granted)
     }
 }
+
+/// The size of one page of a lease's keys. Listing it takes a few milliseconds.
+const PAGE_BYTES: usize = 512 << 10;
+/// What listing a key costs in addition to its bytes.
+const KEY_WEIGHT: usize = 128;
 /// The most checkpoints, and the most revocations, that one tick proposes.
 const LEASES_PER_TICK: usize = 1_000;

@@ -87,6 +87,8 @@ pub enum KvReply {
         ttl: i64,
         granted: i64,
         keys: Vec<Bytes>,
+        /// If the lease has more keys, the one to continue with: see [`Request::keys_from`](super::Request::keys_from).
+        next: Option<Bytes>,
     },
     Leases(Vec<i64>),
     CheckLease,

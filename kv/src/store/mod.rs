@@ -282,13 +282,15 @@ impl Engine for KvStore {
             self.peak_work = Cell::new(0);
             self.peak_since = cx.now;
         }
+        self.store.remove_stale_lease_keys(&mut Budget::new(self.slice_work));
         self.watches.turn(cx, &self.store)?;
         self.reads.turn(&self.store, |ticket, result| cx.answer(ticket, result))
     }
 
     fn next_turn(&self) -> Option<Nanos> {
+        let has_work = self.reads.has_work() || self.store.leases().has_stale();
         // The time zero has passed, so it asks for another turn at once.
-        if self.reads.has_work() { Some(Nanos::ZERO) } else { self.watches.next_turn() }
+        if has_work { Some(Nanos::ZERO) } else { self.watches.next_turn() }
     }
 
     fn take_rows(&mut self, upto: Index, batch: &mut StoreBatch) {

@@ -2,6 +2,8 @@
 //!
 //! These rules decide the result of an entry: they are part of the log's format.
 
+use std::collections::BTreeSet;
+
 use triune_member::api::{AuthError, Refusal};
 use triune_member::users::Access::{Read, Write};
 use triune_member::users::{Access, Account, Resource};
@@ -68,8 +70,17 @@ impl Checker<'_> {
 
     /// Checks every key of a lease. The cost is linear in the granted ranges that the keys fall into, not in the keys.
     fn lease(&self, access: Access, id: mvcc::LeaseId) -> Result<(), Refusal> {
-        if self.store.leases().get(id).is_none_or(|lease| self.account.allows_each(access, &lease.keys)) {
+        let leases = self.store.leases();
+        let Some(lease) = leases.get(id) else { return Ok(()) };
+        if self.account.allows_each(access, &lease.keys) {
             return Ok(());
+        }
+        // Members remove deleted keys from a lease at different times, so such keys must not cause a refusal.
+        if leases.has_stale() {
+            let existing: BTreeSet<_> = lease.keys.iter().filter(|key| self.store.exists(key)).cloned().collect();
+            if self.account.allows_each(access, &existing) {
+                return Ok(());
+            }
         }
         // The user has not named these keys, and must not learn their names.
         Err(Refusal::Denied(format!("use the lease {id:x}, which has other keys").into()))

@@ -148,6 +148,9 @@ fn a_large_deletion_is_atomic_and_does_not_block_heartbeats() {
         c.step(leader, MachineInput::Timeout);
         assert!(c.sent(leader, Channel::Heartbeat) > heartbeats);
         assert!(c.member(leader).is_mid_entry());
+        // The liveness probe passes while the member takes turns. This one has ended, and the next is due at once.
+        assert!(c.member(leader).has_backlog());
+        assert!(c.member(leader).next_deadline().is_some_and(|due| due <= c.now));
 
         assert_eq!(value_of(c.call(leader, range(all()))), None);
         c.run_for(Nanos::from_secs(1));
@@ -194,6 +197,26 @@ fn a_large_deletion_holds_up_others_only_while_it_marks_its_keys() {
         let events = &c.nodes[0].watched[&StreamId(1)][1].events;
         assert_eq!(events.iter().filter(|e| e.kv.mod_revision == revision && e.prev_kv.is_some()).count(), KEYS);
     }
+}
+
+#[test]
+fn the_keys_of_a_large_lease_are_listed_in_pages() {
+    let mut c = Cluster::ready(1);
+    c.call(0, Call::write(kv::Op::LeaseGrant(mvcc::LeaseGrantOp { ttl_s: 30, id: LEASE }))).unwrap();
+    let key = |n: usize| format!("{n:010000}");
+    let put = |n| mvcc::PutOp { key: key(n).into(), lease: LEASE, ..<_>::default() };
+    c.call(0, txn((0..60).map(|n| mvcc::Request::Put(put(n))))).unwrap();
+
+    let mut pages = Vec::new();
+    let mut question = Some(kv::Request::time_to_live(LEASE, true));
+    while let Some(request) = question {
+        let reply = c.call(0, Call::ask::<kv::KvStore>(&request));
+        let Ok(Reply::Kv(kv::KvReply::LeaseTimeToLive { keys, next, .. })) = reply else { panic!("{reply:?}") };
+        pages.push(keys);
+        question = next.map(|from| kv::Request::keys_from(LEASE, from));
+    }
+    assert_eq!(pages.len(), 2);
+    assert!(pages.iter().flatten().map(|key| key.to_vec()).eq((0..60).map(|n| key(n).into_bytes())));
 }
 
 #[test]

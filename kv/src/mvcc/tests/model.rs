@@ -465,3 +465,40 @@ fn a_revocation_deletes_only_its_own_keys_however_far_apart_they_are() {
     assert!(events.iter().map(|event| event.kv.key.clone()).eq(own));
     assert_eq!(store.leases().get(2).unwrap().keys, others);
 }
+
+#[test]
+fn the_keys_of_a_large_deletion_leave_their_lease_later_and_are_not_revoked_with_it() {
+    let disk = Arc::new(MemStore::default());
+    let mut store = open(&disk, StoreLimits::default());
+    let put = |store: &mut Store, n: usize, lease| {
+        store.apply_put(Index(1), &PutOp { key: format!("{n:04}").into(), lease, ..PutOp::default() }).unwrap();
+    };
+    store.apply_lease_grant(Index(1), &LeaseGrantOp { id: 1, ttl_s: 9 }).unwrap();
+    for n in 0..5_000 {
+        put(&mut store, n, 1);
+    }
+    let most = DeleteRangeOp { key: "0000".into(), range_end: "4990".into(), prev_kv: false };
+    assert!(DeleteWrite::new(&store, Index(1), most).step(&mut store, &mut Budget::unlimited()).is_some());
+    assert!(store.leases().get(1).unwrap().keys.len() > 500);
+
+    // The stale keys leave the index. Then one comes back with the lease, and one without it.
+    store.apply_compact(Index(1), &CompactOp { revision: store.revision(), physical: true }).unwrap();
+    while let Some(flush) = store.take_flush() {
+        disk.commit(flush.batch).unwrap();
+        store.flushed(flush.mark);
+    }
+    put(&mut store, 4_900, 1);
+    put(&mut store, 4_901, 0);
+    let mut revoke = RevokeWrite::new(&store, Index(1), LeaseRevokeOp { id: 1, granted: 0 });
+    assert_eq!(revoke.step(&mut store, &mut Budget::unlimited()).unwrap().unwrap().deleted, 11);
+    assert!(store.exists(b"4901"));
+
+    // A new lease with the same id keeps a key that was stale in the old one.
+    store.apply_lease_grant(Index(1), &LeaseGrantOp { id: 1, ttl_s: 9 }).unwrap();
+    put(&mut store, 4_902, 1);
+    assert!(store.leases().has_stale());
+    while store.leases().has_stale() {
+        store.remove_stale_lease_keys(&mut Budget::new(100));
+    }
+    assert!(store.leases().get(1).unwrap().keys.iter().eq([&Bytes::from("4902")]));
+}

@@ -392,7 +392,8 @@ impl KvStore {
         }
         let urgent = true;
         cx.request_flush(urgent);
-        Ok(Step::Deferred)
+        // The removal takes as long as there are rows. As in etcd, only the client can give up waiting for it.
+        Ok(Step::Reading)
     }
 }
 

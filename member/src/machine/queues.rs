@@ -410,7 +410,7 @@ pub(super) enum ToLane {
     },
     /// The command is applied and must not be sent again. `Answered` follows later.
     Deferred(CommandId),
-    /// Like `Deferred`, for a command whose answer needs a long read. It has no deadline from now on.
+    /// Like `Deferred`, for a command whose answer needs long local work. It has no deadline from now on.
     Reading(CommandId),
     /// A store's own operation, to be proposed only while this member leads in `epoch`.
     Propose {

@@ -417,7 +417,8 @@ pub enum Step<A> {
     Done(A),
     /// The operation is applied. If `Origin::ticket` is set, the answer follows through [`Context::answer`].
     Deferred,
-    /// Like `Deferred`, but the answer needs only a long read at this member, so the call has no deadline any more.
+    /// Like `Deferred`, but the answer needs only long work at this member, such as a read. So the call has no deadline
+    /// any more.
     Reading,
     /// The operation is half applied. The member calls [`Engine::resume`] in each following turn, until it is done.
     Paused,

@@ -2,7 +2,7 @@
 
 use triune_kv::mvcc::CompactOp;
 use triune_kv::store as kv;
-use triune_member::api::{Call, Refusal};
+use triune_member::api::Call;
 use triune_member::testing::MemberLimits;
 use triune_transport::{Channel, Nanos};
 
@@ -72,16 +72,15 @@ fn commands_with_deferred_answers_leave_the_window_and_are_not_resent() {
 }
 
 #[test]
-fn a_deferred_answer_times_out_once() {
+fn a_physical_compaction_waits_for_as_long_as_its_client() {
     let mut c = Cluster::ready(1);
     c.hold_flushes = true;
     for value in ["old", "new"] {
         c.call(0, put("k", value)).unwrap();
     }
     let id = c.ask(0, compact(3));
-    assert_eq!(c.answer(0, id).1, Err(Refusal::TimedOut));
-    c.nodes[0].answers.clear();
+    c.run_for(Nanos::from_secs(20));
+    assert!(!c.nodes[0].answers.contains_key(&id));
     c.release_flushes();
-    c.run_for(Nanos::from_secs(1));
-    assert!(c.nodes[0].answers.is_empty());
+    assert_eq!(c.answer(0, id).1, Ok(Reply::Kv(kv::KvReply::Compact)));
 }

@@ -87,6 +87,20 @@ fn a_commit_waits_for_all_markers_and_is_completed_after_a_crash_of_all_members(
 }
 
 #[test]
+fn a_deferred_answer_times_out_once() {
+    let c = &mut spread();
+    let commit = change(begin(c, 600_000), Action::End { commit: true });
+    write(c, 2, Op::Freeze { id: 1, ms: 60_000 }).unwrap();
+    let id = c.ask(0, Call::write(commit).in_group(GroupId(1)));
+    assert_eq!(c.answer(0, id).1, Err(Refusal::TimedOut));
+    c.nodes[0].answers.clear();
+    write(c, 2, Op::Freeze { id: 1, ms: 0 }).unwrap();
+    c.run_for(Nanos::from_secs(1));
+    assert_eq!(stable_offsets(c), [2; 3]);
+    assert!(!c.nodes[0].answers.contains_key(&id));
+}
+
+#[test]
 fn a_transaction_across_stores_reaches_the_other_groups_without_waiting_for_a_timer() {
     let c = &mut spread();
     let success = [2, 0, 1].map(|index| Publish { partition: Some(index), ..Publish::new("t", "") }.into());

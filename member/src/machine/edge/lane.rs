@@ -263,8 +263,8 @@ impl Lane {
         }
     }
 
-    /// Like [`Self::on_deferred`], for a command whose answer needs a long read. Like any read that has begun, it has no
-    /// deadline from now on.
+    /// Like [`Self::on_deferred`], for a command whose answer needs long local work. Like a read that has begun, it has
+    /// no deadline from now on.
     pub(super) fn on_reading(&mut self, turn: &mut Turn<'_>, id: CommandId) {
         self.on_deferred(turn, id);
         if self.is_own(id)

@@ -180,7 +180,7 @@ fn a_large_deletion_holds_up_others_only_while_it_marks_its_keys() {
             turns += 1;
         }
         // Reading the deleted pairs takes 200 turns for the watch, and as many for the client.
-        assert!((1..70).contains(&turns), "the entry took {turns} turns");
+        assert!((1..15).contains(&turns), "the entry took {turns} turns");
 
         c.call(0, put("other", "v")).unwrap();
         assert_eq!(c.nodes[0].watched.values().map(Vec::len).collect::<Vec<_>>(), [1, 2], "the other watch waited");

@@ -327,7 +327,7 @@ impl TierClients {
             Next::Delete(key) => {
                 let is_shared = self.shared.iter().any(|(keys, visits)| keys.contains(&key) && visit.number > *visits);
                 assert!(!is_shared, "tier: {key} is deleted, although the twin knows it");
-                self.events.extend(objects.remove(&key).map(|_| "object deleted"));
+                self.events.extend(objects.remove(&key).filter(|_| key.contains(TOPIC)).map(|_| "object deleted"));
             }
             other => panic!("tier: unexpected {other:?}"),
         }

@@ -86,6 +86,11 @@ impl Claim {
         format!("{}.shared", self.name)
     }
 
+    /// Returns the key of the object that is deleted to make room for a token in a full bucket.
+    pub fn ballast_key(&self) -> String {
+        format!("{}.ballast", self.name)
+    }
+
     /// Whether the object was uploaded under this claim.
     pub fn owns(&self, key: &str) -> bool {
         !self.name.is_empty() && key.strip_prefix(&self.name).is_some_and(|rest| rest.starts_with('/'))

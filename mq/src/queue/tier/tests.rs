@@ -1,5 +1,8 @@
 //! Tiered storage: rules one by one, then seeded histories with competing leaders and a faulty bucket.
 
+#[cfg(feature = "replicated")]
+mod visits;
+
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};

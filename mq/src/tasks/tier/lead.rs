@@ -6,7 +6,7 @@
 //! ```text
 //! prove    get the claim's token ─▶ get the mark of a shared claim;  at a sign of a copy, log Abandon and end
 //! delete   for each object of the garbage:  delete it;  then log Forget for all that are gone
-//! renew    log Renew ─▶ put the new token ─▶ log Retire for the objects that are not in use
+//! renew    log Renew ─▶ put the new token ─▶ log Retire for the objects that are not in use ─▶ put a missing ballast
 //! upload   for each topic that is due:  build the object ─▶ log Reserve ─▶ put it ─▶ log Commit
 //! ```
 //!
@@ -16,6 +16,10 @@
 //! 4. A key is forgotten only after its object was deleted, or if the object belongs to an earlier claim.
 //! 5. Deletions come first, because they empty a bucket that is full. A failed one ends only their phase. Any other
 //!    failed request ends the visit, so a bucket that hangs costs one timeout for all uploads.
+//! 6. The exception is a put that retiring waits for, or that marks a claim as shared. The bucket may be full, so the
+//!    visit deletes the *ballast*, an object that only reserves room, and starts over once.
+
+use std::sync::LazyLock;
 
 use bytes::Bytes;
 use triune_member::api::Call;
@@ -37,6 +41,7 @@ pub struct TierVisit {
     token: Option<String>,
     /// Whether the visit has made progress and left work for another one.
     has_backlog: bool,
+    has_deleted_ballast: bool,
     state: State,
 }
 
@@ -60,6 +65,10 @@ enum State {
     Renewing,
     PuttingToken,
     Retiring,
+    DeletingBallast,
+    /// The last byte of the ballast.
+    GettingBallast,
+    PuttingBallast,
     /// [`Task::read`], which builds the object and its description. It finds none if the records are not flushed yet.
     Building(Option<(Bytes, Uploaded)>),
     Reserving(Bytes, Uploaded),
@@ -73,7 +82,15 @@ enum State {
 impl TierVisit {
     /// Creates a visit that deletes objects `delete_delay_ms` after they were retired.
     pub fn new(visitor: Visitor, delete_delay_ms: u64) -> Self {
-        Self { visitor, delete_delay_ms, work: Work::default(), token: None, has_backlog: false, state: State::Start }
+        Self {
+            visitor,
+            delete_delay_ms,
+            work: Work::default(),
+            token: None,
+            has_backlog: false,
+            has_deleted_ballast: false,
+            state: State::Start,
+        }
     }
 
     /// Returns the next action. An error ends the visit.
@@ -106,10 +123,8 @@ impl TierVisit {
                 Some(_) => self.log(now, Op::Abandon(self.work.claim.name().into()), State::Abandoning),
                 None => self.delete_from(now, 0),
             },
-            State::PuttingSharedMark => {
-                outcome?;
-                self.log(now, Op::Abandon(self.work.claim.name().into()), State::Abandoning)
-            }
+            State::PuttingSharedMark if outcome.is_err() => Ok(self.make_room()),
+            State::PuttingSharedMark => self.log(now, Op::Abandon(self.work.claim.name().into()), State::Abandoning),
             State::Abandoning => {
                 result_in(outcome)?;
                 self.state = State::Reporting;
@@ -128,15 +143,33 @@ impl TierVisit {
                 self.state = State::PuttingToken;
                 Ok(Next::Put { key: self.work.claim.token_key(), object: token.into() })
             }
+            // Without a new token nothing is retired, so retention could never empty a full bucket.
+            State::PuttingToken if outcome.is_err() && self.work.needs_retire => Ok(self.make_room()),
             State::PuttingToken => {
                 outcome?;
                 if self.work.needs_retire {
                     return self.log(now, Op::Retire(()), State::Retiring);
                 }
-                Ok(self.begin_upload())
+                Ok(self.get_ballast())
             }
             State::Retiring => {
                 result_in(outcome)?;
+                Ok(self.get_ballast())
+            }
+            State::DeletingBallast => {
+                outcome?;
+                self.find_work(now, State::FindingWork)
+            }
+            State::GettingBallast => {
+                if bytes_in(outcome)?.is_some() {
+                    return Ok(self.begin_upload());
+                }
+                self.state = State::PuttingBallast;
+                Ok(Next::Put { key: self.work.claim.ballast_key(), object: BALLAST.clone() })
+            }
+            State::PuttingBallast => {
+                // A failure ends the visit, so that no upload takes the room of the ballast.
+                outcome?;
                 Ok(self.begin_upload())
             }
             State::Building(built) => {
@@ -225,6 +258,21 @@ impl TierVisit {
         self.log(now, Op::Renew(renewal), State::Renewing)
     }
 
+    /// Deletes the ballast after a failed put, or ends the visit if that has not helped.
+    fn make_room(&mut self) -> Next {
+        if self.has_deleted_ballast {
+            return self.done();
+        }
+        self.has_deleted_ballast = true;
+        self.state = State::DeletingBallast;
+        Next::Delete(self.work.claim.ballast_key())
+    }
+
+    fn get_ballast(&mut self) -> Next {
+        self.state = State::GettingBallast;
+        Next::Get { key: self.work.claim.ballast_key(), bytes: BALLAST_BYTES - 1..BALLAST_BYTES }
+    }
+
     /// Begins the next upload, or ends the visit.
     fn begin_upload(&mut self) -> Next {
         if self.work.uploads.is_empty() {
@@ -282,3 +330,11 @@ fn work_in(outcome: Outcome) -> Result<Work, TaskError> {
 
 /// The content of the object that marks a claim as shared. Only its existence counts.
 const SHARED_MARK: &[u8] = b"Two copies of a cluster have used the objects under this name. Neither deletes them.\n";
+
+const BALLAST_BYTES: u64 = 1 << 20;
+/// The content of the ballast. It is pseudorandom, because zeros take no room on a file system that compresses.
+static BALLAST: LazyLock<Bytes> = LazyLock::new(|| {
+    let word = |index: u64| index.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes();
+    let words: Vec<_> = (0..BALLAST_BYTES / 8).map(word).collect();
+    words.into_flattened().into()
+});

@@ -310,7 +310,7 @@ fn offsets(cluster: &Cluster) -> [i64; 3] {
     })
 }
 
-/// Lists the objects with records. The bucket also has a token for each group, and at times a probe.
+/// Lists the objects with records. The bucket also has a token and a ballast for each group, and at times a probe.
 fn objects(bucket: &Path) -> Vec<PathBuf> {
     files(bucket).into_iter().filter(|file| file.parent().is_some_and(|dir| dir.ends_with("tiered"))).collect()
 }

@@ -1,0 +1,148 @@
+//! The real visits of two members, run against one queue and buckets in memory.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use triune_member::api::{Call, Time};
+use triune_transport::GroupId;
+
+use super::change;
+use crate::Setting::{RemoteStorageEnable, SegmentBytes};
+use crate::queue::Queue;
+use crate::queue::tests::{append, record, restart, setup};
+use crate::store::{MqStore, Op, Query, QueueReply};
+use crate::tasks::task::{Finding, Next, Now, Output, Task, TaskError};
+use crate::tasks::tier::{CheckVisit, TierVisit, Visitor};
+
+type Objects = BTreeMap<String, Bytes>;
+
+struct Group {
+    queue: Queue,
+    /// What the visiting member sees as its bucket.
+    objects: Objects,
+    /// The bucket refuses every put while it holds this much.
+    quota_bytes: usize,
+    findings: Vec<Finding>,
+    /// The number of log entries, which is also their source of randomness.
+    entries: u64,
+}
+
+impl Group {
+    /// Returns a group whose member 0 has uploaded `count` objects, and whose member 1 has checked them.
+    fn with_objects(count: usize) -> Self {
+        let mut queue = setup().0;
+        queue.alter_topic(&change(&[(RemoteStorageEnable, "true"), (SegmentBytes, "1")])).unwrap();
+        let mut group = Self { queue, objects: Objects::new(), quota_bytes: usize::MAX, findings: vec![], entries: 0 };
+        for _ in 0..count {
+            group.produce();
+            group.lead(0);
+        }
+        group.check(1);
+        assert_eq!(group.keys().len(), count);
+        group
+    }
+
+    fn produce(&mut self) {
+        append(&mut self.queue, 0, &[record(900)]);
+        // Only flushed records are uploaded.
+        restart(&mut self.queue);
+    }
+
+    /// Lists the objects with records.
+    fn keys(&self) -> Vec<String> {
+        self.objects.keys().filter(|key| key.contains("/t/")).cloned().collect()
+    }
+
+    fn fill_bucket(&mut self) {
+        self.quota_bytes = self.objects.values().map(Bytes::len).sum();
+    }
+
+    fn check(&mut self, member: u32) {
+        self.run(&mut CheckVisit::new(visitor(member), None), false);
+    }
+
+    /// Runs both visits, as the shell does on the leader.
+    fn lead(&mut self, member: u32) {
+        self.run(&mut CheckVisit::new(visitor(member), None), true);
+        self.run(&mut TierVisit::new(visitor(member), 0), true);
+    }
+
+    fn run(&mut self, task: &mut impl Task, is_leader: bool) {
+        let now = Now { time: Some(Time { log_ms: NOW_MS, day_offset_ms: 0 }), is_leader };
+        let mut outcome = Ok(Output::None);
+        loop {
+            let next = task.step(now, outcome);
+            outcome = Ok(Output::None);
+            match next {
+                Next::Call(call) => outcome = Ok(Output::Reply(self.answer(&call))),
+                Next::Read => task.read(),
+                Next::Put { .. } if self.objects.values().map(Bytes::len).sum::<usize>() >= self.quota_bytes => {
+                    outcome = Err(TaskError::Bucket);
+                }
+                Next::Put { key, object } => _ = self.objects.insert(key, object),
+                Next::Get { key, bytes } => {
+                    let found = self.objects.get(&key).map(|it| it.slice(bytes.start as usize..bytes.end as usize));
+                    outcome = Ok(Output::Object(found));
+                }
+                Next::Delete(key) => _ = self.objects.remove(&key),
+                Next::Report(finding) => self.findings.push(finding),
+                Next::Pause(_) => {}
+                Next::Done { .. } => return,
+            }
+        }
+    }
+
+    fn answer(&mut self, call: &Call) -> QueueReply {
+        match call {
+            Call::Write { ops, .. } => {
+                let Some(Op::Tier(op)) = ops.as_slice()[0].get::<Op>() else { panic!("unexpected write") };
+                self.entries += 1;
+                QueueReply::Tiered(self.queue.apply_tier(op, NOW_MS, self.entries))
+            }
+            Call::Read { query, .. } => match query.get::<MqStore>() {
+                Some(Query::Tier { .. }) => QueueReply::TierWork(self.queue.tier_work(NOW_MS, 0).into()),
+                Some(Query::TierChecks(query)) => QueueReply::TierChecks(self.queue.tier_checks(query).map(Box::new)),
+                _ => panic!("unexpected read"),
+            },
+            _ => panic!("unexpected call"),
+        }
+    }
+}
+
+fn visitor(ordinal: u32) -> Visitor {
+    Visitor { cluster_id: 1, group: GroupId(0), ordinal, disk: ordinal.into(), directory: 0, is_alone: false }
+}
+
+const NOW_MS: u64 = 30;
+
+#[test]
+fn a_full_bucket_that_refuses_even_the_token_can_be_emptied() {
+    let mut group = Group::with_objects(2);
+    group.fill_bucket();
+    group.queue.delete_topic("t").unwrap();
+    group.lead(0);
+    group.lead(0);
+    assert!(group.keys().is_empty());
+    assert!(group.objects.contains_key(&group.queue.manifest.claim().ballast_key()));
+}
+
+#[test]
+fn nothing_is_deleted_while_no_token_can_be_put() {
+    let mut group = Group::with_objects(2);
+    group.quota_bytes = 0;
+    group.queue.delete_topic("t").unwrap();
+    group.lead(0);
+    group.lead(0);
+    assert_eq!(group.keys().len(), 2);
+}
+
+#[test]
+fn a_copy_marks_the_claim_as_shared_in_a_full_bucket() {
+    let mut group = Group::with_objects(1);
+    let claim = group.queue.manifest.claim().clone();
+    group.objects.insert(claim.token_key(), "the twin's token".into());
+    group.fill_bucket();
+    group.lead(0);
+    assert!(group.objects.contains_key(&claim.shared_key()));
+    assert_eq!(group.findings, [Finding::Copied { claim: claim.name().into() }]);
+}

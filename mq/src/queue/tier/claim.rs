@@ -16,7 +16,10 @@
 //! retired, so the other cluster has that long to notice. All puts are plain, because servers disagree on conditional
 //! ones.
 //!
-//! The token also ties the group to its bucket: a member that does not find it sees another bucket.
+//! The token also ties the group to its bucket: a member that does not find it sees another bucket. A claim
+//! has its token in one bucket only, because each renewal but the first must have found it. The first may have gone to
+//! a mount point without its volume, so the bucket is *confirmed* only when a second member finds the token. Until
+//! then, a leader that does not find it abandons the claim. Afterwards, such a leader does nothing.
 
 use std::collections::BTreeMap;
 
@@ -37,6 +40,12 @@ pub struct Claim {
     /// A member that has come back in another directory. It was either moved, or copied with all others.
     #[prost(message, optional, tag = "4")]
     doubted: Option<Registration>,
+    /// The ordinal of the member that has put the first token.
+    #[prost(uint32, tag = "5")]
+    first_uploader: u32,
+    /// Whether another member has found the token too, or that member itself if there is no other.
+    #[prost(bool, tag = "6")]
+    is_confirmed: bool,
 }
 
 /// Where one member runs.
@@ -65,6 +74,9 @@ pub struct Renewal {
     /// The token that the bucket has now. It stays known, however many puts of newer ones fail.
     #[prost(string, optional, tag = "2")]
     pub found: Option<String>,
+    /// The ordinal of the member that puts the token.
+    #[prost(uint32, tag = "3")]
+    pub uploader: u32,
 }
 
 impl Claim {
@@ -106,6 +118,22 @@ impl Claim {
         self.tokens.last().is_some_and(|it| it == token)
     }
 
+    /// Whether the group has issued any token.
+    pub const fn has_tokens(&self) -> bool {
+        !self.tokens.is_empty()
+    }
+
+    /// Whether the bucket with the token is known to be the one that the members share.
+    pub const fn is_confirmed(&self) -> bool {
+        self.is_confirmed
+    }
+
+    /// Whether a member that finds the token should confirm the bucket. `reader` is its ordinal, or `None` if the group
+    /// has no other member.
+    pub fn awaits_confirmation(&self, reader: Option<u32>) -> bool {
+        self.has_tokens() && !self.is_confirmed && reader != Some(self.first_uploader)
+    }
+
     /// Whether the member may act on the claim, because it runs in the cluster and the directory that the claim knows.
     pub fn admits(&self, member: &Registration) -> bool {
         self.name.starts_with(&member.prefix) && self.directories.get(&member.disk) == Some(&member.directory)
@@ -142,10 +170,13 @@ impl Claim {
         None
     }
 
-    /// Issues a token. Returns `None` if the request is for an earlier claim.
+    /// Issues a token. Returns `None` if the request is for an earlier claim, or could put a token into a second bucket.
     pub(super) fn renew(&mut self, renewal: &Renewal, random: u64) -> Option<String> {
-        if renewal.name != self.name {
+        if renewal.name != self.name || (self.has_tokens() && renewal.found.is_none()) {
             return None;
+        }
+        if !self.has_tokens() {
+            self.first_uploader = renewal.uploader;
         }
         // Old tokens stay for a while, because the put of a former leader may arrive late.
         if self.tokens.len() >= TOKENS_MAX {
@@ -155,6 +186,11 @@ impl Claim {
         let token = format!("{random:016x}");
         self.tokens.push(token.clone());
         Some(token)
+    }
+
+    /// Confirms the bucket of the claim if it has this name.
+    pub(super) fn confirm(&mut self, name: &str) {
+        self.is_confirmed |= name == self.name;
     }
 
     /// Gives up the claim if it has this name. The next registration founds a new one.
@@ -220,8 +256,8 @@ mod tests {
     fn the_token_in_the_bucket_stays_known_while_puts_fail() {
         let (mut claim, _) = claim_of_three();
         let name = claim.name().to_owned();
-        let found = claim.renew(&Renewal { name: name.clone(), found: None }, 0);
-        let renewal = Renewal { name, found };
+        let found = claim.renew(&Renewal { name: name.clone(), found: None, uploader: 1 }, 0);
+        let renewal = Renewal { name, found, uploader: 1 };
         for random in 1..100 {
             claim.renew(&renewal, random);
         }

@@ -74,6 +74,9 @@ pub enum Op {
     /// Gives up the claim with this name.
     #[prost(string, tag = "9")]
     Abandon(String),
+    /// A second member has found the token of the claim with this name.
+    #[prost(string, tag = "10")]
+    Confirm(String),
 }
 
 /// A request for the key of a new object.
@@ -92,7 +95,7 @@ pub struct Reservation {
 pub struct Keys(#[prost(string, repeated, tag = "1")] pub Vec<String>);
 
 #[derive(Message)]
-struct Logged(#[prost(oneof = "Op", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")] Option<Op>);
+struct Logged(#[prost(oneof = "Op", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")] Option<Op>);
 
 /// What the leader of one group has to do. It does not borrow the queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -183,6 +186,10 @@ impl Queue {
             Op::Renew(renewal) => self.manifest.change_claim(|claim| claim.renew(renewal, seed)),
             Op::Abandon(name) => {
                 self.manifest.change_claim(|claim| claim.abandon(name));
+                None
+            }
+            Op::Confirm(name) => {
+                self.manifest.change_claim(|claim| claim.confirm(name));
                 None
             }
         }

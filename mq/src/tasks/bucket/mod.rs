@@ -169,7 +169,8 @@ impl Client {
                     tracing::error!(
                         key,
                         "this member's bucket lacks an object that the cluster has put; check that all members have \
-                         the same bucket, and that its volume is mounted"
+                         the same bucket, and that its volume is mounted; if the bucket is lost, put any text of 16 \
+                         bytes at this key"
                     );
                 }
             }

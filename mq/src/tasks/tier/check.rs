@@ -4,7 +4,7 @@
 //! ```text
 //! register    log Register, if the claim does not know this member's directory or doubts another's
 //! inherit     log Withdraw for the objects of earlier claims whose local copies are due to go
-//! look        get the claim's token, to learn whether this member sees the group's bucket
+//! look        get the claim's token, to learn whether this member sees the group's bucket ─▶ log Confirm, once
 //! read back   for each range that is due:  get it ─▶ verify it ─▶ log Release
 //! audit       for each of a few objects:  get its last byte
 //! ```
@@ -56,6 +56,7 @@ enum State {
         key: String,
         token: String,
     },
+    ConfirmingBucket,
     Downloading(ReadBack),
     /// [`Task::read`], which verifies the bytes.
     Verifying(ReadBack, Bytes, Option<Verified>),
@@ -115,6 +116,10 @@ impl CheckVisit {
                 }
                 _ => self.done(),
             },
+            State::ConfirmingBucket => {
+                result_in(outcome)?;
+                self.next_check()
+            }
             State::Downloading(read_back) => match bytes_in(outcome)? {
                 Some(bytes) => {
                     self.state = State::Verifying(read_back, bytes, None);
@@ -158,15 +163,14 @@ impl CheckVisit {
 
     /// Asks the queue for this member's checks, and waits for them in the state `waiting`.
     fn find_checks(&mut self, now: Now, waiting: State) -> Result<Next, TaskError> {
-        let Visitor { group, ordinal, is_alone, .. } = self.visitor;
         let query = CheckQuery {
             now_ms: now.known_time()?.log_ms,
-            reader: (!is_alone).then_some(ordinal),
+            reader: self.visitor.reader(),
             audit_from: self.audit_from.clone(),
         };
         let linearizable = matches!(waiting, State::ConfirmingToken { .. });
         self.state = waiting;
-        Ok(Next::Call(Call::read::<MqStore>(Query::TierChecks(query), linearizable).in_group(group)))
+        Ok(Next::Call(Call::read::<MqStore>(Query::TierChecks(query), linearizable).in_group(self.visitor.group)))
     }
 
     fn begin(&mut self, mut checks: Box<Checks>, has_registered: bool) -> Next {
@@ -194,7 +198,7 @@ impl CheckVisit {
             if let Some(from) = &mut self.audit_from {
                 from.clear();
             }
-            if checks.read_backs.is_empty() {
+            if checks.read_backs.is_empty() && !checks.claim.awaits_confirmation(self.visitor.reader()) {
                 return self.done();
             }
         }
@@ -205,6 +209,7 @@ impl CheckVisit {
 
     fn judge_token(&mut self, now: Now, checks: Checks, token: Option<String>) -> Result<Next, TaskError> {
         let Checks { claim, expects_token, read_backs, audits, irreparable, .. } = checks;
+        let confirms = token.is_some() && claim.awaits_confirmation(self.visitor.reader());
         match token {
             None if expects_token => {
                 return Ok(self.end_with(Next::Report(Finding::WrongBucket { key: claim.token_key() })));
@@ -220,6 +225,10 @@ impl CheckVisit {
         self.read_backs = read_backs.into_iter().rev().collect();
         self.audits = audits.into_iter().rev().collect();
         self.irreparable = irreparable;
+        if confirms {
+            self.state = State::ConfirmingBucket;
+            return Ok(self.log(Op::Confirm(claim.name().into())));
+        }
         Ok(self.next_check())
     }
 

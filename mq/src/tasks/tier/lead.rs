@@ -56,6 +56,8 @@ enum State {
     GettingSharedMark,
     PuttingSharedMark,
     Abandoning,
+    /// The answer to `Abandon` for a claim whose token is missing. The next visit founds a new one.
+    Discarding,
     /// The deletion of the garbage's key at this index.
     Deleting(usize),
     /// The answer to `Forget`. The queue lists only some of the garbage, so after all of it there may be more.
@@ -129,6 +131,10 @@ impl TierVisit {
                 result_in(outcome)?;
                 self.state = State::Reporting;
                 Ok(Next::Report(Finding::Copied { claim: self.work.claim.name().into() }))
+            }
+            State::Discarding => {
+                result_in(outcome)?;
+                Ok(self.done())
             }
             State::Deleting(index) if outcome.is_ok() => self.delete_from(now, index + 1),
             // A failed deletion ends the phase. Only the keys before it are forgotten.
@@ -216,12 +222,15 @@ impl TierVisit {
             }
             // This replica may only lag behind the leader that has issued the token.
             Some(_) => self.find_work(now, State::ConfirmingCopy),
-            // The bucket that has the only copy of some records is not this one. A volume may not be mounted.
-            None if self.work.is_relied_on => {
+            // The group's objects are in another bucket than this one. A volume may not be mounted.
+            None if self.work.is_relied_on || (claim.is_confirmed() && self.work.has_objects) => {
                 self.state = State::Reporting;
                 Ok(Next::Report(Finding::WrongBucket { key: claim.token_key() }))
             }
-            // The claim is new, or all its records are still local. Uploads may begin, because they are read back.
+            // The first put has failed, or nobody can tell yet which bucket is the right one. With a token in both, the
+            // group would delete in the wrong one, and take the older token for that of a copy.
+            None if claim.has_tokens() => self.log(now, Op::Abandon(claim.name().into()), State::Discarding),
+            // The claim is new. Uploads may begin in any bucket, because they are read back.
             None => self.renew(now),
         }
     }
@@ -254,7 +263,7 @@ impl TierVisit {
         if uploads.is_empty() && !needs_retire && self.token.iter().any(|token| claim.is_newest(token)) {
             return Ok(self.done());
         }
-        let renewal = Renewal { name: claim.name().into(), found: self.token.clone() };
+        let renewal = Renewal { name: claim.name().into(), found: self.token.clone(), uploader: self.visitor.ordinal };
         self.log(now, Op::Renew(renewal), State::Renewing)
     }
 

@@ -43,6 +43,11 @@ impl Visitor {
         let Self { cluster_id, group, disk, directory, is_alone, .. } = self;
         Registration { prefix: format!("{cluster_id:016x}/{}/", group.0), disk, directory, is_alone }
     }
+
+    /// Returns the member's ordinal if it must leave the check of its own puts to another member.
+    fn reader(self) -> Option<u32> {
+        (!self.is_alone).then_some(self.ordinal)
+    }
 }
 
 fn write(op: tier::Op) -> Call {

@@ -146,3 +146,38 @@ fn a_copy_marks_the_claim_as_shared_in_a_full_bucket() {
     assert!(group.objects.contains_key(&claim.shared_key()));
     assert_eq!(group.findings, [Finding::Copied { claim: claim.name().into() }]);
 }
+
+#[test]
+fn a_leader_without_its_volume_neither_forgets_objects_nor_ends_the_claim() {
+    let mut group = Group::with_objects(2);
+    let key = group.queue.manifest.claim().token_key();
+    group.queue.delete_topic("t").unwrap();
+    let volume = std::mem::take(&mut group.objects);
+    group.lead(2);
+    group.lead(2);
+    assert!(group.objects.is_empty());
+    assert_eq!(group.findings, vec![Finding::WrongBucket { key }; 2]);
+
+    group.objects = volume;
+    group.lead(0);
+    group.lead(0);
+    assert!(group.keys().is_empty());
+}
+
+#[test]
+fn a_first_token_in_the_wrong_bucket_does_not_stop_the_next_leader() {
+    let mut group = Group::with_objects(0);
+    group.produce();
+    group.lead(2);
+    group.lead(2);
+    let stray = group.queue.manifest.claim().clone();
+    assert!(stray.has_tokens() && !stray.is_confirmed());
+
+    group.objects.clear();
+    group.produce();
+    group.lead(0);
+    group.lead(0);
+    group.check(1);
+    assert!(group.queue.manifest.claim().is_confirmed() && !group.objects.contains_key(&stray.token_key()));
+    assert_eq!(group.keys().len(), 1);
+}

@@ -27,6 +27,7 @@ use super::cleaner::CleanerVisit;
 use super::scheduler::SchedulerTask;
 use super::task::{Next, Now, Output, Task, TaskError};
 use super::tier::{CheckVisit, TierVisit, Visitor};
+use crate::tier::Audit;
 use crate::{DATA_GROUPS_MAX, GLOBAL_GROUPS_MAX, GroupLayout};
 
 /// What the tasks of one member act on. A clone shares it.
@@ -41,8 +42,8 @@ pub(super) struct Shell {
 /// The result of a visit of one group for tiered storage.
 struct Visited {
     group: GroupId,
-    /// The key at which the audit goes on, if the visit had one.
-    audit_from: Option<String>,
+    /// The progress of the audit, if the visit had one.
+    audit: Option<Audit>,
     has_backlog: bool,
 }
 
@@ -60,8 +61,7 @@ impl Shell {
 
     /// Visits all groups for tiered storage once in each `interval`. In between, it visits those with a backlog.
     pub(super) async fn run_tiering(self, interval: Duration, delete_delay_ms: u64) {
-        // The key at which each group's audit goes on.
-        let mut audits: BTreeMap<GroupId, String> = BTreeMap::new();
+        let mut audits: BTreeMap<GroupId, Audit> = BTreeMap::new();
         loop {
             let began = Instant::now();
             let mut due: BTreeMap<_, _> = self
@@ -71,10 +71,10 @@ impl Shell {
                 .collect();
             while !due.is_empty() {
                 let groups = std::mem::take(&mut due).into_iter();
-                let visits: Vec<_> = groups.map(|(group, from)| self.visit(group, from, delete_delay_ms)).collect();
+                let visits: Vec<_> = groups.map(|(group, audit)| self.visit(group, audit, delete_delay_ms)).collect();
                 let mut visits = stream::iter(visits).buffer_unordered(TIER_VISITS_AT_ONCE);
-                while let Some(Visited { group, audit_from, has_backlog }) = visits.next().await {
-                    audits.extend(audit_from.map(|from| (group, from)));
+                while let Some(Visited { group, audit, has_backlog }) = visits.next().await {
+                    audits.extend(audit.map(|audit| (group, audit)));
                     if has_backlog {
                         due.insert(group, None);
                     }
@@ -91,11 +91,11 @@ impl Shell {
     }
 
     /// Checks the bucket for one group, and then does the leader's work if this member leads it.
-    async fn visit(&self, group: GroupId, audit_from: Option<String>, delete_delay_ms: u64) -> Visited {
-        let mut visited = Visited { group, audit_from: audit_from.clone(), has_backlog: false };
+    async fn visit(&self, group: GroupId, audit: Option<Audit>, delete_delay_ms: u64) -> Visited {
+        let mut visited = Visited { group, audit: audit.clone(), has_backlog: false };
         let Some(visitor) = self.visitor(group) else { return visited };
-        if let Some((check, has_backlog)) = self.drive(group, CheckVisit::new(visitor, audit_from)).await {
-            visited.audit_from = check.audit_from().map(String::from);
+        if let Some((check, has_backlog)) = self.drive(group, CheckVisit::new(visitor, audit)).await {
+            visited.audit = check.into_audit();
             visited.has_backlog = has_backlog;
         }
         if self.now(group).is_leader

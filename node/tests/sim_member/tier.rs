@@ -290,7 +290,7 @@ impl TierClients {
         let task = if self.visits.is_multiple_of(2) {
             EitherVisit::Lead(TierVisit::new(visitor, 0).into())
         } else {
-            EitherVisit::Check(CheckVisit::new(visitor, self.rng.coin().then(String::new)).into())
+            EitherVisit::Check(CheckVisit::new(visitor, self.rng.coin().then(tier::Audit::default)).into())
         };
         let is_mounted = self.fault != Fault::Unmounted || host != 0 || self.visits % 64 >= 48;
         Visit { worker: Worker::new(task), number: self.visits, is_mounted }

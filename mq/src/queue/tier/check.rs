@@ -24,8 +24,17 @@ pub struct CheckQuery {
     pub now_ms: u64,
     /// The member's ordinal, if the group has other members. It then does not read back its own uploads.
     pub reader: Option<u32>,
-    /// The lowest key to audit, or `None` for no audit.
-    pub audit_from: Option<String>,
+    /// Where the member's audit stands, or `None` for no audit.
+    pub audit: Option<Audit>,
+}
+
+/// The progress of one member's audit of one group. The default is its start.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Audit {
+    /// The lowest key that is yet to be audited.
+    pub from: String,
+    /// The key of an object that the audit has found lost, and checks again each time.
+    pub lost: Option<String>,
 }
 
 /// What one member has to check. It does not borrow the queue.
@@ -42,7 +51,9 @@ pub struct Checks {
     pub read_backs: Vec<ReadBack>,
     /// The next few objects in use, in the order of their keys, each with its length.
     pub audits: Vec<(String, u64)>,
-    /// The lost object at which the audit stays, if none of its records are local. Withdrawing it has no effect.
+    /// [`Audit::lost`] with its length, if that object is still in use.
+    pub recheck: Option<(String, u64)>,
+    /// The key of that object, if none of its records are local. Withdrawing it has no effect.
     pub irreparable: Option<String>,
 }
 
@@ -102,17 +113,18 @@ impl Queue {
                 due.push((id, extent));
             }
         }
-        let audited = query.audit_from.iter().flat_map(|from| manifest.in_use_from(from));
+        let audited = query.audit.iter().flat_map(|audit| manifest.in_use_from(&audit.from));
         let audits: Vec<_> = audited.take(AUDITS_MAX).map(|(key, bytes)| (key.clone(), bytes)).collect();
-        // An audit begins exactly at an object's key only after a loss, so the search of all local extents is rare.
-        let lost = audits.first().map(|(key, _)| key).filter(|&key| query.audit_from.as_ref() == Some(key));
-        let irreparable = lost.filter(|key| !self.has_local_copy(key)).cloned();
+        let lost = query.audit.as_ref().and_then(|audit| audit.lost.as_ref());
+        let recheck = lost.and_then(|lost| manifest.in_use_from(lost).next().filter(|&(key, _)| key == lost));
+        let irreparable = recheck.map(|(key, _)| key).filter(|key| !self.has_local_copy(key)).cloned();
         Some(Checks {
             claim: claim.clone(),
             expects_token: manifest.partitions().flat_map(|(id, _)| manifest.last(id)).any(|it| claim.owns(&it.key)),
             inherited: Keys(inherited.into_iter().take(KEYS_MAX).cloned().collect()),
             read_backs: join_adjacent(due),
             audits,
+            recheck: recheck.map(|(key, bytes)| (key.clone(), bytes)),
             irreparable,
         })
     }

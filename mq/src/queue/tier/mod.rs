@@ -34,7 +34,7 @@ mod upload;
 use bytes::Bytes;
 use prost::Message;
 
-pub use self::check::{CheckQuery, Checks, ReadBack, Verified};
+pub use self::check::{Audit, CheckQuery, Checks, ReadBack, Verified};
 pub use self::claim::{Claim, Registration, Renewal};
 use self::manifest::Extent;
 pub(super) use self::manifest::{Extents, Manifest};

@@ -69,7 +69,7 @@ fn reserve(queue: &Queue) -> Op {
 }
 
 fn checks(queue: &Queue, now_ms: u64, reader: Option<u32>) -> Option<Checks> {
-    queue.tier_checks(&CheckQuery { now_ms, reader, audit_from: Some(String::new()) })
+    queue.tier_checks(&CheckQuery { now_ms, reader, audit: Some(Audit::default()) })
 }
 
 /// Returns what follows from the checks of a member other than the uploader.
@@ -236,7 +236,8 @@ fn records_whose_object_is_missing_or_damaged_stay_local_and_are_uploaded_again(
 fn a_lost_object_is_irreparable_once_its_local_copy_is_gone() {
     let (mut queue, bucket, _) = tiered(&[(LocalRetentionMs, "100")]);
     let key = checks(&queue, 200, None).unwrap().read_backs.remove(0).key;
-    let query = CheckQuery { now_ms: 200, reader: None, audit_from: Some(key.clone()) };
+    let audit = Audit { lost: Some(key.clone()), ..Audit::default() };
+    let query = CheckQuery { now_ms: 200, reader: None, audit: Some(audit) };
     assert_eq!(queue.tier_checks(&query).unwrap().irreparable, None);
     settle(&mut queue, &bucket, 200);
     assert_eq!(queue.tier_checks(&query).unwrap().irreparable, Some(key));

@@ -6,13 +6,14 @@
 //! inherit     log Withdraw for the objects of earlier claims whose local copies are due to go
 //! look        get the claim's token, to learn whether this member sees the group's bucket ─▶ log Confirm, once
 //! read back   for each range that is due:  get it ─▶ verify it ─▶ log Release
-//! audit       for each of a few objects:  get its last byte
+//! audit       for a lost object and the next few:  get its last byte
 //! ```
 //!
 //! 1. `Release` directly follows the read that it rests on, and that read passes no cache.
 //! 2. A lost object is withdrawn only by a member that finds the newest token. If the members see different buckets,
 //!    the same records would otherwise be uploaded again and again.
-//! 3. The audit stays at a lost object, so every visit reports it until it is back or no longer in use.
+//! 3. The audit goes on after a loss. It remembers one lost object, so every visit reports that one until it is back or
+//!    no longer in use.
 
 use bytes::Bytes;
 use triune_member::api::Call;
@@ -20,16 +21,17 @@ use triune_member::api::Call;
 use super::{Visitor, bytes_in, get_token, report, result_in, token_in, write};
 use crate::store::{MqStore, Query, QueueReply};
 use crate::tasks::task::{Finding, Next, Now, Outcome, Output, Task, TaskError};
-use crate::tier::{CheckQuery, Checks, Keys, Op, ReadBack, Verified};
+use crate::tier::{Audit, CheckQuery, Checks, Keys, Op, ReadBack, Verified};
 
 /// One round of checks in one group.
 #[derive(Debug)]
 pub struct CheckVisit {
     visitor: Visitor,
-    /// The lowest key that is yet to be audited, or `None` if this visit has no audit.
-    audit_from: Option<String>,
+    /// The progress of the audit, or `None` if this visit has none.
+    audit: Option<Audit>,
     /// What is left to check, with the next item of each list last.
     read_backs: Vec<ReadBack>,
+    recheck: Option<(String, u64)>,
     audits: Vec<(String, u64)>,
     /// A lost object that is not worth withdrawing, because none of its records are local.
     irreparable: Option<String>,
@@ -61,22 +63,26 @@ enum State {
     /// [`Task::read`], which verifies the bytes.
     Verifying(ReadBack, Bytes, Option<Verified>),
     Releasing,
+    /// The last byte of the object with this key, which an earlier visit has found lost.
+    Rechecking(String),
     /// The last byte of the object with this key.
     Auditing(String),
     /// The shell, which reports the object with this key as lost.
     ReportingLoss(String),
+    Withdrawing,
     /// The last action. The visit then ends.
     Ending,
     Ended,
 }
 
 impl CheckVisit {
-    /// Creates a visit that audits some objects from the key `audit_from` on, or none.
-    pub const fn new(visitor: Visitor, audit_from: Option<String>) -> Self {
+    /// Creates a visit that continues `audit`, or audits nothing.
+    pub const fn new(visitor: Visitor, audit: Option<Audit>) -> Self {
         Self {
             visitor,
-            audit_from,
+            audit,
             read_backs: Vec::new(),
+            recheck: None,
             audits: Vec::new(),
             irreparable: None,
             sees_newest_token: false,
@@ -85,9 +91,9 @@ impl CheckVisit {
         }
     }
 
-    /// Returns the key from which the next audit should go on, if this visit has one.
-    pub fn audit_from(&self) -> Option<&str> {
-        self.audit_from.as_deref()
+    /// Returns the audit for a later visit to continue, if this visit has one.
+    pub fn into_audit(self) -> Option<Audit> {
+        self.audit
     }
 
     /// Returns the next action. An error ends the visit.
@@ -116,7 +122,7 @@ impl CheckVisit {
                 }
                 _ => self.done(),
             },
-            State::ConfirmingBucket => {
+            State::ConfirmingBucket | State::Withdrawing => {
                 result_in(outcome)?;
                 self.next_check()
             }
@@ -147,12 +153,13 @@ impl CheckVisit {
                 }
                 self.next_check()
             }
+            State::Rechecking(key) => self.rechecked(key, bytes_in(outcome)?),
             State::Auditing(key) => self.audited(key, bytes_in(outcome)?),
             State::ReportingLoss(key) if self.sees_newest_token && self.irreparable.as_ref() != Some(&key) => {
-                self.state = State::Ending;
+                self.state = State::Withdrawing;
                 self.log(Op::Withdraw(Keys(vec![key])))
             }
-            State::ReportingLoss(_) => self.done(),
+            State::ReportingLoss(_) => self.next_check(),
             State::Ending => {
                 outcome?;
                 self.done()
@@ -163,11 +170,8 @@ impl CheckVisit {
 
     /// Asks the queue for this member's checks, and waits for them in the state `waiting`.
     fn find_checks(&mut self, now: Now, waiting: State) -> Result<Next, TaskError> {
-        let query = CheckQuery {
-            now_ms: now.known_time()?.log_ms,
-            reader: self.visitor.reader(),
-            audit_from: self.audit_from.clone(),
-        };
+        let query =
+            CheckQuery { now_ms: now.known_time()?.log_ms, reader: self.visitor.reader(), audit: self.audit.clone() };
         let linearizable = matches!(waiting, State::ConfirmingToken { .. });
         self.state = waiting;
         Ok(Next::Call(Call::read::<MqStore>(Query::TierChecks(query), linearizable).in_group(self.visitor.group)))
@@ -193,14 +197,19 @@ impl CheckVisit {
 
     /// Gets the token, if there is anything to check.
     fn look(&mut self, checks: Box<Checks>) -> Next {
-        if checks.audits.is_empty() {
-            // The audit has passed the last key, and begins again.
-            if let Some(from) = &mut self.audit_from {
-                from.clear();
+        if let Some(audit) = &mut self.audit {
+            if checks.audits.is_empty() {
+                // The audit has passed the last key, and begins again.
+                audit.from.clear();
             }
-            if checks.read_backs.is_empty() && !checks.claim.awaits_confirmation(self.visitor.reader()) {
-                return self.done();
+            if checks.recheck.is_none() {
+                // The lost object is no longer in use.
+                audit.lost = None;
             }
+        }
+        let is_idle = checks.read_backs.is_empty() && checks.recheck.is_none() && checks.audits.is_empty();
+        if is_idle && !checks.claim.awaits_confirmation(self.visitor.reader()) {
+            return self.done();
         }
         let next = get_token(&checks.claim);
         self.state = State::GettingToken(checks);
@@ -208,7 +217,7 @@ impl CheckVisit {
     }
 
     fn judge_token(&mut self, now: Now, checks: Checks, token: Option<String>) -> Result<Next, TaskError> {
-        let Checks { claim, expects_token, read_backs, audits, irreparable, .. } = checks;
+        let Checks { claim, expects_token, read_backs, audits, recheck, irreparable, .. } = checks;
         let confirms = token.is_some() && claim.awaits_confirmation(self.visitor.reader());
         match token {
             None if expects_token => {
@@ -224,6 +233,7 @@ impl CheckVisit {
         }
         self.read_backs = read_backs.into_iter().rev().collect();
         self.audits = audits.into_iter().rev().collect();
+        self.recheck = recheck;
         self.irreparable = irreparable;
         if confirms {
             self.state = State::ConfirmingBucket;
@@ -237,25 +247,41 @@ impl CheckVisit {
             let next = Next::Get { key: read_back.key.clone(), bytes: read_back.bytes.clone() };
             self.state = State::Downloading(read_back);
             next
+        } else if let Some((key, len)) = self.recheck.take() {
+            self.state = State::Rechecking(key.clone());
+            get_last_byte(key, len)
         } else if let Some((key, len)) = self.audits.pop() {
             self.state = State::Auditing(key.clone());
-            Next::Get { key, bytes: len.saturating_sub(1)..len }
+            get_last_byte(key, len)
         } else {
             self.done()
         }
     }
 
-    fn audited(&mut self, key: String, last_byte: Option<Bytes>) -> Next {
+    fn rechecked(&mut self, key: String, last_byte: Option<Bytes>) -> Next {
         if last_byte.is_none() {
-            self.audit_from = Some(key.clone());
             return self.report_loss(key);
         }
-        // This is the lowest key after it.
-        self.audit_from = Some(key + "\0");
+        self.audit.get_or_insert_default().lost = None;
         self.next_check()
     }
 
+    fn audited(&mut self, key: String, last_byte: Option<Bytes>) -> Next {
+        let audit = self.audit.get_or_insert_default();
+        // This is the lowest key after it.
+        audit.from = format!("{key}\0");
+        if last_byte.is_some() {
+            return self.next_check();
+        }
+        if audit.lost.is_none() {
+            audit.lost = Some(key.clone());
+        }
+        self.report_loss(key)
+    }
+
     fn report_loss(&mut self, key: String) -> Next {
+        // Withdrawing an object takes later extents with it, so the other ranges may be out of date.
+        self.read_backs.clear();
         self.state = State::ReportingLoss(key.clone());
         Next::Report(Finding::Lost { key })
     }
@@ -288,4 +314,8 @@ impl Task for CheckVisit {
             *verified = read_back.verify(bytes);
         }
     }
+}
+
+fn get_last_byte(key: String, len: u64) -> Next {
+    Next::Get { key, bytes: len.saturating_sub(1)..len }
 }

@@ -7,12 +7,13 @@ use triune_member::api::{Call, Time};
 use triune_transport::GroupId;
 
 use super::change;
-use crate::Setting::{RemoteStorageEnable, SegmentBytes};
+use crate::Setting::{LocalRetentionBytes, RemoteStorageEnable, SegmentBytes};
 use crate::queue::Queue;
 use crate::queue::tests::{append, record, restart, setup};
 use crate::store::{MqStore, Op, Query, QueueReply};
 use crate::tasks::task::{Finding, Next, Now, Output, Task, TaskError};
 use crate::tasks::tier::{CheckVisit, TierVisit, Visitor};
+use crate::tier::Audit;
 
 type Objects = BTreeMap<String, Bytes>;
 
@@ -59,6 +60,14 @@ impl Group {
 
     fn check(&mut self, member: u32) {
         self.run(&mut CheckVisit::new(visitor(member), None), false);
+    }
+
+    /// Continues `audit` for one visit, and returns what that has found.
+    fn audit(&mut self, audit: &mut Audit) -> Vec<Finding> {
+        let mut visit = CheckVisit::new(visitor(1), Some(audit.clone()));
+        self.run(&mut visit, false);
+        *audit = visit.into_audit().unwrap();
+        std::mem::take(&mut self.findings)
     }
 
     /// Runs both visits, as the shell does on the leader.
@@ -180,4 +189,27 @@ fn a_first_token_in_the_wrong_bucket_does_not_stop_the_next_leader() {
     group.check(1);
     assert!(group.queue.manifest.claim().is_confirmed() && !group.objects.contains_key(&stray.token_key()));
     assert_eq!(group.keys().len(), 1);
+}
+
+#[test]
+fn the_audit_goes_on_after_a_lost_object_and_reports_it_until_it_is_back() {
+    let mut group = Group::with_objects(3);
+    group.queue.alter_topic(&change(&[(LocalRetentionBytes, "0")])).unwrap();
+    for _ in 0..3 {
+        group.check(1);
+    }
+    let keys = group.keys();
+    let lost = |index: usize| Finding::Lost { key: keys[index].clone() };
+    let intact = group.objects.clone();
+    group.objects.remove(&keys[0]);
+    group.objects.remove(&keys[2]);
+
+    let mut audit = Audit::default();
+    assert_eq!(group.audit(&mut audit), [lost(0), lost(2)]);
+    let entries = group.entries;
+    assert_eq!(group.audit(&mut audit), [lost(0)]);
+    assert_eq!(group.entries, entries, "an object without a local copy is withdrawn again");
+    group.objects = intact;
+    assert!(group.audit(&mut audit).is_empty());
+    assert_eq!(audit.lost, None);
 }

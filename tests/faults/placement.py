@@ -311,11 +311,12 @@ def tiered(mib=2048):
             received = cluster.metric(3, "etcd_network_peer_received_bytes_total")
             tails = cluster.metric(3, "triune_mq_stored_bytes")
             print(f"the new member received {received / tails:.3f} times its local records of {tails / 2**20:.0f} MiB")
+            fetched = lambda: cluster.metric(3, 'triune_mq_bucket_downloaded_bytes_total{purpose="fetch"}')
+            assert fetched() == 0
             read = ["kcat", "-Cqe", "-b", cluster.addresses("kafka")[3], "-t", "filled", "-f", "%p %o %S\\n"]
             found = run(read, capture_output=True, text=True, check=True).stdout.splitlines()
             assert sorted(found) == sorted(f"{n % PARTITIONS} {n // PARTITIONS} {RECORD_BYTES}" for n in range(count))
-            # The member's own checks download a few bytes too.
-            assert cluster.metric(3, "triune_mq_bucket_downloaded_bytes_total") > RECORD_BYTES and received <= MOVED_MAX * tails
+            assert fetched() > RECORD_BYTES and received <= MOVED_MAX * tails
             print(f"ok: all {count} records were read back")
 
 

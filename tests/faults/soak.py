@@ -268,7 +268,7 @@ class Soak:
         self.watch_late_reader()
 
     def watch_late_reader(self):
-        """Notes whether its next records are only in the bucket. Downloads prove nothing, because members read objects back."""
+        """Notes whether its next records are only in the bucket."""
         table = self.cluster.until("the topic is described", lambda: self.cluster.triune("topic", "describe", TOPIC))
         offsets = self.records.offsets[LATE_READER_SECONDS]
         for partition, *_, first_local, _ in (line.split() for line in table.splitlines()[1:]):

@@ -37,6 +37,7 @@ DELAY_SECONDS = 5
 # The bucket and the reader of a backlog stand for other machines, so in measurements they get only the CPU time that is left.
 ELSEWHERE = ["chrt", "--idle", "0"]
 QUIET = {"log_level": 0}
+FETCHED, CHECKED = (f'bucket_downloaded_bytes_total{{purpose="{purpose}"}}' for purpose in ("fetch", "check"))
 
 
 def value_of(partition, offset):
@@ -123,7 +124,7 @@ class Server:
             return True
 
     def keys(self):
-        """Lists the objects with records, without the groups' tokens."""
+        """Lists the objects with records, without the groups' tokens and ballasts."""
         keys = (found.object_name for found in self.client.list_objects(BUCKET, recursive=True))
         return sorted(key for key in keys if "/tiered/" in key)
 
@@ -194,18 +195,22 @@ class Check:
         self.triune("topic", "create", "tiered", "--partitions=3", "--set=remote.storage.enable=true", limit)
         self.write("tiered", self.backlog)
         self.await_uploads()
-        ratio = self.total("bucket_uploaded_bytes_total") / (self.ends["tiered"] * len(PARTITIONS) * RECORD_BYTES)
-        read_back = self.total("bucket_downloaded_bytes_total") / self.total("bucket_uploaded_bytes_total")
+        written = self.ends["tiered"] * len(PARTITIONS) * RECORD_BYTES
+        most_local = lambda: max(self.cluster.metric(member, "triune_mq_stored_bytes") for member in MEMBERS)
+        self.cluster.until("some records are only in the bucket", lambda: most_local() < written)
+        remote_bytes = written - most_local()
+        ratio = self.total("bucket_uploaded_bytes_total") / written
+        read_back = self.total(CHECKED) / self.total("bucket_uploaded_bytes_total")
         print(f"the members have read back {read_back:.2f} times what they uploaded")
-        assert read_back > 0.1 and not any("failed its probe" in self.cluster.log(f"m{n}") for n in MEMBERS)
+        assert self.total(CHECKED) >= remote_bytes and self.total(FETCHED) == 0
+        assert not any("failed its probe" in self.cluster.log(f"m{n}") for n in MEMBERS)
         # The members then have no records in memory.
         self.restart()
         self.read("tiered")
         files = (self.cluster.directory / "m0" / "mq").rglob("*.log")
         disk_mib = sum({stat.st_ino: stat.st_blocks for stat in map(os.stat, files)}.values()) >> 11
         print(f"all records read back; each byte uploaded {ratio:.3f} times; {disk_mib} MiB remain in a member's files")
-        # The members' own checks download a few bytes too.
-        assert ratio <= 1.1 and self.total("bucket_downloaded_bytes_total") > self.local_bytes
+        assert ratio <= 1.1 and self.total(FETCHED) >= remote_bytes
 
     def replace_a_member(self):
         self.cluster.replace(2)

@@ -6,6 +6,7 @@
 //! Group 0 is the replicated log with the topic table. The *bucket* is the object store of tiered topics. A *chunk* is
 //! a checksummed piece of a partition's records, and the *scrub* reads all chunks in the background to find damage.
 
+use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use triune_listener::metrics::{Collector, Page};
 use triune_member::api::{Header, Role, Status};
@@ -61,7 +62,9 @@ fn export_bucket(page: &mut Page, stats: BucketStats) {
         "Bytes that this member has put into the bucket",
         stats.uploaded_bytes,
     );
-    page.counter("triune_mq_bucket_downloaded_bytes", "Bytes that it has read from the bucket", stats.downloaded_bytes);
+    let downloads = [("fetch", stats.fetched_bytes), ("check", stats.checked_bytes)];
+    let downloads = downloads.map(|(purpose, bytes)| ([("purpose", purpose)], ConstCounter::new(bytes)));
+    page.family("triune_mq_bucket_downloaded_bytes", "Bytes that it has read from the bucket", downloads);
     page.counter("triune_mq_bucket_errors", "Requests to the bucket that failed or were too slow", stats.errors);
     page.counter("triune_mq_bucket_lost_reads", "Reads that found their object missing or damaged", stats.lost_reads);
 }

@@ -31,8 +31,10 @@ use crate::{Block, Bucket, QueueError};
 pub(crate) struct BucketStats {
     /// The total size of the objects that the member has put.
     pub(crate) uploaded_bytes: u64,
-    /// The total size of what the member has downloaded, for consumers and for its checks.
-    pub(crate) downloaded_bytes: u64,
+    /// The total size of the blocks that the member has downloaded for its clients.
+    pub(crate) fetched_bytes: u64,
+    /// The total size of what the member has downloaded for its checks: read-backs, audits and tokens.
+    pub(crate) checked_bytes: u64,
     /// Requests that have failed or were too slow.
     pub(crate) errors: u64,
     /// Reads and checks that found their object missing or damaged.
@@ -129,7 +131,7 @@ impl Client {
         const FAILED: &str = "cannot check an object in the bucket; records stay on the members' disks";
         let bytes = range.end - range.start;
         let found = self.request(FAILED, key, bytes, |backend, key| get_if_present(backend, key, range)).await?;
-        self.0.state.lock().stats.downloaded_bytes += found.as_ref().map_or(0, |_| bytes);
+        self.0.state.lock().stats.checked_bytes += found.as_ref().map_or(0, |_| bytes);
         Ok(found)
     }
 
@@ -323,7 +325,7 @@ impl State {
     fn finish(&mut self, block: &Block, result: Result<Bytes, Fault>) {
         let result = match result {
             Ok(bytes) => {
-                self.stats.downloaded_bytes += bytes.len() as u64;
+                self.stats.fetched_bytes += bytes.len() as u64;
                 Ok(bytes)
             }
             Err(Fault::Missing) => Err(self.report_lost(block, "an object is missing from the bucket, or too short")),

@@ -40,6 +40,7 @@ fn records_move_to_the_bucket_and_no_fault_of_it_reaches_a_client_as_wrong_bytes
     assert!(command(&cluster, "topic describe tiered", "").unwrap().ends_with(" 0 6 6"));
     client = connect(&cluster, 0);
     (0..3).for_each(|member| assert_eq!(read(&mut connect(&cluster, member), "tiered", 6), values));
+    assert!(fetched_bytes(&cluster) >= 6 * value(0).len());
     assert!(command(&cluster, "consume tiered --total-order --count 1", "").unwrap().starts_with("0000"));
     assert!(page(&cluster, "/topic?name=tiered&offset=0").contains("<code>1111"));
     command(&cluster, "consumer-group reset g tiered --to @0", "").unwrap();
@@ -205,6 +206,7 @@ fn the_status_shows_a_missing_object_that_no_consumer_reads() {
     let (cluster, bucket) = start_with_objects();
     fs::remove_file(&objects(&bucket)[0]).unwrap();
     await_problem(&cluster, "An object in the bucket is missing or damaged");
+    assert_eq!(fetched_bytes(&cluster), 0, "read-backs count as fetches");
 }
 
 #[test]
@@ -258,6 +260,13 @@ fn delete_topic(cluster: &Cluster) {
     command(cluster, "topic delete tiered", "").unwrap();
     let metrics = || get(&cluster.endpoints()[0], "/metrics");
     until("the rows are gone", || metrics().contains("triune_mq_tiered_objects 0\n").then_some(()));
+}
+
+/// Returns how much the first member has downloaded for its clients.
+fn fetched_bytes(cluster: &Cluster) -> usize {
+    let metrics = get(&cluster.endpoints()[0], "/metrics");
+    let (_, rest) = metrics.split_once("triune_mq_bucket_downloaded_bytes_total{purpose=\"fetch\"} ").unwrap();
+    rest.lines().next().unwrap().parse().unwrap()
 }
 
 fn await_problem(cluster: &Cluster, text: &str) {

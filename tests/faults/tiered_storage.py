@@ -213,10 +213,12 @@ class Check:
         assert ratio <= 1.1 and self.total(FETCHED) >= remote_bytes
 
     def replace_a_member(self):
+        tails = self.cluster.metric(0, "triune_mq_stored_bytes")
         self.cluster.replace(2)
         self.cluster.await_service()
-        tails = self.cluster.metric(0, "triune_mq_stored_bytes")
-        self.cluster.until("it has all groups", lambda: self.cluster.metric(2, "triune_mq_stored_bytes") == tails)
+        stored = lambda member: self.cluster.metric(member, "triune_mq_stored_bytes")
+        # Local records may still go meanwhile, because each object is read back first.
+        self.cluster.until("it has all groups", lambda: stored(2) == stored(0))
         received = self.cluster.metric(2, "etcd_network_peer_received_bytes_total")
         print(f"a new member received {received / tails:.3f} times the local records of {tails / (1 << 20):.0f} MiB")
         assert received <= 1.2 * tails

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 use triune_member::api::{Call, Refusal, Reply};
-use triune_member::placement::is_data_group;
+use triune_member::placement::{DATA_VOTERS, is_data_group};
 use triune_member::store::Engine;
 use triune_member::{Bridge, Topology};
 use triune_transport::GroupId;
@@ -24,6 +24,15 @@ use triune_transport::GroupId;
 use super::remote::Question;
 use super::{MqStore, Query, QueueReply};
 use crate::{DATA_GROUPS_MAX, Decided, Publish, Published, Step, TopicDescription, Txn, partition_for_key};
+
+/// Returns the value for [`Txn::replication_factor`]: three, or the number of members of a smaller cluster.
+///
+/// It is 0 while this member does not know the members yet.
+pub fn default_replication_factor(bridge: &Bridge) -> u32 {
+    let topology = bridge.topology();
+    let started = topology.borrow().members.iter().filter(|member| member.is_started()).count();
+    started.min(DATA_VOTERS) as u32
+}
 
 /// Checks that the other groups can take the records and new offsets of both branches.
 ///

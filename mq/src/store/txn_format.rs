@@ -23,6 +23,8 @@ pub(super) struct LoggedTxn {
     requires_topics: bool,
     #[prost(sint64, optional, tag = "6")]
     timestamp_after_max_ms: Option<i64>,
+    #[prost(uint32, tag = "7")]
+    replication_factor: u32,
 }
 
 /// A [`CommitOffset`] if it has a consumer group, and otherwise a [`Publish`].
@@ -64,6 +66,7 @@ impl LoggedTxn {
             retention_ms: txn.topic_defaults.retention_ms,
             requires_topics: txn.requires_topics,
             timestamp_after_max_ms: txn.topic_defaults.timestamp_after_max_ms,
+            replication_factor: txn.replication_factor,
         }
     }
 
@@ -73,6 +76,7 @@ impl LoggedTxn {
             failure: self.failure.into_iter().map(LoggedStep::into_step).collect(),
             requires_topics: self.requires_topics,
             partitions_default: self.partitions_default,
+            replication_factor: self.replication_factor,
             topic_defaults: TopicDefaults {
                 retention_ms: self.retention_ms,
                 timestamp_after_max_ms: self.timestamp_after_max_ms,

@@ -111,9 +111,11 @@ impl Commits {
         if transaction.get::<cache_txn::Txn>().is_some() {
             transaction.part::<cache_txn::Txn>().bytes_max = self.bound_keys.cache.txn_bytes_max();
         }
-        // The partitions may be in other replicated logs, which cannot refuse a transaction once it is decided. So
-        // their limits are checked first.
-        if let Some(queue) = transaction.get::<triune_mq::Txn>() {
+        if transaction.get::<triune_mq::Txn>().is_some() {
+            let queue = transaction.part::<triune_mq::Txn>();
+            queue.replication_factor = triune_mq::store::default_replication_factor(&self.bridge);
+            // The partitions may be in other replicated logs, which cannot refuse a transaction once it is decided. So
+            // their limits are checked first.
             triune_mq::store::check_room(&self.bridge, queue).await.map_err(Error::Refused)?;
         }
 

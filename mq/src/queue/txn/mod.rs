@@ -26,9 +26,9 @@ use super::groups::subtransaction::{Commit, Packer};
 use super::topics::Topic;
 use crate::batch::HEADER_BYTES;
 use crate::consumer_group::{self, Coordinator};
-use crate::{NewTopic, QueueError, Record, Setting, Settings, TopicDefaults, TxnError};
+use crate::{NewTopic, QueueError, Record, Replication, Setting, Settings, TopicDefaults, TxnError};
 
-/// Two lists of steps, of which the transaction's compares select one. The member fills in the other fields.
+/// Two lists of steps, of which the transaction's compares select one. The member fills in its own settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Txn {
     /// The steps that run if the compares hold.
@@ -41,6 +41,9 @@ pub struct Txn {
     pub partitions_default: i32,
     /// The settings of each topic that the transaction creates.
     pub topic_defaults: TopicDefaults,
+    /// The replication factor of each topic that the transaction creates. The caller sets it. With 0, the number of
+    /// listed replicas follows the size of the cluster.
+    pub replication_factor: u32,
 }
 
 /// One change of a [`Txn`].
@@ -322,7 +325,7 @@ impl Queue {
         if self.topics.get(&step.topic).is_none() {
             let mut topic = NewTopic::new(&step.topic, txn.partitions_default);
             topic.settings = topic.settings.with_defaults(txn.topic_defaults);
-
+            topic.replication = Replication::of_factor(txn.replication_factor);
             self.create_topic(&topic, seed)?;
         }
         match step.partition {

@@ -6,8 +6,10 @@ use triune_mq::wire::*;
 use triune_mq::{Batch, OFFSETS_TOPIC, Record};
 
 use super::client::{Client, batch, fetch, produce};
+use super::settings::alter;
 use super::{connect, start, start_with};
 use crate::harness::{Cluster, Server, triune, until};
+use crate::redis::Redis;
 
 const OK: ErrorCode = ErrorCode::NONE;
 const BAD_ASSIGNMENT: ErrorCode = ErrorCode::INVALID_REPLICA_ASSIGNMENT;
@@ -43,6 +45,29 @@ fn a_topic_keeps_the_replicas_that_were_asked_for_while_members_stop_and_join() 
     add_member(&mut cluster);
     until("the new member is a broker", || (client.metadata("t", false).brokers.len() == 4).then_some(()));
     assert_eq!(["one", "two", "three", "t"].map(|name| counts(client, name)[0]), [1, 2, 3, 3]);
+}
+
+#[test]
+fn a_cluster_that_shrinks_keeps_the_factor_of_its_topics_and_enforces_min_insync_replicas() {
+    let (cluster, leader) = start();
+    let client = &mut connect(&cluster, leader);
+    until("all are in sync", || (counts(client, "t") == [3, 3, 0]).then_some(()));
+    assert_eq!(alter(client, (RESOURCE_TOPIC, "t"), "min.insync.replicas=2"), OK);
+    let to_all = produce("t", batch("v"));
+    assert_eq!(client.produce(&to_all), Ok(0));
+    let mut redis = Redis::connect(&cluster.redis_addrs()[leader]);
+    until("a transaction creates a topic", || (!redis.call("MQ.PRODUCE made k v").starts_with('-')).then_some(()));
+
+    let endpoint = &cluster.endpoints()[leader];
+    for other in [1, 2] {
+        let name = format!("m{}", (leader + other) % 3);
+        let remove = || triune(&[&"member", &"remove", &name, &"--timeout=60", &"--endpoints", endpoint]);
+        until("the member is removed", || remove().ok());
+    }
+    until("acks=all is refused", || (client.produce(&to_all) == Err(ErrorCode::NOT_ENOUGH_REPLICAS)).then_some(()));
+    let to_leader = ProduceRequest { acks: 1, ..to_all };
+    until("acks=1 is accepted", || client.produce(&to_leader).ok());
+    assert_eq!(["t", "made"].map(|name| counts(client, name)), [[3, 1, 2]; 2]);
 }
 
 fn assignments_come_back_in_metadata(client: &mut Client) {

@@ -15,7 +15,7 @@ use triune_mq::wire::*;
 use super::admin::{set_quota, subscribe, use_by_id};
 use super::client::{Client, batch, fetch, frame, produce, values};
 use super::share;
-use super::tools::commits;
+use super::tools::{commits, find_commit};
 use crate::harness::until;
 
 const DENIED: ErrorCode = ErrorCode::TOPIC_AUTHORIZATION_FAILED;
@@ -125,6 +125,9 @@ fn the_offsets_topic_shows_what_the_reader_may_describe(
     let seen = until("the right applies", || commits(alice, 0, end).ok());
     let seen: Vec<_> = seen.iter().map(|batch| (batch.base_offset(), batch.records().unwrap().len())).collect();
     assert_eq!(seen, [(end + 1, 1), (end + 2, 0)]);
+    // A search for a time, or for the newest record, would tell when a hidden commit was made.
+    assert_eq!([0, -3, -1].map(|time| find_commit(alice, 0, time)), [Err(DENIED), Err(DENIED), Ok(end + 3)]);
+    assert!(find_commit(root, 0, 0).unwrap() >= 0);
 }
 
 fn without_a_login_no_api_reveals_anything(addr: &str) {

@@ -11,6 +11,8 @@ use super::{connect, start, start_with};
 use crate::harness::{Cluster, Server, triune, until};
 use crate::redis::Redis;
 
+/// The time with which ListOffsets asks for the newest record.
+const MAX_TIMESTAMP: i64 = -3;
 const OK: ErrorCode = ErrorCode::NONE;
 const BAD_ASSIGNMENT: ErrorCode = ErrorCode::INVALID_REPLICA_ASSIGNMENT;
 
@@ -184,6 +186,8 @@ fn the_offsets_topic_shows_the_commits_and_cannot_be_changed() {
     assert_eq!(found, Record { offset: 1, key: key.clone(), value: Some(value.into()), ..found.clone() });
     let now_ms = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as i64;
     assert!((found.timestamp_ms - now_ms).abs() < 600_000, "it is the time of day");
+    let times = [found.timestamp_ms - 60_000, found.timestamp_ms + 60_000, MAX_TIMESTAMP];
+    assert_eq!(times.map(|time| offset_at(reader, partition, time)), [1, -1, 1]);
     assert_eq!(commits(reader, partition, 3), Err(ErrorCode::OFFSET_OUT_OF_RANGE));
     assert_eq!(commits(reader, 2, 0), Err(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION));
 
@@ -192,10 +196,16 @@ fn the_offsets_topic_shows_the_commits_and_cannot_be_changed() {
     assert_eq!((deleted[0].offset, &deleted[0].key, &deleted[0].value), (2, &key, &None));
 }
 
-fn offset_at(client: &mut Client, partition_index: i32, timestamp: i64) -> i64 {
+fn offset_at(client: &mut Client, partition: i32, timestamp: i64) -> i64 {
+    find_commit(client, partition, timestamp).unwrap()
+}
+
+/// Sends ListOffsets for the offsets topic.
+pub fn find_commit(client: &mut Client, partition_index: i32, timestamp: i64) -> Result<i64, ErrorCode> {
     let partitions = vec![ListOffsetsPartition { partition_index, timestamp, ..Default::default() }];
     let topics = vec![ListOffsetsTopic { name: OFFSETS_TOPIC.into(), partitions }];
-    client.call(&ListOffsetsRequest { topics, ..Default::default() }).topics[0].partitions[0].offset
+    let found = client.call(&ListOffsetsRequest { topics, ..Default::default() }).topics.remove(0).partitions.remove(0);
+    found.error_code.into_result().map(|()| found.offset)
 }
 
 /// Fetches from the offsets topic.

@@ -14,11 +14,14 @@ use super::table::Table;
 use crate::admin::api::types::path;
 
 #[derive(Debug, Args)]
-#[command(after_help = "The exit status is 1 if there is no leader, or if a member is unreachable.")]
+#[command(after_help = "The exit status is 1 if there is no leader, or if a member is unreachable. See also --check.")]
 pub(super) struct Options {
     /// Show it again every two seconds
     #[arg(long)]
     watch: bool,
+    /// Also exit with status 1 if any problem is listed
+    #[arg(long, conflicts_with = "watch")]
+    check: bool,
     /// Print JSON, with the recent events
     #[arg(long)]
     json: bool,
@@ -34,7 +37,8 @@ pub(super) async fn run(options: Options) -> anyhow::Result<ExitCode> {
     let cluster: Cluster = admin.get(path::STATUS).await?;
     print_line(&render(&cluster, &options)?);
     let is_whole = cluster.leader.is_some() && cluster.members.iter().all(|member| member.role != Role::Unreachable);
-    Ok(if is_whole { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    let fails_check = options.check && !cluster.problems.is_empty();
+    Ok(if is_whole && !fails_check { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Prints the status until stdout is closed. A failed request is only reported, because the member may come back.

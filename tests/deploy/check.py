@@ -46,7 +46,7 @@ def check_files(directory, release):
     sh("helm", "lint", "--strict", CHART)
     other = "replicas=5,tlsSecret=a,rootSecret=b,listenHost=::,storage.className=c,extraArgs={-d},extraEnv[0].name=E"
     other += ",bucket.url=s3://a/b,bucket.endpoint=http://c:9000,bucket.region=d,bucket.secret=e"
-    for values in "replicas=1", "replicas=7,dataGroups=24,zones=true", other:
+    for values in "replicas=1", "replicas=6", "replicas=7,dataGroups=24,zones=true", other:
         (directory / "chart.yaml").write_text(sh("helm", "template", "shop", CHART, "--set", values))
         sh("kubernetes-validate", "--strict", directory / "chart.yaml", "deploy/helm/recover.yaml")
     say("the unit and the chart are valid")

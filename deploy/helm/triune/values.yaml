@@ -1,5 +1,5 @@
-# The number of members: 1 to 5, or up to 128 with dataGroups. Change it with `helm upgrade`, which also adds and
-# removes the members.
+# The number of members: 1 to 128. Change it with `helm upgrade`, which also adds and removes the members. Without
+# dataGroups, every member stores all records.
 replicas: 3
 # Data groups keep the records of new topics on three members each. Plan 8 for every 3 members that you will have.
 # You can raise the number later, but groups are never removed.

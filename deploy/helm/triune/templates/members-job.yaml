@@ -5,11 +5,12 @@ deleted only after their members are removed. If the Job fails, so does the upgr
 An upgrade also needs every member that stays to run, because a rolling update does not wait for pods with a lower
 number. A rollback does not, because it may be the cure.
 
-An installation with data groups runs it beside the pods. It is no hook there: Helm would first wait for all pods, and
-those from the sixth on wait for this Job.
+An installation with data groups or more than five members runs it beside the pods. It is no hook there: Helm would
+first wait for all pods, and those from the sixth on wait for this Job.
 */}}
 {{- if and .Values.membersJob (not .Values.stopped) }}
-{{- range list "upgrade" "rollback" (and .Release.IsInstall .Values.dataGroups | empty | ternary "" "install") | compact }}
+{{- $grows := or .Values.dataGroups (gt (int .Values.replicas) 5) }}
+{{- range list "upgrade" "rollback" (and .Release.IsInstall $grows | empty | ternary "" "install") | compact }}
 ---
 apiVersion: batch/v1
 kind: Job

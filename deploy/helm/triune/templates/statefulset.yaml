@@ -1,6 +1,3 @@
-{{- if and (gt (int .Values.replicas) 5) (not .Values.dataGroups) }}
-{{- fail "more than five replicas need data groups; set dataGroups, for example to 24" }}
-{{- end }}
 # The list of members is not in the pod template, so scaling restarts no pod.
 apiVersion: v1
 kind: ConfigMap

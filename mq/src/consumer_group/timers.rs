@@ -100,11 +100,11 @@ impl Timers {
         }
     }
 
-    /// Extends the sessions and the rebalances by a time during which the leader could not serve requests. The times in
-    /// `revoking` and `asked` stay as they are.
+    /// Extends all timeouts by a time during which the leader could not serve requests.
     pub(crate) fn extend(&mut self, now: Nanos, span: Nanos) {
-        for timeouts in self.by_group.values_mut() {
-            for time in timeouts.heard.values_mut().chain([&mut timeouts.stage_began]) {
+        for GroupTimeouts { stage_began, heard, revoking, asked, .. } in self.by_group.values_mut() {
+            let revocations = revoking.values_mut().map(|(_, since)| since);
+            for time in heard.values_mut().chain(asked.values_mut()).chain(revocations).chain([stage_began]) {
                 *time = time.after(span).min(now);
             }
         }

@@ -104,6 +104,19 @@ fn a_consumer_that_does_not_release_is_removed_after_its_rebalance_timeout() {
 }
 
 #[test]
+fn a_stall_of_the_leader_does_not_count_against_a_release() {
+    let (broker, [mut a, mut b]) = (&mut Broker::new(), ["a", "b"].map(Client::new));
+    assert_eq!([a.beat(broker), b.beat(broker), a.beat(broker)], [8, 0, 4].map(Ok));
+    let stall = Nanos::from_millis(REBALANCE_MS);
+    broker.now = broker.now.after(stall);
+    broker.timers.extend(broker.now, stall);
+    broker.pass(REBALANCE_MS - 1);
+    assert_eq!(a.beat(broker), Ok(4));
+    broker.pass(1);
+    assert_eq!(a.beat(broker), Err(ErrorCode::UNKNOWN_MEMBER_ID));
+}
+
+#[test]
 fn a_group_can_have_a_longer_session_also_after_an_election() {
     let broker = &mut Broker { session_ms: 60_000, ..Broker::new() };
     Client::new("a").beat(broker).unwrap();

@@ -166,6 +166,23 @@ fn a_step_of_the_time_of_day_moves_only_what_was_given_as_a_time_of_day() {
 }
 
 #[test]
+fn the_payload_of_a_stream_has_times_of_day() {
+    let mut replica = Replica::default();
+    replica.state.set_day_offset(STAMP.now_ms, 50_000);
+    replica.run("XADD s 1 a b; XGROUP CREATE s g 0; XREADGROUP GROUP g c STREAMS s >");
+    let reply = replica.state.apply(&batch("DUMP s"), STAMP, true).bytes.to_vec();
+    let start = reply.iter().position(|byte| *byte == b'\n').unwrap() + 1;
+    let payload = &reply[start..reply.len() - 2];
+
+    // It is restored when the time of day is 400 ms later.
+    replica.state.set_day_offset(STAMP.now_ms, 50_400);
+    let words: [&[u8]; 4] = [b"RESTORE", b"copy", b"0", payload];
+    replica.state.apply(&Batch { commands: request(&words).into(), ..batch("") }, STAMP, false);
+    assert_eq!(replica.run("XPENDING copy g - + 1"), "*1 *4 $3 1-0 $1 c :400 :1");
+    assert!(replica.run("XINFO CONSUMERS copy g").contains("idle :400"));
+}
+
+#[test]
 fn fields_expire_by_the_log_and_stay_expired_when_the_time_of_day_goes_back() {
     let mut replica = Replica::default();
     replica.state.set_day_offset(STAMP.now_ms, 50_000);

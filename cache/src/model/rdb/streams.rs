@@ -7,18 +7,22 @@
 //! node:  first ID, then a listpack: live entries, deleted entries, n, n shared field names, 0, entry ...
 //! entry: flags, ID relative to the first, n values or (m, m names and values), the number of these elements
 //! ```
+//!
+//! The times of deliveries and consumers are times of day in a payload, and elapsed time in a stream.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::packed::{ListpackWriter, Packed, Packing};
+use super::values::Target;
 use super::values::tag::{STREAM, STREAM_WITH_ACTIVITY, STREAM_WITH_NACKS, STREAM_WITH_PRODUCERS};
 use super::{Decoded, Decoder, Encoder, Limits, Malformed, narrow, require};
+use crate::model::keyspace::Keyspace;
 use crate::model::resp::{Parser, Protocol, Writer};
 use crate::model::value::{Collection, Cursor, Delivery, Edit, Group, Header, Id, Stream, short_name};
 
 impl Encoder {
-    pub(super) fn stream(&mut self, stream: &Stream) {
+    pub(super) fn stream(&mut self, stream: &Stream, clocks: &Keyspace) {
         let entries: Vec<_> = stream.entries().iter().map(|(id, fields)| (*id, &**fields)).collect();
         let runs = entries.chunk_by(|(_, a), (_, b)| a.len().max(b.len()) <= SHARED_NODE_ENTRY_BYTES_MAX);
         let nodes: Vec<_> = runs.flat_map(|run| run.chunks(NODE_ENTRIES)).collect();
@@ -34,7 +38,7 @@ impl Encoder {
         self.length(added.cast_unsigned());
         self.length(stream.groups().len() as u64);
         for (name, group) in stream.groups().iter() {
-            self.group(name, group);
+            self.group(name, group, clocks);
         }
     }
 
@@ -65,20 +69,20 @@ impl Encoder {
         self.string(&pack.finish());
     }
 
-    fn group(&mut self, name: &[u8], group: &Group) {
+    fn group(&mut self, name: &[u8], group: &Group, clocks: &Keyspace) {
         self.string(name);
         self.id(group.cursor.last_id);
         self.length(group.cursor.read.unwrap_or(-1).cast_unsigned());
         self.length(group.pending.len() as u64);
         for (id, delivery) in &group.pending {
             self.bytes.extend(id.0.to_be_bytes());
-            self.bytes.extend(delivery.at_ms.to_le_bytes());
+            self.bytes.extend(clocks.day_ms(delivery.at_ms).to_le_bytes());
             self.length(delivery.count.cast_unsigned());
         }
         self.length(group.consumers.len() as u64);
         for (name, consumer) in &group.consumers {
             self.string(name);
-            self.bytes.extend(consumer.seen_ms.to_le_bytes());
+            self.bytes.extend(clocks.day_ms(consumer.seen_ms).to_le_bytes());
             self.length(consumer.pending.len() as u64);
             self.bytes.extend(consumer.pending.iter().flat_map(|id| id.0.to_be_bytes()));
         }
@@ -92,12 +96,12 @@ impl Encoder {
 
 impl Decoder<'_> {
     /// Reads a stream. Each later type of stream adds fields to the one before.
-    pub(super) fn stream(&mut self, tag: u8, limits: Limits) -> Decoded<Stream> {
+    pub(super) fn stream(&mut self, tag: u8, target: Target<'_>) -> Decoded<Stream> {
         let mut value = Stream::default();
         let stream = &mut Edit::unrecorded(&mut value);
         for _ in 0..self.length()? {
             let first = Id(u128::from_be_bytes(narrow(&*self.string()?)?));
-            read_node(stream, first, &self.string()?, limits)?;
+            read_node(stream, first, &self.string()?, target.limits)?;
         }
         // Appending has counted the entries and noted the last ID. The stored header must agree with that.
         let found = stream.header();
@@ -111,7 +115,7 @@ impl Decoder<'_> {
         require(length == found.added && header.added >= length && header.last_id >= found.last_id)?;
         stream.set_header(header);
         for _ in 0..self.length()? {
-            self.group(stream, tag, limits)?;
+            self.group(stream, tag, target)?;
         }
         if tag >= STREAM_WITH_PRODUCERS {
             self.skip_producers()?;
@@ -134,7 +138,9 @@ impl Decoder<'_> {
         Ok(())
     }
 
-    fn group(&mut self, stream: &mut Edit<'_, Stream>, tag: u8, limits: Limits) -> Decoded {
+    fn group(&mut self, stream: &mut Edit<'_, Stream>, tag: u8, target: Target<'_>) -> Decoded {
+        let Target { clocks, limits, .. } = target;
+        let elapsed = |day_ms| clocks.resolve(clocks.absolute(day_ms));
         let group = self.name()?;
         let last_id = self.id()?;
         let read = if tag >= STREAM { self.length()?.try_into().ok() } else { stream.added_until(last_id) };
@@ -143,14 +149,14 @@ impl Decoder<'_> {
         // The deliveries come first, and then each consumer with the IDs of its own.
         let mut pending = BTreeMap::new();
         for _ in 0..self.length()? {
-            pending.insert(u128::from_be_bytes(self.array()?), (self.time()?, self.count()?));
+            pending.insert(u128::from_be_bytes(self.array()?), (elapsed(self.time()?), self.count()?));
         }
         for _ in 0..self.length()? {
             let consumer = self.name()?;
-            let seen_ms = self.time()?;
-            let active_ms =
+            let seen_ms = elapsed(self.time()?);
+            let active_ms: Option<u64> =
                 if tag < STREAM_WITH_ACTIVITY { None } else { i64::from_le_bytes(self.array()?).try_into().ok() };
-            stream.touch_consumer(&group, &consumer, seen_ms, active_ms);
+            stream.touch_consumer(&group, &consumer, seen_ms, active_ms.map(elapsed));
             for _ in 0..self.length()? {
                 let (id, (at_ms, count)) =
                     pending.remove_entry(&u128::from_be_bytes(self.array()?)).ok_or(Malformed)?;

@@ -67,7 +67,7 @@ impl Encoder {
             }
             Some(Value::Stream(stream)) => {
                 self.byte(STREAM);
-                self.stream(stream);
+                self.stream(stream, clocks);
             }
         }
     }
@@ -108,7 +108,7 @@ impl Decoder<'_> {
         let (type_name, packing) = match tag {
             STRING => return Ok(Value::String(self.string()?.into_owned())),
             OLD_STREAM | STREAM | STREAM_WITH_ACTIVITY | STREAM_WITH_PRODUCERS | STREAM_WITH_NACKS => {
-                return self.stream(tag, limits).map(Value::Stream);
+                return self.stream(tag, target).map(Value::Stream);
             }
             VALKEY_EXPIRING_HASH if self.version == VALKEY_9 => return self.expiring_hash(tag, target),
             EXPIRING_HASH | EXPIRING_HASH_LISTPACK => return self.expiring_hash(tag, target),

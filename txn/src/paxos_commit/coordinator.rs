@@ -421,9 +421,12 @@ impl Coordinator {
         let size = self.block_size();
         let after = self.ledger.reserve(block.saturating_mul(size).saturating_add(1), size, out);
         self.reserved.insert(block, after);
-        // Forget the blocks that lie wholly below the mark.
-        let passed = self.ledger.mark().seq.saturating_sub(1) / size;
-        self.reserved.retain(|block, _| *block >= passed);
+        // Forget the blocks that lie wholly below the mark. A mark in an earlier boot has passed none of them.
+        let mark = self.ledger.mark();
+        if mark.incarnation == self.ledger.boot {
+            let passed = mark.seq.saturating_sub(1) / size;
+            self.reserved.retain(|block, _| *block >= passed);
+        }
         after
     }
 

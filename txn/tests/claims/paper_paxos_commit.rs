@@ -5,7 +5,7 @@
 
 use crate::hand;
 
-use hand::{COORDINATOR, Choices, Faults, World, a, c, chaos, l, node, p, request, txn};
+use hand::{COORDINATOR, Choices, Faults, World, a, c, chaos, l, node, p, request, run_but, txn};
 use triune_transport::NodeId;
 use triune_txn::commit::{
     Address, Base, CommitError, Config, Input, Mark, Outcome, Phase, Protocol, Role, TxnId, Vote,
@@ -367,6 +367,24 @@ fn ids_lost_in_a_crash_are_closed_and_the_mark_passes_them() {
     // A client that retries gets this answer, because all ids of earlier boots are resolved.
     world.commit(request(txn(1), 3));
     assert_eq!(world.replies[&txn(1)], vec![Ok(Outcome::Abort)]);
+}
+
+#[test]
+fn a_block_is_reserved_once_while_the_mark_is_in_an_earlier_boot() {
+    let mut world = world();
+    world.commit(request(txn(100), 3));
+    world.sync_all();
+    world.wire.clear();
+    world.crash(c());
+    world.start(c());
+    // Only the ids of the first block are resolved.
+    run_but(&mut world, None, |msg| matches!(msg, Msg::Resolve { txn, .. } if txn.seq > 8));
+    assert_eq!(world.machine(c()).view().mark, Some(Mark { incarnation: 1, seq: 97 }));
+    world.forget_counts();
+    for seq in [9, 10] {
+        world.commit(request(TxnId::new(COORDINATOR, 2, seq), 3));
+    }
+    assert_eq!(world.forced_at(c()), 1);
 }
 
 /// Repeated coordinator crashes do not fill the acceptors. The oldest ids are resolved first, and the mark preserves

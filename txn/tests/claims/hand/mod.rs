@@ -472,7 +472,7 @@ pub(crate) fn an_outcome_survives_until_the_mark_passes<P: Protocol>(
 }
 
 /// Like [`World::run`], but messages that match `held` stay in flight, and the disk at `slow` is not synced.
-fn run_but<P: Protocol>(world: &mut World<P>, slow: Option<Address>, held: impl Fn(&P::Msg) -> bool) {
+pub(crate) fn run_but<P: Protocol>(world: &mut World<P>, slow: Option<Address>, held: impl Fn(&P::Msg) -> bool) {
     loop {
         let sites = world.addresses();
         sites.iter().filter(|at| Some(**at) != slow).for_each(|at| world.sync(*at));

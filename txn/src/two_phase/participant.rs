@@ -327,10 +327,10 @@ impl Participant {
             // The second inquiry is reported. Counting further than needed would only add states for the
             // model checker to explore.
             let inquiries_max = heuristic.map_or(2, |heuristic| heuristic.inquiries.max(2));
-            branch.inquiries = branch.inquiries.saturating_add(1).min(inquiries_max);
-            if branch.inquiries == 2 {
+            if branch.inquiries == 1 {
                 out.event(Event::InDoubt { txn });
             }
+            branch.inquiries = branch.inquiries.saturating_add(1).min(inquiries_max);
             if let Some(heuristic) = heuristic.filter(|heuristic| branch.inquiries >= heuristic.inquiries) {
                 self.cohort.become_settled(now, txn, heuristic.outcome, Bytes::new(), out);
             }

@@ -568,6 +568,18 @@ fn a_decision_in_place_of_an_agent_is_shown_with_its_damage_until_forgotten() {
 }
 
 #[test]
+fn a_participant_reports_its_doubt_once() {
+    let mut world = World::new(2, |_| {});
+    let txn = world.commit(1, [1, 2]);
+    world.down.push(Address::coordinator(COORDINATOR));
+    world.settle_down();
+    for _ in 0..5 {
+        world.pass(Nanos::from_secs(1));
+    }
+    assert_eq!(world.events.iter().filter(|event| **event == Event::InDoubt { txn }).count(), 2);
+}
+
+#[test]
 fn a_configured_heuristic_acts_after_so_many_questions() {
     let heuristic = Heuristic { inquiries: 3, outcome: Outcome::Commit };
     let mut world = World::new(2, |config| config.heuristic = Some(heuristic));

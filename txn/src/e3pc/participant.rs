@@ -161,7 +161,7 @@ impl Participant {
                     self.vote(txn, out);
                 }
             }
-            Msg::Base(Base::Decide { txn, mark, outcome }) if has_site_role(from, txn) => {
+            Msg::Base(Base::Decide { txn, mark, outcome }) if self.may_decide(from, txn) => {
                 self.cohort.raise_mark(txn.coordinator, mark);
                 // If this site leads an attempt, the others wait for it, so it passes the outcome on.
                 if self.site(txn).is_some_and(|site| site.lead.is_some()) {
@@ -198,6 +198,11 @@ impl Participant {
             }
             msg => super::misbehaved(from, &msg, out),
         }
+    }
+
+    /// Whether `from` can know the outcome of `txn`. A branch in doubt takes it only from a site of the transaction.
+    fn may_decide(&mut self, from: Address, txn: TxnId) -> bool {
+        has_site_role(from, txn) && self.cohort.prepared_state(txn).is_none_or(|branch| branch.includes(from, txn))
     }
 
     /// Returns true if the branch is in doubt, so that the caller must handle the request of `from`. Otherwise this

@@ -146,7 +146,7 @@ impl Participant {
                     self.vote(txn, out);
                 }
             }
-            Msg::Base(Base::Decide { txn, mark, outcome }) if has_site_role(from, txn) => {
+            Msg::Base(Base::Decide { txn, mark, outcome }) if self.may_decide(from, txn) => {
                 self.cohort.raise_mark(txn.coordinator, mark);
                 self.on_decide(now, from, txn, outcome, out);
             }
@@ -176,6 +176,11 @@ impl Participant {
             }
             msg => super::misbehaved(from, &msg, out),
         }
+    }
+
+    /// Whether `from` can know the outcome of `txn`. A branch in doubt takes it only from a site of the transaction.
+    fn may_decide(&mut self, from: Address, txn: TxnId) -> bool {
+        has_site_role(from, txn) && self.cohort.prepared_state(txn).is_none_or(|branch| branch.includes(from))
     }
 
     /// Returns true if the branch is in doubt, so that the caller must handle the request of `from`. Otherwise this

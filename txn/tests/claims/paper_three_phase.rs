@@ -513,6 +513,15 @@ fn senseless_messages_change_nothing() {
     assert_eq!(before, after);
 }
 
+#[test]
+fn a_node_outside_the_transaction_cannot_decide_it() {
+    let mut world = world();
+    voted(&mut world);
+    let msg = Msg::Base(Base::Decide { txn: txn(1), mark: Mark::default(), outcome: Outcome::Abort });
+    world.arrive(Letter { from: p(4), to: p(1), msg });
+    assert_eq!(world.outcome(p(1), txn(1)), None);
+}
+
 /// Arbitrary bytes are rejected safely, and messages survive a round trip.
 #[test]
 fn decoding_is_safe_on_garbage() {

@@ -214,7 +214,7 @@ pub fn positive<T: TryFrom<u64>>(text: &str) -> Parsed<T> {
 
 /// Parses a number of bytes with an optional suffix KiB, MiB or GiB.
 pub fn size(text: &str) -> Parsed<u64> {
-    const EXPECTED: &str = "a size such as 512, 64KiB, 1.5MiB or 2GiB";
+    const EXPECTED: &str = "a size such as 512, 64KiB, 1.5MiB or 2GiB, with no unit but KiB, MiB or GiB";
     let digits = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
     let shift = match unit.trim() {

@@ -186,7 +186,7 @@ fn log_level(text: &str) -> Parsed<String> {
 pub(super) const BUDGET_MIN: MemoryBudget = MemoryBudget(256 << 20);
 
 pub(super) fn memory_budget(text: &str) -> Parsed<MemoryBudget> {
-    let bytes = size(text).ok().filter(|bytes| *bytes >= BUDGET_MIN.0);
+    let bytes = Some(size(text)?).filter(|bytes| *bytes >= BUDGET_MIN.0);
     bytes.map(MemoryBudget).ok_or("a size of at least 256MiB, such as 2GiB")
 }
 

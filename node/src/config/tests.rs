@@ -59,6 +59,7 @@ fn the_defaults_of_the_stores_follow_from_the_memory_budget() {
     assert_eq!(figures(&[("node.memory_bytes", "2GiB")]), [256 << 20, 256 << 20, 50_000]);
     assert_eq!(figures(&[("node.memory_bytes", "2GiB"), ("etcd.quota_bytes", "8GiB")]), [8 << 30, 256 << 20, 50_000]);
     refused(&[("node.memory_bytes", "2MiB")], "node.memory_bytes", "at least 256MiB");
+    refused(&[("node.memory_bytes", "4G")], "node.memory_bytes", "no unit but KiB, MiB or GiB");
 }
 
 #[test]

@@ -58,6 +58,8 @@ impl<const IS_START: bool> Args for Settings<IS_START> {
         for key in KEYS.iter() {
             let help = match key.default {
                 "" | "false" => key.help.to_owned(),
+                // The help describes a default that the program computes.
+                _ if key.help.contains("[default: ") => key.help.to_owned(),
                 default => format!("{} [default: {default}]", key.help),
             };
             let applies = IS_START || !key.is_per_member;

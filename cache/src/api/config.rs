@@ -1,5 +1,6 @@
 //! The settings of the cache and its ports.
 
+use triune_member::memory::MemoryBudget;
 use triune_member::settings::{Invalid, Parsed, shared, size};
 
 use crate::model::bindings::Bindings;
@@ -44,6 +45,24 @@ pub enum MemoryLimit {
     Bytes(u64),
     /// From 1 to 100, of the member's budget for memory.
     Percent(u8),
+}
+
+impl Settings {
+    /// Returns the bytes that `maxmemory` allows the durable and the memory databases together, or 0 if it sets no limit.
+    pub fn bytes_max(&self, budget: MemoryBudget) -> u64 {
+        let has_memory_class = self.memory_databases.is_some_and(|classes| classes.has(Class::Memory));
+        self.maxmemory.bytes(budget).saturating_mul(if has_memory_class { 2 } else { 1 })
+    }
+}
+
+impl MemoryLimit {
+    /// Returns the limit of one class on a member with this `budget`, or 0 if there is none.
+    pub(crate) fn bytes(self, budget: MemoryBudget) -> u64 {
+        match self {
+            Self::Bytes(bytes) => bytes,
+            Self::Percent(percent) => budget.0.saturating_mul(percent.into()) / 100,
+        }
+    }
 }
 
 fn check_bindings(Settings { bind, memory_databases, .. }: &Settings) -> Result<(), Invalid> {

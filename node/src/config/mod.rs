@@ -24,6 +24,7 @@ pub(crate) mod variables;
 pub(crate) use error::ConfigError;
 pub(crate) use layers::Layers;
 pub(crate) use listener::{Api, Listener, Port};
+pub(crate) use memory::warnings as memory_warnings;
 pub(crate) use origin::Origin;
 pub(crate) use resolve::{Dev, Resolved, Setting};
 pub(crate) use sections::{LogFormat, PeerTransport};

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use triune_cache::config::MemoryLimit;
 use triune_kv::testing::{Keep, history};
 use triune_listener::HostPort;
+use triune_member::memory::MemoryBudget;
 use triune_transport::Nanos;
 
 use super::keys::{KEYS, find};
@@ -60,6 +61,23 @@ fn the_defaults_of_the_stores_follow_from_the_memory_budget() {
     assert_eq!(figures(&[("node.memory_bytes", "2GiB"), ("etcd.quota_bytes", "8GiB")]), [8 << 30, 256 << 20, 50_000]);
     refused(&[("node.memory_bytes", "2MiB")], "node.memory_bytes", "at least 256MiB");
     refused(&[("node.memory_bytes", "4G")], "node.memory_bytes", "no unit but KiB, MiB or GiB");
+}
+
+#[test]
+fn a_budget_that_cannot_hold_is_warned_of() {
+    let check = |written: &[(&str, &str)], available_mib: u64, expected: &[&str]| {
+        let warnings = memory_warnings(&start(written).unwrap(), MemoryBudget(available_mib << 20));
+        assert_eq!(warnings.len(), expected.len(), "{warnings:?}");
+        assert!(warnings.iter().zip(expected).all(|(warning, words)| warning.contains(words)), "{warnings:?}");
+    };
+    let budget = ("node.memory_bytes", "1GiB");
+    let both_classes = ("cache.memory_databases", "8");
+    check(&[budget, both_classes], 1_024, &[]);
+    check(&[budget], 512, &["lower --memory-bytes"]);
+    check(&[("node.memory_bytes", "256MiB")], 64, &["give it more memory"]);
+    check(&[budget, ("cache.maxmemory", "50%")], 1_024, &[]);
+    check(&[budget, ("cache.maxmemory", "50%"), both_classes], 1_024, &["allow 1152 MiB"]);
+    check(&[budget, ("etcd.quota_bytes", "1GiB")], 1_024, &["allow 1280 MiB"]);
 }
 
 #[test]

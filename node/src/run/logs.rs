@@ -7,10 +7,10 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{Layer as _, fmt};
-use triune_member::host::member_name;
+use triune_member::host::{available_memory, member_name};
 use triune_transport::NodeId;
 
-use crate::config::{LogFormat, Origin, Resolved, variables};
+use crate::config::{LogFormat, Origin, Resolved, memory_warnings, variables};
 use crate::stderr;
 
 /// Starts logging.
@@ -33,6 +33,9 @@ pub(super) fn init(config: &Resolved) -> anyhow::Result<()> {
     let settings = Vec::from_iter(chosen.map(|setting| format!("{}={}", setting.key, setting.value))).join(" ");
     tracing::info!(version = env!("CARGO_PKG_VERSION"), member = node.name, settings, "starting Triune");
     for warning in variables::misspelt_settings() {
+        tracing::warn!("{warning}");
+    }
+    for warning in memory_warnings(config, available_memory()) {
         tracing::warn!("{warning}");
     }
     for setting in config.settings() {

@@ -41,7 +41,7 @@ pub use self::commits::{Commits, Exec, ExecError};
 use self::event_loop::EventLoop;
 pub use self::handle::CacheService;
 use self::handle::Port;
-use crate::api::config::{MemoryLimit, Settings};
+use crate::api::config::Settings;
 use crate::api::hosting::{CLUSTER_ADDRESS, SERVICE, STANDALONE_ADDRESS};
 use crate::api::server::{self, Capacities, Round};
 use crate::memory::messages::{Load, Mode, SourceValue};
@@ -84,10 +84,7 @@ pub fn add_store(
     source: Option<Arc<dyn Source>>,
 ) -> anyhow::Result<CacheService> {
     ensure!(source.is_some() || settings.bind.is_empty(), "cache.bind needs a store to read from, and there is none");
-    let maxmemory = match settings.maxmemory {
-        MemoryLimit::Bytes(bytes) => bytes,
-        MemoryLimit::Percent(percent) => host.settings().memory.0.saturating_mul(percent.into()) / 100,
-    };
+    let maxmemory = settings.maxmemory.bytes(host.settings().memory);
 
     let (cache, inbox) = CacheService::new(boot_time, Arc::clone(&host.bridge().clock));
     let server = server_settings(host, settings, maxmemory);

@@ -7,7 +7,7 @@
 //! *source* is a SQL database whose transactions take effect in Triune.
 
 use triune_member::api::{AlarmKind, Condition, DiskLevel, Health, Status};
-use triune_member::limits::Usage;
+use triune_member::limits::{Level, Usage};
 use triune_member::memory;
 use triune_txn::source;
 
@@ -35,8 +35,15 @@ pub(crate) fn of_member(name: &str, status: Option<&Status>, groups: Option<&Gro
     let mut alarms: Vec<_> = status.alarms.iter().map(|(_, kind)| *kind).collect();
     alarms.sort();
     alarms.dedup();
+    let is_near_quota = Level { used: status.db_bytes_in_use, max: status.quota_bytes }.reaches_percent(80);
     for alarm in &alarms {
         match alarm {
+            // Quotas differ if the members' budgets do. This one is not the cause, or no longer.
+            AlarmKind::Quota if !is_near_quota => add(
+                "Alarm NOSPACE: it was raised for a member's quota",
+                "Puts fail, although this member is below its quota. The smallest quota counts, and by default it is an eighth \
+                 of --memory-bytes. When every member has room, run: etcdctl alarm disarm",
+            ),
             AlarmKind::Quota => add(
                 &format!("Alarm NOSPACE: the key-value store has reached its quota of {}", size(status.quota_bytes)),
                 "Puts fail. Delete and compact keys, or raise --etcd-quota-bytes. Then run: etcdctl alarm disarm",
@@ -99,7 +106,8 @@ pub(crate) fn of_member(name: &str, status: Option<&Status>, groups: Option<&Gro
         // The name of every limit on a size contains `bytes`. The others are counts.
         let [used, max] = [level.used, level.max].map(|it| if limit.contains("bytes") { size(it) } else { count(it) });
         let advice = format!("{used} of {max} are in use. Reduce the use, or raise the setting.");
-        add(&format!("The limit {limit} is near"), &advice);
+        let state = if level.reaches_percent(100) { "reached" } else { "near" };
+        add(&format!("The limit {limit} is {state}"), &advice);
     }
     problems
 }
@@ -205,6 +213,28 @@ mod tests {
     fn running(backlog: Backlog) -> Report {
         let cursor = Some(Cursor::default());
         Report { name: "shop".into(), is_configured: true, cursor, backlog: Some(backlog), ..Report::default() }
+    }
+
+    fn texts(status: &Status, usage: &Usage) -> Vec<String> {
+        of_member("m1", Some(status), None, usage).into_iter().map(|problem| problem.text).collect()
+    }
+
+    #[test]
+    fn a_limit_that_is_used_up_is_not_called_near() {
+        let mut usage = Usage::default();
+        usage.record("a", 99, 100);
+        usage.record("b", 120, 100);
+        let status = Status { has_leader: true, ..Status::default() };
+        assert_eq!(texts(&status, &usage), ["The limit a is near", "The limit b is reached"]);
+    }
+
+    #[test]
+    fn only_a_member_with_a_small_quota_says_that_it_has_reached_it() {
+        let alarms = vec![(3, AlarmKind::Quota)];
+        let alarmed = Status { has_leader: true, alarms, db_bytes_in_use: 4 << 20, ..Status::default() };
+        let with_quota = |quota_bytes| texts(&Status { quota_bytes, ..alarmed.clone() }, &Usage::default());
+        assert_eq!(with_quota(4 << 20), ["Alarm NOSPACE: the key-value store has reached its quota of 4 MiB"]);
+        assert_eq!(with_quota(2 << 30), ["Alarm NOSPACE: it was raised for a member's quota"]);
     }
 
     #[test]

@@ -72,6 +72,8 @@ impl Edge {
         // An alarm names its member, whose ID is 0 until the member table lists this disk.
         if self.duties.needs_alarm && member != 0 && !self.first().is_pending(Duty::Alarm) {
             self.duties.needs_alarm = false;
+            let quota_bytes = self.config.limits.quota_bytes;
+            tracing::warn!(quota_bytes, "the store has reached this member's quota; raising NOSPACE for the cluster");
             let op = AlarmOp { clear: false, member, alarm: alarm_number(AlarmKind::Quota) };
             self.propose_system(now, Duty::Alarm, system::Op::Alarm(op));
         }

@@ -31,7 +31,7 @@ pub(super) async fn watch(bridge: Arc<Bridge>) {
                     used,
                     max,
                     setting,
-                    "80% of a limit is in use; reduce the use or raise the limit"
+                    "at least 80% of a limit is in use; reduce the use or raise the limit"
                 );
             } else if !level.reaches_percent(70) && near.contains(limit) {
                 near.remove(limit);

@@ -111,6 +111,12 @@ const fn kv(error: &KvError) -> (Code, &'static str) {
         KvError::LeaseNotFound => (Code::NotFound, "etcdserver: requested lease not found"),
         KvError::LeaseExists => (Code::FailedPrecondition, "etcdserver: lease already exists"),
         KvError::LeaseTtlTooLarge { .. } => (Code::OutOfRange, "etcdserver: too large lease TTL"),
+        // etcd has no such error. Its clients get this code too when the answer to an applied write is too large.
+        KvError::DeletedPairsTooLarge => (
+            Code::ResourceExhausted,
+            "etcdserver: the keys were deleted, but their prev_kv exceeds an eighth of the memory budget; \
+             read them at an earlier revision",
+        ),
         KvError::Unnamed => (Code::InvalidArgument, "etcdserver: invalid request"),
     }
 }

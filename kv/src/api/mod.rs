@@ -96,6 +96,8 @@ pub fn add_store(
     listeners.collectors().add(Arc::new(metrics::StoreMetrics));
     let cache_bytes_max = host.settings().memory.buffer_bytes(Limits::default().cache_bytes_max);
     let read_ahead_bytes = host.settings().memory.buffer_bytes(Limits::default().read_ahead_bytes);
+    // The pairs are held twice while they are encoded. This much fits above the level of a shortage of memory.
+    let deleted_pairs_bytes_max = host.settings().memory.0 / 8;
     Ok(host.add_store(Limits {
         txn_ops_max: settings.txn_ops_max,
         lease_ttl_s_min: settings.lease_ttl_s_min.into(),
@@ -103,6 +105,7 @@ pub fn add_store(
         followed,
         cache_bytes_max,
         read_ahead_bytes,
+        deleted_pairs_bytes_max,
         // No limit in the store: the API limits streams and reads itself, because it knows which connection has most.
         streams_max: usize::MAX,
         scans_max: usize::MAX,

@@ -43,6 +43,8 @@ pub(super) struct Deletion {
 pub(crate) struct DeletedPairs {
     /// The versions that are not in `batch` yet, with one list for each deletion that is not complete.
     unread: VecDeque<VecDeque<Point>>,
+    /// The size of the rows of all pairs, read or not.
+    bytes: u64,
     batch: RowBatch,
     /// The pairs of the first deletion in `unread` so far.
     pairs: Vec<KeyValue>,
@@ -77,7 +79,9 @@ impl Deletion {
 
     /// Returns the result of a complete deletion. Its `prev_kvs` are left to `pairs`.
     pub(super) fn finish(&mut self, write: &Write, pairs: &mut DeletedPairs) -> DeleteRangeResult {
-        pairs.unread.push_back(self.versions.take().unwrap_or_default());
+        let versions = self.versions.take().unwrap_or_default();
+        pairs.bytes += versions.iter().map(|version| version.bytes()).sum::<u64>();
+        pairs.unread.push_back(versions);
         DeleteRangeResult { revision: write.current(), deleted: self.deleted, prev_kvs: Vec::new() }
     }
 
@@ -144,6 +148,11 @@ impl Deletion {
 }
 
 impl DeletedPairs {
+    /// Returns the size of all pairs, as the quota counts it. It is known before they are read.
+    pub(crate) const fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
     /// Runs the next slice. Returns whether all pairs are read.
     ///
     /// # Errors

@@ -45,6 +45,9 @@ pub enum KvError {
     /// etcd: `etcdserver: too large lease TTL`.
     #[error("the lease's time to live exceeds {max} s")]
     LeaseTtlTooLarge { max: i64 },
+    /// Unlike after the other errors, the write is applied. Do not repeat it; read the pairs at an earlier revision.
+    #[error("the write is applied, but its deleted pairs are too large to return")]
+    DeletedPairsTooLarge,
     /// An error of the store that has no variant here.
     #[error("invalid request")]
     Unnamed,

@@ -135,6 +135,8 @@ pub struct Limits {
     pub chunk_bytes: usize,
     /// The bytes that all ranges in progress may read ahead together. Default 256 MiB.
     pub read_ahead_bytes: usize,
+    /// A write that deletes more with `prev_kv` is applied, but answered with an error. Default 2 GiB, like the quota.
+    pub deleted_pairs_bytes_max: u64,
     /// The newest changes stay in memory after their flush, up to this size. Default 32 MiB.
     pub cache_bytes_max: usize,
     /// Changes of keys with these prefixes are reported as [events](super::Event::Changed). Default: none.
@@ -152,6 +154,7 @@ impl Default for Limits {
             slice_work: 8_192,
             chunk_bytes: 256 << 10,
             read_ahead_bytes: 256 << 20,
+            deleted_pairs_bytes_max: 2 << 30,
             cache_bytes_max: mvcc::StoreLimits::default().cache_bytes_max,
             followed: Vec::new(),
         }

@@ -96,7 +96,7 @@ impl Reads {
         Ok(reply)
     }
 
-    /// Queues the reading that the answer to a write still needs. It is never refused, because the write is applied.
+    /// Queues the reading that the answer to a write still needs. It always gets a place, because the write is applied.
     pub(super) fn complete(&mut self, store: &Store, ticket: Ticket, answer: Answer) {
         self.queue.push_back(Read { ticket, scan: Scan::Deleted(answer), pin: Some(store.pin()) });
     }
@@ -178,6 +178,11 @@ impl Reads {
                 Some(hash) => return Ok(Some(hash_reply(hash))),
                 None => Scan::Hash(walk),
             },
+            // A deletion is never refused, so only its answer can give way. Values stay on disk, and may be many times
+            // the member's memory.
+            Scan::Deleted(answer) if answer.pairs_bytes() > self.limits.deleted_pairs_bytes_max => {
+                return Err(Failure::Refused(KvError::DeletedPairsTooLarge.into()));
+            }
             Scan::Deleted(mut answer) => match answer.step(store, budget)? {
                 true => return Ok(Some(answer.reply)),
                 false => Scan::Deleted(answer),

@@ -85,6 +85,11 @@ impl SlicedWrite {
 }
 
 impl Answer {
+    /// Returns the size of the deleted pairs that the complete reply has.
+    pub(super) const fn pairs_bytes(&self) -> u64 {
+        self.pairs.bytes()
+    }
+
     /// Reads a slice of the deleted pairs. Returns whether the reply is complete, and must not be called after that.
     pub(super) fn step(&mut self, store: &Store, budget: &mut Budget) -> Result<bool, StoreError> {
         if !self.pairs.step(store, budget)? {

@@ -14,7 +14,10 @@ const LEASE: i64 = 7;
 
 /// A cluster with [`KEYS`] keys on one lease, and slices so small that this is a large store.
 fn filled(members: u64) -> Cluster {
-    let mut limits = Limits::default();
+    filled_with(members, Limits::default())
+}
+
+fn filled_with(members: u64, mut limits: Limits) -> Cluster {
     limits.stores.kv.slice_work = 128;
     let mut c = Cluster::with(members, limits, 10_000);
     c.settle();
@@ -228,6 +231,21 @@ fn a_compaction_waits_for_the_pairs_that_a_deletion_returns() {
     c.call(0, compact(c.member(0).kv().revision())).unwrap();
     let Ok(Reply::Kv(kv::KvReply::DeleteRange(result))) = c.answer(0, deletion).1 else { panic!("no answer") };
     assert!(result.prev_kvs.iter().map(|kv| kv.key.to_vec()).eq((0..KEYS).map(|n| format!("k{n:04}").into_bytes())));
+}
+
+#[test]
+fn a_deletion_whose_pairs_do_not_fit_into_memory_is_applied_and_says_so() {
+    let mut limits = Limits::default();
+    limits.stores.kv.deleted_pairs_bytes_max = KEYS as u64;
+    let mut c = filled_with(1, limits);
+    let revision = c.member(0).kv().revision();
+    let answer = c.call(0, Call::write(kv::Op::DeleteRange(delete_all())));
+    assert_eq!(answer, Err(Refusal::own(KvError::DeletedPairsTooLarge)));
+    assert_eq!(c.member(0).kv().revision(), revision + 1);
+    for (revision, count) in [(revision, KEYS as i64), (revision + 1, 0)] {
+        let counted = c.call(0, range(RangeOp { revision, count_only: true, ..all() }));
+        assert!(matches!(&counted, Ok(Reply::Kv(kv::KvReply::Range(result))) if result.count == count), "{counted:?}");
+    }
 }
 
 #[test]

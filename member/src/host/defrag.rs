@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use prometheus_client::metrics::histogram::Histogram;
-use triune_storage::{Defragmentation, Disk, DiskError, RedbStore, StoreError};
+use triune_storage::{Defragmentation, Disk, DiskError, LsmStore, RedbStore, StoreError};
 
 use crate::api::{DEFRAGMENT_CALLS_MAX, Header, Output, Refusal, Reply, RequestId};
 use crate::handle::Bridge;
@@ -33,6 +33,8 @@ impl Caller {
 pub(super) struct Defragmenter {
     run: Option<Run>,
     callers: Vec<Caller>,
+    /// Whether paused merges have had their second attempt for these callers.
+    has_resumed_merges: bool,
 }
 
 struct Run {
@@ -54,14 +56,26 @@ impl Defragmenter {
         self.callers.push(caller);
     }
 
-    /// Begins a run if somebody waits for one.
-    pub(super) fn begin(&mut self, store: &Arc<RedbStore>, disk: &Arc<dyn Disk>) {
-        if self.run.is_none() && !self.callers.is_empty() {
-            tracing::info!(bytes = store.bytes().ok(), "defragmentation started");
-            match Defragmentation::begin(Arc::clone(store), Arc::clone(disk)) {
-                Ok(work) => self.run = Some(Run { work, store: Arc::clone(store), began: Instant::now() }),
+    /// Begins a run if somebody waits for one. Call it whenever `rows` has no step of a merge to take.
+    pub(super) fn begin(&mut self, rows: &LsmStore<Arc<RedbStore>>, disk: &Arc<dyn Disk>) {
+        if self.run.is_some() || self.callers.is_empty() {
+            return;
+        }
+        let store = rows.inner();
+        // A full disk has stopped the merges halfway, so the copy would get deleted rows and might not fit. The pages
+        // that they have freed so far make room for the rest.
+        if rows.is_merge_paused() && !self.has_resumed_merges {
+            self.has_resumed_merges = true;
+            match Defragmentation::make_room(store, &**disk) {
+                Ok(()) => rows.request_full_merge(),
                 Err(error) => self.fail(&describe(&error)),
             }
+            return;
+        }
+        tracing::info!(bytes = store.bytes().ok(), "defragmentation started");
+        match Defragmentation::begin(Arc::clone(store), Arc::clone(disk)) {
+            Ok(work) => self.run = Some(Run { work, store: Arc::clone(store), began: Instant::now() }),
+            Err(error) => self.fail(&describe(&error)),
         }
     }
 
@@ -91,6 +105,7 @@ impl Defragmenter {
 
     fn end(&mut self, result: &Result<Reply, Refusal>) {
         self.run = None;
+        self.has_resumed_merges = false;
         for caller in self.callers.drain(..) {
             caller.answer(result.clone());
         }

@@ -262,7 +262,7 @@ impl Worker {
             // A defragmentation copies the file, and must not copy dead rows. So it begins only when the merges have
             // removed them.
             if !reclaiming && !self.purger.is_rewriting() {
-                self.defragmenter.begin(self.files.first_rows.inner(), &self.files.disk);
+                self.defragmenter.begin(&self.files.first_rows, &self.files.disk);
             }
             if self.defragmenter.is_running() {
                 self.defragmenter.step(&self.metrics.defragmentation);

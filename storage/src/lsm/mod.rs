@@ -67,7 +67,7 @@ pub struct LsmStore<S> {
 struct Merges {
     /// The tables whose runs are all to be merged.
     wanted: BTreeSet<Table>,
-    /// Why the last step has failed. No step follows before the next commit.
+    /// Why the last step has failed. No step follows while this is set.
     failure: Option<StoreError>,
 }
 
@@ -91,14 +91,23 @@ impl<S: OrderedStore> LsmStore<S> {
 
     /// Does one step of a merge, and returns whether there was one. Call it when there is nothing to commit.
     ///
-    /// If a step finds the disk full, merges pause until the next commit. That commit returns any other error.
+    /// If a step finds the disk full, merges pause until the next commit or request for a full merge. The next commit
+    /// returns any other error.
     pub fn merge_step(&self) -> bool {
         self.step(&mut self.lock_merges()) > 0
     }
 
     /// Lets the next steps merge all runs, so that no space is taken by old rows.
     pub fn request_full_merge(&self) {
-        self.lock_merges().wanted.extend(self.tables.iter());
+        let mut merges = self.lock_merges();
+        merges.wanted.extend(self.tables.iter());
+        // The disk may have room by now, and an idle store has no commit that would end the pause.
+        merges.failure.take_if(|error| error.is_full());
+    }
+
+    /// Whether merges have paused because the disk was full. Old rows then keep their space.
+    pub fn is_merge_paused(&self) -> bool {
+        self.lock_merges().failure.as_ref().is_some_and(StoreError::is_full)
     }
 
     fn lock_merges(&self) -> MutexGuard<'_, Merges> {

@@ -186,6 +186,24 @@ fn deletions_free_their_space_even_on_a_full_disk() {
 }
 
 #[test]
+fn a_request_resumes_the_merges_that_a_full_disk_has_paused() {
+    let inner = Arc::new(Metered::default());
+    let store = open(&inner, 200);
+    store.commit(rows(0..1_000, true)).unwrap();
+    store.commit(rows(0..100, false)).unwrap();
+    inner.bytes_max.store(1, Relaxed);
+    store.request_full_merge();
+    assert!(!store.merge_step());
+    assert!(store.is_merge_paused());
+
+    inner.bytes_max.store(0, Relaxed);
+    store.request_full_merge();
+    while store.merge_step() {}
+    assert!(!store.is_merge_paused());
+    assert_eq!(manifest(&inner).len(), 1);
+}
+
+#[test]
 fn deleting_most_rows_frees_their_space() {
     let inner = Arc::new(Metered::default());
     let store = open(&inner, 200);

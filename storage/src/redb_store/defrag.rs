@@ -55,12 +55,21 @@ impl Defragmentation {
     /// # Errors
     /// When the store is already being defragmented, and as [`Defragmentation::step`].
     pub fn begin(store: Arc<RedbStore>, disk: Arc<dyn Disk>) -> Result<Self, StoreError> {
-        // A store can fill its disk to the last block, and deleting its rows does not shrink its file. A copy could
-        // then never begin, so the file is first shrunk in place.
+        Self::make_room(&store, &*disk)?;
+        Self::with_aim(store, disk, Aim::Shrink)
+    }
+
+    /// Shrinks the file of `store` in place if `disk` has no room to begin a copy. Reads wait meanwhile.
+    ///
+    /// A store can fill its disk to the last block, and deleting its rows does not shrink its file.
+    ///
+    /// # Errors
+    /// If the disk fails, or the store is poisoned.
+    pub fn make_room(store: &RedbStore, disk: &dyn Disk) -> Result<(), StoreError> {
         if disk.space()?.is_some_and(|space| space.free < START_BYTES) {
             store.compact_in_place()?;
         }
-        Self::with_aim(store, disk, Aim::Shrink)
+        Ok(())
     }
 
     /// Starts to replace the file of `store` with one that has no bytes of the rows that are deleted now.

@@ -195,6 +195,10 @@ impl Transfers {
         move_number: u64,
         message: &ChunkMessage,
     ) -> Option<StepResult> {
+        // The source still serves the slots, so the move can wait for memory. After the release nobody would serve them.
+        if router.is_short_of_memory && router.layout.is_at(move_number, Phase::Importing) {
+            return None;
+        }
         let owner = router.by_group[group].owner.as_mut()?;
         let succession = &mut self.successions[group];
         // The chunk is late: this group has acquired the slots already, or a later move has begun.

@@ -173,6 +173,23 @@ fn a_flush_at_any_moment_of_a_move_deletes_old_keys_and_no_new_ones() {
 }
 
 #[test]
+fn a_move_waits_while_the_owner_of_its_target_is_short_of_memory() {
+    let (mut world, conn) = start(0);
+    world.input(0, Input::ShortOfMemory(true));
+    world.assign(10922..=16383, 0);
+    world.until(|world| world.layout().phase() == Phase::Importing);
+    for _ in 0..400 {
+        world.step();
+        assert_eq!(world.layout().phase(), Phase::Importing);
+    }
+    assert_eq!(world.call(conn, "GET a"), "$1 1");
+
+    world.input(0, Input::ShortOfMemory(false));
+    world.until(|world| world.is_settled());
+    assert_eq!(world.call(conn, "GET a"), "$1 1");
+}
+
+#[test]
 fn blocked_commands_and_subscriptions_follow_their_slots() {
     for db in [0, 8] {
         let (mut world, conn) = start(db);

@@ -37,12 +37,19 @@ pub(super) struct Background {
     dead_rows: DeadRows,
     /// Whether a job is freeing garbage. Only one does at a time.
     is_freeing: bool,
+    /// Whether a flush that is not durable yet deletes dead rows.
+    is_deleting: bool,
 }
 
 impl Background {
     pub(super) fn new(rows: Arc<dyn OrderedStore>) -> Self {
         let dead_rows = DeadRows::default();
-        Self { rows, waiting: Vec::new(), covered: None, running: 0, dead_rows, is_freeing: false }
+        Self { rows, waiting: Vec::new(), covered: None, running: 0, dead_rows, is_freeing: false, is_deleting: false }
+    }
+
+    /// Whether the state file still has rows of large deleted values, which later flushes remove.
+    pub(super) fn is_removing_rows(&self) -> bool {
+        self.is_freeing || self.is_deleting || !self.dead_rows.is_empty()
     }
 
     pub(super) fn add_read(&mut self, cx: &mut Context<CacheStore>, read: LongRead) {
@@ -82,6 +89,7 @@ impl Background {
     /// Adds a slice of the dead rows to a flush, and chooses the reads that will run on it. Call it after the replica
     /// has added its own rows.
     pub(super) fn take_rows(&mut self, durable: &Durable, batch: &mut StoreBatch) {
+        self.is_deleting |= !self.dead_rows.is_empty();
         batch.ops.extend(durable.take_dead_rows(&mut self.dead_rows).map(|key| (TABLE, key.into(), None)));
         if let count @ 1.. = self.startable() {
             self.covered = Some((durable.checkpoint(), self.waiting.drain(..count).collect()));
@@ -90,6 +98,7 @@ impl Background {
 
     /// Starts the reads that have waited for this flush, or refuses them if it has failed.
     pub(super) fn rows_done(&mut self, cx: &mut Context<CacheStore>, are_durable: bool) {
+        self.is_deleting &= !are_durable;
         if let Some((checkpoint, reads)) = self.covered.take() {
             for read in reads {
                 if !are_durable {
@@ -109,6 +118,7 @@ impl Background {
     /// the new state, which is a later one.
     pub(super) fn install(&mut self, rows: Arc<dyn OrderedStore>) {
         self.rows = rows;
+        self.is_deleting = false;
         if let Some((_, reads)) = self.covered.take() {
             self.waiting.extend(reads);
         }

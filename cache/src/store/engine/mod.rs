@@ -428,6 +428,10 @@ impl Engine for CacheStore {
         self.background.rows_done(cx, durable);
     }
 
+    fn is_removing_rows(&self) -> bool {
+        self.background.is_removing_rows()
+    }
+
     fn digest(&self) -> u64 {
         self.durable.digest() ^ self.prepared.digest()
     }

@@ -140,6 +140,26 @@ fn the_coordinator_gets_its_results_although_recovery_has_committed_first() {
 }
 
 #[test]
+fn a_defragmentation_waits_for_the_rows_of_a_flushed_database() {
+    let (mut replica, mut cx) = (Replica::with_prepared_txn(), Context::new(Nanos::ZERO));
+    replica.commit(true).unwrap();
+    let value = "v".repeat(200);
+    for n in 0..5_000 {
+        replica.0.durable.apply(&batch(format!("SET {n} {value}\n")), Stamp { now_ms: 50, seed: 1 }, false);
+    }
+    replica.0.durable.apply(&batch("FLUSHDB\n".into()), Stamp { now_ms: 50, seed: 1 }, false);
+    let garbage = replica.0.durable.take_garbage().unwrap();
+    replica.0.background.on_freed(&mut cx, garbage.free());
+    assert!(replica.0.is_removing_rows());
+
+    replica.0.take_rows(Index(1), &mut StoreBatch::default());
+    assert!(replica.0.is_removing_rows());
+    let durable = true;
+    replica.0.rows_done(&mut cx, durable);
+    assert!(!replica.0.is_removing_rows());
+}
+
+#[test]
 fn a_new_leader_locks_the_prepared_memory_keys_before_it_serves_and_until_the_outcome() {
     let (mut replica, mut cx) = (Replica::with_prepared_txn(), Context::new(Nanos::ZERO));
     let txn = prepared(2, Txn::new(vec![], vec![txn::Step::delete(0, "m".into())], vec![]));

@@ -64,6 +64,11 @@ impl Manifest {
         self.runs.get(at).and_then(|run| self.runs.get(at + 1..=at + run.inputs as usize)).unwrap_or_default()
     }
 
+    /// The runs that are newer than the inputs of the merge into `at`, and consist mostly of deletions.
+    pub(super) fn later_deletions(&self, at: usize) -> impl Iterator<Item = &Run> {
+        self.runs.iter().skip(at + 1 + self.inputs(at).len()).filter(|run| run.deletions > run.rows / 2)
+    }
+
     pub(super) fn is_at_rest(&self) -> bool {
         self.merges_end() == 0
     }
@@ -81,7 +86,12 @@ impl Manifest {
 
     /// Begins a merge if one is due. Returns the place of the output of the newest merge.
     pub(super) fn next_merge(&mut self, block_bytes: u64, merges_all: bool) -> Option<usize> {
-        let merges_all = self.is_at_rest() && self.len() > 1 && (merges_all || self.wastes_space(block_bytes));
+        let merges_all = match self.runs.as_slice() {
+            [] => false,
+            // The older runs have ended up empty, so its deletions have nothing left to hide.
+            [only] => only.deletions > 0,
+            _ => self.is_at_rest() && (merges_all || self.wastes_space(block_bytes)),
+        };
         if let Some(first) = merges_all.then_some(0).or_else(|| self.oldest_outgrown(block_bytes)) {
             self.insert(first);
         }

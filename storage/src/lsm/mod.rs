@@ -190,9 +190,14 @@ impl<S: OrderedStore> LsmStore<S> {
         let mut inputs = Reader::consuming(table, manifest.inputs(at));
         inputs.seek(&*view, &[])?;
         let bytes = bytes(inputs.loaded_bytes());
+        // A merge that began before a large deletion must end before that deletion is merged. It would rewrite all the
+        // deleted rows, and a full disk may have no room for that.
+        let mut deletions: Vec<_> = manifest.later_deletions(at).map(|run| Cursor::new(table, run)).collect();
         let (mut writer, mut read) = (Writer::new(table, manifest.run_mut(at), at == 0, self.block_bytes), 0);
         while let Some((key, value)) = inputs.row().filter(|_| read < bytes) {
-            writer.push(key, value);
+            if !is_deleted(&mut deletions, &*view, key)? {
+                writer.push(key, value);
+            }
             read += inputs.advance(&*view)?;
         }
         let mut batch = StoreBatch { ops: writer.finish() };
@@ -243,6 +248,17 @@ impl<S: OrderedStore> OrderedStore for LsmStore<S> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         if self.tables.contains(&table) { self.view()?.get(table, key) } else { self.inner.get(table, key) }
     }
+}
+
+/// Whether one of the `runs` has a deletion of `key`. Ask for the keys in ascending order.
+fn is_deleted(runs: &mut [Cursor], view: &dyn StoreView, key: &[u8]) -> Result<bool, StoreError> {
+    for run in runs {
+        run.seek(view, key)?;
+        if run.row() == Some((key, None)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Yields the last row of each key in `table`, in the order of the keys.

@@ -204,6 +204,22 @@ fn a_request_resumes_the_merges_that_a_full_disk_has_paused() {
 }
 
 #[test]
+fn a_running_merge_does_not_rewrite_the_rows_that_are_deleted_meanwhile() {
+    let inner = Arc::new(Metered::default());
+    let store = open(&inner, 200);
+    store.commit(rows(0..1_000, true)).unwrap();
+    store.commit(rows([0], true)).unwrap();
+    store.request_full_merge();
+    assert!(store.merge_step());
+
+    inner.written.store(0, Relaxed);
+    store.commit(rows(0..1_000, false)).unwrap();
+    while store.merge_step() {}
+    assert!(inner.written.load(Relaxed) < 30_000, "{:?}", inner.written);
+    assert!(inner.bytes() < 10);
+}
+
+#[test]
 fn deleting_most_rows_frees_their_space() {
     let inner = Arc::new(Metered::default());
     let store = open(&inner, 200);

@@ -47,6 +47,8 @@ impl Garbage {
             list(&mut rows, id, Some(&value));
         }
         for (db, table, _) in databases {
+            // Growing would hold the list twice, and a member that is short of memory has no room for that.
+            rows.reserve(table.len());
             for entry in table.into_items() {
                 rows.push(key_row(db, entry.name()));
                 list(&mut rows, entry.id(), entry.value());

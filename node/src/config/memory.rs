@@ -1,4 +1,4 @@
-//! The defaults that follow from the budget for memory, `node.memory_bytes`, and the warnings of a budget that cannot hold.
+//! The defaults that follow from the budget for memory, `node.memory_bytes`.
 //!
 //! Each of these settings has its full default from some budget on, and proportionally less below. They keep one store
 //! or one kind of client from taking the whole budget. Together they exceed it, so the member also measures its memory.
@@ -7,8 +7,8 @@ use triune_member::host::available_memory;
 use triune_member::memory::{MemoryBudget, SETTING};
 use triune_member::settings::size;
 
+use super::keys;
 use super::sections::BUDGET_MIN;
-use super::{Resolved, keys};
 
 /// Returns the default of the budget itself, and the defaults that it lowers. `budget` is what the operator has set.
 pub(super) fn defaults(budget: Option<MemoryBudget>) -> Vec<(&'static str, String)> {
@@ -20,52 +20,6 @@ pub(super) fn defaults(budget: Option<MemoryBudget>) -> Vec<(&'static str, Strin
         Some((path, to_text(path, budget.scale(full, full_at))))
     });
     lowered.chain([(SETTING, to_text(SETTING, budget.0))]).collect()
-}
-
-/// Returns the warnings for a member that starts with `config`, and can get `available` memory.
-pub(crate) fn warnings(config: &Resolved, available: MemoryBudget) -> Vec<String> {
-    let budget_bytes = config.node.memory.0;
-    let budget_mib = budget_bytes >> 20;
-    let mut warnings = Vec::new();
-    if budget_bytes > available.0 {
-        let available_mib = available.0 >> 20;
-        let advice = if budget_bytes > BUDGET_MIN.0 { "lower --memory-bytes" } else { "give it more memory" };
-        warnings.push(format!(
-            "the memory budget is {budget_mib} MiB, but the control group or the machine has only {available_mib} MiB, \
-             so this member can be killed before it refuses writes; {advice}"
-        ));
-    }
-    // This is no error, because large values of the key-value store count for its quota and stay on disk.
-    let stores_bytes = key_value_bytes_max(config).saturating_add(cache_bytes_max(config));
-    if stores_bytes > budget_bytes {
-        let stores_mib = stores_bytes >> 20;
-        warnings.push(format!(
-            "--etcd-quota-bytes and --maxmemory allow {stores_mib} MiB of data, but the memory budget is {budget_mib} MiB, \
-             so one store can use it up and stop the writes of all; lower them, or raise --memory-bytes"
-        ));
-    }
-    warnings
-}
-
-#[cfg(feature = "kv")]
-const fn key_value_bytes_max(config: &Resolved) -> u64 {
-    config.kv.quota_bytes
-}
-
-#[cfg(not(feature = "kv"))]
-const fn key_value_bytes_max(_: &Resolved) -> u64 {
-    0
-}
-
-/// Returns what `cache.maxmemory` allows the durable and the memory databases together, or 0 if it sets no limit.
-#[cfg(feature = "cache")]
-fn cache_bytes_max(config: &Resolved) -> u64 {
-    config.cache.bytes_max(config.node.memory)
-}
-
-#[cfg(not(feature = "cache"))]
-const fn cache_bytes_max(_: &Resolved) -> u64 {
-    0
 }
 
 /// Writes a count as it is, and a size in whole MiB if it has any.

@@ -20,17 +20,18 @@ mod sources;
 mod tests;
 mod throwaway;
 pub(crate) mod variables;
+mod warnings;
 
 pub(crate) use error::ConfigError;
 pub(crate) use layers::Layers;
 pub(crate) use listener::{Api, Listener, Port};
-pub(crate) use memory::warnings as memory_warnings;
 pub(crate) use origin::Origin;
 pub(crate) use resolve::{Dev, Resolved, Setting};
 pub(crate) use sections::{LogFormat, PeerTransport};
 #[cfg(feature = "all-stores")]
 pub(crate) use sources::{SourceHistory, SourceUrl, SourceUrls};
 pub(crate) use throwaway::Throwaway;
+pub(crate) use warnings::memory_warnings;
 // These serve `triune member`.
 #[cfg(feature = "kv")]
 pub(crate) use {

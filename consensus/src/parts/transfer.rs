@@ -1,8 +1,8 @@
 //! A leadership transfer in progress (Raft thesis 3.10): its request, target and deadline.
 //!
 //! The leader refuses proposals, brings the target up to date, and asks it to campaign. Each protocol sends that
-//! request with its own message. This state outlives the leadership, so that the outcome can be reported. At the
-//! deadline the transfer ends and proposals resume.
+//! request with its own message, and repeats it while the target answers heartbeats. This state outlives the
+//! leadership, so that the outcome can be reported. At the deadline the transfer ends and proposals resume.
 //!
 //! The file also answers a request to step down, which names no successor and needs no state.
 
@@ -93,6 +93,16 @@ impl Transfer {
         if let Some(request) = self.0.as_mut() {
             request.notified = true;
         }
+    }
+
+    /// Notes that `from` has answered a heartbeat, and so still follows this leader. Returns whether it is the target
+    /// and must be asked again. Otherwise one lost request would stop all proposals until the deadline.
+    pub(crate) fn repeat_to(&mut self, from: NodeId, cfg: &Config, now: Nanos) -> bool {
+        let Some(request) = self.0.as_mut().filter(|request| request.target == from) else { return false };
+        // An early answer has probably crossed the request.
+        let is_overdue = now.after(cfg.election_max) >= request.deadline.after(cfg.heartbeat);
+        request.notified &= !is_overdue;
+        is_overdue
     }
 
     /// Reports the result once a leader is known or this replica stops.

@@ -148,6 +148,10 @@ impl Raft {
         peer.heard_round(round, vote_delay, rounds, self.now, &self.cfg);
         peer.probe_if_stalled(self.now, &self.cfg);
         self.confirm_reads(out);
+        let must_repeat = self.transfer.repeat_to(from, &self.cfg, self.now);
+        if must_repeat {
+            self.drive_transfer(out);
+        }
     }
 
     pub(super) fn on_append_reply(

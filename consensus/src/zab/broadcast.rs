@@ -350,6 +350,10 @@ impl Zab {
             self.abandon_peer_sync(from);
         }
         self.confirm_reads(out);
+        let must_repeat = self.transfer.repeat_to(from, &self.cfg, self.now);
+        if must_repeat {
+            self.drive_transfer(out);
+        }
         self.hand_over_if_removed(out);
     }
 

@@ -554,6 +554,20 @@ fn a_transfer_hands_over_within_a_round_trip() {
     assert!(pump.notifications.contains(&(leader, Notification::Admin(id, Ok(())))));
 }
 
+/// 3.10: a lost `TimeoutNow` costs a heartbeat, and not the time until the deadline.
+#[test]
+fn a_lost_request_to_take_over_is_repeated() {
+    let mut pump = Pump::new(3);
+    let leader = pump.elect_this(1);
+    pump.settle();
+    pump.isolate(NodeId(2));
+    pump.admin(leader, AdminOp::Transfer { to: Some(NodeId(2)) });
+    pump.settle();
+    pump.cut.clear();
+    pump.pass(Nanos::from_millis(300));
+    assert_eq!(pump.leader(), Some(NodeId(2)));
+}
+
 /// 3.10: the leader rejects proposals while it waits for the target, and resumes at the deadline.
 #[test]
 fn a_transfer_to_a_dead_target_ends_at_its_deadline() {

@@ -148,6 +148,9 @@ pub enum AdminOp {
     Transfer { to: Option<NodeId> },
     /// Give up the leadership as after a lost quorum. Unlike a transfer, it also ends the epoch of the only voter.
     StepDown,
+    /// Campaign without waiting for the election timer. It has no effect on a replica that leads, may not campaign, or
+    /// has heard a leader within the minimum election timeout. The outcome is `Ok` in any case.
+    Campaign,
     /// Change the configuration.
     Change {
         change: ConfigChange,

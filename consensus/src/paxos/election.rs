@@ -343,6 +343,17 @@ impl Paxos {
         }
     }
 
+    /// Handles [`AdminOp::Campaign`](crate::AdminOp::Campaign). It saves the rounds that compare the ballots.
+    pub(super) fn campaign_early(&mut self, out: &mut Effects<PaxosMsg>) {
+        if self.role != Role::Follower || self.hears_leader() || !self.connectivity.connected || !self.may_campaign() {
+            return;
+        }
+        let has_ballot = self.pick_ballot();
+        if has_ballot {
+            self.become_candidate(Campaign::Election, out);
+        }
+    }
+
     /// Whether this replica still waits for those with a higher priority. The first call starts the delay.
     fn defers_to_priority(&mut self) -> bool {
         let priority_delay = self.cfg.priority_delay();

@@ -286,6 +286,10 @@ impl Protocol for Paxos {
             Input::Propose(proposals) => self.on_propose(proposals, out),
             Input::Read(ids) => self.on_read(ids, out),
             Input::Admin { id, op: AdminOp::Transfer { to } } => self.on_transfer(id, to, out),
+            Input::Admin { id, op: AdminOp::Campaign } => {
+                self.campaign_early(out);
+                out.push(Effect::Admin { id, outcome: Ok(()) });
+            }
             Input::Admin { id, op: AdminOp::StepDown } => {
                 let must_step_down = answer_step_down(id, self.role, self.leader, out);
                 if must_step_down {

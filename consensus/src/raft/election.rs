@@ -72,6 +72,15 @@ impl Raft {
         }
     }
 
+    /// Handles [`AdminOp::Campaign`](crate::AdminOp::Campaign).
+    pub(super) fn campaign_early(&mut self, out: &mut Effects<RaftMsg>) {
+        // Votes wait for disks, so a candidate goes on. Only a refusal suggests that the vote is split.
+        let may_win = self.role == Role::Candidate && self.refusers().is_empty();
+        if self.may_campaign() && !self.is_sticky() && !may_win {
+            self.on_election_timeout(out);
+        }
+    }
+
     fn log_election_timeout(&self) {
         if self.role == Role::Follower {
             tracing::debug!(term = ?self.term, last_leader = ?self.leader, "election timeout: no message from a leader");

@@ -407,6 +407,10 @@ impl Raft {
         self.note_active();
         match op {
             AdminOp::Transfer { to } => self.on_transfer(id, to, out),
+            AdminOp::Campaign => {
+                self.campaign_early(out);
+                out.push(Effect::Admin { id, outcome: Ok(()) });
+            }
             AdminOp::StepDown => {
                 let must_step_down = answer_step_down(id, self.role, self.leader, out);
                 if must_step_down {

@@ -85,6 +85,13 @@ impl Zab {
         }
     }
 
+    /// Handles [`AdminOp::Campaign`](crate::AdminOp::Campaign). A replica that is in discovery goes on with that.
+    pub(super) fn campaign_early(&mut self, out: &mut Effects<ZabMsg>) {
+        if self.lead.is_none() && self.may_lead() && self.now >= self.no_vote_until() {
+            self.on_election_timeout(out);
+        }
+    }
+
     fn log_election_timeout(&self) {
         if let Some(look) = &self.look {
             tracing::debug!(

@@ -16,7 +16,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message as _;
 use triune_consensus::{FRAME_HEADER_BYTES, FRAME_VERSION, ProposeError};
-use triune_transport::{Channel, GroupId, Nanos};
+use triune_transport::{Channel, GroupId, Nanos, NodeId};
 
 use crate::api::{Condition, DiskLevel};
 use crate::format::command::{Command, ControlOp, Envelope};
@@ -82,6 +82,8 @@ pub(crate) struct HealthReport {
     /// The sender's average wait for its log, its entries or a majority.
     pub(crate) delay: Nanos,
     pub(crate) condition: Condition,
+    /// The member whose links the sender finds unreliable. See `order/ouster.rs`.
+    pub(crate) accused: Option<NodeId>,
 }
 
 /// What the members without a replica of a data group need to know of it. See `edge/placement/gossip.rs`.
@@ -234,12 +236,13 @@ pub(crate) fn encode(group: GroupId, message: &Forward) -> Bytes {
             header(&mut buf, MEMORY, group);
             buf.put_u8((*is_short).into());
         }
-        Forward::Health(HealthReport { sent_at, echo, uptime, delay, condition }) => {
+        Forward::Health(HealthReport { sent_at, echo, uptime, delay, condition, accused }) => {
             header(&mut buf, HEALTH, group);
             for time in [sent_at, echo, uptime, delay] {
                 buf.put_u64_le(time.0);
             }
             buf.put_u8(*condition as u8);
+            buf.put_u64_le(accused.map_or(0, |node| node.0));
         }
         Forward::Disk(level) => {
             header(&mut buf, DISK, group);
@@ -312,6 +315,7 @@ fn take_health(frame: &mut Bytes) -> Option<HealthReport> {
         uptime: Nanos(frame.try_get_u64_le().ok()?),
         delay: Nanos(frame.try_get_u64_le().ok()?),
         condition: *Condition::ALL.get(usize::from(frame.try_get_u8().ok()?))?,
+        accused: Some(NodeId(frame.try_get_u64_le().ok()?)).filter(|node| node.0 != 0),
     })
 }
 
@@ -395,6 +399,7 @@ mod tests {
                 uptime: Nanos(3),
                 delay: Nanos(4),
                 condition: Condition::Slow,
+                accused: Some(NodeId(5)),
             }),
             Forward::Version(ClusterVersion::NEWEST),
             Forward::Time(Report { wall_ms: 1, time: None }),

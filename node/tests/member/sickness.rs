@@ -192,6 +192,35 @@ fn a_leader_with_flapping_links_hands_over() {
     }
 }
 
+/// A heartbeat gets through often enough to prevent an election.
+#[test]
+fn a_leader_whose_links_rarely_work_is_replaced_within_three_seconds() {
+    for protocol in PROTOCOLS {
+        let (mut c, sick) = cluster(protocol, 1);
+        let id = c.nodes[sick].id;
+        for step in 0..30 {
+            c.cut = c.nodes.iter().flat_map(|node| [(id, node.id), (node.id, id)]).collect();
+            if step % 8 == 7 {
+                c.cut.clear();
+            }
+            c.run_for(Nanos::from_millis(100));
+        }
+        assert!((0..3).any(|n| n != sick && groups_led(&c, n) == 1), "{protocol:?}");
+    }
+}
+
+#[test]
+fn one_bad_link_ousts_no_leader() {
+    let (mut c, leader) = cluster(ProtocolKind::Raft, 1);
+    let before = terms(&c);
+    let [a, b] = [leader, (leader + 1) % 3].map(|n| c.nodes[n].id);
+    c.cut = [(a, b), (b, a)].into();
+    c.run_for(secs(3));
+    c.cut.clear();
+    c.call((leader + 1) % 3, put("k", "v")).unwrap();
+    assert_eq!(terms(&c), before);
+}
+
 #[test]
 fn a_member_that_has_restarted_gets_no_group_for_a_while() {
     let (mut c, _) = cluster(ProtocolKind::Raft, 6);

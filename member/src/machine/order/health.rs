@@ -22,6 +22,7 @@
 //! 3. A member is given a leadership only if it is `Healthy` and has not just started, unless the leader must go.
 //! 4. A stalled member refuses the calls that need its log, so that its clients go elsewhere.
 //! 5. Time in which a member makes no progress does not count against the leases of clients.
+//! 6. A member with bad links may be unable to hand over. So its peers judge its links too, for `ouster.rs`.
 //!
 //! The *order machine* runs the replicas and calls this file. A member is named by its *disk* ID.
 
@@ -32,6 +33,7 @@ use triune_consensus::{AdminOp, Input};
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::handover::UNTRACKED;
+use super::ouster::Accusation;
 use super::{Order, ReplicaSlot};
 use crate::api::{Condition, FIRST_GROUP, Health};
 use crate::machine::forward::{Forward, HealthReport};
@@ -42,7 +44,7 @@ use crate::machine::queues::{STALL_MIN, ToEdge, ToState, Turn};
 pub(super) struct HealthMonitor {
     node: NodeId,
     /// The minimum election timeout, but at least its default. The thresholds are percentages of it.
-    unit: Nanos,
+    pub(super) unit: Nanos,
     started_at: Nanos,
     ticked_at: Nanos,
     /// The last tick that came late while the delay was low. Earlier reports are not compared with this member.
@@ -53,7 +55,7 @@ pub(super) struct HealthMonitor {
     pub(super) applies: Backlog,
     /// The average wait for `writes` and `applies`.
     local: Average,
-    /// The connected peers, and the voters of group 0 that were connected.
+    /// The peers that are connected or have just been, and the voters of group 0 that were connected.
     peers: BTreeMap<NodeId, Peer>,
     /// The higher of `local` and the average wait for a majority.
     delay: Nanos,
@@ -62,6 +64,8 @@ pub(super) struct HealthMonitor {
     slow_at: Option<Nanos>,
     /// Whether the next report makes this member look for groups to hand over. Each tick decides that.
     may_give_way: bool,
+    /// The peer that this member would replace as a leader.
+    pub(super) accusation: Option<Accusation>,
 }
 
 /// How suitable a peer is as a leader, best first.
@@ -86,6 +90,10 @@ struct Peer {
     has_disconnected: bool,
     /// The average wait for its echo.
     link: Average,
+    /// Whether the last tick found that the link had ended, or that the echo was late.
+    is_failing: bool,
+    /// For how long the link has been failing. Time in which it works takes some of that away.
+    trouble: Nanos,
     /// As of the last tick.
     fitness: Fitness,
 }
@@ -122,6 +130,7 @@ impl HealthMonitor {
             condition: Condition::Healthy,
             slow_at: None,
             may_give_way: false,
+            accusation: None,
         }
     }
 
@@ -145,11 +154,36 @@ impl HealthMonitor {
         all.filter(|(_, condition)| *condition == Condition::Stalled).map(|(node, _)| node)
     }
 
+    /// The peer whose link keeps failing, while this member's links to a majority of `voters` work.
+    pub(super) fn unreliable_peer(&self, now: Nanos, voters: &BTreeSet<NodeId>) -> Option<NodeId> {
+        let failing = self.peers.iter().filter(|(_, peer)| peer.is_failing && !peer.is_gone(now, self.unit));
+        // A second witness needs less evidence. A bad member's links rarely fail equally.
+        let is_accused = |node: NodeId| self.peers.values().any(|witness| witness.accuses(node));
+        let unreliable = failing.filter(|(node, peer)| peer.trouble >= self.unit || is_accused(**node));
+        let (node, _) = unreliable.max_by_key(|(_, peer)| peer.trouble)?;
+        let own_trouble = self.of_majority(voters, |peer| peer.trouble)?;
+        (own_trouble <= TICK).then_some(*node)
+    }
+
+    /// Whether `member`, which may be this one, accuses `accused` and could help to replace it.
+    pub(super) fn accuses(&self, member: NodeId, accused: NodeId) -> bool {
+        if member == self.node {
+            self.condition != Condition::Stalled && self.accused() == Some(accused)
+        } else {
+            self.peers.get(&member).is_some_and(|peer| peer.accuses(accused))
+        }
+    }
+
+    fn accused(&self) -> Option<NodeId> {
+        self.accusation.as_ref().map(|accusation| accusation.peer)
+    }
+
     fn on_report(&mut self, now: Nanos, from: NodeId, report: HealthReport) {
         let peer = self.peers.entry(from).or_insert_with(|| Peer::new(now));
         // The peer was silent because it was down. That says nothing about this member's links.
         if report.uptime < now.since(peer.echoed) {
             *peer = Peer::new(now);
+            self.accusation.take_if(|accusation| accusation.peer == from);
         }
         // An echo from the future belongs to a run of this member before its machine restarted.
         if peer.echoed < report.echo && report.echo <= now {
@@ -172,16 +206,13 @@ impl HealthMonitor {
         // A tick that comes late, after a pause, stands for all that were missed.
         let ticks = now.since(self.ticked_at).0 / TICK.0;
         self.ticked_at = now;
-        self.peers.retain(|node, peer| peer.report.is_some() || voters.contains(node));
+        let unit = self.unit;
+        self.peers.retain(|node, peer| peer.report.is_some() || voters.contains(node) || !peer.is_gone(now, unit));
 
         // No sample exceeds `unit`, so that the average recovers in a fixed time.
         self.local.add(self.local_wait(now).min(self.unit), ticks);
         for peer in self.peers.values_mut() {
-            // A report waits up to a tick for its echo, and the echo up to a tick for this sample.
-            let wait = now.since(peer.echoed).since(Nanos(2 * TICK.0));
-            // A link that ends loses its frames, however soon it is back.
-            let has_disconnected = std::mem::take(&mut peer.has_disconnected);
-            peer.link.add(if has_disconnected { self.unit } else { wait.min(self.unit) }, ticks);
+            peer.sample(now, self.unit, ticks);
         }
         let links = self.of_majority(voters, |peer| peer.link.0).unwrap_or(self.unit);
         let was_high = self.is_delay_high();
@@ -219,13 +250,15 @@ impl HealthMonitor {
     /// Rates each peer. Returns whether any rating has changed.
     fn rate_peers(&mut self, now: Nanos) -> bool {
         let uptime = now.since(self.started_at);
+        let accused = self.accused();
         let mut has_changed = false;
-        for peer in self.peers.values_mut() {
+        for (node, peer) in &mut self.peers {
             let fitness = match peer.recent_report(now, self.unit) {
                 None => Fitness::Unfit,
                 Some(report) if report.condition >= Condition::Slow => Fitness::Unfit,
                 Some(report) if report.condition == Condition::Recovering => Fitness::OnProbation,
                 Some(report) if has_just_started(report.uptime, uptime) => Fitness::OnProbation,
+                Some(_) if accused == Some(*node) => Fitness::OnProbation,
                 Some(_) => Fitness::Fit,
             };
             has_changed |= std::mem::replace(&mut peer.fitness, fitness) != fitness;
@@ -272,7 +305,7 @@ impl HealthMonitor {
     fn report_for(&self, now: Nanos, peer: NodeId) -> HealthReport {
         let echo = self.peers.get(&peer).and_then(|peer| peer.report).map_or(Nanos::ZERO, |report| report.sent_at);
         let uptime = now.since(self.started_at);
-        HealthReport { sent_at: now, echo, uptime, delay: self.delay, condition: self.condition }
+        HealthReport { sent_at: now, echo, uptime, delay: self.delay, condition: self.condition, accused: self.accused() }
     }
 }
 
@@ -291,6 +324,7 @@ impl Order {
             log_change(before, self.health.status(now));
             turn.queues.edge.push_back(ToEdge::Stalled(after == Condition::Stalled));
         }
+        self.review_accusation(turn, &voters);
         for peer in self.links.keys() {
             turn.send(*peer, FIRST_GROUP, &Forward::Health(self.health.report_for(now, *peer)));
         }
@@ -381,8 +415,41 @@ impl Order {
 
 impl Peer {
     fn new(now: Nanos) -> Self {
-        let link = Average::default();
-        Self { report: None, echoed: now, heard_at: now, has_disconnected: false, link, fitness: Fitness::Unfit }
+        Self {
+            report: None,
+            echoed: now,
+            heard_at: now,
+            has_disconnected: false,
+            link: Average::default(),
+            is_failing: false,
+            trouble: Nanos::ZERO,
+            fitness: Fitness::Unfit,
+        }
+    }
+
+    /// Takes a tick's sample of the link.
+    fn sample(&mut self, now: Nanos, unit: Nanos, ticks: u64) {
+        let age = now.since(self.echoed);
+        // A report waits up to a tick for its echo, and the echo up to a tick for this sample.
+        let wait = age.since(Nanos(2 * TICK.0));
+        // A link that ends loses its frames, however soon it is back.
+        let has_disconnected = std::mem::take(&mut self.has_disconnected);
+        self.link.add(if has_disconnected { unit } else { wait.min(unit) }, ticks);
+
+        self.is_failing = has_disconnected || self.report.is_none() || age > percent(unit, LATE_PERCENT);
+        let trouble = if self.is_failing { self.trouble.after(TICK) } else { self.trouble.since(TROUBLE_DECAY) };
+        self.trouble = trouble.min(unit);
+    }
+
+    /// Whether it has been silent for so long that it leads nothing.
+    fn is_gone(&self, now: Nanos, unit: Nanos) -> bool {
+        now.since(self.echoed) > percent(unit, GONE_PERCENT)
+    }
+
+    /// Whether it accuses `accused`, and could help to replace it.
+    fn accuses(&self, accused: NodeId) -> bool {
+        let report = self.report.filter(|report| !self.is_failing && report.condition != Condition::Stalled);
+        report.is_some_and(|report| report.accused == Some(accused))
     }
 
     /// The last report, unless it may be old. The time of its arrival proves nothing, because it may have waited.
@@ -468,6 +535,12 @@ const STALLED_PERCENT: u64 = 200;
 const COPY_WAIT_PERCENT: u64 = 150;
 /// A report counts for this long from the sending of the one that it echoes.
 const RECENT_PERCENT: u64 = 250;
+/// An echo is late at this age. By default that allows for a round trip of 250 ms.
+const LATE_PERCENT: u64 = 75;
+/// A peer is gone once its echo has this age.
+const GONE_PERCENT: u64 = 400;
+/// What a tick with a working link takes from a peer's `trouble`.
+const TROUBLE_DECAY: Nanos = Nanos(TICK.0 / 4);
 /// How long a member that was slow is given no leadership.
 const RECOVERY: Nanos = Nanos::from_secs(30);
 /// How long a member that has started is given no leadership.

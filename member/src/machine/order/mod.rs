@@ -16,6 +16,7 @@
 //! | `placement` | starts and ends replicas, and moves the leaders and voters of the groups other than 0 |
 //! | `handover` | delays a change of leader until its data outside the log is copied |
 //! | `health` | finds a member that is much slower than its peers, and makes it hand over |
+//! | `ouster` | replaces a leader whose links are too bad for a handover |
 //! | `followers` | tells the edge which members answer group 0's leader, and which have caught up |
 //! | `clock`, `timekeeping` | the cluster's time |
 //! | `retention`, `space` | how much log is kept, and what follows from full disks and memory |
@@ -24,6 +25,7 @@ mod clock;
 mod followers;
 mod handover;
 mod health;
+mod ouster;
 mod placement;
 mod propose;
 mod retention;
@@ -383,6 +385,9 @@ impl Order {
         let Ok(group) = triune_consensus::frame_group(&frame) else {
             return tracing::warn!(peer = %from, "dropped a frame without a valid header");
         };
+        if self.is_ousted(group, from) {
+            return;
+        }
         let Some(slot) = self.slots.get_mut(&group) else { return };
         let Some(sender) = slot.aliases.accept(from, &mut frame) else { return };
         if let Err(error) = slot.replica.receive(turn.now, (sender, session), frame, &mut self.effects) {
@@ -548,6 +553,9 @@ impl Order {
         let state = RoleState { role, leader, epoch, last: slot.replica.view().last.index };
         let before = std::mem::replace(&mut slot.role, state);
         slot.is_returning &= state.leads() || leader.is_none();
+        if let Some(accusation) = &mut self.health.accusation {
+            accusation.on_leader(group, leader);
+        }
         // What was gathered or begun under the previous leadership must not go on in another term.
         if !state.leads_in(before.epoch) {
             slot.give_way_at = None;

@@ -1,0 +1,97 @@
+//! Replaces a leader whose links are too bad to serve, but good enough to prevent an election.
+//!
+//! One heartbeat a second keeps the followers from voting, and a handover would have to cross the same bad links. So
+//! the others act by themselves, and need no message from the leader:
+//!
+//! ```text
+//! a peer's link keeps failing ─▶ accuse it ─ a quorum of a group does ─▶ drop its frames ─▶ one accuser campaigns
+//! ```
+//! `health.rs` finds the peer, and carries the *accusation* to the other members in its reports.
+//!
+//! 1. Dropping a frame is always safe. Each replica keeps its promise to the old leader, so leases hold.
+//! 2. Frames are dropped only while the accusers are a quorum, so the group can go on without the accused. One bad link
+//!    ousts nobody.
+//! 3. They are dropped only until the group has another leader. The accused then follows as well as it can.
+//! 4. An accusation ends after a fixed time, in case the accusers cannot elect a leader.
+//!
+//! A member is named by its *disk* ID. In a data group, its replica has another ID.
+
+use std::collections::BTreeSet;
+
+use triune_consensus::{AdminOp, Input, Wake};
+use triune_transport::{GroupId, Nanos, NodeId};
+
+use super::Order;
+use super::handover::UNTRACKED;
+use crate::machine::queues::Turn;
+
+/// This member's claim that the links of a peer are unreliable.
+#[derive(Debug)]
+pub(super) struct Accusation {
+    pub(super) peer: NodeId,
+    since: Nanos,
+    /// The groups that have had no other leader since then.
+    groups: BTreeSet<GroupId>,
+}
+
+impl Accusation {
+    /// Follows a change of the group's leader (rule 3).
+    pub(super) fn on_leader(&mut self, group: GroupId, leader: Option<NodeId>) {
+        if leader.is_some_and(|leader| leader != self.peer) {
+            self.groups.remove(&group);
+        }
+    }
+}
+
+impl Order {
+    /// Begins or ends an accusation, and drives the elections that follow from it. It runs at each tick of `health`.
+    /// `voters` are those of group 0.
+    pub(super) fn review_accusation(&mut self, turn: &mut Turn<'_>, voters: &BTreeSet<NodeId>) {
+        let now = turn.now;
+        let unit = self.health.unit;
+        let current = self.health.accusation.take().filter(|it| now.since(it.since).0 < ACCUSATION_UNITS * unit.0);
+        self.health.accusation = current.or_else(|| self.accuse(now, voters));
+        let Some(accusation) = &self.health.accusation else { return };
+        let accused = accusation.peer;
+        // The promises to the old leader last this long. A leader that is simply dead has been replaced by then.
+        let is_overdue = now.since(accusation.since) >= unit;
+        for group in accusation.groups.clone() {
+            let Some(mut accusers) = self.accusing_quorum(group, accused) else { continue };
+            // A sleeping replica would not notice that frames are missing.
+            self.input_about(turn, group, accused, |peer| Input::Wake(Wake::Silent(peer)));
+            // The random timers can take another election timeout, and can split the vote. So all accusers pick the
+            // same candidate, which differs from group to group.
+            accusers.retain(|disk| self.space.may_lead(*disk));
+            let candidate = accusers.get(group.0 as usize % accusers.len().max(1));
+            if is_overdue && candidate == Some(&self.node) {
+                self.input(turn, group, Input::Admin { id: UNTRACKED, op: AdminOp::Campaign });
+            }
+        }
+    }
+
+    /// Whether the group's replica must not get the frames of the member `from`.
+    pub(super) fn is_ousted(&self, group: GroupId, from: NodeId) -> bool {
+        let is_accused = self.health.accusation.as_ref().is_some_and(|it| it.peer == from && it.groups.contains(&group));
+        is_accused && self.accusing_quorum(group, from).is_some()
+    }
+
+    fn accuse(&self, now: Nanos, voters: &BTreeSet<NodeId>) -> Option<Accusation> {
+        let peer = self.health.unreliable_peer(now, voters)?;
+        tracing::debug!(%peer, "the link to this peer keeps failing; offering to replace it as a leader");
+        let slots = self.slots.iter().filter(|(_, slot)| slot.role.leader.is_none_or(|leader| leader == peer));
+        Some(Accusation { peer, since: now, groups: slots.map(|(group, _)| *group).collect() })
+    }
+
+    /// The disks of the group's voters that accuse `accused`. `None` unless they are a quorum (rule 2).
+    fn accusing_quorum(&self, group: GroupId, accused: NodeId) -> Option<Vec<NodeId>> {
+        let slot = self.slots.get(&group)?;
+        let config = slot.replica.view().config;
+        let accuser = |voter: NodeId| slot.aliases.disk_of(voter).filter(|disk| self.health.accuses(*disk, accused));
+        let accuses = |voter: NodeId| accuser(voter).is_some();
+        let is_quorum = config.is_election_quorum(accuses) && config.is_commit_quorum(accuses);
+        is_quorum.then(|| config.voters.iter().copied().filter_map(accuser).collect())
+    }
+}
+
+/// An accusation lasts this many minimum election timeouts.
+const ACCUSATION_UNITS: u64 = 4;

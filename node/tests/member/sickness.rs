@@ -147,6 +147,16 @@ fn a_leader_with_a_slow_disk_hands_over_unless_all_disks_are_slow() {
 }
 
 #[test]
+fn a_disk_that_hangs_is_found_soon_beside_disks_that_are_not_fast() {
+    let (mut c, sick) = cluster(ProtocolKind::Raft, 1);
+    c.sync_times = (0..3).map(|n| (n, Nanos::from_millis(320))).collect();
+    write_for(&mut c, sick, secs(6));
+    c.stuck_log = Some(sick);
+    write_for(&mut c, sick, Nanos::from_millis(1_850));
+    assert!(condition(&mut c, sick) >= Condition::Slow);
+}
+
+#[test]
 fn one_slow_sync_moves_no_leader() {
     let (mut c, leader) = cluster(ProtocolKind::Raft, 3);
     let before = terms(&c);

@@ -57,7 +57,7 @@ pub(super) struct HealthMonitor {
     local: Average,
     /// The peers that are connected or have just been, and the voters of group 0 that were connected.
     peers: BTreeMap<NodeId, Peer>,
-    /// The higher of `local` and the average wait for a majority.
+    /// The higher of `local` and the average wait for a majority. A local wait beyond `unit` adds to the former.
     delay: Nanos,
     condition: Condition,
     /// When this member was last slow.
@@ -216,7 +216,9 @@ impl HealthMonitor {
         }
         let links = self.of_majority(voters, |peer| peer.link.0).unwrap_or(self.unit);
         let was_high = self.is_delay_high();
-        self.delay = self.local.0.max(links);
+        // The average alone takes seconds to show a disk that hangs, if the peers' disks are not fast.
+        let overdue = self.local_wait(now).since(self.unit);
+        self.delay = self.local.0.after(overdue).min(self.unit).max(links);
         // The peers may have been paused too, which only their next reports will show.
         if ticks > 1 && !was_high {
             self.resumed_at = now;

@@ -54,12 +54,18 @@ impl Checkups {
 impl World {
     /// `all` are the members that run. The sick one leads group 0, if any member does.
     pub(super) fn sicken_one_member(&mut self, all: &[usize]) -> Result<(), String> {
-        let Some(sick) = all.iter().copied().find(|n| self.groups_led_by(*n).contains(&0)) else { return Ok(()) };
-        let kinds = [Sickness::HangingDisk, Sickness::SlowDisk, Sickness::LossyLinks, Sickness::FlappingLinks];
-        let sickness = *self.rng.pick(&kinds).expect("four");
-        // The promise holds if the others are healthy.
+        // The promise holds if the others are healthy. After a time of general loss, all members have high delays.
         let network = self.net.config().clone();
         self.net.set_config(NetConfig { loss: Ppm::NEVER, ..network.clone() });
+        if network.loss != Ppm::NEVER {
+            self.let_pass(CALM_FOR)?;
+        }
+        let Some(sick) = all.iter().copied().find(|n| self.groups_led_by(*n).contains(&0)) else {
+            self.net.set_config(network);
+            return Ok(());
+        };
+        let kinds = [Sickness::HangingDisk, Sickness::SlowDisk, Sickness::LossyLinks, Sickness::FlappingLinks];
+        let sickness = *self.rng.pick(&kinds).expect("four");
 
         let node = self.nodes[sick].id;
         let until = self.now.after(SICK_FOR);
@@ -111,7 +117,11 @@ impl World {
             };
             self.input(n, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }))?;
         }
-        let end = self.now.after(ROUND);
+        self.let_pass(ROUND)
+    }
+
+    fn let_pass(&mut self, span: Nanos) -> Result<(), String> {
+        let end = self.now.after(span);
         while self.now < end {
             self.turn()?;
         }
@@ -124,6 +134,8 @@ impl World {
     }
 }
 
+/// The members' average delays fall to a quarter in this time.
+const CALM_FOR: Nanos = Nanos::from_secs(6);
 const SICK_FOR: Nanos = Nanos::from_secs(8);
 const ROUND: Nanos = Nanos::from_millis(200);
 const OUTAGE_MAX: Nanos = Nanos::from_secs(3);

@@ -16,7 +16,8 @@
 //! Healthy ─ delay is high, and several times that of a majority ─▶ Slow ◀─ the log completes no write ─▶ Stalled
 //!    ▲────────────── `RECOVERY` ────────────── Recovering ◀─────────┘
 //! ```
-//! 1. Only the comparison makes a member slow. If all are slow, none is, and the leaderships stay.
+//! 1. Only the comparison makes a member slow. If all are slow, none is, and the leaderships stay. The same holds
+//!    for the hosts of a busy data group, beside members that are idle.
 //! 2. A slow member hands over each group whose other voters can go on without it. So does a member that has just
 //!    started and won an election.
 //! 3. A member is given a leadership only if it is `Healthy` and has not just started, unless the leader must go.
@@ -36,6 +37,7 @@ use super::handover::UNTRACKED;
 use super::ouster::Accusation;
 use super::{Order, ReplicaSlot};
 use crate::api::{Condition, FIRST_GROUP, Health};
+use crate::ids::is_data_group;
 use crate::machine::forward::{Forward, HealthReport};
 use crate::machine::queues::{STALL_MIN, ToEdge, ToState, Turn};
 
@@ -55,6 +57,8 @@ pub(super) struct HealthMonitor {
     pub(super) applies: Backlog,
     /// The average wait for `writes` and `applies`.
     local: Average,
+    /// The data group that has last waited longest. `None` once `local` is low again.
+    busiest: Option<GroupId>,
     /// The peers that are connected or have just been, and the voters of group 0 that were connected.
     peers: BTreeMap<NodeId, Peer>,
     /// The higher of `local` and the average wait for a majority. A local wait beyond `unit` adds to the former.
@@ -125,6 +129,7 @@ impl HealthMonitor {
             writes: Backlog::default(),
             applies: Backlog::default(),
             local: Average::default(),
+            busiest: None,
             peers: BTreeMap::new(),
             delay: Nanos::ZERO,
             condition: Condition::Healthy,
@@ -201,8 +206,9 @@ impl HealthMonitor {
         }
     }
 
-    /// Takes this tick's samples, and decides this member's condition. `voters` are those of group 0.
-    fn tick(&mut self, now: Nanos, voters: &BTreeSet<NodeId>) {
+    /// Takes this tick's samples, and decides this member's condition. `voters` are those of group 0, and `hosts` the
+    /// members that vote in `busiest`.
+    fn tick(&mut self, now: Nanos, voters: &BTreeSet<NodeId>, hosts: &[NodeId]) {
         // A tick that comes late, after a pause, stands for all that were missed.
         let ticks = now.since(self.ticked_at).0 / TICK.0;
         self.ticked_at = now;
@@ -224,7 +230,7 @@ impl HealthMonitor {
             self.resumed_at = now;
         }
 
-        let is_slow = self.is_much_slower(now, voters);
+        let is_slow = self.is_much_slower(now, voters) && !self.is_as_slow_as(now, hosts);
         if is_slow {
             self.slow_at = Some(now);
         }
@@ -243,6 +249,23 @@ impl HealthMonitor {
         let reports = current.filter_map(|peer| peer.recent_report(now, self.unit));
         let faster = reports.filter(|report| report.delay.0 <= self.delay.0 / SLOW_FACTOR).count();
         self.is_delay_high() && 2 * faster > voters.len()
+    }
+
+    /// Whether a majority of `hosts`, which do the same work as this member, has a similar delay. The work is then the
+    /// cause, and the other members are only faster because they are idle.
+    fn is_as_slow_as(&self, now: Nanos, hosts: &[NodeId]) -> bool {
+        let reports = hosts.iter().filter_map(|host| self.peers.get(host)?.recent_report(now, self.unit));
+        let similar = reports.filter(|report| report.delay.0 > self.delay.0 / SLOW_FACTOR).count();
+        similar > 0 && 2 * (similar + 1) > hosts.len()
+    }
+
+    /// Updates `busiest`, and returns it.
+    fn find_busiest(&mut self) -> Option<GroupId> {
+        let work = self.writes.0.iter().chain(&self.applies.0).filter(|(group, _)| is_data_group(**group));
+        let oldest = work.min_by_key(|(_, outstanding)| outstanding.since).map(|(group, _)| *group);
+        let has_waited = self.local.0 >= percent(self.unit, SLOW_PERCENT / 2);
+        self.busiest = if has_waited { oldest.or(self.busiest) } else { oldest };
+        self.busiest
     }
 
     fn is_delay_high(&self) -> bool {
@@ -320,7 +343,8 @@ impl Order {
         }
         let voters = self.views().next().map(|(_, view)| view.config.voters).unwrap_or_default();
         let before = self.health.condition;
-        self.health.tick(now, &voters);
+        let hosts = self.health.find_busiest().map(|group| self.hosts_of(group)).unwrap_or_default();
+        self.health.tick(now, &voters, &hosts);
         let after = self.health.condition;
         if before != after {
             log_change(before, self.health.status(now));
@@ -343,6 +367,12 @@ impl Order {
             self.placement.review_soon(now);
         }
         self.health.may_give_way = after >= Condition::Slow || now.since(self.health.started_at) < PROBATION;
+    }
+
+    /// The members that vote in the group.
+    fn hosts_of(&self, group: GroupId) -> Vec<NodeId> {
+        let Some(slot) = self.slots.get(&group) else { return Vec::new() };
+        slot.replica.view().config.voters.iter().filter_map(|voter| slot.aliases.disk_of(*voter)).collect()
     }
 
     pub(super) fn on_health_report(&mut self, turn: &mut Turn<'_>, from: NodeId, report: HealthReport) {
@@ -547,3 +577,33 @@ const TROUBLE_DECAY: Nanos = Nanos(TICK.0 / 4);
 const RECOVERY: Nanos = Nanos::from_secs(30);
 /// How long a member that has started is given no leadership.
 const PROBATION: Nanos = Nanos::from_secs(10);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The condition of member 1 of seven after a write has waited for a second. It hosts a group with members 2 and 3,
+    /// which report `host_delay`. The others are idle.
+    fn condition_beside(host_delay: Nanos) -> Condition {
+        let voters: BTreeSet<_> = (1..=7).map(NodeId).collect();
+        let hosts = [1, 2, 3].map(NodeId);
+        let mut now = Nanos::from_secs(1);
+        let mut monitor = HealthMonitor::new(NodeId(1), now, Nanos::from_secs(1));
+        monitor.writes.begin(now, FIRST_GROUP, 1);
+        for _ in 0..4 {
+            now = now.after(TICK);
+            for peer in (2..=7).map(NodeId) {
+                let delay = if hosts.contains(&peer) { host_delay } else { Nanos::ZERO };
+                monitor.on_report(now, peer, HealthReport { echo: now, uptime: now, delay, ..HealthReport::default() });
+            }
+            monitor.tick(now, &voters, &hosts);
+        }
+        monitor.condition
+    }
+
+    #[test]
+    fn equally_slow_hosts_are_not_slow_beside_idle_members() {
+        assert_eq!(condition_beside(Nanos::from_millis(100)), Condition::Healthy);
+        assert_eq!(condition_beside(Nanos::ZERO), Condition::Slow);
+    }
+}

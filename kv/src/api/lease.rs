@@ -5,7 +5,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, TryFutureExt as _};
 use tonic::{Request, Response, Status, Streaming};
-use triune_member::api::Call;
+use triune_member::api::{Call, Refusal};
 use triune_member::users::{Access, Account, Resource};
 
 use super::large::Encoded;
@@ -151,12 +151,7 @@ impl EtcdApi {
         // A renewal reaches the leader without its user. Unless the caller may do everything, check its rights first.
         let may_do_everything = self.logins.accounts().authorize(&options.principal, |_| false).is_ok();
         if !may_do_everything {
-            let linearizable = true;
-            let check = || {
-                Call::read::<kv::KvStore>(kv::Query::CheckLease(Access::Write, id), linearizable)
-                    .by(options.principal.clone())
-            };
-            retry_busy(|| self.bridge.call(check(), None, options.needs_leader).map_err(|error| error.refusal)).await?;
+            retry_busy(|| self.check_renewal(id, options)).await?;
         }
 
         let attempt = || {
@@ -171,6 +166,25 @@ impl EtcdApi {
             }
             _ => Err(mismatch()),
         }
+    }
+
+    /// Checks that the caller may write the keys of the lease.
+    async fn check_renewal(&self, id: i64, options: &CallOptions) -> Result<(), Refusal> {
+        let check = |linearizable: bool| {
+            let call = Call::read::<kv::KvStore>(kv::Query::CheckLease(Access::Write, id), linearizable);
+            self.bridge.call(call.by(options.principal.clone()), None, options.needs_leader).map_err(|error| error.refusal)
+        };
+        let linearizable = true;
+        let refusal = match check(linearizable).await {
+            Err(refusal @ (Refusal::NoLeader | Refusal::TimedOut)) => refusal,
+            result => return result.map(drop),
+        };
+
+        // A member whose disk hangs applies nothing, but still reaches the leader. So its own state decides, as for a
+        // serializable read. A lease that it does not know may have anybody's keys.
+        let linearizable = false;
+        let (_, reply) = check(linearizable).await?;
+        if matches!(reply.answer(), Some(kv::KvReply::CheckLease { exists: true })) { Ok(()) } else { Err(refusal) }
     }
 }
 

@@ -91,7 +91,9 @@ pub enum KvReply {
         next: Option<Bytes>,
     },
     Leases(Vec<i64>),
-    CheckLease,
+    CheckLease {
+        exists: bool,
+    },
     Hash {
         hash: u32,
         compact_revision: i64,

@@ -78,7 +78,9 @@ impl Reads {
                 (Scan::Txn(scan), Some(store.pin()))
             }
             Query::Leases => return Ok(Some(KvReply::Leases(store.leases().iter().map(|lease| lease.id).collect()))),
-            Query::CheckLease(..) => return Ok(Some(KvReply::CheckLease)),
+            Query::CheckLease(_, id) => {
+                return Ok(Some(KvReply::CheckLease { exists: store.leases().get(id).is_some() }));
+            }
             Query::HashKv(revision) => match self.compactions.iter().find(|(at, _)| *at == revision) {
                 Some((_, CompactionHash::Done(hash))) => return Ok(Some(hash_reply(*hash))),
                 Some((_, CompactionHash::Running(walk, pin))) => (Scan::Hash(walk.clone()), Some(pin.clone())),

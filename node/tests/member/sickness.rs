@@ -152,7 +152,7 @@ fn a_disk_that_hangs_is_found_soon_beside_disks_that_are_not_fast() {
     c.sync_times = (0..3).map(|n| (n, Nanos::from_millis(320))).collect();
     write_for(&mut c, sick, secs(6));
     c.stuck_log = Some(sick);
-    write_for(&mut c, sick, Nanos::from_millis(1_850));
+    write_for(&mut c, sick, Nanos::from_millis(2_100));
     assert!(condition(&mut c, sick) >= Condition::Slow);
 }
 

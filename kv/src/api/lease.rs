@@ -172,7 +172,9 @@ impl EtcdApi {
     async fn check_renewal(&self, id: i64, options: &CallOptions) -> Result<(), Refusal> {
         let check = |linearizable: bool| {
             let call = Call::read::<kv::KvStore>(kv::Query::CheckLease(Access::Write, id), linearizable);
-            self.bridge.call(call.by(options.principal.clone()), None, options.needs_leader).map_err(|error| error.refusal)
+            self.bridge
+                .call(call.by(options.principal.clone()), None, options.needs_leader)
+                .map_err(|error| error.refusal)
         };
         let linearizable = true;
         let refusal = match check(linearizable).await {

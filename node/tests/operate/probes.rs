@@ -96,6 +96,7 @@ fn a_disk_that_hangs_fails_readiness_and_not_liveness() {
     redis.send("SET k v\r\n");
     until("readiness fails", || (!admin.passes("/readyz") && !etcd.passes("/readyz")).then_some(()));
     assert!(admin.passes("/healthz") && etcd.passes("/livez"));
+    assert!(!etcd.passes("/health") && etcd.passes("/health?serializable=true"));
     fs::remove_file(delay).unwrap();
     until("the member is ready again", || (admin.passes("/readyz") && etcd.passes("/readyz")).then_some(()));
 }

@@ -147,6 +147,10 @@ async fn check_health(bridge: &Bridge, uri: &Uri) -> Result<(), String> {
     }
     // With `serializable`, older tools use this page as a liveness probe.
     if !serializable {
+        // The read below would fail as if there were no leader.
+        if status.health.is_disk_stuck() {
+            return Err("the disk hangs".to_owned());
+        }
         if !status.has_leader {
             return Err("RAFT NO LEADER".to_owned());
         }

@@ -330,7 +330,14 @@ impl HealthMonitor {
     fn report_for(&self, now: Nanos, peer: NodeId) -> HealthReport {
         let echo = self.peers.get(&peer).and_then(|peer| peer.report).map_or(Nanos::ZERO, |report| report.sent_at);
         let uptime = now.since(self.started_at);
-        HealthReport { sent_at: now, echo, uptime, delay: self.delay, condition: self.condition, accused: self.accused() }
+        HealthReport {
+            sent_at: now,
+            echo,
+            uptime,
+            delay: self.delay,
+            condition: self.condition,
+            accused: self.accused(),
+        }
     }
 }
 

@@ -71,7 +71,8 @@ impl Order {
 
     /// Whether the group's replica must not get the frames of the member `from`.
     pub(super) fn is_ousted(&self, group: GroupId, from: NodeId) -> bool {
-        let is_accused = self.health.accusation.as_ref().is_some_and(|it| it.peer == from && it.groups.contains(&group));
+        let is_accused =
+            self.health.accusation.as_ref().is_some_and(|it| it.peer == from && it.groups.contains(&group));
         is_accused && self.accusing_quorum(group, from).is_some()
     }
 

@@ -8,8 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use triune_kv::pb::etcdserverpb::auth_client::AuthClient;
 use triune_kv::pb::etcdserverpb::lease_client::LeaseClient;
-use triune_kv::pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest};
+use triune_kv::pb::etcdserverpb::{self as pb, LeaseGrantRequest, LeaseKeepAliveRequest};
 
 use crate::harness::{Cluster, LinkFault, Links, Server, triune, until};
 use crate::kafka::client::{Client, batch, produce};
@@ -38,6 +39,42 @@ fn the_others_serve_beside_each_sickness_on_each_protocol() {
             run(protocol, sickness);
         }
     }
+}
+
+#[test]
+#[ignore = "seconds: .ci/long has it"]
+fn a_user_renews_a_lease_through_a_member_whose_disk_hangs() {
+    let mut cluster = Cluster::prepare(Server::Triune { disk: "slow" });
+    cluster.start_founders();
+    let sick = until("a member leads", || (0..3).find(|at| gauge(&cluster, *at, "etcd_server_is_leader") == 1.0));
+    runtime().block_on(async {
+        let channel = channel(&cluster.endpoints()[sick]);
+        let mut leases = LeaseClient::new(channel.clone());
+        let id = leases.lease_grant(LeaseGrantRequest { ttl: 600, id: 0 }).await.unwrap().into_inner().id;
+        let mut auth = AuthClient::new(channel);
+        for name in ["root", "alice"] {
+            let user = pb::AuthUserAddRequest { name: name.into(), password: "secret".into(), ..Default::default() };
+            auth.user_add(user).await.unwrap();
+        }
+        auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() }).await.unwrap();
+        auth.auth_enable(tonic::Request::new(Default::default())).await.unwrap();
+        let login = pb::AuthenticateRequest { name: "alice".into(), password: "secret".into() };
+        let token = auth.authenticate(login).await.unwrap().into_inner().token;
+
+        std::fs::write(cluster.data(sick).join(DELAY_FILE), "600000").unwrap();
+        let grant = || {
+            let mut request = tonic::Request::new(LeaseGrantRequest { ttl: 600, id: 0 });
+            request.metadata_mut().insert("token", token.parse().unwrap());
+            request
+        };
+        // A write fails once the member has found that its disk hangs.
+        while leases.lease_grant(grant()).await.is_ok() {}
+        let mut renewal = tonic::Request::new(futures_util::stream::iter([LeaseKeepAliveRequest { id }]));
+        renewal.metadata_mut().insert("token", token.parse().unwrap());
+        let response = leases.lease_keep_alive(renewal).await.unwrap().into_inner().message().await.unwrap();
+        assert_eq!(response.unwrap().ttl, 600);
+    });
+    std::fs::remove_file(cluster.data(sick).join(DELAY_FILE)).unwrap();
 }
 
 fn run(protocol: &'static str, sickness: Sickness) {

@@ -57,7 +57,7 @@ fn a_user_renews_a_lease_through_a_member_whose_disk_hangs() {
             auth.user_add(user).await.unwrap();
         }
         auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() }).await.unwrap();
-        auth.auth_enable(tonic::Request::new(Default::default())).await.unwrap();
+        auth.auth_enable(pb::AuthRequest::default()).await.unwrap();
         let login = pb::AuthenticateRequest { name: "alice".into(), password: "secret".into() };
         let token = auth.authenticate(login).await.unwrap().into_inner().token;
 

@@ -44,6 +44,8 @@ pub(super) struct Node {
     pub(super) id: NodeId,
     pub(super) name: String,
     pub(super) member: Option<Member>,
+    /// The member's next deadline, as of its last turn. Asking every member at each event would double a test's time.
+    deadline: Option<Nanos>,
     pub(super) disk: Disk,
     boot: u64,
     pub(super) answers: BTreeMap<RequestId, Answered>,
@@ -143,6 +145,7 @@ impl Cluster {
             id: member.disk,
             name: member.name.clone(),
             member: None,
+            deadline: None,
             disk: Disk::default(),
             boot: 0,
             answers: BTreeMap::new(),
@@ -209,6 +212,7 @@ impl Cluster {
             id: NodeId(disk),
             name: name.to_owned(),
             member: None,
+            deadline: None,
             disk: Disk::default(),
             boot: 0,
             answers: BTreeMap::new(),
@@ -272,7 +276,9 @@ impl Cluster {
             first: FirstGroup { replica, recovered, store: node.disk.files.first.clone() },
             others: OtherGroups { streams, stores },
         };
-        node.member = Some(Member::recover(config, now)?);
+        let member = Member::recover(config, now)?;
+        node.deadline = member.next_deadline();
+        node.member = Some(member);
         let peers: Vec<NodeId> = self.nodes.iter().filter(|p| p.member.is_some()).map(|p| p.id).collect();
         for peer in peers {
             let me = self.nodes[n].id;
@@ -292,6 +298,7 @@ impl Cluster {
     pub(super) fn stop(&mut self, n: usize) {
         let id = self.nodes[n].id;
         self.nodes[n].member = None;
+        self.nodes[n].deadline = None;
         self.net.retain(|(_, from, to, _, _)| *from != id && *to != id);
         self.held.retain(|(node, _)| *node != n);
         self.syncs.retain(|_, (node, _)| *node != n);
@@ -321,9 +328,11 @@ impl Cluster {
     pub(super) fn step(&mut self, n: usize, input: MachineInput<Request>) {
         let now = self.now;
         let mut out = Vec::new();
-        if let Some(member) = self.nodes[n].member.as_mut() {
+        let node = &mut self.nodes[n];
+        if let Some(member) = node.member.as_mut() {
             member.step(now, input, &mut out);
             member.idle(now, &mut out);
+            node.deadline = member.next_deadline();
         }
         self.execute(n, out);
     }
@@ -447,8 +456,7 @@ impl Cluster {
     /// Runs the next event if it is due by `end`, and returns whether there was one.
     fn turn(&mut self, end: Nanos) -> bool {
         let frame_at = self.net.front().map(|(at, ..)| *at);
-        let deadline = |node: &Node| node.member.as_ref().and_then(Machine::next_deadline);
-        let timer = (0..self.nodes.len()).filter_map(|n| Some((deadline(&self.nodes[n])?, n))).min();
+        let timer = (0..self.nodes.len()).filter_map(|n| Some((self.nodes[n].deadline?, n))).min();
         let next = [frame_at, timer.map(|(due, _)| due)].into_iter().flatten().fold(end, Nanos::min);
         if let Some(sync) = self.syncs.first_entry().filter(|sync| sync.key().0 <= next) {
             self.now = self.now.max(sync.key().0);

@@ -64,8 +64,17 @@ pub struct Member {
     state: State,
     edge: Edge,
     queues: Queues,
+    activity: Activity,
     /// Set once the member has stopped.
     fatal: Option<Fatal>,
+}
+
+/// What a member has handled since its last turn ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Activity {
+    Nothing,
+    OnlyHealthReports,
+    Other,
 }
 
 /// One of a member's three machines. The simulator uses it to interleave them.
@@ -159,7 +168,7 @@ impl Member {
             formed,
         };
         let order = Order::new(now, boot, replica, factory, Clocks::new(node, now, wall_ms, stamp_ms));
-        Ok(Self { order, state, edge, queues, fatal: None })
+        Ok(Self { order, state, edge, queues, activity: Activity::Nothing, fatal: None })
     }
 
     /// Puts an input into the inbox of the machine that it concerns.
@@ -186,6 +195,8 @@ impl Member {
         match part {
             Part::Order => {
                 let Some(message) = turn.queues.order.pop_front() else { return false };
+                let is_report = matches!(message, ToOrder::PeerHealth(..));
+                self.activity = self.activity.max(if is_report { Activity::OnlyHealthReports } else { Activity::Other });
                 self.order.step(turn, message);
             }
             // A large entry is applied in slices, over several turns, and no message may see a part of it.
@@ -193,10 +204,12 @@ impl Member {
             Part::State if self.state.is_mid_entry() => return false,
             Part::State => {
                 let Some(message) = turn.queues.state.pop_front() else { return false };
+                self.activity = Activity::Other;
                 self.state.step(turn, message);
             }
             Part::Edge => {
                 let Some(message) = turn.queues.edge.pop_front() else { return false };
+                self.activity = Activity::Other;
                 self.edge.step(turn, message);
             }
         }
@@ -357,11 +370,20 @@ impl Machine for Member {
     type Output = Output;
 
     fn step(&mut self, now: Nanos, input: MachineInput<Request>, out: &mut Effects) {
+        // `run_part` does not see every input: some bypass the inboxes, and a half-applied entry holds others back.
+        if !matches!(input, MachineInput::Frame { .. }) {
+            self.activity = Activity::Other;
+        }
         self.push(now, input, out);
         self.run(now, out);
     }
 
     fn idle(&mut self, now: Nanos, out: &mut Effects) {
+        // Each peer sends several health reports a second, and they leave no work for the end of a turn.
+        if self.activity == Activity::OnlyHealthReports && !self.wants_turn() {
+            self.activity = Activity::Nothing;
+            return;
+        }
         // Ending one machine's turn can give another something to send, so a second round saves a whole turn.
         // Whatever is left after it makes `next_deadline` ask for the next turn at once.
         for _ in 0..2 {
@@ -373,6 +395,7 @@ impl Machine for Member {
                 break;
             }
         }
+        self.activity = Activity::Nothing;
     }
 
     fn has_backlog(&self) -> bool {

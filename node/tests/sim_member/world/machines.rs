@@ -89,8 +89,8 @@ impl World {
     fn check(&mut self, n: usize) -> Result<(), String> {
         let node = &mut self.nodes[n];
         let Some(member) = node.member.as_ref() else { return Ok(()) };
-        // It visits everything, and what is broken stays broken.
-        if self.steps.is_multiple_of(16) {
+        // It visits everything. What is broken stays broken until a crash, and those are rare once the faults have ended.
+        if self.steps.is_multiple_of(if self.quiet { 64 } else { 16 }) {
             member.check_invariants();
         }
         for (group, position, digest) in member.groups().filter(|_| !member.is_mid_entry()) {

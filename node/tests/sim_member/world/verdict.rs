@@ -116,6 +116,9 @@ impl World {
                 && replicas.all(|replica| *groups.entry(replica.0).or_insert(replica) == replica);
             Ok(same && at(first).is_some_and(|(_, l)| l == 0))
         })?;
+        for member in self.nodes.iter().flat_map(|node| &node.member) {
+            member.check_invariants();
+        }
         all.iter().try_for_each(|n| self.nodes[*n].files.check_disks())
     }
 
@@ -124,7 +127,7 @@ impl World {
         let voters = self.voters();
         let id = *self.rng.pick(&voters).expect("there are voters");
         let Some(full) = self.nodes.iter().position(|node| node.id == id) else { return Ok(()) };
-        self.slowdown = 1;
+        let slowdown = std::mem::replace(&mut self.slowdown, 1);
         self.carry_out(Fault::Fill(id))?;
         self.nodes[full].stores_full = true;
         let applied = |member: Option<&Member>| member.map_or(0, |member| member.position().index.0);
@@ -143,7 +146,9 @@ impl World {
         self.nodes[full].stores_full = false;
         self.carry_out(Fault::FreeSpace(id))?;
         self.input(full, MachineInput::Request(Request::SnapshotRefused(false)))?;
-        self.expect("the member serves again once it has room", Nanos::from_secs(30), |w| w.each_answers(all))
+        self.expect("the member serves again once it has room", Nanos::from_secs(30), |w| w.each_answers(all))?;
+        self.slowdown = slowdown;
+        Ok(())
     }
 
     /// The table of the member that has applied most.

@@ -60,7 +60,10 @@ impl World {
         if zones.len() < 3 {
             return Ok(());
         }
+        // A member that was down or slow gets its leaderships back only after many seconds, in which nothing else happens.
+        let slowdown = std::mem::replace(&mut self.slowdown, 30);
         self.await_balance()?;
+        self.slowdown = slowdown;
         self.expect("no zone has half the voters of a group", Nanos::from_secs(30), |w| {
             Ok(zones.iter().all(|zone| w.each_group_keeps(0, |node| node.zone != Some(*zone))))
         })?;

@@ -314,6 +314,15 @@ mod tests {
         StoreBatch { ops: keys.into_iter().flat_map(|key| TABLES.map(|table| op(table, key))).collect() }
     }
 
+    /// Writes or deletes 3 MB beside the rows of [`fragmented`]. Few large rows take less time than many small ones.
+    fn ballast(fill: Option<u8>) -> StoreBatch {
+        let mut ballast = batch(100..1_500, None);
+        for (_, _, value) in &mut ballast.ops {
+            *value = fill.map(|fill| vec![fill; 800].into());
+        }
+        ballast
+    }
+
     fn rows(view: &dyn StoreView) -> Vec<(Table, Vec<u8>, Vec<u8>)> {
         let mut rows = Vec::new();
         for table in TABLES {
@@ -409,13 +418,13 @@ mod tests {
     fn a_full_disk_ends_it_and_leaves_the_store_writable() {
         let disk = MemDisk::new();
         let store = fragmented(&disk);
-        store.commit(batch(100..10_000, Some(1))).unwrap();
+        store.commit(ballast(Some(1))).unwrap();
         // The copy would fit, but only by taking the reserve.
         disk.open("other", OpenMode::Create).unwrap().allocate(100 << 20).unwrap();
         disk.set_capacity(Some(disk.used() + START_BYTES));
         assert!(matches!(defragment(&store, &disk), Err(StoreError::Disk(DiskError::NoSpace { .. }))));
         assert_eq!(disk.list("").unwrap(), ["other", "state"]);
-        store.commit(batch(100..10_000, None)).unwrap();
+        store.commit(ballast(None)).unwrap();
         // Less than an eighth of the disk is enough for a small copy.
         disk.set_capacity(Some(disk.used() + START_BYTES));
         defragment(&store, &disk).unwrap();
@@ -425,7 +434,7 @@ mod tests {
     fn an_emptied_store_shrinks_on_a_disk_without_a_free_block() {
         let disk = MemDisk::new();
         let store = fragmented(&disk);
-        [Some(1), None].into_iter().for_each(|fill| store.commit(batch(100..10_000, fill)).unwrap());
+        [Some(1), None].into_iter().for_each(|fill| store.commit(ballast(fill)).unwrap());
         let (view, before) = (store.view().unwrap(), disk.used());
         disk.set_capacity(Some(before));
         let mut defragmentation = Defragmentation::begin(Arc::clone(&store), Arc::new(disk.clone())).unwrap();

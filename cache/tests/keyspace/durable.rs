@@ -120,6 +120,24 @@ fn a_small_change_to_a_large_collection_writes_few_rows() {
 }
 
 #[test]
+fn emptying_a_large_database_changes_all_versions_without_a_row_for_each_bucket() {
+    let mut replica = Replica::default();
+    for round in 0..50 {
+        let pairs = String::from_iter((0..100).map(|n| format!(" k{round}-{n} v")));
+        assert_eq!(replica.run(&format!("MSET{pairs}")), "+OK");
+    }
+    replica.flush();
+    let version = |replica: &Replica| replica.state.keyspace().version(8, b"missing", STAMP.now_ms);
+    let before = version(&replica);
+    replica.run("FLUSHDB");
+    let after = version(&replica);
+    replica.restart();
+    assert_ne!(after, before);
+    assert_eq!(version(&replica), after);
+    assert!(replica.rows.keys().all(|key| key[0] != 1), "no bucket has a row");
+}
+
+#[test]
 fn repeated_inserts_at_one_place_keep_their_order_and_relabel_few_elements() {
     let (mut replica, mut rows) = (Replica::default(), 0);
     replica.run("RPUSH l a b c");

@@ -196,7 +196,8 @@ impl Member {
             Part::Order => {
                 let Some(message) = turn.queues.order.pop_front() else { return false };
                 let is_report = matches!(message, ToOrder::PeerHealth(..));
-                self.activity = self.activity.max(if is_report { Activity::OnlyHealthReports } else { Activity::Other });
+                self.activity =
+                    self.activity.max(if is_report { Activity::OnlyHealthReports } else { Activity::Other });
                 self.order.step(turn, message);
             }
             // A large entry is applied in slices, over several turns, and no message may see a part of it.

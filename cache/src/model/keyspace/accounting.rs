@@ -42,6 +42,8 @@ pub(super) struct Accounting {
     pub(super) volatile: PerDatabase<u64>,
     /// For each bucket of keys, the highest version of a removed entry. Empty until the first removal.
     tombstones: Vec<u64>,
+    /// No bucket's tombstone counts as lower than this.
+    pub(super) tombstone_min: u64,
     pub(super) eviction: Eviction,
     /// The changed keys, for the members and tracking clients that cache them. `None` while nobody needs them.
     pub(super) changes: Option<ChangedKeys>,
@@ -160,16 +162,16 @@ impl Accounting {
     /// when keys may have come and gone without a call of `removed`, as when a whole table is dropped.
     pub(super) fn change_all_versions(&mut self) -> u64 {
         let version = self.next_number();
-        for bucket in 0..BUCKETS {
-            self.raise_tombstone(bucket, version);
-        }
-        if let Some(journal) = &mut self.journal {
-            journal.buckets.extend(0..BUCKETS);
-        }
+        self.tombstone_min = version;
         version
     }
 
     pub(super) fn tombstone(&self, bucket: u16) -> u64 {
+        self.highest_removed(bucket).max(self.tombstone_min)
+    }
+
+    /// The value of the bucket's row. It leaves out `tombstone_min`, or the row would depend on the time of the flush.
+    pub(super) fn highest_removed(&self, bucket: u16) -> u64 {
         self.tombstones.get(usize::from(bucket)).copied().unwrap_or(0)
     }
 

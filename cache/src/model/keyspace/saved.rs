@@ -52,6 +52,9 @@ struct Header {
     /// Missing for `noeviction`.
     #[prost(string, optional, tag = "22")]
     policy: Option<String>,
+    /// The lowest tombstone of any bucket, whatever its row says.
+    #[prost(uint64, tag = "23")]
+    tombstone_min: u64,
 }
 
 /// The sizes and settings of a keyspace. A long read runs on another thread, in a temporary keyspace that is loaded
@@ -122,6 +125,7 @@ impl Keyspace {
             digest,
             cleared_at: self.accounting.cleared_at.0.into(),
             policy: self.logged_policy().evicts().then(|| self.logged_policy().to_string()),
+            tombstone_min: self.accounting.tombstone_min,
         };
 
         // The journal encodes rows when they change, until it is full. It only notes later ones, which are encoded now:
@@ -133,7 +137,7 @@ impl Keyspace {
         put(vec![HEADER], Some(header.encode_to_vec()));
         for bucket in journal.buckets {
             let [high, low] = bucket.to_be_bytes();
-            put(vec![TOMBSTONE, high, low], Some(self.accounting.tombstone(bucket).to_be_bytes().to_vec()));
+            put(vec![TOMBSTONE, high, low], Some(self.accounting.highest_removed(bucket).to_be_bytes().to_vec()));
         }
         for (db, key) in journal.keys {
             let entry = self.databases[db].lookup(self.hasher.short(&key), &key);
@@ -184,6 +188,7 @@ impl RowLoader {
                 let header = Header::decode(value).map_err(|_| FormatError("header"))?;
                 let mut keyspace = Keyspace::with_journal(header.seed, header.digest);
                 keyspace.accounting.counter = header.counter;
+                keyspace.accounting.tombstone_min = header.tombstone_min;
                 if let Some(journal) = &mut keyspace.accounting.journal {
                     // Any collection with an id up to here may have rows on disk.
                     journal.taken_id = header.counter;

@@ -36,6 +36,8 @@ RECORD_BYTES = 8192
 RECORDS_PER_SECOND = 20e9 / RECORD_BYTES / (FULL_MINUTES * 60)
 LOCAL_RETENTION_SECONDS = 45
 LATE_READER_SECONDS = 120
+# A pause drops what the consumer has fetched ahead, so short ones would read everything many times.
+PAUSE_SECONDS = 30
 # A consumer may have fetched this many records of a partition ahead of those that it has returned.
 PREFETCHED_RECORDS = 10 * RECORDS_PER_SECOND / PARTITIONS
 RETENTION_SECONDS = 300
@@ -110,7 +112,13 @@ class Records(Load):
         consumer = Consumer(self.brokers | settings)
         consumer.assign([TopicPartition(TOPIC, partition, OFFSET_BEGINNING) for partition in range(PARTITIONS)])
         offsets = self.offsets[delay_seconds]
+        # Each partition waits for itself. If the whole consumer waited, a partition that fell behind would never catch up.
+        paused = {}
         while not (self.is_complete and self.read[delay_seconds] == self.acknowledged):
+            for partition, due in list(paused.items()):
+                if self.stopping or time.time() > due:
+                    del paused[partition]
+                    consumer.resume([TopicPartition(TOPIC, partition)])
             record = consumer.poll(0.2)
             if record is None:
                 continue
@@ -120,8 +128,10 @@ class Records(Load):
             assert record.value() == self.value(partition, record.offset()), f"{partition}/{record.offset()} is another record"
             offsets[partition] += 1
             self.read[delay_seconds] += 1
-            while not self.stopping and time.time() < record.timestamp()[1] / 1000 + delay_seconds:
-                time.sleep(0.2)
+            due = record.timestamp()[1] / 1000 + delay_seconds
+            if not self.stopping and time.time() < due:
+                consumer.pause([TopicPartition(TOPIC, partition)])
+                paused[partition] = due + PAUSE_SECONDS
         consumer.close()
 
     def progress(self):
@@ -273,6 +283,8 @@ class Soak:
         offsets = self.records.offsets[LATE_READER_SECONDS]
         for partition, *_, first_local, _ in (line.split() for line in table.splitlines()[1:]):
             self.has_needed_bucket |= offsets[int(partition)] + PREFETCHED_RECORDS < int(first_local)
+        behind = (max(self.records.offsets[0]) - min(offsets)) * PARTITIONS / RECORDS_PER_SECOND
+        assert behind < RETENTION_SECONDS - PAUSE_SECONDS, f"the late reader is {behind:.0f} s behind, so retention will overtake it"
 
     def finish(self):
         self.watch_late_reader()

@@ -497,7 +497,7 @@ impl Order {
                 Effect::Read { id, outcome } => turn.push_lane(group, ToLane::ReadReady { id, outcome }),
                 Effect::Admin { id, outcome } => self.on_admin_done(turn, group, id, outcome),
                 Effect::Fetch { req, first, last, bytes_max } => {
-                    self.retention.on_catch_up(group);
+                    self.retention.on_catch_up(group, first.prev());
                     turn.out.push(MachineEffect::Fetch { group, req, first, last, bytes_max });
                 }
                 Effect::Snapshot(op) => self.on_snapshot_op(turn, group, *op),
@@ -518,8 +518,8 @@ impl Order {
     /// Passes a snapshot operation on to the state machine. The reads of a data group's snapshot are paced first.
     fn on_snapshot_op(&mut self, turn: &mut Turn<'_>, group: GroupId, op: SnapshotOp) {
         match op {
-            SnapshotOp::Read { .. } => {
-                self.retention.on_catch_up(group);
+            SnapshotOp::Read { position, .. } => {
+                self.retention.on_catch_up(group, position.index);
                 if is_data_group(group) {
                     return self.pacing.delay(group, op);
                 }

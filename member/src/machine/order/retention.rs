@@ -2,12 +2,12 @@
 //!
 //! Each replica bounds its own entries. But all groups share the log's segments, which are freed in order, so one old
 //! entry of an idle group would hold everything that the busy groups write after it. Entries therefore also age with the
-//! bytes that all groups together apply. They may become four times as old while a follower catches up.
+//! bytes that all groups together apply. Those that a follower is catching up on may become four times as old.
 //!
 //! Age is counted in *steps*. One step passes whenever an eighth of the log's size limit has been applied.
 //!
 //! A quiet log takes no steps, and would keep deleted data forever. So time is divided into *periods*, and an entry is
-//! also dropped once it has been flushed for a whole period, unless a follower has been catching up in that period.
+//! also dropped once it has been flushed for a whole period, unless a follower has needed it in that period.
 //!
 //! The order machine, which runs the replicas, reports here what each group applies and flushes. At each step and
 //! period it gets the entries to drop. A follower that still needs them gets a snapshot instead.
@@ -33,12 +33,12 @@ pub(super) struct Retention {
 struct History {
     /// How far the group's state is durable now, and how far it was at each earlier step.
     durable: [Index; CATCH_UP_STEPS],
-    /// The number of further steps for which a follower counts as catching up.
-    catch_up_steps: usize,
+    /// The lowest index from which a follower has been catching up, in the current step and in each earlier one.
+    follower_in_step: [Option<Index>; STEPS],
     /// How far the group's state was durable when the current period began.
     durable_before_period: Index,
-    /// Whether a follower has been catching up in the current period.
-    has_catch_up: bool,
+    /// The lowest index from which a follower has been catching up in the current period.
+    follower_in_period: Option<Index>,
 }
 
 impl Retention {
@@ -67,11 +67,13 @@ impl Retention {
         self.groups.remove(&group);
     }
 
-    /// The replica has read a part of a snapshot, or entries that are no longer in memory.
-    pub(super) fn on_catch_up(&mut self, group: GroupId) {
+    /// A follower needs the entries after `index`. The replica has read them from the disk, or a part of the snapshot
+    /// that ends there.
+    pub(super) fn on_catch_up(&mut self, group: GroupId, index: Index) {
         let history = self.groups.entry(group).or_default();
-        history.catch_up_steps = STEPS;
-        history.has_catch_up = true;
+        for lowest in [&mut history.follower_in_step[0], &mut history.follower_in_period] {
+            *lowest = Some(lowest.unwrap_or(index).min(index));
+        }
     }
 
     /// If the period is over, begins the next one, and returns the index up to which each group's entries are too old.
@@ -83,10 +85,8 @@ impl Retention {
         let mut expired = Vec::new();
         for (group, history) in &mut self.groups {
             // A follower that installs a snapshot needs the entries after it, however long the transfer takes.
-            if !history.has_catch_up {
-                expired.push((*group, history.durable_before_period));
-            }
-            history.has_catch_up = false;
+            let follower = history.follower_in_period.take();
+            expired.push((*group, follower.into_iter().fold(history.durable_before_period, Index::min)));
             history.durable_before_period = history.durable[0];
         }
         Some(expired)
@@ -100,18 +100,20 @@ impl Retention {
         }
         // The excess is dropped: a call makes at most one step, however much it applies.
         self.applied_bytes = 0;
-        for (group, History { durable, catch_up_steps, .. }) in &mut self.groups {
-            release(*group, if *catch_up_steps > 0 { durable[CATCH_UP_STEPS - 1] } else { durable[STEPS - 1] });
-            *catch_up_steps = catch_up_steps.saturating_sub(1);
+        for (group, History { durable, follower_in_step, .. }) in &mut self.groups {
+            let unneeded = follower_in_step.iter().flatten().copied().fold(durable[STEPS - 1], Index::min);
+            release(*group, unneeded.max(durable[CATCH_UP_STEPS - 1]));
             // Every recorded index becomes one step older.
             durable.copy_within(..CATCH_UP_STEPS - 1, 1);
+            follower_in_step.copy_within(..STEPS - 1, 1);
+            follower_in_step[0] = None;
         }
     }
 }
 
 /// The age at which entries are released.
 const STEPS: usize = 8;
-/// The age at which entries are released while a follower catches up.
+/// The age at which entries are released although a follower is catching up on them.
 const CATCH_UP_STEPS: usize = 4 * STEPS;
 /// The log's size limit if the replicas bound only the number of their entries.
 const KEEP_BYTES_DEFAULT: u64 = 512 << 20;
@@ -121,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_expire_after_a_whole_period_in_which_no_follower_has_caught_up() {
+    fn entries_expire_after_a_whole_period_in_which_no_follower_has_needed_them() {
         let mut retention = Retention::new(0, Nanos(10));
         let expired = |upto| Some(vec![(GroupId(1), Index(upto))]);
         assert_eq!(retention.end_period(Nanos(0)), None);
@@ -130,24 +132,35 @@ mod tests {
         retention.on_durable(GroupId(1), Index(9));
         assert_eq!(retention.end_period(Nanos(19)), None);
         assert_eq!(retention.end_period(Nanos(20)), expired(5));
-        retention.on_catch_up(GroupId(1));
-        assert_eq!(retention.end_period(Nanos(30)), Some(Vec::new()));
+        retention.on_catch_up(GroupId(1), Index(7));
+        retention.on_catch_up(GroupId(1), Index(8));
+        assert_eq!(retention.end_period(Nanos(30)), expired(7));
         assert_eq!(retention.end_period(Nanos(40)), expired(9));
+    }
+
+    /// Takes 100 steps of one entry each, and returns how many entries are kept. `follower` gives the index from which a
+    /// follower catches up in each step.
+    fn entries_kept(follower: impl Fn(u64) -> Option<u64>) -> usize {
+        let mut retention = Retention::new(STEPS as u64, Nanos::MAX);
+        let mut released = Index::ZERO;
+        for step in 1..=100 {
+            retention.on_durable(GroupId(1), Index(step));
+            if let Some(index) = follower(step) {
+                retention.on_catch_up(GroupId(1), Index(index));
+            }
+            retention.on_applied(&[Entry { head: "x".into(), ..Entry::default() }], |_, upto| released = upto);
+        }
+        101 - released.0 as usize
     }
 
     #[test]
     fn a_follower_that_keeps_catching_up_holds_the_log_only_so_long() {
-        for (is_catching_up, age_steps) in [(false, STEPS), (true, CATCH_UP_STEPS)] {
-            let mut retention = Retention::new(STEPS as u64, Nanos::MAX);
-            let mut released = Index::ZERO;
-            for step in 1..=100 {
-                retention.on_durable(GroupId(1), Index(step));
-                if is_catching_up {
-                    retention.on_catch_up(GroupId(1));
-                }
-                retention.on_applied(&[Entry { head: "x".into(), ..Entry::default() }], |_, upto| released = upto);
-            }
-            assert_eq!(released, Index(101 - age_steps as u64));
-        }
+        assert_eq!(entries_kept(|_| None), STEPS);
+        assert_eq!(entries_kept(|_| Some(0)), CATCH_UP_STEPS);
+    }
+
+    #[test]
+    fn followers_that_often_miss_a_few_entries_hold_no_older_ones() {
+        assert_eq!(entries_kept(|step| Some(step - 1)), STEPS + 1);
     }
 }

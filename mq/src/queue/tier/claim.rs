@@ -19,7 +19,8 @@
 //! The token also ties the group to its bucket: a member that does not find it sees another bucket. A claim
 //! has its token in one bucket only, because each renewal but the first must have found it. The first may have gone to
 //! a mount point without its volume, so the bucket is *confirmed* only when a second member finds the token. Until
-//! then, a leader that does not find it abandons the claim. Afterwards, such a leader does nothing.
+//! then, a leader that does not find it abandons the claim. Afterwards, such a leader does nothing, unless the group
+//! has no objects.
 
 use std::collections::BTreeMap;
 

@@ -70,6 +70,8 @@ pub(super) struct HealthMonitor {
     may_give_way: bool,
     /// The peer that this member would replace as a leader.
     pub(super) accusation: Option<Accusation>,
+    /// The end of the pause after an accusation that has left a group without a leader.
+    pub(super) no_accusation_before: Nanos,
 }
 
 /// How suitable a peer is as a leader, best first.
@@ -136,6 +138,7 @@ impl HealthMonitor {
             slow_at: None,
             may_give_way: false,
             accusation: None,
+            no_accusation_before: Nanos::ZERO,
         }
     }
 

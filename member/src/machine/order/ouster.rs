@@ -12,7 +12,8 @@
 //! 2. Frames are dropped only while the accusers are a quorum, so the group can go on without the accused. One bad link
 //!    ousts nobody.
 //! 3. They are dropped only until the group has another leader. The accused then follows as well as it can.
-//! 4. An accusation ends after a fixed time, in case the accusers cannot elect a leader.
+//! 4. An accusation ends after a fixed time. If the accusers could not elect a leader, the next one waits as long again.
+//!    They may need the accused, for example to repair a log.
 //!
 //! A member is named by its *disk* ID. In a data group, its replica has another ID.
 
@@ -32,6 +33,8 @@ pub(super) struct Accusation {
     since: Nanos,
     /// The groups that have had no other leader since then.
     groups: BTreeSet<GroupId>,
+    /// Since when the accusers have been a quorum of one of `groups`.
+    quorum_since: Option<Nanos>,
 }
 
 impl Accusation {
@@ -49,14 +52,24 @@ impl Order {
     pub(super) fn review_accusation(&mut self, turn: &mut Turn<'_>, voters: &BTreeSet<NodeId>) {
         let now = turn.now;
         let unit = self.health.unit;
-        let current = self.health.accusation.take().filter(|it| now.since(it.since).0 < ACCUSATION_UNITS * unit.0);
-        self.health.accusation = current.or_else(|| self.accuse(now, voters));
+        let duration = Nanos(ACCUSATION_UNITS * unit.0);
+        let ended = self.health.accusation.take_if(|it| now.since(it.since) >= duration);
+        let has_failed =
+            ended.and_then(|it| it.quorum_since).is_some_and(|at| now.since(at).0 >= ELECTION_UNITS * unit.0);
+        if has_failed {
+            self.health.no_accusation_before = now.after(duration);
+        }
+        if self.health.accusation.is_none() && now >= self.health.no_accusation_before {
+            self.health.accusation = self.accuse(now, voters);
+        }
         let Some(accusation) = &self.health.accusation else { return };
         let accused = accusation.peer;
         // The promises to the old leader last this long. A leader that is simply dead has been replaced by then.
         let is_overdue = now.since(accusation.since) >= unit;
+        let mut has_quorum = false;
         for group in accusation.groups.clone() {
             let Some(mut accusers) = self.accusing_quorum(group, accused) else { continue };
+            has_quorum = true;
             // A sleeping replica would not notice that frames are missing.
             self.input_about(turn, group, accused, |peer| Input::Wake(Wake::Silent(peer)));
             // The random timers can take another election timeout, and can split the vote. So all accusers pick the
@@ -66,6 +79,9 @@ impl Order {
             if is_overdue && candidate == Some(&self.node) {
                 self.input(turn, group, Input::Admin { id: UNTRACKED, op: AdminOp::Campaign });
             }
+        }
+        if let Some(accusation) = &mut self.health.accusation {
+            accusation.quorum_since = has_quorum.then_some(accusation.quorum_since.unwrap_or(now));
         }
     }
 
@@ -80,7 +96,7 @@ impl Order {
         let peer = self.health.unreliable_peer(now, voters)?;
         tracing::debug!(%peer, "the link to this peer keeps failing; offering to replace it as a leader");
         let slots = self.slots.iter().filter(|(_, slot)| slot.role.leader.is_none_or(|leader| leader == peer));
-        Some(Accusation { peer, since: now, groups: slots.map(|(group, _)| *group).collect() })
+        Some(Accusation { peer, since: now, groups: slots.map(|(group, _)| *group).collect(), quorum_since: None })
     }
 
     /// The disks of the group's voters that accuse `accused`. `None` unless they are a quorum (rule 2).
@@ -96,3 +112,5 @@ impl Order {
 
 /// An accusation lasts this many minimum election timeouts.
 const ACCUSATION_UNITS: u64 = 4;
+/// A quorum of accusers that has elected nobody in this many minimum election timeouts has failed.
+const ELECTION_UNITS: u64 = 3;

@@ -308,7 +308,9 @@ class Soak:
 
 def main(minutes):
     flags = ["--listeners=etcd,redis,kafka,admin", "--groups=3", "--auto-compaction-retention=2m"]
-    with Growing([*flags, "--storage-purge-interval-s=300"]) as cluster:
+    # By default, these take a day.
+    flags += ["--storage-purge-interval-s=300", "--mq-bucket-delete-delay-ms=60000"]
+    with Growing(flags) as cluster:
         with Postgres([next(cluster.free_ports)]) as postgres:
             bucket = cluster.directory / "bucket"
             bucket.mkdir()

@@ -145,7 +145,7 @@ class Rewrites(Load):
         super().__init__()
         self.ports = [ports["redis"] for ports in cluster.ports]
         self.keys = FULL_KEYS * minutes // FULL_MINUTES
-        self.written = 0
+        self.written, self.checked = 0, 0
         self.start(self.rewrite, minutes * 60 / ROUNDS / self.keys)
 
     def rewrite(self, seconds_per_key):
@@ -164,6 +164,7 @@ class Rewrites(Load):
         found = self.call([(self.commands(number)[0], self.key(number)) for number in numbers])
         for number, value in zip(numbers, found, strict=True):
             assert value == self.value(number, round), f"{self.key(number)} is {value} after round {round}"
+        self.checked += len(numbers)
 
     @staticmethod
     def key(number):
@@ -292,7 +293,10 @@ class Soak:
             load.stopping = True
         commits = self.orders.finish()
         self.cluster.until("all records are read", self.records.is_over)
-        self.cluster.until("all keys are checked", self.rewrites.is_over)
+        # A million keys take longer than one wait may.
+        while not self.rewrites.is_over():
+            checked = self.rewrites.checked
+            self.cluster.until("more keys are checked", lambda: self.rewrites.checked > checked or self.rewrites.is_over())
         assert self.has_needed_bucket, "no record was read from the bucket"
         produced = f"{self.records.acknowledged * RECORD_BYTES / 1e9:.1f} GB of records"
         return f"{produced}, {self.rewrites.keys} keys written {ROUNDS} times, {commits} commits across stores"

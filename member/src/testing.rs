@@ -8,7 +8,8 @@
 //! - `Outgoing` and `Incoming`: the two ends of a snapshot transfer. `StorePair` is the receiver's old and new store.
 //! - `Part`: one of the member's three state machines, so that the simulator can interleave them.
 //!
-//! The functions that return `bool` pass a fuzzer's bytes to a private decoder. The others build valid inputs.
+//! The functions that return `bool` pass a fuzzer's bytes to a private decoder, except for [`are_voters_final`]. The
+//! others build valid inputs.
 
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
@@ -26,9 +27,10 @@ use crate::ids::CommandId;
 use crate::list::StoreList;
 use crate::machine::forward::{self, Forward, Rejection};
 pub use crate::machine::{FirstGroup, Member, MemberConfig, MemberError, MemberLimits, OtherGroups, Part};
-use crate::system::MemberRecord;
+use crate::placement::voters;
 use crate::system::op::ConfigContext;
 pub use crate::system::record::FormedMember;
+use crate::system::{Intent, MemberRecord};
 
 /// The table of a group's mark, and in group 0 of the system's rows.
 pub const MARK_TABLE: Table = mark::MARK_TABLE;
@@ -41,6 +43,16 @@ pub const SESSION_TABLE: Table = mark::SESSION_TABLE;
 /// If the store fails, or the rows have no mark.
 pub fn attach(store: &dyn OrderedStore, voters: Configuration) -> Result<(), StateError> {
     restore::attach(store, voters)
+}
+
+/// Returns whether group 0 keeps its voters for as long as all members run.
+///
+/// That each learner is a [spare](crate::system::is_spare) is not enough: two may be wanted where one alone is not.
+pub fn are_voters_final(members: &[MemberRecord]) -> bool {
+    let may_vote = || members.iter().filter(|it| it.is_started() && !it.stays_learner && !it.is_leaving());
+    let hosts: Vec<_> = may_vote().map(MemberRecord::as_host).collect();
+    let present: Vec<_> = may_vote().filter(|it| !it.learner).map(MemberRecord::node).collect();
+    may_vote().all(|it| it.intent() == Intent::None) && voters::next_change(&hosts, &present, None).is_none()
 }
 
 /// Returns whether a frame of the forward channel decodes. Members pass requests to a group's leader on that channel.
@@ -128,4 +140,30 @@ pub fn probe_frame(group: GroupId, table_index_min: u64) -> Bytes {
 /// has no session yet, so its ID has the session 0, as `CommandId::default()` does.
 pub fn rejection_frame(group: GroupId) -> Bytes {
     forward::encode(group, &Forward::Rejected(vec![(CommandId::default(), Rejection::NotLeader)]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::system::{ClientAddrs, is_spare};
+
+    /// One member for each letter, which names its zone. The first `voters` of them vote.
+    fn table(zones: &str, voters: u64) -> Vec<MemberRecord> {
+        let record = |(disk, zone): (u64, char)| {
+            let mut addrs = ClientAddrs::default();
+            addrs.set(ClientAddrs::ZONE, zone.to_string());
+            MemberRecord { disk, learner: disk > voters, addrs: Some(Box::new(addrs)), ..MemberRecord::default() }
+        };
+        (1..).zip(zones.chars()).map(record).collect()
+    }
+
+    #[test]
+    fn the_voters_are_not_final_while_two_spares_are_wanted_together() {
+        let members = table("abcabc", 3);
+        assert!((4..=6).all(|disk| is_spare(&members, NodeId(disk))));
+        assert!(!are_voters_final(&members));
+        assert!(are_voters_final(&table("abcabc", 5)));
+        assert!(are_voters_final(&table("abca", 3)));
+        assert!(!are_voters_final(&table("abca", 4)));
+    }
 }

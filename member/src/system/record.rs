@@ -189,6 +189,8 @@ impl MemberRecord {
 
 /// Whether the member on `disk` is a *spare*: a learner of group 0 whose vote the cluster does not want while all voters
 /// run. Unlike a learner that is about to vote, or one that an operator has added as such, it is a complete member.
+///
+/// Other learners are left out, because they may be down. So a spare may still get a vote together with one of them.
 pub fn is_spare(members: &[MemberRecord], disk: NodeId) -> bool {
     let Some(own) = members.iter().find(|record| record.node() == disk) else { return false };
     // The zone comes with the addresses.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use triune_consensus::MachineInput;
 use triune_member::api::Request;
 use triune_member::system::{MemberRecord, is_spare};
-use triune_member::testing::Member;
+use triune_member::testing::{Member, are_voters_final};
 use triune_sim::Fault;
 use triune_sim::checker::order::{self, MemberOrder};
 use triune_sim::checker::wgl::{Limits, check_by_key};
@@ -178,6 +178,7 @@ impl World {
         !config.is_joint()
             && !self.nodes.iter().any(gone)
             && member.members().all(whole)
+            && are_voters_final(&table)
             && config.members().iter().all(known)
             && started.clone().all(|node| node.member.as_ref().is_some_and(|m| m.position() == member.position()))
             && self.nodes.iter().all(|node| node.gone || !node.blank)

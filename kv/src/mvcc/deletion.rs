@@ -199,9 +199,14 @@ fn next_leased(store: &Store, lease: LeaseId, from: &[u8]) -> Option<Bytes> {
 
 /// Consumes the ascending keys of a lease up to `key`, and returns whether that is one of them.
 fn advance_past<'a>(leased: &mut Peekable<impl Iterator<Item = &'a [u8]>>, key: &[u8]) -> bool {
-    // Earlier keys are stale, and a compaction has removed them from the index.
-    while leased.next_if(|leased| **leased < *key).is_some() {}
-    leased.next_if(|leased| **leased == *key).is_some()
+    while let Some(order) = leased.peek().map(|leased| (*leased).cmp(key)).filter(|order| order.is_le()) {
+        leased.next();
+        // An earlier key is stale, and a compaction has removed it from the index.
+        if order.is_eq() {
+            return true;
+        }
+    }
+    false
 }
 
 /// Yields the same items, but touches their keys in batches first.

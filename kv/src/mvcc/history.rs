@@ -3,8 +3,9 @@
 //! A put is one row, with etcd's bytes. Consecutive deletions share a row, so that deleting a million keys makes a few
 //! thousand rows. Its value is etcd's rows of these deletions back to back, and its key is that of the last one.
 //!
-//! The *sweep* removes compacted versions in the order of their keys, and the keys of a row ascend. So a shared row goes
-//! only after all the versions that it has ended, and a crash in the middle of a sweep brings no key back.
+//! The *sweep* finds compacted versions in the order of their keys, and removes the oldest that it has found first. The
+//! keys of a row ascend, so a shared row goes only after all the versions that it has ended. A crash in the middle of a
+//! sweep therefore brings no key back.
 
 use bytes::Bytes;
 use prost::Message as _;

@@ -18,8 +18,8 @@ use std::ops::Bound;
 use super::op::Revision;
 use super::revision::Rev;
 
-/// One version of a key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// One version of a key. Points are ordered as their rows are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Point {
     main: Revision,
     sub: u32,
@@ -314,7 +314,7 @@ impl KeyIndex {
 }
 
 /// One call of [`KeyIndex::sweep`] removes at most this many versions for each key that it may look at.
-const SWEPT_VERSIONS_PER_KEY: usize = 4;
+pub(super) const SWEPT_VERSIONS_PER_KEY: usize = 4;
 
 const _: () = assert!(size_of::<Point>() == 16);
 const _: () = assert!(size_of::<Versions>() == 40);

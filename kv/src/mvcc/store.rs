@@ -14,7 +14,8 @@
 //! 4. `approx_bytes` counts the rows that are still readable, not those that the sweep has not reached yet.
 //! 5. The sweep of a compaction does not begin while a [`HistoryPin`] from before that compaction exists.
 
-use std::collections::VecDeque;
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, VecDeque};
 use std::ops::Bound;
 use std::sync::{Arc, Weak};
 
@@ -25,7 +26,7 @@ use triune_storage::{Index, OrderedStore, StoreBatch, StoreView, Table};
 use super::digest::Digest;
 use super::error::OpenError;
 use super::history::{Change, Row, deleted_key_bytes};
-use super::index::{KeyIndex, Point, Versions};
+use super::index::{KeyIndex, Point, SWEPT_VERSIONS_PER_KEY, Versions};
 use super::lease::{Lease, LeaseTable};
 use super::op::{KeyValue, LeaseId, Revision};
 use super::outcome::{EventKind, Events};
@@ -113,14 +114,26 @@ pub struct Store {
 struct Sweep {
     /// The compaction whose removal is complete in memory.
     done: Revision,
-    /// The compaction being swept, and the key to continue with (`None` for the first). `None` if nothing is to sweep.
-    at: Option<(Revision, Option<Box<[u8]>>)>,
+    /// The compaction being swept, and how far that has come. `None` if nothing is to sweep.
+    at: Option<(Revision, SweepStage)>,
+    /// The versions that have left the index, and whose rows are still to be removed.
+    obsolete: BinaryHeap<Reverse<Point>>,
     /// The newest compaction whose removal may have begun.
     begun: Revision,
     /// The pin for the compaction in force.
     pin: HistoryPin,
     /// The pins for earlier compactions that may still be held, each with its compaction.
     old_pins: Vec<(Revision, Weak<Revision>)>,
+}
+
+/// The index is in the order of the keys, and the disk in that of the revisions. So a sweep gathers the versions first.
+/// If it removed their rows as it found them, each slice would rewrite most pages of the file.
+#[derive(Debug)]
+enum SweepStage {
+    /// It walks the index, and continues with this key. `None` is the first.
+    Index(Option<Box<[u8]>>),
+    /// It removes the gathered rows, the oldest first.
+    Rows,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -177,7 +190,7 @@ impl Store {
         let view = disk.view()?;
         let mark = MarkRow::read(&*view, tables)?;
         let applied = Index(mark.applied);
-        let pending = (mark.swept < mark.compacted).then_some((mark.compacted, None));
+        let pending = (mark.swept < mark.compacted).then_some((mark.compacted, SweepStage::Index(None)));
         let mut store = Self {
             disk: Arc::clone(&disk),
             tables,
@@ -196,6 +209,7 @@ impl Store {
             sweep: Sweep {
                 done: mark.swept,
                 at: pending,
+                obsolete: BinaryHeap::new(),
                 // The disk does not say how far an unfinished sweep has come, so it counts as begun.
                 begun: mark.compacted,
                 pin: HistoryPin(Arc::new(mark.compacted)),
@@ -530,13 +544,13 @@ impl Store {
         }
         // A sweep in progress finishes first.
         if self.sweep.at.is_none() {
-            self.sweep.at = Some((at, None));
+            self.sweep.at = Some((at, SweepStage::Index(None)));
         }
     }
 
-    /// Sweeps some keys, and adds the versions to remove to `obsolete`. Returns the compaction whose removal is
+    /// Runs a slice of the sweep, and adds the versions to remove to `removed`. Returns the compaction whose removal is
     /// complete once those are gone.
-    fn sweep_slice(&mut self, obsolete: &mut Vec<Point>) -> Revision {
+    fn sweep_slice(&mut self, removed: &mut Vec<Point>) -> Revision {
         // Use small slices on a full disk, because removing a row may allocate a page before it frees one.
         let keys_max = if self.was_flush_refused {
             SWEEP_KEYS_FULL.min(self.limits.sweep_keys_max)
@@ -547,16 +561,30 @@ impl Store {
         self.sweep.old_pins.retain(|(_, pin)| pin.strong_count() > 0);
         // The oldest pin allows sweeps up to the compaction at which it was taken. Without a pin, all are allowed.
         let pinned = self.sweep.old_pins.first().map_or(Revision::MAX, |(compacted, _)| *compacted);
-        if let Some((at, from)) = self.sweep.at.take_if(|(at, _)| *at <= pinned) {
-            self.sweep.begun = at;
-            match self.index.sweep(from.as_deref(), at, keys_max, obsolete) {
-                Some(next) => self.sweep.at = Some((at, Some(next))),
-                None => {
-                    self.sweep.done = at;
-                    // A compaction that has arrived during this sweep is swept next.
-                    self.sweep.at = (at < self.compacted).then_some((self.compacted, None));
-                }
-            }
+        let Some((at, mut stage)) = self.sweep.at.take_if(|(at, _)| *at <= pinned) else { return self.sweep.done };
+        self.sweep.begun = at;
+
+        if let SweepStage::Index(from) = stage {
+            let mut found = Vec::new();
+            let next = self.index.sweep(from.as_deref(), at, keys_max, &mut found);
+            self.sweep.obsolete.extend(found.into_iter().map(Reverse));
+            stage = next.map_or(SweepStage::Rows, |key| SweepStage::Index(Some(key)));
+        }
+        let is_walking = matches!(stage, SweepStage::Index(_));
+        // A full disk needs the space at once.
+        let gathered_max = if is_walking && !self.was_flush_refused { GATHERED_VERSIONS_MAX } else { 0 };
+        let excess = self.sweep.obsolete.len().saturating_sub(gathered_max);
+        for _ in 0..excess.min(keys_max.saturating_mul(SWEPT_VERSIONS_PER_KEY)) {
+            removed.extend(self.sweep.obsolete.pop().map(|Reverse(point)| point));
+        }
+
+        if is_walking || !self.sweep.obsolete.is_empty() {
+            self.sweep.at = Some((at, stage));
+        } else {
+            self.sweep.done = at;
+            self.sweep.obsolete.shrink_to_fit();
+            // A compaction that has arrived during this sweep is swept next.
+            self.sweep.at = (at < self.compacted).then_some((self.compacted, SweepStage::Index(None)));
         }
         self.sweep.done
     }
@@ -618,6 +646,8 @@ fn lease_key(id: LeaseId) -> Bytes {
 
 /// Keys one flush looks at for a compaction while the disk is full.
 const SWEEP_KEYS_FULL: usize = 256;
+/// A sweep that has gathered this many versions begins to remove their rows. They take 16 MB.
+const GATHERED_VERSIONS_MAX: usize = 1_000_000;
 /// The overhead per row: checksum, lengths and tree nodes.
 const ROW_OVERHEAD: u64 = 32;
 /// The size of a lease for the quota.

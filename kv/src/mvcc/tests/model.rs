@@ -449,6 +449,26 @@ fn deletions_share_rows_and_a_restart_during_their_sweep_brings_no_key_back() {
 }
 
 #[test]
+fn a_sweep_removes_rows_in_the_order_of_the_disk() {
+    let disk = Arc::new(MemStore::default());
+    let mut store = open(&disk, StoreLimits { sweep_keys_max: 3, ..StoreLimits::default() });
+    for n in 0..200 {
+        let key = format!("key{:02}", n * 37 % 100).into();
+        store.apply_put(Index(1), &PutOp { key, ..PutOp::default() }).unwrap();
+    }
+    store.apply_compact(Index(2), &CompactOp { revision: store.revision(), physical: true }).unwrap();
+    let mut removed = Vec::new();
+    while let Some(flush) = store.take_flush() {
+        let removals = flush.batch.ops.iter().filter(|(.., row)| row.is_none());
+        removed.extend(removals.map(|(_, key, _)| key.clone()));
+        disk.commit(flush.batch).unwrap();
+        store.flushed(flush.mark);
+    }
+    assert_eq!(removed.len(), 100);
+    assert!(removed.is_sorted());
+}
+
+#[test]
 fn a_revocation_deletes_only_its_own_keys_however_far_apart_they_are() {
     let mut store = open(&Arc::new(MemStore::default()), StoreLimits::default());
     for id in [1, 2] {

@@ -102,6 +102,12 @@ impl CommitIndex {
         (position, Slot { key, time_ms })
     }
 
+    /// Removes the commit at `position` without a tombstone. A later record must exist (rule 1).
+    pub(super) fn forget(&mut self, position: i64) {
+        debug_assert!(position + 1 < self.end());
+        self.slots.remove(&position);
+    }
+
     /// Removes and returns the oldest tombstone, if there are too many.
     pub(super) fn pop_excess(&mut self) -> Option<(i64, Slot)> {
         if self.tombstones.len() <= TOMBSTONES_MAX {

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::classic::ConsumerGroup;
-use super::commits::{CommitKey, Slot};
+use super::commits::{CommitKey, Slot, TOMBSTONES_MAX};
 use super::offsets::{Committed, Sent, key_of};
 use super::op::{ConsumerGroupReply, Entry, Op, Query, Wait};
 use super::rows::{Budget, Key, Rows};
@@ -97,8 +97,9 @@ impl Coordinator {
 
     /// Removes all offsets for a deleted topic, so that a new topic of that name is read from its start.
     pub(crate) fn topic_deleted(&mut self, topic: &str) {
+        let mut tombstones_left = TOMBSTONES_MAX;
         for (id, group) in &mut self.groups {
-            group.offsets.remove_topic(&mut self.rows, id, topic);
+            group.offsets.remove_topic(&mut self.rows, id, topic, &mut tombstones_left);
         }
     }
 

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use super::commits::CommitKey;
+use super::commits::{CommitKey, TOMBSTONES_MAX};
 use super::rows::{Budget, Key, Rows};
 use crate::Marker;
 use crate::wire::{
@@ -190,14 +190,22 @@ impl Offsets {
         self.committed.entry(topic.to_owned()).or_default().insert(partition, committed);
     }
 
-    pub(super) fn remove_topic(&mut self, rows: &mut Rows, group_id: &str, topic: &str) {
+    /// Removes the offsets of a topic. Only the first `tombstones_left` of them get a tombstone: an entry that wrote
+    /// more than are kept would only spend time on removing them again.
+    pub(super) fn remove_topic(&mut self, rows: &mut Rows, group_id: &str, topic: &str, tombstones_left: &mut usize) {
         if !self.pending.is_empty() {
             for ((_, partition), _) in self.pending.extract_if(all_of(topic), |_, _| true) {
                 rows.delete(group_id, Key::Pending(topic, partition));
             }
         }
         for (partition, old) in self.committed.remove(topic).unwrap_or_default() {
-            delete_committed(rows, key_of(group_id, topic, partition), &old);
+            if *tombstones_left > 0 {
+                *tombstones_left -= 1;
+                delete_committed(rows, key_of(group_id, topic, partition), &old);
+            } else {
+                rows.delete(group_id, Key::Offset(topic, partition));
+                rows.commits.forget(old.position);
+            }
         }
     }
 
@@ -205,8 +213,9 @@ impl Offsets {
         for (topic, partition) in std::mem::take(&mut self.pending).into_keys() {
             rows.delete(group_id, Key::Pending(&topic, partition));
         }
+        let mut tombstones_left = TOMBSTONES_MAX;
         while let Some(topic) = self.committed.keys().next().cloned() {
-            self.remove_topic(rows, group_id, &topic);
+            self.remove_topic(rows, group_id, &topic, &mut tombstones_left);
         }
     }
 

@@ -352,6 +352,23 @@ fn only_the_newest_tombstones_are_kept() {
 }
 
 #[test]
+fn one_deletion_writes_no_more_tombstones_than_are_kept() {
+    let mut broker = Broker::new();
+    let count = commits::TOMBSTONES_MAX as i32 + 5;
+    broker.topic.partitions = count;
+    let partition = |partition_index| OffsetCommitRequestPartition { partition_index, ..Default::default() };
+    let partitions = (0..count).map(partition).collect();
+    let topics = vec![OffsetCommitRequestTopic { topic_id: 0, name: "t".into(), partitions }];
+    broker.apply(Op::Commit(OffsetCommitRequest { group_id: "g".into(), topics, ..Default::default() }));
+    broker.coordinator.topic_deleted("t");
+    broker.fail_over(0);
+
+    let kept = broker.commits(CommitsFrom::Position(0));
+    assert_eq!(kept.len(), commits::TOMBSTONES_MAX);
+    assert_eq!(kept[0], (count.into(), 0, None));
+}
+
+#[test]
 fn a_full_coordinator_delays_growth_and_serves_running_consumers() {
     let (mut broker, id) = Broker::with_member(join(""));
     broker.commit(&id, 1, 0, 3);

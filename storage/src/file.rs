@@ -289,12 +289,29 @@ impl DiskFile for OpenFile {
     }
 }
 
+/// Whether an attempt to reserve the first `len` bytes of a file would fail, and leave the `free` space in its holes.
+///
+/// ext4 keeps the blocks of a failed `fallocate`, and cutting the file returns only those beyond its end. redb writes to
+/// the far end of a file that it has doubled. That write would find no block, even in a commit that deletes rows.
+fn would_strand_space(len: u64, file_len: u64, taken: u64, free: u64) -> bool {
+    let has_holes = taken < len.min(file_len);
+    has_holes && len - taken > free
+}
+
 impl OpenFile {
     /// Reserves the first `len` bytes with `fallocate`.
     fn reserve(&self, len: u64) -> rustix::io::Result<()> {
         let allocate = |offset, len| {
             rustix::io::retry_on_intr(|| rustix::fs::fallocate(&self.file, FallocateFlags::empty(), offset, len))
         };
+        let stat = rustix::fs::fstat(&self.file)?;
+        let taken = stat.st_blocks as u64 * 512;
+        let space = rustix::fs::fstatvfs(&self.file)?;
+        let free = space.f_bavail.saturating_mul(space.f_frsize);
+        // A file system that reports no size reports no free space either.
+        if space.f_blocks > 0 && would_strand_space(len, stat.st_size as u64, taken, free) {
+            return Err(rustix::io::Errno::NOSPC);
+        }
         match allocate(0, len) {
             Err(rustix::io::Errno::NOSPC) => {}
             done => return done,
@@ -371,6 +388,15 @@ const DIRECT_READ_BYTES_MIN: usize = 64 << 10;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_reservation_that_cannot_fit_leaves_the_holes_of_a_file_alone() {
+        let (file_len, taken) = (400, 216);
+        assert!(would_strand_space(316, file_len, taken, 99));
+        assert!(!would_strand_space(316, file_len, taken, 100), "it fits");
+        assert!(!would_strand_space(200, file_len, taken, 0), "the file has that space");
+        assert!(!would_strand_space(500, file_len, file_len, 0), "a cut returns the blocks");
+    }
 
     #[test]
     fn second_opening_of_a_directory_is_refused_until_the_first_ends() {

@@ -47,7 +47,8 @@ pub fn attach(store: &dyn OrderedStore, voters: Configuration) -> Result<(), Sta
 
 /// Returns whether group 0 keeps its voters for as long as all members run.
 ///
-/// That each learner is a [spare](crate::system::is_spare) is not enough: two may be wanted where one alone is not.
+/// They can change although each learner is a [spare](crate::system::is_spare). The cluster may want two learners to vote
+/// together, and neither of them alone.
 pub fn are_voters_final(members: &[MemberRecord]) -> bool {
     let may_vote = || members.iter().filter(|it| it.is_started() && !it.stays_learner && !it.is_leaving());
     let hosts: Vec<_> = may_vote().map(MemberRecord::as_host).collect();

@@ -391,7 +391,8 @@ mod tests {
 
     #[test]
     fn a_reservation_that_cannot_fit_leaves_the_holes_of_a_file_alone() {
-        let (file_len, taken) = (400, 216);
+        let file_len = 400;
+        let taken = 216;
         assert!(would_strand_space(316, file_len, taken, 99));
         assert!(!would_strand_space(316, file_len, taken, 100), "it fits");
         assert!(!would_strand_space(200, file_len, taken, 0), "the file has that space");

@@ -141,7 +141,8 @@ fn the_coordinator_gets_its_results_although_recovery_has_committed_first() {
 
 #[test]
 fn a_defragmentation_waits_for_the_rows_of_a_flushed_database() {
-    let (mut replica, mut cx) = (Replica::with_prepared_txn(), Context::new(Nanos::ZERO));
+    let mut replica = Replica::with_prepared_txn();
+    let mut cx = Context::new(Nanos::ZERO);
     replica.commit(true).unwrap();
     let value = "v".repeat(200);
     for n in 0..5_000 {

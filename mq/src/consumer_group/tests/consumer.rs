@@ -105,7 +105,8 @@ fn a_consumer_that_does_not_release_is_removed_after_its_rebalance_timeout() {
 
 #[test]
 fn a_stall_of_the_leader_does_not_count_against_a_release() {
-    let (broker, [mut a, mut b]) = (&mut Broker::new(), ["a", "b"].map(Client::new));
+    let broker = &mut Broker::new();
+    let [mut a, mut b] = ["a", "b"].map(Client::new);
     assert_eq!([a.beat(broker), b.beat(broker), a.beat(broker)], [8, 0, 4].map(Ok));
     let stall = Nanos::from_millis(REBALANCE_MS);
     broker.now = broker.now.after(stall);

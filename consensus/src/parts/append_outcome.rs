@@ -111,10 +111,20 @@ impl Progress {
     pub(crate) fn probe_if_stalled(&mut self, now: Nanos, cfg: &Config) {
         let probe_timeout = Nanos(cfg.heartbeat.0 * 2);
         let window_timeout = Nanos(cfg.election_min.0 / 2).max(probe_timeout);
+        let timeout = if self.state == State::Probe { probe_timeout } else { window_timeout };
+        if self.is_stalled(now, timeout) {
+            self.probe_again();
+        }
+    }
+
+    /// Treats the appends in flight as lost, and probes from the first of them. A snapshot goes on.
+    pub(crate) fn probe_again(&mut self) {
         match self.state {
-            State::Probe if self.is_stalled(now, probe_timeout) => self.probe(self.next),
-            State::Replicate if self.is_stalled(now, window_timeout) => self.probe(self.matched.next()),
-            _ => {}
+            // `matched` is 0 until the peer first answers this leader. Going back there would read the log from its
+            // start, or send a needless snapshot.
+            State::Probe => self.probe(self.next),
+            State::Replicate => self.probe(self.matched.next()),
+            State::Snapshot => {}
         }
     }
 

@@ -410,9 +410,8 @@ impl Paxos {
         if up
             && let Some(lead) = &mut self.lead
             && let Some(progress) = lead.peers.get_mut(&peer)
-            && progress.state != State::Snapshot
         {
-            progress.probe(progress.matched.next());
+            progress.probe_again();
         }
     }
 }

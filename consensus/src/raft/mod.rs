@@ -69,7 +69,7 @@ pub use self::wire::RaftMsg;
 pub use crate::parts::{AppendOutcome, PeerDetail};
 use crate::parts::{
     Applying, Batch, ConfigStack, ElectionTimer, Fetches, Io, Log, Progress, Reads, Receiver, Repair, Rounds,
-    SendContext, ServesReads, Snapshots, State, Transfer, Uncommitted, answer_step_down, explain, recover_applied,
+    SendContext, ServesReads, Snapshots, Transfer, Uncommitted, answer_step_down, explain, recover_applied,
     recover_configs, recover_log, refuse_stopped, report_role,
 };
 use crate::{
@@ -441,9 +441,8 @@ impl Raft {
         }
         if let Some(lead) = &mut self.lead
             && let Some(progress) = lead.peers.get_mut(&peer)
-            && progress.state != State::Snapshot
         {
-            progress.probe(progress.matched.next());
+            progress.probe_again();
         }
     }
 

@@ -57,3 +57,43 @@ fn one_snapshot_is_enough_in_paxos() {
 fn one_snapshot_is_enough_in_zab() {
     [false, true].into_iter().for_each(one_snapshot_is_enough::<triune_consensus::zab::Zab>);
 }
+
+/// The new leader has never heard from the old one, and has released the start of its log.
+fn a_former_leader_needs_no_snapshot<S: Subject>() {
+    let mut pump = Pump::<S>::with(3, |cfg| cfg.keep_entries = 8);
+    let former = pump.elect();
+    for value in 0..40 {
+        pump.put(former, 0, value);
+        pump.settle();
+    }
+    pump.crash(former, 0);
+    let leader = pump.elect();
+    pump.put(leader, 1, 1);
+    pump.settle();
+    pump.checkpoint(leader);
+
+    pump.restart(former);
+    pump.step(leader, Input::Link { peer: former, session: LinkSession(1), up: true });
+    pump.settle();
+    pump.pass(Nanos::from_secs(5));
+    assert!(!pump.notifications.iter().any(|(_, it)| matches!(it, Notification::Installed(_))));
+    assert_eq!(pump.nodes[&former].machine.values, pump.nodes[&leader].machine.values);
+}
+
+#[test]
+#[cfg(feature = "raft")]
+fn a_former_leader_needs_no_snapshot_in_raft() {
+    a_former_leader_needs_no_snapshot::<triune_consensus::raft::Raft>();
+}
+
+#[test]
+#[cfg(feature = "paxos")]
+fn a_former_leader_needs_no_snapshot_in_paxos() {
+    a_former_leader_needs_no_snapshot::<triune_consensus::paxos::Paxos>();
+}
+
+#[test]
+#[cfg(feature = "zab")]
+fn a_former_leader_needs_no_snapshot_in_zab() {
+    a_former_leader_needs_no_snapshot::<triune_consensus::zab::Zab>();
+}

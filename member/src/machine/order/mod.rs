@@ -267,7 +267,7 @@ impl Order {
     /// Adds a replica that has just been recovered. `written` is the last write in its log.
     fn insert(&mut self, group: GroupId, replica: Box<dyn Replica>, aliases: Aliases, written: IoSeq) {
         let view = replica.view();
-        self.retention.on_durable(group, view.applied);
+        self.retention.on_recovered(group, view.applied);
         let slot = ReplicaSlot {
             role: RoleState { role: view.role, leader: view.leader, epoch: view.epoch, last: view.last.index },
             replica,

@@ -54,6 +54,16 @@ impl Retention {
         }
     }
 
+    /// The group has been recovered with its state durable up to `upto`.
+    ///
+    /// The age of the entries before is unknown. They count as old, or else each restart would renew them. They stay
+    /// until the next step or period, which gives lagging followers the time to ask for them.
+    pub(super) fn on_recovered(&mut self, group: GroupId, upto: Index) {
+        let history = self.groups.entry(group).or_default();
+        history.durable[..STEPS].fill(upto);
+        history.durable_before_period = upto;
+    }
+
     /// The group's state is durable up to `upto`, so only followers need the entries before.
     pub(super) fn on_durable(&mut self, group: GroupId, upto: Index) {
         self.groups.entry(group).or_default().durable[0] = upto;
@@ -136,6 +146,23 @@ mod tests {
         retention.on_catch_up(GroupId(1), Index(8));
         assert_eq!(retention.end_period(Nanos(30)), expired(7));
         assert_eq!(retention.end_period(Nanos(40)), expired(9));
+    }
+
+    #[test]
+    fn recovered_entries_expire_with_the_first_step_or_period_unless_a_follower_needs_them() {
+        for (follower, expired) in [(None, Index(9)), (Some(Index(7)), Index(7))] {
+            let mut retention = Retention::new(STEPS as u64, Nanos(10));
+            retention.on_recovered(GroupId(1), Index(9));
+            assert_eq!(retention.end_period(Nanos(0)), None);
+            retention.on_durable(GroupId(1), Index(12));
+            if let Some(index) = follower {
+                retention.on_catch_up(GroupId(1), index);
+            }
+            let mut released = Index::ZERO;
+            retention.on_applied(&[Entry { head: "x".into(), ..Entry::default() }], |_, upto| released = upto);
+            assert_eq!(released, expired);
+            assert_eq!(retention.end_period(Nanos(10)), Some(vec![(GroupId(1), expired)]));
+        }
     }
 
     /// Takes 100 steps of one entry each, and returns how many entries are kept. `follower` gives the index from which a

@@ -358,6 +358,10 @@ impl Raft {
                 self.vote = Some(from);
                 self.batch.hard_state_changed = true;
             }
+            // Pre-votes that are granted before the candidate has won would make this replica depose it.
+            if self.role == Role::PreCandidate {
+                self.become_follower(term, None, out);
+            }
             self.restart_election_timer();
             tracing::debug!(candidate = %from, ?term, "vote granted");
         } else {

@@ -206,10 +206,16 @@ impl Raft {
         if self.log.last() < last {
             self.restart_election_timer();
             self.ask_for_suffix(from, self.log.last(), PULL_CTX, out);
-        } else {
+        } else if !self.awaits_other_candidate() {
             // The copy is complete, so campaign at once.
             self.election.set(self.now);
         }
+    }
+
+    /// Whether this replica has voted for another, and its log shows no winner of that term. A campaign could depose
+    /// that candidate just as it wins.
+    fn awaits_other_candidate(&self) -> bool {
+        self.vote.is_some_and(|node| node != self.cfg.node) && self.log.last().epoch < self.term
     }
 
     pub(super) fn ask_for_suffix(&self, of: NodeId, at: Position, ctx: u64, out: &mut Effects<RaftMsg>) {

@@ -181,6 +181,23 @@ fn pulled_entries_count_in_a_campaign_but_are_not_acknowledged() {
     assert!(sent(&mut pump).contains(&campaign), "at once, in a new term");
 }
 
+/// A candidate sends its request and its entries on different channels, so either may arrive first.
+#[test]
+fn a_replica_that_pulls_from_a_candidate_and_votes_for_it_does_not_depose_it() {
+    let vote = RaftMsg::Vote { term: Epoch(2), last: Position::new(1, 3), transfer: false };
+    let piece = suffix(2, (1, 2), &[1]);
+    for messages in [[vote.clone(), piece.clone()], [piece, vote]] {
+        let mut pump = forsaken(&[1, 1]);
+        for msg in messages {
+            hand(&mut pump, 3, 1, msg);
+            pump.step(NodeId(1), Input::Timeout);
+        }
+        hand(&mut pump, 3, 1, RaftMsg::PreVoteReply { term: Epoch(3), granted: true });
+        let view = pump.view(NodeId(1));
+        assert_eq!((view.role, view.epoch, view.last), (Role::Follower, Epoch(2), Position::new(1, 3)));
+    }
+}
+
 #[test]
 fn an_older_log_is_not_pulled() {
     let mut pump = forsaken(&[2, 2, 2]);

@@ -202,21 +202,38 @@ fn a_leader_with_flapping_links_hands_over() {
     }
 }
 
-/// A heartbeat gets through often enough to prevent an election.
+/// Lets three seconds pass in which a heartbeat of `sick` gets through just often enough to prevent an election.
+fn rarely_connect(c: &mut Cluster, sick: usize) {
+    let id = c.nodes[sick].id;
+    for step in 0..30 {
+        c.cut = c.nodes.iter().flat_map(|node| [(id, node.id), (node.id, id)]).collect();
+        if step % 8 == 7 {
+            c.cut.clear();
+        }
+        c.run_for(Nanos::from_millis(100));
+    }
+}
+
 #[test]
 fn a_leader_whose_links_rarely_work_is_replaced_within_three_seconds() {
     for protocol in PROTOCOLS {
         let (mut c, sick) = cluster(protocol, 1);
-        let id = c.nodes[sick].id;
-        for step in 0..30 {
-            c.cut = c.nodes.iter().flat_map(|node| [(id, node.id), (node.id, id)]).collect();
-            if step % 8 == 7 {
-                c.cut.clear();
-            }
-            c.run_for(Nanos::from_millis(100));
-        }
+        rarely_connect(&mut c, sick);
         assert!((0..3).any(|n| n != sick && groups_led(&c, n) == 1), "{protocol:?}");
     }
+}
+
+/// The others already accuse the follower when the leader's links begin to fail.
+#[test]
+fn a_follower_that_has_just_stopped_does_not_shield_a_leader_with_bad_links() {
+    let mut c = Cluster::new(5);
+    c.run_for(secs(6));
+    let sick = c.leader().unwrap();
+    let stopped = c.a_follower();
+    c.stop(stopped);
+    c.run_for(Nanos::from_millis(1_500));
+    rarely_connect(&mut c, sick);
+    assert!((0..5).any(|n| n != sick && n != stopped && groups_led(&c, n) == 1));
 }
 
 #[test]

@@ -162,15 +162,19 @@ impl HealthMonitor {
         all.filter(|(_, condition)| *condition == Condition::Stalled).map(|(node, _)| node)
     }
 
-    /// The peer whose link keeps failing, while this member's links to a majority of `voters` work.
-    pub(super) fn unreliable_peer(&self, now: Nanos, voters: &BTreeSet<NodeId>) -> Option<NodeId> {
+    /// The peers whose links keep failing, the worst last. There are none unless this member's links to a majority of
+    /// `voters` work.
+    pub(super) fn unreliable_peers(&self, now: Nanos, voters: &BTreeSet<NodeId>) -> Vec<NodeId> {
+        if self.of_majority(voters, |peer| peer.trouble).is_none_or(|own_trouble| own_trouble > TICK) {
+            return Vec::new();
+        }
         let failing = self.peers.iter().filter(|(_, peer)| peer.is_failing && !peer.is_gone(now, self.unit));
         // A second witness needs less evidence. A bad member's links rarely fail equally.
         let is_accused = |node: NodeId| self.peers.values().any(|witness| witness.accuses(node));
-        let unreliable = failing.filter(|(node, peer)| peer.trouble >= self.unit || is_accused(**node));
-        let (node, _) = unreliable.max_by_key(|(_, peer)| peer.trouble)?;
-        let own_trouble = self.of_majority(voters, |peer| peer.trouble)?;
-        (own_trouble <= TICK).then_some(*node)
+        let mut unreliable: Vec<_> =
+            failing.filter(|(node, peer)| peer.trouble >= self.unit || is_accused(**node)).collect();
+        unreliable.sort_by_key(|(_, peer)| peer.trouble);
+        unreliable.into_iter().map(|(node, _)| *node).collect()
     }
 
     /// Whether `member`, which may be this one, accuses `accused` and could help to replace it.
@@ -380,7 +384,7 @@ impl Order {
     }
 
     /// The members that vote in the group.
-    fn hosts_of(&self, group: GroupId) -> Vec<NodeId> {
+    pub(super) fn hosts_of(&self, group: GroupId) -> Vec<NodeId> {
         let Some(slot) = self.slots.get(&group) else { return Vec::new() };
         slot.replica.view().config.voters.iter().filter_map(|voter| slot.aliases.disk_of(*voter)).collect()
     }

@@ -14,6 +14,8 @@
 //! 3. They are dropped only until the group has another leader. The accused then follows as well as it can.
 //! 4. An accusation ends after a fixed time. If the accusers could not elect a leader, the next one waits as long again.
 //!    They may need the accused, for example to repair a log.
+//! 5. A member accuses one peer at a time. Until that has a quorum, it yields to an accusation that covers more groups.
+//!    Otherwise a peer that has just stopped, and leads nothing, would shield a bad leader.
 //!
 //! A member is named by its *disk* ID. In a data group, its replica has another ID.
 
@@ -44,6 +46,11 @@ impl Accusation {
             self.groups.remove(&group);
         }
     }
+
+    /// Whether `other` replaces this accusation (rule 5).
+    fn yields_to(&self, other: &Self) -> bool {
+        self.quorum_since.is_none() && other.groups.len() > self.groups.len()
+    }
 }
 
 impl Order {
@@ -59,8 +66,12 @@ impl Order {
         if has_failed {
             self.health.no_accusation_before = now.after(duration);
         }
-        if self.health.accusation.is_none() && now >= self.health.no_accusation_before {
-            self.health.accusation = self.accuse(now, voters);
+        if now >= self.health.no_accusation_before
+            && let Some(new) = self.best_accusation(now, voters)
+            && self.health.accusation.as_ref().is_none_or(|old| old.yields_to(&new))
+        {
+            tracing::debug!(peer = %new.peer, "the link to this peer keeps failing; offering to replace it as a leader");
+            self.health.accusation = Some(new);
         }
         let Some(accusation) = &self.health.accusation else { return };
         let accused = accusation.peer;
@@ -92,11 +103,17 @@ impl Order {
         is_accused && self.accusing_quorum(group, from).is_some()
     }
 
-    fn accuse(&self, now: Nanos, voters: &BTreeSet<NodeId>) -> Option<Accusation> {
-        let peer = self.health.unreliable_peer(now, voters)?;
-        tracing::debug!(%peer, "the link to this peer keeps failing; offering to replace it as a leader");
+    /// The accusation that would cover most groups. Among equals, it is that of the peer with the worst link.
+    fn best_accusation(&self, now: Nanos, voters: &BTreeSet<NodeId>) -> Option<Accusation> {
+        // A member that has been removed falls silent too, but it will lead nothing.
+        let is_voter = |peer: &NodeId| self.slots.keys().any(|group| self.hosts_of(*group).contains(peer));
+        let peers = self.health.unreliable_peers(now, voters).into_iter().filter(is_voter);
+        peers.map(|peer| self.accusation_of(now, peer)).max_by_key(|accusation| accusation.groups.len())
+    }
+
+    fn accusation_of(&self, now: Nanos, peer: NodeId) -> Accusation {
         let slots = self.slots.iter().filter(|(_, slot)| slot.role.leader.is_none_or(|leader| leader == peer));
-        Some(Accusation { peer, since: now, groups: slots.map(|(group, _)| *group).collect(), quorum_since: None })
+        Accusation { peer, since: now, groups: slots.map(|(group, _)| *group).collect(), quorum_since: None }
     }
 
     /// The disks of the group's voters that accuse `accused`. `None` unless they are a quorum (rule 2).

@@ -70,7 +70,8 @@ impl Order {
             && let Some(new) = self.best_accusation(now, voters)
             && self.health.accusation.as_ref().is_none_or(|old| old.yields_to(&new))
         {
-            tracing::debug!(peer = %new.peer, "the link to this peer keeps failing; offering to replace it as a leader");
+            let peer = new.peer;
+            tracing::debug!(%peer, "the link to this peer keeps failing; offering to replace it as a leader");
             self.health.accusation = Some(new);
         }
         let Some(accusation) = &self.health.accusation else { return };

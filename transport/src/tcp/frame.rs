@@ -31,6 +31,8 @@ const SPACE_BYTES_MIN: usize = 4 << 10;
 /// The room that is reserved after a large frame. The next frame begins there, so at most this much of it is copied
 /// when the buffer grows again.
 const SPARE_BYTES: usize = 2 * SPACE_BYTES_MIN;
+/// A payload of at least this size shares the buffer's memory. A smaller one is copied.
+const SHARED_BYTES_MIN: usize = READ_BYTES / 2;
 
 /// Why a frame cannot be decoded. The connection must be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -91,7 +93,8 @@ impl FrameDecoder {
         Self { buffer: BytesMut::new(), lane, frame_bytes_max, largest_bytes: 0 }
     }
 
-    /// The buffer to append read bytes to, with room for a good read. Frames taken out earlier share its memory.
+    /// The buffer to append read bytes to, with room for a good read. Large frames taken out earlier share its
+    /// memory.
     ///
     /// A header alone must not cause a large allocation. So while a frame arrives, the buffer at most doubles at a
     /// time. But each growth copies the frame. So a frame that is no larger than an earlier one gets all its room at
@@ -109,7 +112,7 @@ impl FrameDecoder {
         &mut self.buffer
     }
 
-    /// The next whole frame, sliced out of the buffer without a copy; `None` when more bytes are needed.
+    /// The next whole frame; `None` when more bytes are needed.
     ///
     /// # Errors
     /// See [`FrameError`]; after one the decoder must be dropped.
@@ -121,7 +124,7 @@ impl FrameDecoder {
             return Ok(None);
         }
         self.buffer.advance(FRAME_HEADER_BYTES);
-        let payload = self.buffer.split_to(length).freeze();
+        let payload = self.take_payload(length);
         let [a, b, c, d, e, f, g, h, ..] = header;
         if checksum(&[a, b, c, d, e, f, g, h], [&payload[..]]) != sum {
             return Err(FrameError::Checksum);
@@ -136,6 +139,14 @@ impl FrameDecoder {
     /// [`FrameError::Truncated`] when it ends inside a frame.
     pub fn finish(&self) -> Result<(), FrameError> {
         if self.buffer.is_empty() { Ok(()) } else { Err(FrameError::Truncated) }
+    }
+
+    /// Removes `length` bytes from the front of the buffer, and returns them.
+    fn take_payload(&mut self, length: usize) -> Bytes {
+        let payload = self.buffer.split_to(length);
+        // A receiver may keep a payload for long, as the log's cache does, and counts only its length. A small slice
+        // would keep the whole buffer alive, with the frames of all other groups.
+        if length < SHARED_BYTES_MIN { Bytes::copy_from_slice(&payload) } else { payload.freeze() }
     }
 
     /// Bytes to the end of the frame that is arriving, by its header; a read's worth when there is no header yet.
@@ -231,6 +242,16 @@ mod tests {
                 frames.extend(std::iter::from_fn(|| decoder.next_frame().unwrap()));
             }
             assert!(frames.len() == 40 && copied < wire.len() / 8, "{copied} bytes of frames of {size}");
+        }
+    }
+
+    #[test]
+    fn only_a_large_frame_keeps_the_buffer_alive() {
+        for (length, is_shared) in [(100, false), (SHARED_BYTES_MIN, true)] {
+            let mut decoder = FrameDecoder::new(Lane::Main, 1 << 20);
+            decoder.space().extend_from_slice(&wire(Channel::Log, &vec![7; length]));
+            let (_, payload) = decoder.next_frame().unwrap().unwrap();
+            assert_eq!(payload.is_unique(), !is_shared, "{length} bytes");
         }
     }
 

@@ -35,7 +35,7 @@ mod timekeeping;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use triune_consensus::heartbeat::{HeartbeatBatcher, HeartbeatEffect, Monitored, heartbeat_frame, is_heartbeat};
 use triune_consensus::{
     AdminId, AdminOp, Effect, Index, Input, MachineEffect, RoleChange, SnapshotEvent, SnapshotOp, View, Wake,
@@ -91,8 +91,6 @@ pub(super) struct Order {
     /// Whether the last log message said that this machine's clock disagrees with the majority.
     clock_disagrees: bool,
     rng: Rng,
-    /// The block from which the heads of proposed entries are cut.
-    arena: BytesMut,
     /// The buffer for a replica's effects. It is empty between steps.
     effects: Vec<Effect<FrameParts>>,
     /// Why the member must stop: a replica cannot be rebuilt, or its disk has lost confirmed entries.
@@ -165,7 +163,6 @@ impl Order {
             clocks,
             clock_disagrees: false,
             rng: Rng::new(mix(boot)),
-            arena: BytesMut::new(),
             effects: Vec::new(),
             fatal: None,
         };

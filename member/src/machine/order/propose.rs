@@ -16,6 +16,7 @@
 
 use std::collections::VecDeque;
 
+use bytes::BytesMut;
 use triune_consensus::{Index, Input, Proposal, ProposalId, ProposeOutcome, ReadId};
 use triune_storage::Epoch;
 use triune_transport::{GroupId, NodeId};
@@ -103,10 +104,6 @@ impl Order {
 
         let proposals = &mut slot.proposals;
         proposals.last_stamp_ms = time.log_ms.max(proposals.last_stamp_ms);
-        // An entry's *head* is the stamped envelope, a fixed header, followed by the encoded operations.
-        if self.arena.capacity() < ENVELOPE_BYTES + command.head.len() {
-            self.arena.reserve(ARENA_BYTES.max(ENVELOPE_BYTES + command.head.len()));
-        }
         let stamped = Envelope {
             needs_prepare: false,
             stamp_ms: proposals.last_stamp_ms,
@@ -114,11 +111,14 @@ impl Order {
             seed: self.rng.draw(),
             ..command.envelope
         };
-        stamped.put(&mut self.arena);
-        self.arena.extend_from_slice(&command.head);
+        // An entry's *head* is the stamped envelope, a fixed header, followed by the encoded operations. Each has its
+        // own allocation. In a shared one, the cached entries of a quiet group would keep those of busy groups alive.
+        let mut head = BytesMut::with_capacity(ENVELOPE_BYTES + command.head.len());
+        stamped.put(&mut head);
+        head.extend_from_slice(&command.head);
         proposals.batch_bytes += command.bytes();
         let id = proposals.add_sender(Sender { from, id, prepared_in });
-        proposals.batch.push(Proposal { id, head: self.arena.split().freeze(), sections: command.sections });
+        proposals.batch.push(Proposal { id, head: head.freeze(), sections: command.sections });
         self.gathered.insert(group);
         if proposals.batch.len() >= BATCH_MAX || proposals.batch_bytes >= BATCH_BYTES_MAX {
             self.submit(turn, group);
@@ -193,7 +193,5 @@ impl Order {
 /// A batch that reaches either limit is submitted before the turn ends.
 const BATCH_MAX: usize = 1_024;
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// Heads are built in blocks of this size, so that many commands share one allocation.
-const ARENA_BYTES: usize = 64 << 10;
 /// Beyond this the oldest sender is forgotten. It repeats its command by itself.
 const SENDERS_MAX: usize = 1 << 17;

@@ -465,6 +465,7 @@ impl Store {
             Some([create_revision, version]) => (create_revision, version + 1),
             None => (write.main, 1),
         };
+        let (key, value) = copy_if_small(key, value);
         let kv = KeyValue { key, create_revision, mod_revision: write.main, version, value, lease };
         let change = Change { rev: write.next(), kind: EventKind::Put, kv };
         self.index_change(&change, row_bytes(&change));
@@ -640,6 +641,17 @@ const fn row_bytes_of(key_len: usize, row_len: usize) -> u64 {
     (key_len + row_len) as u64 + ROW_OVERHEAD
 }
 
+/// Moves a small pair to an allocation of its own.
+///
+/// The tail keeps a put for long, and counts only its size. Slices would keep all that arrived with it alive.
+fn copy_if_small(key: Bytes, value: Bytes) -> (Bytes, Bytes) {
+    if key.len() + value.len() >= SHARED_BYTES_MIN {
+        return (key, value);
+    }
+    let pair = Bytes::from([&key[..], &value[..]].concat());
+    (pair.slice(..key.len()), pair.slice(key.len()..))
+}
+
 fn lease_key(id: LeaseId) -> Bytes {
     Bytes::copy_from_slice(&id.to_be_bytes())
 }
@@ -648,6 +660,8 @@ fn lease_key(id: LeaseId) -> Bytes {
 const SWEEP_KEYS_FULL: usize = 256;
 /// A sweep that has gathered this many versions begins to remove their rows. They take 16 MB.
 const GATHERED_VERSIONS_MAX: usize = 1_000_000;
+/// A pair of at least this size shares the memory of its log entry.
+const SHARED_BYTES_MIN: usize = 32 << 10;
 /// The overhead per row: checksum, lengths and tree nodes.
 const ROW_OVERHEAD: u64 = 32;
 /// The size of a lease for the quota.

@@ -911,3 +911,11 @@ fn an_expiry_ends_only_the_lease_that_ran_out() {
     let new = world.store.leases().get(7).unwrap().granted;
     assert!(world.expire(7, new));
 }
+
+#[test]
+fn a_small_put_does_not_keep_its_log_entry_alive() {
+    let mut world = World::new();
+    let entry = bytes("key, value, and other commands");
+    world.put_op(PutOp { key: entry.slice(..3), value: entry.slice(5..10), ..PutOp::default() }).unwrap();
+    assert!(entry.is_unique());
+}

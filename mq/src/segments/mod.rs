@@ -200,11 +200,11 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
         Ok(PinnedView { inner: self.inner.view()?, files: Arc::clone(&self.files), _pin: None })
     }
 
-    /// Frees up to 32 MiB of records that were read ahead, once no consumer has read old records for 30 s.
+    /// Frees the records that were read ahead, and that no consumer has asked for in 30 s.
     ///
     /// Call it every few seconds, with the time of any monotonic clock.
     pub(crate) fn free_idle_buffer(&self, now: Nanos) {
-        lock(&self.files.read_ahead).free_if_idle(now);
+        lock(&self.files.read_ahead).free_idle_runs(now);
     }
 
     /// Passes `commit` the batch's plain rows, its chunks and the topics that it deletes.

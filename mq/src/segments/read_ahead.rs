@@ -10,7 +10,7 @@
 //! 2. Only chunks that match their checksums are kept. Any failure is left to an ordinary read, which reports it.
 //! 3. A new run never displaces one that a consumer is still expected to fetch. Too many consumers therefore lose
 //!    the read-ahead, but do not make the disk read everything twice.
-//! 4. The memory is freed when no consumer has read old records for [`IDLE_MAX`].
+//! 4. A run is freed when no consumer has asked for it for [`IDLE_MAX`].
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,12 +23,19 @@ use super::location::{Location, SegmentId};
 
 #[derive(Debug, Default)]
 pub(super) struct ReadAhead {
-    /// The runs, oldest first, each with the value of `offered_bytes` when it came.
-    runs: VecDeque<(u64, Arc<ChunkRun>)>,
+    /// The runs, oldest first.
+    runs: VecDeque<BufferedRun>,
     bytes: u64,
     /// The size of all runs that were ever offered. It serves as a clock, to recognize an abandoned run.
     offered_bytes: u64,
-    /// The first call of `free_if_idle` since the last use.
+}
+
+#[derive(Debug)]
+struct BufferedRun {
+    run: Arc<ChunkRun>,
+    /// The value of [`ReadAhead::offered_bytes`] when the run came.
+    offered_bytes: u64,
+    /// The first call of `free_idle_runs` since the last use.
     idle_since: Option<Nanos>,
 }
 
@@ -48,9 +55,9 @@ pub(super) type ReadBulk<'a> = dyn Fn(SegmentId, u64, usize) -> Option<Bytes> + 
 impl ReadAhead {
     /// Returns the run that has this chunk.
     pub(super) fn find(&mut self, id: SegmentId, location: Location) -> Option<Arc<ChunkRun>> {
-        self.idle_since = None;
-        let mut runs = self.runs.iter().rev().map(|(_, run)| run);
-        runs.find(|run| run.index_of(id, location).is_some()).cloned()
+        let found = self.runs.iter_mut().rev().find(|it| it.run.index_of(id, location).is_some())?;
+        found.idle_since = None;
+        Some(Arc::clone(&found.run))
     }
 
     /// Makes room for the chunks that are not here yet. Returns their runs, which are still to be loaded.
@@ -71,27 +78,30 @@ impl ReadAhead {
         admitted
     }
 
-    pub(super) fn free_if_idle(&mut self, now: Nanos) {
-        let idle_since = *self.idle_since.get_or_insert(now);
-        if now.since(idle_since) >= IDLE_MAX {
-            *self = Self::default();
-        }
+    /// Frees the runs that are idle. Each group has a buffer, and one slow consumer would otherwise fill them all.
+    pub(super) fn free_idle_runs(&mut self, now: Nanos) {
+        self.runs.retain_mut(|it| {
+            let idle_since = *it.idle_since.get_or_insert(now);
+            now.since(idle_since) < IDLE_MAX
+        });
+        self.bytes = self.runs.iter().map(|it| it.run.len()).sum();
     }
 
     /// Adds a run in place of fetched or abandoned ones. Returns `None` if those leave too little room.
     fn insert(&mut self, run: ChunkRun) -> Option<Arc<ChunkRun>> {
         self.offered_bytes += run.len();
         while self.bytes + run.len() > BUFFER_BYTES {
-            let is_done = |(since, old): &(u64, Arc<ChunkRun>)| {
-                old.is_fetched.load(Ordering::Relaxed) || self.offered_bytes - since > ABANDONED_AFTER_BYTES
+            let is_done = |old: &BufferedRun| {
+                old.run.is_fetched.load(Ordering::Relaxed)
+                    || self.offered_bytes - old.offered_bytes > ABANDONED_AFTER_BYTES
             };
             let index = self.runs.iter().position(is_done)?;
-            let (_, old) = self.runs.remove(index)?;
-            self.bytes -= old.len();
+            let old = self.runs.remove(index)?;
+            self.bytes -= old.run.len();
         }
         let run = Arc::new(run);
         self.bytes += run.len();
-        self.runs.push_back((self.offered_bytes, Arc::clone(&run)));
+        self.runs.push_back(BufferedRun { run: Arc::clone(&run), offered_bytes: self.offered_bytes, idle_since: None });
         Some(run)
     }
 }

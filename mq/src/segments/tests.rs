@@ -153,6 +153,20 @@ fn the_buffer_is_freed_only_after_consumers_have_stopped() {
 }
 
 #[test]
+fn a_consumer_keeps_only_its_own_chunks_in_the_buffer() {
+    let (store, disk) = blank();
+    store.commit(batch(&[(0, 0, 300), (1, 0, 300)])).unwrap();
+    prefetch(&store, 0, usize::MAX);
+    remove_files(&disk);
+    assert!(fetched(&store, 0).is_ok());
+    for count in 0..2 {
+        store.free_idle_buffer(Nanos(count * read_ahead::IDLE_MAX.0));
+        assert!(fetched(&store, 1).is_ok());
+    }
+    assert!(fetched(&store, 0).is_err());
+}
+
+#[test]
 fn damage_that_was_read_ahead_is_reported_and_never_served() {
     let (store, disk) = blank();
     store.commit(batch(&[(0, 0, 200), (0, 1, 200), (0, 2, 200)])).unwrap();

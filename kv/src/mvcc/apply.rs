@@ -156,6 +156,11 @@ impl Store {
         self.index.exists(key)
     }
 
+    /// The lease that the key is attached to at the current revision, or 0.
+    pub(crate) fn lease_of(&self, key: &[u8]) -> LeaseId {
+        self.index.lease_of(key)
+    }
+
     pub(super) fn put_in(&mut self, write: &mut Write, op: &PutOp) -> Result<PutResult, StoreError> {
         // The previous pair may be on disk, so it is read only if the request needs it.
         let previous = if op.prev_kv || op.ignore_value || op.ignore_lease {

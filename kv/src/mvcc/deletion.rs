@@ -8,7 +8,6 @@
 
 use std::collections::VecDeque;
 use std::hint::black_box;
-use std::iter::Peekable;
 use std::ops::Bound;
 
 use bytes::Bytes;
@@ -17,6 +16,7 @@ use triune_storage::StoreError;
 use super::budget::{Budget, cost};
 use super::history::OpenDeletions;
 use super::index::{Point, Span};
+use super::lease::DeletedKeys;
 use super::op::{DeleteRangeOp, KeyValue, LeaseId};
 use super::outcome::{DeleteRangeResult, OpResult, TxnResult};
 use super::range::RowBatch;
@@ -86,12 +86,10 @@ impl Deletion {
     }
 
     fn delete_stretch(&mut self, store: &mut Store, write: &mut Write, from: Bytes, budget: &mut Budget) {
-        let lease = self.lease.and_then(|id| store.leases.get(id));
-        let leased = lease.map(|lease| lease.keys.range(from.clone()..).map(|key| (&**key, ())));
-        let mut leased = leased.map(|keys| prefetched(keys).map(|(key, ())| key).peekable());
         let keys = store.index.range_mut(Span::new(&from, &self.range_end)).map(|(key, versions)| (&**key, versions));
         let mut bytes = DeletedBytes::default();
         let mut last_deleted = None;
+        let mut leases = Vec::new();
         let mut skipped = 0;
         for (key, versions) in prefetched(keys) {
             if budget.is_spent() || self.row.is_full() || skipped > SKIPPED_MAX {
@@ -100,7 +98,8 @@ impl Deletion {
             }
             // Deleted keys count too: a range may hold millions of them and nothing else.
             budget.spend(cost::KEY);
-            if leased.as_mut().is_some_and(|leased| !advance_past(leased, key)) {
+            let lease = versions.lease();
+            if self.lease.is_some_and(|revoked| revoked != lease) {
                 skipped += 1;
                 continue;
             }
@@ -112,7 +111,10 @@ impl Deletion {
             budget.spend(cost::DELETE + key.len() / 64);
             let tombstone = true;
             let point = Point::new(write.next(), tombstone, tombstone_bytes(key));
-            versions.push(point, [0; 2]);
+            versions.push(point, [0; 2], 0);
+            if lease != 0 && leases.last() != Some(&lease) {
+                leases.push(lease);
+            }
             write.changes += 1;
             self.row.push(key);
             self.deleted += 1;
@@ -128,21 +130,28 @@ impl Deletion {
             last_deleted = Some(key);
             skipped = 0;
         }
-        drop(leased);
         budget.spend(cost::TREE);
 
         if let Some(last) = last_deleted.map(Bytes::copy_from_slice) {
             store.account_deletions(write, bytes);
-            // Detaching a key takes several times as long as deleting it. A small entry does it at once all the same,
-            // so that stale keys are rare.
-            if write.changes <= DETACHED_AT_ONCE_MAX {
-                store.leases.detach(from..=last, &store.index, budget);
-            } else {
-                store.leases.detach_later(from..=last);
+            if !leases.is_empty() {
+                self.detach(store, write, DeletedKeys { range: from..=last, leases }, budget);
             }
         }
         if let Some(id) = self.lease {
             self.next = self.next.take().and_then(|next| next_leased(store, id, &next));
+        }
+    }
+
+    /// Removes the keys of a stretch from their leases, now or later.
+    fn detach(&self, store: &mut Store, write: &Write, deleted: DeletedKeys, budget: &mut Budget) {
+        // Detaching a key takes several times as long as deleting it. A small entry does it at once all the same, so
+        // that stale keys are rare.
+        if write.changes <= DETACHED_AT_ONCE_MAX {
+            store.leases.detach(deleted, &store.index, budget);
+        } else if self.lease.is_none() {
+            // A revocation needs no such search: all keys that are left in its lease are freed later.
+            store.leases.detach_later(deleted);
         }
     }
 }
@@ -195,18 +204,6 @@ impl DeletedPairs {
 /// The first key of a lease at or after `from`. It may be stale.
 fn next_leased(store: &Store, lease: LeaseId, from: &[u8]) -> Option<Bytes> {
     store.leases.get(lease)?.keys.range::<[u8], _>((Bound::Included(from), Bound::Unbounded)).next().cloned()
-}
-
-/// Consumes the ascending keys of a lease up to `key`, and returns whether that is one of them.
-fn advance_past<'a>(leased: &mut Peekable<impl Iterator<Item = &'a [u8]>>, key: &[u8]) -> bool {
-    while let Some(order) = leased.peek().map(|leased| (*leased).cmp(key)).filter(|order| order.is_le()) {
-        leased.next();
-        // An earlier key is stale, and a compaction has removed it from the index.
-        if order.is_eq() {
-            return true;
-        }
-    }
-    false
 }
 
 /// Yields the same items, but touches their keys in batches first.

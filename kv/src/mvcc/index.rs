@@ -3,7 +3,7 @@
 //! A *point* names one version: `main` is its revision, and `sub` its position in that revision. After a compaction,
 //! the store calls `sweep` on some keys at a time, and deletes the rows of the points that it gets back (`obsolete`).
 //!
-//! An entry costs 56 bytes plus its key, and 16 bytes for each additional uncompacted version. A deletion adds nothing.
+//! An entry costs 64 bytes plus its key, and 16 bytes for each additional uncompacted version. A deletion adds nothing.
 //!
 //! Invariants:
 //! 1. An entry's points ascend by (main, sub); `head` is the last.
@@ -15,7 +15,7 @@
 use std::collections::{BTreeMap, VecDeque, btree_map};
 use std::ops::Bound;
 
-use super::op::Revision;
+use super::op::{LeaseId, Revision};
 use super::revision::Rev;
 
 /// One version of a key. Points are ordered as their rows are.
@@ -67,6 +67,8 @@ pub(crate) struct Versions {
     /// While the key exists, its [`Self::numbers`]. A deleted key has none, so the space holds the point that the
     /// deletion has ended, or zeros. Deleting a million keys then allocates nothing.
     words: [i64; 2],
+    /// See [`Self::lease`].
+    lease: LeaseId,
     /// The other versions in ascending order, all below those two. Boxed, because most keys have none.
     #[expect(clippy::box_collection, reason = "8 bytes in each of a million entries, where a Vec takes 24")]
     older: Option<Box<Vec<Point>>>,
@@ -81,6 +83,11 @@ impl Versions {
     /// The revision that last created the key, and the number of puts since then. `None` after a deletion.
     pub(crate) const fn numbers(&self) -> Option<[i64; 2]> {
         if self.head.is_tombstone() { None } else { Some(self.words) }
+    }
+
+    /// The lease that the key is attached to. 0 if it has none, or is deleted.
+    pub(crate) const fn lease(&self) -> LeaseId {
+        self.lease
     }
 
     /// The newest version with `main ≤ revision`, which may be a deletion.
@@ -108,8 +115,8 @@ impl Versions {
         self.older().get(at..).unwrap_or_default().iter().copied().chain(newest)
     }
 
-    /// Adds a version with its [`Self::numbers`], which are ignored in a deletion.
-    pub(crate) fn push(&mut self, point: Point, numbers: [i64; 2]) {
+    /// Adds a version with its [`Self::numbers`] and its lease. All three are 0 in a deletion.
+    pub(crate) fn push(&mut self, point: Point, numbers: [i64; 2], lease: LeaseId) {
         assert!(self.head.rev() < point.rev(), "versions of a key ascend");
         if let Some(deleted) = self.deleted() {
             self.older.get_or_insert_default().push(deleted);
@@ -121,6 +128,7 @@ impl Versions {
             self.words = numbers;
         }
         self.head = point;
+        self.lease = lease;
     }
 
     /// If the head is a deletion, the version before it.
@@ -217,6 +225,11 @@ impl KeyIndex {
         self.get(key).is_some_and(|versions| versions.numbers().is_some())
     }
 
+    /// The lease that the key is attached to, or 0.
+    pub(crate) fn lease_of(&self, key: &[u8]) -> LeaseId {
+        self.get(key).map_or(0, Versions::lease)
+    }
+
     /// The keys of `span`, ascending.
     pub(crate) fn range<'a>(&'a self, span: Span<'_>) -> Box<dyn Iterator<Item = (&'a [u8], &'a Versions)> + 'a> {
         let (from, to) = match span {
@@ -241,14 +254,14 @@ impl KeyIndex {
         self.keys.range_mut::<[u8], _>(bounds)
     }
 
-    /// Adds a version. `create_revision` and `version` are 0 in a deletion.
-    pub(crate) fn push(&mut self, key: &[u8], point: Point, create_revision: Revision, version: i64) {
+    /// Adds a version to a key, as [`Versions::push`] does.
+    pub(crate) fn push(&mut self, key: &[u8], point: Point, numbers: [i64; 2], lease: LeaseId) {
+        let [_, version] = numbers;
         debug_assert_eq!(point.is_tombstone(), version == 0);
-        let numbers = [create_revision, version];
         if let Some(versions) = self.keys.get_mut(key) {
-            versions.push(point, numbers);
+            versions.push(point, numbers, lease);
         } else {
-            self.keys.insert(key.into(), Versions { head: point, words: numbers, older: None });
+            self.keys.insert(key.into(), Versions { head: point, words: numbers, lease, older: None });
         }
     }
 
@@ -317,18 +330,18 @@ impl KeyIndex {
 pub(super) const SWEPT_VERSIONS_PER_KEY: usize = 4;
 
 const _: () = assert!(size_of::<Point>() == 16);
-const _: () = assert!(size_of::<Versions>() == 40);
+const _: () = assert!(size_of::<Versions>() == 48);
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn put(index: &mut KeyIndex, key: &str, main: i64, version: i64) {
-        index.push(key.as_bytes(), Point::new(Rev::new(main, 0), false, 10), main, version);
+        index.push(key.as_bytes(), Point::new(Rev::new(main, 0), false, 10), [main, version], 0);
     }
 
     fn delete(index: &mut KeyIndex, key: &str, main: i64) {
-        index.push(key.as_bytes(), Point::new(Rev::new(main, 0), true, 10), 0, 0);
+        index.push(key.as_bytes(), Point::new(Rev::new(main, 0), true, 10), [0; 2], 0);
     }
 
     fn mains(index: &KeyIndex, key: &str) -> Vec<i64> {

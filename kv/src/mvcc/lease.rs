@@ -8,7 +8,7 @@
 //! alive forever.
 //!
 //! A large deletion leaves its keys in the table as *stale* keys, and each member removes them later at its own pace.
-//! Every put attaches its key again, so a key in the table is stale exactly if it does not exist in the index. No
+//! The index names the lease of each key, so a lease's key is stale exactly if the index does not name that lease. No
 //! result may depend on stale keys.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -55,13 +55,20 @@ impl Lease {
 #[derive(Clone, Debug, Default)]
 pub struct LeaseTable {
     leases: BTreeMap<LeaseId, Lease>,
-    of_key: BTreeMap<Bytes, LeaseId>,
     /// Changed since the last flush.
     dirty: BTreeSet<LeaseId>,
-    /// The ranges that have stale keys. Each is short enough for one slice.
-    stale: VecDeque<RangeInclusive<Bytes>>,
+    /// Where the live leases have stale keys.
+    stale: VecDeque<DeletedKeys>,
     /// The stale keys of revoked leases. Freeing a million at once would take too long.
     revoked: Vec<BTreeSet<Bytes>>,
+}
+
+/// A range in which keys of some leases were deleted. It is short enough for one slice.
+#[derive(Clone, Debug)]
+pub(super) struct DeletedKeys {
+    pub(super) range: RangeInclusive<Bytes>,
+    /// The leases of the deleted keys, in any order and possibly repeated.
+    pub(super) leases: Vec<LeaseId>,
 }
 
 impl LeaseTable {
@@ -86,12 +93,6 @@ impl LeaseTable {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.leases.is_empty()
-    }
-
-    /// The lease `key` is attached to.
-    #[cfg(test)]
-    fn of_key(&self, key: &[u8]) -> Option<LeaseId> {
-        self.of_key.get(key).copied()
     }
 
     pub(crate) fn grant(&mut self, id: LeaseId, ttl_s: i64, granted: Index) -> Result<(), LeaseGrantError> {
@@ -131,43 +132,39 @@ impl LeaseTable {
         true
     }
 
-    /// Moves `key` to `lease`; 0 only detaches.
-    pub(crate) fn attach(&mut self, key: &Bytes, lease: LeaseId) {
-        if lease == 0 && self.of_key.is_empty() {
+    /// Moves `key` from the lease `old` to the lease `new`. 0 stands for no lease.
+    pub(crate) fn attach(&mut self, key: &[u8], old: LeaseId, new: LeaseId) {
+        if old == new {
             return;
         }
-        if let Some(old) = self.of_key.remove(key)
-            && let Some(old) = self.leases.get_mut(&old)
-        {
+        if let Some(old) = self.leases.get_mut(&old) {
             old.keys.remove(key);
         }
-        if let Some(lease) = self.leases.get_mut(&lease) {
+        if let Some(new) = self.leases.get_mut(&new) {
             // A copy: the key may be a slice of a large request.
-            let key = Bytes::copy_from_slice(key);
-            lease.keys.insert(key.clone());
-            self.of_key.insert(key, lease.id);
+            new.keys.insert(Bytes::copy_from_slice(key));
         }
     }
 
-    /// Removes the keys in a range that do not exist in `index`.
-    pub(super) fn detach(&mut self, keys: RangeInclusive<Bytes>, index: &KeyIndex, budget: &mut Budget) {
-        let is_stale = |key: &Bytes, _: &mut LeaseId| {
+    /// Removes deleted keys from their leases, except those that a put has attached again.
+    pub(super) fn detach(&mut self, mut deleted: DeletedKeys, index: &KeyIndex, budget: &mut Budget) {
+        deleted.leases.sort_unstable();
+        deleted.leases.dedup();
+        for id in deleted.leases {
             budget.spend(cost::TREE);
-            !index.exists(key)
-        };
-        for (key, id) in self.of_key.extract_if(keys, is_stale) {
             // The lease may have been revoked since the deletion.
-            if let Some(lease) = self.leases.get_mut(&id) {
-                lease.keys.remove(&key);
-            }
+            let Some(lease) = self.leases.get_mut(&id) else { continue };
+            let is_stale = |key: &Bytes| {
+                budget.spend(cost::TREE);
+                index.lease_of(key) != id
+            };
+            lease.keys.extract_if(deleted.range.clone(), is_stale).for_each(drop);
         }
     }
 
-    /// Leaves the deleted keys in a range to [`Self::remove_stale`].
-    pub(super) fn detach_later(&mut self, keys: RangeInclusive<Bytes>) {
-        if !self.of_key.is_empty() {
-            self.stale.push_back(keys);
-        }
+    /// Leaves deleted keys to [`Self::remove_stale`].
+    pub(super) fn detach_later(&mut self, deleted: DeletedKeys) {
+        self.stale.push_back(deleted);
     }
 
     /// Whether [`Self::remove_stale`] has work.
@@ -178,10 +175,9 @@ impl LeaseTable {
     /// Removes as many stale keys as `budget` allows.
     pub(super) fn remove_stale(&mut self, index: &KeyIndex, budget: &mut Budget) {
         while !budget.is_spent()
-            && let Some(keys) = self.stale.pop_front()
+            && let Some(deleted) = self.stale.pop_front()
         {
-            budget.spend(cost::TREE);
-            self.detach(keys, index, budget);
+            self.detach(deleted, index, budget);
         }
         while !budget.is_spent()
             && let Some(keys) = self.revoked.last_mut()
@@ -467,12 +463,11 @@ mod tests {
     fn a_key_hangs_on_one_lease_at_a_time() {
         let mut table = table(&[(1, 10), (2, 10)]);
         let key = Bytes::from_static(b"k");
-        table.attach(&key, 1);
-        table.attach(&key, 2);
+        table.attach(&key, 0, 1);
+        table.attach(&key, 1, 2);
         assert!(table.get(1).expect("granted").keys.is_empty());
-        assert_eq!(table.of_key(b"k"), Some(2));
-        table.attach(&key, 0);
-        assert_eq!(table.of_key(b"k"), None);
+        assert!(table.get(2).expect("granted").keys.contains(&key));
+        table.attach(&key, 2, 0);
         assert!(table.get(2).expect("granted").keys.is_empty());
     }
 

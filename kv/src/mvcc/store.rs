@@ -491,7 +491,11 @@ impl Store {
     fn index_change(&mut self, change: &Change, bytes: u64) {
         let Change { rev, kind, kv } = change;
         let tombstone = *kind == EventKind::Delete;
-        if let Some(old) = self.index.get(&kv.key).map(Versions::head)
+        let versions = self.index.get(&kv.key);
+        let old_lease = versions.map_or(0, Versions::lease);
+        // A restart also reads old puts, whose lease may have ended since.
+        let lease = self.leases.get(kv.lease).map_or(0, |lease| lease.id);
+        if let Some(old) = versions.map(Versions::head)
             && !old.is_tombstone()
         {
             // The old row is freed by a compaction at this revision. If this same revision wrote it, a watch from here
@@ -507,9 +511,9 @@ impl Store {
         if tombstone && rev.main <= self.compacted && self.index.get(&kv.key).is_none() {
             self.index.push_unlisted(point);
         } else {
-            self.index.push(&kv.key, point, kv.create_revision, kv.version);
+            self.index.push(&kv.key, point, [kv.create_revision, kv.version], lease);
         }
-        self.leases.attach(&kv.key, kv.lease);
+        self.leases.attach(&kv.key, old_lease, lease);
     }
 
     /// Records that a compaction at or above `at` frees `bytes`.

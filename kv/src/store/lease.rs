@@ -141,7 +141,7 @@ impl KvStore {
             }
             page_bytes += KEY_WEIGHT + key.len();
             // A large deletion leaves its keys in the lease for a while.
-            if self.store.exists(key) {
+            if self.store.lease_of(key) == id {
                 response.keys.push(key.clone());
             }
         }

@@ -509,6 +509,7 @@ fn the_keys_of_a_large_deletion_leave_their_lease_later_and_are_not_revoked_with
     }
     put(&mut store, 4_900, 1);
     put(&mut store, 4_901, 0);
+    assert_eq!([b"4899", b"4900", b"4901"].map(|key| store.lease_of(key)), [0, 1, 0]);
     let mut revoke = RevokeWrite::new(&store, Index(1), LeaseRevokeOp { id: 1, granted: 0 });
     assert_eq!(revoke.step(&mut store, &mut Budget::unlimited()).unwrap().unwrap().deleted, 11);
     assert!(store.exists(b"4901"));
@@ -521,4 +522,19 @@ fn the_keys_of_a_large_deletion_leave_their_lease_later_and_are_not_revoked_with
         store.remove_stale_lease_keys(&mut Budget::new(100));
     }
     assert!(store.leases().get(1).unwrap().keys.iter().eq([&Bytes::from("4902")]));
+}
+
+#[test]
+fn a_large_revocation_leaves_one_step_of_work_for_each_key() {
+    let mut store = open(&Arc::new(MemStore::default()), StoreLimits::default());
+    store.apply_lease_grant(Index(1), &LeaseGrantOp { id: 1, ttl_s: 9 }).unwrap();
+    for n in 0..10_000 {
+        store.apply_put(Index(1), &PutOp { key: format!("{n:04}").into(), lease: 1, ..PutOp::default() }).unwrap();
+    }
+    let mut revoke = RevokeWrite::new(&store, Index(1), LeaseRevokeOp { id: 1, granted: 0 });
+    assert_eq!(revoke.step(&mut store, &mut Budget::unlimited()).unwrap().unwrap().deleted, 10_000);
+
+    assert!(store.leases().has_stale());
+    store.remove_stale_lease_keys(&mut Budget::new(10_001 * crate::mvcc::budget::cost::TREE));
+    assert!(!store.leases().has_stale());
 }

@@ -77,7 +77,8 @@ impl Checker<'_> {
         }
         // Members remove deleted keys from a lease at different times, so such keys must not cause a refusal.
         if leases.has_stale() {
-            let attached: BTreeSet<_> = lease.keys.iter().filter(|key| self.store.lease_of(key) == id).cloned().collect();
+            let attached: BTreeSet<_> =
+                lease.keys.iter().filter(|key| self.store.lease_of(key) == id).cloned().collect();
             if self.account.allows_each(access, &attached) {
                 return Ok(());
             }

@@ -152,9 +152,11 @@ impl Coordinator {
         }
     }
 
-    /// Returns the rows that changed since the last call. `None` deletes a row.
+    /// Returns the rows that changed since the last call. `None` deletes a row. A later row replaces an earlier one.
     pub fn take_rows(&mut self) -> impl Iterator<Item = (Bytes, Option<Bytes>)> + use<> {
-        std::mem::take(&mut self.rows.changed).into_iter()
+        let deleted = std::mem::take(&mut self.rows.deleted);
+        let changed = std::mem::take(&mut self.rows.changed);
+        deleted.into_iter().map(|key| (key, None)).chain(changed)
     }
 
     /// Adds a stored row to a new coordinator. Rows may come in any order.

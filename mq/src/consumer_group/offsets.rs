@@ -198,12 +198,15 @@ impl Offsets {
                 rows.delete(group_id, Key::Pending(topic, partition));
             }
         }
-        for (partition, old) in self.committed.remove(topic).unwrap_or_default() {
+        let partitions = self.committed.remove(topic).unwrap_or_default();
+        if let Some((&last, _)) = partitions.last_key_value() {
+            rows.delete_offsets(group_id, topic, last);
+        }
+        for (partition, old) in partitions {
             if *tombstones_left > 0 {
                 *tombstones_left -= 1;
-                delete_committed(rows, key_of(group_id, topic, partition), &old);
+                write_tombstone(rows, key_of(group_id, topic, partition), &old);
             } else {
-                rows.delete(group_id, Key::Offset(topic, partition));
                 rows.commits.forget(old.position);
             }
         }
@@ -223,7 +226,8 @@ impl Offsets {
         self.set_pending(rows, group_id, (topic.to_owned(), partition), Vec::new());
         let Some(partitions) = self.committed.get_mut(topic) else { return };
         if let Some(old) = partitions.remove(&partition) {
-            delete_committed(rows, key_of(group_id, topic, partition), &old);
+            rows.delete(group_id, Key::Offset(topic, partition));
+            write_tombstone(rows, key_of(group_id, topic, partition), &old);
         }
         if partitions.is_empty() {
             self.committed.remove(topic);
@@ -256,9 +260,8 @@ pub(super) fn key_of(group_id: &str, topic: &str, partition: i32) -> CommitKey {
     CommitKey { group_id: group_id.into(), topic: topic.into(), partition }
 }
 
-/// Replaces the row of a committed offset by a tombstone, from which readers of the commits learn of the deletion.
-fn delete_committed(rows: &mut Rows, key: CommitKey, old: &Committed) {
-    rows.delete(&key.group_id, Key::Offset(&key.topic, key.partition));
+/// Writes the tombstone of a deleted offset, from which readers of the commits learn of the deletion.
+fn write_tombstone(rows: &mut Rows, key: CommitKey, old: &Committed) {
     let (position, tombstone) = rows.commits.delete(key, old.position);
     rows.put(&tombstone.key.group_id, Key::Tombstone(position), &tombstone);
     if let Some((position, oldest)) = rows.commits.pop_excess() {

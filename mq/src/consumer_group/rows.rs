@@ -108,6 +108,8 @@ pub(crate) struct Rows {
     footprints: BTreeMap<Bytes, Footprint>,
     /// The rows that the next flush writes, or deletes for `None`.
     pub(crate) changed: BTreeMap<Bytes, Option<Bytes>>,
+    /// The rows that the next flush deletes before it writes `changed`. A list is much cheaper to fill than that map.
+    pub(super) deleted: Vec<Bytes>,
     pub(crate) digest: u64,
     pub(crate) limits: SharedLimits,
     /// The bytes in each budget, by the family of the group's id.
@@ -136,6 +138,22 @@ impl Rows {
             self.replace(group_id, key, footprint, Footprint::default());
             self.changed.insert(encoded, None);
         }
+    }
+
+    /// Deletes the rows of the committed offsets in a topic up to the partition `last`, without a search for each.
+    pub(super) fn delete_offsets(&mut self, group_id: &str, topic: &str, last: i32) {
+        let first = Key::Offset(topic, 0);
+        let range = first.encode(group_id)..=Key::Offset(topic, last).encode(group_id);
+        // Nothing marks the end of the name, so the keys of a longer name could lie in between.
+        let key_len = range.start().len();
+        self.changed.extract_if(range.clone(), |key, _| key.len() == key_len).for_each(drop);
+        let mut sum = Footprint::default();
+        for (key, footprint) in self.footprints.extract_if(range, |key, _| key.len() == key_len) {
+            sum.hash = sum.hash.wrapping_add(footprint.hash);
+            sum.bytes += footprint.bytes;
+            self.deleted.push(key);
+        }
+        self.replace(group_id, first, sum, Footprint::default());
     }
 
     /// Includes a row in the digest and the sizes, in place of its previous value. Returns the encoded key.

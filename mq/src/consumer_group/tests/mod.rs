@@ -369,6 +369,29 @@ fn one_deletion_writes_no_more_tombstones_than_are_kept() {
 }
 
 #[test]
+fn a_deleted_topic_loses_its_rows_but_not_those_of_a_longer_name_or_a_later_commit() {
+    let mut broker = Broker::new();
+    for topic in ["t", "t2"] {
+        for partition in 0..3 {
+            broker.coordinator.commit_decided(0, "g", (topic, partition), 1);
+        }
+    }
+    broker.fail_over(0);
+    // These two rows are not stored yet.
+    broker.coordinator.commit_decided(0, "g", ("t", 1), 2);
+    broker.coordinator.commit_decided(0, "g", ("t2", 1), 2);
+    broker.coordinator.topic_deleted("t");
+    assert_eq!(broker.coordinator.rows.deleted.len(), 3);
+    broker.coordinator.commit_decided(0, "g", ("t", 2), 3);
+    broker.fail_over(0);
+
+    let offsets = &broker.coordinator.groups["g"].offsets;
+    let of = |topic: &str| [0, 1, 2].map(|partition| offsets.get(topic, partition).map(|it| it.offset));
+    assert_eq!(of("t"), [None, None, Some(3)]);
+    assert_eq!(of("t2"), [Some(1), Some(2), Some(1)]);
+}
+
+#[test]
 fn a_full_coordinator_delays_growth_and_serves_running_consumers() {
     let (mut broker, id) = Broker::with_member(join(""));
     broker.commit(&id, 1, 0, 3);

@@ -74,9 +74,16 @@ impl Raft {
 
     /// Handles [`AdminOp::Campaign`](crate::AdminOp::Campaign).
     pub(super) fn campaign_early(&mut self, out: &mut Effects<RaftMsg>) {
+        if !self.may_campaign() || self.is_sticky() {
+            return;
+        }
         // Votes wait for disks, so a candidate goes on. Only a refusal suggests that the vote is split.
         let may_win = self.role == Role::Candidate && self.refusers().is_empty();
-        if self.may_campaign() && !self.is_sticky() && !may_win {
+        if may_win {
+            // A voter that was sticky has ignored the request, and may be free by now.
+            let msg = RaftMsg::Vote { term: self.term, last: self.log.last(), transfer: false };
+            self.ask_voters(&msg, self.after_hard_state(), out);
+        } else {
             self.on_election_timeout(out);
         }
     }

@@ -1096,3 +1096,19 @@ fn a_replica_that_lost_acknowledged_entries_stops_responding() {
     };
     assert!(said.iter().all(|(_, msg)| harmless(msg)), "{said:?}");
 }
+
+#[test]
+fn a_candidate_that_is_told_to_campaign_repeats_its_request_in_the_same_term() {
+    let mut pump = Pump::new(3);
+    let candidate = NodeId(1);
+    pump.campaign(1);
+    pump.settle_until(|flying| matches!(flying.msg, RaftMsg::Vote { .. }));
+    pump.finish_all_io(candidate);
+    pump.net.clear();
+    assert_eq!(pump.role(candidate), Role::Candidate);
+    let term = pump.view(candidate).epoch;
+
+    pump.admin(candidate, AdminOp::Campaign);
+    pump.settle();
+    assert_eq!((pump.role(candidate), pump.view(candidate).epoch), (Role::Leader, term));
+}

@@ -19,9 +19,9 @@
 //!
 //! A member is named by its *disk* ID. In a data group, its replica has another ID.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use triune_consensus::{AdminOp, Input, Wake};
+use triune_consensus::{AdminOp, Epoch, Input, Role, Wake};
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::Order;
@@ -37,6 +37,8 @@ pub(super) struct Accusation {
     groups: BTreeSet<GroupId>,
     /// Since when the accusers have been a quorum of one of `groups`.
     quorum_since: Option<Nanos>,
+    /// The epoch of each of `groups` at the last tick that found a quorum of accusers.
+    epochs: BTreeMap<GroupId, Epoch>,
 }
 
 impl Accusation {
@@ -50,6 +52,13 @@ impl Accusation {
     /// Whether `other` replaces this accusation (rule 5).
     fn yields_to(&self, other: &Self) -> bool {
         self.quorum_since.is_none() && other.groups.len() > self.groups.len()
+    }
+
+    /// Records the epoch of the group's replica at this tick. Returns whether the replica has followed another
+    /// candidate into that epoch since the last.
+    fn note_epoch(&mut self, group: GroupId, role: Role, epoch: Epoch) -> bool {
+        let previous = self.epochs.insert(group, epoch);
+        role == Role::Follower && previous.is_some_and(|previous| previous < epoch)
     }
 }
 
@@ -88,7 +97,10 @@ impl Order {
             // same candidate, which differs from group to group.
             accusers.retain(|disk| self.space.may_lead(*disk));
             let candidate = accusers.get(group.0 as usize % accusers.len().max(1));
-            if is_overdue && candidate == Some(&self.node) {
+            // A campaign just after a vote would depose that candidate as it wins, and the next election would have to
+            // wait for the promises to it.
+            let has_just_voted = self.note_epoch(group);
+            if is_overdue && candidate == Some(&self.node) && !has_just_voted {
                 self.input(turn, group, Input::Admin { id: UNTRACKED, op: AdminOp::Campaign });
             }
         }
@@ -104,6 +116,15 @@ impl Order {
         is_accused && self.accusing_quorum(group, from).is_some()
     }
 
+    /// Calls [`Accusation::note_epoch`] with the state of the group's replica.
+    fn note_epoch(&mut self, group: GroupId) -> bool {
+        let (Some(accusation), Some(slot)) = (&mut self.health.accusation, self.slots.get(&group)) else {
+            return false;
+        };
+        let view = slot.replica.view();
+        accusation.note_epoch(group, view.role, view.epoch)
+    }
+
     /// The accusation that would cover most groups. Among equals, it is that of the peer with the worst link.
     fn best_accusation(&self, now: Nanos, voters: &BTreeSet<NodeId>) -> Option<Accusation> {
         // A member that has been removed falls silent too, but it will lead nothing.
@@ -114,7 +135,8 @@ impl Order {
 
     fn accusation_of(&self, now: Nanos, peer: NodeId) -> Accusation {
         let slots = self.slots.iter().filter(|(_, slot)| slot.role.leader.is_none_or(|leader| leader == peer));
-        Accusation { peer, since: now, groups: slots.map(|(group, _)| *group).collect(), quorum_since: None }
+        let groups = slots.map(|(group, _)| *group).collect();
+        Accusation { peer, since: now, groups, quorum_since: None, epochs: BTreeMap::new() }
     }
 
     /// The disks of the group's voters that accuse `accused`. `None` unless they are a quorum (rule 2).
@@ -132,3 +154,24 @@ impl Order {
 const ACCUSATION_UNITS: u64 = 4;
 /// A quorum of accusers that has elected nobody in this many minimum election timeouts has failed.
 const ELECTION_UNITS: u64 = 3;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_vote_for_another_candidate_delays_a_campaign_and_only_for_one_tick() {
+        let group = GroupId(1);
+        let mut accusation = Accusation {
+            peer: NodeId(1),
+            since: Nanos::ZERO,
+            groups: BTreeSet::from([group]),
+            quorum_since: None,
+            epochs: BTreeMap::new(),
+        };
+        assert!(!accusation.note_epoch(group, Role::Follower, Epoch(1)));
+        assert!(accusation.note_epoch(group, Role::Follower, Epoch(2)));
+        assert!(!accusation.note_epoch(group, Role::Follower, Epoch(2)));
+        assert!(!accusation.note_epoch(group, Role::Candidate, Epoch(3)));
+    }
+}

@@ -14,6 +14,7 @@ use rustix::fs::{FallocateFlags, IFlags};
 
 use crate::direct::DirectFile;
 use crate::disk::read_to_bytes;
+use crate::headroom::Headroom;
 use crate::{Disk, DiskError, DiskFile, DiskSpace, OpenMode, layout};
 
 /// A data directory on the real disk, locked until this value is dropped.
@@ -21,8 +22,8 @@ use crate::{Disk, DiskError, DiskFile, DiskSpace, OpenMode, layout};
 pub struct FileDisk {
     root: PathBuf,
     uses_direct_io: bool,
-    /// Held for its lock.
-    _lock: File,
+    /// The file `LOCK`, which stays locked while it is open.
+    headroom: Headroom,
 }
 
 /// Why the data directory cannot be locked.
@@ -67,6 +68,12 @@ fn disable_copy_on_write(root: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Returns how much space the file system of `root` needs for a rename on a full disk.
+fn headroom_bytes(root: &Path) -> u64 {
+    let is_xfs = rustix::fs::statfs(root).is_ok_and(|found| found.f_type as u32 == XFS_SUPER_MAGIC);
+    if is_xfs { XFS_HEADROOM_BYTES } else { 0 }
+}
+
 impl FileDisk {
     /// Locks `root`. If it is missing, creates it with access for its owner only.
     ///
@@ -83,7 +90,10 @@ impl FileDisk {
         let lock = OpenOptions::new().write(true).create(true).truncate(false).open(&path);
         let lock = lock.map_err(|e| disk_error(&shown, "open LOCK", &e))?;
         match lock.try_lock() {
-            Ok(()) => Ok(Self { root, uses_direct_io: true, _lock: lock }),
+            Ok(()) => {
+                let headroom = Headroom::new(lock, headroom_bytes(&root));
+                Ok(Self { root, uses_direct_io: true, headroom })
+            }
             Err(TryLockError::WouldBlock) => Err(LockError::InUse { path: shown }),
             Err(TryLockError::Error(e)) => Err(disk_error(&shown, "lock", &e).into()),
         }
@@ -143,7 +153,8 @@ impl Disk for FileDisk {
     }
 
     fn rename(&self, from: &str, to: &str) -> Result<(), DiskError> {
-        std::fs::rename(self.full_path(from), self.full_path(to)).map_err(|e| disk_error(from, "rename", &e))
+        let rename = || std::fs::rename(self.full_path(from), self.full_path(to));
+        self.headroom.lend(rename).map_err(|e| disk_error(from, "rename", &e))
     }
 
     fn remove(&self, path: &str) -> Result<(), DiskError> {
@@ -376,6 +387,10 @@ fn disk_error(path: &str, op: &'static str, e: &io::Error) -> DiskError {
 
 /// The type of Btrfs in `statfs(2)`.
 const BTRFS_SUPER_MAGIC: u32 = 0x9123_683E;
+/// The type of XFS in `statfs(2)`.
+const XFS_SUPER_MAGIC: u32 = 0x5846_5342;
+/// A rename keeps about one block, but XFS first sets aside enough for the worst case.
+const XFS_HEADROOM_BYTES: u64 = 2 << 20;
 /// The shortest range in which a large file is reserved. With less room than that, the disk counts as full.
 const ALLOCATE_STEP_BYTES_MIN: u64 = 1 << 20;
 /// The limit on buffers per `pwritev` (Linux: UIO_MAXIOV).

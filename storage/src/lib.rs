@@ -63,6 +63,8 @@ mod entry;
 mod file;
 #[cfg(any(feature = "file", feature = "redb"))]
 mod guarded;
+#[cfg(feature = "file")]
+mod headroom;
 mod identity;
 mod ids;
 mod image;

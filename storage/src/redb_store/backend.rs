@@ -16,7 +16,7 @@ pub(super) struct Backend {
     file: Arc<dyn DiskFile>,
     /// How much space is reserved beyond the written part.
     margin_bytes: u64,
-    /// The offset at which the last reservation ended, or would have ended if the disk had had room.
+    /// The offset at which the last reservation ended, or would have ended in a longer file.
     reserved: AtomicU64,
 }
 
@@ -50,12 +50,13 @@ impl Backend {
         if written < margin || written + margin / 2 <= self.reserved.load(Ordering::Relaxed) {
             return Ok(());
         }
-        self.reserved.store(written + margin, Ordering::Relaxed);
         match self.file.allocate((written + margin).min(self.file.len()?)) {
-            // The disk is full. The write goes on, into the half of the old margin that is still reserved.
-            Err(DiskError::NoSpace { .. }) => Ok(()),
-            done => done,
+            Ok(()) => self.reserved.store(written + margin, Ordering::Relaxed),
+            // The write goes on, into what is left of the old margin or into free blocks. The next one asks again.
+            Err(DiskError::NoSpace { .. }) => {}
+            Err(error) => return Err(error),
         }
+        Ok(())
     }
 }
 
@@ -94,17 +95,46 @@ mod tests {
     use std::os::unix::fs::MetadataExt as _;
 
     use super::*;
+    use crate::guarded::{Guard, GuardedFile};
     use crate::testdir::TestDir;
     use crate::{Disk as _, FileDisk, OpenMode};
+
+    /// Refuses to reserve more than this many bytes.
+    struct Room(u64);
+
+    impl Guard for Room {
+        fn allocate(&self, file: &dyn DiskFile, len: u64) -> Result<(), DiskError> {
+            if len > self.0 { Err(DiskError::NoSpace { path: "state".to_owned() }) } else { file.allocate(len) }
+        }
+    }
+
+    fn with_room(dir: &TestDir, bytes: u64) -> Backend {
+        let file = FileDisk::open(dir.path()).unwrap().open("state", OpenMode::Create).unwrap();
+        let guarded: Arc<dyn DiskFile> = Arc::new(GuardedFile { file, guard: Room(bytes) });
+        Backend::sparse(&guarded)
+    }
+
+    fn taken_mib(dir: &TestDir) -> u64 {
+        (std::fs::metadata(dir.path().join("state")).unwrap().blocks() * 512) >> 20
+    }
 
     #[test]
     fn only_a_margin_beyond_the_written_part_takes_space() {
         let dir = TestDir::new("backend");
-        let backend = Backend::sparse(&FileDisk::open(dir.path()).unwrap().open("state", OpenMode::Create).unwrap());
-        let taken_mib = || (std::fs::metadata(dir.path().join("state")).unwrap().blocks() * 512) >> 20;
+        let backend = with_room(&dir, u64::MAX);
         backend.set_len(256 << 20).unwrap();
-        assert_eq!((backend.len().unwrap(), taken_mib()), (256 << 20, 16));
+        assert_eq!((backend.len().unwrap(), taken_mib(&dir)), (256 << 20, 16));
         backend.write(20 << 20, b"page").unwrap();
-        assert_eq!((backend.len().unwrap(), taken_mib()), (256 << 20, 36));
+        assert_eq!((backend.len().unwrap(), taken_mib(&dir)), (256 << 20, 36));
+    }
+
+    #[test]
+    fn a_refused_reservation_at_the_far_end_does_not_stop_those_at_the_front() {
+        let dir = TestDir::new("backend");
+        let backend = with_room(&dir, 40 << 20);
+        backend.set_len(256 << 20).unwrap();
+        backend.write(255 << 20, b"page").unwrap();
+        backend.write(20 << 20, b"page").unwrap();
+        assert_eq!(taken_mib(&dir), 36);
     }
 }

@@ -34,7 +34,13 @@ impl Backend {
     fn resize(&self, len: u64) -> Result<(), DiskError> {
         let before = self.file.len()?;
         if before < len {
-            self.file.allocate(len.min(before.saturating_add(self.margin_bytes)))?;
+            let reserve = |margin: u64| self.file.allocate(len.min(before.saturating_add(margin)));
+            match reserve(self.margin_bytes) {
+                // A file that was compacted in place has no free page, so even a commit that deletes rows must grow it.
+                // A file that is smaller than the margin does not renew it, and so must reserve all of its growth.
+                Err(DiskError::NoSpace { .. }) if before >= self.margin_bytes => reserve(MARGIN_BYTES_MIN)?,
+                reserved => reserved?,
+            }
         }
         // Space beyond a cut is gone, and space beyond the old end may not be reserved, so a write there must renew the
         // margin.
@@ -90,6 +96,9 @@ impl StorageBackend for Backend {
     }
 }
 
+/// The margin with which a large file still grows on an almost full disk.
+const MARGIN_BYTES_MIN: u64 = 1 << 20;
+
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::MetadataExt as _;
@@ -136,5 +145,15 @@ mod tests {
         backend.write(255 << 20, b"page").unwrap();
         backend.write(20 << 20, b"page").unwrap();
         assert_eq!(taken_mib(&dir), 36);
+    }
+
+    #[test]
+    fn a_large_file_grows_without_room_for_a_whole_margin() {
+        let dir = TestDir::new("backend");
+        let backend = with_room(&dir, 20 << 20);
+        backend.set_len(16 << 20).unwrap();
+        backend.set_len(32 << 20).unwrap();
+        assert_eq!((backend.len().unwrap(), taken_mib(&dir)), (32 << 20, 17));
+        assert!(backend.set_len(64 << 20).is_err(), "not even the least margin fits");
     }
 }

@@ -236,6 +236,13 @@ impl Store {
         self.tail = Tail::default();
         self.leases = LeaseTable::default();
         self.freeable = VecDeque::new();
+        self.sweep.obsolete = BinaryHeap::new();
+    }
+
+    /// How many versions the sweep has gathered and not yet removed.
+    #[cfg(test)]
+    pub(crate) fn gathered_versions(&self) -> usize {
+        self.sweep.obsolete.len()
     }
 
     /// The last entry applied, or skipped.

@@ -469,6 +469,24 @@ fn a_sweep_removes_rows_in_the_order_of_the_disk() {
 }
 
 #[test]
+fn unloading_frees_the_versions_that_a_sweep_has_gathered() {
+    let disk = Arc::new(MemStore::default());
+    let mut store = open(&disk, StoreLimits { sweep_keys_max: 3, ..StoreLimits::default() });
+    for n in 0..20 {
+        let key = format!("key{}", n % 10).into();
+        store.apply_put(Index(1), &PutOp { key, ..PutOp::default() }).unwrap();
+    }
+    store.apply_compact(Index(2), &CompactOp { revision: store.revision(), physical: true }).unwrap();
+    while store.gathered_versions() == 0 {
+        let flush = store.take_flush().unwrap();
+        disk.commit(flush.batch).unwrap();
+        store.flushed(flush.mark);
+    }
+    store.unload();
+    assert_eq!(store.gathered_versions(), 0);
+}
+
+#[test]
 fn a_revocation_deletes_only_its_own_keys_however_far_apart_they_are() {
     let mut store = open(&Arc::new(MemStore::default()), StoreLimits::default());
     for id in [1, 2] {

@@ -18,6 +18,8 @@ pub(super) struct Backend {
     margin_bytes: u64,
     /// The offset at which the last reservation ended, or would have ended in a longer file.
     reserved: AtomicU64,
+    /// The lowest write since the last sync whose margin did not fit on the disk, or `u64::MAX`.
+    refused: AtomicU64,
 }
 
 impl Backend {
@@ -28,7 +30,7 @@ impl Backend {
 
     /// Creates a backend that reserves all growth at once, so that `file` can refuse it.
     pub(super) const fn dense(file: Arc<dyn DiskFile>) -> Self {
-        Self { file, margin_bytes: u64::MAX, reserved: AtomicU64::new(0) }
+        Self { file, margin_bytes: u64::MAX, reserved: AtomicU64::new(0), refused: AtomicU64::new(u64::MAX) }
     }
 
     fn resize(&self, len: u64) -> Result<(), DiskError> {
@@ -56,10 +58,14 @@ impl Backend {
         if written < margin || written + margin / 2 <= self.reserved.load(Ordering::Relaxed) {
             return Ok(());
         }
+        // A refusal costs several system calls, and a commit on a full disk may write thousands of pages.
+        if written >= self.refused.load(Ordering::Relaxed) {
+            return Ok(());
+        }
         match self.file.allocate((written + margin).min(self.file.len()?)) {
             Ok(()) => self.reserved.store(written + margin, Ordering::Relaxed),
-            // The write goes on, into what is left of the old margin or into free blocks. The next one asks again.
-            Err(DiskError::NoSpace { .. }) => {}
+            // The write goes on, into what is left of the old margin or into free blocks.
+            Err(DiskError::NoSpace { .. }) => self.refused.store(written, Ordering::Relaxed),
             Err(error) => return Err(error),
         }
         Ok(())
@@ -87,6 +93,7 @@ impl StorageBackend for Backend {
     }
 
     fn sync_data(&self) -> io::Result<()> {
+        self.refused.store(u64::MAX, Ordering::Relaxed);
         self.file.sync().map_err(io::Error::other)
     }
 

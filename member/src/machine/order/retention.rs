@@ -57,10 +57,10 @@ impl Retention {
     /// The group has been recovered with its state durable up to `upto`.
     ///
     /// The age of the entries before is unknown. They count as old, or else each restart would renew them. They stay
-    /// until the next step or period, which gives lagging followers the time to ask for them.
+    /// for one whole step or period, which gives lagging followers the time to ask for them.
     pub(super) fn on_recovered(&mut self, group: GroupId, upto: Index) {
         let history = self.groups.entry(group).or_default();
-        history.durable[..STEPS].fill(upto);
+        history.durable[..STEPS - 1].fill(upto);
         history.durable_before_period = upto;
     }
 
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn recovered_entries_expire_with_the_first_step_or_period_unless_a_follower_needs_them() {
+    fn recovered_entries_expire_after_one_whole_step_or_period_unless_a_follower_needs_them() {
         for (follower, expired) in [(None, Index(9)), (Some(Index(7)), Index(7))] {
             let mut retention = Retention::new(STEPS as u64, Nanos(10));
             retention.on_recovered(GroupId(1), Index(9));
@@ -158,9 +158,11 @@ mod tests {
             if let Some(index) = follower {
                 retention.on_catch_up(GroupId(1), index);
             }
-            let mut released = Index::ZERO;
-            retention.on_applied(&[Entry { head: "x".into(), ..Entry::default() }], |_, upto| released = upto);
-            assert_eq!(released, expired);
+            let mut released = Vec::new();
+            for _ in 0..2 {
+                retention.on_applied(&[Entry { head: "x".into(), ..Entry::default() }], |_, upto| released.push(upto));
+            }
+            assert_eq!(released, [Index::ZERO, expired]);
             assert_eq!(retention.end_period(Nanos(10)), Some(vec![(GroupId(1), expired)]));
         }
     }

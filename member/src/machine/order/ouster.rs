@@ -14,8 +14,8 @@
 //! 3. They are dropped only until the group has another leader. The accused then follows as well as it can.
 //! 4. An accusation ends after a fixed time. If the accusers could not elect a leader, the next one waits as long again.
 //!    They may need the accused, for example to repair a log.
-//! 5. A member accuses one peer at a time. Until that has a quorum, it yields to an accusation that covers more groups.
-//!    Otherwise a peer that has just stopped, and leads nothing, would shield a bad leader.
+//! 5. A member accuses one peer at a time. Until that has a quorum, it yields to that of another peer that covers more
+//!    groups. Otherwise a peer that has just stopped, and leads nothing, would shield a bad leader.
 //!
 //! A member is named by its *disk* ID. In a data group, its replica has another ID.
 
@@ -51,7 +51,7 @@ impl Accusation {
 
     /// Whether `other` replaces this accusation (rule 5).
     fn yields_to(&self, other: &Self) -> bool {
-        self.quorum_since.is_none() && other.groups.len() > self.groups.len()
+        self.quorum_since.is_none() && other.peer != self.peer && other.groups.len() > self.groups.len()
     }
 
     /// Records the epoch of the group's replica at this tick. Returns whether the replica has followed another

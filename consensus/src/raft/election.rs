@@ -11,6 +11,8 @@
 //! 2. Terms never decrease. Pre-vote changes neither term nor vote.
 //! 3. For the minimum election timeout after hearing a leader, a replica does not vote, even for itself, unless that
 //!    leader requests it. This *vote delay* makes the leader's lease safe.
+//! 4. For a quarter of that time after voting for another replica, it grants pre-votes only to that one. This *grace
+//!    period* lets the candidate win before a rival begins the next term. Safety does not depend on it.
 //!
 //! A replica is *sticky* while it refuses votes for that reason, leads, or sleeps in an idle group. The *barrier* is a
 //! new leader's no-op entry. `amnesia` means that the disk has lost acknowledged entries. The `after` of a message is
@@ -315,11 +317,20 @@ impl Raft {
         }
     }
 
+    /// The other replica that got this one's vote, while the grace period lasts and the term has no known leader.
+    pub(super) fn favored_candidate(&self) -> Option<NodeId> {
+        let is_undecided = self.leader.is_none() && self.now < self.vote_grace_until;
+        self.vote.filter(|node| is_undecided && *node != self.cfg.node)
+    }
+
     /// Answers a pre-vote by the rules of a real vote, but changes no state (thesis 9.6).
     pub(super) fn on_pre_vote(&mut self, from: NodeId, term: Epoch, last: Position, out: &mut Effects<RaftMsg>) {
         let is_intact = self.is_log_intact() || has_bug!(self.cfg, HoleVotes);
         let is_up_to_date = last >= self.log.last();
-        let granted = term > self.term && !self.is_sticky() && is_up_to_date && is_intact;
+        // A rival's new term would depose the favored candidate as it wins, and the next election would have to wait
+        // for the promises to it. Candidates grant each other pre-votes, so two that split the vote can try again.
+        let is_rival = self.favored_candidate().is_some_and(|node| node != from);
+        let granted = term > self.term && !self.is_sticky() && is_up_to_date && is_intact && !is_rival;
         if granted {
             tracing::debug!(candidate = %from, ?term, "pre-vote granted");
         } else {
@@ -363,6 +374,7 @@ impl Raft {
         if granted {
             if self.vote.is_none() {
                 self.vote = Some(from);
+                self.vote_grace_until = self.now.after(Nanos(self.cfg.election_min.0 / 4));
                 self.batch.hard_state_changed = true;
             }
             // Pre-votes that are granted before the candidate has won would make this replica depose it.

@@ -6,6 +6,7 @@
 use std::mem::take;
 
 use bytes::Bytes;
+use triune_transport::Nanos;
 
 use super::hard_state::HardState;
 use super::wire::RaftMsg;
@@ -23,6 +24,7 @@ impl Hashed for Raft {
             leader,
             leader_heard_at,
             no_vote_before,
+            vote_grace_until,
             vote_delay,
             election: _,
             asleep,
@@ -56,6 +58,7 @@ impl Hashed for Raft {
         let heard_at = leader_heard_at.filter(|at| hash.since(*at) < cfg.election_min);
         hash.option(heard_at, StateHash::age);
         hash.until(*no_vote_before);
+        hash.until(if self.favored_candidate().is_some() { *vote_grace_until } else { Nanos::ZERO });
         hash.number(vote_delay.0);
         hash.by_node(votes, |hash, granted| hash.flag(*granted));
         hash.write(*self_vote);

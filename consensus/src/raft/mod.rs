@@ -93,6 +93,8 @@ pub struct Raft {
     leader_heard_at: Option<Nanos>,
     /// After a restart the last leader is unknown, so no candidate gets a vote before this time.
     no_vote_before: Nanos,
+    /// Until this time, the candidate that got this replica's vote is the only one to get a pre-vote.
+    vote_grace_until: Nanos,
     /// How long this replica withholds its vote after hearing a leader. Durable before a leader relies on it.
     vote_delay: Nanos,
     election: ElectionTimer,
@@ -215,6 +217,7 @@ impl Protocol for Raft {
             leader: None,
             leader_heard_at: None,
             no_vote_before,
+            vote_grace_until: Nanos::ZERO,
             vote_delay,
             election: ElectionTimer::new(&cfg),
             asleep: false,

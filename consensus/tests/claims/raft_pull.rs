@@ -198,6 +198,26 @@ fn a_replica_that_pulls_from_a_candidate_and_votes_for_it_does_not_depose_it() {
     }
 }
 
+/// A rival that has pulled campaigns at once, while the votes for the other candidate still wait for disks.
+#[test]
+fn a_voter_gives_its_candidate_time_to_win_before_it_supports_a_rival() {
+    let last = Position::new(1, 2);
+    let grants_pre_vote = |pump: &mut Pump, to: u64| {
+        pump.net.clear();
+        hand(pump, to, 1, RaftMsg::PreVote { term: Epoch(3), last });
+        pump.finish_all_io(NodeId(1));
+        pump.net.iter().any(|flying| matches!(flying.msg, RaftMsg::PreVoteReply { granted: true, .. }))
+    };
+    let mut pump = forsaken(&[1, 1]);
+    hand(&mut pump, 3, 1, RaftMsg::Vote { term: Epoch(2), last, transfer: false });
+    assert!(!grants_pre_vote(&mut pump, 2), "the rival waits");
+    assert!(grants_pre_vote(&mut pump, 3), "the candidate itself may try again");
+
+    let grace = Nanos(pump.nodes[&NodeId(1)].cfg.election_min.0 / 4);
+    pump.now = pump.now.after(grace);
+    assert!(grants_pre_vote(&mut pump, 2), "the candidate has had its time");
+}
+
 #[test]
 fn an_older_log_is_not_pulled() {
     let mut pump = forsaken(&[2, 2, 2]);

@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 use triune_consensus::{MachineInput, Role};
 use triune_kv::store as kv;
 use triune_member::api::{Call, Request, RequestId};
+use triune_member::placement::is_data_group;
 use triune_sim::{Fault, NetConfig, Ppm, Topology};
-use triune_transport::Nanos;
+use triune_transport::{Nanos, NodeId};
 
 use super::World;
 
@@ -54,6 +55,8 @@ impl Checkups {
 impl World {
     /// `all` are the members that run. The sick one leads group 0, if any member does.
     pub(super) fn sicken_one_member(&mut self, all: &[usize]) -> Result<(), String> {
+        // Until a lost disk is replaced, it counts as a voter, and a quorum may need the sick member.
+        self.expect("every lost disk is replaced", Nanos::from_secs(60), |w| Ok(w.hosts_all_voters(all)))?;
         // The promise holds if the others are healthy. After a time of general loss, all members have high delays.
         let network = self.net.config().clone();
         self.net.set_config(NetConfig { loss: Ppm::NEVER, ..network.clone() });
@@ -100,6 +103,17 @@ impl World {
         self.carry_out(Fault::Heal)?;
         self.net.set_config(network);
         self.expect("the sick member serves again", Nanos::from_secs(30), |w| w.each_answers(all))
+    }
+
+    /// Whether every voter that the members `all` know of, in any group, is one of them.
+    fn hosts_all_voters(&self, all: &[usize]) -> bool {
+        let is_hosted = |disk: NodeId| all.iter().any(|n| self.nodes[*n].id == disk);
+        all.iter().flat_map(|n| &self.nodes[*n].member).all(|member| {
+            let mut global = member.views().filter(|(group, _)| !is_data_group(*group));
+            let mut rows = member.placement().rows.values();
+            global.all(|(_, view)| view.config.voters.union(&view.config.outgoing).copied().all(is_hosted))
+                && rows.all(|row| row.voters().all(is_hosted))
+        })
     }
 
     /// Makes each call once, and lets a round pass.

@@ -118,9 +118,8 @@ impl Order {
 
     /// Calls [`Accusation::note_epoch`] with the state of the group's replica.
     fn note_epoch(&mut self, group: GroupId) -> bool {
-        let (Some(accusation), Some(slot)) = (&mut self.health.accusation, self.slots.get(&group)) else {
-            return false;
-        };
+        let Some(accusation) = &mut self.health.accusation else { return false };
+        let Some(slot) = self.slots.get(&group) else { return false };
         let view = slot.replica.view();
         accusation.note_epoch(group, view.role, view.epoch)
     }

@@ -125,8 +125,8 @@ impl Destination<'_> {
         let mut parser = Parser::default();
         let pending = stream.groups().values().flat_map(|group| group.pending.keys());
         let deleted: BTreeSet<_> = pending.filter(|id| !entries.contains_key(id)).collect();
-        for id in entries.keys().chain(deleted.iter().copied()).collect::<BTreeSet<_>>() {
-            let fields = entries.get(id).and_then(|fields| parser.parse(fields).ok().flatten());
+        for id in entries.keys().chain(deleted.iter().map(|id| **id)).collect::<BTreeSet<_>>() {
+            let fields = entries.get(&id).and_then(|fields| parser.parse(fields).ok().flatten());
             self.send("XADD", &[&[id.to_string().as_bytes()], fields.as_deref().unwrap_or(&[b"", b""])].concat())?;
         }
 

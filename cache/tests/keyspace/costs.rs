@@ -15,23 +15,44 @@ struct Counting;
 thread_local! {
     /// Tests run beside each other, so each thread counts its own.
     static ALLOCATIONS: Cell<usize> = const { Cell::new(0) };
+    static ALLOCATED_BYTES: Cell<usize> = const { Cell::new(0) };
+    static FREED_BYTES: Cell<usize> = const { Cell::new(0) };
+}
+
+/// The bytes that this thread has ever allocated.
+pub(crate) fn allocated_bytes() -> usize {
+    ALLOCATED_BYTES.get()
+}
+
+/// The bytes that this thread has allocated and not freed. Only differences have a meaning.
+pub(crate) fn live_bytes() -> usize {
+    ALLOCATED_BYTES.get().wrapping_sub(FREED_BYTES.get())
+}
+
+/// What mimalloc takes for an allocation: a multiple of 16 bytes, and one of four sizes for each power of two.
+fn size_class(size: usize) -> usize {
+    size.next_multiple_of((size.next_power_of_two() / 8).max(16))
 }
 
 // SAFETY: every call goes to the system allocator unchanged.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         ALLOCATIONS.set(ALLOCATIONS.get() + 1);
+        ALLOCATED_BYTES.set(ALLOCATED_BYTES.get() + size_class(layout.size()));
         // SAFETY: the caller keeps `alloc`'s contract.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn realloc(&self, at: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         ALLOCATIONS.set(ALLOCATIONS.get() + 1);
+        ALLOCATED_BYTES.set(ALLOCATED_BYTES.get() + size_class(size));
+        FREED_BYTES.set(FREED_BYTES.get() + size_class(layout.size()));
         // SAFETY: the caller keeps `realloc`'s contract.
         unsafe { System.realloc(at, layout, size) }
     }
 
     unsafe fn dealloc(&self, at: *mut u8, layout: Layout) {
+        FREED_BYTES.set(FREED_BYTES.get() + size_class(layout.size()));
         // SAFETY: the caller keeps `dealloc`'s contract.
         unsafe { System.dealloc(at, layout) }
     }

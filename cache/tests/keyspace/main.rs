@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::print_stdout, reason = "a test")]
 
 mod acl;
+mod blocks;
 mod commands;
 mod costs;
 mod differential;

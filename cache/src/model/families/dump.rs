@@ -64,7 +64,7 @@ pub(crate) fn restore(cx: &mut Context, args: Args) -> Result {
         cx.db.spend(payload_bytes.saturating_mul(4096).min(limits.value_bytes) as u64 * WORK_PER_BYTE)?;
         return Err(if may_be_too_large { BAD_OR_LARGE } else { Error::new("ERR Bad data format") });
     };
-    cx.db.spend(value.bytes() as u64 * WORK_PER_BYTE)?;
+    cx.db.spend(value.expanded_bytes() as u64 * WORK_PER_BYTE)?;
     let deadline = match ttl_ms {
         0 => None,
         _ if is_absolute => Some(cx.db.clocks().absolute(ttl_ms)),

@@ -245,7 +245,7 @@ impl Accounting {
         let len = entry.collection().map_or(0, |collection| collection.len());
         if self.journal.is_some() && len > 0 {
             let id = entry.id();
-            self.garbage.bytes += entry.bytes();
+            self.garbage.bytes += entry.expanded_bytes();
             self.garbage.collections.extend(entry.take_collection().map(|value| (id, value)));
         } else if len > EAGER_LEN_MAX
             && let Some(lazy) = &mut self.lazy_free

@@ -133,6 +133,11 @@ impl Entry {
         (SLOT_OVERHEAD + body + self.deadline().map_or(0, |_| DEADLINE_OVERHEAD)) as u64
     }
 
+    /// Like [`Self::bytes`], but with [`Collection::expanded_bytes`].
+    pub(super) fn expanded_bytes(&self) -> u64 {
+        self.value().map_or(self.bytes(), |value| self.bytes() - value.bytes() as u64 + value.expanded_bytes() as u64)
+    }
+
     /// Recent uses, at most 3.
     pub(crate) fn hits(&self) -> u16 {
         self.usage.hits()

@@ -10,8 +10,8 @@ use crate::model::deadlines::Index;
 use crate::model::table::Table;
 use crate::model::value::Value;
 
-/// What was deleted and still holds memory. Each step of an iterator frees one element or key. For a key it returns the
-/// value, which may need many more steps.
+/// What was deleted and still holds memory. Each step of an iterator frees one element, block or key. For a key it
+/// returns the value, which may need many more steps.
 #[derive(Default)]
 pub(super) struct LazyFree(Vec<Box<dyn Iterator<Item = Option<Value>> + Send>>);
 

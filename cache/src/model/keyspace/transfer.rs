@@ -151,7 +151,7 @@ impl Keyspace {
             let name_bytes = key.len() as u64 + 64;
             plan.bytes += match (self.stored(*db, key), outflow.large[*db].get(key)) {
                 (Some(entry), Some(large)) => name_bytes + large.unsent_bytes(entry).min(PIECE_BYTES),
-                (Some(entry), None) => entry.bytes().min(PIECE_BYTES),
+                (Some(entry), None) => entry.expanded_bytes().min(PIECE_BYTES),
                 (None, _) => name_bytes,
             };
             if plan.bytes >= PIECE_BYTES {
@@ -239,7 +239,7 @@ impl Keyspace {
     fn pack_next(&self, outflow: &mut Outflow, (db, key): (u8, Vec<u8>), now_ms: u64, out: &mut Vec<u8>) {
         let mut put = |transferred: Transferred| transferred.encode_length_delimited(out).expect("the buffer grows");
         let begun = outflow.large[db].remove(&key);
-        let is_large = |entry: &&Entry| begun.is_some() || entry.bytes() > PIECE_BYTES;
+        let is_large = |entry: &&Entry| begun.is_some() || entry.expanded_bytes() > PIECE_BYTES;
         let Some(entry) = self.stored(db, &key).filter(|entry| !self.is_expired(entry, now_ms)).filter(is_large) else {
             return put(self.pack(db, key, now_ms));
         };

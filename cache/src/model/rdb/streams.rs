@@ -1,7 +1,7 @@
 //! A stream in a payload: its nodes, its header, and its groups.
 //!
-//! Redis stores the entries in *nodes*. A stream here has none, so the encoder forms them and the decoder takes them
-//! apart.
+//! Redis stores the entries in *nodes*. The blocks here have another layout, so the encoder forms nodes and the
+//! decoder takes them apart.
 //!
 //! ```text
 //! node:  first ID, then a listpack: live entries, deleted entries, n, n shared field names, 0, entry ...
@@ -23,7 +23,7 @@ use crate::model::value::{Collection, Cursor, Delivery, Edit, Group, Header, Id,
 
 impl Encoder {
     pub(super) fn stream(&mut self, stream: &Stream, clocks: &Keyspace) {
-        let entries: Vec<_> = stream.entries().iter().map(|(id, fields)| (*id, &**fields)).collect();
+        let entries: Vec<_> = stream.entries().iter().collect();
         let runs = entries.chunk_by(|(_, a), (_, b)| a.len().max(b.len()) <= SHARED_NODE_ENTRY_BYTES_MAX);
         let nodes: Vec<_> = runs.flat_map(|run| run.chunks(NODE_ENTRIES)).collect();
         self.length(nodes.len() as u64);
@@ -144,7 +144,7 @@ impl Decoder<'_> {
         let group = self.name()?;
         let last_id = self.id()?;
         let read = if tag >= STREAM { self.length()?.try_into().ok() } else { stream.added_until(last_id) };
-        require(!stream.groups().contains_key(&group) && stream.bytes() <= limits.value_bytes)?;
+        require(!stream.groups().contains_key(&group) && stream.expanded_bytes() <= limits.value_bytes)?;
         stream.set_cursor(&group, Cursor { last_id, read });
         // The deliveries come first, and then each consumer with the IDs of its own.
         let mut pending = BTreeMap::new();
@@ -162,7 +162,7 @@ impl Decoder<'_> {
                     pending.remove_entry(&u128::from_be_bytes(self.array()?)).ok_or(Malformed)?;
                 stream.deliver(&group, Id(id), Delivery { consumer: Arc::clone(&consumer), at_ms, count });
             }
-            require(stream.bytes() <= limits.value_bytes)?;
+            require(stream.expanded_bytes() <= limits.value_bytes)?;
         }
         // `XNACK` leaves entries pending without a consumer. Here they belong to the one with the empty name.
         let unowned = if tag < STREAM_WITH_NACKS { 0 } else { self.length()? };
@@ -171,7 +171,7 @@ impl Decoder<'_> {
             stream.touch_consumer(&group, b"", 0, None);
             stream.deliver(&group, Id(id), Delivery { consumer: Arc::default(), at_ms, count });
         }
-        require(pending.is_empty() && stream.bytes() <= limits.value_bytes)
+        require(pending.is_empty() && stream.expanded_bytes() <= limits.value_bytes)
     }
 
     fn id(&mut self) -> Decoded<Id> {
@@ -224,7 +224,7 @@ fn read_node(stream: &mut Edit<'_, Stream>, first: Id, bytes: &[u8], limits: Lim
         }
         let _element_count = pack.int()?;
         if is_live {
-            require(count > 0 && id > stream.header().last_id && stream.bytes() <= limits.value_bytes)?;
+            require(count > 0 && id > stream.header().last_id && stream.expanded_bytes() <= limits.value_bytes)?;
             stream.append(id, fields);
         }
     }

@@ -17,7 +17,7 @@ use crate::model::value::{Collection, Edit, Hash, Side, Value, Variant};
 pub(crate) struct Limits {
     /// For all compressed strings together, and for each entry of a stream.
     pub(crate) string_bytes: usize,
-    /// For a collection, as `maxmemory` counts it.
+    /// For a collection, as [`Collection::expanded_bytes`] counts it.
     pub(crate) value_bytes: usize,
 }
 
@@ -108,7 +108,7 @@ impl Decoder<'_> {
         let (type_name, packing) = match tag {
             STRING => return Ok(Value::String(self.string()?.into_owned())),
             OLD_STREAM | STREAM | STREAM_WITH_ACTIVITY | STREAM_WITH_PRODUCERS | STREAM_WITH_NACKS => {
-                return self.stream(tag, target).map(Value::Stream);
+                return self.stream(tag, target).map(Box::new).map(Value::Stream);
             }
             VALKEY_EXPIRING_HASH if self.version == VALKEY_9 => return self.expiring_hash(tag, target),
             EXPIRING_HASH | EXPIRING_HASH_LISTPACK => return self.expiring_hash(tag, target),
@@ -213,7 +213,7 @@ fn add(value: &mut Value, name: &[u8], text: &[u8], score: f64, limits: Limits) 
         Value::SortedSet(set) if !score.is_nan() => Edit::unrecorded(set).insert(name, score),
         _ => {}
     }
-    let fits = name.len() + text.len() <= limits.string_bytes && value.bytes() <= limits.value_bytes;
+    let fits = name.len() + text.len() <= limits.string_bytes && value.expanded_bytes() <= limits.value_bytes;
     require(fits && len(value) > before)
 }
 

@@ -7,6 +7,7 @@
 //!    seed. A replica that loaded the rows behaves like one that ran the commands.
 //! 2. Commands change a collection only through [`Edit`], which records the rows that change.
 
+mod blocks;
 mod hash;
 mod list;
 mod ranking;
@@ -33,7 +34,7 @@ pub(crate) enum Value {
     List(List),
     Set(Set),
     SortedSet(SortedSet),
-    Stream(Stream),
+    Stream(Box<Stream>),
 }
 
 /// A value that is stored as one row per element.
@@ -41,6 +42,11 @@ pub(crate) trait Collection {
     fn len(&self) -> usize;
     /// An estimate of the heap memory.
     fn bytes(&self) -> usize;
+    /// An estimate of the size with each element on its own, as in rows. Packed elements take less memory but no less
+    /// time, so limits on work use this.
+    fn expanded_bytes(&self) -> usize {
+        self.bytes()
+    }
     /// The name that `OBJECT ENCODING` reports.
     fn encoding(&self) -> &'static str;
     /// Passes the row of every element to `visit`.
@@ -140,18 +146,23 @@ macro_rules! collections {
             }
 
             pub(crate) fn collection(&self) -> Option<&dyn Collection> {
-                match self { Self::String(_) => None, $(Self::$variant(inner) => Some(inner)),* }
+                match self { Self::String(_) => None, $(Self::$variant(inner) => Some(inner as &$variant)),* }
             }
 
             pub(crate) fn collection_mut(&mut self) -> Option<&mut dyn Collection> {
-                match self { Self::String(_) => None, $(Self::$variant(inner) => Some(inner)),* }
+                match self { Self::String(_) => None, $(Self::$variant(inner) => Some(inner as &mut $variant)),* }
             }
 
             pub(crate) fn bytes(&self) -> usize {
                 match self { Self::String(bytes) => bytes.len(), $(Self::$variant(inner) => inner.bytes()),* }
             }
 
-            /// Returns an iterator that frees one element with each step.
+            /// See [`Collection::expanded_bytes`].
+            pub(crate) fn expanded_bytes(&self) -> usize {
+                self.collection().map_or_else(|| self.bytes(), Collection::expanded_bytes)
+            }
+
+            /// Returns an iterator that frees one element or block with each step.
             pub(crate) fn into_steps(self) -> Box<dyn Iterator<Item = ()> + Send> {
                 match self {
                     Self::String(_) => Box::new(std::iter::empty()),
@@ -162,7 +173,7 @@ macro_rules! collections {
 
         $(impl Variant for $variant {
             fn empty(hasher: Hasher) -> Value {
-                Value::$variant(Self::new(hasher))
+                Value::$variant(Self::new(hasher).into())
             }
 
             fn of(value: &Value) -> Option<&Self> {

@@ -1,7 +1,7 @@
 //! Adds, lists and trims the entries of a stream.
 //!
-//! Redis stores entries in nodes, and trimming with `~` removes only whole nodes. There are no nodes here, so
-//! [`Change::trim_count`] works out what Redis would remove.
+//! Redis stores entries in nodes, and trimming with `~` removes only whole nodes. The blocks here differ between
+//! replicas, so [`Change::trim_count`] works out what Redis would remove.
 //!
 //! A replicated write has a limit on its *work*, because it holds up the log. The estimate of that work calls `trimmed`
 //! and `selected` before a command runs.
@@ -135,7 +135,7 @@ pub(crate) fn xsetid(cx: &mut Context, args: Args) -> Result {
     }
     let header =
         Header { last_id, deleted_id: deleted_id.unwrap_or(old.deleted_id), added: added.unwrap_or(old.added) };
-    if stream.entries().keys().next_back().is_some_and(|top| *top > last_id) {
+    if stream.entries().keys().next_back().is_some_and(|top| top > last_id) {
         return too_small("ID", "target stream top item");
     }
     if header.added < stream.entries().len() as i64 {
@@ -200,16 +200,14 @@ impl<'a> Change<'a> {
         match self.threshold {
             None => 0,
             Some(Threshold::Length(len)) => stream.entries().len().saturating_sub(len).min(max),
-            Some(Threshold::Id(id)) => stream.entries().range(..id).take(max).count(),
+            Some(Threshold::Id(id)) => stream.entries().range(..id).len().min(max),
         }
     }
 
     /// Trims the stream, and returns the number of entries removed.
     fn trim(&self, stream: &mut Edit<'_, Stream>, node_entries: usize) -> usize {
         let count = self.trim_count(stream, node_entries);
-        for _ in 0..count {
-            stream.remove(stream.first_id());
-        }
+        stream.remove_range(0..count);
         count
     }
 
@@ -263,8 +261,7 @@ impl<'a> Range<'a> {
     }
 
     fn ids(&self, stream: &Stream) -> impl Iterator<Item = Id> {
-        let entries = (self.first <= self.last).then(|| stream.entries().range(self.first..=self.last));
-        self.side.walk(entries.unwrap_or_default()).take(self.count).map(|(id, _)| *id)
+        self.side.walk(stream.entries().range(self.first..=self.last)).take(self.count).map(|(id, _)| id)
     }
 }
 

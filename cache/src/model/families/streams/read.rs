@@ -179,7 +179,7 @@ impl<'a, 'b> Read<'a, 'b> {
                 return Some(pending.range((Excluded(id), Unbounded)).take(count).copied().collect());
             }
         };
-        Some(stream.entries().range((Excluded(after), Unbounded)).take(count).map(|(id, _)| *id).collect())
+        Some(stream.entries().range((Excluded(after), Unbounded)).take(count).map(|(id, _)| id).collect())
     }
 
     /// Notes in the group that the consumer has received these entries.

@@ -40,15 +40,15 @@ pub(crate) fn stream(cx: &mut Context, args: Args) -> Result {
     field(out, "entries-added").int(header.added);
     write_id(field(out, "recorded-first-entry-id"), &stream.first_id());
     if let Some(count) = full {
-        write_entries(field(out, "entries"), stream, &ids().take(count).copied().collect::<Vec<_>>());
+        write_entries(field(out, "entries"), stream, &ids().take(count).collect::<Vec<_>>());
         field(out, "groups").array(stream.groups().len());
         for group in stream.groups().iter() {
             write_full_group(out, stream, group, count, offset_ms);
         }
     } else {
         field(out, "groups").count(stream.groups().len());
-        field(out, "first-entry").or_null(ids().next(), |out, id| write_entry(out, stream, id));
-        field(out, "last-entry").or_null(ids().next_back(), |out, id| write_entry(out, stream, id));
+        field(out, "first-entry").or_null(ids().next(), |out, id| write_entry(out, stream, &id));
+        field(out, "last-entry").or_null(ids().next_back(), |out, id| write_entry(out, stream, &id));
     }
     Ok(())
 }

@@ -36,7 +36,7 @@ pub(super) struct LargeKey {
 impl LargeKey {
     pub(super) fn new(entry: &Entry) -> Self {
         // Rows can weigh more than the elements, and the first pass should have room for the whole scan.
-        let pass_bytes = 2 * entry.bytes();
+        let pass_bytes = 2 * entry.expanded_bytes();
         Self { scan_from: Some(Vec::new()), changed: BTreeMap::new(), changed_bytes: 0, pass_bytes, allowance_bytes: 0 }
     }
 
@@ -62,7 +62,7 @@ impl LargeKey {
 
     /// Whether sending the key again is cheaper than sending its changes. This bounds their memory.
     pub(super) fn is_outdated(&self, entry: &Entry) -> bool {
-        self.changed_bytes > 2 * entry.bytes() + PIECE_BYTES
+        self.changed_bytes > 2 * entry.expanded_bytes() + PIECE_BYTES
     }
 
     pub(super) fn is_sent(&self) -> bool {
@@ -77,7 +77,7 @@ impl LargeKey {
     /// About the size of what is left to send.
     pub(super) fn unsent_bytes(&self, entry: &Entry) -> u64 {
         let blocks = if entry.collection().is_none() { self.changed.len() * BLOCK_BYTES } else { 0 };
-        self.changed_bytes + blocks as u64 + if self.scan_from.is_some() { entry.bytes() } else { 0 }
+        self.changed_bytes + blocks as u64 + if self.scan_from.is_some() { entry.expanded_bytes() } else { 0 }
     }
 
     /// Takes the rows of the next piece.

@@ -3,7 +3,7 @@
 //! Every pending ID is listed twice: in the group, and in the consumer that its delivery names.
 //!
 //! Each group, consumer and delivery is saved as one *row* on disk. So each method here also passes the changed row to
-//! `changes`, and keeps the stream's `size`, the number and the bytes of its rows, up to date.
+//! `changes`, and keeps the stream's `size`, the number and the bytes of these rows, up to date.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;

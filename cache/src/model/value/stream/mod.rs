@@ -11,11 +11,13 @@ mod rows;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::ops::Range;
 use std::sync::Arc;
 
 pub(crate) use group::Group;
 
 use super::Edit;
+use super::blocks::{Blocks, Key};
 use crate::model::error::{Error, Result};
 use crate::model::hash::Hasher;
 
@@ -24,7 +26,7 @@ pub(crate) struct Stream {
     /// `None` until the first change creates the key.
     header: Option<Header>,
     /// Fields and values are kept as the RESP array that a reply needs.
-    entries: BTreeMap<Id, Box<[u8]>>,
+    entries: Blocks<Id>,
     groups: BTreeMap<Arc<[u8]>, Group>,
     size: Size,
 }
@@ -69,7 +71,7 @@ pub(crate) struct Delivery {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Id(pub(crate) u128);
 
-/// The number of rows and their bytes, without the header.
+/// The number of the rows of groups, consumers and deliveries, and their bytes.
 #[derive(Clone, Copy, Debug, Default)]
 struct Size {
     rows: usize,
@@ -85,7 +87,7 @@ impl Stream {
         self.header.unwrap_or_default()
     }
 
-    pub(crate) fn entries(&self) -> &BTreeMap<Id, Box<[u8]>> {
+    pub(crate) fn entries(&self) -> &Blocks<Id> {
         &self.entries
     }
 
@@ -95,7 +97,7 @@ impl Stream {
 
     /// The ID of the first entry, or 0-0 if there is none.
     pub(crate) fn first_id(&self) -> Id {
-        self.entries.keys().next().copied().unwrap_or_default()
+        self.entries.keys().next().unwrap_or_default()
     }
 
     /// Returns the cursor after the entry `id`, which is the next one, has been delivered.
@@ -134,10 +136,10 @@ impl Stream {
         is_known.then(|| trimmed + i64::from(id == self.first_id()))
     }
 
-    /// Frees one element with each step.
+    /// Frees one block of entries or one delivery with each step.
     pub(super) fn into_steps(self) -> impl Iterator<Item = ()> {
         let deliveries = self.groups.into_values().flat_map(|group| group.pending).map(drop);
-        self.entries.into_iter().map(drop).chain(deliveries)
+        self.entries.into_steps().chain(deliveries)
     }
 }
 
@@ -153,19 +155,15 @@ impl Edit<'_, Stream> {
         self.set_header(Header { last_id: id, added: header.added.saturating_add(1), ..header });
         self.changes.put(|| rows::entry(id, &fields));
         self.changes.wakes_readers = true;
-        self.value.size.add(fields.len());
-        self.value.entries.insert(id, fields.into());
+        self.value.entries.insert(self.value.entries.len(), id, fields.into());
     }
 
     /// Fills a new stream, whose rows are not recorded, with all of `old` but its first `count` entries.
     pub(crate) fn copy_without_first(&mut self, old: &Stream, count: usize) {
-        let kept = old.entries.iter().rev().take(old.entries.len() - count);
-        let entries: BTreeMap<_, _> = kept.map(|(id, fields)| (*id, fields.clone())).collect();
-        for fields in entries.values() {
-            self.value.size.add(fields.len());
+        for (rank, (id, fields)) in old.entries.slice(count..old.entries.len()).enumerate() {
+            self.value.entries.insert(rank, id, fields.into());
         }
         self.value.header = old.header;
-        self.value.entries = entries;
         for (name, Group { cursor, pending, consumers }) in &old.groups {
             self.set_cursor(name, *cursor);
             for (member, state) in consumers {
@@ -178,10 +176,17 @@ impl Edit<'_, Stream> {
     }
 
     pub(crate) fn remove(&mut self, id: Id) -> bool {
-        let Some(fields) = self.value.entries.remove(&id) else { return false };
-        self.value.size.subtract(fields.len());
-        self.changes.put(|| rows::entry(id, b"").deleted());
+        let (rank, Some(_)) = self.entries.search(id) else { return false };
+        self.remove_range(rank..rank + 1);
         true
+    }
+
+    /// Removes entries by their position. The first entry has position 0.
+    pub(crate) fn remove_range(&mut self, range: Range<usize>) {
+        for (id, _) in self.value.entries.slice(range.clone()) {
+            self.changes.put(|| rows::entry(id, b"").deleted());
+        }
+        self.value.entries.remove(range);
     }
 }
 
@@ -195,6 +200,20 @@ impl Id {
 
     pub(crate) fn ms(self) -> u64 {
         (self.0 >> 64) as u64
+    }
+}
+
+impl Key for Id {
+    const ORIGIN: Self = Self::MIN;
+    /// The next entry of the same millisecond.
+    const STEP: i64 = 1;
+
+    fn number(self) -> u128 {
+        self.0
+    }
+
+    fn from_number(number: u128) -> Self {
+        Self(number)
     }
 }
 

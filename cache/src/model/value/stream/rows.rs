@@ -12,11 +12,16 @@ use crate::model::value::{Collection, Edit, Row};
 impl Collection for Stream {
     /// Counts the rows, including the header. So a stream without entries is not empty, and its key stays.
     fn len(&self) -> usize {
-        self.header.map_or(0, |_| 1 + self.size.rows)
+        self.header.map_or(0, |_| 1 + self.entries.len() + self.size.rows)
     }
 
     fn bytes(&self) -> usize {
-        self.size.payload + self.len() * ROW_OVERHEAD
+        let entries = self.entries.payload() + self.entries.len() * ENTRY_OVERHEAD;
+        STREAM_OVERHEAD + entries + self.size.payload + self.size.rows * ROW_OVERHEAD
+    }
+
+    fn expanded_bytes(&self) -> usize {
+        self.entries.payload() + self.size.payload + self.len() * ROW_OVERHEAD
     }
 
     fn encoding(&self) -> &'static str {
@@ -26,7 +31,7 @@ impl Collection for Stream {
     fn rows(&self, visit: &mut dyn FnMut(Row)) {
         visit(header(self.header()));
         for (id, fields) in self.entries.iter() {
-            visit(entry(*id, fields));
+            visit(entry(id, fields));
         }
         for (name, state) in &self.groups {
             visit(group(name, state.cursor));
@@ -59,7 +64,7 @@ impl Collection for Stream {
         let id = take_id(&mut name).unwrap_or(Id::MIN);
         let is_past_entries = from.first() == Some(&DELIVERY);
 
-        let entries = self.entries.range(id..).take_while(|_| !is_past_entries).map(|(id, fields)| entry(*id, fields));
+        let entries = self.entries.range(id..).take_while(|_| !is_past_entries).map(|(id, fields)| entry(id, fields));
         let groups = self.groups.range::<[u8], _>((Bound::Included(name), Bound::Unbounded));
         let deliveries = groups.flat_map(|(group, state)| {
             let start = if is_past_entries && **group == *name { id } else { Id::MIN };
@@ -99,9 +104,7 @@ impl Edit<'_, Stream> {
                 self.set_header(Header { last_id, deleted_id, added });
                 // `XSETID` can lower the last ID after entries were deleted. Their removals may come in a later merge,
                 // and the rows saved until then could not be loaded.
-                while let Some(id) = self.entries.keys().next_back().copied().filter(|id| *id > last_id) {
-                    self.remove(id);
-                }
+                self.remove_range(self.entries.range(..=last_id).len()..self.entries.len());
                 Ok(true)
             }
             ENTRY => {
@@ -110,8 +113,7 @@ impl Edit<'_, Stream> {
                     return Ok(false);
                 }
                 self.remove(id);
-                self.value.size.add(value.len());
-                self.value.entries.insert(id, (*value).into());
+                self.value.entries.set(id, Some(value));
                 self.changes.put(|| entry(id, value));
                 Ok(true)
             }
@@ -210,5 +212,9 @@ const ENTRY: u8 = 1;
 const GROUP: u8 = 2;
 const CONSUMER: u8 = 3;
 const DELIVERY: u8 = 4;
-/// The memory of a row besides its bytes. Keys that ascend leave the nodes of a B-tree half full.
+/// The memory of a stream without entries and groups.
+const STREAM_OVERHEAD: usize = 128;
+/// The memory of an entry besides its fields: its length and ID in its block, and its share of the tree.
+const ENTRY_OVERHEAD: usize = 6;
+/// The memory of any other row besides its bytes. Keys that ascend leave the nodes of a B-tree half full.
 const ROW_OVERHEAD: usize = 96;

@@ -134,7 +134,7 @@ impl Entry {
     }
 
     /// Like [`Self::bytes`], but with [`Collection::expanded_bytes`].
-    pub(super) fn expanded_bytes(&self) -> u64 {
+    pub(crate) fn expanded_bytes(&self) -> u64 {
         self.value().map_or(self.bytes(), |value| self.bytes() - value.bytes() as u64 + value.expanded_bytes() as u64)
     }
 

@@ -466,7 +466,7 @@ impl<'a> Estimate<'a> {
 
 impl Size {
     fn of(entry: &Entry) -> Self {
-        Self { len: entry.collection().map_or(0, |collection| collection.len() as u64), bytes: entry.bytes() }
+        Self { len: entry.collection().map_or(0, |collection| collection.len() as u64), bytes: entry.expanded_bytes() }
     }
 
     fn cost(self, per_element: u64) -> u64 {

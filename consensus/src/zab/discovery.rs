@@ -19,6 +19,7 @@
 //! |--|--|
 //! | `become_prospective` | Candidate, asks for promises |
 //! | `on_new_epoch` | Follower, promised |
+//! | `break_tie` | Candidate, asks again in the next epoch |
 //! | `choose_history` | Candidate: asks more voters, pulls, or begins synchronization |
 //! | `on_pull`, `on_history` | Follower sends its history, Candidate appends it |
 //!
@@ -371,7 +372,28 @@ impl Zab {
                 }
                 self.become_follower(from, epoch, out);
             }
-            None => log_refusal("this replica already promised this epoch to another candidate"),
+            None => {
+                log_refusal("this replica already promised this epoch to another candidate");
+                self.break_tie(from, out);
+            }
+        }
+    }
+
+    /// Ends a split vote with `rival`, which asks for promises in this candidate's epoch. The one with the lower ID begins
+    /// the next epoch, which the other then promises. Histories do not matter, because the winner pulls the best.
+    ///
+    /// Both first get a quarter of the minimum election timeout, because a third replica may still decide the vote. A
+    /// candidate that left the epoch could not follow its winner.
+    fn break_tie(&mut self, rival: NodeId, out: &mut Effects<ZabMsg>) {
+        let Some(lead) = self.lead.as_ref().filter(|lead| lead.phase == Phase::Discovery) else {
+            return;
+        };
+        let has_asked = self.io.durable() >= lead.own_write;
+        let is_overdue = has_asked && self.now.since(lead.since) >= Nanos(self.cfg.election_min.0 / 4);
+        if is_overdue && self.cfg.node < rival {
+            tracing::debug!(%rival, epoch = ?lead.epoch, "the vote is split");
+            let lifted = false;
+            self.become_prospective(lead.epoch.next(), lifted, out);
         }
     }
 

@@ -87,8 +87,18 @@ impl Zab {
 
     /// Handles [`AdminOp::Campaign`](crate::AdminOp::Campaign). A replica that is in discovery goes on with that.
     pub(super) fn campaign_early(&mut self, out: &mut Effects<ZabMsg>) {
-        if self.lead.is_none() && self.may_lead() && self.now >= self.no_vote_until() {
-            self.on_election_timeout(out);
+        if self.lead.is_some() || !self.may_lead() || self.now < self.no_vote_until() {
+            return;
+        }
+        match &self.look {
+            // A voter that was in its vote delay may be free by now. A new round would void the answers on their way.
+            Some(look) if !look.transfer => {
+                for node in self.possible_voters().into_iter().filter(|node| !look.answers.contains_key(node)) {
+                    let msg = ZabMsg::Look { round: look.round, transfer: false };
+                    self.send(node, Channel::Vote, msg, self.io.hard_state_write(), out);
+                }
+            }
+            _ => self.on_election_timeout(out),
         }
     }
 

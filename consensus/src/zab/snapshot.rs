@@ -269,8 +269,24 @@ impl Zab {
                 self.receiver.on_written(&send_context, sender, position, upto, out)
             }
             SnapshotEvent::Installed(mark) => self.on_installed(&mark, out),
-            SnapshotEvent::Failed { position } => self.receiver.on_failed(&send_context, sender, position, out),
+            SnapshotEvent::Failed { position } => {
+                let leader = self.follow.as_ref().map(|follow| follow.leader);
+                self.receiver.on_failed(&send_context, leader, position, out);
+                self.abandon_pull(out);
+            }
         }
+    }
+
+    /// Ends the campaign of a prospective leader that could not store a snapshot. Its disk may be full, and its pings
+    /// would keep the others from electing anyone for as long as it tried again.
+    fn abandon_pull(&mut self, out: &mut Effects<ZabMsg>) {
+        let Some(source) = self.pulls_from() else {
+            return;
+        };
+        tracing::debug!(peer = %source, "campaign abandoned: the snapshot of the newest history could not be stored");
+        self.become_leaderless(out);
+        // The timers of the others expire first.
+        self.timer.set(self.timer.at().after(self.cfg.election_max));
     }
 }
 

@@ -11,7 +11,7 @@ use triune_consensus::world::Notification;
 use triune_consensus::zab::{SyncId, Zab, ZabMsg, Zxid, force_sole_voter};
 use triune_consensus::{
     AdminError, AdminOp, Config, ConfigChange, Configuration, Epoch, Index, Input, Position, ProposalId, ProposeError,
-    ProposeOutcome, Protocol, QuorumError, QuorumSystem, ReadMode, RecoverError, Recovered, Role,
+    ProposeOutcome, Protocol, QuorumError, QuorumSystem, ReadMode, RecoverError, Recovered, Role, SnapshotEvent,
 };
 use triune_transport::{Channel, GroupId, LinkSession, Nanos, NodeId};
 
@@ -172,6 +172,28 @@ fn f_1_2_an_epoch_is_promised_to_one_leader() {
     assert_eq!(elected.count(), 1, "C promised one of them");
     let rivals: BTreeSet<Epoch> = [A, B, C].map(|id| pump.view(id).epoch).into();
     assert_eq!(rivals, BTreeSet::from([Epoch(1)]));
+}
+
+#[test]
+fn a_split_vote_ends_without_another_election_timeout() {
+    let mut pump = Pump::new(3);
+    pump.isolate(C);
+    pump.campaign(1);
+    pump.step(B, Input::Timeout);
+    pump.settle();
+    assert_eq!([A, B].map(|id| (pump.role(id), pump.view(id).epoch)), [(Role::Candidate, Epoch(1)); 2]);
+    pump.pass(Nanos::from_millis(400));
+    assert_eq!([A, B].map(|id| pump.view(id).leader), [Some(A); 2]);
+}
+
+#[test]
+fn a_repeated_request_to_campaign_keeps_the_answers_that_are_on_their_way() {
+    let mut pump = Pump::new(3);
+    pump.campaign(1);
+    pump.settle_until(|flying| matches!(flying.msg, ZabMsg::Cepoch { .. }));
+    pump.admin(A, AdminOp::Campaign);
+    pump.settle_until(|flying| matches!(flying.msg, ZabMsg::Look { .. }));
+    assert_eq!(pump.role(A), Role::Leader);
 }
 
 #[test]
@@ -934,6 +956,28 @@ fn constrained_the_one_that_reaches_a_quorum_pulls_a_snapshot_where_the_rest_is_
     assert_eq!((pump.view(A).base.index, last(&pump, C)), (Index(3), Position::ZERO));
     let leader = recovers(&mut pump, &[(C, A), (C, B), (C, D)]);
     assert_eq!(leader, C);
+}
+
+#[test]
+fn a_candidate_that_cannot_store_the_snapshot_lets_another_win() {
+    let mut pump = Pump::with(3, |cfg| cfg.keep_entries = 0);
+    pump.elect_this(1);
+    pump.isolate(C);
+    pump.put(A, 0, 1);
+    pump.settle();
+    pump.checkpoint(B);
+    pump.settle();
+    pump.cut.clear();
+    pump.isolate(A);
+    pump.campaign(3);
+    pump.settle_until(|flying| matches!(flying.msg, ZabMsg::Chunk { .. }));
+    assert!(pump.role(C) == Role::Candidate && !pump.net.is_empty(), "C pulls a snapshot");
+
+    pump.net.clear();
+    let position = last(&pump, B);
+    pump.step(C, Input::Snapshot(SnapshotEvent::Failed { position }));
+    pump.pass(T);
+    assert_eq!(pump.view(C).leader, Some(B));
 }
 
 #[test]

@@ -345,6 +345,10 @@ impl Paxos {
 
     /// Handles [`AdminOp::Campaign`](crate::AdminOp::Campaign). It saves the rounds that compare the ballots.
     pub(super) fn campaign_early(&mut self, out: &mut Effects<PaxosMsg>) {
+        if self.role == Role::Candidate {
+            // An acceptor that still heard the old leader has ignored the request, and may be free by now.
+            self.ask_for_promises(out);
+        }
         if self.role != Role::Follower || self.hears_leader() || !self.connectivity.connected || !self.may_campaign() {
             return;
         }

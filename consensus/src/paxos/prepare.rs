@@ -148,7 +148,8 @@ impl Paxos {
         self.count_own_promise(out);
     }
 
-    fn ask_for_promises(&self, out: &mut Effects<PaxosMsg>) {
+    /// Sends `Prepare` to the voters that have not promised yet.
+    pub(super) fn ask_for_promises(&self, out: &mut Effects<PaxosMsg>) {
         let Some(prepare) = self.prepare.as_ref() else {
             return;
         };

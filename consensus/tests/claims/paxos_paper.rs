@@ -657,3 +657,16 @@ fn a_survivor_is_made_the_sole_voter_serves_with_its_whole_log_and_takes_learner
     pump.pass(T);
     [NEW, D].into_iter().for_each(|id| assert_eq!(values(&pump, id), [1, 2, 3, 4]));
 }
+
+#[test]
+fn a_candidate_that_is_asked_to_campaign_repeats_its_prepare() {
+    let mut pump = Pump::new(3);
+    start_campaign(&mut pump, A);
+    pump.finish_all_io(A);
+    pump.net.clear();
+    assert_eq!(pump.role(A), Role::Candidate);
+
+    pump.admin(A, AdminOp::Campaign);
+    pump.settle();
+    assert_eq!(pump.role(A), Role::Leader);
+}

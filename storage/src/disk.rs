@@ -200,6 +200,17 @@ pub trait Disk: Send + Sync + fmt::Debug {
         Ok(Vec::new())
     }
 
+    /// Frees the space that is held back so that a defragmentation can begin on a full disk. Most disks hold none.
+    ///
+    /// # Errors
+    /// When the device fails.
+    fn release_spare(&self) -> Result<(), DiskError> {
+        Ok(())
+    }
+
+    /// Holds back again what [`Disk::release_spare`] has freed, or as much of it as fits.
+    fn reserve_spare(&self) {}
+
     /// Makes the names in `dir` durable.
     ///
     /// # Errors

@@ -68,10 +68,10 @@ fn disable_copy_on_write(root: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns how much space the file system of `root` needs for a rename on a full disk.
-fn headroom_bytes(root: &Path) -> u64 {
+/// Reserves in `file` what the file system of `root` needs on a full disk.
+fn reserve_headroom(root: &Path, file: File) -> Headroom {
     let is_xfs = rustix::fs::statfs(root).is_ok_and(|found| found.f_type as u32 == XFS_SUPER_MAGIC);
-    if is_xfs { XFS_HEADROOM_BYTES } else { 0 }
+    if is_xfs { Headroom::new(file, XFS_RENAME_BYTES, XFS_SPARE_BYTES) } else { Headroom::new(file, 0, 0) }
 }
 
 impl FileDisk {
@@ -91,7 +91,7 @@ impl FileDisk {
         let lock = lock.map_err(|e| disk_error(&shown, "open LOCK", &e))?;
         match lock.try_lock() {
             Ok(()) => {
-                let headroom = Headroom::new(lock, headroom_bytes(&root));
+                let headroom = reserve_headroom(&root, lock);
                 Ok(Self { root, uses_direct_io: true, headroom })
             }
             Err(TryLockError::WouldBlock) => Err(LockError::InUse { path: shown }),
@@ -155,6 +155,14 @@ impl Disk for FileDisk {
     fn rename(&self, from: &str, to: &str) -> Result<(), DiskError> {
         let rename = || std::fs::rename(self.full_path(from), self.full_path(to));
         self.headroom.lend(rename).map_err(|e| disk_error(from, "rename", &e))
+    }
+
+    fn release_spare(&self) -> Result<(), DiskError> {
+        self.headroom.release_spare().map_err(|e| disk_error("LOCK", "truncate", &e))
+    }
+
+    fn reserve_spare(&self) {
+        self.headroom.reserve_spare();
     }
 
     fn remove(&self, path: &str) -> Result<(), DiskError> {
@@ -390,7 +398,9 @@ const BTRFS_SUPER_MAGIC: u32 = 0x9123_683E;
 /// The type of XFS in `statfs(2)`.
 const XFS_SUPER_MAGIC: u32 = 0x5846_5342;
 /// A rename keeps about one block, but XFS first sets aside enough for the worst case.
-const XFS_HEADROOM_BYTES: u64 = 2 << 20;
+const XFS_RENAME_BYTES: u64 = 2 << 20;
+/// Enough for XFS to create a file, and for the copy of an emptied state file.
+const XFS_SPARE_BYTES: u64 = 8 << 20;
 /// The shortest range in which a large file is reserved. With less room than that, the disk counts as full.
 const ALLOCATE_STEP_BYTES_MIN: u64 = 1 << 20;
 /// The limit on buffers per `pwritev` (Linux: UIO_MAXIOV).

@@ -1,8 +1,9 @@
-//! [`Headroom`]: a little disk space that is held back for renames.
+//! [`Headroom`]: a little disk space that is held back for renames and for a defragmentation.
 //!
 //! On a full disk, XFS refuses a rename if the directory must grow, which it does as early as at its seventh name. The
 //! log renames a file whenever it begins a segment, even its reserve. It could then not record the deletions that free
-//! the disk.
+//! the disk. It also needs several MiB to create a file, so the copy that shrinks a state file could not begin. The *spare*
+//! is the part of the headroom that is released for that.
 
 use std::fs::File;
 use std::io;
@@ -13,45 +14,70 @@ use rustix::fs::FallocateFlags;
 /// A file without contents, whose space is given up for an operation that finds the disk full.
 #[derive(Debug)]
 pub(crate) struct Headroom {
-    file: Mutex<File>,
+    state: Mutex<State>,
+    rename_bytes: u64,
+    spare_bytes: u64,
+}
+
+#[derive(Debug)]
+struct State {
+    file: File,
     /// The length that the file has if the disk has room.
     bytes: u64,
 }
 
 impl Headroom {
-    /// Reserves `bytes` in `file`, or as many as fit.
-    pub(crate) fn new(file: File, bytes: u64) -> Self {
-        let headroom = Self { file: Mutex::new(file), bytes };
-        headroom.fill(&headroom.lock());
-        headroom
+    /// Reserves both amounts in `file`, or as much as fits.
+    pub(crate) fn new(file: File, rename_bytes: u64, spare_bytes: u64) -> Self {
+        let state = State { file, bytes: rename_bytes + spare_bytes };
+        state.fill();
+        Self { state: Mutex::new(state), rename_bytes, spare_bytes }
     }
 
     /// Runs `operation`. If it finds the disk full, runs it once more with the reserved space free.
     pub(crate) fn lend(&self, operation: impl Fn() -> io::Result<()>) -> io::Result<()> {
         let mut result = operation();
-        let file = self.lock();
+        let state = self.lock();
         if result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::StorageFull) {
             // A cut frees the blocks at once. XFS frees those of a removed file in the background.
-            file.set_len(0)?;
+            state.file.set_len(0)?;
             result = operation();
         }
-        self.fill(&file);
+        state.fill();
         result
     }
 
+    /// Frees the spare until [`Self::reserve_spare`]. The space for renames stays reserved.
+    pub(crate) fn release_spare(&self) -> io::Result<()> {
+        let mut state = self.lock();
+        state.bytes = self.rename_bytes;
+        if state.file.metadata()?.len() > state.bytes {
+            state.file.set_len(state.bytes)?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn reserve_spare(&self) {
+        let mut state = self.lock();
+        state.bytes = self.rename_bytes + self.spare_bytes;
+        state.fill();
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
     /// Reserves what is missing. It goes in steps, because an operation may have kept a part of the space.
-    fn fill(&self, file: &File) {
-        let len = file.metadata().map_or(self.bytes, |metadata| metadata.len());
+    fn fill(&self) {
+        let len = self.file.metadata().map_or(self.bytes, |metadata| metadata.len());
         for offset in (len..self.bytes).step_by(STEP_BYTES as usize) {
             // The rest is reserved after a later operation.
-            if rustix::fs::fallocate(file, FallocateFlags::empty(), offset, STEP_BYTES).is_err() {
+            if rustix::fs::fallocate(&self.file, FallocateFlags::empty(), offset, STEP_BYTES).is_err() {
                 break;
             }
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, File> {
-        self.file.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -68,7 +94,7 @@ mod tests {
         std::fs::create_dir_all(dir.path()).unwrap();
         let path = dir.path().join("headroom");
         let len = || path.metadata().unwrap().len();
-        let headroom = Headroom::new(File::create(&path).unwrap(), 2 * STEP_BYTES);
+        let headroom = Headroom::new(File::create(&path).unwrap(), STEP_BYTES, STEP_BYTES);
         assert_eq!(len(), 2 * STEP_BYTES);
 
         let needs_the_space = || if len() == 0 { Ok(()) } else { Err(io::Error::from(io::ErrorKind::StorageFull)) };
@@ -78,5 +104,20 @@ mod tests {
         let refused = headroom.lend(|| Err(io::ErrorKind::StorageFull.into()));
         assert_eq!(refused.unwrap_err().kind(), io::ErrorKind::StorageFull);
         assert_eq!(len(), 2 * STEP_BYTES);
+    }
+
+    #[test]
+    fn a_rename_does_not_take_back_the_released_spare() {
+        let dir = TestDir::new("headroom-spare");
+        std::fs::create_dir_all(dir.path()).unwrap();
+        let path = dir.path().join("headroom");
+        let len = || path.metadata().unwrap().len();
+        let headroom = Headroom::new(File::create(&path).unwrap(), STEP_BYTES, 2 * STEP_BYTES);
+
+        headroom.release_spare().unwrap();
+        headroom.lend(|| Ok(())).unwrap();
+        assert_eq!(len(), STEP_BYTES);
+        headroom.reserve_spare();
+        assert_eq!(len(), 3 * STEP_BYTES);
     }
 }

@@ -88,6 +88,9 @@ impl Defragmentation {
 
         // From here on, an error drops `this`, which removes the copy and ends the journal.
         let mut this = Self { store, disk, aim, phase: Phase::Ended, slice_bytes: SLICE_BYTES };
+        if aim == Aim::Shrink {
+            this.disk.release_spare()?;
+        }
         let file = this.disk.open(&copy_path(&this.store.path), OpenMode::Create)?;
         file.set_len(0)?;
         let guarded = this.with_space_reserve(&file);
@@ -182,6 +185,7 @@ impl Drop for Defragmentation {
         if let Err(error) = remove_copy(&*self.disk, &self.store.path) {
             tracing::warn!(%error, "cannot remove an unfinished copy of the store; the next start removes it");
         }
+        self.disk.reserve_spare();
         *self.store.lock_journal() = None;
     }
 }

@@ -308,7 +308,8 @@ impl Cluster {
         }
     }
 
-    fn link(&mut self, at: NodeId, peer: NodeId, up: bool) {
+    /// Tells the member `at` that its link to `peer` has begun or ended.
+    pub(super) fn link(&mut self, at: NodeId, peer: NodeId, up: bool) {
         let session = self.session(at, peer);
         let lane = triune_transport::Lane::Main;
         if let Some(n) = self.index_of(at) {

@@ -146,6 +146,18 @@ fn a_leader_with_a_slow_disk_hands_over_unless_all_disks_are_slow() {
     }
 }
 
+/// Each sync completes before the time after which the copy is cut short, but the writes behind it wait longer.
+#[test]
+fn a_leader_whose_disk_is_very_slow_does_not_wait_for_the_copy_of_its_cache() {
+    let (mut c, _) = cluster(ProtocolKind::Raft, 3);
+    let sick = c.nodes.iter().position(|node| Some(node.id) == c.other_leaders(0)[0]).unwrap();
+    c.held_handovers = Some(Vec::new());
+    c.sync_times.insert(sick, Nanos::from_millis(1_200));
+    write_for(&mut c, sick, Nanos::from_millis(1_900));
+    assert!(!c.held_handovers.take().unwrap().is_empty());
+    assert_eq!(groups_led(&c, sick), 0);
+}
+
 #[test]
 fn a_disk_that_hangs_is_found_soon_beside_disks_that_are_not_fast() {
     let (mut c, sick) = cluster(ProtocolKind::Raft, 1);
@@ -220,6 +232,66 @@ fn a_leader_whose_links_rarely_work_is_replaced_within_three_seconds() {
         let (mut c, sick) = cluster(protocol, 1);
         rarely_connect(&mut c, sick);
         assert!((0..3).any(|n| n != sick && groups_led(&c, n) == 1), "{protocol:?}");
+    }
+}
+
+/// Ends the link from `peer` to `at`, and begins it again at once.
+fn break_link(c: &mut Cluster, at: usize, peer: usize) {
+    let [at, peer] = [at, peer].map(|n| c.nodes[n].id);
+    c.link(at, peer, false);
+    c.link(at, peer, true);
+}
+
+/// Heartbeats get through all the time, so the promises to the leader begin to run out only when it is ousted.
+#[test]
+fn a_leader_whose_links_keep_breaking_is_replaced_within_two_seconds() {
+    for protocol in PROTOCOLS {
+        let (mut c, sick) = cluster(protocol, 1);
+        let [accuser, witness] = [1, 2].map(|offset| (sick + offset) % 3);
+        for step in 0..18 {
+            break_link(&mut c, accuser, sick);
+            if step == 3 {
+                break_link(&mut c, witness, sick);
+            }
+            c.run_for(Nanos::from_millis(100));
+        }
+        assert_eq!(groups_led(&c, accuser) + groups_led(&c, witness), 1, "{protocol:?}");
+    }
+}
+
+#[test]
+fn neither_one_break_of_all_links_nor_a_follower_whose_links_keep_breaking_ousts_a_leader() {
+    for protocol in PROTOCOLS {
+        let (mut c, leader) = cluster(protocol, 1);
+        let [sick, other] = [1, 2].map(|offset| (leader + offset) % 3);
+        let before = terms(&c);
+        break_link(&mut c, sick, leader);
+        break_link(&mut c, other, leader);
+        c.run_for(secs(2));
+        for _ in 0..30 {
+            break_link(&mut c, sick, leader);
+            break_link(&mut c, leader, sick);
+            c.run_for(Nanos::from_millis(100));
+        }
+        assert_eq!(terms(&c), before, "{protocol:?}");
+    }
+}
+
+/// The others pass over the full member when they pick their candidate, so it must do the same.
+#[test]
+fn a_member_with_a_full_disk_does_not_replace_an_ousted_leader() {
+    for offset in [1, 2] {
+        let (mut c, sick) = cluster(ProtocolKind::Zab, 1);
+        let [full, other] = [offset, 3 - offset].map(|offset| (sick + offset) % 3);
+        c.step(full, MachineInput::NoSpace);
+        let epoch = terms(&c)[0];
+        for _ in 0..18 {
+            break_link(&mut c, full, sick);
+            break_link(&mut c, other, sick);
+            c.run_for(Nanos::from_millis(100));
+        }
+        let view = c.member(other).view().unwrap();
+        assert_eq!((view.role, view.epoch.0), (Role::Leader, epoch + 1));
     }
 }
 

@@ -61,13 +61,13 @@ pub(super) struct HealthMonitor {
     busiest: Option<GroupId>,
     /// The peers that are connected or have just been, and the voters of group 0 that were connected.
     peers: BTreeMap<NodeId, Peer>,
-    /// The higher of `local` and the average wait for a majority. A local wait beyond `unit` adds to the former.
+    /// The higher of `local` and the average wait for a majority. A very long local wait adds to the former.
     delay: Nanos,
     condition: Condition,
     /// When this member was last slow.
     slow_at: Option<Nanos>,
     /// Whether the next report makes this member look for groups to hand over. Each tick decides that.
-    may_give_way: bool,
+    gives_way_on_report: bool,
     /// The peer that this member would replace as a leader.
     pub(super) accusation: Option<Accusation>,
     /// The end of the pause after an accusation that has left a group without a leader.
@@ -98,7 +98,7 @@ struct Peer {
     link: Average,
     /// Whether the last tick found that the link had ended, or that the echo was late.
     is_failing: bool,
-    /// For how long the link has been failing. Time in which it works takes some of that away.
+    /// For how long the link has been failing. Repeated breaks add to that, and time in which it works takes some away.
     trouble: Nanos,
     /// As of the last tick.
     fitness: Fitness,
@@ -112,7 +112,12 @@ pub(super) struct Backlog(BTreeMap<GroupId, Outstanding>);
 #[derive(Debug)]
 struct Outstanding {
     timed: u64,
+    /// When the timing began. The work may have waited behind earlier work before that.
     since: Nanos,
+    /// When the oldest work up to `timed` began.
+    oldest_at: Nanos,
+    /// When the first work after `timed` began, if there is any.
+    next_at: Option<Nanos>,
     last: u64,
 }
 
@@ -136,14 +141,19 @@ impl HealthMonitor {
             delay: Nanos::ZERO,
             condition: Condition::Healthy,
             slow_at: None,
-            may_give_way: false,
+            gives_way_on_report: false,
             accusation: None,
             no_accusation_before: Nanos::ZERO,
         }
     }
 
-    pub(super) const fn next_tick(&self) -> Nanos {
+    const fn next_tick(&self) -> Nanos {
         self.ticked_at.after(TICK)
+    }
+
+    pub(super) fn next_deadline(&self) -> Nanos {
+        let campaign_at = self.accusation.as_ref().and_then(|accusation| accusation.campaign_at);
+        campaign_at.unwrap_or(Nanos::MAX).min(self.next_tick())
     }
 
     pub(super) fn status(&self, now: Nanos) -> Health {
@@ -168,11 +178,13 @@ impl HealthMonitor {
         if self.of_majority(voters, |peer| peer.trouble).is_none_or(|own_trouble| own_trouble > TICK) {
             return Vec::new();
         }
-        let failing = self.peers.iter().filter(|(_, peer)| peer.is_failing && !peer.is_gone(now, self.unit));
-        // A second witness needs less evidence. A bad member's links rarely fail equally.
+        // A second witness needs less evidence. A bad member's links rarely fail equally, or at the same moment.
         let is_accused = |node: NodeId| self.peers.values().any(|witness| witness.accuses(node));
-        let mut unreliable: Vec<_> =
-            failing.filter(|(node, peer)| peer.trouble >= self.unit || is_accused(**node)).collect();
+        let is_unreliable = |node: NodeId, peer: &Peer| {
+            (peer.is_failing && peer.trouble >= self.unit) || (peer.is_suspect() && is_accused(node))
+        };
+        let present = self.peers.iter().filter(|(_, peer)| !peer.is_gone(now, self.unit));
+        let mut unreliable: Vec<_> = present.filter(|(node, peer)| is_unreliable(**node, peer)).collect();
         unreliable.sort_by_key(|(_, peer)| peer.trouble);
         unreliable.into_iter().map(|(node, _)| *node).collect()
     }
@@ -190,7 +202,8 @@ impl HealthMonitor {
         self.accusation.as_ref().map(|accusation| accusation.peer)
     }
 
-    fn on_report(&mut self, now: Nanos, from: NodeId, report: HealthReport) {
+    /// Returns whether the report makes an accusation that the peer's last one did not.
+    fn on_report(&mut self, now: Nanos, from: NodeId, report: HealthReport) -> bool {
         let peer = self.peers.entry(from).or_insert_with(|| Peer::new(now));
         // The peer was silent because it was down. That says nothing about this member's links.
         if report.uptime < now.since(peer.echoed) {
@@ -202,7 +215,8 @@ impl HealthMonitor {
             peer.echoed = report.echo;
             peer.heard_at = now;
         }
-        peer.report = Some(report);
+        let previous = peer.report.replace(report);
+        report.accused.is_some() && report.accused != previous.and_then(|previous| previous.accused)
     }
 
     pub(super) fn on_link_down(&mut self, peer: NodeId) {
@@ -230,7 +244,9 @@ impl HealthMonitor {
         let links = self.of_majority(voters, |peer| peer.link.0).unwrap_or(self.unit);
         let was_high = self.is_delay_high();
         // The average alone takes seconds to show a disk that hangs, if the peers' disks are not fast.
-        let overdue = self.local_wait(now).since(self.unit);
+        let hanging = self.local_wait(now).since(self.unit);
+        // A sync that completes ends that wait, although the writes behind it have waited almost as long.
+        let overdue = hanging.max(self.local_lag(now).since(percent(self.unit, LAG_PERCENT)));
         self.delay = self.local.0.after(overdue).min(self.unit).max(links);
         // The peers may have been paused too, which only their next reports will show.
         if ticks > 1 && !was_high {
@@ -318,6 +334,10 @@ impl HealthMonitor {
         self.writes.wait(now).max(self.applies.wait(now))
     }
 
+    fn local_lag(&self, now: Nanos) -> Nanos {
+        self.writes.lag(now).max(self.applies.lag(now))
+    }
+
     /// For how long this member has made no progress with its log, its entries or a majority of the voters.
     fn standstill(&self, now: Nanos, voters: &BTreeSet<NodeId>) -> Nanos {
         let silence = self.of_majority(voters, |peer| now.since(peer.heard_at).since(TICK));
@@ -355,7 +375,7 @@ impl Order {
         if now < self.health.next_tick() {
             return;
         }
-        let voters = self.views().next().map(|(_, view)| view.config.voters).unwrap_or_default();
+        let voters = self.first_voters();
         let before = self.health.condition;
         let hosts = self.health.find_busiest().map(|group| self.hosts_of(group)).unwrap_or_default();
         self.health.tick(now, &voters, &hosts);
@@ -364,10 +384,8 @@ impl Order {
             log_change(before, self.health.status(now));
             turn.queues.edge.push_back(ToEdge::Stalled(after == Condition::Stalled));
         }
-        self.review_accusation(turn, &voters);
-        for peer in self.links.keys() {
-            turn.send(*peer, FIRST_GROUP, &Forward::Health(self.health.report_for(now, *peer)));
-        }
+        self.review_accusation(now, &voters);
+        self.send_reports(turn);
         self.publish_stuck(turn);
 
         // The first part of a standstill always counts. Otherwise no lease would ever expire on disks that are all slow.
@@ -380,7 +398,26 @@ impl Order {
         if has_changed && self.slots.len() > 1 {
             self.placement.review_soon(now);
         }
-        self.health.may_give_way = after >= Condition::Slow || now.since(self.health.started_at) < PROBATION;
+
+        // A transfer whose request is lost stops its group until its deadline. So on links that come and go, it waits for
+        // the moment in which a report has just got through.
+        let may_give_way = after >= Condition::Slow || now.since(self.health.started_at) < PROBATION;
+        let has_good_links = self.health.of_majority(&voters, |peer| peer.trouble) == Some(Nanos::ZERO);
+        self.health.gives_way_on_report = may_give_way && !has_good_links;
+        if may_give_way && has_good_links {
+            self.give_way_everywhere(turn);
+        }
+    }
+
+    /// The voters of group 0.
+    fn first_voters(&self) -> BTreeSet<NodeId> {
+        self.views().next().map(|(_, view)| view.config.voters).unwrap_or_default()
+    }
+
+    fn send_reports(&self, turn: &mut Turn<'_>) {
+        for peer in self.links.keys() {
+            turn.send(*peer, FIRST_GROUP, &Forward::Health(self.health.report_for(turn.now, *peer)));
+        }
     }
 
     /// The members that vote in the group.
@@ -390,14 +427,23 @@ impl Order {
     }
 
     pub(super) fn on_health_report(&mut self, turn: &mut Turn<'_>, from: NodeId, report: HealthReport) {
-        self.health.on_report(turn.now, from, report);
-        // A transfer whose request is lost stops its group until its deadline. A report has just got through, so this is
-        // the best moment on links that come and go.
-        if std::mem::take(&mut self.health.may_give_way) {
-            let led = self.slots.iter().filter(|(_, slot)| slot.role.leads()).map(|(group, _)| *group);
-            for group in Vec::from_iter(led) {
-                self.give_way(turn, group);
+        let has_new_accusation = self.health.on_report(turn.now, from, report);
+        if has_new_accusation {
+            let before = self.health.accused();
+            self.review_accusation(turn.now, &self.first_voters());
+            if self.health.accused() != before {
+                self.send_reports(turn);
             }
+        }
+        if std::mem::take(&mut self.health.gives_way_on_report) {
+            self.give_way_everywhere(turn);
+        }
+    }
+
+    fn give_way_everywhere(&mut self, turn: &mut Turn<'_>) {
+        let led = self.slots.iter().filter(|(_, slot)| slot.role.leads()).map(|(group, _)| *group);
+        for group in Vec::from_iter(led) {
+            self.give_way(turn, group);
         }
     }
 
@@ -408,7 +454,7 @@ impl Order {
         if slot.handover.is_some() {
             // The copy of the data outside the log may wait for an entry that this member cannot apply. The successor
             // is then offered that data after its election.
-            if self.health.local_wait(turn.now) >= percent(self.health.unit, COPY_WAIT_PERCENT) {
+            if self.health.local_lag(turn.now) >= percent(self.health.unit, COPY_WAIT_PERCENT) {
                 let epoch = slot.role.epoch.0;
                 self.on_handed_over(turn, group, epoch, Some(to));
             }
@@ -484,7 +530,15 @@ impl Peer {
 
         self.is_failing = has_disconnected || self.report.is_none() || age > percent(unit, LATE_PERCENT);
         let trouble = if self.is_failing { self.trouble.after(TICK) } else { self.trouble.since(TROUBLE_DECAY) };
-        self.trouble = trouble.min(unit);
+        // One break can be an accident. Another so soon after a failure shows a bad link, and load does not cause it.
+        let is_repeated = has_disconnected && self.trouble > Nanos::ZERO;
+        let penalty = if is_repeated { percent(unit, BREAK_PERCENT) } else { Nanos::ZERO };
+        self.trouble = trouble.after(penalty).min(unit);
+    }
+
+    /// Whether its link fails now, or has just failed for more than a tick.
+    fn is_suspect(&self) -> bool {
+        self.is_failing || self.has_disconnected || self.trouble > TICK
     }
 
     /// Whether it has been silent for so long that it leads nothing.
@@ -507,7 +561,12 @@ impl Peer {
 impl Backlog {
     /// The group has begun all work up to `number`.
     pub(super) fn begin(&mut self, now: Nanos, group: GroupId, number: u64) {
-        self.0.entry(group).or_insert(Outstanding { timed: number, since: now, last: number }).last = number;
+        let first = Outstanding { timed: number, since: now, oldest_at: now, next_at: None, last: number };
+        let outstanding = self.0.entry(group).or_insert(first);
+        outstanding.last = number;
+        if number > outstanding.timed {
+            outstanding.next_at.get_or_insert(now);
+        }
     }
 
     /// The group has completed all work up to `number`.
@@ -518,6 +577,7 @@ impl Backlog {
         } else if number >= outstanding.timed {
             outstanding.timed = outstanding.last;
             outstanding.since = now;
+            outstanding.oldest_at = outstanding.next_at.take().unwrap_or(now);
         }
     }
 
@@ -528,6 +588,11 @@ impl Backlog {
     /// How long the oldest timed work has waited.
     fn wait(&self, now: Nanos) -> Nanos {
         self.0.values().map(|outstanding| now.since(outstanding.since)).max().unwrap_or_default()
+    }
+
+    /// The age of the oldest outstanding work. Unlike `wait`, it includes the time spent behind earlier work.
+    fn lag(&self, now: Nanos) -> Nanos {
+        self.0.values().map(|outstanding| now.since(outstanding.oldest_at)).max().unwrap_or_default()
     }
 }
 
@@ -578,13 +643,18 @@ const HANGING_PERCENT: u64 = 100;
 /// A slow member is stalled once a write has waited this long. It has handed over by then.
 const STALLED_PERCENT: u64 = 200;
 /// The copy before a transfer is cut short once this member has waited this long for its log or entries.
-const COPY_WAIT_PERCENT: u64 = 150;
+const COPY_WAIT_PERCENT: u64 = 125;
+/// The age of outstanding work adds to the delay beyond this. With less, disks that are equally slow but out of step
+/// would differ enough to make one member slow.
+const LAG_PERCENT: u64 = 150;
 /// A report counts for this long from the sending of the one that it echoes.
 const RECENT_PERCENT: u64 = 250;
 /// An echo is late at this age. By default that allows for a round trip of 250 ms.
 const LATE_PERCENT: u64 = 75;
 /// A peer is gone once its echo has this age.
 const GONE_PERCENT: u64 = 400;
+/// What a repeated break of its link adds to a peer's `trouble`.
+const BREAK_PERCENT: u64 = 50;
 /// What a tick with a working link takes from a peer's `trouble`.
 const TROUBLE_DECAY: Nanos = Nanos(TICK.0 / 4);
 /// How long a member that was slow is given no leadership.

@@ -38,7 +38,7 @@ use std::convert::Infallible;
 use bytes::Bytes;
 use triune_consensus::heartbeat::{HeartbeatBatcher, HeartbeatEffect, Monitored, heartbeat_frame, is_heartbeat};
 use triune_consensus::{
-    AdminId, AdminOp, Effect, Index, Input, MachineEffect, RoleChange, SnapshotEvent, SnapshotOp, View, Wake,
+    AdminId, AdminOp, Effect, Index, Input, MachineEffect, Role, RoleChange, SnapshotEvent, SnapshotOp, View, Wake,
 };
 use triune_storage::IoSeq;
 use triune_transport::{Channel, FrameParts, GroupId, LinkSession, Nanos, NodeId};
@@ -127,6 +127,8 @@ struct ReplicaSlot {
     transfer_at: Nanos,
     /// When `health` may try again to hand the group over. `None` until its first attempt in this term.
     give_way_at: Option<Nanos>,
+    /// When the replica last followed another into a newer epoch.
+    voted_at: Option<Nanos>,
     /// The replica has started from an existing log, and has followed no leader since. If it leads, it has won an
     /// election. Any other may have been chosen by an operator.
     is_returning: bool,
@@ -154,7 +156,7 @@ impl Order {
             heartbeats: HeartbeatBatcher::new(factory.config.heartbeat, factory.config.election_min),
             heartbeat_frame: heartbeat_frame(),
             retention: Retention::new(factory.config.keep_bytes, factory.log_keep),
-            space: Space::new(factory.free_bytes_min),
+            space: Space::new(node, factory.free_bytes_min),
             health: HealthMonitor::new(node, now, factory.config.election_min),
             factory,
             placement: Reconciler::default(),
@@ -225,6 +227,7 @@ impl Order {
         self.review_space(turn);
         self.expire_log(turn);
         self.review_health(turn);
+        self.replace_accused(turn);
         self.review_placement(turn);
         self.report_followers(turn);
         self.send_rejections(turn);
@@ -250,7 +253,10 @@ impl Order {
     pub(super) fn next_deadline(&self) -> Option<Nanos> {
         let replica = self.deadlines.first().map(|(at, _)| *at);
         let own = [self.placement.review_at, self.space.review_at, self.pacing.next_deadline()];
-        own.into_iter().chain([replica, self.heartbeats.next_deadline(), Some(self.health.next_tick())]).flatten().min()
+        own.into_iter()
+            .chain([replica, self.heartbeats.next_deadline(), Some(self.health.next_deadline())])
+            .flatten()
+            .min()
     }
 
     pub(super) fn views(&self) -> impl Iterator<Item = (GroupId, View<()>)> {
@@ -278,6 +284,7 @@ impl Order {
             reviewed_commit: None,
             transfer_at: Nanos::ZERO,
             give_way_at: None,
+            voted_at: None,
             is_returning: view.last.index > Index::ZERO,
             snapshot_bytes: 0,
             day_offset_ms: 0,
@@ -550,6 +557,9 @@ impl Order {
         let state = RoleState { role, leader, epoch, last: slot.replica.view().last.index };
         let before = std::mem::replace(&mut slot.role, state);
         slot.is_returning &= state.leads() || leader.is_none();
+        if role == Role::Follower && epoch > before.epoch {
+            slot.voted_at = Some(turn.now);
+        }
         if let Some(accusation) = &mut self.health.accusation {
             accusation.on_leader(group, leader);
         }

@@ -12,16 +12,18 @@
 //! 2. Frames are dropped only while the accusers are a quorum, so the group can go on without the accused. One bad link
 //!    ousts nobody.
 //! 3. They are dropped only until the group has another leader. The accused then follows as well as it can.
-//! 4. An accusation ends after a fixed time. If the accusers could not elect a leader, the next one waits as long again.
-//!    They may need the accused, for example to repair a log.
+//! 4. An accusation ends a fixed time after it has begun, or has got its quorum. If the accusers could not elect a leader,
+//!    the next one waits as long again. They may need the accused, for example to repair a log.
 //! 5. A member accuses one peer at a time. Until that has a quorum, it yields to that of another peer that covers more
 //!    groups. Otherwise a peer that has just stopped, and leads nothing, would shield a bad leader.
+//! 6. The promises to the old leader take a whole election timeout, so no other step waits for a tick of `health`. A
+//!    witness joins an accusation when it hears of it, and the candidate tries again at the rate of heartbeats.
 //!
 //! A member is named by its *disk* ID. In a data group, its replica has another ID.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use triune_consensus::{AdminOp, Epoch, Input, Role, Wake};
+use triune_consensus::{AdminOp, Input, Wake};
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::Order;
@@ -33,12 +35,12 @@ use crate::machine::queues::Turn;
 pub(super) struct Accusation {
     pub(super) peer: NodeId,
     since: Nanos,
-    /// The groups that have had no other leader since then.
+    /// The groups that it leads, or that have had no other leader since then.
     groups: BTreeSet<GroupId>,
     /// Since when the accusers have been a quorum of one of `groups`.
     quorum_since: Option<Nanos>,
-    /// The epoch of each of `groups` at the last tick that found a quorum of accusers.
-    epochs: BTreeMap<GroupId, Epoch>,
+    /// When the candidates try next. It is set while there is a quorum.
+    pub(super) campaign_at: Option<Nanos>,
 }
 
 impl Accusation {
@@ -49,63 +51,58 @@ impl Accusation {
         }
     }
 
-    /// Whether `other` replaces this accusation (rule 5).
+    /// Whether `other`, which is about another peer, replaces this accusation (rule 5).
     fn yields_to(&self, other: &Self) -> bool {
-        self.quorum_since.is_none() && other.peer != self.peer && other.groups.len() > self.groups.len()
-    }
-
-    /// Records the epoch of the group's replica at this tick. Returns whether the replica has followed another
-    /// candidate into that epoch since the last.
-    fn note_epoch(&mut self, group: GroupId, role: Role, epoch: Epoch) -> bool {
-        let previous = self.epochs.insert(group, epoch);
-        role == Role::Follower && previous.is_some_and(|previous| previous < epoch)
+        self.quorum_since.is_none() && other.groups.len() > self.groups.len()
     }
 }
 
 impl Order {
-    /// Begins or ends an accusation, and drives the elections that follow from it. It runs at each tick of `health`.
-    /// `voters` are those of group 0.
-    pub(super) fn review_accusation(&mut self, turn: &mut Turn<'_>, voters: &BTreeSet<NodeId>) {
-        let now = turn.now;
-        let unit = self.health.unit;
-        let duration = Nanos(ACCUSATION_UNITS * unit.0);
-        let ended = self.health.accusation.take_if(|it| now.since(it.since) >= duration);
-        let has_failed =
-            ended.and_then(|it| it.quorum_since).is_some_and(|at| now.since(at).0 >= ELECTION_UNITS * unit.0);
-        if has_failed {
+    /// Begins or ends an accusation, and looks for its quorum. It runs at each tick of `health`, and when a peer's
+    /// accusation changes. `voters` are those of group 0.
+    pub(super) fn review_accusation(&mut self, now: Nanos, voters: &BTreeSet<NodeId>) {
+        let duration = Nanos(ACCUSATION_UNITS * self.health.unit.0);
+        let ended = self.health.accusation.take_if(|it| now.since(it.quorum_since.unwrap_or(it.since)) >= duration);
+        if ended.is_some_and(|it| it.quorum_since.is_some()) {
             self.health.no_accusation_before = now.after(duration);
         }
         if now >= self.health.no_accusation_before
             && let Some(new) = self.best_accusation(now, voters)
-            && self.health.accusation.as_ref().is_none_or(|old| old.yields_to(&new))
         {
-            let peer = new.peer;
-            tracing::debug!(%peer, "the link to this peer keeps failing; offering to replace it as a leader");
-            self.health.accusation = Some(new);
+            self.accuse(new);
         }
-        let Some(accusation) = &self.health.accusation else { return };
-        let accused = accusation.peer;
-        // The promises to the old leader last this long. A leader that is simply dead has been replaced by then.
-        let is_overdue = now.since(accusation.since) >= unit;
-        let mut has_quorum = false;
-        for group in accusation.groups.clone() {
+
+        let has_quorum = self.health.accusation.as_ref().is_some_and(|accusation| {
+            accusation.groups.iter().any(|group| self.accusing_quorum(*group, accusation.peer).is_some())
+        });
+        // The first campaign leaves time for the other witnesses to join, so that all pick the same candidate.
+        let first_campaign_at = now.after(self.factory.config.heartbeat);
+        if let Some(accusation) = &mut self.health.accusation {
+            accusation.quorum_since = has_quorum.then_some(accusation.quorum_since.unwrap_or(now));
+            accusation.campaign_at = has_quorum.then_some(accusation.campaign_at.unwrap_or(first_campaign_at));
+        }
+    }
+
+    /// Drives the elections in the groups whose accusers are a quorum, if that is due.
+    pub(super) fn replace_accused(&mut self, turn: &mut Turn<'_>) {
+        let now = turn.now;
+        let is_due = |accusation: &&mut Accusation| accusation.campaign_at.is_some_and(|at| now >= at);
+        let Some(accusation) = self.health.accusation.as_mut().filter(is_due) else { return };
+        accusation.campaign_at = Some(now.after(self.factory.config.heartbeat));
+        let (accused, groups) = (accusation.peer, accusation.groups.clone());
+        // A member with a lowered priority first lets the timers of the others run.
+        let defers = self.factory.config.priority < u8::MAX && now.since(accusation.since) < self.health.unit;
+        for group in groups {
             let Some(mut accusers) = self.accusing_quorum(group, accused) else { continue };
-            has_quorum = true;
             // A sleeping replica would not notice that frames are missing.
             self.input_about(turn, group, accused, |peer| Input::Wake(Wake::Silent(peer)));
             // The random timers can take another election timeout, and can split the vote. So all accusers pick the
             // same candidate, which differs from group to group.
             accusers.retain(|disk| self.space.may_lead(*disk));
             let candidate = accusers.get(group.0 as usize % accusers.len().max(1));
-            // A campaign just after a vote would depose that candidate as it wins, and the next election would have to
-            // wait for the promises to it.
-            let has_just_voted = self.note_epoch(group);
-            if is_overdue && candidate == Some(&self.node) && !has_just_voted {
+            if candidate == Some(&self.node) && !defers && !self.has_just_voted(now, group) {
                 self.input(turn, group, Input::Admin { id: UNTRACKED, op: AdminOp::Campaign });
             }
-        }
-        if let Some(accusation) = &mut self.health.accusation {
-            accusation.quorum_since = has_quorum.then_some(accusation.quorum_since.unwrap_or(now));
         }
     }
 
@@ -116,12 +113,28 @@ impl Order {
         is_accused && self.accusing_quorum(group, from).is_some()
     }
 
-    /// Calls [`Accusation::note_epoch`] with the state of the group's replica.
-    fn note_epoch(&mut self, group: GroupId) -> bool {
-        let Some(accusation) = &mut self.health.accusation else { return false };
-        let Some(slot) = self.slots.get(&group) else { return false };
-        let view = slot.replica.view();
-        accusation.note_epoch(group, view.role, view.epoch)
+    /// Makes `new` this member's accusation, unless it has one that stays (rule 5).
+    fn accuse(&mut self, new: Accusation) {
+        let peer = new.peer;
+        match &mut self.health.accusation {
+            // The accused may have won an election since, or have been given a group.
+            Some(old) if old.peer == peer => {
+                let led = self.slots.iter().filter(|(_, slot)| slot.role.leader == Some(peer));
+                old.groups.extend(led.map(|(group, _)| *group));
+            }
+            Some(old) if !old.yields_to(&new) => {}
+            accusation => {
+                tracing::debug!(%peer, "the link to this peer keeps failing; offering to replace it as a leader");
+                *accusation = Some(new);
+            }
+        }
+    }
+
+    /// Whether the group's replica has just followed another candidate. A campaign would depose that one as it wins, and
+    /// the next election would have to wait for the promises to it.
+    fn has_just_voted(&self, now: Nanos, group: GroupId) -> bool {
+        let voted_at = self.slots.get(&group).and_then(|slot| slot.voted_at);
+        voted_at.is_some_and(|at| now.since(at).0 < self.health.unit.0 / VOTE_GRACE_PARTS)
     }
 
     /// The accusation that would cover most groups. Among equals, it is that of the peer with the worst link.
@@ -135,7 +148,7 @@ impl Order {
     fn accusation_of(&self, now: Nanos, peer: NodeId) -> Accusation {
         let slots = self.slots.iter().filter(|(_, slot)| slot.role.leader.is_none_or(|leader| leader == peer));
         let groups = slots.map(|(group, _)| *group).collect();
-        Accusation { peer, since: now, groups, quorum_since: None, epochs: BTreeMap::new() }
+        Accusation { peer, since: now, groups, quorum_since: None, campaign_at: None }
     }
 
     /// The disks of the group's voters that accuse `accused`. `None` unless they are a quorum (rule 2).
@@ -151,26 +164,5 @@ impl Order {
 
 /// An accusation lasts this many minimum election timeouts.
 const ACCUSATION_UNITS: u64 = 4;
-/// A quorum of accusers that has elected nobody in this many minimum election timeouts has failed.
-const ELECTION_UNITS: u64 = 3;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_vote_for_another_candidate_delays_a_campaign_and_only_for_one_tick() {
-        let group = GroupId(1);
-        let mut accusation = Accusation {
-            peer: NodeId(1),
-            since: Nanos::ZERO,
-            groups: BTreeSet::from([group]),
-            quorum_since: None,
-            epochs: BTreeMap::new(),
-        };
-        assert!(!accusation.note_epoch(group, Role::Follower, Epoch(1)));
-        assert!(accusation.note_epoch(group, Role::Follower, Epoch(2)));
-        assert!(!accusation.note_epoch(group, Role::Follower, Epoch(2)));
-        assert!(!accusation.note_epoch(group, Role::Candidate, Epoch(3)));
-    }
-}
+/// A candidate that has got this member's vote has one part in this many of the minimum election timeout to win.
+const VOTE_GRACE_PARTS: u64 = 3;

@@ -35,6 +35,7 @@ use crate::memory::MemoryUse;
 /// What the order machine knows about the disks and the memory of all members.
 #[derive(Debug, Default)]
 pub(super) struct Space {
+    node: NodeId,
     /// The free space below which the disk is `Low`, up to a quarter of its size.
     free_bytes_min: u64,
     /// The level according to the last measurement of the free space.
@@ -68,8 +69,8 @@ pub(super) struct Space {
 }
 
 impl Space {
-    pub(super) fn new(free_bytes_min: u64) -> Self {
-        Self { free_bytes_min, ..Self::default() }
+    pub(super) fn new(node: NodeId, free_bytes_min: u64) -> Self {
+        Self { node, free_bytes_min, ..Self::default() }
     }
 
     /// Takes a measurement of the disk. Returns the bytes that can be written before it is low.
@@ -141,8 +142,10 @@ impl Space {
         }
     }
 
-    pub(super) fn may_lead(&self, peer: NodeId) -> bool {
-        self.level_of(peer) < DiskLevel::Full
+    /// Whether `member`, which may be this one, has the room to lead.
+    pub(super) fn may_lead(&self, member: NodeId) -> bool {
+        let level = if member == self.node { self.room.own } else { self.level_of(member) };
+        level < DiskLevel::Full
     }
 
     fn level_of(&self, peer: NodeId) -> DiskLevel {

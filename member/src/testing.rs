@@ -48,12 +48,13 @@ pub fn attach(store: &dyn OrderedStore, voters: Configuration) -> Result<(), Sta
 /// Returns whether group 0 keeps its voters for as long as all members run.
 ///
 /// They can change although each learner is a [spare](crate::system::is_spare). The cluster may want two learners to vote
-/// together, and neither of them alone.
+/// together, and neither of them alone. They also change while a member is being removed.
 pub fn are_voters_final(members: &[MemberRecord]) -> bool {
-    let may_vote = || members.iter().filter(|it| it.is_started() && !it.stays_learner && !it.is_leaving());
+    let may_vote = || members.iter().filter(|it| it.is_started() && !it.stays_learner);
     let hosts: Vec<_> = may_vote().map(MemberRecord::as_host).collect();
     let present: Vec<_> = may_vote().filter(|it| !it.learner).map(MemberRecord::node).collect();
-    may_vote().all(|it| it.intent() == Intent::None) && voters::next_change(&hosts, &present, None).is_none()
+    let is_at_rest = !members.iter().any(MemberRecord::is_leaving) && may_vote().all(|it| it.intent() == Intent::None);
+    is_at_rest && voters::next_change(&hosts, &present, None).is_none()
 }
 
 /// Returns whether a frame of the forward channel decodes. Members pass requests to a group's leader on that channel.

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 
 use triune_member::placement::is_data_group;
+use triune_member::testing::are_voters_final;
 use triune_sim::Rng;
 use triune_transport::{Nanos, NodeId};
 
@@ -64,8 +65,9 @@ impl World {
         let slowdown = std::mem::replace(&mut self.slowdown, 30);
         self.await_balance()?;
         self.slowdown = slowdown;
-        self.expect("no zone has half the voters of a group", Nanos::from_secs(30), |w| {
-            Ok(zones.iter().all(|zone| w.each_group_keeps(0, |node| node.zone != Some(*zone))))
+        // The way between three voters and five leads through four, of which one zone has half. So it must not lie ahead.
+        self.expect("the voters are final, and no zone has half of a group's", Nanos::from_secs(30), |w| {
+            Ok(w.has_final_voters() && zones.iter().all(|zone| w.each_group_keeps(0, |node| node.zone != Some(*zone))))
         })?;
 
         let zone = self.rng.below(3) as usize;
@@ -92,6 +94,12 @@ impl World {
             self.start(n)?;
         }
         self.expect("the zone serves again", Nanos::from_secs(30), |w| w.each_answers(all))
+    }
+
+    /// Whether no running member knows of a change of the voters that is still to come.
+    fn has_final_voters(&self) -> bool {
+        let mut members = self.nodes.iter().flat_map(|node| &node.member);
+        members.all(|member| are_voters_final(&Vec::from_iter(member.members().cloned())))
     }
 
     fn running_in(&self, zone: usize) -> Vec<usize> {

@@ -59,6 +59,8 @@ pub struct SpanningClients {
     /// When the last acknowledged write began.
     pub written_at: Nanos,
     pub has_read_last: bool,
+    /// Whether slots keep moving, coordinators stop or are slow, and clients hang up.
+    pub has_faults: bool,
 }
 
 /// One transaction in progress.
@@ -111,6 +113,7 @@ impl SpanningClients {
             history: History::default(),
             written_at: Nanos::ZERO,
             has_read_last: false,
+            has_faults: true,
         })
     }
 
@@ -118,7 +121,9 @@ impl SpanningClients {
     pub fn move_slot(&mut self) -> Option<Call> {
         let (tag, group) = match self.moves {
             first @ ..3 => (first, (first as u32 + 1) % self.groups),
-            _ if self.rng.below(60) == 0 => (self.rng.below(3) as usize, self.rng.below(self.groups.into()) as u32),
+            _ if self.has_faults && self.rng.below(60) == 0 => {
+                (self.rng.below(3) as usize, self.rng.below(self.groups.into()) as u32)
+            }
             _ => return None,
         };
         self.moves += 1;
@@ -163,12 +168,13 @@ impl SpanningClients {
     /// Takes the coordinator's next step. Returns `None` if it has ended, or has just died.
     pub fn step(&mut self, token: u64, time: (Nanos, u64), counters: &mut Counters) -> Result<Option<Next>, String> {
         let (Some(mut driver), (now, log_ms)) = (self.drivers.remove(&token), time) else { return Ok(None) };
-        if driver.log_rounds > 0 && self.rng.below(40) == 0 {
+        let may_fail = self.has_faults && driver.log_rounds > 0;
+        if may_fail && self.rng.below(40) == 0 {
             counters.hit("coordinator stopped between phases");
             self.history.abandoned.push(token);
             return Ok(None);
         }
-        if driver.log_rounds > 0 && self.rng.below(40) == 0 {
+        if may_fail && self.rng.below(40) == 0 {
             if !driver.coordinator.abandon() {
                 return Ok(None);
             }

@@ -52,7 +52,8 @@ impl World {
         let Some(clients) = &mut self.spanning else { return };
         if let Some(token) = clients.answered(id, answer, &mut self.counters) {
             // Now and then it is so slow that recovery overtakes it, or its deadline passes.
-            let slowest = if clients.rng.below(60) == 0 { Nanos::from_millis(1_500) } else { Nanos::from_micros(200) };
+            let is_slow = clients.has_faults && clients.rng.below(60) == 0;
+            let slowest = if is_slow { Nanos::from_millis(1_500) } else { Nanos::from_micros(200) };
             self.events.push(self.now.after(clients.rng.span(Nanos::ZERO, slowest)), Ev::Coordinator(token));
         }
     }

@@ -6,9 +6,9 @@ use triune_consensus::MachineInput;
 use triune_member::api::Request;
 use triune_member::system::{MemberRecord, is_spare};
 use triune_member::testing::{Member, are_voters_final};
-use triune_sim::Fault;
 use triune_sim::checker::order::{self, MemberOrder};
 use triune_sim::checker::wgl::{Limits, check_by_key};
+use triune_sim::{Fault, NetConfig, Ppm};
 use triune_transport::{Nanos, NodeId};
 
 use super::World;
@@ -75,9 +75,7 @@ impl World {
         self.expect("both classes of the cache take writes", Nanos::from_secs(20), |w| {
             Ok(w.redis.have_written_since(w.phase_at))
         })?;
-        self.expect("a transaction across groups commits", Nanos::from_secs(20), |w| {
-            Ok(w.spanning.as_ref().is_none_or(|clients| clients.written_at > w.phase_at))
-        })?;
+        self.commit_across_groups()?;
         self.probed.clear();
         self.expect("every group commits", Nanos::from_secs(20), |w| Ok(w.probed.len() == w.groups as usize))?;
         if self.voters().len() >= 3 && self.rng.below(8) == 0 {
@@ -120,6 +118,25 @@ impl World {
             member.check_invariants();
         }
         all.iter().try_for_each(|n| self.nodes[*n].files.check_disks())
+    }
+
+    /// A transaction across groups must commit once all faults have ended. That includes those which the other phases
+    /// keep: lost frames, slow syncs, moving slots and failing coordinators. Together they can starve every transaction.
+    fn commit_across_groups(&mut self) -> Result<(), String> {
+        let Some(clients) = &mut self.spanning else { return Ok(()) };
+        clients.has_faults = false;
+        let network = self.net.config().clone();
+        self.net.set_config(NetConfig { loss: Ppm::NEVER, ..network.clone() });
+        let sync_mean = std::mem::replace(&mut self.sync_mean, Nanos::from_micros(200));
+        self.expect("a transaction across groups commits", Nanos::from_secs(20), |w| {
+            Ok(w.spanning.as_ref().is_some_and(|clients| clients.written_at > w.phase_at))
+        })?;
+        self.sync_mean = sync_mean;
+        self.net.set_config(network);
+        if let Some(clients) = &mut self.spanning {
+            clients.has_faults = true;
+        }
+        Ok(())
     }
 
     /// The disk of a random voter stays full until its log is stuck and the others have released what it lacks.

@@ -68,6 +68,8 @@ pub(crate) struct Connection {
     pub(super) is_evicted_last: bool,
     /// Set by `CLIENT NO-TOUCH`.
     pub(super) no_touch: bool,
+    /// Set by `CLIENT NO-WORK-LIMIT`.
+    pub(super) no_work_limit: bool,
     /// Set by `CLIENT TRACKING ON`.
     pub(super) tracker: Option<TrackerId>,
 
@@ -148,6 +150,7 @@ impl Connection {
             readonly: false,
             is_evicted_last: false,
             no_touch: false,
+            no_work_limit: false,
             tracker: None,
             multi: None,
             watches: Vec::new(),

@@ -311,7 +311,8 @@ impl Clients {
         let writes = pipeline.writes || class == Class::Durable && self.would_overtake_waiter(conn.db, command, args);
         conn.pending.may_share = class == Class::Durable && self.may_share(conn, &pipeline, writes);
         let flags = (class == Class::Durable).then_some(pipeline.flags);
-        self.ask(conn, class, Batch { flags, ..conn.batch(pipeline.commands) }, writes)?;
+        let no_work_limit = conn.no_work_limit;
+        self.ask(conn, class, Batch { flags, no_work_limit, ..conn.batch(pipeline.commands) }, writes)?;
         Ok(())
     }
 

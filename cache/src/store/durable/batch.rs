@@ -51,6 +51,9 @@ pub struct Batch {
     /// Whether the client has `CLIENT NO-TOUCH` on. This changes nothing that is replicated.
     #[prost(bool, tag = "22")]
     pub no_touch: bool,
+    /// Whether the client has `CLIENT NO-WORK-LIMIT` on. No command of a pipeline is then refused for its work.
+    #[prost(bool, tag = "29")]
+    pub no_work_limit: bool,
     /// Identifies a client that has `CLIENT TRACKING` on, so that its member recognizes the changes as its own.
     #[prost(fixed64, optional, tag = "30")]
     pub tracker: Option<u64>,

@@ -14,7 +14,8 @@
 //!
 //! - A transaction is estimated as a whole, and refused before it changes anything.
 //! - A pipeline ends once it has used a small part of the limit, and the client's member sends the rest again. A longer
-//!   command is therefore alone in its entry. It is refused if it is above the limit, unless it only removes or reads.
+//!   command is therefore alone in its entry. It is refused if it is above the limit, unless it only removes or reads,
+//!   or its client is exempt.
 //! - The commit of scripts was checked against the limit while they ran.
 //!
 //! The part of a batch that scripts have added is its `speculation`. Besides a commit, it can be a *fetch*, which asks
@@ -230,7 +231,7 @@ impl Run {
 
     fn set_limit(&mut self, work_max: u64) {
         self.kind = Kind::Limited(work_max);
-        self.spare_work = SpareWork::each(work_max);
+        self.spare_work = SpareWork::each(if self.batch.no_work_limit { u64::MAX } else { work_max });
     }
 
     /// Runs commands until the batch ends. Returns false if the budget does not cover the next command.
@@ -330,7 +331,7 @@ impl Run {
             Verdict::EndEarly
         } else if is_long && !command.is_write() && self.replies_wanted && cost.work > self.read_work_max {
             Verdict::Defer
-        } else if cost.work > work_max && command.is_write() && !only_removes(command) {
+        } else if cost.work > work_max && command.is_write() && !only_removes(command) && !self.batch.no_work_limit {
             Verdict::Refuse
         } else {
             Verdict::Run

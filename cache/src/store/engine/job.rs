@@ -48,7 +48,7 @@ pub struct Finished(pub(super) JobResult);
 
 #[derive(Debug)]
 pub(super) enum JobResult {
-    Applied(Box<OffloadedKeyspace>, Applied),
+    Applied(Box<OffloadedKeyspace>, Box<Applied>),
     /// The replies are missing if the read has failed.
     Read(Ticket, Option<Replies>),
     Freed(DeadRows),
@@ -86,7 +86,7 @@ impl Job {
                 if rows.ops.is_empty() {
                     take_rows(durable, rows);
                 }
-                JobResult::Applied(offloaded, applied.expect("the budget has no limit"))
+                JobResult::Applied(offloaded, Box::new(applied.expect("the budget has no limit")))
             }
             Self::Read(reading) => JobResult::Read(reading.read.ticket, reading.run()),
             Self::Free(garbage) => JobResult::Freed(garbage.free()),

@@ -368,7 +368,7 @@ impl Engine for CacheStore {
                 JobResult::Applied(offloaded, applied) => {
                     self.durable = offloaded.durable;
                     self.rows = offloaded.rows;
-                    self.applied = Some(applied);
+                    self.applied = Some(*applied);
                     self.has_job = false;
                 }
                 JobResult::Read(ticket, replies) => {

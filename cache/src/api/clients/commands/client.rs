@@ -70,6 +70,10 @@ impl Clients {
                 conn.no_touch = keyword(switch) == "on";
                 conn.reply().ok();
             }
+            ("no-work-limit", [switch]) if matches!(&*keyword(switch), "on" | "off") => {
+                conn.no_work_limit = keyword(switch) == "on";
+                conn.reply().ok();
+            }
             ("reply", [mode]) => conn.set_reply_mode(mode)?,
             ("pause", [ms]) => self.pause_clients(conn, ms, b"all")?,
             ("pause", [ms, mode]) => self.pause_clients(conn, ms, mode)?,

@@ -69,6 +69,7 @@ impl Clients {
                 conn.reply_mode = ReplyMode::On;
                 conn.is_evicted_last = false;
                 conn.no_touch = false;
+                conn.no_work_limit = false;
                 self.activity.monitors.remove(&conn.id);
                 conn.login = Login::initial(&self.users, &conn.client);
                 conn.multi = None;

@@ -1,4 +1,4 @@
-"""Usage: redis_import.py KEYS [redis | valkey | errors]...
+"""Usage: redis_import.py KEYS [redis | valkey | limits | errors]...
 
 Moves a running Redis or Valkey to three members and back, as docs/using/from-redis.md describes. `scripts/redis-import` runs it.
 """
@@ -6,6 +6,7 @@ Moves a running Redis or Valkey to three members and back, as docs/using/from-re
 import itertools
 import os
 import random
+import re
 import signal
 import subprocess
 import sys
@@ -19,7 +20,7 @@ from redis import Redis, RedisError
 from rq import Queue
 
 PROGRAMS = Path(__file__).resolve().parent.parent / "clients/redis/frameworks"
-DATABASES = 0, 1
+DATABASES = 0, 1, 2
 # Of every ten keys, one is of each kind. A third of them expire in a day.
 FILL = """
 for n = tonumber(ARGV[1]), tonumber(ARGV[2]) - 1 do
@@ -310,6 +311,83 @@ def move(cluster, product, keys):
     print(f"{product}: the export is equal;", ", ".join(f"{name} {value:.1f} s" for name, value in seconds.items()))
 
 
+def busy_databases(cluster, source, address):
+    """The source sends a SELECT before nearly every write. That must not cost Triune one."""
+    target, seconds = connect(address), {}
+    clients = [connect(source.address, database) for database in DATABASES]
+
+    def selects():
+        return int(re.search(rb"cmdstat_select:calls=(\d+)", target.execute_command("INFO", "commandstats"))[1])
+
+    follower = Follower(cluster, source.address, "--replace")
+    before = selects()
+    for n in range(3000):
+        for client in clients:
+            client.execute_command("RPUSH", "log", n)
+        if n % 100 == 0:
+            clients[0].execute_command("COPY", "log", f"log{n}", "DB", 1)
+            clients[1].execute_command("RPUSH", f"log{n}", "end")
+            clients[1].execute_command("MOVE", f"log{n}", 2)
+            clients[2].eval("redis.call('LPOP', KEYS[1]) redis.call('SELECT', 0) redis.call('INCR', 'rounds')", 1, f"log{n}")
+    with timed(seconds, "switch"):
+        follower.switch()
+    assert (count := selects() - before) < 100, f"{count} times SELECT"
+    compare(source.address, address)
+    print(f"the switch after 9000 writes to three databases took {seconds['switch']:.1f} s", flush=True)
+
+
+def slow_target(cluster, source, address):
+    """While Triune does not answer, the log shows the lag, and the source keeps the link but counts no write as replicated."""
+    target = connect(address)
+    follower = Follower(cluster, source.address, "--replace")
+    # Redis closes the link after five seconds without an acknowledgement.
+    source.redis.execute_command("CONFIG", "SET", "repl-timeout", 5)
+    target.execute_command("CLIENT", "PAUSE", 100000, "WRITE")
+    assert call_all(source.redis, [["SET", "waits", "x" * 100000], ["WAIT", 1, 8000]])[1] == 0
+    cluster.until("the import prints its lag", lambda: re.search(r"lag 1\d{5} bytes", cluster.log(follower.name)))
+    target.execute_command("CLIENT", "UNPAUSE")
+    assert call_all(source.redis, [["SET", "waits", 1], ["WAIT", 1, 100000]])[1] == 1
+    source.redis.execute_command("CONFIG", "SET", "repl-timeout", 60)
+    assert "reconnecting" not in cluster.log(follower.name), cluster.log(follower.name)
+    follower.switch()
+    compare(source.address, address)
+
+
+def large_commands(cluster, source, address):
+    """Each is above the limit on work or on the size of a request, and later commands depend on it."""
+    follower = Follower(cluster, source.address, "--replace")
+    for first, end in (0, 100000), (100000, 250000):
+        source.redis.execute_command("ZADD", "scores", *(word for n in range(first, end) for word in (n, f"member{n}")))
+    source.redis.execute_command("RPUSH", "pages", *(bytes([n]) * (1 << 20) for n in range(34)))
+    later = [["ZINCRBY", "sum", 0.5, "member7"], ["ZPOPMAX", "scores", 3], ["LTRIM", "pages", 31, -1]]
+    call_all(source.redis, [["ZUNIONSTORE", "sum", 1, "scores"], *later])
+    follower.switch()
+    compare(source.address, address)
+    source.redis.delete("scores", "sum", "pages")
+
+
+def large_elements(cluster, source, address):
+    """A list with an element that cannot be stored is named and left out, and so is a key that is made from it."""
+    element = b"x" * (33 << 20)
+    source.redis.execute_command("RPUSH", "early", "first", element, "last")
+    follower = Follower(cluster, source.address, "--replace")
+    source.redis.execute_command("RPUSH", "late", "first", element, "last")
+    call_all(source.redis, [["RPUSH", "early", "more"], ["RENAME", "late", "renamed"]])
+    names = "early", "late", "renamed"
+    follower.switch(*(f'skipped "{name}"' for name in names), "3 keys are missing", status=1)
+    source.redis.delete(*names)
+    compare(source.address, address)
+
+
+def limits(cluster):
+    source = Server(cluster, "redis", "source")
+    # `compare` calls this function on this key.
+    call_all(source.redis, [["FUNCTION", "LOAD", LIBRARY], ["SET", "key:10", 10]])
+    for check in busy_databases, slow_target, large_commands, large_elements:
+        check(cluster, source, cluster.addresses("redis")[0])
+        print(f"{check.__name__}: ok", flush=True)
+
+
 def bad_files(cluster, source, target):
     source.redis.eval(FILL, 0, 0, 1000)
     source.redis.save()
@@ -391,8 +469,13 @@ def errors(cluster):
         print(f"{check.__name__}: ok", flush=True)
 
 
-for part in sys.argv[2:] or ["redis", "valkey", "errors"]:
-    limits = ["--cache-memory-databases=9", "--maxmemory-policy=allkeys-lru"] if part == "errors" else []
-    with Cluster(["--listeners=redis,admin", *limits], proxied=False) as cluster:
+for part in sys.argv[2:] or ["redis", "valkey", "limits", "errors"]:
+    flags = ["--cache-memory-databases=9", "--maxmemory-policy=allkeys-lru"] if part == "errors" else []
+    with Cluster(["--listeners=redis,admin", *flags], proxied=False) as cluster:
         cluster.start_all()
-        errors(cluster) if part == "errors" else move(cluster, part, int(sys.argv[1]))
+        if part == "limits":
+            limits(cluster)
+        elif part == "errors":
+            errors(cluster)
+        else:
+            move(cluster, part, int(sys.argv[1]))

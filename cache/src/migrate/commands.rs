@@ -12,7 +12,7 @@ use std::borrow::Cow;
 
 use super::databases::{Databases, Existing};
 use super::values::{Destination, Values};
-use super::{Error, Sink};
+use super::{Error, Sink, split};
 use crate::model::command::Command;
 use crate::model::number::parse_int;
 use crate::model::rdb::{Payload, Record};
@@ -104,12 +104,7 @@ impl Translator {
         let mut words: Words = args.iter().copied().map(Cow::Borrowed).collect();
         let database = self.databases.open(self.selected, sink)?;
         // `MOVE` and `COPY` name a second database, and either of the two may be left out of the import.
-        let other_at = match name {
-            b"move" => Some(2),
-            b"copy" => args.iter().skip(3).position(|arg| arg.eq_ignore_ascii_case(b"db")).map(|at| at + 4),
-            _ => None,
-        };
-        if let Some(other) = other_at.and_then(|at| words.get_mut(at)) {
+        if let Some(other) = second_database_at(name, args).and_then(|at| words.get_mut(at)) {
             match (database, self.destination(other, sink)?) {
                 (Some(_), Some(number)) => *other = number.into_bytes().into(),
                 (Some(database), None) if name == b"move" => return sink.send(database, key, &[b"UNLINK", key]),
@@ -131,11 +126,15 @@ impl Translator {
             (b"eval" | b"evalsha", _) => {
                 return Err(Error::Unfollowable("a script; set lua-replicate-commands to yes".into()));
             }
+            // The condition has held at the source. Without it, the command can be split.
+            (b"msetnx", [_, pairs @ ..]) => {
+                return split::send(sink, database, key, &[&[&b"MSET"[..]], pairs].concat());
+            }
             // The call also changes `words`. If it returns true, the last arm follows.
             (b"xadd" | b"xtrim", _) if !clean_stream_options(&mut words) => return Ok(()),
             _ => self.shift_times(name, &mut words),
         }
-        sink.send(database, key, &Vec::from_iter(words.iter().map(|word| &**word)))
+        split::send(sink, database, key, &Vec::from_iter(words.iter().map(|word| &**word)))
     }
 
     /// Maps a database number of the source to Triune's. `None` if that database is not imported.
@@ -178,6 +177,15 @@ impl Translator {
                 _ => at += 1,
             }
         }
+    }
+}
+
+/// Returns where a command names a database other than the selected one. `name` is in lower case.
+pub(super) fn second_database_at(name: &[u8], args: &[&[u8]]) -> Option<usize> {
+    match name {
+        b"move" => Some(2),
+        b"copy" => args.iter().skip(3).position(|arg| arg.eq_ignore_ascii_case(b"db")).map(|at| at + 4),
+        _ => None,
     }
 }
 

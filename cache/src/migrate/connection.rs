@@ -56,6 +56,12 @@ impl Connection {
         Ok(connection)
     }
 
+    /// Lets this connection's commands to Triune take any work. The source has run them, so they must run here too.
+    pub(super) fn lift_work_limit(&mut self) -> Result<(), Error> {
+        self.call(&[b"CLIENT", b"NO-WORK-LIMIT", b"ON"])?;
+        Ok(())
+    }
+
     /// Runs one command. An error reply is an error.
     pub(super) fn call(&mut self, args: &[&[u8]]) -> Result<Reply, Error> {
         self.send(args)?;
@@ -107,6 +113,22 @@ impl Connection {
     pub(super) fn write(&mut self, requests: &[u8]) -> Result<(), Error> {
         let stream = self.stream.get_mut();
         stream.write_all(requests).and_then(|()| stream.flush()).map_err(|cause| self.broken(cause))
+    }
+
+    /// Returns whether there is something to read within this time. The end of the connection counts as that.
+    pub(super) fn await_input(&mut self, within: Duration) -> Result<bool, Error> {
+        self.set_read_timeout(within)?;
+        let has_input = match self.stream.fill_buf() {
+            Ok(_) => true,
+            Err(error) if is_pause(&error) => false,
+            Err(cause) => return Err(self.broken(cause)),
+        };
+        self.set_read_timeout(TIMEOUT)?;
+        Ok(has_input)
+    }
+
+    pub(super) fn set_read_timeout(&self, timeout: Duration) -> Result<(), Error> {
+        self.stream.get_ref().set_read_timeout(timeout).map_err(|cause| self.broken(cause))
     }
 
     pub(super) fn receive(&mut self) -> Result<Reply, Error> {
@@ -181,6 +203,11 @@ pub(super) fn read_line(input: &mut impl BufRead) -> io::Result<Vec<u8>> {
     line.pop_if(|byte| *byte == b'\n').ok_or_else(not_redis)?;
     line.pop_if(|byte| *byte == b'\r');
     Ok(line)
+}
+
+/// Whether a read has only ended without input, and can be repeated.
+pub(super) fn is_pause(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted)
 }
 
 pub(super) fn closed() -> io::Error {

@@ -53,6 +53,13 @@ struct Run<'a> {
     evicted_keys: u64,
 }
 
+/// The pipeline as the sink of a live import. The source hears from the import, and the lag is reported, however long
+/// Triune takes.
+struct Live<'a, 'run, 'source> {
+    pipeline: &'a mut Pipeline<'run>,
+    replica: &'a mut Replica<'source>,
+}
+
 /// A sink that sends nothing, for checking a file or the databases beforehand.
 struct DryRun;
 
@@ -85,6 +92,7 @@ impl Import {
         let length = file.seek(SeekFrom::End(0)).map_err(unreadable)?;
         file.rewind().map_err(unreadable)?;
         run.copy(&mut file, Some(length))?;
+        run.pipeline.remove_partial_keys()?;
         run.summary(&self.triune)
     }
 
@@ -105,7 +113,9 @@ impl Import {
         check_destinations(source, run.translator.databases.clone())?;
         let mut replica = Replica::start(source, switch)?;
         replica.snapshot(switch, |file, length| run.copy(file, length))?;
-        let followed = match run.follow(&mut replica)? {
+        let followed = run.follow(&mut replica)?;
+        run.pipeline.remove_partial_keys()?;
+        let followed = match followed {
             // The source has failed. With `Merge`, other imports may still follow into the same databases. Ending the
             // expiry pause would let their keys expire too, so the deadlines stay shifted.
             Err(error) if self.existing == Existing::Merge => return Err(error),
@@ -118,7 +128,7 @@ impl Import {
             triune.select(*database)?;
             // The link must stay open to show late writes. If it breaks, `late_writes` finds that out.
             let mut keep_link_open = || {
-                let _ = replica.acknowledge(replica.offset);
+                let _ = replica.acknowledge();
             };
             run.translator.values.expiry_pause.release(&mut triune, &mut keep_link_open)?;
         }
@@ -133,7 +143,7 @@ impl Import {
 
     /// Connects to Triune, and learns its classes and which databases have keys.
     fn begin<'a>(
-        &self,
+        &'a self,
         expiry_pause: ExpiryPause,
         stop: &'a AtomicBool,
         report: &'a mut dyn FnMut(Event<'_>),
@@ -142,6 +152,8 @@ impl Import {
         let setting = triune.call(&[b"CONFIG", b"GET", b"cache-memory-databases"])?.into_items().pop();
         let classes = setting.and_then(|it| String::from_utf8(it.into_text()?).ok()?.parse().ok());
         let classes = classes.ok_or_else(|| triune.refused(b"CONFIG", "it is not a member of Triune".into()))?;
+        // A missing right should show now, not when the first key is sent.
+        triune.lift_work_limit()?;
         let mut occupied = BTreeSet::new();
         for database in 0..DATABASES {
             triune.select(database)?;
@@ -154,7 +166,7 @@ impl Import {
         let databases = Databases { chosen, existing, classes, occupied, opened: BTreeSet::new() };
         let translator = Translator::new(databases, Values::new(expiry_pause));
         let evicted_keys = evicted_keys(&mut triune)?;
-        Ok(Run { translator, pipeline: Pipeline::open(&self.triune, report)?, stop, keys: 0, evicted_keys })
+        Ok(Run { translator, pipeline: Pipeline::new(&self.triune, report), stop, keys: 0, evicted_keys })
     }
 }
 
@@ -181,7 +193,7 @@ impl Run<'_> {
         }
         self.translator.selected = reader.stream_database;
         self.pipeline.is_unordered = false;
-        self.pipeline.settle()
+        self.pipeline.settle(&mut || None)
     }
 
     /// Applies the source's commands until the switch, and connects again whenever the link breaks.
@@ -206,32 +218,29 @@ impl Run<'_> {
 
     /// Like [`Self::follow`], until the connection breaks.
     fn follow_link(&mut self, replica: &mut Replica<'_>) -> Result<Result<(), Error>, Error> {
-        let mut applied = 0;
         // The offset at which to stop. It is `None` until the switch is requested.
         let mut last_offset = None;
-        let mut reported = None::<Instant>;
-        while last_offset.is_none_or(|last_offset| applied < last_offset) {
+        while last_offset.is_none_or(|last_offset| replica.applied < last_offset) {
             let now_ms = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as i64);
-            let received = replica.receive(|args| self.translator.command(args, now_ms, &mut self.pipeline))?;
-            self.pipeline.settle()?;
+            let received = replica.receive(|replica, args| {
+                self.translator.command(args, now_ms, &mut Live { pipeline: &mut self.pipeline, replica })
+            })?;
+            self.pipeline.settle(&mut || heartbeat_in_wait(replica))?;
             // The commands of an open `MULTI` have not been sent yet, so they must not be acknowledged.
             if !self.translator.is_in_transaction() {
-                applied = replica.offset;
+                replica.applied = replica.offset;
             }
             if received.is_err() {
                 return Ok(received);
             }
 
             let mut talk_to_source = || {
-                replica.acknowledge(applied)?;
+                if let Some(lag) = replica.heartbeat()? {
+                    (self.pipeline.report)(lag);
+                }
                 // At the switch, the import ends with what the source has accepted by now.
                 if last_offset.is_none() && self.stop.load(Ordering::Relaxed) {
                     last_offset = Some(replica.source_offset()?);
-                }
-                if reported.is_none_or(|at| at.elapsed() >= REPORT_INTERVAL) {
-                    let lag_bytes = replica.source_offset()?.saturating_sub(replica.offset);
-                    (self.pipeline.report)(Event::Following { lag_bytes });
-                    reported = Some(Instant::now());
                 }
                 Ok(())
             };
@@ -248,7 +257,7 @@ impl Run<'_> {
         // The operator may have stopped the source already. With 0, the loop below then reads nothing.
         let last_offset = replica.source_offset().unwrap_or(0);
         let mut count = 0;
-        let mut apply = |args: &[&[u8]]| {
+        let mut apply = |_: &mut Replica<'_>, args: &[&[u8]]| {
             match &*args.first().map(|name| name.to_ascii_lowercase()).unwrap_or_default() {
                 b"ping" | b"replconf" | b"multi" | b"exec" | b"publish" | b"spublish" => {}
                 b"select" | b"del" | b"unlink" | b"hdel" => self.translator.command(args, 0, &mut self.pipeline)?,
@@ -261,7 +270,7 @@ impl Run<'_> {
                 replica.resume()?;
             }
         }
-        self.pipeline.settle()?;
+        self.pipeline.settle(&mut || None)?;
         Ok(count)
     }
 
@@ -273,7 +282,17 @@ impl Run<'_> {
         if is_concerned && evicted_keys(&mut Connection::open_triune(triune)?)? > self.evicted_keys {
             return Err(Error::Evicted);
         }
-        Ok(Summary { keys: self.keys, skipped: self.pipeline.skipped.len() as u64 })
+        Ok(Summary { keys: self.keys, skipped: self.pipeline.losses.count() })
+    }
+}
+
+impl Sink for Live<'_, '_, '_> {
+    fn send(&mut self, database: u8, key: &[u8], args: &[&[u8]]) -> Result<(), Error> {
+        self.pipeline.submit(database, key, args, &mut || heartbeat_in_wait(self.replica))
+    }
+
+    fn skip(&mut self, database: u8, key: &[u8], reason: &str) {
+        self.pipeline.skip(database, key, reason);
     }
 }
 
@@ -283,6 +302,12 @@ impl Sink for DryRun {
     }
 
     fn skip(&mut self, _: u8, _: &[u8], _: &str) {}
+}
+
+/// A broken link must not end a wait for Triune, because the commands that were received must be applied before the link
+/// is made again. The next heartbeat or read finds the error again.
+fn heartbeat_in_wait(replica: &mut Replica<'_>) -> Option<Event<'static>> {
+    replica.heartbeat().ok().flatten()
 }
 
 fn dry_run(file: impl BufRead, mut databases: Databases) -> Result<(), Error> {

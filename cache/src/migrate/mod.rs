@@ -5,7 +5,8 @@
 //!
 //! ```text
 //! file, or a snapshot   ──► rdb/file.rs ──► values.rs ──┐
-//! the source's commands ──► replica.rs ──► commands.rs ─┴─► pipeline.rs ──► Triune
+//! the source's commands ──► replica.rs ──► commands.rs ─┴─► split.rs ──► pipeline.rs ──► Triune
+//!                                                                             └─ replies ─► losses.rs
 //! ```
 //!
 //! # Expiry during a live import
@@ -14,6 +15,12 @@
 //! source would miss it, and no error would tell. So, as on a real replica, only the source's own `DEL` may remove a key. The
 //! import therefore adds 17 × 10¹² ms, about 539 years, to every deadline, and takes that off when it switches over. This needs
 //! no state in the cluster, and leaves the keys of other databases alone.
+//!
+//! # Large commands
+//!
+//! A command with many elements is split. One such as `ZUNIONSTORE` cannot be, and its result cannot be fetched from the source,
+//! whose keys have moved on since. So the import's connections are exempt from `--cache-work-max`. Every command then runs in
+//! its place in the stream, and later ones find the keys that they found at the source.
 
 mod commands;
 mod connection;
@@ -21,11 +28,14 @@ mod databases;
 mod expiry_pause;
 mod export;
 pub(crate) mod import;
+mod losses;
 mod pipeline;
 mod replica;
+mod split;
 mod values;
 
 use std::io;
+use std::time::Duration;
 
 pub use connection::Server;
 pub use databases::Existing;
@@ -46,9 +56,10 @@ pub enum Event<'a> {
         /// The length of the file, if it is known.
         total_bytes: Option<u64>,
     },
-    /// The snapshot is loaded, and the commands of the source are being applied. It is reported about once a second.
+    /// The snapshot is loaded, and the commands of the source are being applied. It is reported about once a second,
+    /// also while the import waits for Triune.
     Following {
-        /// How much of the source's replication stream is not yet applied.
+        /// The bytes from the point up to which Triune has all commands to the end of the source's replication stream.
         lag_bytes: u64,
     },
     /// The source cannot be reached. The import keeps trying.
@@ -135,4 +146,7 @@ trait Sink {
 }
 
 /// How often progress is reported.
-const REPORT_INTERVAL: std::time::Duration = std::time::Duration::from_secs(1);
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest wait for the source or for Triune without an acknowledgement to the source. The source only begins to send
+/// commands after an acknowledgement, and may miss the first.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);

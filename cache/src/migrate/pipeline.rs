@@ -1,68 +1,150 @@
 //! Sends commands to Triune in batches. One batch is encoded while Triune runs the one before.
 //!
-//! It has several *lanes*, each with its own connection. The keys of a snapshot are spread over them by slot, so the
-//! commands of one key stay in order. The source's later commands all take the first lane.
+//! A *lane* is a connection that stays in one database, because each `SELECT` would end a log entry. The lanes run at
+//! the same time. The keys of a snapshot are spread over several lanes of their database, by slot. The later commands
+//! of the source all take the first.
 //!
 //! The *source* is the Redis or Valkey that is imported. To *settle* is to send all batches and wait for all replies.
+//!
+//! 1. Commands that have a database in common run in the source's order. `MOVE` and `COPY` can use two, so lanes wait
+//!    for each other around them. In a snapshot, only the commands of one key stay in order.
+//! 2. Other commands may overtake each other, even those of one `MULTI`. They have no key in common, and no client
+//!    uses the databases before the import ends. Once the pipeline has settled, the keys are as at the source.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::time::{Duration, Instant};
 
-use super::connection::{Connection, Reply, Server};
-use super::{Error, Event, Sink};
+use super::connection::{Connection, Reply, Server, TIMEOUT};
+use super::losses::{Footprint, Losses, number_at};
+use super::{Error, Event, POLL_INTERVAL, Sink};
 use crate::model::resp::encode_request;
 
 pub(super) struct Pipeline<'a> {
-    lanes: Vec<Lane>,
+    triune: &'a Server,
+    lanes: BTreeMap<LaneId, Lane>,
     /// Whether commands on different keys may overtake each other, as those of a snapshot may.
     pub(super) is_unordered: bool,
     pub(super) report: &'a mut dyn FnMut(Event<'_>),
-    /// The database that all lanes have selected. `None` before the first command.
-    selected: Option<u8>,
-    /// The databases and keys that were reported as skipped.
-    pub(super) skipped: BTreeSet<(u8, Vec<u8>)>,
+    pub(super) losses: Losses,
+}
+
+/// Is called again and again while the pipeline waits for Triune. The event that it returns is reported.
+pub(super) type OnWait<'a> = dyn FnMut() -> Option<Event<'static>> + 'a;
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct LaneId {
+    database: u8,
+    number: u16,
 }
 
 /// One connection to Triune, with its next batch.
 struct Lane {
     connection: Connection,
     batch: Vec<u8>,
-    /// The key of each command without a reply. The last `unsent` ones are in `batch`.
-    waiting: VecDeque<Vec<u8>>,
+    /// The commands without a reply. The last `unsent` ones are in `batch`.
+    waiting: VecDeque<Footprint>,
     unsent: usize,
+    /// The databases that the lane's commands have used since none was waiting, with one bit for each.
+    databases: u16,
+    used_at: Instant,
 }
 
 impl<'a> Pipeline<'a> {
-    pub(super) fn open(triune: &Server, report: &'a mut dyn FnMut(Event<'_>)) -> Result<Self, Error> {
-        let lane = |connection| Lane { connection, batch: Vec::new(), waiting: VecDeque::new(), unsent: 0 };
-        let lanes = (0..LANES).map(|_| Connection::open_triune(triune).map(lane)).collect::<Result<_, _>>()?;
-        Ok(Self { lanes, is_unordered: false, report, selected: None, skipped: BTreeSet::new() })
+    pub(super) fn new(triune: &'a Server, report: &'a mut dyn FnMut(Event<'_>)) -> Self {
+        Self { triune, lanes: BTreeMap::new(), is_unordered: false, report, losses: Losses::default() }
+    }
+
+    /// Like [`Sink::send`], for a caller that has something to do during a wait.
+    pub(super) fn submit(
+        &mut self,
+        database: u8,
+        key: &[u8],
+        args: &[&[u8]],
+        on_wait: &mut OnWait<'_>,
+    ) -> Result<(), Error> {
+        let is_named = |name: &[u8]| args.first().is_some_and(|first| first.eq_ignore_ascii_case(name));
+        if is_named(b"flushdb") || is_named(b"swapdb") {
+            // These concern the keys of several lanes, so they run alone, after all earlier commands.
+            self.settle(on_wait)?;
+            self.lane(LaneId { database, number: 0 }, on_wait)?.connection.call(args)?;
+            if let (Some(a), Some(b)) = (number_at(args, 1), number_at(args, 2)) {
+                self.losses.swap(a, b);
+            }
+            return Ok(());
+        }
+
+        let footprint = Footprint::of(database, key, args);
+        let databases = footprint.databases();
+        let earlier = self.lanes.iter().filter(|(id, lane)| id.database != database && lane.databases & databases != 0);
+        for id in earlier.map(|(id, _)| *id).collect::<Vec<_>>() {
+            let unanswered_max = 0;
+            self.flush(id, unanswered_max, on_wait)?;
+        }
+
+        let number = if self.is_unordered { crate::slot(key) % SNAPSHOT_LANES } else { 0 };
+        let id = LaneId { database, number };
+        let lane = self.lane(id, on_wait)?;
+        encode_request(args, &mut lane.batch);
+        lane.waiting.push_back(footprint);
+        lane.unsent += 1;
+        lane.databases |= databases;
+        let unsent = lane.unsent;
+        // A full batch is sent, but only the replies to the batch before it are awaited. So Triune runs this batch
+        // while the next is encoded.
+        if unsent < BATCH_COMMANDS && lane.batch.len() < BATCH_BYTES { Ok(()) } else { self.flush(id, unsent, on_wait) }
     }
 
     /// Returns when Triune has answered every command.
-    pub(super) fn settle(&mut self) -> Result<(), Error> {
-        for lane in 0..LANES {
-            let unanswered_max = 0;
-            self.flush(lane, unanswered_max)?;
+    pub(super) fn settle(&mut self, on_wait: &mut OnWait<'_>) -> Result<(), Error> {
+        // All batches go out before the first reply is awaited, so that the lanes share the log's syncs.
+        for lane in self.lanes.values_mut() {
+            lane.send_batch()?;
         }
+        for id in self.lanes.keys().copied().collect::<Vec<_>>() {
+            let unanswered_max = 0;
+            self.flush(id, unanswered_max, on_wait)?;
+        }
+        self.lanes.retain(|_, lane| !lane.is_stale());
         Ok(())
     }
 
-    /// Sends the lane's batch, and reads replies until at most `unanswered_max` are outstanding.
-    fn flush(&mut self, lane: usize, unanswered_max: usize) -> Result<(), Error> {
-        let Some(Lane { connection, batch, waiting, unsent }) = self.lanes.get_mut(lane) else { return Ok(()) };
-        connection.write(batch)?;
-        batch.clear();
-        *unsent = 0;
-        let mut refused = Vec::new();
-        for key in waiting.drain(..waiting.len().saturating_sub(unanswered_max)) {
-            match connection.receive()? {
-                Reply::Error(reply) if concerns_one_key(&reply) => refused.push((key, reply)),
-                Reply::Error(reply) => return Err(connection.refused(&key, reply)),
-                _ => {}
-            }
+    /// Removes the keys that lack an element because of its size. Call it after the last command that may add to them.
+    pub(super) fn remove_partial_keys(&mut self) -> Result<(), Error> {
+        for (database, key) in self.losses.to_remove() {
+            self.send(database, &key, &[b"UNLINK", &key])?;
         }
-        for (key, reply) in refused.iter() {
-            self.skip(self.selected.unwrap_or(0), key, reply);
+        self.settle(&mut || None)
+    }
+
+    /// Returns a lane, which it opens if necessary.
+    fn lane(&mut self, id: LaneId, on_wait: &mut OnWait<'_>) -> Result<&mut Lane, Error> {
+        if self.lanes.get(&id).is_none_or(Lane::is_stale) {
+            // A snapshot that goes on to its next database must not leave batches unsent in the lanes of the last.
+            self.settle(on_wait)?;
+            self.lanes.insert(id, Lane::open(self.triune, id.database)?);
+        }
+        Ok(self.lanes.get_mut(&id).expect("the lane is open"))
+    }
+
+    /// Sends the lane's batch, and reads replies until at most `unanswered_max` are outstanding.
+    fn flush(&mut self, id: LaneId, unanswered_max: usize, on_wait: &mut OnWait<'_>) -> Result<(), Error> {
+        let Some(lane) = self.lanes.get_mut(&id) else { return Ok(()) };
+        lane.send_batch()?;
+        while lane.waiting.len() > unanswered_max
+            && let Some(command) = lane.waiting.pop_front()
+        {
+            await_reply(&mut lane.connection, on_wait, self.report)?;
+            let refusal = match lane.connection.receive()? {
+                Reply::Error(reply) if concerns_one_key(&reply) => Some(reply),
+                Reply::Error(reply) => return Err(lane.connection.refused(&command.name, reply)),
+                _ => None,
+            };
+            self.losses.record(&command, refusal.as_deref(), self.report);
+            lane.used_at = Instant::now();
+        }
+        if lane.waiting.is_empty() {
+            lane.databases = 0;
         }
         Ok(())
     }
@@ -70,39 +152,57 @@ impl<'a> Pipeline<'a> {
 
 impl Sink for Pipeline<'_> {
     fn send(&mut self, database: u8, key: &[u8], args: &[&[u8]]) -> Result<(), Error> {
-        if self.selected != Some(database) {
-            // Had a `SELECT` failed in the middle of a batch, the rest would go to the wrong database.
-            self.settle()?;
-            for lane in &mut self.lanes {
-                lane.connection.select(database)?;
-            }
-            self.selected = Some(database);
-        }
-        // `FLUSHDB` and `SWAPDB` concern the keys of all lanes, so they run alone, after all earlier commands.
-        let changes_all_keys =
-            |name: &&[u8]| [b"flushdb", &b"swapdb"[..]].iter().any(|it| name.eq_ignore_ascii_case(it));
-        if args.first().is_some_and(changes_all_keys) {
-            self.settle()?;
-            if let Some(lane) = self.lanes.first_mut() {
-                lane.connection.call(args)?;
-            }
-            return Ok(());
-        }
-
-        let at = if self.is_unordered { usize::from(crate::slot(key)) % LANES } else { 0 };
-        let Some(lane) = self.lanes.get_mut(at) else { return Ok(()) };
-        encode_request(args, &mut lane.batch);
-        lane.waiting.push_back(key.to_vec());
-        lane.unsent += 1;
-        let unsent = lane.unsent;
-        // A full batch is sent, but only the replies to the batch before it are awaited. So Triune runs this batch
-        // while the next is encoded.
-        if unsent < BATCH_COMMANDS && lane.batch.len() < BATCH_BYTES { Ok(()) } else { self.flush(at, unsent) }
+        self.submit(database, key, args, &mut || None)
     }
 
     fn skip(&mut self, database: u8, key: &[u8], reason: &str) {
-        if self.skipped.insert((database, key.to_vec())) {
-            (self.report)(Event::Skipped { database, key, reason });
+        self.losses.skip(database, key, reason, self.report);
+    }
+}
+
+impl Lane {
+    fn open(triune: &Server, database: u8) -> Result<Self, Error> {
+        let mut connection = Connection::open_triune(triune)?;
+        connection.lift_work_limit()?;
+        connection.select(database)?;
+        let waiting = VecDeque::new();
+        Ok(Self { connection, batch: Vec::new(), waiting, unsent: 0, databases: 0, used_at: Instant::now() })
+    }
+
+    /// Whether the lane has been idle for long. Triune or a firewall may have closed it, which would end the import.
+    fn is_stale(&self) -> bool {
+        self.waiting.is_empty() && self.used_at.elapsed() >= IDLE_MAX
+    }
+
+    fn send_batch(&mut self) -> Result<(), Error> {
+        if self.unsent > 0 {
+            self.connection.write(&self.batch)?;
+            self.batch.clear();
+            self.unsent = 0;
+        }
+        Ok(())
+    }
+}
+
+/// Returns when the next reply has begun to arrive.
+fn await_reply(
+    connection: &mut Connection,
+    on_wait: &mut OnWait<'_>,
+    report: &mut dyn FnMut(Event<'_>),
+) -> Result<(), Error> {
+    if !connection.stream.buffer().is_empty() {
+        return Ok(());
+    }
+    let began = Instant::now();
+    loop {
+        if let Some(event) = on_wait() {
+            report(event);
+        }
+        if connection.await_input(POLL_INTERVAL)? {
+            return Ok(());
+        }
+        if began.elapsed() >= TIMEOUT {
+            return Err(connection.broken(io::ErrorKind::TimedOut.into()));
         }
     }
 }
@@ -113,8 +213,9 @@ fn concerns_one_key(reply: &str) -> bool {
     ["ERR ", "WRONGTYPE ", "NOGROUP ", "BUSYGROUP "].iter().any(|code| reply.starts_with(code))
 }
 
-/// The number of connections. Each has one log entry under way, so with only one the members would take turns to be
-/// idle.
-const LANES: usize = 4;
+/// The lanes of one database during a snapshot. Each has one log entry under way, so with only one the members would
+/// take turns to be idle.
+const SNAPSHOT_LANES: u16 = 4;
 const BATCH_COMMANDS: usize = 2000;
 const BATCH_BYTES: usize = 1 << 20;
+const IDLE_MAX: Duration = Duration::from_secs(10);

@@ -5,14 +5,15 @@
 //! still has it.
 //!
 //! The *source* is the Redis or Valkey that is imported. `import.rs` calls `start` and `snapshot`, then `receive` and
-//! `acknowledge` in a loop, and `resume` after a broken link.
+//! `heartbeat` in a loop, and `resume` after a broken link.
 
 use std::io::{self, BufRead, Read as _};
+use std::mem;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use super::Error;
-use super::connection::{Connection, Server, TIMEOUT, closed, read_line};
+use super::connection::{Connection, Server, TIMEOUT, closed, is_pause, read_line};
+use super::{Error, Event, POLL_INTERVAL, REPORT_INTERVAL};
 use crate::model::resp::Parser;
 
 pub(super) struct Replica<'a> {
@@ -24,10 +25,14 @@ pub(super) struct Replica<'a> {
     id: String,
     /// The position in the source's stream after the last command that was passed on.
     pub(super) offset: u64,
+    /// The position up to which Triune has all commands. It is never inside a `MULTI`.
+    pub(super) applied: u64,
     /// The beginning of the next command.
     input: Vec<u8>,
     parser: Parser,
     last_heard: Instant,
+    /// When the lag was last measured on this link.
+    measured_at: Option<Instant>,
 }
 
 impl<'a> Replica<'a> {
@@ -46,9 +51,11 @@ impl<'a> Replica<'a> {
             control,
             id,
             offset,
+            applied: offset,
             input: Vec::new(),
             parser: Parser::default(),
             last_heard: Instant::now(),
+            measured_at: None,
         })
     }
 
@@ -88,28 +95,43 @@ impl<'a> Replica<'a> {
     }
 
     /// Waits briefly for commands, and passes on those that are complete. The inner error means that the link has
-    /// broken, and the outer one that the import cannot go on.
+    /// broken, and the outer one that the import cannot go on. `apply` gets the replica for its [`Self::heartbeat`].
     pub(super) fn receive(
         &mut self,
-        mut apply: impl FnMut(&[&[u8]]) -> Result<(), Error>,
+        mut apply: impl FnMut(&mut Self, &[&[u8]]) -> Result<(), Error>,
     ) -> Result<Result<(), Error>, Error> {
         if let Err(cause) = self.read() {
             return Ok(Err(self.link.broken(cause)));
         }
+        let mut input = mem::take(&mut self.input);
+        let mut parser = mem::take(&mut self.parser);
         let mut start = 0;
-        while let Some(request) = self.parser.parse(self.input.split_at(start).1).map_err(|_| self.link.unexpected())? {
-            apply(&request)?;
+        while let Some(request) = parser.parse(input.split_at(start).1).map_err(|_| self.link.unexpected())? {
+            apply(self, &request)?;
             start += request.consumed;
         }
-        self.input.drain(..start);
+        input.drain(..start);
+        self.input = input;
+        self.parser = parser;
         self.offset += start as u64;
         Ok(Ok(()))
     }
 
-    /// Tells the source how far the import has come. It counts this for `WAIT`, so Triune must have the commands up to
-    /// `offset`.
-    pub(super) fn acknowledge(&mut self, offset: u64) -> Result<(), Error> {
-        self.link.send(&[b"REPLCONF", b"ACK", offset.to_string().as_bytes()])
+    /// Tells the source how far the import has come. It counts this for `WAIT`, and closes a link that stays silent.
+    pub(super) fn acknowledge(&mut self) -> Result<(), Error> {
+        self.link.send(&[b"REPLCONF", b"ACK", self.applied.to_string().as_bytes()])
+    }
+
+    /// Acknowledges, and returns the lag if it is time to report it.
+    pub(super) fn heartbeat(&mut self) -> Result<Option<Event<'static>>, Error> {
+        self.acknowledge()?;
+        if self.measured_at.is_some_and(|at| at.elapsed() < REPORT_INTERVAL) {
+            return Ok(None);
+        }
+        // A failure counts as a measurement too, or each reply of Triune would wait for a source that is down.
+        let source_offset = self.source_offset();
+        self.measured_at = Some(Instant::now());
+        Ok(Some(Event::Following { lag_bytes: source_offset?.saturating_sub(self.applied) }))
     }
 
     /// Asks where the source's stream ends now.
@@ -126,12 +148,11 @@ impl<'a> Replica<'a> {
         self.input = Vec::new();
         self.parser = Parser::default();
         self.last_heard = Instant::now();
-        self.link.stream.get_ref().set_read_timeout(POLL_INTERVAL).map_err(|cause| self.link.broken(cause))
+        self.measured_at = None;
+        self.link.set_read_timeout(POLL_INTERVAL)
     }
 
     fn read(&mut self) -> io::Result<()> {
-        let is_pause =
-            |error: &io::Error| matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted);
         let length = match self.link.stream.fill_buf() {
             // A source sends a `PING` every ten seconds.
             Err(error) if is_pause(&error) && self.last_heard.elapsed() < TIMEOUT => return Ok(()),
@@ -179,6 +200,3 @@ fn replication_offset(control: &mut Connection) -> Result<u64, Error> {
     }
     info.get("master_repl_offset").and_then(|offset| offset.parse().ok()).ok_or_else(|| control.unexpected())
 }
-
-/// The longest wait for commands. The source only begins to send them after an acknowledgement, and may miss the first.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -1,6 +1,6 @@
 //! Turns a stored value into the commands that create it: one `RESTORE` if it is small, and otherwise many parts.
 //!
-//! One large command would delay the cluster's log, or be refused for its work. So a large collection is decoded here,
+//! One large command would delay the cluster's log, or be refused for its size. So a large collection is decoded here,
 //! and sent as many `RPUSH`, `SADD`, `ZADD`, `HSET` or `XADD`.
 //!
 //! `commands.rs` calls it for each key of an RDB file and for each `RESTORE`. Every deadline passes through the *expiry
@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, RandomState};
 
 use super::expiry_pause::ExpiryPause;
+use super::split::{self, PART_ARGS, PART_BYTES};
 use super::{Error, Sink};
 use crate::model::hash::Hasher;
 use crate::model::keyspace::Keyspace;
@@ -89,14 +90,14 @@ impl Values {
 
 impl Destination<'_> {
     fn send(&mut self, command: &str, args: &[&[u8]]) -> Result<(), Error> {
-        self.sink.send(self.database, self.key, &[&[command.as_bytes(), self.key], args].concat())
+        split::send(self.sink, self.database, self.key, &[&[command.as_bytes(), self.key], args].concat())
     }
 
     fn send_to_group(&mut self, action: &str, args: &[&[u8]]) -> Result<(), Error> {
         self.sink.send(self.database, self.key, &[&[b"XGROUP", action.as_bytes(), self.key], args].concat())
     }
 
-    /// Sends the elements in as many commands as their size needs.
+    /// Sends the elements in as many commands as their size needs. It holds only a few of them at a time.
     fn send_parts<T: AsRef<[u8]>, const N: usize>(
         &mut self,
         command: &str,
@@ -104,14 +105,11 @@ impl Destination<'_> {
     ) -> Result<(), Error> {
         let mut elements = elements.peekable();
         let mut part = Vec::new();
-        let mut bytes = 0;
         while let Some(element) = elements.next() {
-            bytes += element.iter().map(|arg| arg.as_ref().len()).sum::<usize>();
             part.extend(element);
-            if bytes >= PART_BYTES || part.len() >= PART_ARGS || elements.peek().is_none() {
+            if part.len() >= PART_ARGS || elements.peek().is_none() {
                 self.send(command, &Vec::from_iter(part.iter().map(T::as_ref)))?;
                 part.clear();
-                bytes = 0;
             }
         }
         Ok(())
@@ -154,7 +152,3 @@ impl Destination<'_> {
         Ok(())
     }
 }
-
-/// The size of one command. It is far below `--cache-work-max`, so that other clients of the cluster do not wait long.
-const PART_BYTES: usize = 128 << 10;
-const PART_ARGS: usize = 4000;

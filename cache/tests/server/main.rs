@@ -10,6 +10,8 @@ mod commands;
 mod commits;
 mod failover;
 mod fills;
+#[cfg(feature = "server")]
+mod import;
 mod memory;
 mod near;
 mod read_through;

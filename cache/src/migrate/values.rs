@@ -16,8 +16,7 @@ use crate::model::hash::Hasher;
 use crate::model::keyspace::Keyspace;
 use crate::model::rdb::{Foreign, Payload};
 use crate::model::resp::Parser;
-use crate::model::table::Item as _;
-use crate::model::value::{Collection as _, Hash, Header, Stream, Value};
+use crate::model::value::{Collection as _, Element as _, Hash, Header, Stream, Value};
 
 pub(super) struct Values {
     pub(super) expiry_pause: ExpiryPause,

@@ -65,6 +65,16 @@ impl Rng {
     pub(crate) fn below(&mut self, bound: usize) -> usize {
         ((u128::from(self.next()) * bound as u128) >> 64) as usize
     }
+
+    /// Keeps `count` of the items, or all if there are fewer. These are the first steps of a Fisher-Yates shuffle.
+    pub(crate) fn choose<T>(&mut self, mut items: Vec<T>, count: usize) -> Vec<T> {
+        let len = items.len();
+        for at in 0..count.min(len) {
+            items.swap(at, at + self.below(len - at));
+        }
+        items.truncate(count);
+        items
+    }
 }
 
 const GOLDEN_RATIO: u64 = 0x9e3779b97f4a7c15;

@@ -1,4 +1,4 @@
-//! A hash table that is sorted by hash. It holds the keys of a database and the elements of collections.
+//! A hash table that is sorted by hash. It holds the keys of a database and the elements of large collections.
 //!
 //! ```text
 //! top bits of `skew`      00      01      10      11       directory (extendible hashing: Fagin et al., 1979)
@@ -203,13 +203,7 @@ impl<T: Item> Table<T> {
             }
         }
 
-        // The first `count` steps of a Fisher-Yates shuffle.
-        let mut items: Vec<_> = self.iter().collect();
-        for at in 0..count {
-            items.swap(at, at + rng.below(self.len - at));
-        }
-        items.truncate(count);
-        items
+        rng.choose(self.iter().collect(), count)
     }
 
     /// Iterates in order over the items with this hash or a higher one.

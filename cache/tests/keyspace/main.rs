@@ -12,6 +12,7 @@ mod grammar;
 mod limits;
 mod local;
 mod memory;
+mod packed;
 mod sockets;
 mod txn;
 mod work;

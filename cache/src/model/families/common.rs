@@ -7,9 +7,10 @@ use super::{Args, Context};
 use crate::model::error::{Error, Result};
 use crate::model::glob::glob_match;
 use crate::model::hash::Rng;
+use crate::model::keyspace::Entry;
 use crate::model::resp::{BULK_BYTES_MAX, Writer};
 use crate::model::table::{Item, Table};
-use crate::model::value::{Side, Variant};
+use crate::model::value::{Element, Elements, Side, Variant};
 
 /// Refuses a request with many repeated keys. A short command that names one large collection many times would
 /// otherwise run for hours.
@@ -91,17 +92,33 @@ impl<'a> Scan<'a> {
 
     /// Writes the reply up to the cursor and returns the matching items. Redis returns a small collection whole,
     /// whatever the cursor and count: pass it as `small`.
-    pub(super) fn page<'t, T: Item>(
+    pub(super) fn page<'t, E: Element<'t>>(
         &self,
         out: &mut Writer,
-        table: &'t Table<T>,
-        small: Option<Vec<&'t T>>,
-    ) -> Vec<&'t T> {
-        let (mut items, cursor) = small.map_or_else(|| table.scan(self.cursor, self.count), |items| (items, 0));
-        items.retain(|item| self.pattern.is_none_or(|pattern| glob_match(pattern, item.name())));
+        elements: Elements<'t, E>,
+        small: Option<Vec<E>>,
+    ) -> Vec<E> {
+        let (mut items, cursor) = small.map_or_else(|| elements.scan(self.cursor, self.count), |items| (items, 0));
+        items.retain(|item| self.matches(item.name()));
+        Self::write_cursor(out, cursor);
+        items
+    }
+
+    /// Writes the reply up to the cursor and returns the matching keys. Even a small database is paged.
+    pub(super) fn page_of_keys<'t>(&self, out: &mut Writer, table: &'t Table<Entry>) -> Vec<&'t Entry> {
+        let (mut entries, cursor) = table.scan(self.cursor, self.count);
+        entries.retain(|entry| self.matches(entry.name()));
+        Self::write_cursor(out, cursor);
+        entries
+    }
+
+    fn matches(&self, name: &[u8]) -> bool {
+        self.pattern.is_none_or(|pattern| glob_match(pattern, name))
+    }
+
+    fn write_cursor(out: &mut Writer, cursor: u32) {
         out.array(2);
         out.bulk(cursor.to_string().as_bytes());
-        items
     }
 }
 
@@ -147,35 +164,40 @@ impl Draw {
     }
 
     /// Draws the items. `all` supplies the order if the whole collection is asked for.
-    pub(super) fn pick<'t, T: Item>(
+    pub(super) fn pick<'t, E: Element<'t>>(
         &self,
-        table: &'t Table<T>,
+        elements: Elements<'t, E>,
         rng: &mut Rng,
-        all: impl FnOnce() -> Vec<&'t T>,
-    ) -> Result<Vec<&'t T>> {
+        all: impl FnOnce() -> Vec<E>,
+    ) -> Result<Vec<E>> {
         // A request without a count draws one element, as a count of -1 does.
         match self.count.unwrap_or(-1) {
             count if count < -REPETITIONS_MAX => Err(Error::OUT_OF_RANGE),
             count @ ..0 => {
                 let mut items = Vec::new();
                 for _ in count..0 {
-                    if let Some(item) = table.iter_random(rng).next() {
+                    if let Some(item) = elements.iter_random(rng).next() {
                         items.push(item);
                     }
                 }
                 Ok(items)
             }
-            count if count as usize >= table.len() => Ok(all()),
-            count => Ok(table.sample(count as usize, rng)),
+            count if count as usize >= elements.len() => Ok(all()),
+            count => Ok(elements.sample(count as usize, rng)),
         }
     }
 
-    pub(super) fn reply<T: Item>(&self, out: &mut Writer, items: &[&T], value: impl Fn(&mut Writer, &T)) -> Result {
+    pub(super) fn reply<'t, E: Element<'t>>(
+        &self,
+        out: &mut Writer,
+        items: &[E],
+        value: impl Fn(&mut Writer, E),
+    ) -> Result {
         let start = out.buffer.len();
         if self.count.is_some() {
             out.elements(items.len(), self.with_values);
         }
-        for item in items {
+        for &item in items {
             // Only a negative count repeats elements, so only then can the reply be far larger than the collection.
             if self.repeats() && out.buffer.len() - start > BULK_BYTES_MAX {
                 return Err(Error::OUT_OF_RANGE);

@@ -10,8 +10,7 @@ use crate::model::error::{Error, Result};
 use crate::model::keyspace::{LiveHash, View};
 use crate::model::number::{Digits, Operand, parse_int};
 use crate::model::resp::Writer;
-use crate::model::table::Item;
-use crate::model::value::{Field, Hash};
+use crate::model::value::{Element, Field, Hash};
 
 pub(crate) fn hset(cx: &mut Context, args: Args) -> Result {
     let added = insert(cx, args)?;
@@ -125,10 +124,10 @@ pub(crate) fn hrandfield(cx: &mut Context, args: Args) -> Result {
     let ([key], options) = leading(args)?;
     let draw = Draw::parse(options.0, b"withvalues")?;
     let Some(hash) = cx.db.hash(key)? else { return cx.reply(|out| draw.reply_missing(out)) };
-    let mut fields = draw.pick(hash.stored.table(), &mut cx.rng, || hash.ordered())?;
-    if !fields.iter().all(|field| hash.shows(field)) {
+    let mut fields = draw.pick(hash.stored.elements(), &mut cx.rng, || hash.ordered())?;
+    if !fields.iter().all(|field| hash.shows(*field)) {
         // The draw has hit an expired field. Drawing again might never end, so take live neighbours of a random field.
-        let live = hash.stored.table().iter_random(&mut cx.rng).filter(|field| hash.shows(field));
+        let live = hash.stored.elements().iter_random(&mut cx.rng).filter(|field| hash.shows(*field));
         let wanted = fields.len();
         let found: Vec<_> = live.take(wanted).collect();
         fields = if draw.repeats() { found.into_iter().cycle().take(wanted).collect() } else { found };
@@ -145,8 +144,8 @@ pub(crate) fn hscan(cx: &mut Context, args: Args) -> Result {
     let scan = Scan::at(cursor)?;
     let Some(hash) = cx.db.hash(key)? else { return cx.reply(Scan::write_empty) };
     let scan = scan.with(options, cx.command.name)?;
-    let mut fields = scan.page(&mut cx.out, hash.stored.table(), hash.stored.is_small().then(|| hash.ordered()));
-    fields.retain(|field| hash.shows(field));
+    let mut fields = scan.page(&mut cx.out, hash.stored.elements(), hash.stored.is_small().then(|| hash.ordered()));
+    fields.retain(|field| hash.shows(*field));
     if scan.only_names {
         cx.out.bulks(fields.into_iter().map(Field::name));
     } else {
@@ -169,12 +168,12 @@ fn field<'a>(db: &'a mut View, args: Args) -> Result<Option<&'a [u8]>> {
     Ok(db.hash(key)?.and_then(|hash| hash.get(name)))
 }
 
-fn all_fields<'a>(db: &'a mut View, args: Args) -> Result<Vec<&'a Field>> {
+fn all_fields<'a>(db: &'a mut View, args: Args) -> Result<Vec<Field<'a>>> {
     let [key] = exactly(args)?;
     Ok(db.hash(key)?.map(LiveHash::ordered).unwrap_or_default())
 }
 
-fn write_fields(out: &mut Writer, fields: &[&Field]) {
+fn write_fields(out: &mut Writer, fields: &[Field<'_>]) {
     for field in fields {
         out.bulk(field.name());
         out.bulk(field.value());

@@ -104,8 +104,7 @@ pub(crate) fn scan(cx: &mut Context, args: Args) -> Result {
     let ([cursor], options) = leading(args)?;
     let scan = Scan::at(cursor)?.with(options, "scan")?;
     let has_type = |entry: &Entry| scan.type_name.is_none_or(|name| *keyword(name) == *entry.type_name().as_bytes());
-    // `page` writes the start of the reply with the next cursor. `None` means that even a small table is paged.
-    let mut entries = scan.page(&mut cx.out, cx.db.table(), None);
+    let mut entries = scan.page_of_keys(&mut cx.out, cx.db.table());
     entries.retain(|entry| has_type(entry) && cx.db.is_listed(entry));
     cx.out.bulks(entries.into_iter().map(Item::name));
     Ok(())

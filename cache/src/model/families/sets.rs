@@ -9,9 +9,9 @@ use super::args::{at_least, exactly, key_and_count, leading, upper_bound};
 use super::common::{self, Draw, apply_and_count};
 use super::{Args, Context};
 use crate::model::error::{Error, Result};
+use crate::model::hash::Hasher;
 use crate::model::keyspace::{Entry, View};
-use crate::model::table::Item;
-use crate::model::value::{Collection, Member, Set, sort_small_integers};
+use crate::model::value::{Collection, Set, sort_small_integers};
 
 /// How sets or sorted sets are combined.
 #[derive(Clone, Copy, PartialEq)]
@@ -75,9 +75,9 @@ pub(crate) fn spop(cx: &mut Context, args: Args) -> Result {
     let (key, count) = key_and_count(args)?;
     cx.db.edit::<Set, _>(key, |set| {
         let members = match count {
-            None => set.table().iter_random(&mut cx.rng).take(1).collect(),
+            None => set.elements().iter_random(&mut cx.rng).take(1).collect(),
             Some(count) if count >= set.len() => set.ordered(),
-            Some(count) => set.table().sample(count, &mut cx.rng),
+            Some(count) => set.elements().sample(count, &mut cx.rng),
         };
         match count {
             Some(_) => cx.out.set(members.len()),
@@ -98,22 +98,23 @@ pub(crate) fn srandmember(cx: &mut Context, args: Args) -> Result {
     }
     let draw = Draw::parse(count.0, b"")?;
     let Some(set) = cx.db.get::<Set>(key)? else { return cx.reply(|out| draw.reply_missing(out)) };
-    draw.reply(&mut cx.out, &draw.pick(set.table(), &mut cx.rng, || set.ordered())?, |_, _| {})
+    draw.reply(&mut cx.out, &draw.pick(set.elements(), &mut cx.rng, || set.ordered())?, |_, _| {})
 }
 
 pub(crate) fn sscan(cx: &mut Context, args: Args) -> Result {
     common::scan::<Set>(cx, args, |out, set, scan| {
-        let members = scan.page(out, set.table(), set.is_small().then(|| set.ordered()));
-        out.bulks(members.into_iter().map(Item::name));
+        let members = scan.page(out, set.elements(), set.is_small().then(|| set.ordered()));
+        out.bulks(members);
     })
 }
 
 /// `SUNION`, `SINTER` and `SDIFF`.
 pub(crate) fn combine(cx: &mut Context, keys: Args, operator: Operator) -> Result {
-    let members = sort_small_integers(evaluate(inputs(&mut cx.db, keys)?, operator));
+    let hasher = cx.db.hasher();
+    let members = sort_small_integers(evaluate(inputs(&mut cx.db, keys)?, operator, hasher));
     cx.out.set(members.len());
-    for member in members.iter() {
-        cx.out.bulk(member.name());
+    for name in members {
+        cx.out.bulk(name);
     }
     Ok(())
 }
@@ -121,7 +122,8 @@ pub(crate) fn combine(cx: &mut Context, keys: Args, operator: Operator) -> Resul
 /// `SUNIONSTORE`, `SINTERSTORE` and `SDIFFSTORE`.
 pub(crate) fn store(cx: &mut Context, args: Args, operator: Operator) -> Result {
     let ([destination], keys) = leading(args)?;
-    let names = owned(&evaluate(inputs(&mut cx.db, keys.0)?, operator));
+    let hasher = cx.db.hasher();
+    let names = owned(&evaluate(inputs(&mut cx.db, keys.0)?, operator, hasher));
     let len = cx.db.store::<Set>(destination, |set| {
         for name in names {
             set.insert(&name);
@@ -150,7 +152,7 @@ fn inputs<'a>(db: &'a mut View, keys: Args) -> Result<Vec<Option<&'a Set>>> {
     db.entries(common::limit_repeats(keys)?).into_iter().map(|entry| entry.map(Entry::downcast).transpose()).collect()
 }
 
-fn evaluate(sets: Vec<Option<&Set>>, operator: Operator) -> Vec<&Member> {
+fn evaluate(sets: Vec<Option<&Set>>, operator: Operator, hasher: Hasher) -> Vec<&[u8]> {
     match (operator, sets.as_slice()) {
         (Operator::Intersection, _) => intersection(sets).collect(),
         (Operator::Union, _) => {
@@ -159,30 +161,28 @@ fn evaluate(sets: Vec<Option<&Set>>, operator: Operator) -> Vec<&Member> {
             let mut members = Vec::new();
             for set in sets.into_iter().flatten() {
                 if seen.insert(std::ptr::from_ref(set)) {
-                    members.extend(set.table().iter());
+                    members.extend(set.hashed(hasher));
                 }
             }
-            // All sets of a keyspace iterate in this order, so the sort only merges.
-            members.sort_by_key(|&member| (member.hash(), member.name()));
-            members.dedup_by_key(|&mut member| (member.hash(), member.name()));
-            members
+            // Large sets iterate in this order, so the sort only merges them.
+            members.sort();
+            members.dedup();
+            members.into_iter().map(|(_, name)| name).collect()
         }
-        (Operator::Difference, [Some(first), rest @ ..]) => first
-            .table()
-            .iter()
-            .filter(|member| !rest.iter().flatten().any(|set| set.contains(member.name())))
-            .collect(),
+        (Operator::Difference, [Some(first), rest @ ..]) => {
+            first.iter().filter(|name| !rest.iter().flatten().any(|set| set.contains(name))).collect()
+        }
         (Operator::Difference, _) => Vec::new(),
     }
 }
 
 /// Looks up the members of the smallest set in all others. A missing key sorts first, and yields nothing.
-fn intersection(mut sets: Vec<Option<&Set>>) -> impl Iterator<Item = &Member> {
+fn intersection(mut sets: Vec<Option<&Set>>) -> impl Iterator<Item = &[u8]> {
     sets.sort_by_key(|set| set.map(Set::len));
-    let smallest = sets.first().copied().flatten().into_iter().flat_map(|set| set.table().iter());
-    smallest.filter(move |member| sets.iter().skip(1).flatten().all(|set| set.contains(member.name())))
+    let smallest = sets.first().copied().flatten().into_iter().flat_map(Set::iter);
+    smallest.filter(move |name| sets.iter().skip(1).flatten().all(|set| set.contains(name)))
 }
 
-fn owned(members: &[&Member]) -> Vec<Vec<u8>> {
-    members.iter().map(|member| member.name().to_vec()).collect()
+fn owned(members: &[&[u8]]) -> Vec<Vec<u8>> {
+    members.iter().map(|name| name.to_vec()).collect()
 }

@@ -15,8 +15,7 @@ use crate::model::error::{Error, Result};
 use crate::model::keyspace::{Entry, View};
 use crate::model::number::parse_lenient_float;
 use crate::model::resp::BULK_BYTES_MAX;
-use crate::model::table::Item;
-use crate::model::value::{Collection, Hash, List, Set, Side, Value};
+use crate::model::value::{Collection, Element, Hash, List, Set, Side, Value};
 
 #[derive(Default)]
 struct Sort<'a> {
@@ -110,8 +109,8 @@ impl<'a> Sort<'a> {
         let elements = match db.peek(key).map(Entry::value) {
             None => Vec::new(),
             Some(Some(Value::List(list))) => side.walk(list.range(0..list.len())).collect(),
-            Some(Some(Value::SortedSet(set))) => side.walk(set.iter()).map(Item::name).collect(),
-            Some(Some(Value::Set(set))) => set.ordered().into_iter().map(Item::name).collect(),
+            Some(Some(Value::SortedSet(set))) => side.walk(set.iter()).map(Element::name).collect(),
+            Some(Some(Value::Set(set))) => set.ordered(),
             Some(_) => return Err(Error::WRONG_TYPE),
         };
         if self.unsorted {

@@ -14,8 +14,7 @@ use super::{Args, CommandKind, Context};
 use crate::model::error::{Error, Result};
 use crate::model::keyspace::{Entry, View};
 use crate::model::number::parse_float;
-use crate::model::table::Item;
-use crate::model::value::{Collection, Set, SortedSet};
+use crate::model::value::{Collection, Element, Set, SortedSet};
 
 struct Query<'a> {
     inputs: Vec<Input<'a>>,

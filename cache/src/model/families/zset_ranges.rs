@@ -14,8 +14,7 @@ use super::zsets::{store_members, write_member};
 use super::{Args, CommandKind, Context};
 use crate::model::error::{Error, Result};
 use crate::model::number::parse_lenient_float;
-use crate::model::table::Item;
-use crate::model::value::{Collection, Side, SortedSet};
+use crate::model::value::{Collection, Element, Side, SortedSet};
 
 /// What the bounds of a range refer to.
 #[derive(Clone, Copy, PartialEq)]

@@ -8,8 +8,7 @@ use super::{Args, Context};
 use crate::model::error::{Error, Result};
 use crate::model::number::{Digits, parse_float, with_float_text};
 use crate::model::resp::Writer;
-use crate::model::table::Item;
-use crate::model::value::{Collection, Side, SortedSet};
+use crate::model::value::{Collection, Element, Side, SortedSet};
 
 /// The options of `ZADD`, by their names.
 #[derive(Default)]
@@ -125,14 +124,14 @@ pub(crate) fn zrandmember(cx: &mut Context, args: Args) -> Result {
     let ([key], options) = leading(args)?;
     let draw = Draw::parse(options.0, b"withscores")?;
     let Some(set) = cx.db.get::<SortedSet>(key)? else { return cx.reply(|out| draw.reply_missing(out)) };
-    let members = draw.pick(set.table(), &mut cx.rng, || set.iter().rev().collect())?;
+    let members = draw.pick(set.elements(), &mut cx.rng, || set.iter().rev().collect())?;
     draw.reply(&mut cx.out, &members, |out, member| out.double(member.score))
 }
 
 pub(crate) fn zscan(cx: &mut Context, args: Args) -> Result {
     common::scan::<SortedSet>(cx, args, |out, set, scan| {
         let is_small = set.is_small();
-        let members = scan.page(out, set.table(), is_small.then(|| set.iter().collect()));
+        let members = scan.page(out, set.elements(), is_small.then(|| set.iter().collect()));
         out.array(2 * members.len());
         for member in members {
             out.bulk(member.name());

@@ -72,7 +72,7 @@ impl Keyspace {
     pub(crate) fn attach_copy(&mut self, db: u8, copy: &KeyCopy) -> Result<(), FormatError> {
         let mut entry = copy.record.to_entry(self.hasher, &copy.key)?;
         for [name, value] in copy.rows.as_chunks().0 {
-            load_element(&mut entry, name, value)?;
+            load_element(&mut entry, name, value, self.hasher)?;
         }
         self.attach(db, entry);
         Ok(())

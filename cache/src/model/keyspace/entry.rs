@@ -1,13 +1,15 @@
 //! A key with its value: 32 bytes in the table, and for a short string one allocation.
 //!
 //! A short string with a short key is *packed*: key, value and deadline share one block of bytes. Everything else is
-//! *boxed*. Only the keyspace changes an entry, because it must count the memory and index the deadline.
+//! *boxed*, which for a small collection with a short key makes two allocations: the box and the elements.
+//! Only the keyspace changes an entry, because it must count the memory and index the deadline.
 //!
 //! In replicated databases, keys are also saved to disk as *rows*: one for the key, and one for each element.
 
 use std::mem;
 
 use super::defragmentation::BLOCK_BYTES_MAX;
+use super::label::Label;
 use super::marks::Marks;
 use crate::model::deadlines::Expiring;
 use crate::model::error::{Error, Result};
@@ -36,10 +38,7 @@ enum Body {
 
 #[derive(Clone, Debug)]
 struct Boxed {
-    key: Box<[u8]>,
-    deadline: Option<u64>,
-    /// A collection's elements are saved as rows under this number instead of the key, so `RENAME` leaves them alone.
-    id: u64,
+    label: Label,
     value: Value,
 }
 
@@ -64,7 +63,7 @@ impl Entry {
     }
 
     pub(super) fn with_value(key: Key<'_>, value: Value, id: u64, deadline: Option<u64>) -> Self {
-        let body = Body::Boxed(Box::new(Boxed { key: key.name.into(), deadline, id, value }));
+        let body = Body::Boxed(Box::new(Boxed { label: Label::new(key.name, id, deadline), value }));
         Self { body, marks: Marks::UNUSED, hash: key.hash, usage: Usage::default(), key_len: 0 }
     }
 
@@ -85,7 +84,7 @@ impl Entry {
         match &self.body {
             Body::Packed(bytes) if self.marks.has_deadline() => bytes.last_chunk().copied().map(u64::from_le_bytes),
             Body::Packed(_) => None,
-            Body::Boxed(boxed) => boxed.deadline,
+            Body::Boxed(boxed) => boxed.label.deadline(),
         }
     }
 
@@ -128,7 +127,7 @@ impl Entry {
     pub(crate) fn bytes(&self) -> u64 {
         let body = match &self.body {
             Body::Packed(bytes) => bytes.len().next_multiple_of(16),
-            Body::Boxed(boxed) => BOXED_OVERHEAD + boxed.key.len() + boxed.value.bytes(),
+            Body::Boxed(boxed) => BOXED_OVERHEAD + boxed.label.heap_bytes() + boxed.value.bytes(),
         };
         (SLOT_OVERHEAD + body + self.deadline().map_or(0, |_| DEADLINE_OVERHEAD)) as u64
     }
@@ -173,7 +172,7 @@ impl Entry {
 
     /// The id that names the rows of a collection's elements. It is 0 for a string.
     pub(super) fn id(&self) -> u64 {
-        if let Body::Boxed(boxed) = &self.body { boxed.id } else { 0 }
+        if let Body::Boxed(boxed) = &self.body { boxed.label.id() } else { 0 }
     }
 
     pub(super) fn value_mut(&mut self) -> Option<&mut Value> {
@@ -219,7 +218,7 @@ impl Entry {
 
     pub(super) fn set_deadline(&mut self, deadline: Option<u64>) {
         match &mut self.body {
-            Body::Boxed(boxed) => boxed.deadline = deadline,
+            Body::Boxed(boxed) => boxed.label.set_deadline(deadline),
             Body::Packed(_) => *self = self.rebuilt(self.string().unwrap_or_default(), deadline),
         }
     }
@@ -228,7 +227,8 @@ impl Entry {
     pub(super) fn renamed(self, key: Key<'_>, id: u64) -> Self {
         match self.body {
             Body::Boxed(boxed) if boxed.value.collection().is_some() => {
-                Self::with_value(key, boxed.value, id, boxed.deadline)
+                let deadline = boxed.label.deadline();
+                Self::with_value(key, boxed.value, id, deadline)
             }
             _ => Self::with_string(key, self.string().unwrap_or_default(), self.deadline()),
         }
@@ -249,7 +249,7 @@ impl Item for Entry {
     fn name(&self) -> &[u8] {
         match &self.body {
             Body::Packed(bytes) => bytes.split_at(self.key_len.into()).0,
-            Body::Boxed(boxed) => &boxed.key,
+            Body::Boxed(boxed) => boxed.label.key(),
         }
     }
 }
@@ -277,6 +277,7 @@ impl Expiring for Entry {
 const PACKED_STRING_MAX: usize = 4096;
 /// The memory of an entry's place in a table that is three quarters full.
 const SLOT_OVERHEAD: usize = 44;
-const BOXED_OVERHEAD: usize = 224;
+const BOXED_OVERHEAD: usize = 48;
 const DEADLINE_OVERHEAD: usize = 32;
 const _: () = assert!(size_of::<Option<Entry>>() <= 32);
+const _: () = assert!(size_of::<Boxed>() <= BOXED_OVERHEAD);

@@ -22,6 +22,7 @@ mod entry;
 mod eviction;
 mod garbage;
 mod journal;
+mod label;
 mod lazy_free;
 mod loading;
 mod marks;
@@ -68,7 +69,7 @@ use crate::model::classes::{Classes, DATABASES, TABLES};
 use crate::model::deadlines::IndexEntry;
 use crate::model::hash::{Hasher, Rng};
 use crate::model::table::{Item, Place, Table};
-use crate::model::value::Hash;
+use crate::model::value::{Element, Hash};
 
 /// Redis' default `stream-node-max-entries`.
 pub(crate) const STREAM_NODE_ENTRIES: u32 = 100;

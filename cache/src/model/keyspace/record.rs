@@ -48,7 +48,7 @@ impl Record {
     pub(super) fn update(&self, entry: &mut Entry) {
         entry.set_deadline(self.deadline);
         if let Some(Value::Hash(hash)) = entry.value_mut() {
-            hash.sequence = self.sequence;
+            hash.set_sequence(self.sequence);
         }
     }
 
@@ -64,14 +64,17 @@ impl Record {
 
     /// Builds the entry of the key `name`. A collection is still empty.
     pub(super) fn to_entry(&self, hasher: Hasher, name: &[u8]) -> Result<Entry, FormatError> {
+        if self.id > VERSION_MAX {
+            return Err(FormatError("collection id"));
+        }
         let key = Key { name, hash: hasher.short(name) };
-        let mut entry = match Value::empty_collection(&self.type_name, hasher) {
+        let mut entry = match Value::empty_collection(&self.type_name) {
             Some(value) => Entry::with_value(key, value, self.id, self.deadline),
             None if self.type_name == "string" => Entry::with_string(key, &self.string, self.deadline),
             None => return Err(FormatError("value type")),
         };
         if let Some(Value::Hash(hash)) = entry.value_mut() {
-            hash.sequence = self.sequence;
+            hash.set_sequence(self.sequence);
         }
         if self.version > VERSION_MAX {
             return Err(FormatError("key version"));
@@ -82,5 +85,5 @@ impl Record {
 }
 
 fn sequence_of(entry: &Entry) -> u64 {
-    if let Some(Value::Hash(hash)) = entry.value() { hash.sequence } else { 0 }
+    if let Some(Value::Hash(hash)) = entry.value() { hash.sequence() } else { 0 }
 }

@@ -29,6 +29,7 @@ use super::record::Record;
 use super::{Keyspace, PerDatabase};
 use crate::model::classes::TABLES;
 use crate::model::error::FormatError;
+use crate::model::hash::Hasher;
 use crate::model::table::Item;
 use crate::model::value::Row;
 
@@ -221,7 +222,7 @@ impl RowLoader {
             ([ELEMENT, ..], Some((keyspace, _))) => {
                 let (id, name) = split_element_row(key).ok_or(FormatError("row key"))?;
                 match self.collections.get_mut(&id) {
-                    Some((_, entry)) => load_element(entry, name, value)?,
+                    Some((_, entry)) => load_element(entry, name, value, keyspace.hasher)?,
                     // No live key has this id, although it was given out. So the collection was deleted.
                     None if id <= keyspace.accounting.counter => keyspace.accounting.garbage.add_row(key),
                     None => return Err(FormatError("collection id")),
@@ -264,8 +265,9 @@ impl RowLoader {
 }
 
 /// Adds the element in this row to the entry's collection.
-pub(super) fn load_element(entry: &mut Entry, name: &[u8], value: &[u8]) -> Result<(), FormatError> {
-    entry.value_mut().and_then(|target| target.collection_mut()).ok_or(FormatError::ELEMENT)?.load(name, value)
+pub(super) fn load_element(entry: &mut Entry, name: &[u8], value: &[u8], hasher: Hasher) -> Result<(), FormatError> {
+    let collection = entry.value_mut().and_then(|target| target.collection_mut()).ok_or(FormatError::ELEMENT)?;
+    collection.load(name, value, hasher)
 }
 
 /// Checks an entry whose elements have all been loaded.

@@ -329,7 +329,7 @@ impl Keyspace {
             record.id = self.accounting.next_number();
             let mut entry = record.to_entry(self.hasher, &key)?;
             for [name, value] in elements.as_chunks().0 {
-                load_element(&mut entry, name, value)?;
+                load_element(&mut entry, name, value, self.hasher)?;
             }
             validate(db, &entry)?;
 

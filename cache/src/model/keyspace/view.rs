@@ -45,20 +45,20 @@ pub(crate) struct LiveHash<'a> {
 
 impl<'a> LiveHash<'a> {
     /// Whether the field has not expired.
-    pub(crate) fn shows(self, field: &Field) -> bool {
+    pub(crate) fn shows(self, field: Field<'_>) -> bool {
         self.clocks.is_live(field.deadline(), self.now_ms)
     }
 
-    pub(crate) fn field(self, name: &[u8]) -> Option<&'a Field> {
-        self.stored.field(name).filter(|field| self.shows(field))
+    pub(crate) fn field(self, name: &[u8]) -> Option<Field<'a>> {
+        self.stored.field(name).filter(|field| self.shows(*field))
     }
 
     pub(crate) fn get(self, name: &[u8]) -> Option<&'a [u8]> {
         self.field(name).map(Field::value)
     }
 
-    pub(crate) fn ordered(self) -> Vec<&'a Field> {
-        self.stored.ordered().into_iter().filter(|field| self.shows(field)).collect()
+    pub(crate) fn ordered(self) -> Vec<Field<'a>> {
+        self.stored.ordered().into_iter().filter(|field| self.shows(*field)).collect()
     }
 }
 
@@ -309,14 +309,14 @@ impl View<'_> {
         let mut created = None;
         let entry = match found {
             Ok(place) => &mut databases[db][place],
-            Err(_) => created.insert(Entry::with_value(key, T::empty(*hasher), accounting.next_number(), None)),
+            Err(_) => created.insert(Entry::with_value(key, T::empty(), accounting.next_number(), None)),
         };
         let id = entry.id();
         let before = Footprint::of(entry);
 
         let collection = entry.value_mut().and_then(T::of_mut).ok_or(Error::WRONG_TYPE)?;
         let is_exported = accounting.outflow.as_ref().is_some_and(|outflow| outflow.wants_rows(db, key.name));
-        let mut edit = Edit::new(collection, accounting.journal.is_some() || is_exported);
+        let mut edit = Edit::new(collection, *hasher, accounting.journal.is_some() || is_exported);
         let result = change(&mut edit);
         let is_empty = edit.len() == 0;
         let changes = edit.changes;
@@ -359,9 +359,9 @@ impl View<'_> {
         let db = self.number;
         let name = self.keyspace.key(key);
         let mut old = self.keyspace.take(db, place);
-        let mut value = T::empty(self.hasher());
+        let mut value = T::empty();
         if let (Ok(old), Some(new)) = (old.downcast(), T::of_mut(&mut value)) {
-            copy(old, &mut Edit::unrecorded(new));
+            copy(old, &mut Edit::unrecorded(new, self.hasher()));
         }
         self.keyspace.accounting.discarded(&mut old);
         let is_new = false;

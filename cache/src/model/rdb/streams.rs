@@ -98,7 +98,7 @@ impl Decoder<'_> {
     /// Reads a stream. Each later type of stream adds fields to the one before.
     pub(super) fn stream(&mut self, tag: u8, target: Target<'_>) -> Decoded<Stream> {
         let mut value = Stream::default();
-        let stream = &mut Edit::unrecorded(&mut value);
+        let stream = &mut Edit::unrecorded(&mut value, target.hasher);
         for _ in 0..self.length()? {
             let first = Id(u128::from_be_bytes(narrow(&*self.string()?)?));
             read_node(stream, first, &self.string()?, target.limits)?;

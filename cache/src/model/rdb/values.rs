@@ -9,8 +9,7 @@ use super::{Decoded, Decoder, Encoder, Malformed, REDIS_7_0, VALKEY_9, narrow, r
 use crate::model::hash::Hasher;
 use crate::model::keyspace::{Entry, Keyspace};
 use crate::model::number::parse_lenient_float;
-use crate::model::table::Item;
-use crate::model::value::{Collection, Edit, Hash, Side, Value, Variant};
+use crate::model::value::{Collection, Edit, Element, Hash, Side, Value, Variant};
 
 /// The most that a payload may expand to. Compression and shared field names let a short one describe a huge value.
 #[derive(Clone, Copy)]
@@ -95,8 +94,7 @@ impl Encoder {
 impl Decoder<'_> {
     /// Reads any value that Redis 4.0 to 8.8 or Valkey 9 writes, except arrays and those of modules.
     pub(crate) fn value(mut self, target: Target<'_>) -> Decoded<Value> {
-        let Target { hasher, limits, .. } = target;
-        self.room = limits.string_bytes;
+        self.room = target.limits.string_bytes;
         let tag = self.byte()?;
         // A payload must not have a type that is newer than its version.
         let last_tag = match self.version {
@@ -129,16 +127,16 @@ impl Decoder<'_> {
         // A plain collection is a count of elements, and a packed list a count of nodes. Any other is one packed
         // string.
         let parts = if packing.is_none() || type_name == "list" { self.length()? } else { 1 };
-        let mut value = Value::empty_collection(type_name, hasher).ok_or(Malformed)?;
+        let mut value = Value::empty_collection(type_name).ok_or(Malformed)?;
         for _ in 0..parts {
             let is_plain = tag == LIST_LISTPACKS && self.length()? == PLAIN_NODE;
             match packing.filter(|_| !is_plain) {
-                Some(packing) => unpack(&mut value, Packed::open(&self.string()?, packing)?, limits)?,
+                Some(packing) => unpack(&mut value, Packed::open(&self.string()?, packing)?, target)?,
                 None => {
                     let name = self.string()?;
                     let text = if tag == HASH { self.string()? } else { Vec::new().into() };
                     let score = if tag == ZSET { f64::from_le_bytes(self.array()?) } else { 0.0 };
-                    add(&mut value, &name, &text, score, limits)?;
+                    add(&mut value, &name, &text, score, target)?;
                 }
             }
         }
@@ -149,13 +147,13 @@ impl Decoder<'_> {
     /// Reads a hash whose fields can have deadlines, which are times of day. Fields that have expired are kept. The
     /// keyspace hides them, and removes them later.
     fn expiring_hash(&mut self, tag: u8, Target { clocks, hasher, limits }: Target<'_>) -> Decoded<Value> {
-        let mut value = Hash::empty(hasher);
-        let hash = &mut Edit::unrecorded(Hash::of_mut(&mut value).ok_or(Malformed)?);
+        let mut value = Hash::empty();
+        let hash = &mut Edit::unrecorded(Hash::of_mut(&mut value).ok_or(Malformed)?, hasher);
         let mut add = |name: &[u8], text: &[u8], day_ms: Option<i64>| {
             let deadline = day_ms.map(|ms| clocks.absolute(ms.max(0).cast_unsigned()));
             require(name.len() + text.len() <= limits.string_bytes)?;
             let is_new = hash.insert(name, text, deadline);
-            require(is_new && hash.bytes() <= limits.value_bytes)
+            require(is_new && hash.expanded_bytes() <= limits.value_bytes)
         };
         if tag == VALKEY_EXPIRING_HASH {
             for _ in 0..self.length()? {
@@ -185,32 +183,32 @@ impl Decoder<'_> {
 }
 
 /// Adds all elements of a packed array to the collection.
-fn unpack(value: &mut Value, mut packed: Packed<'_>, limits: Limits) -> Decoded {
+fn unpack(value: &mut Value, mut packed: Packed<'_>, target: Target<'_>) -> Decoded {
     while !packed.is_empty() {
         let name = packed.string()?;
         match value {
-            Value::Hash(_) => add(value, &name, &packed.string()?, 0.0, limits)?,
+            Value::Hash(_) => add(value, &name, &packed.string()?, 0.0, target)?,
             Value::SortedSet(_) => {
-                add(value, &name, b"", parse_lenient_float(&packed.string()?).ok_or(Malformed)?, limits)?
+                add(value, &name, b"", parse_lenient_float(&packed.string()?).ok_or(Malformed)?, target)?
             }
-            _ => add(value, &name, b"", 0.0, limits)?,
+            _ => add(value, &name, b"", 0.0, target)?,
         }
     }
     Ok(())
 }
 
 /// Adds one element. Only a hash uses `text`, and only a sorted set `score`. Fails for a repeated name.
-fn add(value: &mut Value, name: &[u8], text: &[u8], score: f64, limits: Limits) -> Decoded {
+fn add(value: &mut Value, name: &[u8], text: &[u8], score: f64, Target { hasher, limits, .. }: Target<'_>) -> Decoded {
     let before = len(value);
     match value {
-        Value::List(list) => Edit::unrecorded(list).push(Side::Right, name),
+        Value::List(list) => Edit::unrecorded(list, hasher).push(Side::Right, name),
         Value::Set(set) => {
-            Edit::unrecorded(set).insert(name);
+            Edit::unrecorded(set, hasher).insert(name);
         }
         Value::Hash(hash) => {
-            Edit::unrecorded(hash).insert(name, text, None);
+            Edit::unrecorded(hash, hasher).insert(name, text, None);
         }
-        Value::SortedSet(set) if !score.is_nan() => Edit::unrecorded(set).insert(name, score),
+        Value::SortedSet(set) if !score.is_nan() => Edit::unrecorded(set, hasher).insert(name, score),
         _ => {}
     }
     let fits = name.len() + text.len() <= limits.string_bytes && value.expanded_bytes() <= limits.value_bytes;

@@ -41,7 +41,7 @@ impl Side {
 }
 
 impl List {
-    pub(super) fn new(_: Hasher) -> Self {
+    pub(super) fn new() -> Self {
         Self { elements: Blocks::default() }
     }
 
@@ -184,7 +184,7 @@ impl Collection for List {
         }
     }
 
-    fn load(&mut self, name: &[u8], value: &[u8]) -> Result<(), FormatError> {
+    fn load(&mut self, name: &[u8], value: &[u8], _: Hasher) -> Result<(), FormatError> {
         let label = Label::parse(name)?;
         if self.elements.keys().next_back().is_some_and(|last| last >= label) {
             return Err(FormatError::ELEMENT);
@@ -199,7 +199,7 @@ impl Collection for List {
         rest.next().map(|(label, _)| label.name().into())
     }
 
-    fn merge(&mut self, rows: Vec<Row>) -> Result<Vec<Row>, FormatError> {
+    fn merge(&mut self, rows: Vec<Row>, _: Hasher) -> Result<Vec<Row>, FormatError> {
         for Row { name, value } in &rows {
             self.elements.set(Label::parse(name)?, value.as_deref());
         }

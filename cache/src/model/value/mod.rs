@@ -8,8 +8,10 @@
 //! 2. Commands change a collection only through [`Edit`], which records the rows that change.
 
 mod blocks;
+mod elements;
 mod hash;
 mod list;
+mod packed;
 mod ranking;
 mod set;
 mod sorted_set;
@@ -17,16 +19,17 @@ mod stream;
 
 use std::ops::Deref;
 
+pub(crate) use elements::{Element, Elements};
 pub(crate) use hash::{Field, Hash};
 pub(crate) use list::{List, Side};
-pub(crate) use set::{Member, Set, sort_small_integers};
+pub(crate) use set::{Set, sort_small_integers};
 pub(crate) use sorted_set::SortedSet;
 pub(crate) use stream::{Cursor, Delivery, Group, Header, Id, Stream, short_name};
 
 use crate::model::error::FormatError;
 use crate::model::hash::Hasher;
-use crate::model::table::{Item, Table};
 
+/// Every key of a collection pays for the largest variant, so no collection takes more than 16 bytes here.
 #[derive(Clone, Debug)]
 pub(crate) enum Value {
     String(Vec<u8>),
@@ -52,18 +55,18 @@ pub(crate) trait Collection {
     /// Passes the row of every element to `visit`.
     fn rows(&self, visit: &mut dyn FnMut(Row));
     /// Adds the element in a saved row. Rows come in ascending order of their names.
-    fn load(&mut self, name: &[u8], value: &[u8]) -> Result<(), FormatError>;
+    fn load(&mut self, name: &[u8], value: &[u8], hasher: Hasher) -> Result<(), FormatError>;
     /// Passes the rows from the position `from` on to `take`, and stops soon after that returns false. Returns the next
     /// position, or `None` at the end. The first position is empty, and all stay valid while the collection changes.
     fn page(&self, from: &[u8], take: &mut dyn FnMut(Row) -> bool) -> Option<Vec<u8>>;
     /// Stores or removes the elements of `rows`, which are pages or changes of another collection. Returns the rows
     /// that have changed here.
-    fn merge(&mut self, rows: Vec<Row>) -> Result<Vec<Row>, FormatError>;
+    fn merge(&mut self, rows: Vec<Row>, hasher: Hasher) -> Result<Vec<Row>, FormatError>;
 }
 
 /// Converts between a collection and its variant of [`Value`].
 pub(crate) trait Variant: Collection {
-    fn empty(hasher: Hasher) -> Value;
+    fn empty() -> Value;
     fn of(value: &Value) -> Option<&Self>;
     fn of_mut(value: &mut Value) -> Option<&mut Self>;
 }
@@ -79,6 +82,8 @@ pub(crate) struct Row {
 /// Write access to a collection. Each type has its own methods on it, and they record what they change.
 pub(crate) struct Edit<'a, T> {
     value: &'a mut T,
+    /// The keyspace's hash function, for a packed collection that grows into a table.
+    hasher: Hasher,
     pub(crate) changes: Changes,
 }
 
@@ -93,14 +98,14 @@ pub(crate) struct Changes {
 }
 
 impl<'a, T> Edit<'a, T> {
-    pub(crate) fn new(value: &'a mut T, record_rows: bool) -> Self {
-        Self { value, changes: Changes { any: false, wakes_readers: false, rows: record_rows.then(Vec::new) } }
+    pub(crate) fn new(value: &'a mut T, hasher: Hasher, record_rows: bool) -> Self {
+        Self { value, hasher, changes: Changes { any: false, wakes_readers: false, rows: record_rows.then(Vec::new) } }
     }
 
     /// Edits a collection that is not in a keyspace yet, so that its changed rows need not be recorded.
-    pub(crate) fn unrecorded(value: &'a mut T) -> Self {
+    pub(crate) fn unrecorded(value: &'a mut T, hasher: Hasher) -> Self {
         let record_rows = false;
-        Self::new(value, record_rows)
+        Self::new(value, hasher, record_rows)
     }
 }
 
@@ -141,8 +146,8 @@ macro_rules! collections {
                 match self { Self::String(_) => "string", $(Self::$variant(_) => $name),* }
             }
 
-            pub(crate) fn empty_collection(type_name: &str, hasher: Hasher) -> Option<Self> {
-                match type_name { $($name => Some($variant::empty(hasher)),)* _ => None }
+            pub(crate) fn empty_collection(type_name: &str) -> Option<Self> {
+                match type_name { $($name => Some($variant::empty()),)* _ => None }
             }
 
             pub(crate) fn collection(&self) -> Option<&dyn Collection> {
@@ -172,8 +177,8 @@ macro_rules! collections {
         }
 
         $(impl Variant for $variant {
-            fn empty(hasher: Hasher) -> Value {
-                Value::$variant(Self::new(hasher).into())
+            fn empty() -> Value {
+                Value::$variant(Self::new().into())
             }
 
             fn of(value: &Value) -> Option<&Self> {
@@ -189,34 +194,23 @@ macro_rules! collections {
 
 collections!(Hash = "hash", List = "list", Set = "set", SortedSet = "zset", Stream = "stream");
 
-/// [`Collection::page`] for elements in a table. A position is a hash, so a page never ends between equal ones.
-fn page_of_table<T: Item>(table: &Table<T>, from: &[u8], mut take: impl FnMut(&T) -> bool) -> Option<Vec<u8>> {
-    let mut last_hash = None;
-    for item in table.iter_from(from.try_into().map_or(0, u32::from_be_bytes)) {
-        if last_hash.is_some_and(|last| last != item.hash()) {
-            return Some(item.hash().to_be_bytes().into());
-        }
-        if !take(item) {
-            last_hash = Some(item.hash());
-        }
-    }
-    None
-}
-
 /// [`Collection::merge`] for elements that do not depend on each other.
 fn merge_each<T: Collection>(
     collection: &mut T,
     rows: Vec<Row>,
+    hasher: Hasher,
     remove: impl Fn(&mut Edit<'_, T>, &[u8]) -> bool,
 ) -> Result<Vec<Row>, FormatError> {
     for Row { name, value } in &rows {
-        remove(&mut Edit::unrecorded(collection), name);
+        remove(&mut Edit::unrecorded(collection, hasher), name);
         if let Some(value) = value {
-            collection.load(name, value)?;
+            collection.load(name, value, hasher)?;
         }
     }
     Ok(rows)
 }
 
+/// The memory of a hash, set or sorted set that is not packed, apart from its elements.
+const LARGE_OVERHEAD: usize = 176;
 /// Redis keeps a hash or sorted set in a listpack only while no string in it is longer than this.
 const LISTPACK_STRING_MAX: usize = 64;

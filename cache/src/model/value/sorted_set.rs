@@ -1,61 +1,87 @@
-//! A sorted set: a table from member to score, and a ranking by score and then by member.
+//! A sorted set: members in the order of their scores, and then of their names.
 //!
-//! Every member is in both, and they share its name. A *rank* is a member's position in the ranking, from 0. A member
-//! is saved as a *row* with its name and its score.
+//! A *rank* is a member's position in that order, from 0. A packed set is stored in that order. A large one has a table
+//! from member to score, and a ranking. Every member is in both, and they share its name. A member is saved as a *row*
+//! with its name and its score.
 
 use std::ops::Range;
 use std::sync::Arc;
 
+use super::elements::{Element, Elements, Form, FormIter};
+use super::packed::{Packed, Reader, Writer, fits};
 use super::ranking::Ranking;
-use super::{Collection, Edit, LISTPACK_STRING_MAX, Row, merge_each, page_of_table};
+use super::{Collection, Edit, LARGE_OVERHEAD, LISTPACK_STRING_MAX, Row, merge_each};
 use crate::model::error::FormatError;
 use crate::model::hash::Hasher;
 use crate::model::table::{Item, Table};
 
 #[derive(Clone, Debug)]
-pub(crate) struct SortedSet {
-    members: Table<Scored>,
-    ranking: Ranking<Scored>,
+pub(crate) struct SortedSet(Form<LargeSortedSet>);
+
+/// A member with its score.
+#[derive(Clone, Copy)]
+pub(crate) struct Scored<'a> {
+    name: &'a [u8],
+    /// Never NaN or -0.
+    pub(crate) score: f64,
+}
+
+#[derive(Clone, Debug)]
+struct LargeSortedSet {
+    members: Table<StoredScored>,
+    ranking: Ranking<StoredScored>,
     hasher: Hasher,
     /// The bytes of all names.
     payload: usize,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Scored {
+pub(crate) struct StoredScored {
     name: Arc<[u8]>,
-    /// Never NaN or -0.
-    pub(crate) score: f64,
+    score: f64,
     hash: u32,
 }
 
 impl SortedSet {
-    pub(super) fn new(hasher: Hasher) -> Self {
-        Self { members: Table::new(), ranking: Ranking::new(), hasher, payload: 0 }
+    pub(super) fn new() -> Self {
+        Self(Form::Packed(Packed::default()))
     }
 
-    pub(crate) fn table(&self) -> &Table<Scored> {
-        &self.members
+    pub(crate) fn elements(&self) -> Elements<'_, Scored<'_>> {
+        match &self.0 {
+            Form::Packed(packed) => Elements::Packed(packed),
+            Form::Large(large) => Elements::Table(&large.members),
+        }
     }
 
     pub(crate) fn score(&self, name: &[u8]) -> Option<f64> {
-        self.members.lookup(self.hasher.short(name), name).map(|member| member.score)
+        match &self.0 {
+            Form::Packed(packed) => packed.get::<Scored>(name).map(|member| member.score),
+            Form::Large(large) => large.members.lookup(large.hasher.short(name), name).map(|member| member.score),
+        }
     }
 
     pub(crate) fn rank(&self, name: &[u8]) -> Option<usize> {
-        Some(self.rank_for(self.score(name)?, name))
+        match &self.0 {
+            Form::Packed(packed) => packed.position::<Scored>(name),
+            Form::Large(large) => Some(large.rank_for(Scored { name, score: self.score(name)? })),
+        }
     }
 
     /// Counts the leading members whose score is below `bound`, or also equal to it.
     pub(crate) fn count_scores_below(&self, bound: f64, or_equal: bool) -> usize {
-        self.ranking.partition_point(|member| member.score < bound || (or_equal && member.score == bound))
+        let is_below = |score: f64| score < bound || (or_equal && score == bound);
+        match &self.0 {
+            Form::Packed(packed) => packed.iter::<Scored>().take_while(|member| is_below(member.score)).count(),
+            Form::Large(large) => large.ranking.partition_point(|member| is_below(member.score)),
+        }
     }
 
     /// Counts the leading members whose name is below `bound`, or also equal to it.
     pub(crate) fn count_names_below(&self, bound: &[u8], or_equal: bool) -> usize {
         // With unequal scores the names are not sorted and Redis leaves the result open. It must still be the same on
         // all replicas, so this search goes by rank and not by the layout of the leaves.
-        let is_below = |member: &Scored| member.name() < bound || (or_equal && member.name() == bound);
+        let is_below = |member: Scored| member.name < bound || (or_equal && member.name == bound);
         let mut low = 0;
         let mut high = self.len();
         while low < high {
@@ -69,11 +95,18 @@ impl SortedSet {
         low
     }
 
-    pub(crate) fn range(&self, ranks: Range<usize>) -> impl DoubleEndedIterator<Item = &Scored> {
-        self.ranking.range(ranks)
+    pub(crate) fn range(&self, ranks: Range<usize>) -> impl DoubleEndedIterator<Item = Scored<'_>> {
+        match &self.0 {
+            // A block cannot be read backwards.
+            Form::Packed(packed) => {
+                let members: Vec<Scored> = packed.iter().skip(ranks.start).take(ranks.len()).collect();
+                FormIter::Packed(members.into_iter())
+            }
+            Form::Large(large) => FormIter::Large(large.ranking.range(ranks).map(Scored::of)),
+        }
     }
 
-    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = &Scored> {
+    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = Scored<'_>> {
         self.range(0..self.len())
     }
 
@@ -82,14 +115,37 @@ impl SortedSet {
         self.len() <= SMALL_LEN_MAX && self.iter().all(|member| member.name.len() <= LISTPACK_STRING_MAX)
     }
 
-    /// The rank that a member with this score has, or would get.
-    fn rank_for(&self, score: f64, name: &[u8]) -> usize {
-        self.ranking.partition_point(|member| (member.score, member.name()) < (score, name))
+    /// Frees one element of a large set with each step.
+    pub(super) fn into_steps(self) -> impl Iterator<Item = ()> {
+        let large = self.0.into_large().into_iter();
+        large.flat_map(|large| large.members.into_items().chain(large.ranking.into_items())).map(drop)
     }
 
-    /// Frees one element with each step.
-    pub(super) fn into_steps(self) -> impl Iterator<Item = ()> {
-        self.members.into_items().map(drop).chain(self.ranking.into_items().map(drop))
+    /// Adds a member or changes its score. Returns whether that is a change.
+    fn put(&mut self, member: Scored<'_>, hasher: Hasher) -> bool {
+        if let Form::Packed(packed) = &mut self.0 {
+            if packed.get::<Scored>(member.name).is_some_and(|old| old.score == member.score) {
+                return false;
+            }
+            if let Some(changed) = packed.with(member, 0) {
+                *packed = changed;
+                return true;
+            }
+        }
+        self.0.expand(|packed| LargeSortedSet::of(packed, hasher)).put(member)
+    }
+
+    fn delete(&mut self, ranks: Range<usize>) {
+        match &mut self.0 {
+            Form::Packed(packed) => *packed = packed.without::<Scored>(ranks),
+            Form::Large(large) => {
+                large.delete(ranks);
+                if fits(large.members.len(), large.payload) {
+                    let packed = Packed::of(self.iter(), 0);
+                    self.0 = Form::Packed(packed);
+                }
+            }
+        }
     }
 }
 
@@ -99,23 +155,10 @@ impl Edit<'_, SortedSet> {
         debug_assert!(!score.is_nan());
         // This turns -0 into 0.
         let score = if score == 0.0 { 0.0 } else { score };
-        let set = &mut *self.value;
-        let hash = set.hasher.short(name);
-        let member = match set.members.search(hash, name) {
-            Ok(place) if set.members[place].score == score => return,
-            Ok(place) => {
-                let old = std::mem::replace(&mut set.members[place].score, score);
-                Scored { score, ..set.ranking.remove(set.rank_for(old, name)) }
-            }
-            Err(place) => {
-                let member = Scored { name: name.into(), score, hash };
-                set.members.insert(place, member.clone());
-                set.payload += name.len();
-                member
-            }
-        };
-        self.changes.put(|| member.row());
-        set.ranking.insert(set.rank_for(score, name), member);
+        let member = Scored { name, score };
+        if self.value.put(member, self.hasher) {
+            self.changes.put(|| member.row());
+        }
     }
 
     /// Removes a member, and returns whether it existed.
@@ -126,23 +169,62 @@ impl Edit<'_, SortedSet> {
     }
 
     pub(crate) fn remove_range(&mut self, ranks: Range<usize>) {
+        if ranks.is_empty() {
+            return;
+        }
+        for member in self.value.range(ranks.clone()).rev() {
+            self.changes.delete(member.name);
+        }
+        self.value.delete(ranks);
+    }
+}
+
+impl LargeSortedSet {
+    fn of(packed: &Packed, hasher: Hasher) -> Self {
+        let mut large = Self { members: Table::new(), ranking: Ranking::new(), hasher, payload: 0 };
+        for member in packed.iter::<Scored>() {
+            large.put(member);
+        }
+        large
+    }
+
+    /// The rank that this member has, or would get.
+    fn rank_for(&self, member: Scored<'_>) -> usize {
+        self.ranking.partition_point(|other| Scored::of(other).precedes(member))
+    }
+
+    /// Returns false if the member has this score already.
+    fn put(&mut self, member: Scored<'_>) -> bool {
+        let Scored { name, score } = member;
+        let hash = self.hasher.short(name);
+        let stored = match self.members.search(hash, name) {
+            Ok(place) if self.members[place].score == score => return false,
+            Ok(place) => {
+                let old = std::mem::replace(&mut self.members[place].score, score);
+                StoredScored { score, ..self.ranking.remove(self.rank_for(Scored { name, score: old })) }
+            }
+            Err(place) => {
+                let stored = StoredScored { name: name.into(), score, hash };
+                self.members.insert(place, stored.clone());
+                self.payload += name.len();
+                stored
+            }
+        };
+        self.ranking.insert(self.rank_for(member), stored);
+        true
+    }
+
+    fn delete(&mut self, ranks: Range<usize>) {
         for rank in ranks.rev() {
-            let member = self.value.ranking.remove(rank);
+            let member = self.ranking.remove(rank);
             let place = self.members.search(member.hash, &member.name).expect("a ranked member is in the table");
-            self.value.members.remove(place);
-            self.value.payload -= member.name.len();
-            self.changes.delete(&member.name);
+            self.members.remove(place);
+            self.payload -= member.name.len();
         }
     }
 }
 
-impl Scored {
-    fn row(&self) -> Row {
-        Row { name: self.name.to_vec(), value: Some(self.score.to_be_bytes().to_vec()) }
-    }
-}
-
-impl Item for Scored {
+impl Item for StoredScored {
     fn hash(&self) -> u32 {
         self.hash
     }
@@ -152,13 +234,65 @@ impl Item for Scored {
     }
 }
 
+/// A packed member is its name and a number for its score: 1 more than a natural score, or else 0 and the score's bits.
+impl<'a> Element<'a> for Scored<'a> {
+    type Stored = StoredScored;
+
+    fn of(stored: &'a StoredScored) -> Self {
+        Self { name: &stored.name, score: stored.score }
+    }
+
+    fn read(reader: &mut Reader<'a>) -> Self {
+        let name = reader.string();
+        let score = match reader.number() {
+            0 => f64::from_bits(reader.number().swap_bytes()),
+            number => (number - 1) as f64,
+        };
+        Self { name, score }
+    }
+
+    fn write(self, writer: &mut Writer) {
+        writer.string(self.name);
+        let natural = self.score as u64;
+        if natural < u64::MAX && natural as f64 == self.score {
+            writer.number(natural + 1);
+        } else {
+            writer.number(0);
+            // The low bytes of a score such as -1 or 2.5 are 0. As high bytes, they take no room.
+            writer.number(self.score.to_bits().swap_bytes());
+        }
+    }
+
+    fn name(self) -> &'a [u8] {
+        self.name
+    }
+
+    fn row(self) -> Row {
+        Row { name: self.name.to_vec(), value: Some(self.score.to_be_bytes().to_vec()) }
+    }
+
+    fn precedes(self, other: Self) -> bool {
+        (self.score, self.name) < (other.score, other.name)
+    }
+}
+
 impl Collection for SortedSet {
     fn len(&self) -> usize {
-        self.members.len()
+        self.elements().len()
     }
 
     fn bytes(&self) -> usize {
-        self.payload + self.len() * MEMBER_OVERHEAD
+        match &self.0 {
+            Form::Packed(packed) => packed.bytes(),
+            Form::Large(large) => LARGE_OVERHEAD + large.payload + self.len() * MEMBER_OVERHEAD,
+        }
+    }
+
+    fn expanded_bytes(&self) -> usize {
+        match &self.0 {
+            Form::Packed(packed) => packed.bytes() + packed.len() * MEMBER_OVERHEAD,
+            Form::Large(_) => self.bytes(),
+        }
     }
 
     fn encoding(&self) -> &'static str {
@@ -171,21 +305,21 @@ impl Collection for SortedSet {
         }
     }
 
-    fn load(&mut self, name: &[u8], value: &[u8]) -> Result<(), FormatError> {
+    fn load(&mut self, name: &[u8], value: &[u8], hasher: Hasher) -> Result<(), FormatError> {
         let score = f64::from_be_bytes(value.try_into().map_err(|_| FormatError::ELEMENT)?);
         if score.is_nan() {
             return Err(FormatError::ELEMENT);
         }
-        Edit::unrecorded(self).insert(name, score);
+        Edit::unrecorded(self, hasher).insert(name, score);
         Ok(())
     }
 
     fn page(&self, from: &[u8], take: &mut dyn FnMut(Row) -> bool) -> Option<Vec<u8>> {
-        page_of_table(&self.members, from, |member| take(member.row()))
+        self.elements().page(from, take)
     }
 
-    fn merge(&mut self, rows: Vec<Row>) -> Result<Vec<Row>, FormatError> {
-        merge_each(self, rows, |edit, name| edit.remove(name))
+    fn merge(&mut self, rows: Vec<Row>, hasher: Hasher) -> Result<Vec<Row>, FormatError> {
+        merge_each(self, rows, hasher, |edit, name| edit.remove(name))
     }
 }
 

@@ -13,8 +13,7 @@ use crate::model::families::zsets::store_members;
 use crate::model::families::{Args, CommandKind, Context};
 use crate::model::number::parse_float;
 use crate::model::resp::Writer;
-use crate::model::table::Item;
-use crate::model::value::{Side, SortedSet};
+use crate::model::value::{Element, Side, SortedSet};
 
 /// What follows the source key.
 #[derive(Clone, Copy, PartialEq)]

@@ -145,7 +145,7 @@ impl Keyspace {
 
         let id = entry.id();
         let result = match entry.value_mut().and_then(|value| value.collection_mut()) {
-            Some(collection) => collection.merge(rows),
+            Some(collection) => collection.merge(rows, self.hasher),
             None => write_parts(&mut entry, &rows).map(|()| Vec::new()),
         };
         let changed = result.inspect_err(|_| self.accounting.discarded(&mut entry))?;

@@ -19,7 +19,6 @@ pub(crate) use group::Group;
 use super::Edit;
 use super::blocks::{Blocks, Key};
 use crate::model::error::{Error, Result};
-use crate::model::hash::Hasher;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Stream {
@@ -79,7 +78,7 @@ struct Size {
 }
 
 impl Stream {
-    pub(super) fn new(_: Hasher) -> Self {
+    pub(super) fn new() -> Self {
         Self::default()
     }
 

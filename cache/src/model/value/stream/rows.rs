@@ -7,6 +7,7 @@ use std::ops::Bound;
 
 use super::{Consumer, Cursor, Delivery, Header, Id, Stream};
 use crate::model::error::FormatError;
+use crate::model::hash::Hasher;
 use crate::model::value::{Collection, Edit, Row};
 
 impl Collection for Stream {
@@ -44,8 +45,8 @@ impl Collection for Stream {
         }
     }
 
-    fn load(&mut self, name: &[u8], value: &[u8]) -> Result<(), FormatError> {
-        if Edit::unrecorded(self).put_row(name, value)? { Ok(()) } else { Err(FormatError::ELEMENT) }
+    fn load(&mut self, name: &[u8], value: &[u8], hasher: Hasher) -> Result<(), FormatError> {
+        if Edit::unrecorded(self, hasher).put_row(name, value)? { Ok(()) } else { Err(FormatError::ELEMENT) }
     }
 
     /// The first page has the header, the groups and their consumers. A later position is the name of an entry's row,
@@ -77,9 +78,9 @@ impl Collection for Stream {
 
     /// A row of a page may refer to a group, a consumer or an ID that is newer than the first page. It is skipped, and
     /// comes again among the changes, after what it refers to.
-    fn merge(&mut self, rows: Vec<Row>) -> Result<Vec<Row>, FormatError> {
+    fn merge(&mut self, rows: Vec<Row>, hasher: Hasher) -> Result<Vec<Row>, FormatError> {
         let record_rows = true;
-        let mut edit = Edit::new(self, record_rows);
+        let mut edit = Edit::new(self, hasher, record_rows);
         for Row { name, value } in &rows {
             match value {
                 Some(value) => edit.put_row(name, value)?,

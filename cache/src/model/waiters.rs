@@ -2,7 +2,7 @@
 //!
 //! A leader keeps one [`Waiters`] for the databases that only it holds, and each member keeps one for its clients of
 //! the replicated databases. A waiter stands in one [`WaitQueue`] for each of its keys. When a key becomes *ready*,
-//! because it has got elements, the caller tries the first waiter of each queue at that key.
+//! because it has got elements, the caller tries the first waiters of each queue at that key.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -90,7 +90,12 @@ impl<Id: Copy + Ord> Waiters<Id> {
     }
 
     pub(crate) fn first(&self, queue: &WaitQueue) -> Option<Id> {
-        self.queues.range((queue.clone(), 0)..=(queue.clone(), u64::MAX)).next().map(|(_, id)| *id)
+        self.members(queue).next()
+    }
+
+    /// Iterates over the waiters of a queue, oldest first.
+    pub(crate) fn members(&self, queue: &WaitQueue) -> impl Iterator<Item = Id> {
+        self.queues.range((queue.clone(), 0)..=(queue.clone(), u64::MAX)).map(|(_, id)| *id)
     }
 
     /// Returns the queues at this key that have waiters.

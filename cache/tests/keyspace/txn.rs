@@ -176,7 +176,8 @@ fn commands_keep_their_order_across_databases_and_an_error_undoes_nothing() {
     let results = durable.state.commit(&evaluated(&memory, txn), true, STAMP).unwrap();
     let kinds: Vec<_> = results.iter().map(|result| readable(&result.reply[..4])).collect();
     assert_eq!(kinds, [":1", "-WRO", ":1", "-WRO", ":1", "*-1", "$1"]);
-    assert!(durable.state.take_ready().unwrap().contains(&(9, "jobs".into())), "a blocked pop must wake");
+    let ready = durable.state.take_ready().unwrap();
+    assert!(ready.iter().any(|ready| ready.db == 9 && ready.key == "jobs"), "a blocked pop must wake");
 }
 
 #[test]

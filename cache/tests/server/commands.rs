@@ -1,7 +1,7 @@
 //! Commands in a healthy cluster, at the owner and through other members.
 
 use triune_cache::testing::server::{DurableResult, Effect, Input, UserResult};
-use triune_cache::{Command, End, Mode, Replies};
+use triune_cache::{Command, End, Mode, ReadyKey, Replies};
 use triune_sim::Rng;
 
 use crate::cluster::Cluster;
@@ -53,10 +53,10 @@ fn a_durable_pop_does_not_miss_a_push_that_overtakes_its_answer() {
     let mut cluster = Cluster::new();
     let conn = cluster.connect(1);
     cluster.check(conn, "SELECT 8;BLPOP q 1", "+OK");
-    cluster.step(1, Input::DurableReady(Some(vec![(8, "q".into())])));
+    cluster.step(1, Input::DurableReady(Some(vec![ReadyKey { db: 8, key: "q".into(), elements: 1 }])));
     for _ in 0..2 {
         let Some((_, Effect::Durable(call, ..))) = cluster.effects.pop() else { panic!("the pop was not proposed") };
-        let blocked = Replies { bytes: Vec::new(), ends: Vec::new(), end: End::Blocked { timeout_ms: 1000 } };
+        let blocked = Replies { end: End::Blocked { timeout_ms: 1000 }, ..Replies::default() };
         cluster.step(1, Input::Durable(call, DurableResult::Replies(blocked)));
     }
     cluster.advance(1000);
@@ -164,7 +164,7 @@ fn a_half_closed_bulk_load_runs_to_its_end_although_the_log_is_slow() {
     for _ in 0..2 {
         cluster.advance(500);
         let Some((_, Effect::Durable(call, ..))) = cluster.effects.pop() else { panic!("a command was dropped") };
-        let replies = Replies { bytes: b":1\r\n".to_vec(), ends: vec![4], end: End::Complete };
+        let replies = Replies { bytes: b":1\r\n".to_vec(), ends: vec![4], ..Replies::default() };
         cluster.step(1, Input::Durable(call, DurableResult::Replies(replies)));
         cluster.step(1, Input::EndOfInput(conn.1));
     }

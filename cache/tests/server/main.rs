@@ -10,6 +10,7 @@ mod commands;
 mod commits;
 mod failover;
 mod fills;
+mod hot_keys;
 #[cfg(feature = "server")]
 mod import;
 mod memory;

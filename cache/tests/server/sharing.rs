@@ -138,9 +138,9 @@ fn a_write_waits_neither_for_a_slow_request_nor_behind_a_later_transaction() {
     busy.cluster.advance(10);
     let [_] = busy.requests();
 
-    let conns = ["INCR n", "MULTI;INCR n;EXEC"].map(|commands| busy.send(commands));
+    let conns = ["INCR n", "MULTI;INCR n;HGET h f;EXEC"].map(|commands| busy.send(commands));
     busy.requests::<2>().into_iter().for_each(|request| busy.run(request));
-    assert_eq!(busy.outputs(conns), [":1", "+OK +QUEUED *1 :2"]);
+    assert_eq!(busy.outputs(conns), [":1", "+OK +QUEUED +QUEUED *2 :2 $-1"]);
 }
 
 #[test]

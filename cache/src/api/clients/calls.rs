@@ -20,7 +20,7 @@ use triune_transport::{GroupId, Nanos};
 use super::Clients;
 use super::connection::Connection;
 use super::progress::{PendingCommand, Progress, Sent, Stop};
-use super::sharing::{BATCH_BYTES_MAX, Kind, Part};
+use super::sharing::{Access, BATCH_BYTES_MAX, Kind, Part};
 use crate::memory::messages::{
     Action, ConnectionId, DurableRequest, Flow, Job, Mode, Reply, SUSPECT_AFTER, Status, TICK, ToOwner,
 };
@@ -61,6 +61,7 @@ impl Clients {
 
     /// Like [`Self::ask_owner`], for the durable class.
     pub(super) fn ask_log(&mut self, conn: &mut Connection, request: DurableRequest) -> Result<Reply, Stop> {
+        let may_share = mem::take(&mut conn.pending.may_share);
         if let Some(reply) = conn.pending.reply(Class::Durable) {
             return accepted(reply);
         }
@@ -76,24 +77,41 @@ impl Clients {
         }
 
         let group = conn.pending.group;
-        let router = &mut self.router;
+        let commands = conn.pending.pipeline.len();
         match request {
-            // `sharing` joins the batches of several connections into one request.
-            DurableRequest::Write(batch) | DurableRequest::Read(batch) if conn.pending.may_share => {
-                conn.pending.may_share = false;
-                let flags = batch.flags;
-                let (kind, commands) = Kind::of(group, writes, batch);
-                self.sharing.push(router, kind, Part { call, commands, flags, count: conn.pending.pipeline.len() });
+            // `sharing` joins the requests of several connections into one.
+            DurableRequest::Write(mut batch) if may_share => {
+                let riders = self.riders_of(&batch);
+                let part =
+                    Part { may_block: conn.pending.is_blocking(), ..Part::take_from(&mut batch, call, commands) };
+                self.sharing.push(&mut self.router, Kind { group, access: Access::Write, batch }, part);
+                self.signal(riders);
+            }
+            DurableRequest::Read(mut batch) if may_share => {
+                let part = Part::take_from(&mut batch, call, commands);
+                self.sharing.push(&mut self.router, Kind { group, access: Access::Read, batch }, part);
+            }
+            DurableRequest::Versions(db, keys) => {
+                let kind = Kind { group, access: Access::Versions, batch: Batch::default() };
+                self.sharing.push(&mut self.router, kind, Part::of_keys(call, db, keys));
             }
             request => {
                 // Writes that wait to be joined go first, so that the log has all writes in order of arrival.
                 if writes {
-                    self.sharing.send_writes(router, group);
+                    self.sharing.send_writes(&mut self.router, group);
                 }
-                router.effects.push(Effect::Durable(call, group, request));
+                self.router.effects.push(Effect::Durable(call, group, request));
             }
         }
         Err(Stop::Wait)
+    }
+
+    /// Whether the writes of different connections to this group may share a log entry.
+    ///
+    /// Only a leader shares writes. A follower may have to resend an entry after an election, and does not if one of
+    /// its clients has hung up. The other clients would lose their writes (invariant 3 of `sharing`).
+    pub(super) fn shares_writes(&self, group: GroupId) -> bool {
+        self.router.by_group[group].leader == Some(self.router.settings.node)
     }
 
     /// Asks one group after the other, and returns all replies. A command can do so once for each class.
@@ -296,8 +314,8 @@ impl Clients {
         conn.output.append(&mut conn.pending.messages);
         conn.progress = Progress::Ready;
         let finished = mem::take(&mut conn.pending);
-        if finished.is_blocking() {
-            self.remove_durable_waiter(conn.id);
+        if let Some(blocking) = &finished.blocking {
+            self.remove_durable_waiter(conn.id, blocking);
         }
     }
 

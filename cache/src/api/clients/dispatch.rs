@@ -23,7 +23,7 @@ use super::Clients;
 use super::access::{asks_users, needs_current_users};
 use super::activity::{Answered, error_at};
 use super::connection::{Connection, ReplyMode};
-use super::progress::{Blocking, Progress, Sent, Stage, Stop};
+use super::progress::{Progress, Sent, Stage, Stop};
 use super::route::{Route, has_effect, locate, slot_of};
 use super::sharing::{BATCH_BYTES_MAX, Sharing};
 use crate::memory::messages::{Clock, FIRST, Flow, Mode, OUTPUT_PAUSE_BYTES, Reading, Reply};
@@ -289,9 +289,14 @@ impl Clients {
         }
         self.require_leader(conn)?;
 
-        if let Some(Blocking { rewritten, .. }) = &conn.pending.blocking {
-            if !rewritten.is_empty() {
-                pipeline.commands.clone_from(rewritten);
+        if let Some(blocking) = &mut conn.pending.blocking {
+            if !blocking.rewritten.is_empty() {
+                pipeline.commands.clone_from(&blocking.rewritten);
+            }
+            // This attempt uses up the signal. A first attempt must keep it to pass it on, because the replica reports
+            // the remaining elements only after a command that has blocked.
+            if blocking.has_blocked {
+                blocking.signalled = false;
             }
             if class == Class::Durable {
                 self.durable_waiters.insert(conn.id, queues_of(conn.db, command, args));
@@ -329,19 +334,23 @@ impl Clients {
     /// Whether a durable pipeline may share one log entry or one read with those of other connections, as `sharing`
     /// does.
     fn may_share(&self, conn: &Connection, pipeline: &Pipeline, writes: bool) -> bool {
-        // A long read would delay the others, and a command that blocks ends its batch.
-        let needs_own_request = pipeline.needs_own_request || conn.pending.travels_alone || conn.pending.is_blocking();
+        // A long read would delay the others.
+        let needs_own_request = pipeline.needs_own_request || conn.pending.travels_alone;
+        // A command that blocks ends its batch, and only a log entry has sections that go on after it.
+        let may_end_read = !writes && conn.pending.is_blocking();
         // In a log entry, replies of unknown size could use up the room for the replies of the others.
         let may_crowd_out_replies = writes && pipeline.reads_fields;
         // A batch names one tracker, as the author of all its changes.
         let is_tracked = conn.tracker.is_some();
         let is_too_large = pipeline.commands.len() > BATCH_BYTES_MAX;
-        // Only a leader shares writes. A follower may have to resend an entry after an election, and does not if one of
-        // its clients has hung up. The other clients would lose their writes (invariant 3 of `sharing`).
-        let is_forwarded_write =
-            writes && self.router.by_group[conn.pending.group].leader != Some(self.router.settings.node);
+        let is_forwarded_write = writes && !self.shares_writes(conn.pending.group);
 
-        !(needs_own_request || may_crowd_out_replies || is_tracked || is_too_large || is_forwarded_write)
+        !(needs_own_request
+            || may_end_read
+            || may_crowd_out_replies
+            || is_tracked
+            || is_too_large
+            || is_forwarded_write)
     }
 
     /// Resolves the command and makes the checks whose failure also fails an open `MULTI`: arity, rights and context.

@@ -1,23 +1,16 @@
-//! The client's side of the durable class: results from the log, and blocking commands.
+//! The client's side of the durable class: requests to the log, and their results.
 //!
 //! The *durable class* is the databases that are replicated through the log. The others, the *memory class*, exist only
-//! at the leader, their *owner*. Handlers call `ask` for both. The server calls `on_durable_result` with each result,
-//! and `on_durable_ready` when this member has applied a write that may unblock a command.
-//!
-//! The log never blocks. A pop that finds nothing waits here and is proposed again when its key becomes ready. Only the
-//! oldest waiter for a key is signalled, and it signals the next when it leaves, so a push costs few log entries
-//! however many clients wait.
+//! at the leader, their *owner*. Handlers call `ask` for both. The server calls `on_durable_result` with each result. A
+//! command that has to wait for an element continues in `blocked`.
 
 use std::mem;
 
-use bytes::Bytes;
-
 use super::Clients;
 use super::connection::Connection;
-use super::progress::{Progress, Stop};
-use crate::memory::messages::{Action, Changes, ConnectionId, DurableRequest, DurableResult, Reply, Status};
-use crate::model::waiters::{Key, WaitQueue};
-use crate::{Batch, ChangedKeys, Class, Command, End, Error, Protocol, Replies};
+use super::progress::Stop;
+use crate::memory::messages::{Action, Changes, DurableRequest, DurableResult, Reply, Status};
+use crate::{Batch, ChangedKeys, Class, End, Error, Replies};
 
 impl Clients {
     /// Runs a batch at the owner or through the log.
@@ -53,8 +46,11 @@ impl Clients {
     fn complete_durable_call(&mut self, call: u64, result: DurableResult) {
         self.with_caller(call, |clients, conn| {
             let reply = match result {
-                DurableResult::Replies(Replies { bytes, ends, end }) => match end {
+                DurableResult::Replies(Replies { bytes, ends, end, .. }) => match end {
                     End::Complete => {
+                        if let Some(blocking) = &mut conn.pending.blocking {
+                            blocking.is_answered = !ends.is_empty();
+                        }
                         let ends = ends.into_iter().map(|end| end as u64).collect();
                         Reply { bytes: bytes.into(), ends, ..Reply::default() }
                     }
@@ -86,73 +82,5 @@ impl Clients {
     pub(crate) fn on_durable_installed(&mut self) {
         self.tracking.on_changes(Changes { all: true, ..Changes::default() });
         self.on_durable_ready(None);
-    }
-
-    /// Signals the commands that are blocked at `keys`, or all of them for `None`.
-    pub(crate) fn on_durable_ready(&mut self, keys: Option<Vec<Key>>) {
-        let Some(keys) = keys else { return self.signal(self.durable_waiters.all()) };
-        self.signal_first(keys.iter().flat_map(|key| self.durable_waiters.queues_at(key)).collect());
-    }
-
-    /// Whether a blocked pop for one of the command's keys is on its way through the log.
-    ///
-    /// In Redis, a blocked pop is served before the next command. A read must then go through the log to stay behind
-    /// it.
-    pub(super) fn would_overtake_waiter(&self, db: u8, command: &Command, args: &[&[u8]]) -> bool {
-        let waiters = &self.durable_waiters;
-        let keys = command.keys(args).take_while(|_| !waiters.is_empty());
-        keys.flat_map(|key| waiters.queues_at(&(db, Bytes::copy_from_slice(key))))
-            .filter_map(|queue| self.connections.get(&waiters.first(&queue)?)?.as_ref())
-            .any(|first| first.pending.has_blocked() && matches!(first.progress, Progress::InLog(sent) if sent.writes))
-    }
-
-    fn signal_first(&mut self, queues: Vec<WaitQueue>) {
-        self.signal(queues.iter().filter_map(|queue| self.durable_waiters.first(queue)).collect());
-    }
-
-    /// Makes these blocked commands try again.
-    fn signal(&mut self, waiters: Vec<ConnectionId>) {
-        for id in waiters {
-            self.with_connection(id, |clients, conn| {
-                if matches!(conn.progress, Progress::AwaitsElement(_)) {
-                    clients.retry_call(conn);
-                } else {
-                    // The attempt in flight may precede the push in the log, and find nothing. The signal makes
-                    // `await_element` try again at once instead of blocking.
-                    conn.pending.signal();
-                }
-            });
-        }
-    }
-
-    pub(super) fn remove_durable_waiter(&mut self, id: ConnectionId) {
-        let queues = self.durable_waiters.remove(id);
-        self.signal_first(queues);
-    }
-
-    pub(super) fn expire_durable_waiters(&mut self) {
-        while let Some(id) = self.durable_waiters.pop_due(self.router.time.now) {
-            self.with_connection(id, |clients, conn| {
-                // An attempt in flight may still pop an element. If it does not, it sets the deadline again.
-                if matches!(conn.progress, Progress::AwaitsElement(_)) {
-                    clients.durable_waiters.remove(id);
-                    clients.complete_call(conn, Reply::timed_out(conn.protocol == Protocol::Resp3));
-                }
-            });
-        }
-    }
-
-    /// Blocks a command whose attempt has found nothing, unless a key became ready meanwhile.
-    fn await_element(&mut self, conn: &mut Connection, timeout_ms: u64) {
-        let blocking = conn.pending.blocking.get_or_insert_default();
-        blocking.has_blocked = true;
-        if blocking.signalled {
-            blocking.signalled = false;
-            return self.retry_call(conn);
-        }
-        self.end_call(conn);
-        self.start_call(conn, Progress::AwaitsElement);
-        self.durable_waiters.set_timeout(conn.id, conn.pending.started_at.unwrap_or(self.router.time.now), timeout_ms);
-        self.router.needs_flush = true;
     }
 }

@@ -20,6 +20,7 @@
 
 mod access;
 mod activity;
+mod blocked;
 mod calls;
 mod commands;
 mod connection;
@@ -312,6 +313,7 @@ impl Clients {
             }
             if let Progress::AwaitsElement(_) = conn.progress {
                 assert!(self.durable_waiters.contains(*id), "{id:?} waits for an element, but is in no line");
+                assert!(!conn.pending.is_signalled(), "{id:?} sleeps although it was signalled");
             }
             let Subscriptions { channels, patterns, shard_channels, .. } = &conn.subscriptions;
             for (kind, names) in [(Kind::Channel, channels), (Kind::Pattern, patterns), (Kind::Shard, shard_channels)] {

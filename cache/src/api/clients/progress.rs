@@ -113,8 +113,10 @@ pub(crate) struct Blocking {
     pub(super) has_blocked: bool,
     /// The request that the command has chosen for its later attempts, or empty.
     pub(super) rewritten: Vec<u8>,
-    /// Whether something has changed during the attempt in flight. If that finds nothing, the next one follows at once.
+    /// Whether something has changed since the last attempt began. If that finds nothing, the next one follows at once.
     pub(super) signalled: bool,
+    /// Whether an attempt on a durable key has run and brought the reply.
+    pub(super) is_answered: bool,
     /// The reply that `CLIENT UNBLOCK` has chosen.
     pub(super) unblocked: Option<Bytes>,
 }
@@ -264,6 +266,10 @@ impl PendingCommand {
 
     pub(super) fn has_blocked(&self) -> bool {
         self.blocking.as_ref().is_some_and(|blocking| blocking.has_blocked)
+    }
+
+    pub(super) fn is_signalled(&self) -> bool {
+        self.blocking.as_ref().is_some_and(|blocking| blocking.signalled)
     }
 
     pub(super) fn signal(&mut self) {

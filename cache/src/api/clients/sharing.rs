@@ -1,18 +1,20 @@
-//! Joins the durable pipelines of different connections into one request, because most of its cost is fixed.
+//! Joins the durable requests of different connections into one, because most of a request's cost is fixed.
 //!
-//! A *durable* pipeline goes to a group's replicated log, as one entry or one linearizable read. A *part* is one
-//! connection's pipeline, and its *call* is the number under which the connection waits. `calls` adds parts with
-//! `push`, the server calls `send_due` before it takes its effects, and `split` divides the result.
+//! A *durable* request goes to a group's replicated log, as one entry or one linearizable read. A *part* is one
+//! connection's pipeline, transaction, blocking command or `WATCH`, and its *call* is the number under which the
+//! connection waits. `calls` adds parts with `push`, the server calls `send_due` before it takes its effects, and
+//! `split` divides the result.
 //!
 //! ```text
 //! part ─▶ pending batch ── nothing is in flight, it is full, or it has lingered ─▶ one request
 //!
-//! one request ─┬─▶ replies, split by the parts' counts
+//! one request ─┬─▶ replies, split by sections or by the parts' counts
 //!              └─▶ a part without a reply is sent again alone
 //! ```
 //! This is group commit. A single client never waits, and many clients wait while the request before theirs is synced.
 //!
-//! 1. The parts of a request differ only in their commands, so no command can tell that it is shared.
+//! 1. No command can tell that it is shared. Either the parts are pipelines that differ only in their commands, or each
+//!    is a [`Section`] of a log entry, with its own settings and its own result.
 //! 2. Whatever stops a shared request may be one part's fault. Each other part then gets the result of its own request.
 //! 3. Only a leader shares writes. After an election a member sends its unanswered entries again, but not one whose
 //!    client has hung up. The other clients of a shared entry would lose their writes with it. At a follower, that
@@ -28,7 +30,7 @@ use crate::memory::messages::{DurableRequest, DurableResult};
 use crate::memory::owner::Effect;
 use crate::memory::router::Router;
 use crate::model::error::LOADING;
-use crate::{Batch, Command, End, Flags, Replies};
+use crate::{Batch, Command, Flags, Replies, Section, Watch};
 
 /// The durable requests of this member that are being gathered or are in flight.
 #[derive(Debug, Default)]
@@ -39,24 +41,36 @@ pub(super) struct Sharing {
     sent: BTreeMap<u64, PendingBatch>,
 }
 
-/// One connection's pipeline.
+/// What one connection asks for.
 #[derive(Debug)]
 pub(super) struct Part {
     pub(super) call: u64,
     pub(super) commands: Bytes,
     /// The [`Batch::flags`] of these commands.
     pub(super) flags: Option<u32>,
-    /// The number of commands, and so of replies.
+    /// The connection's settings and watches. For `WATCH`, the watches are the keys whose versions it wants.
+    pub(super) section: Section,
+    /// The number of replies to a pipeline, or of versions.
     pub(super) count: usize,
+    pub(super) may_block: bool,
 }
 
 /// What the parts of a request have in common.
 #[derive(Debug, PartialEq)]
 pub(super) struct Kind {
     pub(super) group: GroupId,
-    pub(super) writes: bool,
-    /// All fields of the batch but its commands and their flags.
+    pub(super) access: Access,
+    /// The fields of the batch that are not in a [`Part`].
     pub(super) batch: Batch,
+}
+
+/// How a request uses the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Access {
+    Write,
+    Read,
+    /// A read of the versions of keys, for `WATCH`.
+    Versions,
 }
 
 /// Parts of the same kind that travel in one request.
@@ -64,7 +78,7 @@ pub(super) struct Kind {
 struct PendingBatch {
     kind: Kind,
     parts: Vec<Part>,
-    /// The size of the commands of all parts.
+    /// The size of the commands and watched keys of all parts.
     bytes: usize,
     /// When the batch is sent even if another one is still in flight.
     due: Nanos,
@@ -86,8 +100,8 @@ impl Sharing {
     /// Adds a part to the newest batch of its kind, or begins a new batch if that one is full.
     pub(super) fn push(&mut self, router: &mut Router, kind: Kind, part: Part) {
         let now = router.time.now;
-        let bytes = part.commands.len();
-        if let Some(pending) = self.waiting.iter_mut().rfind(|pending| pending.kind == kind) {
+        let bytes = part.bytes();
+        if let Some(pending) = self.waiting.iter_mut().rfind(|pending| pending.suits(&kind, &part)) {
             if pending.bytes + bytes <= BATCH_BYTES_MAX {
                 pending.bytes += bytes;
                 pending.parts.push(part);
@@ -100,11 +114,11 @@ impl Sharing {
         router.needs_flush = true;
     }
 
-    /// Sends each batch that has lingered long enough, or that has no request of its group and direction ahead of it.
+    /// Sends each batch that has lingered long enough, or that has no request of its group and access ahead of it.
     pub(super) fn send_due(&mut self, router: &mut Router) {
         let mut at = 0;
         while let Some(PendingBatch { kind, due, .. }) = self.waiting.get(at) {
-            let is_ahead = |sent: &PendingBatch| (sent.kind.group, sent.kind.writes) == (kind.group, kind.writes);
+            let is_ahead = |sent: &PendingBatch| (sent.kind.group, sent.kind.access) == (kind.group, kind.access);
             if *due > router.time.now && self.sent.values().any(is_ahead) {
                 at += 1;
             } else {
@@ -117,7 +131,8 @@ impl Sharing {
     /// Sends the group's waiting writes. Call it before a write that is not shared, so that the log has the writes in
     /// the order of their arrival.
     pub(super) fn send_writes(&mut self, router: &mut Router, group: GroupId) {
-        let batches = self.waiting.extract_if(.., |pending| pending.kind.writes && pending.kind.group == group);
+        let batches =
+            self.waiting.extract_if(.., |pending| (pending.kind.group, pending.kind.access) == (group, Access::Write));
         for pending in batches.collect::<Vec<_>>() {
             self.send(router, pending);
         }
@@ -153,7 +168,7 @@ impl Sharing {
         &mut self,
         router: &mut Router,
         request: u64,
-        result: DurableResult,
+        mut result: DurableResult,
         is_waiting: impl Fn(u64) -> bool,
     ) -> Vec<(u64, DurableResult)> {
         // A batch may have waited for this request, and can be sent now.
@@ -167,22 +182,26 @@ impl Sharing {
         };
 
         let mut results = Vec::with_capacity(parts.len());
+        let has_sections = kind.access == Access::Write && needs_sections(&parts);
         let mut first = 0;
-        for part in parts {
-            let own = match &result {
+        for (index, part) in parts.into_iter().enumerate() {
+            let own = match &mut result {
+                DurableResult::Replies(replies) if has_sections => {
+                    replies.sections.get_mut(index).map(mem::take).map(DurableResult::Replies)
+                }
                 DurableResult::Replies(replies) => replies_of(replies, first, part.count).map(DurableResult::Replies),
+                DurableResult::Versions(versions) => {
+                    versions.get(first..first + part.count).map(|own| DurableResult::Versions(own.to_vec()))
+                }
                 // `LOADING` means that no leader was found in time, which is true for all parts. Any other refusal may
                 // be one part's fault, so each is sent again alone.
-                DurableResult::Refused(error) => (error == LOADING).then(|| DurableResult::Refused(error.clone())),
+                DurableResult::Refused(error) => (*error == LOADING).then(|| DurableResult::Refused(error.clone())),
                 _ => Some(DurableResult::Unknown),
             };
             first += part.count;
             match own {
                 Some(own) => results.push((part.call, own)),
-                None if is_waiting(part.call) => {
-                    let is_shared = false;
-                    router.effects.push(kind.request(part.call, part.commands, part.flags, is_shared))
-                }
+                None if is_waiting(part.call) => router.effects.push(kind.request(part.call, &[part])),
                 None => {}
             }
         }
@@ -190,38 +209,87 @@ impl Sharing {
     }
 
     fn send(&mut self, router: &mut Router, pending: PendingBatch) {
-        let (number, commands) = match &*pending.parts {
-            [part] => (part.call, part.commands.clone()),
-            parts => {
-                (router.next_number(), parts.iter().map(|part| &*part.commands).collect::<Vec<_>>().concat().into())
-            }
+        let number = match &*pending.parts {
+            [part] => part.call,
+            _ => router.next_number(),
         };
-        // The union of the parts' flags, or `None` if one part does not state its own.
-        let flags = pending.parts.iter().try_fold(0, |all, part| Some(all | part.flags?));
-        router.effects.push(pending.kind.request(number, commands, flags, pending.parts.len() > 1));
+        router.effects.push(pending.kind.request(number, &pending.parts));
         self.sent.insert(number, pending);
     }
 }
 
-impl Kind {
-    /// Takes the commands and their flags out of `batch`.
-    pub(super) fn of(group: GroupId, writes: bool, mut batch: Batch) -> (Self, Bytes) {
+impl Part {
+    /// Moves a connection's own fields out of `batch`, and leaves those of a [`Kind`].
+    pub(super) fn take_from(batch: &mut Batch, call: u64, count: usize) -> Self {
         let commands = mem::take(&mut batch.commands);
-        batch.flags = None;
-        (Self { group, writes, batch }, commands)
+        Self { call, commands, flags: batch.flags.take(), section: Section::take_from(batch), count, may_block: false }
     }
 
-    /// The effect that sends `commands` as request `number`.
-    fn request(&self, number: u64, commands: Bytes, flags: Option<u32>, is_shared: bool) -> Effect {
-        let batch = Batch { commands, flags, ..self.batch.clone() };
-        let request = match (self.writes, is_shared) {
-            (true, _) => DurableRequest::Write(batch),
+    /// Makes a part that asks for the versions of these keys.
+    pub(super) fn of_keys(call: u64, db: u8, keys: Vec<Bytes>) -> Self {
+        let count = keys.len();
+        let watches = keys.into_iter().map(|key| Watch { db: db.into(), key, version: 0 }).collect();
+        Self::take_from(&mut Batch { db: db.into(), watches, ..Batch::default() }, call, count)
+    }
+
+    fn bytes(&self) -> usize {
+        self.commands.len() + self.section.watches.iter().map(|watch| watch.key.len()).sum::<usize>()
+    }
+}
+
+impl PendingBatch {
+    /// Whether the part could travel in this request. A read has no sections, so its parts must have equal settings.
+    fn suits(&self, kind: &Kind, part: &Part) -> bool {
+        let is_like = |first: &Part| match kind.access {
+            Access::Write => true,
+            Access::Read => first.section == part.section,
+            Access::Versions => first.section.db == part.section.db,
+        };
+        self.kind == *kind && self.parts.first().is_some_and(is_like)
+    }
+}
+
+impl Kind {
+    /// The effect that sends `parts` as request `number`.
+    fn request(&self, number: u64, parts: &[Part]) -> Effect {
+        let request = match (self.access, parts) {
+            (Access::Write, _) => DurableRequest::Write(self.join(parts)),
+            (Access::Read, [_]) => DurableRequest::Read(self.join(parts)),
             // If a shared read turns out to need a log entry, it gets no replies, and each part is sent again alone.
-            (false, true) => DurableRequest::TryRead(batch),
-            (false, false) => DurableRequest::Read(batch),
+            (Access::Read, _) => DurableRequest::TryRead(self.join(parts)),
+            (Access::Versions, _) => {
+                let db = parts.first().map_or(0, |first| first.section.db as u8);
+                let watches = parts.iter().flat_map(|part| &part.section.watches);
+                DurableRequest::Versions(db, watches.map(|watch| watch.key.clone()).collect())
+            }
         };
         Effect::Durable(number, self.group, request)
     }
+
+    /// Makes one batch of the parts.
+    fn join(&self, parts: &[Part]) -> Batch {
+        let commands = match parts {
+            [part] => part.commands.clone(),
+            _ => parts.iter().map(|part| &*part.commands).collect::<Vec<_>>().concat().into(),
+        };
+        // The union of the parts' flags, or `None` if one part does not state its own.
+        let flags = parts.iter().try_fold(0, |all, part| Some(all | part.flags?));
+        let mut batch = Batch { commands, flags, ..self.batch.clone() };
+
+        if needs_sections(parts) {
+            let section = |part: &Part| Section { command_bytes: part.commands.len() as u64, ..part.section.clone() };
+            batch.sections = parts.iter().map(section).collect();
+        } else if let Some(first) = parts.first() {
+            first.section.clone().put_into(&mut batch);
+        }
+        batch
+    }
+}
+
+/// Whether the parts of a write must be kept apart. Pipelines with equal settings run faster as one.
+fn needs_sections(parts: &[Part]) -> bool {
+    let [first, _, ..] = parts else { return false };
+    parts.iter().any(|part| part.may_block || part.section.multi || part.section != first.section)
 }
 
 /// The replies to `count` commands from the `first`, or `None` if the batch has ended before them.
@@ -230,7 +298,7 @@ fn replies_of(all: &Replies, first: usize, count: usize) -> Option<Replies> {
     let start = before.last().copied().unwrap_or(0);
     let own = own.get(..count).unwrap_or(own);
     let bytes = all.bytes.get(start..*own.last()?)?.to_vec();
-    Some(Replies { bytes, ends: own.iter().map(|end| end - start).collect(), end: End::Complete })
+    Some(Replies { bytes, ends: own.iter().map(|end| end - start).collect(), ..Replies::default() })
 }
 
 /// The most bytes of commands in one batch. A larger command travels alone.

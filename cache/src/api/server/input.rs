@@ -7,12 +7,12 @@
 use bytes::Bytes;
 use triune_transport::{GroupId, NodeId};
 
-use crate::ChangedKeys;
 use crate::memory::messages::{ConnectionId, DurableResult, Member, SourceEvent, TxnId, UserResult};
 use crate::memory::owner::{Round, ScriptHost};
 use crate::model::acl::Users;
 use crate::model::partition::Ownership;
 use crate::store::txn::Txn;
+use crate::{ChangedKeys, ReadyKey};
 
 /// Everything that happens to a server, apart from bytes that clients send.
 #[derive(Debug)]
@@ -49,7 +49,7 @@ pub enum Input {
     /// [`Effect::Commit`](crate::api::server::Effect::Commit) with this number.
     Durable(u64, DurableResult),
     /// Blocked commands may continue at these durable keys. `None` stands for too many to list.
-    DurableReady(Option<Vec<(u8, Bytes)>>),
+    DurableReady(Option<Vec<ReadyKey>>),
     /// A transaction has released durable keys in this group, for which requests may wait.
     DurableReleased(GroupId),
     /// A snapshot has replaced the durable keys of a group, so any of them may have changed.

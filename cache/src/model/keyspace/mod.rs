@@ -533,6 +533,11 @@ impl Keyspace {
         self.accounting.ready.as_mut().map(mem::take).unwrap_or_default().into_keys()
     }
 
+    /// Adds a key to the result of the next [`Self::take_ready`].
+    pub(crate) fn mark_ready(&mut self, db: u8, key: &[u8]) {
+        self.accounting.mark_key_ready(db, key);
+    }
+
     /// Whether deleted collections are freed later: by the [`Garbage`], or by [`Self::free_slice`].
     pub(crate) fn frees_lazily(&self) -> bool {
         self.accounting.journal.is_some() || self.accounting.lazy_free.is_some()

@@ -8,6 +8,7 @@
 
 use bytes::Bytes;
 
+use super::Section;
 use crate::model::classes::{Classes, DATABASES, TABLES};
 use crate::model::command::Command;
 use crate::model::keyspace::{Keyspace, Watch};
@@ -67,6 +68,10 @@ pub struct Batch {
     /// If set, the [`Classes`] by which the sender has routed the batch. It runs only if they are still in force.
     #[prost(uint32, optional, tag = "14")]
     pub memory_databases: Option<u32>,
+    /// If not empty, the commands are divided into these parts, which run like separate batches. Only a log entry can
+    /// have sections.
+    #[prost(message, repeated, tag = "9")]
+    pub sections: Vec<Section>,
 }
 
 impl Batch {
@@ -121,7 +126,7 @@ impl Batch {
     /// Iterates over the keys that the batch uses outside its commands: those of scripts, and the watched ones.
     pub(super) fn watched_and_read_keys(&self) -> impl Iterator<Item = &Watch> {
         let of_scripts = self.speculation.iter().flat_map(|scripts| scripts.reads.iter().chain(&scripts.wanted));
-        of_scripts.chain(&self.watches)
+        of_scripts.chain(&self.watches).chain(self.sections.iter().flat_map(|section| &section.watches))
     }
 }
 
@@ -193,6 +198,8 @@ pub struct Replies {
     pub ends: Vec<usize>,
     /// Why no further command ran.
     pub end: End,
+    /// For a batch with [sections](Batch::sections), their results. Send the sections without one again.
+    pub sections: Vec<Self>,
 }
 
 /// How a [`Batch`] ended.

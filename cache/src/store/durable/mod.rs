@@ -25,6 +25,7 @@ mod cost;
 mod excerpt;
 mod locked_keys;
 mod run;
+mod sections;
 mod speculation;
 mod steps;
 
@@ -37,6 +38,7 @@ pub use excerpt::{Checkpoint, Scan};
 pub(crate) use locked_keys::LockedKeys;
 pub use run::Run;
 pub(crate) use run::{OVERSHOOT_BYTES_MAX, can_grow, command_seeds};
+pub use sections::Section;
 pub(crate) use speculation::Findings;
 use steps::SlotRows;
 
@@ -72,6 +74,17 @@ pub struct Stamp {
     pub now_ms: u64,
     /// A random number. The first entry's number also seeds the hash function.
     pub seed: u64,
+}
+
+/// A key at which a blocked command may continue.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReadyKey {
+    /// The database of the key.
+    pub db: u8,
+    /// The name of the key. It may be missing again, which readers of a stream must learn too.
+    pub key: Bytes,
+    /// The length of the key's collection after the entry, or 0 if it has none.
+    pub elements: usize,
 }
 
 /// Rebuilds a [`Durable`] from its rows.
@@ -113,13 +126,14 @@ impl Durable {
         run.proceed(&mut self.keyspace, budget)
     }
 
-    /// Runs a batch without the log. Returns `None` if it must be logged: it writes, it has watches, it exceeds the
-    /// budget, or it depends on a key that has expired by the local clock `now_ms` but not yet by the log's.
+    /// Runs a batch without the log. Returns `None` if it must be logged: it writes, it has watches or sections, it
+    /// exceeds the budget, or it depends on a key that has expired by the local clock `now_ms` but not yet by the
+    /// log's.
     pub fn read(&mut self, batch: &Batch, now_ms: u64, budget: &mut Budget) -> Option<Replies> {
         if !budget.spend(|| batch.cost(&self.keyspace)) {
             return None;
         }
-        if batch.has(Flags::WRITE) || !batch.watches.is_empty() {
+        if batch.has(Flags::WRITE) || !batch.watches.is_empty() || !batch.sections.is_empty() {
             return None;
         }
         // A command on all keys needs a moment without locks, which might never come. If it goes through the log, the
@@ -240,8 +254,13 @@ impl Durable {
 
     /// Returns the keys at which a blocked command may continue, or `None` if any key may be ready. Call it after every
     /// [`Self::apply`].
-    pub fn take_ready(&mut self) -> Option<Vec<(u8, Bytes)>> {
-        self.keyspace.take_ready()
+    pub fn take_ready(&mut self) -> Option<Vec<ReadyKey>> {
+        let keys = self.keyspace.take_ready()?;
+        let with_length = |(db, key): (u8, Bytes)| {
+            let collection = self.keyspace.stored(db, &key).and_then(|entry| entry.collection());
+            ReadyKey { db, elements: collection.map_or(0, |collection| collection.len()), key }
+        };
+        Some(keys.into_iter().map(with_length).collect())
     }
 
     /// Returns the keys that have changed since the last call. `by` is the [`Batch::tracker`] of the entry, if any.
@@ -389,7 +408,8 @@ impl Batch {
     }
 
     fn parsing_cost(&self) -> u64 {
-        8 * self.commands.len() as u64 + LOOKUP * self.watches.len() as u64
+        let watches = self.watches.len() + self.sections.iter().map(|section| section.watches.len()).sum::<usize>();
+        8 * self.commands.len() as u64 + LOOKUP * watches as u64
     }
 
     /// Estimates all commands before the first has run. It stops once the work is above `work_max`.
@@ -404,7 +424,7 @@ impl Batch {
     }
 
     /// Visits the commands other than `SELECT`, until `visit` returns false.
-    fn for_each_call(&self, now_ms: u64, mut visit: impl FnMut(Call<'_>) -> bool) {
+    pub(crate) fn for_each_call(&self, now_ms: u64, mut visit: impl FnMut(Call<'_>) -> bool) {
         let mut parser = Parser::default();
         let mut rest = &*self.commands;
         let mut db = self.database(self.db.into()).unwrap_or(0);

@@ -16,14 +16,18 @@
 //! - A pipeline ends once it has used a small part of the limit, and the client's member sends the rest again. A longer
 //!   command is therefore alone in its entry. It is refused if it is above the limit, unless it only removes or reads,
 //!   or its client is exempt.
+//! - The *sections* of a batch, one for each connection, share the part of one pipeline: see `sections.rs`.
 //! - The commit of scripts was checked against the limit while they ran.
 //!
 //! The part of a batch that scripts have added is its `speculation`. Besides a commit, it can be a *fetch*, which asks
 //! for copies of keys. A *long read* is a batch that only reads, and takes too long for a turn.
 
+use std::mem;
+
 use bytes::Buf as _;
 
 use super::cost::{Cost, copy_cost, cost_of, only_removes};
+use super::sections::Sections;
 use super::{Batch, Budget, End, LockedKeys, Replies, Stamp};
 use crate::model::classes::Class;
 use crate::model::command::{Call, Command, Flags};
@@ -56,6 +60,8 @@ pub struct Run {
     spare_work: SpareWork,
     /// A read above this estimate is a [`Kind::LongRead`]. `u64::MAX` means that no read is.
     read_work_max: u64,
+    /// Set while a section runs. `batch` and `replies` are then those of that section.
+    sections: Option<Box<Sections>>,
 }
 
 /// What commands may still [spend](crate::model::keyspace::View::spend) on work that no estimate foresees.
@@ -117,6 +123,7 @@ impl Run {
             work: 0,
             spare_work: SpareWork::each(u64::MAX),
             read_work_max: u64::MAX,
+            sections: None,
         }
     }
 
@@ -187,6 +194,9 @@ impl Run {
             self.replies.end = end;
             // Even a batch that was marked as a long read ends here, so that `finish` returns this answer.
             self.kind = Kind::Unlimited;
+        } else if !self.batch.sections.is_empty() {
+            let sections = Box::new(Sections::take_from(&mut self.batch));
+            self.begin_section(keyspace, sections);
         } else if self.batch.speculation.is_none() {
             self.choose_kind(keyspace);
         }
@@ -197,14 +207,69 @@ impl Run {
         if !batch.belongs_to(keyspace) || locked_keys.blocks(batch) {
             return Some(End::TurnedAway);
         }
+        if let Some(end) = self.reason_to_discard(keyspace) {
+            return Some(end);
+        }
+        let is_stale =
+            batch.speculation.as_ref().is_some_and(|it| !it.is_valid(keyspace, before_ms, self.stamp.now_ms));
+        is_stale.then_some(End::WatchFailed)
+    }
+
+    /// Checks the memory for a transaction, and its watches.
+    fn reason_to_discard(&self, keyspace: &Keyspace) -> Option<End> {
+        let batch = &self.batch;
         if batch.multi && keyspace.is_full() && batch.has(Flags::DENYOOM) {
             return Some(End::OutOfMemory);
         }
 
         let version = |db: u32, key| Some(keyspace.version(batch.database(db.into())?, key, self.now_ms()));
-        let has_changed = batch.watches.iter().any(|watch| version(watch.db, &watch.key) != Some(watch.version))
-            || batch.speculation.as_ref().is_some_and(|it| !it.is_valid(keyspace, before_ms, self.stamp.now_ms));
+        let has_changed = batch.watches.iter().any(|watch| version(watch.db, &watch.key) != Some(watch.version));
         has_changed.then_some(End::WatchFailed)
+    }
+
+    /// Makes the next section the current one. Ends the batch if there is none, or if it does not fit into the entry.
+    fn begin_section(&mut self, keyspace: &Keyspace, mut sections: Box<Sections>) {
+        if self.write_reply_bytes > PIPELINE_REPLY_BYTES || !sections.load_next(&mut self.batch) {
+            return self.end_with(sections.results);
+        }
+        self.selected = self.batch.database(self.batch.db.into());
+        self.set_limit(keyspace.work_max);
+
+        let entry_work_max = keyspace.work_max / PIPELINE_PARTS;
+        if let Some(end) = self.reason_to_discard(keyspace) {
+            self.replies.end = end;
+        } else if self.batch.multi {
+            self.work = self.work.saturating_add(self.batch.estimate(keyspace, self.now_ms(), entry_work_max));
+            if self.work > entry_work_max {
+                return self.end_with(sections.results);
+            }
+        }
+        self.sections = Some(sections);
+    }
+
+    /// Keeps the result of the current section, and goes on to the next.
+    fn end_section(&mut self, keyspace: &Keyspace, mut sections: Box<Sections>) {
+        let replies = mem::take(&mut self.replies);
+        let has_ended_early = replies.end == End::Complete && !self.batch.commands.is_empty();
+        if has_ended_early {
+            if !replies.ends.is_empty() {
+                sections.results.push(replies);
+            }
+            return self.end_with(sections.results);
+        }
+
+        // Each section gets new spare work. A pipeline has already added what it has spent to the entry's work.
+        if self.batch.multi {
+            self.work = self.work.saturating_add(keyspace.work_max.saturating_sub(self.spare_work.for_writes));
+        }
+        sections.results.push(replies);
+        self.begin_section(keyspace, sections);
+    }
+
+    /// Ends a batch with the results of its sections.
+    fn end_with(&mut self, sections: Vec<Replies>) {
+        self.batch.commands.clear();
+        self.replies = Replies { sections, ..Replies::default() };
     }
 
     /// Applies the limit on work to a batch of a client.
@@ -236,6 +301,15 @@ impl Run {
 
     /// Runs commands until the batch ends. Returns false if the budget does not cover the next command.
     pub(super) fn proceed(&mut self, keyspace: &mut Keyspace, budget: &mut Budget) -> bool {
+        while self.run_commands(keyspace, budget) {
+            let Some(sections) = self.sections.take() else { return true };
+            self.end_section(keyspace, sections);
+        }
+        false
+    }
+
+    /// Like [`Self::proceed`], but stops at the end of the current section.
+    fn run_commands(&mut self, keyspace: &mut Keyspace, budget: &mut Budget) -> bool {
         let mut parser = Parser::default();
         // The arguments borrow from this handle, so that `self.batch.commands` can advance meanwhile.
         let commands = self.batch.commands.clone();
@@ -297,6 +371,11 @@ impl Run {
             if !budget.spend(|| copy_cost(reply_bytes + growth) + unforeseen) {
                 *budget = Budget(0);
             }
+            if let Some(call) = call.filter(|call| self.has_answered_woken_pop(call.command)) {
+                for key in call.command.keys(call.args) {
+                    keyspace.mark_ready(call.db, key);
+                }
+            }
             self.end_reply(reply_start, call.is_some_and(|call| self.runs_everywhere(call.command)));
             self.batch.commands.advance(args.consumed);
         }
@@ -317,6 +396,13 @@ impl Run {
         self.replies.end == End::Complete && self.kind != Kind::LongRead && !has_enough_replies
     }
 
+    /// Whether the command that has just run is a pop that had blocked at this member, and now has its reply. The
+    /// member must then learn what is left for its other waiters: a list or a sorted set is ready only when it is new.
+    fn has_answered_woken_pop(&self, command: &Command) -> bool {
+        let is_answered = self.replies_wanted && self.replies.end == End::Complete;
+        self.batch.has_blocked && is_answered && matches!(command.group(), "list" | "sorted-set")
+    }
+
     /// Returns the limit on work if it applies to each command. A transaction was estimated as a whole.
     fn pipeline_limit(&self) -> Option<u64> {
         match self.kind {
@@ -327,7 +413,7 @@ impl Run {
 
     fn judge(&self, command: &Command, cost: Cost, work_max: u64) -> Verdict {
         let is_long = self.work.saturating_add(cost.total()) > work_max / PIPELINE_PARTS;
-        if is_long && self.may_end_early() {
+        if is_long && (self.may_end_early() || self.sections.is_some()) {
             Verdict::EndEarly
         } else if is_long && !command.is_write() && self.replies_wanted && cost.work > self.read_work_max {
             Verdict::Defer

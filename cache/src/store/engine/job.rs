@@ -27,7 +27,7 @@ use crate::{Budget, Eviction, Replies};
 /// `Expire` has the most keys to remove, and a `Step` changes slots or their owners.
 #[derive(Debug)]
 pub(super) enum Work {
-    Batch(Run),
+    Batch(Box<Run>),
     Txn(Box<Commit>),
     Expire(usize, Stamp),
     Evict(Eviction, Stamp),
@@ -65,7 +65,7 @@ pub(super) struct OffloadedKeyspace {
 /// An operation that has finished.
 #[derive(Debug)]
 pub(super) enum Applied {
-    Batch(Run),
+    Batch(Box<Run>),
     Txn(Box<Commit>),
     Other(CacheReply),
 }

@@ -14,7 +14,7 @@ use super::Finished;
 use crate::model::partition::{Ownership, SlotMap, StepResult};
 use crate::store::txn::TxnId;
 use crate::store::txn::{self, Copies, Txn};
-use crate::{Batch, Budget, ChangedKeys, Classes, Policy, Replies, Stats, Watch};
+use crate::{Batch, Budget, ChangedKeys, Classes, Policy, ReadyKey, Replies, Stats, Watch};
 
 /// A read of the durable databases.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,8 +73,8 @@ pub enum Input {
 /// A message to this member's Redis service.
 #[derive(Debug)]
 pub enum Event {
-    /// Blocked commands may continue at these durable keys, each with its database. `None` stands for all keys.
-    Ready(Option<Vec<(u8, Bytes)>>),
+    /// Blocked commands may continue at these durable keys. `None` stands for all keys.
+    Ready(Option<Vec<ReadyKey>>),
     /// Tracking clients must drop these durable keys.
     Changed(ChangedKeys),
     /// A snapshot has replaced the state, so any key may be ready.

@@ -294,7 +294,8 @@ impl Engine for CacheStore {
                 return Ok(self.advance(cx));
             }
             Op::Batch(batch) => {
-                Work::Batch(Run::new(batch, stamp, origin.ticket.is_some()).with_read_budget(self.turn_budget))
+                let run = Run::new(batch, stamp, origin.ticket.is_some()).with_read_budget(self.turn_budget);
+                Work::Batch(Box::new(run))
             }
             Op::Evict(eviction) => Work::Evict(eviction, stamp),
             Op::Txn(txn) => Work::Txn(Box::new(Commit::new(txn, succeeded, stamp, origin.ticket.is_some()))),
@@ -470,7 +471,7 @@ impl CacheStore {
         };
         let answer = match applied {
             None => return Step::Paused,
-            Some(Applied::Batch(run)) => self.finish_batch(cx, run),
+            Some(Applied::Batch(run)) => self.finish_batch(cx, *run),
             Some(Applied::Txn(commit)) => {
                 self.note_work(cx.now, commit.work());
                 let results = commit.finish();

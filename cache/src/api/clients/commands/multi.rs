@@ -25,6 +25,7 @@ use crate::api::clients::activity::{Answered, error_at};
 use crate::api::clients::connection::{Connection, Multi};
 use crate::api::clients::progress::Stop;
 use crate::api::clients::route::{CROSS_SLOT, Route, common, group_of_keys, has_effect, require_one_database};
+use crate::api::clients::sharing::{BATCH_BYTES_MAX, Sharing};
 use crate::memory::messages::{Action, DurableRequest, FIRST, Flow, Mode, Reply, Status};
 use crate::model::acl::Denial;
 use crate::model::command::slices;
@@ -60,6 +61,8 @@ struct Part {
     has_keys: bool,
     writes: bool,
     has_scripts: bool,
+    /// Whether a command is unfit for a log entry that is shared with other connections.
+    needs_own_entry: bool,
     reply: Reply,
 }
 
@@ -356,6 +359,7 @@ impl Clients {
     /// Sends the batch of one class, unless it is empty, and stores its reply in `part`.
     fn run_part(&mut self, conn: &mut Connection, class: Class, part: &mut Part) -> Result<(), Stop> {
         if part.count > 0 || part.has_keys {
+            conn.pending.may_share = class == Class::Durable && self.may_share_transaction(conn, part);
             let db = conn.any_database(class).into();
             let watches = mem::take(&mut part.watches);
             let batch = Batch { db, multi: true, watches, ..conn.batch(mem::take(&mut part.commands)) };
@@ -366,6 +370,14 @@ impl Clients {
             };
         }
         Ok(())
+    }
+
+    /// Whether a durable transaction may be a section of a log entry that other connections use too.
+    fn may_share_transaction(&self, conn: &Connection, part: &Part) -> bool {
+        let is_small = part.commands.len() + conn.watched_key_bytes <= BATCH_BYTES_MAX;
+        // A batch names one tracker, as the author of all its changes.
+        let needs_own_entry = part.needs_own_entry || part.has_scripts || conn.tracker.is_some();
+        part.writes && is_small && !needs_own_entry && self.shares_writes(conn.pending.group)
     }
 }
 
@@ -505,6 +517,7 @@ impl Part {
         encode_request(args, &mut self.commands);
         self.writes |= has_effect(command);
         self.has_scripts |= command.is_scripting();
+        self.needs_own_entry |= !Sharing::admits(command) || !Sharing::admits_beside_writes(command);
         self.count += 1;
         self.count - 1
     }

@@ -75,9 +75,13 @@ fn a_long_transaction_is_refused_before_it_changes_anything() {
         "LREM list 0 missing;".repeat(100),
         "SMEMBERS set;".repeat(100),
         "SRANDMEMBER set-small -1000000".into(),
+        "LPOS list w19999;".repeat(100),
+        "SINTERCARD 2 set set LIMIT 15000;".repeat(5),
         // Each of these is cheap on the keys as they are now.
         grown.clone() + &"SORT new ALPHA STORE out;".repeat(100),
         grown + &"SORT new BY nosort GET # GET # STORE new;".repeat(20),
+        "LPOP list;".to_owned() + &"LPOS list w0;".repeat(100),
+        "SREM set w0;".to_owned() + &"SINTERCARD 2 set set LIMIT 1;".repeat(5),
         "RENAME list new; SORT new ALPHA STORE out".into(),
         "MOVE list 9; SELECT 9; SORT list ALPHA STORE out".into(),
         "SWAPDB 8 9; SELECT 9; SORT list ALPHA STORE out".into(),
@@ -99,7 +103,8 @@ fn what_job_queues_do_is_not_refused_however_long_the_queue() {
         ZRANGEBYSCORE zset -inf +inf LIMIT 0 1; LREM active 1 j; EXPIRE job 9; ZREMRANGEBYSCORE zset 0 1; LLEN list;\
         XADD events MAXLEN ~ 100 * f v; SET lock 1 NX PX 99; DEL job; LTRIM list 0 99999; SCARD set;";
     let others = "SINTERSTORE out set set-small; ZINTERSTORE out 2 zset-small zset; RENAME list other; LREM other 0 x";
-    for commands in [job.repeat(40).as_str(), others, "INCR n; SET k v;".repeat(1_500).as_str()] {
+    let searches = "LPOS list w5; LPOS list w19990 RANK -1; SINTERCARD 2 set set LIMIT 1;".repeat(100) + "INCR n";
+    for commands in [searches.as_str(), job.repeat(40).as_str(), others, "INCR n; SET k v;".repeat(1_500).as_str()] {
         assert_eq!(replica.state.apply(&transaction(commands), STAMP, true).end, End::Complete, "{commands:.60}");
     }
 }
@@ -113,7 +118,9 @@ fn a_short_write_is_not_refused_for_data_that_it_does_not_touch() {
     replica.state.set_work_max(400_000);
     assert!(replica.run("XREADGROUP GROUP missing c STREAMS x >").starts_with("-NOGROUP"));
     let many = format!("XREADGROUP GROUP g c STREAMS{}{}", " x".repeat(9), " >".repeat(9));
-    for commands in [many.as_str(), "XGROUP SETID x g 0", "SWAPDB 9 10", "SET k v; SRANDMEMBER set 1000000"] {
+    let after_add = "XADD x * f v; XREADGROUP GROUP g c STREAMS x >";
+    for commands in [many.as_str(), after_add, "XGROUP SETID x g 0", "SWAPDB 9 10", "SET k v; SRANDMEMBER set 1000000"]
+    {
         assert_eq!(replica.state.apply(&transaction(commands), STAMP, true).end, End::Complete, "{commands}");
     }
     for command in ["XREADGROUP GROUP g c STREAMS x >", "SWAPDB 9 8"] {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::args::{Options, at_least, exactly, int, int_within, keyword, leading, timeout_ms};
+use super::args::{Options, at_least, exactly, int, int_within, keyword, leading, timeout_ms, upper_bound};
 use super::{Args, Context};
 use crate::model::error::{Error, Result};
 use crate::model::glob::glob_match;
@@ -46,6 +46,16 @@ pub(super) fn len<T: Variant>(cx: &mut Context, args: Args) -> Result {
     let [key] = exactly(args)?;
     cx.out.count(cx.db.get(key)?.map_or(0, T::len));
     Ok(())
+}
+
+/// Parses `[LIMIT limit]` of `SINTERCARD` and `ZINTERCARD`. Returns `usize::MAX` if there is no limit.
+pub(super) fn cardinality_limit(mut options: Options) -> Result<usize> {
+    let mut limit = usize::MAX;
+    while let Some(option) = options.keyword() {
+        let b"limit" = &*option else { return Err(Error::SYNTAX) };
+        limit = upper_bound(options.value()?, "ERR LIMIT can't be negative")?;
+    }
+    Ok(limit)
 }
 
 /// The arguments of `SCAN`, `HSCAN`, `SSCAN` and `ZSCAN`.

@@ -6,10 +6,24 @@
 
 use super::args::{absolute, exactly, index_range, int, key_and_count, keyword, leading, timeout_ms, upper_bound};
 use super::common::{self, MultiPop};
-use super::{Args, Context};
+use super::{Args, COUNTED_MAX, CommandKind, Context};
 use crate::model::error::{Error, Result};
 use crate::model::resp::Writer;
 use crate::model::value::{Collection, List, Side};
+
+/// What `LPOS`, `LREM` or `LINSERT` looks for.
+struct Search<'a> {
+    key: &'a [u8],
+    element: &'a [u8],
+    /// The end at which the search begins.
+    side: Side,
+    /// The first match that counts, from 1.
+    rank: usize,
+    /// The most matches to take. `None` takes one, and `LPOS` then replies without an array.
+    count: Option<usize>,
+    /// The most elements to compare.
+    limit: usize,
+}
 
 pub(crate) fn push(cx: &mut Context, args: Args, side: Side) -> Result {
     let ([key], elements) = leading(args)?;
@@ -132,11 +146,9 @@ pub(crate) fn ltrim(cx: &mut Context, args: Args) -> Result {
 }
 
 pub(crate) fn lrem(cx: &mut Context, args: Args) -> Result {
-    let [key, count, element] = exactly(args)?;
-    let (side, count) = directed(int(count)?);
-    let count = if count == 0 { usize::MAX } else { count };
+    let Search { key, element, side, count, limit, .. } = Search::of_lrem(args)?;
     cx.db.edit::<List, _>(key, |list| {
-        let mut indexes: Vec<_> = list.positions(element, side, usize::MAX).take(count).collect();
+        let mut indexes: Vec<_> = list.positions(element, side, limit).take(count.unwrap_or(1)).collect();
         indexes.sort_unstable();
         list.remove_all(&indexes);
         cx.out.count(indexes.len());
@@ -145,20 +157,7 @@ pub(crate) fn lrem(cx: &mut Context, args: Args) -> Result {
 
 /// `LPOS key element [RANK rank] [COUNT count] [MAXLEN len]`
 pub(crate) fn lpos(cx: &mut Context, args: Args) -> Result {
-    let ([key, element], mut options) = leading(args)?;
-    let mut side = Side::Left;
-    let mut rank = 1;
-    let mut count = None;
-    let mut limit = usize::MAX;
-    while let Some(option) = options.keyword() {
-        match (&*option, options.value()?) {
-            (b"rank", b"0") => return Err(RANK_ZERO),
-            (b"rank", value) => (side, rank) = directed(int(value)?),
-            (b"count", value) => count = Some(upper_bound(value, "ERR COUNT can't be negative")?),
-            (b"maxlen", value) => limit = upper_bound(value, "ERR MAXLEN can't be negative")?,
-            _ => return Err(Error::SYNTAX),
-        }
-    }
+    let Search { key, element, side, rank, count, limit } = Search::of_lpos(args)?;
     let list = cx.db.get::<List>(key)?;
     let mut indexes = list.into_iter().flat_map(|list| list.positions(element, side, limit)).skip(rank - 1);
     if let Some(count) = count {
@@ -171,6 +170,54 @@ pub(crate) fn lpos(cx: &mut Context, args: Args) -> Result {
         cx.out.or_null(indexes.next(), Writer::count);
     }
     Ok(())
+}
+
+/// Counts the elements that `LPOS`, `LREM` or `LINSERT` compares, for the estimate of its work. It tries the search,
+/// because job queues find their element near the end at which they begin, however long the list is.
+pub(crate) fn searched(command: CommandKind, request: Args, list: &List) -> usize {
+    let search = match (command.name, request) {
+        ("lpos", [_, args @ ..]) => Search::of_lpos(args),
+        ("lrem", [_, args @ ..]) => Search::of_lrem(args),
+        (_, [_, key, _, pivot, _]) => Ok(Search::first(key, pivot)),
+        _ => Err(Error::SYNTAX),
+    };
+    let Ok(Search { element, side, rank, count, limit, .. }) = search else { return 0 };
+    let matches = (rank - 1).saturating_add(count.unwrap_or(1));
+    let tried_max = if matches > COUNTED_MAX { 0 } else { limit.min(COUNTED_MAX) };
+    match (list.positions(element, side, tried_max).nth(matches - 1), side) {
+        (Some(index), Side::Left) => index + 1,
+        (Some(index), Side::Right) => list.len() - index,
+        (None, _) => list.len().min(limit),
+    }
+}
+
+impl<'a> Search<'a> {
+    /// The search for the first match from the left.
+    fn first(key: &'a [u8], element: &'a [u8]) -> Self {
+        Self { key, element, side: Side::Left, rank: 1, count: None, limit: usize::MAX }
+    }
+
+    /// Parses `key count element`. A count of 0 takes all matches.
+    fn of_lrem(args: Args<'a>) -> Result<Self> {
+        let [key, count, element] = exactly(args)?;
+        let (side, count) = directed(int(count)?);
+        Ok(Self { side, count: Some(if count == 0 { usize::MAX } else { count }), ..Self::first(key, element) })
+    }
+
+    fn of_lpos(args: Args<'a>) -> Result<Self> {
+        let ([key, element], mut options) = leading(args)?;
+        let mut search = Self::first(key, element);
+        while let Some(option) = options.keyword() {
+            match (&*option, options.value()?) {
+                (b"rank", b"0") => return Err(RANK_ZERO),
+                (b"rank", value) => (search.side, search.rank) = directed(int(value)?),
+                (b"count", value) => search.count = Some(upper_bound(value, "ERR COUNT can't be negative")?),
+                (b"maxlen", value) => search.limit = upper_bound(value, "ERR MAXLEN can't be negative")?,
+                _ => return Err(Error::SYNTAX),
+            }
+        }
+        Ok(search)
+    }
 }
 
 fn pop_with_key(cx: &mut Context, key: &[u8], side: Side, count: Option<usize>) -> Result {

@@ -11,6 +11,7 @@
 //!
 //! A durable write has a limit on its *work*, because it holds up the log. The work is estimated before the command
 //! runs. A function calls `cx.db.spend` for what the estimate cannot foresee, and does so before it changes anything.
+//! Where the work depends on options or on the elements, the family has a function that counts them for the estimate.
 //!
 //! `notify` sends a keyspace notification, and `report_as` chooses the one that the next change sends. Both take Redis'
 //! letter for the kind of event, and the event's name.
@@ -45,6 +46,9 @@ use crate::model::resp::Writer;
 
 pub(crate) type Args<'a> = &'a [&'a [u8]];
 pub(crate) type Handler = fn(&mut Context, Args) -> Result;
+
+/// An estimate stops counting or searching after this many elements, and then assumes the worst.
+pub(crate) const COUNTED_MAX: usize = 20_000;
 
 /// What a command works with.
 pub(crate) struct Context<'a> {

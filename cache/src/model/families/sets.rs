@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use super::args::{at_least, exactly, key_and_count, leading, upper_bound};
+use super::args::{at_least, exactly, key_and_count, leading};
 use super::common::{self, Draw, apply_and_count};
 use super::{Args, Context};
 use crate::model::error::{Error, Result};
@@ -138,11 +138,7 @@ pub(crate) fn sintercard(cx: &mut Context, args: Args) -> Result {
     let ([key_count], mut options) = leading(args)?;
     let keys = options.values(at_least(1, key_count, "ERR numkeys should be greater than 0")?);
     let keys = keys.map_err(|_| Error::new("ERR Number of keys can't be greater than number of args"))?;
-    let mut limit = usize::MAX;
-    while let Some(option) = options.keyword() {
-        let b"limit" = &*option else { return Err(Error::SYNTAX) };
-        limit = upper_bound(options.value()?, "ERR LIMIT can't be negative")?;
-    }
+    let limit = common::cardinality_limit(options)?;
     cx.out.count(intersection(inputs(&mut cx.db, keys)?).take(limit).count());
     Ok(())
 }

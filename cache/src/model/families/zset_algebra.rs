@@ -6,11 +6,11 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, btree_map};
 
-use super::args::{Options, int, keyword, leading, upper_bound};
-use super::common::limit_repeats;
+use super::args::{Options, int, keyword, leading};
+use super::common::{cardinality_limit, limit_repeats};
 use super::sets::Operator;
 use super::zsets::{store_members, write_member};
-use super::{Args, CommandKind, Context};
+use super::{Args, COUNTED_MAX, CommandKind, Context};
 use crate::model::error::{Error, Result};
 use crate::model::keyspace::{Entry, View};
 use crate::model::number::parse_float;
@@ -51,14 +51,26 @@ pub(crate) fn store(cx: &mut Context, args: Args, operator: Operator) -> Result 
 
 /// `ZINTERCARD numkeys key [key ...] [LIMIT limit]`
 pub(crate) fn zintercard(cx: &mut Context, args: Args) -> Result {
-    let (mut query, mut options) = Query::open(&mut cx.db, cx.command, args)?;
-    let mut limit = usize::MAX;
-    while let Some(option) = options.keyword() {
-        let b"limit" = &*option else { return Err(Error::SYNTAX) };
-        limit = upper_bound(options.value()?, "ERR LIMIT can't be negative")?;
-    }
+    let (mut query, options) = Query::open(&mut cx.db, cx.command, args)?;
+    let limit = cardinality_limit(options)?;
     cx.out.count(query.intersection().take(limit).count());
     Ok(())
+}
+
+/// Counts the members that `SINTERCARD` or `ZINTERCARD` looks up before it reaches its `LIMIT`, for the estimate of its
+/// work. `options` follow the keys. Returns `None` if the limit is not reached soon.
+pub(crate) fn searched(entries: &[&Entry], options: Args) -> Option<usize> {
+    let inputs = entries.iter().map(|&entry| Input::new(Some(entry))).collect::<Result<Vec<_>>>();
+    let (Ok(mut inputs), Ok(limit)) = (inputs, cardinality_limit(Options(options))) else { return Some(0) };
+    inputs.sort_by_key(Input::len);
+    let (smallest, others) = inputs.split_first()?;
+    let tried_max = smallest.len().min(COUNTED_MAX / inputs.len());
+    if limit > tried_max {
+        return None;
+    }
+    let tried = smallest.members().take(tried_max).enumerate();
+    let mut common = tried.filter(|(_, (_, name))| others.iter().all(|input| input.score(name).is_some()));
+    common.nth(limit - 1).map(|(at, _)| at + 1)
 }
 
 impl<'a> Query<'a> {

@@ -92,8 +92,8 @@ pub(crate) fn remove(cx: &mut Context, args: Args, by: By) -> Result {
     cx.db.edit::<SortedSet, _>(key, |set| set.remove_range(ranks))
 }
 
-/// Counts the members that a request selects, for the estimate of its work. Returns `None` unless it is a valid range
-/// command.
+/// Counts the members that a request selects, for the estimate of its work. An invalid request selects none.
+/// Returns `None` unless it is a range command.
 pub(crate) fn selected(command: CommandKind, request: Args, set: &SortedSet) -> Option<usize> {
     let side = if command.name.starts_with("zrev") { Side::Right } else { Side::Left };
     let by = match command.name {
@@ -104,7 +104,7 @@ pub(crate) fn selected(command: CommandKind, request: Args, set: &SortedSet) -> 
         _ => return None,
     };
     let args = request.get(if command.name == "zrangestore" { 2 } else { 1 }..)?;
-    Some(Query::parse(command, args, by.map(|by| (by, side))).ok()?.ranks(set).len())
+    Some(Query::parse(command, args, by.map(|by| (by, side))).map_or(0, |query| query.ranks(set).len()))
 }
 
 impl<'a> Query<'a> {

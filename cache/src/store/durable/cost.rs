@@ -11,6 +11,11 @@
 //! An [`Estimate`] looks at one command and the [`Size`]s of its keys, and multiplies the elements that it will touch
 //! by one of the constants at the end of this file. In a transaction the earlier commands have not run yet, so a
 //! [`Forecast`] bounds what they will have added. Argument 0 is the command's name, and 1 is usually its key.
+//!
+//! An estimate grows with the size of a key only if the command's work does. Otherwise a short read of a large key would
+//! load all of it from disk, and a short write would be refused. So for a command that stops at a match, the estimate
+//! tries the search on up to [`COUNTED_MAX`] elements. It never visits more elements than it then charges for.
+//! `tests/keyspace/complexity.txt` has the growth that each command is allowed.
 
 use std::collections::BTreeMap;
 use std::ops::Add;
@@ -19,10 +24,10 @@ use crate::model::classes::DATABASES;
 use crate::model::command::{Call, Command, Flags};
 use crate::model::families::args::index_range;
 use crate::model::families::strings::DURABLE_BYTES_MAX;
-use crate::model::families::{Args, geo, streams, zset_ranges};
+use crate::model::families::{Args, COUNTED_MAX, geo, lists, streams, zset_algebra, zset_ranges};
 use crate::model::keyspace::{Entry, Keyspace};
 use crate::model::number::parse_int;
-use crate::model::value::{Side, Value};
+use crate::model::value::{Stream, Value, Variant};
 
 /// The work that may still be done without a pause. A million units take about a millisecond.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +42,7 @@ pub(crate) struct Cost {
     pub(crate) removal: u64,
 }
 
-/// Upper bounds for what the earlier commands of a transaction will have done. Removals are ignored.
+/// Upper bounds for what the earlier commands of a transaction will have done. A removal does not lower them.
 #[derive(Debug, Default)]
 pub(super) struct Forecast {
     /// By the hash of the key, whatever its database. A collision only raises the estimate.
@@ -107,9 +112,15 @@ impl Forecast {
         let Call { command, args, .. } = call;
         let estimate = Estimate { keyspace, forecast: self, call };
         let mut cost = estimate.cost();
-        // Reads and removals add nothing. `LREM` still marks its key as changed, so that `search_to_remove` does not
-        // count on finding an element that an earlier `LREM` has removed.
-        if !command.is_write() || only_removes(command) && command.name != "lrem" {
+        if !command.is_write() {
+            return cost;
+        }
+        // A removal adds nothing. It still marks its keys as changed, so that a later search does not count on finding
+        // an element that is gone by then.
+        if only_removes(command) {
+            for key in command.keys(args) {
+                self.keys.entry(keyspace.hash(key)).or_default();
+            }
             return cost;
         }
 
@@ -163,7 +174,7 @@ impl<'a> Estimate<'a> {
 
         let removal = self.removal();
         if only_removes(command) {
-            let work = if command.name == "lrem" { self.search_to_remove() } else { 0 };
+            let work = if command.name == "lrem" { self.list_search() } else { 0 };
             return Cost { work, removal: removal.saturating_add(request) };
         }
         Cost { work: self.work().saturating_add(request), removal }
@@ -188,9 +199,10 @@ impl<'a> Estimate<'a> {
             // During a move of slots the database also has keys of other groups, which these commands must skip.
             "dbsize" | "randomkey" if self.keyspace.share.strays_from.is_some() => self.own_keys().cost(ELEMENT),
             // `RANDOMKEY` skips expired keys one by one.
-            "randomkey" if self.keyspace.next_expiry().is_some_and(|at| at <= self.call.now_ms) => {
-                self.own_keys().cost(ELEMENT)
-            }
+            "randomkey" => match self.keyspace.expired(self.call.now_ms).take(COUNTED_MAX).count() {
+                COUNTED_MAX => self.own_keys().cost(ELEMENT).max(COUNTED_MAX as u64 * LOOKUP),
+                expired => expired as u64 * LOOKUP,
+            },
             "keys" => self.own_keys().cost(ELEMENT).saturating_mul(pattern()),
             "scan" => self.scanned_keys().cost(LOOKUP).saturating_mul(pattern()),
             "hscan" | "sscan" | "zscan" => first().part(page(args, 10)).cost(ELEMENT).saturating_mul(pattern()),
@@ -204,10 +216,14 @@ impl<'a> Estimate<'a> {
             "zunion" | "zunionstore" => {
                 self.sources().sum::<Size>().cost(2 * SORTED).saturating_add(stored(RANKED_ROW))
             }
-            "sinter" | "sintercard" | "sinterstore" | "sdiff" | "sdiffstore" => {
+            "sintercard" | "zintercard" => {
+                let tried = self.searched_to_limit().unwrap_or(u64::MAX);
+                self.candidates().part(tried).cost(LOOKUP).saturating_mul(command.keys(args).count() as u64)
+            }
+            "sinter" | "sinterstore" | "sdiff" | "sdiffstore" => {
                 self.candidates().cost(LOOKUP).saturating_mul(count - 1).saturating_add(stored(ROW))
             }
-            "zinter" | "zintercard" | "zinterstore" | "zdiff" | "zdiffstore" => {
+            "zinter" | "zinterstore" | "zdiff" | "zdiffstore" => {
                 self.candidates().cost(LOOKUP).saturating_mul(count - 1).saturating_add(stored(RANKED_ROW + SORTED))
             }
             "zrangestore" | "copy" => stored(RANKED_ROW),
@@ -224,17 +240,21 @@ impl<'a> Estimate<'a> {
             "getrange" | "substr" => {
                 copy_cost(index_range(self.number(2), self.number(3), first().bytes as usize).len() as u64)
             }
+            "bitcount" => copy_cost(self.bytes_in_range(2)),
+            "bitpos" => copy_cost(self.bytes_in_range(3)),
             "append" | "strlen" | "getbit" | "bitfield_ro" | "exists" | "touch" | "type" | "ttl" | "pttl" | "mset"
             | "msetnx" | "setnx" | "setex" | "psetex" | "expire" | "pexpire" | "expireat" | "pexpireat" | "persist"
             | "msetex" | "xadd" | "restore" => 0,
             "pfadd" | "pfcount" | "pfmerge" => self.operands().map(|key| HYPERLOGLOG + key.size.bytes).sum(),
-            "linsert" | "lpos" => first().search_cost(),
+            "linsert" | "lpos" => self.list_search(),
             "srandmember" | "hrandfield" | "zrandmember" => {
                 // Only a negative count repeats elements.
                 let most = if self.number(2) < 0 { u64::MAX } else { first().len };
                 first().part(1).cost(SORTED).saturating_mul(magnitude(args.get(2)).min(most).max(1))
             }
-            "xreadgroup" | "xclaim" | "xautoclaim" => self.all_touched(RANKED_ROW),
+            "xread" => self.read_from_streams().fold(Size::default(), Size::add).cost(ELEMENT),
+            "xreadgroup" => self.read_from_streams().fold(Size::default(), Size::add).cost(RANKED_ROW),
+            "xclaim" | "xautoclaim" => self.all_touched(RANKED_ROW),
             // The other commands on strings fail at once on a collection.
             _ if command.group() == "string" || command.group() == "bitmap" || command.name == "dump" => {
                 let is_read = |operand: &Operand| operand.size.len == 0 || command.name == "dump";
@@ -270,20 +290,57 @@ impl<'a> Estimate<'a> {
         }
     }
 
-    /// Estimates the search of `LREM`. Job queues remove an element near the end at which the search begins, and must
-    /// not be refused for the length of the whole list.
-    fn search_to_remove(&self) -> u64 {
+    /// Estimates the search of `LINSERT`, `LPOS` or `LREM`.
+    fn list_search(&self) -> u64 {
         let operand = self.first();
-        let count = self.number(2);
-        let side = if count < 0 { Side::Right } else { Side::Left };
-        match (operand.value, operand.added, self.call.args.get(3)) {
-            (Some(Value::List(list)), None, Some(wanted))
-                if count.unsigned_abs() == 1 && list.positions(wanted, side, 64).next().is_some() =>
-            {
-                operand.size.part(64).search_cost()
-            }
-            _ => operand.size.search_cost(),
-        }
+        let compared = match operand.unchanged() {
+            Some(Value::List(list)) => lists::searched(self.call.command.kind(), self.call.args, list) as u64,
+            Some(_) => 0,
+            None => operand.size.len,
+        };
+        operand.size.part(compared).search_cost()
+    }
+
+    /// The members that `SINTERCARD` or `ZINTERCARD` tries before it reaches its `LIMIT`, if that is known.
+    fn searched_to_limit(&self) -> Option<u64> {
+        let Call { command, args, db, .. } = self.call;
+        let unchanged = |key| self.operand(key).unchanged().and(self.keyspace.stored(db, key));
+        let entries: Vec<_> = command.keys(args).map(unchanged).collect::<Option<_>>()?;
+        zset_algebra::searched(&entries, args.get(2 + entries.len()..)?).map(|count| count as u64)
+    }
+
+    /// The elements that a geospatial search or `XPENDING` visits, if it is known to end early.
+    fn searched(&self, operand: Operand<'_>) -> Option<u64> {
+        let Call { command, args, now_ms, .. } = self.call;
+        let count = match operand.unchanged()? {
+            Value::SortedSet(set) if command.group() == "geo" => geo::searched(command.kind(), args, set),
+            Value::Stream(stream) if command.name == "xpending" => streams::pending::searched(args, stream, now_ms),
+            _ => None,
+        };
+        count.map(|count| count as u64)
+    }
+
+    /// The entries that `XREAD` or `XREADGROUP` reads from each of its keys.
+    fn read_from_streams(&self) -> impl Iterator<Item = Size> {
+        // An invalid request has no keys.
+        let read = self.call.command.stream_read(self.call.args).unwrap_or_default();
+        let count_max = read.count.map_or(u64::MAX, |count| count as u64);
+        self.operands().enumerate().map(move |(at, operand)| {
+            let stored = |value| Stream::of(value).and_then(|stream| read.available(at, stream)).unwrap_or(0);
+            let count = operand.value.map_or(operand.size.len, |value| operand.with_added(stored(value)));
+            operand.size.part(count.min(count_max))
+        })
+    }
+
+    /// The bytes of a string that `BITCOUNT` or `BITPOS` reads. `[first [last [BYTE | BIT]]]` begins at argument `at`.
+    fn bytes_in_range(&self, at: usize) -> u64 {
+        let args = self.call.args;
+        let Size { len, bytes } = self.first().size;
+        // The command fails at once on a collection.
+        let bytes = if len == 0 { bytes } else { 0 };
+        let last = if args.len() > at + 1 { self.number(at + 1) } else { -1 };
+        let per_byte = if args.get(at + 2).is_some_and(|unit| unit.eq_ignore_ascii_case(b"bit")) { 8 } else { 1 };
+        index_range(self.number(at), last, (bytes * per_byte) as usize).len() as u64 / per_byte
     }
 
     /// The key that gets a new value, and the size of that value.
@@ -333,11 +390,9 @@ impl<'a> Estimate<'a> {
                 up_to(fields.map(end).max().unwrap_or(0))
             }
             "pfadd" => up_to(1 << 14),
-            "lrem" => Size::default(),
             "lmove" | "blmove" | "rpoplpush" | "brpoplpush" => self.first().size.part(1),
-            "xreadgroup" | "xautoclaim" => {
-                self.operands().map(|stream| self.touched(stream)).fold(Size::default(), Size::max)
-            }
+            "xreadgroup" => self.read_from_streams().fold(Size::default(), Size::max),
+            "xautoclaim" => self.touched(self.first()),
             "xadd" => Size { len: 1, ..self.request() },
             _ if command.group() == "string" => {
                 Size { len: 0, bytes: args.iter().map(|arg| arg.len() as u64).max().unwrap_or(0) }
@@ -348,12 +403,18 @@ impl<'a> Estimate<'a> {
 
     /// The elements of a collection that the command reads, copies or removes. They are taken to be of average size.
     fn touched(&self, operand: Operand<'_>) -> Size {
+        if let Some(count) = self.searched(operand) {
+            return operand.size.part(count);
+        }
         let Call { command, args, .. } = self.call;
         let len = operand.size.len;
-        let added = operand.added.unwrap_or(0);
         let in_range = || index_range(self.number(2), self.number(3), len as usize).len() as u64;
-        let found = |count: Option<usize>| count.map_or(len, |count| count as u64 + added);
+        let found = |count: Option<usize>| count.map_or(len, |count| operand.with_added(count));
+        // Only the estimate of a removal depends on this setting, and `Run` sets it before it uses one.
+        let node_entries = self.keyspace.stream_node_entries as usize;
+        let in_stream = |stream| operand.with_added(streams::touched(command.kind(), args, stream, node_entries));
         operand.size.part(match (command.name, operand.value) {
+            (_, Some(value)) if has_wrong_type(command, value) => operand.with_added(0),
             ("lpop" | "rpop" | "spop" | "zpopmin" | "zpopmax", _) => magnitude(args.get(2)).max(1),
             ("lmpop" | "blmpop" | "zmpop" | "bzmpop", _) => page(args, 1),
             ("lrange", _) => in_range(),
@@ -364,17 +425,12 @@ impl<'a> Estimate<'a> {
             ("lrem", _) => len / 256,
             (name, _) if name.starts_with("object|") || name == "memory|usage" => 1,
             ("geoadd" | "geopos" | "geohash" | "geodist" | "xclaim", _) => args.len() as u64,
+            ("xautoclaim", Some(Value::Stream(stream))) => page(args, 100).saturating_mul(2).min(in_stream(stream)),
             ("xautoclaim", _) => page(args, 100).saturating_mul(2),
-            // For each of many keys, a closer estimate would read all arguments.
-            ("xread" | "xreadgroup", value) if args.len() > 64 || added > 0 || value.is_none() => {
-                Some(page(args.get(..10).unwrap_or(args), 0)).filter(|count| *count > 0).unwrap_or(len)
-            }
             (_, Some(Value::SortedSet(set))) if command.group() == "geo" => {
                 found(geo::candidates(command.kind(), args, set))
             }
-            (_, Some(Value::Stream(stream))) if command.group() == "stream" => {
-                found(streams::touched(command.kind(), args, stream))
-            }
+            (_, Some(Value::Stream(stream))) if command.group() == "stream" => in_stream(stream),
             _ if command.flags.contains(Flags::FAST) => args.len() as u64,
             (_, Some(Value::SortedSet(set))) => found(zset_ranges::selected(command.kind(), args, set)),
             _ => len,
@@ -464,6 +520,18 @@ impl<'a> Estimate<'a> {
     }
 }
 
+impl<'a> Operand<'a> {
+    /// The stored value, if the command will find exactly that. Only then can an estimate try a search.
+    fn unchanged(self) -> Option<&'a Value> {
+        self.value.filter(|_| self.added.is_none())
+    }
+
+    /// Raises a count of stored elements by those that earlier commands may add.
+    fn with_added(self, count: usize) -> u64 {
+        (count as u64).saturating_add(self.added.unwrap_or(0))
+    }
+}
+
 impl Size {
     fn of(entry: &Entry) -> Self {
         Self { len: entry.collection().map_or(0, |collection| collection.len() as u64), bytes: entry.expanded_bytes() }
@@ -538,6 +606,15 @@ pub(super) fn reading_cost(entry: &Entry) -> u64 {
 
 pub(crate) fn copy_cost(bytes: u64) -> u64 {
     bytes / 2
+}
+
+/// Whether the command is for another type of collection, and so fails before it touches an element.
+fn has_wrong_type(command: &Command, value: &Value) -> bool {
+    match command.group() {
+        "sorted-set" | "geo" => value.type_name() != "zset",
+        group @ ("hash" | "list" | "set" | "stream") => value.type_name() != group,
+        _ => false,
+    }
 }
 
 /// Whether the command's first key is its destination.

@@ -310,6 +310,11 @@ impl Run {
 
     /// Like [`Self::proceed`], but stops at the end of the current section.
     fn run_commands(&mut self, keyspace: &mut Keyspace, budget: &mut Budget) -> bool {
+        // The estimate of a command reads this too, and must not see the value of an earlier batch.
+        keyspace.stream_node_entries = match self.batch.stream_node_entries {
+            0 => STREAM_NODE_ENTRIES,
+            entries => entries,
+        };
         let mut parser = Parser::default();
         // The arguments borrow from this handle, so that `self.batch.commands` can advance meanwhile.
         let commands = self.batch.commands.clone();
@@ -467,10 +472,6 @@ impl Run {
 
         // Each command has its own seed, so a skipped read does not shift the choices of a later write.
         keyspace.rng = Rng(self.seeds.next());
-        keyspace.stream_node_entries = match self.batch.stream_node_entries {
-            0 => STREAM_NODE_ENTRIES,
-            entries => entries,
-        };
         keyspace.has_blocked = self.batch.has_blocked;
 
         match (command, call) {

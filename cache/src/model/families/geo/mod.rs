@@ -6,7 +6,7 @@
 mod search;
 mod sphere;
 
-pub(crate) use search::{Form, candidates, search};
+pub(crate) use search::{Form, candidates, search, searched};
 use sphere::Point;
 
 use super::args::{Options, keyword, leading};

@@ -10,7 +10,7 @@ use super::{locate, point, unit_m, write_distance, write_point};
 use crate::model::error::{Error, Result};
 use crate::model::families::args::{Options, exactly, int};
 use crate::model::families::zsets::store_members;
-use crate::model::families::{Args, CommandKind, Context};
+use crate::model::families::{Args, COUNTED_MAX, CommandKind, Context};
 use crate::model::number::parse_float;
 use crate::model::resp::Writer;
 use crate::model::value::{Element, Side, SortedSet};
@@ -81,19 +81,36 @@ pub(crate) fn search(cx: &mut Context, args: Args, form: Form) -> Result {
 /// Counts the members that a request has to measure. A replicated command holds up the log, so its cost is estimated
 /// from this before it runs. Returns `None` unless the request is a valid search.
 pub(crate) fn candidates(command: CommandKind, request: Args, set: &SortedSet) -> Option<usize> {
-    let form = match command.name.trim_end_matches("_ro") {
-        "georadius" => Form::AroundPoint,
-        "georadiusbymember" => Form::AroundMember,
-        "geosearch" | "geosearchstore" => Form::Options,
-        _ => return None,
-    };
-    let options = Options(request.get(if command.name == "geosearchstore" { 3 } else { 2 }..)?);
-    let query = Query::default().parse(command, form, options, Some(set)).ok()?;
+    let query = Query::of_request(command, request, set)?.ok()?;
     let ranges = query.area?.ranks(query.centre?.0, set);
     Some(ranges.map(|ranks| ranks.len()).sum())
 }
 
+/// Counts the members that a search measures if it ends early, because it fails or has `ANY`. Returns `None` unless it
+/// ends soon.
+pub(crate) fn searched(command: CommandKind, request: Args, set: &SortedSet) -> Option<usize> {
+    let Ok(query) = Query::of_request(command, request, set)? else { return Some(0) };
+    let count = query.count.filter(|_| query.any)?;
+    let area = query.area?;
+    let (centre, _) = query.centre?;
+    let tried = area.ranks(centre, set).flat_map(|ranks| set.range(ranks)).take(COUNTED_MAX).enumerate();
+    let mut inside = tried.filter(|(_, member)| area.distance(centre, Point::from_score(member.score)).is_some());
+    inside.nth(count - 1).map(|(at, _)| at + 1)
+}
+
 impl<'a> Query<'a> {
+    /// Parses a whole request. Returns `None` if the command is not a search.
+    fn of_request(command: CommandKind, request: Args<'a>, set: &SortedSet) -> Option<Result<Self>> {
+        let form = match command.name.trim_end_matches("_ro") {
+            "georadius" => Form::AroundPoint,
+            "georadiusbymember" => Form::AroundMember,
+            "geosearch" | "geosearchstore" => Form::Options,
+            _ => return None,
+        };
+        let options = Options(request.get(if command.name == "geosearchstore" { 3 } else { 2 }..)?);
+        Some(Self::default().parse(command, form, options, Some(set)))
+    }
+
     fn parse(
         mut self,
         command: CommandKind,

@@ -6,7 +6,7 @@
 //! A replicated write has a limit on its *work*, because it holds up the log. The estimate of that work calls `trimmed`
 //! and `selected` before a command runs.
 
-use super::{COUNTED_MAX, id, range_end, range_start, write_entries, write_id};
+use super::{id, range_end, range_start, write_entries, write_id};
 use crate::model::error::{Error, Result};
 use crate::model::families::args::{Options, exactly, int, keyword, leading};
 use crate::model::families::{Args, CommandKind, Context};
@@ -145,14 +145,15 @@ pub(crate) fn xsetid(cx: &mut Context, args: Args) -> Result {
     cx.reply(Writer::ok)
 }
 
-/// Counts the entries that a request would trim, for the estimate of its work.
-pub(super) fn trimmed(command: CommandKind, args: Args, stream: &Stream) -> Option<usize> {
-    Some(Change::parse(command, args).ok()?.excess(stream, COUNTED_MAX))
+/// Bounds the entries that a request would trim, for the estimate of its work.
+pub(super) fn trimmed(command: CommandKind, args: Args, stream: &Stream, node_entries: usize) -> usize {
+    Change::parse(command, args).map_or(0, |change| change.excess(stream, change.trim_limit(node_entries)))
 }
 
 /// Counts the entries that a range selects, for the estimate of its work.
-pub(super) fn selected(command: CommandKind, args: Args, stream: &Stream) -> Option<usize> {
-    Some(Range::parse(command, args).ok()?.ids(stream).take(COUNTED_MAX).count())
+pub(super) fn selected(command: CommandKind, args: Args, stream: &Stream) -> usize {
+    let Ok(Range { first, last, count, .. }) = Range::parse(command, args) else { return 0 };
+    stream.entries().range(first..=last).len().min(count)
 }
 
 impl<'a> Change<'a> {
@@ -216,13 +217,18 @@ impl<'a> Change<'a> {
         // Node boundaries fall after every `node_entries` entries that were ever added, so those that are gone count
         // too.
         let gone = (stream.header().added as usize).saturating_sub(stream.entries().len());
-        // As in Redis, only `~` has a limit. Its default is 100 nodes, and `LIMIT 0` means none.
-        let limit = Some(self.limit.unwrap_or(100 * node_entries)).filter(|limit| self.approximate && *limit > 0);
-        let mut count = self.excess(stream, limit.unwrap_or(usize::MAX));
+        let mut count = self.excess(stream, self.trim_limit(node_entries));
         if self.approximate && count < stream.entries().len() {
             count = count.saturating_sub((gone + count) % node_entries);
         }
         count
+    }
+
+    /// The most entries to remove. As in Redis, only `~` has a limit. Its default is 100 nodes, and `LIMIT 0` means
+    /// none.
+    fn trim_limit(&self, node_entries: usize) -> usize {
+        let limit = self.limit.unwrap_or(100 * node_entries);
+        if self.approximate && limit > 0 { limit } else { usize::MAX }
     }
 }
 

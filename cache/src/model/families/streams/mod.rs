@@ -17,25 +17,28 @@ use crate::model::resp::Writer;
 use crate::model::value::{Edit, Group, Id, Stream};
 
 /// Returns an upper bound for the *rows* that a request reads or changes: entries, groups, consumers and deliveries.
-/// A replicated command holds up the log, so its cost is estimated from this before it runs. `None` means that no bound
-/// is cheap to find.
-pub(crate) fn touched(command: CommandKind, request: Args, stream: &Stream) -> Option<usize> {
-    let args = request.get(1..)?;
-    let count = match command.name {
-        "xadd" | "xtrim" => entries::trimmed(command, args, stream)?,
-        "xrange" | "xrevrange" => entries::selected(command, args, stream)?,
-        "xread" | "xreadgroup" => return read::selected(command, args, stream),
-        "xlen" | "xdel" | "xdelex" | "xackdel" | "xack" | "xclaim" | "xsetid" => args.len(),
-        "xgroup|create" | "xgroup|createconsumer" | "xgroup|setid" => args.len(),
-        "xinfo|stream" if args.len() == 2 => 2,
-        "xinfo|groups" => stream.groups().len(),
-        "xinfo|consumers" => stream.groups().get(*args.get(2)?)?.consumers.len(),
-        "xpending" | "xautoclaim" => {
-            stream.groups().get(*args.get(1)?).map(|group| group.pending.len() + group.consumers.len())?
+/// A replicated command holds up the log, so its cost is estimated from this before it runs. `XREAD` and
+/// `XREADGROUP` have [`read::Read::available`] instead.
+///
+/// `node_entries` is the unit in which `~` trims.
+pub(crate) fn touched(command: CommandKind, request: Args, stream: &Stream, node_entries: usize) -> usize {
+    let args = request.get(1..).unwrap_or_default();
+    let group = |name: &[u8]| stream.groups().get(name);
+    match (command.name, args) {
+        ("xadd" | "xtrim", _) => entries::trimmed(command, args, stream, node_entries),
+        ("xrange" | "xrevrange", _) => entries::selected(command, args, stream),
+        ("xinfo|stream", [_, _, options @ ..]) => xinfo::listed(options, stream),
+        ("xinfo|groups", _) => stream.groups().len(),
+        ("xinfo|consumers", [_, _, name]) => group(name).map_or(0, |group| group.consumers.len()),
+        ("xpending", [_, name, options @ ..]) => group(name).map_or(0, |group| pending::listed(options, group)),
+        ("xautoclaim", [_, name, ..]) => group(name).map_or(0, |group| 1 + group.pending.len()),
+        ("xgroup|destroy", [_, _, name]) => group(name).map_or(0, |group| group.consumers.len() + group.pending.len()),
+        ("xgroup|delconsumer", [_, _, name, consumer]) => {
+            group(name).and_then(|group| group.consumers.get(*consumer)).map_or(0, |consumer| consumer.pending.len())
         }
-        _ => return None,
-    };
-    (count < COUNTED_MAX).then_some(count)
+        // The other commands name each row that they touch.
+        _ => args.len(),
+    }
 }
 
 /// Parses `ms-sequence`, or `ms` with the given sequence number.
@@ -126,6 +129,4 @@ fn write_entries(out: &mut Writer, stream: &Stream, ids: &[Id]) {
     }
 }
 
-/// An estimate stops counting here.
-const COUNTED_MAX: usize = 20_000;
 const INVALID_ID: Error = Error::new("ERR Invalid stream ID specified as stream command argument");

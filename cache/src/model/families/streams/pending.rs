@@ -9,7 +9,7 @@ use super::{edit_group, find_group, id, ids, range_end, range_start, write_entri
 use crate::model::error::{Error, Result};
 use crate::model::families::args::{Options, int, keyword, leading};
 use crate::model::families::common::{apply_and_count, limit_repeats};
-use crate::model::families::{Args, Context};
+use crate::model::families::{Args, COUNTED_MAX, Context};
 use crate::model::number::parse_int;
 use crate::model::resp::Writer;
 use crate::model::value::{Cursor, Delivery, Edit, Group, Id, Stream, short_name};
@@ -33,6 +33,15 @@ struct Claim<'a> {
     dropped: Vec<Id>,
 }
 
+/// The deliveries that `XPENDING` asks for: `[IDLE ms] first last count [consumer]`.
+struct Listing<'a> {
+    idle_ms_min: i64,
+    first: Id,
+    last: Id,
+    count: usize,
+    consumer: Option<&'a [u8]>,
+}
+
 pub(crate) fn xack(cx: &mut Context, args: Args) -> Result {
     let ([key, group], rest) = leading(args)?;
     // As in Redis, a missing key or group gives 0, even if an ID is malformed.
@@ -44,27 +53,14 @@ pub(crate) fn xack(cx: &mut Context, args: Args) -> Result {
 pub(crate) fn xpending(cx: &mut Context, args: Args) -> Result {
     let ([key, name], Options(options)) = leading(args)?;
     let now_ms = cx.db.now_ms;
-    let (idle_ms_min, options) = match options {
-        [] => {
-            write_summary(&mut cx.out, find_group(cx.db.get(key)?, key, name)?);
-            return Ok(());
-        }
-        _ if !(3..=6).contains(&options.len()) => return Err(Error::SYNTAX),
-        [option, ms, rest @ ..] if *keyword(option) == *b"idle" => (int(ms)?, rest),
-        _ => (0, options),
-    };
-    let ([first, last, count], Options(consumer)) = leading(options)?;
-    let count = int(count)?.max(0) as usize;
-    let first = range_start(first)?;
-    let last = range_end(last)?;
+    let listing = Listing::parse(options)?;
     let group = find_group(cx.db.get(key)?, key, name)?;
-    let ids: &mut dyn Iterator<Item = &Id> = match consumer.first() {
-        Some(name) => &mut group.consumers.get(*name).into_iter().flat_map(|consumer| consumer.pending.range(first..)),
-        None => &mut group.pending.range(first..).map(|(id, _)| id),
+    let Some(listing) = listing else {
+        write_summary(&mut cx.out, group);
+        return Ok(());
     };
-    let pending = ids.take_while(|id| **id <= last).filter_map(|id| group.pending.get_key_value(id));
-    let pending: Vec<_> =
-        pending.filter(|(_, delivery)| idle_ms(delivery, now_ms) >= idle_ms_min).take(count).collect();
+    let pending = listing.in_range(group).filter(|(_, delivery)| idle_ms(delivery, now_ms) >= listing.idle_ms_min);
+    let pending: Vec<_> = pending.take(listing.count).collect();
     cx.out.array(pending.len());
     for (id, delivery) in pending {
         cx.out.array(4);
@@ -146,6 +142,59 @@ pub(crate) fn xautoclaim(cx: &mut Context, args: Args) -> Result {
         claim.write_claimed(&mut cx.out, stream);
         cx.out.bulks(claim.dropped.iter().map(Id::to_string));
     })
+}
+
+/// Bounds the rows that `XPENDING` visits, for the estimate of its work. `options` follow the name of the group.
+pub(super) fn listed(options: Args, group: &Group) -> usize {
+    match Listing::parse(options) {
+        Err(_) => 0,
+        Ok(None) => group.consumers.len(),
+        Ok(Some(Listing { idle_ms_min: ..=0, count, .. })) => group.pending.len().min(count),
+        Ok(Some(_)) => group.pending.len(),
+    }
+}
+
+/// Counts the deliveries that `XPENDING` visits in its range, by trying it. Returns `None` unless it ends soon.
+pub(crate) fn searched(request: Args, stream: &Stream, now_ms: u64) -> Option<usize> {
+    let [_, _, name, options @ ..] = request else { return None };
+    let listing = Listing::parse(options).ok()??;
+    let mut visited = 0;
+    let mut found = 0;
+    for (_, delivery) in listing.in_range(stream.groups().get(*name)?).take(COUNTED_MAX) {
+        if found == listing.count {
+            break;
+        }
+        visited += 1;
+        found += usize::from(idle_ms(delivery, now_ms) >= listing.idle_ms_min);
+    }
+    (visited < COUNTED_MAX).then_some(visited)
+}
+
+impl<'a> Listing<'a> {
+    /// Returns `None` if there are no options, which asks for a summary.
+    fn parse(options: Args<'a>) -> Result<Option<Self>> {
+        let (idle_ms_min, options) = match options {
+            [] => return Ok(None),
+            _ if !(3..=6).contains(&options.len()) => return Err(Error::SYNTAX),
+            [option, ms, rest @ ..] if *keyword(option) == *b"idle" => (int(ms)?, rest),
+            _ => (0, options),
+        };
+        let ([first, last, count], Options(consumer)) = leading(options)?;
+        let count = int(count)?.max(0) as usize;
+        let first = range_start(first)?;
+        let last = range_end(last)?;
+        Ok(Some(Self { idle_ms_min, first, last, count, consumer: consumer.first().copied() }))
+    }
+
+    /// Iterates over the deliveries between the two IDs, whether they are idle or not.
+    fn in_range<'g>(&self, group: &'g Group) -> impl Iterator<Item = (&'g Id, &'g Delivery)> {
+        let Self { first, last, .. } = *self;
+        let ids: Box<dyn Iterator<Item = &Id>> = match self.consumer.map(|name| group.consumers.get(name)) {
+            Some(consumer) => Box::new(consumer.into_iter().flat_map(move |consumer| consumer.pending.range(first..))),
+            None => Box::new(group.pending.range(first..).map(|(id, _)| id)),
+        };
+        ids.take_while(move |id| **id <= last).filter_map(|id| group.pending.get_key_value(id))
+    }
 }
 
 impl<'a> Claim<'a> {

@@ -6,16 +6,16 @@
 //! the ID before the last entry.
 //!
 //! A replicated write has a limit on its *work*, because it holds up the log. `XREADGROUP` is such a write. The
-//! estimate of the work calls `selected` before the command runs.
+//! estimate of the work calls [`Read::available`] before the command runs.
 
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
-use super::{COUNTED_MAX, edit_group, find_group, id, write_entries, write_id};
+use super::{edit_group, find_group, id, write_entries, write_id};
 use crate::model::error::{Error, Result};
 use crate::model::families::args::{int, keyword};
 use crate::model::families::common::limit_repeats;
-use crate::model::families::{Args, CommandKind, Context};
+use crate::model::families::{Args, Context};
 use crate::model::number::parse_int;
 use crate::model::resp::{BULK_BYTES_MAX, Protocol, Writer};
 use crate::model::value::{Delivery, Edit, Id, Stream, short_name};
@@ -26,9 +26,10 @@ pub(crate) struct Read<'a, 'b> {
     pub(crate) keys: &'b [&'a [u8]],
     pub(crate) group: Option<&'a [u8]>,
     pub(crate) timeout_ms: Option<u64>,
+    /// The most entries to read from each stream.
+    pub(crate) count: Option<usize>,
     ids: &'b [&'a [u8]],
     consumer: &'a [u8],
-    count: Option<usize>,
     no_ack: bool,
 }
 
@@ -67,7 +68,7 @@ pub(crate) fn xread(cx: &mut Context, args: Args) -> Result {
             break;
         }
         let Some(stream) = cx.db.peek(key).and_then(|entry| entry.downcast().ok()) else { continue };
-        let ids = read.select(stream, start, usize::MAX).unwrap_or_default();
+        let ids = read.select(stream, start).unwrap_or_default();
         // A read of pending entries never blocks, and replies even with an empty list.
         let is_served = !ids.is_empty() || matches!(start, Start::Pending(_));
         if is_served {
@@ -89,24 +90,6 @@ pub(crate) fn xread(cx: &mut Context, args: Args) -> Result {
         (_, Protocol::Resp3) => cx.out.map(served),
     }
     cx.reply(|out| out.raw(&body))
-}
-
-/// Counts the entries that a request would read, for the estimate of its work. It does not know which of the keys has
-/// `stream`, so it tries each ID.
-pub(super) fn selected(command: CommandKind, args: Args, stream: &Stream) -> Option<usize> {
-    // A request that fails reads nothing, and its client must see the reason, such as `NOGROUP`.
-    let Ok(read) = Read::parse(args, command.is_write) else { return Some(0) };
-    let mut ids = read.ids.to_vec();
-    ids.dedup();
-    // Trying many IDs would make the estimate itself slow. `COUNT` is then the only bound, and `None` means none.
-    if ids.len() > 8 {
-        return read.count;
-    }
-    let max = if command.is_write { DELIVERIES_COUNTED_MAX } else { COUNTED_MAX };
-    let count = |id: &&[u8]| Some(read.select(stream, read.start(Some(stream), b"", id).ok()?, max)?.len());
-    let most = ids.iter().filter_map(count).max().unwrap_or(0);
-    // Counting stops at `max`. Beyond that, only `COUNT` is a bound.
-    if most < max { Some(most) } else { read.count }
 }
 
 impl<'a, 'b> Read<'a, 'b> {
@@ -146,6 +129,18 @@ impl<'a, 'b> Read<'a, 'b> {
         }
     }
 
+    /// Bounds the entries that the request would read without its `COUNT`, for the estimate of its work. `stream` is
+    /// the value of `self.keys[at]`. Returns `None` if the request fails or the consumer is new, and so reads nothing.
+    pub(crate) fn available(&self, at: usize, stream: &Stream) -> Option<usize> {
+        let group = || stream.groups().get(self.group?);
+        let after = match self.start(Some(stream), b"", self.ids.get(at)?).ok()? {
+            Start::After(id) => id,
+            Start::Undelivered => group()?.cursor.last_id,
+            Start::Pending(_) => return Some(group()?.consumers.get(self.consumer)?.pending.len()),
+        };
+        Some(stream.entries().range((Excluded(after), Unbounded)).len())
+    }
+
     fn start(&self, stream: Option<&Stream>, key: &[u8], arg: &[u8]) -> Result<Start> {
         if let Some(Err(error)) = self.group.map(|name| find_group(stream, key, name)) {
             return Err(Error::join(&[error.as_ref(), b" in XREADGROUP with GROUP option"]));
@@ -167,10 +162,10 @@ impl<'a, 'b> Read<'a, 'b> {
         }
     }
 
-    /// Returns the IDs to reply with, at most `max`. Returns `None` if the group or the consumer does not exist.
-    fn select(&self, stream: &Stream, start: Start, max: usize) -> Option<Vec<Id>> {
+    /// Returns the IDs to reply with. Returns `None` if the group or the consumer does not exist.
+    fn select(&self, stream: &Stream, start: Start) -> Option<Vec<Id>> {
         let group = || stream.groups().get(self.group?);
-        let count = self.count.unwrap_or(max).min(max);
+        let count = self.count.unwrap_or(usize::MAX);
         let after = match start {
             Start::After(id) => id,
             Start::Undelivered => group()?.cursor.last_id,
@@ -246,9 +241,6 @@ fn timeout_ms(arg: &[u8]) -> Result<u64> {
     ms.try_into().or(Err(Error::new("ERR timeout is negative")))
 }
 
-/// Where the estimate of an `XREADGROUP` stops counting. Beyond it, the estimate assumes the whole stream, and may
-/// refuse the command. The value is so high that the default limit on work would refuse that many deliveries anyway.
-const DELIVERIES_COUNTED_MAX: usize = 1 << 19;
 const KEY_GONE: Error = Error::new("UNBLOCKED the stream key no longer exists");
 const GROUP_GONE: Error = Error::new("NOGROUP the consumer group this client was blocked on no longer exists");
 const UNDELIVERED_WITHOUT_GROUP: Error =

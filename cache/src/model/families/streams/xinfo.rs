@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::entries::NODE_ENTRIES;
 use super::{group_of, subcommand_syntax, write_entries, write_entry, write_id};
 use crate::model::error::{Error, Result};
-use crate::model::families::args::{exactly, int, leading};
+use crate::model::families::args::{Options, exactly, int, leading};
 use crate::model::families::object::lines;
 use crate::model::families::{Args, Context};
 use crate::model::resp::Writer;
@@ -17,17 +17,10 @@ use crate::model::value::{Cursor, Delivery, Group, Id, Stream};
 /// `STREAM key [FULL [COUNT count]]`
 pub(crate) fn stream(cx: &mut Context, args: Args) -> Result {
     let offset_ms = cx.db.clocks().day_offset_ms().unwrap_or(0);
-    let ([subcommand, key], mut options) = leading(args)?;
+    let ([subcommand, key], options) = leading(args)?;
     let stream = cx.db.get::<Stream>(key)?.ok_or(Error::NO_SUCH_KEY)?;
     let out = &mut cx.out;
-    // With `FULL`: how many entries and deliveries to list.
-    let full = match (options.keyword().as_deref(), options.keyword().as_deref(), options.0) {
-        (None, ..) => None,
-        (Some(b"full"), None, _) => Some(DEFAULT_COUNT),
-        (Some(b"full"), Some(b"count"), [b"0"]) => Some(usize::MAX),
-        (Some(b"full"), Some(b"count"), [count]) => Some(int(count)?.try_into().unwrap_or(DEFAULT_COUNT)),
-        _ => return Err(subcommand_syntax("XINFO", subcommand)),
-    };
+    let full = parse_full(subcommand, options)?;
     let header = stream.header();
     let ids = || stream.entries().keys();
     out.map(if full.is_some() { 9 } else { 10 });
@@ -86,6 +79,28 @@ pub(crate) fn consumers(cx: &mut Context, args: Args) -> Result {
 
 pub(crate) fn help(cx: &mut Context, _: Args) -> Result {
     lines(cx, HELP)
+}
+
+/// Bounds the rows that `XINFO STREAM` lists, for the estimate of its work. `options` follow the key.
+pub(super) fn listed(options: Args, stream: &Stream) -> usize {
+    // Without `FULL`, the reply has the first and the last entry.
+    let Ok(Some(count)) = parse_full(b"stream", Options(options)) else { return 2 };
+    let of_group = |Group { pending, consumers, .. }: &Group| {
+        // The group lists `count` deliveries, and so does each consumer.
+        1 + pending.len().min(count) + consumers.len() + pending.len().min(count.saturating_mul(consumers.len()))
+    };
+    stream.entries().len().min(count) + stream.groups().values().map(of_group).sum::<usize>()
+}
+
+/// Parses `[FULL [COUNT count]]`. With `FULL`, it returns how many entries and deliveries to list.
+fn parse_full(subcommand: &[u8], mut options: Options) -> Result<Option<usize>> {
+    Ok(match (options.keyword().as_deref(), options.keyword().as_deref(), options.0) {
+        (None, ..) => None,
+        (Some(b"full"), None, _) => Some(DEFAULT_COUNT),
+        (Some(b"full"), Some(b"count"), [b"0"]) => Some(usize::MAX),
+        (Some(b"full"), Some(b"count"), [count]) => Some(int(count)?.try_into().unwrap_or(DEFAULT_COUNT)),
+        _ => return Err(subcommand_syntax("XINFO", subcommand)),
+    })
 }
 
 fn write_full_group(

@@ -76,6 +76,11 @@ pub use crate::model::resp::{Parser, ProtocolError, Request};
 pub use crate::store::durable::{Checkpoint, Durable, Loader, Run, Scan, Stamp};
 pub use crate::store::txn::Commit;
 
+/// Estimates the work of a command that runs next, in the unit of [`Budget`](crate::Budget).
+pub fn estimate(keyspace: &Keyspace, call: Call<'_>) -> u64 {
+    crate::store::durable::cost_of(keyspace, call).total()
+}
+
 /// The user table as the server sees it, and the changes that it asks for.
 pub mod acl {
     pub use crate::model::acl::{Password, PasswordChange, RuleSource, Secret, Update, User, Users};

@@ -5,6 +5,7 @@
 mod acl;
 mod blocks;
 mod commands;
+mod complexity;
 mod costs;
 mod differential;
 mod durable;

@@ -93,7 +93,7 @@ pub(crate) use model::resp::Parser;
 pub use model::resp::{Protocol, Writer, encode_request};
 pub use model::slot::{SLOTS, slot};
 pub use model::{local, partition};
-pub use store::durable::{Batch, Budget, End, Eviction, ReadyKey, Replies, Section, Speculation};
+pub use store::durable::{Batch, Budget, End, Eviction, Loan, ReadyKey, Replies, Section, Speculation};
 #[cfg(feature = "server")]
 pub use triune_listener as listener;
 #[cfg(feature = "replicated")]

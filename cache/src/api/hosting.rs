@@ -75,7 +75,11 @@ impl DurableCall {
             DurableRequest::Read(batch) | DurableRequest::TryRead(batch) => {
                 linearizable_read(Query::Batch { batch, now_ms })
             }
-            DurableRequest::Peek(batch) => local_read(Query::Batch { batch, now_ms }),
+            DurableRequest::Borrow(failures) => local_read(Query::Borrow { failures }),
+            DurableRequest::GiveBack(loan) => local_read(Query::GiveBack(loan)),
+            DurableRequest::Catalog { known, linearizable } => {
+                Call::read::<CacheStore>(Query::Catalog { known }, linearizable)
+            }
             DurableRequest::Versions(db, keys) => linearizable_read(Query::Versions { db, keys }),
             DurableRequest::Step(step) => Call::write(Op::Step(step)),
             // Any linearizable read waits until this member has caught up. The content of the answer is not used.
@@ -101,7 +105,9 @@ impl DurableCall {
             Ok(Some(CacheReply::Versions(versions))) => DurableResult::Versions(versions),
             Ok(Some(CacheReply::Stats(stats))) => DurableResult::Stats(stats),
             Ok(Some(CacheReply::Step(result))) => DurableResult::Step(result),
-            Ok(Some(CacheReply::Ownership(_))) => DurableResult::Step(StepResult::Done),
+            Ok(Some(CacheReply::Loan(loan))) => DurableResult::Loan(loan),
+            Ok(Some(CacheReply::Catalog(version, encoded))) => DurableResult::Catalog(version, encoded),
+            Ok(Some(CacheReply::Ownership(_) | CacheReply::Done)) => DurableResult::Step(StepResult::Done),
             Ok(other) => unreachable!("the cache answered {other:?}"),
             Err(refusal) => error_text(&refusal, self.writes).map_or(DurableResult::Unknown, DurableResult::Refused),
         })

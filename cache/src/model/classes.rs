@@ -10,6 +10,8 @@ use std::str::FromStr;
 pub const DATABASES: u8 = 16;
 /// The hidden database with the functions.
 pub(crate) const CATALOG_DB: u8 = DATABASES;
+/// The key in [`CATALOG_DB`] that holds the function libraries.
+pub(crate) const CATALOG_KEY: &[u8] = b"functions";
 /// The hidden database with the outcome of each connection's last script.
 pub(crate) const RECEIPTS_DB: u8 = DATABASES + 1;
 /// The clients' databases and the two above.

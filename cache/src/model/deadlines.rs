@@ -67,9 +67,15 @@ impl Deadlines {
 
     /// Forgets the keys of a table.
     pub(crate) fn take_table(&mut self, table: u8) -> Index {
-        let index = self.tables.get_mut(usize::from(table)).map(std::mem::take).unwrap_or_default();
+        self.replace_table(table, Index::new())
+    }
+
+    /// Gives a table other keys, and returns the index of the old ones.
+    pub(crate) fn replace_table(&mut self, table: u8, index: Index) -> Index {
+        self.tables.resize_with(self.tables.len().max(usize::from(table) + 1), Index::new);
+        let old = self.tables.get_mut(usize::from(table)).map(|old| std::mem::replace(old, index));
         self.find_first();
-        index
+        old.unwrap_or_default()
     }
 
     /// Converts a deadline to the clock of `now_ms`.

@@ -9,8 +9,11 @@ mod complexity;
 mod costs;
 mod differential;
 mod durable;
+#[cfg(feature = "replicated")]
+mod gate;
 mod grammar;
 mod limits;
+mod loans;
 mod local;
 mod memory;
 mod packed;

@@ -1,7 +1,7 @@
 //! The durable class takes little time for any entry: it refuses long writes, and leaves deletions and reads for later.
 
 use triune_cache::testing::{DeadRows, Run, Stamp};
-use triune_cache::{Batch, Budget, End, Policy, Replies, Speculation, Watch};
+use triune_cache::{Batch, Budget, End, Policy, Replies, Watch};
 
 use crate::durable::{Replica, STAMP, batch};
 use crate::readable;
@@ -225,16 +225,12 @@ fn a_long_read_runs_on_the_rows_and_gets_the_same_replies() {
     fill(&mut replica, "MSET", " k# v", 3_000);
     let watch = |key: &'static str, version| Watch { db: 8, key: key.into(), version };
     let version = replica.state.keyspace().version(8, b"list", 0);
-    let fetch = |basis| Batch { speculation: Some(Box::new(basis)), ..transaction("") };
-    let fetch = |basis| Batch { commands: Default::default(), ..fetch(basis) };
     for read in [
         batch("KEYS *"),
         batch("LCS text text"),
         batch("SORT_RO set BY k* GET # GET k1* ALPHA"),
         transaction("SELECT 9; DBSIZE; KEYS *; SELECT 8; SCAN 0 TYPE zset COUNT 9999; ZRANGE zset 0 -1; GET k7"),
         Batch { watches: vec![watch("list", version)], ..transaction("SUNION set set-small") },
-        fetch(Speculation { wanted: vec![watch("zset", 0)], reads: vec![watch("list", version)], ..<_>::default() }),
-        fetch(Speculation { list: Some(8), ..Speculation::default() }),
     ] {
         let expected = replica.state.apply(&read, STAMP, true);
         assert!(expected.bytes.len() > 1_000);

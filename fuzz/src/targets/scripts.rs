@@ -96,13 +96,15 @@ impl Clock for Host {
 
 impl ScriptHost for Host {
     fn durable(&mut self, _: GroupId, request: DurableRequest) -> DurableResult {
-        if let DurableRequest::Step(_) = request {
-            return DurableResult::Step(StepResult::OwnerNumber(1));
+        match request {
+            DurableRequest::Step(_) => DurableResult::Step(StepResult::OwnerNumber(1)),
+            DurableRequest::Borrow(_) => DurableResult::Loan(Durable::default().lend(1)),
+            DurableRequest::Catalog { .. } => DurableResult::Catalog(0, Some(Default::default())),
+            DurableRequest::Read(batch) => {
+                DurableResult::Replies(Durable::default().read(&batch, 0, &mut { Budget::UNLIMITED }).unwrap())
+            }
+            _ => DurableResult::Unknown,
         }
-        let (DurableRequest::Read(batch) | DurableRequest::Peek(batch)) = request else {
-            return DurableResult::Unknown;
-        };
-        DurableResult::Replies(Durable::default().read(&batch, 0, &mut { Budget::UNLIMITED }).unwrap())
     }
 
     fn ask(&mut self, _: Question) -> Vec<u8> {

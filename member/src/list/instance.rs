@@ -90,6 +90,7 @@ pub(super) trait Instance: Any + fmt::Debug + Send {
     fn may_apply(&self, account: &Account, op: &Op) -> Result<(), Refusal>;
     fn may_read(&self, account: &Account, query: &Query) -> bool;
     fn apply(&mut self, outbox: &mut Outbox, origin: &Origin, op: Op) -> Outcome<Reply>;
+    fn before_entry(&mut self);
     fn compares_hold(&self, origin: &Origin, op: &Op) -> Result<bool, Failure>;
     fn check(&self, origin: &Origin, op: &Op, branch: Branch) -> Result<(), Failure>;
     fn execute(&mut self, outbox: &mut Outbox, origin: &Origin, op: Op, branch: Branch) -> Outcome<Reply>;
@@ -141,6 +142,10 @@ impl<E: LeaderState> Instance for E {
 
     fn apply(&mut self, outbox: &mut Outbox, origin: &Origin, op: Op) -> Outcome<Reply> {
         outbox.run(|cx| Engine::apply(self, cx, origin, op.take().expect(WRONG_TYPE))).map(wrap_answer::<E>)
+    }
+
+    fn before_entry(&mut self) {
+        Engine::before_entry(self);
     }
 
     fn compares_hold(&self, origin: &Origin, op: &Op) -> Result<bool, Failure> {

@@ -102,10 +102,12 @@ impl Stores {
     }
 
     /// Evaluates all compares, then checks the branch that they select in every store.
-    pub(crate) fn decide(&self, origin: &Origin, ops: &[Op]) -> Result<Branch, Failure> {
+    pub(crate) fn decide(&mut self, origin: &Origin, ops: &[Op]) -> Result<Branch, Failure> {
         let mut all_hold = true;
         for op in ops {
-            if !self.find(op.store())?.compares_hold(origin, op)? {
+            let store = self.find_mut(op.store())?;
+            store.before_entry();
+            if !store.compares_hold(origin, op)? {
                 all_hold = false;
             }
         }

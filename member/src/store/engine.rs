@@ -131,10 +131,13 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
 
     /// Applies an operation that is alone in its entry.
     fn apply(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Self::Op) -> Outcome<Self::Answer> {
+        self.before_entry();
         let branch = Branch::of(self.compares_hold(origin, &op)?);
         self.check(origin, &op, branch)?;
         self.execute(cx, origin, op, branch)
     }
+    /// Precedes `compares_hold`. A store that has lent its state to another thread takes it back here.
+    fn before_entry(&mut self) {}
     /// Evaluates the operation's compares. An entry takes its success branch if they hold in all its stores.
     fn compares_hold(&self, origin: &Origin, op: &Self::Op) -> Result<bool, Failure> {
         Ok(true)

@@ -179,14 +179,7 @@ impl Client {
             }
             Step::Commit { version, .. } => {
                 let reads = vec![Watch { db: DB.into(), key: "list".into(), version }];
-                let basis = Speculation {
-                    now_ms,
-                    day_offset_ms,
-                    seed: token,
-                    reads,
-                    delay_writes_ms: Some(20),
-                    ..Speculation::default()
-                };
+                let basis = Speculation { now_ms, day_offset_ms, seed: token, reads, ..Speculation::default() };
                 log(Batch { speculation: Some(Box::new(basis)), ..write })
             }
             Step::Write => log(write),

@@ -66,7 +66,9 @@ impl Clients {
                 DurableResult::Versions(versions) => Reply { versions, ..Reply::default() },
                 DurableResult::Stats(stats) => Reply::with_usage(&stats),
                 DurableResult::Refused(error) => Reply::refused(error),
-                DurableResult::Step(_) => unreachable!("connections take no steps"),
+                DurableResult::Step(_) | DurableResult::Loan(_) | DurableResult::Catalog(..) => {
+                    unreachable!("connections take no steps and run no scripts")
+                }
                 DurableResult::Unknown => return clients.close_in_doubt(conn),
             };
             clients.complete_call(conn, reply);

@@ -148,7 +148,7 @@ impl Server {
         let commits =
             |group: &GroupId| router.by_group[*group].owner.as_ref().is_some_and(|owner| owner.commits_under(call));
         if let Some(group) = router.groups().find(commits) {
-            self.clients.router.with_owner(group, |owner, time| owner.end_commit(time, result));
+            self.clients.router.with_owner(group, |owner, _| owner.end_commit(result));
         } else if self.clients.has_made(call) {
             self.clients.on_durable_result(call, result);
         } else {

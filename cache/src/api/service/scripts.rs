@@ -1,7 +1,7 @@
 //! Connects a round of scripts, which has a thread of its own, to the service and the member.
 //!
 //! A *round* is a set of Lua scripts that a leader runs together. The event loop gives each round a `Host`. Through it
-//! the scripts read replicated keys from the member, and ask the server a *question*: a command such as `INFO`, which
+//! the scripts borrow the replicated keys from the member, and ask the server a *question*: a command such as `INFO`, which
 //! only the server's thread can answer.
 
 use std::sync::Arc;

@@ -13,7 +13,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use crate::model::acl::{Password, Update, User};
 use crate::model::partition::{GROUPS_MAX, Step, StepResult};
 use crate::store::txn::Watched;
-use crate::{Batch, DATABASES, Replies, Stats, parse_int};
+use crate::{Batch, DATABASES, Loan, Replies, Stats, parse_int};
 
 /// The source of time and of the lease.
 ///
@@ -133,8 +133,18 @@ pub enum DurableRequest {
     /// Like `Read`, but if the read turns out to need a log entry, the answer may have no replies. Reads that several
     /// connections share use this, and each is then sent again alone.
     TryRead(Batch),
-    /// Run the batch as a read of this member's replica, which may be behind.
-    Peek(Batch),
+    /// Borrow the keyspace of this member's replica, which must lead, for scripts that have failed this often before.
+    /// The loan ends with the `Write` of their commit, with `GiveBack`, or with the next `Borrow`.
+    Borrow(u32),
+    /// End the loan with this number, for which no commit will be logged. The result has no meaning.
+    GiveBack(u64),
+    /// Read the function libraries from group 0.
+    Catalog {
+        /// The version that the caller has, or 0.
+        known: u64,
+        /// Whether the read is linearizable. Otherwise this member's replica may be behind.
+        linearizable: bool,
+    },
     /// Read the versions of these keys of one database, linearizably.
     Versions(u8, Vec<Bytes>),
     /// Read this member's figures.
@@ -149,10 +159,14 @@ pub enum DurableRequest {
 #[derive(Debug)]
 pub enum DurableResult {
     /// Answers `Write` and the reads of a batch. With [`End::TurnedAway`](crate::End::TurnedAway) it also answers
-    /// `Versions`.
+    /// `Versions` and `Borrow`.
     Replies(Replies),
     /// Answers `Versions`, with one version for each key, in order.
     Versions(Vec<u64>),
+    /// Answers `Borrow`.
+    Loan(Loan),
+    /// Answers `Catalog` with the version, and with the encoded libraries unless that is the known one.
+    Catalog(u64, Option<Bytes>),
     /// Answers `Stats`.
     Stats(Box<Stats>),
     /// Answers `Step` and `CatchUp`.

@@ -2,8 +2,8 @@
 //!
 //! The *owner* is a group's leader. A *job* is a batch of one connection's commands, and a *round* is the jobs with
 //! scripts that run together on another thread. Databases of the *memory class* exist only at the owner. In those of
-//! the *durable class*, a round runs on copies of keys, and its writes are then logged. The commit has a *conflict* if
-//! a key that the round has read has changed meanwhile.
+//! the *durable class*, a round runs in a trial on the replica's keyspace, and its writes are then logged. The commit
+//! has a *conflict* if a key that the round has read has changed meanwhile, which the leader normally prevents.
 //!
 //! The owner calls `gather` and `begin_round`. The server calls `watch_round` at each wake-up, `end_round` when the
 //! thread returns the round, and `end_commit` with the result from the log.
@@ -24,7 +24,7 @@ use bytes::Bytes;
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::effect::Effect;
-use super::rounds::{Engine, Failure, Round, Store, Task, write_stats};
+use super::rounds::{Engine, FAILURES_MAX, Failure, Latecomers, Round, Store, Task, Workspace, write_stats};
 use super::{Attempt, Caller, Owner};
 use crate::memory::messages::{
     DurableRequest, DurableResult, Job, Notice, Publication, Reading, Reply, Settings, Status, TICK, ToClients,
@@ -42,11 +42,9 @@ pub(super) struct Scripts {
     gathered: Vec<Task>,
     running: Option<Watched>,
     pub(super) lent: Option<Box<Lent>>,
-    /// The durable round whose commit is in the log: the number of the request, the copies and the jobs.
-    committing: Option<(u64, Store, Vec<Task>)>,
-    /// The end of the last durable round, and its copies of keys, which the next one can use.
-    committed: Option<(Nanos, Store)>,
-    /// The durable rounds that have failed in a row.
+    /// The durable round whose commit is in the log: the number of the request and the jobs.
+    committing: Option<(u64, Vec<Task>)>,
+    /// The durable rounds that have had a conflict in a row. After several, a round has only one job.
     conflicts: u32,
     must_flush: bool,
     /// The values are about to be saved, so no round may begin.
@@ -67,12 +65,35 @@ pub(super) struct Lent {
 struct Watched {
     control: Arc<Control>,
     callers: Vec<Caller>,
+    /// Set if further jobs may join the round: the way to it, and the tracker that they must have.
+    open_to: Option<(Latecomers, Option<u64>)>,
     began: Nanos,
     next_notice: Nanos,
     is_busy: bool,
 }
 
 impl Watched {
+    /// Whether a durable job may still join the round.
+    fn admits(&self, time: &Reading, job: &Job) -> bool {
+        // `SCRIPT KILL` must not wait behind the script that it is meant for.
+        let may_interrupt =
+            || for_each_command(&job.batch, |command, _| Break(command.flags.contains(Flags::ALLOW_BUSY)));
+        self.open_to.as_ref().is_some_and(|(_, tracker)| *tracker == job.batch.tracker)
+            && self.callers.len() < ROUND_JOBS_MAX
+            && time.now.since(self.began) < JOINABLE_FOR
+            && !runs_alone(job)
+            && may_interrupt() == Some(false)
+    }
+
+    /// Takes back the jobs that have joined, and that the round has not taken up.
+    fn take_latecomers(&mut self) -> Vec<Task> {
+        let Some((latecomers, _)) = self.open_to.take() else { return Vec::new() };
+        let mut tasks = mem::take(&mut *latecomers.lock());
+        let callers = self.callers.split_off(self.callers.len() - tasks.len());
+        adopt_calls(&mut tasks, &callers);
+        tasks
+    }
+
     fn is_killable(&self, time: &Reading) -> bool {
         self.is_busy || time.now.since(self.began) >= KILLABLE_AFTER
     }
@@ -95,7 +116,6 @@ impl Scripts {
             running: None,
             lent: None,
             committing: None,
-            committed: None,
             conflicts: 0,
             must_flush: false,
             has_ended: false,
@@ -144,7 +164,7 @@ impl Owner {
         let is_free = match class {
             // A script can touch any key.
             Class::Memory => self.key_locks.is_empty(),
-            Class::Durable => committing.is_none() && (gathered.is_empty() || *conflicts < CONFLICTS_MAX / 2),
+            Class::Durable => committing.is_none() && (gathered.is_empty() || *conflicts < FAILURES_MAX / 2),
         };
         // The changes of a round are reported under one tracker.
         let is_alike = |task: &Task| class_of(&task.job) == class && task.job.batch.tracker == job.batch.tracker;
@@ -152,7 +172,8 @@ impl Owner {
         let fits = gathered.len() < ROUND_JOBS_MAX && gathered.first().is_none_or(may_join);
         // A script may call `PUBLISH`, and cannot wait then. So the round waits for what `PUBLISH` would wait for.
         let may_publish = !self.congested && self.absent.is_empty();
-        if !(running.is_none() && is_free && fits && may_publish && self.serves(time))
+        let has_round = running.as_ref().is_none_or(|round| class == Class::Durable && round.admits(time, &job));
+        if !(has_round && is_free && fits && may_publish && self.serves(time))
             || self.scripts.has_ended
             || self.backlogs.is_full(node)
             || class == Class::Memory && self.batch_awaits_keys(time, &job.batch)
@@ -171,6 +192,9 @@ impl Owner {
         }
         if class == Class::Memory && job.batch.multi && job.watch_epoch.is_some_and(|epoch| epoch != self.epoch) {
             self.reply((node, job.call), Reply::with_status(Status::WatchFailed));
+        } else if let Some(Watched { callers, open_to: Some((latecomers, _)), .. }) = &mut self.scripts.running {
+            callers.push((node, job.call));
+            latecomers.lock().push(Task { arrived, node, job, ..Task::default() });
         } else {
             self.scripts.gathered.push(Task { arrived, node, job, ..Task::default() });
         }
@@ -189,16 +213,16 @@ impl Owner {
             substitute.start_loading(self.keyspace.bindings().clone(), &[], 0);
             Store::Memory(Box::new(mem::replace(&mut self.keyspace, substitute)))
         } else {
-            engine.workspace(
-                self.group,
-                (self.keyspace.slots(), self.keyspace.classes),
-                scripts.committed.take().map(|(_, store)| store),
-                time,
-            )
+            let workspace = Workspace::new(self.group, self.keyspace.slots(), self.keyspace.classes, scripts.conflicts);
+            Store::Durable(Box::new(workspace))
         };
         let tasks = mem::take(&mut scripts.gathered);
         let control = Arc::<Control>::default();
+        let latecomers = Latecomers::default();
+        let is_open = |first: &&Task| scripts.lent.is_none() && scripts.conflicts == 0 && !runs_alone(&first.job);
+        let open_to = tasks.first().filter(is_open).map(|first| (latecomers.clone(), first.job.batch.tracker));
         scripts.running = Some(Watched {
+            open_to,
             control: Arc::clone(&control),
             callers: tasks.iter().map(|task| (task.node, task.job.call)).collect(),
             began: time.now,
@@ -208,7 +232,7 @@ impl Owner {
             },
             is_busy: false,
         });
-        effects.push(Effect::Scripts(Box::new(Round { group: self.group, control, engine, store, tasks })));
+        effects.push(Effect::Scripts(Box::new(Round { group: self.group, control, engine, store, tasks, latecomers })));
     }
 
     pub(crate) fn end_scripts(&mut self, time: &Reading) {
@@ -239,38 +263,26 @@ impl Owner {
         call: u64,
     ) -> (Option<Notice>, Option<DurableRequest>) {
         let Round { mut engine, store, mut tasks, .. } = round;
-        let watched = self.scripts.running.take().expect("the round is awaited");
+        let mut watched = self.scripts.running.take().expect("the round is awaited");
         let notice =
             Some(mem::take(&mut engine.notice)).filter(|notice| watched.is_busy || *notice != Notice::default());
         self.scripts.engine = Some(engine);
-        // `forget_scripts` has set a call to 0 if its member's link closed during the round. Such a job must get no
-        // reply, so the tasks take over the current numbers.
-        tasks.iter_mut().zip(&watched.callers).for_each(|(task, caller)| task.job.call = caller.1);
+        adopt_calls(&mut tasks, &watched.callers);
+        tasks.append(&mut watched.take_latecomers());
         self.retry_deferred();
         match store {
             Store::Memory(keyspace) => {
                 self.take_keyspace_back(time, *keyspace, tasks.first().and_then(|task| task.job.batch.tracker));
                 self.finish_tasks(tasks);
             }
-            Store::Durable(mut workspace) => match &workspace.failure {
-                Some(Failure::Moved) => self.defer_tasks(tasks),
-                Some(Failure::Unavailable(error)) => self.fail_tasks(tasks, &Reply::refused(error)),
-                _ => {
-                    // How long the leader may hold other writes back after a conflict, so that the next attempt can
-                    // succeed. It doubles with each conflict.
-                    let delay_writes_ms =
-                        (2 * time.now.since(watched.began).as_millis() + DELAY_WRITES_MS_MIN) << self.scripts.conflicts;
-                    let template = tasks.first().map(|task| task.job.batch.clone()).unwrap_or_default();
-                    let batch = workspace.commit(template, delay_writes_ms);
-                    // A round without writes only has to check its reads, which needs no log entry. After a conflict it
-                    // is logged anyway, because the leader holds other writes back until it sees a commit succeed.
-                    let is_read = batch.commands.is_empty() && self.scripts.conflicts == 0;
-                    self.scripts.committing = Some((call, Store::Durable(workspace), tasks));
-                    return (
-                        notice,
-                        Some(if is_read { DurableRequest::Read(batch) } else { DurableRequest::Write(batch) }),
-                    );
+            Store::Durable(workspace) => match (workspace.commit, workspace.failure) {
+                (Some(commit), _) => {
+                    self.scripts.committing = Some((call, tasks));
+                    return (notice, Some(commit));
                 }
+                (None, Some(Failure::Unavailable(error))) => self.fail_tasks(tasks, &Reply::refused(error)),
+                (None, Some(Failure::Recalled)) => self.give_up_first(tasks),
+                (None, _) => self.defer_tasks(tasks),
             },
         }
         (notice, None)
@@ -280,19 +292,14 @@ impl Owner {
         self.scripts.committing.as_ref().is_some_and(|(number, ..)| *number == call)
     }
 
-    pub(crate) fn end_commit(&mut self, time: &Reading, result: DurableResult) {
-        let Some((_, Store::Durable(mut workspace), mut tasks)) = self.scripts.committing.take() else { return };
+    pub(crate) fn end_commit(&mut self, result: DurableResult) {
+        let Some((_, mut tasks)) = self.scripts.committing.take() else { return };
         let conflicts = mem::take(&mut self.scripts.conflicts) + 1;
         self.retry_deferred();
         match result {
-            DurableResult::Replies(replies) if replies.end == End::Complete && workspace.failure.is_none() => {
-                workspace.shelve(&replies.bytes);
-                self.finish_tasks(tasks);
-            }
+            DurableResult::Replies(replies) if replies.end == End::Complete => self.finish_tasks(tasks),
             DurableResult::Replies(replies) if replies.end == End::TurnedAway => self.defer_tasks(tasks),
-            DurableResult::Replies(_) if conflicts == CONFLICTS_MAX => {
-                self.fail_tasks(tasks, &Reply::refused(CONTENDED))
-            }
+            DurableResult::Replies(_) if conflicts == FAILURES_MAX => self.give_up_first(tasks),
             DurableResult::Replies(_) => {
                 self.scripts.conflicts = conflicts;
                 tasks.iter_mut().for_each(Task::reset);
@@ -309,12 +316,10 @@ impl Owner {
             DurableResult::Refused(error) => self.fail_tasks(tasks, &Reply::refused(error)),
             _ => self.fail_tasks(tasks, &Reply::with_status(Status::InDoubt)),
         }
-        self.scripts.committed = Some((time.now, Store::Durable(workspace)));
     }
 
     /// Enforces the time limits. Returns a notice if a script is busy.
     pub(crate) fn watch_round(&mut self, time: &Reading) -> Option<Notice> {
-        self.scripts.committed.take_if(|(at, _)| time.now.since(*at) > COPIES_KEPT);
         let round = self.scripts.running.as_mut()?;
         if self.scripts.lent.is_none() && time.now.since(round.began) > DURABLE_TIME_MAX {
             round.control.stop(TOO_SLOW);
@@ -327,6 +332,8 @@ impl Owner {
         let &(node, call) = round.callers.get(script.job)?;
         round.is_busy = true;
         // A script is busy, so all waiting jobs go back to their members, which answer `BUSY`.
+        let latecomers = round.take_latecomers();
+        self.defer_tasks(latecomers);
         self.retry_deferred();
         for (arrived, task) in mem::take(&mut self.queue) {
             match task {
@@ -437,8 +444,17 @@ impl Owner {
         self.queue.make_contiguous().sort_by_key(|(arrived, _)| *arrived);
     }
 
-    /// Defers the jobs of a round whose slots are moving. They are tried again at the next tick at the
-    /// latest.
+    /// Refuses the first job of a round that has failed too often. The others go back to the queue.
+    fn give_up_first(&mut self, mut tasks: Vec<Task>) {
+        self.scripts.conflicts = 0;
+        let mut others = tasks.split_off(1);
+        others.iter_mut().for_each(Task::reset);
+        self.fail_tasks(tasks, &Reply::refused(CONTENDED));
+        self.finish_tasks(others);
+    }
+
+    /// Defers jobs that cannot run at present, as when their slots are moving. They are tried again at the next tick at
+    /// the latest.
     fn defer_tasks(&mut self, tasks: Vec<Task>) {
         let wanted = tasks.into_iter().filter(|task| task.job.call != 0);
         self.deferred.extend(wanted.map(|task| (task.arrived, super::Task::Job(task.node, task.job))));
@@ -447,6 +463,12 @@ impl Owner {
     fn fail_tasks(&mut self, tasks: Vec<Task>, reply: &Reply) {
         tasks.iter().for_each(|task| self.reply_now((task.node, task.job.call), reply.clone()));
     }
+}
+
+/// Gives the tasks the current numbers of their calls. `forget_scripts` has set a call to 0 if its member's link closed
+/// during the round, and such a job must get no reply.
+fn adopt_calls(tasks: &mut [Task], callers: &[Caller]) {
+    tasks.iter_mut().zip(callers).for_each(|(task, caller)| task.job.call = caller.1);
 }
 
 fn class_of(job: &Job) -> Class {
@@ -464,17 +486,14 @@ fn busy_error(is_function: bool) -> String {
 
 const BOUND_KEYS_MAX: usize = 4096;
 const ROUND_JOBS_MAX: usize = 256;
-/// The conflicts in a row after which a round's jobs are refused. From half of this on, a round has only one job.
-const CONFLICTS_MAX: u32 = 10;
-const DELAY_WRITES_MS_MIN: u64 = 100;
-const COPIES_KEPT: Nanos = Nanos::from_secs(30);
+/// How long after its start a durable round takes further jobs.
+const JOINABLE_FOR: Nanos = Nanos::from_millis(10);
 /// How long a round runs before `SCRIPT KILL` can stop it. This is earlier than Redis' threshold for `BUSY`, because a
 /// `SCRIPT KILL` that waited so long would time out at its own member.
 const KILLABLE_AFTER: Nanos = Nanos::from_secs(1);
 /// The commit must follow within [`Speculation::AGE_MS_MAX`](crate::Speculation::AGE_MS_MAX).
 const DURABLE_TIME_MAX: Nanos = Nanos::from_secs(30);
 const TOO_SLOW: Error = Error::new("ERR a script in a durable database may run for 30 s; nothing was changed");
-const CONTENDED: &str =
-    "TRYAGAIN other clients keep changing the keys of this script while it runs; nothing was changed";
+const CONTENDED: &str = "TRYAGAIN other clients keep interrupting this script; nothing was changed";
 const UNKILLABLE: &str = "UNKILLABLE Sorry the script already executed write commands against the dataset. You can either \
     wait the script termination or kill the server in a hard way using the SHUTDOWN NOSAVE command.";

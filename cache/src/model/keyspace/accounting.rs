@@ -21,6 +21,7 @@ use super::lazy_free::{EAGER_LEN_MAX, LazyFree};
 use super::loading::{Loading, fill_key};
 use super::outflow::Outflow;
 use super::ready::ReadyKeys;
+use super::undo::Undo;
 use crate::model::classes::DATABASES;
 use crate::model::deadlines::Deadlines;
 use crate::model::table::Item;
@@ -65,6 +66,8 @@ pub(super) struct Accounting {
     pub(super) victim_hand: u32,
     /// Set while keys are copied to another keyspace.
     pub(super) outflow: Option<Box<Outflow>>,
+    /// Set during a trial, whose changes are taken back. The journal and the lists of keys are set aside then.
+    pub(super) undo: Option<Undo>,
 }
 
 /// What the accounting has recorded about an entry. The default stands for a missing entry.
@@ -144,6 +147,10 @@ impl Accounting {
         let before = Footprint::of(entry);
         let bucket = bucket(db, entry.hash());
         self.account(db, entry.hash(), before, Footprint::default());
+        // The entry will come back, so its uses and its bucket's tombstone stay as they are.
+        if self.undo.is_some() {
+            return;
+        }
         self.eviction.queues.forget(entry, before.bytes);
         self.note_change(db, entry.name());
         self.raise_tombstone(bucket, entry.version());
@@ -236,6 +243,14 @@ impl Accounting {
         }
         if !self.loading.fills.is_empty() && self.loading.fills.revoke(&fill_key(db, key)) {
             self.mark_key_ready(db, key);
+        }
+    }
+
+    /// Takes an entry that was deleted. A trial keeps it, to put it back.
+    pub(super) fn dispose(&mut self, db: u8, mut entry: Entry) {
+        match &mut self.undo {
+            Some(undo) => undo.removed(db, entry),
+            None => self.discarded(&mut entry),
         }
     }
 

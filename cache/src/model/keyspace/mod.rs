@@ -16,7 +16,6 @@
 
 mod accounting;
 mod changes;
-mod copies;
 mod defragmentation;
 mod entry;
 mod eviction;
@@ -35,6 +34,8 @@ mod saved;
 mod share;
 mod time;
 mod transfer;
+mod trial;
+mod undo;
 mod victims;
 mod view;
 
@@ -48,7 +49,6 @@ use bytes::Bytes;
 
 use accounting::{Accounting, BUCKETS};
 pub use changes::ChangedKeys;
-pub(crate) use copies::KeyCopy;
 use defragmentation::Pass;
 pub(crate) use entry::Entry;
 use entry::Key;
@@ -63,6 +63,7 @@ use outflow::Outflow;
 pub(crate) use saved::{Figures, RowLoader};
 pub(crate) use share::Intake;
 use share::Share;
+pub(crate) use trial::Trial;
 pub(crate) use view::{LiveHash, View};
 
 use crate::model::classes::{Classes, DATABASES, TABLES};
@@ -348,6 +349,21 @@ impl Keyspace {
         }
     }
 
+    /// Returns the key's [version](Self::version), or 0 if it is missing. So the deletion of another key does not
+    /// change it.
+    pub(crate) fn value_version(&self, db: u8, key: &[u8], now_ms: u64) -> u64 {
+        self.peek(db, key, now_ms).map_or(0, |entry| entry.version() << 1 | 1)
+    }
+
+    /// Rises by at least one for each key that is written.
+    pub(crate) fn change_count(&self) -> u64 {
+        self.accounting.counter
+    }
+
+    pub(crate) fn hash_seed(&self) -> u64 {
+        self.hasher.0
+    }
+
     /// Iterates over the keys of a database in the order of `SCAN`.
     pub(crate) fn keys(&self, db: u8, now_ms: u64) -> impl Iterator<Item = &[u8]> {
         self.databases[db]
@@ -540,7 +556,12 @@ impl Keyspace {
 
     /// Whether deleted collections are freed later: by the [`Garbage`], or by [`Self::free_slice`].
     pub(crate) fn frees_lazily(&self) -> bool {
-        self.accounting.journal.is_some() || self.accounting.lazy_free.is_some()
+        self.is_durable() || self.accounting.lazy_free.is_some()
+    }
+
+    /// Whether this is a replica. Only a replica has trials, and its journal is set aside during one.
+    fn is_durable(&self) -> bool {
+        self.accounting.journal.is_some() || self.is_on_trial()
     }
 
     /// Whether `FLUSHDB` takes the whole table out, to be freed later.
@@ -577,6 +598,9 @@ impl Keyspace {
     fn insert(&mut self, db: u8, place: Place, mut entry: Entry) {
         self.accounting.eviction.queues.compact(&self.databases.0);
         self.accounting.added(db, &mut entry);
+        if let Some(undo) = &mut self.accounting.undo {
+            undo.inserted(db, &entry);
+        }
         self.databases[db].insert(place, entry);
     }
 
@@ -599,18 +623,18 @@ impl Keyspace {
 
     /// Deletes an entry, and reports that as `event`.
     fn discard_as(&mut self, event: Event, db: u8, place: Place) {
-        let mut entry = self.take(db, place);
-        self.accounting.discarded(&mut entry);
+        let entry = self.take(db, place);
         // The group that serves the key sends its notifications.
         if !self.is_stray(db, &entry) {
             self.notify(event, db, entry.name());
         }
+        self.accounting.dispose(db, entry);
     }
 
     /// Deletes an entry without a notification.
     fn discard(&mut self, db: u8, place: Place) {
-        let mut entry = self.take(db, place);
-        self.accounting.discarded(&mut entry);
+        let entry = self.take(db, place);
+        self.accounting.dispose(db, entry);
     }
 }
 

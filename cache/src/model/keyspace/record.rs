@@ -47,9 +47,7 @@ impl Record {
     /// Gives an entry that is in no table this record's deadline and counter.
     pub(super) fn update(&self, entry: &mut Entry) {
         entry.set_deadline(self.deadline);
-        if let Some(Value::Hash(hash)) = entry.value_mut() {
-            hash.set_sequence(self.sequence);
-        }
+        set_sequence(entry, self.sequence);
     }
 
     /// Like [`Self::of`], but reuses the buffers.
@@ -73,9 +71,7 @@ impl Record {
             None if self.type_name == "string" => Entry::with_string(key, &self.string, self.deadline),
             None => return Err(FormatError("value type")),
         };
-        if let Some(Value::Hash(hash)) = entry.value_mut() {
-            hash.set_sequence(self.sequence);
-        }
+        set_sequence(&mut entry, self.sequence);
         if self.version > VERSION_MAX {
             return Err(FormatError("key version"));
         }
@@ -84,6 +80,12 @@ impl Record {
     }
 }
 
-fn sequence_of(entry: &Entry) -> u64 {
+pub(super) fn sequence_of(entry: &Entry) -> u64 {
     if let Some(Value::Hash(hash)) = entry.value() { hash.sequence() } else { 0 }
+}
+
+pub(super) fn set_sequence(entry: &mut Entry, sequence: u64) {
+    if let Some(Value::Hash(hash)) = entry.value_mut() {
+        hash.set_sequence(sequence);
+    }
 }

@@ -15,6 +15,7 @@ use std::mem;
 use super::accounting::{Accounting, Footprint};
 use super::entry::{Entry, Key};
 use super::loading::fill_key;
+use super::undo::Before;
 use super::{Access, Event, Keyspace};
 use crate::model::classes::Class;
 use crate::model::error::{Error, Result};
@@ -241,6 +242,10 @@ impl View<'_> {
         let found = self.search(key);
         self.notify_change(key.name, found.is_err());
         match found {
+            // The old entry moves into the undo log, so it cannot be overwritten in place.
+            Ok(_) if self.keyspace.is_on_trial() => {
+                self.keyspace.replace(self.number, Entry::with_string(key, string, deadline));
+            }
             Ok(place) => {
                 let Keyspace { databases, accounting, .. } = &mut *self.keyspace;
                 accounting.eviction.queues.compact(&databases.0);
@@ -269,6 +274,9 @@ impl View<'_> {
                 if let Some(outflow) = &mut accounting.outflow {
                     outflow.bytes_changed(self.number, &databases[self.number][place], offset..offset + bytes.len());
                 }
+                if let Some(undo) = &mut accounting.undo {
+                    undo.overwriting(self.number, &databases[self.number][place], offset, bytes.len());
+                }
                 self.modify(place, |entry| entry.write_at(offset, bytes));
             }
             Err(place) => {
@@ -293,6 +301,9 @@ impl View<'_> {
             }
             None if self.table()[place].deadline().is_none() => {}
             _ => {
+                if let Some(undo) = &mut self.keyspace.accounting.undo {
+                    undo.changing_deadline(self.number, &self.keyspace.databases[self.number][place]);
+                }
                 self.modify(place, |entry| entry.set_deadline(deadline));
                 self.notify(('g', if deadline.is_some() { "expire" } else { "persist" }), key);
             }
@@ -313,14 +324,22 @@ impl View<'_> {
         };
         let id = entry.id();
         let before = Footprint::of(entry);
+        // A new key is undone as a whole.
+        let to_restore = (found.is_ok() && accounting.undo.is_some()).then(|| Before::of(entry));
 
         let collection = entry.value_mut().and_then(T::of_mut).ok_or(Error::WRONG_TYPE)?;
         let is_exported = accounting.outflow.as_ref().is_some_and(|outflow| outflow.wants_rows(db, key.name));
         let mut edit = Edit::new(collection, *hasher, accounting.journal.is_some() || is_exported);
+        edit.changes.old_rows = to_restore.map(|_| Vec::new());
         let result = change(&mut edit);
         let is_empty = edit.len() == 0;
         let changes = edit.changes;
 
+        if let (Some(undo), Some(before), Some(rows)) = (&mut accounting.undo, to_restore, changes.old_rows)
+            && changes.any
+        {
+            undo.edited(db, entry, before, rows);
+        }
         if let (Some(outflow), Some(rows)) = (&mut accounting.outflow, &changes.rows) {
             outflow.rows_changed(db, entry, rows);
         }
@@ -358,18 +377,19 @@ impl View<'_> {
         let Some(place) = self.find(key) else { return };
         let db = self.number;
         let name = self.keyspace.key(key);
-        let mut old = self.keyspace.take(db, place);
+        let old = self.keyspace.take(db, place);
         let mut value = T::empty();
         if let (Ok(old), Some(new)) = (old.downcast(), T::of_mut(&mut value)) {
             copy(old, &mut Edit::unrecorded(new, self.hasher()));
         }
-        self.keyspace.accounting.discarded(&mut old);
+        let deadline = old.deadline();
+        self.keyspace.accounting.dispose(db, old);
         let is_new = false;
         self.notify_change(key, is_new);
         if value.collection().is_none_or(|kept| kept.len() == 0) {
             return self.notify(DELETED, key);
         }
-        let entry = Entry::with_value(name, value, self.keyspace.accounting.next_number(), old.deadline());
+        let entry = Entry::with_value(name, value, self.keyspace.accounting.next_number(), deadline);
         if let Some(journal) = &mut self.keyspace.accounting.journal {
             journal.all_elements_added(&entry);
         }
@@ -427,6 +447,9 @@ impl View<'_> {
     pub(crate) fn rename(&mut self, key: &[u8], to_db: u8, to_key: &[u8]) {
         let Some(place) = self.find(key) else { return };
         let entry = self.keyspace.take(self.number, place);
+        if let Some(undo) = &mut self.keyspace.accounting.undo {
+            undo.renaming(self.number, &entry);
+        }
         let id = entry.id();
         self.keyspace.replace(to_db, entry.renamed(self.keyspace.key(to_key), id).used_at(self.now_ms));
         let (from, to) = if to_db == self.number { ("rename_from", "rename_to") } else { ("move_from", "move_to") };
@@ -449,15 +472,23 @@ impl View<'_> {
 
     /// Deletes all keys. O(keys), unless the database is [cleared lazily](Keyspace::clears_lazily).
     pub(crate) fn clear(&mut self) {
-        if self.keyspace.clears_lazily(self.number) {
+        let db = self.number;
+        if self.keyspace.is_on_trial() && self.keyspace.share.strays_from.is_none() {
+            return self.keyspace.clear_on_trial(db);
+        }
+        if self.keyspace.clears_lazily(db) {
             return self.clear_lazily();
         }
-        self.drain(|accounting, mut entry| accounting.discarded(&mut entry));
+        self.drain(|accounting, entry| accounting.dispose(db, entry));
     }
 
     /// Exchanges the keys with those of another database. O(keys) in both.
     pub(crate) fn swap_with(&mut self, other: u8) {
         let this = self.number;
+        // A trial has no strays to leave in place: its caller refuses `SWAPDB` unless the group has all slots.
+        if self.keyspace.is_on_trial() {
+            return self.keyspace.swap_on_trial(this, other);
+        }
         let mut moved = Vec::new();
         self.drain(|_, entry| moved.push((other, entry)));
         self.other(other).drain(|_, entry| moved.push((this, entry)));
@@ -533,7 +564,7 @@ impl View<'_> {
         }
 
         // The key has expired. A durable read runs on one replica only, so it must leave the entry where it is.
-        if self.access == Access::Read && self.keyspace.accounting.journal.is_some() {
+        if self.access == Access::Read && self.keyspace.is_durable() {
             return Err(place);
         }
         self.keyspace.discard_expired(self.number, place);

@@ -166,6 +166,7 @@ impl Edit<'_, Hash> {
     pub(crate) fn insert(&mut self, name: &[u8], value: &[u8], deadline: Option<u64>) -> bool {
         let len = self.len();
         let sequence = self.sequence();
+        self.changes.keep(|| self.value.field(name).map_or_else(|| Row::missing(name), Field::row));
         // The counter advances even for a field that exists. It wraps around below the bit `HAS_DEADLINE`.
         self.value.put(Field { name, value, deadline, sequence }, (sequence + 1) % HAS_DEADLINE, self.hasher);
         self.changes.put(|| self.value.field(name).expect("it was just stored").row());
@@ -186,6 +187,7 @@ impl Edit<'_, Hash> {
 
     pub(crate) fn remove(&mut self, name: &[u8]) -> bool {
         let len = self.len();
+        self.changes.keep(|| self.value.field(name).map_or_else(|| Row::missing(name), Field::row));
         self.value.delete(name);
         let existed = self.len() < len;
         if existed {

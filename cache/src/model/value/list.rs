@@ -78,18 +78,21 @@ impl Edit<'_, List> {
             (Some(before), None) => before + GAP,
             (Some(before), Some(_)) => self.make_gap(before, index),
         });
+        self.changes.keep_missing(&label.name());
         self.changes.put(|| label.row(bytes));
         self.value.elements.insert(index, label, bytes.into());
     }
 
     pub(crate) fn replace(&mut self, index: usize, bytes: &[u8]) {
-        let Some(label) = self.label(index).map(Label) else { return };
+        let Some((label, old)) = self.value.elements.slice(index..self.len().min(index + 1)).next() else { return };
+        self.changes.keep(|| label.row(old));
         self.changes.put(|| label.row(bytes));
         self.value.elements.set(label, Some(bytes));
     }
 
     pub(crate) fn remove_range(&mut self, range: Range<usize>) {
-        for (label, _) in self.value.elements.slice(range.clone()) {
+        for (label, bytes) in self.value.elements.slice(range.clone()) {
+            self.changes.keep(|| label.row(bytes));
             self.changes.delete(&label.name());
         }
         self.value.elements.remove(range);
@@ -120,7 +123,8 @@ impl Edit<'_, List> {
         };
         let moved = index..index + moved;
         // All old rows go first: a new label may equal another element's old one.
-        for (label, _) in self.value.elements.slice(moved.clone()) {
+        for (label, bytes) in self.value.elements.slice(moved.clone()) {
+            self.changes.keep(|| label.row(bytes));
             self.changes.delete(&label.name());
         }
         // The new element gets `before + step`, so the moved ones begin two steps after `before`.
@@ -128,6 +132,7 @@ impl Edit<'_, List> {
             self.value.elements.set_key(index, Label(before + steps * step));
         }
         for (label, bytes) in self.value.elements.slice(moved) {
+            self.changes.keep_missing(&label.name());
             self.changes.put(|| label.row(bytes));
         }
         before + step

@@ -6,6 +6,7 @@
 //! 1. Everything observable about a value (order, size in bytes, random choices) depends only on its rows and the hash
 //!    seed. A replica that loaded the rows behaves like one that ran the commands.
 //! 2. Commands change a collection only through [`Edit`], which records the rows that change.
+//! 3. An [`Edit`] can also keep each row as it was before. Merging those, last first, restores the collection.
 
 mod blocks;
 mod elements;
@@ -72,7 +73,7 @@ pub(crate) trait Variant: Collection {
 }
 
 /// The saved form of an element.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub(crate) struct Row {
     pub(crate) name: Vec<u8>,
     /// `None` if the element was removed.
@@ -95,11 +96,14 @@ pub(crate) struct Changes {
     pub(crate) wakes_readers: bool,
     /// The changed rows. `None` if they are not recorded, as in a database that is only in memory, or while loading.
     pub(crate) rows: Option<Vec<Row>>,
+    /// The changed rows as they were before, without a value if they were missing. `None` unless the edit will be undone.
+    pub(crate) old_rows: Option<Vec<Row>>,
 }
 
 impl<'a, T> Edit<'a, T> {
     pub(crate) fn new(value: &'a mut T, hasher: Hasher, record_rows: bool) -> Self {
-        Self { value, hasher, changes: Changes { any: false, wakes_readers: false, rows: record_rows.then(Vec::new) } }
+        let rows = record_rows.then(Vec::new);
+        Self { value, hasher, changes: Changes { any: false, wakes_readers: false, rows, old_rows: None } }
     }
 
     /// Edits a collection that is not in a keyspace yet, so that its changed rows need not be recorded.
@@ -118,6 +122,10 @@ impl<T> Deref for Edit<'_, T> {
 }
 
 impl Row {
+    fn missing(name: &[u8]) -> Self {
+        Self { name: name.to_vec(), value: None }
+    }
+
     fn deleted(self) -> Self {
         Self { value: None, ..self }
     }
@@ -132,8 +140,20 @@ impl Changes {
         }
     }
 
+    /// Keeps a row as it is before a change. The row is built only if the edit will be undone.
+    fn keep(&mut self, row: impl FnOnce() -> Row) {
+        if let Some(rows) = &mut self.old_rows {
+            rows.push(row());
+        }
+    }
+
+    /// Like [`Self::keep`], for a row that is about to be added.
+    fn keep_missing(&mut self, name: &[u8]) {
+        self.keep(|| Row::missing(name));
+    }
+
     fn delete(&mut self, name: &[u8]) {
-        self.put(|| Row { name: name.to_vec(), value: None });
+        self.put(|| Row::missing(name));
     }
 }
 

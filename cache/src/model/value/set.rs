@@ -112,6 +112,7 @@ impl Edit<'_, Set> {
         self.value.put(name, self.hasher);
         let is_new = self.len() > len;
         if is_new {
+            self.changes.keep_missing(name);
             self.changes.put(|| name.row());
         }
         is_new
@@ -123,6 +124,7 @@ impl Edit<'_, Set> {
         self.value.delete(name);
         let existed = self.len() < len;
         if existed {
+            self.changes.keep(|| name.row());
             self.changes.delete(name);
         }
         existed

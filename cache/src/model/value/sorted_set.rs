@@ -156,6 +156,8 @@ impl Edit<'_, SortedSet> {
         // This turns -0 into 0.
         let score = if score == 0.0 { 0.0 } else { score };
         let member = Scored { name, score };
+        let old_row = |score| Scored { name, score }.row();
+        self.changes.keep(|| self.value.score(name).map_or_else(|| Row::missing(name), old_row));
         if self.value.put(member, self.hasher) {
             self.changes.put(|| member.row());
         }
@@ -173,6 +175,7 @@ impl Edit<'_, SortedSet> {
             return;
         }
         for member in self.value.range(ranks.clone()).rev() {
+            self.changes.keep(|| member.row());
             self.changes.delete(member.name);
         }
         self.value.delete(ranks);

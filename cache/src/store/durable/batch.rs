@@ -125,15 +125,14 @@ impl Batch {
 
     /// Iterates over the keys that the batch uses outside its commands: those of scripts, and the watched ones.
     pub(super) fn watched_and_read_keys(&self) -> impl Iterator<Item = &Watch> {
-        let of_scripts = self.speculation.iter().flat_map(|scripts| scripts.reads.iter().chain(&scripts.wanted));
+        let of_scripts = self.speculation.iter().flat_map(|scripts| &scripts.reads);
         of_scripts.chain(&self.watches).chain(self.sections.iter().flat_map(|section| &section.watches))
     }
 }
 
 /// The part of a [`Batch`] that the member running scripts adds.
 ///
-/// Scripts run on copies of keys. A batch without [`Self::delay_writes_ms`] fetches such copies. A batch with it
-/// commits the scripts' writes, if the keys that they have read are unchanged.
+/// Such a batch *commits* the writes of scripts, if the keys that they have read are unchanged.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Speculation {
     /// The time at which the scripts see the keys, on the log's clock of elapsed time.
@@ -151,15 +150,9 @@ pub struct Speculation {
     /// If set, the replica's hash seed must still have this value. It changes with the first entry.
     #[prost(fixed64, optional, tag = "5")]
     pub hash_seed: Option<u64>,
-    /// Set in the request that commits. If that fails, the leader should delay other writes for this long.
-    #[prost(uint64, optional, tag = "6")]
-    pub delay_writes_ms: Option<u64>,
-    /// The keys to report on. Unless the request commits, those with another version are also copied.
-    #[prost(message, repeated, tag = "7")]
-    pub wanted: Vec<Watch>,
-    /// The database whose keys are to be listed.
-    #[prost(uint32, optional, tag = "8")]
-    pub list: Option<u32>,
+    /// The number of the [`Loan`](crate::Loan) on which the scripts ran. It has a meaning only at the replica that lent.
+    #[prost(uint64, tag = "6")]
+    pub loan: u64,
     /// If set, the digest of the slots that the group must have. A list of keys is complete only for those.
     #[prost(fixed64, optional, tag = "9")]
     pub slots_digest: Option<u64>,

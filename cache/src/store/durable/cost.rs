@@ -598,12 +598,6 @@ pub(super) fn only_removes(command: &Command) -> bool {
     }
 }
 
-/// Estimates copying a key with all its elements.
-pub(super) fn reading_cost(entry: &Entry) -> u64 {
-    let size = Size::of(entry);
-    if size.len == 0 { copy_cost(size.bytes) } else { size.cost(2 * ELEMENT) }
-}
-
 pub(crate) fn copy_cost(bytes: u64) -> u64 {
     bytes / 2
 }

@@ -94,12 +94,6 @@ impl Needs {
         });
         let row = |watch: &Watch| key_row(database(watch.db), &watch.key);
         needs.outlines.extend(batch.watches.iter().map(row));
-        // A request of Lua scripts checks the versions of `reads`, copies `wanted`, and lists the database `list`.
-        if let Some(speculation) = &batch.speculation {
-            needs.outlines.extend(speculation.reads.iter().map(row));
-            needs.values.extend(speculation.wanted.iter().map(row));
-            needs.all_outlines.extend(speculation.list.map(database));
-        }
         needs.all_outlines.extend(&needs.all_values);
         needs
     }

@@ -15,14 +15,16 @@
 //! 5. An entry takes little time. A write whose estimate (`cost.rs`) is above the limit is refused, a deletion leaves
 //!    its work to the background (`keyspace/garbage.rs`), and a long read runs on the saved rows (`excerpt.rs`).
 //!
-//! Scripts cannot keep these rules, so only the commands that they call are logged: see `speculation.rs`.
+//! Scripts cannot keep these rules, so only the commands that they call are logged: see `loan.rs` and `draft.rs`.
 //!
 //! [`Durable`] is one replica. `engine/` feeds it the entries of a member's log, and saves the *rows* that it hands out:
 //! pairs of a key and a value from which a [`Loader`] rebuilds it after a restart.
 
 mod batch;
 mod cost;
+mod draft;
 mod excerpt;
+mod loan;
 mod locked_keys;
 mod run;
 mod sections;
@@ -33,19 +35,21 @@ pub use batch::{Batch, End, Eviction, Replies, Speculation};
 use bytes::Bytes;
 pub use cost::Budget;
 use cost::{Forecast, LOOKUP};
-pub(crate) use cost::{KEY, copy_cost, cost_of, removal_cost};
+pub(crate) use cost::{KEY, cost_of, removal_cost};
+pub use draft::{Draft, Interruption};
 pub use excerpt::{Checkpoint, Scan};
+use loan::Lent;
+pub use loan::Loan;
 pub(crate) use locked_keys::LockedKeys;
 pub use run::Run;
-pub(crate) use run::{OVERSHOOT_BYTES_MAX, can_grow, command_seeds};
+pub(crate) use run::{OVERSHOOT_BYTES_MAX, can_grow};
 pub use sections::Section;
-pub(crate) use speculation::Findings;
 use steps::SlotRows;
 
-use crate::model::classes::RECEIPTS_DB;
+use crate::model::classes::{CATALOG_DB, CATALOG_KEY, RECEIPTS_DB};
 use crate::model::command::{Call, Command, Flags};
 use crate::model::error::FormatError;
-use crate::model::keyspace::{ChangedKeys, DeadRows, Garbage, Keyspace, Policy, RowLoader};
+use crate::model::keyspace::{ChangedKeys, DeadRows, Garbage, Keyspace, Policy, RowLoader, Stats};
 use crate::model::number::parse_int;
 use crate::model::partition::Ownership;
 use crate::model::resp::Parser;
@@ -64,6 +68,10 @@ pub struct Durable {
     slot_rows: SlotRows,
     /// The keys of transactions across groups, between their vote and their outcome. No batch may use them.
     locked_keys: LockedKeys,
+    /// Set while scripts have the keyspace. `keyspace` is an empty stand-in meanwhile.
+    lent: Option<Box<Lent>>,
+    /// The stand-in between two loans.
+    stand_in: Option<Box<Keyspace>>,
 }
 
 /// What the leader adds to a log entry.
@@ -97,6 +105,7 @@ pub struct Loader {
 impl Durable {
     /// Frees the keys, and keeps the record of slots. The replica must not be read, written or flushed afterwards.
     pub(crate) fn unload(&mut self) {
+        self.reclaim();
         self.keyspace = Self::default().keyspace;
     }
 
@@ -110,10 +119,10 @@ impl Durable {
     /// Like [`Self::apply`], but returns false at the first command that the budget does not cover. Nothing else may
     /// use the replica until a later call has returned true.
     pub fn resume(&mut self, run: &mut Run, budget: &mut Budget) -> bool {
+        self.reclaim();
         if !run.has_begun {
             let expiry_ms = self.locked_keys.expiry_limit(run.stamp.now_ms);
-            run.detect_long_fetch(&self.keyspace);
-            if !budget.spend(|| self.expiry_cost(expiry_ms, EXPIRED_PER_BATCH) + run.starting_cost(&self.keyspace)) {
+            if !budget.spend(|| self.expiry_cost(expiry_ms, EXPIRED_PER_BATCH) + run.batch.cost()) {
                 return false;
             }
 
@@ -130,7 +139,8 @@ impl Durable {
     /// exceeds the budget, or it depends on a key that has expired by the local clock `now_ms` but not yet by the
     /// log's.
     pub fn read(&mut self, batch: &Batch, now_ms: u64, budget: &mut Budget) -> Option<Replies> {
-        if !budget.spend(|| batch.cost(&self.keyspace)) {
+        self.reclaim();
+        if !budget.spend(|| batch.cost()) {
             return None;
         }
         if batch.has(Flags::WRITE) || !batch.watches.is_empty() || !batch.sections.is_empty() {
@@ -145,7 +155,8 @@ impl Durable {
             return Some(Replies { end: End::TurnedAway, ..Replies::default() });
         }
         if let Some(speculation) = &batch.speculation {
-            return speculation.read(&self.keyspace, self.clock_ms());
+            // A commit that fails here may still succeed in the log, whose clock then catches up with the scripts'.
+            return speculation.is_valid(&self.keyspace, self.clock_ms(), self.clock_ms()).then(Replies::default);
         }
         let stamp = Stamp { now_ms: now_ms.max(self.clock_ms()), seed: self.keyspace.rng.next() };
         // While the commands run, the keyspace records here the deadline of keys that they treat as expired.
@@ -172,6 +183,7 @@ impl Durable {
     /// Sets the time of day minus the stamps, from the entry with the time `now_ms` on. The offset is not in the rows,
     /// so call it after loading too.
     pub fn set_day_offset(&mut self, now_ms: u64, offset_ms: i64) {
+        self.reclaim();
         // The time of day goes back. Move the log's clock up to this entry, so that the keys that have expired by now
         // stay expired for a reader whose clock is behind.
         if self.clock_ms.is_some() && self.keyspace.day_offset_ms().is_some_and(|before| offset_ms < before) {
@@ -190,6 +202,7 @@ impl Durable {
     /// Sets the most work that a write may take, in the unit of [`Budget`]. All replicas must set the same limit at the
     /// same entry. By default there is none.
     pub fn set_work_max(&mut self, work_max: u64) {
+        self.reclaim();
         self.keyspace.work_max = work_max;
     }
 
@@ -236,9 +249,24 @@ impl Durable {
         self.keyspace.take_dead_rows(rows)
     }
 
-    /// Gives access to versions and figures.
+    /// Gives access to versions and figures. The keyspace is empty while it is [lent](Self::lend).
     pub fn keyspace(&self) -> &Keyspace {
         &self.keyspace
+    }
+
+    /// Returns the keyspace's figures, even while it is lent.
+    pub fn stats(&self) -> Stats {
+        self.lent.as_ref().map_or_else(|| self.keyspace.stats(), |lent| lent.stats)
+    }
+
+    /// Returns the version of the function libraries, and their encoding unless that version is `known`. Without any
+    /// library, the version is 0 and the encoding is empty.
+    pub fn catalog(&mut self, known: u64) -> (u64, Option<Bytes>) {
+        self.reclaim();
+        let version = self.keyspace.value_version(CATALOG_DB, CATALOG_KEY, self.clock_ms());
+        let encoded = self.keyspace.stored(CATALOG_DB, CATALOG_KEY).and_then(|entry| entry.string().ok());
+        let is_known = version == known && version != 0;
+        (version, (!is_known).then(|| Bytes::copy_from_slice(encoded.unwrap_or_default())))
     }
 
     /// Returns the versions for `WATCH`, or `None` if a key is in another group or is locked.
@@ -277,6 +305,7 @@ impl Durable {
     /// The rows are not sorted. If a key repeats, its last row counts.
     pub fn take_rows(&mut self, mut put: impl FnMut(Bytes, Option<Bytes>)) {
         if std::mem::take(&mut self.has_new_rows) {
+            self.reclaim();
             self.keyspace.take_rows(self.clock_ms(), &mut put);
             self.take_slot_rows(|key, value| put(key.into(), value.map(Bytes::from)));
         }
@@ -290,13 +319,15 @@ impl Durable {
     /// Returns a hash of the state. It is equal on replicas that have applied the same entries, and 0 before the first
     /// change.
     pub fn digest(&self) -> u64 {
-        self.keyspace.digest() ^ self.ownership.layout.version.rotate_left(32) ^ self.ownership.owner_number
+        let of_keys = self.lent.as_ref().map_or_else(|| self.keyspace.digest(), |lent| lent.loan.digest());
+        of_keys ^ self.ownership.layout.version.rotate_left(32) ^ self.ownership.owner_number
     }
 
     /// Begins to apply an entry, and returns the keyspace for it to change.
     ///
     /// The clock never goes back, although the commit of a prepared transaction brings the earlier time of its vote.
     pub(crate) fn advance(&mut self, stamp: Stamp) -> &mut Keyspace {
+        self.reclaim();
         let is_first_entry = self.clock_ms.is_none();
         self.clock_ms = Some(self.clock_ms().max(stamp.now_ms));
 
@@ -325,6 +356,8 @@ impl Default for Durable {
             ownership: Ownership::default(),
             slot_rows: SlotRows::default(),
             locked_keys: LockedKeys::default(),
+            lent: None,
+            stand_in: None,
         }
     }
 }
@@ -402,8 +435,8 @@ impl Batch {
     }
 
     /// Estimates the work before the first command: parsing, and checking the watches and what scripts have read.
-    fn cost(&self, keyspace: &Keyspace) -> u64 {
-        let scripts = self.speculation.as_ref().map_or(0, |speculation| speculation.cost(keyspace));
+    fn cost(&self) -> u64 {
+        let scripts = self.speculation.as_ref().map_or(0, |speculation| speculation.cost());
         scripts + self.parsing_cost()
     }
 

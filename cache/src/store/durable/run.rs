@@ -1,7 +1,7 @@
 //! Runs the commands of a batch, and pauses between two of them if the budget is used up.
 //!
 //! A *batch* is the Redis commands of one log entry or one read: a `MULTI`, a pipeline, or the *commit* of Lua scripts,
-//! which has the writes that they made on copies of keys. Work is estimated in `cost.rs`, and has two bounds. The
+//! which has the writes that they made in a trial. Work is estimated in `cost.rs`, and has two bounds. The
 //! *budget* is local, and says how much fits into one *turn* of the member's loop. The *limit on work* is replicated,
 //! and says how long one entry may hold up the log.
 //!
@@ -19,8 +19,8 @@
 //! - The *sections* of a batch, one for each connection, share the part of one pipeline: see `sections.rs`.
 //! - The commit of scripts was checked against the limit while they ran.
 //!
-//! The part of a batch that scripts have added is its `speculation`. Besides a commit, it can be a *fetch*, which asks
-//! for copies of keys. A *long read* is a batch that only reads, and takes too long for a turn.
+//! The part of a batch that scripts have added is its `speculation`. A *long read* is a batch that only reads, and
+//! takes too long for a turn.
 
 use std::mem;
 
@@ -157,18 +157,6 @@ impl Run {
         Self { spare_work: SpareWork::each(keyspace.work_max), ..self }
     }
 
-    /// Marks a large request of scripts for copies as a long read, before [`Self::begin`] would look up all its keys.
-    pub(super) fn detect_long_fetch(&mut self, keyspace: &Keyspace) {
-        let is_fetch = self.batch.speculation.as_ref().is_some_and(|speculation| !speculation.commits());
-        if is_fetch && self.batch.commands.is_empty() && self.batch.cost(keyspace) > self.read_work_max {
-            self.kind = Kind::LongRead;
-        }
-    }
-
-    pub(super) fn starting_cost(&self, keyspace: &Keyspace) -> u64 {
-        if self.kind == Kind::LongRead { 0 } else { self.batch.cost(keyspace) }
-    }
-
     /// Returns the replies to the commands that have run.
     pub fn into_replies(self) -> Replies {
         self.replies
@@ -192,8 +180,6 @@ impl Run {
             self.work = self.batch.estimate(keyspace, self.now_ms(), keyspace.work_max);
         } else if let Some(end) = self.reason_not_to_run(keyspace, locked_keys, before_ms) {
             self.replies.end = end;
-            // Even a batch that was marked as a long read ends here, so that `finish` returns this answer.
-            self.kind = Kind::Unlimited;
         } else if !self.batch.sections.is_empty() {
             let sections = Box::new(Sections::take_from(&mut self.batch));
             self.begin_section(keyspace, sections);
@@ -384,15 +370,6 @@ impl Run {
             self.end_reply(reply_start, call.is_some_and(|call| self.runs_everywhere(call.command)));
             self.batch.commands.advance(args.consumed);
         }
-
-        // Scripts have their replies already. They get the new state of their keys instead.
-        let is_answered_here = self.replies_wanted && self.kind != Kind::LongRead;
-        if let Some(speculation) = &self.batch.speculation
-            && is_answered_here
-            && self.replies.end == End::Complete
-        {
-            self.replies = Replies { bytes: speculation.findings(keyspace, self.stamp.now_ms), ..Replies::default() };
-        }
         true
     }
 
@@ -531,7 +508,7 @@ impl Run {
 }
 
 /// Yields one seed for each command of a batch, including `SELECT`.
-pub(crate) fn command_seeds(seed: u64) -> Rng {
+pub(super) fn command_seeds(seed: u64) -> Rng {
     Rng(Hasher(seed).long(b"commands"))
 }
 

@@ -56,7 +56,8 @@ impl Durable {
     /// Returns the classes of the databases, or `None` in a new cluster. The first owner or transaction chooses them.
     pub fn classes(&self) -> Option<Classes> {
         let Ownership { layout, owner_number, .. } = &self.ownership;
-        (layout.version > 0 || *owner_number > 0 || self.keyspace.change_count() > 0).then(|| layout.classes())
+        let change_count = self.lent.as_ref().map_or_else(|| self.keyspace.change_count(), |lent| lent.change_count);
+        (layout.version > 0 || *owner_number > 0 || change_count > 0).then(|| layout.classes())
     }
 
     /// Sets the classes of a new cluster. In any other, it has no effect.

@@ -1,53 +1,208 @@
-//! Delays other writes after a commit of Lua scripts has failed because of them, so that its next attempt succeeds.
+//! Decides when the leader lends its keyspace to Lua scripts, and keeps other entries out of their way.
+//!
+//! Scripts run on a *loan* of the replica's keyspace (`durable/loan.rs`), and their *commit* is the log entry with their
+//! writes. Every operation of the cache passes the gate as the last step before it is proposed.
 //!
 //! ```text
-//! open ─ a commit of scripts fails ─▶ closed ─ one succeeds, or the time is up ─▶ open
+//! open ─ scripts ask ─▶ draining ─ all that has passed is applied ─▶ lent ─ the commit passes ─▶ open
+//!  ▲                       │                                          │
+//!  └───────────────────────┴─ the time is up, or there is no commit ──┘
 //! ```
-//! Scripts run at the leader on copies of keys, and their *commit* is the log entry with their writes. It fails if a
-//! key that they have read has changed. While the gate is closed, `leader.rs` proposes nothing that could change one.
-//! The store calls `applying` before each operation, and `applied` after it.
+//! Unless the gate is open, operations are *held*. They follow the commit in the log, so they cannot make it fail.
 //!
-//! Only the leader's gate has an effect, and only on progress: each commit checks what its scripts have read. A script
-//! that never ends never fails, so it cannot close the gate.
+//! 1. The gate affects only the progress of writes: each commit checks what its scripts have read.
+//! 2. A held operation, or a read, waits for a loan for a limited time, the loan's *patience*. Then the store *recalls*
+//!    the loan, and the scripts start again with twice the patience.
+//! 3. A loan stays until somebody needs the keyspace. Expiry and eviction wait for it.
+//! 4. Scripts that have only read need no entry: see [`Gate::vouches_for`].
+
+use std::collections::BTreeSet;
+use std::mem;
 
 use triune_member::api::CommandId;
+use triune_member::store::{Context, Ticket};
 use triune_transport::Nanos;
 
-use super::{CacheReply, Op};
-use crate::End;
+use super::{CacheReply, CacheStore, Op, job};
+use crate::{End, Replies};
 
 #[derive(Debug, Default)]
 pub(super) struct Gate {
-    /// Set while the gate is closed.
-    pub(super) opens_at: Option<Nanos>,
+    state: State,
     /// The operations that wait for the gate to open. The member limits how many a leader may hold back.
-    pub(super) waiting: Vec<(CommandId, Op)>,
-    /// While a commit of scripts is applied: how long to close the gate if it fails.
-    close_ms: Option<u64>,
+    held: Vec<(CommandId, Op)>,
+    /// The operations that have passed, until they are applied or dropped.
+    in_flight: BTreeSet<CommandId>,
+    /// The number of the latest loan. The first is 1.
+    last_loan: u64,
+    /// The latest loan after which the state has changed by something that has not passed this gate.
+    last_bypassed_loan: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+enum State {
+    /// This member does not lead.
+    #[default]
+    Unused,
+    Open,
+    /// The receiver of `ticket` waits for a loan. `failures` counts the earlier attempts of its scripts.
+    Draining {
+        ticket: Ticket,
+        failures: u32,
+        ends_at: Nanos,
+    },
+    /// The store may have its keyspace back already. The gate still waits for the commit then.
+    Lent {
+        patience: Nanos,
+        ends_at: Nanos,
+    },
 }
 
 impl Gate {
-    /// Notes the operation that the store begins to apply.
-    pub(super) fn applying(&mut self, op: &Op) {
-        self.close_ms = match op {
-            Op::Batch(batch) => batch.speculation.as_ref().and_then(|speculation| speculation.delay_writes_ms),
-            _ => None,
-        };
+    pub(super) const fn begin_term(&mut self) {
+        self.state = State::Open;
     }
 
-    /// Closes or opens the gate, if the operation that has finished was a commit of scripts.
-    pub(super) fn applied(&mut self, now: Nanos, answer: &CacheReply) {
-        let Some(close_ms) = self.close_ms.take() else { return };
-        let has_failed = matches!(answer, CacheReply::Replies(replies) if replies.end == End::WatchFailed);
-        if has_failed {
-            // A second failure does not extend the wait.
-            self.opens_at.get_or_insert(now.after(Nanos::from_millis(close_ms.min(CLOSED_MS_MAX))));
-        } else if self.opens_at.is_some() {
-            // The leader's next tick opens the gate and proposes what has waited.
-            self.opens_at = Some(now);
+    pub(super) const fn is_open(&self) -> bool {
+        matches!(self.state, State::Open | State::Unused)
+    }
+
+    /// When the gate opens even without a commit.
+    pub(super) const fn opens_at(&self) -> Option<Nanos> {
+        match self.state {
+            State::Draining { ends_at, .. } | State::Lent { ends_at, .. } => Some(ends_at),
+            State::Unused | State::Open => None,
         }
+    }
+
+    /// Notes that somebody waits for the loan to end, which starts its patience.
+    pub(super) fn note_waiter(&mut self, now: Nanos) {
+        if let State::Lent { patience, ends_at } = &mut self.state {
+            *ends_at = now.after(*patience).min(*ends_at);
+        }
+    }
+
+    /// Notes the command that the store begins to apply.
+    pub(super) fn applying(&mut self, command: CommandId) {
+        if !self.in_flight.contains(&command) {
+            self.bypassed();
+        }
+    }
+
+    /// Notes a change of the state that this leader has not proposed.
+    pub(super) const fn bypassed(&mut self) {
+        self.last_bypassed_loan = self.last_loan;
+    }
+
+    /// Forgets a command that has been applied or dropped.
+    pub(super) fn concluded(&mut self, command: CommandId) {
+        if !self.in_flight.remove(&command) {
+            self.held.retain(|(held, _)| *held != command);
+        }
+    }
+
+    /// Whether scripts that have only read on this loan may answer, however their keys have changed since.
+    ///
+    /// Ask in a linearizable read that began after the scripts. The replica then has every write that was acknowledged
+    /// before them. If all entries since the loan have passed this gate, they were proposed only after its end. So the
+    /// scripts have seen the latest state.
+    pub(super) const fn vouches_for(&self, loan: u64) -> bool {
+        self.last_bypassed_loan < loan && loan <= self.last_loan
+    }
+
+    const fn is_lent_as(&self, loan: u64) -> bool {
+        matches!(self.state, State::Lent { .. }) && loan == self.last_loan
     }
 }
 
-/// The longest time that the gate stays closed. It is well below the time after which a write is given up.
-const CLOSED_MS_MAX: u64 = 2_000;
+impl CacheStore {
+    /// Returns the operation if it can be proposed now, and holds it otherwise.
+    pub(super) fn pass_gate(&mut self, cx: &mut Context<Self>, command: CommandId, op: Op) -> Option<Op> {
+        // The member proposes the returned operation before those that the opening releases.
+        if let Some(loan) = op.loan() {
+            self.end_loan(cx, loan);
+        }
+        if self.gate.is_open() {
+            self.gate.in_flight.insert(command);
+            return Some(op);
+        }
+        self.gate.note_waiter(cx.now);
+        self.gate.held.push((command, op));
+        None
+    }
+
+    /// Takes a request for a loan. The answer follows from [`Self::lend_if_drained`], or is a refusal.
+    pub(super) fn ask_for_loan(&mut self, cx: &mut Context<Self>, ticket: Ticket, failures: u32) -> Option<CacheReply> {
+        if matches!(self.gate.state, State::Unused) {
+            return Some(no_loan());
+        }
+        // One round of scripts runs at a time, so an earlier loan is not needed any more.
+        self.open_gate(cx);
+        self.gate.state = State::Draining { ticket, failures, ends_at: cx.now.after(PATIENCE_MAX) };
+        None
+    }
+
+    pub(super) fn can_lend(&self) -> bool {
+        let is_applying = self.has_job || self.work.is_some();
+        matches!(self.gate.state, State::Draining { .. }) && self.gate.in_flight.is_empty() && !is_applying
+    }
+
+    pub(super) fn lend_if_drained(&mut self, cx: &mut Context<Self>) {
+        let State::Draining { ticket, failures, .. } = self.gate.state else { return };
+        if !self.can_lend() {
+            return;
+        }
+        // A flush recalls the loan if there are new rows, and might do so in every attempt of a long script. Taking them
+        // before every loan would encode a long string once for each change.
+        if failures > 0 {
+            job::take_rows(&mut self.durable, &mut self.rows);
+        }
+        let patience = Nanos(PATIENCE_MIN.0 << failures.min(16)).min(PATIENCE_MAX);
+        self.gate.state = State::Lent { patience, ends_at: cx.now.after(LOAN_MAX) };
+        if !self.gate.held.is_empty() || !self.reads.is_empty() {
+            self.gate.note_waiter(cx.now);
+        }
+        self.gate.last_loan += 1;
+        cx.answer(ticket, Ok(CacheReply::Loan(self.durable.lend(self.gate.last_loan))));
+    }
+
+    /// Opens the gate, if it is closed for this loan.
+    pub(super) fn end_loan(&mut self, cx: &mut Context<Self>, loan: u64) {
+        if self.gate.is_lent_as(loan) {
+            self.open_gate(cx);
+        }
+    }
+
+    /// Takes the keyspace back or refuses the loan, and proposes what was held.
+    pub(super) fn open_gate(&mut self, cx: &mut Context<Self>) {
+        if let State::Draining { ticket, .. } = mem::replace(&mut self.gate.state, State::Open) {
+            cx.answer(ticket, Ok(no_loan()));
+        }
+        self.durable.reclaim();
+        for (command, op) in self.gate.held.drain(..) {
+            self.gate.in_flight.insert(command);
+            cx.prepared(command, op);
+        }
+    }
+
+    /// Ends the leader's term. The senders of the held operations repeat them at the next leader.
+    pub(super) fn retire_gate(&mut self, cx: &mut Context<Self>) {
+        self.gate.held.clear();
+        self.open_gate(cx);
+        self.gate.in_flight.clear();
+        self.gate.bypassed();
+        self.gate.state = State::Unused;
+    }
+}
+
+/// The answer that makes the scripts wait, and ask again.
+fn no_loan() -> CacheReply {
+    CacheReply::Replies(Replies { end: End::TurnedAway, ..Replies::default() })
+}
+
+/// The patience of a first attempt: several times what a round of short scripts takes.
+const PATIENCE_MIN: Nanos = Nanos::from_millis(50);
+/// It is well below the time after which a write is given up. It also limits the draining.
+const PATIENCE_MAX: Nanos = Nanos::from_secs(2);
+/// Ends a loan whose borrower is gone. No script may run this long.
+const LOAN_MAX: Nanos = Nanos::from_secs(35);

@@ -6,9 +6,8 @@
 //! The member calls `prepare` before it proposes an operation, and `conclude` once that is applied or dropped. This is
 //! not the prepare of two-phase commit, which is called a *vote* here.
 //!
-//! An operation may first wait for keys that a vote has locked (`lock_queue.rs`). It then waits at the *gate* while Lua
-//! scripts repeat a commit that other writes have made fail (`gate.rs`). A transaction with memory-class keys also
-//! visits the service:
+//! An operation may first wait for keys that a vote has locked (`lock_queue.rs`). A transaction with memory-class keys
+//! then visits the service. Last, every operation waits at the *gate* while Lua scripts have the keyspace (`gate.rs`).
 //!
 //! ```text
 //! prepare ─ Event::Prepare ─▶ service: lock the keys, evaluate ─ Input::Prepared ─▶ log ─▶ execute
@@ -79,7 +78,7 @@ impl LeaderState for CacheStore {
 
     fn begin(&mut self, cx: &mut Context<Self>, epoch: Epoch) {
         self.sweeper = Sweeper::default();
-        self.gate.opens_at = None;
+        self.gate.begin_term();
         self.evictor.retry_at = None;
         self.lock_queue = LockQueue::default();
         // The new owner must not serve the memory-class keys of transactions that have voted in earlier terms.
@@ -91,8 +90,8 @@ impl LeaderState for CacheStore {
         cx.emit(Event::Begin(epoch.0));
     }
 
-    fn end(&mut self, _: &mut Context<Self>) {
-        self.gate.waiting.clear();
+    fn end(&mut self, cx: &mut Context<Self>) {
+        self.retire_gate(cx);
         self.preparations.open.clear();
         self.preparations.evaluating.clear();
         self.preparations.voted.clear();
@@ -100,13 +99,17 @@ impl LeaderState for CacheStore {
     }
 
     fn prepare(&mut self, cx: &mut Context<Self>, command: CommandId, op: Op) -> Option<Op> {
+        // A commit of scripts must not wait for locks, because the gate holds the entries that would release them.
+        if op.loan().is_some() {
+            return self.pass_gate(cx, command, op);
+        }
         let op = self.lock_queue.enter(cx.now, self.durable.locked_keys(), command, op)?;
-        self.pass_gate(cx, command, op)
+        self.evaluate(cx, command, op)
     }
 
     fn conclude(&mut self, cx: &mut Context<Self>, command: CommandId, _executed: bool) {
         self.lock_queue.concluded(cx.now, command);
-        self.gate.waiting.retain(|(waiting, _)| *waiting != command);
+        self.gate.concluded(command);
         if let Some((id, succeeded)) = self.preparations.open.remove(&command) {
             self.preparations.evaluating.remove(&id);
             cx.emit(Event::Conclude(id, succeeded));
@@ -114,27 +117,24 @@ impl LeaderState for CacheStore {
     }
 
     fn next_tick(&self) -> Option<Nanos> {
-        let housekeeping = [self.evictor.next_tick(&self.durable), self.sweeper.next_tick(&self.durable)];
-        // Eviction and expiry change keys that scripts may have read, so they too wait while the gate is closed.
-        let own = self.gate.opens_at.or(housekeeping.into_iter().flatten().min());
+        let housekeeping = || [self.evictor.next_tick(&self.durable), self.sweeper.next_tick(&self.durable)];
+        // Eviction and expiry need the keyspace, so they wait while the gate is closed.
+        let own = self.gate.opens_at().or_else(|| housekeeping().into_iter().flatten().min());
         [own, self.lock_queue.next_tick()].into_iter().flatten().min()
     }
 
     fn tick(&mut self, cx: &mut Context<Self>) {
         for (command, op) in self.lock_queue.advance(cx.now, self.durable.locked_keys()) {
-            if let Some(op) = self.pass_gate(cx, command, op) {
+            if let Some(op) = self.evaluate(cx, command, op) {
                 cx.prepared(command, op);
             }
         }
 
-        if self.gate.opens_at.is_some_and(|at| cx.now < at) {
-            return;
+        if self.gate.opens_at().is_some_and(|at| at <= cx.now) {
+            self.open_gate(cx);
         }
-        self.gate.opens_at = None;
-        for (command, op) in std::mem::take(&mut self.gate.waiting) {
-            if let Some(op) = self.pass_gate(cx, command, op) {
-                cx.prepared(command, op);
-            }
+        if !self.gate.is_open() {
+            return;
         }
 
         if let Some(op) = self.evictor.tick(cx.now, &mut self.durable) {
@@ -149,18 +149,14 @@ impl LeaderState for CacheStore {
 impl CacheStore {
     /// Does the rest of `prepare`, once the operation waits for no locked key. Returns it if it can be proposed now,
     /// and `None` if it waits at the gate or for the service.
-    fn pass_gate(&mut self, cx: &mut Context<Self>, command: CommandId, op: Op) -> Option<Op> {
+    fn evaluate(&mut self, cx: &mut Context<Self>, command: CommandId, op: Op) -> Option<Op> {
         let op = match op {
             // The entry states the class of each database, so that replicas can refuse it if one has changed since.
             Op::Txn(txn) => Op::Txn(txn.with_classes(self.durable.classes().unwrap_or(self.first_classes))),
             op => op,
         };
-        if self.gate.opens_at.is_some() && op.can_disturb_scripts() {
-            self.gate.waiting.push((command, op));
-            return None;
-        }
         if !op.needs_key_locks() {
-            return Some(op);
+            return self.pass_gate(cx, command, op);
         }
 
         let Op::Txn(txn) = op else { return Some(op) };

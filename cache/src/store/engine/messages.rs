@@ -14,7 +14,7 @@ use super::Finished;
 use crate::model::partition::{Ownership, SlotMap, StepResult};
 use crate::store::txn::TxnId;
 use crate::store::txn::{self, Copies, Txn};
-use crate::{Batch, Budget, ChangedKeys, Classes, Policy, ReadyKey, Replies, Stats, Watch};
+use crate::{Batch, Budget, ChangedKeys, Classes, Loan, Policy, ReadyKey, Replies, Stats, Watch};
 
 /// A read of the durable databases.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,6 +32,13 @@ pub enum Query {
     Slots,
     /// Copies these keys, for a transaction that has a command with keys in several groups.
     Copies(Vec<Watch>),
+    /// In group 0, returns the function libraries unless they have the version `known`.
+    Catalog { known: u64 },
+    /// At the leader, asks for a [`Loan`] of the keyspace. `failures` counts the earlier attempts of the same scripts.
+    /// Replies with [`End::TurnedAway`](crate::End::TurnedAway) mean that there is none at present.
+    Borrow { failures: u32 },
+    /// Ends the loan with this number, for which no commit will be logged.
+    GiveBack(u64),
 }
 
 /// The result of an operation or a query.
@@ -55,6 +62,10 @@ pub enum CacheReply {
     Slots(SlotMap, Classes),
     /// Answers [`Query::Copies`].
     Copies(Box<Copies>),
+    /// Answers [`Query::Catalog`] with the version, and with the encoded libraries unless that is the known one.
+    Catalog(u64, Option<Bytes>),
+    /// Answers [`Query::Borrow`].
+    Loan(Loan),
     /// Answers a transaction that is being [prepared](Txn::prepare).
     Vote(Vote),
     /// The operation has no result.

@@ -104,7 +104,7 @@ pub struct CacheStore {
     evictor: Evictor,
     /// The long reads, and the deleted values that wait to be freed.
     background: Background,
-    /// At the leader: delays other writes after a commit of Lua scripts has failed because of them.
+    /// At the leader: holds operations back while Lua scripts have the keyspace.
     gate: Gate,
     /// At the leader: the transactions whose memory-class keys the service has locked, or is about to.
     preparations: Preparations,
@@ -132,16 +132,8 @@ pub struct CacheStore {
     tracker: Option<u64>,
     /// Rows that a job has encoded for the next flush.
     rows: StoreBatch,
-    /// Reads that arrived after the turn's budget was used up.
-    reads: VecDeque<WaitingRead>,
-}
-
-#[derive(Debug)]
-struct WaitingRead {
-    ticket: Ticket,
-    batch: Batch,
-    /// The caller's clock.
-    now_ms: u64,
+    /// Reads that arrived after the turn's budget was used up, or while the keyspace was lent.
+    reads: VecDeque<(Ticket, Query)>,
 }
 
 /// What a [`CacheStore`] has loaded from its rows. Only the member handles it.
@@ -217,6 +209,8 @@ impl Engine for CacheStore {
     }
 
     fn install(&mut self, cx: &mut Context<Self>, Stored { durable, prepared, rows }: Stored) {
+        self.durable.reclaim();
+        self.gate.bypassed();
         self.durable = *durable;
         self.prepared = prepared;
         self.wake_turned_away(cx);
@@ -246,6 +240,10 @@ impl Engine for CacheStore {
         txn.denied_key(rules_of(account)).map_or(Ok(()), |key| Err(Refusal::denied("run this on the cache key", key)))
     }
 
+    fn before_entry(&mut self) {
+        self.durable.reclaim();
+    }
+
     fn compares_hold(&self, origin: &Origin, op: &Op) -> Result<bool, Failure> {
         let Op::Txn(txn) = op else { return Ok(true) };
         Ok(self.durable.compares_hold(txn, origin.stamp_ms))
@@ -259,6 +257,7 @@ impl Engine for CacheStore {
     }
 
     fn execute(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op, branch: Branch) -> Outcome<CacheReply> {
+        self.gate.applying(origin.command);
         let succeeded = branch.is_success();
         // Only a transaction has a failure branch.
         if !succeeded && !matches!(op, Op::Txn(_)) {
@@ -267,7 +266,6 @@ impl Engine for CacheStore {
         self.preparations.executed(origin.command, succeeded);
         self.sweeper.applied(cx.now, &op);
         self.evictor.applied(&op);
-        self.gate.applying(&op);
         // Every replica applies the entry, but only the member whose client waits has a ticket, and needs replies.
         self.ticket = origin.ticket;
         self.seed = origin.seed;
@@ -323,44 +321,35 @@ impl Engine for CacheStore {
         self.has_job
     }
 
-    fn read(&mut self, _: &mut Context<Self>, ticket: Ticket, query: Query) -> Deferrable<CacheReply> {
-        let durable = &self.durable;
-        Ok(Some(match query {
-            Query::Batch { batch, now_ms } if self.budget == Budget(0) => {
-                self.reads.push_back(WaitingRead { ticket, batch, now_ms });
-                return Ok(None);
+    fn read(&mut self, cx: &mut Context<Self>, ticket: Ticket, query: Query) -> Deferrable<CacheReply> {
+        let must_wait = match &query {
+            Query::Batch { batch, .. } if self.is_vouched_for(batch) => {
+                return Ok(Some(CacheReply::Replies(Replies::default())));
             }
-            Query::Batch { batch, now_ms } => self.read_batch(batch, now_ms),
-            Query::Versions { db: DATABASES.., .. } => return Err(refusal(TxnError::NoSuchDatabase).into()),
-            Query::Versions { db, keys } => match durable.versions(db, &keys) {
-                Some(versions) => CacheReply::Versions(versions),
-                // A key belongs to another group, or is locked.
-                None => self.answer_with(Replies { end: End::TurnedAway, ..Replies::default() }),
-            },
-            Query::Ownership => CacheReply::Ownership(Box::new(durable.ownership().clone())),
-            Query::Slots => {
-                let newest = cmp::max_by_key(&durable.ownership().layout, &self.other_layout, |it| it.version);
-                CacheReply::Slots(newest.map.clone(), newest.classes())
-            }
-            Query::Copies(keys) if keys.iter().any(|key| key.db >= DATABASES.into()) => {
-                return Err(refusal(TxnError::NoSuchDatabase).into());
-            }
-            // A command with keys in several groups, such as `RENAME`, runs at the client's member on these copies.
-            Query::Copies(keys) => CacheReply::Copies(Box::new(durable.copies(keys))),
-            Query::Stats => CacheReply::Stats(Box::new(durable.keyspace().stats())),
-        }))
+            Query::Batch { .. } => self.durable.is_lent() || self.budget == Budget(0),
+            Query::Versions { .. } | Query::Copies(_) | Query::Catalog { .. } => self.durable.is_lent(),
+            Query::Stats | Query::Ownership | Query::Slots | Query::Borrow { .. } | Query::GiveBack(_) => false,
+        };
+        if must_wait {
+            self.gate.note_waiter(cx.now);
+            self.reads.push_back((ticket, query));
+            return Ok(None);
+        }
+        Ok(self.answer(cx, ticket, query)?)
     }
 
     fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
-        self.reads.retain(|read| !tickets.contains(&read.ticket));
+        self.reads.retain(|(ticket, _)| !tickets.contains(ticket));
         self.background.cancel(tickets);
     }
 
     fn input(&mut self, cx: &mut Context<Self>, input: Input) {
         match input {
             Input::Prepared(id, txn) => {
-                if let Some(command) = self.preparations.evaluated(id) {
-                    cx.prepared(command, Op::Txn(*txn));
+                if let Some(command) = self.preparations.evaluated(id)
+                    && let Some(op) = self.pass_gate(cx, command, Op::Txn(*txn))
+                {
+                    cx.prepared(command, op);
                 }
             }
             // The result of a job arrives even while an entry is paused. Another job may have the keyspace then, so the
@@ -406,23 +395,31 @@ impl Engine for CacheStore {
             self.peak_work = 0;
         }
         while self.budget != Budget(0)
-            && let Some(WaitingRead { ticket, batch, now_ms }) = self.reads.pop_front()
+            && !self.durable.is_lent()
+            && let Some((ticket, query)) = self.reads.pop_front()
         {
-            cx.answer(ticket, Ok(self.read_batch(batch, now_ms)));
+            if let Some(result) = self.answer(cx, ticket, query).transpose() {
+                cx.answer(ticket, result);
+            }
         }
+        // This comes last, so that reads and background work get the keyspace between any two loans.
+        self.lend_if_drained(cx);
         Ok(())
     }
 
     fn next_turn(&self) -> Option<Nanos> {
         // `Nanos::ZERO` means at once.
-        (!self.reads.is_empty()).then_some(Nanos::ZERO)
+        (!self.reads.is_empty() && !self.durable.is_lent() || self.can_lend()).then_some(Nanos::ZERO)
     }
 
     fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
         batch.ops.extend(mem::take(&mut self.rows).ops);
         job::take_rows(&mut self.durable, batch);
         self.prepared.take_rows(batch);
-        self.background.take_rows(&self.durable, batch);
+        // The keyspace is still lent if it had no new rows. This work then asks for another flush.
+        if !self.durable.is_lent() {
+            self.background.take_rows(&self.durable, batch);
+        }
     }
 
     fn rows_done(&mut self, cx: &mut Context<Self>, durable: bool) {
@@ -446,7 +443,7 @@ impl Engine for CacheStore {
         self.prepared.report(status.reports.entry());
         status.usage.record(limits::WORK.setting, self.peak_work / UNITS_PER_LIMIT, self.work_max);
         if self.evictor.bytes_max > 0 {
-            status.usage.record("cache.maxmemory", self.durable.keyspace().stats().used_bytes, self.evictor.bytes_max);
+            status.usage.record("cache.maxmemory", self.durable.stats().used_bytes, self.evictor.bytes_max);
         }
     }
 
@@ -486,7 +483,6 @@ impl CacheStore {
         if let Some(keys) = self.durable.take_changes(self.tracker) {
             cx.emit(Event::Changed(keys));
         }
-        self.gate.applied(cx.now, answer.as_ref().unwrap_or(&CacheReply::Done));
         // Slots, owners and classes change with an `Op::Step`. A transaction can change the classes too: in a new
         // cluster, the first one records them if no owner has done so yet.
         if let Some(CacheReply::Step(_) | CacheReply::Txn(_)) = answer {
@@ -528,6 +524,45 @@ impl CacheStore {
             self.announced.clone_from(self.durable.ownership());
             cx.emit(Event::Ownership(Box::new(self.announced.clone())));
         }
+    }
+
+    /// Answers a query that need not wait for the keyspace. Only a request for a loan is answered later.
+    fn answer(&mut self, cx: &mut Context<Self>, ticket: Ticket, query: Query) -> Result<Option<CacheReply>, Refusal> {
+        let durable = &self.durable;
+        Ok(Some(match query {
+            Query::Batch { batch, now_ms } => self.read_batch(batch, now_ms),
+            Query::Versions { db: DATABASES.., .. } => return Err(refusal(TxnError::NoSuchDatabase)),
+            Query::Versions { db, keys } => match durable.versions(db, &keys) {
+                Some(versions) => CacheReply::Versions(versions),
+                // A key belongs to another group, or is locked.
+                None => self.answer_with(Replies { end: End::TurnedAway, ..Replies::default() }),
+            },
+            Query::Ownership => CacheReply::Ownership(Box::new(durable.ownership().clone())),
+            Query::Slots => {
+                let newest = cmp::max_by_key(&durable.ownership().layout, &self.other_layout, |it| it.version);
+                CacheReply::Slots(newest.map.clone(), newest.classes())
+            }
+            Query::Copies(keys) if keys.iter().any(|key| key.db >= DATABASES.into()) => {
+                return Err(refusal(TxnError::NoSuchDatabase));
+            }
+            // A command with keys in several groups, such as `RENAME`, runs at the client's member on these copies.
+            Query::Copies(keys) => CacheReply::Copies(Box::new(durable.copies(keys))),
+            Query::Stats => CacheReply::Stats(Box::new(durable.stats())),
+            Query::Catalog { known } => {
+                let (version, encoded) = self.durable.catalog(known);
+                CacheReply::Catalog(version, encoded)
+            }
+            Query::Borrow { failures } => return Ok(self.ask_for_loan(cx, ticket, failures)),
+            Query::GiveBack(loan) => {
+                self.end_loan(cx, loan);
+                CacheReply::Done
+            }
+        }))
+    }
+
+    /// Whether the batch confirms the reads of scripts, and needs no look at their keys.
+    fn is_vouched_for(&self, batch: &Batch) -> bool {
+        batch.commands.is_empty() && batch.speculation.as_ref().is_some_and(|basis| self.gate.vouches_for(basis.loan))
     }
 
     /// Runs a read without the log. It may use a whole budget, however little is left of this turn's.

@@ -4,7 +4,7 @@
 //! `docs/internals/formats-cache.md` lists them.
 //!
 //! The log replicates the *durable* databases. The values of the others, the *memory class*, exist only at the leader,
-//! their *owner*. Lua scripts run there on copies of durable keys, and their *commit* is a batch with their writes.
+//! their *owner*. Lua scripts run there too, and their *commit* is a batch with their writes.
 
 use std::ops::RangeInclusive;
 
@@ -114,19 +114,16 @@ impl Operation for Op {
     }
 
     fn needs_prepare(&self) -> bool {
-        self.can_disturb_scripts() || self.needs_key_locks()
+        // Applying any operation needs the keyspace, so each must wait while scripts have it.
+        true
     }
 }
 
 impl Op {
-    /// Whether the operation can make a commit of scripts fail, by changing a key that they have read. Even a logged
-    /// read can, because it expires keys.
-    pub(super) fn can_disturb_scripts(&self) -> bool {
-        match self {
-            Self::Batch(batch) => batch.speculation.is_none(),
-            Self::Txn(txn) => txn.uses(Class::Durable),
-            _ => false,
-        }
+    /// For a commit of scripts, the number of the loan on which they ran.
+    pub(super) fn loan(&self) -> Option<u64> {
+        let Self::Batch(batch) = self else { return None };
+        batch.speculation.as_ref().map(|speculation| speculation.loan)
     }
 
     /// Whether the owner must lock and evaluate memory-class keys before the operation is proposed.

@@ -49,6 +49,32 @@ fn a_script_that_loses_against_another_write_publishes_and_writes_once() {
 }
 
 #[test]
+fn jobs_that_arrive_during_a_durable_round_share_its_commit() {
+    let mut world = World::new();
+    let conns = [0, 1, 2].map(|member| world.connect(member, 9));
+    world.check(conns[0], "SET k 0", "+OK");
+    let entries = world.log.entries.len();
+    conns.into_iter().for_each(|conn| world.cluster.check(conn, INCR, ""));
+    assert_eq!(conns.map(|conn| world.output(conn)), [":1", ":2", ":3"]);
+    assert_eq!(world.log.entries.len(), entries + 1);
+}
+
+#[test]
+fn a_script_that_is_always_recalled_ends_with_an_error_and_spares_the_others_in_its_round() {
+    let mut world = World::new();
+    let [before, conn, after] = [0; 3].map(|member| world.connect(member, 9));
+    world.check(conn, "SET k 0", "+OK");
+    world.cluster.check(before, INCR, "");
+    world.send(conn, &["EVAL", "redis.call('incr', 'k') redis.log(0, '') redis.call('incr', 'k')", "0"]);
+    world.cluster.check(after, INCR, "");
+    while !world.cluster.effects.is_empty() {
+        world.carry_out(0, &mut |log| log.replica.reclaim());
+    }
+    assert_has(world.output(conn), "-TRYAGAIN");
+    assert_eq!([before, after].map(|conn| world.output(conn)), [":1", ":2"]);
+}
+
+#[test]
 fn a_script_does_not_revive_a_key_that_another_client_has_seen_expire() {
     let mut world = World::new();
     let conn = world.connect(0, 9);

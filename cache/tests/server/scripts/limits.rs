@@ -64,7 +64,7 @@ fn above_maxmemory_the_number_of_receipts_is_limited() {
     let known = world.connect(0, 9);
     assert_eq!(world.call(known, &["EVAL", POP, "0", "1"]), "$1 x");
     // This stands for the receipts of many connections.
-    let speculation = Some(Box::new(Speculation::default()));
+    let speculation = Some(Box::new(Speculation { now_ms: world.cluster.now.as_millis(), ..Speculation::default() }));
     let commands = "SELECT 17\nSETRANGE others 18000000 x\n".into();
     let others = Batch { db: 8, commands, speculation, revision: Batch::REVISION, ..Batch::default() };
     world.log.serve(DurableRequest::Write(others), world.cluster.now);
@@ -75,11 +75,10 @@ fn above_maxmemory_the_number_of_receipts_is_limited() {
 }
 
 #[test]
-fn the_names_of_missing_keys_are_limited_after_another_database_was_listed() {
+fn the_names_of_missing_keys_are_limited() {
     let mut world = World::new();
     let conn = world.connect(0, 9);
-    let script = "redis.call('dbsize') redis.call('select', 10)
-        local name = ('x'):rep(1024):rep(1024) for i = 1, 20 do redis.call('get', name .. i) end";
+    let script = "local name = ('x'):rep(1024):rep(1024) for i = 1, 20 do redis.call('get', name .. i) end";
     assert_has(world.eval(conn, script), "16 MiB");
 }
 
@@ -102,7 +101,7 @@ fn a_full_disk_stops_only_the_scripts_that_add_data() {
     let mut world = World::with_list(0);
     let calls = ["'ping'", "'llen', 'list'", "'set', 'k', 1", "'lpop', 'list'"];
     let conns = calls.map(|_| world.connect(0, 9));
-    // The first has a round of its own, and the others share the next.
+    // They all share the first round.
     for (conn, call) in conns.into_iter().zip(calls) {
         world.send(conn, &["EVAL", &format!("return redis.call({call})"), "0"]);
     }
@@ -145,7 +144,7 @@ impl World {
     }
 
     fn durable_bytes(&self) -> u64 {
-        self.log.replica.keyspace().stats().used_bytes
+        self.log.replica.stats().used_bytes
     }
 
     /// The next round must be waiting, and so gets the keyspace in the same step.

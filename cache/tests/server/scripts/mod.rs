@@ -120,11 +120,17 @@ impl World {
 
 impl Log {
     fn serve(&mut self, request: DurableRequest, now: Nanos) -> DurableResult {
+        self.replica.reclaim();
         let now_ms = now.as_millis().max(self.replica.clock_ms());
         let (replies, batch) = match request {
             DurableRequest::Write(batch) => (None, batch),
-            DurableRequest::Read(batch) | DurableRequest::TryRead(batch) | DurableRequest::Peek(batch) => {
+            DurableRequest::Read(batch) | DurableRequest::TryRead(batch) => {
                 (self.replica.read(&batch, now_ms, &mut { Budget::UNLIMITED }), batch)
+            }
+            DurableRequest::Borrow(_) => return DurableResult::Loan(self.replica.lend(1)),
+            DurableRequest::Catalog { known, .. } => {
+                let (version, encoded) = self.replica.catalog(known);
+                return DurableResult::Catalog(version, encoded);
             }
             DurableRequest::Versions(db, keys) => {
                 return DurableResult::Versions(

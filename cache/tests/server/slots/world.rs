@@ -11,7 +11,7 @@ use triune_cache::testing::server::{
 };
 use triune_cache::testing::{Durable, Loader, Stamp};
 use triune_cache::txn::{Txn, TxnId};
-use triune_cache::{Budget, Classes, End, Mode, Replies};
+use triune_cache::{Classes, End, Mode, Replies};
 use triune_sim::Rng;
 use triune_transport::{GroupId, Nanos};
 
@@ -91,9 +91,11 @@ impl Clock for Member {
 
 impl ScriptHost for Member {
     fn durable(&mut self, group: GroupId, request: DurableRequest) -> DurableResult {
-        let DurableRequest::Peek(batch) = request else { unreachable!("no function runs here") };
-        let replica = &mut self.replicas[group.0 as usize].durable;
-        DurableResult::Replies(replica.read(&batch, self.clock.0.unix_ms, &mut { Budget::UNLIMITED }).unwrap())
+        match request {
+            DurableRequest::Borrow(_) => DurableResult::Loan(self.replicas[group.0 as usize].durable.lend(1)),
+            DurableRequest::GiveBack(_) => DurableResult::Unknown,
+            _ => unreachable!("no function runs here"),
+        }
     }
 
     fn ask(&mut self, question: Question) -> Vec<u8> {
@@ -307,6 +309,7 @@ impl World {
         for index in 0..3 {
             if let Some(round) = self.members[index].rounds.pop_front() {
                 let input = round.run(&mut self.members[index]);
+                self.members[index].replicas.iter_mut().for_each(|replica| replica.durable.reclaim());
                 self.input(index, input);
             }
             if self.members[index].server.next_deadline() <= self.now {
@@ -492,7 +495,9 @@ fn execute(durable: &mut Durable, request: &DurableRequest, stamp: Stamp, is_own
         DurableRequest::Versions(db, keys) => durable.versions(*db, keys).map_or(moved, DurableResult::Versions),
         DurableRequest::Stats => DurableResult::Stats(Box::new(durable.keyspace().stats())),
         DurableRequest::Step(step) => DurableResult::Step(durable.step(step.clone(), stamp, is_own)),
-        DurableRequest::Peek(_) => unreachable!("only a round peeks"),
+        DurableRequest::Borrow(_) | DurableRequest::GiveBack(_) | DurableRequest::Catalog { .. } => {
+            unreachable!("only a round asks for this")
+        }
         DurableRequest::CatchUp => DurableResult::Step(StepResult::Done),
     }
 }

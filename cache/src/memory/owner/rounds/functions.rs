@@ -9,15 +9,15 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use super::session::{Session, Store};
-use super::workspace::{Failure, read_findings, request};
-use super::{CATALOG_KEY, Engine, is_flush_mode};
-use crate::memory::messages::{DurableRequest, FIRST};
-use crate::model::classes::CATALOG_DB;
+use super::workspace::INTERRUPTED;
+use super::{Engine, is_flush_mode};
+use crate::memory::messages::{DurableRequest, DurableResult, FIRST};
+use crate::model::classes::{CATALOG_DB, CATALOG_KEY};
 use crate::model::error::Result;
 use crate::model::families::args::keyword;
 use crate::model::script::catalog::{Catalog, read_dump};
 use crate::model::script::{Running, header};
-use crate::{Batch, Error, Speculation, Watch, Writer, encode_request};
+use crate::{Error, Writer, encode_request};
 
 /// The catalog as it was last seen.
 #[derive(Debug, Default)]
@@ -36,8 +36,13 @@ impl Engine {
         match session.store {
             _ if self.catalog.is_current => {}
             Store::Durable(workspace) if session.group == FIRST => {
-                let encoded = workspace.string(session.host, CATALOG_DB, CATALOG_KEY).unwrap_or_default();
-                self.adopt(encoded)?;
+                let known = &self.catalog.encoded;
+                let if_changed = |encoded: Option<&[u8]>| {
+                    Some(encoded.unwrap_or_default()).filter(|encoded| known != encoded).map(<[u8]>::to_vec)
+                };
+                if let Some(encoded) = workspace.string(CATALOG_DB, CATALOG_KEY, if_changed).ok_or(INTERRUPTED)? {
+                    self.adopt(&encoded)?;
+                }
             }
             _ => self.read_catalog(session)?,
         }
@@ -95,24 +100,22 @@ impl Engine {
         let encoded = catalog.encode_to_vec();
         let command: &[&[u8]] =
             if encoded.is_empty() { &[b"del", CATALOG_KEY] } else { &[b"set", CATALOG_KEY, &encoded] };
-        workspace.write(session.host, CATALOG_DB, command);
+        workspace.write(CATALOG_DB, command);
         self.adopt(&encoded)
     }
 
     fn read_catalog(&mut self, session: &mut Session<'_>) -> Result {
-        let wanted = vec![Watch { db: CATALOG_DB.into(), key: CATALOG_KEY.into(), version: self.catalog.version }];
-        let batch = request(Batch::default(), Speculation { wanted, ..Speculation::default() });
         // The owner of group 0 acknowledges every change, and only after its own replica has applied it.
-        let read = if session.group == FIRST { DurableRequest::Peek(batch) } else { DurableRequest::Read(batch) };
-        let found = match read_findings(session.host.durable(FIRST, read)) {
-            Ok(mut findings) => findings.keys.pop().unwrap_or_default(),
-            Err(Failure::Unavailable(error)) => return Err(error),
-            Err(_) => return Err(UNREADABLE),
+        let request = DurableRequest::Catalog { known: self.catalog.version, linearizable: session.group != FIRST };
+        let (version, encoded) = match session.host.durable(FIRST, request) {
+            DurableResult::Catalog(version, encoded) => (version, encoded),
+            DurableResult::Refused(error) => return Err(error.into()),
+            _ => return Err(UNREADABLE),
         };
-        if found.copy.is_some() || found.version == 0 {
-            self.adopt(found.copy.unwrap_or_default().string())?;
+        if let Some(encoded) = encoded {
+            self.adopt(&encoded)?;
         }
-        self.catalog.version = found.version;
+        self.catalog.version = version;
         Ok(())
     }
 

@@ -6,7 +6,7 @@
 //! ```text
 //! API  ─ job ─▶ owner ─ Effect::Scripts ─▶ a round, on another thread ─ Input::Scripts ─▶ owner ─▶ replies
 //!                         memory class: the lent keyspace                                   └─▶ log ─┘
-//!                         durable class: copies of keys                                     (durable class)
+//!                         durable class: a trial on the replica's keyspace                  (durable class)
 //! ```
 //!
 //! A batch with a script goes to the owner in both classes. Lua cannot pause, so the owner passes the waiting batches
@@ -17,8 +17,9 @@
 //! 3. The commit stores a *receipt* with the reply of each job that has written. A job that is sent again after a
 //!    change of owner finds it. The receipt is one of the keys that the round has read, so only one attempt can commit.
 //! 4. No script runs in a member's turn or holds up the log.
+//! 5. A durable round costs what its commands touch. Other writes wait for it, and follow its commit in the log.
 //!
-//! Read `api/clients/scripts`, `owner/scripts`, `round` and `workspace` first.
+//! Read `api/clients/scripts`, `owner/scripts`, `round` and `workspace` first, and then `store/engine/gate`.
 
 mod functions;
 mod receipts;
@@ -32,9 +33,9 @@ use triune_transport::GroupId;
 use self::functions::KnownCatalog;
 pub(crate) use self::functions::write_stats;
 pub use self::round::Round;
-pub(crate) use self::round::Task;
+pub(crate) use self::round::{FAILURES_MAX, Latecomers, Task};
 pub(crate) use self::session::Store;
-pub(crate) use self::workspace::Failure;
+pub(crate) use self::workspace::{Failure, Workspace};
 use crate::Protocol;
 use crate::memory::messages::{Clock, DurableRequest, DurableResult, Mode, Notice};
 use crate::model::families::args::keyword;
@@ -72,6 +73,3 @@ pub struct Question {
 fn is_flush_mode(operands: &[&[u8]]) -> bool {
     operands.len() <= 1 && operands.iter().all(|mode| matches!(&*keyword(mode), b"sync" | b"async"))
 }
-
-// The name of the hidden durable key that holds the function libraries.
-const CATALOG_KEY: &[u8] = b"functions";

@@ -8,43 +8,87 @@
 //! A receipt counts towards `maxmemory` on every replica, and outlives its connection. It cannot be left out, but it
 //! can leave out the reply. The client's connection is then closed if the owner changes before the reply has arrived.
 
+use std::collections::BTreeMap;
+use std::mem;
+
+use bytes::Bytes;
 use prost::Message as _;
 
-use super::ScriptHost;
 use super::workspace::Workspace;
 use crate::Speculation;
 use crate::memory::messages::{Context, Reply, Status};
 use crate::model::classes::RECEIPTS_DB;
+use crate::store::durable::Draft;
+
+/// The receipts of a round, by key. No script can read them, so they skip the trial and only end the commit.
+#[derive(Debug, Default)]
+pub(super) struct Receipts {
+    encoded: BTreeMap<Bytes, Vec<u8>>,
+    /// About the memory that they will take, and that of the receipts that they replace.
+    bytes: u64,
+    replaced_bytes: u64,
+}
+
+/// What a job finds of its connection's receipt.
+pub(super) struct Receipt {
+    pub(super) reply: Reply,
+    bytes: u64,
+}
+
+impl Receipts {
+    pub(super) const fn added_bytes(&self) -> u64 {
+        self.bytes.saturating_sub(self.replaced_bytes)
+    }
+
+    pub(super) fn append_to(&mut self, draft: &mut Draft) {
+        let lifetime = LIFETIME_MS.to_string();
+        for (key, receipt) in mem::take(&mut self.encoded) {
+            draft.append(RECEIPTS_DB, &[b"set", &key, &receipt, b"px", lifetime.as_bytes()]);
+        }
+    }
+}
 
 impl Workspace {
-    /// Replaces the connection's receipt. `bytes_max` is the group's memory limit, or 0 for no limit.
-    pub(super) fn store_receipt(
-        &mut self,
-        host: &mut dyn ScriptHost,
-        context: &Context,
-        reply: &Reply,
-        bytes_max: u64,
-    ) {
+    /// Returns the connection's receipt, and makes the commit depend on it.
+    pub(super) fn receipt(&mut self, context: &Context) -> Option<Receipt> {
+        let decode = |encoded: &[u8]| {
+            Some(Receipt { reply: Reply::decode(encoded).ok()?, bytes: encoded.len() as u64 + OVERHEAD_BYTES })
+        };
+        // A job that was sent again can be in the same round as its first copy.
+        match self.receipts.encoded.get(&context.receipt_key) {
+            Some(encoded) => decode(encoded),
+            None => self.string(RECEIPTS_DB, &context.receipt_key, |encoded| decode(encoded?))?,
+        }
+    }
+
+    /// Replaces the connection's receipt, which was `old`. `bytes_max` is the group's memory limit, or 0 for no limit.
+    pub(super) fn store_receipt(&mut self, context: &Context, old: Option<&Receipt>, reply: &Reply, bytes_max: u64) {
         let is_kept = self.has_room_for_reply(reply.encoded_len() as u64, bytes_max);
         let kept = if is_kept { reply.clone() } else { Reply::with_status(Status::Unknown) };
-        let (receipt, lifetime) = (Reply { call: context.serial, ..kept }.encode_to_vec(), LIFETIME_MS.to_string());
-        self.write(host, RECEIPTS_DB, &[b"set", &context.receipt_key, &receipt, b"px", lifetime.as_bytes()]);
+        let encoded = Reply { call: context.serial, ..kept }.encode_to_vec();
+        self.receipts.bytes += encoded.len() as u64 + OVERHEAD_BYTES;
+        self.receipts.replaced_bytes += old.map_or(0, |old| old.bytes);
+        self.receipts.encoded.insert(context.receipt_key.clone(), encoded);
     }
 
     /// Whether a connection that has no receipt yet may get one. Scripts that delete run even above the limit.
     pub(super) fn has_room_for_receipt(&self, bytes_max: u64) -> bool {
-        self.fits(0, bytes_max) || self.receipt_bytes < replies_bytes_max(bytes_max) + RESERVE_BYTES
+        self.fits(0, bytes_max) || self.receipt_bytes() < replies_bytes_max(bytes_max) + RESERVE_BYTES
     }
 
     fn has_room_for_reply(&self, bytes: u64, bytes_max: u64) -> bool {
         bytes <= SHORT_REPLY_BYTES
             || bytes <= REPLY_BYTES_MAX
                 && self.fits(bytes, bytes_max)
-                && self.receipt_bytes + bytes <= replies_bytes_max(bytes_max)
+                && self.receipt_bytes() + bytes <= replies_bytes_max(bytes_max)
     }
 
     fn fits(&self, bytes: u64, bytes_max: u64) -> bool {
-        bytes_max == 0 || self.used_bytes + bytes <= bytes_max
+        bytes_max == 0 || self.used_bytes() + bytes <= bytes_max
+    }
+
+    fn receipt_bytes(&self) -> u64 {
+        self.draft().receipt_bytes() + self.receipts.added_bytes()
     }
 }
 
@@ -56,6 +100,8 @@ fn replies_bytes_max(bytes_max: u64) -> u64 {
 /// A reply up to this size is always kept, because it adds little to a receipt. It covers the numbers and statuses of
 /// locks and counters.
 const SHORT_REPLY_BYTES: u64 = 64;
+/// About the memory of a receipt besides its value: its key, its deadline and its place in the table.
+const OVERHEAD_BYTES: u64 = 116;
 const REPLY_BYTES_MAX: u64 = 64 << 10;
 const REPLIES_BYTES_MAX: u64 = 64 << 20;
 /// The short receipts of about 100,000 connections.

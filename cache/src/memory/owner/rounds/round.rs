@@ -2,29 +2,26 @@
 //!
 //! A *job* is a batch of one connection's commands with scripts. The *owner*, the group's leader, gathers the waiting
 //! jobs into a *round*. In databases that are kept only in memory, the round borrows the owner's keyspace. In *durable*
-//! ones it runs on copies of keys, and the owner logs its writes afterwards. A *receipt* among those writes holds a
-//! job's reply, so that a job that is sent again does not run twice.
+//! ones it runs in a trial on the replica's keyspace, and the owner logs its writes afterwards. A *receipt* among those
+//! writes holds a job's reply, so that a job that is sent again does not run twice.
 
 use std::ops::ControlFlow::{Break, Continue};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use prost::Message as _;
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::session::{Session, Store};
-use super::workspace::{Failure, Workspace};
+use super::workspace::Failure;
 use super::{Engine, ScriptHost, is_flush_mode};
 use crate::memory::messages::{
-    Context, Job, Notice, OUTPUT_PAUSE_BYTES, Publication, Reading, Reply, Status, for_each_command, named_scripts,
+    Context, Job, Notice, OUTPUT_PAUSE_BYTES, Publication, Reply, Status, for_each_command, named_scripts,
 };
-use crate::model::classes::RECEIPTS_DB;
 use crate::model::error::Result;
 use crate::model::hash::Rng;
-use crate::model::partition::SlotSet;
 use crate::model::script::header::{self, ScriptFlags};
 use crate::model::script::{Control, Invocation, NO_FUNCTION, Running, Sources};
-use crate::{Batch, Classes, Command, Error, Flags, Protocol, Speculation, Writer, parse_int};
+use crate::{Batch, Command, Error, Flags, Protocol, Speculation, Writer, parse_int};
 
 /// Batches with scripts, together with the keys and the interpreter that they need.
 #[derive(Debug)]
@@ -34,7 +31,13 @@ pub struct Round {
     pub(crate) engine: Engine,
     pub(crate) store: Store,
     pub(crate) tasks: Vec<Task>,
+    pub(crate) latecomers: Latecomers,
 }
+
+/// The jobs that have arrived since a durable round began. It takes them when it runs out of others, so that they share
+/// its commit. Otherwise they would wait for that, and then for their own.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Latecomers(Arc<Mutex<Vec<Task>>>);
 
 #[derive(Debug, Default)]
 pub(crate) struct Task {
@@ -51,18 +54,12 @@ impl Round {
     pub const STACK_BYTES: usize = 32 << 20;
 
     pub(crate) fn run_tasks(mut self: Box<Self>, host: &mut dyn ScriptHost) -> Box<Self> {
-        let changes_before = self.store.keyspace().change_count();
-        while !self.attempt(host)
-            && let Store::Durable(failed) = &self.store
-        {
-            self.store = self.engine.workspace(
-                self.group,
-                (failed.slots.clone(), failed.keyspace.classes),
-                Some(self.store),
-                &host.read(),
-            );
-            self.tasks.iter_mut().for_each(Task::reset);
-        }
+        let Store::Memory(keyspace) = &self.store else {
+            self.run_on_loans(host);
+            return self;
+        };
+        let changes_before = keyspace.change_count();
+        self.attempt(host, usize::MAX);
         // A round can create more keys than the owner's slice of expiry removes. This keeps pace, off the server's
         // thread.
         if let Store::Memory(keyspace) = &mut self.store {
@@ -71,19 +68,53 @@ impl Round {
         self
     }
 
-    /// Returns false if a durable command must be undone, which means starting again without it.
-    fn attempt(&mut self, host: &mut dyn ScriptHost) -> bool {
-        let Self { group, control, engine, store, tasks } = self;
+    /// Makes attempts at a durable round until one has a commit, or a failure that is for the owner to handle.
+    fn run_on_loans(&mut self, host: &mut dyn ScriptHost) {
+        let mut jobs_max = usize::MAX;
+        while let Store::Durable(workspace) = &mut self.store {
+            // The owner is gone, and a loan would only disturb its successor.
+            if self.control.is_stopped() {
+                workspace.failure = Some(Failure::NoLoan);
+                return;
+            }
+            workspace.borrow(host, self.engine.rng.next());
+            self.tasks.iter_mut().for_each(Task::reset);
+            let begun = self.attempt(host, jobs_max);
+
+            let (Store::Durable(workspace), Some(first)) = (&mut self.store, self.tasks.first()) else { return };
+            workspace.finish(host, &first.job.batch);
+            match workspace.failure {
+                // The next attempt leaves that command out.
+                Some(Failure::Rejected(_)) => {}
+                Some(Failure::Recalled) if workspace.failures + 1 < FAILURES_MAX => {
+                    workspace.failures += 1;
+                    // The last job may be a slow one. Those before it commit without it.
+                    jobs_max = begun.saturating_sub(1).max(1);
+                }
+                _ => return,
+            }
+        }
+    }
+
+    /// Runs up to `jobs_max` jobs, until the time is up or the store fails. Returns how many it has begun.
+    fn attempt(&mut self, host: &mut dyn ScriptHost, jobs_max: usize) -> usize {
+        let Self { group, control, engine, store, tasks, latecomers } = self;
         let ends_at = host.read().now.after(ROUND_TIME);
         engine.catalog.is_current = false;
-        for (index, task) in tasks.iter_mut().enumerate() {
+        let mut begun = 0;
+        while begun < jobs_max && store.failure().is_none() {
+            if begun == tasks.len() {
+                tasks.append(&mut latecomers.lock());
+            }
+            let Some(task) = tasks.get_mut(begun) else { break };
             let context = task.job.context.as_deref_mut().expect("only such jobs join a round");
             let mut session = Session::new(&mut *host, store, control, &task.job.batch, context);
-            (session.group, session.job, session.ends_at) = (*group, index, ends_at);
+            (session.group, session.job, session.ends_at) = (*group, begun, ends_at);
             // `WATCH` compares the replica's versions, which know nothing of this round's writes.
-            if index > 0 && (session.should_yield() || !task.job.batch.watches.is_empty()) {
+            if begun > 0 && (session.should_yield() || !task.job.batch.watches.is_empty()) {
                 break;
             }
+            begun += 1;
             let reply = engine.run_job(&mut session, context);
             let Session { publications, position, reporter, .. } = session;
             let reply = Reply { report: Some(Box::new(reporter.report)), ..reply };
@@ -93,12 +124,16 @@ impl Round {
                 // If the job fails even without that command, trying again would never end.
                 if context.rejected.replace(position as u64).is_some_and(|before| before <= position as u64) {
                     store.fail(Failure::Unavailable(error.clone()));
-                    break;
                 }
-                return false;
             }
         }
-        true
+        begun
+    }
+}
+
+impl Latecomers {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Vec<Task>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -114,17 +149,6 @@ impl Engine {
         Self { runtime, catalog, rng: Rng(seed), notice }
     }
 
-    pub(crate) fn workspace(
-        &mut self,
-        group: GroupId,
-        scope: (SlotSet, Classes),
-        previous: Option<Store>,
-        time: &Reading,
-    ) -> Store {
-        let shelf = if let Some(Store::Durable(previous)) = previous { previous.shelf } else { Default::default() };
-        Store::Durable(Box::new(Workspace::new(group, scope, shelf, time, self.rng.next())))
-    }
-
     fn run_job(&mut self, session: &mut Session<'_>, context: &Context) -> Reply {
         if !self.has_sources(session.batch, context) {
             return Reply::with_status(Status::NeedsSources);
@@ -133,16 +157,16 @@ impl Engine {
             return Reply::with_status(Status::Paused);
         }
         let Store::Durable(workspace) = session.store else { return self.run_batch(session, context) };
-        let watched = session.batch.watches.iter().map(|watch| (watch.db as u8, watch.key.clone()));
-        workspace.fetch(session.host, watched.chain([(RECEIPTS_DB, context.receipt_key.clone())]).collect());
-        let (now_ms, written_bytes) = (workspace.now_ms(), workspace.written_bytes());
-        let has_room = workspace.has_room_for_receipt(session.batch.bytes_max);
-        let receipt = workspace.string(session.host, RECEIPTS_DB, &context.receipt_key);
-        session.may_write = has_room || receipt.is_some();
-        if let Some(reply) =
-            receipt.and_then(|bytes| Reply::decode(bytes).ok()).filter(|reply| reply.call >= context.serial)
-        {
-            return reply;
+        let now_ms = workspace.draft().now_ms();
+        let written_bytes = workspace.draft().written_bytes();
+        let receipt = workspace.receipt(context);
+        // The attempt is over, so nobody gets this reply.
+        if workspace.failure.is_some() {
+            return Reply::default();
+        }
+        session.may_write = receipt.is_some() || workspace.has_room_for_receipt(session.batch.bytes_max);
+        if let Some(receipt) = receipt.as_ref().filter(|receipt| receipt.reply.call >= context.serial) {
+            return receipt.reply.clone();
         }
         if context.in_doubt_since_ms.is_some_and(|since_ms| now_ms > since_ms + Speculation::AGE_MS_MAX) {
             return Reply::with_status(Status::Unknown);
@@ -150,9 +174,9 @@ impl Engine {
         let reply = self.run_batch(session, context);
         // Even if this attempt has not written, an earlier one must not commit after it.
         if let Store::Durable(workspace) = session.store
-            && (workspace.written_bytes() > written_bytes || context.in_doubt_since_ms.is_some())
+            && (workspace.draft().written_bytes() > written_bytes || context.in_doubt_since_ms.is_some())
         {
-            workspace.store_receipt(session.host, context, &reply, session.batch.bytes_max);
+            workspace.store_receipt(context, receipt.as_ref(), &reply, session.batch.bytes_max);
         }
         reply
     }
@@ -287,5 +311,7 @@ fn split_keys<T>(count: i64, operands: &[T]) -> Result<(&[T], &[T])> {
     operands.split_at_checked(count).ok_or(Error::new("ERR Number of keys can't be greater than number of args"))
 }
 
+/// The conflicts and recalls in a row after which a job is refused.
+pub(crate) const FAILURES_MAX: u32 = 10;
 /// After this time a round starts no further command, so that others get their turn.
 const ROUND_TIME: Nanos = Nanos::from_millis(10);

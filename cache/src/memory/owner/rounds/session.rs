@@ -1,8 +1,8 @@
 //! Checks and runs the commands of one job: those that its scripts call, and those beside them in a `MULTI`.
 //!
 //! A *job* is a batch of one connection's commands with scripts. A *round* runs several jobs on a thread of its own.
-//! Its `Store` is either the leader's unreplicated keyspace, or copies of *durable* keys, whose writes go through the
-//! log afterwards.
+//! Its `Store` is either the leader's unreplicated keyspace, or a loan of the *durable* keys, whose writes go through
+//! the log afterwards.
 
 use std::sync::Arc;
 
@@ -17,8 +17,8 @@ use crate::model::acl::{Denial, PackedRules, Rules};
 use crate::model::error::Result;
 use crate::model::script::header::ScriptFlags;
 use crate::model::script::{Control, Host, KILLED};
-use crate::store::durable::{OVERSHOOT_BYTES_MAX, can_grow};
-use crate::{Batch, Call, Command, DATABASES, Error, Flags, Keyspace, Watch, Writer, slot};
+use crate::store::durable::{Draft, OVERSHOOT_BYTES_MAX, can_grow};
+use crate::{Batch, Call, Classes, Command, DATABASES, Error, Flags, Keyspace, Watch, Writer, slot};
 
 /// The keys of a round.
 #[derive(Debug)]
@@ -45,6 +45,8 @@ pub(super) struct Session<'a> {
     /// No key expires during a job.
     now_ms: u64,
     script: Script,
+    /// Whether a script has called the running command.
+    in_script: bool,
 
     /// The messages that the job's scripts have published. The owner delivers them together with the reply.
     pub(super) publications: Vec<Publication>,
@@ -76,10 +78,10 @@ impl Store {
         }
     }
 
-    pub(super) fn keyspace(&mut self) -> &mut Keyspace {
+    fn classes(&self) -> Classes {
         match self {
-            Self::Memory(keyspace) => keyspace,
-            Self::Durable(workspace) => &mut workspace.keyspace,
+            Self::Memory(keyspace) => keyspace.classes,
+            Self::Durable(workspace) => workspace.classes,
         }
     }
 }
@@ -93,7 +95,11 @@ impl<'a> Session<'a> {
         context: &Context,
     ) -> Self {
         Self {
-            now_ms: if let Store::Durable(workspace) = store { workspace.now_ms() } else { host.read().unix_ms },
+            now_ms: if let Store::Durable(workspace) = store {
+                workspace.draft().now_ms()
+            } else {
+                host.read().unix_ms
+            },
             host,
             store,
             control,
@@ -107,6 +113,7 @@ impl<'a> Session<'a> {
             mode: if context.is_cluster { Mode::Cluster } else { Mode::Standalone },
             rules: context.rules.as_ref().map(PackedRules::unpack),
             script: Script::default(),
+            in_script: false,
             publications: Vec::new(),
             published_bytes: 0,
             reporter: Reporter::default(),
@@ -117,7 +124,8 @@ impl<'a> Session<'a> {
 
     /// Whether the round should end before the next command that can wait.
     pub(super) fn should_yield(&self) -> bool {
-        matches!(&self.store, Store::Durable(workspace) if workspace.entry_bytes() > ROUND_BYTES || workspace.has_much_work())
+        let is_large = |draft: &Draft| draft.entry_bytes() > ROUND_BYTES || draft.has_much_work();
+        matches!(&self.store, Store::Durable(workspace) if is_large(workspace.draft()))
             || self.store.failure().is_some()
             || self.host.read().now >= self.ends_at
     }
@@ -131,14 +139,12 @@ impl<'a> Session<'a> {
     }
 
     pub(super) fn watches_hold(&mut self) -> bool {
-        let hold = self.batch.watches.iter().all(|watch @ Watch { db, key, version }| match &self.store {
-            Store::Memory(keyspace) => keyspace.version(*db as u8 % DATABASES, key, self.now_ms) == *version,
-            Store::Durable(workspace) => workspace.watch_holds(watch),
-        });
-        if let (true, Store::Durable(workspace)) = (hold, &mut *self.store) {
-            workspace.watches.extend_from_slice(&self.batch.watches);
+        match self.store {
+            Store::Memory(keyspace) => self.batch.watches.iter().all(|Watch { db, key, version }| {
+                keyspace.version(*db as u8 % DATABASES, key, self.now_ms) == *version
+            }),
+            Store::Durable(workspace) => workspace.watch(&self.batch.watches),
         }
-        hold
     }
 
     /// Without `flags` a script is not refused as a whole, and may use keys of several slots.
@@ -160,10 +166,6 @@ impl<'a> Session<'a> {
         } else if declares_writes && is_read_only {
             Err(Error::new("ERR Can not execute a script with write flag using *_ro command."))
         } else {
-            // One request for all of them is much faster than one for each.
-            if let Store::Durable(workspace) = self.store {
-                workspace.fetch(self.host, keys.iter().map(|key| (self.db, Bytes::copy_from_slice(key))).collect());
-            }
             Ok(())
         }
     }
@@ -177,10 +179,12 @@ impl<'a> Session<'a> {
             _ if command.is_data() => match self.store {
                 Store::Memory(keyspace) => {
                     keyspace.no_touch = self.batch.no_touch;
+                    keyspace.in_script = self.in_script;
                     keyspace.execute(call, out);
+                    keyspace.in_script = false;
                     keyspace.no_touch = false;
                 }
-                Store::Durable(workspace) => workspace.execute(self.host, call, out),
+                Store::Durable(workspace) => workspace.execute(call, self.in_script, out),
             },
             ("select", [_, index]) => self.select(index, out),
             ("ping", [_]) => out.simple("PONG"),
@@ -202,7 +206,7 @@ impl<'a> Session<'a> {
     }
 
     fn select(&mut self, index: &[u8], out: &mut Writer<'_>) {
-        let classes = self.store.keyspace().classes;
+        let classes = self.store.classes();
         match Mode::Standalone.database(index) {
             Ok(db) if classes.of(db) == classes.of(self.db) => {
                 self.db = db;
@@ -225,7 +229,7 @@ impl<'a> Session<'a> {
     fn exceeds_limit_by(&self, margin: u64) -> bool {
         let used_bytes = match &self.store {
             Store::Memory(keyspace) => keyspace.used_bytes(),
-            Store::Durable(workspace) => workspace.used_bytes,
+            Store::Durable(workspace) => workspace.used_bytes(),
         };
         self.bytes_max() != 0 && used_bytes > self.bytes_max().saturating_add(margin)
     }
@@ -294,9 +298,9 @@ impl Host for Session<'_> {
             self.reporter.monitor(self.db, args);
         }
         let began = self.host.read().now;
-        self.store.keyspace().in_script = true;
+        self.in_script = true;
         self.execute(command, args, out);
-        self.store.keyspace().in_script = false;
+        self.in_script = false;
         self.reporter.count(command.name, out.buffer, Some(self.host.read().now.since(began)));
         if self.store.failure().is_some() {
             self.control.stop(Error::new(KILLED));

@@ -1,77 +1,44 @@
-//! The copies of durable keys on which a round runs, and the writes that it will commit.
+//! A round's access to durable keys: it borrows the keyspace of this member's replica, and prepares the commit.
 //!
 //! *Durable* keys are replicated through the log. A *round* is a set of script batches that the group's leader runs
-//! together. It changes only its copies. Its writes are then logged as one entry, and the round runs again if a key
-//! that it has read has changed meanwhile.
-//!
-//! A key is fetched from this member's replica when a command first names it, so scripts need not declare their keys.
-//! Commands such as `SCAN` need all names but no values. For them the other keys are added as empty *outlines*.
+//! together. Its commands run in a [`Draft`], which undoes them at the end and leaves the *commit*: one log entry with
+//! their writes. A round may need several *attempts*, each with a loan of its own.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::mem;
-
-use bytes::Bytes;
-use prost::Message as _;
 use triune_transport::GroupId;
 
 use super::ScriptHost;
-use crate::memory::messages::{DurableRequest, DurableResult, Reading};
-use crate::model::classes::{CATALOG_DB, RECEIPTS_DB};
-use crate::model::hash::Rng;
-use crate::model::keyspace::Entry;
+use super::receipts::Receipts;
+use crate::memory::messages::{DurableRequest, DurableResult};
 use crate::model::partition::SlotSet;
-use crate::model::waiters::Key;
-use crate::store::durable::{Findings, command_seeds, copy_cost, cost_of};
-use crate::{
-    Batch, Call, Class, Classes, Command, DATABASES, End, Error, Keyspace, Protocol, SLOTS, Speculation, Watch, Writer,
-    encode_request, parse_int,
-};
+use crate::store::durable::{Draft, Interruption};
+use crate::{Batch, Call, Classes, Command, DATABASES, Error, Loan, Protocol, SLOTS, Watch, Writer};
 
 #[derive(Debug)]
 pub(crate) struct Workspace {
     group: GroupId,
-    pub(super) slots: SlotSet,
-    pub(super) keyspace: Keyspace,
-    /// Holds the time, the seeds and all that was read.
-    basis: Speculation,
-    /// The keys that were fetched, each with the version that `WATCH` compares.
-    fetched: BTreeMap<Key, u64>,
-    listed: BTreeSet<u8>,
-    outlines: BTreeSet<Key>,
-    pub(super) shelf: Shelf,
-    pub(super) watches: Vec<Watch>,
+    /// The owner's slots, or `None` for all. While slots move, the replica may have others, and refuses the commit.
+    slots: Option<SlotSet>,
+    slots_digest: u64,
+    pub(super) classes: Classes,
+    /// The earlier attempts of these scripts that have had a conflict or a recall.
+    pub(crate) failures: u32,
 
-    commands: Vec<u8>,
-    /// The database and the seeds that a replica will have after `commands`.
-    selected: u8,
-    seeds: Rng,
-    read_bytes: usize,
-    /// The work that `commands` will be for a replica, and the limit on it.
-    work: u64,
-    work_max: u64,
-    /// The size that the replica will have after `commands`.
-    pub(super) used_bytes: u64,
-    /// The part of it that receipts take.
-    pub(super) receipt_bytes: u64,
+    /// `None` unless an attempt is running.
+    loan: Option<(Loan, Draft)>,
+    pub(super) receipts: Receipts,
     /// Once it is set, no command runs.
     pub(crate) failure: Option<Failure>,
+    /// Set when an attempt has succeeded.
+    pub(crate) commit: Option<DurableRequest>,
 }
 
-/// Large values from earlier rounds, each with its version. They are fetched again only if others have changed them.
-#[derive(Debug, Default)]
-pub(super) struct Shelf {
-    values: BTreeMap<Key, (u64, Entry)>,
-    bytes: u64,
-    /// The log's time, which may be ahead of this member's clock.
-    clock_ms: u64,
-}
-
+/// Why an attempt has no commit.
 #[derive(Debug)]
 pub(crate) enum Failure {
-    /// A key has changed since it was fetched.
-    Conflict,
-    /// Slots are moving, and the replica has others than the owner.
-    Moved,
+    /// The replica has taken its keyspace back.
+    Recalled,
+    /// The replica cannot lend its keyspace at present.
+    NoLoan,
     /// The running command must get this error and leave no trace.
     Rejected(Error),
     /// The replica cannot be read. All jobs get this error.
@@ -79,292 +46,115 @@ pub(crate) enum Failure {
 }
 
 impl Workspace {
-    pub(super) fn new(
-        group: GroupId,
-        (slots, classes): (SlotSet, Classes),
-        shelf: Shelf,
-        time: &Reading,
-        seed: u64,
-    ) -> Self {
-        let (now_ms, day_offset_ms) = (time.unix_ms.max(shelf.clock_ms), time.day_offset_ms);
+    pub(crate) fn new(group: GroupId, slots: SlotSet, classes: Classes, failures: u32) -> Self {
         Self {
             group,
-            slots,
-            keyspace: empty_keyspace(0, classes, day_offset_ms),
-            basis: Speculation { now_ms, day_offset_ms, seed, ..Speculation::default() },
-            fetched: BTreeMap::new(),
-            listed: BTreeSet::new(),
-            outlines: BTreeSet::new(),
-            shelf,
-            watches: Vec::new(),
-            commands: Vec::new(),
-            selected: CATALOG_DB,
-            seeds: command_seeds(seed),
-            read_bytes: 0,
-            work: 0,
-            work_max: u64::MAX,
-            used_bytes: 0,
-            receipt_bytes: 0,
+            slots_digest: slots.digest(),
+            slots: (slots.count() < SLOTS.into()).then_some(slots),
+            classes,
+            failures,
+            loan: None,
+            receipts: Receipts::default(),
             failure: None,
+            commit: None,
         }
     }
 
-    pub(super) fn now_ms(&self) -> u64 {
-        self.basis.now_ms
+    /// Begins an attempt. It waits until the replica has applied the cache's entries that are in flight.
+    pub(super) fn borrow(&mut self, host: &mut dyn ScriptHost, seed: u64) {
+        self.receipts = Receipts::default();
+        let begun = match host.durable(self.group, DurableRequest::Borrow(self.failures)) {
+            DurableResult::Loan(loan) => Draft::new(&loan, host.read().unix_ms, seed, self.slots_digest)
+                .map(|draft| (loan, draft))
+                .map_err(Failure::from),
+            DurableResult::Refused(error) => Err(Failure::Unavailable(error.into())),
+            _ => Err(Failure::NoLoan),
+        };
+        (self.loan, self.failure) = match begun {
+            Ok(loan) => (Some(loan), None),
+            Err(failure) => (None, Some(failure)),
+        };
     }
 
-    pub(super) fn written_bytes(&self) -> usize {
-        self.commands.len()
+    /// Ends an attempt, and sets `commit` unless it has failed. `template` is the batch of its first job.
+    pub(super) fn finish(&mut self, host: &mut dyn ScriptHost, template: &Batch) {
+        let Some((loan, mut draft)) = self.loan.take() else { return };
+        self.receipts.append_to(&mut draft);
+        let commit = draft.finish(template);
+        if self.failure.is_none() {
+            // A round without writes needs no log entry, only the proof that this member was up to date. After a failure
+            // it is logged anyway, because a commit in the log always has the gate's protection.
+            let only_reads = commit.commands.is_empty() && commit.watches.is_empty();
+            if !(only_reads && self.failures == 0 && loan.confirms(&commit)) {
+                self.commit = Some(DurableRequest::Write(commit));
+                return;
+            }
+            self.commit = Some(DurableRequest::Read(commit));
+        }
+        // The replica holds other writes back until it sees the commit, so it must learn that none will be logged.
+        host.durable(self.group, DurableRequest::GiveBack(loan.number()));
     }
 
-    /// About the size of the log entry.
-    pub(super) fn entry_bytes(&self) -> usize {
-        self.commands.len() + self.read_bytes
+    /// The draft of the running attempt.
+    pub(super) fn draft(&self) -> &Draft {
+        &self.loan.as_ref().expect("jobs run only on a loan").1
     }
 
-    /// Whether a further script could be refused for the work of earlier ones.
-    pub(super) fn has_much_work(&self) -> bool {
-        self.work > self.work_max / 16
+    /// The size that the replica will have after the commit.
+    pub(super) fn used_bytes(&self) -> u64 {
+        self.draft().used_bytes() + self.receipts.added_bytes()
     }
 
-    /// The key must have been fetched, and nothing written yet.
-    pub(super) fn watch_holds(&self, watch: &Watch) -> bool {
-        self.fetched.get(&(watch.db as u8, watch.key.clone())) == Some(&watch.version)
+    /// Whether the keys have the versions that `WATCH` saw. Nothing must have been written yet.
+    pub(super) fn watch(&mut self, watches: &[Watch]) -> bool {
+        self.with_draft(|draft| draft.watch(watches)).unwrap_or(false)
     }
 
-    pub(super) fn string(&mut self, host: &mut dyn ScriptHost, db: u8, key: &[u8]) -> Option<&[u8]> {
-        self.fetch(host, vec![(db, Bytes::copy_from_slice(key))]);
-        self.keyspace.stored(db, key)?.string().ok()
+    /// Passes a string to `read`. Returns `None` if the attempt has failed.
+    pub(super) fn string<R>(&mut self, db: u8, key: &[u8], read: impl FnOnce(Option<&[u8]>) -> R) -> Option<R> {
+        self.with_draft(|draft| draft.read_string(db, key, read))
     }
 
     /// Runs a command of the server's own.
-    pub(super) fn write(&mut self, host: &mut dyn ScriptHost, db: u8, args: &[&[u8]]) {
+    pub(super) fn write(&mut self, db: u8, args: &[&[u8]]) {
         let command = Command::resolve(args).expect("the command is valid");
-        let call = Call { command, args, db, now_ms: self.now_ms(), in_multi: true };
-        self.execute(host, call, &mut Writer::new(&mut Vec::new(), Protocol::Resp2));
+        let call = Call { command, args, db, now_ms: self.draft().now_ms(), in_multi: true };
+        let in_script = false;
+        self.execute(call, in_script, &mut Writer::new(&mut Vec::new(), Protocol::Resp2));
     }
 
-    pub(super) fn execute(&mut self, host: &mut dyn ScriptHost, call: Call<'_>, out: &mut Writer<'_>) {
+    pub(super) fn execute(&mut self, call: Call<'_>, in_script: bool, out: &mut Writer<'_>) {
         if self.reaches_other_group(call) {
             return out.error(Error::OTHER_GROUP);
         }
-        self.provide(host, call);
-        if self.failure.is_some() {
-            return out.error(TOO_LARGE);
-        }
-        let (mut seeds, mark, used_bytes) = (self.seeds, self.keyspace.change_mark(), self.keyspace.used_bytes());
-        if call.command.is_write() {
-            if call.db != self.selected {
-                seeds.next();
-            }
-            self.keyspace.rng = Rng(seeds.next());
-        }
-        let (work, start) =
-            (if call.command.is_write() { cost_of(&self.keyspace, call).work } else { 0 }, out.buffer.len());
-        self.keyspace.spare_work.set(u64::MAX);
-        self.keyspace.execute(call, out);
-        // `LTRIM` has a notification even if it removes nothing, and only logged commands are notified.
-        if call.command.is_write() && self.keyspace.change_mark() != mark || call.command.name == "ltrim" {
-            if mem::replace(&mut self.selected, call.db) != call.db {
-                encode_request(&[b"select", call.db.to_string().as_bytes()], &mut self.commands);
-            }
-            encode_request(call.args, &mut self.commands);
-            self.seeds = seeds;
-            let unforeseen =
-                u64::MAX - self.keyspace.spare_work.get() + 4 * copy_cost((out.buffer.len() - start) as u64);
-            // The receipt must not turn a script that has kept to the limit into one that is refused.
-            if call.db != RECEIPTS_DB {
-                self.work = self.work.saturating_add(work).saturating_add(unforeseen);
-            }
-            let grown = |total: u64| (total + self.keyspace.used_bytes()).saturating_sub(used_bytes);
-            self.used_bytes = grown(self.used_bytes);
-            if call.db == RECEIPTS_DB {
-                self.receipt_bytes = grown(self.receipt_bytes);
-            }
-        }
-        if self.entry_bytes() > ENTRY_BYTES_MAX || self.keyspace.used_bytes() > Speculation::COPIED_BYTES_MAX {
-            self.failure = Some(Failure::Rejected(TOO_LARGE));
-        } else if self.work > self.work_max {
-            self.failure = Some(Failure::Rejected(Error::TOO_MUCH_WORK));
+        let start = out.buffer.len();
+        if self.with_draft(|draft| draft.execute(call, in_script, out)).is_none() {
+            out.buffer.truncate(start);
+            out.error(INTERRUPTED);
         }
     }
 
-    /// Makes these keys equal to the replica's, unless the round has them already.
-    pub(super) fn fetch(&mut self, host: &mut dyn ScriptHost, mut keys: Vec<Key>) {
-        keys.retain(|key| match self.listed.contains(&key.0) {
-            true => self.outlines.remove(key) && self.keyspace.stored(key.0, &key.1).is_some(),
-            false => !self.fetched.contains_key(key) && self.fetched.insert(key.clone(), 0).is_none(),
-        });
-        let shelved = |key: &Key| watch(key, self.shelf.values.get(key).map_or(0, |(version, _)| *version));
-        let wanted = keys.iter().map(shelved).collect();
-        let Some(findings) = keys.first().and_then(|_| self.ask(host, wanted, None)) else { return };
-        if findings.keys.len() != keys.len() {
-            self.failure = Some(Failure::Rejected(TOO_LARGE));
-        }
-        for (key, found) in keys.into_iter().zip(findings.keys) {
-            match (found.copy, self.shelf.take(&key)) {
-                (Some(copy), _) => self.keyspace.attach_copy(key.0, &copy).expect("this process has made the copy"),
-                (None, Some(entry)) if found.version != 0 => self.keyspace.attach(key.0, entry),
-                (None, _) => {}
-            }
-            if self.basis.digest.is_none() {
-                self.basis.reads.push(watch(&key, found.version));
-            }
-            // A digest replaces the list of reads, but the name stays in `fetched`. No copy accounts for a missing key.
-            if self.basis.digest.is_none() || found.version == 0 {
-                self.read_bytes += key.1.len() + 16;
-            }
-            self.fetched.insert(key, found.watch_version);
-        }
+    fn with_draft<R>(&mut self, work: impl FnOnce(&mut Draft) -> Result<R, Interruption>) -> Option<R> {
+        let (_, draft) = self.loan.as_mut().filter(|_| self.failure.is_none())?;
+        work(draft).map_err(|interruption| self.failure = Some(interruption.into())).ok()
     }
 
-    /// Returns the request that commits the round. After a conflict it has no commands, and only alerts the leader.
-    pub(crate) fn commit(&mut self, template: Batch, delay_writes_ms: u64) -> Batch {
-        let is_large =
-            |(db, key): &&Key| self.keyspace.stored(*db, key).is_some_and(|entry| entry.bytes() > SMALL_BYTES);
-        self.basis.bytes_max = template.bytes_max;
-        self.basis.wanted = self.fetched.keys().filter(is_large).map(|key| watch(key, 0)).collect();
-        Batch {
-            commands: if self.failure.is_none() { mem::take(&mut self.commands).into() } else { Bytes::new() },
-            watches: mem::take(&mut self.watches),
-            ..request(template, Speculation { delay_writes_ms: Some(delay_writes_ms), ..self.basis.clone() })
-        }
-    }
-
-    /// Takes the reply to a commit that has succeeded.
-    pub(crate) fn shelve(&mut self, reply: &[u8]) {
-        if self.shelf.bytes > SHELF_BYTES_MAX {
-            self.shelf = Shelf::default();
-        }
-        let findings = Findings::decode(reply).unwrap_or_default();
-        for (Watch { db, key, .. }, found) in mem::take(&mut self.basis.wanted).into_iter().zip(findings.keys) {
-            if let Some(entry) = self.keyspace.detach(db as u8, &key) {
-                self.shelf.bytes += entry.bytes();
-                self.shelf.values.insert((db as u8, key), (found.version, entry));
-            }
-        }
-    }
-
-    /// The copies do not know the slots, so [`Keyspace::execute`] cannot tell.
     fn reaches_other_group(&self, Call { command, args, db, .. }: Call<'_>) -> bool {
-        db < DATABASES
-            && self.slots.count() < SLOTS.into()
-            && (reads_any_value(command, args) || !command.keys(args).all(|key| self.slots.contains_key(key)))
+        let Some(slots) = self.slots.as_ref().filter(|_| db < DATABASES) else { return false };
+        command.name == "swapdb"
+            || command.option_with_key_pattern(args).is_some()
+            || !command.keys(args).all(|key| slots.contains_key(key))
     }
+}
 
-    /// Fetches everything that the command can touch.
-    fn provide(&mut self, host: &mut dyn ScriptHost, Call { command, args, db, .. }: Call<'_>) {
-        let (mut databases, durable) = (vec![db], self.keyspace.classes.databases(Class::Durable));
-        let is_named = |db: &u8| args.iter().any(|arg| parse_int(arg) == Some((*db).into()));
-        match command.name {
-            "flushall" => databases.extend(durable),
-            "move" | "copy" | "swapdb" => databases.extend(durable.filter(is_named)),
-            _ => {}
-        }
-        let reads_any_value = reads_any_value(command, args);
-        let mut keys = Vec::new();
-        for db in databases {
-            if reads_any_value || command.spans_slots() {
-                self.list(host, db);
-            }
-            if reads_any_value {
-                keys.extend(self.outlines.iter().filter(|key| key.0 == db).cloned());
-            }
-            keys.extend(command.keys(args).map(|key| (db, Bytes::copy_from_slice(key))));
-        }
-        self.fetch(host, keys);
-    }
-
-    fn list(&mut self, host: &mut dyn ScriptHost, db: u8) {
-        self.basis.slots_digest = Some(self.slots.digest());
-        if self.listed.insert(db)
-            && let Some(findings) = self.ask(host, Vec::new(), Some(db.into()))
-        {
-            self.basis.digest.get_or_insert(findings.digest);
-            for outline in findings.outlines {
-                let key = (db, Bytes::copy_from_slice(&outline.key));
-                if !self.fetched.contains_key(&key) {
-                    self.keyspace.attach_copy(db, &outline).expect("this process has made the copy");
-                    self.outlines.insert(key);
-                }
-            }
+impl From<Interruption> for Failure {
+    fn from(interruption: Interruption) -> Self {
+        match interruption {
+            Interruption::Recalled => Self::Recalled,
+            Interruption::Refused(error) => Self::Rejected(error),
         }
     }
-
-    fn ask(&mut self, host: &mut dyn ScriptHost, wanted: Vec<Watch>, list: Option<u32>) -> Option<Findings> {
-        if self.failure.is_some() {
-            return None;
-        }
-        // Only the commit must check all reads. Checking the latest ones now keeps a script from looping on a mixture
-        // of two states.
-        let reads = self.basis.reads.iter().rev().take(RECHECKED_MAX).cloned().collect();
-        let batch = request(Batch::default(), Speculation { reads, wanted, list, ..self.basis });
-        let findings = read_findings(host.durable(self.group, DurableRequest::Peek(batch)));
-        let findings = findings.map_err(|failure| self.failure = Some(failure)).ok()?;
-        if self.basis.hash_seed.replace(findings.hash_seed).is_none() {
-            (self.keyspace, self.used_bytes) = (
-                empty_keyspace(findings.hash_seed, self.keyspace.classes, self.basis.day_offset_ms),
-                findings.used_bytes,
-            );
-            self.receipt_bytes = findings.receipt_bytes;
-            self.keyspace.rng = Rng(self.basis.seed);
-        }
-        (self.shelf.clock_ms, self.work_max) = (findings.clock_ms, findings.work_max);
-        Some(findings)
-    }
 }
 
-impl Shelf {
-    fn take(&mut self, key: &Key) -> Option<Entry> {
-        self.values.remove(key).map(|(_, entry)| entry).inspect(|entry| self.bytes -= entry.bytes())
-    }
-}
-
-/// The memory limit was checked on the copies. A replica that checked it again could refuse half of a script.
-pub(super) fn request(template: Batch, speculation: Speculation) -> Batch {
-    let speculation = Some(Box::new(speculation));
-    Batch {
-        db: CATALOG_DB.into(),
-        multi: true,
-        bytes_max: 0,
-        revision: Batch::REVISION,
-        speculation,
-        // The copies use the default.
-        stream_node_entries: crate::model::keyspace::STREAM_NODE_ENTRIES,
-        ..template
-    }
-}
-
-pub(super) fn read_findings(result: DurableResult) -> Result<Findings, Failure> {
-    match result {
-        DurableResult::Replies(replies) if replies.end == End::Complete => {
-            Ok(Findings::decode(&*replies.bytes).expect("this process has encoded it"))
-        }
-        DurableResult::Replies(replies) if replies.end == End::TurnedAway => Err(Failure::Moved),
-        DurableResult::Refused(error) => Err(Failure::Unavailable(error.into())),
-        _ => Err(Failure::Conflict),
-    }
-}
-
-fn empty_keyspace(hash_seed: u64, classes: Classes, day_offset_ms: i64) -> Keyspace {
-    let mut keyspace = Keyspace::new(hash_seed);
-    keyspace.set_day_offset(0, day_offset_ms);
-    keyspace.classes = classes;
-    keyspace
-}
-
-fn reads_any_value(command: &Command, args: &[&[u8]]) -> bool {
-    command.name == "swapdb" || command.option_with_key_pattern(args).is_some()
-}
-
-fn watch((db, key): &Key, version: u64) -> Watch {
-    Watch { db: (*db).into(), key: key.clone(), version }
-}
-
-const ENTRY_BYTES_MAX: usize = 16 << 20;
-const TOO_LARGE: Error =
-    Error::new("ERR a script in a durable database may write 16 MiB and use keys of 1 GiB; nothing was changed");
-const RECHECKED_MAX: usize = 64;
-const SMALL_BYTES: u64 = 2 << 10;
-/// For the values that the last round has not used.
-const SHELF_BYTES_MAX: u64 = 256 << 20;
+/// The reply to a command of an attempt that has failed. No client gets it.
+pub(super) const INTERRUPTED: Error = Error::new("ERR the script was interrupted");

@@ -138,8 +138,8 @@ impl Keyspace {
         if self.stored(db, key).is_some_and(|old| old.type_name() != entry.type_name()) {
             return Err(FormatError("value type"));
         }
-        if let Some(old) = self.detach(db, key) {
-            entry = old;
+        if let Ok(place) = self.databases[db].search(entry.hash(), key) {
+            entry = self.take(db, place);
             record.update(&mut entry);
         }
 

@@ -30,6 +30,10 @@ impl Group {
 impl Edit<'_, Stream> {
     /// Sets how far a group has read. Creates the group if needed.
     pub(crate) fn set_cursor(&mut self, name: &[u8], cursor: Cursor) {
+        self.changes.keep(|| match self.value.groups.get(name) {
+            Some(group) => rows::group(name, group.cursor),
+            None => rows::group(name, cursor).deleted(),
+        });
         let group = match self.value.groups.entry(name.into()) {
             Entry::Occupied(group) => group.into_mut(),
             Entry::Vacant(vacant) => {
@@ -53,7 +57,9 @@ impl Edit<'_, Stream> {
         while let Some(consumer) = self.groups.get(name).and_then(|group| group.consumers.keys().next().cloned()) {
             self.remove_consumer(name, &consumer);
         }
-        self.value.groups.remove(name);
+        if let Some(group) = self.value.groups.remove(name) {
+            self.changes.keep(|| rows::group(name, group.cursor));
+        }
         self.value.size.subtract(name.len());
         self.changes.put(|| rows::group(name, Cursor::default()).deleted());
         // Readers that wait in the group must learn that it is gone.
@@ -66,6 +72,10 @@ impl Edit<'_, Stream> {
     /// Returns false, and does nothing, if the group does not exist.
     pub(crate) fn touch_consumer(&mut self, group: &[u8], name: &[u8], now_ms: u64, active_ms: Option<u64>) -> bool {
         let Some(Group { consumers, .. }) = self.value.groups.get_mut(group) else { return false };
+        self.changes.keep(|| match consumers.get(name) {
+            Some(consumer) => rows::consumer(group, name, consumer),
+            None => rows::consumer(group, name, &Consumer::default()).deleted(),
+        });
         let consumer = match consumers.entry(name.into()) {
             Entry::Occupied(consumer) => consumer.into_mut(),
             Entry::Vacant(vacant) => {
@@ -85,9 +95,11 @@ impl Edit<'_, Stream> {
         self.value.size.subtract(group.len() + name.len());
         self.changes.put(|| rows::consumer(group, name, &consumer).deleted());
         let mut acknowledged = 0;
-        for id in consumer.pending {
+        for &id in &consumer.pending {
             acknowledged += usize::from(self.acknowledge(group, id));
         }
+        // This comes last, so that an undo restores the consumer before its deliveries.
+        self.changes.keep(|| rows::consumer(group, name, &consumer));
         Some(acknowledged)
     }
 
@@ -100,6 +112,7 @@ impl Edit<'_, Stream> {
         }
         self.acknowledge(group, id);
         self.value.size.add(group.len() + delivery.consumer.len());
+        self.changes.keep(|| rows::delivery(group, id, &delivery).deleted());
         self.changes.put(|| rows::delivery(group, id, &delivery));
 
         let Group { pending, consumers, .. } = self.value.groups.get_mut(group).expect("it was checked above");
@@ -116,6 +129,7 @@ impl Edit<'_, Stream> {
             consumer.pending.remove(&id);
         }
         self.value.size.subtract(group.len() + delivery.consumer.len());
+        self.changes.keep(|| rows::delivery(group, id, &delivery));
         self.changes.put(|| rows::delivery(group, id, &delivery).deleted());
         true
     }

@@ -144,6 +144,7 @@ impl Stream {
 
 impl Edit<'_, Stream> {
     pub(crate) fn set_header(&mut self, header: Header) {
+        self.changes.keep(|| rows::header(self.value.header()));
         self.value.header = Some(header);
         self.changes.put(|| rows::header(header));
     }
@@ -152,6 +153,7 @@ impl Edit<'_, Stream> {
     pub(crate) fn append(&mut self, id: Id, fields: Vec<u8>) {
         let header = self.header();
         self.set_header(Header { last_id: id, added: header.added.saturating_add(1), ..header });
+        self.changes.keep(|| rows::entry(id, b"").deleted());
         self.changes.put(|| rows::entry(id, &fields));
         self.changes.wakes_readers = true;
         self.value.entries.insert(self.value.entries.len(), id, fields.into());
@@ -182,7 +184,8 @@ impl Edit<'_, Stream> {
 
     /// Removes entries by their position. The first entry has position 0.
     pub(crate) fn remove_range(&mut self, range: Range<usize>) {
-        for (id, _) in self.value.entries.slice(range.clone()) {
+        for (id, fields) in self.value.entries.slice(range.clone()) {
+            self.changes.keep(|| rows::entry(id, fields));
             self.changes.put(|| rows::entry(id, b"").deleted());
         }
         self.value.entries.remove(range);

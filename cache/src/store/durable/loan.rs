@@ -1,0 +1,167 @@
+//! Lends a replica's keyspace to the thread that runs Lua scripts.
+//!
+//! Scripts run in a *trial*: on the keyspace itself, with an undo log. Their write commands are then logged as a
+//! *commit* (`draft.rs`), which every replica applies, including this one.
+//!
+//! ```text
+//! replica ─ lend ─▶ on trial ─ end_trial ─▶ undone ─ reclaim ─▶ replica
+//!                      └───────── reclaim: a *recall* ──────────────▲
+//! ```
+//! The keyspace lies in a slot that both threads share, and the borrower locks it for one command at a time.
+//!
+//! 1. The replica can take the keyspace back at any time. It waits for at most one command, and for the undo.
+//! 2. The keyspace always comes back as it was lent. The replica never sees a write of the trial.
+//! 3. After a recall, the borrower can run no further command.
+//!
+//! `engine/gate.rs` decides when to lend, and keeps recalls rare.
+
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::{fmt, mem};
+
+use super::{Batch, Durable, LockedKeys};
+use crate::model::keyspace::{Keyspace, Stats, Trial};
+
+/// The right to run commands on a replica's keyspace, until the replica takes it back. Clones are the same loan.
+#[derive(Clone)]
+pub struct Loan(Arc<Shared>);
+
+struct Shared {
+    number: u64,
+    /// The time of the last applied entry.
+    clock_ms: u64,
+    /// The digest of the keyspace, which has none during the trial.
+    digest: u64,
+    locked_keys: LockedKeys,
+    /// Set before the replica asks for the lock. A borrower that runs one command after the other would otherwise win
+    /// the lock again and again.
+    is_recalled: AtomicBool,
+    /// `None` once the replica has the keyspace again.
+    slot: Mutex<Option<Slot>>,
+}
+
+struct Slot {
+    keyspace: Box<Keyspace>,
+    /// `None` once it is undone.
+    trial: Option<Trial>,
+}
+
+/// What a replica keeps while its keyspace is lent: the loan, and the figures that it must still be able to report.
+#[derive(Debug)]
+pub(super) struct Lent {
+    pub(super) loan: Loan,
+    pub(super) change_count: u64,
+    pub(super) stats: Stats,
+}
+
+impl Durable {
+    /// Lends the keyspace, and ends any earlier loan. The borrower's commit will carry `number`. Takes constant time.
+    ///
+    /// Applying an entry, reading and taking new rows end the loan. Call [`Self::reclaim`] before any other method that
+    /// needs the keys.
+    pub fn lend(&mut self, number: u64) -> Loan {
+        self.reclaim();
+        let digest = self.keyspace.digest();
+        let change_count = self.keyspace.change_count();
+        let stats = self.keyspace.stats();
+
+        let mut keyspace = self.stand_in.take().unwrap_or_else(|| Box::new(Keyspace::new(0)));
+        mem::swap(&mut self.keyspace, &mut keyspace);
+        let trial = Some(keyspace.begin_trial());
+        let loan = Loan(Arc::new(Shared {
+            number,
+            clock_ms: self.clock_ms(),
+            digest,
+            locked_keys: self.locked_keys.clone(),
+            is_recalled: AtomicBool::new(false),
+            slot: Mutex::new(Some(Slot { keyspace, trial })),
+        }));
+        self.lent = Some(Box::new(Lent { loan: loan.clone(), change_count, stats }));
+        loan
+    }
+
+    /// Takes the keyspace back, if it is lent, and undoes what the borrower has not undone.
+    ///
+    /// # Panics
+    /// If the borrower has panicked in a command.
+    pub fn reclaim(&mut self) {
+        let Some(lent) = self.lent.take() else { return };
+        lent.loan.0.is_recalled.store(true, Relaxed);
+        let mut slot = lent.loan.lock().take().expect("only the replica empties the slot");
+        slot.end_trial();
+        mem::swap(&mut self.keyspace, &mut slot.keyspace);
+        self.stand_in = Some(slot.keyspace);
+    }
+
+    pub(crate) const fn is_lent(&self) -> bool {
+        self.lent.is_some()
+    }
+}
+
+impl Loan {
+    pub(super) fn digest(&self) -> u64 {
+        self.0.digest
+    }
+
+    pub(crate) fn number(&self) -> u64 {
+        self.0.number
+    }
+
+    pub(super) fn clock_ms(&self) -> u64 {
+        self.0.clock_ms
+    }
+
+    /// Calls `work` with the keyspace, or returns `None` if the trial is over. The replica may be waiting meanwhile, so
+    /// `work` must be short.
+    pub(super) fn with<R>(&self, work: impl FnOnce(&mut Keyspace) -> R) -> Option<R> {
+        if self.0.is_recalled.load(Relaxed) {
+            return None;
+        }
+        self.lock().as_mut().filter(|slot| slot.trial.is_some()).map(|slot| work(&mut slot.keyspace))
+    }
+
+    /// Undoes the trial on the borrower's thread, so that the replica need not.
+    pub(crate) fn end_trial(&self) {
+        if let Some(slot) = &mut *self.lock() {
+            slot.end_trial();
+        }
+    }
+
+    /// Whether a commit without commands or watches would succeed right now, and without moving the log's clock. Call it after
+    /// [`Self::end_trial`]. After a recall it is false.
+    pub(crate) fn confirms(&self, commit: &Batch) -> bool {
+        let Shared { clock_ms, locked_keys, .. } = &*self.0;
+        self.lock().as_ref().is_some_and(|Slot { keyspace, .. }| {
+            commit.belongs_to(keyspace)
+                && !locked_keys.blocks(commit)
+                && commit.speculation.as_ref().is_some_and(|basis| basis.is_valid(keyspace, *clock_ms, *clock_ms))
+        })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<Slot>> {
+        self.0.slot.lock().expect("no command has panicked and left the keyspace half changed")
+    }
+}
+
+impl Slot {
+    fn end_trial(&mut self) {
+        if let Some(trial) = self.trial.take() {
+            self.keyspace.end_trial(trial);
+        }
+    }
+}
+
+impl PartialEq for Loan {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl Eq for Loan {}
+
+impl fmt::Debug for Loan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Loan").field(&self.0.number).finish()
+    }
+}

@@ -1,0 +1,183 @@
+//! The leader's store while it lends its keyspace: what waits, for how long, and in which order it goes on.
+
+use std::sync::Arc;
+
+use triune_cache::store::{CacheReply, CacheStore, Limits, Op, Query};
+use triune_cache::testing::{Draft, Interruption};
+use triune_cache::{Batch, End};
+use triune_member::api::CommandId;
+use triune_member::store::{Context, Effect, Engine as _, LeaderState as _, Origin, Setup, Step, Ticket};
+use triune_storage::{Epoch, Index, MemStore, OrderedStore, StoreBatch};
+use triune_transport::{GroupId, Nanos};
+
+use crate::durable::{STAMP, batch};
+use crate::loans::{draft, run};
+use crate::readable;
+
+/// A store with the part of a member that it needs.
+struct Leader {
+    store: CacheStore,
+    now: Nanos,
+    last_seq: u64,
+    /// Proposed and not applied yet.
+    log: Vec<(CommandId, Op)>,
+    answers: Vec<CacheReply>,
+}
+
+impl Leader {
+    /// The key `k` is 1.
+    fn new() -> Self {
+        let rows: Arc<dyn OrderedStore> = Arc::new(MemStore::new());
+        let now = Nanos::ZERO;
+        let setup = Setup { group: GroupId(0), groups: 1, now, election_min: now, election_max: now };
+        let store = CacheStore::new(CacheStore::load(&rows).unwrap(), &Limits::default(), &setup);
+        let mut leader = Self { store, now, last_seq: 0, log: Vec::new(), answers: Vec::new() };
+        leader.turn(|store, cx| store.begin(cx, Epoch(1)));
+        leader.propose(batch("SET k 1"));
+        leader.apply_log();
+        leader
+    }
+
+    fn turn<R>(&mut self, call: impl FnOnce(&mut CacheStore, &mut Context<CacheStore>) -> R) -> R {
+        let mut cx = Context::new(self.now);
+        let result = call(&mut self.store, &mut cx);
+        self.store.turn(&mut cx).unwrap();
+        for effect in cx.effects {
+            match effect {
+                Effect::Prepared(id, op) => self.log.push((id, op)),
+                Effect::Answer(_, answer) => self.answers.push(answer.unwrap()),
+                _ => {}
+            }
+        }
+        result
+    }
+
+    fn propose(&mut self, batch: Batch) {
+        self.last_seq += 1;
+        let id = CommandId { session: 1, seq: self.last_seq };
+        let position = self.log.len();
+        if let Some(op) = self.turn(|store, cx| store.prepare(cx, id, Op::Batch(batch))) {
+            self.log.insert(position, (id, op));
+        }
+    }
+
+    fn apply_log(&mut self) -> Vec<String> {
+        let mut results = Vec::new();
+        for (command, op) in std::mem::take(&mut self.log) {
+            let ticket = Some(Ticket::Command(command.seq));
+            let origin = Origin { index: Index(1), stamp_ms: STAMP.now_ms, seed: 1, command, ticket };
+            let Ok(Step::Done(reply)) = self.turn(|store, cx| store.apply(cx, &origin, op)) else { panic!() };
+            self.turn(|store, cx| store.conclude(cx, command, true));
+            results.push(describe(&reply));
+        }
+        results
+    }
+
+    fn ask(&mut self, query: Query) -> Option<CacheReply> {
+        self.turn(|store, cx| store.read(cx, Ticket::Command(0), query)).unwrap()
+    }
+
+    fn read(&mut self, batch: Batch) -> Option<CacheReply> {
+        self.ask(Query::Batch { batch, now_ms: STAMP.now_ms })
+    }
+
+    fn borrow(&mut self, failures: u32) -> Draft {
+        assert_eq!(self.ask(Query::Borrow { failures }), None);
+        self.take_loan()
+    }
+
+    fn take_loan(&mut self) -> Draft {
+        let Some(CacheReply::Loan(loan)) = self.answers.pop() else { panic!("no loan was granted") };
+        draft(&loan)
+    }
+
+    fn advance(&mut self, ms: u64) {
+        self.now = self.now.after(Nanos::from_millis(ms));
+        if self.store.next_tick().is_some_and(|due| due <= self.now) {
+            self.turn(CacheStore::tick);
+        }
+    }
+}
+
+fn describe(reply: &CacheReply) -> String {
+    match reply {
+        CacheReply::Replies(replies) if replies.end == End::Complete => readable(&replies.bytes),
+        CacheReply::Replies(replies) => format!("{:?}", replies.end),
+        other => format!("{other:?}"),
+    }
+}
+
+#[test]
+fn plain_writes_come_before_the_loan_or_after_the_commit() {
+    let mut leader = Leader::new();
+    leader.propose(batch("INCR k"));
+    leader.ask(Query::Borrow { failures: 0 });
+    leader.propose(batch("INCR k"));
+    assert!(leader.answers.is_empty());
+    assert_eq!(leader.apply_log(), [":2"]);
+
+    let mut draft = leader.take_loan();
+    assert_eq!(run(&mut draft, "INCRBY k 10").unwrap(), ":12");
+    leader.propose(batch("INCR k"));
+    assert_eq!(leader.read(batch("GET k")), None);
+    leader.propose(draft.finish(&Batch::default()));
+    assert_eq!(describe(&leader.answers[0]), "$1 2");
+    assert_eq!(leader.apply_log(), ["", ":13", ":14"]);
+}
+
+#[test]
+fn an_endless_script_delays_others_only_for_the_patience_of_its_loan() {
+    for (failures, patience_ms) in [(0, 50), (1, 100), (9, 2_000)] {
+        let mut leader = Leader::new();
+        let mut draft = leader.borrow(failures);
+        leader.advance(10_000);
+        assert_eq!(run(&mut draft, "INCRBY k 10").unwrap(), ":11", "nobody needs the keyspace");
+        leader.propose(batch("INCR k"));
+        leader.advance(patience_ms - 1);
+        assert!(leader.log.is_empty());
+        leader.advance(1);
+        assert_eq!(leader.apply_log(), [":2"]);
+        assert!(matches!(run(&mut draft, "GET k"), Err(Interruption::Recalled)));
+    }
+}
+
+#[test]
+fn a_flush_recalls_only_a_first_attempt() {
+    for failures in [0, 1] {
+        let mut leader = Leader::new();
+        let mut draft = leader.borrow(failures);
+        let mut rows = StoreBatch::default();
+        leader.store.take_rows(Index(1), &mut rows);
+        assert!(rows.ops.iter().any(|(_, key, _)| key.ends_with(b"k")));
+        assert_eq!(run(&mut draft, "GET k").is_ok(), failures > 0);
+    }
+}
+
+#[test]
+fn the_write_of_another_leader_fails_the_commit_of_the_old_one() {
+    let mut leader = Leader::new();
+    let mut draft = leader.borrow(0);
+    run(&mut draft, "INCR k").unwrap();
+    leader.turn(CacheStore::end);
+    assert_eq!(describe(&leader.ask(Query::Borrow { failures: 0 }).unwrap()), "TurnedAway");
+    for (seq, batch) in [(1, batch("INCRBY k 5")), (2, draft.finish(&Batch::default()))] {
+        leader.log.push((CommandId { session: 2, seq }, Op::Batch(batch)));
+    }
+    assert_eq!(leader.apply_log(), [":6", "WatchFailed"]);
+}
+
+#[test]
+fn a_script_that_reads_is_confirmed_despite_later_writes_unless_they_bypass_the_gate() {
+    let mut leader = Leader::new();
+    let mut draft = leader.borrow(0);
+    run(&mut draft, "GET k").unwrap();
+    let check = draft.finish(&Batch::default());
+    leader.ask(Query::GiveBack(check.speculation.as_ref().unwrap().loan));
+    leader.propose(batch("INCR k"));
+    leader.apply_log();
+    assert_eq!(describe(&leader.read(check.clone()).unwrap()), "");
+
+    leader.log.push((CommandId { session: 2, seq: 1 }, Op::Batch(batch("INCR k"))));
+    leader.apply_log();
+    assert!(matches!(leader.read(check), Some(CacheReply::NeedsLog(_))));
+}

@@ -2,8 +2,10 @@
 //!
 //! On a full disk, XFS refuses a rename if the directory must grow, which it does as early as at its seventh name. The
 //! log renames a file whenever it begins a segment, even its reserve. It could then not record the deletions that free
-//! the disk. It also needs several MiB to create a file, so the copy that shrinks a state file could not begin. The *spare*
-//! is the part of the headroom that is released for that.
+//! the disk.
+//!
+//! XFS also needs several MiB to create a file, so the copy that shrinks a state file could not begin. The *spare* is
+//! the part of the headroom that is released for that.
 
 use std::fs::File;
 use std::io;

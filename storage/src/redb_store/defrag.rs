@@ -185,7 +185,10 @@ impl Drop for Defragmentation {
         if let Err(error) = remove_copy(&*self.disk, &self.store.path) {
             tracing::warn!(%error, "cannot remove an unfinished copy of the store; the next start removes it");
         }
-        self.disk.reserve_spare();
+        // A rewrite has not released the spare, and another store on this disk may need it for a shrink.
+        if self.aim == Aim::Shrink {
+            self.disk.reserve_spare();
+        }
         *self.store.lock_journal() = None;
     }
 }

@@ -149,8 +149,8 @@ pub enum AdminOp {
     /// Give up the leadership as after a lost quorum. Unlike a transfer, it also ends the epoch of the only voter.
     StepDown,
     /// Campaign without waiting for the election timer. It has no effect on a replica that leads, may not campaign, or
-    /// has heard a leader within the minimum election timeout. A campaign that is under way repeats its requests.
-    /// The outcome is `Ok` in any case.
+    /// has heard a leader within the minimum election timeout. A campaign that is under way goes on, and may repeat its
+    /// requests. In Raft, one that a voter has refused starts again. The outcome is `Ok` in any case.
     Campaign,
     /// Change the configuration.
     Change {

@@ -379,8 +379,9 @@ impl Zab {
         }
     }
 
-    /// Ends a split vote with `rival`, which asks for promises in this candidate's epoch. The one with the lower ID begins
-    /// the next epoch, which the other then promises. Histories do not matter, because the winner pulls the best.
+    /// Ends a split vote with `rival`, which asks for promises in this candidate's epoch. The one with the lower ID
+    /// begins the next epoch, which the other then promises. Histories do not matter, because the winner pulls the
+    /// best.
     ///
     /// Both first get a quarter of the minimum election timeout, because a third replica may still decide the vote. A
     /// candidate that left the epoch could not follow its winner.

@@ -103,7 +103,8 @@ impl Clients {
     /// Takes a command that has ended out of its queues, and signals the next waiters if invariant 1 needs that.
     pub(super) fn remove_durable_waiter(&mut self, id: ConnectionId, blocking: &Blocking) {
         for queue in self.durable_waiters.remove(id) {
-            // If a pop was woken and has left elements behind, the replica reports its keys as ready.
+            // An answered pop without a signal has nothing to pass on. Either it was never signalled, or it was woken,
+            // and the replica then reports the elements that it has left behind.
             if matches!(queue.1, Rivals::Pops(_)) && blocking.is_answered && !blocking.signalled {
                 continue;
             }

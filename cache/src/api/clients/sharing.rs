@@ -50,8 +50,9 @@ pub(super) struct Part {
     pub(super) flags: Option<u32>,
     /// The connection's settings and watches. For `WATCH`, the watches are the keys whose versions it wants.
     pub(super) section: Section,
-    /// The number of replies to a pipeline, or of versions.
+    /// The number of replies to a pipeline, or of versions. It is 0 for a transaction, whose section has its replies.
     pub(super) count: usize,
+    /// Whether it is a blocking command, which would end a batch without sections.
     pub(super) may_block: bool,
 }
 

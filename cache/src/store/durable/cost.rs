@@ -12,9 +12,9 @@
 //! by one of the constants at the end of this file. In a transaction the earlier commands have not run yet, so a
 //! [`Forecast`] bounds what they will have added. Argument 0 is the command's name, and 1 is usually its key.
 //!
-//! An estimate grows with the size of a key only if the command's work does. Otherwise a short read of a large key would
-//! load all of it from disk, and a short write would be refused. So for a command that stops at a match, the estimate
-//! tries the search on up to [`COUNTED_MAX`] elements. It never visits more elements than it then charges for.
+//! An estimate grows with the size of a key only if the command's work does. Otherwise a short read of a large key
+//! would load all of it from disk, and a short write would be refused. So for a command that stops at a match, the
+//! estimate tries the search on up to [`COUNTED_MAX`] elements. It never visits more elements than it then charges for.
 //! `tests/keyspace/complexity.txt` has the growth that each command is allowed.
 
 use std::collections::BTreeMap;

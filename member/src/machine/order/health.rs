@@ -114,7 +114,7 @@ struct Outstanding {
     timed: u64,
     /// When the timing began. The work may have waited behind earlier work before that.
     since: Nanos,
-    /// When the oldest work up to `timed` began.
+    /// When the first work after the previous `timed` began. No outstanding work is older.
     oldest_at: Nanos,
     /// When the first work after `timed` began, if there is any.
     next_at: Option<Nanos>,
@@ -399,8 +399,8 @@ impl Order {
             self.placement.review_soon(now);
         }
 
-        // A transfer whose request is lost stops its group until its deadline. So on links that come and go, it waits for
-        // the moment in which a report has just got through.
+        // A transfer whose request is lost stops its group until its deadline. So on links that come and go, it waits
+        // for the moment in which a report has just got through.
         let may_give_way = after >= Condition::Slow || now.since(self.health.started_at) < PROBATION;
         let has_good_links = self.health.of_majority(&voters, |peer| peer.trouble) == Some(Nanos::ZERO);
         self.health.gives_way_on_report = may_give_way && !has_good_links;
@@ -590,7 +590,7 @@ impl Backlog {
         self.0.values().map(|outstanding| now.since(outstanding.since)).max().unwrap_or_default()
     }
 
-    /// The age of the oldest outstanding work. Unlike `wait`, it includes the time spent behind earlier work.
+    /// An upper bound for the age of outstanding work. Unlike `wait`, it includes the time spent behind earlier work.
     fn lag(&self, now: Nanos) -> Nanos {
         self.0.values().map(|outstanding| now.since(outstanding.oldest_at)).max().unwrap_or_default()
     }

@@ -12,8 +12,8 @@
 //! 2. Frames are dropped only while the accusers are a quorum, so the group can go on without the accused. One bad link
 //!    ousts nobody.
 //! 3. They are dropped only until the group has another leader. The accused then follows as well as it can.
-//! 4. An accusation ends a fixed time after it has begun, or has got its quorum. If the accusers could not elect a leader,
-//!    the next one waits as long again. They may need the accused, for example to repair a log.
+//! 4. An accusation lasts a fixed time, which counts from its quorum if it has one. If the accusers could not elect a
+//!    leader, the next one waits as long again. They may need the accused, for example to repair a log.
 //! 5. A member accuses one peer at a time. Until that has a quorum, it yields to that of another peer that covers more
 //!    groups. Otherwise a peer that has just stopped, and leads nothing, would shield a bad leader.
 //! 6. The promises to the old leader take a whole election timeout, so no other step waits for a tick of `health`. A
@@ -130,8 +130,8 @@ impl Order {
         }
     }
 
-    /// Whether the group's replica has just followed another candidate. A campaign would depose that one as it wins, and
-    /// the next election would have to wait for the promises to it.
+    /// Whether the group's replica has just followed another candidate. A campaign would depose that one as it wins,
+    /// and the next election would have to wait for the promises to it.
     fn has_just_voted(&self, now: Nanos, group: GroupId) -> bool {
         let voted_at = self.slots.get(&group).and_then(|slot| slot.voted_at);
         voted_at.is_some_and(|at| now.since(at).0 < self.health.unit.0 / VOTE_GRACE_PARTS)

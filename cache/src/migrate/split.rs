@@ -62,7 +62,7 @@ impl<'a> Layout<'a> {
             "xack" => Self::open_ended(args, 3, 1),
             "zadd" => {
                 let is_option =
-                    |arg: &[u8]| matches!(&*arg.to_ascii_lowercase(), b"nx" | b"xx" | b"gt" | b"lt" | b"ch");
+                    |arg: &[u8]| matches!(&*arg.to_ascii_lowercase(), b"nx" | b"xx" | b"gt" | b"lt" | b"ch" | b"incr");
                 let options = args.iter().skip(2).take_while(|arg| is_option(arg)).count();
                 Self::open_ended(args, 2 + options, 2)
             }

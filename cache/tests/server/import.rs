@@ -99,6 +99,16 @@ fn the_parts_of_a_command_keep_its_options_and_its_order() {
 }
 
 #[test]
+fn the_options_of_an_increment_are_not_taken_for_an_element() {
+    let member = Member::start("increment");
+    let source = Source::followed_by(&member);
+    let name = "m".repeat(200 << 10);
+    source.write(&format!("ZADD z 1 {name}; ZADD z INCR XX 2 {name}"));
+    assert_eq!(source.switch().0.skipped, 0);
+    assert_eq!(member.call(&format!("ZSCORE z {name}")), "$1 3");
+}
+
+#[test]
 fn a_key_with_an_element_that_is_too_large_is_left_out_with_all_that_is_made_from_it() {
     let member = Member::start("element");
     let source = Source::followed_by(&member);

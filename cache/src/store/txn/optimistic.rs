@@ -346,11 +346,11 @@ fn are_too_large(copies: &[Copies]) -> bool {
 }
 
 fn size<'a>(keyspace: &Keyspace, keys: impl Iterator<Item = (u8, &'a Bytes)>, now_ms: u64) -> u64 {
-    keys.filter_map(|(db, key)| keyspace.peek(db, key, now_ms)).map(Entry::bytes).sum()
+    keys.filter_map(|(db, key)| keyspace.peek(db, key, now_ms)).map(Entry::expanded_bytes).sum()
 }
 
-/// The limit on the memory of the keys that are copied, and of those that are written. The latter travel whole in a log
-/// entry.
+/// The limit on the [size](Entry::expanded_bytes) of the keys that are copied, and of those that are written. The
+/// latter travel whole in a log entry, with one row for each element.
 const BYTES_MAX: u64 = 1 << 20;
 /// The limit on the work of a branch: about 100 ms, for which it occupies a thread of the coordinator's member.
 const WORK_MAX: u64 = 100_000_000;

@@ -145,7 +145,7 @@ fn a_busy_large_key_travels_once_in_small_pieces() {
     for (add, changes) in TYPES {
         let mut rng = Rng(1);
         let mut copy = Move::new(Keyspace::new(2), fill(add, ELEMENTS));
-        let bytes = copy.source.used_bytes() as usize;
+        let bytes = copy.source.stored(0, b"k").unwrap().expanded_bytes() as usize;
         for n in ELEMENTS + 1..ELEMENTS + 40 {
             copy.run(&draw(&changes[..2], n, &mut rng));
             copy.step(false);

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! A search reads the block from its start, and a change copies it. The limits in [`fits`] bound both. A block is never
-//! saved or sent, so its layout is not a format.
+//! saved or sent. Its length counts towards the memory limit and enters the digest, so replicas must agree on the layout.
 //!
 //! 1. The elements are in the order of [`Element::precedes`], and their names differ.
 //! 2. The allocation has no spare room.

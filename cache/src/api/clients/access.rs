@@ -97,6 +97,8 @@ impl Clients {
         // Only a password proves who the client is.
         let proven = needs_password;
         conn.login = Some(Login::new(&self.users, &user, proven));
+        // The right to ask for this belonged to the previous user.
+        conn.no_work_limit = false;
         // Otherwise a subscriber could escape the removal of its user by changing to another one.
         if !conn.may_keep_subscriptions() {
             self.close(conn, Flow::Finish);

@@ -47,6 +47,8 @@ mod pipeline;
 mod queue;
 #[path = "sim_member/redis.rs"]
 mod redis;
+#[path = "sim_member/scripts/mod.rs"]
+mod scripts;
 #[path = "sim_member/shares.rs"]
 mod shares;
 #[path = "sim_member/spanning.rs"]
@@ -100,6 +102,8 @@ fn any_seed_keeps_every_promise() {
         summary.counters.require(&damage::SOMETIMES).unwrap();
         summary.counters.require(&cache::SOMETIMES).unwrap();
         summary.counters.require(&redis::SOMETIMES).unwrap();
+        summary.counters.require(&scripts::SOMETIMES).unwrap();
+        summary.counters.require(&world::OF_ROUNDS).unwrap();
         summary.counters.require(&orders::SOMETIMES).unwrap();
         summary.counters.require(&queue::SOMETIMES).unwrap();
         summary.counters.require(&shares::SOMETIMES).unwrap();
@@ -113,6 +117,8 @@ fn any_seed_keeps_every_promise() {
     }
     if seeds >= 5_000 {
         summary.counters.require(&world::RARELY).unwrap();
+        summary.counters.require(&scripts::RARELY).unwrap();
+        summary.counters.require(&world::RARELY_OF_ROUNDS).unwrap();
     }
 }
 

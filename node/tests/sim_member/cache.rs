@@ -6,7 +6,7 @@
 //! 2. A token has one position, so no command runs twice. A refused command does not run.
 //! 3. Every call sees what any call had seen before it began, so nothing acknowledged is lost.
 //! 4. A write guarded by `WATCH` directly follows what its client read, although each step may use another member.
-//!    So does the commit of a script, although its failure makes the leader hold other writes back.
+//!    So does a commit of scripts. These clients build it by hand, without a loan, so that it often has a conflict.
 //! 5. A key that was seen as expired does not return, whatever the members' clocks say.
 //! 6. A key with a time to live expires after that time, neither early nor late. Half of the keys have a time of day.
 //!

@@ -2,8 +2,8 @@
 //!
 //! Three hash tags move from group to group. Each has a counter, the token of its last writer, and in some seeds that
 //! token again in the memory class. A write changes them for all tags at once. Other clients read some tags in a
-//! transaction, or one key with a plain `GET`. Some coordinators stop between two phases, and some clients hang up.
-//! The checker requires:
+//! transaction, or one key with a `GET`, which may come from a script. Some coordinators stop between two phases, and
+//! some clients hang up. The checker requires:
 //!
 //! 1. A transaction sees the same counter and token at all tags. The memory class has that token or none.
 //! 2. A value of the counter has one token, and a token one value. A refused transaction has none.
@@ -235,7 +235,13 @@ impl SpanningClients {
         self.gets.insert(socket, Get { in_memory, count_min: self.history.count, received: String::new() });
         let (db, name) = if in_memory { (MEMORY, "writer") } else { (DURABLE, "count") };
         let size = if self.rng.below(30) == 0 { "DBSIZE\r\n" } else { "" };
-        format!("SELECT {db}\r\n{size}GET {{{tag}}}{name}\r\nPING\r\n")
+        let get = match self.rng.below(8) {
+            0 if !in_memory => format!("EVAL \"return redis.call('GET', KEYS[1])\" 1 {{{tag}}}{name}"),
+            // Only the script knows the key that it reads.
+            1 if !in_memory => format!("EVAL \"return redis.call('GET', KEYS[1] .. '{name}')\" 1 {{{tag}}}"),
+            _ => format!("GET {{{tag}}}{name}"),
+        };
+        format!("SELECT {db}\r\n{size}{get}\r\nPING\r\n")
     }
 
     /// Returns whether the connection has had its answer.

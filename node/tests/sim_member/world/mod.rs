@@ -18,6 +18,7 @@ mod faults;
 mod machines;
 mod moves;
 mod operators;
+mod rounds;
 mod servers;
 mod sickness;
 mod verdict;
@@ -36,6 +37,8 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use self::moves::Moves;
 pub use self::moves::OF_MOVES;
+use self::rounds::Rounds;
+pub use self::rounds::{OF_ROUNDS, RARELY_OF_ROUNDS};
 use self::servers::{CacheThread, ServerCall};
 use self::sickness::Checkups;
 use self::zones::Zones;
@@ -49,6 +52,7 @@ use crate::node::{Job, Node, protocols};
 use crate::operator::{AllowedTasks, Operator};
 use crate::queue::QueueClients;
 use crate::redis::RedisClients;
+use crate::scripts::ScriptClients;
 use crate::shares::ShareClients;
 use crate::spanning::SpanningClients;
 use crate::tier::TierClients;
@@ -159,9 +163,11 @@ enum Ev {
     Client(u64),
     CacheClient,
     RedisClient,
+    ScriptClient,
     SpanningClient,
     Coordinator(u64),
     Server(usize),
+    Round(u64),
     QueueClient,
     PipelineClient,
     TierClient,
@@ -190,7 +196,9 @@ struct World {
     /// By member.
     servers: BTreeMap<usize, CacheThread>,
     server_calls: BTreeMap<RequestId, ServerCall>,
+    rounds: Rounds,
     redis: RedisClients,
+    scripts: ScriptClients,
     /// Set if this seed spreads cache slots over the groups.
     spanning: Option<SpanningClients>,
     queue: QueueClients,
@@ -280,7 +288,9 @@ pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, Str
         spanning,
         servers: BTreeMap::new(),
         server_calls: BTreeMap::new(),
+        rounds: Rounds::default(),
         redis: RedisClients::default(),
+        scripts: ScriptClients::new(&rng),
         queue: QueueClients::new(&rng, awaits_data),
         cleanup: CleanupClients::new(&rng, GroupId(groups - 1)),
         tier: TierClients::new(&rng, GroupId(groups - 1)),
@@ -346,6 +356,7 @@ impl World {
         self.events.push(Nanos::ZERO, Ev::CacheClient);
         self.events.push(Nanos::ZERO, Ev::QueueClient);
         self.events.push(Nanos::ZERO, Ev::RedisClient);
+        self.events.push(Nanos::ZERO, Ev::ScriptClient);
         self.events.push(Nanos::ZERO, Ev::SpanningClient);
         self.events.push(Nanos::ZERO, Ev::PipelineClient);
         self.events.push(Nanos::ZERO, Ev::TierClient);
@@ -358,6 +369,7 @@ impl World {
         self.liveness()?;
         self.expect("all damage is repaired", Nanos::from_secs(30), |w| Ok(w.damage.is_repaired()))?;
         self.judge_queue()?;
+        self.scripts.judge(&mut self.counters)?;
         self.judge()
     }
 
@@ -434,9 +446,11 @@ impl World {
             Ev::Client(client) => self.ask(client)?,
             Ev::CacheClient => self.ask_cache()?,
             Ev::RedisClient => self.ask_redis(),
+            Ev::ScriptClient => self.ask_scripts(),
             Ev::SpanningClient => self.ask_spanning()?,
             Ev::Coordinator(token) => self.step_coordinator(token)?,
             Ev::Server(n) => self.run_server(n)?,
+            Ev::Round(number) => self.run_round(number)?,
             Ev::QueueClient => self.ask_queue()?,
             Ev::PipelineClient => self.ask_pipeline()?,
             Ev::TierClient => self.ask_tier()?,

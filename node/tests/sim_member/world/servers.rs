@@ -31,7 +31,7 @@ enum Message {
 /// A durable request that a member works on: the member, the server's number for it, and its state.
 pub(super) type ServerCall = (usize, u64, DurableCall);
 
-struct Now(Reading);
+pub(super) struct Now(Reading);
 
 impl Clock for Now {
     fn read(&self) -> Reading {
@@ -47,6 +47,8 @@ impl World {
             groups: self.groups,
             classes: Some("0-7".parse().unwrap()),
             copy_life: Nanos::from_millis(50),
+            // No client expects `BUSY`, which a pause of the process in the middle of a script would cause.
+            busy_reply_threshold_ms: 0,
             drift_ppm: triune_consensus::Config::new(GroupId(0), self.nodes[n].id, 0).drift_ppm,
             ..Settings::default()
         };
@@ -56,8 +58,10 @@ impl World {
 
     pub(super) fn stop_server(&mut self, n: usize) {
         self.servers.remove(&n);
+        self.stop_rounds(n);
         self.server_calls.retain(|_, (member, ..)| *member != n);
         self.redis.closed(|(member, _)| *member == n, &mut self.counters);
+        self.scripts.closed(|(member, _)| *member == n, &mut self.counters);
         self.spanning.iter_mut().for_each(|clients| clients.member_stopped(n));
     }
 
@@ -77,7 +81,9 @@ impl World {
 
     /// Takes what concerns only the server, and returns any other output.
     pub(super) fn observe(&mut self, n: usize, output: Output) -> Option<Output> {
+        self.count_during_round(n, &output);
         match output {
+            Output::Reply { id, result, .. } if self.rounds.waits_for(id) => self.round_answered(n, id, result),
             Output::Reply { id, result, .. } if self.server_calls.contains_key(&id) => {
                 self.durable_answered(id, result)
             }
@@ -129,6 +135,22 @@ impl World {
         let id = thread.server.connect(Client::default());
         let bytes = request(clients, (n, id));
         self.post(n, Message::Bytes(id, bytes));
+    }
+
+    /// Opens a connection to a member that is running.
+    pub(super) fn connect(&mut self, n: usize) -> Socket {
+        (n, self.servers.get_mut(&n).expect("it runs").server.connect(Client::default()))
+    }
+
+    pub(super) fn send(&mut self, (n, id): Socket, bytes: String) {
+        self.post(n, Message::Bytes(id, bytes));
+    }
+
+    pub(super) fn close_connection(&mut self, (n, id): Socket) {
+        self.redis.closed(|socket| *socket == (n, id), &mut self.counters);
+        self.scripts.closed(|socket| *socket == (n, id), &mut self.counters);
+        self.spanning.iter_mut().for_each(|clients| clients.closed((n, id)));
+        self.tell_server(n, Input::Closed(id));
     }
 
     pub(super) fn run_server(&mut self, n: usize) -> Result<(), String> {
@@ -188,6 +210,7 @@ impl World {
                 let cancelled = self.server_calls.extract_if(.., |_, call| (call.0, call.1) == (n, number)).next();
                 cancelled.into_iter().for_each(|(id, _)| self.tell_member(n, Request::Cancel(id)));
             }
+            Effect::Scripts(round) => self.begin_round(n, round),
             Effect::Prepared(id, txn) => self.tell_member(n, hosting::prepared(id, txn)),
             Effect::HandedOver(group, epoch, to) => {
                 self.tell_member(n, Request::HandedOver { group, epoch, to });
@@ -204,20 +227,17 @@ impl World {
         let flow = thread.server.take_output(id, &mut bytes);
         thread.server.output_sent(id);
         self.redis.receive((n, id), &bytes, self.now, &mut self.counters)?;
+        self.scripts.receive((n, id), &bytes, &mut self.counters)?;
         let is_answered = self.spanning.as_mut().map(|clients| clients.receive((n, id), &bytes, &mut self.counters));
         match if is_answered.transpose()? == Some(true) { Flow::Finish } else { flow } {
             Flow::Open | Flow::Pause => {}
             Flow::Resume => self.post(n, Message::Bytes(id, String::new())),
-            Flow::Finish | Flow::Abort => {
-                self.redis.closed(|socket| *socket == (n, id), &mut self.counters);
-                self.spanning.iter_mut().for_each(|clients| clients.closed((n, id)));
-                self.tell_server(n, Input::Closed(id));
-            }
+            Flow::Finish | Flow::Abort => self.close_connection((n, id)),
         }
         Ok(())
     }
 
-    fn durable_call(&self, n: usize, group: GroupId, request: DurableRequest) -> (DurableCall, Call) {
+    pub(super) fn durable_call(&self, n: usize, group: GroupId, request: DurableRequest) -> (DurableCall, Call) {
         DurableCall::new(group, request, self.reading(n).0.unix_ms, self.nodes[n].cluster_clock.is_some())
     }
 
@@ -245,7 +265,7 @@ impl World {
         self.events.push(self.now.after(Nanos::from_micros(20)), Ev::Input { n, life, input });
     }
 
-    fn tell_server(&mut self, n: usize, input: Input) {
+    pub(super) fn tell_server(&mut self, n: usize, input: Input) {
         self.post(n, Message::Input(Box::new(input)));
     }
 
@@ -264,7 +284,7 @@ impl World {
     }
 
     /// A member that does not know the cluster's time must not own keys.
-    fn reading(&self, n: usize) -> Now {
+    pub(super) fn reading(&self, n: usize) -> Now {
         let node = &self.nodes[n];
         let mut reading = Reading { now: node.local(self.now), ..Reading::default() };
         let Some(time) = node.time(self.now) else {

@@ -75,7 +75,7 @@ impl World {
         self.expect("both classes of the cache take writes", Nanos::from_secs(20), |w| {
             Ok(w.redis.have_written_since(w.phase_at))
         })?;
-        self.commit_across_groups()?;
+        self.commit_without_faults()?;
         self.probed.clear();
         self.expect("every group commits", Nanos::from_secs(20), |w| Ok(w.probed.len() == w.groups as usize))?;
         if self.voters().len() >= 3 && self.rng.below(8) == 0 {
@@ -94,6 +94,7 @@ impl World {
         self.expect("a last transaction across groups reads all tags", Nanos::from_secs(30), |w| {
             Ok(w.spanning.as_ref().is_none_or(|clients| clients.has_read_last))
         })?;
+        self.expect("every script is answered", Nanos::from_secs(30), |w| Ok(w.scripts.has_read_last()))?;
         self.expect("every job is done", Nanos::from_secs(60), |w| Ok(w.shares.has_finished()))?;
         self.expect("every delayed record arrives", Nanos::from_secs(20), |w| Ok(w.delays.has_finished()))?;
         self.expect("every tiered record leaves the disks", Nanos::from_secs(60), |w| Ok(w.tier.has_finished))?;
@@ -120,16 +121,19 @@ impl World {
         all.iter().try_for_each(|n| self.nodes[*n].files.check_disks())
     }
 
-    /// A transaction across groups must commit once all faults have ended. That includes those which the other phases
-    /// keep: lost frames, slow syncs, moving slots and failing coordinators. Together they can starve every transaction.
-    fn commit_across_groups(&mut self) -> Result<(), String> {
-        let Some(clients) = &mut self.spanning else { return Ok(()) };
-        clients.has_faults = false;
+    /// A script and a transaction across groups must commit once all faults have ended. That includes those which the
+    /// other phases keep: lost frames, slow syncs, moving slots and failing coordinators. Together they can starve every
+    /// transaction.
+    fn commit_without_faults(&mut self) -> Result<(), String> {
+        if let Some(clients) = &mut self.spanning {
+            clients.has_faults = false;
+        }
         let network = self.net.config().clone();
         self.net.set_config(NetConfig { loss: Ppm::NEVER, ..network.clone() });
         let sync_mean = std::mem::replace(&mut self.sync_mean, Nanos::from_micros(200));
+        self.expect("a script writes", Nanos::from_secs(20), |w| Ok(w.scripts.written_at > w.phase_at))?;
         self.expect("a transaction across groups commits", Nanos::from_secs(20), |w| {
-            Ok(w.spanning.as_ref().is_some_and(|clients| clients.written_at > w.phase_at))
+            Ok(w.spanning.as_ref().is_none_or(|clients| clients.written_at > w.phase_at))
         })?;
         self.sync_mean = sync_mean;
         self.net.set_config(network);

@@ -62,6 +62,11 @@ impl Control {
         true
     }
 
+    /// Ends the running script so that it can start again. It leaves no reason, so [`Self::end`] still reports a kill.
+    pub(crate) fn interrupt(&self) {
+        self.stopped.store(true, Relaxed);
+    }
+
     /// Ends the running script with an error that it cannot catch, even if it has written. It is for a command such as
     /// `SELECT`, which never fails in Redis, so that a script would ignore the error and go on in the wrong database.
     pub(crate) fn fail(&self, text: &'static str) {

@@ -250,7 +250,8 @@ impl Engine {
             _ => self.invoke(session, command, args, out),
         };
         result.unwrap_or_else(|error| out.error(error));
-        if let Some(reason) = session.control.end().filter(|_| session.store.failure().is_none()) {
+        // A script that was killed must not start again, even if its loan was recalled too.
+        if let (Some(reason), None | Some(Failure::Recalled)) = (session.control.end(), session.store.failure()) {
             session.store.fail(Failure::Rejected(reason));
         }
         self.runtime.tidy();

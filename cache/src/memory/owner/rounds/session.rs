@@ -303,7 +303,7 @@ impl Host for Session<'_> {
         self.in_script = false;
         self.reporter.count(command.name, out.buffer, Some(self.host.read().now.since(began)));
         if self.store.failure().is_some() {
-            self.control.stop(Error::new(KILLED));
+            self.control.interrupt();
         }
     }
 

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use triune_cache::store::{CacheReply, CacheStore, Limits, Op, Query};
+use triune_cache::store::{CacheReply, CacheStore, Input, Limits, Op, Query};
 use triune_cache::testing::{Draft, Interruption};
 use triune_cache::{Batch, End};
 use triune_member::api::CommandId;
-use triune_member::store::{Context, Effect, Engine as _, LeaderState as _, Origin, Setup, Step, Ticket};
+use triune_member::store::{Context, Effect, Engine as _, Job, LeaderState as _, Origin, Setup, Step, Ticket};
 use triune_storage::{Epoch, Index, MemStore, OrderedStore, StoreBatch};
 use triune_transport::{GroupId, Nanos};
 
@@ -22,6 +22,8 @@ struct Leader {
     /// Proposed and not applied yet.
     log: Vec<(CommandId, Op)>,
     answers: Vec<CacheReply>,
+    /// Work for another thread that has not run yet.
+    jobs: Vec<Job<Input>>,
 }
 
 impl Leader {
@@ -31,7 +33,7 @@ impl Leader {
         let now = Nanos::ZERO;
         let setup = Setup { group: GroupId(0), groups: 1, now, election_min: now, election_max: now };
         let store = CacheStore::new(CacheStore::load(&rows).unwrap(), &Limits::default(), &setup);
-        let mut leader = Self { store, now, last_seq: 0, log: Vec::new(), answers: Vec::new() };
+        let mut leader = Self { store, now, last_seq: 0, log: Vec::new(), answers: Vec::new(), jobs: Vec::new() };
         leader.turn(|store, cx| store.begin(cx, Epoch(1)));
         leader.propose(batch("SET k 1"));
         leader.apply_log();
@@ -46,6 +48,7 @@ impl Leader {
             match effect {
                 Effect::Prepared(id, op) => self.log.push((id, op)),
                 Effect::Answer(_, answer) => self.answers.push(answer.unwrap()),
+                Effect::Offload(job) => self.jobs.push(job),
                 _ => {}
             }
         }
@@ -139,6 +142,25 @@ fn an_endless_script_delays_others_only_for_the_patience_of_its_loan() {
         assert_eq!(leader.apply_log(), [":2"]);
         assert!(matches!(run(&mut draft, "GET k"), Err(Interruption::Recalled)));
     }
+}
+
+#[test]
+fn a_long_undo_runs_on_another_thread_before_the_gate_opens() {
+    let mut leader = Leader::new();
+    let mut draft = leader.borrow(1);
+    run(&mut draft, "SETRANGE k 1000000 x").unwrap();
+    leader.propose(batch("INCR k"));
+    leader.advance(100);
+    assert!(matches!(run(&mut draft, "GET k"), Err(Interruption::Recalled)));
+    assert_eq!(leader.read(batch("GET k")), None);
+    leader.advance(100);
+    assert!(leader.log.is_empty());
+
+    let [job] = std::mem::take(&mut leader.jobs).try_into().unwrap();
+    let input = job.run();
+    leader.turn(|store, cx| store.input(cx, input));
+    assert_eq!(describe(&leader.answers[0]), "$1 1");
+    assert_eq!(leader.apply_log(), [":2"]);
 }
 
 #[test]

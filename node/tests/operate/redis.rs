@@ -379,7 +379,7 @@ fn a_long_write_is_refused_and_a_long_read_lets_writes_through() {
     let refused = redis.call(&format!("MULTI;SET first 1;{}EXEC", "SORT words ALPHA STORE out;".repeat(1_500)));
     assert!(refused.ends_with("raise --cache-work-max"));
     assert_eq!(redis.call("EXISTS first out"), ":0");
-    // Scripts copy their keys with a long read.
+    // A script pays only for the part of a large key that it touches.
     assert!(redis.call("SETRANGE big 7999999 x;RPUSH l big big big;SORT l BY nosort GET * STORE long").ends_with(":3"));
     assert_eq!(redis.call("EVAL \"return redis.call('rpush', 'long', 'x')\" 0;DEL long"), ":4 :1");
     assert!(redis.call("MULTI;LCS text text LEN;LCS text text LEN;EXEC").ends_with("*2 :2000 :2000"));

@@ -6,6 +6,7 @@
 //! 1. A write gets the seed that it will have on a replica, so it makes the same random choices there.
 //! 2. A key's version is noted before the first command on it, so it is the replica's and not the trial's.
 //! 3. No command takes more than the limit on work, even a read, because the replica may be waiting for its keyspace.
+//!    As everywhere, what a command removes does not count towards that limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -41,6 +42,10 @@ pub struct Draft {
     /// The work that `commands` will be for a replica, and the limit on it.
     work: u64,
     work_max: u64,
+    /// The estimate of the changes so far, including removals. Undoing them takes about as long.
+    undo_work: u64,
+    /// See [`Self::keep_short`].
+    is_short: bool,
 
     /// The digest of the slots that the borrower expects the keyspace to have.
     slots_digest: u64,
@@ -53,7 +58,7 @@ pub struct Draft {
 /// Why a [`Draft`] cannot go on. It must be dropped.
 #[derive(Debug)]
 pub enum Interruption {
-    /// The replica has taken its keyspace back. Borrow it again, and start over.
+    /// The replica has taken its keyspace back, or must stay able to do so quickly. Borrow it again, and start over.
     Recalled,
     /// The scripts have exceeded a limit. Give this error to the client.
     Refused(Error),
@@ -87,6 +92,8 @@ impl Draft {
                 seeds: command_seeds(seed),
                 work: 0,
                 work_max: keyspace.work_max,
+                undo_work: 0,
+                is_short: false,
                 slots_digest,
                 used_bytes: keyspace.used_bytes(),
                 headroom: keyspace.headroom(),
@@ -107,7 +114,6 @@ impl Draft {
             keyspace.in_script = false;
             result
         })?
-        .map_err(Interruption::Refused)
     }
 
     /// The time that all commands see. No key expires during a draft.
@@ -127,13 +133,18 @@ impl Draft {
             bytes_max: 0,
             revision: Batch::REVISION,
             stream_node_entries: STREAM_NODE_ENTRIES,
-            no_touch: template.no_touch,
             tracker: template.tracker,
             speculation: Some(Box::new(Speculation { bytes_max: template.bytes_max, ..self.basis })),
             slots_digest: template.slots_digest,
             memory_databases: template.memory_databases,
             ..Batch::default()
         }
+    }
+
+    /// Makes the draft end as if recalled, before a command after which the replica could not take its keyspace back
+    /// quickly.
+    pub(crate) const fn keep_short(&mut self) {
+        self.is_short = true;
     }
 
     /// Passes a string to `read`, and makes the commit depend on its key.
@@ -203,11 +214,14 @@ impl Draft {
         self.loan.clone().with(|keyspace| work(self, keyspace)).ok_or(Interruption::Recalled)
     }
 
-    fn run(&mut self, keyspace: &mut Keyspace, call: Call<'_>, out: &mut Writer<'_>) -> Result<(), Error> {
+    fn run(&mut self, keyspace: &mut Keyspace, call: Call<'_>, out: &mut Writer<'_>) -> Result<(), Interruption> {
         self.note_reads(keyspace, call);
-        let estimate = cost_of(keyspace, call).work;
-        if estimate > self.work_max {
-            return Err(Error::TOO_MUCH_WORK);
+        let cost = cost_of(keyspace, call);
+        if cost.work > self.work_max {
+            return Err(Interruption::Refused(Error::TOO_MUCH_WORK));
+        }
+        if self.is_short && self.undo_work.saturating_add(cost.total()) > SHORT_WORK_MAX {
+            return Err(Interruption::Recalled);
         }
         if call.command.is_write() {
             let mut seeds = self.seeds;
@@ -229,12 +243,13 @@ impl Draft {
         if keyspace.change_mark() != mark || call.command.name == "ltrim" {
             self.append(call.db, call.args);
             let unforeseen = self.work_max - spare_work + 4 * copy_cost((out.buffer.len() - reply_start) as u64);
-            self.work = self.work.saturating_add(estimate).saturating_add(unforeseen);
+            self.work = self.work.saturating_add(cost.work).saturating_add(unforeseen);
+            self.undo_work = self.undo_work.saturating_add(cost.total());
         }
         if self.entry_bytes() > ENTRY_BYTES_MAX || keyspace.trial_bytes() > TRIAL_BYTES_MAX {
-            Err(TOO_LARGE)
+            Err(Interruption::Refused(TOO_LARGE))
         } else if self.work > self.work_max || spare_work == 0 {
-            Err(Error::TOO_MUCH_WORK)
+            Err(Interruption::Refused(Error::TOO_MUCH_WORK))
         } else {
             Ok(())
         }
@@ -273,6 +288,8 @@ impl Draft {
     }
 }
 
+/// About 50 ms, which is well below the time after which followers start an election.
+const SHORT_WORK_MAX: u64 = 50_000_000;
 const ENTRY_BYTES_MAX: usize = 16 << 20;
 /// Bounds the memory of a trial, in which a deletion frees nothing.
 const TRIAL_BYTES_MAX: u64 = 256 << 20;

@@ -9,7 +9,8 @@
 //! ```
 //! The keyspace lies in a slot that both threads share, and the borrower locks it for one command at a time.
 //!
-//! 1. The replica can take the keyspace back at any time. It waits for at most one command, and for the undo.
+//! 1. The replica can take the keyspace back at any time. It waits for at most one command, and for the undo. If that
+//!    may take long, `Durable::recall` lets another thread do the waiting.
 //! 2. The keyspace always comes back as it was lent. The replica never sees a write of the trial.
 //! 3. After a recall, the borrower can run no further command.
 //!
@@ -94,6 +95,17 @@ impl Durable {
         self.stand_in = Some(slot.keyspace);
     }
 
+    /// Stops the borrower at its next command, without waiting. Returns the loan if [`Self::reclaim`] could take long
+    /// now. It is quick once [`Loan::end_trial`] has returned.
+    pub(crate) fn recall(&self) -> Option<Loan> {
+        let loan = &self.lent.as_ref()?.loan;
+        loan.0.is_recalled.store(true, Relaxed);
+        let is_short = |slot: &Slot| slot.keyspace.trial_bytes() <= SHORT_TRIAL_BYTES;
+        // If the slot is locked, the borrower is in a command of unknown length.
+        let is_quick = loan.0.slot.try_lock().is_ok_and(|slot| slot.as_ref().is_none_or(is_short));
+        (!is_quick).then(|| loan.clone())
+    }
+
     pub(crate) const fn is_lent(&self) -> bool {
         self.lent.is_some()
     }
@@ -121,15 +133,15 @@ impl Loan {
         self.lock().as_mut().filter(|slot| slot.trial.is_some()).map(|slot| work(&mut slot.keyspace))
     }
 
-    /// Undoes the trial on the borrower's thread, so that the replica need not.
+    /// Undoes the trial on the caller's thread, so that the replica need not.
     pub(crate) fn end_trial(&self) {
         if let Some(slot) = &mut *self.lock() {
             slot.end_trial();
         }
     }
 
-    /// Whether a commit without commands or watches would succeed right now, and without moving the log's clock. Call it after
-    /// [`Self::end_trial`]. After a recall it is false.
+    /// Whether a commit without commands or watches would succeed right now, and without moving the log's clock. Call
+    /// it after [`Self::end_trial`]. It is false once the replica has the keyspace again.
     pub(crate) fn confirms(&self, commit: &Batch) -> bool {
         let Shared { clock_ms, locked_keys, .. } = &*self.0;
         self.lock().as_ref().is_some_and(|Slot { keyspace, .. }| {
@@ -165,3 +177,6 @@ impl fmt::Debug for Loan {
         f.debug_tuple("Loan").field(&self.0.number).finish()
     }
 }
+
+/// A trial of this size takes a few milliseconds to undo.
+const SHORT_TRIAL_BYTES: u64 = 256 << 10;

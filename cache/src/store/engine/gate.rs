@@ -12,7 +12,7 @@
 //!
 //! 1. The gate affects only the progress of writes: each commit checks what its scripts have read.
 //! 2. A held operation, or a read, waits for a loan for a limited time, the loan's *patience*. Then the store *recalls*
-//!    the loan, and the scripts start again with twice the patience.
+//!    the loan, and the scripts start again with twice the patience. A long undo runs on another thread first.
 //! 3. A loan stays until somebody needs the keyspace. Expiry and eviction wait for it.
 //! 4. Scripts that have only read need no entry: see [`Gate::vouches_for`].
 
@@ -23,7 +23,7 @@ use triune_member::api::CommandId;
 use triune_member::store::{Context, Ticket};
 use triune_transport::Nanos;
 
-use super::{CacheReply, CacheStore, Op, job};
+use super::{CacheReply, CacheStore, Job, Op, job};
 use crate::{End, Replies};
 
 #[derive(Debug, Default)]
@@ -173,8 +173,16 @@ impl CacheStore {
         }
     }
 
+    /// Opens the gate because its time is up, or starts the job after which it opens.
+    pub(super) fn time_out_gate(&mut self, cx: &mut Context<Self>) {
+        let Some(loan) = self.durable.recall() else { return self.open_gate(cx) };
+        // Waiting for the command and the undo here would stop the heartbeats, and could cause an election.
+        self.gate.state = State::Lent { patience: LOAN_MAX, ends_at: cx.now.after(LOAN_MAX) };
+        Job::Undo(loan).offload(cx);
+    }
+
     /// Takes the keyspace back or refuses the loan, and proposes what was held.
-    pub(super) fn open_gate(&mut self, cx: &mut Context<Self>) {
+    fn open_gate(&mut self, cx: &mut Context<Self>) {
         if let State::Draining { ticket, .. } = mem::replace(&mut self.gate.state, State::Open) {
             cx.answer(ticket, Ok(no_loan()));
         }

@@ -20,7 +20,7 @@ use crate::model::keyspace::{DeadRows, Garbage};
 use crate::model::partition::Step;
 use crate::store::durable::{Durable, Run, Stamp};
 use crate::store::txn::Commit;
-use crate::{Budget, Eviction, Replies};
+use crate::{Budget, Eviction, Loan, Replies};
 
 /// An operation that has passed its check and has not finished.
 ///
@@ -40,6 +40,8 @@ pub(super) enum Job {
     Apply(Box<OffloadedKeyspace>, Work),
     Read(Reading),
     Free(Garbage),
+    /// Undoes the writes of scripts whose loan was recalled (`gate.rs`).
+    Undo(Loan),
 }
 
 /// The result of work on another thread.
@@ -52,6 +54,8 @@ pub(super) enum JobResult {
     /// The replies are missing if the read has failed.
     Read(Ticket, Option<Replies>),
     Freed(DeadRows),
+    /// Has the number of the loan.
+    Undone(u64),
 }
 
 /// What the store gives to a job that applies an operation, and gets back with the result.
@@ -90,6 +94,10 @@ impl Job {
             }
             Self::Read(reading) => JobResult::Read(reading.read.ticket, reading.run()),
             Self::Free(garbage) => JobResult::Freed(garbage.free()),
+            Self::Undo(loan) => {
+                loan.end_trial();
+                JobResult::Undone(loan.number())
+            }
         };
         Input::Finished(Box::new(Finished(result)))
     }

@@ -131,7 +131,7 @@ impl LeaderState for CacheStore {
         }
 
         if self.gate.opens_at().is_some_and(|at| at <= cx.now) {
-            self.open_gate(cx);
+            self.time_out_gate(cx);
         }
         if !self.gate.is_open() {
             return;

@@ -353,7 +353,7 @@ impl Engine for CacheStore {
                 }
             }
             // The result of a job arrives even while an entry is paused. Another job may have the keyspace then, so the
-            // arms for `Read` and `Freed` must not use `self.durable`, which is only a stand-in.
+            // other arms must not rely on `self.durable`, which is only a stand-in.
             Input::Finished(finished) => match finished.0 {
                 JobResult::Applied(offloaded, applied) => {
                     self.durable = offloaded.durable;
@@ -369,6 +369,7 @@ impl Engine for CacheStore {
                     self.background.on_read(cx, ticket, replies);
                 }
                 JobResult::Freed(rows) => self.background.on_freed(cx, rows),
+                JobResult::Undone(loan) => self.end_loan(cx, loan),
             },
         }
     }

@@ -75,6 +75,21 @@ fn a_script_that_is_always_recalled_ends_with_an_error_and_spares_the_others_in_
 }
 
 #[test]
+fn a_long_command_waits_for_the_second_attempt_which_no_flush_interrupts() {
+    for (len, attempts) in [(100, 1), (3_600, 2)] {
+        let mut world = World::new();
+        let conn = world.connect(0, 9);
+        world.check(conn, &format!("SETRANGE text {} x", len - 1), &format!(":{len}"));
+        let script = "redis.call('incr', 'k') redis.log(0, '') return redis.call('lcs', 'text', 'text', 'len')";
+        world.send(conn, &["EVAL", script, "0"]);
+        let mut logged = 0;
+        world.carry_out(0, &mut |_| logged += 1);
+        assert_eq!((world.output(conn), logged), (format!(":{len}"), attempts));
+        world.check(conn, "GET k", "$1 1");
+    }
+}
+
+#[test]
 fn a_script_does_not_revive_a_key_that_another_client_has_seen_expire() {
     let mut world = World::new();
     let conn = world.connect(0, 9);

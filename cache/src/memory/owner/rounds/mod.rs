@@ -16,7 +16,7 @@
 //! 2. A durable round changes nothing and reveals nothing until its commit. If that fails, the round runs again.
 //! 3. The commit stores a *receipt* with the reply of each job that has written. A job that is sent again after a
 //!    change of owner finds it. The receipt is one of the keys that the round has read, so only one attempt can commit.
-//! 4. No script runs in a member's turn or holds up the log.
+//! 4. No script runs in a member's turn, or delays entries without a part for the cache.
 //! 5. A durable round costs what its commands touch. Other writes wait for it, and follow its commit in the log.
 //!
 //! Read `api/clients/scripts`, `owner/scripts`, `round` and `workspace` first, and then `store/engine/gate`.

@@ -74,6 +74,11 @@ impl Workspace {
             Ok(loan) => (Some(loan), None),
             Err(failure) => (None, Some(failure)),
         };
+        // Only during a first attempt can a flush need the keyspace. The member's loop then waits for the running
+        // command and the undo, so long work is left to the second attempt.
+        if let (Some((_, draft)), 0) = (&mut self.loan, self.failures) {
+            draft.keep_short();
+        }
     }
 
     /// Ends an attempt, and sets `commit` unless it has failed. `template` is the batch of its first job.

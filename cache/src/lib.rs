@@ -89,6 +89,7 @@ pub(crate) use model::glob::glob_match;
 pub(crate) use model::keyspace::Keyspace;
 pub use model::keyspace::{ChangedKeys, DatabaseStats, EventClasses, Policy, Stats, UnknownPolicy, Watch};
 pub(crate) use model::number::parse_int;
+pub use model::publication::Publication;
 pub(crate) use model::resp::Parser;
 pub use model::resp::{Protocol, Writer, encode_request};
 pub use model::slot::{SLOTS, slot};

@@ -122,6 +122,8 @@ fn of_event(group: GroupId, event: cache::Event) -> Input {
         cache::Event::Ownership(ownership) => Input::Ownership(group, ownership),
         cache::Event::Begin(epoch) => Input::Begin(group, epoch),
         cache::Event::Prepare(id, txn) => Input::Prepare(id, txn),
+        cache::Event::Proposed(id) => Input::Proposed(id),
+        cache::Event::Published(publications) => Input::Published(publications),
         cache::Event::RestoreLocks(epoch, id, txn) => Input::RestoreLocks(epoch, id, txn),
         cache::Event::Released => Input::DurableReleased(group),
         cache::Event::Conclude(id, succeeded) => Input::Conclude(id, succeeded),

@@ -34,6 +34,7 @@ pub mod local;
 pub(crate) mod number;
 pub mod partition;
 mod prefetch;
+pub(crate) mod publication;
 pub(crate) mod rdb;
 pub(crate) mod resp;
 mod s3fifo;

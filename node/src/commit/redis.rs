@@ -53,7 +53,7 @@ enum Reply {
 
 /// Adds the commands to `transaction`. The error is a Redis client's reply.
 pub(super) fn translate(transaction: &mut Transaction, exec: Exec) -> Result<Layout, String> {
-    let Exec { resp3, watches, tracker, commands, .. } = exec;
+    let Exec { resp3, watches, tracker, commands, scripts, .. } = exec;
     let mut replies = Vec::with_capacity(commands.len());
     for (db, args) in &commands {
         replies.push(add(transaction, *db, args)?);
@@ -63,6 +63,7 @@ pub(super) fn translate(transaction: &mut Transaction, exec: Exec) -> Result<Lay
         cache.resp3 = resp3;
         cache.watches = watches;
         cache.tracker = tracker;
+        cache.allow_scripts(scripts);
     }
     Ok(Layout { protocol: if resp3 { Protocol::Resp3 } else { Protocol::Resp2 }, replies })
 }
@@ -101,7 +102,7 @@ fn add(to: &mut Transaction, db: u8, args: &[Bytes]) -> Result<Reply, String> {
         b"TXN.CURSOR" => cursor(to, rest, None, Reply::Cursor),
         b"TXN.FORGET" => cursor(to, rest, Some(0), Reply::Forgotten),
         _ => {
-            let step = cache_txn::Step::command(db, args).map_err(|error| error.to_string())?;
+            let step = cache_txn::Step::any_command(db, args).map_err(|error| error.to_string())?;
             to.push::<cache_txn::Txn>(Branch::Success, step);
             return Ok(Reply::Cache);
         }

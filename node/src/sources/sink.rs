@@ -12,13 +12,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::timeout;
+use triune_cache::acl::Rules;
 use triune_cache::service::Exec;
 use triune_cache::store::{self as cache, CacheReply, CacheStore, rules_of};
+use triune_cache::txn::Scripts;
 use triune_cache::{Class, Command};
 use triune_listener::login::Logins;
 use triune_member::Handle;
 use triune_member::api::{Call as MemberCall, Refusal};
-use triune_member::users::{Account, Principal};
+use triune_member::users::{Account, Accounts, Principal};
 use triune_mq::store::{self as mq, MqStore};
 use triune_txn::global::Transaction;
 use triune_txn::source::{Call, Outcome, Sink};
@@ -39,7 +41,8 @@ impl Sink for StoreSink {
         // Without rights, every transaction would be rejected for good, although the mistake is in the setup. `Failed`
         // makes the source wait instead. This includes a user that has just been added and has no role yet.
         let has_rights = |account: &Account| !account.user.roles.is_empty() || !account.user.rules.is_empty();
-        if self.logins.accounts().authorize(&principal, has_rights).is_err() {
+        let accounts = self.logins.accounts();
+        if accounts.authorize(&principal, has_rights).is_err() {
             return Outcome::Failed(format!("the user {source} is missing, disabled or without a role"));
         }
         // Only the reader's own guard may fail. A failed guard among the calls would also give `Overtaken`, and the
@@ -49,7 +52,8 @@ impl Sink for StoreSink {
         }
 
         let commands = calls.into_iter().map(|call| (call.db, call.args)).collect();
-        let exec = Exec { principal: Some(principal), commands, ..Exec::default() };
+        let scripts = Some(Box::new(Scripts::unattended(rules_of_source(&accounts, source))));
+        let exec = Exec { principal: Some(principal), commands, scripts, ..Exec::default() };
         match self.commits.run_commands(transaction, exec).await {
             Ok(Some(replies)) => Outcome::Applied { errors: errors_of(&replies) },
             Ok(None) => Outcome::Overtaken,
@@ -70,9 +74,7 @@ impl Sink for StoreSink {
             other => unreachable!("{other:?} does not answer the query"),
         };
         let accounts = self.logins.accounts();
-        // `None` if the source may do everything.
-        let rules =
-            accounts.user(source).filter(|user| accounts.is_enabled() && !user.is_root()).map(|it| rules_of(it));
+        let rules = rules_of_source(&accounts, source);
         let mut deletions = Vec::new();
         // Two kinds of call count. The first is the deletions with which the SQL function `triune.track` invalidates
         // the keys of a changed row. The second is any command on a database that is kept only in memory.
@@ -118,6 +120,11 @@ impl Sink for StoreSink {
     }
 }
 
+/// The rights in the cache of the source's user, which must exist. `None` if the source may do everything.
+fn rules_of_source<'a>(accounts: &'a Accounts, source: &str) -> Option<&'a Rules> {
+    accounts.user(source).filter(|user| accounts.is_enabled() && !user.is_root()).map(|user| rules_of(user))
+}
+
 /// Whether the call is a command that can make its transaction's guards fail.
 fn is_guard(call: &Call) -> bool {
     let begins_with =
@@ -126,7 +133,7 @@ fn is_guard(call: &Call) -> bool {
 }
 
 /// Returns the index and the text of each reply that is an error. As in `MULTI`, a command that fails, such as on a key
-/// of another type, does not undo the others.
+/// of another type, does not undo the others. A script that fails has made the whole commit fail instead.
 fn errors_of(replies: &[Bytes]) -> Vec<(usize, String)> {
     let errors = replies.iter().enumerate().filter_map(|(index, reply)| Some((index, reply.strip_prefix(b"-")?)));
     errors.map(|(index, text)| (index, String::from_utf8_lossy(text.trim_ascii_end()).into_owned())).collect()

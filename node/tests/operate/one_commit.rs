@@ -160,7 +160,7 @@ fn a_transaction_takes_keys_and_partitions_of_any_group() {
         assert_eq!(redis.call("WATCH a b c"), "+OK");
         assert_eq!(exec(&mut redis, "DEL a b none;GET c"), "*2 :2 $1 4");
         assert_eq!(other.call("GET a;GET b"), "$-1 $-1");
-        for body in ["DEL a;SORT c BY w*", "DEL a;FLUSHDB", "DEL a;EVAL return 1 b"] {
+        for body in ["DEL a;SORT c BY w*", "DEL a;FLUSHDB", "DEL c;EVAL return 2 a b"] {
             assert!(exec(&mut redis, body).starts_with("-CROSSSLOT"), "{body}");
         }
     }
@@ -174,6 +174,56 @@ fn a_transaction_takes_keys_and_partitions_of_any_group() {
     assert_eq!(exec(&mut redis, body), "*-1");
     assert_eq!(other.call("EXISTS a"), ":0");
     assert_eq!(records(&cluster, "t").len(), 1);
+}
+
+#[test]
+fn scripts_commit_with_the_other_stores_in_any_group() {
+    let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &["--groups=3", BOTH_CLASSES]);
+    // The keys `b`, `c` and `a` go to the groups 0, 1 and 2.
+    until("the slots are spread", || slots::run(&cluster, 0, "slots rebalance").ok());
+    let mut subscriber = Redis::connect(&cluster.redis_addrs()[0]);
+    assert_eq!(subscriber.call("SUBSCRIBE news"), "*3 $9 subscribe $4 news :1");
+    let count = "\"redis.call('publish', 'news', KEYS[1]) return redis.call('incr', '{' .. KEYS[1] .. '}n')\"";
+    for (addr, key) in cluster.redis_addrs().iter().zip(["a", "b", "c"]) {
+        let mut redis = Redis::connect(addr);
+        assert_eq!(redis.call("SELECT 8"), "+OK");
+        let body =
+            format!("TXN.ONCE {key} 60;SET {{{key}}}n 4;EVAL {count} 1 {key};KV.DEL row;SELECT 0;SET {key} 1;SELECT 8");
+        assert_eq!(exec(&mut redis, &body), "*7 +OK +OK :5 :0 +OK +OK +OK");
+        assert_eq!(subscriber.reply(), format!("*3 $7 message $4 news $1 {key}"));
+        assert_eq!(exec(&mut redis, &body.replace("n 4", "n 9")), "*-1");
+
+        let reply = exec(&mut redis, &format!("KV.PUT row v;INCR {{{key}}}n;EVAL \"while true do end\" 1 {key}"));
+        assert!(reply.starts_with(ABORTED) && reply.ends_with("may run for 1 s"), "{reply}");
+        assert_eq!(redis.call(&format!("GET {{{key}}}n;KV.GET row")), "$1 5 $-1");
+    }
+    let mut redis = Redis::connect(&cluster.redis_addrs()[0]);
+    assert_eq!(redis.call("SELECT 8"), "+OK");
+    assert_eq!(exec(&mut redis, &format!("EVAL {count} 1 a;EVAL {count} 1 b;EVAL {count} 1 c")), "*3 :6 :6 :6");
+    assert!(exec(&mut redis, &format!("EVAL {count} 1 a;RENAME {{b}}n {{c}}n")).ends_with("the same hash tag"));
+}
+
+#[test]
+fn scripts_in_transactions_share_a_key_with_plain_writes_and_other_scripts() {
+    const ROUNDS: usize = 100;
+    let (_cluster, addr) = one_member(&[]);
+    let script = "EVAL \"return redis.call('set', 'n', (redis.call('get', 'n') or 0) + 1)\" 0";
+    let in_transaction = format!("MULTI;KV.DEL row;{script};EXEC");
+    let in_transaction = (in_transaction.as_str(), "+OK +QUEUED +QUEUED *2 :0 +OK");
+    let clients = [in_transaction, in_transaction, (script, "+OK"), ("INCR n", ":")];
+    std::thread::scope(|scope| {
+        for (request, expected) in clients {
+            let mut redis = Redis::connect(&addr);
+            scope.spawn(move || {
+                assert_eq!(redis.call("SELECT 8"), "+OK");
+                for _ in 0..ROUNDS {
+                    let reply = redis.call(request);
+                    assert!(reply.starts_with(expected), "{request}: {reply}");
+                }
+            });
+        }
+    });
+    assert_eq!(Redis::connect(&addr).call("SELECT 8;INCRBY n 0"), format!("+OK :{}", clients.len() * ROUNDS));
 }
 
 #[test]

@@ -71,7 +71,7 @@ impl Clients {
     }
 
     /// Writes a message to all its subscribers on this member.
-    pub(super) fn deliver(&mut self, publication: &Publication) {
+    pub(crate) fn deliver(&mut self, publication: &Publication) {
         let topics = matching(&self.subscribers, publication);
         let audience: Vec<_> =
             topics.map(|(topic, ids)| (topic.clone(), Vec::from_iter(ids.iter().copied()))).collect();

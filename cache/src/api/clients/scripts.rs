@@ -18,6 +18,7 @@ use triune_transport::{GroupId, Nanos};
 use super::Clients;
 use super::calls::accepted;
 use super::connection::{Connection, Multi};
+use super::login::Login;
 use super::progress::{Attempts, Progress, Sent, Stop};
 use super::route::Route;
 use crate::memory::messages::{
@@ -25,8 +26,11 @@ use crate::memory::messages::{
     for_each_command, named_scripts,
 };
 use crate::memory::owner::Question;
+use crate::model::acl::PackedRules;
+use crate::model::command::slices;
 use crate::model::script::{SOURCE_BYTES_MAX, Sources, sha1};
-use crate::{Batch, Class, Command, Flags, Parser};
+use crate::store::txn::Scripts;
+use crate::{Batch, Class, Command, Flags, Parser, encode_request};
 
 /// What this member knows about the scripts of the cluster.
 #[derive(Debug, Default)]
@@ -95,8 +99,7 @@ impl Clients {
         attempts.class = class;
 
         let context = Context {
-            // `None` would allow everything, so a client without a login gets empty rules.
-            rules: conn.login.as_ref().map_or(Some(Default::default()), |login| login.packed_rules()),
+            rules: rules_of_scripts(conn.login.as_ref()),
             is_cluster: conn.client.mode == Mode::Cluster,
             has_sources: attempts.sends_sources,
             sources: self.scripts.exchange_sources(
@@ -136,6 +139,30 @@ impl Clients {
         }
         self.router.send_to_owner(group, ToOwner::Job(job));
         Err(Stop::Wait)
+    }
+
+    /// Returns how the scripts among the commands of a transaction across stores must run, or `None` if there are none.
+    pub(super) fn scripts_of_commit(
+        &mut self,
+        conn: &Connection,
+        commands: &[(u8, Vec<Bytes>)],
+    ) -> Option<Box<Scripts>> {
+        let mut requests = Vec::new();
+        for (_, args) in commands {
+            if args.first().and_then(|name| Command::find(name)).is_some_and(Command::runs_script) {
+                encode_request(&slices(args), &mut requests);
+            }
+        }
+        if requests.is_empty() {
+            return None;
+        }
+        // The owner cannot ask for a source that it lacks, so they all go along.
+        let are_wanted = true;
+        let batch = Batch { commands: requests.into(), ..Batch::default() };
+        let sources = self.scripts.exchange_sources(&batch, are_wanted, self.router.settings.capacities.script_bytes);
+        let rules = rules_of_scripts(conn.login.as_ref());
+        let is_cluster = conn.client.mode == Mode::Cluster;
+        Some(Box::new(Scripts { rules, sources, is_cluster, ..Scripts::default() }))
     }
 
     /// Handles the replies that only a job with scripts can get. Returns true if the reply is not for the client.
@@ -263,4 +290,10 @@ impl KnownScripts {
         });
         named.into_values().collect()
     }
+}
+
+/// The rules for the commands that a client's scripts call. `None` allows everything, so a client without a login
+/// gets empty rules.
+fn rules_of_scripts(login: Option<&Login>) -> Option<PackedRules> {
+    login.map_or(Some(PackedRules::default()), Login::packed_rules)
 }

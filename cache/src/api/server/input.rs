@@ -11,6 +11,7 @@ use crate::memory::messages::{ConnectionId, DurableResult, Member, SourceEvent, 
 use crate::memory::owner::{Round, ScriptHost};
 use crate::model::acl::Users;
 use crate::model::partition::Ownership;
+use crate::model::publication::Publication;
 use crate::store::txn::Txn;
 use crate::{ChangedKeys, ReadyKey};
 
@@ -38,8 +39,13 @@ pub enum Input {
     Frame(NodeId, Bytes),
     /// The connection from this member broke. The hint is optional, but it is faster than a timeout.
     PeerDown(NodeId),
-    /// Lock the transaction's memory-class keys and answer with [`Effect::Prepared`](crate::api::server::Effect::Prepared).
+    /// Lock the transaction's memory-class keys, run its scripts, and answer with
+    /// [`Effect::Prepared`](crate::api::server::Effect::Prepared).
     Prepare(TxnId, Txn),
+    /// The member has taken the [`Effect::Prepared`](crate::api::server::Effect::Prepared) of a transaction with scripts.
+    Proposed(TxnId),
+    /// This member has applied a transaction that publishes these messages.
+    Published(Vec<Publication>),
     /// Lock the memory-class keys of a transaction that has voted in an earlier term and has no outcome yet. This
     /// precedes `Begin` of the given term.
     RestoreLocks(u64, TxnId, Txn),

@@ -102,7 +102,9 @@ impl Server {
             | Input::Begin(group, _)
             | Input::Ownership(group, _)
             | Input::DurableReleased(group) => *group,
-            Input::Prepare(id, _) | Input::RestoreLocks(_, id, _) | Input::Conclude(id, _) => id.group(),
+            Input::Prepare(id, _) | Input::Proposed(id) | Input::RestoreLocks(_, id, _) | Input::Conclude(id, _) => {
+                id.group()
+            }
             _ => return true,
         };
         self.clients.router.by_group.has(group)
@@ -135,6 +137,12 @@ impl Server {
                 }
             }
             Input::Prepare(id, txn) => router.with_owner(id.group(), |owner, time| owner.prepare(time, id, txn)),
+            Input::Proposed(id) => router.with_owner(id.group(), |owner, _| owner.on_proposed(id)),
+            Input::Published(publications) => {
+                for publication in &publications {
+                    self.clients.deliver(publication);
+                }
+            }
             Input::RestoreLocks(epoch, id, txn) => {
                 if epoch == router.by_group[id.group()].epoch {
                     router.with_owner(id.group(), |owner, _| owner.restore_locks(id, txn));

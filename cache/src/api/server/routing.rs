@@ -15,7 +15,7 @@ use triune_transport::{GroupId, NodeId};
 
 use super::Server;
 use crate::memory::messages::{Action, DurableResult, FIRST, Job, Notice, ToClients, ToOwner};
-use crate::memory::owner::{Effect, Owner, Round};
+use crate::memory::owner::{Owner, Round};
 use crate::memory::router::{Frame, Router};
 use crate::model::partition::Ownership;
 
@@ -163,16 +163,14 @@ impl Server {
         let group = round.group;
         let call = router.next_number();
         let Some(owner) = router.by_group[group].owner.as_mut().filter(|owner| owner.awaits(&round)) else { return };
-        let (notice, commit) = owner.end_round(&router.time, round, call);
+        let (notice, effect) = owner.end_round(&router.time, round, call);
         // The round had borrowed the keyspace, which may therefore have missed a `CONFIG SET`.
         router.configure_owners();
         // Eviction and defragmentation need the keyspace. Under steady load the next round takes it in this same step,
         // so this is the only chance.
         self.clients.limit_memory();
         self.defragment();
-        if let Some(request) = commit {
-            self.clients.router.effects.push(Effect::Durable(call, group, request));
-        }
+        self.clients.router.effects.extend(effect);
         self.announce_scripts(group, notice);
     }
 

@@ -13,7 +13,7 @@ use triune_member::users::Principal;
 
 use super::users::principal;
 use crate::api::server::{CommitRequest, DurableResult};
-use crate::store::txn::Watched;
+use crate::store::txn::{Scripts, Watched};
 use crate::{End, Replies};
 
 /// Commits what the cache cannot commit alone. See [`CacheService::set_commits`](super::CacheService::set_commits).
@@ -40,6 +40,8 @@ pub struct Exec {
     pub tracker: Option<u64>,
     /// The commands, each with the database that is selected for it. Empty if the transaction only has watches.
     pub commands: Vec<(u8, Vec<Bytes>)>,
+    /// How scripts among the commands run, for [`Txn::allow_scripts`](crate::txn::Txn::allow_scripts).
+    pub scripts: Option<Box<Scripts>>,
 }
 
 /// Why an [`Exec`] has no replies.
@@ -56,9 +58,9 @@ pub enum ExecError {
 /// Carries out [`Effect::Commit`](crate::api::server::Effect::Commit), or refuses it if the program has no [`Commits`].
 pub(super) async fn call(commits: Option<Arc<dyn Commits>>, request: CommitRequest) -> DurableResult {
     let Some(commits) = commits else { return DurableResult::Refused(ONLY_CACHE.into()) };
-    let CommitRequest { by, resp3, watches, tracker, commands } = request;
+    let CommitRequest { by, resp3, watches, tracker, commands, scripts } = request;
     let principal = by.is_some().then(|| principal(by));
-    match commits.exec(Exec { principal, resp3, watches, tracker, commands }).await {
+    match commits.exec(Exec { principal, resp3, watches, tracker, commands, scripts }).await {
         Ok(Some(parts)) => {
             let mut replies = Replies::default();
             for part in parts {

@@ -12,7 +12,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use crate::model::acl::{Password, Update, User};
 use crate::model::partition::{GROUPS_MAX, Step, StepResult};
-use crate::store::txn::Watched;
+use crate::store::txn::{Scripts, Watched};
 use crate::{Batch, DATABASES, Loan, Replies, Stats, parse_int};
 
 /// The source of time and of the lease.
@@ -191,8 +191,10 @@ pub struct CommitRequest {
     pub watches: Vec<Watched>,
     /// The value for [`Batch::tracker`]: it names the client if that has `CLIENT TRACKING` on.
     pub tracker: Option<u64>,
-    /// Data commands and those of other stores, each with the database that is selected for it.
+    /// Data commands, scripts and the commands of other stores, each with the database that is selected for it.
     pub commands: Vec<(u8, Vec<Bytes>)>,
+    /// The value for [`Txn::allow_scripts`](crate::txn::Txn::allow_scripts). `None` if no command is a script.
+    pub scripts: Option<Box<Scripts>>,
 }
 
 /// Work for `AUTH` and `ACL` that needs the log, a slow hash or a secure random source.

@@ -22,7 +22,7 @@ pub use self::embedder::{
     Client, Clock, CommitRequest, ConnectionId, Counters, DurableRequest, DurableResult, Flow, Lease, Member,
     MemoryUsage, Mode, Reading, UserRequest, UserResult,
 };
-pub(crate) use self::pubsub::{Interest, Kind, Publication, Topic, matching, publications};
+pub(crate) use self::pubsub::{Interest, Kind, Topic, matching, publications};
 pub(crate) use self::scripts::{Context, Denied, Notice, Report, Tally, named_scripts};
 pub(crate) use self::settings::{CLIENT_BYTES_MIN, RESERVED_PART, reply_bytes_max, value_bytes_max};
 pub use self::settings::{Capacities, ProcessUsage, Settings, Tuning};
@@ -31,6 +31,7 @@ pub(crate) use self::wire::{
     Action, Assignment, ChunkAck, ChunkMessage, ClientListAnswer, ClientListQuery, Envelope, Job, Reply, Status,
     ToClients, ToOwner, Usage, for_each_command,
 };
+pub(crate) use crate::model::publication::Publication;
 pub(crate) use crate::store::txn::TxnId;
 
 /// The group of the users, of transactions across stores, and of commands without keys.

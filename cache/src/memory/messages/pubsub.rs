@@ -9,7 +9,7 @@ use bytes::Bytes;
 use prost::{Enumeration, Message};
 
 use crate::model::keyspace;
-use crate::{EventClasses, glob_match};
+use crate::{EventClasses, Publication, glob_match};
 
 /// What a subscription names: a channel, one of Redis' shard channels (`SSUBSCRIBE`), or a pattern.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Enumeration)]
@@ -31,18 +31,6 @@ pub(crate) struct Interest {
     pub(crate) name: Bytes,
     #[prost(uint32, tag = "3")]
     pub(crate) count: u32,
-}
-
-/// A published message.
-#[derive(Clone, PartialEq, Message)]
-pub(crate) struct Publication {
-    /// Whether it comes from `SPUBLISH`, whose messages match no pattern.
-    #[prost(bool, tag = "1")]
-    pub(crate) sharded: bool,
-    #[prost(bytes = "bytes", tag = "2")]
-    pub(crate) channel: Bytes,
-    #[prost(bytes = "bytes", tag = "3")]
-    pub(crate) payload: Bytes,
 }
 
 /// The entries that a message matches: first its channel, then the patterns.

@@ -67,6 +67,9 @@ pub(crate) struct Context {
     /// as on a full disk. Alone, a job that only reads or deletes can still succeed.
     #[prost(bool, tag = "12")]
     pub(crate) runs_alone: bool,
+    /// Whether the owner has made the job from a transaction across stores or groups.
+    #[prost(bool, tag = "14")]
+    pub(crate) is_transaction: bool,
 }
 
 /// What an owner tells all members. The default means that no script is busy.

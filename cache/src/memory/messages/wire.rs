@@ -12,8 +12,9 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use prost::{Enumeration, Message, Oneof};
 
+use super::Publication;
 use super::copies::{Changes, NearCopyRequest, Recall};
-use super::pubsub::{Interest, Publication};
+use super::pubsub::Interest;
 use super::scripts::{Context, Notice, Report};
 use crate::model::partition::Chunk;
 use crate::{Batch, Command, Parser, Stats};

@@ -36,7 +36,7 @@ pub enum Effect {
     /// Nobody waits for this durable, commit or user request any more.
     Cancel(u64),
     /// Propose this transaction to the log. It carries the results of its compares and reads on the owner's keys, which
-    /// are now locked. If the owner has turned it away, it has no results, and the log refuses it.
+    /// are now locked, and those of its scripts. If the owner has turned it away, it has no results, and the log refuses it.
     Prepared(TxnId, Txn),
     /// This member leads but has given up its lease, as after a failed leadership transfer. Start a new term.
     Resign(GroupId),

@@ -41,6 +41,7 @@ mod rounds;
 mod scripts;
 mod transactions;
 mod transfer;
+mod txn_scripts;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;
@@ -130,6 +131,8 @@ enum Task {
     Job(NodeId, Job),
     /// A transaction that needs its keys locked and evaluated.
     Prepare(TxnId, Txn),
+    /// A transaction whose scripts need a round. Its memory-class keys, if it has any, are locked already.
+    Scripts(TxnId, Txn),
 }
 
 /// The outcome of trying a job.
@@ -403,6 +406,7 @@ impl Owner {
     fn must_not_be_overtaken(&self, time: &Reading, arrived: Nanos, task: &Task) -> bool {
         match task {
             Task::Prepare(..) => true,
+            Task::Scripts(..) => false,
             Task::Job(node, job) => {
                 // Holding transactions back does not help a job that waits for a round, its link or the lease.
                 let waits_elsewhere = self.scripts.delays(job) || self.backlogs.is_full(*node) || !self.serves(time);
@@ -420,6 +424,7 @@ impl Owner {
             }
             Task::Job(node, job) => self.start_job(time, arrived, node, job).map(|job| Task::Job(node, job)),
             Task::Prepare(id, txn) => self.start_txn(time, id, txn, effects).map(|txn| Task::Prepare(id, txn)),
+            Task::Scripts(id, txn) => self.start_txn_scripts(time, id, txn, effects).map(|txn| Task::Scripts(id, txn)),
         }
     }
 
@@ -452,7 +457,11 @@ impl Owner {
         }
         txn.memory = Some(self.keyspace.evaluate(&txn, self.group, self.epoch, time.unix_ms));
         self.key_locks.insert(id, txn.clone());
-        effects.push(Effect::Prepared(id, txn));
+        if txn.scripts.is_some() {
+            self.queue.push_front((time.now, Task::Scripts(id, txn)));
+        } else {
+            effects.push(Effect::Prepared(id, txn));
+        }
         None
     }
 

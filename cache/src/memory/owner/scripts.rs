@@ -25,10 +25,10 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::effect::Effect;
 use super::rounds::{Engine, FAILURES_MAX, Failure, Latecomers, Round, Store, Task, Workspace, write_stats};
+use super::txn_scripts::ScriptedTxn;
 use super::{Attempt, Caller, Owner};
 use crate::memory::messages::{
-    DurableRequest, DurableResult, Job, Notice, Publication, Reading, Reply, Settings, Status, TICK, ToClients,
-    for_each_command,
+    DurableResult, Job, Notice, Publication, Reading, Reply, Settings, Status, TICK, ToClients, for_each_command,
 };
 use crate::model::hash::Hasher;
 use crate::model::script::{Control, KILLED};
@@ -39,11 +39,13 @@ pub(super) struct Scripts {
     pub(super) busy_after_ms: u64,
     /// The Lua interpreter. `None` while a round has it.
     engine: Option<Engine>,
-    gathered: Vec<Task>,
+    pub(super) gathered: Vec<Task>,
     running: Option<Watched>,
     pub(super) lent: Option<Box<Lent>>,
     /// The durable round whose commit is in the log: the number of the request and the jobs.
     committing: Option<(u64, Vec<Task>)>,
+    /// While a transaction across stores has the place of a durable round.
+    pub(super) txn: Option<ScriptedTxn>,
     /// The durable rounds that have had a conflict in a row. After several, a round has only one job.
     conflicts: u32,
     must_flush: bool,
@@ -116,6 +118,7 @@ impl Scripts {
             running: None,
             lent: None,
             committing: None,
+            txn: None,
             conflicts: 0,
             must_flush: false,
             has_ended: false,
@@ -125,6 +128,12 @@ impl Scripts {
     /// Whether a round has the keyspace or is about to get it.
     pub(super) fn claims_keyspace(&self) -> bool {
         self.lent.is_some() || self.gathered.first().is_some_and(|task| class_of(&task.job) == Class::Memory)
+    }
+
+    /// Whether a durable round could begin now, with no other job in it.
+    pub(super) const fn is_idle(&self) -> bool {
+        let has_round = self.running.is_some() || !self.gathered.is_empty();
+        !has_round && self.committing.is_none() && self.txn.is_none() && !self.has_ended
     }
 
     /// Whether a deferred job waits for a round, and not for a key lock.
@@ -159,12 +168,14 @@ impl Owner {
             self.reply_now((node, job.call), reply);
             return None;
         }
-        let Scripts { gathered, running, committing, conflicts, .. } = &self.scripts;
+        let Scripts { gathered, running, committing, txn, conflicts, .. } = &self.scripts;
         let class = class_of(&job);
         let is_free = match class {
             // A script can touch any key.
             Class::Memory => self.key_locks.is_empty(),
-            Class::Durable => committing.is_none() && (gathered.is_empty() || *conflicts < FAILURES_MAX / 2),
+            Class::Durable => {
+                committing.is_none() && txn.is_none() && (gathered.is_empty() || *conflicts < FAILURES_MAX / 2)
+            }
         };
         // The changes of a round are reported under one tracker.
         let is_alike = |task: &Task| class_of(&task.job) == class && task.job.batch.tracker == job.batch.tracker;
@@ -213,7 +224,9 @@ impl Owner {
             substitute.start_loading(self.keyspace.bindings().clone(), &[], 0);
             Store::Memory(Box::new(mem::replace(&mut self.keyspace, substitute)))
         } else {
-            let workspace = Workspace::new(self.group, self.keyspace.slots(), self.keyspace.classes, scripts.conflicts);
+            let mut workspace =
+                Workspace::new(self.group, self.keyspace.slots(), self.keyspace.classes, scripts.conflicts);
+            workspace.is_always_logged = scripts.txn.is_some();
             Store::Durable(Box::new(workspace))
         };
         let tasks = mem::take(&mut scripts.gathered);
@@ -255,13 +268,9 @@ impl Owner {
         self.scripts.running.as_ref().is_some_and(|watched| Arc::ptr_eq(&watched.control, &round.control))
     }
 
-    /// Returns a notice for the members, and a commit whose result is expected under the number `call`.
-    pub(crate) fn end_round(
-        &mut self,
-        time: &Reading,
-        round: Round,
-        call: u64,
-    ) -> (Option<Notice>, Option<DurableRequest>) {
+    /// Returns a notice for the members, and the effect that takes a durable round to the log. The result of a commit
+    /// is expected under the number `call`.
+    pub(crate) fn end_round(&mut self, time: &Reading, round: Round, call: u64) -> (Option<Notice>, Option<Effect>) {
         let Round { mut engine, store, mut tasks, .. } = round;
         let mut watched = self.scripts.running.take().expect("the round is awaited");
         let notice =
@@ -275,10 +284,13 @@ impl Owner {
                 self.take_keyspace_back(time, *keyspace, tasks.first().and_then(|task| task.job.batch.tracker));
                 self.finish_tasks(tasks);
             }
+            Store::Durable(workspace) if self.scripts.txn.is_some() => {
+                return (notice, Some(self.end_txn_scripts(*workspace, tasks)));
+            }
             Store::Durable(workspace) => match (workspace.commit, workspace.failure) {
                 (Some(commit), _) => {
                     self.scripts.committing = Some((call, tasks));
-                    return (notice, Some(commit));
+                    return (notice, Some(Effect::Durable(call, self.group, commit)));
                 }
                 (None, Some(Failure::Unavailable(error))) => self.fail_tasks(tasks, &Reply::refused(error)),
                 (None, Some(Failure::Recalled)) => self.give_up_first(tasks),
@@ -323,6 +335,9 @@ impl Owner {
         let round = self.scripts.running.as_mut()?;
         if self.scripts.lent.is_none() && time.now.since(round.began) > DURABLE_TIME_MAX {
             round.control.stop(TOO_SLOW);
+        }
+        if let Some(ScriptedTxn::Running { stopwatch, .. }) = &mut self.scripts.txn {
+            stopwatch.enforce_limit(time.now, &round.control);
         }
         if time.now < round.next_notice {
             return None;

@@ -4,20 +4,25 @@
 //! The *memory class* is the databases that are not replicated, and the *owner* is the leader that holds them. Only the
 //! owner can evaluate a compare on such a key, so it does that first, and the result travels in the log entry.
 //!
-//! `prepare` queues it, `Owner::start_txn` locks and evaluates it, and `conclude` commits and unlocks.
+//! `prepare` queues it, `Owner::start_txn` locks and evaluates it, and `conclude` commits and unlocks. If it has
+//! scripts, they run after the evaluation (`txn_scripts.rs`).
 
 use super::{Owner, Stage, Task};
+use crate::Class;
 use crate::memory::messages::{Reading, TxnId};
 use crate::store::txn::Txn;
 
 impl Owner {
-    /// Queues a transaction whose keys are to be locked.
+    /// Queues a transaction whose keys are to be locked, or whose scripts are to run.
     pub(crate) fn prepare(&mut self, time: &Reading, id: TxnId, txn: Txn) {
         // `begun` is set once the leader has applied all entries of earlier terms. A request that arrives before that
         // is left over from an earlier term. Nobody would release its locks.
-        if self.begun {
-            self.queue.push_back((time.now, Task::Prepare(id, txn)));
+        if !self.begun {
+            return;
         }
+        let has_only_scripts = txn.scripts.is_some() && !txn.uses(Class::Memory);
+        let task = if has_only_scripts { Task::Scripts(id, txn) } else { Task::Prepare(id, txn) };
+        self.queue.push_back((time.now, task));
     }
 
     /// Unlocks a transaction's keys, and runs the branch that its compares have selected. `succeeded` says whether they
@@ -38,9 +43,10 @@ impl Owner {
                     self.transfer.early_commits.push((txn, succeeded, time.unix_ms));
                 }
             }
-            (Some(_), None) => {}
-            // The transaction has ended before it got its locks.
-            (None, _) => self.queue.retain(|(_, task)| !matches!(task, Task::Prepare(queued, _) if *queued == id)),
+            // The transaction may have ended before it got its locks or its round.
+            _ => self.queue.retain(
+                |(_, task)| !matches!(task, Task::Prepare(queued, _) | Task::Scripts(queued, _) if *queued == id),
+            ),
         }
     }
 

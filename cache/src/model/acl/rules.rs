@@ -46,7 +46,7 @@ pub struct Grant<'a> {
 /// [`Rules`] with their grants, on the way to the member that runs a script. The default allows nothing.
 ///
 /// The right to run scripts is left out, because a script cannot start another.
-#[derive(Clone, PartialEq, prost::Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(crate) struct PackedRules {
     #[prost(string, tag = "1")]
     text: String,

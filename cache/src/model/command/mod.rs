@@ -207,6 +207,11 @@ impl Command {
         self.group == Group::Scripting && !self.name.ends_with("help")
     }
 
+    /// Whether the command is `EVAL`, `EVALSHA`, `FCALL`, or the form of one that only reads.
+    pub(crate) fn runs_script(&self) -> bool {
+        self.group == Group::Scripting && self.has_keys()
+    }
+
     /// Whether the command belongs to another store, so that only the embedder can run it.
     pub(crate) fn is_foreign(&self) -> bool {
         self.group == Group::Stores

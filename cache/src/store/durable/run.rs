@@ -93,7 +93,8 @@ enum Kind {
     Unlimited,
     /// A read that is too long for the member's turn. It does not run here.
     LongRead,
-    /// A part of a transaction across stores, which can no longer be refused. It is `Limited` once it has begun.
+    /// A part of a transaction across stores, which can no longer be refused. It is `Limited` once it has begun,
+    /// unless it has the writes of scripts.
     Checked,
 }
 
@@ -175,7 +176,9 @@ impl Run {
         keyspace.set_limit(bytes_max, Policy::default());
         self.has_begun = true;
 
-        if self.kind == Kind::Checked {
+        if self.kind == Kind::Checked && self.batch.speculation.is_some() {
+            self.kind = Kind::Unlimited;
+        } else if self.kind == Kind::Checked {
             self.set_limit(keyspace.work_max);
             self.work = self.batch.estimate(keyspace, self.now_ms(), keyspace.work_max);
         } else if let Some(end) = self.reason_not_to_run(keyspace, locked_keys, before_ms) {

@@ -23,7 +23,7 @@ impl Speculation {
 
     /// Whether everything that the scripts have read is still valid. Takes the log's time before and after this
     /// request.
-    pub(super) fn is_valid(&self, keyspace: &Keyspace, before_ms: u64, after_ms: u64) -> bool {
+    pub(crate) fn is_valid(&self, keyspace: &Keyspace, before_ms: u64, after_ms: u64) -> bool {
         // The scripts' time differs from the log's, so a deadline can lie between the two. If the scripts are behind,
         // they have used a key that a client may have seen expired. If they are ahead, they have missed a key that a
         // client may still see. Either way the commit must fail.

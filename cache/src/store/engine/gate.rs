@@ -110,7 +110,12 @@ impl Gate {
         self.last_bypassed_loan < loan && loan <= self.last_loan
     }
 
-    const fn is_lent_as(&self, loan: u64) -> bool {
+    /// Holds the operation that ends the loan, so that it passes before those that have waited for the loan.
+    pub(super) fn hold_first(&mut self, command: CommandId, op: Op) {
+        self.held.insert(0, (command, op));
+    }
+
+    pub(super) const fn is_lent_as(&self, loan: u64) -> bool {
         matches!(self.state, State::Lent { .. }) && loan == self.last_loan
     }
 }

@@ -7,7 +7,8 @@
 //! not the prepare of two-phase commit, which is called a *vote* here.
 //!
 //! An operation may first wait for keys that a vote has locked (`lock_queue.rs`). A transaction with memory-class keys
-//! then visits the service. Last, every operation waits at the *gate* while Lua scripts have the keyspace (`gate.rs`).
+//! or scripts then visits the service. Last, every operation waits at the *gate* while Lua scripts have the keyspace
+//! (`gate.rs`).
 //!
 //! ```text
 //! prepare ─ Event::Prepare ─▶ service: lock the keys, evaluate ─ Input::Prepared ─▶ log ─▶ execute
@@ -27,7 +28,7 @@ use super::lock_queue::LockQueue;
 use super::sweeper::Sweeper;
 use super::{CacheStore, Event, Op, Request};
 use crate::Class;
-use crate::store::txn::TxnId;
+use crate::store::txn::{Txn, TxnId};
 
 /// The transactions whose memory-class keys the service has locked, or is about to.
 #[derive(Debug, Default)]
@@ -56,7 +57,7 @@ impl Preparations {
     }
 
     /// Returns the command that waits for this evaluation, unless it was given up meanwhile.
-    pub(super) fn evaluated(&mut self, id: TxnId) -> Option<CommandId> {
+    fn evaluated(&mut self, id: TxnId) -> Option<CommandId> {
         self.evaluating.remove(&id)
     }
 
@@ -147,6 +148,28 @@ impl LeaderState for CacheStore {
 }
 
 impl CacheStore {
+    /// Takes a transaction back from the service. If it has scripts, this ends their loan.
+    pub(super) fn on_evaluated(&mut self, cx: &mut Context<Self>, id: TxnId, txn: Txn) {
+        if txn.scripts.is_some() {
+            cx.emit(Event::Proposed(id));
+        }
+        let loan = txn.loan();
+        match self.preparations.evaluated(id) {
+            Some(command) if loan.is_some_and(|loan| self.gate.is_lent_as(loan)) => {
+                self.gate.hold_first(command, Op::Txn(txn));
+            }
+            Some(command) => {
+                if let Some(op) = self.pass_gate(cx, command, Op::Txn(txn)) {
+                    cx.prepared(command, op);
+                }
+            }
+            None => {}
+        }
+        if let Some(loan) = loan {
+            self.end_loan(cx, loan);
+        }
+    }
+
     /// Does the rest of `prepare`, once the operation waits for no locked key. Returns it if it can be proposed now,
     /// and `None` if it waits at the gate or for the service.
     fn evaluate(&mut self, cx: &mut Context<Self>, command: CommandId, op: Op) -> Option<Op> {
@@ -155,7 +178,7 @@ impl CacheStore {
             Op::Txn(txn) => Op::Txn(txn.with_classes(self.durable.classes().unwrap_or(self.first_classes))),
             op => op,
         };
-        if !op.needs_key_locks() {
+        if !op.needs_evaluation() {
             return self.pass_gate(cx, command, op);
         }
 

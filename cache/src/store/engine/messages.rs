@@ -14,7 +14,7 @@ use super::Finished;
 use crate::model::partition::{Ownership, SlotMap, StepResult};
 use crate::store::txn::TxnId;
 use crate::store::txn::{self, Copies, Txn};
-use crate::{Batch, Budget, ChangedKeys, Classes, Loan, Policy, ReadyKey, Replies, Stats, Watch};
+use crate::{Batch, Budget, ChangedKeys, Classes, Loan, Policy, Publication, ReadyKey, Replies, Stats, Watch};
 
 /// A read of the durable databases.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -94,9 +94,13 @@ pub enum Event {
     Ownership(Box<Ownership>),
     /// This member leads this term and has applied all entries of earlier terms.
     Begin(u64),
-    /// Lock the transaction's memory-class keys, and evaluate its compares and steps on them. The leader proposes the
-    /// transaction after the answer.
+    /// Lock the transaction's memory-class keys, and evaluate its compares and steps on them. Run its scripts. The
+    /// leader proposes the transaction after the answer.
     Prepare(TxnId, Txn),
+    /// Follows [`Input::Prepared`] for a transaction with scripts. No later loan of the keyspace can overtake it.
+    Proposed(TxnId),
+    /// A transaction has published these messages. Deliver them to this member's subscribers.
+    Published(Vec<Publication>),
     /// Precedes `Begin` of this term. Lock the memory-class keys of a transaction that has voted earlier.
     RestoreLocks(u64, TxnId, Txn),
     /// A transaction has released its keys. Repeat the requests that were refused because of a locked key.

@@ -19,7 +19,7 @@
 //! slot of another group, and the service repeats it after `Event::Released`.
 //!
 //! `preparations` and `Input::Prepared` mean something else. Before the leader proposes a transaction, it has the
-//! service lock and evaluate the memory-class keys.
+//! service lock and evaluate the memory-class keys, and run the scripts.
 //!
 //! | files | subject |
 //! |---|---|
@@ -345,13 +345,7 @@ impl Engine for CacheStore {
 
     fn input(&mut self, cx: &mut Context<Self>, input: Input) {
         match input {
-            Input::Prepared(id, txn) => {
-                if let Some(command) = self.preparations.evaluated(id)
-                    && let Some(op) = self.pass_gate(cx, command, Op::Txn(*txn))
-                {
-                    cx.prepared(command, op);
-                }
-            }
+            Input::Prepared(id, txn) => self.on_evaluated(cx, id, *txn),
             // The result of a job arrives even while an entry is paused. Another job may have the keyspace then, so the
             // other arms must not rely on `self.durable`, which is only a stand-in.
             Input::Finished(finished) => match finished.0 {
@@ -472,6 +466,10 @@ impl CacheStore {
             Some(Applied::Batch(run)) => self.finish_batch(cx, *run),
             Some(Applied::Txn(commit)) => {
                 self.note_work(cx.now, commit.work());
+                let publications = commit.publications();
+                if !publications.is_empty() {
+                    cx.emit(Event::Published(publications));
+                }
                 let results = commit.finish();
                 if let Some(unclaimed) = self.keeps_results.take() {
                     self.prepared.keep_results(unclaimed, &results);

@@ -126,9 +126,9 @@ impl Op {
         batch.speculation.as_ref().map(|speculation| speculation.loan)
     }
 
-    /// Whether the owner must lock and evaluate memory-class keys before the operation is proposed.
-    pub(super) fn needs_key_locks(&self) -> bool {
-        matches!(self, Self::Txn(txn) if txn.uses(Class::Memory))
+    /// Whether the owner must evaluate memory-class keys, or run scripts, before the operation is proposed.
+    pub(super) fn needs_evaluation(&self) -> bool {
+        matches!(self, Self::Txn(txn) if txn.uses(Class::Memory) || txn.scripts.is_some())
     }
 }
 

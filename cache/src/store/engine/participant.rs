@@ -98,6 +98,11 @@ impl SlotShares {
         for (group, _) in all.optimistic.wanted() {
             all.shares.entry(group).or_insert_with(blank);
         }
+        // Only the groups that have got a script need a trial.
+        for share in all.shares.values_mut() {
+            let scripts = share.scripts.take();
+            share.allow_scripts(scripts);
+        }
         // A transaction without keys still needs one group to answer it.
         if all.shares.is_empty() {
             all.shares.insert(FIRST_GROUP, blank());
@@ -122,6 +127,10 @@ impl SlotShares {
         blank: &Txn,
     ) -> Result<Vec<(Step, Vec<GroupId>)>, TxnError> {
         let pieces = steps.iter().map(|step| step.split(map)).collect::<Result<Vec<_>, _>>()?;
+        // The copies would be made without the scripts' writes, and the scripts would not see the copies'.
+        if blank.scripts.is_some() && pieces.iter().any(Vec::is_empty) {
+            return Err(TxnError::ScriptAcrossGroups);
+        }
         // A step without pieces could not be split. It runs on copies, and so do the steps that share a key with it.
         let spanning = pieces.iter().enumerate().filter(|(_, pieces)| pieces.is_empty()).map(|(at, _)| at);
         let on_copies = self.optimistic.take(branch == Branch::Success, &steps, spanning.collect())?;

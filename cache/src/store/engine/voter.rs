@@ -47,10 +47,12 @@ impl CacheStore {
     /// remove. Its other errors become vetoes.
     pub(super) fn check_txn(&self, txn: &Txn, succeeded: bool, now_ms: u64) -> Result<(), Refusal> {
         let keys = self.durable.locked_keys();
-        if !keys.is_empty() && txn.key_names().any(|key| keys.contains(key)) {
+        if !keys.is_empty() && (txn.scripts_reach_any_key() || txn.key_names().any(|key| keys.contains(key))) {
             return Err(RetryReason::Locked.into());
         }
-        let Some(prepare) = txn.prepare else { return self.durable.check(txn, succeeded, now_ms).map_err(refusal) };
+        let Some(prepare) = txn.prepare else {
+            return self.durable.check(txn, succeeded, now_ms).map_err(|error| explained(error, txn));
+        };
         self.prepared.check(prepare, now_ms)?;
         // The errors below concern both branches, so checking one finds them. Any other error only vetoes its branch.
         let is_success_branch = false;
@@ -69,7 +71,7 @@ impl CacheStore {
         let mut vetoes = Vec::new();
         for succeeded in [true, false] {
             if let Err(error) = self.durable.check(&txn, succeeded, now_ms) {
-                vetoes.push((Branch::of(succeeded), refusal(error)));
+                vetoes.push((Branch::of(succeeded), explained(error, &txn)));
             }
         }
 
@@ -136,5 +138,13 @@ impl CacheStore {
         if std::mem::take(&mut self.has_turned_away) {
             cx.emit(Event::Released);
         }
+    }
+}
+
+/// Like [`refusal`], but it quotes the error of a script.
+fn explained(error: TxnError, txn: &Txn) -> Refusal {
+    match (error, txn.script_failure()) {
+        (TxnError::ScriptFailed, Some(failure)) => Refusal::Invalid(format!("{error}: {failure}").into()),
+        _ => refusal(error),
     }
 }

@@ -47,6 +47,21 @@ impl Step {
         Ok(Self { db: db.into(), args: args.to_vec(), ..Self::default() })
     }
 
+    /// Like [`Self::command`], but the command can also be a script or `PUBLISH`.
+    ///
+    /// A script needs a durable database and [`Txn::allow_scripts`]. `PUBLISH` takes any database, and its reply is
+    /// empty.
+    ///
+    /// # Errors
+    /// As for [`Self::command`].
+    pub fn any_command(db: u8, args: &[Bytes]) -> Result<Self, Error> {
+        let command = Command::resolve(&slices(args))?;
+        if db < DATABASES && (command.runs_script() || command.name == "publish") {
+            return Ok(Self { db: db.into(), args: args.to_vec(), ..Self::default() });
+        }
+        Self::command(db, args)
+    }
+
     /// Iterates over the keys that the step names. `MOVE` and `COPY` may also use them in a second database.
     pub(crate) fn keys(&self) -> impl Iterator<Item = &Bytes> {
         let named = self.request().map_or_else(Vec::new, |(command, args)| {
@@ -153,6 +168,14 @@ impl Step {
         !self.args.is_empty()
     }
 
+    pub(super) fn is_script(&self) -> bool {
+        self.args.first().and_then(|name| Command::find(name)).is_some_and(Command::runs_script)
+    }
+
+    pub(super) fn is_publish(&self) -> bool {
+        self.args.first().is_some_and(|name| name.eq_ignore_ascii_case(b"publish"))
+    }
+
     /// Returns the command and its arguments, or `None` unless the step is a command.
     pub(super) fn request(&self) -> Option<(&'static Command, Vec<&[u8]>)> {
         let args = self.is_command().then(|| slices(&self.args))?;
@@ -188,7 +211,11 @@ impl Txn {
     /// Refuses the commands that cannot run whatever the keys hold. It checks both branches, so that the result of the
     /// compares does not hide such a mistake.
     pub(super) fn check_commands(&self, has_all_slots: bool) -> Result<(), TxnError> {
-        for step in self.all_steps() {
+        let without_trial = if self.scripts.is_some() { &[][..] } else { &self.success };
+        if without_trial.iter().chain(&self.failure).any(Step::is_script) {
+            return Err(TxnError::ScriptNotAllowed);
+        }
+        for step in self.all_steps().filter(|step| !step.is_publish()) {
             let Some((command, args)) = step.request() else { continue };
             if !command.fits_transaction(step.db as u8, self.classes()) {
                 return Err(TxnError::MemoryCommand);
@@ -203,15 +230,22 @@ impl Txn {
     /// If a branch has a durable command, returns its durable steps as the body of a `MULTI`, and the position in it
     /// of each step's reply. The other steps become commands too, because nothing can be predicted after a command.
     pub(super) fn batch(&self, succeeded: bool) -> Option<(Batch, Vec<usize>)> {
-        let (first_db, _) = self.steps(succeeded, Class::Durable).find(|(_, step)| step.is_command())?;
+        let steps = || self.steps(succeeded, Class::Durable).map(|(_, step)| step);
+        steps().any(Step::is_command).then(|| self.batch_of(steps()))
+    }
+
+    /// Returns these steps as the body of a `MULTI`, and the position in it of each step's reply.
+    pub(super) fn batch_of<'a>(&self, steps: impl Iterator<Item = &'a Step> + Clone) -> (Batch, Vec<usize>) {
+        let first = steps.clone().find(|step| step.is_command() && !step.is_publish());
+        let first_db = first.map_or(0, |step| step.db);
         let mut commands = Vec::new();
         let mut positions = Vec::new();
         let mut selected = first_db;
         let mut count = 0;
-        for (db, step) in self.steps(succeeded, Class::Durable) {
-            if db != selected {
-                selected = db;
-                encode_request(&[b"select", db.to_string().as_bytes()], &mut commands);
+        for step in steps {
+            if step.db != selected && !step.is_publish() {
+                selected = step.db;
+                encode_request(&[b"select", selected.to_string().as_bytes()], &mut commands);
                 count += 1;
             }
             positions.push(count);
@@ -219,7 +253,7 @@ impl Txn {
         }
 
         let batch = Batch {
-            db: first_db.into(),
+            db: first_db,
             resp3: self.resp3,
             commands: commands.into(),
             multi: true,
@@ -227,6 +261,6 @@ impl Txn {
             revision: self.revision,
             ..Batch::default()
         };
-        Some((batch, positions))
+        (batch, positions)
     }
 }

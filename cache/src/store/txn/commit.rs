@@ -5,6 +5,7 @@
 //! exist only at the leader, which has put their results into the entry.
 //!
 //! A *writeback* has the values from commands with keys in several groups, which the client's member has run on copies.
+//! If a branch has scripts, the leader has run its durable steps, and a replica repeats only their writes.
 //!
 //! All refusals come from [`Durable::check`], before any store has changed. A [`Commit`] cannot fail.
 
@@ -14,6 +15,7 @@ use super::preview::Part;
 use super::{StepResult, Txn, TxnError};
 use crate::model::classes::{Class, Classes, DATABASES};
 use crate::model::command::Flags;
+use crate::model::publication::Publication;
 use crate::store::durable::{Budget, Durable, KEY, Replies, Run, Stamp, removal_cost};
 
 /// A checked branch on its way through [`Durable::resume_commit`].
@@ -32,7 +34,8 @@ pub struct Commit {
 #[derive(Debug)]
 struct Commands {
     run: Run,
-    /// For each step, the position of its reply. A step can take two commands, and a `SELECT` before them.
+    /// For each step, the position of its reply. A step can take two commands, and a `SELECT` before them. Empty if
+    /// the replies are in the entry, because the branch has scripts.
     positions: Vec<usize>,
 }
 
@@ -41,9 +44,12 @@ impl Commit {
     ///
     /// Without `replies_wanted`, durable commands that only read are skipped, and no durable command has a reply.
     pub fn new(txn: Txn, succeeded: bool, stamp: Stamp, replies_wanted: bool) -> Self {
-        let commands = txn
-            .batch(succeeded)
-            .map(|(batch, positions)| Commands { run: Run::checked(batch, stamp, replies_wanted), positions });
+        let batch = match txn.script_outcome(succeeded) {
+            Some(outcome) => Some((outcome.writes.clone(), Vec::new())),
+            None => txn.batch(succeeded),
+        };
+        let commands =
+            batch.map(|(batch, positions)| Commands { run: Run::checked(batch, stamp, replies_wanted), positions });
         Self { txn, succeeded, stamp, commands, results: Vec::new() }
     }
 
@@ -52,12 +58,21 @@ impl Commit {
         self.commands.as_ref().map_or(0, |commands| commands.run.work())
     }
 
+    /// Returns the messages that the branch publishes, in order.
+    pub fn publications(&self) -> Vec<Publication> {
+        self.txn.publications(self.succeeded)
+    }
+
     /// Returns a result for each step of the branch, once it has run.
     pub(crate) fn finish(self) -> Vec<StepResult> {
         let Self { txn, succeeded, commands, results, .. } = self;
         let durable = match commands {
             Some(Commands { run, positions }) => {
-                let steps = txn.steps(succeeded, Class::Durable).zip(replies_at(run.into_replies(), &positions));
+                let replies = match txn.script_outcome(succeeded) {
+                    Some(outcome) => outcome.replies.clone(),
+                    None => replies_at(run.into_replies(), &positions),
+                };
+                let steps = txn.steps(succeeded, Class::Durable).zip(replies);
                 steps.map(|((_, step), reply)| step.result(reply)).collect()
             }
             None => results,
@@ -68,7 +83,11 @@ impl Commit {
         let mut memory = txn.memory_results(succeeded).unwrap_or_default().iter().cloned();
         let mut merged = Vec::with_capacity(txn.branch(succeeded).len());
         for step in txn.branch(succeeded) {
-            let result = if txn.in_class(step.db, Class::Memory).is_some() { memory.next() } else { durable.next() };
+            let result = match txn.in_class(step.db, Class::Memory) {
+                _ if step.is_publish() => None,
+                Some(_) => memory.next(),
+                None => durable.next(),
+            };
             merged.push(result.unwrap_or_default());
         }
         merged
@@ -103,6 +122,7 @@ impl Durable {
         if !keyspace.has_all_slots() && !txn.all_keys().all(|(_, key)| keyspace.serves_key(key)) {
             return Err(TxnError::OtherGroup);
         }
+        self.check_scripts(txn, succeeded, now_ms)?;
 
         // A limit of 0 means none. Writes may exceed any other by the headroom, while the leader evicts.
         let is_full = txn.bytes_max > 0 && keyspace.exceeds(txn.bytes_max.saturating_add(keyspace.headroom()));
@@ -112,17 +132,22 @@ impl Durable {
                 return Err(TxnError::OutOfMemory);
             }
         }
-        match txn.batch(succeeded) {
-            Some((batch, _)) if is_full && batch.has(Flags::DENYOOM) => return Err(TxnError::OutOfMemory),
+        if let Some(outcome) = txn.script_outcome(succeeded) {
+            // The limit on work was applied in the leader's trial.
+            if is_full && outcome.writes.adds_data() {
+                return Err(TxnError::OutOfMemory);
+            }
+        } else if let Some((batch, _)) = txn.batch(succeeded) {
+            if is_full && batch.has(Flags::DENYOOM) {
+                return Err(TxnError::OutOfMemory);
+            }
             // Reads count towards the limit too. A batch that only reads can run later on another thread, but the reads
             // of a transaction must run with its entry.
-            Some((batch, _)) if batch.estimate(keyspace, now_ms, keyspace.work_max) > keyspace.work_max => {
+            if batch.estimate(keyspace, now_ms, keyspace.work_max) > keyspace.work_max {
                 return Err(TxnError::TooMuchWork);
             }
-            Some(_) => {}
-            None => {
-                Part { txn, class: Class::Durable, now_ms }.preview(keyspace, succeeded, is_full)?;
-            }
+        } else {
+            Part { txn, class: Class::Durable, now_ms }.preview(keyspace, succeeded, is_full)?;
         }
 
         // The leader must have logged one result for each step of the memory class.

@@ -15,12 +15,13 @@
 //! Wherever a function takes `succeeded`, true selects the success branch and false the failure branch.
 //!
 //! A step can be a Redis command. In the durable class, those of a branch run like the body of a `MULTI`.
-//! `optimistic.rs` has the commands whose own keys lie in several groups.
+//! `optimistic.rs` has the commands whose own keys lie in several groups, and `scripts.rs` has Lua and `PUBLISH`.
 
 mod commands;
 mod commit;
 mod optimistic;
 mod preview;
+mod scripts;
 
 use bytes::Bytes;
 use triune_transport::GroupId;
@@ -29,6 +30,8 @@ pub use self::commit::Commit;
 pub(crate) use self::optimistic::Optimistic;
 pub use self::optimistic::{Copies, Writeback};
 use self::preview::Part;
+pub use self::scripts::Scripts;
+pub(crate) use self::scripts::TrialRun;
 use crate::model::acl::{Denial, Rules};
 use crate::model::classes::{Class, Classes, DATABASES};
 use crate::model::command::Flags;
@@ -90,6 +93,9 @@ pub struct Txn {
     /// The [revision](crate::Batch::REVISION) of the commands.
     #[prost(uint32, tag = "17")]
     pub revision: u32,
+    /// Set by [`Self::allow_scripts`] if the success branch has a script.
+    #[prost(message, optional, boxed, tag = "18")]
+    pub scripts: Option<Box<Scripts>>,
 }
 
 /// Makes a [`Txn`] the first phase of two-phase commit. See `Prepare` in `triune_txn::global`.
@@ -258,8 +264,9 @@ pub enum TxnError {
     /// Use commands that name their keys.
     #[error("a command on all keys, or a pattern of SORT, can reach cache keys in several groups; name the keys")]
     SpansGroups = 22,
-    /// A key has changed since it was copied for a command with keys in several groups. Retry.
-    #[error("a cache key has changed since it was copied; try again")]
+    /// A key has changed since a script has used it, or since it was copied for a command with keys in several groups.
+    /// Retry.
+    #[error("a cache key has changed since it was read; try again")]
     Stale = 23,
     /// Give the keys of the command one hash tag.
     #[error(
@@ -270,6 +277,19 @@ pub enum TxnError {
     /// Scan the key outside the transaction.
     #[error("a transaction cannot scan a key and also use it in a command with keys in several groups")]
     ScanOfCopy = 25,
+    /// A script was stopped or has exceeded a limit, or an [unattended](Scripts::unattended) one has ended with an
+    /// error. Correct it.
+    #[error("a script has failed, and nothing was changed")]
+    ScriptFailed = 26,
+    /// Move the script to the success branch, and call [`Txn::allow_scripts`].
+    #[error("this branch of the transaction cannot have scripts")]
+    ScriptNotAllowed = 27,
+    /// Give the keys of each command and script one hash tag.
+    #[error(
+        "in a transaction with scripts, the keys of one script or command must be in one group; give them the same \
+         hash tag"
+    )]
+    ScriptAcrossGroups = 28,
 }
 
 impl Txn {
@@ -320,6 +340,7 @@ impl Txn {
     /// Whether a branch sets a key, or has another command that may add data.
     pub(crate) fn adds_data(&self) -> bool {
         self.all_steps().any(Step::adds_data)
+            || self.scripts_add_data()
             || self.writeback.as_ref().is_some_and(|it| it.writes(true).adds_data || it.writes(false).adds_data)
     }
 
@@ -339,7 +360,8 @@ impl Txn {
     fn all_keys(&self) -> impl Iterator<Item = (u32, &Bytes)> {
         let steps = self.all_steps().flat_map(|step| step.keys().map(|key| (step.db, key)));
         let watched = self.watches.iter().map(|watch| (watch.db, &watch.key));
-        self.compares.iter().map(|compare| (compare.db, &compare.key)).chain(watched).chain(steps).chain(self.copied())
+        let compared = self.compares.iter().map(|compare| (compare.db, &compare.key));
+        compared.chain(watched).chain(steps).chain(self.copied()).chain(self.keys_of_scripts())
     }
 
     /// Iterates over the keys whose copies the writeback validates.
@@ -349,7 +371,8 @@ impl Txn {
 
     fn databases(&self) -> impl Iterator<Item = u32> {
         let guards = self.compares.iter().map(|compare| compare.db).chain(self.watches.iter().map(|watch| watch.db));
-        guards.chain(self.all_steps().map(|step| step.db)).chain(self.copied().map(|(db, _)| db))
+        let steps = self.all_steps().filter(|step| !step.is_publish()).map(|step| step.db);
+        guards.chain(steps).chain(self.copied().map(|(db, _)| db))
     }
 
     fn classes(&self) -> Classes {
@@ -365,9 +388,10 @@ impl Txn {
         if succeeded { &self.success } else { &self.failure }
     }
 
-    /// Iterates over the steps of a branch that are in one class, each with its database.
-    fn steps(&self, succeeded: bool, class: Class) -> impl Iterator<Item = (u8, &Step)> {
-        self.branch(succeeded).iter().filter_map(move |step| Some((self.in_class(step.db, class)?, step)))
+    /// Iterates over the steps of a branch that are in one class, each with its database. `PUBLISH` is in none.
+    fn steps(&self, succeeded: bool, class: Class) -> impl Iterator<Item = (u8, &Step)> + Clone {
+        let on_keys = self.branch(succeeded).iter().filter(|step| !step.is_publish());
+        on_keys.filter_map(move |step| Some((self.in_class(step.db, class)?, step)))
     }
 
     fn memory_preview(&self, succeeded: bool) -> Option<&Preview> {
@@ -431,10 +455,14 @@ impl Step {
         Self { reads: self.reads || wanted, ..self }
     }
 
-    /// Returns the key, or else the command's name, for which the rules forbid this step.
+    /// Returns the key or channel, or else the command's name, for which the rules forbid this step.
     fn denied_key(&self, rules: &Rules) -> Option<&Bytes> {
         if let Some((command, args)) = self.request() {
-            let index = if let Denial::Key(index, _) = rules.check(command, &args).err()? { index } else { 0 };
+            let index = match rules.check(command, &args).err()? {
+                Denial::Key(index, _) => index,
+                Denial::Channel(..) => return self.args.get(1),
+                Denial::Command | Denial::SortOption(_) => 0,
+            };
             return self.keys().nth(index).or(self.args.first());
         }
         let may_write = || match &self.value {

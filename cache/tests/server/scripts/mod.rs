@@ -5,6 +5,7 @@ mod limits;
 mod memory;
 mod sandbox;
 mod seeds;
+mod transactions;
 
 use std::thread;
 

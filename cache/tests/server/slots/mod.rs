@@ -45,7 +45,7 @@ fn the_standalone_port_covers_all_groups_and_refuses_to_mix_them() {
         for commands in [
             "MSET a 0 b 0",
             "RENAME a b",
-            "MULTI;DEL a;EVAL return 1 b;EXEC",
+            "MULTI;DEL c;EVAL return 2 a b;EXEC",
             "MULTI;DEL a;SORT b BY *;EXEC",
             "MULTI;FLUSHDB;EXEC",
             "SWAPDB 0 1",

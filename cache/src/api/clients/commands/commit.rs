@@ -14,6 +14,7 @@ use crate::api::clients::Clients;
 use crate::api::clients::calls::accepted;
 use crate::api::clients::connection::Connection;
 use crate::api::clients::progress::{Progress, Sent, Stop};
+use crate::api::clients::route::group_of_keys;
 use crate::memory::messages::{CommitRequest, FIRST, Reply, Status};
 use crate::memory::owner::Effect;
 use crate::model::command::slices;
@@ -64,14 +65,19 @@ impl Clients {
         conn.pending.is_commit = true;
         let by = conn.proven_user();
         let resp3 = conn.protocol == Protocol::Resp3;
-        let request = CommitRequest { by, resp3, watches, tracker: conn.tracker, commands };
+        let scripts = self.scripts_of_commit(conn, &commands);
+        let request = CommitRequest { by, resp3, watches, tracker: conn.tracker, commands, scripts };
         self.router.effects.push(Effect::Commit(call, request));
         Err(Stop::Wait)
     }
 }
 
-/// Whether a command of the cache can reach keys of other groups that it does not name.
+/// Whether a command of the cache can reach keys of other groups that it does not name, or is a script that names keys
+/// of several.
 pub(super) fn crosses_groups(map: &SlotMap, command: &Command, args: &[&[u8]]) -> bool {
+    if command.runs_script() {
+        return group_of_keys(map, command, args).is_err();
+    }
     command.reaches_any_key(args) && map.sole_group() != Some(FIRST)
 }
 
@@ -80,7 +86,7 @@ pub(super) fn misfit(command: &Command, db: u8, classes: Classes) -> Option<Stri
     if command.is_foreign() {
         return None;
     }
-    if !command.is_data() {
+    if !command.is_data() && !command.runs_script() {
         return Some(format!("a transaction across stores, classes or groups cannot contain '{}'", command.name));
     }
     (!command.fits_transaction(db, classes)).then(|| format!("{}, not '{}'", TxnError::MemoryCommand, command.name))

@@ -238,7 +238,7 @@ impl Clients {
         // Once a part has run, the transaction keeps its way, even if a move of slots would now make another plan.
         let is_commit = if has_run { conn.pending.is_commit } else { plan.needs_commit() };
         if is_commit {
-            return self.run_commit(conn, &plan);
+            return self.run_commit(conn);
         }
 
         // If slots have moved since the first part ran, the keys may now be in several groups. Only the part without
@@ -264,8 +264,8 @@ impl Clients {
         self.finish_multi(conn, plan, second)
     }
 
-    /// Sends the data commands and those of other stores to the embedder, in place of the batches of `divided`.
-    fn run_commit(&mut self, conn: &mut Connection, divided: &Plan) -> Result<(), Stop> {
+    /// Sends the data commands, the scripts and the commands of other stores to the embedder.
+    fn run_commit(&mut self, conn: &mut Connection) -> Result<(), Stop> {
         // A member that has just started does not know the classes yet, and would refuse commands by the wrong ones.
         if self.router.awaits_first_owner() && !conn.pending.has_run() {
             conn.pending.group = FIRST;
@@ -295,8 +295,7 @@ impl Clients {
             for (db, args) in &commands {
                 let args = slices(args);
                 let command = Command::resolve(&args)?;
-                let is_script_across_groups = command.is_scripting() && divided.group().is_err();
-                if crosses_groups(map, command, &args) || is_script_across_groups {
+                if crosses_groups(map, command, &args) {
                     return Err(CROSS_SLOT.into());
                 }
                 if let Some(reason) = misfit(command, *db, conn.classes) {

@@ -156,6 +156,9 @@ impl Engine {
         if context.is_paused && self.may_write(session) {
             return Reply::with_status(Status::Paused);
         }
+        if context.is_transaction {
+            return self.run_transaction(session, context);
+        }
         let Store::Durable(workspace) = session.store else { return self.run_batch(session, context) };
         let now_ms = workspace.draft().now_ms();
         let written_bytes = workspace.draft().written_bytes();
@@ -179,6 +182,22 @@ impl Engine {
             workspace.store_receipt(context, receipt.as_ref(), &reply, session.batch.bytes_max);
         }
         reply
+    }
+
+    /// Runs the durable steps of a transaction across stores. They need no receipt.
+    fn run_transaction(&mut self, session: &mut Session<'_>, context: &Context) -> Reply {
+        // The functions may come from another group. If that does not answer, the attempt fails and not the script, or
+        // a SQL source would reject the transaction.
+        let is_function = |command: &Command| command.name.starts_with("fcall");
+        let function = for_each_command(session.batch, |it, _| if is_function(it) { Break(()) } else { Continue(()) });
+        if function.is_some()
+            && let Err(error) = self.current_catalog(session)
+            && session.store.failure().is_none()
+        {
+            session.store.fail(Failure::Unavailable(error));
+            return Reply::default();
+        }
+        self.run_batch(session, context)
     }
 
     /// Returns false if the client's member should be asked for scripts that an earlier owner knew.

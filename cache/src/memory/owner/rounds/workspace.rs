@@ -22,6 +22,8 @@ pub(crate) struct Workspace {
     pub(super) classes: Classes,
     /// The earlier attempts of these scripts that have had a conflict or a recall.
     pub(crate) failures: u32,
+    /// Whether the commit is part of a transaction across stores, which is logged even if the scripts have only read.
+    pub(crate) is_always_logged: bool,
 
     /// `None` unless an attempt is running.
     loan: Option<(Loan, Draft)>,
@@ -53,6 +55,7 @@ impl Workspace {
             slots: (slots.count() < SLOTS.into()).then_some(slots),
             classes,
             failures,
+            is_always_logged: false,
             loan: None,
             receipts: Receipts::default(),
             failure: None,
@@ -90,7 +93,7 @@ impl Workspace {
             // A round without writes needs no log entry, only the proof that this member was up to date. After a failure
             // it is logged anyway, because a commit in the log always has the gate's protection.
             let only_reads = commit.commands.is_empty() && commit.watches.is_empty();
-            if !(only_reads && self.failures == 0 && loan.confirms(&commit)) {
+            if self.is_always_logged || !(only_reads && self.failures == 0 && loan.confirms(&commit)) {
                 self.commit = Some(DurableRequest::Write(commit));
                 return;
             }

@@ -88,6 +88,7 @@ async fn a_committed_call_is_read_whole_and_one_that_is_rolled_back_never() {
         (r#"[[16, "DEL", "k"]]"#, "from 0 to 15"),
         ("[[0]]", "is not a Redis command"),
         (r#"[[0, "GET", "k"]]"#, "'get' is not a Redis command that writes"),
+        (r#"[[0, "EVAL", "return 1", 0]]"#, "needs the procedure triune.apply_with_scripts"),
         (r#"[[0, "SET", "k"]]"#, "wrong number of arguments for 'set'"),
         (r#"[[0, "DEL", "k"], [0, "INCR", "k", 1]]"#, "wrong number of arguments for 'incr'"),
         (r#"[[0, "SET", "k", null]]"#, "an argument is NULL"),
@@ -112,6 +113,15 @@ async fn a_committed_call_is_read_whole_and_one_that_is_rolled_back_never() {
     let largest = format!(r#"[["KV.PUT", "k", "{}"]]"#, "x".repeat(999_000));
     application.exec_drop("CALL triune.apply(?)", (largest,)).await.unwrap();
     assert_eq!(Vec::from_iter(drain(&mut outbox(&server.url())).await.iter().map(String::len)), [999_011]);
+}
+
+#[tokio::test]
+async fn scripts_have_a_procedure_of_their_own() {
+    let server = migrated(&[]);
+    server.sql(
+        r#"CALL triune.apply_with_scripts('[[0, "FCALL", "f", 1, "k", {"$hex": "41"}], [0, "PUBLISH", "c", "m"]]')"#,
+    );
+    assert_eq!(drain(&mut outbox(&server.url())).await, ["0 FCALL f 1 k A, 0 PUBLISH c m"]);
 }
 
 #[test]

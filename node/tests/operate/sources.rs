@@ -143,6 +143,49 @@ fn the_effects_need_the_rights_of_the_user_with_the_name_of_the_source() {
 
 #[test]
 #[ignore = "needs PostgreSQL; the gate runs it"]
+fn a_script_that_fails_rejects_its_transaction_whole_and_the_source_goes_on() {
+    let (postgres, source) = database();
+    let password = postgres.write("root-password", "secret");
+    let (_cluster, addr) =
+        one_member(&[source, CLASSES, format!("--root-password-file={}", password.display()).leak()]);
+    let [mut redis, mut subscriber] = [(); 2].map(|()| {
+        until("root can log in", || {
+            let mut redis = Redis::open(&addr)?;
+            (redis.call("AUTH root secret") == "+OK").then_some(redis)
+        })
+    });
+    assert_eq!(subscriber.call("SUBSCRIBE news"), "*3 $9 subscribe $4 news :1");
+
+    // The source has no user yet, so all transactions wait, and are read as one batch.
+    let push = "triune.script(0, 'EVAL', $$redis.call('rpush', 'list', ARGV[1])$$, args => ";
+    postgres.sql(&format!("SELECT {push}'{{first}}'), triune.redis(8, 'PUBLISH', 'news', 'a')"));
+    let failing = [
+        ("triune.script(0, 'EVAL', $$error('broken')$$)", "broken"),
+        ("triune.script(0, 'EVAL', 'while true do end')", "may run for 1 s"),
+        ("triune.script(0, 'EVALSHA', repeat('0', 40))", "NOSCRIPT"),
+        ("triune.script(0, 'FCALL', 'missing')", "Function not found"),
+        ("triune.script(0, 'EVAL', $$redis.call('get', 'secret')$$)", "can't access"),
+        ("triune.script(0, 'EVAL', 'return 1', '{secret}')", "NOPERM"),
+        ("triune.script(8, 'EVAL', 'return 1')", "--cache-memory-databases"),
+        ("triune.redis(0, 'PUBLISH', 'private', 'x')", "private"),
+    ];
+    for (call, _) in failing {
+        postgres.sql(&format!("SELECT {push}'{{never}}'), triune.redis(0, 'PUBLISH', 'news', 'never'), {call}"));
+    }
+    postgres.sql(&format!("SELECT {push}'{{last}}'), triune.redis(0, 'PUBLISH', 'news', 'b')"));
+    assert_eq!(redis.call("ACL SETUSER shop on ~list &news +@all"), "+OK");
+
+    assert_eq!(redis.call(&format!("{WAIT};LRANGE list 0 -1")), "+OK *2 $5 first $4 last");
+    assert_eq!([subscriber.reply(), subscriber.reply()], ["a", "b"].map(|it| format!("*3 $7 message $4 news $1 {it}")));
+    let rejected = postgres.sql("SELECT count(*), min(reason) FROM triune.rejected GROUP BY txn ORDER BY txn");
+    assert_eq!(rejected.lines().count(), failing.len(), "{rejected}");
+    for (line, (_, reason)) in rejected.lines().zip(failing) {
+        assert!(line.starts_with("3|") && line.contains(reason), "{reason}: {line}");
+    }
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; the gate runs it"]
 fn a_source_waits_for_its_database_and_repeats_nothing_after_a_failover() {
     let postgres = Postgres::start();
     let standby = postgres.standby();

@@ -6,6 +6,8 @@
 --
 --     GRANT EXECUTE ON PROCEDURE triune.apply TO the_user_of_your_application;
 --     GRANT EXECUTE ON triune.* TO the_user_in_the_url_of_triune;
+--
+-- An application that runs Lua scripts needs the procedure triune.apply_with_scripts instead.
 
 -- A procedure keeps the mode in which it was created.
 SET NAMES utf8mb4, sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION';
@@ -91,7 +93,7 @@ BEGIN
     END FOR;
 END //
 
-CREATE OR REPLACE PROCEDURE check_redis(command LONGTEXT)
+CREATE OR REPLACE PROCEDURE check_redis(command LONGTEXT, allows_scripts BOOLEAN)
 BEGIN
     -- The commands that write, each with its number of arguments including the name. -n means at least n.
     DECLARE arities TEXT DEFAULT '{
@@ -103,8 +105,8 @@ BEGIN
         "hpersist":-5, "hpexpire":-6, "hpexpireat":-6, "hset":-4, "hsetex":-6, "hsetnx":4, "incr":2, "incrby":3,
         "incrbyfloat":3, "linsert":5, "lmove":5, "lmpop":-4, "lpop":-2, "lpush":-3, "lpushx":-3, "lrem":4, "lset":4,
         "ltrim":4, "move":3, "mset":-3, "msetex":-4, "msetnx":-3, "persist":2, "pexpire":-3, "pexpireat":-3, "pfadd":-2,
-        "pfmerge":-2, "psetex":4, "rename":3, "renamenx":3, "restore":-4, "rpop":-2, "rpoplpush":3, "rpush":-3,
-        "rpushx":-3, "sadd":-3, "sdiffstore":-3, "set":-3, "setbit":4, "setex":4, "setnx":3, "setrange":4,
+        "pfmerge":-2, "psetex":4, "publish":3, "rename":3, "renamenx":3, "restore":-4, "rpop":-2, "rpoplpush":3,
+        "rpush":-3, "rpushx":-3, "sadd":-3, "sdiffstore":-3, "set":-3, "setbit":4, "setex":4, "setnx":3, "setrange":4,
         "sinterstore":-3, "smove":4, "sort":-2, "spop":-2, "srem":-3, "sunionstore":-3, "swapdb":3, "unlink":-2,
         "xack":-4, "xackdel":-6, "xadd":-5, "xautoclaim":-6, "xclaim":-6, "xdel":-3, "xdelex":-5, "xgroup|create":-5,
         "xgroup|createconsumer":5, "xgroup|delconsumer":5, "xgroup|destroy":4, "xgroup|setid":-5, "xreadgroup":-7,
@@ -119,6 +121,11 @@ BEGIN
         CALL refuse('the database must be from 0 to 15');
     ELSEIF name = 'invalidate' THEN
         SET arity = 2;
+    ELSEIF name IN ('eval', 'evalsha', 'fcall') THEN
+        IF NOT allows_scripts THEN
+            CALL refuse('a script needs the procedure triune.apply_with_scripts');
+        END IF;
+        SET arity = -3;
     ELSEIF name = 'xgroup' THEN
         SET arity = JSON_VALUE(arities, CONCAT('$."xgroup|', LOWER(JSON_VALUE(command, '$[2]')), '"'));
     ELSEIF name REGEXP '^[a-z.]+$' THEN
@@ -153,7 +160,7 @@ BEGIN
     END IF;
 END //
 
-CREATE OR REPLACE PROCEDURE check_command(command LONGTEXT)
+CREATE OR REPLACE PROCEDURE check_command(command LONGTEXT, allows_scripts BOOLEAN)
 BEGIN
     DECLARE name LONGTEXT DEFAULT UPPER(JSON_VALUE(command, '$[0]'));
     DECLARE target LONGBLOB DEFAULT JSON_UNQUOTE(JSON_EXTRACT(command, '$[1]'));
@@ -166,7 +173,7 @@ BEGIN
     ELSEIF EXISTS (SELECT 1 FROM JSON_TABLE(command, '$[*]' COLUMNS (arg JSON PATH '$')) AS args WHERE COALESCE(arg, 'null') = 'null') THEN
         CALL refuse('an argument is NULL');
     ELSEIF JSON_TYPE(JSON_EXTRACT(command, '$[0]')) = 'INTEGER' THEN
-        CALL check_redis(command);
+        CALL check_redis(command, allows_scripts);
     ELSEIF name = 'MQ.PRODUCE' THEN
         CALL check_produce(command);
     ELSEIF (name IN ('KV.PUT', 'KV.DEL')) IS NOT TRUE THEN
@@ -178,8 +185,7 @@ BEGIN
     END IF;
 END //
 
--- Call it after the transaction's writes: their row locks are what orders it among other transactions.
-CREATE OR REPLACE PROCEDURE apply(commands LONGTEXT) SQL SECURITY DEFINER
+CREATE OR REPLACE PROCEDURE append(commands LONGTEXT, allows_scripts BOOLEAN)
 BEGIN
     -- A variable, so that statement-based replication repeats the value.
     DECLARE id BINARY(16) DEFAULT UNHEX(REPLACE(UUID(), '-', ''));
@@ -189,10 +195,18 @@ BEGIN
         CALL refuse(CONCAT('the call has ', LENGTH(commands), ' bytes, and the limit is 1000000'));
     END IF;
     FOR item IN (SELECT command FROM JSON_TABLE(commands, '$[*]' COLUMNS (command JSON PATH '$')) AS items) DO
-        CALL check_command(item.command);
+        CALL check_command(item.command, allows_scripts);
     END FOR;
     INSERT INTO calls VALUES (NULL, id, UTC_TIMESTAMP(3), LENGTH(commands), commands);
 END //
+
+-- Call it after the transaction's writes: their row locks are what orders it among other transactions.
+CREATE OR REPLACE PROCEDURE apply(commands LONGTEXT) SQL SECURITY DEFINER
+CALL append(commands, FALSE) //
+
+-- The same, but the commands may include EVAL, EVALSHA and FCALL. It is a procedure of its own so that it has its own grant.
+CREATE OR REPLACE PROCEDURE apply_with_scripts(commands LONGTEXT) SQL SECURITY DEFINER
+CALL append(commands, TRUE) //
 
 -- What Triune calls.
 

@@ -15,6 +15,8 @@ async fn each_function_records_its_command() {
         COMMIT;
         SELECT triune.publish('orders', NULL, ''), triune.publish('orders', '', NULL);
         SELECT triune.delete('/orders/42'), triune.invalidate(9, 'k'), triune.redis(0, 'XGroup', 'Destroy', 's', 'g');
+        SELECT triune.script(0, 'eval', 'return 1'), triune.script(0, 'FCALL', 'f', '{a,b}', '{c}'),
+            triune.script_bytes(0, 'EVALSHA', 'sha', '{}', ARRAY['x'::bytea]), triune.redis(0, 'PUBLISH', 'c', 'm');
         BEGIN;
         SELECT triune.delete('never');
         ROLLBACK;"#,
@@ -23,6 +25,7 @@ async fn each_function_records_its_command() {
         r"[8] DEL order:42, MQ.PRODUCE orders 42 päid PARTITION 3 HEADER n 1 HEADER type Paid, KV.PUT /orders/42 a\b",
         "MQ.PRODUCE orders   NOKEY, MQ.PRODUCE orders   NOVALUE",
         "KV.DEL /orders/42, [9] DEL k (always), XGroup Destroy s g",
+        "EVAL return 1 0, FCALL f 2 a b c, EVALSHA sha 0 x, PUBLISH c m",
     ];
     assert_eq!(drained(&mut outbox(&server.url())).await, expected);
 }
@@ -63,7 +66,11 @@ async fn a_malformed_call_fails_in_the_transaction_that_makes_it() {
     for (call, message) in [
         ("redis(0, 'SETT', 'k', 'v')", "'sett' is not a Redis command that writes"),
         ("redis(0, 'GET', 'k')", "'get' is not"),
-        ("redis(0, 'EVAL', 'return 1', '0')", "'eval' is not"),
+        ("redis(0, 'EVAL', 'return 1', '0')", "use triune.script"),
+        ("script(0, 'FLUSHDB', 'x')", "'FLUSHDB' does not run a script"),
+        ("script(0, 'EVAL', NULL)", "an argument of EVAL is NULL"),
+        ("script(0, 'EVAL', 'return 1', NULL)", "arrays of one dimension"),
+        ("script_bytes(0, 'EVAL', 'return 1', '{}', '{{a,b,c}}')", "arrays of one dimension"),
         ("redis(0, 'KV.PUT', '.triune/x', 'v')", "'kv.put' is not"),
         ("redis(0, 'XGROUP', 'HELP')", "'xgroup' is not"),
         ("redis(0, 'xgroup|destroy', 'a', 'b', 'c')", "is not a Redis command"),

@@ -22,8 +22,13 @@ async fn the_migration_needs_no_superuser_can_be_repeated_and_grants_nothing() {
     as_app(&call("a")).unwrap();
     server.sql(&format!("SET ROLE owner; {MIGRATION}"));
     as_app(&call("b")).unwrap();
-    assert_eq!(source.backlog().await.unwrap().transactions, 2);
-    assert_eq!(drained(&mut source).await, ["KV.DEL a", "KV.DEL b"]);
+    let script = "SELECT triune.script(0, 'FCALL', 'f')";
+    server.sql("SET ROLE owner; SELECT triune.allow('app', 'redis')");
+    assert!(as_app(script).unwrap_err().contains("permission denied"));
+    server.sql("SET ROLE owner; SELECT triune.allow('app', 'scripts')");
+    as_app(script).unwrap();
+    assert_eq!(source.backlog().await.unwrap().transactions, 3);
+    assert_eq!(drained(&mut source).await, ["KV.DEL a", "KV.DEL b", "FCALL f 0"]);
     call_the_rest(&mut source).await;
     for statement in ["TABLE triune.calls", "SELECT triune.append(0, '{GET}', false)", "SELECT triune.read(1, 1, '')"] {
         assert!(as_app(statement).unwrap_err().contains("permission denied"), "{statement}");

@@ -94,10 +94,10 @@ DECLARE
         "hsetex": -6, "hsetnx": 4, "incr": 2, "incrby": 3, "incrbyfloat": 3, "linsert": 5, "lmove": 5, "lmpop": -4,
         "lpop": -2, "lpush": -3, "lpushx": -3, "lrem": 4, "lset": 4, "ltrim": 4, "move": 3, "mset": -3, "msetex": -4,
         "msetnx": -3, "persist": 2, "pexpire": -3, "pexpireat": -3, "pfadd": -2, "pfmerge": -2, "psetex": 4,
-        "rename": 3, "renamenx": 3, "restore": -4, "rpop": -2, "rpoplpush": 3, "rpush": -3, "rpushx": -3, "sadd": -3,
-        "sdiffstore": -3, "set": -3, "setbit": 4, "setex": 4, "setnx": 3, "setrange": 4, "sinterstore": -3, "smove": 4,
-        "sort": -2, "spop": -2, "srem": -3, "sunionstore": -3, "swapdb": 3, "unlink": -2, "xack": -4, "xackdel": -6,
-        "xadd": -5, "xautoclaim": -6, "xclaim": -6, "xdel": -3, "xdelex": -5, "xgroup|create": -5,
+        "publish": 3, "rename": 3, "renamenx": 3, "restore": -4, "rpop": -2, "rpoplpush": 3, "rpush": -3, "rpushx": -3,
+        "sadd": -3, "sdiffstore": -3, "set": -3, "setbit": 4, "setex": 4, "setnx": 3, "setrange": 4, "sinterstore": -3,
+        "smove": 4, "sort": -2, "spop": -2, "srem": -3, "sunionstore": -3, "swapdb": 3, "unlink": -2, "xack": -4,
+        "xackdel": -6, "xadd": -5, "xautoclaim": -6, "xclaim": -6, "xdel": -3, "xdelex": -5, "xgroup|create": -5,
         "xgroup|createconsumer": 5, "xgroup|delconsumer": 5, "xgroup|destroy": 4, "xgroup|setid": -5, "xreadgroup": -7,
         "xsetid": -3, "xtrim": -4, "zadd": -4, "zdiffstore": -4, "zincrby": 4, "zinterstore": -4, "zmpop": -4,
         "zpopmax": -2, "zpopmin": -2, "zrangestore": -5, "zrem": -3, "zremrangebylex": 4, "zremrangebyrank": 4,
@@ -110,12 +110,27 @@ BEGIN
         arity := arities -> (name || '|' || lower(encode(command[2], 'escape') COLLATE "C"));
     END IF;
     IF arity IS NULL OR array_lower(command, 1) <> 1 THEN
-        RETURN triune.refuse(format('%L is not a Redis command that writes data', left(name, 100)));
+        RETURN triune.refuse(format('%L is not a Redis command that writes data', left(name, 100))
+            || CASE WHEN name IN ('eval', 'evalsha', 'fcall') THEN '; use triune.script' ELSE '' END);
     ELSIF cardinality(command) <> arity AND (arity > 0 OR cardinality(command) < -arity)
         OR name IN ('mset', 'msetnx') AND cardinality(command) & 1 = 0 THEN
         RETURN triune.refuse(format('wrong number of arguments for %L', name));
     END IF;
     RETURN triune.append(database, command, false);
+END $$;
+
+CREATE OR REPLACE FUNCTION triune.append_script(database bigint, command text, script bytea, keys bytea[], args bytea[])
+RETURNS boolean LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    name text := upper(command COLLATE "C");
+BEGIN
+    IF (name IN ('EVAL', 'EVALSHA', 'FCALL')) IS NOT TRUE THEN
+        RETURN triune.refuse(format('%L does not run a script: use EVAL, EVALSHA or FCALL', left(command, 100)));
+    ELSIF keys IS NULL OR args IS NULL OR array_ndims(keys) > 1 OR array_ndims(args) > 1 THEN
+        RETURN triune.refuse('the keys and the arguments of a script must be arrays of one dimension');
+    END IF;
+    RETURN triune.append(database,
+        ARRAY[convert_to(name, 'UTF8'), script, convert_to(cardinality(keys)::text, 'UTF8')] || keys || args, false);
 END $$;
 
 CREATE OR REPLACE FUNCTION triune.append_invalidation(database bigint, key bytea)
@@ -191,6 +206,10 @@ BEGIN
     RETURN bytes;
 END $$;
 
+CREATE OR REPLACE FUNCTION triune.bytes_of_each(texts text[]) RETURNS bytea[] LANGUAGE sql STRICT AS $$
+    SELECT triune.with_texts('{}', texts)
+$$;
+
 -- The form that is not a query: CALL triune.run(triune.publish(...), triune.redis(...)). Its arguments do the work.
 CREATE OR REPLACE PROCEDURE triune.run(VARIADIC calls boolean[]) LANGUAGE plpgsql AS 'BEGIN END';
 
@@ -226,6 +245,11 @@ BEGIN
     EXECUTE format(definition, 'redis_bytes', 'database bigint, command text, key text, VARIADIC rest bytea[]',
         'append_command(database, ARRAY[triune.bytes_of(command), triune.bytes_of(key)] || rest)');
     EXECUTE format(definition, 'redis_bytes', 'database bigint, command bytea[]', 'append_command(database, command)');
+    EXECUTE format(definition, 'script',
+        'database bigint, command text, script text, keys text[] DEFAULT ''{}'', args text[] DEFAULT ''{}''',
+        'append_script(database, command, triune.bytes_of(script), triune.bytes_of_each(keys), triune.bytes_of_each(args))');
+    EXECUTE format(definition, 'script_bytes', 'database bigint, command text, script text, keys bytea[], args bytea[]',
+        'append_script(database, command, triune.bytes_of(script), keys, args)');
 
     -- A variadic function takes values of one type. So triune.redis has a form for each choice of its first five
     -- arguments that are not text: one bit of `typed` each. The first of them has any type, and the others share one.

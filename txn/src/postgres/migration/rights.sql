@@ -14,8 +14,8 @@ BEGIN
     END LOOP;
 END $$;
 
--- Gives a role rights: publish, invalidate, redis (every command that writes), keys (put and delete), track (its own
--- tables), or source (what Triune itself needs).
+-- Gives a role rights: publish, invalidate, redis (every command that writes), scripts (Lua), keys (put and delete),
+-- track (its own tables), or source (what Triune itself needs).
 CREATE OR REPLACE FUNCTION triune.allow(grantee regrole, VARIADIC rights text[])
 RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
@@ -34,6 +34,7 @@ BEGIN
             WHEN 'publish' THEN ARRAY['EXECUTE ON FUNCTION triune.append_record']
             WHEN 'invalidate' THEN ARRAY['EXECUTE ON FUNCTION triune.append_invalidation']
             WHEN 'redis' THEN ARRAY['EXECUTE ON FUNCTION triune.append_command, triune.append_invalidation']
+            WHEN 'scripts' THEN ARRAY['EXECUTE ON FUNCTION triune.append_script']
             WHEN 'keys' THEN ARRAY['EXECUTE ON FUNCTION triune.append_key']
             WHEN 'track' THEN ARRAY[
                 'USAGE, CREATE ON SCHEMA triune_tracks', 'INSERT ON triune.changes', 'SELECT ON triune.tracked',
@@ -44,7 +45,8 @@ BEGIN
                 'triune.invalidations, triune.retry, triune.maintain, triune.backlog']
         END;
         IF objects IS NULL THEN
-            RETURN triune.refuse(format('%L is not a right: use publish, invalidate, redis, keys, track or source', kind));
+            RETURN triune.refuse(format(
+                '%L is not a right: use publish, invalidate, redis, scripts, keys, track or source', kind));
         END IF;
         FOREACH object IN ARRAY objects LOOP
             EXECUTE format('GRANT %s TO %s', object, grantee);

@@ -5,9 +5,9 @@
 
 -- Triune as the outbox of a PostgreSQL database, version 14 or later. This is version 2 of the schema.
 --
--- What a transaction names with triune.publish, triune.redis, triune.put and triune.delete takes effect in Triune
--- exactly once, together, and only if the transaction commits. This script needs no extension and no superuser. It
--- upgrades an older schema in place, and can be run again. Run it in one transaction, as migration tools do. Then:
+-- What a transaction names with triune.publish, triune.redis, triune.script, triune.put and triune.delete takes effect
+-- in Triune exactly once, together, and only if the transaction commits. This script needs no extension and no superuser.
+-- It upgrades an older schema in place, and can be run again. Run it in one transaction, as migration tools do. Then:
 --
 --     SELECT triune.allow('the_role_of_your_application', 'publish', 'invalidate');
 --     SELECT triune.allow('the_role_in_the_url_of_triune', 'source');

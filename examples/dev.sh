@@ -44,3 +44,23 @@ start_triune() {
     "$TRIUNE" dev --port-offset "$offset" --data-dir "$scratch/triune" "$@" &>"$scratch/triune.log" &
     await "$TRIUNE" topic list --brokers "$brokers"
 }
+
+# Starts PostgreSQL with the database `shop` and Triune's SQL functions, and three members that read it as a source.
+start_with_source() {
+    PATH=${TRIUNE_POSTGRES_DIR:-$("$root/scripts/install-postgres")}:$PATH
+    # PostgreSQL listens only on a socket in its own folder. It refuses to run as root.
+    export PGHOST=$scratch/postgres PGPORT=5432 PGUSER=shop PGDATABASE=shop
+    mkdir "$PGHOST"
+    cd "$scratch" || exit
+    local as_owner=()
+    if ((EUID == 0)); then
+        chmod +x "$scratch" && chown nobody "$PGHOST"
+        as_owner=(setpriv --reuid=nobody --regid="$(id -g nobody)" --clear-groups)
+    fi
+    "${as_owner[@]}" initdb --no-sync --auth=trust --encoding=UTF8 --username=shop "$PGHOST" &>initdb.log
+    "${as_owner[@]}" postgres -D "$PGHOST" -k "$PGHOST" -c listen_addresses= &>postgres.log &
+    await createdb shop
+
+    "$TRIUNE" source sql postgres | psql --quiet --single-transaction --set ON_ERROR_STOP=1
+    start_triune --source "shop=postgres://shop@/shop?host=$PGHOST"
+}

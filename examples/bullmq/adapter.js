@@ -1,0 +1,62 @@
+// Lets BullMQ add jobs inside a PostgreSQL transaction. It is written for BullMQ 6.7.6, and uses two of its internals:
+// the Lua scripts, and the queue's `backend`.
+//
+// BullMQ adds a job by running one script. The adapter installs these scripts in Triune as functions, and passes the call
+// to `triune.script_bytes` instead of the Redis connection.
+const { Queue } = require("bullmq");
+const scripts = require("bullmq/dist/cjs/scripts");
+const { version } = require("bullmq/dist/cjs/version");
+
+// Calls of an earlier version may still wait in the database, so each version has its own library.
+const LIBRARY = `bullmq_${version.replaceAll(/\W/g, "_")}`;
+const ADDING = [scripts.addStandardJob, scripts.addDelayedJob, scripts.addPrioritizedJob];
+
+// BullMQ reports a failure, such as a missing parent, by a negative number. Only an error gets the transaction rejected.
+const functionOf = ({ name, content }) => `
+local function ${name}(KEYS, ARGV)
+${content}
+end
+redis.register_function('${LIBRARY}_${name}', function(keys, args)
+  local result = ${name}(keys, args)
+  if type(result) == 'number' and result < 0 then
+    return redis.error_reply('ERR BullMQ cannot add the job: error code ' .. result)
+  end
+  return result
+end)`;
+
+const bytesOf = (value) => Buffer.from(value instanceof Uint8Array ? value : String(value ?? ""));
+
+class SqlQueue extends Queue {
+  // Installs the functions. They are replicated, so once for each deployment is enough, and more often does no harm.
+  async install() {
+    const redis = await this.backend.connection.client;
+    await redis.call("FUNCTION", "LOAD", "REPLACE", `#!lua name=${LIBRARY}\n${ADDING.map(functionOf).join("\n")}`);
+  }
+
+  // Returns this queue with an `add` and an `addBulk` that belong to the open transaction of `sql`, a client of `pg`.
+  // Once the queue has connected for the first time, they also work while Triune is down.
+  within(sql) {
+    const runCommand = async (command, values) => {
+      const [name] = command.split(":");
+      const database = (await this.backend.connection.client).options.db;
+      const args = values.map(bytesOf);
+      const keys = args.splice(0, scripts[name].keys);
+      await sql.query("SELECT triune.script_bytes($1, 'FCALL', $2, $3, $4)", [database, `${LIBRARY}_${name}`, keys, args]);
+    };
+
+    const backend = Object.create(this.backend);
+    backend.addJob = async (job, jobId, parentOptions) => {
+      await backend.addJobToTransaction({ runCommand }, job, jobId, parentOptions);
+      // The script runs after the commit, so an id that it would draw is not known yet.
+      return jobId;
+    };
+    backend.addJobs = async (entries) => {
+      const ids = [];
+      for (const { job, jobId, parentKeyOpts } of entries) ids.push(await backend.addJob(job, jobId, parentKeyOpts));
+      return ids;
+    };
+    return Object.create(this, { backend: { value: backend } });
+  }
+}
+
+module.exports = { SqlQueue };

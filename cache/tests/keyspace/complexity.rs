@@ -3,11 +3,14 @@
 //! Each row of that table runs on a small and on a large database, and two counts are compared. The *estimate* decides
 //! whether a command is refused or leaves the member's thread. The *allocated bytes* stand for the real work. They show
 //! every copy, reply and changed row, but not a search that only compares. Nothing is timed.
+//!
+//! The table runs once for a client and once for a script. A script's command also pays for the loan of the keyspace, for
+//! the undo and for the commit. The Lua interpreter has no part in that, and is left out.
 
 use std::collections::BTreeSet;
 
-use triune_cache::testing::{Call, Durable, Run, Stamp, estimate};
-use triune_cache::{Batch, Budget, Command, End};
+use triune_cache::testing::{Call, Draft, Durable, Run, Stamp, estimate};
+use triune_cache::{Batch, Budget, Command, End, Protocol, Writer};
 
 use crate::costs::allocated_bytes;
 use crate::durable::{STAMP, batch};
@@ -27,6 +30,13 @@ struct Row {
 struct Work {
     estimate: u64,
     allocated_bytes: u64,
+}
+
+/// What sends the commands that are measured.
+#[derive(Clone, Copy)]
+enum Caller {
+    Client,
+    Script,
 }
 
 /// A replica with the keys that the table describes.
@@ -49,26 +59,35 @@ fn every_data_command_has_a_row() {
 #[test]
 fn both_counts_show_work_that_grows() {
     let row = Row::parse("O(1) | LRANGE list 0 -1");
-    let [small, large] = [100, 1_000].map(|len| Database::new(len).measure(&row));
-    assert_eq!(row.violations(small, large, 10), [ESTIMATE_GROWS, WORK_GROWS]);
+    let mut databases = [100, 1_000].map(Database::new);
+    for caller in [Caller::Client, Caller::Script] {
+        let [small, large] = databases.each_mut().map(|database| database.measure(&row, caller));
+        assert_eq!(row.violations(small, large, 10), [ESTIMATE_GROWS, WORK_GROWS]);
+    }
 }
 
 #[test]
 fn no_command_grows_faster_than_the_table_allows() {
-    check_table(10_000);
+    check_table(10_000, Caller::Client);
+}
+
+#[test]
+fn no_command_of_a_script_grows_faster_than_the_table_allows() {
+    check_table(10_000, Caller::Script);
 }
 
 #[test]
 #[ignore = "slow: .ci/long has it"]
 fn no_command_grows_faster_than_the_table_allows_up_to_100_000_elements() {
-    check_table(100_000);
+    check_table(100_000, Caller::Client);
+    check_table(100_000, Caller::Script);
 }
 
-fn check_table(len: u64) {
+fn check_table(len: u64, caller: Caller) {
     let mut databases = [SMALL_LEN, len].map(Database::new);
     let mut failures = Vec::new();
     for row in table() {
-        let [small, large] = databases.each_mut().map(|database| database.measure(&row));
+        let [small, large] = databases.each_mut().map(|database| database.measure(&row, caller));
         let line = format!("{} | {}: {small:?}, then {large:?}", row.complexity, row.measured());
         println!("{line}");
         for violation in row.violations(small, large, len / SMALL_LEN) {
@@ -151,33 +170,33 @@ impl Database {
 
     /// Returns the work of the row's last command. A row that must not grow runs three times, and the least allocation
     /// counts, because any one write may be the one that resizes a table.
-    fn measure(&mut self, row: &Row) -> Work {
+    fn measure(&mut self, row: &Row, caller: Caller) -> Work {
         // The previous row has emptied the database.
         if self.state.keyspace().stats().databases[8].keys == 0 {
             *self = Self::new(self.len);
         }
         let rounds = if row.is_linear() { 1 } else { 3 };
-        let works: Vec<_> = (0..rounds).map(|round| self.run_row(row, round)).collect();
+        let works: Vec<_> = (0..rounds).map(|round| self.run_row(row, round, caller)).collect();
         Work {
             estimate: works.iter().map(|work| work.estimate).max().unwrap(),
             allocated_bytes: works.iter().map(|work| work.allocated_bytes).min().unwrap(),
         }
     }
 
-    fn run_row(&mut self, row: &Row, round: u64) -> Work {
+    fn run_row(&mut self, row: &Row, round: u64, caller: Caller) -> Work {
         let mut reply = Vec::new();
         for command in &row.commands[..row.commands.len() - 1] {
-            (reply, _) = self.run(&words(command, round, &reply));
+            (reply, _) = self.run(&words(command, round, &reply), Caller::Client);
             assert!(!reply.starts_with(b"-"), "{command}: {}", readable(&reply));
         }
-        let (reply, work) = self.run(&words(row.measured(), round, &reply));
+        let (reply, work) = self.run(&words(row.measured(), round, &reply), caller);
         assert_eq!(reply.starts_with(b"-"), row.fails, "{}: {:.200}", row.measured(), readable(&reply));
         self.prepare("DEL tmp out");
         work
     }
 
-    /// Runs a command as a member does, and returns its reply.
-    fn run(&mut self, words: &[Vec<u8>]) -> (Vec<u8>, Work) {
+    /// Runs a command, and returns its reply.
+    fn run(&mut self, words: &[Vec<u8>], caller: Caller) -> (Vec<u8>, Work) {
         // The rows of earlier commands must not count.
         self.state.take_garbage();
         self.state.take_rows(|_, _| {});
@@ -188,14 +207,34 @@ impl Database {
         let command = Command::resolve(args).unwrap();
         let call = Call { command, args, db: 8, now_ms: self.stamp.now_ms, in_multi: false };
         let estimate = estimate(self.state.keyspace(), call);
-        let mut run = Run::new(Batch { commands: request(words).into(), ..batch("") }, self.stamp, true);
+        let plain = Batch { commands: request(words).into(), ..batch("") };
         let before = allocated_bytes();
+        let reply = match caller {
+            Caller::Client => self.apply(plain),
+            Caller::Script => self.call_from_script(call),
+        };
+        (reply, Work { estimate, allocated_bytes: (allocated_bytes() - before) as u64 })
+    }
+
+    /// Tries a command on the lent keyspace, undoes it, and applies its commit.
+    fn call_from_script(&mut self, call: Call<'_>) -> Vec<u8> {
+        let mut reply = Vec::new();
+        let mut draft = Draft::new(&self.state.lend(1), call.now_ms, self.stamp.seed, 0).unwrap();
+        let in_script = true;
+        let mut out = Writer::new(&mut reply, Protocol::Resp2);
+        draft.execute(Call { in_multi: true, ..call }, in_script, &mut out).unwrap();
+        self.apply(draft.finish(&Batch::default()));
+        reply
+    }
+
+    /// Applies a batch as a member does, and returns its replies.
+    fn apply(&mut self, batch: Batch) -> Vec<u8> {
+        let mut run = Run::new(batch, self.stamp, true);
         // With any budget but the unlimited one, the replica computes the estimate, which is work too.
         assert!(self.state.resume(&mut run, &mut Budget(u64::MAX - 1)));
-        let allocated_bytes = (allocated_bytes() - before) as u64;
         let replies = run.into_replies();
-        assert_eq!(replies.end, End::Complete, "{}", command.name);
-        (replies.bytes, Work { estimate, allocated_bytes })
+        assert_eq!(replies.end, End::Complete);
+        replies.bytes
     }
 }
 

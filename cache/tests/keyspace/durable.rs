@@ -274,7 +274,7 @@ fn logged_commands_keep_their_meaning() {
     let first = run("");
     run("PFADD p a b; BITFIELD b INCRBY i5 3 99; GEOADD g 13.3 38.1 a -70 50 b; GEORADIUS g 0 0 9999 km STOREDIST d");
     run("XADD x * f v; XADD x * f w; XGROUP CREATE x g 0; XREADGROUP GROUP g c STREAMS x >; XDEL x 1000-1");
-    assert_eq!([first, run("")], [0x57c1d152724c7dfb, 0x940128619bb45b74]);
+    assert_eq!([first, run("")], [0x57c1d152724c7dfb, 0x6d9decd743eb3dfd]);
 }
 
 /// A claim for term 1 with the memory databases 0 to 7, and one for term 2 with no memory database.

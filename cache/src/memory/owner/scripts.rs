@@ -50,7 +50,7 @@ pub(super) struct Scripts {
     conflicts: u32,
     must_flush: bool,
     /// The values are about to be saved, so no round may begin.
-    has_ended: bool,
+    pub(super) has_ended: bool,
 }
 
 /// What the owner keeps while a round has the keyspace.

@@ -60,6 +60,11 @@ impl Owner {
         txn: Txn,
         effects: &mut Vec<Effect>,
     ) -> Option<Txn> {
+        // The handover to a successor waits for this transaction's key locks. The log's refusal releases them.
+        if self.transfer.stage == Stage::Frozen && txn.uses(Class::Memory) {
+            effects.push(Effect::Prepared(id, txn));
+            return None;
+        }
         // While slots move to this group, their durable keys arrive after those of the memory class.
         let has_keys = self.transfer.stage == Stage::Serving && !self.transfer.has_received;
         if !has_keys || !self.scripts.is_idle() {
@@ -105,6 +110,8 @@ impl Owner {
             return Effect::Prepared(id, *txn);
         };
         let replies = match reply.status() {
+            // A member that shuts down kills its script. A SQL source must not reject a transaction for that.
+            Status::Refused if self.scripts.has_ended => return Effect::Prepared(id, *txn),
             Status::Refused => Err(&*reply.bytes),
             _ => Ok((0..reply.ends.len()).map_while(|index| reply.part(index)).collect()),
         };

@@ -59,7 +59,7 @@ pub(crate) struct ScriptOutcome {
     /// The messages of the scripts and of the other steps, in order.
     #[prost(message, repeated, tag = "3")]
     publications: Vec<Publication>,
-    /// Why the branch must not run. The other fields are empty then.
+    /// Why the branch must not run. Of the other fields, only the versions in `writes` may be set then.
     #[prost(string, optional, tag = "4")]
     failure: Option<String>,
 }
@@ -100,8 +100,7 @@ impl Txn {
     /// Records the leader's trial, and drops what only the trial needed.
     pub(crate) fn with_outcome(mut self, trial: TrialRun<'_>) -> Self {
         let loan = trial.writes.speculation.as_ref().map_or(0, |basis| basis.loan);
-        let failed = |reason| ScriptOutcome { failure: Some(reason), ..ScriptOutcome::default() };
-        let outcome = Some(self.outcome_of(trial).unwrap_or_else(failed));
+        let outcome = Some(self.outcome_of(trial));
         self.scripts = Some(Box::new(Scripts { outcome, loan, ..Scripts::default() }));
         for step in &mut self.success {
             step.strip_script();
@@ -154,8 +153,23 @@ impl Txn {
         self.success.iter().filter(|step| step.is_publish() || self.in_class(step.db, Class::Durable).is_some())
     }
 
-    fn outcome_of(&self, trial: TrialRun<'_>) -> Result<ScriptOutcome, String> {
-        let all_replies = trial.replies.map_err(error_text)?;
+    fn outcome_of(&self, TrialRun { writes, replies, publications }: TrialRun<'_>) -> ScriptOutcome {
+        let outcome = match replies.map_err(error_text).and_then(|all| self.replies_of_steps(&all)) {
+            Ok(replies) => ScriptOutcome { writes, replies, publications, failure: None },
+            // The versions stay. A script may have failed only because a key was locked, and still had its old value.
+            Err(reason) => {
+                let writes = Batch { commands: Bytes::new(), ..writes };
+                ScriptOutcome { writes, failure: Some(reason), ..ScriptOutcome::default() }
+            }
+        };
+        if outcome.encoded_len() > OUTCOME_BYTES_MAX {
+            return ScriptOutcome { failure: Some(TOO_LARGE.into()), ..ScriptOutcome::default() };
+        }
+        outcome
+    }
+
+    /// Picks the reply of each durable step from those of the trial, or returns the error of an unattended script.
+    fn replies_of_steps(&self, all_replies: &[&[u8]]) -> Result<Vec<Bytes>, String> {
         let is_unattended = self.scripts.as_ref().is_some_and(|scripts| scripts.is_unattended);
         let (_, positions) = self.batch_of(self.trial_steps());
         let mut replies = Vec::new();
@@ -167,9 +181,7 @@ impl Txn {
                 _ => replies.push(Bytes::copy_from_slice(reply)),
             }
         }
-
-        let outcome = ScriptOutcome { writes: trial.writes, replies, publications: trial.publications, failure: None };
-        if outcome.encoded_len() > OUTCOME_BYTES_MAX { Err(TOO_LARGE.into()) } else { Ok(outcome) }
+        Ok(replies)
     }
 }
 
@@ -199,17 +211,19 @@ impl Durable {
         // Either error makes the coordinator try again. After the first, its next vote may wait for locks.
         let missing = if is_vote { TxnError::NotEvaluated } else { TxnError::Stale };
         let ScriptOutcome { writes, failure, .. } = scripts.outcome.as_ref().ok_or(missing)?;
-        if failure.is_some() {
-            return if succeeded { Err(TxnError::ScriptFailed) } else { Ok(()) };
+        // Only an outcome that was too large lacks the versions.
+        if let Some(basis) = &writes.speculation {
+            if !writes.belongs_to(self.keyspace()) {
+                return Err(TxnError::OtherGroup);
+            }
+            // A vote removes the keys that have expired by its own time, so the scripts must not have seen one of them.
+            let before_ms = if is_vote { now_ms } else { self.clock_ms() };
+            if !basis.is_valid(self.keyspace(), before_ms, now_ms) {
+                return Err(TxnError::Stale);
+            }
         }
-        if !writes.belongs_to(self.keyspace()) {
-            return Err(TxnError::OtherGroup);
-        }
-
-        // A vote removes the keys that have expired by its own time, so the scripts must not have seen one of them.
-        let before_ms = if is_vote { now_ms } else { self.clock_ms() };
-        if !writes.speculation.as_ref().is_some_and(|basis| basis.is_valid(self.keyspace(), before_ms, now_ms)) {
-            return Err(TxnError::Stale);
+        if succeeded && failure.is_some() {
+            return Err(TxnError::ScriptFailed);
         }
         // A vote can lock only keys that have a name.
         if is_vote && succeeded && writes.reaches_any_key() { Err(TxnError::SpansGroups) } else { Ok(()) }

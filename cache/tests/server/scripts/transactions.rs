@@ -117,6 +117,16 @@ fn an_outcome_is_refused_if_an_undeclared_key_has_changed_since_the_script_read_
 }
 
 #[test]
+fn a_failure_does_not_count_if_a_key_has_changed_since_the_script_read_it() {
+    for (meanwhile, expected) in [("SET other 5", TxnError::ScriptFailed), ("SET job 5", TxnError::Stale)] {
+        let mut world = start();
+        let txn = world.evaluate(0, unattended(None, &[&["EVAL", "assert(redis.call('get', 'job'))", "0"]]));
+        world.log.write(meanwhile, world.cluster.now);
+        assert_eq!(world.apply(&txn), Err(expected), "{meanwhile}");
+    }
+}
+
+#[test]
 fn a_vote_is_refused_if_a_key_of_the_script_has_expired_or_cannot_be_locked() {
     let vote = |txn: &Txn| Txn { prepare: Some(Prepare { id: 1, deadline_ms: 1, waits: false }), ..txn.clone() };
     let mut world = start();

@@ -177,6 +177,18 @@ fn a_waiter_that_leaves_the_element_in_place_is_followed_by_the_next() {
 }
 
 #[test]
+fn waiters_keep_their_order_while_the_oldest_checks_for_what_another_has_left() {
+    for member in [0, 1] {
+        let mut world = World::new();
+        let [leaving, first, second] = world.block(0, "BLPOP q 0");
+        let admin = world.connect(0);
+        world.cluster.check(admin, &format!("CLIENT UNBLOCK {}", leaving.1.0), ":1");
+        world.call(member, "RPUSH q a b");
+        assert_eq!(world.outputs([first, second]), ["*2 $1 q $1 a", "*2 $1 q $1 b"]);
+    }
+}
+
+#[test]
 fn a_rider_of_a_push_that_fails_keeps_its_place() {
     let mut world = World::new();
     let waiters = world.block(0, "BZPOPMIN q 0");

@@ -41,6 +41,9 @@ impl Clients {
             for queue in self.durable_waiters.queues_at(&(db, key)) {
                 // The length of a stream does not say how many entries are new to its readers.
                 let count = if matches!(queue.1, Rivals::Pops(_)) { elements } else { 1 };
+                // A waiter that is checking can only try again after its attempt, so those behind it would come first.
+                let checking = self.front_of(&queue).take(count).position(Connection::is_checking);
+                let count = checking.map_or(count, |position| position + 1);
                 self.signal(self.front_of(&queue).take(count).map(|conn| conn.id).collect());
             }
         }
@@ -55,8 +58,9 @@ impl Clients {
         }
         for ((key, family), elements) in pushes_of(batch) {
             for queue in self.durable_waiters.queues_at(&key) {
-                // A tracking client needs an entry of its own, and those behind it must not overtake it.
-                let front = self.front_of(&queue).take_while(|conn| conn.tracker.is_none());
+                // A tracking client needs an entry of its own, and the attempt of a checking one precedes the push.
+                // Those behind them must not overtake them.
+                let front = self.front_of(&queue).take_while(|conn| conn.tracker.is_none() && !conn.is_checking());
                 match queue.1 {
                     // The waiters that are awake have been promised the elements of earlier pushes.
                     Rivals::Pops(of) if of == family => {
@@ -94,6 +98,7 @@ impl Clients {
         if blocking.signalled {
             return self.retry_call(conn);
         }
+        blocking.is_checking = false;
         self.end_call(conn);
         self.start_call(conn, Progress::AwaitsElement);
         self.durable_waiters.set_timeout(conn.id, conn.pending.started_at.unwrap_or(self.router.time.now), timeout_ms);
@@ -117,7 +122,11 @@ impl Clients {
             if is_served_consumer && self.shares_writes(self.router.group_of(key)) {
                 next.extend(self.front_of(&queue).filter(|conn| conn.sleeps()).take(2));
             }
-            self.signal(next.iter().map(|conn| conn.id).collect());
+            let next: Vec<_> = next.iter().map(|conn| conn.id).collect();
+            if !blocking.is_answered {
+                self.mark_as_checking(&next);
+            }
+            self.signal(next);
         }
     }
 
@@ -145,6 +154,15 @@ impl Clients {
             .any(|first| first.pending.has_blocked() && matches!(first.progress, Progress::InLog(sent) if sent.writes))
     }
 
+    fn mark_as_checking(&mut self, waiters: &[ConnectionId]) {
+        for id in waiters {
+            let conn = self.connections.get_mut(id).and_then(|conn| conn.as_deref_mut());
+            if let Some(blocking) = conn.and_then(|conn| conn.pending.blocking.as_mut()) {
+                blocking.is_checking = true;
+            }
+        }
+    }
+
     /// Iterates over the oldest waiters of a queue.
     fn front_of(&self, queue: &WaitQueue) -> impl Iterator<Item = &Connection> {
         self.durable_waiters.members(queue).take(FRONT_MAX).filter_map(|id| self.connections.get(&id)?.as_deref())
@@ -154,6 +172,10 @@ impl Clients {
 impl Connection {
     fn sleeps(&self) -> bool {
         matches!(self.progress, Progress::AwaitsElement(_))
+    }
+
+    fn is_checking(&self) -> bool {
+        self.pending.blocking.as_ref().is_some_and(|blocking| blocking.is_checking)
     }
 }
 

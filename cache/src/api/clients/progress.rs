@@ -115,6 +115,8 @@ pub(crate) struct Blocking {
     pub(super) rewritten: Vec<u8>,
     /// Whether something has changed since the last attempt began. If that finds nothing, the next one follows at once.
     pub(super) signalled: bool,
+    /// Whether it is awake only because an older waiter has left without a reply. Its attempt will probably find nothing.
+    pub(super) is_checking: bool,
     /// Whether an attempt on a durable key has run and brought the reply.
     pub(super) is_answered: bool,
     /// The reply that `CLIENT UNBLOCK` has chosen.

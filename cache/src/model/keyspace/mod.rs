@@ -30,6 +30,7 @@ mod outflow;
 mod pieces;
 mod ready;
 mod record;
+mod rollback;
 mod saved;
 mod share;
 mod time;

@@ -67,7 +67,7 @@ impl Keyspace {
     /// Undoes everything since [`Self::begin_trial`].
     pub(crate) fn end_trial(&mut self, trial: Trial) {
         let undo = self.accounting.undo.take().expect("a trial has an undo log");
-        undo.roll_back(self);
+        self.roll_back(undo);
 
         self.no_touch = false;
         self.accounting.journal = trial.journal;

@@ -8,7 +8,7 @@
 //!    add elements get it from their caller.
 
 use super::Row;
-use super::packed::{Packed, Reader, Writer};
+use super::packed::{Element, Packed};
 use crate::model::hash::Rng;
 use crate::model::table::{Item, Table};
 
@@ -17,28 +17,6 @@ use crate::model::table::{Item, Table};
 pub(super) enum Form<L> {
     Packed(Packed),
     Large(Box<L>),
-}
-
-/// An element that is borrowed from a collection in either form.
-pub(crate) trait Element<'a>: Copy + 'a {
-    /// What the table of the large form holds.
-    type Stored: Item + 'a;
-
-    fn of(stored: &'a Self::Stored) -> Self;
-    fn read(reader: &mut Reader<'a>) -> Self;
-    fn write(self, writer: &mut Writer);
-    fn name(self) -> &'a [u8];
-    fn row(self) -> Row;
-
-    /// The bytes that count towards the limit of the packed form.
-    fn payload(self) -> usize {
-        self.name().len()
-    }
-
-    /// The order in the packed form.
-    fn precedes(self, other: Self) -> bool {
-        self.name() < other.name()
-    }
 }
 
 /// All elements of a collection.

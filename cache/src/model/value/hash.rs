@@ -9,8 +9,8 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use super::elements::{Element, Elements, Form};
-use super::packed::{Packed, Reader, Writer, fits};
+use super::elements::{Elements, Form};
+use super::packed::{Element, Packed, Reader, Writer, fits};
 use super::{Collection, Edit, LARGE_OVERHEAD, LISTPACK_STRING_MAX, Row, merge_each};
 use crate::model::deadlines::ABSOLUTE;
 use crate::model::error::FormatError;

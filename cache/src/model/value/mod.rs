@@ -20,9 +20,10 @@ mod stream;
 
 use std::ops::Deref;
 
-pub(crate) use elements::{Element, Elements};
+pub(crate) use elements::Elements;
 pub(crate) use hash::{Field, Hash};
 pub(crate) use list::{List, Side};
+pub(crate) use packed::Element;
 pub(crate) use set::{Set, sort_small_integers};
 pub(crate) use sorted_set::SortedSet;
 pub(crate) use stream::{Cursor, Delivery, Group, Header, Id, Stream, short_name};

@@ -19,12 +19,35 @@
 use std::iter;
 use std::ops::Range;
 
-use super::elements::Element;
+use super::Row;
+use crate::model::table::Item;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Packed {
     /// Empty in a new collection.
     block: Box<[u8]>,
+}
+
+/// An element that is borrowed from a collection in either form.
+pub(crate) trait Element<'a>: Copy + 'a {
+    /// What the table of the large form holds.
+    type Stored: Item + 'a;
+
+    fn of(stored: &'a Self::Stored) -> Self;
+    fn read(reader: &mut Reader<'a>) -> Self;
+    fn write(self, writer: &mut Writer);
+    fn name(self) -> &'a [u8];
+    fn row(self) -> Row;
+
+    /// The bytes that count towards the limit of the packed form.
+    fn payload(self) -> usize {
+        self.name().len()
+    }
+
+    /// The order in the packed form.
+    fn precedes(self, other: Self) -> bool {
+        self.name() < other.name()
+    }
 }
 
 /// The part of a block that has not been read yet.

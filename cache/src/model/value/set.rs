@@ -6,8 +6,8 @@
 //! An `Edit` is write access that records the changed rows for the next flush, unless it is `unrecorded`. The `short`
 //! hash has 32 bits. Its seed is part of the replicated state, so all replicas have the same order.
 
-use super::elements::{Element, Elements, Form, FormIter};
-use super::packed::{Packed, Reader, Writer, fits};
+use super::elements::{Elements, Form, FormIter};
+use super::packed::{Element, Packed, Reader, Writer, fits};
 use super::{Collection, Edit, LARGE_OVERHEAD, Row, merge_each};
 use crate::model::error::FormatError;
 use crate::model::hash::Hasher;

@@ -7,8 +7,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::elements::{Element, Elements, Form, FormIter};
-use super::packed::{Packed, Reader, Writer, fits};
+use super::elements::{Elements, Form, FormIter};
+use super::packed::{Element, Packed, Reader, Writer, fits};
 use super::ranking::Ranking;
 use super::{Collection, Edit, LARGE_OVERHEAD, LISTPACK_STRING_MAX, Row, merge_each};
 use crate::model::error::FormatError;

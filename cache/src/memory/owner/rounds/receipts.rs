@@ -14,11 +14,10 @@ use std::mem;
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::workspace::Workspace;
 use crate::Speculation;
 use crate::memory::messages::{Context, Reply, Status};
 use crate::model::classes::RECEIPTS_DB;
-use crate::store::durable::Draft;
+use crate::store::durable::{Draft, Interruption};
 
 /// The receipts of a round, by key. No script can read them, so they skip the trial and only end the commit.
 #[derive(Debug, Default)]
@@ -36,7 +35,7 @@ pub(super) struct Receipt {
 }
 
 impl Receipts {
-    pub(super) const fn added_bytes(&self) -> u64 {
+    const fn added_bytes(&self) -> u64 {
         self.bytes.saturating_sub(self.replaced_bytes)
     }
 
@@ -46,49 +45,53 @@ impl Receipts {
             draft.append(RECEIPTS_DB, &[b"set", &key, &receipt, b"px", lifetime.as_bytes()]);
         }
     }
-}
 
-impl Workspace {
+    /// The size that the replica will have after the commit.
+    pub(super) const fn used_bytes(&self, draft: &Draft) -> u64 {
+        draft.used_bytes() + self.added_bytes()
+    }
+
     /// Returns the connection's receipt, and makes the commit depend on it.
-    pub(super) fn receipt(&mut self, context: &Context) -> Option<Receipt> {
+    pub(super) fn find(&self, draft: &mut Draft, context: &Context) -> Result<Option<Receipt>, Interruption> {
         let decode = |encoded: &[u8]| {
             Some(Receipt { reply: Reply::decode(encoded).ok()?, bytes: encoded.len() as u64 + OVERHEAD_BYTES })
         };
         // A job that was sent again can be in the same round as its first copy.
-        match self.receipts.encoded.get(&context.receipt_key) {
-            Some(encoded) => decode(encoded),
-            None => self.string(RECEIPTS_DB, &context.receipt_key, |encoded| decode(encoded?))?,
+        match self.encoded.get(&context.receipt_key) {
+            Some(encoded) => Ok(decode(encoded)),
+            None => draft.read_string(RECEIPTS_DB, &context.receipt_key, |encoded| decode(encoded?)),
         }
     }
 
-    /// Replaces the connection's receipt, which was `old`. `bytes_max` is the group's memory limit, or 0 for no limit.
-    pub(super) fn store_receipt(&mut self, context: &Context, old: Option<&Receipt>, reply: &Reply, bytes_max: u64) {
-        let is_kept = self.has_room_for_reply(reply.encoded_len() as u64, bytes_max);
-        let kept = if is_kept { reply.clone() } else { Reply::with_status(Status::Unknown) };
-        let encoded = Reply { call: context.serial, ..kept }.encode_to_vec();
-        self.receipts.bytes += encoded.len() as u64 + OVERHEAD_BYTES;
-        self.receipts.replaced_bytes += old.map_or(0, |old| old.bytes);
-        self.receipts.encoded.insert(context.receipt_key.clone(), encoded);
+    /// Replaces the connection's receipt, which was `old`.
+    pub(super) fn replace(&mut self, context: &Context, old: Option<&Receipt>, reply: Reply) {
+        let encoded = Reply { call: context.serial, ..reply }.encode_to_vec();
+        self.bytes += encoded.len() as u64 + OVERHEAD_BYTES;
+        self.replaced_bytes += old.map_or(0, |old| old.bytes);
+        self.encoded.insert(context.receipt_key.clone(), encoded);
     }
 
     /// Whether a connection that has no receipt yet may get one. Scripts that delete run even above the limit.
-    pub(super) fn has_room_for_receipt(&self, bytes_max: u64) -> bool {
-        self.fits(0, bytes_max) || self.receipt_bytes() < replies_bytes_max(bytes_max) + RESERVE_BYTES
+    /// `bytes_max` is the group's memory limit, or 0 for no limit.
+    pub(super) fn has_room(&self, draft: &Draft, bytes_max: u64) -> bool {
+        self.fits(draft, 0, bytes_max) || self.total_bytes(draft) < replies_bytes_max(bytes_max) + RESERVE_BYTES
     }
 
-    fn has_room_for_reply(&self, bytes: u64, bytes_max: u64) -> bool {
-        bytes <= SHORT_REPLY_BYTES
-            || bytes <= REPLY_BYTES_MAX
-                && self.fits(bytes, bytes_max)
-                && self.receipt_bytes() + bytes <= replies_bytes_max(bytes_max)
+    /// Returns the reply if a receipt has room for it, and otherwise one that says that the result is unknown.
+    pub(super) fn reply_to_keep(&self, draft: &Draft, reply: &Reply, bytes_max: u64) -> Reply {
+        let bytes = reply.encoded_len() as u64;
+        let has_room = bytes <= REPLY_BYTES_MAX
+            && self.fits(draft, bytes, bytes_max)
+            && self.total_bytes(draft) + bytes <= replies_bytes_max(bytes_max);
+        if bytes <= SHORT_REPLY_BYTES || has_room { reply.clone() } else { Reply::with_status(Status::Unknown) }
     }
 
-    fn fits(&self, bytes: u64, bytes_max: u64) -> bool {
-        bytes_max == 0 || self.used_bytes() + bytes <= bytes_max
+    const fn fits(&self, draft: &Draft, bytes: u64, bytes_max: u64) -> bool {
+        bytes_max == 0 || self.used_bytes(draft) + bytes <= bytes_max
     }
 
-    fn receipt_bytes(&self) -> u64 {
-        self.draft().receipt_bytes() + self.receipts.added_bytes()
+    const fn total_bytes(&self, draft: &Draft) -> u64 {
+        draft.receipt_bytes() + self.added_bytes()
     }
 }
 

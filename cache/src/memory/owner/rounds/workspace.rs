@@ -7,8 +7,8 @@
 use triune_transport::GroupId;
 
 use super::ScriptHost;
-use super::receipts::Receipts;
-use crate::memory::messages::{DurableRequest, DurableResult};
+use super::receipts::{Receipt, Receipts};
+use crate::memory::messages::{Context, DurableRequest, DurableResult, Reply};
 use crate::model::partition::SlotSet;
 use crate::store::durable::{Draft, Interruption};
 use crate::{Batch, Call, Classes, Command, DATABASES, Error, Loan, Protocol, SLOTS, Watch, Writer};
@@ -27,7 +27,7 @@ pub(crate) struct Workspace {
 
     /// `None` unless an attempt is running.
     loan: Option<(Loan, Draft)>,
-    pub(super) receipts: Receipts,
+    receipts: Receipts,
     /// Once it is set, no command runs.
     pub(crate) failure: Option<Failure>,
     /// Set when an attempt has succeeded.
@@ -110,7 +110,26 @@ impl Workspace {
 
     /// The size that the replica will have after the commit.
     pub(super) fn used_bytes(&self) -> u64 {
-        self.draft().used_bytes() + self.receipts.added_bytes()
+        self.receipts.used_bytes(self.draft())
+    }
+
+    /// Returns the connection's receipt, and makes the commit depend on it. Check `failure` afterwards.
+    pub(super) fn receipt(&mut self, context: &Context) -> Option<Receipt> {
+        let (_, draft) = self.loan.as_mut().filter(|_| self.failure.is_none())?;
+        self.receipts.find(draft, context).unwrap_or_else(|interruption| {
+            self.failure = Some(interruption.into());
+            None
+        })
+    }
+
+    pub(super) fn has_room_for_receipt(&self, bytes_max: u64) -> bool {
+        self.receipts.has_room(self.draft(), bytes_max)
+    }
+
+    /// Replaces the connection's receipt, which was `old`. `bytes_max` is the group's memory limit, or 0 for no limit.
+    pub(super) fn store_receipt(&mut self, context: &Context, old: Option<&Receipt>, reply: &Reply, bytes_max: u64) {
+        let kept = self.receipts.reply_to_keep(self.draft(), reply, bytes_max);
+        self.receipts.replace(context, old, kept);
     }
 
     /// Whether the keys have the versions that `WATCH` saw. Nothing must have been written yet.

@@ -303,7 +303,8 @@ fn a_durable_command_that_runs_for_seconds_causes_no_election() {
     let mut took = Duration::ZERO;
     while took < Duration::from_millis(2500) {
         let started = Instant::now();
-        assert!(redis.call(&format!("MULTI;DEL b;{}EXEC", "LCS a a LEN;".repeat(count))).ends_with(":2500"));
+        let replies = redis.call(&format!("MULTI;DEL b;{}EXEC", "LCS a a LEN;".repeat(count)));
+        assert!(replies.ends_with(":2500"), "after {:?}: {replies}", started.elapsed());
         took = started.elapsed();
         count += count / 2 + 1;
     }

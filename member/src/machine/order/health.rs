@@ -64,6 +64,8 @@ pub(super) struct HealthMonitor {
     /// The higher of `local` and the average wait for a majority. A very long local wait adds to the former.
     delay: Nanos,
     condition: Condition,
+    /// While this member seems slow: the time from which it counts as slow.
+    slow_from: Option<Nanos>,
     /// When this member was last slow.
     slow_at: Option<Nanos>,
     /// Whether the next report makes this member look for groups to hand over. Each tick decides that.
@@ -140,6 +142,7 @@ impl HealthMonitor {
             peers: BTreeMap::new(),
             delay: Nanos::ZERO,
             condition: Condition::Healthy,
+            slow_from: None,
             slow_at: None,
             gives_way_on_report: false,
             accusation: None,
@@ -253,7 +256,8 @@ impl HealthMonitor {
             self.resumed_at = now;
         }
 
-        let is_slow = self.is_much_slower(now, voters) && !self.is_as_slow_as(now, hosts);
+        let seems_slow = self.is_much_slower(now, voters) && !self.is_as_slow_as(now, hosts);
+        let is_slow = self.confirm_slowness(now, seems_slow);
         if is_slow {
             self.slow_at = Some(now);
         }
@@ -263,6 +267,21 @@ impl HealthMonitor {
             Some(at) if now.since(at) < RECOVERY => Condition::Recovering,
             _ => Condition::Healthy,
         };
+    }
+
+    /// Returns whether a member that seems slow at this tick counts as slow.
+    ///
+    /// A long entry is long on all members. But the leader begins it first, and knows the others only from earlier
+    /// reports. Without a pause for those to catch up, one long command could cost it the leadership.
+    fn confirm_slowness(&mut self, now: Nanos, seems_slow: bool) -> bool {
+        if !seems_slow {
+            self.slow_from = None;
+            return false;
+        }
+        let has_long_entry = self.applies.wait(now) > self.writes.lag(now).after(TICK);
+        let is_new = self.condition < Condition::Slow;
+        let pause = if has_long_entry && is_new { LONG_ENTRY_PAUSE } else { Nanos::ZERO };
+        now >= *self.slow_from.get_or_insert(now.after(pause))
     }
 
     /// Whether the delay is high, and a majority of the voters has a fraction of it.
@@ -631,6 +650,8 @@ fn log_change(before: Condition, Health { condition, delay_ms, log_wait_ms }: He
 
 /// The time between two samples, and between two reports.
 const TICK: Nanos = Nanos::from_millis(250);
+/// For how long a member that seems slow because of a long entry waits for newer reports.
+const LONG_ENTRY_PAUSE: Nanos = Nanos(4 * TICK.0);
 /// A sample makes up one part in this many of the average.
 const AVERAGE_TICKS: u64 = 16;
 /// A delay is high from this value on: by default 100 ms. A disk that hangs gets there in a second, and
@@ -683,6 +704,32 @@ mod tests {
             monitor.tick(now, &voters, &hosts);
         }
         monitor.condition
+    }
+
+    /// Whether member 1 of three is ever slow during an entry of three seconds. What it hears of the others shows them
+    /// applying that entry `lag_ticks` later.
+    fn is_slow_in_a_long_entry(lag_ticks: usize) -> bool {
+        let voters: BTreeSet<_> = (1..=3).map(NodeId).collect();
+        let mut now = Nanos::from_secs(1);
+        let mut monitor = HealthMonitor::new(NodeId(1), now, Nanos::from_secs(1));
+        monitor.applies.begin(now, FIRST_GROUP, 1);
+        let mut delays = vec![Nanos::ZERO; lag_ticks];
+        for tick in 0..12 {
+            now = now.after(TICK);
+            let report = HealthReport { echo: now, uptime: now, delay: delays[tick], ..HealthReport::default() };
+            for peer in [2, 3].map(NodeId) {
+                monitor.on_report(now, peer, report);
+            }
+            monitor.tick(now, &voters, &[]);
+            delays.push(monitor.delay);
+        }
+        monitor.slow_at.is_some()
+    }
+
+    #[test]
+    fn an_entry_that_is_long_on_all_members_makes_none_slow() {
+        assert!(!is_slow_in_a_long_entry(3));
+        assert!(is_slow_in_a_long_entry(12));
     }
 
     #[test]

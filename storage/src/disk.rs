@@ -200,7 +200,8 @@ pub trait Disk: Send + Sync + fmt::Debug {
         Ok(Vec::new())
     }
 
-    /// Frees the space that is held back so that a defragmentation can begin on a full disk. Most disks hold none.
+    /// Frees the space that is held back so that a deletion can commit, or a defragmentation can begin, on a full disk.
+    /// By default a disk holds none.
     ///
     /// # Errors
     /// When the device fails.

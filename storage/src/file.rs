@@ -71,7 +71,7 @@ fn disable_copy_on_write(root: &Path) -> io::Result<()> {
 /// Reserves in `file` what the file system of `root` needs on a full disk.
 fn reserve_headroom(root: &Path, file: File) -> Headroom {
     let is_xfs = rustix::fs::statfs(root).is_ok_and(|found| found.f_type as u32 == XFS_SUPER_MAGIC);
-    if is_xfs { Headroom::new(file, XFS_RENAME_BYTES, XFS_SPARE_BYTES) } else { Headroom::new(file, 0, 0) }
+    if is_xfs { Headroom::new(file, XFS_RENAME_BYTES, XFS_SPARE_BYTES) } else { Headroom::new(file, 0, SPARE_BYTES) }
 }
 
 impl FileDisk {
@@ -399,6 +399,8 @@ const BTRFS_SUPER_MAGIC: u32 = 0x9123_683E;
 const XFS_SUPER_MAGIC: u32 = 0x5846_5342;
 /// A rename keeps about one block, but XFS first sets aside enough for the worst case.
 const XFS_RENAME_BYTES: u64 = 2 << 20;
+/// Enough for the pages of a small commit.
+const SPARE_BYTES: u64 = 1 << 20;
 /// Enough for XFS to create a file, and for the copy of an emptied state file.
 const XFS_SPARE_BYTES: u64 = 8 << 20;
 /// The shortest range in which a large file is reserved. With less room than that, the disk counts as full.

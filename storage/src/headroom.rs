@@ -1,11 +1,12 @@
-//! [`Headroom`]: a little disk space that is held back for renames and for a defragmentation.
+//! [`Headroom`]: a little disk space that is held back for renames, deletions and a defragmentation.
 //!
 //! On a full disk, XFS refuses a rename if the directory must grow, which it does as early as at its seventh name. The
 //! log renames a file whenever it begins a segment, even its reserve. It could then not record the deletions that free
 //! the disk.
 //!
-//! XFS also needs several MiB to create a file, so the copy that shrinks a state file could not begin. The *spare* is
-//! the part of the headroom that is released for that.
+//! The *spare* is the part of the headroom that its user releases for a while. It has two uses. A state file is sparse, so
+//! on any file system a commit that only deletes rows may need a few new blocks. And XFS needs several MiB to create a
+//! file, such as the copy that shrinks a state file.
 
 use std::fs::File;
 use std::io;

@@ -1,7 +1,7 @@
 //! The names in a member's data directory, and [`retire`], which sets its data aside.
 //!
 //! ```text
-//! LOCK                  locked by the process that has the directory open; never moved; on XFS it holds spare space
+//! LOCK                  locked by the process that has the directory open; never moved; it holds spare space
 //! CREATED-BY-DEV        only in directories of `triune dev`; never moved
 //! identity              the member's name, disk ID and cluster
 //! wal/                  the log of all groups

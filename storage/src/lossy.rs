@@ -350,6 +350,14 @@ impl Disk for LossyDisk {
         self.shared.under.used_bytes()
     }
 
+    fn release_spare(&self) -> Result<(), DiskError> {
+        self.shared.under.release_spare()
+    }
+
+    fn reserve_spare(&self) {
+        self.shared.under.reserve_spare();
+    }
+
     fn sync_dir(&self, dir: &str) -> Result<(), DiskError> {
         if !self.shared.count_sync(dir)? {
             return Ok(());

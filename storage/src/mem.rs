@@ -26,6 +26,9 @@ struct State {
     /// Only the operation with this number fails.
     fail_at: Option<u64>,
     capacity_bytes: Option<u64>,
+    /// Space beyond the capacity, which files can take only while it is released.
+    spare_bytes: u64,
+    is_spare_released: bool,
 }
 
 impl MemDisk {
@@ -70,6 +73,11 @@ impl MemDisk {
     /// Limits the total length of all files. `None` removes the limit.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.lock().capacity_bytes = bytes;
+    }
+
+    /// Sets how far files can grow beyond the capacity after [`Disk::release_spare`]. The default is 0.
+    pub fn set_spare(&self, bytes: u64) {
+        self.lock().spare_bytes = bytes;
     }
 
     /// The total length of all files, in bytes. Holes count.
@@ -152,6 +160,15 @@ impl Disk for MemDisk {
         Ok(state.capacity_bytes.map(space))
     }
 
+    fn release_spare(&self) -> Result<(), DiskError> {
+        self.lock().is_spare_released = true;
+        Ok(())
+    }
+
+    fn reserve_spare(&self) {
+        self.lock().is_spare_released = false;
+    }
+
     fn sync_dir(&self, dir: &str) -> Result<(), DiskError> {
         self.begin(dir, "sync_dir")?.image.sync_dir(dir, &mut || Fate::Kept)
     }
@@ -169,7 +186,9 @@ impl MemFile {
     fn begin_growing(&self, op: &'static str, end: u64) -> Result<MutexGuard<'_, State>, DiskError> {
         let state = self.disk.begin(&self.path, op)?;
         let growth = end.saturating_sub(state.image.file_len(self.inode));
-        let exceeds = |capacity| state.image.length_bytes().saturating_add(growth) > capacity;
+        let spare = if state.is_spare_released { state.spare_bytes } else { 0 };
+        let exceeds =
+            |capacity: u64| state.image.length_bytes().saturating_add(growth) > capacity.saturating_add(spare);
         if growth > 0 && state.capacity_bytes.is_some_and(exceeds) {
             return Err(DiskError::NoSpace { path: self.path.clone() });
         }

@@ -138,6 +138,18 @@ impl StateFiles {
         Ok(())
     }
 
+    /// Makes a flush durable, and lets it take the disk's spare space. No defragmentation may be running, because that
+    /// has the spare.
+    ///
+    /// A failed commit can take the last free block for pages that it then abandons. The next commit may choose other
+    /// free pages, which are holes in the sparse file. Without the spare, no deletion could ever free such a disk.
+    pub(super) fn commit_with_spare(&self, flush: &Flush) -> Result<(), StoreError> {
+        self.disk.release_spare()?;
+        let result = self.commit(flush);
+        self.disk.reserve_spare();
+        result
+    }
+
     /// Returns a blank file. Pass it to [`Self::replace`] or to [`Self::abandon`].
     pub(super) fn successor(&self, group: GroupId) -> Result<Successor, StoreError> {
         if group != FIRST_GROUP {

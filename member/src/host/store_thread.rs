@@ -375,7 +375,7 @@ impl Worker {
         }
     }
 
-    /// Commits a flush. If the disk is full, it tries once more after freeing what can be freed.
+    /// Commits a flush. If the disk is full, it tries again after freeing what can be freed.
     fn commit(&mut self, flush: &Flush) -> Result<(), StoreError> {
         let began = Instant::now();
         let [first, shared] = &mut self.flush_errors;
@@ -398,6 +398,9 @@ impl Worker {
             if has_freed || last_error.is_none() {
                 result = self.files.commit(flush);
             }
+        }
+        if result.as_ref().is_err_and(StoreError::is_full) && deserves_spare(flush) {
+            result = self.files.commit_with_spare(flush);
         }
         *last_error = result.clone().err();
         result?;
@@ -474,6 +477,16 @@ impl Worker {
         }
     }
 }
+
+/// Whether a flush deletes rows and adds little. Any other would use up the disk's spare space, and free nothing.
+fn deserves_spare(flush: &Flush) -> bool {
+    let values = || flush.batches.iter().flat_map(|(_, batch)| &batch.ops).map(|(_, _, value)| value);
+    let added_bytes: usize = values().flatten().map(|value| value.len()).sum();
+    values().any(Option::is_none) && added_bytes <= SPARE_FLUSH_BYTES_MAX
+}
+
+/// A quarter of the smallest spare, because rows take more space in the file than their values.
+const SPARE_FLUSH_BYTES_MAX: usize = 256 << 10;
 
 fn failed(group: GroupId, error: &StoreError) -> Request {
     tracing::error!(%group, %error, "flush failed");

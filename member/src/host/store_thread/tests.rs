@@ -302,3 +302,22 @@ fn groups_share_one_commit_and_on_a_full_disk_each_gets_its_own() {
     flush([11, 50_000, 0]).unwrap();
     assert!(sizes().eq([11, 50_000, 0]));
 }
+
+#[test]
+fn only_a_small_flush_that_deletes_gets_the_spare_of_a_full_disk() {
+    let (files, memory) = stores(1, 100_000);
+    memory.set_capacity(Some(memory.used()));
+    memory.set_spare(1 << 20);
+    let flush = |ops| Flush { file: StoreFile::First, batches: vec![(FIRST_GROUP, StoreBatch { ops })] };
+    assert!(!deserves_spare(&flush(vec![chunk(1, 10_000)])));
+    assert!(!deserves_spare(&flush(vec![chunk(0, 0), chunk(1, 500_000)])));
+
+    let deletion = flush(vec![chunk(0, 0), chunk(1, 10_000)]);
+    assert!(deserves_spare(&deletion));
+    assert!(files.commit(&deletion).unwrap_err().is_full());
+    files.commit_with_spare(&deletion).unwrap();
+
+    // The spare is held back again.
+    memory.set_capacity(Some(memory.used()));
+    assert!(files.commit(&flush(vec![chunk(2, 10_000)])).unwrap_err().is_full());
+}

@@ -1,7 +1,7 @@
 //! Sends the same random commands to a keyspace and to `redis-server` 8.8, and compares the replies byte for byte.
 //!
-//! [`Leeway::of`] lists the exceptions, where Redis' own reply depends on its hash seed, on chance or on its clock.
-//! `SEEDS` sets the length of the run.
+//! [`Leeway::of`] lists the exceptions, where Redis' own reply depends on its hash seed, on chance, on its clock or on
+//! its layout in memory. `SEEDS` sets the length of the run.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
@@ -195,6 +195,8 @@ pub(crate) enum Leeway {
     Clock(u64),
     /// Like `Clock`, for the times among the other numbers of a stream.
     Times,
+    /// A number of bytes in memory, which each server counts in its own way. A nil or an error must be equal.
+    Size,
 }
 
 impl Pair {
@@ -299,6 +301,7 @@ impl Leeway {
                 }
             }
             "xpending" | "xinfo|consumers" | "xinfo|stream" => Self::Times,
+            "memory|usage" => Self::Size,
             "ttl" | "expiretime" | "httl" | "hexpiretime" => Self::Clock(60),
             "pttl" | "pexpiretime" | "hpttl" | "hpexpiretime" => Self::Clock(60_000),
             _ if name.starts_with('z') || name.starts_with("bz") || name == "geopos" => Self::Scores,
@@ -317,6 +320,7 @@ impl Leeway {
         }
         let positive = |reply: &[String]| reply[0].strip_prefix(':')?.parse::<u64>().ok();
         match (self, positive(ours), positive(theirs)) {
+            (Self::Size, ours, theirs) => ours.is_some() && theirs.is_some(),
             (Self::Clock(tolerance), Some(ours), Some(theirs)) => ours.abs_diff(theirs) <= *tolerance,
             (Self::Clock(_), ..) if ours.len() == theirs.len() && ours.len() > 1 => {
                 ours.chunks(1).zip(theirs.chunks(1)).all(|(ours, theirs)| self.allows(ours, theirs))

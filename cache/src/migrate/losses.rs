@@ -56,7 +56,8 @@ impl Losses {
             None => {}
         }
 
-        let (Some(transfer), Some(lost)) = (transfer, self.0.get(&database)) else { return };
+        let Some(transfer) = transfer else { return };
+        let Some(lost) = self.0.get(&database) else { return };
         let Some(loss) = transfer.inputs.iter().filter_map(|key| lost.get(key).copied()).max() else { return };
         for key in &transfer.outputs {
             self.add((transfer.output_database, key), loss, "it was made from a key that was skipped", report);

@@ -95,7 +95,9 @@ fn a_list_equals_its_model_while_it_grows_and_shrinks_and_after_a_reload() {
     // The longest list has three levels of branches.
     for (seed, (len, long_percent)) in seeds(4).zip([(70, 0), (300, 10), (6_000, 0), (5_000, 90)].into_iter().cycle()) {
         println!("seed {seed}");
-        let (mut pair, mut model, mut rng) = (Pair::default(), VecDeque::new(), Rng::new(seed));
+        let mut pair = Pair::default();
+        let mut model = VecDeque::new();
+        let mut rng = Rng::new(seed);
         let mut is_growing = true;
         for step in 0.. {
             if is_growing {
@@ -130,7 +132,9 @@ fn a_stream_equals_its_model_while_entries_come_and_go_and_after_a_reload() {
     let text = |id: u128| format!("{}-{}", id >> 64, id as u64);
     let entry = |(id, value): (&u128, &String)| format!("*2 {} *2 $1 f {}", bulk(&text(*id)), bulk(value));
     for seed in seeds(2) {
-        let (mut pair, mut model, mut rng) = (Pair::default(), BTreeMap::new(), Rng::new(seed));
+        let mut pair = Pair::default();
+        let mut model = BTreeMap::new();
+        let mut rng = Rng::new(seed);
         let mut ids = vec![0];
         for step in 0..100 {
             for _ in 0..rng.below(60) {

@@ -60,7 +60,8 @@ fn collections_that_grow_and_shrink_equal_a_model_and_a_replica_that_loads_their
     for seed in seeds(2) {
         let mut rng = Rng::new(seed);
         let mut model = Model::default();
-        let (mut steady, mut reloaded) = (Replica::default(), Replica::default());
+        let mut steady = Replica::default();
+        let mut reloaded = Replica::default();
         let mut was_large = false;
         let mut crossings = 0;
         for step in 0..1200 {

@@ -210,7 +210,8 @@ impl Source {
 
         let import = Import { triune: server(member.addr), databases: BTreeMap::new(), existing: Existing::Refuse };
         let switch = Arc::new(AtomicBool::new(false));
-        let (shared, is_switched) = (Arc::clone(&state), Arc::clone(&switch));
+        let shared = Arc::clone(&state);
+        let is_switched = Arc::clone(&switch);
         let import = thread::spawn(move || {
             import.follow(&source, &is_switched, &mut |event| shared.lock().unwrap().note(&event))
         });

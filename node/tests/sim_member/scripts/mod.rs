@@ -215,7 +215,8 @@ impl ScriptClients {
     fn draw_transaction(&mut self, socket: Socket, now: Nanos) -> String {
         let action = *self.rng.pick(&[Action::Add, Action::Add, Action::Unlock, Action::Read]).unwrap();
         let token = self.history.begin(action, false, 0..VIEW.len(), now);
-        let (record, score) = (format!("RPUSH {{a}}log {token}"), score(token));
+        let record = format!("RPUSH {{a}}log {token}");
+        let score = score(token);
         let writes = match action {
             Action::Add => vec![
                 record,

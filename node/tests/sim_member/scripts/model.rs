@@ -77,7 +77,8 @@ struct Keys {
 impl History {
     /// Notes a call that is being sent, and returns its token.
     pub fn begin(&mut self, action: Action, is_script: bool, shows: Range<usize>, sent_at: Nanos) -> u64 {
-        let (token, follows) = (self.calls.len() as u64 + 1, self.acknowledged.len());
+        let token = self.calls.len() as u64 + 1;
+        let follows = self.acknowledged.len();
         self.calls.insert(token, Call { action, is_script, shows, sent_at, follows, outcome: Outcome::Unknown });
         token
     }
@@ -119,7 +120,8 @@ impl History {
 
     /// Returns the keys at each place in the log, and the place of each token. Place 0 is before the first write.
     fn replay(&self, log: &[u64]) -> Result<(Vec<Keys>, BTreeMap<u64, usize>), String> {
-        let (mut states, mut places) = (vec![Keys::default()], BTreeMap::new());
+        let mut states = vec![Keys::default()];
+        let mut places = BTreeMap::new();
         for &token in log {
             let call = self.call(token);
             if places.insert(token, states.len()).is_some() || call.outcome == Outcome::Refused {

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use triune_transport::{GroupId, Nanos, NodeId};
 
+use super::functions::KnownCatalog;
 use super::session::{Session, Store};
 use super::workspace::Failure;
 use super::{Engine, ScriptHost, is_flush_mode};
@@ -20,7 +21,7 @@ use crate::memory::messages::{
 use crate::model::error::Result;
 use crate::model::hash::Rng;
 use crate::model::script::header::{self, ScriptFlags};
-use crate::model::script::{Control, Invocation, NO_FUNCTION, Running, Sources};
+use crate::model::script::{Control, Invocation, NO_FUNCTION, Running, Runtime, Sources};
 use crate::{Batch, Command, Error, Flags, Protocol, Speculation, Writer, parse_int};
 
 /// Batches with scripts, together with the keys and the interpreter that they need.
@@ -109,7 +110,9 @@ impl Round {
             let Some(task) = tasks.get_mut(begun) else { break };
             let context = task.job.context.as_deref_mut().expect("only such jobs join a round");
             let mut session = Session::new(&mut *host, store, control, &task.job.batch, context);
-            (session.group, session.job, session.ends_at) = (*group, begun, ends_at);
+            session.group = *group;
+            session.job = begun;
+            session.ends_at = ends_at;
             // `WATCH` compares the replica's versions, which know nothing of this round's writes.
             if begun > 0 && (session.should_yield() || !task.job.batch.watches.is_empty()) {
                 break;
@@ -118,7 +121,8 @@ impl Round {
             let reply = engine.run_job(&mut session, context);
             let Session { publications, position, reporter, .. } = session;
             let reply = Reply { report: Some(Box::new(reporter.report)), ..reply };
-            (task.reply, task.publications) = (Some(reply), publications);
+            task.reply = Some(reply);
+            task.publications = publications;
             if let Some(Failure::Rejected(error)) = store.failure() {
                 context.rejection = error.as_ref().to_vec();
                 // If the job fails even without that command, trying again would never end.
@@ -139,14 +143,19 @@ impl Latecomers {
 
 impl Task {
     pub(crate) fn reset(&mut self) {
-        (self.reply, self.publications) = (None, Vec::new());
+        self.reply = None;
+        self.publications = Vec::new();
     }
 }
 
 impl Engine {
     pub(crate) fn new(seed: u64) -> Self {
-        let (runtime, catalog, notice) = Default::default();
-        Self { runtime, catalog, rng: Rng(seed), notice }
+        Self {
+            runtime: Runtime::default(),
+            catalog: KnownCatalog::default(),
+            rng: Rng(seed),
+            notice: Notice::default(),
+        }
     }
 
     fn run_job(&mut self, session: &mut Session<'_>, context: &Context) -> Reply {
@@ -241,7 +250,8 @@ impl Engine {
             None if !session.watches_hold() => return Reply::with_status(Status::WatchFailed),
             None => {}
         }
-        let (mut bytes, mut ends) = (Vec::new(), Vec::new());
+        let mut bytes = Vec::new();
+        let mut ends = Vec::new();
         for_each_command(batch, |command, args| {
             let out = &mut Writer::new(&mut bytes, if batch.resp3 { Protocol::Resp3 } else { Protocol::Resp2 });
             session.position = ends.len();
@@ -294,7 +304,8 @@ impl Engine {
         };
         session.begin_script(flags, command.flags.contains(Flags::READONLY), keys)?;
         session.control.begin(running);
-        let (library, db) = (function.map(|(library, _)| library), session.db);
+        let library = function.map(|(library, _)| library);
+        let db = session.db;
         let call = Invocation { name: &name, library, keys, args: rest, seed: self.rng.next() };
         let start = out.buffer.len();
         let result = self.runtime.call(&call, session, out);

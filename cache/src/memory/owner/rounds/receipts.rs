@@ -39,11 +39,18 @@ impl Receipts {
         self.bytes.saturating_sub(self.replaced_bytes)
     }
 
+    /// Writes all receipts with one command, because every replica pays for each command of the commit.
     pub(super) fn append_to(&mut self, draft: &mut Draft) {
-        let lifetime = LIFETIME_MS.to_string();
-        for (key, receipt) in mem::take(&mut self.encoded) {
-            draft.append(RECEIPTS_DB, &[b"set", &key, &receipt, b"px", lifetime.as_bytes()]);
+        let receipts = mem::take(&mut self.encoded);
+        if receipts.is_empty() {
+            return;
         }
+        let count = receipts.len().to_string();
+        let lifetime = LIFETIME_MS.to_string();
+        let mut args: Vec<&[u8]> = vec![b"msetex", count.as_bytes()];
+        args.extend(receipts.iter().flat_map(|(key, receipt)| [key.as_ref(), receipt.as_slice()]));
+        args.extend([b"px".as_slice(), lifetime.as_bytes()]);
+        draft.append(RECEIPTS_DB, &args);
     }
 
     /// The size that the replica will have after the commit.

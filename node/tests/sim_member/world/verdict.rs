@@ -103,22 +103,30 @@ impl World {
             Ok(w.open.is_empty() && w.cache.is_idle() && w.redis.calls() == 0 && queue_is_idle && w.tier.is_idle())
         })?;
         self.await_balance()?;
-        // Leases that still run would go on changing revisions: let them end first.
-        self.expect("all come to one state", Nanos::from_secs(60), |w| {
-            let at = |n: usize| w.nodes[n].member.as_ref().map(|m| (m.position(), m.kv().leases().len()));
-            let told = |n: usize| w.orders[n].last().map_or(1, |r| r.revision);
-            let first = all[0];
-            let revision = w.nodes[first].member.as_ref().map_or(0, |m| m.kv().revision());
-            let mut groups = BTreeMap::new();
-            let mut replicas = all.iter().flat_map(|n| &w.nodes[*n].member).flat_map(Member::groups);
-            let same = all.iter().all(|n| at(*n) == at(first) && told(*n) == revision)
-                && replicas.all(|replica| *groups.entry(replica.0).or_insert(replica) == replica);
-            Ok(same && at(first).is_some_and(|(_, l)| l == 0))
+        self.expect("all come to one state", Nanos::from_secs(60), |w| Ok(w.have_one_state(&all)))?;
+        // A new leader restarts the time of each lease and Kafka transaction, so they end only under one that outlasts
+        // them. Lost frames break links, and can unseat every leader within seconds. So that fault ends here too.
+        self.net.set_config(NetConfig { loss: Ppm::NEVER, ..self.net.config().clone() });
+        // Leases that still run would go on changing revisions.
+        self.expect("every lease ends, and all come to one state", Nanos::from_secs(60), |w| {
+            Ok(w.have_one_state(&all) && w.newest().is_some_and(|member| member.kv().leases().is_empty()))
         })?;
         for member in self.nodes.iter().flat_map(|node| &node.member) {
             member.check_invariants();
         }
         all.iter().try_for_each(|n| self.nodes[*n].files.check_disks())
+    }
+
+    /// Whether the members `all` have applied the same entries in each group, and their watches have reported them.
+    fn have_one_state(&self, all: &[usize]) -> bool {
+        let at = |n: usize| self.nodes[n].member.as_ref().map(|m| (m.position(), m.kv().leases().len()));
+        let told = |n: usize| self.orders[n].last().map_or(1, |r| r.revision);
+        let first = all[0];
+        let Some(revision) = self.nodes[first].member.as_ref().map(|m| m.kv().revision()) else { return false };
+        let mut groups = BTreeMap::new();
+        let mut replicas = all.iter().flat_map(|n| &self.nodes[*n].member).flat_map(Member::groups);
+        all.iter().all(|n| at(*n) == at(first) && told(*n) == revision)
+            && replicas.all(|replica| *groups.entry(replica.0).or_insert(replica) == replica)
     }
 
     /// A script and a transaction across groups must commit once all faults have ended. That includes those which the

@@ -150,7 +150,8 @@ pub enum AdminOp {
     StepDown,
     /// Campaign without waiting for the election timer. It has no effect on a replica that leads, may not campaign, or
     /// has heard a leader within the minimum election timeout. A campaign that is under way goes on, and may repeat its
-    /// requests. In Raft, one that a voter has refused starts again. The outcome is `Ok` in any case.
+    /// requests. In Raft, it starts again if a voter has granted the pre-vote and refused the vote. The outcome is `Ok`
+    /// in any case.
     Campaign,
     /// Change the configuration.
     Change {

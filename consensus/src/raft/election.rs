@@ -79,8 +79,10 @@ impl Raft {
         if !self.may_campaign() || self.is_sticky() {
             return;
         }
-        // Votes wait for disks, so a candidate goes on. Only a refusal suggests that the vote is split.
-        let may_win = self.role == Role::Candidate && self.refusers().is_empty();
+        // Votes wait for disks, so a candidate goes on. Only a supporter's refusal suggests that the vote is split.
+        // Another voter may refuse in every term, as one with a damaged log does, and always be the first to answer.
+        let has_lost_support = self.supporters.iter().any(|node| self.votes.get(node) == Some(&false));
+        let may_win = self.role == Role::Candidate && !has_lost_support;
         if may_win {
             // A voter that was sticky has ignored the request, and may be free by now.
             let msg = RaftMsg::Vote { term: self.term, last: self.log.last(), transfer: false };
@@ -156,6 +158,7 @@ impl Raft {
         tracing::debug!(term = ?self.term, last = ?self.log.last(), transfer, "campaigning: requesting votes");
         self.vote = Some(self.cfg.node);
         self.batch.hard_state_changed = true;
+        self.supporters = self.votes.iter().filter(|(_, granted)| **granted).map(|(node, _)| *node).collect();
         self.votes.clear();
 
         // The promise to the last leader has expired or was lifted. A candidate or leader makes no such promise.

@@ -29,6 +29,8 @@ impl Hashed for Raft {
             election: _,
             asleep,
             votes,
+            // Only `AdminOp::Campaign` reads it, which no search sends.
+            supporters: _,
             self_vote,
             log,
             configs,

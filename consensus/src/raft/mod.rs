@@ -102,6 +102,8 @@ pub struct Raft {
     asleep: bool,
     /// The answers to this replica's pre-vote or vote: whether each voter granted it.
     votes: BTreeMap<NodeId, bool>,
+    /// The voters whose pre-votes made this replica a candidate.
+    supporters: Vec<NodeId>,
     /// The write that makes this candidate's own vote durable.
     self_vote: IoSeq,
     log: Log,
@@ -222,6 +224,7 @@ impl Protocol for Raft {
             election: ElectionTimer::new(&cfg),
             asleep: false,
             votes: BTreeMap::new(),
+            supporters: Vec::new(),
             self_vote: IoSeq::NONE,
             io: Io::new(from.last_seq, log.last().index),
             log,

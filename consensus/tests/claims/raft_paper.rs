@@ -1112,3 +1112,29 @@ fn a_candidate_that_is_told_to_campaign_repeats_its_request_in_the_same_term() {
     pump.settle();
     assert_eq!((pump.role(candidate), pump.view(candidate).epoch), (Role::Leader, term));
 }
+
+/// Member 1 of five has the pre-votes of 2 and 3, and waits for their votes. It is refused by `refuser`, and then told
+/// to campaign. Returns how many more terms it needs to win.
+fn further_terms_after_a_refusal_by(refuser: u64) -> u64 {
+    let mut pump = Pump::new(5);
+    let candidate = NodeId(1);
+    pump.isolate(NodeId(4));
+    pump.isolate(NodeId(5));
+    pump.campaign(1);
+    pump.settle_until(|flying| matches!(flying.msg, RaftMsg::Vote { .. }));
+    pump.net.clear();
+    assert_eq!(pump.role(candidate), Role::Candidate);
+    let term = pump.view(candidate).epoch;
+
+    hand(&mut pump, refuser, 1, RaftMsg::VoteReply { term, granted: false });
+    pump.admin(candidate, AdminOp::Campaign);
+    pump.settle();
+    assert_eq!(pump.role(candidate), Role::Leader);
+    pump.view(candidate).epoch.0 - term.0
+}
+
+#[test]
+fn a_candidate_that_is_told_to_campaign_starts_again_only_if_it_has_lost_a_supporter() {
+    assert_eq!(further_terms_after_a_refusal_by(4), 0);
+    assert_eq!(further_terms_after_a_refusal_by(2), 1);
+}

@@ -38,7 +38,7 @@ use std::convert::Infallible;
 use bytes::Bytes;
 use triune_consensus::heartbeat::{HeartbeatBatcher, HeartbeatEffect, Monitored, heartbeat_frame, is_heartbeat};
 use triune_consensus::{
-    AdminId, AdminOp, Effect, Index, Input, MachineEffect, Role, RoleChange, SnapshotEvent, SnapshotOp, View, Wake,
+    AdminId, AdminOp, Effect, Index, Input, MachineEffect, RoleChange, SnapshotEvent, SnapshotOp, View, Wake,
 };
 use triune_storage::IoSeq;
 use triune_transport::{Channel, FrameParts, GroupId, LinkSession, Nanos, NodeId};
@@ -53,6 +53,7 @@ use crate::rng::{Rng, mix};
 pub(super) use clock::Clocks;
 use followers::Followers;
 use health::HealthMonitor;
+use ouster::LastVote;
 pub(super) use placement::Factory;
 use placement::{Aliases, Pacing, Reconciler};
 use propose::Proposals;
@@ -127,8 +128,8 @@ struct ReplicaSlot {
     transfer_at: Nanos,
     /// When `health` may try again to hand the group over. `None` until its first attempt in this term.
     give_way_at: Option<Nanos>,
-    /// When the replica last followed another into a newer epoch.
-    voted_at: Option<Nanos>,
+    /// Keeps `ouster` from campaigning against a candidate that has just got the replica's vote.
+    last_vote: LastVote,
     /// The replica has started from an existing log, and has followed no leader since. If it leads, it has won an
     /// election. Any other may have been chosen by an operator.
     is_returning: bool,
@@ -284,7 +285,7 @@ impl Order {
             reviewed_commit: None,
             transfer_at: Nanos::ZERO,
             give_way_at: None,
-            voted_at: None,
+            last_vote: LastVote::default(),
             is_returning: view.last.index > Index::ZERO,
             snapshot_bytes: 0,
             day_offset_ms: 0,
@@ -557,9 +558,7 @@ impl Order {
         let state = RoleState { role, leader, epoch, last: slot.replica.view().last.index };
         let before = std::mem::replace(&mut slot.role, state);
         slot.is_returning &= state.leads() || leader.is_none();
-        if role == Role::Follower && epoch > before.epoch {
-            slot.voted_at = Some(turn.now);
-        }
+        slot.last_vote.on_role(turn.now, before, state);
         if let Some(accusation) = &mut self.health.accusation {
             accusation.on_leader(group, leader);
         }

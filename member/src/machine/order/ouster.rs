@@ -23,12 +23,12 @@
 
 use std::collections::BTreeSet;
 
-use triune_consensus::{AdminOp, Input, Wake};
+use triune_consensus::{AdminOp, Input, Role, Wake};
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::Order;
 use super::handover::UNTRACKED;
-use crate::machine::queues::Turn;
+use crate::machine::queues::{RoleState, Turn};
 
 /// This member's claim that the links of a peer are unreliable.
 #[derive(Debug)]
@@ -54,6 +54,24 @@ impl Accusation {
     /// Whether `other`, which is about another peer, replaces this accusation (rule 5).
     fn yields_to(&self, other: &Self) -> bool {
         self.quorum_since.is_none() && other.groups.len() > self.groups.len()
+    }
+}
+
+/// When a replica last followed another into a newer epoch.
+#[derive(Debug, Default)]
+pub(super) struct LastVote(Option<Nanos>);
+
+impl LastVote {
+    /// Follows a change of the replica's role.
+    pub(super) fn on_role(&mut self, now: Nanos, before: RoleState, after: RoleState) {
+        if after.role == Role::Follower && after.epoch > before.epoch {
+            self.0 = Some(now);
+        }
+    }
+
+    /// Whether that candidate still has time to win. `unit` is the minimum election timeout.
+    fn is_recent(&self, now: Nanos, unit: Nanos) -> bool {
+        self.0.is_some_and(|at| now.since(at).0 < unit.0 / VOTE_GRACE_PARTS)
     }
 }
 
@@ -89,7 +107,8 @@ impl Order {
         let is_due = |accusation: &&mut Accusation| accusation.campaign_at.is_some_and(|at| now >= at);
         let Some(accusation) = self.health.accusation.as_mut().filter(is_due) else { return };
         accusation.campaign_at = Some(now.after(self.factory.config.heartbeat));
-        let (accused, groups) = (accusation.peer, accusation.groups.clone());
+        let accused = accusation.peer;
+        let groups = accusation.groups.clone();
         // A member with a lowered priority first lets the timers of the others run.
         let defers = self.factory.config.priority < u8::MAX && now.since(accusation.since) < self.health.unit;
         for group in groups {
@@ -133,8 +152,7 @@ impl Order {
     /// Whether the group's replica has just followed another candidate. A campaign would depose that one as it wins,
     /// and the next election would have to wait for the promises to it.
     fn has_just_voted(&self, now: Nanos, group: GroupId) -> bool {
-        let voted_at = self.slots.get(&group).and_then(|slot| slot.voted_at);
-        voted_at.is_some_and(|at| now.since(at).0 < self.health.unit.0 / VOTE_GRACE_PARTS)
+        self.slots.get(&group).is_some_and(|slot| slot.last_vote.is_recent(now, self.health.unit))
     }
 
     /// The accusation that would cover most groups. Among equals, it is that of the peer with the worst link.
@@ -166,3 +184,28 @@ impl Order {
 const ACCUSATION_UNITS: u64 = 4;
 /// A candidate that has got this member's vote has one part in this many of the minimum election timeout to win.
 const VOTE_GRACE_PARTS: u64 = 3;
+
+#[cfg(test)]
+mod tests {
+    use triune_consensus::Epoch;
+
+    use super::*;
+
+    /// Whether a follower of epoch 1 holds back its campaign, `elapsed_ms` after it has taken `role` in `epoch`.
+    fn holds_back(role: Role, epoch: u64, elapsed_ms: u64) -> bool {
+        let before = RoleState { role: Role::Follower, epoch: Epoch(1), ..RoleState::default() };
+        let after = RoleState { role, epoch: Epoch(epoch), ..before };
+        let changed_at = Nanos::from_secs(5);
+        let mut vote = LastVote::default();
+        vote.on_role(changed_at, before, after);
+        vote.is_recent(changed_at.after(Nanos::from_millis(elapsed_ms)), Nanos::from_secs(1))
+    }
+
+    #[test]
+    fn only_a_vote_for_another_candidate_delays_a_campaign_and_only_briefly() {
+        assert!(holds_back(Role::Follower, 2, 300));
+        assert!(!holds_back(Role::Follower, 2, 400));
+        assert!(!holds_back(Role::Follower, 1, 0));
+        assert!(!holds_back(Role::Candidate, 2, 0));
+    }
+}

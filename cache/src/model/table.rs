@@ -271,9 +271,16 @@ impl<T> IndexMut<Place> for Table<T> {
 
 impl<T: Item> Segment<T> {
     fn build(span: Span, len: usize, sorted: impl Iterator<Item = T>) -> Self {
-        let homes = if len > UNSPREAD_MAX { len * 3 / 2 } else { 0 };
+        let (homes, capacity) = if len > UNSPREAD_MAX {
+            // The last items can lie beyond the homes. Without room for them, the slots would move to a larger allocation.
+            let overflow = 4 + len / 48;
+            let capacity = fill_allocation::<Option<T>>(len * 100 / BUILT_LOAD_PERCENT_MAX + overflow);
+            (capacity - overflow, capacity)
+        } else {
+            (0, len)
+        };
         let stride = ((homes as u64) << 32) / (u64::from(span.last - span.first) + 1);
-        let mut segment = Self { slots: Vec::with_capacity(homes + len.min(4)), homes, len, span, stride };
+        let mut segment = Self { slots: Vec::with_capacity(capacity), homes, len, span, stride };
         for item in sorted {
             segment.pad(segment.home(item.hash()));
             segment.push(item);
@@ -352,9 +359,17 @@ fn scale(hash: u32, len: usize) -> usize {
     ((u64::from(hash) * len as u64) >> 32) as usize
 }
 
+/// Returns how many items fit the allocation that `len` of them need. Allocators have four sizes for each power of two.
+fn fill_allocation<T>(len: usize) -> usize {
+    let bytes = len * size_of::<T>();
+    bytes.next_multiple_of(bytes.next_power_of_two().div_ceil(8)) / size_of::<T>()
+}
+
 /// Up to this length a segment is a sorted array without empty slots.
 const UNSPREAD_MAX: usize = 4;
 const LOAD_PERCENT_MAX: usize = 85;
+/// With this load after a resize, a crowded segment grows to the allocator's next size.
+const BUILT_LOAD_PERCENT_MAX: usize = 75;
 const SPLIT_LEN: usize = 1024;
 /// Bounds the directory even if many hashes are equal.
 const DEPTH_MAX: u32 = 20;

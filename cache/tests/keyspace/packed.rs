@@ -12,9 +12,10 @@ use crate::{Client, seeds};
 fn a_key_with_five_short_items_takes_little_memory_and_reports_it() {
     const KEYS: usize = 20_000;
     let cases = [
-        ("HSET", "name ada city turin plan free lang it seen today", 160),
-        ("SADD", "red green blue cyan black", 128),
-        ("ZADD", "1 red 2 green 3 blue 4 cyan 5 black", 128),
+        ("HSET", "name ada city turin plan free lang it seen today", 156),
+        ("SADD", "red green blue cyan black", 124),
+        ("ZADD", "1 red 2 green 3 blue 4 cyan 5 black", 124),
+        ("RPUSH", "red green blue cyan black", 124),
     ];
     for (command, items, bytes_max) in cases {
         let mut client = Client::new(1);

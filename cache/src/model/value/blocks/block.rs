@@ -4,7 +4,8 @@
 //! itself. It exists only in memory.
 //!
 //! ```text
-//! block:     number of records, their payload, distance of the last key from the origin, record ...
+//! block:     2 × number of records + 1, their payload, distance of the last key from the origin, record ...
+//!        or  2 × number of records, record ...                if the block is regular
 //! record:    2 × length + 1, distance from the previous key, element, size
 //!        or  2 × length, element, size                        if that distance is one step
 //! distance:  2 × steps                                        if it is a whole number of steps, and fits 64 bits
@@ -13,6 +14,9 @@
 //!
 //! Numbers are varints, and signed ones are zigzag encoded. The *size* counts the record's bytes before it, and is read
 //! backwards. The key before the first record is the origin. An empty block has no bytes.
+//!
+//! A block is *regular* if each record has two bytes besides its element. Each distance is then one step, so the payload and
+//! the last key follow from the number of records. A list of short elements that were pushed at its right end is like that.
 
 #![expect(clippy::indexing_slicing, reason = "only this file writes the bytes that it reads")]
 
@@ -59,15 +63,13 @@ impl<K: Key> Block<K> {
             return Self::empty();
         }
         let before_right = middle.map_or(left.last, |(key, _)| key);
-        let mut header = Numbers::default();
-        header.push(len as u128);
-        header.push((left.payload + middle.map_or(0, |(_, element)| element.len()) + right.payload) as u128);
-        header.push_distance(K::ORIGIN, if right.len == 0 { before_right } else { right.last });
+        let payload = left.payload + middle.map_or(0, |(_, element)| element.len()) + right.payload;
+        let last = if right.len == 0 { before_right } else { right.last };
 
         let (middle_head, middle, middle_size) = encode(left.last, middle);
         let (next_head, next, next_size) = encode(before_right, right.next());
-        let parts = [
-            header.as_slice(),
+        let mut parts = [
+            &[], // The header, which depends on the size of the other parts.
             left.bytes,
             middle_head.as_slice(),
             middle,
@@ -77,6 +79,14 @@ impl<K: Key> Block<K> {
             next_size.as_slice(),
             right.bytes,
         ];
+        let is_regular = parts.iter().map(|part| part.len()).sum::<usize>() == payload + len * REGULAR_OVERHEAD;
+        let mut header = Numbers::default();
+        header.push((len as u128) << 1 | u128::from(!is_regular));
+        if !is_regular {
+            header.push(payload as u128);
+            header.push_distance(K::ORIGIN, last);
+        }
+        parts[0] = header.as_slice();
         Self(parts.concat().into(), PhantomData)
     }
 
@@ -85,9 +95,14 @@ impl<K: Key> Block<K> {
         if bytes.is_empty() {
             return Records::empty();
         }
-        let len = take_number(&mut bytes) as usize;
-        let payload = take_number(&mut bytes) as usize;
-        let last = K::from_number(K::ORIGIN.number().wrapping_add(take_distance::<K>(&mut bytes)));
+        let head = take_number(&mut bytes) as usize;
+        let len = head >> 1;
+        let (payload, distance) = if head & 1 == 0 {
+            (bytes.len() - len * REGULAR_OVERHEAD, len as u128 * K::STEP as u128)
+        } else {
+            (take_number(&mut bytes) as usize, take_distance::<K>(&mut bytes))
+        };
+        let last = K::from_number(K::ORIGIN.number().wrapping_add(distance));
         Records { bytes, len, payload, before: K::ORIGIN, last }
     }
 
@@ -264,6 +279,8 @@ fn unzigzag(number: u128) -> i64 {
 
 /// A longer element is kept outside of blocks. The size of a record must fit a varint of two bytes.
 pub(super) const ELEMENT_BYTES_MAX: usize = 1024;
+/// The least that a record has besides its element: one byte each for the length and the size, and no distance.
+const REGULAR_OVERHEAD: usize = 2;
 /// Bounds the walk to a record.
 const LEN_MAX: usize = 64;
 /// Bounds what a change copies. It leaves room for the numbers of the last record within an allocation of 4 KiB.

@@ -34,7 +34,7 @@ pub struct Config {
     /// Proposed and not yet committed bytes before `Busy`. Default 64 MiB.
     pub uncommitted_bytes_max: usize,
     /// Entries kept in memory below the applied index for followers that lag a little. While none lags, an eighth of
-    /// it. Default 32 MiB.
+    /// it, and at most 1 MiB. Default 32 MiB.
     pub cache_bytes_max: usize,
     /// Snapshot bytes in one message. Default 256 KiB.
     pub chunk_bytes_max: usize,

@@ -215,10 +215,10 @@ impl Log {
     /// Keeps the cache within its limit by evicting entries ≤ `upto`, which must be durable.
     ///
     /// Entries ≤ `spent` are applied, and no follower waits for them. Only a change of leader can make them useful
-    /// again, so they get an eighth of the limit.
+    /// again, so they get an eighth of the limit, and at most [`SPENT_BYTES_MAX`].
     pub(crate) fn trim(&mut self, cfg: &Config, upto: Index, spent: Index) {
         self.evict(upto, cfg.cache_bytes_max);
-        self.evict(upto.min(spent), cfg.cache_bytes_max / 8);
+        self.evict(upto.min(spent), SPENT_BYTES_MAX.min(cfg.cache_bytes_max / 8));
     }
 
     /// Evicts cached entries ≤ `upto`, oldest first, until at most `bytes_max` are left. The entries must be durable.
@@ -341,6 +341,9 @@ impl Log {
 /// Takes the place of a smaller `keep_entries` in the limit for the receiver of a snapshot.
 const RETAINED_ENTRIES_MIN: u64 = 1_024;
 
+/// What an idle replica caches at most. A follower that lags by more after a change of leader is served from the disk.
+const SPENT_BYTES_MAX: usize = 1 << 20;
+
 /// The granularity of the log's size accounting.
 const MARK_BYTES: u64 = 1 << 20;
 
@@ -424,13 +427,15 @@ mod tests {
 
     #[test]
     fn only_entries_that_someone_waits_for_fill_the_cache() {
-        let cfg = Config { cache_bytes_max: 17 << 20, ..Config::new(GroupId(0), NodeId(1), 1) };
+        let cfg = Config { cache_bytes_max: 16 << 20, ..Config::new(GroupId(0), NodeId(1), 1) };
         let mut log = log(&[]);
-        (1..=20).for_each(|index| log.append(Entry { sections: vec![vec![0; 1 << 20].into()], ..entry(1, index) }));
-        for (upto, spent, first) in [(2, 20, 3), (20, 0, 5), (20, 10, 11), (20, 20, 19)] {
+        (1..=20).for_each(|index| log.append(Entry { sections: vec![vec![0; 1023 << 10].into()], ..entry(1, index) }));
+        for (upto, spent, first) in [(2, 20, 3), (20, 0, 5), (20, 10, 11), (20, 20, 20)] {
             log.trim(&cfg, Index(upto), Index(spent));
             assert_eq!(log.cache_first(), Index(first));
         }
+        log.trim(&Config { cache_bytes_max: 4 << 20, ..cfg }, Index(20), Index(20));
+        assert_eq!(log.cache_first(), Index(21));
     }
 
     #[test]

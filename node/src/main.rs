@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 fn main() -> ExitCode {
     #[cfg(feature = "mimalloc")]
-    allocator::purge_regularly();
+    allocator::mimalloc::purge_regularly();
     #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
     use_builtin_resolver();
     triune_node::main()

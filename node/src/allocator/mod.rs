@@ -2,13 +2,17 @@
 
 #![expect(unsafe_code, reason = "a global allocator is an unsafe trait; this one counts and forwards")]
 
+#[cfg(feature = "mimalloc")]
+pub(crate) mod mimalloc;
+
 #[cfg(not(feature = "mimalloc"))]
 use std::alloc::System as Inner;
 use std::alloc::{GlobalAlloc, Layout};
 
-#[cfg(feature = "mimalloc")]
-use mimalloc::MiMalloc as Inner;
 use triune_member::host::ALLOCATED;
+
+#[cfg(feature = "mimalloc")]
+use self::mimalloc::Mimalloc as Inner;
 
 struct Counting;
 
@@ -46,26 +50,4 @@ unsafe impl GlobalAlloc for Counting {
 /// Rounds a size up as allocators do. For small keys, that is a good part of their memory.
 const fn block_bytes(size: usize) -> isize {
     ((size + 15) & !15).cast_signed()
-}
-
-/// Starts a thread that returns free memory to the system each second.
-///
-/// By itself, mimalloc returns free memory to the system only when more is freed. After a burst of writes, an idle member
-/// would keep tens of megabytes.
-#[cfg(feature = "mimalloc")]
-pub(crate) fn purge_regularly() {
-    use std::thread;
-    use std::time::Duration;
-
-    // SAFETY: this is its signature in mimalloc.h, and any thread may call it at any time.
-    unsafe extern "C" {
-        safe fn mi_collect(force: bool);
-    }
-    let purge = || loop {
-        thread::sleep(Duration::from_secs(1));
-        // `mi_collect` does nothing on a thread that has never allocated.
-        drop(std::hint::black_box(Box::new(0_u8)));
-        mi_collect(false);
-    };
-    let _only_saves_memory = thread::Builder::new().name("purge".into()).spawn(purge);
 }

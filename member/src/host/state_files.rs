@@ -219,7 +219,9 @@ pub(super) fn open_rows(disk: &Arc<dyn Disk>, stores: &StoreList, path: &str) ->
 }
 
 /// The cache of a store file, for the inner pages of its trees. The operating system caches the others.
-const CACHE_BYTES: usize = 16 << 20;
+///
+/// It is small because every page that is written passes through it, so it is soon full and never shrinks.
+const CACHE_BYTES: usize = 2 << 20;
 
 #[cfg(test)]
 mod tests {

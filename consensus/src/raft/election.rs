@@ -81,7 +81,9 @@ impl Raft {
         }
         // Votes wait for disks, so a candidate goes on. Only a supporter's refusal suggests that the vote is split.
         // Another voter may refuse in every term, as one with a damaged log does, and always be the first to answer.
-        let has_lost_support = self.supporters.iter().any(|node| self.votes.get(node) == Some(&false));
+        // A transfer has no pre-vote, so there every voter counts as a supporter.
+        let is_supporter = |node: &NodeId| self.supporters.is_empty() || self.supporters.contains(node);
+        let has_lost_support = self.votes.iter().any(|(node, granted)| !granted && is_supporter(node));
         let may_win = self.role == Role::Candidate && !has_lost_support;
         if may_win {
             // A voter that was sticky has ignored the request, and may be free by now.

@@ -16,7 +16,8 @@
 //! backwards. The key before the first record is the origin. An empty block has no bytes.
 //!
 //! A block is *regular* if each record has two bytes besides its element. Each distance is then one step, so the payload and
-//! the last key follow from the number of records. A list of short elements that were pushed at its right end is like that.
+//! the last key follow from the number of records. A list of one block is like that, if its elements are short and it has
+//! only been pushed to at its right end.
 
 #![expect(clippy::indexing_slicing, reason = "only this file writes the bytes that it reads")]
 

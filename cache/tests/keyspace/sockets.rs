@@ -92,7 +92,8 @@ impl Run {
                     steps.push(([&script, &*words].concat(), leeway));
                 }
                 draw if blocks || draw == 1 && is_exact => {
-                    steps.extend([exact("MULTI"), (words, leeway), exact("EXEC")])
+                    // The command's own reply is part of that of `EXEC`.
+                    steps.extend([exact("MULTI"), (words, Leeway::None), (vec!["EXEC".into()], leeway)]);
                 }
                 _ => steps.push((words, leeway)),
             }

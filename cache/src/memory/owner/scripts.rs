@@ -69,6 +69,8 @@ struct Watched {
     callers: Vec<Caller>,
     /// Set if further jobs may join the round: the way to it, and the tracker that they must have.
     open_to: Option<(Latecomers, Option<u64>)>,
+    /// A round keeps the slots that the group had when it began. It would refuse the keys of those that came later.
+    has_old_slots: bool,
     began: Nanos,
     next_notice: Nanos,
     is_busy: bool,
@@ -81,6 +83,7 @@ impl Watched {
         let may_interrupt =
             || for_each_command(&job.batch, |command, _| Break(command.flags.contains(Flags::ALLOW_BUSY)));
         self.open_to.as_ref().is_some_and(|(_, tracker)| *tracker == job.batch.tracker)
+            && !self.has_old_slots
             && self.callers.len() < ROUND_JOBS_MAX
             && time.now.since(self.began) < JOINABLE_FOR
             && !runs_alone(job)
@@ -147,6 +150,13 @@ impl Scripts {
         match (&mut lent.bound_keys, key) {
             (Some(keys), Some(key)) if keys.len() < BOUND_KEYS_MAX => _ = keys.insert(key.clone()),
             _ => lent.bound_keys = None,
+        }
+    }
+
+    /// Records that the group has a new layout of slots. Later jobs wait for the next round.
+    pub(super) const fn note_new_layout(&mut self) {
+        if let Some(round) = &mut self.running {
+            round.has_old_slots = true;
         }
     }
 
@@ -236,6 +246,7 @@ impl Owner {
         let open_to = tasks.first().filter(is_open).map(|first| (latecomers.clone(), first.job.batch.tracker));
         scripts.running = Some(Watched {
             open_to,
+            has_old_slots: false,
             control: Arc::clone(&control),
             callers: tasks.iter().map(|task| (task.node, task.job.call)).collect(),
             began: time.now,

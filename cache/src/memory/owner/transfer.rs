@@ -115,6 +115,7 @@ impl Owner {
             has_lost && layout.phase() == Phase::Released && self.transfer.stage == Stage::Serving;
         self.transfer.layout = layout.clone();
         self.transfer.has_received = false;
+        self.scripts.note_new_layout();
         // A new layout ends the import that is in progress, if there is one.
         self.keyspace.share.intake = None;
         self.keyspace.classes = layout.classes();

@@ -344,6 +344,27 @@ fn a_script_swaps_databases_only_if_its_group_has_all_slots() {
 
 #[test]
 #[cfg(feature = "lua")]
+fn a_script_does_not_join_a_round_that_began_before_its_slot_arrived() {
+    let (mut world, _) = start(8);
+    let [early, late] = [(); 2].map(|()| world.connect(1, Mode::Standalone));
+    let get = |key| format!("EVAL \"return redis.call('get', KEYS[1])\" 1 {key}");
+    for conn in [early, late] {
+        world.call(conn, "SELECT 8");
+    }
+    let slot = triune_cache::slot(b"a");
+    world.assign(slot..=slot, 1);
+    world.until(|world| world.layout().phase() == Phase::Released);
+
+    world.is_frozen = true;
+    world.send(early, &get("c"));
+    world.until(|world| world.has_slot(1, slot));
+    world.send(late, &get("a"));
+    world.is_frozen = false;
+    assert_eq!([early, late].map(|conn| world.reply(conn)), ["$1 3", "$1 1"]);
+}
+
+#[test]
+#[cfg(feature = "lua")]
 fn a_member_that_is_about_to_save_ends_its_round_and_starts_no_other() {
     let (mut world, _) = start(0);
     for _ in 0..2 {

@@ -25,6 +25,8 @@ pub(super) struct World {
     pub(super) groups: [Group; 3],
     pub(super) isolated: Option<usize>,
     pub(super) is_lossy: bool,
+    /// No time passes and no round of scripts runs, while logs and frames go on.
+    pub(super) is_frozen: bool,
     /// The last election that was not a planned transfer.
     pub(super) failed_over_at: Nanos,
     /// Whether each applied transaction was executed.
@@ -125,6 +127,7 @@ impl World {
             groups: Default::default(),
             isolated: None,
             is_lossy: false,
+            is_frozen: false,
             failed_over_at: Nanos::ZERO,
             txns: BTreeMap::new(),
             frames: Vec::new(),
@@ -157,6 +160,12 @@ impl World {
     pub(super) fn layout(&self) -> &Layout {
         let replicas = self.members.iter().flat_map(|member| &member.replicas);
         replicas.map(|replica| &replica.durable.ownership().layout).max_by_key(|layout| layout.version).unwrap()
+    }
+
+    /// Whether all replicas of the group have the slot.
+    pub(super) fn has_slot(&self, group: usize, slot: u16) -> bool {
+        let mut layouts = self.members.iter().map(|member| &member.replicas[group].durable.ownership().layout);
+        layouts.all(|layout| layout.map.group_of(slot) == GroupId(group as u32))
     }
 
     pub(super) fn is_settled(&self) -> bool {
@@ -291,7 +300,9 @@ impl World {
     }
 
     pub(super) fn step(&mut self) {
-        self.now = self.now.after(Nanos::from_millis(10));
+        if !self.is_frozen {
+            self.now = self.now.after(Nanos::from_millis(10));
+        }
         for group in 0..3 {
             self.step_group(group);
             (0..3).for_each(|index| self.step_replica(index, group));
@@ -307,7 +318,9 @@ impl World {
             }
         }
         for index in 0..3 {
-            if let Some(round) = self.members[index].rounds.pop_front() {
+            if !self.is_frozen
+                && let Some(round) = self.members[index].rounds.pop_front()
+            {
                 let input = round.run(&mut self.members[index]);
                 self.members[index].replicas.iter_mut().for_each(|replica| replica.durable.reclaim());
                 self.input(index, input);

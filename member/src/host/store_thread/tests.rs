@@ -305,7 +305,7 @@ fn groups_share_one_commit_and_on_a_full_disk_each_gets_its_own() {
 
 #[test]
 fn only_a_small_flush_that_deletes_gets_the_spare_of_a_full_disk() {
-    let (files, memory) = stores(1, 100_000);
+    let (files, memory) = stores(1, 1_000);
     memory.set_capacity(Some(memory.used()));
     memory.set_spare(1 << 20);
     let flush = |ops| Flush { file: StoreFile::First, batches: vec![(FIRST_GROUP, StoreBatch { ops })] };

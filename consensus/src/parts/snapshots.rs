@@ -17,6 +17,9 @@
 //! 3. After a crash between the install and the log's reset, recovery finds the applied position beyond the log.
 //! 4. A receiver that already has a part replies with a later offset, and the sender skips to it. After a short chunk
 //!    the sender waits for the reply, so that it does not fill the window with bytes that may be skipped.
+//! 5. Two leaders' snapshots at one position can have different bytes, and a reply names only the position. So the
+//!    receiver reports its progress only in the epoch of the offer. Otherwise a new leader whose offer was lost would
+//!    continue its predecessor's stream.
 //!
 //! A snapshot's *mark* is its last position and the configuration there. Entries are *released* when compaction
 //! discards them, and the *base* is the position before the first one left.
@@ -311,6 +314,8 @@ pub(crate) struct Receiver(Option<Incoming>);
 #[derive(Clone, Debug)]
 struct Incoming {
     meta: SnapshotMeta,
+    /// The epoch of the latest offer of this snapshot.
+    offered_in: Epoch,
     /// The bytes below this offset were passed to the embedder.
     submitted: u64,
     /// The embedder has stored the bytes below this offset.
@@ -332,15 +337,16 @@ impl Receiver {
 
     /// Answers a repeated offer of the current snapshot. Returns whether it was one.
     pub(crate) fn answer_repeated_offer<M: SnapshotMsg>(
-        &self,
+        &mut self,
         send_context: &SendContext<'_>,
         from: NodeId,
         meta: &SnapshotMeta,
         out: &mut Effects<M>,
     ) -> bool {
-        let Some(incoming) = self.0.as_ref().filter(|incoming| incoming.meta == *meta) else {
+        let Some(incoming) = self.0.as_mut().filter(|incoming| incoming.meta == *meta) else {
             return false;
         };
+        incoming.offered_in = send_context.epoch;
         let reply = M::chunk_reply(send_context.epoch, meta.mark.position, incoming.submitted);
         send_context.send(from, Channel::Bulk, reply, out);
         true
@@ -358,7 +364,8 @@ impl Receiver {
         let empty = meta.bytes == 0;
         let position = meta.mark.position;
         self.drop_partial(out);
-        self.0 = Some(Incoming { meta, submitted: 0, kept: 0, begun: false, installing: false });
+        let offered_in = send_context.epoch;
+        self.0 = Some(Incoming { meta, offered_in, submitted: 0, kept: 0, begun: false, installing: false });
         // An empty snapshot has no chunks, but the embedder still needs one write before the install.
         if empty {
             self.write(Bytes::new(), out);
@@ -412,7 +419,10 @@ impl Receiver {
             incoming.kept = incoming.kept.max(upto);
             incoming.submitted = incoming.submitted.max(upto);
         }
-        if let Some(leader) = leader {
+        // Invariant 5.
+        if let Some(leader) = leader
+            && incoming.offered_in == send_context.epoch
+        {
             send_context.send(leader, Channel::Bulk, M::chunk_reply(send_context.epoch, position, incoming.kept), out);
         }
     }
@@ -465,8 +475,9 @@ impl Receiver {
 
     #[cfg(feature = "check")]
     pub(crate) fn hash_into(&self, hash: &mut StateHash<'_>) {
-        hash.option(self.0.as_ref(), |hash, Incoming { meta, submitted, kept, begun, installing }| {
+        hash.option(self.0.as_ref(), |hash, Incoming { meta, offered_in, submitted, kept, begun, installing }| {
             hash.meta(meta);
+            hash.epoch(*offered_in);
             hash.number(*submitted);
             hash.number(*kept);
             hash.flag(*begun);
@@ -565,6 +576,28 @@ mod tests {
     #[test]
     fn a_skip_may_end_inside_a_chunk_in_flight() {
         (21..200).for_each(|end| assert!(transfer(0, 20..end) <= 20 + 40 + 200 - end as usize));
+    }
+
+    #[test]
+    fn a_new_leader_learns_the_progress_only_after_it_has_offered_the_same_snapshot() {
+        let cfg = Config::new(GroupId(0), NodeId(1), 1);
+        let in_epoch =
+            |epoch| SendContext { cfg: &cfg, now: Nanos::ZERO, epoch: Epoch(epoch), after: IoSeq::default() };
+        let (old_leader, new_leader) = (NodeId(2), NodeId(3));
+        let meta = SnapshotMeta { bytes: 200, ..SnapshotMeta::default() };
+        let mut receiver = Receiver::default();
+        let mut ignored = Effects::<Msg>::default();
+        receiver.accept(&in_epoch(1), old_leader, meta.clone(), &mut ignored);
+        let is_reported = |receiver: &mut Receiver, offset: u64| {
+            let mut out = Effects::<Msg>::default();
+            receiver.on_chunk(Position::ZERO, offset, vec![0; 10].into(), &mut out);
+            receiver.on_written(&in_epoch(2), Some(new_leader), Position::ZERO, offset + 10, &mut out);
+            out.drain().any(|effect| matches!(effect, Effect::Send { msg: Msg::Reply(_), .. }))
+        };
+
+        assert!(!is_reported(&mut receiver, 0));
+        assert!(receiver.answer_repeated_offer(&in_epoch(2), new_leader, &meta, &mut ignored));
+        assert!(is_reported(&mut receiver, 10));
     }
 
     #[test]

@@ -64,7 +64,9 @@ impl Raft {
         if !is_following {
             return;
         }
-        let is_repeated = self.receiver.answer_repeated_offer(&self.send_context(), from, &meta, out);
+        let after = self.after_hard_state();
+        let send_context = SendContext { cfg: &self.cfg, now: self.now, epoch: self.term, after };
+        let is_repeated = self.receiver.answer_repeated_offer(&send_context, from, &meta, out);
         if is_repeated || self.receiver.is_installing() {
             return;
         }

@@ -167,7 +167,7 @@ impl Zab {
             return;
         }
         self.note_sync_progress();
-        let send_context = self.send_context(epoch);
+        let send_context = SendContext { cfg: &self.cfg, now: self.now, epoch, after: self.after_hard_state() };
         let is_repeated = self.receiver.answer_repeated_offer(&send_context, from, &meta, out);
         if is_repeated || self.receiver.is_installing() {
             return;

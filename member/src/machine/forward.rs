@@ -84,6 +84,8 @@ pub(crate) struct HealthReport {
     pub(crate) condition: Condition,
     /// The member whose links the sender finds unreliable. See `order/ouster.rs`.
     pub(crate) accused: Option<NodeId>,
+    /// How often the receiver's link to the sender has ended.
+    pub(crate) breaks: u32,
 }
 
 /// What the members without a replica of a data group need to know of it. See `edge/placement/gossip.rs`.
@@ -236,13 +238,14 @@ pub(crate) fn encode(group: GroupId, message: &Forward) -> Bytes {
             header(&mut buf, MEMORY, group);
             buf.put_u8((*is_short).into());
         }
-        Forward::Health(HealthReport { sent_at, echo, uptime, delay, condition, accused }) => {
+        Forward::Health(HealthReport { sent_at, echo, uptime, delay, condition, accused, breaks }) => {
             header(&mut buf, HEALTH, group);
             for time in [sent_at, echo, uptime, delay] {
                 buf.put_u64_le(time.0);
             }
             buf.put_u8(*condition as u8);
             buf.put_u64_le(accused.map_or(0, |node| node.0));
+            buf.put_u32_le(*breaks);
         }
         Forward::Disk(level) => {
             header(&mut buf, DISK, group);
@@ -316,6 +319,7 @@ fn take_health(frame: &mut Bytes) -> Option<HealthReport> {
         delay: Nanos(frame.try_get_u64_le().ok()?),
         condition: *Condition::ALL.get(usize::from(frame.try_get_u8().ok()?))?,
         accused: Some(NodeId(frame.try_get_u64_le().ok()?)).filter(|node| node.0 != 0),
+        breaks: frame.try_get_u32_le().ok()?,
     })
 }
 
@@ -400,6 +404,7 @@ mod tests {
                 delay: Nanos(4),
                 condition: Condition::Slow,
                 accused: Some(NodeId(5)),
+                breaks: 6,
             }),
             Forward::Version(ClusterVersion::NEWEST),
             Forward::Time(Report { wall_ms: 1, time: None }),

@@ -259,6 +259,33 @@ fn a_leader_whose_links_keep_breaking_is_replaced_within_two_seconds() {
     }
 }
 
+/// Only the leader sees these links end. Its own frames all arrive.
+#[test]
+fn a_leader_is_replaced_within_two_seconds_if_the_links_to_it_keep_breaking() {
+    for protocol in PROTOCOLS {
+        let (mut c, sick) = cluster(protocol, 1);
+        let [accuser, witness] = [1, 2].map(|offset| (sick + offset) % 3);
+        break_link(&mut c, sick, witness);
+        for _ in 0..20 {
+            break_link(&mut c, sick, accuser);
+            c.run_for(Nanos::from_millis(100));
+        }
+        assert_eq!(groups_led(&c, accuser) + groups_led(&c, witness), 1, "{protocol:?}");
+    }
+}
+
+#[test]
+fn one_break_in_both_directions_ousts_no_leader() {
+    let (mut c, leader) = cluster(ProtocolKind::Raft, 1);
+    let before = terms(&c);
+    for follower in [1, 2].map(|offset| (leader + offset) % 3) {
+        break_link(&mut c, follower, leader);
+        break_link(&mut c, leader, follower);
+    }
+    c.run_for(secs(3));
+    assert_eq!(terms(&c), before);
+}
+
 #[test]
 fn neither_one_break_of_all_links_nor_a_follower_whose_links_keep_breaking_ousts_a_leader() {
     for protocol in PROTOCOLS {

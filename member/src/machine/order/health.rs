@@ -96,9 +96,15 @@ struct Peer {
     heard_at: Nanos,
     /// Whether the link has ended since the last tick.
     has_disconnected: bool,
+    /// When the link last ended.
+    disconnected_at: Nanos,
+    /// How often the link has ended. Only this end learns of that, so the reports tell the peer.
+    breaks: u32,
+    /// Whether the peer has reported, since the last tick, that the link in the other direction has ended.
+    has_reported_break: bool,
     /// The average wait for its echo.
     link: Average,
-    /// Whether the last tick found that the link had ended, or that the echo was late.
+    /// Whether the last tick found that the link had ended in either direction, or that the echo was late.
     is_failing: bool,
     /// For how long the link has been failing. Repeated breaks add to that, and time in which it works takes some away.
     trouble: Nanos,
@@ -213,6 +219,10 @@ impl HealthMonitor {
             *peer = Peer::new(now);
             self.accusation.take_if(|accusation| accusation.peer == from);
         }
+        // One accident can end both directions, and must count once. So the peer's count matters again only after it
+        // has answered a report from after the last break at this end.
+        let has_new_break = peer.report.is_some_and(|previous| report.breaks > previous.breaks);
+        peer.has_reported_break |= has_new_break && peer.echoed > peer.disconnected_at;
         // An echo from the future belongs to a run of this member before its machine restarted.
         if peer.echoed < report.echo && report.echo <= now {
             peer.echoed = report.echo;
@@ -222,10 +232,12 @@ impl HealthMonitor {
         report.accused.is_some() && report.accused != previous.and_then(|previous| previous.accused)
     }
 
-    pub(super) fn on_link_down(&mut self, peer: NodeId) {
+    pub(super) fn on_link_down(&mut self, now: Nanos, peer: NodeId) {
         if let Some(peer) = self.peers.get_mut(&peer) {
             peer.report = None;
             peer.has_disconnected = true;
+            peer.disconnected_at = now;
+            peer.breaks = peer.breaks.saturating_add(1);
             peer.fitness = Fitness::Unfit;
         }
     }
@@ -374,7 +386,8 @@ impl HealthMonitor {
     }
 
     fn report_for(&self, now: Nanos, peer: NodeId) -> HealthReport {
-        let echo = self.peers.get(&peer).and_then(|peer| peer.report).map_or(Nanos::ZERO, |report| report.sent_at);
+        let peer = self.peers.get(&peer);
+        let echo = peer.and_then(|peer| peer.report).map_or(Nanos::ZERO, |report| report.sent_at);
         let uptime = now.since(self.started_at);
         HealthReport {
             sent_at: now,
@@ -383,6 +396,7 @@ impl HealthMonitor {
             delay: self.delay,
             condition: self.condition,
             accused: self.accused(),
+            breaks: peer.map_or(0, |peer| peer.breaks),
         }
     }
 }
@@ -531,6 +545,9 @@ impl Peer {
             echoed: now,
             heard_at: now,
             has_disconnected: false,
+            disconnected_at: Nanos::ZERO,
+            breaks: 0,
+            has_reported_break: false,
             link: Average::default(),
             is_failing: false,
             trouble: Nanos::ZERO,
@@ -547,17 +564,18 @@ impl Peer {
         let has_disconnected = std::mem::take(&mut self.has_disconnected);
         self.link.add(if has_disconnected { unit } else { wait.min(unit) }, ticks);
 
-        self.is_failing = has_disconnected || self.report.is_none() || age > percent(unit, LATE_PERCENT);
+        let has_broken = std::mem::take(&mut self.has_reported_break) || has_disconnected;
+        self.is_failing = has_broken || self.report.is_none() || age > percent(unit, LATE_PERCENT);
         let trouble = if self.is_failing { self.trouble.after(TICK) } else { self.trouble.since(TROUBLE_DECAY) };
         // One break can be an accident. Another so soon after a failure shows a bad link, and load does not cause it.
-        let is_repeated = has_disconnected && self.trouble > Nanos::ZERO;
+        let is_repeated = has_broken && self.trouble > Nanos::ZERO;
         let penalty = if is_repeated { percent(unit, BREAK_PERCENT) } else { Nanos::ZERO };
         self.trouble = trouble.after(penalty).min(unit);
     }
 
-    /// Whether its link fails now, or has just failed for more than a tick.
+    /// Whether its link fails now, or has just failed. A single break counts for about a second.
     fn is_suspect(&self) -> bool {
-        self.is_failing || self.has_disconnected || self.trouble > TICK
+        self.has_disconnected || self.has_reported_break || self.trouble > Nanos::ZERO
     }
 
     /// Whether it has been silent for so long that it leads nothing.

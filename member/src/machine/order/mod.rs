@@ -408,7 +408,7 @@ impl Order {
         } else {
             self.links.remove(&peer);
             self.clocks.on_link_down(peer);
-            self.health.on_link_down(peer);
+            self.health.on_link_down(turn.now, peer);
         }
         let groups: Vec<_> = self.slots.keys().copied().collect();
         for group in groups {

@@ -367,9 +367,10 @@ fn fill_allocation<T>(len: usize) -> usize {
 
 /// Up to this length a segment is a sorted array without empty slots.
 const UNSPREAD_MAX: usize = 4;
-const LOAD_PERCENT_MAX: usize = 85;
+/// A fuller segment saves memory, but an insert shifts more items. At this load, it shifts about 80.
+const LOAD_PERCENT_MAX: usize = 92;
 /// With this load after a resize, a crowded segment grows to the allocator's next size.
-const BUILT_LOAD_PERCENT_MAX: usize = 75;
+const BUILT_LOAD_PERCENT_MAX: usize = 82;
 const SPLIT_LEN: usize = 1024;
 /// Bounds the directory even if many hashes are equal.
 const DEPTH_MAX: u32 = 20;

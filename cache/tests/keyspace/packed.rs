@@ -12,10 +12,10 @@ use crate::{Client, seeds};
 fn a_key_with_five_short_items_takes_little_memory_and_reports_it() {
     const KEYS: usize = 20_000;
     let cases = [
-        ("HSET", "name ada city turin plan free lang it seen today", 156),
-        ("SADD", "red green blue cyan black", 124),
-        ("ZADD", "1 red 2 green 3 blue 4 cyan 5 black", 124),
-        ("RPUSH", "red green blue cyan black", 124),
+        ("HSET", "name ada city turin plan free lang it seen today", 154),
+        ("SADD", "red green blue cyan black", 122),
+        ("ZADD", "1 red 2 green 3 blue 4 cyan 5 black", 122),
+        ("RPUSH", "red green blue cyan black", 122),
     ];
     for (command, items, bytes_max) in cases {
         let mut client = Client::new(1);
@@ -27,7 +27,11 @@ fn a_key_with_five_short_items_takes_little_memory_and_reports_it() {
         let reported = client.keyspace.stats().used_bytes as usize / KEYS;
         println!("{command}: {allocated} bytes allocated, {reported} reported");
         assert!(allocated <= bytes_max, "{command}: {allocated} bytes");
-        assert!(reported.abs_diff(allocated) <= 8, "{command}: {reported} reported, {allocated} allocated");
+        // The report also covers the holes between the allocations.
+        assert!(
+            (allocated..=allocated + 10).contains(&reported),
+            "{command}: {reported} reported, {allocated} allocated"
+        );
     }
 }
 

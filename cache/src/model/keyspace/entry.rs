@@ -275,7 +275,7 @@ impl Expiring for Entry {
 }
 
 const PACKED_STRING_MAX: usize = 4096;
-/// The memory of an entry's place in a table that is three quarters full.
+/// The memory of an entry's place in a table that is four fifths full, and its share of the holes that growth leaves.
 const SLOT_OVERHEAD: usize = 44;
 const BOXED_OVERHEAD: usize = 48;
 const DEADLINE_OVERHEAD: usize = 32;

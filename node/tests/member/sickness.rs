@@ -276,14 +276,20 @@ fn a_leader_is_replaced_within_two_seconds_if_the_links_to_it_keep_breaking() {
 
 #[test]
 fn one_break_in_both_directions_ousts_no_leader() {
-    let (mut c, leader) = cluster(ProtocolKind::Raft, 1);
-    let before = terms(&c);
-    for follower in [1, 2].map(|offset| (leader + offset) % 3) {
-        break_link(&mut c, follower, leader);
-        break_link(&mut c, leader, follower);
+    for gap_ms in [0, 100, 200, 300, 400] {
+        let (mut c, leader) = cluster(ProtocolKind::Raft, 1);
+        let before = terms(&c);
+        let followers = [1, 2].map(|offset| (leader + offset) % 3);
+        for follower in followers {
+            break_link(&mut c, leader, follower);
+        }
+        c.run_for(Nanos::from_millis(gap_ms));
+        for follower in followers {
+            break_link(&mut c, follower, leader);
+        }
+        c.run_for(secs(3));
+        assert_eq!(terms(&c), before, "{gap_ms} ms between the two breaks");
     }
-    c.run_for(secs(3));
-    assert_eq!(terms(&c), before);
 }
 
 #[test]

@@ -100,8 +100,10 @@ struct Peer {
     disconnected_at: Nanos,
     /// How often the link has ended. Only this end learns of that, so the reports tell the peer.
     breaks: u32,
-    /// Whether the peer has reported, since the last tick, that the link in the other direction has ended.
-    has_reported_break: bool,
+    /// When the peer last reported the end of the other direction, unless this direction has ended since.
+    reported_break_at: Option<Nanos>,
+    /// Whether either direction has ended since the last tick, other than by an accident that has already counted.
+    has_new_break: bool,
     /// The average wait for its echo.
     link: Average,
     /// Whether the last tick found that the link had ended in either direction, or that the echo was late.
@@ -221,8 +223,11 @@ impl HealthMonitor {
         }
         // One accident can end both directions, and must count once. So the peer's count matters again only after it
         // has answered a report from after the last break at this end.
-        let has_new_break = peer.report.is_some_and(|previous| report.breaks > previous.breaks);
-        peer.has_reported_break |= has_new_break && peer.echoed > peer.disconnected_at;
+        let has_count_grown = peer.report.is_some_and(|previous| report.breaks > previous.breaks);
+        if has_count_grown && peer.echoed > peer.disconnected_at {
+            peer.has_new_break = true;
+            peer.reported_break_at = Some(now);
+        }
         // An echo from the future belongs to a run of this member before its machine restarted.
         if peer.echoed < report.echo && report.echo <= now {
             peer.echoed = report.echo;
@@ -234,6 +239,9 @@ impl HealthMonitor {
 
     pub(super) fn on_link_down(&mut self, now: Nanos, peer: NodeId) {
         if let Some(peer) = self.peers.get_mut(&peer) {
+            // The accident that the peer has just reported may end this direction a moment later.
+            let has_counted = peer.reported_break_at.take().is_some_and(|at| now.since(at) <= SAME_ACCIDENT);
+            peer.has_new_break |= !has_counted;
             peer.report = None;
             peer.has_disconnected = true;
             peer.disconnected_at = now;
@@ -547,7 +555,8 @@ impl Peer {
             has_disconnected: false,
             disconnected_at: Nanos::ZERO,
             breaks: 0,
-            has_reported_break: false,
+            reported_break_at: None,
+            has_new_break: false,
             link: Average::default(),
             is_failing: false,
             trouble: Nanos::ZERO,
@@ -564,18 +573,19 @@ impl Peer {
         let has_disconnected = std::mem::take(&mut self.has_disconnected);
         self.link.add(if has_disconnected { unit } else { wait.min(unit) }, ticks);
 
-        let has_broken = std::mem::take(&mut self.has_reported_break) || has_disconnected;
+        let has_new_break = std::mem::take(&mut self.has_new_break);
+        let has_broken = has_new_break || has_disconnected;
         self.is_failing = has_broken || self.report.is_none() || age > percent(unit, LATE_PERCENT);
         let trouble = if self.is_failing { self.trouble.after(TICK) } else { self.trouble.since(TROUBLE_DECAY) };
         // One break can be an accident. Another so soon after a failure shows a bad link, and load does not cause it.
-        let is_repeated = has_broken && self.trouble > Nanos::ZERO;
+        let is_repeated = has_new_break && self.trouble > Nanos::ZERO;
         let penalty = if is_repeated { percent(unit, BREAK_PERCENT) } else { Nanos::ZERO };
         self.trouble = trouble.after(penalty).min(unit);
     }
 
     /// Whether its link fails now, or has just failed. A single break counts for about a second.
     fn is_suspect(&self) -> bool {
-        self.has_disconnected || self.has_reported_break || self.trouble > Nanos::ZERO
+        self.has_disconnected || self.has_new_break || self.trouble > Nanos::ZERO
     }
 
     /// Whether it has been silent for so long that it leads nothing.
@@ -694,6 +704,8 @@ const LATE_PERCENT: u64 = 75;
 const GONE_PERCENT: u64 = 400;
 /// What a repeated break of its link adds to a peer's `trouble`.
 const BREAK_PERCENT: u64 = 50;
+/// A break that follows the report of one in the other direction this closely has the same cause.
+const SAME_ACCIDENT: Nanos = Nanos(2 * TICK.0);
 /// What a tick with a working link takes from a peer's `trouble`.
 const TROUBLE_DECAY: Nanos = Nanos(TICK.0 / 4);
 /// How long a member that was slow is given no leadership.

@@ -16,6 +16,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 use std::{ptr, thread};
 
+// It has the C functions that are declared below.
+use libmimalloc_sys as _;
 use mimalloc::MiMalloc;
 
 pub(super) struct Mimalloc;

@@ -43,9 +43,9 @@ impl Console {
         host.spawn(Arc::clone(&self.0.status_poll.recorder).watch_sources(self.0.sources.clone()));
     }
 
-    /// Asks all members, and waits up to a second for them. The result may be a second old. The caller checks the rights.
+    /// Asks all members, and waits up to a second for them. Concurrent calls share the work. The caller checks the rights.
     pub async fn cluster(&self) -> Arc<Cluster> {
-        self.0.status_poll.cluster().await
+        self.0.status_poll.current().await
     }
 
     /// Returns where the groups are. This member answers alone, so it needs no leader. The caller checks the rights.

@@ -31,10 +31,16 @@ pub(crate) struct StatusPoll {
 
 #[derive(Debug, Default)]
 struct Last {
-    /// The result of the last poll, and when it ended.
-    cluster: Option<(Instant, Arc<Cluster>)>,
+    poll: Option<Poll>,
     /// Each member's latest report, by name. The past of a member that has died is what an operator wants to see.
     reports: BTreeMap<String, Report>,
+}
+
+#[derive(Debug)]
+struct Poll {
+    began: Instant,
+    ended: Instant,
+    cluster: Arc<Cluster>,
 }
 
 impl StatusPoll {
@@ -48,12 +54,26 @@ impl StatusPoll {
         Self { recorder, relay, last: Mutex::default() }
     }
 
-    pub(crate) async fn cluster(&self) -> Arc<Cluster> {
+    /// Returns a result that may be a second old, so that many open pages cost little.
+    pub(crate) async fn recent(&self) -> Arc<Cluster> {
+        self.poll_unless(|last| last.ended.elapsed() < SHARED_FOR).await
+    }
+
+    /// Returns the result of a poll that began after this call. A script may act on it.
+    pub(crate) async fn current(&self) -> Arc<Cluster> {
+        let called = Instant::now();
+        self.poll_unless(|last| last.began > called).await
+    }
+
+    async fn poll_unless(&self, is_new_enough: impl Fn(&Poll) -> bool) -> Arc<Cluster> {
         let mut last = self.last.lock().await;
-        if let Some((_, cluster)) = last.cluster.as_ref().filter(|(at, _)| at.elapsed() < SHARED_FOR) {
-            return Arc::clone(cluster);
+        if let Some(poll) = &last.poll
+            && is_new_enough(poll)
+        {
+            return Arc::clone(&poll.cluster);
         }
 
+        let began = Instant::now();
         let own_name = &self.recorder.name;
         let mut topology = self.topology().await;
         // A member that has not joined a cluster yet still shows itself.
@@ -78,7 +98,7 @@ impl StatusPoll {
 
         let cluster = Arc::new(Cluster::new(own_name, self.recorder.now_ms(), &topology, &answers));
         last.reports = members.iter().zip(answers).map(|(member, it)| (member.name.clone(), it.report)).collect();
-        last.cluster = Some((Instant::now(), Arc::clone(&cluster)));
+        last.poll = Some(Poll { began, ended: Instant::now(), cluster: Arc::clone(&cluster) });
         cluster
     }
 
@@ -110,5 +130,5 @@ async fn respond(recorder: Arc<Recorder>) -> Bytes {
 
 const SERVICE: ServiceId = ServiceId { number: 0x103, channel: Channel::Forward };
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-/// However many people look, a member makes at most one poll in this time.
+/// However many pages are open, they cause at most one poll in this time.
 const SHARED_FOR: Duration = Duration::from_secs(1);

@@ -61,7 +61,7 @@ pub(crate) fn routes(site: Site) -> Router {
 async fn overview(visit: Visit) -> Response {
     let content = async {
         visit.require_monitor()?;
-        let cluster = visit.site.status_poll.cluster().await;
+        let cluster = visit.site.status_poll.recent().await;
         Ok(PreEscaped(blocking(move || overview_html(&cluster)).await))
     };
     visit.respond(Page::live("./", "Cluster"), content.await)

@@ -28,6 +28,8 @@ fn status_shows_all_members_from_one_address_even_without_a_leader() {
 
     cluster.kill(1);
     cluster.kill(2);
+    let (is_well, roles, _) = status().unwrap();
+    assert!(!is_well && roles[1..] == ["unreachable"; 2], "the very next answer is true: {roles:?}");
     let is_alone = |(_, roles, found): &(bool, Vec<String>, Value)| {
         roles[1..] == ["unreachable"; 2]
             && found["events"].to_string().contains("m2 is unreachable")

@@ -63,6 +63,7 @@ impl World {
         if network.loss != Ppm::NEVER {
             self.let_pass(CALM_FOR)?;
         }
+        self.await_all_services(all)?;
         let Some(sick) = all.iter().copied().find(|n| self.groups_led_by(*n).contains(&0)) else {
             self.net.set_config(network);
             return Ok(());
@@ -82,9 +83,7 @@ impl World {
             }
             Sickness::FlappingLinks => {}
         }
-        let services = (0..self.groups).map(Service::Write).chain([Service::Renewal]);
-        let others = all.iter().copied().filter(|n| *n != sick);
-        let calls: Vec<_> = others.flat_map(|n| services.clone().map(move |service| (n, service))).collect();
+        let calls = self.services_of(all.iter().copied().filter(|n| *n != sick));
         self.checkups.served_at = calls.iter().map(|call| (*call, self.now)).collect();
         while self.now.after(ROUND) < until {
             if sickness == Sickness::FlappingLinks && self.rng.coin() {
@@ -116,12 +115,35 @@ impl World {
         })
     }
 
-    /// Makes each call once, and lets a round pass.
-    fn check_up(&mut self, calls: &[(usize, Service)]) -> Result<(), String> {
-        for &(n, service) in calls {
-            if self.now.since(self.checkups.served_at[&(n, service)]) > OUTAGE_MAX {
-                return Err(format!("{} has not served {service:?} for {OUTAGE_MAX:?}", self.nodes[n].name));
+    fn services_of(&self, members: impl Iterator<Item = usize>) -> Vec<(usize, Service)> {
+        let services = (0..self.groups).map(Service::Write).chain([Service::Renewal]);
+        members.flat_map(|n| services.clone().map(move |service| (n, service))).collect()
+    }
+
+    /// Waits until each member has caught up in each group. One that still needs a snapshot would be a second sick member.
+    fn await_all_services(&mut self, all: &[usize]) -> Result<(), String> {
+        let calls = self.services_of(all.iter().copied());
+        let end = self.now.after(CATCH_UP_MAX);
+        while let Some((n, service)) = calls.iter().find(|call| !self.checkups.served_at.contains_key(call)) {
+            if self.now > end {
+                return Err(format!("{} does not serve {service:?}, although no member is sick", self.nodes[*n].name));
             }
+            self.call_each(&calls)?;
+        }
+        Ok(())
+    }
+
+    /// Fails if a service has been out for too long. Otherwise asks for each again.
+    fn check_up(&mut self, calls: &[(usize, Service)]) -> Result<(), String> {
+        match calls.iter().find(|call| self.now.since(self.checkups.served_at[call]) > OUTAGE_MAX) {
+            Some((n, service)) => Err(format!("{} has not served {service:?} for {OUTAGE_MAX:?}", self.nodes[*n].name)),
+            None => self.call_each(calls),
+        }
+    }
+
+    /// Makes each call once, and lets a round pass.
+    fn call_each(&mut self, calls: &[(usize, Service)]) -> Result<(), String> {
+        for &(n, service) in calls {
             self.next_request += 1;
             let id = RequestId(self.next_request);
             self.checkups.open.insert(id, (n, service));
@@ -150,6 +172,7 @@ impl World {
 
 /// The members' average delays fall to a quarter in this time.
 const CALM_FOR: Nanos = Nanos::from_secs(6);
+const CATCH_UP_MAX: Nanos = Nanos::from_secs(30);
 const SICK_FOR: Nanos = Nanos::from_secs(8);
 const ROUND: Nanos = Nanos::from_millis(200);
 const OUTAGE_MAX: Nanos = Nanos::from_secs(3);

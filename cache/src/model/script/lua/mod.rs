@@ -60,9 +60,6 @@ struct State {
     stop: Option<&'static str>,
     /// Whether the hook or a failed allocation has raised an error. Lua's state cannot be trusted then (guard 5).
     is_damaged: bool,
-    /// Passes `request` to the [`Host`], which a function that outlives the script cannot borrow.
-    host: Option<Function>,
-    request: Option<(redis::Request, MultiValue)>,
     protocol: Protocol,
     /// The state of `math.random`.
     random: u64,
@@ -176,10 +173,8 @@ impl Interpreter {
         work: &mut dyn FnMut() -> Result<(bool, Value)>,
     ) -> std::result::Result<(), Failure> {
         let lua = &self.lua;
-        let control = host.control();
-        let outcome = lua.scope(|scope| {
-            let host = scope.create_function_mut(|lua, ()| redis::serve(lua, host))?;
-            *state(lua) = State { control, host: Some(host), ..State::default() };
+        *state(lua) = State { control: host.control(), ..State::default() };
+        let outcome = redis::lend_host(host, || {
             match work()? {
                 (true, _) => Ok(None),
                 (false, Value::Table(parts)) => {

@@ -1,9 +1,10 @@
 //! The library `redis`, `os.clock`, and Redis' replacement for `math.random`.
 //!
-//! These functions live as long as the interpreter, but the [`Host`] is borrowed for one script only. So [`ask_host`]
-//! leaves its request in the shared state and calls a function of the current script's scope, which runs [`serve`].
+//! These functions live as long as the interpreter, but the [`Host`] is borrowed for one script only. So they find it in
+//! a variable of the thread, which [`lend_host`] sets while the script runs.
 
 use mlua::{Lua, MultiValue, Result, Value};
+use scoped_tls_hkt::scoped_thread_local;
 
 use super::args::{Args, Native, as_number, one};
 use super::{HEAP_BYTES_MAX, OUT_OF_MEMORY, check_stop, raise, reply, sha1, state, string};
@@ -30,7 +31,7 @@ pub(super) const OS: &[Native] = &[("clock", |args| ask_host(args, Request::Cloc
 
 /// What a script wants from its [`Host`].
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Request {
+enum Request {
     Call,
     ProtectedCall,
     Check,
@@ -38,24 +39,27 @@ pub(super) enum Request {
     Clock,
 }
 
+scoped_thread_local!(static mut HOST: for<'a> &'a mut (dyn Host + 'a));
+
+/// Runs `work`, during which Lua code on this thread can reach `host`.
+pub(super) fn lend_host<R>(host: &mut dyn Host, work: impl FnOnce() -> R) -> R {
+    HOST.set(host, work)
+}
+
 fn ask_host(Args { lua, values, .. }: Args<'_>, request: Request) -> Result<MultiValue> {
     // Fails if the script was stopped, as by `SCRIPT KILL`, or if a library takes too long to load.
     check_stop(lua)?;
-    state(lua).request = Some((request, values));
-    let host = state(lua).host.clone().expect("Lua code runs only with a host");
-    one(host.call(())?)
+    one(HOST.with(|host| serve(lua, host, request, values))?)
 }
 
-/// Carries out the request that [`ask_host`] has left.
-pub(super) fn serve(lua: &Lua, host: &mut dyn Host) -> Result<Value> {
-    let (request, values) = state(lua).request.take().expect("only `ask_host` calls this");
+fn serve(lua: &Lua, host: &mut dyn Host, request: Request, values: MultiValue) -> Result<Value> {
     match request {
         Request::Log => return log(lua, values, host),
         Request::Clock => return Ok(Value::Number(host.now().0 as f64 / 1e9)),
         _ => {}
     }
-    let mut text = Vec::new();
-    let mut bytes = Vec::new();
+    let mut text = Vec::with_capacity(USUAL_BYTES);
+    let mut bytes = Vec::with_capacity(USUAL_BYTES);
     let protocol = state(lua).protocol;
     let mut out = Writer::new(&mut bytes, protocol);
     match words(values, &mut text) {
@@ -181,4 +185,6 @@ fn seed_random(args: Args<'_>) -> Result<MultiValue> {
     Ok(MultiValue::new())
 }
 
+/// Most commands and replies are shorter, so their buffers need not grow.
+const USUAL_BYTES: usize = 256;
 const LOG_LINE_BYTES_MAX: usize = 1024;

@@ -183,7 +183,11 @@ impl Edge {
                 // The state machine rebuilds the member table whenever any system table changes, also the placement.
                 let is_rebuilt = !Arc::ptr_eq(&progress.members, &self.state.members);
                 self.table_changed |= is_rebuilt && progress.placement.has_data_groups();
+                let has_new_config = !Arc::ptr_eq(&progress.config, &self.state.config);
                 self.state = progress;
+                if is_rebuilt || has_new_config {
+                    self.steps.is_any_missing = !self.missing_steps().is_empty();
+                }
             }
             ToEdge::ShortGroups(groups) => self.short_groups = groups,
             ToEdge::SpareBytes(bytes) => self.gossip.set_spare_bytes(self.config.node, bytes),
@@ -236,11 +240,11 @@ impl Edge {
         self.each_busy_lane(|lane| lane.end_turn(turn));
 
         // Each tick of an established leader requests the next change of group 0's configuration, while one is missing.
-        let changes_configuration = || self.state.established && !self.missing_steps().is_empty();
+        let changes_configuration = self.state.established && self.steps.is_any_missing;
         let needs_ticks = self.busy_lanes().any(Lane::needs_ticks)
             || !self.admin.is_empty()
             || self.duties.is_draining()
-            || changes_configuration();
+            || changes_configuration;
         if needs_ticks {
             self.tick_at.get_or_insert(turn.now.after(TICK));
         } else {

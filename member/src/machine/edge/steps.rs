@@ -26,6 +26,8 @@ use crate::system::{Intent, MemberRecord, Op};
 /// The progress of the configuration changes that the leader of group 0 requests.
 #[derive(Debug, Default)]
 pub(super) struct Steps {
+    /// Whether group 0's configuration differs from what the member table asks for.
+    pub(super) is_any_missing: bool,
     /// Selects the step to request next. It advances with each refusal.
     next: usize,
     /// When a step that a client waits for was first refused, by member ID and kind of change.

@@ -4,6 +4,9 @@
 //! stores in the order of their ids. `Engine` and `LeaderState` document the methods under the same names.
 //!
 //! A store does no I/O. What it asks for during a call goes into the `Outbox`, which the group executes afterwards.
+//!
+//! Most turns concern one store or none. The others are *at rest*: they get no `turn`, and their deadlines are remembered.
+//! Any call that can change a store ends its rest.
 
 use std::any::Any;
 use std::collections::BTreeSet;
@@ -24,9 +27,25 @@ use crate::store::{
 };
 use crate::users::UserStore;
 
-/// The stores of one group, each with its id.
+/// The stores of one group.
 #[derive(Debug)]
-pub(crate) struct Stores(Vec<(u32, Box<dyn Instance>)>);
+pub(crate) struct Stores(Vec<Slot>);
+
+#[derive(Debug)]
+struct Slot {
+    id: u32,
+    store: Box<dyn Instance>,
+    activity: Activity,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Activity {
+    /// The store may have changed since its last `turn`.
+    Called,
+    AtRest {
+        deadline: Option<Nanos>,
+    },
+}
 
 /// What the stores of one group have read from disk.
 #[derive(Debug)]
@@ -34,7 +53,8 @@ pub(crate) struct LoadedStores(pub(super) Vec<Box<dyn Loaded>>);
 
 impl Stores {
     pub(crate) fn new(loaded: LoadedStores, setup: &Setup) -> Self {
-        Self(loaded.0.into_iter().map(|store| store.start(setup)).collect())
+        let started = loaded.0.into_iter().map(|store| store.start(setup));
+        Self(started.map(|(id, store)| Slot { id, store, activity: Activity::Called }).collect())
     }
 
     pub(crate) fn get<E: Engine>(&self) -> Option<&E> {
@@ -148,9 +168,20 @@ impl Stores {
         }
     }
 
-    pub(crate) fn turn(&mut self, outbox: &mut Outbox) -> Result<(), StoreError> {
-        for store in self.all_mut() {
-            store.turn(outbox)?;
+    /// Gives every store the next turn, whether or not it is called.
+    pub(crate) fn wake_all(&mut self) {
+        for slot in &mut self.0 {
+            slot.activity = Activity::Called;
+        }
+    }
+
+    /// Ends the turn of the stores that were called, or whose deadlines have passed.
+    pub(crate) fn turn(&mut self, outbox: &mut Outbox, leads: bool) -> Result<(), StoreError> {
+        for slot in &mut self.0 {
+            if slot.needs_turn(outbox.now) {
+                slot.store.turn(outbox)?;
+                slot.activity = Activity::AtRest { deadline: slot.store.next_deadline(leads) };
+            }
         }
         Ok(())
     }
@@ -160,7 +191,7 @@ impl Stores {
     }
 
     pub(crate) fn next_deadline(&self, leads: bool) -> Option<Nanos> {
-        self.all().filter_map(|store| store.next_deadline(leads)).min()
+        self.0.iter().filter_map(|slot| slot.next_deadline(leads)).min()
     }
 
     pub(crate) fn take_rows(&mut self, upto: Index, batch: &mut StoreBatch) {
@@ -179,9 +210,11 @@ impl Stores {
         self.all().fold(0, |digest, store| digest ^ store.digest())
     }
 
-    pub(crate) fn check_invariants(&self) {
-        for store in self.all() {
-            store.check_invariants();
+    pub(crate) fn check_invariants(&self, leads: bool) {
+        for slot in &self.0 {
+            let is_remembered = slot.next_deadline(leads) == slot.store.next_deadline(leads);
+            assert!(is_remembered, "the deadline of store {} has changed without a call", slot.id);
+            slot.store.check_invariants();
         }
     }
 
@@ -256,19 +289,41 @@ impl Stores {
     }
 
     fn find(&self, store: u32) -> Result<&dyn Instance, Refusal> {
-        self.0.iter().find(|(id, _)| *id == store).map(|(_, store)| &**store).ok_or_else(absent)
+        self.0.iter().find(|slot| slot.id == store).map(|slot| &*slot.store).ok_or_else(absent)
     }
 
     fn find_mut(&mut self, store: u32) -> Result<&mut dyn Instance, Refusal> {
-        self.0.iter_mut().find(|(id, _)| *id == store).map(|(_, store)| &mut **store).ok_or_else(absent)
+        self.0.iter_mut().find(|slot| slot.id == store).map(Slot::wake).ok_or_else(absent)
     }
 
     fn all(&self) -> impl Iterator<Item = &dyn Instance> {
-        self.0.iter().map(|(_, store)| &**store)
+        self.0.iter().map(|slot| &*slot.store)
     }
 
     fn all_mut(&mut self) -> impl Iterator<Item = &mut dyn Instance> {
-        self.0.iter_mut().map(|(_, store)| &mut **store)
+        self.0.iter_mut().map(Slot::wake)
+    }
+}
+
+impl Slot {
+    /// Returns the store for a call that can change it.
+    fn wake(&mut self) -> &mut dyn Instance {
+        self.activity = Activity::Called;
+        &mut *self.store
+    }
+
+    fn needs_turn(&self, now: Nanos) -> bool {
+        match self.activity {
+            Activity::Called => true,
+            Activity::AtRest { deadline } => deadline.is_some_and(|at| at <= now),
+        }
+    }
+
+    fn next_deadline(&self, leads: bool) -> Option<Nanos> {
+        match self.activity {
+            Activity::Called => self.store.next_deadline(leads),
+            Activity::AtRest { deadline } => deadline,
+        }
     }
 }
 

@@ -172,11 +172,13 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     fn input(&mut self, cx: &mut Context<Self>, input: Self::Input) {}
     /// Learns of a change in the group or the member.
     fn notice(&mut self, cx: &mut Context<Self>, notice: Notice) {}
-    /// Does a slice of local work. Runs at the end of each turn that touched the group or reached `next_turn`.
+    /// Does a slice of local work. Runs at the end of each turn that has called a method with `&mut self`, or has
+    /// reached a deadline of the group.
     fn turn(&mut self, cx: &mut Context<Self>) -> Result<(), StoreError> {
         Ok(())
     }
-    /// When `turn` must run next. [`Nanos::ZERO`] means that work is left over.
+    /// When `turn` must run next. [`Nanos::ZERO`] means that work is left over. The member remembers the result, and
+    /// that of `next_tick`, until it calls a method with `&mut self`.
     fn next_turn(&self) -> Option<Nanos> {
         None
     }

@@ -14,7 +14,7 @@ use triune_member::store::{
     Body, Branch, CommandError, Context, Deferrable, Engine, Failure, LeaderReply, LeaderState, Operation, Origin,
     Outcome, Payload, Setup, StateError, Step, Ticket, Weight,
 };
-use triune_storage::{Index, OrderedStore, StoreBatch, Table};
+use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, Table};
 
 /// Adds to the counter. Its failure branch does nothing.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
@@ -52,6 +52,7 @@ pub(crate) struct Counter {
     value: u64,
     changed: bool,
     leader: Leader,
+    pub(crate) turns: u64,
 }
 
 #[derive(Debug, Default)]
@@ -124,6 +125,11 @@ impl Engine for Counter {
 
     fn read(&mut self, _: &mut Context<Self>, _: Ticket, Query: Query) -> Deferrable<Total> {
         Ok(Some(Total(self.value)))
+    }
+
+    fn turn(&mut self, _: &mut Context<Self>) -> Result<(), StoreError> {
+        self.turns += 1;
+        Ok(())
     }
 
     fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {

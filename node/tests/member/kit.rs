@@ -20,6 +20,7 @@ use triune_transport::{Channel, ClusterId, GroupId, LinkSession, Nanos, NodeId};
 
 use super::files::Files;
 use crate::counter::Counter;
+use crate::entry_work::{Work, allocations};
 use crate::typed::{Reply, StoreLimits, read_call};
 
 pub(super) type Answered = (Header, Result<Reply, Refusal>);
@@ -61,6 +62,7 @@ pub(super) struct Node {
     /// Frames it sent, by channel, lost ones included.
     sent: BTreeMap<Channel, usize>,
     pub(super) sent_bytes: usize,
+    pub(super) work: Work,
     formed: Vec<FormedMember>,
 }
 
@@ -158,6 +160,7 @@ impl Cluster {
             installs: 0,
             sent: BTreeMap::new(),
             sent_bytes: 0,
+            work: Work::default(),
             formed: formed.clone(),
         };
         let mut cluster = Self {
@@ -225,6 +228,7 @@ impl Cluster {
             installs: 0,
             sent: BTreeMap::new(),
             sent_bytes: 0,
+            work: Work::default(),
             formed: Vec::new(),
         };
         self.nodes.push(node);
@@ -328,12 +332,16 @@ impl Cluster {
 
     pub(super) fn step(&mut self, n: usize, input: MachineInput<Request>) {
         let now = self.now;
-        let mut out = Vec::new();
+        // A host reuses this buffer, so it does not count among the member's allocations.
+        let mut out = Vec::with_capacity(8);
         let node = &mut self.nodes[n];
         if let Some(member) = node.member.as_mut() {
+            let allocations_before = allocations();
             member.step(now, input, &mut out);
             member.idle(now, &mut out);
             node.deadline = member.next_deadline();
+            node.work.turns += 1;
+            node.work.allocations += allocations() - allocations_before;
         }
         self.execute(n, out);
     }

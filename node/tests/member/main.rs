@@ -12,6 +12,7 @@
 
 mod backpressure;
 mod counter;
+mod entry_work;
 #[path = "../sim_member/files.rs"]
 mod files;
 mod groups;

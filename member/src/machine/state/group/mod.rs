@@ -173,6 +173,8 @@ impl Group {
     }
 
     pub(super) fn on_timeout(&mut self, turn: &mut Turn<'_>) {
+        // Stores tidy up in their turns without a deadline, as when they forget an old peak of their work.
+        self.stores.wake_all();
         if self.established {
             self.stores.tick(&mut self.outbox);
         }
@@ -191,7 +193,7 @@ impl Group {
         if self.unloaded.is_some() {
             return Ok(());
         }
-        self.stores.turn(&mut self.outbox).map_err(|error| Fatal::of_store(&error, self.id))
+        self.stores.turn(&mut self.outbox, self.established).map_err(|error| Fatal::of_store(&error, self.id))
     }
 
     /// Lends out the stores. Call it inside `run`, which executes their effects.
@@ -229,7 +231,7 @@ impl Group {
         self.flush.check_invariants(self.mark.position.index);
         // A half-applied entry may have lent its store's data to another thread.
         if !self.is_mid_entry() && self.unloaded.is_none() {
-            self.stores.check_invariants();
+            self.stores.check_invariants(self.established);
         }
     }
 

@@ -1,0 +1,80 @@
+//! What one entry costs a member, in counts that do not depend on the machine.
+
+#![allow(unsafe_code, reason = "a counting allocator needs it")]
+
+use std::alloc::{GlobalAlloc, Layout, System};
+use std::cell::Cell;
+
+use super::kit::*;
+use crate::counter::Counter;
+
+/// What a member has done.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Work {
+    pub(super) turns: u64,
+    pub(super) allocations: u64,
+}
+
+const PUTS: u64 = 200;
+
+/// Sends one put after the other to the leader.
+fn send_puts(cluster: &mut Cluster) {
+    let leader = cluster.leader().unwrap();
+    for number in 0..PUTS {
+        cluster.call(leader, put(&format!("key{}", number % 10), "value")).unwrap();
+    }
+}
+
+#[test]
+fn a_put_takes_few_turns_and_allocations() {
+    let mut cluster = Cluster::ready(3);
+    send_puts(&mut cluster);
+    for node in &mut cluster.nodes {
+        node.work = Work::default();
+    }
+    send_puts(&mut cluster);
+
+    let leader = cluster.nodes[cluster.leader().unwrap()].work;
+    assert!(leader.turns < 5 * PUTS && leader.allocations < 18 * PUTS, "{leader:?}");
+    let follower = cluster.nodes[cluster.a_follower()].work;
+    assert!(follower.turns < 4 * PUTS && follower.allocations < 9 * PUTS, "{follower:?}");
+}
+
+#[test]
+fn the_entries_of_one_store_give_the_other_stores_no_turn() {
+    let mut cluster = Cluster::ready(3);
+    let turns = |cluster: &Cluster| (0..3).map(|n| cluster.member(n).store::<Counter>().unwrap().turns).sum::<u64>();
+    let before = turns(&cluster);
+    send_puts(&mut cluster);
+    // Only timers and flushes concern all stores.
+    let added = turns(&cluster) - before;
+    assert!(added < PUTS / 2, "the counter has had {added} turns");
+}
+
+/// The allocations of this thread so far. Other tests run on other threads.
+pub(super) fn allocations() -> u64 {
+    ALLOCATIONS.get()
+}
+
+thread_local! {
+    static ALLOCATIONS: Cell<u64> = const { Cell::new(0) };
+}
+
+struct Counting;
+
+#[global_allocator]
+static ALLOCATOR: Counting = Counting;
+
+// SAFETY: every call goes to the system allocator unchanged. The default `realloc` calls `alloc`, so it counts too.
+unsafe impl GlobalAlloc for Counting {
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        ALLOCATIONS.set(ALLOCATIONS.get() + 1);
+        // SAFETY: the caller keeps the contract of `alloc`.
+        unsafe { System.alloc(layout) }
+    }
+
+    unsafe fn dealloc(&self, at: *mut u8, layout: Layout) {
+        // SAFETY: the caller keeps the contract of `dealloc`.
+        unsafe { System.dealloc(at, layout) }
+    }
+}

@@ -9,6 +9,7 @@
 //!    writing instead of retrying.
 
 use std::fmt;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -114,6 +115,15 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     /// # Errors
     /// [`DiskError::NoSpace`] when it does not fit. The file then keeps its length.
     fn allocate(&self, len: u64) -> Result<(), DiskError>;
+
+    /// Sends the written bytes in `range` to the device and waits for that, so that the next `sync` has less to send.
+    /// It makes nothing durable.
+    ///
+    /// # Errors
+    /// As [`DiskFile::sync`], which will not report the same error again.
+    fn write_back(&self, _range: Range<u64>) -> Result<(), DiskError> {
+        Ok(())
+    }
 
     /// Makes every byte written so far durable (fdatasync, with the length).
     ///

@@ -303,9 +303,36 @@ impl DiskFile for OpenFile {
         reserved
     }
 
+    #[cfg(target_os = "linux")]
+    fn write_back(&self, range: std::ops::Range<u64>) -> Result<(), DiskError> {
+        use io::ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
+        match sync_file_range(&self.file, range.start, range.end - range.start) {
+            // Some sandboxes lack the call or forbid it. The sync then does all the work.
+            Err(e) if matches!(e.kind(), Unsupported | PermissionDenied | InvalidInput) => Ok(()),
+            result => result.map_err(|e| self.error("sync", &e)),
+        }
+    }
+
     fn sync(&self) -> Result<(), DiskError> {
         self.file.sync_data().map_err(|e| self.error("sync", &e))
     }
+}
+
+/// Writes the dirty pages among `len` bytes at `offset` to the device, and waits for them.
+#[cfg(target_os = "linux")]
+#[expect(unsafe_code, reason = "rustix does not wrap this function")]
+fn sync_file_range(file: &File, offset: u64, len: u64) -> io::Result<()> {
+    use std::ffi::{c_int, c_uint};
+    use std::os::fd::AsRawFd as _;
+
+    /// `SYNC_FILE_RANGE_WAIT_BEFORE | SYNC_FILE_RANGE_WRITE | SYNC_FILE_RANGE_WAIT_AFTER`
+    const WRITE_AND_WAIT: c_uint = 7;
+    // SAFETY: this is its signature in fcntl.h, and it takes no pointer.
+    unsafe extern "C" {
+        safe fn sync_file_range(fd: c_int, offset: i64, len: i64, flags: c_uint) -> c_int;
+    }
+    let status = sync_file_range(file.as_raw_fd(), offset as i64, len as i64, WRITE_AND_WAIT);
+    if status == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Whether an attempt to reserve the first `len` bytes of a file would fail, and leave the `free` space in its holes.

@@ -3,7 +3,7 @@
 //! `redb_store/defrag.rs` uses it so that its copy of a store cannot take the disk's last free space. `lossy.rs` uses
 //! it to make syncs fail in tests.
 
-use std::{fmt, sync::Arc};
+use std::{fmt, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 
@@ -63,6 +63,10 @@ impl<G: Guard> DiskFile for GuardedFile<G> {
 
     fn allocate(&self, len: u64) -> Result<(), DiskError> {
         self.guard.allocate(&*self.file, len)
+    }
+
+    fn write_back(&self, range: Range<u64>) -> Result<(), DiskError> {
+        self.file.write_back(range)
     }
 
     fn sync(&self) -> Result<(), DiskError> {

@@ -51,8 +51,6 @@
 //! | `conformance` | the suite that an implementation of [`Disk`] or [`OrderedStore`] should pass |
 //! | `testing` | what only simulators and fuzzers need |
 
-#![forbid(unsafe_code)]
-
 #[cfg(feature = "conformance")]
 pub mod conformance;
 #[cfg(feature = "file")]

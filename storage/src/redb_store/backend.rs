@@ -3,10 +3,16 @@
 //! redb doubles its file and then fills it from the front. Reserving all of it would take up to twice the space in use,
 //! and would find a disk full that has room. So the file is sparse, and only a margin beyond the written part is
 //! reserved. The margin lets a store on a full disk commit the deletes that free space.
+//!
+//! A plain sync would queue all pages of a commit at the device, and a sync of the log would wait behind them. So a sync
+//! first sends them in small *bursts*, one after the other. That must not begin earlier: redb writes most pages of a
+//! large commit twice, and only the page cache keeps the first copy from the device.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::{fmt, io};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::{fmt, io, mem};
 
 use redb::StorageBackend;
 
@@ -20,6 +26,8 @@ pub(super) struct Backend {
     reserved: AtomicU64,
     /// The lowest write since the last sync whose margin did not fit on the disk, or `u64::MAX`.
     refused: AtomicU64,
+    /// The offset and length of each write since the last sync.
+    unsynced: Mutex<BTreeMap<u64, u64>>,
 }
 
 impl Backend {
@@ -30,7 +38,17 @@ impl Backend {
 
     /// Creates a backend that reserves all growth at once, so that `file` can refuse it.
     pub(super) const fn dense(file: Arc<dyn DiskFile>) -> Self {
-        Self { file, margin_bytes: u64::MAX, reserved: AtomicU64::new(0), refused: AtomicU64::new(u64::MAX) }
+        Self {
+            file,
+            margin_bytes: u64::MAX,
+            reserved: AtomicU64::new(0),
+            refused: AtomicU64::new(u64::MAX),
+            unsynced: Mutex::new(BTreeMap::new()),
+        }
+    }
+
+    fn lock_unsynced(&self) -> MutexGuard<'_, BTreeMap<u64, u64>> {
+        self.unsynced.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn resize(&self, len: u64) -> Result<(), DiskError> {
@@ -94,15 +112,39 @@ impl StorageBackend for Backend {
 
     fn sync_data(&self) -> io::Result<()> {
         self.refused.store(u64::MAX, Ordering::Relaxed);
+        let unsynced = mem::take(&mut *self.lock_unsynced());
+        for burst in bursts(unsynced) {
+            self.file.write_back(burst).map_err(io::Error::other)?;
+        }
         self.file.sync().map_err(io::Error::other)
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.renew_margin(offset + data.len() as u64).map_err(io::Error::other)?;
+        self.lock_unsynced().insert(offset, data.len() as u64);
         self.file.write_at(offset, data).map_err(io::Error::other)
     }
 }
 
+/// Divides the file into ranges that each have about [`BURST_BYTES`] of these writes. A smaller rest is left out.
+fn bursts(writes: BTreeMap<u64, u64>) -> Vec<Range<u64>> {
+    let mut bursts = Vec::new();
+    let mut start = 0;
+    let mut bytes = 0;
+    for (offset, len) in writes {
+        bytes += len;
+        // A page can be freed and reused in parts, so a write may lie within the burst before.
+        if bytes >= BURST_BYTES && offset + len > start {
+            bursts.push(start..offset + len);
+            start = offset + len;
+            bytes = 0;
+        }
+    }
+    bursts
+}
+
+/// What a sync of the log may have to wait for. Smaller bursts would leave the device idle for much of the time.
+const BURST_BYTES: u64 = 512 << 10;
 /// The margin with which a large file still grows on an almost full disk.
 const MARGIN_BYTES_MIN: u64 = 1 << 20;
 
@@ -132,6 +174,69 @@ mod tests {
 
     fn taken_mib(dir: &TestDir) -> u64 {
         (std::fs::metadata(dir.path().join("state")).unwrap().blocks() * 512) >> 20
+    }
+
+    /// Records what would reach the device. `None` is a sync.
+    #[derive(Debug, Default)]
+    struct Device {
+        calls: Mutex<Vec<Option<Range<u64>>>>,
+        is_broken: bool,
+    }
+
+    impl DiskFile for Device {
+        fn len(&self) -> Result<u64, DiskError> {
+            Ok(0)
+        }
+
+        fn read_at(&self, _: u64, _: &mut [u8]) -> Result<usize, DiskError> {
+            Ok(0)
+        }
+
+        fn write_at(&self, _: u64, _: &[u8]) -> Result<(), DiskError> {
+            Ok(())
+        }
+
+        fn set_len(&self, _: u64) -> Result<(), DiskError> {
+            Ok(())
+        }
+
+        fn allocate(&self, _: u64) -> Result<(), DiskError> {
+            Ok(())
+        }
+
+        fn write_back(&self, range: Range<u64>) -> Result<(), DiskError> {
+            if self.is_broken {
+                return Err(DiskError::Io { path: "state".to_owned(), op: "sync", reason: "broken".to_owned() });
+            }
+            self.calls.lock().unwrap().push(Some(range));
+            Ok(())
+        }
+
+        fn sync(&self) -> Result<(), DiskError> {
+            self.calls.lock().unwrap().push(None);
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn a_sync_sends_scattered_pages_in_bursts_and_each_only_once() {
+        let device = Arc::new(Device::default());
+        let backend = Backend::dense(device.clone());
+        let page = vec![0; BURST_BYTES as usize / 2];
+        for mib in [9, 1, 7, 3, 5, 1, 3] {
+            backend.write(mib << 20, &page).unwrap();
+        }
+        backend.sync_data().unwrap();
+        backend.sync_data().unwrap();
+        let [first, second] = [3, 7].map(|mib: u64| (mib << 20) + BURST_BYTES / 2);
+        assert_eq!(*device.calls.lock().unwrap(), [Some(0..first), Some(first..second), None, None]);
+    }
+
+    #[test]
+    fn a_failed_burst_fails_the_sync() {
+        let backend = Backend::dense(Arc::new(Device { is_broken: true, ..Device::default() }));
+        backend.write(0, &vec![0; BURST_BYTES as usize]).unwrap();
+        assert!(backend.sync_data().is_err());
     }
 
     #[test]

@@ -69,8 +69,11 @@ fn redb(disk: &dyn Disk) -> Result<Box<dyn OrderedStore>, Violation> {
 }
 
 fn lsm(disk: &dyn Disk) -> Result<Box<dyn OrderedStore>, Violation> {
-    let store =
-        LsmStore::open(Arc::<dyn OrderedStore>::from(redb(disk)?), [Table(1)].into(), LsmConfig { block_bytes: 32 });
+    let store = LsmStore::open(
+        Arc::<dyn OrderedStore>::from(redb(disk)?),
+        [Table(1)].into(),
+        LsmConfig { block_bytes: 32, blob_bytes: 24 },
+    );
     store.map(|s| Box::new(s) as Box<dyn OrderedStore>).map_err(|e| Violation::new("open", e))
 }
 

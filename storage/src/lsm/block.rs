@@ -1,8 +1,10 @@
 //! Writes and reads the blocks of one run.
 //!
 //! ```text
-//! row: key length │ 0 for a deletion, else the value's length + 1 │ key │ value          lengths are varints
+//! row: 2 × key length, + 1 with blobs │ 0 for a deletion, else the value's length + 1 │ key │ value
 //! ```
+//! The lengths are varints. A value with *blobs* begins with the reference to them (`blob.rs`).
+//!
 //! A block is stored under its last key, so the first block at or after a key is the one that may have it.
 
 use std::ops::Bound::{Included, Unbounded};
@@ -11,11 +13,26 @@ use std::ops::Range;
 use bytes::Bytes;
 use prost::{decode_length_delimiter, encode_length_delimiter};
 
+use super::blob::Blobs;
 use super::manifest::{OWN_TABLE, Run};
 use crate::{StoreBatch, StoreError, StoreView, Table};
 
 /// A key, and its value unless it is deleted.
-pub(super) type Row<'a> = (&'a [u8], Option<&'a [u8]>);
+pub(super) type Row<'a> = (&'a [u8], Option<Value<'a>>);
+
+/// A value as a block has it.
+#[derive(Clone, Copy)]
+pub(super) struct Value<'a> {
+    /// Where the front of a large value is.
+    pub(super) blobs: Option<Blobs>,
+    pub(super) rest: &'a [u8],
+}
+
+impl Value<'_> {
+    fn encoded_len(self) -> usize {
+        self.blobs.map_or(0, |_| Blobs::ENCODED_BYTES) + self.rest.len()
+    }
+}
 
 /// Appends rows to a run. Their keys must ascend.
 pub(super) struct Writer<'a> {
@@ -35,22 +52,27 @@ impl<'a> Writer<'a> {
         Self { prefix, run, is_oldest, block_bytes, block: Vec::new(), last_key: 0..0, blocks: Vec::new() }
     }
 
-    pub(super) fn push(&mut self, key: &[u8], value: Option<&[u8]>) {
+    pub(super) fn push(&mut self, key: &[u8], value: Option<Value<'_>>) {
         if value.is_none() && self.is_oldest {
             return;
         }
         // The key may also become that of the block.
-        let needed = LENGTHS_BYTES_MAX + 2 * key.len() + value.map_or(0, <[u8]>::len);
+        let needed = LENGTHS_BYTES_MAX + 2 * key.len() + value.map_or(0, Value::encoded_len);
         if self.block.len() + needed > self.block_bytes {
             self.end_block();
             self.block.reserve_exact(needed.max(self.block_bytes));
         }
-        for length in [key.len(), value.map_or(0, |value| value.len() + 1)] {
+        let blobs = value.and_then(|value| value.blobs);
+        for length in [2 * key.len() + usize::from(blobs.is_some()), value.map_or(0, |value| value.encoded_len() + 1)] {
             encode_length_delimiter(length, &mut self.block).expect("a vector grows");
         }
         self.last_key = self.block.len()..self.block.len() + key.len();
         self.block.extend_from_slice(key);
-        self.block.extend_from_slice(value.unwrap_or_default());
+        if let Some(blobs) = blobs {
+            blobs.encode(&mut self.block);
+            self.run.bytes += blobs.bytes;
+        }
+        self.block.extend_from_slice(value.map(|value| value.rest).unwrap_or_default());
         self.run.rows += 1;
         self.run.deletions += u64::from(value.is_none());
     }
@@ -79,7 +101,7 @@ pub(super) struct Cursor {
     block: Vec<u8>,
     spans: Vec<Span>,
     at: usize,
-    /// The keys of the blocks that it has left behind, if they are to be removed.
+    /// The keys of the blocks and blobs that it has left behind, if they are to be removed.
     pub(super) passed: Option<Vec<Bytes>>,
 }
 
@@ -91,6 +113,7 @@ struct Span {
     value: usize,
     /// `None` for a deletion.
     end: Option<usize>,
+    has_blobs: bool,
 }
 
 impl Cursor {
@@ -102,7 +125,22 @@ impl Cursor {
     #[inline]
     pub(super) fn row(&self) -> Option<Row<'_>> {
         let span = self.spans.get(self.at)?;
-        Some((self.key(span), span.end.and_then(|end| self.block.get(span.value..end))))
+        Some((self.key(span), self.value(span)))
+    }
+
+    /// The key of the current row.
+    #[inline]
+    pub(super) fn current_key(&self) -> Option<&[u8]> {
+        self.spans.get(self.at).map(|span| self.key(span))
+    }
+
+    /// Lists the blobs of the current row for removal, because no run will refer to them. Returns their size.
+    pub(super) fn release_blobs(&mut self) -> usize {
+        let span = self.spans.get(self.at).filter(|span| span.has_blobs);
+        let blobs = span.and_then(|span| self.value(span)?.blobs);
+        let (Some(blobs), Some(passed)) = (blobs, &mut self.passed) else { return 0 };
+        passed.extend(blobs.keys(Table(self.prefix[0])));
+        blobs.bytes as usize
     }
 
     /// Moves to the first row from `key` on, and returns whether there is one. Ascending keys load each block once.
@@ -167,6 +205,13 @@ impl Cursor {
         self.block.get(span.key..span.value).unwrap_or_default()
     }
 
+    #[inline]
+    fn value(&self, span: &Span) -> Option<Value<'_>> {
+        let mut rest = self.block.get(span.value..span.end?)?;
+        let blobs = span.has_blobs.then(|| Blobs::decode(&mut rest).expect("parsing has checked the length"));
+        Some(Value { blobs, rest })
+    }
+
     fn block_key(&self) -> Bytes {
         [self.prefix.as_slice(), self.spans.last().map_or(&[][..], |last| self.key(last))].concat().into()
     }
@@ -175,11 +220,16 @@ impl Cursor {
 impl Span {
     fn parse(block: &[u8], start: usize) -> Option<Self> {
         let mut rest = block.get(start..)?;
-        let (key_len, value_len) = (decode_length_delimiter(&mut rest).ok()?, decode_length_delimiter(&mut rest).ok()?);
+        let key_field = decode_length_delimiter(&mut rest).ok()?;
+        let value_len = decode_length_delimiter(&mut rest).ok()?;
+        let (key_len, has_blobs) = (key_field / 2, key_field % 2 == 1);
+        if has_blobs && value_len <= Blobs::ENCODED_BYTES {
+            return None;
+        }
         let key = block.len() - rest.len();
         rest.get(key_len..)?.get(value_len.saturating_sub(1)..)?;
         let value = key + key_len;
-        Some(Self { start, key, value, end: value_len.checked_sub(1).map(|len| value + len) })
+        Some(Self { start, key, value, end: value_len.checked_sub(1).map(|len| value + len), has_blobs })
     }
 }
 

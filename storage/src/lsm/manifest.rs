@@ -16,6 +16,7 @@ pub(super) struct Manifest {
     /// Oldest first.
     #[prost(message, repeated, tag = "1")]
     runs: Vec<Run>,
+    /// The last id that a run or a value with blobs has got.
     #[prost(uint64, tag = "2")]
     last_id: u64,
 }
@@ -25,6 +26,7 @@ pub(super) struct Manifest {
 pub(super) struct Run {
     #[prost(uint64, tag = "1")]
     pub(super) id: u64,
+    /// The size of its blocks, and of the blobs that they refer to.
     #[prost(uint64, tag = "2")]
     pub(super) bytes: u64,
     #[prost(uint64, tag = "3")]
@@ -78,6 +80,11 @@ impl Manifest {
         self.runs.last().filter(|_| self.merges_end() < self.len())
     }
 
+    pub(super) const fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
     /// Adds an empty run as the newest, and returns its place.
     pub(super) fn add_run(&mut self) -> usize {
         self.insert(self.len());
@@ -106,9 +113,9 @@ impl Manifest {
 
     /// Adds an empty run, and makes all after it its inputs.
     fn insert(&mut self, at: usize) {
-        self.last_id += 1;
+        let id = self.next_id();
         let inputs = (self.len() - at) as u32;
-        self.runs.insert(at, Run { id: self.last_id, inputs, ..Run::default() });
+        self.runs.insert(at, Run { id, inputs, ..Run::default() });
     }
 
     /// The place after the last run that takes part in a merge.

@@ -6,6 +6,7 @@
 //! ```text
 //! table 0 of the inner store     table                    ─▶ the manifest: its runs, oldest first
 //!                                table │ run │ last key   ─▶ a block: │ row │ row │ … in the order of their keys
+//!                                table │ id │ number      ─▶ a blob: a part of a large value
 //! ```
 //! The price is paid by reads, which look into every run. So this suits state that is served from memory.
 //!
@@ -15,10 +16,12 @@
 //! 3. A merge works in steps. Each moves the lowest keys of its inputs to a run just before them, in one commit, so
 //!    rule 1 holds after every step. A merge needs little spare space, unless an open view keeps its inputs.
 //! 4. A commit does merge work in proportion to its size. Writes therefore cannot outrun the merges.
+//! 5. A large value is written once. Merges move a reference to it, and remove it when they drop its row.
 //!
 //! Sources: O'Neil et al., "The Log-Structured Merge-Tree" (1996). The choice of runs follows RocksDB's universal
-//! compaction.
+//! compaction. Rule 5 is from Lu et al., "WiscKey: Separating Keys from Values in SSD-conscious Storage" (2016).
 
+mod blob;
 mod block;
 mod manifest;
 mod reader;
@@ -31,7 +34,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 
-use self::block::{Cursor, Writer};
+use self::blob::Blobs;
+use self::block::{Cursor, Value, Writer};
 use self::manifest::Manifest;
 use self::reader::{LsmView, Reader};
 use crate::{OrderedStore, StoreBatch, StoreError, StoreView, Table};
@@ -43,11 +47,15 @@ pub struct LsmConfig {
     ///
     /// The default is a little under 64 KiB, because redb rounds a page up to a power of two.
     pub block_bytes: usize,
+    /// The size from which a value is kept outside the blocks, in *blobs* of 1 to 16 times this size. At least 1.
+    ///
+    /// The default is a little under 4 KiB, the smallest page of redb.
+    pub blob_bytes: usize,
 }
 
 impl Default for LsmConfig {
     fn default() -> Self {
-        Self { block_bytes: (64 << 10) - 128 }
+        Self { block_bytes: (64 << 10) - 128, blob_bytes: (4 << 10) - 64 }
     }
 }
 
@@ -59,6 +67,7 @@ pub struct LsmStore<S> {
     inner: S,
     tables: Arc<BTreeSet<Table>>,
     block_bytes: usize,
+    blob_bytes: usize,
     /// Each commit and each step of a merge holds the lock throughout.
     merges: Mutex<Merges>,
 }
@@ -77,7 +86,8 @@ impl<S: OrderedStore> LsmStore<S> {
     /// # Errors
     /// If `inner` fails. The next opening continues.
     pub fn open(inner: S, tables: BTreeSet<Table>, config: LsmConfig) -> Result<Self, StoreError> {
-        let store = Self { inner, tables: Arc::new(tables), block_bytes: config.block_bytes, merges: Mutex::default() };
+        let LsmConfig { block_bytes, blob_bytes } = config;
+        let store = Self { inner, tables: Arc::new(tables), block_bytes, blob_bytes, merges: Mutex::default() };
         for table in store.tables.iter() {
             while store.adopt_rows(*table)? {}
         }
@@ -132,7 +142,7 @@ impl<S: OrderedStore> LsmStore<S> {
         self.inner.commit(batch).map(|()| true)
     }
 
-    /// Replaces the batch's rows of `table` by blocks. Returns the number of merge steps that they must pay for.
+    /// Replaces the batch's rows of `table` by blocks and blobs. Returns the number of merge steps that they must pay for.
     fn add_run(&self, table: Table, batch: &mut StoreBatch) -> Result<usize, StoreError> {
         let mut rows = sorted_rows(batch, table).peekable();
         let Some((first_key, _)) = rows.peek() else { return Ok(0) };
@@ -144,12 +154,23 @@ impl<S: OrderedStore> LsmStore<S> {
             None => false,
         };
         let at = if extends_newest { manifest.len() - 1 } else { manifest.add_run() };
-        let mut writer = Writer::new(table, manifest.run_mut(at), at == 0, self.block_bytes);
-        rows.for_each(|(key, value)| writer.push(key, value));
-        let blocks = writer.finish();
-        let bytes: usize = blocks.iter().filter_map(|(_, _, block)| block.as_ref()).map(Bytes::len).sum();
+        let mut run = manifest.run_mut(at).clone();
+        let mut writer = Writer::new(table, &mut run, at == 0, self.block_bytes);
+        let mut written = StoreBatch::default();
+        for (key, value) in rows {
+            match value {
+                Some(value) if value.len() >= self.blob_bytes => {
+                    let (blobs, rest) = Blobs::write(table, manifest.next_id(), value, self.blob_bytes, &mut written);
+                    writer.push(key, Some(Value { blobs: Some(blobs), rest: &rest }));
+                }
+                _ => writer.push(key, value.map(|rest| Value { blobs: None, rest })),
+            }
+        }
+        written.ops.extend(writer.finish());
+        *manifest.run_mut(at) = run;
+        let bytes: usize = written.ops.iter().filter_map(|(_, _, value)| value.as_ref()).map(Bytes::len).sum();
         batch.ops.retain(|(of, ..)| *of != table);
-        batch.ops.extend(blocks);
+        batch.ops.extend(written.ops);
         batch.ops.push(manifest.row(table));
         // Small commits pay nothing, so they could pile up if nobody calls `merge_step`.
         Ok(bytes * MERGED_PER_BYTE / self.step_bytes() + usize::from(manifest.len() > RUNS_MAX))
@@ -160,7 +181,7 @@ impl<S: OrderedStore> LsmStore<S> {
         if merges.failure.is_some() {
             return 0;
         }
-        // Each step loads a block of every input. If those hold large rows, a short step would mostly load them again.
+        // Each step loads a block of every input. If those hold large keys, a short step would mostly load them again.
         let usual = |loaded_bytes: usize| loaded_bytes.max(self.step_bytes());
         let done = self.tables.iter().map(|&table| match self.merge(table, &mut merges.wanted, usual) {
             // A small step may fit, and free the room for larger ones.
@@ -195,10 +216,11 @@ impl<S: OrderedStore> LsmStore<S> {
         let mut deletions: Vec<_> = manifest.later_deletions(at).map(|run| Cursor::new(table, run)).collect();
         let (mut writer, mut read) = (Writer::new(table, manifest.run_mut(at), at == 0, self.block_bytes), 0);
         while let Some((key, value)) = inputs.row().filter(|_| read < bytes) {
-            if !is_deleted(&mut deletions, &*view, key)? {
+            let is_kept = !is_deleted(&mut deletions, &*view, key)?;
+            if is_kept {
                 writer.push(key, value);
             }
-            read += inputs.advance(&*view)?;
+            read += inputs.advance(&*view, is_kept)?;
         }
         let mut batch = StoreBatch { ops: writer.finish() };
         if inputs.row().is_none() {
@@ -254,7 +276,7 @@ impl<S: OrderedStore> OrderedStore for LsmStore<S> {
 fn is_deleted(runs: &mut [Cursor], view: &dyn StoreView, key: &[u8]) -> Result<bool, StoreError> {
     for run in runs {
         run.seek(view, key)?;
-        if run.row() == Some((key, None)) {
+        if matches!(run.row(), Some((found, None)) if found == key) {
             return Ok(true);
         }
     }
@@ -262,8 +284,8 @@ fn is_deleted(runs: &mut [Cursor], view: &dyn StoreView, key: &[u8]) -> Result<b
 }
 
 /// Yields the last row of each key in `table`, in the order of the keys.
-fn sorted_rows(batch: &StoreBatch, table: Table) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
-    let row = |at: usize| batch.ops.get(at).map(|(_, key, value)| (&**key, value.as_deref())).unwrap_or_default();
+fn sorted_rows(batch: &StoreBatch, table: Table) -> impl Iterator<Item = (&[u8], Option<&Bytes>)> {
+    let row = |at: usize| batch.ops.get(at).map(|(_, key, value)| (&**key, value.as_ref())).unwrap_or_default();
     // Most comparisons end within these words, and so do not wait for the memory of a key.
     let head = |key: &[u8]| {
         let mut words = [[0; 8]; 3];

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::block::{Cursor, Row};
+use super::block::{Cursor, Row, Value};
 use super::manifest::{Manifest, Run};
 use crate::{KeyRange, StoreBatch, StoreError, StoreView, Table};
 
@@ -51,14 +51,21 @@ impl Reader {
         self.cursors.get(*self.order.first()?)?.row()
     }
 
-    /// Moves all runs past the current key. Returns the size of its rows.
-    pub(super) fn advance(&mut self, view: &dyn StoreView) -> Result<usize, StoreError> {
+    /// Moves all runs past the current key. Returns the size of its rows, and of the blobs that it releases.
+    ///
+    /// A consuming reader releases the blobs of all these rows, except those of the newest if that `is_kept`.
+    pub(super) fn advance(&mut self, view: &dyn StoreView, mut is_kept: bool) -> Result<usize, StoreError> {
         let (mut key, mut bytes) = (std::mem::take(&mut self.key), 0);
         key.clear();
-        key.extend_from_slice(self.row().unwrap_or_default().0);
-        while self.row().is_some_and(|(next, _)| next == key) {
+        key.extend_from_slice(self.current_key().unwrap_or_default());
+        while self.current_key().is_some_and(|next| next == key) {
             let at = self.order.remove(0);
-            bytes += self.cursors.get_mut(at).expect("the order has places of cursors").advance(view)?;
+            let cursor = self.cursors.get_mut(at).expect("the order has places of cursors");
+            if !is_kept {
+                bytes += cursor.release_blobs();
+            }
+            is_kept = false;
+            bytes += cursor.advance(view)?;
             if let rank @ (Some(_), _) = self.rank(at) {
                 let place = self.order.iter().take_while(|other| self.rank(**other) < rank).count();
                 self.order.insert(place, at);
@@ -77,8 +84,13 @@ impl Reader {
     }
 
     #[inline]
+    fn current_key(&self) -> Option<&[u8]> {
+        self.cursors.get(*self.order.first()?)?.current_key()
+    }
+
+    #[inline]
     fn rank(&self, at: usize) -> (Option<&[u8]>, usize) {
-        (self.cursors.get(at).and_then(Cursor::row).map(|(key, _)| key), at)
+        (self.cursors.get(at).and_then(Cursor::current_key), at)
     }
 }
 
@@ -114,9 +126,17 @@ impl LsmView {
         }
         while let Some((key, value)) = reader.row()
             && RangeBounds::<[u8]>::contains(&(Unbounded, range.1), key)
-            && value.is_none_or(|value| visit(key, value))
         {
-            reader.advance(&*self.inner)?;
+            let wants_more = match value {
+                None => true,
+                Some(Value { blobs: None, rest }) => visit(key, rest),
+                Some(Value { blobs: Some(blobs), rest }) => visit(key, &blobs.read(&*self.inner, table, rest)?),
+            };
+            if !wants_more {
+                break;
+            }
+            let is_kept = true;
+            reader.advance(&*self.inner, is_kept)?;
         }
         self.readers.borrow_mut().insert(table, reader);
         Ok(())

@@ -46,7 +46,17 @@ impl OrderedStore for Metered {
 }
 
 fn open(inner: &Arc<Metered>, block_bytes: usize) -> LsmStore<Arc<Metered>> {
-    LsmStore::open(Arc::clone(inner), [TABLE].into(), LsmConfig { block_bytes }).unwrap()
+    open_with(inner, LsmConfig { block_bytes, ..LsmConfig::default() })
+}
+
+fn open_with(inner: &Arc<Metered>, config: LsmConfig) -> LsmStore<Arc<Metered>> {
+    LsmStore::open(Arc::clone(inner), [TABLE].into(), config).unwrap()
+}
+
+fn merge_all(store: &LsmStore<Arc<Metered>>) {
+    while store.merge_step() {}
+    store.request_full_merge();
+    while store.merge_step() {}
 }
 
 type Rows = Vec<(Vec<u8>, Vec<u8>)>;
@@ -65,10 +75,22 @@ fn manifest(inner: &Metered) -> Manifest {
     Manifest::read(&*inner.view().unwrap(), TABLE).unwrap()
 }
 
+fn running_merges(inner: &Metered) -> usize {
+    let manifest = manifest(inner);
+    (0..manifest.len()).filter(|at| !manifest.inputs(*at).is_empty()).count()
+}
+
 /// Rows of 100 bytes, or their deletions.
 fn rows(numbers: impl IntoIterator<Item = u64>, exist: bool) -> StoreBatch {
     let row =
         |number: u64| (TABLE, number.to_be_bytes().to_vec().into(), exist.then_some(Bytes::from_static(&[7; 92])));
+    StoreBatch { ops: numbers.into_iter().map(row).collect() }
+}
+
+/// Rows whose values have `len` bytes.
+fn large_rows(numbers: impl IntoIterator<Item = u64>, len: usize) -> StoreBatch {
+    let value = Bytes::from(vec![7; len]);
+    let row = |number: u64| (TABLE, number.to_be_bytes().to_vec().into(), Some(value.clone()));
     StoreBatch { ops: numbers.into_iter().map(row).collect() }
 }
 
@@ -84,7 +106,7 @@ fn batch(rng: &mut Rng) -> StoreBatch {
         let table = if rng.below(10) == 0 { PLAIN } else { TABLE };
         let len_max = if rng.below(20) == 0 { 200 } else { 9 };
         let value =
-            (rng.below(10) >= deletions).then(|| vec![rng.below(256) as u8; rng.below(len_max) as usize].into());
+            (rng.below(10) >= deletions).then(|| (0..rng.below(len_max)).map(|_| rng.below(256) as u8).collect());
         (table, key(rng).into(), value)
     });
     StoreBatch { ops: ops.collect() }
@@ -105,15 +127,18 @@ fn assert_equal(rng: &mut Rng, [view, model]: [&dyn StoreView; 2], seed: u64) {
 
 #[test]
 fn it_equals_a_plain_store_through_merges_restarts_and_full_disks() {
-    let (mut half_merged, mut nested, mut refused) = (0, 0, 0);
+    let (mut half_merged, mut refused) = (0, 0);
     for seed in 0..8 {
         let (rng, inner, model) = (&mut Rng::new(seed), Arc::new(Metered::default()), MemStore::new());
         let before = batch(rng);
         [&*inner as &dyn OrderedStore, &model].iter().for_each(|store| store.commit(before.clone()).unwrap());
-        let (mut store, mut held) = (open(&inner, 8), None);
+        let (mut store, mut held) = (open_with(&inner, LsmConfig { block_bytes: 8, blob_bytes: 8 }), None);
         for _ in 0..150 {
             match rng.below(20) {
-                0 => store = open(&inner, [2, 16, 100][rng.below(3) as usize]),
+                0 => {
+                    let [block_bytes, blob_bytes] = [(); 2].map(|()| [2, 16, 100][rng.below(3) as usize]);
+                    store = open_with(&inner, LsmConfig { block_bytes, blob_bytes });
+                }
                 1 => store.request_full_merge(),
                 2 => inner.bytes_max.store(inner.bytes() + 1 + rng.below(1_000) as usize, Relaxed),
                 3 | 4 => inner.bytes_max.store(0, Relaxed),
@@ -124,14 +149,52 @@ fn it_equals_a_plain_store_through_merges_restarts_and_full_disks() {
                     store.commit(batch.clone()).map_or_else(|_| refused += 1, |()| model.commit(batch).unwrap());
                 }
             }
-            let manifest = manifest(&inner);
-            let merges = (0..manifest.len()).filter(|at| !manifest.inputs(*at).is_empty()).count();
-            (half_merged, nested) = (half_merged + merges.min(1), nested + usize::from(merges > 1));
+            half_merged += running_merges(&inner).min(1);
             assert_equal(rng, [&*store.view().unwrap(), &*model.view().unwrap()], seed);
             held.iter().for_each(|[view, model]| assert_equal(rng, [&**view, &**model], seed));
         }
+
+        inner.bytes_max.store(0, Relaxed);
+        let left = scan(&*model.view().unwrap(), TABLE, (Unbounded, Unbounded), false, usize::MAX);
+        store.commit(StoreBatch { ops: left.into_iter().map(|(key, _)| (TABLE, key.into(), None)).collect() }).unwrap();
+        merge_all(&store);
+        assert!(inner.bytes() < 10, "seed {seed}: a blob or a block has outlived its rows");
     }
-    assert!(half_merged > 0 && nested > 0 && refused > 0, "{half_merged} {nested} {refused}");
+    assert!(half_merged > 0 && refused > 0, "{half_merged} {refused}");
+}
+
+#[test]
+fn a_merge_that_overtakes_another_keeps_the_newest_rows_and_their_blobs() {
+    let (inner, model) = (Arc::new(Metered::default()), MemStore::new());
+    let store = open_with(&inner, LsmConfig { block_bytes: 400, blob_bytes: 64 });
+    let commit = |batch: StoreBatch| {
+        model.commit(batch.clone()).unwrap();
+        store.commit(batch).unwrap();
+    };
+    commit(rows(0..2_000, true));
+    commit(rows([0], false));
+    store.request_full_merge();
+    assert!(store.merge_step());
+    // These runs have equal sizes, and are too small to pay for a step.
+    for first in [1_900, 1_895, 5, 1] {
+        commit(large_rows(first..first + 10, 80));
+    }
+
+    // The new merge must not end in its first step.
+    let slow = open(&inner, 2);
+    assert!(slow.merge_step());
+    assert_eq!(running_merges(&inner), 2);
+    let all =
+        |store: &dyn OrderedStore| scan(&*store.view().unwrap(), TABLE, (Unbounded, Unbounded), false, usize::MAX);
+    loop {
+        assert!(all(&store) == all(&model));
+        if !store.merge_step() {
+            break;
+        }
+    }
+    commit(rows(0..2_000, false));
+    merge_all(&store);
+    assert!(inner.bytes() < 10);
 }
 
 #[test]
@@ -148,12 +211,54 @@ fn scattered_writes_cost_a_small_multiple_of_their_size_without_any_idle_time() 
 }
 
 #[test]
-fn a_large_row_is_not_loaded_again_for_each_short_step() {
+fn large_values_are_written_once_and_free_their_space_when_they_are_overwritten() {
+    const VALUE_BYTES: usize = 16 << 10;
+    let (inner, mut rng) = (Arc::new(Metered::default()), Rng::new(1));
+    let store = open_with(&inner, LsmConfig::default());
+    for round in 0..32 {
+        store.commit(large_rows((0..32).map(|n| n * 32 + round), VALUE_BYTES)).unwrap();
+        while store.merge_step() {}
+    }
+    let live = 1_024 * VALUE_BYTES;
+    assert!(inner.written.swap(0, Relaxed) < live * 11 / 10);
+
+    for _ in 0..96 {
+        store.commit(large_rows((0..32).map(|_| rng.below(1_024)), VALUE_BYTES)).unwrap();
+        assert!(inner.bytes() < live * 9 / 4, "{:?}", manifest(&inner));
+    }
+    assert!(inner.written.load(Relaxed) < 3 * live * 11 / 10, "{:?}", inner.written);
+}
+
+#[test]
+fn blobs_fill_the_pages_of_redb() {
+    for len in [8 << 10, 12 << 10, 16 << 10, 33 << 10, 64 << 10, 1 << 20] {
+        let mut batch = StoreBatch::default();
+        let value = vec![0; len].into();
+        let (_, rest) = Blobs::write(TABLE, 1, &value, LsmConfig::default().blob_bytes, &mut batch);
+        // A page also has a header, the key and a checksum.
+        let page_bytes = |blob: &Bytes| (blob.len() + 32).next_power_of_two().max(4 << 10);
+        let taken: usize = batch.ops.iter().filter_map(|(_, _, blob)| blob.as_ref()).map(page_bytes).sum();
+        assert!(taken + rest.len() < len * 9 / 8, "{len} bytes take {taken}");
+    }
+}
+
+#[test]
+fn a_missing_blob_is_reported() {
+    let inner = Arc::new(Metered::default());
+    let store = open_with(&inner, LsmConfig::default());
+    store.commit(large_rows([0], 12 << 10)).unwrap();
+    let (key, _) = scan(&*inner.view().unwrap(), OWN_TABLE, (Unbounded, Unbounded), true, 1).remove(0);
+    inner.commit(StoreBatch { ops: vec![(OWN_TABLE, key.into(), None)] }).unwrap();
+    assert_eq!(store.get(TABLE, &[0; 8]), Err(StoreError::Corrupt { table: TABLE.0 }));
+}
+
+#[test]
+fn a_large_key_is_not_loaded_again_for_each_short_step() {
     let inner = Arc::new(Metered::default());
     let store = open(&inner, 200);
     store.commit(rows(0..10_000, true)).unwrap();
     let mut large = rows([0, u64::MAX], true);
-    large.ops[1].2 = Some(vec![0; 100_000].into());
+    large.ops[1].1 = vec![u8::MAX; 100_000].into();
     store.commit(large).unwrap();
     store.request_full_merge();
     let steps = std::iter::from_fn(|| store.merge_step().then_some(())).count();
